@@ -107,7 +107,7 @@ impl HttpClientSettings {
         };
         ClientTls {
             ca: self.ca.clone(),
-            crl: None,
+            crls: Vec::new(),
             cert: self.cert.clone(),
             key: self.key.clone(),
             key_password: self.key_password.as_ref().map(|password| password.expose().to_owned()),

@@ -6,7 +6,7 @@
 //! | `use_ssl` | TLS; without it the next five are ignored |
 //! | `cacert` | whom to trust; the certificates of the operating system if absent |
 //! | `cert`, `key` | the client's certificate; the key may be in the file of the certificate |
-//! | `key_password` | taken, but encrypted keys are refused when they are read |
+//! | `key_password` | the password of `key`, if that is encrypted |
 //! | `verify` | `false`: the name in the server's certificate does not matter; who signed it always does |
 //! | `set_acls` | principal (`x509`) → list of `CREATE READ WRITE DELETE ADMIN ALL`, for every node that is created |
 //! | `auth_data` | scheme → credential, told to every server on connecting |

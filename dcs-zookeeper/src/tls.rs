@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use base64::Engine;
-use dcs_core::tls::{ClientTls, TlsError, Verify};
-use rustls_pki_types::ServerName;
+use dcs_core::tls::{ClientTls, TlsError, Verify, private_key};
+use rustls_pki_types::{PrivateKeyDer, ServerName};
 use zookeeper_client::{TlsCa, TlsCerts, TlsIdentity, TlsOptions};
 
 use crate::host::Host;
@@ -26,7 +26,12 @@ pub(crate) fn options(tls: &ClientTls, host: &Host) -> Result<TlsOptions, TlsErr
     certs = certs.with_ca(TlsCa::from_pem(&ca).map_err(setup)?);
     if let Some(cert) = &tls.cert {
         let key = tls.key.as_ref().unwrap_or(cert);
-        certs = certs.with_identity(TlsIdentity::from_pem(&read(cert)?, &read(key)?).map_err(setup)?);
+        let key = match private_key(key, tls.key_password.as_deref())? {
+            PrivateKeyDer::Pkcs8(plain) => pem("PRIVATE KEY", plain.secret_pkcs8_der()),
+            // No other kind can have been encrypted.
+            _ => read(key)?,
+        };
+        certs = certs.with_identity(TlsIdentity::from_pem(&read(cert)?, &key).map_err(setup)?);
     }
     let options = TlsOptions::new().with_certs(certs.build().map_err(setup)?);
     match tls.verify {
@@ -37,18 +42,18 @@ pub(crate) fn options(tls: &ClientTls, host: &Host) -> Result<TlsOptions, TlsErr
     }
 }
 
-/// The authorities that the operating system trusts, in PEM form, because the library takes no other.
+/// The authorities that the operating system trusts.
 fn system() -> Result<String, TlsError> {
-    let mut pem = String::new();
-    for cert in rustls_native_certs::load_native_certs().certs {
-        pem.push_str("-----BEGIN CERTIFICATE-----\n");
-        pem.push_str(&base64::engine::general_purpose::STANDARD.encode(&cert));
-        pem.push_str("\n-----END CERTIFICATE-----\n");
-    }
-    if pem.is_empty() {
+    let all: String = rustls_native_certs::load_native_certs().certs.iter().map(|cert| pem("CERTIFICATE", cert)).collect();
+    if all.is_empty() {
         return Err(setup(NoAuthority));
     }
-    Ok(pem)
+    Ok(all)
+}
+
+/// The library takes no other form.
+fn pem(label: &str, der: &[u8]) -> String {
+    format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", base64::engine::general_purpose::STANDARD.encode(der))
 }
 
 #[derive(Debug, thiserror::Error)]

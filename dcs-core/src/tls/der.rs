@@ -1,8 +1,7 @@
 //! The few facts about a certificate that the verification library keeps to itself.
 //!
-//! Everything that matters for a chain is checked by `rustls-webpki`. What is read here serves one purpose: a
-//! certificate that *is* a trust anchor has no chain, so its time, and for old ones its name, are looked up directly.
-//! Nothing is believed that was not parsed by that library first.
+//! Everything that matters for a chain is checked by `rustls-webpki`. What is read here serves what that library does not do: a
+//! certificate that *is* a trust anchor has no chain, an old one has its name in the subject, and one of version 1 is not read by it at all.
 
 /// What is read from a certificate.
 #[derive(Debug, PartialEq, Eq)]
@@ -15,10 +14,42 @@ pub(super) struct Facts<'a> {
     pub(super) common_name: Option<&'a str>,
     /// Whether there are subject alternative names; then the common name is no name of the subject.
     pub(super) has_alternative_names: bool,
+    /// Whether it is that of an authority which may sign for some names only.
+    pub(super) has_name_constraints: bool,
+    /// Whether it is of version 1: it says no version, and ends with its key.
+    pub(super) is_version_one: bool,
+    /// The contents of the issuer's name.
+    pub(super) issuer: &'a [u8],
+    /// The whole `SubjectPublicKeyInfo`.
+    pub(super) key_info: &'a [u8],
+    /// The key in it.
+    pub(super) key: Bits<'a>,
+    /// What the issuer has signed.
+    pub(super) signed: &'a [u8],
+    /// The issuer's signature.
+    pub(super) signature: Bits<'a>,
+}
+
+/// A key or a signature.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Bits<'a> {
+    /// The contents of its `AlgorithmIdentifier`.
+    pub(super) algorithm: &'a [u8],
+    pub(super) bytes: &'a [u8],
+}
+
+impl<'a> Bits<'a> {
+    /// Reads an algorithm, a string of whole bytes, and nothing else.
+    pub(super) fn read(elements: &'a [u8]) -> Option<Self> {
+        let mut elements = Reader(elements);
+        let bits = Self { algorithm: elements.expect(SEQUENCE)?, bytes: elements.expect(BIT_STRING)?.strip_prefix(&[0])? };
+        elements.peek().is_none().then_some(bits)
+    }
 }
 
 const SEQUENCE: u8 = 0x30;
 const SET: u8 = 0x31;
+const BIT_STRING: u8 = 0x03;
 const OBJECT_ID: u8 = 0x06;
 const UTC_TIME: u8 = 0x17;
 const GENERALIZED_TIME: u8 = 0x18;
@@ -29,30 +60,47 @@ const EXTENSIONS: u8 = 0xA3;
 const COMMON_NAME: &[u8] = &[0x55, 0x04, 0x03];
 /// `id-ce-subjectAltName`, 2.5.29.17
 const ALTERNATIVE_NAMES: &[u8] = &[0x55, 0x1D, 0x11];
+/// `id-ce-nameConstraints`, 2.5.29.30
+const NAME_CONSTRAINTS: &[u8] = &[0x55, 0x1D, 0x1E];
 
 impl<'a> Facts<'a> {
     /// Reads a certificate in DER; nothing if it is not one.
     pub(super) fn read(certificate: &'a [u8]) -> Option<Self> {
-        let mut signed = Reader(Reader(certificate).expect(SEQUENCE)?);
-        let mut fields = Reader(signed.expect(SEQUENCE)?);
-        if fields.peek() == Some(VERSION) {
-            fields.next()?;
-        }
+        let mut parts = Reader(Reader(certificate).expect(SEQUENCE)?);
+        let signed = parts.whole()?;
+        let signature = Bits::read(parts.0)?;
+        let mut fields = Reader(Reader(signed).expect(SEQUENCE)?);
+        let version = fields.expect(VERSION);
         fields.next()?; // serial number
-        fields.next()?; // signature algorithm
-        fields.next()?; // issuer
+        fields.expect(SEQUENCE).filter(|algorithm| *algorithm == signature.algorithm)?;
+        let issuer = fields.expect(SEQUENCE)?;
         let mut validity = Reader(fields.expect(SEQUENCE)?);
         let not_before = seconds(validity.next()?)?;
         let not_after = seconds(validity.next()?)?;
         let common_name = common_name(fields.expect(SEQUENCE)?);
-        fields.next()?; // public key
-        let mut has_alternative_names = false;
+        let key_info = fields.whole()?;
+        let key = Bits::read(Reader(key_info).expect(SEQUENCE)?)?;
+        let is_version_one = version.is_none() && fields.peek().is_none();
+        let (mut has_alternative_names, mut has_name_constraints) = (false, false);
         while let Some((tag, contents)) = fields.next() {
             if tag == EXTENSIONS {
                 has_alternative_names = has_extension(contents, ALTERNATIVE_NAMES)?;
+                has_name_constraints = has_extension(contents, NAME_CONSTRAINTS)?;
             }
         }
-        Some(Self { not_before, not_after, common_name, has_alternative_names })
+        Some(Self {
+            not_before,
+            not_after,
+            common_name,
+            has_alternative_names,
+            has_name_constraints,
+            is_version_one,
+            issuer,
+            key_info,
+            key,
+            signed,
+            signature,
+        })
     }
 }
 
@@ -119,6 +167,13 @@ impl<'a> Reader<'a> {
     /// The contents of the next element, if it has this tag.
     fn expect(&mut self, tag: u8) -> Option<&'a [u8]> {
         if self.peek() == Some(tag) { self.next().map(|(_, contents)| contents) } else { None }
+    }
+
+    /// The next element, with its tag and length.
+    fn whole(&mut self) -> Option<&'a [u8]> {
+        let before = self.0;
+        self.next()?;
+        before.get(..before.len() - self.0.len())
     }
 
     /// The next element: tag and contents.

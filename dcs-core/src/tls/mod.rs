@@ -17,14 +17,18 @@ mod pem;
 #[cfg(test)]
 mod tests;
 mod verify;
+mod version_one;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use aws_lc_rs::digest;
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, alg_id};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, ServerConfig};
 
+pub use self::pem::private_key;
 use self::verify::{Anchors, ClientVerifier, ServerVerifier};
 
 /// What a client checks about its server.
@@ -44,8 +48,8 @@ pub enum Verify {
 pub struct ClientTls {
     /// The certificates to trust; those of the operating system if absent.
     pub ca: Option<PathBuf>,
-    /// Revocation lists of those authorities. A server whose issuer has no list in it passes.
-    pub crl: Option<PathBuf>,
+    /// Files with revocation lists of those authorities. A server whose issuer has no list in them passes.
+    pub crls: Vec<PathBuf>,
     /// The own certificate, followed by intermediate ones.
     pub cert: Option<PathBuf>,
     /// The key of the own certificate; in the file of the certificate if absent.
@@ -115,11 +119,25 @@ pub enum TlsError {
         /// What is wrong with it.
         problem: String,
     },
-    /// A key is encrypted.
+    /// A key is encrypted, and nobody has told its password.
     #[error(
-        "the private key in `{path}` is encrypted, which is not supported\n\nhint: write a plain copy that only the agent may read, with `openssl pkey -in {path} -out PLAIN.key`"
+        "the private key in `{path}` is encrypted, and no password is configured for it\n\nhint: where there is no setting for one, write a plain copy that only the agent may read, with `openssl pkey -in {path} -out PLAIN.key`"
     )]
-    EncryptedKey {
+    NoPassword {
+        /// The file.
+        path: PathBuf,
+    },
+    /// A key is encrypted with another password.
+    #[error("the private key in `{path}` cannot be decrypted with the password that is configured for it")]
+    WrongPassword {
+        /// The file.
+        path: PathBuf,
+    },
+    /// A key is encrypted in one of OpenSSL's former ways.
+    #[error(
+        "the private key in `{path}` is encrypted in a way that is not supported\n\nhint: convert it with `openssl pkcs8 -topk8 -v2 aes256 -in {path} -out NEW.key`; the password may stay"
+    )]
+    UnknownEncryption {
         /// The file.
         path: PathBuf,
     },
@@ -175,7 +193,7 @@ impl ClientParts {
         let builder = client_builder(verifier)?;
         match self.identity {
             None => Ok(builder.with_no_client_auth()),
-            Some((chain, key)) => builder.with_client_auth_cert(chain, key).map_err(setup),
+            Some((chain, key)) => Ok(builder.with_client_cert_resolver(identity(chain, key).map_err(setup)?)),
         }
     }
 }
@@ -201,21 +219,18 @@ impl ClientTls {
             // Without any, every server is refused by name: TLS may not be needed at all.
             (_, None) => system_anchors(),
         };
-        let verifier = match &self.crl {
-            Some(path) if self.verify != Verify::Nothing => {
-                ServerVerifier::new(anchors, pem::revocation_lists(path)?, self.verify, &provider())
-                    .map_err(|problem| TlsError::Damaged { path: path.clone(), problem: problem.to_string() })?
-            }
-            _ => ServerVerifier::new(anchors, Vec::new(), self.verify, &provider()).map_err(setup)?,
-        };
+        let mut lists = Vec::new();
+        for path in self.crls.iter().filter(|_| self.verify != Verify::Nothing) {
+            let more = pem::revocation_lists(path)?;
+            // Each file is tried alone, so that the one that is damaged can be named.
+            ServerVerifier::new(anchors.clone(), more.clone(), self.verify, &provider())
+                .map_err(|problem| TlsError::Damaged { path: path.clone(), problem: problem.to_string() })?;
+            lists.extend(more);
+        }
+        let verifier = ServerVerifier::new(anchors, lists, self.verify, &provider()).map_err(setup)?;
         let builder = client_builder(verifier)?;
         let Some(cert) = &self.cert else { return Ok(builder.with_no_client_auth()) };
-        let key = self.key.as_ref().unwrap_or(cert);
-        builder.with_client_auth_cert(pem::certificates(cert)?, pem::private_key(key)?).map_err(|source| TlsError::Identity {
-            cert: cert.clone(),
-            key: key.clone(),
-            source,
-        })
+        Ok(builder.with_client_cert_resolver(identity_in(cert, self.key.as_deref(), self.key_password.as_deref())?))
     }
 }
 
@@ -239,12 +254,7 @@ impl ServerTls {
             let verifier = ClientVerifier::new(anchors, required, provider).map_err(setup)?;
             builder.with_client_cert_verifier(Arc::new(verifier))
         };
-        let key = self.key.as_ref().unwrap_or(&self.cert);
-        builder.with_single_cert(pem::certificates(&self.cert)?, pem::private_key(key)?).map_err(|source| TlsError::Identity {
-            cert: self.cert.clone(),
-            key: key.clone(),
-            source,
-        })
+        Ok(builder.with_cert_resolver(identity_in(&self.cert, self.key.as_deref(), self.key_password.as_deref())?))
     }
 
     /// Every file that the configuration is made from, to notice when one of them changes.
@@ -262,10 +272,10 @@ impl TlsError {
 
 impl std::fmt::Debug for ClientTls {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self { ca, crl, cert, key, key_password: _, verify } = self;
+        let Self { ca, crls, cert, key, key_password: _, verify } = self;
         f.debug_struct("ClientTls")
             .field("ca", ca)
-            .field("crl", crl)
+            .field("crls", crls)
             .field("cert", cert)
             .field("key", key)
             .field("verify", verify)
@@ -278,6 +288,34 @@ impl std::fmt::Debug for ServerTls {
         let Self { cert, key, key_password: _, ca, clients } = self;
         f.debug_struct("ServerTls").field("cert", cert).field("key", key).field("ca", ca).field("clients", clients).finish_non_exhaustive()
     }
+}
+
+/// What binds a login to the connection with a server that has shown `certificate`: `tls-server-end-point` of RFC 5929, 4.1. Nothing if it is none.
+pub fn server_end_point(certificate: &CertificateDer<'_>) -> Option<Vec<u8>> {
+    let signed_with = der::Facts::read(certificate)?.signature.algorithm;
+    let longer = [
+        (&digest::SHA384, [alg_id::RSA_PKCS1_SHA384, alg_id::RSA_PSS_SHA384, alg_id::ECDSA_SHA384]),
+        (&digest::SHA512, [alg_id::RSA_PKCS1_SHA512, alg_id::RSA_PSS_SHA512, alg_id::ECDSA_SHA512]),
+    ];
+    let hash = longer.into_iter().find(|(_, algorithms)| algorithms.iter().any(|algorithm| **algorithm == *signed_with));
+    Some(digest::digest(hash.map_or(&digest::SHA256, |(hash, _)| hash), certificate).as_ref().to_vec())
+}
+
+/// The own certificate and its key, which is in the same file if no other is named.
+fn identity_in(cert: &Path, key: Option<&Path>, password: Option<&str>) -> Result<Arc<SingleCertAndKey>, TlsError> {
+    let key = key.unwrap_or(cert);
+    let unfit = |source| TlsError::Identity { cert: cert.to_owned(), key: key.to_owned(), source };
+    identity(pem::certificates(cert)?, private_key(key, password)?).map_err(unfit)
+}
+
+/// rustls would compare the two by itself, but not for a certificate of version 1.
+fn identity(chain: Vec<CertificateDer<'static>>, key: PrivateKeyDer<'static>) -> Result<Arc<SingleCertAndKey>, rustls::Error> {
+    let key = provider().key_provider.load_private_key(key)?;
+    let facts = chain.first().and_then(|own| der::Facts::read(own)).ok_or(rustls::CertificateError::BadEncoding)?;
+    if key.public_key().is_some_and(|public| *public != *facts.key_info) {
+        return Err(rustls::InconsistentKeys::KeyMismatch.into());
+    }
+    Ok(Arc::new(CertifiedKey::new(chain, key).into()))
 }
 
 /// The one crypto provider of the product.

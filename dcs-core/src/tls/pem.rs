@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use pkcs8::{Document, EncryptedPrivateKeyInfoRef};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 
@@ -26,23 +27,44 @@ pub(super) fn revocation_lists(path: &Path) -> Result<Vec<CertificateRevocationL
         .map_err(|problem| TlsError::Damaged { path: path.to_owned(), problem: problem.to_string() })
 }
 
-/// The first private key in `path`.
-pub(super) fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
-    let text = read(path)?;
-    // An encrypted key may stand beside a plain one only in files that nobody makes.
-    if contains(&text, b"BEGIN ENCRYPTED PRIVATE KEY") || contains(&text, b"Proc-Type: 4,ENCRYPTED") {
-        return Err(TlsError::EncryptedKey { path: path.to_owned() });
+/// The private key in the PEM file `path`, decrypted with `password` if it is encrypted (PKCS #8 with PBES2, RFC 8018). Blocks.
+///
+/// # Errors
+///
+/// The file has no key, or one that cannot be decrypted; the error names it.
+pub fn private_key(path: &Path, password: Option<&str>) -> Result<PrivateKeyDer<'static>, TlsError> {
+    let bytes = read(path)?;
+    let text = String::from_utf8_lossy(&bytes);
+    if text.contains("Proc-Type: 4,ENCRYPTED") {
+        return Err(TlsError::UnknownEncryption { path: path.to_owned() });
     }
-    PrivateKeyDer::from_pem_slice(&text).map_err(|problem| match problem {
+    if let Some(section) = encrypted_section(&text) {
+        return decrypt(section, path, password);
+    }
+    PrivateKeyDer::from_pem_slice(&bytes).map_err(|problem| match problem {
         rustls::pki_types::pem::Error::NoItemsFound => TlsError::NoPrivateKey { path: path.to_owned() },
         problem => TlsError::Damaged { path: path.to_owned(), problem: problem.to_string() },
     })
 }
 
-fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
-    std::fs::read(path).map_err(|source| TlsError::Unreadable { path: PathBuf::from(path), source })
+/// The encrypted key alone: certificates may stand before and behind it.
+fn encrypted_section(text: &str) -> Option<&str> {
+    let from_it = text.get(text.find("-----BEGIN ENCRYPTED PRIVATE KEY-----")?..)?;
+    from_it.split_inclusive("-----END ENCRYPTED PRIVATE KEY-----").next()
 }
 
-fn contains(text: &[u8], wanted: &[u8]) -> bool {
-    text.windows(wanted.len()).any(|window| window == wanted)
+fn decrypt(section: &str, path: &Path, password: Option<&str>) -> Result<PrivateKeyDer<'static>, TlsError> {
+    let path = || path.to_owned();
+    let password = password.ok_or_else(|| TlsError::NoPassword { path: path() })?;
+    let (_, document) = Document::from_pem(section).map_err(|problem| TlsError::Damaged { path: path(), problem: problem.to_string() })?;
+    let encrypted = EncryptedPrivateKeyInfoRef::try_from(document.as_bytes())
+        .ok()
+        .filter(|encrypted| encrypted.encryption_algorithm.pbes2().is_some())
+        .ok_or_else(|| TlsError::UnknownEncryption { path: path() })?;
+    let plain = encrypted.decrypt(password).map_err(|_| TlsError::WrongPassword { path: path() })?;
+    Ok(PrivateKeyDer::Pkcs8(plain.as_bytes().to_vec().into()))
+}
+
+fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
+    std::fs::read(path).map_err(|source| TlsError::Unreadable { path: PathBuf::from(path), source })
 }

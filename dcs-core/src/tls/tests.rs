@@ -65,6 +65,22 @@ impl Workshop {
         (self.write(&format!("{name}-ca.crt"), &ca_cert.pem()), self.files(name, &cert.pem(), &key), issuer)
     }
 
+    /// A CA with `extension`, and a certificate of it with nothing but the common name `db1`, as PostgreSQL's manual makes them.
+    fn by_the_manual(&self, name: &str, extension: &str, options: &str) -> (PathBuf, Files) {
+        self.write("v3.ext", "basicConstraints=CA:FALSE");
+        let key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes";
+        for call in [
+            format!("req -x509 {key} -subj /CN=root -addext {extension} -keyout {name}-ca.key -out {name}-ca.crt"),
+            format!("req {key} -subj /CN=db1 -keyout {name}.key -out {name}.csr"),
+            format!("x509 -req -in {name}.csr -CA {name}-ca.crt -CAkey {name}-ca.key -CAcreateserial -out {name}.crt {options}"),
+        ] {
+            let output = Command::new("openssl").args(call.split_whitespace()).current_dir(self.0.path()).output().unwrap();
+            assert!(output.status.success(), "{call}: {}", String::from_utf8_lossy(&output.stderr));
+        }
+        let path = |end: &str| self.0.path().join(format!("{name}{end}"));
+        (path("-ca.crt"), Files { cert: path(".crt"), key: path(".key") })
+    }
+
     /// A revocation list of `issuer` with these numbers on it.
     fn revoking(&self, name: &str, issuer: &Issuer<'_, KeyPair>, numbers: &[u64]) -> PathBuf {
         let revoked = |&number: &u64| RevokedCertParams {
@@ -110,9 +126,13 @@ fn as_client(tls: ClientTls, files: &Files) -> ClientTls {
 
 /// Shakes hands under the name `name`; whether the client showed a certificate, or the first error of either side.
 fn handshake(client: &ClientTls, server: &ServerTls, name: &str) -> Result<bool, String> {
+    handshake_with(client, server.config().unwrap(), name)
+}
+
+fn handshake_with(client: &ClientTls, server: ServerConfig, name: &str) -> Result<bool, String> {
     let name = ServerName::try_from(name.to_owned()).unwrap();
     let mut client = ClientConnection::new(Arc::new(client.config().unwrap()), name).unwrap();
-    let mut server = ServerConnection::new(Arc::new(server.config().unwrap())).unwrap();
+    let mut server = ServerConnection::new(Arc::new(server)).unwrap();
     while client.is_handshaking() || server.is_handshaking() || client.wants_write() || server.wants_write() {
         let mut wire = Vec::new();
         while client.wants_write() {
@@ -205,7 +225,7 @@ fn another_lone_certificate_of_the_same_name_is_not_trusted() {
 }
 
 #[test]
-fn the_common_name_counts_only_for_an_anchor_without_other_names() {
+fn the_common_name_counts_only_without_other_names() {
     let workshop = Workshop::new();
     let named = |names: &[&str]| {
         let names: Vec<_> = names.iter().map(|&name| name.to_owned()).collect();
@@ -245,14 +265,14 @@ fn a_revoked_certificate_is_refused_even_if_it_is_an_anchor() {
     let both = std::fs::read_to_string(&ca).unwrap() + &std::fs::read_to_string(&files.cert).unwrap();
     let both = workshop.write("both.crt", &both);
     for verify in [Verify::Full, Verify::Chain] {
-        let client = |ca: &Path, crl: &Path| ClientTls { crl: Some(crl.to_owned()), verify, ..trusting(ca) };
+        let client = |ca: &Path, crl: &Path| ClientTls { crls: vec![unrelated.clone(), crl.to_owned()], verify, ..trusting(ca) };
         for ca in [&ca, &both] {
             refused(handshake(&client(ca, &listed), &server(&files), "db1"), "Revoked");
             assert_eq!(handshake(&client(ca, &unlisted), &server(&files), "db1"), Ok(false), "{verify:?}");
             assert_eq!(handshake(&client(ca, &unrelated), &server(&files), "db1"), Ok(false), "{verify:?}");
         }
     }
-    let nothing = ClientTls { crl: Some(listed), verify: Verify::Nothing, ..ClientTls::default() };
+    let nothing = ClientTls { crls: vec![listed], verify: Verify::Nothing, ..ClientTls::default() };
     assert_eq!(handshake(&nothing, &server(&files), "db1"), Ok(false));
 }
 
@@ -261,7 +281,7 @@ fn a_certificate_that_is_its_own_authority_is_accepted_beside_a_revocation_list(
     let workshop = Workshop::new();
     let (_, _, stranger) = workshop.issued("db2", &["db2"]);
     let lone = workshop.lone("lone", &["db1"], |_| ());
-    let client = ClientTls { crl: Some(workshop.revoking("other.crl", &stranger, &[1])), ..trusting(&lone.cert) };
+    let client = ClientTls { crls: vec![workshop.revoking("other.crl", &stranger, &[1])], ..trusting(&lone.cert) };
     assert_eq!(handshake(&client, &server(&lone), "db1"), Ok(false));
     refused(handshake(&client, &server(&lone), "db2"), "not valid for name");
 }
@@ -310,7 +330,7 @@ fn errors_name_the_file_and_what_is_wrong_with_it() {
     let not_der = workshop.write("odd.crt", "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n");
     assert!(trusting(&not_der).config().unwrap_err().chain().contains("trust anchor"));
     let bad_list = workshop.write("bad.crl", "-----BEGIN X509 CRL-----\nAAAA\n-----END X509 CRL-----\n");
-    let error = ClientTls { crl: Some(bad_list), ..trusting(&lone.cert) }.config().unwrap_err().chain();
+    let error = ClientTls { crls: vec![bad_list], ..trusting(&lone.cert) }.config().unwrap_err().chain();
     assert!(error.contains("bad.crl` is damaged"), "{error}");
 }
 
@@ -352,5 +372,77 @@ fn what_openssl_makes_works_on_both_sides() {
         let server = ServerTls { ca: Some(lone.cert.clone()), clients: ClientCertificates::Required, ..server(&lone) };
         assert_eq!(handshake(&client, &server, "db1"), Ok(true), "{extra:?}");
         refused(handshake(&client, &server, "db2"), "not valid for name");
+    }
+}
+
+/// The key of `files` as `openssl` encrypts it with the password `sesame`.
+fn encrypted(files: &Files, how: &str) -> String {
+    let output = Command::new("openssl").args(how.split(' ')).args(["-passout", "pass:sesame", "-in"]).arg(&files.key).output().unwrap();
+    assert!(output.status.success(), "{how}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap()
+}
+
+#[test]
+fn an_encrypted_key_is_read_with_its_password_and_no_other() {
+    let workshop = Workshop::new();
+    let lone = workshop.lone("lone", &["db1"], |_| ());
+    let certificate = std::fs::read_to_string(&lone.cert).unwrap();
+    for how in ["pkey -aes256", "pkey -des3", "pkcs8 -topk8 -v2 aes128 -v2prf hmacWithSHA1"] {
+        let cert = workshop.write("both.pem", &format!("{certificate}{}{certificate}", encrypted(&lone, how)));
+        let with = |password: &str| ServerTls { cert: cert.clone(), key_password: Some(password.to_owned()), ..ServerTls::default() };
+        // That it is the key of the certificate is checked with it.
+        with("sesame").config().expect(how);
+        assert!(matches!(with("barley").config(), Err(TlsError::WrongPassword { .. })), "{how}");
+    }
+}
+
+#[test]
+fn a_key_that_is_encrypted_in_a_former_way_is_refused_with_the_command_that_converts_it() {
+    let workshop = Workshop::new();
+    let lone = workshop.lone("lone", &["db1"], |_| ());
+    for how in ["ec -aes256", "pkcs8 -topk8 -v1 PBE-SHA1-3DES"] {
+        let error = private_key(&workshop.write("old.key", &encrypted(&lone, how)), Some("sesame")).unwrap_err().chain();
+        assert!(error.contains("openssl pkcs8 -topk8"), "{how}: {error}");
+    }
+}
+
+/// An extension that limits nothing.
+const SIGNS: &str = "keyUsage=keyCertSign";
+
+#[test]
+fn certificates_of_postgresqls_manual_are_checked_for_issuer_name_and_time() {
+    // Of version 1, and of version 3.
+    for options in ["", "-extfile v3.ext"] {
+        let workshop = Workshop::new();
+        let (ca, files) = workshop.by_the_manual("good", SIGNS, options);
+        let wary = ServerTls { ca: Some(ca.clone()), clients: ClientCertificates::Required, ..server(&files) };
+        let client = as_client(trusting(&ca), &files);
+        assert_eq!(handshake(&client, &wary, "db1"), Ok(true), "{options}");
+        refused(handshake(&client, &wary, "db2"), "client: invalid peer certificate");
+
+        let (_, forged) = workshop.by_the_manual("forged", SIGNS, options);
+        refused(handshake(&client, &server(&forged), "db1"), "client: invalid peer certificate");
+        refused(handshake(&as_client(trusting(&ca), &forged), &wary, "db1"), "server: invalid peer certificate");
+
+        let (ca, past) = workshop.by_the_manual("past", SIGNS, &format!("{options} -days -1"));
+        refused(handshake(&trusting(&ca), &server(&past), "db1"), "xpired");
+        let (ca, beyond) = workshop.by_the_manual("beyond", "nameConstraints=permitted;DNS:example.org", options);
+        refused(handshake(&trusting(&ca), &server(&beyond), "db1"), "client: invalid peer certificate");
+    }
+}
+
+#[test]
+fn whoever_shows_a_certificate_of_version_one_proves_its_key_in_either_protocol() {
+    let workshop = Workshop::new();
+    let ((ca, files), (_, thief)) = (workshop.by_the_manual("good", SIGNS, ""), workshop.by_the_manual("thief", SIGNS, ""));
+    for protocol in [&rustls::version::TLS12, &rustls::version::TLS13] {
+        let with = |key: &Path| {
+            let key = provider().key_provider.load_private_key(private_key(key, None).unwrap()).unwrap();
+            let shown = SingleCertAndKey::from(CertifiedKey::new(pem::certificates(&files.cert).unwrap(), key));
+            let builder = ServerConfig::builder_with_provider(provider()).with_protocol_versions(&[protocol]).unwrap();
+            handshake_with(&trusting(&ca), builder.with_no_client_auth().with_cert_resolver(Arc::new(shown)), "db1")
+        };
+        assert_eq!(with(&files.key), Ok(false), "{protocol:?}");
+        refused(with(&thief.key), "BadSignature");
     }
 }

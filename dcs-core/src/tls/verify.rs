@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{VerifierBuilderError, WebPkiServerVerifier, verify_server_name};
-use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -19,6 +19,7 @@ use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, 
 
 use super::Verify;
 use super::der::Facts;
+use super::version_one::{self, verify_tls12_signature, verify_tls13_signature};
 
 /// The certificates that are trusted as they are.
 #[derive(Clone)]
@@ -80,6 +81,7 @@ pub(super) struct ServerVerifier {
     chains: Option<Arc<WebPkiServerVerifier>>,
     algorithms: WebPkiSupportedAlgorithms,
     mode: Verify,
+    has_revocation_lists: bool,
 }
 
 impl ServerVerifier {
@@ -94,31 +96,39 @@ impl ServerVerifier {
         mode: Verify,
         provider: &Arc<CryptoProvider>,
     ) -> Result<Self, VerifierBuilderError> {
+        let has_revocation_lists = !revoked.is_empty();
         let chains = if anchors.is_empty() {
             None
         } else {
             let builder = WebPkiServerVerifier::builder_with_provider(Arc::clone(&anchors.store), Arc::clone(provider));
             Some(builder.with_crls(revoked).allow_unknown_revocation_status().build()?)
         };
-        Ok(Self { anchors, chains, algorithms: provider.signature_verification_algorithms, mode })
+        Ok(Self { anchors, chains, algorithms: provider.signature_verification_algorithms, mode, has_revocation_lists })
     }
 
-    /// A certificate that is an anchor: time and name, where an old one without alternative names is known by its
-    /// common name.
-    fn check_anchor(&self, certificate: &CertificateDer<'_>, name: &ServerName<'_>, now: UnixTime) -> Result<(), Error> {
+    /// A certificate that needs no chain: time and name.
+    fn check_alone(&self, certificate: &CertificateDer<'_>, name: &ServerName<'_>, now: UnixTime) -> Result<ServerCertVerified, Error> {
         let facts = Facts::read(certificate).ok_or(CertificateError::BadEncoding)?;
         check_time(&facts, now)?;
-        if self.mode != Verify::Full {
-            return Ok(());
+        if self.mode == Verify::Full && !is_called(&facts, name) {
+            if facts.is_version_one {
+                return Err(CertificateError::NotValidForName.into());
+            }
+            verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
         }
-        match verify_server_name(&ParsedCertificate::try_from(certificate)?, name) {
-            Err(_) if !facts.has_alternative_names && facts.common_name.is_some_and(|cn| is_called(cn, name)) => Ok(()),
-            result => result,
-        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    /// Whether no authority is limited to some names: such limits are checked for alternative names only.
+    fn may_sign_for_any_name(&self, intermediates: &[CertificateDer<'_>]) -> bool {
+        let is_free = |certificate: &CertificateDer<'_>| Facts::read(certificate).is_some_and(|facts| !facts.has_name_constraints);
+        self.anchors.store.roots.iter().all(|anchor| anchor.name_constraints.is_none()) && intermediates.iter().all(is_free)
     }
 }
 
-fn is_called(common_name: &str, name: &ServerName<'_>) -> bool {
+/// An old certificate without alternative names is known by its common name, as it is to libpq.
+fn is_called(facts: &Facts<'_>, name: &ServerName<'_>) -> bool {
+    let Some(common_name) = facts.common_name.filter(|_| !facts.has_alternative_names) else { return false };
     match name {
         ServerName::DnsName(name) => name.as_ref().eq_ignore_ascii_case(common_name),
         ServerName::IpAddress(address) => {
@@ -142,16 +152,26 @@ impl ServerCertVerifier for ServerVerifier {
             return Ok(ServerCertVerified::assertion());
         }
         let Some(chains) = &self.chains else { return Err(CertificateError::UnknownIssuer.into()) };
+        if let Some(facts) = version_one::read(end_entity) {
+            if self.has_revocation_lists {
+                return Err(Error::General(
+                    "a certificate of version 1 cannot be looked up in revocation lists: issue one of version 3".to_owned(),
+                ));
+            }
+            if !self.anchors.contains(end_entity) {
+                version_one::check_issuer(&facts, &self.anchors.store, &self.algorithms)?;
+            }
+            return self.check_alone(end_entity, server_name, now);
+        }
+        let has_the_common_name =
+            || self.may_sign_for_any_name(intermediates) && Facts::read(end_entity).is_some_and(|facts| is_called(&facts, server_name));
         match chains.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now) {
             // Being an anchor does not help against a list of its issuer.
             revoked @ Err(Error::InvalidCertificate(CertificateError::Revoked)) => revoked,
-            _ if self.anchors.contains(end_entity) => {
-                self.check_anchor(end_entity, server_name, now)?;
-                Ok(ServerCertVerified::assertion())
-            }
+            _ if self.anchors.contains(end_entity) => self.check_alone(end_entity, server_name, now),
             // The name is looked at last: everything else was in order.
             Err(Error::InvalidCertificate(CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. }))
-                if self.mode == Verify::Chain =>
+                if self.mode == Verify::Chain || has_the_common_name() =>
             {
                 Ok(ServerCertVerified::assertion())
             }
@@ -187,14 +207,16 @@ impl ServerCertVerifier for ServerVerifier {
 pub(super) struct ClientVerifier {
     anchors: Anchors,
     chains: Arc<dyn ClientCertVerifier>,
+    algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl ClientVerifier {
     /// A verifier that insists on a certificate, or only looks at one that is there.
     pub(super) fn new(anchors: Anchors, required: bool, provider: Arc<CryptoProvider>) -> Result<Self, VerifierBuilderError> {
+        let algorithms = provider.signature_verification_algorithms;
         let builder = rustls::server::WebPkiClientVerifier::builder_with_provider(Arc::clone(&anchors.store), provider);
         let builder = if required { builder } else { builder.allow_unauthenticated() };
-        Ok(Self { anchors, chains: builder.build()? })
+        Ok(Self { anchors, chains: builder.build()?, algorithms })
     }
 }
 
@@ -218,7 +240,8 @@ impl ClientCertVerifier for ClientVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         if !self.anchors.contains(end_entity) {
-            return self.chains.verify_client_cert(end_entity, intermediates, now);
+            let Some(facts) = version_one::read(end_entity) else { return self.chains.verify_client_cert(end_entity, intermediates, now) };
+            version_one::check_issuer(&facts, &self.anchors.store, &self.algorithms)?;
         }
         let facts = Facts::read(end_entity).ok_or(CertificateError::BadEncoding)?;
         check_time(&facts, now)?;
@@ -231,7 +254,7 @@ impl ClientCertVerifier for ClientVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.chains.verify_tls12_signature(message, cert, dss)
+        verify_tls12_signature(message, cert, dss, &self.algorithms)
     }
 
     fn verify_tls13_signature(
@@ -240,7 +263,7 @@ impl ClientCertVerifier for ClientVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.chains.verify_tls13_signature(message, cert, dss)
+        verify_tls13_signature(message, cert, dss, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

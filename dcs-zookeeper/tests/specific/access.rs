@@ -110,22 +110,16 @@ async fn the_name_in_the_certificate_matters_unless_verify_is_off() {
 }
 
 #[tokio::test]
-async fn an_encrypted_key_is_refused_with_the_way_out() {
-    let Some(authority) = Authority::make("an_encrypted_key_is_refused_with_the_way_out") else { return };
-    let servers = authority.server("DNS:localhost", false).await;
-    let client = authority.signs("client", "DNS:client");
-    let key = authority.workshop.path().join("encrypted.key");
-    let encrypted = std::process::Command::new("openssl")
-        .args(["pkcs8", "-topk8", "-passout", "pass:secret", "-in"])
-        .arg(&client.key)
-        .arg("-out")
-        .arg(&key)
-        .status();
-    assert!(encrypted.expect("openssl runs").success());
-    let more = json!({"cert": client.cert, "key": key, "key_password": "secret"});
-    let (kind, said) = refusal(&section(&servers, &authority.files.cert, more)).await;
+async fn an_encrypted_key_lets_in_with_its_password() {
+    let Some(authority) = Authority::make("an_encrypted_key_lets_in_with_its_password") else { return };
+    let servers = authority.server("DNS:localhost", true).await;
+    let client = authority.signs("client", "DNS:client").encrypted("secret");
+    let with =
+        |password| section(&servers, &authority.files.cert, json!({"cert": client.cert, "key": client.key, "key_password": password}));
+    lets_in(&with("secret")).await;
+    let (kind, said) = refusal(&with("another")).await;
     assert_eq!(kind, ErrorKind::Misconfigured);
-    assert!(said.contains("encrypted") && said.contains("openssl pkey"), "{said}");
+    assert!(said.contains("cannot be decrypted"), "{said}");
 }
 
 #[tokio::test]

@@ -214,15 +214,13 @@ impl LocalPostgres {
         conninfo.set("port", addresses.port.to_string());
         conninfo.set("dbname", &settings.postgresql.database);
         conninfo.add_credentials(&settings.postgresql.authentication.superuser);
-        // In a password file `localhost` stands for the default socket too.
-        let entry = if addresses.sql.is_empty() { conninfo.clone().with("host", "localhost") } else { conninfo.clone() };
-        let passfile = self.write_passfile(&entry).await;
+        let handover = self.hand_over(conninfo, self.major().await.unwrap_or_default()).await;
         let program = Program::new(&command.program)
             .args(&command.arguments)
-            .arg(conninfo.without("password").format(self.major().await.unwrap_or_default()))
+            .arg(&handover.connstring)
             .env("PGOPTIONS", "-c synchronous_commit=local -c statement_timeout=0")
             .loud();
-        let program = self.for_libpq(program, passfile.as_deref());
+        let program = handover.give_to(program);
         let shown = as_configured(command);
         match program.run(cancel, None).await {
             Ok(done) if done.success() => Ok(()),

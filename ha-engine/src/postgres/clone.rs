@@ -1,6 +1,5 @@
 //! Making the data directory a copy of another node.
 
-use std::path::PathBuf;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -10,6 +9,7 @@ use futures::future::{Either, select};
 use serde_json::Value;
 
 use super::conninfo::ConnInfo;
+use super::handover::Handover;
 use super::options::{self, MethodContext};
 use super::runner::Program;
 use super::walsender::{Readiness, knock};
@@ -34,8 +34,7 @@ const PATIENCE: Duration = Duration::from_secs(60 * 60);
 
 /// What every method works with.
 struct Source {
-    connstring: String,
-    passfile: Option<PathBuf>,
+    handover: Handover,
     fast_checkpoint: bool,
 }
 
@@ -59,11 +58,10 @@ impl LocalPostgres {
             .map(|node| ConnInfo::for_upstream(node, &settings.postgresql.authentication.replication, &settings.postgresql.database));
         let prepared = match conninfo {
             Some(conninfo) => Source {
-                passfile: self.write_passfile(&conninfo).await,
-                connstring: conninfo.without("password").format(self.known_version().await.unwrap_or_default()),
+                handover: self.hand_over(conninfo, self.known_version().await.unwrap_or_default()).await,
                 fast_checkpoint: source.fast_checkpoint,
             },
-            None => Source { connstring: String::new(), passfile: None, fast_checkpoint: false },
+            None => Source { handover: Handover::default(), fast_checkpoint: false },
         };
         let mut copied = false;
         for method in &source.methods {
@@ -138,7 +136,7 @@ impl LocalPostgres {
         let mut program = Program::new(self.program("pg_basebackup"))
             .arg(format!("--pgdata={}", shown(&self.data_dir())))
             .args(["-X", "stream"])
-            .arg(format!("--dbname={}", source.connstring))
+            .arg(format!("--dbname={}", source.handover.connstring))
             .arg(format!("--label={}", data_dir::LABEL))
             .args(&options.arguments)
             .patience(PATIENCE)
@@ -148,7 +146,7 @@ impl LocalPostgres {
         if source.fast_checkpoint && !options.arguments.iter().any(|option| option.starts_with("--checkpoint")) {
             program = program.arg("--checkpoint=fast");
         }
-        program = self.for_libpq(program, source.passfile.as_deref());
+        program = source.handover.give_to(program);
         if cancel.is_cancelled() {
             return false;
         }
@@ -212,10 +210,9 @@ impl LocalPostgres {
         }
         let settings = self.settings();
         let data_dir = shown(&settings.postgresql.data_dir);
-        let context = MethodContext { scope: &settings.scope, data_dir: &data_dir, connstring: &source.connstring };
+        let context = MethodContext { scope: &settings.scope, data_dir: &data_dir, connstring: &source.handover.connstring };
         let arguments = options::replica_method(method.command, method.parameters, method.no_params, context);
-        let program =
-            self.for_libpq(Program::new(&method.command.program).args(arguments).patience(PATIENCE).loud(), source.passfile.as_deref());
+        let program = source.handover.give_to(Program::new(&method.command.program).args(arguments).patience(PATIENCE).loud());
         match program.run(cancel, None).await {
             Ok(done) if done.success() => {
                 tracing::info!("replica has been created using {}", method.name);

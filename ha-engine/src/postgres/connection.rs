@@ -11,11 +11,13 @@ use std::time::Duration;
 use dcs_core::{Deadline, chain};
 use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
-use tokio_postgres::config::SslMode;
+use tokio_postgres::config::{ChannelBinding, SslMode};
 use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage, SimpleQueryRow};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-use super::tls::{self, Attempt};
+use super::blocking;
+use super::conninfo::password_of;
+use super::tls::{self, Attempt, TlsError};
 use crate::settings::{Credentials, Secret};
 
 /// Bound of one attempt to connect.
@@ -70,7 +72,7 @@ impl Target {
             user: credentials.username.clone(),
             password: credentials.password.clone(),
             dbname: dbname.to_owned(),
-            tls: credentials.options.clone(),
+            tls: tls::with_environment(&credentials.options),
             writable: false,
         }
     }
@@ -103,14 +105,56 @@ impl Target {
             .collect()
     }
 
-    /// The password that is used: configured, or libpq's environment variable.
-    pub(super) fn password_text(&self) -> Option<String> {
-        self.password
-            .as_ref()
-            .map(|password| password.expose().to_owned())
-            .or_else(|| std::env::var("PGPASSWORD").ok())
-            .filter(|password| !password.is_empty())
+    /// The ways to try, in order, with what the files of keys and passwords say now.
+    ///
+    /// # Errors
+    ///
+    /// TLS cannot be set up as configured.
+    pub(super) async fn ways(&self) -> Result<Vec<Way>, TlsError> {
+        let target = self.clone();
+        blocking(move || {
+            let mut ways = Vec::new();
+            for place in target.places() {
+                let (attempts, password) = match &place {
+                    Place::Host(host) => (tls::attempts(&target.tls)?, target.password_at(host)),
+                    Place::Socket(directory) => {
+                        (vec![Attempt::Plain], target.password_at(&directory.to_string_lossy()).or_else(|| target.password_at("localhost")))
+                    }
+                };
+                ways.extend(attempts.into_iter().map(|attempt| Way { place: place.clone(), attempt, password: password.clone() }));
+            }
+            Ok(ways)
+        })
+        .await
     }
+
+    /// The password as libpq finds it: configured, in its variable, or in its file. Blocks.
+    fn password_at(&self, host: &str) -> Option<Secret> {
+        let set = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
+        let in_the_file = || {
+            let file = set("PGPASSFILE").map(PathBuf::from).or_else(|| Some(PathBuf::from(set("HOME")?).join(".pgpass")))?;
+            password_of(&std::fs::read_to_string(file).ok()?, [host, &self.port.to_string(), &self.dbname, &self.user_name()])
+        };
+        let configured = self.password.clone().filter(|password| !password.expose().is_empty());
+        configured.or_else(|| set("PGPASSWORD").or_else(in_the_file).map(Secret::new))
+    }
+
+    /// libpq's `channel_binding`.
+    pub(super) fn channel_binding(&self) -> ChannelBinding {
+        match self.tls.get("channel_binding").map(String::as_str) {
+            Some("require") => ChannelBinding::Require,
+            Some("disable") => ChannelBinding::Disable,
+            _ => ChannelBinding::Prefer,
+        }
+    }
+}
+
+/// One way into a server.
+#[derive(Debug)]
+pub(super) struct Way {
+    pub(super) place: Place,
+    pub(super) attempt: Attempt,
+    pub(super) password: Option<Secret>,
 }
 
 impl fmt::Display for Target {
@@ -220,41 +264,39 @@ impl Connection {
     /// [`SqlError::Connect`] or [`SqlError::Late`].
     pub(super) async fn open(target: &Target, application_name: &str, options: &str, deadline: Deadline) -> Result<Self, SqlError> {
         let failed = |reason: String, code| SqlError::Connect { target: target.to_string(), reason, code };
-        let attempts = tls::attempts(&target.tls).map_err(|error| failed(error.to_string(), None))?;
+        let ways = deadline.bound("keys and passwords", target.ways()).await.map_err(|_| SqlError::Late)?;
+        let ways = ways.map_err(|error| failed(error.to_string(), None))?;
         let mut last = failed("no host is configured".to_owned(), None);
-        for place in target.places() {
-            let plain_only = [Attempt::Plain];
-            let attempts = if matches!(place, Place::Socket(_)) { &plain_only[..] } else { &attempts[..] };
-            for attempt in attempts {
-                let limit = deadline.at_most(CONNECT_TIMEOUT);
-                let mut config = Config::new();
-                config
-                    .user(target.user_name())
-                    .dbname(&target.dbname)
-                    .application_name(application_name)
-                    .options(options)
-                    .port(target.port)
-                    .keepalives_idle(SILENCE)
-                    .keepalives_interval(PROBES.1)
-                    .keepalives_retries(PROBES.0);
-                if let Some(password) = target.password_text() {
-                    config.password(password);
+        for Way { place, attempt, password } in &ways {
+            let limit = deadline.at_most(CONNECT_TIMEOUT);
+            let mut config = Config::new();
+            config
+                .user(target.user_name())
+                .dbname(&target.dbname)
+                .application_name(application_name)
+                .options(options)
+                .port(target.port)
+                .channel_binding(target.channel_binding())
+                .keepalives_idle(SILENCE)
+                .keepalives_interval(PROBES.1)
+                .keepalives_retries(PROBES.0);
+            if let Some(password) = password {
+                config.password(password.expose());
+            }
+            if target.writable {
+                config.target_session_attrs(tokio_postgres::config::TargetSessionAttrs::ReadWrite);
+            }
+            match place {
+                Place::Host(host) => config.host(host),
+                Place::Socket(directory) => config.host_path(directory),
+            };
+            match limit.bound("a connection to PostgreSQL", Self::attempt(config, attempt, &target.tls)).await {
+                Ok(Ok(connection)) => return Ok(connection),
+                Ok(Err(error)) => {
+                    last = failed(chain(&error), error.code().map(|code| code.code().to_owned()));
                 }
-                if target.writable {
-                    config.target_session_attrs(tokio_postgres::config::TargetSessionAttrs::ReadWrite);
-                }
-                match &place {
-                    Place::Host(host) => config.host(host),
-                    Place::Socket(directory) => config.host_path(directory),
-                };
-                match limit.bound("a connection to PostgreSQL", Self::attempt(config, attempt, &target.tls)).await {
-                    Ok(Ok(connection)) => return Ok(connection),
-                    Ok(Err(error)) => {
-                        last = failed(chain(&error), error.code().map(|code| code.code().to_owned()));
-                    }
-                    Err(_) if deadline.has_passed() => return Err(SqlError::Late),
-                    Err(late) => last = failed(late.to_string(), None),
-                }
+                Err(_) if deadline.has_passed() => return Err(SqlError::Late),
+                Err(late) => last = failed(late.to_string(), None),
             }
         }
         Err(last)
@@ -270,7 +312,7 @@ impl Connection {
             }
             Attempt::Tls { config: tls, required } => {
                 config.ssl_mode(if *required { SslMode::Require } else { SslMode::Prefer });
-                if options.get("sslnegotiation").is_some_and(|negotiation| negotiation == "direct") {
+                if tls::says(options, "sslnegotiation", "direct") {
                     config.ssl_negotiation(tokio_postgres::config::SslNegotiation::Direct);
                 }
                 let tls = MakeRustlsConnect::new((**tls).clone());

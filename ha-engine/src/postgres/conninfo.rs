@@ -172,19 +172,6 @@ impl fmt::Debug for ConnInfo {
     }
 }
 
-/// A connection string, or an argument that has one in it, as it may be shown: the password file has no place for that of a client's key.
-pub(super) fn presentable(text: &str) -> String {
-    const SECRET: &str = "sslpassword=";
-    let Some((before, value)) = text.split_once(SECRET) else { return text.to_owned() };
-    let mut escaped = false;
-    let end = value.find(|character: char| {
-        let ends = character.is_ascii_whitespace() && !escaped;
-        escaped = character == '\\' && !escaped;
-        ends
-    });
-    format!("{before}{SECRET}***{}", &value[end.unwrap_or(value.len())..])
-}
-
 /// A value in a connection string.
 fn escape(value: &str) -> String {
     if value.is_empty() {

@@ -13,18 +13,6 @@ use crate::ports::OperationFailed;
 const OLDEST: &str = "000000010000000000000001";
 
 impl LocalPostgres {
-    /// `program` with what libpq looks for in the environment.
-    pub(super) fn for_libpq(&self, program: Program, passfile: Option<&Path>) -> Program {
-        let program = match passfile {
-            Some(path) => program.env("PGPASSFILE", path),
-            None => program,
-        };
-        match &self.settings().postgresql.krbsrvname {
-            Some(service) => program.env("PGKRBSRVNAME", service),
-            None => program,
-        }
-    }
-
     /// A server parameter as the server would have it if it were started; for servers that are down.
     pub(super) async fn configured_value(&self, name: &str) -> Option<String> {
         let mut config_file = std::ffi::OsString::from("--config-file=");

@@ -2,27 +2,13 @@
 //!
 //! Where to log in as whom is found as libpq finds it: what is given, then its environment variables, then its password file.
 
-use std::collections::BTreeMap;
-use std::path::PathBuf;
-
 use dcs_core::{Deadline, chain};
 use tokio_postgres::SimpleQueryMessage;
 use tokio_postgres::types::Type;
 
 use super::connection::{Connection, SqlError, Target};
-use super::conninfo::password_of;
 use crate::endpoint::ConnUrl;
-use crate::settings::Secret;
-
-/// libpq's variables for TLS, and the keywords that they stand for.
-const TLS_VARIABLES: [(&str, &str); 6] = [
-    ("PGSSLMODE", "sslmode"),
-    ("PGSSLROOTCERT", "sslrootcert"),
-    ("PGSSLCERT", "sslcert"),
-    ("PGSSLKEY", "sslkey"),
-    ("PGSSLCRL", "sslcrl"),
-    ("PGSSLNEGOTIATION", "sslnegotiation"),
-];
+use crate::settings::{Credentials, Secret};
 
 /// Who asks, and in which database; what is absent is found in the environment.
 #[derive(Clone, Debug, Default)]
@@ -105,19 +91,10 @@ impl Inquiry {
     ///
     /// Nobody answers there before the deadline, or the login is refused.
     pub async fn open(address: &ConnUrl, login: &Login, deadline: Deadline) -> Result<Self, Refusal> {
-        let set = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
-        let tls: BTreeMap<String, String> =
-            TLS_VARIABLES.iter().filter_map(|(name, keyword)| Some(((*keyword).to_owned(), set(name)?))).collect();
-        let hosts = address.host.split(',').map(str::to_owned).collect();
-        let mut target = Target { hosts, port: address.port, user: login.user.clone(), tls, ..Target::default() };
-        target.dbname = login.dbname.clone().or_else(|| set("PGDATABASE")).unwrap_or_else(|| target.user_name());
-        target.password = login.password.clone();
-        if target.password_text().is_none() {
-            let file = set("PGPASSFILE").map(PathBuf::from).or_else(|| Some(PathBuf::from(set("HOME")?).join(".pgpass")));
-            let text = file.and_then(|file| std::fs::read_to_string(file).ok()).unwrap_or_default();
-            let port = address.port.to_string();
-            target.password = password_of(&text, [&address.host, &port, &target.dbname, &target.user_name()]).map(Secret::new);
-        }
+        let credentials = Credentials { username: login.user.clone(), password: login.password.clone(), ..Credentials::default() };
+        let mut target = Target::new(&address.host, address.port, &credentials, "");
+        let usual = || std::env::var("PGDATABASE").ok().filter(|name| !name.is_empty());
+        target.dbname = login.dbname.clone().or_else(usual).unwrap_or_else(|| target.user_name());
         Ok(Self(Connection::open(&target, "Patroni ctl", "", deadline).await?))
     }
 

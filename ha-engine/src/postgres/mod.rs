@@ -22,6 +22,7 @@ mod copied;
 mod divergence;
 mod external;
 mod follow;
+mod handover;
 pub mod inquiry;
 pub mod lease_guard;
 mod namesake;

@@ -155,14 +155,28 @@ pub(super) fn is_alive(stat: &Stat) -> bool {
 
 /// The agent's own configuration variables, passwords among them, which no program that it calls may see.
 pub(super) fn configuration_variables() -> Vec<std::ffi::OsString> {
-    std::env::vars_os().map(|(name, _)| name).filter(|name| name.to_string_lossy().starts_with("PATRONI_")).collect()
+    std::env::vars_os().map(|(name, _)| name).filter(|name| is_configuration(&name.to_string_lossy())).collect()
+}
+
+/// Operators have variables of their own with the same beginning, for their scripts.
+fn is_configuration(variable: &str) -> bool {
+    const SECTIONS: &str = "CITUS CONFIGURATION CONSUL CTL ETCD ETCD3 EXHIBITOR KUBERNETES LOG LOGFORMAT LOGLEVEL NAME NAMESPACE POSTGRESQL RAFT \
+                            REPLICATION RESTAPI REWIND SCOPE SUPERUSER THREAD ZOOKEEPER";
+    let Some(name) = variable.strip_prefix("PATRONI_") else { return false };
+    name.ends_with("PASSWORD") || SECTIONS.split(' ').any(|section| name.split('_').next() == Some(section))
 }
 
 #[cfg(test)]
 mod tests {
     use std::path::{Path, PathBuf};
 
-    use super::{Stat, is_alive, is_call_for, title};
+    use super::{Stat, is_alive, is_call_for, is_configuration, title};
+
+    #[test]
+    fn scripts_keep_the_variables_that_are_the_operators_own() {
+        assert!(["PATRONI_CONFIGURATION", "PATRONI_CONSUL_TOKEN", "PATRONI_admin_PASSWORD"].into_iter().all(is_configuration));
+        assert!(!["PATRONI_VIP", "PATRONI_LOGIN_HOST", "PGPASSWORD"].into_iter().any(is_configuration));
+    }
 
     #[test]
     fn names_with_blanks_and_parentheses_do_not_shift_the_fields() {

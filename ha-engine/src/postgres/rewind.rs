@@ -6,7 +6,6 @@ use dcs_core::Deadline;
 use dcs_core::model::{HistoryLine, Lsn, Timeline};
 
 use super::connection::{Connection, PATIENT_OPTIONS, SHORT_OPTIONS};
-use super::conninfo::presentable;
 use super::control::{ClusterState, ReadError};
 use super::external::missing_segment;
 use super::runner::{Finished, Program, RunError};
@@ -234,9 +233,8 @@ impl LocalPostgres {
         let major = self.major().await.unwrap_or_default();
         let conninfo = super::conninfo::ConnInfo::for_upstream(source, settings.authentication.rewind(), &settings.database)
             .with("target_session_attrs", "read-write");
-        let passfile = self.write_passfile(&conninfo).await;
-        let dsn = conninfo.without("password").format(major);
-        tracing::info!("running pg_rewind from {}", presentable(&dsn));
+        let handover = self.hand_over(conninfo, major).await;
+        tracing::info!("running pg_rewind from {}", handover.connstring);
 
         let restore_command = self.configured_value("restore_command").await.filter(|command| !command.is_empty());
         // Before 15 it looked for the configuration in the data directory only.
@@ -252,11 +250,11 @@ impl LocalPostgres {
         let program = program
             .arg("-D")
             .arg(&settings.data_dir)
-            .args(["--source-server", &dsn])
+            .args(["--source-server", &handover.connstring])
             .in_english()
             .patience(PATIENCE)
             .env("PGOPTIONS", "-c statement_timeout=0");
-        let program = self.for_libpq(program, passfile.as_deref()).outliving();
+        let program = handover.give_to(program).outliving();
         if cancel.is_cancelled() {
             return Attempt::Cancelled;
         }

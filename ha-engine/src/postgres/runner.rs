@@ -18,7 +18,6 @@ use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader};
 use tokio::process::{Child, Command};
 use tokio::task::JoinHandle;
 
-use super::conninfo::presentable;
 use super::processes;
 use crate::cancel::Cancel;
 
@@ -231,7 +230,7 @@ impl fmt::Display for Program {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.program.to_string_lossy())?;
         for argument in &self.arguments {
-            write!(f, " {}", presentable(&argument.to_string_lossy()))?;
+            write!(f, " {}", argument.to_string_lossy())?;
         }
         Ok(())
     }

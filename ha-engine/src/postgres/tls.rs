@@ -62,13 +62,45 @@ impl Mode {
     }
 }
 
-/// The ways to try for libpq's `options`, in order.
+/// libpq's variables, and the keywords that they stand for.
+const VARIABLES: [(&str, &str); 9] = [
+    ("PGSSLMODE", "sslmode"),
+    ("PGSSLROOTCERT", "sslrootcert"),
+    ("PGSSLCERT", "sslcert"),
+    ("PGSSLKEY", "sslkey"),
+    ("PGSSLCRL", "sslcrl"),
+    ("PGSSLCRLDIR", "sslcrldir"),
+    ("PGSSLNEGOTIATION", "sslnegotiation"),
+    ("PGCHANNELBINDING", "channel_binding"),
+    ("PGGSSENCMODE", "gssencmode"),
+];
+
+/// `options`, and what libpq's variables say of those that are absent.
+pub(super) fn with_environment(options: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+    let set = VARIABLES.iter().filter_map(|(name, keyword)| Some(((*keyword).to_owned(), std::env::var(name).ok()?)));
+    set.filter(|(_, value)| !value.is_empty()).chain(options.clone()).collect()
+}
+
+/// Whether `keyword` has this `value`.
+pub(super) fn says(options: &BTreeMap<String, String>, keyword: &str, value: &str) -> bool {
+    options.get(keyword).is_some_and(|said| said == value)
+}
+
+/// The ways to try for libpq's `options`, in order. Blocks.
 ///
 /// # Errors
 ///
-/// A file that is configured cannot be read.
+/// A file that is configured cannot be read, or a protection is demanded that cannot be had.
 pub(super) fn attempts(options: &BTreeMap<String, String>) -> Result<Vec<Attempt>, TlsError> {
-    let mode = Mode::parse(options.get("sslmode").map(String::as_str))?;
+    if says(options, "gssencmode", "require") {
+        return Err(TlsError("`gssencmode` is `require`, and the agent does not speak GSSAPI: use `sslmode` instead".to_owned()));
+    }
+    let trusts_the_system = says(options, "sslrootcert", "system");
+    let mode = Mode::parse(options.get("sslmode").map(String::as_str).or(trusts_the_system.then_some("verify-full")))?;
+    // Anybody can get a certificate for some name from those authorities.
+    if trusts_the_system && mode != Mode::VerifyFull {
+        return Err(TlsError("with `sslrootcert: system`, `sslmode` must be `verify-full`".to_owned()));
+    }
     let tls = |required| client_config(mode, options).map(|config| Attempt::Tls { config: Arc::new(config), required });
     Ok(match mode {
         Mode::Disable => vec![Attempt::Plain],
@@ -87,14 +119,29 @@ fn file(options: &BTreeMap<String, String>, key: &str, default: &str) -> (Option
     (path.filter(|path| path.is_file()), false)
 }
 
+/// `sslcrl`, and those files of `sslcrldir` that `openssl rehash` has named as revocation lists: `HASH.r0` and so on.
+fn revocation_lists(options: &BTreeMap<String, String>) -> Result<Vec<PathBuf>, TlsError> {
+    let mut lists = Vec::from_iter(file(options, "sslcrl", "root.crl").0);
+    let Some(directory) = options.get("sslcrldir").filter(|directory| !directory.is_empty()) else { return Ok(lists) };
+    let unreadable = |error| TlsError(format!("cannot read `sslcrldir`, `{directory}`: {error}"));
+    for entry in std::fs::read_dir(directory).map_err(unreadable)? {
+        let path = entry.map_err(unreadable)?.path();
+        if path.extension().and_then(|extension| extension.to_str()?.strip_prefix('r')?.parse::<u32>().ok()).is_some() {
+            lists.push(path);
+        }
+    }
+    Ok(lists)
+}
+
 fn client_config(mode: Mode, options: &BTreeMap<String, String>) -> Result<ClientConfig, TlsError> {
     let verifying = matches!(mode, Mode::VerifyCa | Mode::VerifyFull);
     let (root_file, _) = file(options, "sslrootcert", "root.crt");
     let mut tls = match root_file {
+        _ if says(options, "sslrootcert", "system") => ClientTls { crls: revocation_lists(options)?, ..ClientTls::default() },
         // libpq does the same: a root certificate file turns `require` into `verify-ca`.
         Some(ca) if verifying || mode == Mode::Require => {
             let verify = if mode == Mode::VerifyFull { Verify::Full } else { Verify::Chain };
-            ClientTls { ca: Some(ca), crl: file(options, "sslcrl", "root.crl").0, verify, ..ClientTls::default() }
+            ClientTls { ca: Some(ca), crls: revocation_lists(options)?, verify, ..ClientTls::default() }
         }
         // The shared helper would go on with the operating system's certificates; libpq wants to be told.
         None if verifying => {
@@ -109,6 +156,7 @@ fn client_config(mode: Mode, options: &BTreeMap<String, String>) -> Result<Clien
         (Some(certificate), Some(key)) => {
             tls.cert = Some(certificate);
             tls.key = Some(key);
+            tls.key_password = options.get("sslpassword").cloned();
         }
         (Some(path), None) if configured => {
             return Err(TlsError(format!("`{}`: there is no `sslkey` for it", path.display())));
@@ -124,7 +172,7 @@ fn client_config(mode: Mode, options: &BTreeMap<String, String>) -> Result<Clien
 mod tests {
     use std::collections::BTreeMap;
 
-    use super::{Attempt, attempts};
+    use super::{Attempt, attempts, revocation_lists};
 
     fn options(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
         pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
@@ -154,6 +202,24 @@ mod tests {
         let error = with_root("require").expect_err("there is no such file");
         assert!(error.to_string().contains("/nonexistent/root.crt"), "{error}");
         assert!(with_root("prefer").is_ok());
+    }
+
+    #[test]
+    fn revocation_lists_are_the_file_and_those_of_the_directory() {
+        let directory = tempfile::tempdir().expect("a directory");
+        for name in ["5a3f0ff8.r0", "5a3f0ff8.0", "README"] {
+            std::fs::write(directory.path().join(name), "").expect("a file");
+        }
+        let both = options(&[("sslcrl", "/one.crl"), ("sslcrldir", &directory.path().to_string_lossy())]);
+        assert_eq!(revocation_lists(&both).expect("it is there"), ["/one.crl".into(), directory.path().join("5a3f0ff8.r0")]);
+    }
+
+    #[test]
+    fn a_protection_that_is_demanded_is_never_left_out() {
+        assert!(attempts(&options(&[("gssencmode", "require")])).is_err());
+        let system = attempts(&options(&[("sslrootcert", "system")])).expect("it is no file");
+        assert!(matches!(system.as_slice(), [Attempt::Tls { required: true, .. }]));
+        assert!(attempts(&options(&[("sslrootcert", "system"), ("sslmode", "require")])).is_err());
     }
 
     #[test]

@@ -15,9 +15,11 @@ use postgres_protocol::message::backend::Message;
 use postgres_protocol::message::frontend;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
+use tokio_postgres::config::ChannelBinding;
 
-use super::connection::{CONNECT_TIMEOUT, Place, Target};
+use super::connection::{CONNECT_TIMEOUT, Place, Target, Way};
 use super::tls::{self, Attempt};
+use crate::settings::Secret;
 
 /// The server is starting up, shutting down or recovering.
 const CANNOT_CONNECT_NOW: &str = "57P03";
@@ -79,26 +81,25 @@ impl Walsender {
     pub(super) async fn open(target: &Target, deadline: Deadline) -> Result<Self, WalsenderError> {
         let name = target.to_string();
         let io = |source| WalsenderError::Io { target: name.clone(), source };
-        let attempts = tls::attempts(&target.tls).map_err(|error| io(io::Error::other(error.to_string())))?;
+        // So the password file calls the database of such a connection.
+        let replication = Target { dbname: "replication".to_owned(), ..target.clone() };
+        let ways = deadline.bound("keys and passwords", replication.ways()).await.map_err(|_| WalsenderError::Late(name.clone()))?;
+        let ways = ways.map_err(|error| io(io::Error::other(error.to_string())))?;
         let mut last = io(io::Error::other("no host is configured"));
-        for place in target.places() {
-            let plain_only = [Attempt::Plain];
-            let attempts = if matches!(place, Place::Socket(_)) { &plain_only[..] } else { &attempts[..] };
-            for attempt in attempts {
-                let limit = deadline.at_most(CONNECT_TIMEOUT);
-                let opening = async {
-                    let mut wire = Wire::open(&place, target.port, Some(attempt)).await?;
-                    wire.log_in(target).await?;
-                    if target.writable && wire.is_read_only().await? {
-                        return Err(Trouble::unexpected("the server does not allow writes"));
-                    }
-                    Ok::<_, Trouble>(wire)
-                };
-                match limit.bound("a replication connection", opening).await {
-                    Ok(Ok(wire)) => return Ok(Self { wire, target: name }),
-                    Ok(Err(trouble)) => last = trouble.about(&name),
-                    Err(_) => last = WalsenderError::Late(name.clone()),
+        for Way { place, attempt, password } in &ways {
+            let limit = deadline.at_most(CONNECT_TIMEOUT);
+            let opening = async {
+                let mut wire = Wire::open(place, target, attempt).await?;
+                wire.log_in(target, password.as_ref()).await?;
+                if target.writable && wire.is_read_only().await? {
+                    return Err(Trouble::unexpected("the server does not allow writes"));
                 }
+                Ok::<_, Trouble>(wire)
+            };
+            match limit.bound("a replication connection", opening).await {
+                Ok(Ok(wire)) => return Ok(Self { wire, target: name }),
+                Ok(Err(trouble)) => last = trouble.about(&name),
+                Err(_) => last = WalsenderError::Late(name.clone()),
             }
         }
         Err(last)
@@ -158,7 +159,7 @@ pub(super) async fn knock(target: &Target, deadline: Deadline) -> Readiness {
     let mut readiness = Readiness::Silent;
     for place in target.places() {
         let knocking = async {
-            let mut wire = Wire::open(&place, target.port, None).await?;
+            let mut wire = Wire::open(&place, target, &Attempt::Plain).await?;
             wire.say_hello(&[("user", &target.user_name()), ("database", &target.dbname)]).await?;
             wire.read().await
         };
@@ -207,45 +208,35 @@ impl Trouble {
 struct Wire {
     stream: Box<dyn Stream>,
     input: BytesMut,
+    /// What a login can be bound to, with TLS.
+    end_point: Option<Vec<u8>>,
 }
 
 impl Wire {
-    async fn open(place: &Place, port: u16, attempt: Option<&Attempt>) -> Result<Self, Trouble> {
-        let stream: Box<dyn Stream> = match place {
-            Place::Socket(directory) => Box::new(UnixStream::connect(socket(directory, port)).await?),
-            Place::Host(host) => {
-                let stream = TcpStream::connect((host.as_str(), port)).await?;
-                stream.set_nodelay(true)?;
-                match attempt {
-                    None | Some(Attempt::Plain) => Box::new(stream),
-                    Some(Attempt::Tls { config, required }) => match Self::encrypt(stream, host, config, *required).await? {
-                        Ok(encrypted) => Box::new(encrypted),
-                        Err(plain) => Box::new(plain),
-                    },
-                }
-            }
+    async fn open(place: &Place, target: &Target, attempt: &Attempt) -> Result<Self, Trouble> {
+        let over = |stream: Box<dyn Stream>| Self { stream, input: BytesMut::with_capacity(4096), end_point: None };
+        let host = match place {
+            Place::Socket(directory) => return Ok(over(Box::new(UnixStream::connect(socket(directory, target.port)).await?))),
+            Place::Host(host) => host,
         };
-        Ok(Self { stream, input: BytesMut::with_capacity(4096) })
+        let mut stream = TcpStream::connect((host.as_str(), target.port)).await?;
+        stream.set_nodelay(true)?;
+        let Attempt::Tls { config, required } = attempt else { return Ok(over(Box::new(stream))) };
+        if !tls::says(&target.tls, "sslnegotiation", "direct") && !Self::offers_tls(&mut stream).await? {
+            return if *required { Err(Trouble::unexpected("the server does not support TLS")) } else { Ok(over(Box::new(stream))) };
+        }
+        let name = rustls_pki_types::ServerName::try_from(host.clone())
+            .map_err(|_| Trouble::unexpected("the host name cannot be used for TLS"))?;
+        let stream = tokio_rustls::TlsConnector::from(std::sync::Arc::clone(config)).connect(name, stream).await?;
+        let end_point = stream.get_ref().1.peer_certificates().and_then(|chain| dcs_core::tls::server_end_point(chain.first()?));
+        Ok(Self { end_point, ..over(Box::new(stream)) })
     }
 
-    /// The encrypted stream, or the stream as it was if the server has no TLS and it is not required.
-    async fn encrypt(
-        mut stream: TcpStream,
-        host: &str,
-        config: &std::sync::Arc<rustls::ClientConfig>,
-        required: bool,
-    ) -> Result<Result<tokio_rustls::client::TlsStream<TcpStream>, TcpStream>, Trouble> {
+    async fn offers_tls(stream: &mut TcpStream) -> io::Result<bool> {
         let mut hello = BytesMut::new();
         frontend::ssl_request(&mut hello);
         stream.write_all(&hello).await?;
-        let mut answer = [0];
-        stream.read_exact(&mut answer).await?;
-        if &answer != b"S" {
-            return if required { Err(Trouble::unexpected("the server does not support TLS")) } else { Ok(Err(stream)) };
-        }
-        let name = rustls_pki_types::ServerName::try_from(host.to_owned())
-            .map_err(|_| Trouble::unexpected("the host name cannot be used for TLS"))?;
-        Ok(Ok(tokio_rustls::TlsConnector::from(std::sync::Arc::clone(config)).connect(name, stream).await?))
+        Ok(stream.read_u8().await? == b'S')
     }
 
     async fn say_hello(&mut self, parameters: &[(&str, &str)]) -> Result<(), Trouble> {
@@ -292,11 +283,18 @@ impl Wire {
         rest.get(4..length)
     }
 
-    async fn log_in(&mut self, target: &Target) -> Result<(), Trouble> {
+    async fn log_in(&mut self, target: &Target, password: Option<&Secret>) -> Result<(), Trouble> {
         let user = target.user_name();
         self.say_hello(&[("user", &user), ("replication", "true"), ("application_name", "Patroni")]).await?;
         let password =
-            || target.password_text().ok_or_else(|| Trouble::unexpected("the server asks for a password, and none is configured"));
+            || password.map(Secret::expose).ok_or_else(|| Trouble::unexpected("the server asks for a password, and none is configured"));
+        if target.channel_binding() == ChannelBinding::Require {
+            // Whoever asks for anything else, or for nothing, may be somebody in between.
+            let (Message::AuthenticationSasl(_), Some(end_point)) = (self.read().await?, self.end_point.take()) else {
+                return Err(Trouble::unexpected("`channel_binding` is `require`, which needs TLS and `scram-sha-256` in pg_hba.conf"));
+            };
+            self.scram(password()?, sasl::SCRAM_SHA_256_PLUS, sasl::ChannelBinding::tls_server_end_point(end_point)).await?;
+        }
         loop {
             match self.read().await? {
                 Message::AuthenticationOk => {}
@@ -308,17 +306,17 @@ impl Wire {
                     let hash = md5_hash(user.as_bytes(), password()?.as_bytes(), body.salt());
                     self.say(|output| frontend::password_message(hash.as_bytes(), output)).await?;
                 }
-                Message::AuthenticationSasl(_) => self.scram(&password()?).await?,
+                // Every server that offers the variant with channel binding accepts this one too.
+                Message::AuthenticationSasl(_) => self.scram(password()?, sasl::SCRAM_SHA_256, sasl::ChannelBinding::unsupported()).await?,
                 Message::ReadyForQuery(_) => return Ok(()),
                 _ => return Err(Trouble::unexpected("an authentication method that is not supported")),
             }
         }
     }
 
-    /// SCRAM-SHA-256 without channel binding, which every server that offers the variant with it accepts too.
-    async fn scram(&mut self, password: &str) -> Result<(), Trouble> {
-        let mut scram = sasl::ScramSha256::new(password.as_bytes(), sasl::ChannelBinding::unsupported());
-        self.say(|output| frontend::sasl_initial_response(sasl::SCRAM_SHA_256, scram.message(), output)).await?;
+    async fn scram(&mut self, password: &str, mechanism: &str, binding: sasl::ChannelBinding) -> Result<(), Trouble> {
+        let mut scram = sasl::ScramSha256::new(password.as_bytes(), binding);
+        self.say(|output| frontend::sasl_initial_response(mechanism, scram.message(), output)).await?;
         let Message::AuthenticationSaslContinue(body) = self.read().await? else {
             return Err(Trouble::unexpected("SCRAM was not continued"));
         };

@@ -12,6 +12,20 @@ pub struct Files {
     pub key: PathBuf,
 }
 
+impl Files {
+    /// The same with a copy of the key that needs `password`.
+    ///
+    /// # Panics
+    ///
+    /// `openssl` does not do it.
+    #[must_use]
+    pub fn encrypted(self, password: &str) -> Self {
+        let key = self.key.with_extension("encrypted");
+        openssl(&[&["pkcs8", "-topk8", "-passout", &format!("pass:{password}"), "-in", text(&self.key), "-out", text(&key)]]);
+        Self { key, ..self }
+    }
+}
+
 /// A directory of certificates.
 #[derive(Debug)]
 pub struct Workshop(tempfile::TempDir);

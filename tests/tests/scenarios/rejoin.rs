@@ -19,10 +19,10 @@ on_every_store! {
 }
 
 /// Rows of the time in which nothing was replicated may be lost, and no others.
-const UNREPLICATED: Loss = Loss::UnreplicatedTail(Duration::from_secs(20));
+pub(crate) const UNREPLICATED: Loss = Loss::UnreplicatedTail(Duration::from_secs(20));
 
 /// Lets the leader acknowledge rows that nobody else gets, kills it, and returns it when it has a successor.
-async fn diverge(cluster: &Cluster) -> Result<&Node> {
+pub(crate) async fn diverge(cluster: &Cluster) -> Result<&Node> {
     let old = cluster.leader().await?;
     cluster.cut(old, Link::Peers)?;
     let replicated = cluster.history()?.count();

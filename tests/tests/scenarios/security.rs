@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
+use store_servers::certificates::Workshop;
 use tests::poll::{self, PATIENCE};
 use tests::postgres::SUPERUSER;
 use tests::settings::Times;
@@ -17,6 +18,8 @@ use tests::{Cluster, Loss, Node, StoreKind, process};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
+
+use crate::rejoin::{UNREPLICATED, diverge};
 
 on_every_store! {
     etcd_and_raft: [
@@ -29,6 +32,7 @@ const REPLICATION: &str = "pass-of-replication-7d1f";
 const REWIND: &str = "pass-of-rewind-7d1f";
 const API: &str = "pass-of-the-api-7d1f";
 const STORE: &str = "pass-of-the-store-7d1f";
+const KEY: &str = "pass-of-the-key-7d1f";
 /// `operator:` and the password of the API, as it is sent.
 const API_ENCODED: &str = "b3BlcmF0b3I6cGFzcy1vZi10aGUtYXBpLTdkMWY=";
 /// What the harness lets all nodes of the embedded store know.
@@ -150,6 +154,44 @@ async fn no_password_is_seen_by_anybody_who_may_not_know_it(store: StoreKind) ->
         }
     }
     cluster.finish(Loss::SUDDEN_DEATH).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_are_copied_and_rewound_with_an_encrypted_key_whose_password_is_no_argument() -> Result<()> {
+    let workshop = Workshop::open().context("there is no `openssl`")?;
+    let server = workshop.self_signed("server", "DNS:localhost");
+    let client = workshop.signed_by(&server, "client", "DNS:client", "1").encrypted(KEY);
+    let user =
+        json!({"sslmode": "require", "sslcert": client.cert, "sslkey": client.key, "sslpassword": KEY, "channel_binding": "require"});
+    let local = json!({"postgresql": {
+        "authentication": {"replication": user, "rewind": user},
+        "parameters": {"ssl": "on", "ssl_cert_file": server.cert, "ssl_key_file": server.key, "ssl_ca_file": server.cert},
+        "pg_hba": [
+            "host all postgres 127.0.0.0/8 scram-sha-256",
+            "hostssl all,replication all 127.0.0.0/8 scram-sha-256 clientcert=verify-ca",
+        ],
+    }});
+    let mut cluster = Cluster::builder().with_links().local(&local).assemble().await?;
+    for path in [workshop.path(), &server.key, &client.key] {
+        cluster.sandbox().account().own(path)?;
+    }
+    let lines = CommandLines::watch(cluster.sandbox().directory().to_owned());
+    cluster.start_all()?;
+    cluster.eventually_settled().await?;
+    cluster.begin_checking().await?;
+    let old = diverge(&cluster).await?;
+    let born = old.data_born()?;
+
+    old.start()?;
+
+    cluster.eventually_returns(old).await?;
+    ensure!(old.data_born()? == born, "{} was copied anew instead of rewound", old.name);
+    let lines = lines.end().await?;
+    ensure!(lines.iter().any(|line| line.contains("sslkey=")), "no program with the key was seen among {lines:#?}");
+    ensure!(!lines.iter().any(|line| line.contains(KEY)), "{lines:#?}");
+    let log = old.read_log();
+    ensure!(!log.lines().any(|line| line.contains("pg_rewind") && line.contains(KEY)), "{log}");
+    cluster.finish(UNREPLICATED).await
 }
 
 /// Must hold: R1-5, R6-6

@@ -45,14 +45,6 @@ fn keywords_newer_than_the_server_are_left_out() {
 }
 
 #[test]
-fn the_password_of_a_key_is_not_shown() {
-    let text = conninfo(&[("host", "h"), ("sslpassword", "a b\\ 'c"), ("sslrootcert", "/ca")]).format(150_000);
-    assert_eq!(presentable(&format!("--dbname={text}")), "--dbname=host=h sslpassword=*** sslrootcert=/ca");
-    assert_eq!(presentable("sslpassword=x"), "sslpassword=***");
-    assert_eq!(presentable("host=h"), "host=h");
-}
-
-#[test]
 fn a_remote_upstream_is_taken_as_it_is_written() {
     let settings = testing::settings();
     let remote = Upstream { port: None, dbname: None, remote: true, ..upstream("a,b") };
