@@ -336,7 +336,7 @@ async fn supervise(service: Service, local: LocalConfig, log: Arc<Mutex<Log>>) -
     let signals = match Signals::listen() {
         Ok(signals) => signals,
         Err(error) => {
-            tracing::error!("signals cannot be handled on this system: {error}");
+            tracing::error!(critical = true, "signals cannot be handled on this system: {error}");
             return ExitCode::FAILURE;
         }
     };
@@ -353,7 +353,7 @@ async fn run_agent(local: LocalConfig, log: &Mutex<Log>, signals: Signals) -> Ex
         Ok(Some(agent)) => agent,
         Ok(None) => return ExitCode::SUCCESS,
         Err(error) => {
-            tracing::error!("{}", chain(&error));
+            tracing::error!(critical = true, "{}", chain(&error));
             return ExitCode::FAILURE;
         }
     };
@@ -399,7 +399,7 @@ async fn run_raft_controller(local: LocalConfig, log: &Mutex<Log>, mut signals: 
     let mut controller = match agent::raft_controller::RaftController::start(local).await {
         Ok(controller) => controller,
         Err(error) => {
-            tracing::error!("{}", chain(&error));
+            tracing::error!(critical = true, "{}", chain(&error));
             return ExitCode::FAILURE;
         }
     };

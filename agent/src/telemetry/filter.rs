@@ -23,13 +23,18 @@ impl Filter {
     /// nobody named are heard from `WARNING` on.
     pub(super) fn allows(&self, target: &str, level: Level) -> bool {
         let level = match level {
-            // What ends the process is an error too, so it passes wherever errors would.
+            // It may be what ends the process, which only its fields tell.
             Level::ERROR => LogLevel::Critical,
             Level::WARN => LogLevel::Warning,
             Level::INFO => LogLevel::Info,
             Level::DEBUG => LogLevel::Debug,
             Level::TRACE => return false,
         };
+        self.wants(target, level)
+    }
+
+    /// The same for a record whose level is known exactly.
+    pub(super) fn wants(&self, target: &str, level: LogLevel) -> bool {
         let component = names::component(target);
         let wanted = self.named(&component).or_else(|| self.named(&target.replace("::", ".")));
         level >= wanted.unwrap_or(if names::is_ours(&component) { self.level } else { self.level.max(LogLevel::Warning) })

@@ -37,6 +37,8 @@ enum Piece {
         left: bool,
         zero: bool,
         width: usize,
+        /// The most characters of a text.
+        precision: Option<usize>,
     },
 }
 
@@ -81,9 +83,9 @@ impl Formatter {
         for piece in pieces {
             match piece {
                 Piece::Text(text) => line.push_str(text),
-                Piece::Value { name, left, zero, width } => {
+                Piece::Value { name, left, zero, width, precision } => {
                     let value = self.value(name, record).map(|value| match value {
-                        Value::String(text) => text,
+                        Value::String(text) => text.chars().take(precision.unwrap_or(usize::MAX)).collect(),
                         other => other.to_string(),
                     });
                     let value = value.unwrap_or_default();
@@ -200,13 +202,19 @@ fn placeholder(text: &str) -> Option<(Piece, &str)> {
     let (flags, rest) = rest.split_at(flags);
     let digits = rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len());
     let (width, rest) = rest.split_at(digits);
-    let rest = match rest.strip_prefix('.') {
-        Some(precision) => precision.trim_start_matches(|c: char| c.is_ascii_digit()),
-        None => rest,
+    let (precision, rest) = match rest.strip_prefix('.') {
+        Some(rest) => rest.split_at(rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len())),
+        None => ("", rest),
     };
     let letter = rest.chars().next().filter(char::is_ascii_alphabetic)?;
     let width = width.parse().unwrap_or(0_usize).min(1000);
-    let piece = Piece::Value { name: name.to_owned(), left: flags.contains('-'), zero: flags.contains('0'), width };
+    let piece = Piece::Value {
+        name: name.to_owned(),
+        left: flags.contains('-'),
+        zero: flags.contains('0'),
+        width,
+        precision: precision.parse().ok(),
+    };
     Some((piece, &rest[letter.len_utf8()..]))
 }
 
@@ -236,6 +244,11 @@ mod tests {
     #[test]
     fn the_default_line_has_local_time_with_milliseconds() {
         assert_eq!(render(&plain(DEFAULT_FORMAT), &record()), "2025-01-02 03:04:05,067 INFO: no action. I am (n1), a secondary\n");
+    }
+
+    #[test]
+    fn a_precision_shortens_a_text() {
+        assert_eq!(render(&plain("%(levelname)-2.1s|"), &record()), "I |\n");
     }
 
     #[test]

@@ -334,7 +334,11 @@ impl<S: Subscriber> Layer<S> for LogLayer {
     }
 
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        self.shared.push(Record::of(event));
+        let record = Record::of(event);
+        let wanted = self.shared.filter().wants(event.metadata().target(), record.level);
+        if wanted {
+            self.shared.push(record);
+        }
     }
 }
 

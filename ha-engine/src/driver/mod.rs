@@ -283,7 +283,7 @@ impl Engine {
             self.cycle().await;
             self.timings.cycles.add(self.clock.now().saturating_since(self.cycle_started));
             if let Some(exit) = self.exit.take() {
-                tracing::error!("{}", exit.message);
+                tracing::error!(critical = true, "{}", exit.message);
                 self.leave(&exit).await;
                 return Ended::Fatal(exit.message);
             }

@@ -76,6 +76,15 @@ fn messages_fields_and_reasons_have_their_places() {
 }
 
 #[test]
+fn at_the_highest_level_only_what_ends_the_process_is_logged() {
+    let lines = logged(&plain(LogLevel::Critical), |_, _| {
+        error!("it failed");
+        error!(critical = true, "Can't start");
+    });
+    assert_eq!(lines, ["CRITICAL: Can't start"]);
+}
+
+#[test]
 fn levels_change_at_run_time() {
     let lines = logged(&plain(LogLevel::Error), |log, kept| {
         info!("before");
