@@ -9,7 +9,7 @@ use dcs_core::model::{Leader, Lsn, MemberRecord, Status};
 use dcs_core::{Acquisition, BootClock, Clock, Dcs, Deadline, Error, ErrorKind, KeyValueStore, Renewal, Timing};
 use dcs_etcd::Etcd;
 use futures::future::join_all;
-use serde_json::json;
+use serde_json::{Value, json};
 use store_servers::etcd::Options;
 
 use crate::saboteur::{Answer, Asked, Saboteur};
@@ -74,8 +74,12 @@ fn soon() -> Deadline {
 
 impl Member {
     async fn new(cluster: &Cluster, scope: &str) -> Self {
+        Self::with(cluster, scope, json!({"use_proxies": true})).await
+    }
+
+    async fn with(cluster: &Cluster, scope: &str, mut section: Value) -> Self {
         let saboteur = Saboteur::start(cluster.addresses()[0]).await;
-        let section = json!({"host": saboteur.host(), "use_proxies": true});
+        section["host"] = saboteur.host().into();
         let store = Arc::new(store_with(section.as_object().expect("it is one"), TIMING));
         let path = ClusterPath::new(None, scope);
         let dcs = KeyValueDcs::new(store.clone(), Arc::new(BootClock), path, "a".into(), TIMING);
@@ -158,6 +162,36 @@ async fn hard_case_5_no_error_in_a_leaders_cycle_is_taken_for_a_lost_lock_or_a_d
     let cluster = Cluster::start(&Options::default()).await;
     let answers = answers();
     join_all(answers.iter().enumerate().map(|(number, (code, message))| survives(&cluster, number, *code, message))).await;
+}
+
+/// A restarted leader goes on while one of the calls fails that come with a new connection, and then removes its cluster.
+async fn connects_and_removes(cluster: &Cluster, number: usize, code: i32, message: &str) {
+    let scope = format!("connecting-{number}");
+    let first = Member::new(cluster, &scope).await;
+    first.wins().await;
+    for method in ["Auth/Authenticate", "Cluster/MemberList"] {
+        let mut a = Member::with(cluster, &scope, json!({"username": "quorate", "password": "secret"})).await;
+        a.what = format!("{code} `{message}` from {method}");
+        a.saboteur.answer_next(method, Asked::Dropped, &Answer::grpc(code, message));
+        a.leads_a_cycle(&first.leader().await.expect("a leads"), 1).await;
+        let renewal = a.must(a.dcs.renew_leader(&a.leader().await.expect("a leads"), soon()).await);
+        assert!(matches!(renewal, Renewal::Renewed(_)), "{}: {renewal:?}", a.what);
+        assert!(a.saboteur.stop(), "{}: it was not called", a.what);
+    }
+    first.saboteur.answer_next("KV/DeleteRange", Asked::Dropped, &Answer::grpc(code, message));
+    let removed = first.dcs.delete_cluster(soon()).await;
+    assert!(first.saboteur.stop(), "it was not called");
+    assert_eq!(removed.is_ok(), first.leader().await.is_none(), "{code} `{message}`: {removed:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_error_of_a_new_connection_costs_the_lock_and_none_of_a_removal_is_hidden() {
+    if !can_run("no_error_of_a_new_connection_costs_the_lock_and_none_of_a_removal_is_hidden") {
+        return;
+    }
+    let cluster = Cluster::start(&Options::default()).await;
+    let answers = answers();
+    join_all(answers.iter().enumerate().map(|(number, (code, message))| connects_and_removes(&cluster, number, *code, message))).await;
 }
 
 /// Acquires and releases while `method` fails once.

@@ -14,6 +14,9 @@ use tests::{Cluster, Loss, Node, StoreKind, skip};
 /// Set together with `QUORATE_TEST_AGENT=patroni` it writes what Patroni makes of the file instead of comparing with it.
 const RECORD: &str = "QUORATE_TEST_RECORD";
 
+/// The settings that an agent has made. The others depend on the machine, and cannot be recorded.
+const OF_THE_AGENT: &str = "source = 'command line' OR sourcefile LIKE '%/postgresql.conf'";
+
 /// Settings of every kind, as they stand in files of several years.
 fn as_people_write_it() -> Value {
     json!({
@@ -41,18 +44,14 @@ fn as_people_write_it() -> Value {
     })
 }
 
-/// Everything that the agent has made of its file, without what is different every time.
-async fn made_of_it(cluster: &Cluster, node: &Node) -> Result<Value> {
+/// Everything that the agent has made of its file, without what is different every time. `settings` is a condition on `pg_settings`.
+pub(crate) async fn made_of_it(cluster: &Cluster, node: &Node, settings: &str) -> Result<Value> {
     let member = cluster.store.get(&cluster.key(&format!("members/{}", node.name))).await?.context("a member key")?;
     let read = |name: &str| fs::read_to_string(node.data_dir.join(name)).unwrap_or_default().lines().map(str::to_owned).collect::<Vec<_>>();
     let postmaster = read("postmaster.pid").first().cloned().unwrap_or_default();
     let arguments = fs::read_to_string(format!("/proc/{postmaster}/cmdline")).context("the arguments of the postmaster")?;
-    let settings = node
-        .ask(
-            "SELECT json_object_agg(name, current_setting(name) ORDER BY name) FROM pg_settings \
-             WHERE source = 'command line' OR sourcefile LIKE '%/postgresql.conf'",
-        )
-        .await?;
+    let settings =
+        node.ask(&format!("SELECT json_object_agg(name, current_setting(name) ORDER BY name) FROM pg_settings WHERE {settings}")).await?;
     let mut status = node.status().await?;
     if let Some(status) = status.as_object_mut() {
         // Only ours says which version of Quorate it is.
@@ -103,8 +102,14 @@ async fn made_of_it(cluster: &Cluster, node: &Node) -> Result<Value> {
     Ok(serde_json::from_str(&text)?)
 }
 
+/// What Patroni has made of a file, but for the words that differ on purpose: see docs/compatibility.md.
+pub(crate) fn in_our_words(theirs: &str) -> Result<Value> {
+    let theirs = theirs.replace("overwritten by Patroni", "overwritten by Quorate");
+    Ok(serde_json::from_str(&theirs.replace("= 'True'", "= 'on'").replace("=True", "=on").replace("= 'False'", "= 'off'"))?)
+}
+
 /// What is different, one line each.
-fn differences(path: &str, ours: &Value, theirs: &Value, found: &mut Vec<String>) {
+pub(crate) fn differences(path: &str, ours: &Value, theirs: &Value, found: &mut Vec<String>) {
     match (ours, theirs) {
         (Value::Object(mine), Value::Object(other)) => {
             let keys: std::collections::BTreeSet<&String> = mine.keys().chain(other.keys()).collect();
@@ -128,7 +133,7 @@ async fn a_server_is_set_up_as_patroni_sets_it_up_with_the_same_file() -> Result
     let node = cluster.leader().await?;
     // The member key follows the promotion.
     let seen = poll::until("the primary is published", PATIENCE, async || {
-        let seen = made_of_it(&cluster, node).await?;
+        let seen = made_of_it(&cluster, node, OF_THE_AGENT).await?;
         ensure!(seen["member"]["role"] == "primary" && seen["member"]["state"] == "running", "{}", seen["member"]);
         Ok(seen)
     })
@@ -140,14 +145,11 @@ async fn a_server_is_set_up_as_patroni_sets_it_up_with_the_same_file() -> Result
         fs::write(&path, format!("{seen:#}\n"))?;
         return cluster.finish(Loss::None).await;
     }
-    let theirs = fs::read_to_string(&path)?.replace("overwritten by Patroni", "overwritten by Quorate");
-    // YAML's booleans are words that PostgreSQL has, too; see docs/compatibility.md.
-    let theirs: Value =
-        serde_json::from_str(&theirs.replace("= 'True'", "= 'on'").replace("=True", "=on").replace("= 'False'", "= 'off'"))?;
+    let theirs = in_our_words(&fs::read_to_string(&path)?)?;
     // What changes after a promotion does not change at one moment.
     poll::until("everything is as with Patroni", PATIENCE, async || {
         let mut found = Vec::new();
-        differences("", &made_of_it(&cluster, node).await?, &theirs, &mut found);
+        differences("", &made_of_it(&cluster, node, OF_THE_AGENT).await?, &theirs, &mut found);
         ensure!(found.is_empty(), "{found:#?}");
         Ok(())
     })

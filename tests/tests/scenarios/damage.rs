@@ -16,7 +16,7 @@ on_every_store! {
     ]
 }
 
-/// Must hold: case 49, P11-3, H5
+/// Must hold: case 49, P11-3, H5, H7
 async fn a_data_directory_of_another_cluster_is_refused_and_left_as_it_is(store: StoreKind) -> Result<()> {
     let mut cluster = Cluster::builder().store(store).unhurried().assemble().await?;
     let [first, second, stranger] = cluster.nodes() else { anyhow::bail!("three nodes were asked for") };

@@ -197,6 +197,9 @@ async fn a_lost_synchronous_standby_is_replaced_and_commits_go_on(store: StoreKi
     leader.kill().await?;
     cluster.eventually_leads(heir).await?;
     leader.start()?;
+    cluster.eventually_follows(leader, heir).await?;
+    cluster.patch_config(&json!({"synchronous_node_count": 2})).await?;
+    eventually_synchronous(&cluster, heir, 2).await?;
     cluster.finish(Loss::None).await
 }
 

@@ -73,24 +73,17 @@ async fn settings_change(cluster: &Cluster) -> Result<()> {
     eventually_set(cluster, "maintenance_work_mem", "128MB").await?;
 
     let url = format!("http://{}/config", second.rest);
-    let curl = async |more: &[&str]| {
-        let patch = [
-            "-s",
-            "-w",
-            "%{http_code}",
-            "-o",
-            "/dev/null",
-            "-X",
-            "PATCH",
-            "-d",
-            r#"{"postgresql":{"parameters":{"work_mem":"9MB"}}}"#,
-            url.as_str(),
-        ];
-        first.program(&installed("curl")?).arguments(patch).arguments(more).run().await?.success()
+    let curl = async |method: &str, body: &str, more: &[&str]| {
+        let request = ["-s", "-w", "%{http_code}", "-o", "/dev/null", "-X", method, "-d", body, url.as_str()];
+        first.program(&installed("curl")?).arguments(request).arguments(more).run().await?.success()
     };
-    ensure!(curl(&[]).await? == "401", "somebody without a password has changed the configuration");
-    ensure!(curl(&["-u", LOGIN]).await? == "200", "the password is not taken");
+    let patch = r#"{"postgresql":{"parameters":{"work_mem":"9MB"}}}"#;
+    ensure!(curl("PATCH", patch, &[]).await? == "401", "somebody without a password has changed the configuration");
+    ensure!(curl("PATCH", patch, &["-u", LOGIN]).await? == "200", "the password is not taken");
     eventually_set(cluster, "work_mem", "9MB").await?;
+    let whole = second.get("/config").await?.body.replace("9MB", "10MB");
+    ensure!(curl("PUT", &whole, &["-u", LOGIN]).await? == "200", "{whole} is not taken");
+    eventually_set(cluster, "work_mem", "10MB").await?;
 
     cluster.ctl(&["edit-config", "-p", "max_connections=101", "--force"]).await?.success()?;
     poll::until("both nodes wait for a restart", PATIENCE, async || {

@@ -1,7 +1,8 @@
 //! Life with Patroni, the real one from PyPI: clusters that become ours and Patroni's again, clusters of both, and either control tool on
-//! either cluster. `make interop` runs all of it, `make test` the two that `.config/nextest.toml` names.
+//! either cluster. `make interop` runs all of it, `make test` the one that `.config/nextest.toml` names.
 
 mod failsafe;
+mod files;
 mod log;
 mod mixed;
 mod operating;

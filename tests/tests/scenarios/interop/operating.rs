@@ -29,6 +29,8 @@ use Until::{Pending, Settled, StandbyCluster};
 
 /// `pg1` leads at the beginning.
 const SCRIPT: &[(&str, &[&str], Until)] = &[
+    ("dsn", &[], Settled),
+    ("show-config", &[], Settled),
     ("reload demo --force", &[], Settled),
     ("restart demo pg2 --force", &[], Settled),
     ("restart demo pg1 pg3", &["", "y", ""], Settled),
@@ -83,6 +85,8 @@ async fn either_tool_operates_either_cluster_with_the_same_words(store: StoreKin
             }
             told.push((who.clone(), operate(&cluster, &program).await.context(who)?));
         }
+        // Each cluster is removed by the tool of the other.
+        remove(&cluster, if agent == Agent::Patroni { Agent::Quorate } else { Agent::Patroni }).await?;
         cluster.finish_unchecked();
     }
     let Some(((_, usual), others)) = told.split_first() else { bail!("nobody said anything") };
@@ -93,6 +97,17 @@ async fn either_tool_operates_either_cluster_with_the_same_words(store: StoreKin
         }
     }
     ensure!(differences.is_empty(), "{differences}");
+    Ok(())
+}
+
+async fn remove(cluster: &Cluster, tool: Agent) -> Result<()> {
+    let leader = cluster.leader().await?;
+    cluster.kill_all().await?;
+    let answers = ["demo", "Yes I am aware", &leader.name];
+    cluster.converse(&cluster.tool_of(tool)?, &leader.file(), &["remove", "demo"], &answers).await?.success()?;
+    for key in ["initialize", "config", "history", "leader"] {
+        ensure!(cluster.store.get(&cluster.key(key)).await?.is_none(), "the tool of {} has left `{key}`", tool.name());
+    }
     Ok(())
 }
 
@@ -173,6 +188,8 @@ fn general_word(word: &str) -> String {
         "--"
     } else if bare.starts_with("127.") {
         "HOST"
+    } else if bare.starts_with("host=127.") {
+        "host=HOST"
     } else if bare.starts_with("20") && bare.matches('-').count() >= 2 && !bare.starts_with("204")
         || bare.matches(':').count() == 2 && digits > 5 && !bare.starts_with("204")
     {
