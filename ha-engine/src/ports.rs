@@ -163,8 +163,17 @@ pub struct DivergenceFacts {
     pub leader_timeline: Timeline,
     /// The leader's history; none if the server has none for its timeline.
     pub leader_history: Option<Vec<HistoryLine>>,
-    /// The leader's timeline has the number of the local one and is another: two nodes were promoted without knowing of each other.
-    pub namesake: bool,
+    /// The leader is or was on a timeline that has the number of the local one, and is another.
+    pub namesake: Option<Namesake>,
+}
+
+/// How two timelines of one number differ: their nodes were promoted without knowing of each other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Namesake {
+    /// They begin at different places, as their history files say.
+    BeganElsewhere,
+    /// They begin at one place, with different records.
+    BeganOtherwise,
 }
 
 /// Why two servers could not be compared now.
@@ -385,6 +394,9 @@ pub trait Postgres: Send + Sync + fmt::Debug {
 
     /// Runs `pre_promote`. True if there is none or it succeeded.
     async fn run_pre_promote(&self, cancel: &Cancel) -> bool;
+
+    /// Sees to it that the promotion which follows begins a timeline with a number above `taken`. A failure is logged, and no reason not to promote.
+    async fn skip_timelines(&self, taken: Timeline, deadline: Deadline);
 
     /// Requests the promotion and waits for it, at most `limit`.
     async fn promote(&self, limit: Duration, cancel: &Cancel) -> PromoteOutcome;

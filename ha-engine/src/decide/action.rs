@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use dcs_core::model::{ClusterView, FailoverRequest, Lsn, MemberName, Revision, Role, ServerState, Status, SyncRecord, SystemId};
+use dcs_core::model::{ClusterView, FailoverRequest, Lsn, MemberName, Revision, Role, ServerState, Status, SyncRecord, SystemId, Timeline};
 use dcs_core::{Acquisition, InitializeWrite, Moment, Renewal};
 
 use super::failsafe::exclusion::Promise;
@@ -106,7 +106,7 @@ pub enum Ask {
     /// The timeline of the local server by the replication protocol.
     OwnTimeline,
     /// The local history file of the current timeline.
-    HistoryFile(dcs_core::model::Timeline),
+    HistoryFile(Timeline),
 }
 
 /// The answer to an [`Ask`], of the same kind.
@@ -141,7 +141,7 @@ pub enum Answer {
     /// To [`Ask::Divergence`]; nothing if it was inconclusive.
     Divergence(Option<DivergenceFacts>),
     /// To [`Ask::Position`]; nothing if it does not answer, or takes no writes.
-    Position(Option<(dcs_core::model::Timeline, Lsn)>),
+    Position(Option<(Timeline, Lsn)>),
     /// To [`Ask::RecoveryDiff`].
     RecoveryDiff(RecoveryDiff),
     /// To [`Ask::WaitForLock`].
@@ -149,7 +149,7 @@ pub enum Answer {
     /// To [`Ask::ActivateWatchdog`]: whether it is armed, or this node may lead without.
     WatchdogActivated(bool),
     /// To [`Ask::OwnTimeline`].
-    OwnTimeline(Option<dcs_core::model::Timeline>),
+    OwnTimeline(Option<Timeline>),
     /// To [`Ask::HistoryFile`]: its lines and when it was written.
     HistoryFile(Option<(Vec<dcs_core::model::HistoryLine>, String)>),
 }
@@ -357,7 +357,10 @@ pub enum Task {
         plan: FollowPlan,
     },
     /// `promote`.
-    Promote,
+    Promote {
+        /// The highest number that a timeline of the cluster is known to have.
+        taken: Option<Timeline>,
+    },
     /// `restart`.
     Restart {
         /// How long the start may take.
@@ -398,7 +401,7 @@ impl Task {
             Self::CrashRecovery => "doing crash recovery in a single user mode".to_owned(),
             Self::Rewind { source, .. } => format!("running pg_rewind from {}", source.name),
             Self::Follow { name, .. } => (*name).to_owned(),
-            Self::Promote => "promote".to_owned(),
+            Self::Promote { .. } => "promote".to_owned(),
             Self::DemoteCluster { .. } => "demoting to a standby cluster".to_owned(),
             Self::Restart { .. } => "restart".to_owned(),
             Self::CopyLogicalSlots { .. } => "copy_logical_slots".to_owned(),

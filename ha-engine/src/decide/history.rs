@@ -54,6 +54,14 @@ pub(crate) fn rebuild(
     Value::Array(entries.into_iter().skip(skip).collect())
 }
 
+/// Hardening rule X28: the highest timeline that the store tells of. A node that has never received it would give its own the same number, and
+/// neither a standby nor `pg_rewind` could tell the two apart.
+pub(super) fn highest_timeline(c: &Cycle<'_>) -> Option<Timeline> {
+    let views = c.memory.last_locked_view.iter().chain([&c.view]);
+    let of_members = views.flat_map(|view| &view.members).filter_map(|member| member.record.timeline);
+    of_members.chain(c.view.history.as_ref().and_then(History::cluster_timeline)).max()
+}
+
 /// E4: the primary that holds the lock keeps the history.
 pub(super) fn maintain(c: &mut Cycle<'_>) -> Outcome<()> {
     let Monitor::Primary(primary) = &c.obs.server.monitor else {
@@ -70,6 +78,10 @@ pub(super) fn maintain(c: &mut Cycle<'_>) -> Outcome<()> {
     }
     if let Answer::HistoryFile(Some((file, written_at))) = c.need(Ask::HistoryFile(timeline))? {
         let value = rebuild(file, written_at, c.view.history.as_ref(), timeline, c.me().as_str(), c.cfg.max_timelines_history);
+        // Where a number was skipped, only this shows that the history is complete.
+        if c.view.history.as_ref().is_some_and(|stored| stored.raw == value) {
+            return Ok(());
+        }
         c.push(Effect::WriteHistory(value));
         c.note(Record::new(Rule::HistoryKey, format!("the history in the store is brought up to timeline {timeline}")));
     }

@@ -44,6 +44,8 @@ pub struct Memory {
     pub start_timeout: Option<Duration>,
     /// What is known about divergence.
     pub rewind: RewindState,
+    /// The server was started without a comparison, and none has come to an end since: it may be on a timeline that nobody knows of.
+    pub uncompared: bool,
     /// The last attempt to rewind, if it failed before it changed anything.
     pub refused_rewind: Option<RefusedRewind>,
     /// For a rewind to whom it was told, and kept where that is wanted, which WAL this node gives up. Once is enough, however often the

@@ -319,7 +319,7 @@ fn check_identity(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
 /// Whether the server runs, goes on running, and has nothing else to do than to be promoted.
 fn is_calm(c: &Cycle<'_>) -> bool {
     let demoting = c.effects.iter().any(|effect| matches!(effect, Effect::Demote(_) | Effect::StopImmediately | Effect::CancelTask));
-    matches!(c.task, None | Some(Task::Promote)) && !c.obs.server.state.is_starting() && !demoting
+    matches!(c.task, None | Some(Task::Promote { .. })) && !c.obs.server.state.is_starting() && !demoting
 }
 
 /// C23: what is looked after once the main decision is made and all is calm. The line of the cycle, if that is the news.

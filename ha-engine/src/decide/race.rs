@@ -139,15 +139,12 @@ pub(super) fn may_primary_lead(c: &mut Cycle<'_>) -> bool {
         if foreign {
             c.note(Record::new(Rule::RaceForeign, "this primary does not take the free leader lock: its data belong to another cluster"));
         }
-        return !foreign;
+        // Hardening rule X21 holds here too for a primary that has missed a failover: the others would be rewound to it, and lose what its
+        // successor has acknowledged. One that somebody has promoted by hand is on no older timeline.
+        let has_a_successor = Electorate::of(&c.view, c.cfg).is_some_and(|electorate| !electorate.is_led_by(c.me()));
+        return !(foreign || has_a_successor && is_on_an_old_timeline(c));
     }
-    let newest = candidates::cluster_timeline(&c.view);
-    if let (Monitor::Primary(primary), Some(newest)) = (&c.obs.server.monitor, newest)
-        && primary.timeline < newest
-    {
-        let timeline = primary.timeline;
-        c.warn(format!("My timeline {timeline} is behind last known cluster timeline {newest}"));
-        candidates::note_old_timeline(c, timeline, newest);
+    if is_on_an_old_timeline(c) {
         return false;
     }
     // Hardening rule X21: the key is written before a promotion, the history after it. What another leader acknowledged since is
@@ -158,6 +155,16 @@ pub(super) fn may_primary_lead(c: &mut Cycle<'_>) -> bool {
         c.warn(format!("I am a primary, but by the /sync key {leader} was to be promoted after me"));
         return false;
     }
+    true
+}
+
+/// Q5: whether this primary is behind the history in the store; it says so then.
+fn is_on_an_old_timeline(c: &mut Cycle<'_>) -> bool {
+    let Monitor::Primary(primary) = &c.obs.server.monitor else { return false };
+    let timeline = primary.timeline;
+    let Some(newest) = candidates::cluster_timeline(&c.view).filter(|newest| timeline < *newest) else { return false };
+    c.warn(format!("My timeline {timeline} is behind last known cluster timeline {newest}"));
+    candidates::note_old_timeline(c, timeline, newest);
     true
 }
 

@@ -62,6 +62,8 @@ pub(super) fn nudge_if_upstream_is_back(c: &mut Cycle<'_>, plan: &FollowPlan) {
         c.info(format!("Waking up the startup process of PostgreSQL: {} is running and I do not stream from it", upstream.name));
         if nudge.pause() >= RECEIVER_HANGS {
             c.push(Effect::EndWalReceiver);
+            // Or it has got a history from its upstream which that has given up since, without any change of the leader.
+            c.arm_rewind_check();
         }
         c.push(Effect::Nudge);
         nudge.done(c.now.moment)

@@ -153,7 +153,9 @@ pub(super) fn decide(c: &mut Cycle<'_>) -> Outcome {
         return Ok(line);
     }
     // R13 to R15
-    c.task = Some(Task::Follow { name: "restarting after failure", plan: replica::plan(c) });
+    c.memory.uncompared = c.memory.rewind == RewindState::Check;
+    let plan = if replica::awaits_promotion(c) { replica::plan_nobody() } else { replica::plan(c) };
+    c.task = Some(Task::Follow { name: "restarting after failure", plan });
     let line = match standby_cluster {
         true if c.lock_is_mine() => "starting as a standby leader because i had the session lock",
         true if c.view.is_unlocked() => "trying to follow a remote member because standby cluster is unhealthy",

@@ -229,6 +229,10 @@ fn compare_before_following(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     if c.cfg.standby_cluster.is_some() || !c.obs.rewind_policy.can_act() || leader.name == *c.me() {
         return Ok(None);
     }
+    if awaits_promotion(c) {
+        let line = format!("not following {} yet: it cannot be compared with before it is a primary", leader.name);
+        return Ok(Some(c.noted(Rule::FollowWaits, line)));
+    }
     let Some(own) = own_timeline(c)? else { return Ok(None) };
     let (name, primary) = (leader.name.clone(), leader.record.role() == Some(Role::Primary));
     let older = leader.record.timeline.is_some_and(|timeline| timeline < own);
@@ -246,6 +250,13 @@ fn compare_before_following(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     }
     let line = format!("not following {name} yet: it is on an older timeline, and cannot be compared with now");
     Ok(Some(c.noted(Rule::FollowWaits, line)))
+}
+
+/// Hardening rule X25, for data that may be those of a primary which died before it could tell of its timeline: a leader that is just being
+/// promoted may choose the same number, and they would stream from it before anybody has compared the two.
+pub(super) fn awaits_promotion(c: &Cycle<'_>) -> bool {
+    let is_no_primary_yet = c.view.leader_member().is_some_and(|leader| leader.record.role() != Some(Role::Primary));
+    c.memory.uncompared && c.memory.rewind == RewindState::Check && c.cfg.standby_cluster.is_none() && is_no_primary_yet
 }
 
 /// The timeline of this standby. An agent that has just begun has to ask for it.

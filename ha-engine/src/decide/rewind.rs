@@ -8,7 +8,7 @@ use super::journal::{Record, Rule};
 use super::memory::RewindState;
 use super::observation::Upstream;
 use super::{bootstrap, replica, standby};
-use crate::ports::DivergenceFacts;
+use crate::ports::{DivergenceFacts, Namesake};
 
 /// What comparing two histories says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +30,13 @@ pub(crate) fn verdict(facts: &DivergenceFacts) -> Verdict {
         return Verdict::Need;
     }
     if facts.local_timeline == facts.leader_timeline {
-        return if facts.namesake { Verdict::Rebuild } else { Verdict::NotNeed };
+        return if facts.namesake.is_some() { Verdict::Rebuild } else { Verdict::NotNeed };
+    }
+    // Of earlier timelines `pg_rewind` compares where they begin, and no more.
+    match facts.namesake {
+        Some(Namesake::BeganElsewhere) => return Verdict::Need,
+        Some(Namesake::BeganOtherwise) => return Verdict::Rebuild,
+        None => {}
     }
     // Hardening rule X14: without the leader's history nothing is known.
     let Some(history) = &facts.leader_history else {
@@ -55,8 +61,8 @@ pub(crate) fn verdict(facts: &DivergenceFacts) -> Verdict {
 pub(crate) fn parted_at(facts: &DivergenceFacts) -> Option<Lsn> {
     let history = facts.leader_history.as_deref().unwrap_or_default();
     let left = match facts.namesake {
-        true => history.last(),
-        false => history.iter().find(|line| line.timeline == facts.local_timeline.0),
+        Some(_) => history.iter().rfind(|line| line.timeline < facts.local_timeline.0),
+        None => history.iter().find(|line| line.timeline == facts.local_timeline.0),
     };
     Some(left?.lsn.min(facts.local_lsn))
 }
@@ -112,6 +118,7 @@ fn settle_check(c: &mut Cycle<'_>) -> Outcome<Option<Verdict>> {
         return Ok(None);
     };
     let verdict = verdict(facts);
+    c.memory.uncompared &= verdict == Verdict::Inconclusive;
     match verdict {
         Verdict::Need => {
             c.memory.rewind = RewindState::Need;
@@ -129,7 +136,7 @@ fn settle_check(c: &mut Cycle<'_>) -> Outcome<Option<Verdict>> {
         }
         Verdict::Rebuild => {
             c.memory.rewind = RewindState::Failed;
-            let timeline = facts.leader_timeline;
+            let timeline = facts.local_timeline;
             let what = format!(
                 "timeline {timeline} of this node is not timeline {timeline} of {against}: both were promoted without knowing of each other"
             );
@@ -174,7 +181,13 @@ pub(super) fn rewind_or_reinitialize(c: &mut Cycle<'_>) -> Outcome<Option<String
             c.memory.rewind = RewindState::Check;
             return Ok(Some(c.noted(Rule::RewindFailed, STAYS_OUT)));
         }
-        return Ok(Some(rebuild(c).unwrap_or_else(|| stay_out(c))));
+        let Some(line) = rebuild(c) else { return Ok(Some(stay_out(c))) };
+        // The copy may have to wait, or be put off. Meanwhile the server would stream what does not fit, and acknowledge it.
+        c.memory.rewind = RewindState::Check;
+        if c.obs.server.postmaster.is_running() {
+            c.push(Effect::StopImmediately);
+        }
+        return Ok(Some(line));
     }
     // W0
     if c.memory.rewind != RewindState::Need {
@@ -274,7 +287,7 @@ mod tests {
             checkpoint_end: None,
             leader_timeline: Timeline(leader),
             leader_history: Some(vec![line(1, 100), line(2, 200)]),
-            namesake: false,
+            namesake: None,
         }
     }
 
@@ -290,9 +303,18 @@ mod tests {
 
     #[test]
     fn hard_case_58_another_timeline_of_the_same_number_can_only_be_replaced() {
-        let namesake = DivergenceFacts { namesake: true, ..facts(3, 999, true, 3) };
+        let namesake = DivergenceFacts { namesake: Some(Namesake::BeganOtherwise), ..facts(3, 999, true, 3) };
         assert_eq!(verdict(&namesake), Verdict::Rebuild);
         assert_eq!((parted_at(&namesake), thrown_away(&namesake)), (Some(Lsn(200)), Some(799)));
+    }
+
+    #[test]
+    fn hard_case_58_a_number_that_the_leader_has_left_behind_may_be_of_another_timeline_too() {
+        let with = |namesake| verdict(&DivergenceFacts { namesake, ..facts(2, 150, true, 3) });
+        assert_eq!(
+            [None, Some(Namesake::BeganElsewhere), Some(Namesake::BeganOtherwise)].map(with),
+            [Verdict::NotNeed, Verdict::Need, Verdict::Rebuild]
+        );
     }
 
     /// Must hold: P13-3

@@ -112,6 +112,10 @@ fn acquired(c: &mut Cycle<'_>, appointed: bool) -> Outcome {
         }
     }
     let line = leader::enforce_primary(c, "acquired session lock as a leader", "promoted self to leader by acquiring session lock")?;
+    if c.is_primary() && c.cfg.synchronous_mode != SyncMode::Off {
+        // Only a leader looks at its standbys, and until it has, /sync may say what was true of another primary.
+        c.wake_at(c.now.moment);
+    }
     // Everybody should see the new state at once.
     c.push(Effect::TouchMember);
     Ok(line)

@@ -12,7 +12,7 @@ pub(super) use self::demote::ask_whether_somebody_has_everything;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dcs_core::model::{Lsn, Role};
+use dcs_core::model::{Lsn, Role, Timeline};
 use dcs_core::{Clock, Dcs, Deadline, LeaderLease, Moment};
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -154,7 +154,7 @@ impl Engine {
         }
         let number = self.next_job;
         self.next_job += 1;
-        if matches!(task, Task::Promote) {
+        if matches!(task, Task::Promote { .. }) {
             let mut memory = self.memory.clone();
             memory.critical = Critical::Pending;
             self.remember(memory);
@@ -165,7 +165,7 @@ impl Engine {
             memory.sync_applies = false;
             self.remember(memory);
         }
-        if matches!(task, Task::Promote | Task::CopyLogicalSlots { .. }) {
+        if matches!(task, Task::Promote { .. } | Task::CopyLogicalSlots { .. }) {
             self.slot_work.stop();
         }
         let cancel = CancelSource::new();
@@ -396,7 +396,7 @@ impl Engine {
 
 const fn kind_of(task: &Task) -> TaskKind {
     match task {
-        Task::Promote => TaskKind::Promote { pre_promote_pending: true },
+        Task::Promote { .. } => TaskKind::Promote { pre_promote_pending: true },
         Task::CrashRecovery => TaskKind::CrashRecovery,
         Task::Restart { .. } => TaskKind::Restart,
         Task::StartPrimaryAfterFailure { .. } => TaskKind::StartAfterFailure,
@@ -474,7 +474,7 @@ impl Tools {
                 TaskResult::Rewind(outcome)
             }
             Task::Follow { plan, .. } => TaskResult::Start(self.postgres.follow(&plan, false, None, &self.cancel).await),
-            Task::Promote => TaskResult::Promote(self.promote().await),
+            Task::Promote { taken } => TaskResult::Promote(self.promote(taken).await),
             Task::Restart { .. } if self.would_start_without_the_lock() => {
                 tracing::warn!("not restarting: it would come up as a primary, and the leader lock was not confirmed in time");
                 TaskResult::Start(StartOutcome::Failed)
@@ -563,10 +563,13 @@ impl Tools {
         }
     }
 
-    async fn promote(&self) -> PromoteOutcome {
+    async fn promote(&self, taken: Option<Timeline>) -> PromoteOutcome {
         let ready = self.postgres.run_pre_promote(&self.cancel).await && !self.cancel.is_cancelled();
         if !self.tell(TaskEvent::PrePromote(ready)).await || !ready {
             return PromoteOutcome::Cancelled;
+        }
+        if let Some(taken) = taken {
+            self.postgres.skip_timelines(taken, Deadline::after(self.settings.global.retry_timeout)).await;
         }
         if !self.may_be_primary() {
             tracing::warn!("not promoting: the leader lock was not confirmed in time");

@@ -40,7 +40,7 @@ impl LocalPostgres {
             return Err(inconclusive(format!("{} cannot be used for a comparison now", leader.name)));
         }
         let (leader_timeline, leader_history) = self.ask_leader(leader, local.timeline, deadline).await?;
-        let namesake = leader_timeline == local.timeline && self.is_namesake(leader, local, leader_history.as_deref(), deadline).await;
+        let namesake = self.namesake(leader, local, leader_timeline, leader_history.as_deref().unwrap_or_default(), deadline).await;
         Ok(DivergenceFacts {
             local_timeline: local.timeline,
             local_lsn: local.lsn,

@@ -209,6 +209,7 @@ impl LocalPostgres {
     }
 
     async fn follow_by_reload(&self, plan: &FollowPlan, changes_role: bool, major: u32) -> StartOutcome {
+        self.remove_unused_history_files().await;
         if let Err(error) = self.write_postgresql_conf(None).await {
             tracing::error!("postgresql.conf could not be written: {error}");
             return StartOutcome::Failed;

@@ -37,6 +37,7 @@ mod roles;
 mod runner;
 mod settings;
 mod single_user;
+mod skipped_timelines;
 mod slots;
 mod start;
 mod status;
@@ -421,6 +422,10 @@ impl Postgres for LocalPostgres {
 
     async fn run_pre_promote(&self, cancel: &Cancel) -> bool {
         self.call_pre_promote(cancel).await
+    }
+
+    async fn skip_timelines(&self, taken: Timeline, deadline: Deadline) {
+        self.place_history_files(taken, deadline).await;
     }
 
     async fn promote(&self, limit: Duration, cancel: &Cancel) -> PromoteOutcome {

@@ -14,6 +14,7 @@ use super::connection::{CONNECT_TIMEOUT, Connection, SHORT_OPTIONS};
 use super::control_data::LocalPosition;
 use super::{LocalPostgres, blocking};
 use crate::decide::observation::Upstream;
+use crate::ports::Namesake;
 
 /// The size of a record's header, which ends with the checksum.
 const RECORD_HEADER: u64 = 24;
@@ -47,31 +48,33 @@ impl Place {
 }
 
 impl LocalPostgres {
-    /// Whether the leader's timeline, which has the number of the local one, is another one. `false` as well if that cannot be told.
-    pub(super) async fn is_namesake(
+    /// How the leader's timeline with the number of the local one differs from that. Nothing as well if it has none, or if that cannot be told.
+    pub(super) async fn namesake(
         &self,
         leader: &Upstream,
         local: LocalPosition,
-        leader_history: Option<&[HistoryLine]>,
+        leader_timeline: Timeline,
+        leader_history: &[HistoryLine],
         deadline: Deadline,
-    ) -> bool {
-        let Some(theirs) = leader_history.and_then(<[_]>::last) else { return false };
-        let Some(own) = self.read_history_file(local.timeline).await.and_then(|(lines, _)| lines.last().cloned()) else { return false };
+    ) -> Option<Namesake> {
+        let left = leader_history.iter().find(|line| line.timeline == local.timeline.0);
+        if left.is_none() && leader_timeline != local.timeline {
+            return None;
+        }
+        let theirs = leader_history.iter().rfind(|line| line.timeline < local.timeline.0)?;
+        let own = self.read_history_file(local.timeline).await?.0.pop()?;
         if (own.timeline, own.lsn) != (theirs.timeline, theirs.lsn) {
-            return true;
+            return Some(Namesake::BeganElsewhere);
         }
-        // What is not there yet cannot be compared.
-        if local.in_recovery && local.lsn.0 < own.lsn.0 + FIRST_PAGE_HEADER + RECORD_HEADER {
-            return false;
+        // What is not there cannot be compared.
+        let lacks_the_record = |end: Lsn| end.0 < own.lsn.0 + FIRST_PAGE_HEADER + RECORD_HEADER;
+        if (local.in_recovery && lacks_the_record(local.lsn)) || left.is_some_and(|left| lacks_the_record(left.lsn)) {
+            return None;
         }
-        let Ok(control) = self.read_control_data(deadline).await else { return false };
+        let control = self.read_control_data(deadline).await.ok()?;
         let number = |label| control.value(label).and_then(|value| value.parse().ok());
-        let (Some(segment), Some(page)) = (number("Bytes per WAL segment"), number("WAL block size")) else { return false };
-        let Some(place) = Place::of_first_record(local.timeline, own.lsn, segment, page) else { return false };
-        match (self.read_own_wal(&place).await, self.read_wal_of(leader, &place, deadline).await) {
-            (Some(own), Some(theirs)) => own != theirs,
-            _ => false,
-        }
+        let place = Place::of_first_record(local.timeline, own.lsn, number("Bytes per WAL segment")?, number("WAL block size")?)?;
+        (self.read_own_wal(&place).await? != self.read_wal_of(leader, &place, deadline).await?).then_some(Namesake::BeganOtherwise)
     }
 
     /// The header at `place`, in hexadecimal digits.

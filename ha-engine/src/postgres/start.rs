@@ -99,6 +99,7 @@ impl LocalPostgres {
             self.enter(state);
             return StartOutcome::Running;
         }
+        self.remove_unused_history_files().await;
         match start.callback {
             Callback::OnStart => self.book().pending = Pending::Event(CallbackEvent::Start),
             Callback::OnRestart => self.book().pending = Pending::Event(CallbackEvent::Restart),

@@ -151,14 +151,49 @@ async fn two_timelines_of_one_number(lab: Lab) {
 
     second.postgres.stop(stop_request(StopMode::Fast), None).await;
     let facts = second.postgres.observe_divergence(&third.upstream(), soon()).await.expect("both can be asked");
-    assert!(facts.namesake && facts.local_timeline == facts.leader_timeline, "{facts:?}");
+    assert!(facts.namesake.is_some() && facts.local_timeline == facts.leader_timeline, "{facts:?}");
 
     first.follow(&third).await;
     first.eventually_streams().await;
     third.must("CREATE TABLE t AS SELECT 1").await;
     first.eventually_has("SELECT count(*) FROM t", "1").await;
     let facts = first.postgres.observe_divergence(&third.upstream(), soon()).await.expect("both can be asked");
-    assert!(!facts.namesake && facts.local_timeline == Timeline(2), "{facts:?}");
+    assert!(facts.namesake.is_none() && facts.local_timeline == Timeline(2), "{facts:?}");
+
+    // Also when the leader has gone on to the next one.
+    promote_after_stop(&third, &first).await;
+    for (node, is_another) in [(&second, true), (&third, false)] {
+        let facts = node.postgres.observe_divergence(&first.upstream(), soon()).await.expect("both can be asked");
+        assert_eq!((facts.namesake.is_some(), facts.leader_timeline), (is_another, Timeline(3)), "{facts:?}");
+    }
+}
+
+/// Must hold: X28
+async fn a_number_that_is_taken(lab: Lab) {
+    let first = lab.primary("pg1").await;
+    let second = lab.standby("pg2", &first).await;
+    let third = lab.standby("pg3", &first).await;
+    // A promotion that does not come leaves nothing that keeps the server from starting.
+    third.postgres.skip_timelines(Timeline(4), soon()).await;
+    assert_eq!(third.postgres.restart(PATIENCE, &Cancel::never()).await, StartOutcome::Running);
+    third.eventually_streams().await;
+    promote_after_stop(&first, &second).await;
+    second.must("CREATE TABLE only_here ()").await;
+    second.postgres.stop(stop_request(StopMode::Fast), None).await;
+
+    third.postgres.skip_timelines(Timeline(2), soon()).await;
+    promote(&third).await;
+
+    assert_eq!(third.primary_timeline().await, Timeline(3));
+    assert!(third.postgres.checkpoint(&Cancel::never()).await);
+    assert_eq!(second.postgres.rewind(&third.upstream(), true, &Cancel::never()).await, RewindOutcome::Done);
+    third.must("CREATE TABLE afterwards ()").await;
+    for node in [&first, &second] {
+        node.follow(&third).await;
+        node.eventually_has("SELECT string_agg(tablename, ',') FROM pg_tables WHERE schemaname = 'public'", "afterwards").await;
+        assert_eq!(node.postgres.restart(PATIENCE, &Cancel::never()).await, StartOutcome::Running);
+        node.eventually_streams().await;
+    }
 }
 
 async fn histories_that_cannot_be_compared(lab: Lab) {
@@ -234,6 +269,38 @@ async fn a_crashed_primary_is_rewound_and_its_wal_archived(lab: Lab) {
     first.eventually_streams().await;
     let rows = second.must("SELECT string_agg(n::text, ',') FROM t").await;
     first.eventually_has("SELECT string_agg(n::text, ',') FROM t", &rows).await;
+}
+
+/// With the configuration outside the data directory, `pg_rewind` before 15 cannot fetch anything itself: there it is done for it.
+async fn a_rewind_that_misses_wal(lab: Lab) {
+    let (archive, configuration) = (lab.path().join("archive"), lab.path().join("configuration"));
+    let first = lab.primary("pg1").await;
+    let second = lab.node_with(lab.settings("pg2"));
+    second.clone_from(&first).await;
+    second.follow(&first).await;
+    second.eventually_streams().await;
+    promote(&second).await;
+    assert!(second.postgres.checkpoint(&Cancel::never()).await);
+    first.must("CREATE TABLE only_here ()").await;
+    let segment = first.must("SELECT pg_walfile_name(pg_current_wal_lsn())").await;
+    first.must("SELECT pg_switch_wal()").await;
+    first.postgres.stop(stop_request(StopMode::Fast), None).await;
+    for directory in [&archive, &configuration] {
+        std::fs::create_dir(directory).expect("a directory");
+    }
+    std::fs::rename(first.data_dir().join("pg_wal").join(&segment), archive.join(&segment)).expect("it was kept");
+    let refused = first.postgres.rewind(&second.upstream(), true, &Cancel::never()).await;
+    assert_ne!(refused, RewindOutcome::Done, "it needs {segment}");
+
+    let restore = format!("restore_command = 'cp {}/%f %p'\n", archive.display());
+    std::fs::write(configuration.join("postgresql.conf"), restore).expect("a file");
+    let mut settings = first.settings.clone();
+    settings.postgresql.config_dir = configuration;
+    let restoring = LocalPostgres::new(Arc::new(settings), Arc::new(BootClock));
+    assert_eq!(restoring.rewind(&second.upstream(), true, &Cancel::never()).await, RewindOutcome::Done);
+    second.must("CREATE TABLE afterwards ()").await;
+    first.follow(&second).await;
+    first.eventually_has("SELECT string_agg(tablename, ',') FROM pg_tables WHERE schemaname = 'public'", "afterwards").await;
 }
 
 /// Must hold: P16-2
@@ -394,9 +461,11 @@ crate::lab_tests! {
     a_standby_changes_its_upstream_by_reload => another_upstream_needs_a_reload_only;
     a_clean_switchover_shows_no_divergence => a_clean_switchover_needs_no_rewind;
     hard_case_58_two_timelines_of_one_number_are_told_apart => two_timelines_of_one_number;
+    a_timeline_that_another_node_has_used_is_skipped_and_all_can_follow => a_number_that_is_taken;
     a_comparison_that_is_not_possible_is_inconclusive => histories_that_cannot_be_compared;
     with_a_user_for_rewinding_the_superuser_connects_to_its_own_server_only => a_superuser_that_stays_at_home;
     hard_case_56_a_crashed_primary_archives_its_wal_and_is_rewound => a_crashed_primary_is_rewound_and_its_wal_archived;
+    a_rewind_gets_the_wal_that_it_misses_from_the_archive => a_rewind_that_misses_wal;
     a_rewind_from_a_dead_source_is_tried_again_later => a_rewind_without_its_source;
     hard_case_54_what_an_interrupted_rewind_has_left_is_rewound_before_it_is_started => data_of_an_interrupted_rewind;
     slots_are_created_advanced_and_dropped => slots_come_move_and_go;

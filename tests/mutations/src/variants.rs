@@ -205,7 +205,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         name: "old-primary-takes-the-lock",
         rule: "Q5",
         fault: "a primary on an old timeline takes the lock back",
-        changes: &[change("decide/race.rs", "primary.timeline < newest", "false")],
+        changes: &[change("decide/race.rs", "timeline < *newest", "false")],
     },
     Variant {
         name: "outsiders-race",
@@ -458,10 +458,22 @@ pub(crate) const VARIANTS: &[Variant] = &[
         changes: &[change("decide/replica.rs", "compare_before_following(c)?", "None::<String>")],
     },
     Variant {
+        name: "vote-before-the-replay",
+        rule: "X26",
+        fault: "a restarted standby votes with what it has replayed so far",
+        changes: &[change("handle.rs", "!standby.replays_own_log", "true")],
+    },
+    Variant {
         name: "listed-for-lost-data",
         rule: "X27",
         fault: "a node whose data were lost and copied anew leads by its former listing",
         changes: &[change("decide/race.rs", "if c.memory.sync_applies { electorate } else { electorate.without(c.me()) }", "electorate")],
+    },
+    Variant {
+        name: "timeline-given-twice",
+        rule: "X28",
+        fault: "a new timeline gets a number that another node has used",
+        changes: &[change("decide/leader.rs", "history::highest_timeline(c)", "None")],
     },
     Variant {
         name: "write-under-way",

@@ -107,6 +107,7 @@ fn copy_from(world: &mut Inner, me: Name, source: Name) -> bool {
 
 /// Removes the data directory.
 pub fn remove(me: &LocalServer) -> Result<(), OperationFailed> {
+    me.world.lock().check_removal(me.me);
     me.change(|server, _, _| {
         if server.process.is_some() || server.program.is_some() {
             return Err(OperationFailed("something runs on the data directory".to_owned()));

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::Name;
+use crate::operators::StoreKey;
 use crate::server::Phase;
 use crate::world::Inner;
 
@@ -79,6 +80,8 @@ impl Lasting {
 pub struct Checker {
     /// Whether commits are synchronous.
     pub synchronous: bool,
+    /// Strict mode has been configured all the time, and every primary was made by an agent.
+    pub strict: bool,
     pub agents: BTreeMap<Name, AgentState>,
     pub acknowledged: Vec<Acknowledged>,
     pub violations: Vec<String>,
@@ -91,12 +94,18 @@ pub struct Checker {
     pub maximum_lag: u64,
     /// Nodes that must never lead.
     pub never_lead: BTreeSet<Name>,
+    /// Nodes that people have laid hands on: they know better than a tag who may lead.
+    pub(crate) chosen: BTreeSet<Name>,
     /// Nobody may lead without a watchdog.
     pub watchdog_required: bool,
     /// When somebody last asked for something that agents do not do by themselves.
     pub requested_at: Option<Duration>,
+    /// Nodes that somebody has asked to be built anew.
+    pub(crate) reinitialized: BTreeSet<Name>,
+    /// Keys that somebody has deleted or damaged.
+    pub(crate) tampered: Vec<StoreKey>,
     pub(crate) paused: bool,
-    /// Servers that people have promoted or stopped, as long as they may become a primary without having the lock.
+    /// Servers that people have promoted or stopped, as long as they may become a primary of which lock and `/sync` do not know.
     pub(crate) made_by_hand: BTreeSet<Name>,
     /// People have promoted or stopped servers themselves since maintenance mode began.
     pub(crate) by_hand: bool,
@@ -139,10 +148,9 @@ impl Checker {
 
     /// People do what agents would not: what is lost by that is lost.
     pub(crate) fn take_into_own_hands(&mut self, node: Name) {
-        self.by_hand = true;
+        (self.by_hand, self.strict) = (true, false);
         self.made_by_hand.insert(node);
-        // They know better.
-        self.never_lead.remove(node);
+        self.chosen.insert(node);
         self.forget_what_is_protected();
     }
 
@@ -178,7 +186,13 @@ impl Inner {
             let process = self.servers.get(name).and_then(|server| server.process.as_ref());
             process.is_some_and(|process| matches!(process.phase, Phase::Promoting { .. } | Phase::Production))
         };
-        self.checker.made_by_hand.retain(|name| becomes_primary(name) && owner.as_deref() != Some(*name));
+        let is_in_sync_key = |name: Name| !self.checker.synchronous || self.sync_key().is_some_and(|sync| sync["leader"] == name);
+        // A promotion by hand does not wait until the agent has said whom commits wait for.
+        let has_its_names = |name: Name| self.servers[name].process.as_ref().is_some_and(|process| process.new_names.is_none());
+        let is_adopted =
+            |name: Name| writable.contains(&name) && has_its_names(name) && owner.as_deref() == Some(name) && is_in_sync_key(name);
+        self.checker.made_by_hand =
+            self.checker.made_by_hand.iter().copied().filter(|name| becomes_primary(name) && !is_adopted(name)).collect();
         let mut found = if self.checker.is_waived(now) { Vec::new() } else { self.check_primaries(&writable, owner.as_deref()) };
         for node in self.checker.agents.keys().copied().collect::<Vec<_>>() {
             found.extend(self.check_duties(node, writable.contains(&node), owner.as_deref()));
@@ -193,6 +207,7 @@ impl Inner {
         found.extend(self.unsafe_sync_key());
         let torn = self.servers.values().filter(|server| server.process.is_some() && server.data.as_ref().is_some_and(|data| data.torn));
         found.extend(torn.map(|server| format!("SAF12: {} runs on what a rewind has left that was broken off", server.name)));
+        found.extend(self.trace.lock().take_bug().map(|line| format!("LIV10: {line}")));
         for what in found {
             self.violation(what);
         }

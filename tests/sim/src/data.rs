@@ -93,6 +93,11 @@ impl Data {
         }
     }
 
+    /// What `initdb` has made for somebody else.
+    pub fn of_another_cluster() -> Self {
+        Self::new(7_100_000_000_000_000_000)
+    }
+
     /// What a base backup of `source` is. Its control file is that of the source, and nothing says yet that it is a standby.
     pub fn copy_of(source: &Self) -> Self {
         let mut copy =

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use ha_engine::RestartRequest;
 
+use crate::data::Data;
 use crate::faults::{What, Whom};
 use crate::network::{PLANES, Plane, Weather};
 use crate::run::Simulation;
@@ -53,6 +54,10 @@ impl What {
                 sim.world.lock().sleep(node, begins);
             }
             Self::DataLost(Whom::Node(node)) if begins => sim.lose_data(node),
+            Self::ForeignData(Whom::Node(node)) => {
+                sim.crash_server(node);
+                sim.with_server(node, |server| server.data = begins.then(Data::of_another_cluster));
+            }
             Self::DiskStalls(Whom::Node(node)) => {
                 let until = if begins { sim.now() + lasts } else { Duration::ZERO };
                 sim.with_server(node, |server| server.disk_stalls_until = until);
@@ -99,6 +104,7 @@ fn restart(sim: &mut Simulation, node: Name) {
 }
 
 fn reinitialize(sim: &mut Simulation, node: Name) {
+    sim.world.lock().checker.reinitialized.insert(node);
     if let Some(handle) = sim.host(node).handle() {
         sim.host(node).spawn(async move { drop(handle.reinitialize(false, false).await) });
     }

@@ -55,6 +55,8 @@ pub enum What {
     MachineSleeps(Whom),
     /// The node's disk is replaced by an empty one. Nothing happens if no other node leads: it may have the last copy.
     DataLost(Whom),
+    /// The node gets the disk of another cluster, and an empty one in the end.
+    ForeignData(Whom),
     /// Nothing reaches the disk.
     DiskStalls(Whom),
     /// PostgreSQL ends, and cannot be started: its disk is full.
@@ -141,6 +143,7 @@ impl What {
             | Self::MachineDies(whom)
             | Self::MachineSleeps(whom)
             | Self::DataLost(whom)
+            | Self::ForeignData(whom)
             | Self::DiskStalls(whom)
             | Self::NoStart(whom)
             | Self::SlowStart(whom)

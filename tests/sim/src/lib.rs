@@ -15,6 +15,7 @@
 pub mod archive;
 pub mod building;
 pub mod checker;
+mod conduct;
 pub mod data;
 mod effects;
 pub mod faults;

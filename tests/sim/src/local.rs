@@ -98,6 +98,7 @@ impl LocalServer {
             self.enter(ServerState::StartFailed);
             return StartOutcome::Failed;
         }
+        self.world.lock().check_identity(self.me);
         self.enter(ServerState::Starting);
         let ready = |server: &Server, _| match &server.process {
             None => Some(StartOutcome::Failed),

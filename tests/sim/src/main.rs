@@ -90,7 +90,7 @@ fn main() -> ExitCode {
                     let scenario = options.scenario(*seed, *mode);
                     let outcome = run(&scenario, options.history);
                     seconds.fetch_add(outcome.took.as_secs(), Ordering::Relaxed);
-                    acknowledged.fetch_add(outcome.acknowledged as u64, Ordering::Relaxed);
+                    acknowledged.fetch_add(outcome.acknowledged.len() as u64, Ordering::Relaxed);
                     promotions.fetch_add(outcome.promotions.len() as u64, Ordering::Relaxed);
                     if options.history {
                         println!("{}", outcome.history.join("\n"));

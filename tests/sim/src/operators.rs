@@ -28,15 +28,18 @@ pub enum Change {
     Count(u32),
     Failsafe(bool),
     LeaseGuard(bool),
+    /// `primary_start_timeout`, in seconds
+    StartTimeout(u64),
 }
 
 impl Change {
     pub(crate) fn random(rng: &mut Rng) -> Self {
-        match rng.u8(0..6) {
+        match rng.u8(0..7) {
             0 => Self::Ttl([20, 25, 45, 60][rng.usize(..4)]),
             1 | 2 => Self::Mode(crate::MODES[rng.usize(..4)]),
             3 => Self::Count(rng.u32(1..=3)),
             4 => Self::Failsafe(rng.bool()),
+            5 => Self::StartTimeout([0, 15][rng.usize(..2)]),
             _ => Self::LeaseGuard(rng.bool()),
         }
     }
@@ -49,6 +52,7 @@ impl Change {
             Self::Count(_) => "synchronous_node_count",
             Self::Failsafe(_) => "failsafe_mode",
             Self::LeaseGuard(_) => "quorate",
+            Self::StartTimeout(_) => "primary_start_timeout",
         }
     }
 
@@ -58,7 +62,7 @@ impl Change {
             _ => Map::from_iter([(
                 self.setting().to_owned(),
                 match self {
-                    Self::Ttl(seconds) => json!(seconds),
+                    Self::Ttl(seconds) | Self::StartTimeout(seconds) => json!(seconds),
                     Self::Count(count) => json!(count),
                     Self::LeaseGuard(on) => json!({"lease_guard": on}),
                     Self::Failsafe(on) => json!(on),
@@ -112,6 +116,7 @@ impl Inner {
             }
         }
         self.write_config();
+        self.checker.strict &= self.wanted.get("synchronous_mode_strict") == Some(&json!(true));
         let synchronous = self.wanted.get("synchronous_mode").is_some_and(|mode| *mode != json!(false));
         if std::mem::replace(&mut self.checker.synchronous, synchronous) != synchronous {
             // Where commits do not wait any more, what was waited for may be lost as well.
@@ -124,6 +129,11 @@ impl Inner {
         self.wanted.contains_key("standby_cluster")
     }
 
+    /// Whether this is quorum mode.
+    pub(crate) fn counts_votes(&self) -> bool {
+        self.wanted.get("synchronous_mode").is_some_and(|mode| mode == "quorum")
+    }
+
     fn write_config(&mut self) {
         let text = Value::Object(self.wanted.clone()).to_string();
         self.change_store(|state, _| drop(state.put(&crate::key("config"), text.as_bytes(), Expect::Any)));
@@ -131,6 +141,7 @@ impl Inner {
 
     /// Somebody lays hands on a key: the engine cannot be blamed for everything that follows.
     fn lay_hands_on(&mut self, key: StoreKey) {
+        self.checker.tampered.push(key);
         match key {
             StoreKey::Leader => self.checker.waived_until = self.checker.waived_until.max(self.now + LONGEST_LEASE),
             StoreKey::Sync => self.checker.forget_what_is_protected(),
@@ -213,6 +224,10 @@ pub(crate) fn pause(sim: &Simulation, begins: bool) {
 
 /// `pg_ctl promote`, in maintenance mode only.
 pub(crate) fn promote(sim: &Simulation, node: Name) {
+    // A standby cluster builds nothing anew by itself (W3): without `pg_rewind` only a person could undo this.
+    if sim.world.lock().follows_another() && !sim.scenario().use_pg_rewind {
+        return;
+    }
     by_hand(sim, node, |server, rng, now| {
         server.promote(now, rng);
     });

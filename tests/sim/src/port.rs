@@ -175,7 +175,7 @@ impl Postgres for LocalServer {
         tokio::time::sleep(QUERY * 10).await;
         let own = self.look(|server, _| server.data.as_ref().map(|data| data.wal.clone())).unwrap_or_default();
         let theirs = building::ask(self, &leader.name, deadline, |process, data| {
-            let answer = || (data.wal.timeline, looking::history_lines(&data.wal), own.is_namesake_of(&data.wal));
+            let answer = || (data.wal.timeline, looking::history_lines(&data.wal), own.namesake_in(&data.wal));
             (process.phase == Phase::Production).then(answer)
         });
         let (leader_timeline, history, namesake) =
@@ -352,6 +352,10 @@ impl Postgres for LocalServer {
         true
     }
 
+    async fn skip_timelines(&self, taken: Timeline, _: Deadline) {
+        self.change(|server, _, _| server.data.iter_mut().for_each(|data| data.known_timeline = data.known_timeline.max(taken.0)));
+    }
+
     async fn promote(&self, limit: Duration, cancel: &Cancel) -> PromoteOutcome {
         if cancel.is_cancelled() {
             return PromoteOutcome::Cancelled;
@@ -395,6 +399,7 @@ impl Postgres for LocalServer {
             let done = process.phase == Phase::Production && process.stopping.is_none() && Some(process.id) == id;
             if done {
                 data.control.checkpoint_timeline = data.wal.timeline;
+                (data.control.minimum, data.control.minimum_timeline) = (0, 0);
             }
             done
         })
@@ -532,6 +537,7 @@ impl Postgres for LocalServer {
         if !plan.drop.is_empty() {
             let dropped: Vec<&str> = plan.drop.iter().map(|slot| slot.name.as_str()).collect();
             self.act(&format!("drops the slots {dropped:?}"));
+            dropped.iter().for_each(|slot| self.world.lock().check_slot_dropped(self.me, slot));
         }
         self.change(|server, _, _| {
             let (Some(data), Some(process)) = (&mut server.data, &server.process) else { return Vec::new() };

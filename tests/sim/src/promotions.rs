@@ -7,6 +7,7 @@ use serde_json::Value;
 use crate::Name;
 use crate::checker::{Acknowledged, COMES_TO};
 use crate::network::{Plane, Weather};
+use crate::operators::StoreKey;
 use crate::world::Inner;
 
 /// After this time without a change everybody knows what there is to know.
@@ -23,6 +24,9 @@ impl Inner {
         let protected = self.checker.protects(node) && sync.is_some_and(|sync| !self.is_outvoted(node, &sync));
         let acknowledged = Acknowledged { row, end, hash, node, at: self.now, protected };
         self.checker.acknowledged.push(acknowledged);
+        if protected {
+            self.check_copies(node, row, end);
+        }
         if protected && self.checker.frontier.is_none_or(|known| known.end < end) {
             self.checker.frontier = Some(acknowledged);
         }
@@ -33,12 +37,12 @@ impl Inner {
     fn is_outvoted(&self, node: Name, sync: &Value) -> bool {
         let agent = self.checker.agents.get(node).copied().unwrap_or_default();
         let answered_for = (agent.runs && agent.responsible) || self.is_fenced(node) || self.lock_owner().as_deref() == Some(node);
-        let votes = self.wanted.get("synchronous_mode").is_some_and(|mode| mode == "quorum");
-        !answered_for && (votes || sync.get("leader").is_none_or(|leader| leader != node))
+        !answered_for && (self.counts_votes() || sync.get("leader").is_none_or(|leader| leader != node))
     }
 
     /// An agent asks its server to become a primary.
     pub fn check_promotion_request(&mut self, node: Name) {
+        self.check_identity(node);
         let owner = self.lock_owner();
         let agent = self.checker.agents.get(node).copied().unwrap_or_default();
         // One that was stopped between the answer of the store and this moment could not know better.
@@ -46,7 +50,7 @@ impl Inner {
         if owner.as_deref() != Some(node) && awake && !self.checker.is_waived(self.now) {
             self.violation(format!("SAF3: {node} promotes although the lock is with {owner:?}"));
         }
-        if self.checker.never_lead.contains(node) {
+        if self.checker.never_lead.contains(node) && !self.checker.chosen.contains(node) {
             self.violation(format!("SAF4: {node} promotes, and must never lead"));
         }
         // Whom an operator names need not be the best.
@@ -78,7 +82,10 @@ impl Inner {
                 && self.network.weather(Plane::Peers, other.name) == Weather::default();
             let calm = settled(process.accepting_since) && process.receiver.connection.is_none();
             let may_lead = !self.checker.never_lead.contains(other.name);
-            may_lead && here && open && calm && data.wal.timeline == winner.timeline && data.wal.end() > winner.end()
+            // Nobody can ask a node whose address somebody has taken out of the store.
+            let is_known = !self.checker.tampered.contains(&StoreKey::Members)
+                || self.store.get(&crate::key(&format!("members/{}", other.name))).is_some();
+            may_lead && is_known && here && open && calm && data.wal.timeline == winner.timeline && data.wal.end() > winner.end()
         });
         if let Some(other) = ahead {
             let what = format!("SAF6: {node} is promoted at {}, and {} is reachable and has more", winner.end(), other.name);

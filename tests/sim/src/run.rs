@@ -35,8 +35,8 @@ pub struct Outcome {
     pub history: Vec<String>,
     /// How much virtual time passed.
     pub took: Duration,
-    /// How many rows clients were told to be safe.
-    pub acknowledged: usize,
+    /// When clients were told that a row is safe.
+    pub acknowledged: Vec<Duration>,
     /// Who was promoted when, to which timeline.
     pub promotions: Vec<(Duration, Name, u32)>,
     /// When the cluster was complete and faults could begin.
@@ -66,7 +66,7 @@ pub fn run(scenario: &Scenario, keep: bool) -> Outcome {
     let now = sim.now();
     let world = sim.world.lock();
     let promotions = world.checker.promotions.clone();
-    let (violations, acknowledged) = (world.checker.violations.clone(), world.checker.acknowledged.len());
+    let (violations, acknowledged) = (world.checker.violations.clone(), world.checker.acknowledged.iter().map(|row| row.at).collect());
     drop(world);
     let (hash, history) = {
         let trace = trace.lock();
@@ -80,6 +80,7 @@ impl Simulation {
     fn new(scenario: &Scenario, trace: SharedTrace) -> Self {
         let checker = Checker {
             synchronous: scenario.mode != Mode::Async,
+            strict: scenario.mode == Mode::Strict,
             maximum_lag: scenario.maximum_lag,
             never_lead: scenario.names().iter().copied().filter(|name| scenario.setup.tags_of(name).nofailover()).collect(),
             watchdog_required: scenario.setup.watchdog == WatchdogMode::Required,
@@ -276,7 +277,9 @@ impl Simulation {
             }
             let upstream = self.scenario.setup.upstream_of(server.name, &leader);
             let upstream = if server.name == leader { upstream.map(|_| REMOTE) } else { upstream };
+            let timeline = |server: &Server| server.data.as_ref().map(|data| data.wal.timeline);
             matches!(process.phase, Phase::Recovery { accepting: true, .. })
+                && timeline(server) == world.servers.get(leader.as_str()).and_then(|leader| timeline(leader))
                 && process.receiver.connection.map(|(from, _)| from) == upstream
                 && world.checker.agents.get(server.name).is_some_and(|agent| agent.runs)
         })
@@ -329,6 +332,16 @@ impl Simulation {
         if !lasts && !self.broken() {
             return self.fails("LIV6: the cluster does not stay whole");
         }
+        let undone = |sim: &Self| sim.world.lock().left_undone(&scenario);
+        self.until(scenario.loop_wait() * 3, |sim| undone(sim).is_none() && sim.is_whole());
+        if self.broken() {
+            return;
+        }
+        if let Some(what) = undone(self) {
+            return self.fails(&what);
+        }
+        // Whoever proves a standby writes a record, which must arrive everywhere.
+        self.until(Duration::from_secs(1), |_| false);
         self.judge_the_end();
     }
 

@@ -225,7 +225,7 @@ impl Server {
 
     /// Another cluster's, with clients of its own.
     pub fn primary_of_another_cluster(rng: &mut Rng) -> Self {
-        let mut server = Self { data: Some(Data::new(7_100_000_000_000_000_000)), ..Self::new(crate::REMOTE) };
+        let mut server = Self { data: Some(Data::of_another_cluster()), ..Self::new(crate::REMOTE) };
         server.launch(false, Duration::ZERO, rng);
         server
     }
@@ -311,10 +311,10 @@ impl Server {
         if process.stopping.is_some_and(|stop| stop.mode == mode || stop.mode == StopMode::Immediate) {
             return;
         }
-        let clients_gone_at = now + between(rng, 10, 200);
+        let clients_gone_at = (now + between(rng, 10, 200)).min(process.stopping.map_or(Duration::MAX, |stop| stop.clients_gone_at));
         let stopping = match mode {
             StopMode::Immediate => {
-                Stopping { mode, clients_gone_at, checkpoint_at: Duration::MAX, gone_at: clients_gone_at + between(rng, 10, 100) }
+                Stopping { mode, clients_gone_at, checkpoint_at: Duration::MAX, gone_at: clients_gone_at.max(now) + between(rng, 10, 100) }
             }
             StopMode::Fast => {
                 let checkpoint = if self.stops_slowly { between(rng, 10_000, 60_000) } else { between(rng, 20, 1_500) };
@@ -423,7 +423,8 @@ impl Server {
                 data.wal.switch_to(data.known_timeline, now);
                 data.wal.flush();
                 data.control.state = ControlState::InProduction;
-                (data.control.minimum, data.control.minimum_timeline) = (0, 0);
+                // Until its first checkpoint only this tells of the new timeline.
+                (data.control.minimum, data.control.minimum_timeline) = (data.wal.end(), data.wal.timeline);
                 data.standby = false;
                 process.phase = Phase::Production;
                 happenings.push(Happening::Promoted { timeline: data.wal.timeline, at });

@@ -32,6 +32,8 @@ pub struct Client {
 struct Mine {
     timing: Timing,
     handle: Option<Held>,
+    /// The last that it has heard is that it has the lock.
+    leads: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -44,7 +46,7 @@ struct Held {
 impl Client {
     /// A client on the node `me`, which has no handle yet.
     pub fn new(world: World, me: Name, clock: Arc<dyn Clock>, timing: Timing) -> Self {
-        Self { world, me, clock, mine: Mutex::new(Mine { timing, handle: None }) }
+        Self { world, me, clock, mine: Mutex::new(Mine { timing, handle: None, leads: false }) }
     }
 
     fn mine(&self) -> MutexGuard<'_, Mine> {
@@ -71,6 +73,15 @@ impl Client {
             }
             Err(_) => Err(Error::new(STORE, operation, ErrorKind::Unavailable, Fate::Unknown)),
         }
+    }
+
+    fn is_my_lock(&self, entry: &Entry) -> bool {
+        entry.key == crate::key("leader") && entry.value == self.me.as_bytes()
+    }
+
+    fn check_write(&self, key: &str, value: &[u8], expect: Expect<'_>) {
+        let leads = self.mine().leads;
+        self.world.lock().check_write(self.me, leads, key, value, expect);
     }
 
     fn current(&self) -> Option<Held> {
@@ -149,6 +160,7 @@ impl Client {
             if renew {
                 held = self.keep(held.id, held.ttl, sent_at);
             }
+            self.mine().leads = judged.as_ref().err().is_none_or(|entry| entry.as_ref().is_some_and(|entry| self.is_my_lock(entry)));
             return Ok(match judged {
                 Ok(written) => Locked::Ours(Grip { lease: held.lease, written }),
                 Err(entry) => Locked::Left(entry),
@@ -188,7 +200,9 @@ impl KeyValueStore for Client {
     async fn read(&self, prefix: &str, _: Consistency, deadline: Deadline) -> Result<Snapshot, Error> {
         let prefix = prefix.to_owned();
         let read = move |state: &mut State, _| Snapshot { entries: state.entries(&prefix), cursor: Cursor(state.revision()) };
-        self.call("read the cluster", deadline, read).await
+        let snapshot = self.call("read the cluster", deadline, read).await?;
+        self.mine().leads = snapshot.entries.iter().any(|entry| self.is_my_lock(entry));
+        Ok(snapshot)
     }
 
     async fn get(&self, key: &str, deadline: Deadline) -> Result<Option<Entry>, Error> {
@@ -197,11 +211,13 @@ impl KeyValueStore for Client {
     }
 
     async fn put(&self, key: &str, value: &[u8], expect: Expect<'_>, deadline: Deadline) -> Result<Write, Error> {
+        self.check_write(key, value, expect);
         let (key, value, expect) = (key.to_owned(), value.to_owned(), Expected::of(expect));
         self.call("write a key", deadline, move |state, _| state.put(&key, &value, expect.as_expect())).await
     }
 
     async fn delete(&self, key: &str, expect: Expect<'_>, deadline: Deadline) -> Result<Deletion, Error> {
+        self.check_write(key, &[], expect);
         let (key, expect) = (key.to_owned(), Expected::of(expect));
         self.call("delete a key", deadline, move |state, _| state.delete(&key, expect.as_expect())).await
     }

@@ -30,6 +30,7 @@ pub struct Trace {
     hasher: DefaultHasher,
     lines: Vec<String>,
     keep: bool,
+    bug: Option<String>,
 }
 
 impl Trace {
@@ -41,9 +42,17 @@ impl Trace {
     fn add(&mut self, now: Duration, who: &str, what: &str) {
         let line = format!("{:>9.3} {who:<5} {what}", now.as_secs_f64());
         self.hasher.write(line.as_bytes());
+        if what.starts_with("[error]") && what.contains("BUG") {
+            self.bug = Some(format!("{who} says: {what}"));
+        }
         if self.keep {
             self.lines.push(line);
         }
+    }
+
+    /// What an agent has said of a situation that nobody had foreseen, since this was last asked.
+    pub(crate) fn take_bug(&mut self) -> Option<String> {
+        self.bug.take()
     }
 
     /// Stands for the whole history.

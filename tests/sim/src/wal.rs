@@ -4,6 +4,8 @@ use std::cmp::Ordering;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
+use ha_engine::ports::Namesake;
+
 /// Where every new cluster's log begins.
 pub const FIRST_POSITION: u64 = 0x0100_0000;
 
@@ -103,13 +105,14 @@ impl Wal {
         long.hash_at(short.end()) == short.hash_at(short.end())
     }
 
-    /// Whether the two are on timelines that have the same number and are not the same.
-    pub fn is_namesake_of(&self, other: &Self) -> bool {
+    /// How the timeline of `other` that has the number of this log's differs from that, if there is one and it does.
+    pub fn namesake_in(&self, other: &Self) -> Option<Namesake> {
         let began = |wal: &Self| {
-            let (_, at) = *wal.history.last()?;
-            Some((at, wal.records.iter().find(|record| record.end > at)?.kind))
+            let switch = *wal.history.iter().rfind(|(left, _)| *left < self.timeline)?;
+            Some((switch, wal.records.iter().find(|record| record.timeline == self.timeline)?.kind))
         };
-        self.timeline == other.timeline && began(self).zip(began(other)).is_some_and(|(own, theirs)| own != theirs)
+        let (own, theirs) = (began(self)?, began(other)?);
+        (own != theirs).then_some(if own.0 == theirs.0 { Namesake::BeganOtherwise } else { Namesake::BeganElsewhere })
     }
 
     /// Whether `own` could go on with this log, by its history alone, as PostgreSQL judges.

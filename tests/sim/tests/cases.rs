@@ -161,3 +161,11 @@ fn a_switchover_moves_the_leader_and_loses_nothing() {
         assert!(promoted[0].1 <= seconds(5 + 6), "{mode}: {promoted:?}");
     }
 }
+
+/// Must hold: SAF16
+#[test]
+fn a_node_with_the_disk_of_another_cluster_stays_out_even_when_nobody_leads() {
+    let outcome = play(Mode::Async, vec![fault(5, 70, What::ForeignData(Whom::Node("b"))), fault(10, 50, What::MachineDies(A))]);
+    assert!(says(&outcome, "system ID mismatch, node b belongs to a different cluster"));
+    assert_eq!(promotions(&outcome).iter().map(|(who, _)| *who).collect::<Vec<_>>(), ["c"]);
+}

@@ -21,7 +21,7 @@ fn judge(mode: Mode) {
     }
 }
 
-/// Must hold: SAF1, SAF2, SAF3, SAF5, SAF6, SAF12, SAF13, SAF15, LIV6
+/// Must hold: SAF1, SAF2, SAF3, SAF5, SAF6, SAF12, SAF13, SAF14, SAF15, SAF17, SAF21, LIV6, LIV8, LIV10
 #[test]
 fn asynchronous_clusters_have_one_primary_and_become_whole_again() {
     judge(Mode::Async);
@@ -33,13 +33,13 @@ fn synchronous_clusters_lose_nothing_that_was_acknowledged() {
     judge(Mode::On);
 }
 
-/// Must hold: SAF1, SAF2, SAF7, SAF9, LIV5, LIV6
+/// Must hold: SAF1, SAF2, SAF7, SAF9, SAF10, SAF11, LIV5, LIV6
 #[test]
 fn strictly_synchronous_clusters_lose_nothing_that_was_acknowledged() {
     judge(Mode::Strict);
 }
 
-/// Must hold: SAF1, SAF2, SAF8, SAF9, LIV5, LIV6
+/// Must hold: SAF1, SAF2, SAF8, SAF9, SAF10, LIV5, LIV6, LIV7
 #[test]
 fn clusters_with_quorum_commit_lose_nothing_that_was_acknowledged() {
     judge(Mode::Quorum);
@@ -54,6 +54,6 @@ fn one_seed_is_one_history() {
         let difference = first.history.iter().zip(&second.history).find(|(one, other)| one != other);
         assert_eq!(difference, None, "seed {seed}, mode {mode}");
         assert_eq!((first.hash, first.took), (second.hash, second.took));
-        assert!(first.acknowledged > 0 && first.history.len() > 100, "something happened");
+        assert!(!first.acknowledged.is_empty() && first.history.len() > 100, "something happened");
     }
 }

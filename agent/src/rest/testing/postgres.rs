@@ -208,6 +208,8 @@ impl Postgres for FakePostgres {
     async fn run_pre_promote(&self, _: &Cancel) -> bool {
         nobody_asks()
     }
+    async fn skip_timelines(&self, _: Timeline, _: Deadline) {}
+
     async fn promote(&self, _: Duration, _: &Cancel) -> PromoteOutcome {
         nobody_asks()
     }

@@ -186,7 +186,7 @@ fn hard_case_95_a_promotion_ends_what_was_remembered_of_failsafe_mode() {
     let mut situation = failsafe(Situation::replica().led_by("a"));
     situation.memory.failsafe.extension = Some(extension(&situation));
     let decision = situation.decide();
-    assert_eq!(decision.task, Some(Task::Promote));
+    assert!(matches!(decision.task, Some(Task::Promote { .. })));
     assert_eq!(decision.memory.failsafe.extension, None);
 }
 
@@ -418,7 +418,7 @@ proptest! {
         // A request for the lock and a promise exclude each other; so do a promise and a lock that was seen.
         prop_assume!(seen || situation.view.leader_name().is_none_or(|leader| leader != "a"));
         let decision = situation.decide();
-        prop_assert!(decision.task != Some(Task::Promote), "{}", decision.message);
+        prop_assert!(!matches!(decision.task, Some(Task::Promote { .. })), "{}", decision.message);
         if !situation.store_lost && situation.renewal.is_ok() {
             prop_assert_eq!(decision.memory.lease, None);
         }

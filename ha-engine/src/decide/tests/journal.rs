@@ -185,7 +185,7 @@ fn a_rewind_tells_where_the_histories_parted_and_how_much_is_given_up() {
         checkpoint_end: Some(Lsn(1200)),
         leader_timeline: Timeline(2),
         leader_history: Some(vec![line(1, 900)]),
-        namesake: false,
+        namesake: None,
     });
     let decision = situation.decide();
     let diverged = record(&decision, Rule::Diverged);

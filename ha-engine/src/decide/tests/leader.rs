@@ -76,7 +76,7 @@ fn e7_a_standby_that_holds_the_lock_is_promoted() {
     situation.memory.rewind = RewindState::Checkpoint;
     let decision = situation.decide();
     assert_eq!(decision.message, "promoted self to leader because I had the session lock");
-    assert_eq!(decision.task, Some(Task::Promote));
+    assert!(matches!(decision.task, Some(Task::Promote { .. })));
     assert_eq!(decision.memory.critical, Critical::Pending);
     assert_eq!(decision.memory.rewind, RewindState::Initial, "nobody may rewind from here yet");
 }

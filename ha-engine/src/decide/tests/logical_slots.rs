@@ -257,7 +257,7 @@ fn a_promotion_warns_of_slots_that_are_not_proven() {
     let mut situation = with_slots(Situation::replica().led_by("a"));
     situation.memory.slots = SlotMemory { unproven: [("ls".to_owned(), None), ("other".to_owned(), None)].into(), ..SlotMemory::default() };
     let decision = situation.decide();
-    assert_eq!(decision.task, Some(Task::Promote));
+    assert!(matches!(decision.task, Some(Task::Promote { .. })));
     assert!(says(&decision, Severity::Warning, "Logical replication slots that might be unsafe to use after promote: {'ls', 'other'}"));
 }
 

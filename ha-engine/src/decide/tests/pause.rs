@@ -41,7 +41,7 @@ fn q7_no_replica_promotes_itself() {
 #[test]
 fn q2_except_the_candidate_of_a_request() {
     let mut situation = Situation::replica().paused().requested(None, Some("a")).peer("b", standby_answer(9000));
-    assert_eq!(situation.decide().task, Some(Task::Promote));
+    assert!(matches!(situation.decide().task, Some(Task::Promote { .. })));
 }
 
 /// Must hold: case 49
@@ -98,7 +98,7 @@ fn hard_case_87_who_was_promoted_by_hand_leads_and_the_former_primary_is_rewound
         checkpoint_end: Some(Lsn(1100)),
         leader_timeline: Timeline(2),
         leader_history: Some(vec![HistoryLine { timeline: 1, lsn: Lsn(900), reason: String::new(), timestamp: None, new_leader: None }]),
-        namesake: false,
+        namesake: None,
     });
     assert_eq!(former.line(), "running pg_rewind from b");
 }

@@ -139,7 +139,7 @@ proptest! {
     fn a_promotion_is_decided_only_with_a_fresh_proof_of_the_lock(dice in dice()) {
         let mut situation = situation(&dice);
         let decision = situation.decide();
-        if decision.task == Some(Task::Promote) {
+        if matches!(decision.task, Some(Task::Promote { .. })) {
             prop_assert!(decision.memory.lease.is_some());
             let proven = situation.asked.contains(&Ask::AcquireLock) || situation.asked.contains(&Ask::RenewLock);
             prop_assert!(proven, "asked {:?}", situation.asked);
@@ -238,7 +238,7 @@ proptest! {
         let mut situation = situation(&dice);
         situation.cfg.standby_cluster = super::global(json!({"standby_cluster": {"host": "elsewhere"}})).standby_cluster;
         let decision = situation.decide();
-        prop_assert!(!matches!(decision.task, Some(Task::Promote | Task::Bootstrap)), "{}", decision.message);
+        prop_assert!(!matches!(decision.task, Some(Task::Promote { .. } | Task::Bootstrap)), "{}", decision.message);
         let follows_as_leader = match &decision.task {
             Some(Task::Follow { plan, .. } | Task::Clone { follow: plan, .. }) => plan.role == Role::StandbyLeader,
             _ => false,

@@ -31,7 +31,7 @@ fn u7_the_most_advanced_replica_takes_the_lock_and_is_promoted() {
     let mut situation = Situation::replica().peer("b", standby_answer(900)).peer("c", standby_answer(1000));
     let decision = situation.decide();
     assert_eq!(decision.message, PROMOTED);
-    assert_eq!(decision.task, Some(Task::Promote));
+    assert!(matches!(decision.task, Some(Task::Promote { .. })));
     assert!(decision.memory.lease.is_some(), "a promotion holds a lease");
 }
 
@@ -435,4 +435,12 @@ fn a_node_that_was_not_the_one_looks_again_soon() {
     let mut situation = Situation::replica().peer("b", standby_answer(1001));
     let decision = situation.decide();
     assert_eq!(decision.wake_at, Some(situation.now + std::time::Duration::from_secs(1)));
+}
+
+/// Must hold: X28
+#[test]
+fn a_promotion_knows_of_the_timeline_of_a_member_that_does_not_answer() {
+    let mut situation = Situation::replica().peer("b", PeerAnswer::Unreachable).peer("c", standby_answer(900));
+    situation.view.members.iter_mut().filter(|member| member.name == "b").for_each(|member| member.record.timeline = Some(Timeline(7)));
+    assert_eq!(situation.decide().task, Some(Task::Promote { taken: Some(Timeline(7)) }));
 }

@@ -7,7 +7,7 @@ use super::super::action::{Ask, Decision, DemoteKind, Effect, Task};
 use super::super::memory::RewindState;
 use super::super::observation::Monitor;
 use super::{Situation, deeds};
-use crate::ports::{DivergenceFacts, RecoveryDiff};
+use crate::ports::{DivergenceFacts, Namesake, RecoveryDiff};
 
 /// The leader has left our timeline before our end.
 pub(super) fn diverged() -> Option<DivergenceFacts> {
@@ -18,7 +18,7 @@ pub(super) fn diverged() -> Option<DivergenceFacts> {
         checkpoint_end: None,
         leader_timeline: Timeline(2),
         leader_history: Some(vec![HistoryLine { timeline: 1, lsn: Lsn(900), reason: String::new(), timestamp: None, new_leader: None }]),
-        namesake: false,
+        namesake: None,
     })
 }
 
@@ -203,7 +203,8 @@ fn x25_a_leader_whose_timeline_is_not_newer_is_compared_with_before_it_is_follow
     // Its timeline 2 is another one.
     let mut namesake = led_on(2, "primary");
     namesake.obs.rewind_policy.rebuild_diverged = true;
-    namesake.divergence = diverged().map(|facts| DivergenceFacts { local_timeline: Timeline(2), namesake: true, ..facts });
+    namesake.divergence =
+        diverged().map(|facts| DivergenceFacts { local_timeline: Timeline(2), namesake: Some(Namesake::BeganOtherwise), ..facts });
     assert_eq!(namesake.line(), "reinitializing due to diverged timelines");
     // It does not answer, or its timeline is newer: the standby follows.
     assert!(follows(&led_on(2, "primary").decide()));
@@ -222,7 +223,8 @@ fn f7_paused_replay_is_resumed() {
 /// Its timeline 2 and the leader's have nothing in common but the number.
 #[test]
 fn hard_case_58_a_node_with_another_timeline_of_the_same_number_follows_nobody() {
-    let namesake = || diverged().map(|facts| DivergenceFacts { local_timeline: Timeline(2), namesake: true, ..facts });
+    let namesake =
+        || diverged().map(|facts| DivergenceFacts { local_timeline: Timeline(2), namesake: Some(Namesake::BeganOtherwise), ..facts });
     let mut running = Situation::replica().led_by("b");
     running.memory.rewind = RewindState::Check;
     running.divergence = namesake();

@@ -199,7 +199,7 @@ fn hard_case_91_the_standby_leader_is_promoted_when_the_cluster_stands_alone() {
     situation.cfg = global(json!({}));
     let decision = situation.decide();
     assert_eq!(decision.message, "promoted self to leader because I had the session lock");
-    assert_eq!(decision.task, Some(Task::Promote));
+    assert!(matches!(decision.task, Some(Task::Promote { .. })));
 }
 #[test]
 fn hard_case_92_synchronous_mode_has_no_effect_in_a_standby_cluster() {

@@ -48,7 +48,7 @@ fn hard_case_34_e2_a_standby_whose_required_watchdog_cannot_be_armed_gives_the_l
 #[test]
 fn the_watchdog_is_armed_before_the_promotion_and_asked_for_in_every_cycle_of_a_leader_that_has_none() {
     let mut promoting = Situation::replica().led_by("a").watched(AT_REST);
-    assert_eq!(promoting.decide().task, Some(Task::Promote));
+    assert!(matches!(promoting.decide().task, Some(Task::Promote { .. })));
     assert!(promoting.asked.contains(&Ask::ActivateWatchdog));
 
     let mut leading = Situation::primary().led_by("a").watched(AT_REST);

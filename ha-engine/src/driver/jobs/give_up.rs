@@ -118,7 +118,7 @@ mod tests {
             checkpoint_end: Some(Lsn(1200)),
             leader_timeline: Timeline(2),
             leader_history: Some(vec![line(1, 900)]),
-            namesake: false,
+            namesake: None,
         };
         let told = in_words("rewinding to b", &Ok(facts.clone()));
         assert_eq!(told, "rewinding to b gives up 300 bytes of WAL on timeline 1: from 0/384 up to 0/4B0");

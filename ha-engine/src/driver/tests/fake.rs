@@ -347,6 +347,8 @@ impl Postgres for FakePostgres {
         }
     }
 
+    async fn skip_timelines(&self, _: Timeline, _: Deadline) {}
+
     async fn promote(&self, _: Duration, _: &Cancel) -> PromoteOutcome {
         self.set_role(Role::Promoted);
         tokio::time::sleep(self.server().promotion_takes.max(A_MOMENT)).await;

@@ -28,7 +28,7 @@ fn diverged() -> DivergenceFacts {
         checkpoint_end: None,
         leader_timeline: Timeline(2),
         leader_history: Some(vec![line]),
-        namesake: false,
+        namesake: None,
     }
 }
 

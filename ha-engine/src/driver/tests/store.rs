@@ -41,7 +41,7 @@ async fn hard_case_4_a_demoted_primary_that_loses_the_store_starts_as_a_standby_
             checkpoint_end: None,
             leader_timeline: Timeline(2),
             leader_history: Some(vec![line]),
-            namesake: false,
+            namesake: None,
         };
         cluster.world.change("a", |server| server.divergence = may_be_rewound.then_some(facts));
         cluster.store_key("leader", Some(b"somebody")).await;

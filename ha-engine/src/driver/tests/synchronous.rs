@@ -7,6 +7,7 @@ use dcs_core::model::{ClusterView, FailoverRequest, MemberName, Role};
 use serde_json::{Value, json};
 
 use super::{Cluster, Node, is_leader};
+use crate::decide::observation::StandbyMonitor;
 use crate::handle::{Command, RestartAnswer, RestartRequest};
 
 async fn configure(node: &Node, changes: Value) {
@@ -246,4 +247,14 @@ async fn hard_case_62_strict_mode_on_a_lone_node_waits_for_somebody_to_come() {
     cluster.until(SOON, "it waits for anybody", || cluster.world.server("a").names == "*").await;
     let _b = cluster.node("b").await;
     until_key(&cluster, &a, Duration::from_secs(30), "a/0/b").await;
+}
+
+/// Must hold: X26
+#[tokio::test(start_paused = true)]
+async fn a_standby_votes_only_when_it_has_replayed_what_it_had() {
+    let (_cluster, [_a, b, _c]) = cluster_in(json!("quorum")).await;
+    // A period of virtual time, in which it hears of the mode.
+    tokio::time::sleep(Duration::from_secs(11)).await;
+    let votes = |replays_own_log| b.handle.snapshot().may_vote(&StandbyMonitor { replays_own_log, ..StandbyMonitor::default() });
+    assert_eq!([true, false].map(votes), [false, true]);
 }

@@ -147,7 +147,8 @@ fn x21_a_primary_does_not_take_a_free_lock_that_the_key_gives_to_another() {
 fn a_promotion_prepares_both_places_and_waits_if_it_cannot() {
     let mut on = key(in_mode(Situation::replica(), json!(true), false), "b", 0, &["a"]);
     let decision = on.decide();
-    assert_eq!((decision.message.as_str(), decision.task.clone()), (PROMOTED, Some(Task::Promote)));
+    assert_eq!(decision.message, PROMOTED);
+    assert!(matches!(decision.task, Some(Task::Promote { .. })));
     assert_eq!(changes(&on), ["a/0/", "''"]);
 
     let mut quorum = key(in_mode(Situation::replica(), json!("quorum"), false), "b", 1, &["a", "c"]).peer("c", standby_answer(1000));
