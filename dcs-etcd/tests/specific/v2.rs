@@ -221,7 +221,7 @@ async fn what_the_watch_missed_for_good_is_told_as_unnamed() {
         return;
     }
     let cluster = Cluster::start(&with_v2(Options::default())).await;
-    let (a, b) = (store(&cluster), store(&cluster));
+    let (a, b) = (store(&cluster), store_with(json!({"hosts": cluster.hosts()}), PATIENT));
     let after = must(a.read(PREFIX, Consistency::Relaxed, soon()).await).cursor;
     wins(&b, "b").await;
     // etcd remembers a thousand changes.

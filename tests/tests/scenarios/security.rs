@@ -167,6 +167,7 @@ async fn nodes_are_copied_and_rewound_with_an_encrypted_key_whose_password_is_no
         "authentication": {"replication": user, "rewind": user},
         "parameters": {"ssl": "on", "ssl_cert_file": server.cert, "ssl_key_file": server.key, "ssl_ca_file": server.cert},
         "pg_hba": [
+            "local all all trust",
             "host all postgres 127.0.0.0/8 scram-sha-256",
             "hostssl all,replication all 127.0.0.0/8 scram-sha-256 clientcert=verify-ca",
         ],

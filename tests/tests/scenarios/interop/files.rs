@@ -44,10 +44,7 @@ async fn started(agent: Agent, file: &Value, store: StoreKind) -> Result<Value> 
     let seen = poll::until("the primary is published", PATIENCE, async || {
         let seen = made_of_it(&cluster, node, "true").await?;
         let member = &seen["member"];
-        ensure!(
-            member["role"] == "primary" && member["state"] == "running" && member.get("checkpoint_after_promote").is_none(),
-            "{member}"
-        );
+        ensure!(member["role"] == "primary" && member["timeline"] == 1 && member.get("checkpoint_after_promote").is_none(), "{member}");
         ensure!(seen["status"].get("cluster_unlocked").is_none(), "{}", seen["status"]);
         Ok(seen)
     })
@@ -56,7 +53,7 @@ async fn started(agent: Agent, file: &Value, store: StoreKind) -> Result<Value> 
     Ok(seen)
 }
 
-/// `file` with the names, addresses and paths of `usual`, and the superuser that tests ask as.
+/// `file` with the names, addresses and paths of `usual`, and the superuser and the socket by which tests ask.
 fn moved_here(file: &Value, usual: &Value) -> Value {
     let mut moved = file.clone();
     for key in ["scope", "namespace", "name", "restapi", "etcd", "etcd3"] {
@@ -68,9 +65,9 @@ fn moved_here(file: &Value, usual: &Value) -> Value {
         server[key] = usual[key].clone();
     }
     server["authentication"]["superuser"] = usual["authentication"]["superuser"].clone();
-    // The system's directory for sockets is shared by all tests.
-    if server["parameters"].is_null() {
-        server["parameters"] = usual["parameters"].clone();
+    settings::merge(&mut server["parameters"], &usual["parameters"]);
+    if let Some(Value::Array(rules)) = moved.pointer_mut("/bootstrap/dcs/postgresql/pg_hba") {
+        rules.push(json!("local all all trust"));
     }
     moved
 }
