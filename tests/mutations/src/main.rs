@@ -16,8 +16,13 @@ use crate::variants::{VARIANTS, Variant};
 /// Longer than any run takes in which time does not stand still: a broken rule may make a test wait for ever.
 const PATIENCE: &str = "600";
 
-/// The modules whose tests try thousands of histories.
-const THOROUGH: [&str; 2] = ["sync::model", "exclusion::tests"];
+/// The engine's tests in groups, as arguments; those that take longest come last.
+const GROUPS: [&str; 4] = [
+    "decide:: --skip properties --skip sync::model --skip exclusion::tests",
+    "driver:: --skip store_errors",
+    "properties store_errors",
+    "sync::model exclusion::tests",
+];
 
 /// The programs that look for faults.
 struct Detectors {
@@ -106,11 +111,15 @@ fn run(program: &Path, arguments: &[&str], variant: &str) -> Result<Output> {
 }
 
 impl Detectors {
-    /// The engine's own tests that fail. Those that try thousands of histories take long, and are asked only if no other notices.
+    /// The engine's own tests that fail, of the first group that notices.
     fn failing_tests(&self, variant: &str) -> Result<Vec<String>> {
-        let skip: Vec<&str> = THOROUGH.iter().flat_map(|module| ["--skip", module]).collect();
-        let failed = self.failing_among(&skip, variant)?;
-        if failed.is_empty() { self.failing_among(&THOROUGH, variant) } else { Ok(failed) }
+        for group in GROUPS {
+            let failed = self.failing_among(&group.split(' ').collect::<Vec<_>>(), variant)?;
+            if !failed.is_empty() {
+                return Ok(failed);
+            }
+        }
+        Ok(Vec::new())
     }
 
     fn failing_among(&self, selected: &[&str], variant: &str) -> Result<Vec<String>> {
