@@ -50,7 +50,7 @@ impl Subject for On {
     }
 
     fn missing(&self) -> Option<String> {
-        missing(self.options)
+        missing()
     }
 
     fn timing(&self) -> Timing {

@@ -102,7 +102,7 @@ fn all() -> Vec<(&'static str, Test)> {
 
 fn main() {
     let arguments = Arguments::from_args();
-    if let Some(lacking) = missing(Options::default()) {
+    if let Some(lacking) = missing() {
         report_not_run("what only Kubernetes can do or get wrong", &lacking);
         return;
     }

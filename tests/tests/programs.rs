@@ -125,7 +125,7 @@ fn a_store_that_says_nothing_is_an_error_with_its_address() -> Result<()> {
 /// Must hold: T1-3
 #[tokio::test(flavor = "multi_thread")]
 async fn looking_leaves_no_key_and_no_lease_in_a_store() -> Result<()> {
-    if skip::unless_there(StoreKind::Etcd, 1)? {
+    if skip::unless_there(StoreKind::Etcd)? {
         return Ok(());
     }
     let servers = etcd::Options::default().start().await?;

@@ -5,11 +5,12 @@
 //! pod of its name with the cluster's labels. Endpoints do not take loopback addresses, so the `pod_ip` of such an agent, and the
 //! address of its pod, are made up.
 
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
 
 use crate::certificates::{Files, Workshop};
@@ -24,7 +25,7 @@ pub const ALICE: &str = "alice-token";
 /// The first host number of API servers; those of etcd come before.
 const SERVERS: u8 = network::SERVERS + 10;
 
-/// Servers are told to give this as their address, unless they have one that others can reach: loopback is refused.
+/// Servers are told to give this as their address, because loopback is refused. Nothing is sent there.
 const NOWHERE: &str = "198.51.100.1";
 
 /// How API servers are started.
@@ -32,8 +33,7 @@ const NOWHERE: &str = "198.51.100.1";
 pub struct Options {
     /// How many.
     pub servers: u8,
-    /// They are to be found in the Endpoints `kubernetes`, as a client wants that goes around the Service. That takes an address
-    /// of this machine that is not loopback.
+    /// They are to be found in the Endpoints `kubernetes`, as a client wants that goes around the Service.
     pub listed: bool,
 }
 
@@ -54,23 +54,12 @@ pub fn installed() -> Result<PathBuf> {
 
 /// Why API servers cannot be started here, and what to do about it; nothing if they can.
 #[must_use]
-pub fn missing(options: Options) -> Option<String> {
+pub fn missing() -> Option<String> {
     let etcd = || crate::etcd::Version::default().program();
     if let Err(error) = installed().and_then(|_| etcd()) {
         return Some(error.to_string());
     }
-    if crate::on_the_path("openssl").is_none() {
-        return Some("no `openssl` on the PATH".to_owned());
-    }
-    let unreachable = options.listed && reachable_address().is_none();
-    unreachable.then(|| "this machine has no address but loopback, which API servers do not take".to_owned())
-}
-
-/// An address of this machine that is not loopback. Nothing is sent.
-fn reachable_address() -> Option<IpAddr> {
-    let socket = UdpSocket::bind("0.0.0.0:0").ok()?;
-    socket.connect((NOWHERE, 9)).ok()?;
-    Some(socket.local_addr().ok()?.ip()).filter(|address| !address.is_loopback() && !address.is_unspecified())
+    crate::on_the_path("openssl").is_none().then(|| "no `openssl` on the PATH".to_owned())
 }
 
 impl Options {
@@ -83,16 +72,15 @@ impl Options {
         let program = installed()?;
         let etcd = crate::etcd::Options::default().plan(network, directory)?;
         let store = format!("http://{}", etcd[0].address);
-        let addresses = self.addresses(network)?;
+        let addresses = (0..self.servers).map(|index| network.free(SERVERS + index, 6443)).collect::<Result<Vec<_>>>()?;
         let keys = Keys::make(&addresses)?;
         let mut plans = Vec::new();
         for (index, address) in addresses.iter().enumerate() {
-            let advertised = if address.ip().is_loopback() { NOWHERE.to_owned() } else { address.ip().to_string() };
             let arguments = [
                 ("--etcd-servers", store.as_str()),
                 ("--bind-address", &address.ip().to_string()),
                 ("--secure-port", &address.port().to_string()),
-                ("--advertise-address", &advertised),
+                ("--advertise-address", NOWHERE),
                 // Who is in the Endpoints `kubernetes` is for tests to say.
                 ("--endpoint-reconciler-type", "none"),
                 ("--tls-cert-file", "server.crt"),
@@ -125,14 +113,6 @@ impl Options {
         Ok(plans)
     }
 
-    fn addresses(&self, network: &Network) -> Result<Vec<SocketAddr>> {
-        if !self.listed {
-            return (0..self.servers).map(|index| network.free(SERVERS + index, 6443)).collect();
-        }
-        let address = reachable_address().context("this machine has no address but loopback")?;
-        network::lasting(address, self.servers.into())
-    }
-
     /// Starts them and waits until all of them serve.
     ///
     /// # Errors
@@ -144,25 +124,32 @@ impl Options {
             Api::of(&servers, index, ADMIN)?.serves().await;
         }
         if self.listed {
-            list(&Api::of(&servers, 0, ADMIN)?, &servers.addresses()[..self.servers.into()]).await?;
+            list(&servers.addresses()).await?;
         }
         Ok(servers)
     }
 }
 
-/// Writes the servers at these addresses into the Endpoints that name them.
+/// Writes the servers of a [plan](Options::plan) into the Endpoints that name them. Straight into their etcd: the API takes no loopback address
+/// there, and hands out whatever is stored.
 ///
 /// # Errors
 ///
 /// They are not named then.
-pub async fn list(api: &Api, servers: &[SocketAddr]) -> Result<()> {
+pub async fn list(planned: &[SocketAddr]) -> Result<()> {
+    let (etcd, servers) = planned.split_last().context("there is no etcd")?;
     let subset = |address: &SocketAddr| {
         let ports = json!([{"name": "https", "port": address.port(), "protocol": "TCP"}]);
         json!({"addresses": [{"ip": address.ip().to_string()}], "ports": ports})
     };
     let subsets: Vec<_> = servers.iter().map(subset).collect();
-    let endpoints = json!({"metadata": {"name": "kubernetes"}, "subsets": subsets});
-    api.create("/api/v1/namespaces/default/endpoints", &endpoints).await
+    let metadata = json!({"name": "kubernetes", "namespace": "default"});
+    let endpoints = json!({"apiVersion": "v1", "kind": "Endpoints", "metadata": metadata, "subsets": subsets});
+    let key = "/registry/services/endpoints/default/kubernetes";
+    let put = json!({"key": BASE64_STANDARD.encode(key), "value": BASE64_STANDARD.encode(endpoints.to_string())});
+    let client = reqwest::Client::builder().no_proxy().timeout(Duration::from_secs(30)).build()?;
+    client.post(format!("http://{etcd}/v3/kv/put")).json(&put).send().await?.error_for_status()?;
+    Ok(())
 }
 
 /// Certificates, keys and users.

@@ -28,7 +28,7 @@ pub enum Objects {
 }
 
 /// How `count` API servers are started: three are asked without a Service before them, as `bypass_api_service` has it.
-pub(super) const fn options(count: u8) -> Options {
+const fn options(count: u8) -> Options {
     Options { servers: count, listed: count > 1 }
 }
 
@@ -60,7 +60,7 @@ impl Kubernetes {
             Api::at(plan, ADMIN)?.serves().await;
         }
         if options.listed {
-            apiserver::list(&store.api()?, &addresses[..count.into()]).await?;
+            apiserver::list(&addresses).await?;
         }
         for object in manifest::rights(objects == Objects::Endpoints, NAMESPACE)? {
             manifest::apply(&store.api()?, NAMESPACE, &object).await?;

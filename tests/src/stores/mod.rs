@@ -67,12 +67,12 @@ impl StoreKind {
         }
     }
 
-    /// What this many servers of it need and do not find here, and what to do about it.
+    /// What its servers need and do not find here, and what to do about it.
     #[must_use]
-    pub fn lacking(self, servers: u8) -> Option<String> {
+    pub fn lacking(self) -> Option<String> {
         let found = match self {
             Self::ZooKeeper => return store_servers::zookeeper::missing(),
-            Self::Kubernetes | Self::ConfigMaps => return store_servers::apiserver::missing(kubernetes::options(servers)),
+            Self::Kubernetes | Self::ConfigMaps => return store_servers::apiserver::missing(),
             Self::Etcd | Self::EtcdV2 => store_servers::etcd::Version::default().program().map(drop),
             Self::Consul => store_servers::consul::consul().map(drop),
             Self::Raft => Ok(()),

@@ -38,7 +38,7 @@ async fn a_cluster_moves_from_kubernetes_to_the_embedded_store_and_writes_go_on(
 }
 
 async fn moves(from: StoreKind, to: StoreKind) -> Result<()> {
-    if skip::unless_there(from, 1)? || skip::unless_there(to, 1)? {
+    if skip::unless_there(from)? || skip::unless_there(to)? {
         return Ok(());
     }
     let mut cluster = Cluster::builder().store(from).unhurried().start().await?;

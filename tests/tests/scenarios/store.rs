@@ -66,7 +66,7 @@ async fn when_every_server_of_the_store_is_killed_and_restarted_the_cluster_come
 
 async fn each_of_three_servers_dies_hangs_and_restarts_in_turn_and_every_role_stays(store: StoreKind) -> Result<()> {
     const SERVERS: u8 = 3;
-    if skip::unless_there(store, SERVERS)? {
+    if skip::unless_there(store)? {
         return Ok(());
     }
     // A store that has lost its own leader needs seconds for the next one, and on a busy machine more of them than the shortest times allow.

@@ -91,7 +91,7 @@ async fn compare_requests(plan: &Plan, stores: &[StoreKind]) -> Result<()> {
     println!("Idle clusters of Quorate and of {version}: three nodes, ttl 30, loop_wait 10, watched for {} s.\n", plan.watched.as_secs());
     let mut rates = Vec::new();
     for &store in stores {
-        match store.lacking(1) {
+        match store.lacking() {
             None => rates.push(requests::beside_each_other(store, plan.watched).await?),
             Some(lacks) => println!("{:>10}: not measured: {lacks}", store.name()),
         }

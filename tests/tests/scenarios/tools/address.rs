@@ -24,7 +24,7 @@ const AS_ROOT: &str = "/run/as-root";
 #[test]
 fn an_address_follows_the_leader_by_keepalived_and_by_callback() -> Result<()> {
     let programs = [("keepalived", "keepalived"), ("curl", "curl"), ("arping", "iputils-arping"), ("nft", "nftables")];
-    if skip::unless_there(StoreKind::Etcd, 1)? || unless_installed(&programs) {
+    if skip::unless_there(StoreKind::Etcd)? || unless_installed(&programs) {
         return Ok(());
     }
     if !nix::unistd::Uid::effective().is_root() {
