@@ -40,7 +40,7 @@ fn a4_losing_the_lock_during_a_restart_stops_the_primary() {
     situation.renewal = Ok(Renewal::Lost);
     let decision = situation.decide();
     assert_eq!(decision.message, "lost leader lock during a task");
-    assert!(deeds(&decision).contains(&&Effect::Demote(DemoteKind::ImmediateNoLock)));
+    assert_eq!(deeds(&decision), [&Effect::Demote(DemoteKind::ImmediateNoLock), &Effect::CancelTask], "clients go first");
 }
 
 /// Must hold: X10

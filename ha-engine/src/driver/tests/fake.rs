@@ -283,7 +283,11 @@ impl Postgres for FakePostgres {
             self.enter(ServerState::StopFailed, None);
             return StopOutcome::Failed;
         }
-        let position = ShutdownPosition { checkpoint: Lsn(before.lsn), checkpoint_end: Lsn(before.lsn), final_lsn: Lsn(before.lsn) };
+        let position = ShutdownPosition {
+            checkpoint: Lsn(before.lsn.saturating_sub(120)),
+            checkpoint_end: Lsn(before.lsn),
+            final_lsn: Lsn(before.lsn),
+        };
         let clean = before.primary && request.mode == StopMode::Fast;
         if clean {
             self.until(|server| !server.clients_stay || !server.running).await;

@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
-use dcs_core::Deadline;
 use dcs_core::fault::{Call, Connection, Fault};
-use dcs_core::model::MemberName;
+use dcs_core::model::{MemberName, Role};
+use dcs_core::{Deadline, LeaderLease};
 use serde_json::{Value, json};
 
 use super::world::PrePromote;
 use super::{Cluster, Node, is_leader, settings};
+use crate::decide::action::{Answer, Task};
+use crate::decide::failsafe::Appeal;
 use crate::settings::{WatchdogMode, WatchdogSettings};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -101,6 +103,18 @@ async fn a_promotion_that_is_ready_only_when_its_lease_has_ended_does_not_happen
     assert_eq!(cluster.world.server(name).timeline, before, "it was promoted without the lock");
 }
 
+/// Hardening rule X1: the request has waited in the mailbox while the fence stopped the server.
+#[tokio::test(start_paused = true)]
+async fn x1_a_restart_does_not_bring_up_a_primary_without_a_lease() {
+    let cluster = Cluster::new();
+    let mut engine = cluster.agent(settings("a"), "a").engine;
+    cluster.world.change("a", |server| (server.data, server.primary) = (true, true));
+    engine.postgres.set_role(Role::Demoted);
+    assert!(engine.start_task(Task::Restart { timeout: SECOND * 10 }, None));
+    tokio::time::sleep(SECOND * 60).await;
+    assert!(!cluster.world.server("a").running);
+}
+
 /// Hardening rule X19.
 #[tokio::test(start_paused = true)]
 async fn x19_a_primary_that_cannot_be_stopped_keeps_the_lock_until_it_is() {
@@ -138,4 +152,16 @@ async fn hard_case_97_the_others_have_until_the_end_of_the_lease_to_give_their_w
         assert_eq!(cluster.world.writable() == ["a"], goes_on, "{hesitates:?}");
         assert_eq!(cluster.world.server("a").aborted, 0, "there was time to stop in order");
     }
+}
+
+/// Hardening rule X7. With nobody to ask the word is there at once, as it is for an agent that stood still while the answers came.
+#[tokio::test(start_paused = true)]
+async fn x7_a_word_after_the_end_of_the_lease_extends_nothing() {
+    let cluster = Cluster::new();
+    let mut engine = cluster.agent(settings("a"), "a").engine;
+    engine.memory.lease = Some(LeaderLease::granted(cluster.clock.now(), SECOND * 30));
+    let appeal = Appeal { targets: Vec::new(), slots: None };
+    assert!(matches!(engine.ask_for_word(&appeal).await, Answer::Word(Some(_))));
+    tokio::time::sleep(SECOND * 30).await;
+    assert!(matches!(engine.ask_for_word(&appeal).await, Answer::Word(None)));
 }

@@ -42,6 +42,8 @@ async fn hard_case_82_a_switchover_waits_until_the_candidate_itself_has_everythi
     for name in ["a", "c"] {
         cluster.world.change(name, |server| server.lsn = 2000);
     }
+    // It has the beginning of the last record.
+    cluster.world.change("b", |server| server.lsn = 1990);
     cluster.world.change("a", |server| server.archiver_takes = SECOND * 600);
     ask_for_switchover(&a, Some("b")).await;
     cluster.until(SECOND * 5, "a takes no writes", || cluster.world.writable().is_empty()).await;
