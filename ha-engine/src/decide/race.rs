@@ -1,14 +1,14 @@
 //! "Am I the one?": the leader race (rows Q and K of section 2). Every node judges for itself; the store arbitrates.
 
-use dcs_core::model::{FailoverRequest, Lsn, MemberName};
+use dcs_core::model::{FailoverRequest, Lsn, MemberName, Timeline};
 
 use super::action::Ask;
 use super::candidates::{self, Comparison, NOT_REACHABLE, action_word, known_lineage, limitation, target};
 use super::cycle::{Cycle, Outcome};
-use super::failsafe;
 use super::journal::{Record, Rule};
 use super::observation::{Monitor, PeerAnswer, PeerTarget};
 use super::sync::electorate::Electorate;
+use super::{failsafe, history};
 use crate::settings::SyncMode;
 
 /// Whether this node should try to take the free lock.
@@ -142,9 +142,10 @@ pub(super) fn may_primary_lead(c: &mut Cycle<'_>) -> bool {
         // Hardening rule X21 holds here too for a primary that has missed a failover: the others would be rewound to it, and lose what its
         // successor has acknowledged. One that somebody has promoted by hand is on no older timeline.
         let has_a_successor = Electorate::of(&c.view, c.cfg).is_some_and(|electorate| !electorate.is_led_by(c.me()));
-        return !(foreign || has_a_successor && is_on_an_old_timeline(c));
+        // The history alone does not show a successor that has skipped this number (X28).
+        return !(foreign || has_a_successor && is_on_an_old_timeline(c, history::highest_timeline(c)));
     }
-    if is_on_an_old_timeline(c) {
+    if is_on_an_old_timeline(c, candidates::cluster_timeline(&c.view)) {
         return false;
     }
     // Hardening rule X21: the key is written before a promotion, the history after it. What another leader acknowledged since is
@@ -158,11 +159,11 @@ pub(super) fn may_primary_lead(c: &mut Cycle<'_>) -> bool {
     true
 }
 
-/// Q5: whether this primary is behind the history in the store; it says so then.
-fn is_on_an_old_timeline(c: &mut Cycle<'_>) -> bool {
+/// Q5: whether this primary is behind `newest`; it says so then.
+fn is_on_an_old_timeline(c: &mut Cycle<'_>, newest: Option<Timeline>) -> bool {
     let Monitor::Primary(primary) = &c.obs.server.monitor else { return false };
     let timeline = primary.timeline;
-    let Some(newest) = candidates::cluster_timeline(&c.view).filter(|newest| timeline < *newest) else { return false };
+    let Some(newest) = newest.filter(|newest| timeline < *newest) else { return false };
     c.warn(format!("My timeline {timeline} is behind last known cluster timeline {newest}"));
     candidates::note_old_timeline(c, timeline, newest);
     true

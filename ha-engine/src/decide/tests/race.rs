@@ -444,3 +444,16 @@ fn a_promotion_knows_of_the_timeline_of_a_member_that_does_not_answer() {
     situation.view.members.iter_mut().filter(|member| member.name == "b").for_each(|member| member.record.timeline = Some(Timeline(7)));
     assert_eq!(situation.decide().task, Some(Task::Promote { taken: Some(Timeline(7)) }));
 }
+
+#[test]
+fn in_pause_a_primary_stands_back_for_a_successor_that_only_a_member_key_tells_of() {
+    let takes_the_lock = |timeline| {
+        let mut situation = Situation::primary().paused().peer("b", PeerAnswer::Unreachable);
+        situation.cfg.synchronous_mode = crate::settings::SyncMode::On;
+        situation.view.sync.record.leader = Some("b".into());
+        situation.view.members.iter_mut().filter(|member| member.name == "b").for_each(|member| member.record.timeline = Some(timeline));
+        situation.decide();
+        situation.asked.contains(&Ask::AcquireLock)
+    };
+    assert_eq!([Timeline(1), Timeline(7)].map(takes_the_lock), [true, false]);
+}
