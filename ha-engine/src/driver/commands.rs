@@ -116,12 +116,13 @@ impl Engine {
     }
 
     async fn unmet_condition(&self, request: &crate::handle::RestartRequest) -> Option<&'static str> {
-        let server = self.server.as_ref()?;
+        // Judged by what was published: settings are applied after a cycle has looked at the server.
+        let server = self.current_server()?;
         let version = match request.postgres_version {
             Some(_) => self.server_version().await,
             None => None,
         };
-        refusal(request, server, version.or(server.major_version))
+        refusal(request, &server, version.or(server.major_version))
     }
 
     /// The version of the running server, e.g. 150018; nothing if it does not answer.

@@ -44,7 +44,7 @@ impl Engine {
     }
 
     /// The last observation with what has changed locally since.
-    fn current_server(&self) -> Option<ServerObservation> {
+    pub(super) fn current_server(&self) -> Option<ServerObservation> {
         let local = self.postgres.local();
         let mut server = self.server.as_deref()?.clone();
         server.state = local.state;

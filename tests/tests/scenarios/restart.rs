@@ -62,6 +62,22 @@ async fn a_setting_that_needs_a_restart_is_pending_until_each_member_was_restart
     cluster.finish(Loss::None).await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restart_that_is_shown_as_pending_can_be_had_at_once() -> Result<()> {
+    // No cycle comes between what is shown and what is asked.
+    let slow = json!({"ttl": 60, "loop_wait": 20, "retry_timeout": 10});
+    let cluster = Cluster::builder().members(1).dynamic(&slow).start().await?;
+    let leader = cluster.leader().await?;
+    cluster.patch_config(&json!({"postgresql": {"parameters": {"max_connections": 60}}})).await?;
+    eventually_pending(leader, true).await?;
+
+    let answer = leader.send("POST", "/restart", &json!({"restart_pending": true})).await?;
+
+    ensure!(answer.status == 200, "{answer:?}");
+    ensure!(leader.ask("SHOW max_connections").await? == "60");
+    cluster.finish(Loss::None).await
+}
+
 /// Must hold: R5-3
 async fn a_setting_that_needs_no_restart_applies_everywhere_by_itself(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
