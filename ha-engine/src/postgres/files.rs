@@ -109,6 +109,14 @@ impl Modes {
         Self { outside: 0o666 & !umask }
     }
 
+    /// The same, closed to others if `content` sets a password: `sslpassword` in `primary_conninfo`, or that of a directory or RADIUS
+    /// server in `pg_hba.conf`.
+    fn for_content(self, content: &[u8]) -> Self {
+        let text = String::from_utf8_lossy(content).to_ascii_lowercase();
+        let has_secret = ["password=", "ldapbindpasswd=", "radiussecrets="].iter().any(|setting| text.contains(setting));
+        if has_secret { Self { outside: self.outside & !0o007 } } else { self }
+    }
+
     /// The mode of the file at `path` (links followed).
     fn of(self, data_dir: &Path, path: &Path) -> Permissions {
         let real = |path: &Path| fs::canonicalize(path).unwrap_or_else(|_| path.to_path_buf());
@@ -125,7 +133,7 @@ impl Modes {
 /// The file could not be written; the former content is still there, unless it had to be overwritten in place.
 pub(crate) fn write(paths: &Paths, modes: Modes, path: &Path, content: &[u8]) -> io::Result<()> {
     let target = link_target(path)?;
-    let mode = modes.of(&paths.data_dir, &target);
+    let mode = modes.for_content(content).of(&paths.data_dir, &target);
     let written = match replace(&target, content, &mode) {
         Err(error) if may_overwrite(&error) => overwrite(&target, content, &mode),
         written => written,
@@ -172,11 +180,10 @@ fn write_beside(target: &Path, temporary: &Path, content: &[u8], mode: &Permissi
 
 fn overwrite(target: &Path, content: &[u8], mode: &Permissions) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(mode.mode()).open(target)?;
-    file.write_all(content)?;
-    file.sync_all()?;
     // The mode of a file of somebody else is theirs.
     let _ = file.set_permissions(mode.clone());
-    Ok(())
+    file.write_all(content)?;
+    file.sync_all()
 }
 
 /// Brings to disk that `target` has its name, or has it no more.

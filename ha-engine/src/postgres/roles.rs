@@ -14,13 +14,13 @@ const REWIND_FUNCTIONS: [&str; 4] = [
     "pg_read_binary_file(text, bigint, bigint, boolean)",
 ];
 
-/// Session settings that keep passwords out of every log.
+/// Session settings that keep passwords out of every log. An error that is not terse quotes the statement as its context.
 const SILENCE: &str = "SET log_statement TO none; SET log_min_duration_statement TO -1; SET log_min_error_statement TO 'log'; \
-     SET pg_stat_statements.track_utility TO 'off'; SET pgaudit.log TO none";
+     SET pg_stat_statements.track_utility TO 'off'; SET pgaudit.log TO none; SET log_error_verbosity TO terse";
 
 /// Undoes [`SILENCE`].
 const SPEAK: &str = "RESET log_min_error_statement; RESET log_min_duration_statement; RESET log_statement; \
-     RESET pg_stat_statements.track_utility; RESET pgaudit.log";
+     RESET pg_stat_statements.track_utility; RESET pgaudit.log; RESET log_error_verbosity";
 
 impl LocalPostgres {
     /// Creates or alters the role of `credentials` with `attributes`; nothing without a name. It may log in unless they say

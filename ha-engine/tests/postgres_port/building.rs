@@ -44,6 +44,10 @@ async fn users_are_made_silently(lab: Lab) {
     let grants = "SELECT count(*) FROM pg_proc WHERE proname IN ('pg_ls_dir', 'pg_stat_file', 'pg_read_binary_file') \
                   AND has_function_privilege('rewinder', oid, 'EXECUTE')";
     assert_eq!(node.must(grants).await, "4");
+    let reserved = BootstrapUser { credentials: Credentials::new("pg_reserved", "refused-secret"), attributes: Vec::new() };
+    let how = BootstrapSettings { users: vec![reserved], ..bootstrap() };
+    let error = node.postgres.post_bootstrap(&how, &Cancel::never()).await.expect_err("PostgreSQL keeps such names for itself");
+    assert!(!dcs_core::chain(&error).contains("refused-secret"), "{error}");
     // The log is written by a process of its own: once this is in it, everything before is.
     node.must("SELECT 'the last statement'").await;
     let text = eventually("everything is logged", async || {
@@ -53,7 +57,8 @@ async fn users_are_made_silently(lab: Lab) {
     })
     .await;
     assert!(text.contains("SET log_statement"), "statements are logged: {text}");
-    for secret in ["super-secret", "rewind-pass", "rep:pa"] {
+    assert!(text.contains("pg_reserved"), "errors are logged: {text}");
+    for secret in ["super-secret", "rewind-pass", "rep:pa", "refused-secret"] {
         assert!(!text.contains(secret), "`{secret}` stands in the log: {text}");
     }
 }

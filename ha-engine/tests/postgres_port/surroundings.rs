@@ -62,6 +62,7 @@ async fn tablespaces_and_wal_elsewhere(lab: Lab) {
 }
 
 /// An included file instead of what `initdb` made, and settings for recovery.
+/// Must hold: C5
 async fn the_operators_files(lab: Lab) {
     let conf = lab.path().join("custom.conf");
     // What `initdb` had set is gone with its file: before 14 passwords were not made for SCRAM by default.

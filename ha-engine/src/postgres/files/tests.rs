@@ -114,6 +114,20 @@ fn files_elsewhere_have_the_mode_that_the_agent_was_started_with() {
 }
 
 #[test]
+fn a_file_with_a_password_is_not_for_everybody() {
+    let node = node(true);
+    for (content, expected) in [
+        ("primary_conninfo = 'host=a sslpassword=x'", 0o640),
+        ("host all all all ldap ldapbindpasswd=x", 0o640),
+        ("host all all all radius radiussecrets=x", 0o640),
+        ("host all all all password", 0o644),
+    ] {
+        node.write(&node.paths.pg_hba, content);
+        assert_eq!(mode(&node.paths.pg_hba), expected, "{content}");
+    }
+}
+
+#[test]
 fn a_symbolic_link_stays_and_what_it_points_to_is_replaced() {
     let node = node(true);
     let link = node.paths.data_dir.join("link.conf");
