@@ -110,6 +110,12 @@ impl Config {
             },
         })
     }
+
+    /// Whether `other` names the same address and data centre. If not, its token and certificates are probably of no use here.
+    #[must_use]
+    pub fn shares_servers_with(&self, other: &Self) -> bool {
+        self.endpoint == other.endpoint && self.dc == other.dc
+    }
 }
 
 impl fmt::Debug for Config {

@@ -396,7 +396,9 @@ impl<W: Wire> Shared<W> {
     /// Looks servers up. Fails if none has an address.
     async fn look_up(&self, occasion: Occasion, deadline: Deadline) -> Result<(), Failure> {
         let servers = self.lock().servers.clone();
-        let (servers, outcome) = servers.look_up(&self.config, occasion, deadline).await;
+        // Peers that DNS names are asked with the certificates of the last reload.
+        let config = Config { access: self.lock().access.clone(), ..self.config.clone() };
+        let (servers, outcome) = servers.look_up(&config, occasion, deadline).await;
         let mut state = self.lock();
         let in_use = state.connection.as_ref().map(|connection| connection.target().clone());
         state.servers.replace(servers, in_use.as_ref());

@@ -10,7 +10,7 @@
 //! | `proxy` | like `url`; implies `use_proxies` |
 //! | `use_proxies` | use the servers as they are written, without asking them for others |
 //! | `username`, `password` | authentication of etcd |
-//! | `cacert` | whom to trust; without it servers are not verified, as before |
+//! | `cacert` | whom to trust; without it, the system's authorities |
 //! | `cert`, `key` | the client's certificate; the key may be in the file of the certificate |
 //! | `srv`, `srv_suffix` | the domain whose DNS service records name the servers, and what is added to their names |
 //! | `discovery_srv`, `srv_domain` | older names of `srv` |
@@ -108,12 +108,13 @@ impl Config {
             of_url => section.hosts(of_url.map(|endpoint| endpoint.scheme), srv.is_none())?,
         };
 
-        let encrypted = endpoints.iter().any(|endpoint| endpoint.scheme == Scheme::Https);
-        let tls = section.tls()?;
-        if encrypted && tls.verify == Verify::Nothing {
-            tracing::warn!("etcd servers are not verified because `{name}.cacert` is not set");
-        }
-        Ok(Self { endpoints, srv, discover: !proxies, access: Access { credentials, tls } })
+        Ok(Self { endpoints, srv, discover: !proxies, access: Access { credentials, tls: section.tls()? } })
+    }
+
+    /// Whether `other` names one of these servers too, by the same protocol. If not, its user and certificates are probably of no use here.
+    #[must_use]
+    pub fn shares_servers_with(&self, other: &Self) -> bool {
+        self.srv.is_some() && self.srv == other.srv || self.endpoints.iter().any(|endpoint| other.endpoints.contains(endpoint))
     }
 }
 
@@ -211,8 +212,7 @@ impl Section<'_> {
         if key.is_some() && cert.is_none() {
             return Err(self.0.error("cert", "it is missing, although there is a `key`"));
         }
-        let verify = if ca.is_some() { Verify::Full } else { Verify::Nothing };
-        Ok(ClientTls { ca, cert, key, verify, ..ClientTls::default() })
+        Ok(ClientTls { ca, cert, key, verify: Verify::Full, ..ClientTls::default() })
     }
 }
 
@@ -292,11 +292,11 @@ mod tests {
     }
 
     #[test]
-    fn servers_are_verified_if_and_only_if_there_is_a_ca() {
+    fn servers_are_verified_with_and_without_a_ca() {
         let config = read(serde_json::json!({"host": "a", "protocol": "https", "cacert": "/ca.crt"})).unwrap();
         assert_eq!(config.access.tls.verify, Verify::Full);
         let config = read(serde_json::json!({"host": "a", "protocol": "https", "cert": "/c.pem"})).unwrap();
-        assert_eq!(config.access.tls.verify, Verify::Nothing);
+        assert_eq!(config.access.tls.verify, Verify::Full);
     }
 
     #[test]

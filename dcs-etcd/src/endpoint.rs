@@ -69,6 +69,9 @@ impl Endpoint {
         let (scheme, rest) = text.trim().split_once("://").ok_or("it must begin with `http://` or `https://`")?;
         let scheme = Scheme::parse(scheme).ok_or_else(|| format!("the scheme is `{scheme}`, not `http` or `https`"))?;
         let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
+        if rest[authority.len()..].contains('@') {
+            return Err("a password with `/`, `?` or `#` cannot stand in a URL; set `username` and `password`".to_owned());
+        }
         let (user, host) = match authority.rsplit_once('@') {
             Some((user, host)) => (Some(user), host),
             None => (None, authority),

@@ -181,7 +181,12 @@ impl Etcd {
             return Ok(Some(proof.lease));
         }
         let error = Error::new(STORE, OPERATION, ErrorKind::Unavailable, Fate::Unknown);
-        Err(error.because("the only proof is that of a former leader of etcd"))
+        Err(error.because(match proof.term {
+            Some(_) => "the only proof is that of a former leader of etcd",
+            None => {
+                "only the first keepalive of a stream is answered in time; if this is `etcd grpc-proxy`, use `etcd gateway` or the servers"
+            }
+        }))
     }
 
     /// Writes the lock with `operation`, once more with a new lease if the lease turns out to be gone.

@@ -141,8 +141,8 @@ impl Entrance {
     pub(crate) fn open(access: &Access) -> Result<Self, AccessError> {
         let from_pod = access.in_pod.clone().or_else(|| {
             let variable = |name| std::env::var(name).ok().filter(|text: &String| !text.is_empty());
-            // A kubeconfig that was asked for counts even in a pod.
-            access.kubeconfig.is_none().then_some(())?;
+            // A kubeconfig that was asked for counts even in a pod, and so does the usual one in a pod that was given no account.
+            (access.kubeconfig.is_none() && access.service_account.exists()).then_some(())?;
             Some((variable("KUBERNETES_SERVICE_HOST")?, variable("KUBERNETES_SERVICE_PORT")?.parse().ok()?))
         });
         match from_pod {

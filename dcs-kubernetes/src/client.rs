@@ -157,6 +157,16 @@ impl Client {
         self.state().timing = timing;
     }
 
+    /// Reads what `access` names, unless it is in use already: a mistyped path must not cost connections that work.
+    pub(crate) async fn check_access(&self, access: &Access) -> Result<(), Failure> {
+        if self.state().access == *access {
+            return Ok(());
+        }
+        let deadline = Deadline::after(self.state().timing.retry_timeout);
+        let entrance = deadline.bound("read the credentials", Opening::begin(access).task).await.map_err(Failure::not_sent)?;
+        entrance.map_err(Failure::misconfigured)?.map(drop).map_err(Failure::misconfigured)
+    }
+
     /// Takes over what may have changed in the configuration. Connections that work stay until they are needed no more.
     pub(crate) fn set_access(&self, access: Access, bypass: bool, retriable: Vec<u16>) {
         let mut state = self.state();

@@ -131,6 +131,12 @@ impl Config {
         })
     }
 
+    /// Whether `other` names the same context of the kubeconfig. If not, it may mean another Kubernetes cluster.
+    #[must_use]
+    pub fn shares_servers_with(&self, other: &Self) -> bool {
+        self.access.context == other.access.context
+    }
+
     /// The same for a pod whose credentials are in `service_account` (`token`, `ca.crt`) and whose API server is at `host` and
     /// `port`, whatever the environment says.
     #[must_use]
@@ -249,6 +255,16 @@ mod tests {
         assert_eq!(config.ports, [Port { port: 5432, ..Port::default() }]);
         assert_eq!(config.access.context, "kind-kind");
         assert!(config.retriable.is_empty());
+    }
+
+    #[test]
+    fn every_label_of_a_role_can_be_named() {
+        let section = json!({
+            "labels": {"a": "b"}, "scope_label": "s", "role_label": "r", "leader_label_value": "l", "standby_leader_label_value": "sl",
+            "follower_label_value": "f",
+        });
+        let Config { scope_label, pods: PodLabels { role, leader, standby_leader, follower, .. }, .. } = read(section).unwrap();
+        assert_eq!([scope_label, role, leader, standby_leader, follower], ["s", "r", "l", "sl", "f"]);
     }
 
     #[test]

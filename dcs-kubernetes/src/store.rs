@@ -131,15 +131,21 @@ impl Kubernetes {
         }
     }
 
-    /// Takes over what a reload may change: credentials, certificates, `bypass_api_service`, `retriable_http_codes`, the pods'
-    /// labels and what the Endpoints shall point to. How objects are called and selected stays as it was.
-    pub fn set_access(&self, config: &Config) {
-        let bypass = config.bypass && self.who == Who::Agent;
-        self.shared.client.set_access(config.access.clone(), bypass, config.retriable.clone());
+    /// Takes over what a reload may change: credentials, certificates, `bypass_api_service`, `retriable_http_codes` and what the
+    /// Endpoints shall point to. Names and labels stay as they were: a role label that nobody updates any more would lead a Service to a
+    /// former primary.
+    ///
+    /// # Errors
+    ///
+    /// New certificates or credentials cannot be read within `retry_timeout`. Nothing changes then.
+    pub async fn set_access(&self, config: &Config) -> Result<(), Error> {
+        let client = &self.shared.client;
+        client.check_access(&config.access).await.map_err(|failure| failure.into_error("read the credentials"))?;
+        client.set_access(config.access.clone(), config.bypass && self.who == Who::Agent, config.retriable.clone());
         let mut own = self.shared.config.lock().unwrap_or_else(PoisonError::into_inner);
-        own.pods = config.pods.clone();
         own.pod_ip = config.pod_ip.clone();
         own.ports = config.ports.clone();
+        Ok(())
     }
 
     /// The `host:port` of the API server that is used now, once something has been sent.

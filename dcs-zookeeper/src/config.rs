@@ -113,6 +113,18 @@ impl Config {
         Ok(Self { section: "zookeeper", source: Source::Hosts(hosts), root, access })
     }
 
+    /// Whether `other` names one of these servers too, with TLS if this has it. If not, its credentials and certificates are probably of
+    /// no use here.
+    #[must_use]
+    pub fn shares_servers_with(&self, other: &Self) -> bool {
+        let shared = match (&self.source, &other.source) {
+            (Source::Hosts(ours), Source::Hosts(theirs)) => ours.iter().any(|host| theirs.contains(host)),
+            (Source::Exhibitor(ours), Source::Exhibitor(theirs)) => ours.hosts.iter().any(|host| theirs.hosts.contains(host)),
+            _ => false,
+        };
+        shared && self.access.tls.is_some() == other.access.tls.is_some()
+    }
+
     /// Reads the `exhibitor:` section. Unknown options are left to whoever reads the file; nothing is looked up or opened.
     ///
     /// # Errors
@@ -220,6 +232,7 @@ fn mapping<T>(
 
 fn auth(options: &Options<'_>) -> Result<Vec<(String, String)>, OptionError> {
     mapping(options, "auth_data", "scheme to credential", |scheme, credential| match credential {
+        _ if scheme == "sasl" => Err("SASL is not supported; use the scheme `digest`, or a client certificate".to_owned()),
         Value::String(credential) => Ok((scheme.to_owned(), credential.clone())),
         _ => Err(format!("the credential of `{scheme}` must be text")),
     })
@@ -344,6 +357,15 @@ mod tests {
     }
 
     #[test]
+    fn the_section_of_exhibitor_has_the_access_of_that_of_zookeeper() {
+        let section = json!({
+            "hosts": "a", "port": 1, "use_ssl": true, "cacert": "/ca", "cert": "/c", "key": "/k", "key_password": "p", "verify": false,
+            "auth_data": {"digest": "u:p"}, "set_acls": {"CN=x": ["ALL"]},
+        });
+        assert_eq!(read_exhibitor(section.clone()).unwrap().access, read(section).unwrap().access);
+    }
+
+    #[test]
     fn every_complaint_names_its_key() {
         let cases = [
             (json!({}), "`zookeeper.hosts`: no server is named; set it to a list of `host:port`"),
@@ -367,6 +389,10 @@ mod tests {
             ),
             (json!({"hosts": "a", "auth_data": "x"}), "`zookeeper.auth_data`: it must be a mapping of scheme to credential"),
             (json!({"hosts": "a", "auth_data": {"digest": 1}}), "`zookeeper.auth_data`: the credential of `digest` must be text"),
+            (
+                json!({"hosts": "a", "auth_data": {"sasl": "u:p"}}),
+                "`zookeeper.auth_data`: SASL is not supported; use the scheme `digest`, or a client certificate",
+            ),
             (json!({"hosts": "a", "set_acls": []}), "`zookeeper.set_acls`: it must be a mapping of principal to a list of permissions"),
             (
                 json!({"hosts": "a", "set_acls": {"CN=x": ["RULE"]}}),

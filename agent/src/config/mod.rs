@@ -29,6 +29,7 @@ mod postgresql;
 mod reload;
 mod rest_api;
 mod schema;
+pub(crate) mod secrets;
 mod section;
 mod source;
 mod store;

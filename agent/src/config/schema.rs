@@ -1,8 +1,8 @@
 //! Which keys exist. Unknown ones are ignored, as the reference does, but not without a word: most are misspelt.
 
 use super::env::AUTHENTICATION_KEYS;
-use super::postgresql;
 use super::tree::{Content, Entry, Mapping, join};
+use super::{postgresql, secrets};
 
 /// What may stand below a key.
 #[derive(Clone, Copy)]
@@ -92,7 +92,9 @@ const CONSUL: &[(&str, Below)] = keys![
     "host" "url" "port" "scheme" "token" "verify" "cacert" "cert" "key" "dc" "consistency" "checks" "register_service"
     "service_tags" "service_check_interval" "service_check_tls_server_name"
 ];
-const EXHIBITOR: &[(&str, Below)] = keys!["hosts" "port" "poll_interval"];
+const EXHIBITOR: &[(&str, Below)] = keys![
+    "hosts" "port" "poll_interval" "use_ssl" "cacert" "cert" "key" "key_password" "verify" "set_acls" "auth_data"
+];
 const KUBERNETES: &[(&str, Below)] = keys![
     "namespace" "labels" "scope_label" "role_label" "leader_label_value" "follower_label_value"
     "standby_leader_label_value" "tmp_role_label" "bootstrap_labels" "use_endpoints" "pod_ip" "ports" "cacert"
@@ -100,7 +102,7 @@ const KUBERNETES: &[(&str, Below)] = keys![
 ];
 const ZOOKEEPER: &[(&str, Below)] = keys![
     "hosts" "use_ssl" "cacert" "cert" "key" "key_password" "verify" "set_acls" "auth_data",
-    "exhibitor": Keys(EXHIBITOR),
+    "exhibitor": Keys(keys!["hosts" "port" "poll_interval"]),
 ];
 const BINARIES: &[(&str, Below)] = keys![
     "pg_ctl" "initdb" "pg_controldata" "pg_basebackup" "postgres" "pg_isready" "pg_rewind" "pg_waldump"
@@ -154,7 +156,8 @@ fn postgresql_keys() -> Vec<(&'static str, Below)> {
 }
 
 fn warning(entry: &Entry, path: &str, near: Option<&str>) -> String {
-    let place = &entry.place;
+    // `{password:x}`, without the blank, is a key.
+    let (place, path) = (&entry.place, secrets::hide(path));
     match near {
         Some(near) => format!("{place}: unknown key `{path}` is ignored; did you mean `{near}`?"),
         None => format!("{place}: unknown key `{path}` is ignored"),
@@ -220,8 +223,8 @@ mod tests {
             "etcd" | "etcd3" => include_str!("../../../docs/stores/etcd.md"),
             "kubernetes" => include_str!("../../../docs/stores/kubernetes.md"),
             "raft" => include_str!("../../../docs/raft.md"),
-            "zookeeper" => include_str!("../../../docs/stores/zookeeper.md"),
-            "exhibitor" => configuration,
+            "zookeeper" | "exhibitor" => include_str!("../../../docs/stores/zookeeper.md"),
+            "postgresql" if key.contains('.') => configuration,
             "quorate" => return (configuration, format!("quorate: {{{key}}}")),
             _ => return (configuration, format!("`{}", path.strip_prefix("bootstrap.dcs.").unwrap_or(path))),
         };
@@ -231,8 +234,9 @@ mod tests {
     fn paths(prefix: &str, below: Below, found: &mut Vec<String>) {
         let keys: Vec<(&str, Below)> = match below {
             Keys(keys) | KeysAndMethods(keys) => keys.to_vec(),
-            Postgresql if prefix == "postgresql" => postgresql_keys().into_iter().map(|(key, _)| (key, Anything)).collect(),
-            Anything | Credentials | Postgresql => return found.push(prefix.to_owned()),
+            Postgresql if prefix == "postgresql" => postgresql_keys(),
+            Credentials => AUTHENTICATION_KEYS.map(|key| (key, Anything)).to_vec(),
+            Anything | Postgresql => return found.push(prefix.to_owned()),
         };
         for (key, below) in keys {
             paths(&join(prefix, key), below, found);
@@ -276,6 +280,11 @@ mod tests {
         all.extend(include_str!("parity/variables.env").lines().filter_map(|line| Some(line.split_once('=')?.0.to_owned())));
         let missing: Vec<&String> = all.iter().filter(|name| !ledger.contains(&format!("\n| `{name}` | "))).collect();
         assert!(all.len() > 300 && missing.is_empty(), "{missing:?} of {}", all.len());
+    }
+
+    #[test]
+    fn a_password_that_has_become_part_of_its_key_is_not_shown() {
+        assert_eq!(warnings("etcd3: {password:geheim}"), ["q.yml:1:9: unknown key `etcd3.password:***` is ignored"]);
     }
 
     #[test]

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use serde_json::{Map, Value};
 
+use crate::config::secrets::hide_in_urls;
 use crate::config::{ConfigError, Environment, LocalConfig, STORES};
 
 use super::arguments::Global;
@@ -64,7 +65,7 @@ impl Settings {
     }
 }
 
-/// The store and its servers as they were configured.
+/// The store and its servers as they were configured, for messages.
 fn servers(tree: &Map<String, Value>) -> String {
     let Some((name, section)) = STORES.iter().find_map(|name| Some((name, tree.get(*name)?))) else {
         return "no store is configured".to_owned();
@@ -73,9 +74,9 @@ fn servers(tree: &Map<String, Value>) -> String {
     match address {
         Some(Value::Array(hosts)) => {
             let hosts: Vec<_> = hosts.iter().filter_map(Value::as_str).collect();
-            format!("{name} at {}", hosts.join(", "))
+            format!("{name} at {}", hide_in_urls(&hosts.join(", ")))
         }
-        Some(Value::String(host)) => format!("{name} at {host}"),
+        Some(Value::String(host)) => format!("{name} at {}", hide_in_urls(host)),
         _ => (*name).to_owned(),
     }
 }

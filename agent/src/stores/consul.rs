@@ -21,6 +21,10 @@ impl Factory for Consul {
         config(settings).map(drop)
     }
 
+    fn is_same_store(&self, former: &StoreSettings, now: &StoreSettings) -> Result<bool, KeyError> {
+        Ok(config(former)?.shares_servers_with(&config(now)?))
+    }
+
     async fn open(&self, opening: Opening<'_>) -> Result<Opened, KeyError> {
         let Opening { settings, timing, .. } = opening;
         let (config, clock) = (config(settings)?, Arc::clone(&opening.clock));

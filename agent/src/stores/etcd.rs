@@ -28,6 +28,10 @@ impl Factory for V3 {
         config(settings).map(drop)
     }
 
+    fn is_same_store(&self, former: &StoreSettings, now: &StoreSettings) -> Result<bool, KeyError> {
+        Ok(config(former)?.shares_servers_with(&config(now)?))
+    }
+
     async fn open(&self, opening: Opening<'_>) -> Result<Opened, KeyError> {
         let store = Arc::new(Etcd::new(config(opening.settings)?, opening.timing, Arc::clone(&opening.clock)));
         Ok(opening.opened(Arc::clone(&store) as _, OpenV3(store)))
@@ -38,6 +42,10 @@ impl Factory for V3 {
 impl Factory for V2 {
     fn check(&self, settings: &StoreSettings) -> Result<(), KeyError> {
         config_of_v2(settings).map(drop)
+    }
+
+    fn is_same_store(&self, former: &StoreSettings, now: &StoreSettings) -> Result<bool, KeyError> {
+        Ok(config_of_v2(former)?.shares_servers_with(&config_of_v2(now)?))
     }
 
     async fn open(&self, opening: Opening<'_>) -> Result<Opened, KeyError> {

@@ -7,7 +7,7 @@ use dcs_core::model::MemberName;
 use dcs_kubernetes::{Config, Who};
 use serde_json::{Map, Value};
 
-use super::{Access, Factory, Opened, Opening, Reload, User, unusable};
+use super::{Access, Factory, Opened, Opening, Reload, User, failed, unusable};
 use crate::config::{KeyError, StoreSettings};
 
 pub(super) struct Kubernetes;
@@ -31,6 +31,10 @@ impl Factory for Kubernetes {
         config(settings).map(drop)
     }
 
+    fn is_same_store(&self, former: &StoreSettings, now: &StoreSettings) -> Result<bool, KeyError> {
+        Ok(config(former)?.shares_servers_with(&config(now)?))
+    }
+
     async fn open(&self, opening: Opening<'_>) -> Result<Opened, KeyError> {
         let Opening { settings, user, timing, clock } = opening;
         let (who, group) = match user {
@@ -49,8 +53,7 @@ struct Open(Arc<dcs_kubernetes::Kubernetes>);
 #[async_trait]
 impl Reload for Open {
     async fn follow(&self, settings: &StoreSettings) -> Result<(), KeyError> {
-        self.0.set_access(&config(settings)?);
-        Ok(())
+        self.0.set_access(&config(settings)?).await.map_err(|error| failed(settings, &error))
     }
 }
 

@@ -27,6 +27,7 @@ use dcs_core::model::MemberName;
 use dcs_core::options::OptionError;
 use dcs_core::{Clock, Consistency, Dcs, KeyValueStore, Timing};
 
+use crate::config::secrets::hide_in_urls;
 use crate::config::{KeyError, STORES, StoreSettings};
 
 #[cfg(feature = "raft")]
@@ -63,6 +64,9 @@ fn find(section: &str) -> Option<&'static dyn Factory> {
 trait Factory: Sync {
     /// Reads the section; nothing is opened.
     fn check(&self, settings: &StoreSettings) -> Result<(), KeyError>;
+
+    /// Whether a section that was read anew is still about the servers of the former one.
+    fn is_same_store(&self, former: &StoreSettings, now: &StoreSettings) -> Result<bool, KeyError>;
 
     /// Opens the store. Nothing is sent to servers outside.
     async fn open(&self, opening: Opening<'_>) -> Result<Opened, KeyError>;
@@ -120,7 +124,7 @@ pub struct Opened {
 /// The way into an open store: users, passwords and certificates, which a reload exchanges.
 #[derive(Debug)]
 pub struct Access {
-    section: &'static str,
+    in_force: StoreSettings,
     reload: Box<dyn Reload>,
 }
 
@@ -141,20 +145,26 @@ trait Reload: Send + Sync + fmt::Debug {
 
 impl Access {
     fn new(settings: &StoreSettings, reload: impl Reload + 'static) -> Self {
-        Self { section: settings.section, reload: Box::new(reload) }
+        Self { in_force: settings.clone(), reload: Box::new(reload) }
     }
 
     /// Takes over what can be changed while the store is in use. Anything else waits for a restart of the agent.
     ///
     /// # Errors
     ///
-    /// The section is another one, has an unusable value, or names certificates that cannot be used. Nothing changes then.
-    pub async fn follow(&self, settings: &StoreSettings) -> Result<(), KeyError> {
-        if settings.section != self.section {
-            let problem = format!("the store is `{}` until the agent is restarted", self.section);
+    /// The section is another one, has an unusable value, or names other servers or certificates that cannot be used. Nothing changes then.
+    pub async fn follow(&mut self, settings: &StoreSettings) -> Result<(), KeyError> {
+        if settings.section != self.in_force.section {
+            let problem = format!("the store is `{}` until the agent is restarted", self.in_force.section);
             return Err(settings.error("", problem));
         }
-        self.reload.follow(settings).await
+        // The passwords and certificates of other servers would lock the agent out of those that it stays with.
+        if !factory(settings)?.is_same_store(&self.in_force, settings)? {
+            return Err(settings.error("", format!("`{}` names other servers now; restart the agent to use them", settings.section)));
+        }
+        self.reload.follow(settings).await?;
+        self.in_force = settings.clone();
+        Ok(())
     }
 
     /// Leaves the store. An agent that is a node of it hands over what it leads, and closes its files.
@@ -219,7 +229,7 @@ fn factory(settings: &StoreSettings) -> Result<&'static dyn Factory, KeyError> {
 
 /// An option of a section cannot be used.
 fn unusable(settings: &StoreSettings, error: &OptionError) -> KeyError {
-    settings.error(error.key, error.to_string())
+    settings.error(error.key, hide_in_urls(&error.to_string()))
 }
 
 /// An open store, or what it is opened with, cannot be used.

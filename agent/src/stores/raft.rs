@@ -28,6 +28,11 @@ impl Factory for Raft {
         raft_config(settings).map(drop)
     }
 
+    /// Its nodes come and go while it runs.
+    fn is_same_store(&self, _: &StoreSettings, _: &StoreSettings) -> Result<bool, KeyError> {
+        Ok(true)
+    }
+
     async fn open(&self, opening: Opening<'_>) -> Result<Opened, KeyError> {
         let config = raft_config(opening.settings)?;
         let clock = Arc::clone(&opening.clock);

@@ -38,7 +38,7 @@ async fn every_store_opens_for_an_agent_and_for_the_control_tool_and_sends_nothi
         let settings = settings(&format!("{section}: {{{options}}}"));
         check(&settings).expect("usable");
         let clock: Arc<dyn Clock> = Arc::new(BootClock);
-        let opened = open(&settings, TIMING, Arc::clone(&clock)).await.expect("open");
+        let mut opened = open(&settings, TIMING, Arc::clone(&clock)).await.expect("open");
         assert_eq!(opened.dcs.store_name(), *section);
         opened.access.follow(&settings).await.expect("nothing changed");
         open_for_control_tool(&settings, Some(0), TIMING, clock).await.expect("open");
@@ -52,7 +52,7 @@ async fn an_unusable_option_is_named_with_its_section_by_every_store() {
         let unusable = settings(&format!("{section}: {{{unusable}}}"));
         let error = check(&unusable).expect_err("unusable").to_string();
         assert!(error.contains(&format!("`{section}.")), "{error}");
-        let opened = open(&usable, TIMING, Arc::new(BootClock)).await.expect("open");
+        let mut opened = open(&usable, TIMING, Arc::new(BootClock)).await.expect("open");
         let refused = opened.access.follow(&unusable).await.expect_err("unusable").to_string();
         assert_eq!(refused, error, "a reload says what the start says");
     }
@@ -60,9 +60,40 @@ async fn an_unusable_option_is_named_with_its_section_by_every_store() {
 
 #[tokio::test]
 async fn a_reload_does_not_change_the_store() {
-    let opened = open(&settings("etcd3: {host: h}"), TIMING, Arc::new(BootClock)).await.expect("open");
+    let mut opened = open(&settings("etcd3: {host: h}"), TIMING, Arc::new(BootClock)).await.expect("open");
     let error = opened.access.follow(&settings("raft: {partner_addrs: ['h:1']}")).await.expect_err("another store").to_string();
     assert!(error.contains("the store is `etcd3` until the agent is restarted"), "{error}");
+}
+
+#[tokio::test]
+async fn a_reload_does_not_bring_the_passwords_of_other_servers() {
+    for (section, before, after, is_followed) in [
+        ("etcd3", "hosts: [a, b]", "hosts: [b, c], username: u, password: p", true),
+        ("etcd3", "hosts: [a, b]", "hosts: [c, d], username: u, password: p", false),
+        ("etcd3", "srv: example.com", "srv: example.com, username: u, password: p", true),
+        ("etcd", "host: a", "host: a, protocol: https", false),
+        ("consul", "host: a", "host: 'a:8500', token: t", true),
+        ("consul", "host: a", "host: b, token: t", false),
+        ("consul", "host: a", "host: a, dc: north, token: t", false),
+        ("zookeeper", "hosts: [a, b]", "hosts: [b, c], auth_data: {digest: 'u:p'}", true),
+        ("zookeeper", "hosts: [a]", "hosts: [a], use_ssl: true", false),
+        ("exhibitor", "hosts: [a], port: 1", "hosts: [b], port: 1", false),
+        ("kubernetes", "labels: {a: b}", "labels: {a: b}, context: another", false),
+    ] {
+        let mut opened = open(&settings(&format!("{section}: {{{before}}}")), TIMING, Arc::new(BootClock)).await.expect("open");
+        match opened.access.follow(&settings(&format!("{section}: {{{after}}}"))).await {
+            Ok(()) => assert!(is_followed, "{section}: {after}"),
+            Err(error) => assert!(!is_followed && error.problem.contains("names other servers"), "{section}: {after}: {error}"),
+        }
+    }
+}
+
+#[tokio::test]
+async fn servers_that_are_replaced_one_by_one_are_still_the_same_store() {
+    let mut opened = open(&settings("etcd3: {hosts: [a, b]}"), TIMING, Arc::new(BootClock)).await.expect("open");
+    for hosts in ["b, c", "c, d"] {
+        opened.access.follow(&settings(&format!("etcd3: {{hosts: [{hosts}]}}"))).await.expect("one of them is known");
+    }
 }
 
 /// Must hold: C2-1, C2-2

@@ -32,6 +32,10 @@ impl Factory for ZooKeeper {
         config(self.0, settings).map(drop)
     }
 
+    fn is_same_store(&self, former: &StoreSettings, now: &StoreSettings) -> Result<bool, KeyError> {
+        Ok(config(self.0, former)?.shares_servers_with(&config(self.0, now)?))
+    }
+
     async fn open(&self, opening: Opening<'_>) -> Result<Opened, KeyError> {
         let config = config(self.0, opening.settings)?;
         let store = Arc::new(dcs_zookeeper::ZooKeeper::new(config, opening.timing, Arc::clone(&opening.clock)));

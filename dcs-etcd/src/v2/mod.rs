@@ -58,4 +58,10 @@ impl Config {
     pub fn from_section(section: &Map<String, Value>) -> Result<Self, OptionError> {
         crate::Config::from_section_named(STORE, section).map(Self)
     }
+
+    /// As [`crate::Config::shares_servers_with`].
+    #[must_use]
+    pub fn shares_servers_with(&self, other: &Self) -> bool {
+        self.0.shares_servers_with(&other.0)
+    }
 }

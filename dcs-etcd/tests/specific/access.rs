@@ -229,8 +229,8 @@ async fn certificates_that_prove_nothing_are_refused_with_the_reason() {
 
     is_refused(&cluster, trusting(&other.cert), &["UnknownIssuer"]).await;
     is_refused(&cluster, trusting(&ca.cert), &["not valid for name", "etcd.example.com"]).await;
-    // Without anything to trust nothing is verified, as before.
-    loads(&store_with(&cluster.section(json!({})), PATIENT)).await.unwrap_or_else(|error| panic!("{}", error.chain()));
+    // Without `cacert` the system's authorities are trusted, and ours is none of them.
+    is_refused(&cluster, json!({}), &["UnknownIssuer"]).await;
     // TLS is not tried where it was not asked for.
     is_refused(&cluster, json!({"protocol": "http"}), &["perhaps it speaks TLS"]).await;
     drop(cluster);

@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use dcs_core::{Deadline, ErrorKind, Fate, KeyValueStore, LockRenewal};
+use dcs_core::{Deadline, ErrorKind, Fate, KeyValueStore, LockRenewal, Timing};
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
@@ -13,7 +13,7 @@ use crate::support::{Cluster, can_run};
 use crate::{LEADER, PATIENCE, PREFIX, existing, loads, loads_by, renews, soon, store, store_with, wins};
 use store_servers::conformance::TIMING;
 use store_servers::etcd::Options;
-use store_servers::eventually;
+use store_servers::{Plan, Servers, eventually};
 
 fn section(value: Value) -> serde_json::Map<String, Value> {
     value.as_object().expect("it is one").clone()
@@ -89,6 +89,47 @@ async fn something_that_does_not_speak_http2_is_named_as_such() {
     let text = error.chain();
     assert!(text.contains(&address) && text.contains("HTTP/2"), "{text}");
     server.abort();
+}
+
+/// One of etcd's own proxies in front of `cluster`, and a member that has won the lock through it.
+async fn leader_behind(kind: &str, cluster: &Cluster) -> (Servers, dcs_etcd::Etcd) {
+    let proxy = Servers::start(|network, directory| {
+        let address = network.free(1, 23790)?;
+        let arguments = [kind, "start", "--endpoints", &cluster.hosts()[0], "--listen-addr", &address.to_string()].map(str::to_owned);
+        Ok(vec![Plan { address, arguments: arguments.into(), directory: directory.join(kind), ..cluster.plan(0).clone() }])
+    });
+    let proxy = proxy.expect("it starts");
+    let timing = Timing { ttl: Duration::from_secs(60), ..TIMING };
+    let a = store_with(&section(json!({"proxy": format!("http://{}", proxy.hosts()[0])})), timing);
+    eventually("the proxy answers", PATIENCE, || async { loads(&a).await.map_err(|error| error.chain()) }).await;
+    wins(&a, "a").await;
+    (proxy, a)
+}
+
+#[tokio::test]
+async fn a_lock_is_won_kept_and_lost_behind_etcds_gateway() {
+    if !can_run("a_lock_is_won_kept_and_lost_behind_etcds_gateway") {
+        return;
+    }
+    let cluster = Cluster::start(&Options::default()).await;
+    let (_proxy, a) = leader_behind("gateway", &cluster).await;
+    let renewal = renews(&a, "a").await;
+    assert!(matches!(renewal, Ok(LockRenewal::Kept(_))), "{renewal:?}");
+    cluster.direct().await.put(LEADER, "b", None).await.expect("etcd answers");
+    let renewal = renews(&a, "a").await.unwrap_or_else(|error| panic!("{}", error.chain()));
+    assert!(!matches!(renewal, LockRenewal::Kept(_)), "{renewal:?}");
+}
+
+/// It keeps leases alive at a pace of its own, and answers with what it hears then: that proves nothing about our question.
+#[tokio::test]
+async fn etcds_grpc_proxy_is_named_as_what_keeps_a_lock_from_being_renewed() {
+    if !can_run("etcds_grpc_proxy_is_named_as_what_keeps_a_lock_from_being_renewed") {
+        return;
+    }
+    let cluster = Cluster::start(&Options::default()).await;
+    let (_proxy, a) = leader_behind("grpc-proxy", &cluster).await;
+    let error = renews(&a, "a").await.expect_err("no keepalive is passed on");
+    assert!(error.chain().contains("grpc-proxy"), "{}", error.chain());
 }
 
 #[tokio::test]

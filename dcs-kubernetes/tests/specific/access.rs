@@ -126,11 +126,16 @@ pub(super) async fn an_authority_that_nobody_knows_is_refused_by_name(servers: A
     assert_eq!((error.kind, error.fate), (ErrorKind::Unavailable, Fate::NotApplied), "{}", error.chain());
     assert!(error.chain().contains("certificate"), "{}", error.chain());
     // A reload brings the right one, and nothing has to be started anew.
-    member.dcs.set_access(&crate::as_admin(&servers, &place.section())?);
+    member.dcs.set_access(&crate::as_admin(&servers, &place.section())?).await?;
     store_servers::eventually("it works with the right one", crate::PATIENCE, || async {
         member.dcs.load(member.soon()).await.map(drop).map_err(|error| error.chain())
     })
     .await;
+    // One with a mistyped path costs nothing.
+    section.insert("cacert".to_owned(), "/nonexistent/ca.crt".into());
+    let error = member.dcs.set_access(&crate::as_admin(&servers, &section)?).await.err().ok_or("there is no such file")?;
+    assert!(error.chain().contains("/nonexistent/ca.crt"), "{}", error.chain());
+    member.dcs.initialize(dcs_core::InitializeWrite::CreateOnly, "1", member.soon()).await?;
     // Nobody is a user who is none.
     let user = json!({"token": "nobody"});
     let member = place.without_pod("a", crate::with_kubeconfig(&servers, &place.section(), servers.addresses()[0], &user)?);

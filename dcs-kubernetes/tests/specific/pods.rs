@@ -20,6 +20,9 @@ pub(super) async fn labels_and_status_change_in_one_request_and_only_when_they_m
     section.insert("bootstrap_labels".to_owned(), json!({"boots": "yes"}));
     let config = place.config_through(&middle, &json!({"token": ADMIN}), &section)?;
     let a = place.member_with("a", "10.0.0.1", config).await?;
+    // Labels keep their names through a reload.
+    section.insert("role_label".to_owned(), "another".into());
+    a.dcs.set_access(&place.config_through(&middle, &json!({"token": ADMIN}), &section)?).await?;
     let steps = [
         ("initializing new cluster", "uninitialized", false, None, None, Some("yes")),
         ("running", "replica", false, Some("replica"), Some("replica"), None),

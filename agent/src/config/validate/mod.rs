@@ -15,7 +15,7 @@ use serde_json::{Map, Value};
 use super::error::ConfigError;
 use super::local::LocalConfig;
 use super::tree::join;
-use super::{node, yaml};
+use super::{node, secrets, yaml};
 
 /// What the command line asks for besides.
 #[derive(Clone, Copy, Debug, Default)]
@@ -72,14 +72,9 @@ pub(super) fn major_version_of(program: &Path) -> Result<u32, String> {
 /// `PLACE: KEY VALUE REASON`. Secrets are not shown.
 fn line(local: &LocalConfig, outcome: Outcome) -> Option<String> {
     let Outcome { path, value, finding } = outcome;
-    let reason = finding?.reason;
+    let reason = secrets::hide_in_urls(&finding?.reason);
     let last = path.rsplit('.').next().unwrap_or_default();
-    let secret = matches!(last, "password" | "keyfile_password" | "key_password" | "token" | "sslpassword");
-    let value = match value {
-        Some(_) if secret => "***".to_owned(),
-        Some(value) => values::text(&value),
-        None => String::new(),
-    };
+    let value = value.map(|value| secrets::hide_under(last, &values::text(&value))).unwrap_or_default();
     let place = local.places().nearest(&path).cloned().or_else(|| local.places().first_source());
     let place = place.map(|place| format!("{place}: ")).unwrap_or_default();
     Some(format!("{place}{path} {value} {reason}"))

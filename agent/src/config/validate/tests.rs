@@ -207,6 +207,17 @@ fn secrets_are_not_shown() {
     let setup = Setup::new();
     let lines = setup.with("postgresql: {authentication: {superuser: {password: 4711}}}");
     assert_eq!(bare(lines), ["postgresql.authentication.superuser.password *** is not a string"]);
+    for mistake in [
+        "postgresql: {authentication: {superuser: 'password:geheim'}}",
+        "postgresql: {authentication: {superuser: [{username: a, password: geheim}]}}",
+        "restapi: {authentication: 'a:geheim'}",
+        "etcd3: {hosts: ['https://a:geheim@h:x']}",
+        "etcd3: {hosts: ['https://a:geheim#1@h:2379']}",
+        "etcd3: {hosts: ['a:geheim@h']}",
+    ] {
+        let lines = setup.with(mistake);
+        assert!(!lines.is_empty() && !lines.concat().contains("geheim"), "{mistake}: {lines:?}");
+    }
 }
 
 #[test]

@@ -15,13 +15,11 @@ use serde_saphyr::options::DuplicateKeyPolicy;
 use serde_saphyr::{DefaultMessageFormatter, Location, Spanned};
 
 pub use self::write::{block, flow};
+use super::secrets;
 use super::tree::{Content, Entry, Mapping, Node, Place, Source, join};
 
 /// How deep lists and mappings may nest.
 const MAX_DEPTH: usize = 64;
-
-/// Keys with one of these in their name have values that are for nobody but the owner of the file.
-const SECRET: [&str; 4] = ["password", "token", "auth", "digest"];
 
 /// A parsed document.
 #[derive(Clone, Debug)]
@@ -69,30 +67,25 @@ pub fn parse(text: &str, source: &Arc<Source>) -> Result<Document, SyntaxError> 
             formatter: &DefaultMessageFormatter,
             source_name: Some(&name),
         });
-        SyntaxError { position, details: without_secrets(&details), source_name: name }
+        SyntaxError { position, details: without_secrets(&details, text), source_name: name }
     })?;
     let mut reader = Reader { text, source, warnings: Vec::new() };
     let root = reader.node(parsed, "");
     Ok(Document { root, warnings: reader.warnings })
 }
 
-/// `shown` without the values of keys that have secrets: a mistake beside a password is no reason to write it into the log.
-fn without_secrets(shown: &str) -> String {
-    let lines = shown.split('\n').map(|line| match secret_in(line) {
-        Some(value) => format!("{} ***", &line[..value]),
-        None => line.to_owned(),
-    });
-    lines.collect::<Vec<_>>().join("\n")
-}
-
-/// Where the first value of a secret key begins in `line`, behind its colon.
-fn secret_in(line: &str) -> Option<usize> {
-    let value_of = |(at, _): (usize, &str)| {
-        let behind = line[at..].trim_start_matches(|c: char| c.is_alphanumeric() || matches!(c, '_' | '"' | '\''));
-        let value = behind.trim_start().strip_prefix(':').filter(|value| !value.trim().is_empty())?;
-        Some(line.len() - value.len())
+/// `shown`, which quotes lines of `text` behind their numbers, without secrets: a mistake beside a password is no reason to write it into
+/// the log.
+fn without_secrets(shown: &str, text: &str) -> String {
+    let lines: Vec<&str> = text.lines().collect();
+    // Judged by the text itself: of a long line only a part is quoted, perhaps without its key.
+    let hidden = |quote: &str| {
+        let (number, _) = quote.split_once(" | ")?;
+        let so_far = lines.get(..number.trim().parse().ok()?)?;
+        let hidden = secrets::hide_in_last(so_far);
+        (hidden != *so_far.last()?).then(|| format!("{number} | {hidden}"))
     };
-    SECRET.iter().flat_map(|word| line.match_indices(*word)).filter_map(value_of).min()
+    shown.split('\n').map(|line| hidden(line).unwrap_or_else(|| line.to_owned())).collect::<Vec<_>>().join("\n")
 }
 
 /// What the library hands over, before plain words are decided.

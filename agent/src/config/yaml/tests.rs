@@ -85,7 +85,27 @@ fn an_error_shows_no_secret_that_stands_beside_it() {
         let error = parse(&text, &source()).expect_err("a mistake").to_string();
         assert!(!error.contains("geheim"), "{error}");
     }
-    assert_eq!(super::without_secrets("2 | auth:\n3 |   a: b\n  |    ^ no token\n"), "2 | auth:\n3 |   a: b\n  |    ^ no token\n");
+    let harmless = "2 | authentication:\n3 |   a: b\n  |    ^ no token\n";
+    assert_eq!(super::without_secrets(harmless, "\nauthentication:\n  a: b\n"), harmless);
+}
+
+#[test]
+fn an_error_shows_no_secret_however_that_is_written() {
+    let long = format!("password: {}geheim: b", "x".repeat(300));
+    let ways = [
+        "password geheim",
+        "password:geheim",
+        "password: *geheim",
+        "password: 'geheim",
+        "password: >-\n  geheim",
+        "url: https://u:geheim@h:2379",
+        "primary_conninfo: host=a password=geheim",
+        &long,
+    ];
+    for way in ways {
+        let error = parse(&format!("name: a\n{way}\nlisten: a: b\n"), &source()).expect_err("a mistake").to_string();
+        assert!(!error.contains("geheim"), "{error}");
+    }
 }
 
 #[test]

@@ -72,7 +72,9 @@ fn host_and_port<'a>(authority: &'a str, url: &str) -> Result<(&'a str, Option<u
     if port.is_empty() {
         return Ok((host, None));
     }
-    let number = port.parse().map_err(|_| Failure::error(format!("The port `{port}` in `{url}` is not a port")))?;
+    // What looks like a port may be the beginning of a password with a `/` in it.
+    let place = if url.contains('@') { "of the store's URL".to_owned() } else { format!("`{port}` in `{url}`") };
+    let number = port.parse().map_err(|_| Failure::error(format!("The port {place} is not a port")))?;
     Ok((host, Some(number)))
 }
 
@@ -119,5 +121,6 @@ mod tests {
         let message = |url| parse(url).map(|_| ()).map_err(|failure| failure.to_string());
         assert_eq!(message("redis://h"), Err("Unknown dcs scheme: redis".to_owned()));
         assert_eq!(message("etcd3://h:x"), Err("The port `x` in `etcd3://h:x` is not a port".to_owned()));
+        assert_eq!(message("etcd3://u:ge/heim@h"), Err("The port of the store's URL is not a port".to_owned()));
     }
 }

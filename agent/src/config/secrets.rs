@@ -1,0 +1,107 @@
+//! Quoting a configuration in a message without giving away its passwords.
+//!
+//! What is quoted has a mistake in it, so its structure cannot be relied on: secrets are known by the words that stand before them.
+
+/// What stands in the place of a secret.
+const HIDDEN: &str = "***";
+
+/// Keys with one of these in their name have values that are for nobody but the owner of the file.
+const WORDS: [&str; 5] = ["passw", "token", "auth", "digest", "secret"];
+
+/// Whether `text` has the name of a secret in it.
+fn names_one(text: &str) -> bool {
+    // What the REST API tells of itself only sounds like one.
+    let text = text.to_ascii_lowercase().replace("server_tokens", "");
+    WORDS.iter().any(|word| text.contains(word))
+}
+
+/// `value`, which stands under `key`, without secrets.
+pub(super) fn hide_under(key: &str, value: &str) -> String {
+    // In the place of that section people write `user:password`, or a list.
+    let is_secret = if key == "authentication" { value.contains(':') } else { names_one(key) };
+    if is_secret { HIDDEN.to_owned() } else { hide(value) }
+}
+
+/// `text` up to its first secret, and without those in URLs.
+pub(super) fn hide(text: &str) -> String {
+    let lower = text.to_ascii_lowercase();
+    let value_of = |(at, _): (usize, &str)| {
+        let behind = lower[at..].trim_start_matches(|c: char| c.is_alphanumeric() || matches!(c, '_' | '-' | '"' | '\''));
+        let value = behind.trim_start_matches([':', ';', '=', ' ', '\t']);
+        (value.len() < behind.len() && !value.is_empty()).then_some(text.len() - value.len())
+    };
+    match WORDS.iter().flat_map(|word| lower.match_indices(*word)).filter_map(value_of).min() {
+        Some(value) => hide_in_urls(&text[..value]) + HIDDEN,
+        None => hide_in_urls(text),
+    }
+}
+
+/// `text` without the `user:password` of the URLs in it, also of those that lack their scheme.
+pub(crate) fn hide_in_urls(text: &str) -> String {
+    // Up to the last one: people write `@` and `/` in passwords as they are.
+    let hidden = |word: &str| match word.rsplit_once('@') {
+        Some((before, host)) if before.contains(':') => {
+            let user = before.split_once("://").map_or_else(|| before.trim_start_matches(['`', '\'', '"', '[']), |(_, user)| user);
+            format!("{}{HIDDEN}@{host}", &before[..before.len() - user.len()])
+        }
+        _ => word.to_owned(),
+    };
+    text.split_inclusive(' ').map(hidden).collect()
+}
+
+/// The last of `lines`, with which a YAML text begins, without secrets. It may go on with a value that began above.
+pub(super) fn hide_in_last(lines: &[&str]) -> String {
+    let Some((line, above)) = lines.split_last() else { return String::new() };
+    let indentation = |line: &str| line.len() - line.trim_start().len();
+    let counts = |line: &str| line.trim_start().starts_with(|first| first != '#');
+    let has_key = line.contains(": ") || line.trim_end().ends_with(':');
+    let mut above = above.iter().rev().filter(|other| counts(other));
+    // The mistake may be that its indentation is missing.
+    let follows_secret = !has_key && above.clone().next().is_some_and(|previous| names_one(previous));
+    let parent = above.find(|other| indentation(other) < indentation(line));
+    let is_within_secret = parent.is_some_and(|parent| names_one(parent) && !(has_key && parent.trim() == "authentication:"));
+    if follows_secret || is_within_secret { format!("{}{HIDDEN}", &line[..indentation(line)]) } else { hide(line) }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::proptest;
+
+    use super::*;
+
+    #[test]
+    fn the_mistake_stays_and_the_secret_goes() {
+        for (text, shown) in [
+            ("password: x", "password: ***"),
+            ("password:x", "password:***"),
+            ("password x", "password ***"),
+            ("[{'username': 'a', 'password': 'x'}]", "[{'username': 'a', 'password': ***"),
+            ("command: PGPASSWORD=x psql", "command: PGPASSWORD=***"),
+            ("- host all all all ldap ldapbindpasswd=x", "- host all all all ldap ldapbindpasswd=***"),
+            ("https://u:x@y/z@h:1, http://i:2", "https://***@h:1, http://i:2"),
+            ("{url:https://h,password:x@y}", "{url:https://h,password:***"),
+            ("`u:x@h:1` is no host of a@b", "`***@h:1` is no host of a@b"),
+            ("authentication:", "authentication:"),
+            ("cacert: /etc/auth/ca.crt", "cacert: /etc/auth/ca.crt"),
+        ] {
+            assert_eq!(hide(text), shown);
+        }
+    }
+
+    #[test]
+    fn a_secret_on_a_line_of_its_own_is_known_by_the_key_above() {
+        assert_eq!(hide_in_last(&["password: >-", "", "  x: y"]), "  ***");
+        assert_eq!(hide_in_last(&["password:", "# new since May", "  x"]), "  ***");
+        assert_eq!(hide_in_last(&["password:", "x"]), "***");
+        assert_eq!(hide_in_last(&["auth_data:", "  scheme: u:x"]), "  ***");
+        assert_eq!(hide_in_last(&["authentication:", "  username: a"]), "  username: a");
+        assert_eq!(hide_in_last(&["password: x", "name: a"]), "name: a");
+    }
+
+    proptest! {
+        #[test]
+        fn no_text_is_cut_within_a_character(text in "(PASSW|auth|://|[@: \n\u{a0}İß]){0,20}") {
+            hide_in_last(&text.lines().collect::<Vec<_>>());
+        }
+    }
+}
