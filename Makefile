@@ -76,7 +76,7 @@ test-watchdog:
 
 interop:
 	@SKIP=kubernetes scripts/install-deps test
-	@scripts/install-servers consul patroni
+	@scripts/install-servers consul patroni patroni-examples
 	@rm -f $(SKIPPED) $(FIGURES)
 	$(CARGO) build --workspace --bins --all-features
 	@trap 'sort -u $(SKIPPED) $(FIGURES) 2>/dev/null || true' EXIT; \

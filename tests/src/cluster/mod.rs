@@ -353,13 +353,13 @@ impl Cluster {
         self.set_links(node, link, Condition::Cut)
     }
 
-    /// Makes everything on the links of a node take longer.
+    /// Makes everything on a link of a node take longer.
     ///
     /// # Errors
     ///
     /// If the cluster was built without [`Builder::with_links`].
-    pub fn slow_down(&self, node: &Node, delay: Duration) -> Result<()> {
-        self.set_links(node, Link::All, Condition::Slow(delay))
+    pub fn slow_down(&self, node: &Node, link: Link, delay: Duration) -> Result<()> {
+        self.set_links(node, link, Condition::Slow(delay))
     }
 
     /// Restores all links of a node.

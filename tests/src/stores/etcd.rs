@@ -49,7 +49,12 @@ impl Etcd {
     pub async fn start(sandbox: &Sandbox, count: u8, api: Api) -> Result<Self> {
         let more = if api == Api::V2 { vec!["--enable-v2".to_owned()] } else { Vec::new() };
         let options = Options { servers: count, more, ..Options::default() };
-        let plans = options.plan(sandbox.network(), sandbox.directory())?;
+        let mut plans = options.plan(sandbox.network(), sandbox.directory())?;
+        // A cluster that moves from one API to the other has both in its sandbox.
+        for plan in plans.iter_mut().filter(|_| api == Api::V2) {
+            plan.name.push_str("-v2");
+            plan.directory.set_file_name(&plan.name);
+        }
         let (endpoints, servers) = Server::start_all(plans, sandbox)?;
         let store = Self { api, endpoints, servers };
         poll::until("etcd takes writes", poll::PATIENCE, async || store.put("/harness", "up").await).await?;

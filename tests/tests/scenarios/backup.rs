@@ -5,6 +5,7 @@ use std::path::Path;
 
 use anyhow::{Result, bail, ensure};
 use serde_json::{Value, json};
+use tests::poll::{self, PATIENCE};
 use tests::{Cluster, Loss, Node, StoreKind, settings, skip};
 
 // What is done with backups does not depend on the store.
@@ -39,12 +40,12 @@ fn with_backups(node: &Node) -> Value {
             "parameters": {"archive_mode": "on", "archive_command": pgbackrest(node, "archive-push \"%p\"")},
             "recovery_conf": {"restore_command": pgbackrest(node, "archive-get %f \"%p\"")},
             "create_replica_methods": ["pgbackrest", "basebackup"],
-            "pgbackrest": {"command": pgbackrest(node, "--delta restore"), "keep_data": true, "no_params": true},
+            "pgbackrest": {"command": pgbackrest(node, "--delta restore"), "keep_data": true, "no_params": true, "no_leader": true},
         },
     })
 }
 
-/// Must hold: P9-7, P10-4, G1, G2
+/// Must hold: P9-7, P10-4, G1, G2, G3
 async fn a_replica_and_a_new_cluster_are_restored_by_pgbackrest(store: StoreKind) -> Result<()> {
     if store_servers::on_the_path("pgbackrest").is_none() {
         skip::report("pgBackRest is not installed (hint: `apt-get install pgbackrest`)");
@@ -81,24 +82,67 @@ async fn a_replica_and_a_new_cluster_are_restored_by_pgbackrest(store: StoreKind
     ensure!(second.timeline().await? == 2, "the restart has changed the timeline");
     second.execute("SELECT pg_switch_wal()").await?;
 
-    restore_to_a_point(store, &repository).await?;
+    restore_to_a_point(store, &repository, by_the_tool).await?;
+    restore_to_a_point(store, &repository, by_recovery_conf).await?;
+    restore_without_a_leader(&cluster, first, second).await?;
     cluster.begin_checking().await?;
     cluster.finish(Loss::None).await
 }
 
+/// With `no_leader` a node that has lost its data is restored although nobody leads.
+async fn restore_without_a_leader(cluster: &Cluster, replica: &Node, leader: &Node) -> Result<()> {
+    replica.stop().await?;
+    leader.stop().await?;
+    std::fs::remove_dir_all(&replica.data_dir)?;
+    replica.change_file(|settings| settings::merge(settings, &json!({"tags": {"nofailover": true}})))?;
+    replica.start()?;
+    poll::until("the backup and the archive are restored", PATIENCE, async || {
+        let lines = replica.ask("SELECT count(*) FROM story").await?;
+        ensure!(lines == "3", "{lines} lines");
+        Ok(())
+    })
+    .await?;
+    leader.start()?;
+    cluster.eventually_settled().await.map(drop)
+}
+
+/// A bootstrap method in which pgBackRest tells PostgreSQL where to stop.
+fn by_the_tool(node: &Node) -> Value {
+    let restore = "--type=name --target=good --target-action=promote restore";
+    json!({"command": pgbackrest(node, restore), "no_params": true, "keep_existing_recovery_conf": true})
+}
+
+/// One in which the agent does.
+fn by_recovery_conf(node: &Node) -> Value {
+    json!({
+        "command": pgbackrest(node, "restore"),
+        "no_params": true,
+        "recovery_conf": {
+            "restore_command": pgbackrest(node, "archive-get %f \"%p\""),
+            "recovery_target_name": "good",
+            "recovery_target_timeline": "latest",
+            "recovery_target_action": "promote",
+        },
+    })
+}
+
 /// A new cluster beside the old one, with everything up to the restore point.
-async fn restore_to_a_point(store: StoreKind, repository: &Path) -> Result<()> {
+async fn restore_to_a_point(store: StoreKind, repository: &Path, method: fn(&Node) -> Value) -> Result<()> {
     let mut cluster = Cluster::builder().store(store).named("restored", "re").members(2).unhurried().assemble().await?;
     for node in cluster.nodes() {
         configure_pgbackrest(node, repository)?;
-        let restore = "--type=name --target=good --target-action=promote restore";
-        let method = json!({"command": pgbackrest(node, restore), "no_params": true, "keep_existing_recovery_conf": true});
-        node.change_file(|settings| settings::merge(settings, &json!({"bootstrap": {"method": "pgbackrest", "pgbackrest": method}})))?;
+        let script = node.directory.join("post_bootstrap");
+        let statements = "-c 'CREATE EXTENSION pg_stat_statements' -c 'SELECT extname FROM pg_extension'";
+        std::fs::write(&script, format!("psql -X {statements} \"$1 dbname=template1\" >{}/extensions", node.directory.display()))?;
+        let bootstrap = json!({"method": "pgbackrest", "pgbackrest": method(node), "post_bootstrap": format!("sh {}", script.display())});
+        node.change_file(|settings| settings::merge(settings, &json!({"bootstrap": bootstrap})))?;
     }
     cluster.start_all()?;
     let leader = cluster.eventually_settled().await?;
     let story = leader.ask("SELECT string_agg(line, ', ' ORDER BY line DESC) FROM story").await?;
     ensure!(story == "before the backup, after the backup", "{story}");
+    let extensions = std::fs::read_to_string(leader.directory.join("extensions"))?;
+    ensure!(extensions.contains("pg_stat_statements"), "in template1: {extensions}");
     ensure!(!leader.data_dir.join("recovery.signal").exists(), "the next start would be a recovery again");
     cluster.begin_checking().await?;
     cluster.finish(Loss::None).await

@@ -37,12 +37,19 @@ async fn a_cluster_moves_from_kubernetes_to_the_embedded_store_and_writes_go_on(
     moves(StoreKind::Kubernetes, StoreKind::Raft).await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_moves_from_the_old_api_of_etcd_to_the_new_as_its_log_advises() -> Result<()> {
+    moves(StoreKind::EtcdV2, StoreKind::Etcd).await
+}
+
 async fn moves(from: StoreKind, to: StoreKind) -> Result<()> {
     if skip::unless_there(from)? || skip::unless_there(to)? {
         return Ok(());
     }
     let mut cluster = Cluster::builder().store(from).unhurried().start().await?;
     let primary = cluster.leader().await?.name.clone();
+    let advice = cluster.node(&primary)?.read_log().matches("rename the section to `etcd3`").count();
+    ensure!(advice == usize::from(from == StoreKind::EtcdV2), "the way to the new API of etcd is told {advice} times");
     cluster.patch_config(&json!({"postgresql": {"parameters": {"work_mem": "9MB"}}})).await?;
     let postmasters: Vec<_> = cluster.nodes().iter().map(Node::postmaster).collect();
     let old_file = cluster.sandbox().directory().join("old.yml");

@@ -94,7 +94,8 @@ async fn no_password_is_seen_by_anybody_who_may_not_know_it(store: StoreKind) ->
     }
     // A server that tells everything it is asked to do.
     let dynamic = json!({"postgresql": {"parameters": {"log_statement": "all", "log_min_duration_statement": 0, "log_connections": "on"}}});
-    let mut cluster = Cluster::builder().store(store).times(Times::steady()).local(&local).dynamic(&dynamic).assemble().await?;
+    let mut cluster =
+        Cluster::builder().store(store).with_links().times(Times::steady()).local(&local).dynamic(&dynamic).assemble().await?;
     if let Ok(etcd) = cluster.store.etcd() {
         etcd.admit_only("quorate", STORE).await?;
     }
@@ -111,11 +112,9 @@ async fn no_password_is_seen_by_anybody_who_may_not_know_it(store: StoreKind) ->
     let mut told = cluster.ctl(&["switchover", "--leader", &old.name, "--candidate", &new.name, "--force"]).await?.success()?;
     cluster.eventually_leads(new).await?;
     cluster.eventually_settled().await?;
-    new.kill().await?;
-    let last = cluster.eventually_leader_other_than(new).await?;
-    cluster.eventually_writes().await?;
-    new.start()?;
-    cluster.eventually_follows(new, last).await?;
+    diverge(&cluster).await?.start()?;
+    cluster.eventually_returns(new).await?;
+    ensure!(new.read_log().contains("running pg_rewind"), "{} was not rewound", new.name);
 
     // What can be read without a password, and what is told to those who try to change something.
     for node in cluster.nodes() {
@@ -153,7 +152,7 @@ async fn no_password_is_seen_by_anybody_who_may_not_know_it(store: StoreKind) ->
             ensure!(file.file_name().is_some_and(|name| name.to_string_lossy().starts_with("pgpass")), "{files:?}");
         }
     }
-    cluster.finish(Loss::SUDDEN_DEATH).await
+    cluster.finish(UNREPLICATED).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

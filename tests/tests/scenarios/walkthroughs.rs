@@ -15,7 +15,7 @@ on!(etcd, Etcd, a_first_cluster_does_what_tutorials_show, what_is_wrong_with_a_f
 /// What `curl` is given for changing something.
 const LOGIN: &str = "admin:api-secret";
 
-/// Must hold: A1, A2, A3, A4, C1, C2, C3, C6, D1, E1, E2
+/// Must hold: A1, A2, A3, A4, C1, C2, C3, C5, C6, D1, E1, E2
 async fn a_first_cluster_does_what_tutorials_show(store: StoreKind) -> Result<()> {
     if unless_installed(&[("etcdctl", "etcd-client"), ("curl", "curl")]) {
         return Ok(());
@@ -40,7 +40,10 @@ async fn a_first_cluster_does_what_tutorials_show(store: StoreKind) -> Result<()
 
     health_checks(first, second).await?;
     settings_change(&cluster).await?;
+    restart_is_planned_and_taken_back(&cluster, second).await?;
     hand_over(&cluster).await?;
+    // As in Patroni, a cycle without any action keeps this line to itself.
+    ensure!(first.read_log().contains("Lock owner: postgresql1; I am postgresql1"), "the leader has never said who has the lock");
     keys(&cluster).await?;
     cluster.finish(Loss::None).await
 }
@@ -85,6 +88,17 @@ async fn settings_change(cluster: &Cluster) -> Result<()> {
     ensure!(curl("PUT", &whole, &["-u", LOGIN]).await? == "200", "{whole} is not taken");
     eventually_set(cluster, "work_mem", "10MB").await?;
 
+    // `ALTER SYSTEM` beats the store, and the store beats `postgresql.base.conf`.
+    for node in cluster.nodes() {
+        let base = node.data_dir.join("postgresql.base.conf");
+        std::fs::write(&base, std::fs::read_to_string(&base)? + "temp_buffers = '9MB'\nmaintenance_work_mem = '9MB'\n")?;
+        node.execute("ALTER SYSTEM SET work_mem = '11MB'").await?;
+        node.execute("SELECT pg_reload_conf()").await?;
+    }
+    for (setting, value) in [("work_mem", "11MB"), ("temp_buffers", "9MB"), ("maintenance_work_mem", "128MB")] {
+        eventually_set(cluster, setting, value).await?;
+    }
+
     cluster.ctl(&["edit-config", "-p", "max_connections=101", "--force"]).await?.success()?;
     poll::until("both nodes wait for a restart", PATIENCE, async || {
         let listed = cluster.ctl(&["list"]).await?.success()?;
@@ -115,6 +129,21 @@ async fn eventually_set(cluster: &Cluster, setting: &str, value: &str) -> Result
         poll::until(&format!("{} has {setting} = {value}", node.name), PATIENCE, async || {
             let found = node.ask(&format!("SHOW {setting}")).await?;
             ensure!(found == value, "it is {found}");
+            Ok(())
+        })
+        .await?;
+    }
+    Ok(())
+}
+
+async fn restart_is_planned_and_taken_back(cluster: &Cluster, node: &Node) -> Result<()> {
+    let time = "2040-01-02T00:00:00+00:00";
+    let plan = ["restart", "demo", &node.name, "--scheduled", time, "--force"];
+    for (command, is_listed) in [(&plan[..], true), (&["flush", "demo", &node.name, "restart", "--force"], false)] {
+        cluster.ctl(command).await?.success()?;
+        poll::until(&format!("the list follows {command:?}"), PATIENCE, async || {
+            let listed = cluster.ctl(&["list"]).await?.success()?;
+            ensure!(listed.contains(time) == is_listed, "{listed}");
             Ok(())
         })
         .await?;

@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use store_servers::network::SERVERS;
-use tests::{Cluster, Node, StoreKind, namespaces, process};
+use tests::{Cluster, Link, Node, StoreKind, namespaces, process};
 
 use crate::faults::{Fate, Role, STORE_SERVERS, Side, Way, What, Whom};
 use crate::packets::{self, Loss};
@@ -86,7 +86,7 @@ impl<'a> Faults<'a> {
                 Some(self.lose(host, losses)?)
             }
             What::Delay { millis, .. } => {
-                self.cluster.slow_down(target, Duration::from_millis(millis))?;
+                self.cluster.slow_down(target, Link::All, Duration::from_millis(millis))?;
                 Some(Cure::Links(node))
             }
             What::Process { role: Role::Agent, fate: Fate::Killed, .. } if target.is_agent_running() => {

@@ -1,9 +1,11 @@
 //! The files that people have, started with either agent: what comes of them is the same.
 
-use anyhow::{Result, ensure};
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use tests::poll::{self, PATIENCE};
-use tests::{Agent, Cluster, StoreKind, settings};
+use tests::{Agent, Cluster, StoreKind, settings, skip};
 
 use crate::configuration::{differences, in_our_words, made_of_it};
 
@@ -20,6 +22,22 @@ async fn the_file_of_a_production_guide_gives_the_same_server() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_file_of_an_old_slide_deck_gives_the_same_server() -> Result<()> {
     compare(include_str!("../../../../agent/src/config/parity/slides.yml"), StoreKind::EtcdV2).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_files_that_patroni_ships_give_the_same_servers() -> Result<()> {
+    let examples = store_servers::directory().join("patroni-examples/usr/share/doc/patroni/examples");
+    if !examples.is_dir() {
+        skip::report("the files that Patroni ships are not there (hint: `scripts/install-servers patroni-examples`)");
+        return Ok(());
+    }
+    for name in ["postgres0.yml", "postgres1.yml", "postgres2.yml"] {
+        // Debian compresses the longer ones.
+        let file = Command::new("zcat").arg("--force").arg(examples.join(name)).output()?;
+        ensure!(file.status.success(), "{file:?}");
+        compare(&String::from_utf8(file.stdout)?, StoreKind::EtcdV2).await.context(name)?;
+    }
+    Ok(())
 }
 
 async fn compare(file: &str, store: StoreKind) -> Result<()> {
@@ -56,9 +74,12 @@ async fn started(agent: Agent, file: &Value, store: StoreKind) -> Result<Value> 
 /// `file` with the names, addresses and paths of `usual`, and the superuser and the socket by which tests ask.
 fn moved_here(file: &Value, usual: &Value) -> Value {
     let mut moved = file.clone();
-    for key in ["scope", "namespace", "name", "restapi", "etcd", "etcd3"] {
+    for key in ["scope", "namespace", "name", "etcd", "etcd3"] {
         settings::merge(&mut moved, &json!({key: null}));
         settings::merge(&mut moved, &json!({key: usual[key]}));
+    }
+    for key in ["listen", "connect_address"] {
+        moved["restapi"][key] = usual["restapi"][key].clone();
     }
     let (server, usual) = (&mut moved["postgresql"], &usual["postgresql"]);
     for key in ["listen", "connect_address", "data_dir", "bin_dir", "pgpass"] {

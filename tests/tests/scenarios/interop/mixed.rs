@@ -1,11 +1,12 @@
 //! Clusters in which both agents run nodes, through everything that happens to a cluster; and what Patroni says to it.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use tests::poll::{self, PATIENCE};
-use tests::{Agent, Cluster, Loss, Node, StoreKind};
+use tests::{Agent, Cluster, Link, Loss, Node, StoreKind};
 
 use super::log::complaints;
 use crate::sync::eventually_synchronous;
@@ -24,12 +25,34 @@ async fn a_mixed_cluster_goes_through_everything_and_patroni_complains_of_nothin
     if super::is_impossible()? {
         return Ok(());
     }
-    let usual = life_of(store, [Agent::Patroni; 3]).await?;
+    let mut usual = BTreeMap::from([complaint_of_an_early_follower(store).await?]);
+    usual.extend(life_of(store, [Agent::Patroni; 3]).await?);
     let mut new = life_of(store, [Agent::Patroni, Agent::Quorate, Agent::Patroni]).await?;
     new.extend(life_of(store, [Agent::Quorate, Agent::Patroni, Agent::Quorate]).await?);
     new.retain(|complaint, _| !usual.contains_key(complaint));
     ensure!(new.is_empty(), "Patroni complains of what it does not complain of among its own: {new:#?}\n\nusual: {usual:#?}");
     Ok(())
+}
+
+/// What Patroni says, among its own, when a replica streams from it before its promotion is done: it still advances the slots of others,
+/// as replicas do, and finds one in use. Our replicas follow so soon that it needs no slow link for that.
+async fn complaint_of_an_early_follower(store: StoreKind) -> Result<(String, String)> {
+    let builder = Cluster::builder().store(store).agent(Agent::Patroni).unhurried().with_links();
+    let cluster = builder.start().await?;
+    for _ in 0..5 {
+        let leader = cluster.eventually_settled().await?;
+        let next = cluster.another(leader)?;
+        cluster.slow_down(next, Link::Store, Duration::from_millis(400))?;
+        cluster.switchover(leader, &leader.name, Some(&next.name)).await?;
+        cluster.eventually_leads(next).await?;
+        cluster.heal(next)?;
+        if let Some(complaint) = complaints(next).into_iter().find(|(complaint, _)| complaint.contains("ObjectInUse")) {
+            super::tell(&format!("among Patronis alone, on {store:?}: {}", complaint.1))?;
+            cluster.finish_unchecked();
+            return Ok(complaint);
+        }
+    }
+    anyhow::bail!("among its own Patroni has never complained of a slot in use")
 }
 
 /// A cluster with these agents lives through everything; returns what Patroni complained of.

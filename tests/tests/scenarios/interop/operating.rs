@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
+use serde_json::Value;
 use tests::poll::{self, PATIENCE};
 use tests::process::Finished;
 use tests::{Agent, Cluster, StoreKind};
@@ -21,7 +22,7 @@ enum Until {
     Settled,
     /// These and no others say that PostgreSQL has to be restarted.
     Pending(&'static [&'static str]),
-    /// PostgreSQL of the leader takes no writes, as in a standby cluster.
+    /// PostgreSQL of the leader takes no writes, as in a standby cluster; `pg1` leads it.
     StandbyCluster,
 }
 
@@ -81,8 +82,8 @@ async fn either_tool_operates_either_cluster_with_the_same_words(store: StoreKin
             if leader.name != first.name {
                 ensure!(cluster.switchover(leader, &leader.name, Some(&first.name)).await?.status == 200);
                 cluster.eventually_leads(first).await?;
-                cluster.eventually_settled().await?;
             }
+            eventually(&cluster, Settled).await?;
             told.push((who.clone(), operate(&cluster, &program).await.context(who)?));
         }
         // Each cluster is removed by the tool of the other.
@@ -116,8 +117,7 @@ async fn operate(cluster: &Cluster, tool: &Path) -> Result<Vec<String>> {
     let file = cluster.node("pg1")?.file();
     let mut told = Vec::new();
     for (call, answers, until) in SCRIPT {
-        let arguments: Vec<String> = call.split(' ').map(|word| word.replace('~', " ")).collect();
-        let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
+        let arguments: Vec<&str> = call.split(' ').collect();
         let Finished { code, stdout, stderr } = cluster.converse(tool, &file, &arguments, answers).await?;
         told.push(format!("$ {call}\n{}--- stderr\n{}--- exit {code:?}", general(&stdout), general(&stderr)));
         eventually(cluster, *until).await.with_context(|| format!("after `{call}`\n{stdout}{stderr}"))?;
@@ -127,34 +127,55 @@ async fn operate(cluster: &Cluster, tool: &Path) -> Result<Vec<String>> {
 
 async fn eventually(cluster: &Cluster, until: Until) -> Result<()> {
     match until {
-        Settled => {
-            cluster.eventually_settled().await?;
-        }
+        Settled => {}
         Pending(expected) => {
             poll::until(&format!("a restart is pending on {expected:?}"), PATIENCE, async || {
-                let members = cluster.node("pg1")?.get("/cluster").await?.json()?;
-                let all = members["members"].as_array().context("members")?;
-                let pending = all.iter().filter(|member| member["pending_restart"] == true);
-                ensure!(pending.filter_map(|member| member["name"].as_str()).eq(expected.iter().copied()), "{members}");
+                let members = members(cluster).await?;
+                let pending = members.iter().filter(|member| member["pending_restart"] == true);
+                ensure!(pending.filter_map(|member| member["name"].as_str()).eq(expected.iter().copied()), "{members:?}");
                 Ok(())
             })
             .await?;
-            cluster.eventually_settled().await?;
         }
         StandbyCluster => {
-            poll::until("the cluster is a standby cluster", PATIENCE, async || {
-                let members = cluster.node("pg1")?.get("/cluster").await?.json()?;
-                let all = members["members"].as_array().context("members")?;
-                ensure!(
-                    all.iter().any(|member| member["role"] == "standby_leader" && member["state"] == "in archive recovery"),
-                    "{members}"
-                );
-                Ok(())
-            })
-            .await?;
+            let listed = async || eventually_listed(cluster, "standby_leader", "in archive recovery").await;
+            // Anybody may win the race that follows a demotion, and the next table says who did.
+            let leader = listed().await?;
+            if leader != "pg1" {
+                let answer = cluster.switchover(cluster.node(&leader)?, &leader, Some("pg1")).await?;
+                ensure!(answer.status == 200, "{answer:?}");
+                ensure!(listed().await? == "pg1");
+            }
+            return Ok(());
         }
     }
-    Ok(())
+    cluster.eventually_settled().await?;
+    eventually_listed(cluster, "leader", "running").await.map(drop)
+}
+
+/// Waits until the members' keys tell of a leader in this role and state and of replicas that stream from it; returns its name.
+///
+/// Tables are made of those keys, which are up to a cycle behind the servers.
+async fn eventually_listed(cluster: &Cluster, role: &str, state: &str) -> Result<String> {
+    poll::until(&format!("the store tells of a {role} that is {state}, and of two replicas"), PATIENCE, async || {
+        let members = members(cluster).await?;
+        let leader = members.iter().find(|member| member["role"] == role && member["state"] == state && member["timeline"].is_u64());
+        let leader = leader.with_context(|| format!("{members:?}"))?;
+        let streams = |member: &&Value| {
+            member["state"] == "streaming"
+                && member["timeline"] == leader["timeline"]
+                && member["receive_lag"].is_u64()
+                && member["replay_lag"].is_u64()
+        };
+        ensure!(members.iter().filter(streams).count() == 2, "{members:?}");
+        Ok(leader["name"].as_str().context("a name")?.to_owned())
+    })
+    .await
+}
+
+async fn members(cluster: &Cluster) -> Result<Vec<Value>> {
+    let described = cluster.node("pg1")?.get("/cluster").await?.json()?;
+    described["members"].as_array().cloned().context("members")
 }
 
 /// What was said without what belongs to one run: names of hosts, times, positions, and the widths that follow from them.
@@ -163,6 +184,10 @@ async fn eventually(cluster: &Cluster, until: Until) -> Result<()> {
 fn general(text: &str) -> String {
     let mut general = String::new();
     let mut in_motion = false;
+    // `patronictl` offers members in the order of a Python set, which is another from run to run.
+    let text = text.replace("reinitialize [pg3, pg2]", "reinitialize [pg2, pg3]");
+    // The line break that a terminal would have echoed with the answer.
+    let text = text.replace("[y/N]: ", "[y/N]:\n");
     for line in text.lines() {
         let words: Vec<String> = line.split_whitespace().map(general_word).collect();
         let is_event = words.first().is_some_and(|word| word == "TIME");

@@ -91,7 +91,14 @@ fn several_hosts(cluster: &Cluster) -> Vec<Way> {
         connection: format!("host={hosts} port={ports} {} target_session_attrs={sessions}", login()),
         to_leader: sessions == "read-write",
     };
-    vec![way("libpq for writing", "read-write"), way("libpq for reading", "standby")]
+    let (user, password) = postgres::SUPERUSER;
+    let addresses = join(|node| node.postgres.address.to_string());
+    let uri = format!("postgresql://{user}:{password}@{addresses}/postgres?connect_timeout=2&target_session_attrs=read-write");
+    vec![
+        Way { name: "libpq with a URI", connection: uri, to_leader: true },
+        way("libpq for writing", "read-write"),
+        way("libpq for reading", "standby"),
+    ]
 }
 
 /// HAProxy's ports: for writes, for reads, and two for what stands in older files.
