@@ -57,22 +57,29 @@ fn run_to_end(invocation: Invocation, program: Option<OsString>) -> Result<(), F
         .enable_all()
         .build()
         .map_err(|error| Failure::error(format!("the tool cannot start: {error}")))?;
-    let ended = runtime.block_on(until_interrupted(run(invocation, program)));
+    let ended = runtime.block_on(until_interrupted(run(invocation, program), ignored_signals()));
     // A thread may still wait for an answer that nobody needs any more.
     runtime.shutdown_background();
     ended
 }
 
+/// The signals that this process was started to ignore, by `nohup` for one: bit 0 for signal 1. None where the system does not tell.
+fn ignored_signals() -> u64 {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok()).unwrap_or(0)
+}
+
 /// Gives the command up when the user interrupts it or the terminal goes away, so that it can clean up.
-async fn until_interrupted(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
+async fn until_interrupted(command: impl Future<Output = Result<(), Failure>>, ignored: u64) -> Result<(), Failure> {
+    let counts = |kind: SignalKind| ignored & (1 << (kind.as_raw_value() - 1)) == 0;
     let listen = |kind| signal(kind).map_err(|error| Failure::error(format!("signals cannot be caught: {error}")));
     let (mut interrupt, mut hangup, mut terminate) =
         (listen(SignalKind::interrupt())?, listen(SignalKind::hangup())?, listen(SignalKind::terminate())?);
     // The losing branches own nothing but the command, whose files and children go with it.
     tokio::select! {
         ended = command => ended,
-        _ = interrupt.recv() => Err(Failure::Aborted),
-        _ = hangup.recv() => Err(Failure::Aborted),
+        _ = interrupt.recv(), if counts(SignalKind::interrupt()) => Err(Failure::Aborted),
+        _ = hangup.recv(), if counts(SignalKind::hangup()) => Err(Failure::Aborted),
         _ = terminate.recv() => Err(Failure::Aborted),
     }
 }

@@ -46,7 +46,8 @@ impl Filter {
             if let Some(level) = self.loggers.get(name) {
                 return Some(*level);
             }
-            name = name.rsplit_once('.')?.0;
+            // What both APIs of etcd have in common, Patroni says under the name of the old one.
+            name = if name == "patroni.dcs.etcd3" { "patroni.dcs.etcd" } else { name.rsplit_once('.')?.0 };
         }
     }
 
@@ -86,5 +87,12 @@ mod tests {
         assert!(quiet.allows("h2::codec", Level::WARN));
         assert!(filter(LogLevel::Info, &[("h2", LogLevel::Debug)]).allows("h2::codec", Level::DEBUG));
         assert!(filter(LogLevel::Info, &[("urllib3", LogLevel::Debug)]).allows("reqwest::connect", Level::DEBUG));
+    }
+
+    #[test]
+    fn the_logger_of_the_old_api_of_etcd_counts_for_the_new_one_too() {
+        let filter = filter(LogLevel::Info, &[("patroni.dcs.etcd", LogLevel::Debug), ("patroni.dcs", LogLevel::Error)]);
+        assert_eq!(filter.named("patroni.dcs.etcd3"), Some(LogLevel::Debug));
+        assert_eq!(filter.named("patroni.dcs.consul"), Some(LogLevel::Error));
     }
 }

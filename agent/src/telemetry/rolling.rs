@@ -18,7 +18,6 @@ pub struct RollingFile {
     settings: LogFile,
     path: PathBuf,
     file: File,
-    size: u64,
 }
 
 impl RollingFile {
@@ -30,8 +29,7 @@ impl RollingFile {
     pub fn open(settings: LogFile) -> io::Result<Self> {
         let path = settings.dir.join(FILE_NAME);
         let file = open(&path, settings.mode)?;
-        let size = file.metadata()?.len();
-        Ok(Self { settings, path, file, size })
+        Ok(Self { settings, path, file })
     }
 
     /// Where it is.
@@ -51,13 +49,13 @@ impl RollingFile {
     /// The line was not written, or only in part. The file stays usable.
     pub fn write_line(&mut self, line: &[u8]) -> io::Result<()> {
         let limit = self.settings.file_size;
-        let reaches_limit = limit > 0 && self.size.saturating_add(line.len() as u64) >= limit;
-        if reaches_limit && self.settings.file_num > 0 && self.size > 0 {
+        // Asked each time: logrotate may have emptied the file. A pipe or a terminal in its place has no size, and is never rotated.
+        let size = self.file.metadata()?.len();
+        let reaches_limit = limit > 0 && size.saturating_add(line.len() as u64) >= limit;
+        if reaches_limit && self.settings.file_num > 0 && size > 0 {
             self.rotate()?;
         }
-        self.file.write_all(line)?;
-        self.size += line.len() as u64;
-        Ok(())
+        self.file.write_all(line)
     }
 
     fn rotate(&mut self) -> io::Result<()> {
@@ -72,7 +70,6 @@ impl RollingFile {
             }
         }
         self.file = open(&self.path, self.settings.mode)?;
-        self.size = self.file.metadata()?.len();
         Ok(())
     }
 
@@ -180,6 +177,26 @@ mod tests {
         fs::set_permissions(&path, Permissions::from_mode(0o604)).expect("ours");
         drop(RollingFile::open(limits()).expect("writable"));
         assert_eq!(mode(), 0o604);
+    }
+
+    #[test]
+    fn a_file_that_somebody_has_emptied_is_not_rotated_for_what_it_had() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let mut log = RollingFile::open(settings(dir.path(), 8, 2)).expect("writable");
+        log.write_line(b"one\n").expect("writable");
+        fs::write(dir.path().join(FILE_NAME), "").expect("writable");
+        log.write_line(b"two\n").expect("writable");
+        assert_eq!(contents(dir.path()), named(&[("patroni.log", "two\n")]));
+    }
+
+    #[test]
+    fn a_link_to_a_device_stays() {
+        let dir = tempfile::tempdir().expect("a directory");
+        std::os::unix::fs::symlink("/dev/null", dir.path().join(FILE_NAME)).expect("a link");
+        let mut log = RollingFile::open(LogFile { mode: None, ..settings(dir.path(), 2, 2) }).expect("writable");
+        log.write_line(b"one\n").expect("writable");
+        log.write_line(b"two\n").expect("writable");
+        assert_eq!(contents(dir.path()), named(&[("patroni.log", "")]));
     }
 
     #[test]

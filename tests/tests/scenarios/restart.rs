@@ -1,9 +1,11 @@
 //! Restarting PostgreSQL on request, and settings that need it.
 
+use std::path::Path;
+
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 use tests::poll::{self, PATIENCE};
-use tests::{Cluster, Loss, Node, StoreKind};
+use tests::{Agent, Cluster, Loss, Node, StoreKind};
 
 on_every_store! {
     etcd_and_raft: [
@@ -124,5 +126,20 @@ async fn the_control_tool_restarts_every_member_and_the_leader_stays(store: Stor
         ensure!(node.postmaster() != postmaster, "{} was not restarted", node.name);
     }
     ensure!(cluster.eventually_settled().await?.name == leader.name, "a restart cost the leader its place");
+    cluster.finish(Loss::None).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restarts_under_nohup_go_on_when_the_terminal_is_lost() -> Result<()> {
+    let cluster = Cluster::builder().members(2).unhurried().start().await?;
+    let node = cluster.leader().await?;
+    let (tool, file) = (cluster.tool_of(Agent::Quorate)?, node.file());
+    let restart = format!("{} -c {} restart {} --force", tool.display(), file.display(), cluster.scope);
+    // As `nohup` does it, but before the first hangup can come.
+    let script = format!("trap '' HUP; {restart} & while kill -HUP $!; do sleep 0.05; done; wait $!");
+
+    let output = node.program(Path::new("/bin/sh")).arguments(["-c", &script]).run().await?.success()?;
+
+    ensure!(output.matches("Success: restart on member").count() == 2, "{output}");
     cluster.finish(Loss::None).await
 }
