@@ -38,12 +38,20 @@ async fn a_mixed_cluster_goes_through_everything_and_patroni_complains_of_nothin
 /// as replicas do, and finds one in use. Our replicas follow so soon that it needs no slow link for that.
 async fn complaint_of_an_early_follower(store: StoreKind) -> Result<(String, String)> {
     let builder = Cluster::builder().store(store).agent(Agent::Patroni).unhurried().with_links();
-    let cluster = builder.start().await?;
+    // Slots that are behind when the lock is won, and a replica that does not rest between two attempts.
+    let dynamic = json!({"loop_wait": 5, "postgresql": {"parameters": {"wal_retrieve_retry_interval": "50ms"}}});
+    let cluster = builder.dynamic(&dynamic).start().await?;
     for _ in 0..5 {
         let leader = cluster.eventually_settled().await?;
         let next = cluster.another(leader)?;
-        cluster.slow_down(next, Link::Store, Duration::from_millis(400))?;
-        cluster.switchover(leader, &leader.name, Some(&next.name)).await?;
+        cluster.eventually_writes().await?;
+        // It hears of the last positions of the slots only together with the free lock.
+        cluster.cut(next, Link::Store)?;
+        let hears_late = poll::until("the lock is free", PATIENCE, async || {
+            ensure!(cluster.store.get(&cluster.key("leader")).await?.is_none());
+            cluster.slow_down(next, Link::Store, Duration::from_millis(400))
+        });
+        tokio::try_join!(cluster.switchover(leader, &leader.name, Some(&next.name)), hears_late)?;
         cluster.eventually_leads(next).await?;
         cluster.heal(next)?;
         if let Some(complaint) = complaints(next).into_iter().find(|(complaint, _)| complaint.contains("ObjectInUse")) {

@@ -22,11 +22,13 @@ enum Until {
     Settled,
     /// These and no others say that PostgreSQL has to be restarted.
     Pending(&'static [&'static str]),
+    /// The key of `pg2` tells of a restart at this time, or of none. Patroni writes it a cycle after its answer.
+    Planned(Option<&'static str>),
     /// PostgreSQL of the leader takes no writes, as in a standby cluster; `pg1` leads it.
     StandbyCluster,
 }
 
-use Until::{Pending, Settled, StandbyCluster};
+use Until::{Pending, Planned, Settled, StandbyCluster};
 
 /// `pg1` leads at the beginning.
 const SCRIPT: &[(&str, &[&str], Until)] = &[
@@ -40,11 +42,11 @@ const SCRIPT: &[(&str, &[&str], Until)] = &[
     ("restart demo -r replica --pending --force", &[], Pending(&["pg1"])),
     ("edit-config --apply - --force", &["postgresql: {parameters: {shared_buffers: 16MB}}"], Pending(&["pg2", "pg3"])),
     ("restart demo pg1 pg2 pg3 --force --timeout 60", &[], Pending(&[])),
-    ("restart demo pg2 --scheduled 2040-01-01T00:00:00+00:00 --pg-version 99.1 --force", &[], Settled),
+    ("restart demo pg2 --scheduled 2040-01-01T00:00:00+00:00 --pg-version 99.1 --force", &[], Planned(Some("2040-01-01T00:00:00+00:00"))),
     ("list", &[], Settled),
     ("restart demo pg2 --scheduled 2040-01-02T00:00:00+00:00", &["y", ""], Settled),
-    ("restart demo pg2 --scheduled 2040-01-03T00:00:00+00:00 --force", &[], Settled),
-    ("flush demo pg2 restart", &["y"], Settled),
+    ("restart demo pg2 --scheduled 2040-01-03T00:00:00+00:00 --force", &[], Planned(Some("2040-01-03T00:00:00+00:00"))),
+    ("flush demo pg2 restart", &["y"], Planned(None)),
     ("switchover --leader pg1 --scheduled 2040-01-01T00:00:00+00:00 --candidate pg2 --force", &[], Settled),
     ("list", &[], Settled),
     ("flush demo switchover", &[], Settled),
@@ -133,6 +135,15 @@ async fn eventually(cluster: &Cluster, until: Until) -> Result<()> {
                 let members = members(cluster).await?;
                 let pending = members.iter().filter(|member| member["pending_restart"] == true);
                 ensure!(pending.filter_map(|member| member["name"].as_str()).eq(expected.iter().copied()), "{members:?}");
+                Ok(())
+            })
+            .await?;
+        }
+        Planned(time) => {
+            poll::until(&format!("the restart of pg2 is planned for {time:?}"), PATIENCE, async || {
+                let members = members(cluster).await?;
+                let member = members.iter().find(|member| member["name"] == "pg2").context("pg2")?;
+                ensure!(member["scheduled_restart"]["schedule"].as_str() == time, "{member}");
                 Ok(())
             })
             .await?;
