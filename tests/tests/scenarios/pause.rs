@@ -131,6 +131,16 @@ async fn in_pause_the_store_may_be_away_and_whoever_was_promoted_by_hand_is_rewo
     })
     .await?;
     cluster.store.signal_all(Signal::SIGCONT)?;
+    // Neither a key that is about to expire nor `/primary`, which in pause needs no store, tells that the lock is held again.
+    for (node, line) in [(leader, "the leader with the lock"), (replica, "following a leader")] {
+        let cycles = || node.read_log().matches(line).count();
+        let before = cycles();
+        poll::until(&format!("{} is {line} again", node.name), PATIENCE, async || {
+            ensure!(cycles() > before + 1);
+            Ok(())
+        })
+        .await?;
+    }
     ensure!(
         leader.postmaster() == postmaster && leader.ask("SELECT pg_is_in_recovery()").await? == "f",
         "the primary was demoted in pause"

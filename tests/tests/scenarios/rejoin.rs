@@ -36,6 +36,8 @@ pub(crate) async fn diverge(cluster: &Cluster) -> Result<&Node> {
     old.kill().await?;
     cluster.eventually_leader_other_than(old).await?;
     cluster.eventually_writes().await?;
+    // WAL that hangs in the link would still reach a replica that has not turned to the new leader, and make it diverge too.
+    cluster.eventually_settled().await?;
     cluster.heal(old)?;
     Ok(old)
 }
