@@ -5,7 +5,7 @@ use nix::sys::signal::Signal;
 use serde_json::Value;
 use tests::poll::{self, PATIENCE};
 use tests::settings::Times;
-use tests::{Cluster, Loss, StoreKind};
+use tests::{Cluster, Loss, Node, StoreKind};
 
 use crate::store::eventually_has_read_the_store_for;
 
@@ -132,15 +132,7 @@ async fn in_pause_the_store_may_be_away_and_whoever_was_promoted_by_hand_is_rewo
     .await?;
     cluster.store.signal_all(Signal::SIGCONT)?;
     // Neither a key that is about to expire nor `/primary`, which in pause needs no store, tells that the lock is held again.
-    for (node, line) in [(leader, "the leader with the lock"), (replica, "following a leader")] {
-        let cycles = || node.read_log().matches(line).count();
-        let before = cycles();
-        poll::until(&format!("{} is {line} again", node.name), PATIENCE, async || {
-            ensure!(cycles() > before + 1);
-            Ok(())
-        })
-        .await?;
-    }
+    eventually_routine(&cluster, leader).await?;
     ensure!(
         leader.postmaster() == postmaster && leader.ask("SELECT pg_is_in_recovery()").await? == "f",
         "the primary was demoted in pause"
@@ -155,4 +147,21 @@ async fn in_pause_the_store_may_be_away_and_whoever_was_promoted_by_hand_is_rewo
     ensure!(replica.ask("SELECT to_regclass('splitbrain') IS NULL").await? == "t", "the table is still there");
     cluster.begin_checking().await?;
     cluster.finish(Loss::None).await
+}
+
+/// Waits until the leader, and then everybody else, has gone through a whole cycle with nothing to do.
+pub(crate) async fn eventually_routine(cluster: &Cluster, leader: &Node) -> Result<()> {
+    let cycles = |node: &Node| node.read_log().matches("no action. I am").count();
+    for nodes in [vec![leader], cluster.others(leader).collect()] {
+        let before: Vec<usize> = nodes.iter().copied().map(cycles).collect();
+        poll::until("cycles go by without any action", PATIENCE, async || {
+            // The first may have begun earlier.
+            for (node, before) in nodes.iter().zip(&before) {
+                ensure!(cycles(node) > before + 1, "not on {}", node.name);
+            }
+            Ok(())
+        })
+        .await?;
+    }
+    Ok(())
 }

@@ -9,6 +9,7 @@ use tests::poll::{self, PATIENCE};
 use tests::{Agent, Cluster, Link, Loss, Node, StoreKind};
 
 use super::log::complaints;
+use crate::pause::eventually_routine;
 use crate::sync::eventually_synchronous;
 
 on! { etcd, Etcd,
@@ -64,6 +65,9 @@ async fn complaint_of_an_early_follower(store: StoreKind) -> Result<(String, Str
 }
 
 /// A cluster with these agents lives through everything; returns what Patroni complained of.
+///
+/// No leader is taken away before everybody is done with the last change: a Patroni that still has to compare its timeline would find
+/// nobody to ask, whichever agent led.
 async fn life_of(store: StoreKind, [first, second, third]: [Agent; 3]) -> Result<BTreeMap<String, String>> {
     let builder = Cluster::builder().store(store).agent(first).agent_of(1, second).agent_of(2, third);
     let mut cluster = builder.start_led_by_the_first().await?;
@@ -98,6 +102,7 @@ async fn life_of(store: StoreKind, [first, second, third]: [Agent; 3]) -> Result
     for _ in 0..2 {
         let leader = cluster.eventually_settled().await?;
         eventually_synchronous(&cluster, leader, 2).await?;
+        eventually_routine(&cluster, leader).await?;
         leader.kill().await?;
         let new = cluster.eventually_leader_other_than(leader).await?;
         cluster.eventually_writes().await?;
@@ -112,6 +117,7 @@ async fn life_of(store: StoreKind, [first, second, third]: [Agent; 3]) -> Result
 }
 
 async fn switch_over(cluster: &Cluster, from: &Node, to: &Node) -> Result<()> {
+    eventually_routine(cluster, from).await?;
     let answer = cluster.switchover(to, &from.name, Some(&to.name)).await?;
     ensure!((answer.status, answer.body) == (200, format!("Successfully switched over to \"{}\"", to.name)));
     cluster.eventually_leads(to).await?;
@@ -134,6 +140,7 @@ async fn switch_over_later(cluster: &Cluster, from: &Node, to: &Node) -> Result<
 }
 
 async fn fail_over(cluster: &Cluster, from: &Node, to: &Node) -> Result<()> {
+    eventually_routine(cluster, from).await?;
     let answer = from.send("POST", "/failover", &json!({"candidate": to.name})).await?;
     ensure!((answer.status, answer.body) == (200, format!("Successfully failed over to \"{}\"", to.name)));
     cluster.eventually_leads(to).await?;
