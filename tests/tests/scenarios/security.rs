@@ -94,8 +94,7 @@ async fn no_password_is_seen_by_anybody_who_may_not_know_it(store: StoreKind) ->
     }
     // A server that tells everything it is asked to do.
     let dynamic = json!({"postgresql": {"parameters": {"log_statement": "all", "log_min_duration_statement": 0, "log_connections": "on"}}});
-    let mut cluster =
-        Cluster::builder().store(store).with_links().times(Times::steady()).local(&local).dynamic(&dynamic).assemble().await?;
+    let mut cluster = Cluster::builder().store(store).times(Times::steady()).local(&local).dynamic(&dynamic).assemble().await?;
     if let Ok(etcd) = cluster.store.etcd() {
         etcd.admit_only("quorate", STORE).await?;
     }
@@ -104,7 +103,7 @@ async fn no_password_is_seen_by_anybody_who_may_not_know_it(store: StoreKind) ->
     cluster.eventually_settled().await?;
     cluster.begin_checking().await?;
 
-    // Everything that needs a password: a copy, a switchover, a rewind.
+    // Everything that needs a password: a copy, a switchover, a failover. The next test makes sure of a rewind.
     let old = cluster.leader().await?;
     let new = cluster.another(old)?;
     let third = cluster.others(old).find(|node| node.name != new.name).context("three nodes")?;
@@ -112,9 +111,11 @@ async fn no_password_is_seen_by_anybody_who_may_not_know_it(store: StoreKind) ->
     let mut told = cluster.ctl(&["switchover", "--leader", &old.name, "--candidate", &new.name, "--force"]).await?.success()?;
     cluster.eventually_leads(new).await?;
     cluster.eventually_settled().await?;
-    diverge(&cluster).await?.start()?;
-    cluster.eventually_returns(new).await?;
-    ensure!(new.read_log().contains("running pg_rewind"), "{} was not rewound", new.name);
+    new.kill().await?;
+    let last = cluster.eventually_leader_other_than(new).await?;
+    cluster.eventually_writes().await?;
+    new.start()?;
+    cluster.eventually_follows(new, last).await?;
 
     // What can be read without a password, and what is told to those who try to change something.
     for node in cluster.nodes() {
@@ -152,7 +153,7 @@ async fn no_password_is_seen_by_anybody_who_may_not_know_it(store: StoreKind) ->
             ensure!(file.file_name().is_some_and(|name| name.to_string_lossy().starts_with("pgpass")), "{files:?}");
         }
     }
-    cluster.finish(UNREPLICATED).await
+    cluster.finish(Loss::SUDDEN_DEATH).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -162,8 +163,10 @@ async fn nodes_are_copied_and_rewound_with_an_encrypted_key_whose_password_is_no
     let client = workshop.signed_by(&server, "client", "DNS:client", "1").encrypted(KEY);
     let user =
         json!({"sslmode": "require", "sslcert": client.cert, "sslkey": client.key, "sslpassword": KEY, "channel_binding": "require"});
-    let local = json!({"postgresql": {
-        "authentication": {"replication": user, "rewind": user},
+    let mut rewind = user.clone();
+    rewind["password"] = REWIND.into();
+    let local = json!({"log": {"level": "DEBUG"}, "postgresql": {
+        "authentication": {"replication": user, "rewind": rewind},
         "parameters": {"ssl": "on", "ssl_cert_file": server.cert, "ssl_key_file": server.key, "ssl_ca_file": server.cert},
         "pg_hba": [
             "local all all trust",
@@ -188,8 +191,9 @@ async fn nodes_are_copied_and_rewound_with_an_encrypted_key_whose_password_is_no
     ensure!(old.data_born()? == born, "{} was copied anew instead of rewound", old.name);
     let lines = lines.end().await?;
     ensure!(lines.iter().any(|line| line.contains("sslkey=")), "no program with the key was seen among {lines:#?}");
-    ensure!(!lines.iter().any(|line| line.contains(KEY)), "{lines:#?}");
+    ensure!(!lines.iter().any(|line| line.contains(KEY) || secret_in(line).is_some()), "{lines:#?}");
     let log = old.read_log();
+    ensure!(log.contains("running pg_rewind") && secret_in(&log).is_none(), "{log}");
     ensure!(!log.lines().any(|line| line.contains("pg_rewind") && line.contains(KEY)), "{log}");
     cluster.finish(UNREPLICATED).await
 }

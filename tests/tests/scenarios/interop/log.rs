@@ -7,10 +7,6 @@ use tests::Node;
 /// The levels that are worth a look, as they stand in a line.
 const LEVELS: [&str; 3] = [" WARNING: ", " ERROR: ", " CRITICAL: "];
 
-const WATCH_ENDED: &str = "watchprefix failed: ProtocolError('Response ended prematurely')";
-const WATCH_RESET: &str = "watchprefix failed: ProtocolError(\"Connection broken: ConnectionResetError(104, 'Connection reset by peer')\", \
-                           ConnectionResetError(104, 'Connection reset by peer'))";
-
 /// Every complaint of Patroni on a node, in the form that it has for any node, place and time; with the line that it was first seen in.
 pub(super) fn complaints(node: &Node) -> BTreeMap<String, String> {
     let mut found = BTreeMap::new();
@@ -31,8 +27,6 @@ pub(super) fn complaints(node: &Node) -> BTreeMap<String, String> {
 
 /// The text without what belongs to one run: every word with a digit in it (names, addresses, positions, times) is one and the same.
 fn general(text: &str) -> String {
-    // Among its own Patroni tells the end of its watch on etcd in either of these ways, as it happens.
-    let text = if text == WATCH_RESET { WATCH_ENDED } else { text };
     let word = |character: char| character.is_alphanumeric() || matches!(character, '_' | '-' | '.' | ':' | '/' | '+');
     let mut general = String::new();
     let mut rest = text;
