@@ -184,10 +184,11 @@ impl LocalPostgres {
                 match ClusterState::from_words(&data.cluster_state) {
                     ClusterState::ShutDown => {
                         progress.judged = true;
+                        // The shutdown checkpoint follows the exit of the last backend, even if no poll has seen that exit.
+                        progress.tell_backends_gone().await;
                         let position = self.shutdown_position(&data).await;
                         progress.position = Some(position);
                         progress.tell(StopEvent::ShutDown(position)).await;
-                        progress.tell_backends_gone().await;
                     }
                     ClusterState::ShutDownInRecovery => progress.judged = true,
                     _ => {}

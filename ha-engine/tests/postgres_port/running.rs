@@ -14,7 +14,7 @@ use ha_engine::postgres::LocalPostgres;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::lab::{Lab, eventually, soon, stop_request};
+use crate::lab::{Lab, Node, eventually, soon, stop_request};
 
 async fn nothing_is_there(lab: Lab) {
     let node = lab.node("pg1");
@@ -97,8 +97,18 @@ async fn a_fast_stop_tells_its_steps(lab: Lab) {
 /// A walsender that does not read keeps the postmaster from ending after its control file says `shut down`.
 /// Must hold: X13
 async fn a_stop_goes_on_while_wal_is_shipped(lab: Lab) {
+    stop_with_a_frozen_standby(&lab, &lab.primary("pg1").await).await;
+}
+
+/// A read-only pid file never reports `stopping`, so the control file is the first evidence that the backends have exited.
+async fn the_control_file_is_the_first_evidence_of_a_stop(lab: Lab) {
     let node = lab.primary("pg1").await;
-    let standby = lab.standby("pg2", &node).await;
+    std::fs::set_permissions(node.data_dir().join("postmaster.pid"), std::fs::Permissions::from_mode(0o400)).expect("our file");
+    stop_with_a_frozen_standby(&lab, &node).await;
+}
+
+async fn stop_with_a_frozen_standby(lab: &Lab, node: &Node) {
+    let standby = lab.standby("pg2", node).await;
     let receiver = eventually("a WAL receiver", async || {
         let children = std::fs::read_to_string(format!("/proc/{0}/task/{0}/children", standby.pid().expect("it runs"))).unwrap_or_default();
         let found = children.split_whitespace().find(|pid| {
@@ -322,6 +332,7 @@ crate::lab_tests! {
     the_postmaster_has_exactly_our_arguments_and_belongs_to_nobody => arguments_and_environment;
     a_fast_stop_tells_that_clients_are_gone_and_where_it_ended => a_fast_stop_tells_its_steps;
     the_end_of_the_log_is_known_while_wal_is_still_shipped => a_stop_goes_on_while_wal_is_shipped;
+    backends_gone_precedes_shut_down_whichever_is_observed_first => the_control_file_is_the_first_evidence_of_a_stop;
     an_immediate_stop_does_not_wait_for_a_fast_one => an_immediate_stop_overtakes_a_fast_one;
     a_server_that_hangs_is_killed_after_twice_the_timeout => a_hanging_server_is_killed_in_the_end;
     the_death_of_the_postmaster_wakes_at_once => a_crash_wakes_whoever_waits;
