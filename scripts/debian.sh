@@ -33,6 +33,7 @@ cache=${XDG_CACHE_HOME:-$HOME/.cache}/quorate/servers
 # that suite are kept apart, so that the system never sees them.
 packages() {
   local suite=$1 name missing=()
+  command -v dpkg-deb >/dev/null || { echo "error: ${*:2} comes from Debian, which needs apt and dpkg" >&2; return 1; }
   for name in "${@:2}"; do
     compgen -G "$cache/${name}_*.deb" >/dev/null || missing+=("$name")
   done

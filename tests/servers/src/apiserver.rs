@@ -1,4 +1,4 @@
-//! API servers of Kubernetes over one etcd: 1.20, which `scripts/build-apiserver` builds.
+//! API servers of Kubernetes over one etcd: 1.34, which `scripts/install-servers kubernetes` installs.
 //!
 //! There is nothing else of Kubernetes: no scheduler, no controllers, no kubelet. Pods exist because [`Api::make_pod`] says so,
 //! and nothing is ever collected. An agent under test runs in no pod: it gets a [`kubeconfig`] through `KUBECONFIG`, and needs a
@@ -49,7 +49,7 @@ impl Default for Options {
 ///
 /// It is not there, and what to do about it.
 pub fn installed() -> Result<PathBuf> {
-    program("kubernetes/bin/kube-apiserver", "kubernetes")
+    program("kubernetes-1.34/bin/kube-apiserver", "kubernetes")
 }
 
 /// Why API servers cannot be started here, and what to do about it; nothing if they can.
