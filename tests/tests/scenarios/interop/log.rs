@@ -1,45 +1,77 @@
-//! What Patroni complains of in its log.
+//! Compares the warnings and errors in Patroni's log with the reviewed list in `expected-warnings.txt`.
 
-use std::collections::BTreeMap;
+const EXPECTED: &str = include_str!("expected-warnings.txt");
 
-use tests::Node;
+const LEVELS: [&str; 3] = ["WARNING: ", "ERROR: ", "CRITICAL: "];
 
-/// The levels that are worth a look, as they stand in a line.
-const LEVELS: [&str; 3] = [" WARNING: ", " ERROR: ", " CRITICAL: "];
-
-/// Every complaint of Patroni on a node, in the form that it has for any node, place and time; with the line that it was first seen in.
-pub(super) fn complaints(node: &Node) -> BTreeMap<String, String> {
-    let mut found = BTreeMap::new();
-    // PostgreSQL writes into the same file, with a dot before its milliseconds.
-    let of_patroni = |line: &&str| line.as_bytes().get("2026-12-18 15:55:43".len()) == Some(&b',') || line.starts_with("Traceback");
-    for line in node.read_log().lines().filter(of_patroni) {
-        if let Some(level) = LEVELS.iter().find(|level| line.contains(*level)) {
-            let (_, text) = line.split_once(level).unwrap_or_default();
-            found
-                .entry(format!("{}: {}", level.trim_matches([' ', ':']), general(text)))
-                .or_insert_with(|| format!("{}: {line}", node.name));
+/// Patroni's warnings and errors, without timestamps. The exception that ends a traceback is appended to its message.
+pub(super) fn warnings(log: &str) -> Vec<String> {
+    let mut messages: Vec<String> = Vec::new();
+    let (mut after_warning, mut in_traceback) = (false, false);
+    for line in log.lines() {
+        if line.starts_with(|first: char| first.is_ascii_digit()) {
+            // PostgreSQL writes to the same file, with a dot before its milliseconds.
+            if let Some((_, message)) = line.get("2026-12-18 15:55:43".len()..).and_then(|rest| rest.strip_prefix(',')?.split_once(' ')) {
+                after_warning = LEVELS.iter().any(|level| message.starts_with(level));
+                messages.extend(after_warning.then(|| message.to_owned()));
+            }
         } else if line.starts_with("Traceback") {
-            found.entry(line.to_owned()).or_insert_with(|| format!("{}: {line}", node.name));
+            in_traceback = true;
+            if !after_warning {
+                messages.push(line.to_owned());
+            }
+        } else if in_traceback
+            && !line.starts_with(char::is_whitespace)
+            && let Some(message) = messages.last_mut()
+        {
+            in_traceback = false;
+            message.push_str(&format!(" => {line}"));
         }
     }
-    found
+    messages
 }
 
-/// The text without what belongs to one run: every word with a digit in it (names, addresses, positions, times) is one and the same.
-fn general(text: &str) -> String {
-    let word = |character: char| character.is_alphanumeric() || matches!(character, '_' | '-' | '.' | ':' | '/' | '+');
-    let mut general = String::new();
-    let mut rest = text;
-    while let Some(first) = rest.chars().next() {
-        let end = if word(first) { rest.find(|character| !word(character)).unwrap_or(rest.len()) } else { first.len_utf8() };
-        let (piece, after) = rest.split_at(end);
-        general.push_str(if piece.contains(|character: char| character.is_ascii_digit()) { "#" } else { piece });
-        rest = after;
-    }
-    general
+/// The pattern of the list that covers a warning.
+pub(super) fn expected_as(warning: &str) -> Option<&'static str> {
+    EXPECTED.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).find(|pattern| matches(pattern, warning))
+}
+
+/// `*` matches any text.
+fn matches(pattern: &str, text: &str) -> bool {
+    let Some((head, tail)) = pattern.split_once('*') else { return pattern == text };
+    text.strip_prefix(head).is_some_and(|rest| (0..=rest.len()).filter_map(|start| rest.get(start..)).any(|rest| matches(tail, rest)))
 }
 
 #[test]
-fn complaints_of_the_same_kind_are_the_same() {
-    assert_eq!(general("Request failed to pg1: GET http://127.1.2.3:8008/patroni (timeout=2)"), "Request failed to # GET # (timeout=#)");
+fn every_expected_warning_has_a_level_and_a_reason() {
+    for entry in EXPECTED.split("\n\n").skip(1) {
+        let patterns: Vec<&str> = entry.lines().skip_while(|line| line.starts_with("# ")).collect();
+        assert!(entry.starts_with("# ") && !patterns.is_empty(), "{entry}");
+        assert!(patterns.iter().all(|pattern| LEVELS.iter().any(|level| pattern.starts_with(level))), "{entry}");
+    }
+}
+
+#[test]
+fn warnings_and_tracebacks_outside_the_list_are_found() {
+    let log = "\
+2026-12-18 15:55:43,001 WARNING: Postgresql is not running.
+2026-12-18 15:55:43.002 UTC [7] ERROR:  a message of PostgreSQL
+2026-12-18 15:55:43,003 ERROR: watchprefix failed: KeyError('value')
+2026-12-18 15:55:43,004 ERROR: Unexpected exception
+Traceback (most recent call last):
+  File \"ha.py\", line 1
+TypeError: one
+2026-12-18 15:55:43,005 INFO: no action
+Traceback (most recent call last):
+TypeError: two
+";
+    let mut found = warnings(log);
+    assert_eq!(found.len(), 4);
+    found.retain(|warning| expected_as(warning).is_none());
+    let unexpected = [
+        "ERROR: watchprefix failed: KeyError('value')",
+        "ERROR: Unexpected exception => TypeError: one",
+        "Traceback (most recent call last): => TypeError: two",
+    ];
+    assert_eq!(found, unexpected);
 }

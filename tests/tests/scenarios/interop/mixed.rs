@@ -1,74 +1,44 @@
 //! Clusters in which both agents run nodes, through everything that happens to a cluster; and what Patroni says to it.
 
-use std::collections::BTreeMap;
-use std::time::Duration;
+use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use tests::poll::{self, PATIENCE};
-use tests::{Agent, Cluster, Link, Loss, Node, StoreKind};
+use tests::{Agent, Cluster, Loss, Node, StoreKind};
 
-use super::log::complaints;
+use super::log;
 use crate::pause::eventually_routine;
 use crate::sync::eventually_synchronous;
 
 on! { etcd, Etcd,
-    a_mixed_cluster_goes_through_everything_and_patroni_complains_of_nothing_that_it_does_not_among_its_own,
+    a_mixed_cluster_goes_through_everything_and_patroni_logs_only_expected_warnings,
 }
 on! { consul, Consul,
-    a_mixed_cluster_goes_through_everything_and_patroni_complains_of_nothing_that_it_does_not_among_its_own,
+    a_mixed_cluster_goes_through_everything_and_patroni_logs_only_expected_warnings,
 }
 
 /// Must hold: R3-3, R6-6
-async fn a_mixed_cluster_goes_through_everything_and_patroni_complains_of_nothing_that_it_does_not_among_its_own(
-    store: StoreKind,
-) -> Result<()> {
+async fn a_mixed_cluster_goes_through_everything_and_patroni_logs_only_expected_warnings(store: StoreKind) -> Result<()> {
     if super::is_impossible()? {
         return Ok(());
     }
-    let mut usual = BTreeMap::from([complaint_of_an_early_follower(store).await?]);
-    usual.extend(life_of(store, [Agent::Patroni; 3]).await?);
-    let mut new = life_of(store, [Agent::Patroni, Agent::Quorate, Agent::Patroni]).await?;
-    new.extend(life_of(store, [Agent::Quorate, Agent::Patroni, Agent::Quorate]).await?);
-    new.retain(|complaint, _| !usual.contains_key(complaint));
-    ensure!(new.is_empty(), "Patroni complains of what it does not complain of among its own: {new:#?}\n\nusual: {usual:#?}");
-    Ok(())
-}
-
-/// What Patroni says, among its own, when a replica streams from it before its promotion is done: it still advances the slots of others,
-/// as replicas do, and finds one in use. Our replicas follow so soon that it needs no slow link for that.
-async fn complaint_of_an_early_follower(store: StoreKind) -> Result<(String, String)> {
-    let builder = Cluster::builder().store(store).agent(Agent::Patroni).unhurried().with_links();
-    // Slots that are behind when the lock is won, and a replica that does not rest between two attempts.
-    let dynamic = json!({"loop_wait": 5, "postgresql": {"parameters": {"wal_retrieve_retry_interval": "50ms"}}});
-    let cluster = builder.dynamic(&dynamic).start().await?;
-    for _ in 0..5 {
-        let leader = cluster.eventually_settled().await?;
-        let next = cluster.another(leader)?;
-        cluster.eventually_writes().await?;
-        // It hears of the last positions of the slots only together with the free lock.
-        cluster.cut(next, Link::Store)?;
-        let hears_late = poll::until("the lock is free", PATIENCE, async || {
-            ensure!(cluster.store.get(&cluster.key("leader")).await?.is_none());
-            cluster.slow_down(next, Link::Store, Duration::from_millis(400))
-        });
-        tokio::try_join!(cluster.switchover(leader, &leader.name, Some(&next.name)), hears_late)?;
-        cluster.eventually_leads(next).await?;
-        cluster.heal(next)?;
-        if let Some(complaint) = complaints(next).into_iter().find(|(complaint, _)| complaint.contains("ObjectInUse")) {
-            super::tell(&format!("among Patronis alone, on {store:?}: {}", complaint.1))?;
-            cluster.finish_unchecked();
-            return Ok(complaint);
-        }
+    let mut warnings = life_of(store, [Agent::Patroni, Agent::Quorate, Agent::Patroni]).await?;
+    warnings.extend(life_of(store, [Agent::Quorate, Agent::Patroni, Agent::Quorate]).await?);
+    for pattern in warnings.iter().filter_map(|warning| log::expected_as(warning)).collect::<BTreeSet<_>>() {
+        super::tell(&format!("{}, expected in Patroni's log: {pattern}", store.name()))?;
     }
-    anyhow::bail!("among its own Patroni has never complained of a slot in use")
+    ensure!(!warnings.is_empty(), "killing a leader causes warnings, but none was recognized in Patroni's log");
+    warnings.retain(|warning| log::expected_as(warning).is_none());
+    ensure!(warnings.is_empty(), "Patroni logged warnings that are not in expected-warnings.txt: {warnings:#?}");
+    Ok(())
 }
 
 /// A cluster with these agents lives through everything; returns what Patroni complained of.
 ///
 /// No leader is taken away before everybody is done with the last change: a Patroni that still has to compare its timeline would find
 /// nobody to ask, whichever agent led.
-async fn life_of(store: StoreKind, [first, second, third]: [Agent; 3]) -> Result<BTreeMap<String, String>> {
+async fn life_of(store: StoreKind, [first, second, third]: [Agent; 3]) -> Result<BTreeSet<String>> {
     let builder = Cluster::builder().store(store).agent(first).agent_of(1, second).agent_of(2, third);
     let mut cluster = builder.start_led_by_the_first().await?;
     cluster.begin_checking().await?;
@@ -111,7 +81,7 @@ async fn life_of(store: StoreKind, [first, second, third]: [Agent; 3]) -> Result
     }
     let agents = [(one, first), (two, second), (three, third)];
     let of_patroni = agents.into_iter().filter(|(_, agent)| *agent == Agent::Patroni);
-    let found = of_patroni.flat_map(|(node, _)| complaints(node)).collect();
+    let found = of_patroni.flat_map(|(node, _)| log::warnings(&node.read_log())).collect();
     cluster.finish(Loss::None).await?;
     Ok(found)
 }

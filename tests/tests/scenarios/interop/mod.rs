@@ -1,5 +1,5 @@
 //! Life with Patroni, the real one from PyPI: clusters that become ours and Patroni's again, clusters of both, and either control tool on
-//! either cluster. `make interop` runs all of it, `make test` the one that `.config/nextest.toml` names.
+//! either cluster. `make interop` runs all of it.
 
 mod failsafe;
 mod files;
