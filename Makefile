@@ -1,7 +1,13 @@
-# make demo    a cluster of three on this machine, before your eyes (ONCE=1: ends by itself; DCS=etcd3: with etcd as its store)
-# make test    every test but those of the next four
-# make test-stores     whole clusters on Consul, ZooKeeper, Kubernetes and the old API of etcd, as `make test` has them on etcd and the embedded store
-# make test-versions   what depends on PostgreSQL's version, on those that `make test` leaves out (VERSIONS="13 17": on these)
+# make demo    a three-node failover on this machine (ONCE=1: exits afterwards; DCS=etcd3: with etcd as the store)
+# make package a .deb, an .rpm and a tarball in dist/
+# make test    unit tests, seeded simulations, one conformance run per store and the main scenarios
+# make test-all        every test, including those of the targets below up to `interop`
+# make test-safety     the scenarios about split brain and lost data
+# make test-stores     whole clusters on Consul, ZooKeeper, Kubernetes and etcd v2
+# make test-versions   what depends on PostgreSQL's version, on 13 to 18 (VERSIONS="13 17": on these)
+# make test-compat     the public API, stored data and a rolling upgrade, against the released commit
+# make test-package    the packages on a clean Debian system
+# make test-image      the Containerfile, with buildah
 # make test-watchdog   the watchdog on a real device, in a small virtual machine that it may reset
 # make interop life with Patroni, the real one: clusters that change their agents, clusters of both, either tool on either cluster
 # make check   everything CI checks besides; never writes to the tree
@@ -17,70 +23,71 @@
 # make build   compiles everything, unoptimized
 # make fmt     formats
 
-.PHONY: demo test test-stores test-versions test-watchdog interop check bench conformance sim mutations chaos fmt build
+.PHONY: demo package test test-all test-safety test-stores test-versions test-compat test-package test-image test-watchdog
+.PHONY: test-default test-doc interop check bench conformance sim mutations chaos fmt build
 .DELETE_ON_ERROR:
 SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
 
 CARGO ?= cargo
 TARGET := $(if $(CARGO_TARGET_DIR),$(CARGO_TARGET_DIR),target)
-# What tests could not run here, and why.
-SKIPPED := $(abspath $(TARGET))/not-run.txt
-# What the interop tests measured.
-FIGURES := $(abspath $(TARGET))/interop.txt
+export CARGO
+VERSIONS ?= 13 14 15 16 17 18
+# What the targets below build. `make check` compiles the same selections.
+HARNESS := -p agent -p tests --bins
+SIMULATION := -p simulation --bins
 # Failures are told in words; a backtrace of the harness adds nothing to them.
 export RUST_LIB_BACKTRACE ?= 0
 
-# The unoptimized build: it is there minutes earlier, and fast enough to watch.
 demo: DCS ?= raft
 demo:
-	@scripts/install-deps run
-	@$(if $(filter etcd3,$(DCS)),scripts/install-deps etcd)
-	@scripts/install-deps build
-	@$(CARGO) build --quiet -p agent -p tests --bins
-	@$(TARGET)/debug/demo $(if $(ONCE),--once) --store $(DCS)
+	@scripts/install-deps demo
+	@$(if $(filter etcd3,$(DCS)),scripts/install-deps etcd && scripts/install-deps build)
+	$(CARGO) build --locked --profile demo -p agent --bin quorate --no-default-features --features $(if $(filter etcd3,$(DCS)),etcd,raft)
+	$(TARGET)/demo/quorate demo $(if $(ONCE),--once) --store $(DCS)
 
 build:
 	$(CARGO) build --workspace --bins --all-features
 
+package:
+	@scripts/install-deps package
+	$(CARGO) build --locked --release -p agent --bin quorate
+	scripts/package $(TARGET)/release/quorate
+
 test:
 	@scripts/install-deps test
-	@rm -f $(SKIPPED)
-	$(CARGO) build --workspace --bins --all-features
-	@# What did not run is told at the end, however that comes.
-	@trap 'if [ -s $(SKIPPED) ]; then sort -u $(SKIPPED); fi' EXIT; \
-	export QUORATE_TEST_SKIPPED=$(SKIPPED); \
-	failed=0; \
-	$(CARGO) nextest run --workspace --all-features --no-fail-fast || failed=1; \
-	CARGO=$(CARGO) scripts/test-postgresql 18 || failed=1; \
-	$(CARGO) test --workspace --all-features --doc --quiet || failed=1; \
-	exit $$failed
+	scripts/run-tests quick doc
 
-test-stores:
+test-all:
+	$(MAKE) --jobs 1 --keep-going test-default test-doc test-versions test-compat test-package test-image test-watchdog interop
+
+test-default test-doc test-safety test-stores: test-%:
 	@scripts/install-deps test
-	@rm -f $(SKIPPED)
-	$(CARGO) build --workspace --bins --all-features
-	@trap 'if [ -s $(SKIPPED) ]; then sort -u $(SKIPPED); fi' EXIT; \
-	QUORATE_TEST_SKIPPED=$(SKIPPED) $(CARGO) nextest run --workspace --all-features --profile stores
+	scripts/run-tests $*
 
-test-versions: VERSIONS ?= 13 14 16 17
 test-versions:
 	@scripts/install-deps test
-	$(CARGO) build --workspace --bins --all-features
-	CARGO=$(CARGO) scripts/test-postgresql $(VERSIONS)
+	scripts/run-tests $(addprefix postgresql-,$(VERSIONS))
+
+test-compat:
+	@scripts/install-deps compat
+	scripts/test-compat
+
+test-package: package
+	tests/package/run deb
+
+test-image: package
+	tests/package/run image
 
 test-watchdog:
-	@scripts/install-deps build
+	@scripts/install-deps test
 	@scripts/watchdog-vm install
-	$(CARGO) test --workspace --all-features --test softdog
+	scripts/run-tests watchdog
 
 interop:
 	@SKIP=kubernetes scripts/install-deps test
 	@scripts/install-servers consul patroni patroni-examples
-	@rm -f $(SKIPPED) $(FIGURES)
-	$(CARGO) build --workspace --bins --all-features
-	@trap 'sort -u $(SKIPPED) $(FIGURES) 2>/dev/null || true' EXIT; \
-	QUORATE_TEST_SKIPPED=$(SKIPPED) QUORATE_TEST_FIGURES=$(FIGURES) $(CARGO) nextest run --workspace --all-features --profile interop --no-fail-fast
+	scripts/run-tests interop
 
 check:
 	@scripts/install-deps check
@@ -93,10 +100,15 @@ check:
 	@timeout 60 $(CARGO) deny --all-features check --hide-inclusion-graph advisories || echo "advisories: not clean, or not reachable (this does not fail the check)"
 	scripts/check-paths
 	scripts/ledger check
+	shellcheck --external-sources scripts/{check-builds,package,run-tests,test-compat} tests/package/* packaging/debian/postinst
+	scripts/check-builds
+	$(CARGO) check --locked --quiet $(HARNESS)
+	$(CARGO) check --locked --quiet $(SIMULATION)
+	$(CARGO) check --locked --quiet -p mutations
 
 bench:
 	@scripts/install-deps bench
-	@$(CARGO) build --release --quiet -p agent -p tests --bins
+	@$(CARGO) build --release $(HARNESS)
 	@$(TARGET)/release/bench $(if $(QUICK),--quick) $(if $(ONLY),--only $(ONLY)) $(if $(STORE),--store '$(STORE)')
 
 conformance:
@@ -108,7 +120,7 @@ sim: MODE ?= all
 sim: MINUTES ?= 5
 sim:
 	@scripts/install-deps build
-	@$(CARGO) build --quiet --profile simulation -p simulation --bins
+	@$(CARGO) build --profile simulation $(SIMULATION)
 	@$(TARGET)/simulation/sim --seeds $(SEEDS) --mode $(MODE) --minutes $(MINUTES)
 
 mutations:
@@ -124,7 +136,7 @@ chaos:
 	@scripts/install-deps chaos
 	@$(if $(filter etcd3,$(STORE)),scripts/install-deps etcd)
 	@scripts/install-deps build
-	@$(CARGO) build --quiet -p agent -p tests --bins
+	@$(CARGO) build $(HARNESS)
 	@$(TARGET)/debug/chaos --minutes $(MINUTES) --store $(STORE) --mode $(MODE) $(if $(SEED),--seed $(SEED))
 
 fmt:

@@ -81,7 +81,7 @@ mod tests {
     /// Runs the test `name` again as process 1; its exit status.
     fn again_as_first_process(name: &str) -> Option<i32> {
         if !nix::unistd::geteuid().is_root() {
-            println!("skipped: only root can make somebody process 1");
+            not_run::this_test("only root can create a PID namespace");
             return None;
         }
         // In the program every thread has them blocked; the harness has begun threads before.

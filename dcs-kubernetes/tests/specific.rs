@@ -103,8 +103,12 @@ fn all() -> Vec<(&'static str, Test)> {
 fn main() {
     let arguments = Arguments::from_args();
     if let Some(lacking) = missing() {
-        report_not_run("what only Kubernetes can do or get wrong", &lacking);
-        return;
+        // In a trial, so that only a run that selects this suite reports it.
+        let report = move || {
+            report_not_run("what only Kubernetes can do or get wrong", &lacking);
+            Ok(())
+        };
+        libtest_mimic::run(&arguments, vec![Trial::test("on_one_api_server", report)]).exit();
     }
     // Servers end with the thread that started them, which is this one.
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");

@@ -46,6 +46,5 @@ pub fn unless_patroni_is_there() -> bool {
 
 /// Says that the running test did not run, and what it lacks.
 pub fn report(lacks: &str) {
-    let thread = std::thread::current();
-    store_servers::report_not_run(thread.name().unwrap_or("a test"), lacks);
+    not_run::this_test(lacks);
 }

@@ -311,7 +311,7 @@ mod tests {
     /// `query -f - --password` always ended with `Aborted!`.
     #[tokio::test]
     async fn a_secret_is_typed_at_the_terminal_when_the_input_is_something_else() {
-        let Ok(pair) = nix::pty::openpty(None, None) else { return eprintln!("skipped: there are no pseudo terminals") };
+        let Ok(pair) = nix::pty::openpty(None, None) else { return not_run::this_test("there are no pseudo terminals") };
         let (mut person, asked) = (File::from(pair.master), Captured::default());
         let mut console = Console::new(Box::new(asked.clone()), false, Box::new(UsedUp(File::from(pair.slave))));
         let typing = async {

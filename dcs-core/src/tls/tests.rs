@@ -357,7 +357,7 @@ fn openssl(directory: &Path, extra: &[&str]) -> Option<Files> {
         Ok(output) if output.status.success() => Some(files),
         Ok(output) => panic!("openssl failed: {}", String::from_utf8_lossy(&output.stderr)),
         Err(error) => {
-            eprintln!("skipped: the program `openssl` is not there ({error})");
+            not_run::this_test(&format!("cannot run `openssl`: {error}"));
             None
         }
     }

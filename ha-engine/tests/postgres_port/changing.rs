@@ -190,7 +190,7 @@ async fn encrypted_connections(lab: Lab) {
         .arg(&certificate)
         .output();
     let Ok(made) = made else {
-        println!("skipped: openssl is not installed (hint: `apt-get install openssl`)");
+        not_run::this_test("openssl is not installed (hint: `apt-get install openssl`)");
         return;
     };
     assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));

@@ -43,7 +43,7 @@ fn bin_dir() -> Option<PathBuf> {
 /// Runs the body of a test. PostgreSQL refuses to run as root, so root runs this very test again as `postgres`.
 pub(crate) fn run<F: Future<Output = ()>>(name: &str, body: impl FnOnce(Lab) -> F) {
     let Some(bin_dir) = bin_dir() else {
-        println!("skipped: PostgreSQL's programs are not installed (hint: `apt-get install postgresql`)");
+        not_run::this_test("PostgreSQL's programs are not installed (hint: `apt-get install postgresql`)");
         return;
     };
     if nix::unistd::geteuid().is_root() {
@@ -57,7 +57,11 @@ pub(crate) fn run<F: Future<Output = ()>>(name: &str, body: impl FnOnce(Lab) -> 
         command.args(["-u", "postgres", "--"]).arg(exe).args(["--exact", name, "--nocapture"]).current_dir("/");
         // What an agent may have in its environment and its server must not see.
         command.env("PATRONI_SUPERUSER_PASSWORD", "x").env("KUBERNETES_SERVICE_HOST", "x").env("PG_MALLOC_ARENA_MAX", "2");
-        let status = command.env("TMPDIR", "/tmp").env_remove("HOME").status().expect("runuser is installed");
+        // That user cannot write to the list of tests that did not run, so its reports are copied from standard error.
+        command.env_remove(not_run::REPORT).env("TMPDIR", "/tmp").env_remove("HOME");
+        let log = open.path().join("stderr");
+        let status = command.stderr(std::fs::File::create(&log).expect("a file")).status().expect("runuser is installed");
+        not_run::forward(&String::from_utf8_lossy(&std::fs::read(&log).expect("our file")));
         assert!(status.success(), "the test failed as user postgres");
         return;
     }

@@ -126,18 +126,24 @@ pub fn main<const N: usize>(subjects: [Box<dyn Subject>; N]) -> ! {
 pub fn main_with<const N: usize, const M: usize>(subjects: [Box<dyn Subject>; N], others: [Arc<dyn Harness>; M]) -> ! {
     let arguments = Arguments::from_args();
     let mut suites = Vec::new();
+    let mut unavailable = Vec::new();
     for subject in subjects {
         match subject.missing() {
-            Some(lacking) => report_not_run(&format!("the conformance suite on {}", subject.name()), &lacking),
+            // A trial of its own, so that only a run that selects this suite reports it.
+            Some(lacking) => unavailable.push(Trial::test(suite_name(subject.name()), move || {
+                report_not_run(&format!("the conformance suite on {}", subject.name()), &lacking);
+                Ok(())
+            })),
             None => suites.push(Suite::of(subject)),
         }
     }
     let harnesses = suites.iter().map(|suite| Arc::new(suite.clone()) as Arc<dyn Harness>).chain(others);
-    let trials = if std::env::var_os("NEXTEST").is_some() {
+    let mut trials: Vec<Trial> = if std::env::var_os("NEXTEST").is_some() {
         harnesses.map(whole).collect()
     } else {
         harnesses.flat_map(conformance::trials).collect()
     };
+    trials.extend(unavailable);
     let conclusion = libtest_mimic::run(&arguments, trials);
     end(&suites, &conclusion)
 }
@@ -150,9 +156,12 @@ fn end(suites: &[Suite], conclusion: &Conclusion) -> ! {
     conclusion.exit()
 }
 
+fn suite_name(store: &str) -> String {
+    format!("on_{}", store.replace([' ', '.'], "_").replace(',', ""))
+}
+
 fn whole(harness: Arc<dyn Harness>) -> Trial {
-    let name = format!("on_{}", harness.store_name().replace([' ', '.'], "_").replace(',', ""));
-    Trial::test(name, move || {
+    Trial::test(suite_name(harness.store_name()), move || {
         let arguments = Arguments { test_threads: Some(AT_ONCE), ..Arguments::default() };
         let conclusion = libtest_mimic::run(&arguments, conformance::trials(harness));
         match conclusion.num_failed {

@@ -21,13 +21,12 @@ pub mod manifest;
 pub mod network;
 mod plan;
 mod poll;
-mod report;
 mod servers;
 pub mod zookeeper;
 
 pub use find::{directory, on_the_path, program};
 pub use network::Network;
+pub use not_run::{REPORT, report_not_run};
 pub use plan::Plan;
 pub use poll::eventually;
-pub use report::{REPORT, report_not_run};
 pub use servers::Servers;

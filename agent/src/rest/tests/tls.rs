@@ -106,7 +106,7 @@ async fn a_certificate_of_openssl_works_as_ca_server_and_client() {
         .arg(&files.key)
         .output();
     match made {
-        Err(error) => return eprintln!("skipped: the program `openssl` is not there ({error})"),
+        Err(error) => return not_run::this_test(&format!("cannot run `openssl`: {error}")),
         Ok(output) => assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr)),
     }
     let node = Node::with(&https(&files, &files.cert, VerifyClient::Required)).await;

@@ -177,7 +177,7 @@ async fn ipv6_addresses_and_names_are_reached() {
     let plain = plain().await;
     for bind in ["localhost:0", "[::1]:0"] {
         if bind.starts_with('[') && TcpListener::bind(bind).await.is_err() {
-            eprintln!("skipped in part: there is no IPv6 here");
+            not_run::this_test("there is no IPv6 here");
             continue;
         }
         let mut house = House::open_with(bind, &plain, Limits::default()).await;

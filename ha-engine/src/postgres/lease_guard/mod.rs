@@ -17,7 +17,7 @@ use std::fs::File;
 use std::io::Write;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use dcs_core::BootClock;
 use nix::sys::mman::{MlockAllFlags, mlockall};
@@ -53,6 +53,18 @@ pub fn run(generation: u64, data_dir: PathBuf) -> std::io::Result<()> {
     static CLOCK: BootClock = BootClock;
     Guard { clock: &CLOCK, record, agent, generation, data_dir, mercy: MERCY, say }.watch();
     Ok(())
+}
+
+/// Removes this user's record for a data directory that is being discarded. Its agent, guard and server must have exited.
+///
+/// # Errors
+///
+/// The record exists and cannot be removed.
+pub fn remove_record(data_dir: &Path) -> std::io::Result<()> {
+    match std::fs::remove_file(record::path_of(data_dir)) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
 }
 
 /// Keeps what the guard needs in memory: a system that swaps or a disk that hangs must not hold it up.

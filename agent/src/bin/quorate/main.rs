@@ -1,4 +1,8 @@
 //! `quorate`: the agent beside a PostgreSQL; and, as `quorate raft-controller`, a node of the embedded store without one.
+//!
+//! Started under the name `quoratectl` or `patronictl`, this program is the control tool, so packages need only one executable.
+
+mod demo;
 
 use std::ffi::OsString;
 use std::io::Write;
@@ -71,6 +75,11 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// Start a temporary three-node cluster on this machine, kill its primary, and show the failover.
+    Demo(demo::Options),
+    /// Clean up after the demo that started this process.
+    #[command(name = demo::JANITOR, hide = true)]
+    DemoJanitor,
     /// Guard the lease of the agent that has started this.
     #[command(name = lease_guard::ROLE, hide = true)]
     LeaseGuard {
@@ -150,12 +159,33 @@ fn parse(typed: impl IntoIterator<Item = OsString>) -> Result<Arguments, clap::E
     if name == RAFT_CONTROLLER_OF_PATRONI {
         arguments.insert(1, "raft-controller".into());
     }
+    if demo_names_a_configuration(&arguments, Path::new(".")) {
+        arguments[1] = "./demo".into();
+    }
     let mut arguments = Arguments::from_arg_matches(&definition(&name).try_get_matches_from(arguments)?)?;
     arguments.config = arguments.config.filter(|config| !config.as_os_str().is_empty());
     Ok(arguments)
 }
 
+/// Whether a first argument `demo` is a configuration in `cwd` rather than the subcommand: it is followed by options of the agent, or
+/// stands alone and names a file or a directory of YAML files.
+fn demo_names_a_configuration(arguments: &[OsString], cwd: &Path) -> bool {
+    let [program, first, options @ ..] = arguments else { return false };
+    if first != "demo" {
+        return false;
+    }
+    if !options.is_empty() {
+        return definition("quorate").try_get_matches_from([program, &"./demo".into()].into_iter().chain(options)).is_ok();
+    }
+    let is_yaml = |entry: std::fs::DirEntry| entry.path().extension().is_some_and(|extension| extension == "yml" || extension == "yaml");
+    let path = cwd.join(first);
+    std::fs::read_dir(&path).map_or_else(|_| path.exists(), |entries| entries.flatten().any(is_yaml))
+}
+
 fn main() -> ExitCode {
+    if matches!(for_the_shell::called(std::env::args_os().next().as_ref(), "quorate").as_str(), "quoratectl" | "patronictl") {
+        return agent::ctl::main();
+    }
     let arguments = parse(std::env::args_os()).unwrap_or_else(|error| error.exit());
     let environment = Environment::of_this_process();
     if arguments.validate_config {
@@ -170,6 +200,8 @@ fn main() -> ExitCode {
     }
     match arguments.command {
         None => serve(Service::Agent, arguments.config.as_deref(), environment),
+        Some(Command::Demo(options)) => act_as_init().unwrap_or_else(|| demo::run(&options)),
+        Some(Command::DemoJanitor) => demo::janitor(),
         Some(Command::LeaseGuard { generation, data_dir }) => match lease_guard::run(generation, data_dir) {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => {
@@ -198,20 +230,28 @@ fn tell_the_shell(wanted: ForTheShell) -> ExitCode {
     }
 }
 
-/// Runs the service with log, runtime and signals around it, until it ends.
-fn serve(service: Service, config: Option<&Path>, environment: Environment) -> ExitCode {
+/// As process 1, runs this program in a child and returns its exit status. Returns nothing if the caller is to do the work itself.
+fn act_as_init() -> Option<ExitCode> {
     if first_process::is_this() {
-        return match first_process::run_this_program_in_a_child() {
+        return Some(match first_process::run_this_program_in_a_child() {
             Ok(status) => ExitCode::from(status),
             Err(error) => {
                 eprintln!("as process 1 the agent works in a child, which cannot be started: {error}");
                 ExitCode::FAILURE
             }
-        };
+        });
     }
     if let Err(error) = first_process::receive_signals() {
         eprintln!("signals cannot be received: {error}");
-        return ExitCode::FAILURE;
+        return Some(ExitCode::FAILURE);
+    }
+    None
+}
+
+/// Runs the service with log, runtime and signals around it, until it ends.
+fn serve(service: Service, config: Option<&Path>, environment: Environment) -> ExitCode {
+    if let Some(code) = act_as_init() {
+        return code;
     }
     let log = match Log::install(LogLevel::Info) {
         Ok(log) => log,
@@ -446,6 +486,22 @@ mod tests {
         }
         let arguments = parse("quorate --validate-config -i q.yml");
         assert!(arguments.validate_config && arguments.ignore_listen_port && arguments.command.is_none());
+    }
+
+    #[test]
+    fn a_configuration_named_demo_is_still_a_configuration() {
+        for line in ["quorate demo.yml", "quorate --validate-config demo", "quorate demo --validate-config"] {
+            assert!(parse(line).config.is_some(), "{line}");
+        }
+        for (file, expected) in [("other", false), ("demo", true), ("demo/node.yml", true), ("demo/notes.txt", false)] {
+            let cwd = tempfile::tempdir().unwrap();
+            let path = cwd.path().join(file);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, "").unwrap();
+            let arguments = ["quorate", "demo", "--once"].map(OsString::from);
+            assert_eq!(demo_names_a_configuration(&arguments[..2], cwd.path()), expected, "{file}");
+            assert!(!demo_names_a_configuration(&arguments, cwd.path()), "{file}");
+        }
     }
 
     /// As the parser of Patroni has it.

@@ -1,0 +1,102 @@
+//! `quorate demo`: it verifies a failover, and leaves nothing behind however it ends.
+
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+
+use anyhow::{Context, Result, bail, ensure};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use tests::poll::{self, PATIENCE};
+use tests::process::{self, Account, Program};
+use tests::{Agent, StoreKind, postgres, skip};
+use tokio::io::{AsyncBufReadExt, BufReader, Lines};
+use tokio::process::{Child, ChildStdout, Command};
+
+struct Demo {
+    child: Child,
+    output: Lines<BufReader<ChildStdout>>,
+    directory: PathBuf,
+}
+
+impl Demo {
+    async fn start(options: &[&str]) -> Result<Self> {
+        let mut command = Command::new(Agent::Quorate.daemon()?);
+        command.args(["demo", "--bin-dir"]).arg(postgres::bin_dir()?).args(options);
+        // The settings of a real cluster must not reach the nodes.
+        command.env("PATRONI_NAME", "production").env("PATRONI_POSTGRESQL_DATA_DIR", "/nonexistent");
+        let mut child = command.stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
+        let output = BufReader::new(child.stdout.take().context("a pipe")?).lines();
+        let mut demo = Self { child, output, directory: PathBuf::new() };
+        demo.directory = demo.line_with("running as user").await?.split_once(" in ").context("a directory")?.1.into();
+        Ok(demo)
+    }
+
+    async fn line_with(&mut self, text: &str) -> Result<String> {
+        while let Some(line) = self.output.next_line().await? {
+            println!("{line}");
+            if line.contains(text) {
+                return Ok(line);
+            }
+        }
+        bail!("the demo ended without printing {text:?}")
+    }
+
+    fn signal(&self, signal: Signal) -> Result<()> {
+        Ok(kill(Pid::from_raw(self.child.id().context("it runs")?.cast_signed()), signal)?)
+    }
+
+    fn ensure_cleaned_up(&self) -> Result<()> {
+        ensure!(!self.directory.exists(), "{} exists", self.directory.display());
+        let left = process::working_in(&self.directory);
+        ensure!(left.is_empty(), "{left:?} still run");
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn it_stays_up_after_the_failover_until_it_is_interrupted() -> Result<()> {
+    let mut demo = Demo::start(&[]).await?;
+    demo.line_with("all three nodes have all").await?;
+    let suggested = demo.line_with("patroni.yml list").await?;
+    demo.line_with("Ctrl-C").await?;
+    let listed = Command::new("sh").args(["-c", &suggested]).output().await?;
+    ensure!(String::from_utf8_lossy(&listed.stdout).contains("Leader"), "{listed:?}");
+    demo.signal(Signal::SIGINT)?;
+    ensure!(demo.child.wait().await?.success());
+    demo.ensure_cleaned_up()
+}
+
+#[tokio::test]
+async fn it_runs_once_on_etcd() -> Result<()> {
+    if skip::unless_there(StoreKind::Etcd)? {
+        return Ok(());
+    }
+    let mut demo = Demo::start(&["--once", "--store", "etcd3"]).await?;
+    demo.line_with("all three nodes have all").await?;
+    ensure!(demo.child.wait().await?.success());
+    demo.ensure_cleaned_up()
+}
+
+#[tokio::test]
+async fn it_cleans_up_after_sigkill_and_spares_other_processes_in_its_directory() -> Result<()> {
+    let mut demo = Demo::start(&["--once"]).await?;
+    demo.line_with("is the primary").await?;
+    let shell = Program::new(Path::new("/bin/cat"), &demo.directory, &Account::unprivileged()?);
+    let mut shell = shell.command().stdin(Stdio::piped()).spawn()?;
+    demo.signal(Signal::SIGKILL)?;
+    poll::until("the directory is removed", PATIENCE, async || {
+        ensure!(!demo.directory.exists());
+        Ok(())
+    })
+    .await?;
+    ensure!(shell.wait().await?.success(), "the cleanup killed a process of the user");
+    demo.ensure_cleaned_up()
+}
+
+#[tokio::test]
+async fn it_names_the_missing_server_program() -> Result<()> {
+    let output = Command::new(Agent::Quorate.daemon()?).args(["demo", "--bin-dir", "/etc"]).output().await?;
+    let message = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.code() == Some(1) && message.contains("--bin-dir /etc: it has no executable `postgres`"), "{output:?}");
+    Ok(())
+}
