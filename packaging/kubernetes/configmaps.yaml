@@ -146,6 +146,17 @@ data:
       data_dir: /var/lib/postgresql/data/pgdata
       pgpass: /tmp/pgpass
 ---
+# A node drain evicts one member at a time.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: demo
+  labels: {application: quorate, cluster-name: demo}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {application: quorate, cluster-name: demo}
+---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -166,7 +177,17 @@ spec:
       serviceAccountName: demo
       # Longer than a clean shutdown of PostgreSQL takes.
       terminationGracePeriodSeconds: 120
+      # Spreads the members over Kubernetes nodes. README.md explains how to make this mandatory.
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels: {application: quorate, cluster-name: demo}
       securityContext:
+        runAsNonRoot: true
         runAsUser: 999
         runAsGroup: 999
         fsGroup: 999
@@ -174,8 +195,9 @@ spec:
         fsGroupChangePolicy: OnRootMismatch
       containers:
         - name: quorate
-          # An image with PostgreSQL and `quorate` in it; see README.md.
-          image: quorate:latest
+          # Built from the Containerfile of the project; see README.md.
+          image: quorate:0.1.0
+          imagePullPolicy: IfNotPresent
           args: [quorate, /etc/quorate/quorate.yml]
           env:
             # The name of a member must be that of its pod.

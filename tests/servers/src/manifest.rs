@@ -30,7 +30,7 @@ pub fn objects(use_endpoints: bool, namespace: &str) -> Result<Vec<Value>> {
     let mut objects = Vec::new();
     for document in text.split("\n---\n") {
         let mut object: Value = serde_saphyr::from_str(document)?;
-        for subject in object["subjects"].as_array_mut().into_iter().flatten() {
+        for subject in object.get_mut("subjects").and_then(Value::as_array_mut).into_iter().flatten() {
             subject["namespace"] = namespace.into();
         }
         if object["metadata"]["name"] == format!("{API_SERVERS}-{ACCOUNT}") {
@@ -62,7 +62,7 @@ pub async fn apply(api: &Api, namespace: &str, object: &Value) -> Result<()> {
     let group = object["apiVersion"].as_str().context("a version")?;
     let base = if group == "v1" { "/api/v1".to_owned() } else { format!("/apis/{group}") };
     let namespace = object["metadata"]["namespace"].as_str().unwrap_or(namespace);
-    let path = format!("{base}/namespaces/{namespace}/{}s", kind.to_lowercase());
+    let path = format!("{base}/namespaces/{namespace}/{}s?fieldValidation=Strict", kind.to_lowercase());
     let (code, answer) = api.ask("POST", &path, "application/json", Some(object)).await?;
     // The Role for all clusters may be there from another one.
     let is_there = code == 409 && object["metadata"]["name"] == API_SERVERS;

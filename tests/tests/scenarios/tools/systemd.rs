@@ -73,6 +73,8 @@ async fn under_systemd_postgresql_outlives_an_agent_that_crashes_and_ends_with_t
 async fn live_under(machine: &Machine<'_>, cluster: &Cluster, node: &Node) -> Result<()> {
     // It returns when the agent says that it is ready.
     machine.systemctl(&["start", "quorate"]).await?;
+    let unit = machine.systemctl(&["show", "--property=OOMPolicy,After", "quorate"]).await?;
+    ensure!(unit.contains("OOMPolicy=continue") && unit.contains("patroni.service"), "{unit}");
     cluster.eventually_leads(node).await?;
     node.change_file(|settings| settings::merge(settings, &json!({"tags": {"tier": "gold"}})))?;
     machine.systemctl(&["reload", "quorate"]).await?;
