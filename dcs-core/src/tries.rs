@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::future::Future;
+use std::panic::AssertUnwindSafe;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
@@ -50,12 +51,15 @@ pub struct Tries<'a> {
     failed: bool,
     /// The handle was gone once already.
     handle_gone: bool,
+    /// The error of the previous attempt, if the store denied it. The wrapper keeps `Tries` unwind safe.
+    denial: AssertUnwindSafe<Option<Error>>,
 }
 
 impl<'a> Tries<'a> {
     /// The attempts of `operation` in `store`, none of which begins after `deadline`.
     pub fn new(store: &'static str, operation: &'static str, deadline: Deadline, jitter: &'a Jitter) -> Self {
-        Self { store, operation, deadline, jitter, pause: FIRST_PAUSE, unknown: false, failed: false, handle_gone: false }
+        let denial = AssertUnwindSafe(None);
+        Self { store, operation, deadline, jitter, pause: FIRST_PAUSE, unknown: false, failed: false, handle_gone: false, denial }
     }
 
     /// Whether an earlier attempt may have been applied: then a refusal may be the echo of our own success.
@@ -104,7 +108,7 @@ impl<'a> Tries<'a> {
     ///
     /// # Errors
     ///
-    /// No time is left for another attempt.
+    /// No time is left for another attempt. If the last attempt got no answer and the one before it was denied, the error is that denial.
     pub async fn again(&mut self, error: Error, pause: Option<Duration>) -> Result<(), Error> {
         self.unknown |= error.fate == Fate::Unknown;
         let pause = pause.unwrap_or_else(|| self.next_pause());
@@ -117,11 +121,15 @@ impl<'a> Tries<'a> {
         pause
     }
 
-    async fn sleep(&self, error: Error, pause: Duration) -> Result<(), Error> {
+    async fn sleep(&mut self, error: Error, pause: Duration) -> Result<(), Error> {
+        let denial = self.denial.take();
         if pause >= self.deadline.remaining() {
-            return Err(self.last(error));
+            // The deadline can cut the last attempt short. Reporting that timeout would make wrong credentials look like an outage.
+            let denial = denial.filter(|_| error.kind == ErrorKind::Unavailable);
+            return Err(self.last(denial.unwrap_or(error)));
         }
         tracing::debug!(error = error.chain(), ?pause, "{} failed; trying again", self.operation);
+        *self.denial = (error.kind == ErrorKind::Denied).then_some(error);
         tokio::time::sleep(pause).await;
         Ok(())
     }
@@ -141,5 +149,35 @@ impl<'a> Tries<'a> {
 
     fn error(&self, kind: ErrorKind, fate: Fate) -> Error {
         Error::new(self.store, self.operation, kind, fate)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The error after attempts that fail at once with `kinds`, and one more that the deadline cuts short.
+    async fn ends_with(kinds: &[ErrorKind]) -> Error {
+        let jitter = Jitter::with_seed(1);
+        let mut tries = Tries::new("store", "renew", Deadline::after(Duration::from_secs(10)), &jitter);
+        for &kind in kinds {
+            tries.again(tries.error(kind, Fate::NotApplied).because("the answer"), None).await.unwrap();
+        }
+        let timeout = tries.run(std::future::pending::<Result<(), Error>>()).await.unwrap_err();
+        tries.after(timeout).await.unwrap_err()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_last_attempt_that_times_out_does_not_hide_a_denial() {
+        let error = ends_with(&[ErrorKind::Unavailable, ErrorKind::Denied]).await;
+        assert_eq!((error.kind, error.fate), (ErrorKind::Denied, Fate::Unknown));
+        assert!(error.chain().ends_with("the answer"), "{}", error.chain());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_outage_after_a_denial_is_reported_as_an_outage() {
+        for kinds in [&[][..], &[ErrorKind::Denied, ErrorKind::Unavailable]] {
+            assert_eq!(ends_with(kinds).await.kind, ErrorKind::Unavailable, "{kinds:?}");
+        }
     }
 }
