@@ -38,7 +38,7 @@ installation() {
 # The .rpm and the tarball have the same files and programs.
 other_formats() {
   mkdir -p rpm tar/usr
-  rpm --root "$PWD/rpm" --dbpath /db --install --nodeps --noscripts --force-debian ./*.rpm
+  rpm --root "$PWD/rpm" --dbpath /db --install --nodeps --noscripts ./*.rpm
   [[ $(rpm --query --requires --package ./*.rpm) == *'libc.so.6(GLIBC_'* ]]
   [[ $(rpm --query --scripts --package ./*.rpm) == *systemd-sysusers* ]]
   tar --extract --file ./*.tar.gz --strip-components 1 --directory tar/usr
