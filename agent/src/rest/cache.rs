@@ -107,7 +107,9 @@ impl Cache {
         let deadline = Deadline::after(if wanted == Report::Recent { HEALTH_LIMIT } else { STATUS_LIMIT });
         let last = self.last.read().unwrap_or_else(PoisonError::into_inner).clone();
         let report = if self.may_ask() && wanted != Report::None {
-            match last.as_ref().and_then(|last| last.report.as_ref()).filter(|report| is_good(report, wanted, asked)) {
+            // A report from before a restart or a promotion would show the former role.
+            let current = last.as_ref().filter(|last| last.local == *self.local.borrow());
+            match current.and_then(|last| last.report.as_ref()).filter(|report| is_good(report, wanted, asked)) {
                 Some(report) => Some(Arc::clone(report)),
                 None => self.ask(wanted, asked, deadline).await,
             }

@@ -9,7 +9,7 @@ use dcs_core::model::ServerState;
 use super::connection::SqlError;
 use super::observe::MONITOR;
 use super::{LocalPostgres, locked, query};
-use crate::ports::{ServerStatus, StatusReport};
+use crate::ports::{LocalState, ServerStatus, StatusReport};
 
 /// The server has no room for another connection.
 const TOO_MANY_CONNECTIONS: &str = "53300";
@@ -17,14 +17,17 @@ const TOO_MANY_CONNECTIONS: &str = "53300";
 /// The last report, and the turn of whoever makes the next one.
 #[derive(Debug, Default)]
 pub(super) struct Cache {
-    last: Mutex<Option<Arc<StatusReport>>>,
+    /// With the state in which it was read: a restart or a promotion invalidates it.
+    last: Mutex<Option<(LocalState, Arc<StatusReport>)>>,
     turn: tokio::sync::Mutex<()>,
 }
 
 impl LocalPostgres {
     fn fresh_report(&self, max_age: Duration) -> Option<Arc<StatusReport>> {
         let now = self.clock.now();
-        locked(&self.reports.last).clone().filter(|report| now.saturating_since(report.read_at) <= max_age)
+        let last = locked(&self.reports.last);
+        let (local, report) = last.as_ref()?;
+        (*local == *self.state.borrow() && now.saturating_since(report.read_at) <= max_age).then(|| Arc::clone(report))
     }
 
     pub(super) async fn shared_report(&self, max_age: Duration, deadline: Deadline) -> Arc<StatusReport> {
@@ -42,8 +45,9 @@ impl LocalPostgres {
             // Nobody asked the server: this is no answer for others.
             return Arc::new(StatusReport { read_at, server: None });
         }
+        let local = self.state.borrow().clone();
         let report = Arc::new(StatusReport { read_at, server: self.ask_status(deadline).await });
-        *locked(&self.reports.last) = Some(Arc::clone(&report));
+        *locked(&self.reports.last) = Some((local, Arc::clone(&report)));
         report
     }
 

@@ -296,8 +296,11 @@ async fn reports_are_shared(lab: Lab) {
         report.server.as_ref().and_then(|status| status.replayed_timestamp.clone()).ok_or("none".to_owned())
     })
     .await;
+    node.postgres.set_role(Role::Demoted);
+    let third = node.postgres.report(Duration::from_secs(60), soon()).await;
+    assert!(!Arc::ptr_eq(&second, &third), "a report does not outlive a role change");
     node.postgres.stop(stop_request(StopMode::Fast), None).await;
-    assert_eq!(node.postgres.report(Duration::ZERO, soon()).await.server, None);
+    assert_eq!(node.postgres.report(Duration::from_secs(60), soon()).await.server, None, "a report does not outlive its server");
 }
 
 /// Must hold: R3-4

@@ -111,6 +111,32 @@ async fn a_paused_primary_stays_one_when_the_store_is_lost() {
     assert_eq!((&status["pause"], &status["cluster_unlocked"]), (&json!(true), &json!(true)));
 }
 
+/// Releasing the lock drops the view, so in pause the role decides `/primary` until the next cycle.
+#[tokio::test]
+async fn a_former_primary_that_restarts_as_a_standby_does_not_answer_from_its_old_report() {
+    let node = Node::start().await;
+    node.configure(&json!({"pause": true}));
+    node.change(|snapshot| snapshot.view = None);
+    node.postgres.change(|local| local.role = Role::Primary);
+    node.postgres.say(Some(primary(2000)));
+    assert_eq!(node.code("/primary").await, 200);
+
+    node.postgres.say(None);
+    node.postgres.change(|local| (local.state, local.role) = (ServerState::Starting, Role::Replica));
+    for method in ["OPTIONS", "GET"] {
+        assert_eq!(node.send(method, "/primary", None).await.status, 503);
+    }
+}
+
+#[tokio::test]
+async fn a_promoted_standby_leaves_the_replica_pool_at_once() {
+    let node = Node::start().await;
+    assert_eq!(node.code("/replica").await, 200);
+    node.postgres.say(Some(primary(2000)));
+    node.postgres.change(|local| local.role = Role::Primary);
+    assert_eq!(node.code("/replica").await, 503);
+}
+
 #[tokio::test]
 async fn a_hanging_server_does_not_hold_up_what_the_lease_decides() {
     let node = Node::start().await;
