@@ -137,6 +137,11 @@ impl Engine {
 
     /// Releases the lock, unless PostgreSQL might still acknowledge something.
     pub(super) async fn release_lock(&mut self, last_lsn: Option<Lsn>) {
+        // Another node can take the lock before the store's response arrives, so stop reporting the lease first.
+        let mut memory = self.memory.clone();
+        memory.lease = None;
+        self.remember(memory);
+        self.publish();
         match self.dcs.release_leader(last_lsn, self.store_deadline_without_lease()).await {
             Ok(true) => {
                 self.exclusion.let_go();
@@ -148,9 +153,6 @@ impl Engine {
             }
             Err(error) => tracing::error!("could not release the leader key: {}", error.chain()),
         }
-        let mut memory = self.memory.clone();
-        memory.lease = None;
-        self.remember(memory);
         self.fence.disarm();
         self.view = None;
         self.view_loaded_at = None;

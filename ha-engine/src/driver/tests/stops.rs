@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dcs_core::fault::Connection;
+use dcs_core::fault::{Call, Connection, Fault};
 use dcs_core::model::{FailoverRequest, Lsn, MemberName};
 use dcs_core::{Deadline, InitializeWrite};
 
@@ -148,4 +148,16 @@ async fn an_agent_with_the_data_of_another_cluster_shuts_their_server_down_and_e
     let message = format!("system ID mismatch, node a belongs to a different cluster: {another} != 7000000000000000001");
     assert_eq!(a.task.await.expect("it ends"), Ended::Fatal(message));
     assert!(!cluster.world.server("a").running);
+}
+
+/// `/primary` answers by the lease, so two nodes must never have one.
+#[tokio::test(start_paused = true)]
+async fn a_leader_gives_up_its_lease_before_the_store_confirms_the_release() {
+    let cluster = Cluster::new();
+    let [a, b, _c] = cluster.of_three().await;
+    a.plan.next(Some(Call::Release), Fault::DropAnswer);
+    ask_for_switchover(&a, Some("b")).await;
+    cluster.until(SECOND * 60, "b has the lease", || is_leader(&b)).await;
+    assert_eq!(a.plan.left(), 0, "the release was sent");
+    assert!(!is_leader(&a));
 }
