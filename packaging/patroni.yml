@@ -35,6 +35,7 @@ bootstrap:
   initdb:
     - encoding: UTF8
     - data-checksums
+    - auth-host: scram-sha-256    # without it, PostgreSQL 13 stores MD5 passwords
 
 postgresql:
   listen: 192.0.2.1:5432

@@ -45,9 +45,7 @@ pub fn bin_dir() -> Result<PathBuf> {
 /// If there is none.
 pub fn bin_dir_since(major: u32) -> Result<PathBuf> {
     let usual = bin_dir()?;
-    let said = Command::new(usual.join("postgres")).arg("--version").output().context("cannot ask for the version of PostgreSQL")?;
-    let version = String::from_utf8_lossy(&said.stdout).split_whitespace().nth(2).and_then(major_of);
-    if version.is_some_and(|version| version >= major) {
+    if major_in(&usual).is_some_and(|version| version >= major) {
         return Ok(usual);
     }
     let unpacked = std::fs::read_dir(store_servers::directory()).into_iter().flatten().flatten();
@@ -57,6 +55,12 @@ pub fn bin_dir_since(major: u32) -> Result<PathBuf> {
         .max()
         .map(|(_, bin)| bin)
         .with_context(|| format!("there is no PostgreSQL {major} or newer; `scripts/install-servers postgresql-18` installs one"))
+}
+
+/// The major version of the server in `bin_dir`.
+pub(crate) fn major_in(bin_dir: &Path) -> Option<u32> {
+    let output = Command::new(bin_dir.join("postgres")).arg("--version").output().ok()?;
+    String::from_utf8_lossy(&output.stdout).split_whitespace().nth(2).and_then(major_of)
 }
 
 /// The first number of `17.4` or `18beta1`.

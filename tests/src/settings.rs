@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::agents::Agent;
-use crate::postgres::SUPERUSER;
+use crate::postgres::{SUPERUSER, major_in};
 
 /// The three times that everything follows from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -109,6 +109,11 @@ pub struct Local<'a> {
 /// A node's file, as somebody with a plain set-up would write it.
 #[must_use]
 pub fn local(node: &Local<'_>) -> Value {
+    let mut initdb = vec![json!({"encoding": "UTF8"}), json!({"locale": "C.UTF-8"}), json!("data-checksums")];
+    if major_in(node.bin_dir) == Some(13) {
+        // By default it stores MD5 passwords, which the SCRAM rules reject.
+        initdb.push(json!({"auth-host": "scram-sha-256"}));
+    }
     json!({
         "scope": node.scope,
         "name": node.name,
@@ -119,7 +124,7 @@ pub fn local(node: &Local<'_>) -> Value {
         (node.store.0): node.store.1,
         "bootstrap": {
             "dcs": node.dynamic,
-            "initdb": [{"encoding": "UTF8"}, {"locale": "C.UTF-8"}, "data-checksums"],
+            "initdb": initdb,
         },
         "postgresql": {
             "listen": node.postgres.0.to_string(),

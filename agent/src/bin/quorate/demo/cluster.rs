@@ -95,7 +95,8 @@ impl<'a> Cluster<'a> {
                     "quorate": {"low_ttl": true},
                     "postgresql": {"use_pg_rewind": true},
                 },
-                "initdb": [{"encoding": "UTF8"}, {"locale": "C"}, "data-checksums"],
+                // Without `auth-host`, PostgreSQL 13 stores MD5 passwords, which the SCRAM rules reject.
+                "initdb": [{"encoding": "UTF8"}, {"locale": "C"}, {"auth-host": "scram-sha-256"}, "data-checksums"],
             },
             "postgresql": {
                 "listen": address(node.postgres_port),
