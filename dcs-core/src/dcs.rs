@@ -239,4 +239,24 @@ pub trait Dcs: Send + Sync + fmt::Debug {
     /// leader keys are then bound, without losing the lock. Before a shorter ttl is set, a lease that is held must be
     /// [shortened](LeaderLease::shortened_to).
     fn set_timing(&self, timing: Timing);
+
+    /// How often this client has seen the store lose confirmed writes: it was restored from a backup, wiped or rebuilt.
+    ///
+    /// The count never decreases. It grows no later than [`Dcs::load`] returns the first view from after the rollback,
+    /// and no later than a lock operation succeeds on the rolled-back store. A backend that cannot tell returns 0.
+    fn rollbacks(&self) -> u64 {
+        0
+    }
+
+    /// Deletes another member's leader key if it is still exactly `seen`. Returns whether it was deleted.
+    ///
+    /// Only for the holder of an unexpired lease, to remove a stale lock that a [rollback](Dcs::rollbacks) brought back.
+    /// A backend that cannot do this returns `false`; the stale lock then has to expire.
+    ///
+    /// # Errors
+    ///
+    /// The key may still be there.
+    async fn evict_leader(&self, _seen: &Leader, _deadline: Deadline) -> Result<bool, Error> {
+        Ok(false)
+    }
 }

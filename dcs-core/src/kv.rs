@@ -235,6 +235,11 @@ pub trait KeyValueStore: Send + Sync + fmt::Debug {
     /// and the old handle is not revoked (it would take the lock with it).
     fn set_timing(&self, timing: Timing);
 
+    /// How often this client has seen the store lose confirmed writes. See [`Dcs::rollbacks`](crate::Dcs::rollbacks).
+    fn rollbacks(&self) -> u64 {
+        0
+    }
+
     /// Reads every key that begins with `prefix`. Nothing there is an empty snapshot, not an error.
     ///
     /// # Contract

@@ -7,7 +7,9 @@ use crate::codec;
 use crate::keys::Key;
 use crate::model::{Leader, Lsn, MemberName, Status};
 use crate::tries::Tries;
-use crate::{Acquisition, Deadline, Deletion, Entry, Error, ErrorKind, Grip, LeaderLease, LockAttempt, LockRenewal, Moment, Renewal};
+use crate::{
+    Acquisition, Deadline, Deletion, Entry, Error, ErrorKind, Expect, Grip, LeaderLease, LockAttempt, LockRenewal, Moment, Renewal,
+};
 
 /// How the lock may be taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -134,6 +136,21 @@ impl KeyValueDcs {
                 Ok(true) => return Ok(true),
                 // It changed since the look just now: look again.
                 Ok(false) => {}
+                Err(error) => tries.after(error).await?,
+            }
+        }
+    }
+
+    pub(super) async fn evict(&self, seen: &Leader, deadline: Deadline) -> Result<bool, Error> {
+        let key = self.key(Key::Leader);
+        let mut tries = self.tries("delete a stale leader lock", deadline);
+        loop {
+            match tries.run(self.store.delete(&key, Expect::Revision(&seen.revision), deadline)).await {
+                Ok(Deletion::Deleted(revision)) => {
+                    self.known().deleted(&key, revision.as_ref());
+                    return Ok(true);
+                }
+                Ok(_) => return Ok(false),
                 Err(error) => tries.after(error).await?,
             }
         }

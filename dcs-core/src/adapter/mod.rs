@@ -178,6 +178,14 @@ impl Dcs for KeyValueDcs {
         self.release(last_lsn, deadline).await
     }
 
+    fn rollbacks(&self) -> u64 {
+        self.store.rollbacks()
+    }
+
+    async fn evict_leader(&self, seen: &Leader, deadline: Deadline) -> Result<bool, Error> {
+        self.evict(seen, deadline).await
+    }
+
     async fn touch_member(&self, record: &MemberRecord, deadline: Deadline) -> Result<Touched, Error> {
         let key = self.own_member_key();
         let value = codec::encode_member(record);
