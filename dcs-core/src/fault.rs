@@ -334,6 +334,10 @@ impl KeyValueStore for FaultyStore {
         self.inner.capabilities()
     }
 
+    fn rollbacks(&self) -> u64 {
+        self.inner.rollbacks()
+    }
+
     fn set_timing(&self, timing: Timing) {
         self.inner.set_timing(timing);
     }

@@ -50,7 +50,8 @@ pub struct Entry {
     pub handle: Option<HandleId>,
 }
 
-/// A position in the store's stream of changes, good for [`KeyValueStore::wait_for_changes`]. Never goes back.
+/// A position in the store's stream of changes, good for [`KeyValueStore::wait_for_changes`]. Goes back only in a
+/// [rollback](KeyValueStore::rollbacks).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Cursor(pub u64);
 

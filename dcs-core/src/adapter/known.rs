@@ -23,9 +23,30 @@ pub(super) struct Known {
     /// Counts own writes, so that a read that began before one does not undo it.
     written: u64,
     written_at: HashMap<String, u64>,
+    /// The store's rollback count that all of the above belongs to.
+    rollbacks: u64,
+    /// A rollback has neither ended a wait nor been followed by a load yet.
+    unreported_rollback: bool,
 }
 
 impl Known {
+    /// Discards everything if the store was rolled back: its revisions and cursors now mean something else.
+    pub(super) fn follow(&mut self, rollbacks: u64) {
+        if rollbacks > self.rollbacks {
+            *self = Self { written: self.written, rollbacks, unreported_rollback: true, ..Self::default() };
+        }
+    }
+
+    /// The store's rollback count that the cached entries belong to.
+    pub(super) fn rollbacks(&self) -> u64 {
+        self.rollbacks
+    }
+
+    /// Whether a rollback must end a wait. Returns `true` once per rollback.
+    pub(super) fn take_rollback(&mut self) -> bool {
+        std::mem::take(&mut self.unreported_rollback)
+    }
+
     /// Marks the beginning of a read.
     pub(super) fn begin_read(&self) -> u64 {
         self.written
@@ -42,6 +63,7 @@ impl Known {
         }
         self.written_at.retain(|_, at| *at > begun);
         self.entries = entries;
+        self.unreported_rollback = false;
         self.cursor = Some(self.cursor.map_or(snapshot.cursor, |cursor| cursor.max(snapshot.cursor)));
     }
 

@@ -158,7 +158,7 @@ impl KeyValueDcs {
 
     /// Deletes the lock if it is still `held`, and remembers that this is under way until an answer has come.
     async fn release_once(&self, held: &Entry, deadline: Deadline) -> Result<bool, Error> {
-        *self.releasing() = Some(held.clone());
+        *self.releasing() = Some((held.clone(), self.store.rollbacks()));
         let deletion = self.store.release_lock(&held.key, held, deadline).await?;
         *self.releasing() = None;
         let Deletion::Deleted(revision) = deletion else { return Ok(false) };
@@ -169,7 +169,7 @@ impl KeyValueDcs {
     /// Ends a release that got no answer before the lock is believed to be ours again. A renewal leaves the key as it is,
     /// so the release, if the network still delivers it, would delete a lock that somebody acts upon.
     async fn finish_release(&self, deadline: Deadline) -> Result<(), Error> {
-        let Some(held) = self.releasing().clone() else { return Ok(()) };
+        let Some((held, _)) = self.releasing().clone() else { return Ok(()) };
         let mut tries = self.tries("finish releasing the leader lock", deadline);
         loop {
             match tries.run(self.release_once(&held, deadline)).await {
@@ -180,8 +180,12 @@ impl KeyValueDcs {
         }
     }
 
-    fn releasing(&self) -> MutexGuard<'_, Option<Entry>> {
-        self.releasing.lock().unwrap_or_else(PoisonError::into_inner)
+    /// The unanswered release. A rollback cancels it, because the store may reuse its revision for another member's lock.
+    fn releasing(&self) -> MutexGuard<'_, Option<(Entry, u64)>> {
+        let now = self.store.rollbacks();
+        let mut releasing = self.releasing.lock().unwrap_or_else(PoisonError::into_inner);
+        releasing.take_if(|(_, rollbacks)| *rollbacks < now);
+        releasing
     }
 
     /// Writes the position into `status`, beside the slots that are there. Whatever goes wrong, the lock is released all

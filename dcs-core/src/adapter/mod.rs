@@ -47,8 +47,8 @@ pub struct KeyValueDcs {
     jitter: Jitter,
     ttl: Mutex<Duration>,
     known: Mutex<Known>,
-    /// The lock as it was when its release was sent, until the answer has come.
-    releasing: Mutex<Option<Entry>>,
+    /// The lock as it was when its release was sent, and the store's rollback count then, until the answer has come.
+    releasing: Mutex<Option<(Entry, u64)>>,
     /// Damaged values that were reported already, by key, so that each is reported once for each revision.
     reported: Mutex<Vec<(String, Revision)>>,
     /// Holds one permit at most: a wake-up before a wait ends the next one.
@@ -111,9 +111,12 @@ impl KeyValueDcs {
         self.key(Key::Member(self.name.as_str()))
     }
 
-    /// Never held across an await.
+    /// Never held across an await, and never holds anything from before the last detected rollback.
     fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        let rollbacks = self.store.rollbacks();
+        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        known.follow(rollbacks);
+        known
     }
 
     fn view_of(&self, snapshot: &Snapshot) -> ClusterView {
@@ -149,12 +152,17 @@ impl Dcs for KeyValueDcs {
     async fn load(&self, deadline: Deadline) -> Result<ClusterView, Error> {
         let mut tries = self.tries("load the cluster", deadline);
         loop {
-            let begun = self.known().begin_read();
+            let (rollbacks, begun) = (self.store.rollbacks(), self.known().begin_read());
             match tries.run(self.store.read(self.path.prefix(), self.consistency, deadline)).await {
                 Ok(snapshot) => {
+                    let mut known = self.known();
+                    if known.rollbacks() != rollbacks {
+                        // The snapshot may be from either side of the rollback.
+                        continue;
+                    }
                     let view = self.view_of(&snapshot);
                     self.report_damages(&view, &snapshot);
-                    self.known().absorb(begun, snapshot);
+                    known.absorb(begun, snapshot);
                     return Ok(view);
                 }
                 Err(error) => tries.after(error).await?,

@@ -18,7 +18,7 @@ const PAUSE_AFTER_NOTHING: Duration = Duration::from_millis(200);
 enum Look {
     /// Something of interest may have changed.
     Relevant,
-    /// Only what is of no interest; there may be more at once.
+    /// Only what is of no interest, or from before a rollback; there may be more at once.
     Irrelevant,
     /// Nothing that could be named.
     Nothing,
@@ -37,12 +37,15 @@ impl KeyValueDcs {
     }
 
     async fn watch(&self, interest: Interest, deadline: Deadline) -> Wake {
-        // Whoever has loaded nothing cannot be told what changed since.
-        if self.known().cursor().is_none() {
-            sleep_until(deadline.instant()).await;
-            return Wake::TimedOut;
-        }
         while !deadline.has_passed() {
+            if self.known().take_rollback() {
+                return Wake::Changed;
+            }
+            // Without a load, or a load since the last rollback, there is no position to watch from.
+            if self.known().cursor().is_none() {
+                sleep_until(deadline.instant()).await;
+                break;
+            }
             let pause = match deadline.bound("wait for a change", self.look(interest, deadline)).await {
                 Ok(Ok(Look::Relevant)) => return Wake::Changed,
                 Ok(Ok(Look::Irrelevant)) => continue,
@@ -60,12 +63,18 @@ impl KeyValueDcs {
 
     async fn look(&self, interest: Interest, deadline: Deadline) -> Result<Look, Error> {
         let watcher = Watcher { path: &self.path, name: &self.name, interest };
-        let after = self.known().cursor().unwrap_or_default();
+        let (rollbacks, after) = (self.store.rollbacks(), self.known().cursor().unwrap_or_default());
         let Changes { keys, unnamed, cursor } = self.store.wait_for_changes(self.path.prefix(), after, deadline).await?;
+        if self.store.rollbacks() != rollbacks {
+            return Ok(Look::Irrelevant);
+        }
         if unnamed {
             // Something was missed. Reading again finds it, if it is still to be seen.
             let now = self.store.read(self.path.prefix(), Consistency::Relaxed, deadline).await?;
             let mut known = self.known();
+            if known.rollbacks() != rollbacks {
+                return Ok(Look::Irrelevant);
+            }
             let relevant = known.differs(&now, &watcher);
             known.reported(cursor.max(now.cursor));
             return Ok(if relevant { Look::Relevant } else { Look::Nothing });
@@ -79,7 +88,9 @@ impl KeyValueDcs {
         let mut known = self.known();
         // Reported once is enough: if the next load fails, the one after that shows it all the same, and the caller
         // must not be woken again and again by a change that it cannot read.
-        known.reported(cursor);
+        if known.rollbacks() == rollbacks {
+            known.reported(cursor);
+        }
         Ok(match (relevant, keys.is_empty()) {
             (true, _) => Look::Relevant,
             (false, false) => Look::Irrelevant,

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use super::state::handle_id;
+use super::state::{State, handle_id};
 use super::{MAX_VALUE, Server};
 use crate::model::Revision;
 use crate::{
@@ -28,6 +28,9 @@ pub struct Client {
 struct Mine {
     timing: Timing,
     handle: Option<Held>,
+    /// The server's rollback count at this client's last request.
+    epoch: Option<u64>,
+    rollbacks: u64,
 }
 
 #[derive(Clone, Copy)]
@@ -45,7 +48,7 @@ impl Held {
 
 impl Client {
     pub(super) fn new(server: Arc<Server>, timing: Timing) -> Self {
-        Self { server, mine: Mutex::new(Mine { timing, handle: None }) }
+        Self { server, mine: Mutex::new(Mine { timing, handle: None, epoch: None, rollbacks: 0 }) }
     }
 
     fn mine(&self) -> MutexGuard<'_, Mine> {
@@ -54,6 +57,20 @@ impl Client {
 
     fn now(&self) -> Moment {
         self.server.clock().now()
+    }
+
+    /// Runs `operation` on the server, after checking whether the server was rolled back since this client's last request.
+    fn change<T>(&self, operation: impl FnOnce(&mut State) -> T) -> T {
+        self.server.change(|state| {
+            let mut mine = self.mine();
+            if mine.epoch.replace(state.rollbacks()).is_some_and(|before| before != state.rollbacks()) {
+                mine.rollbacks += 1;
+                // A handle from after the backup is gone. One that the backup contains stays in use.
+                mine.handle = mine.handle.filter(|held| state.has_handle(held.id));
+            }
+            drop(mine);
+            operation(state)
+        })
     }
 
     /// What a request costs: it takes a moment to get there and back, and may be cancelled on either way.
@@ -79,7 +96,7 @@ impl Client {
         if sent_at.saturating_since(held.lease.sent_at()) < fresh {
             return held;
         }
-        if self.request(|| self.server.change(|state| state.refresh(held.id, self.now()))).await {
+        if self.request(|| self.change(|state| state.refresh(held.id, self.now()))).await {
             self.keep(held.id, held.ttl, sent_at)
         } else {
             self.new_handle().await
@@ -89,7 +106,7 @@ impl Client {
     async fn new_handle(&self) -> Held {
         let ttl = self.mine().timing.ttl;
         let sent_at = self.now();
-        let id = self.request(|| self.server.change(|state| state.grant(ttl, self.now()))).await;
+        let id = self.request(|| self.change(|state| state.grant(ttl, self.now()))).await;
         self.keep(id, ttl, sent_at)
     }
 
@@ -121,7 +138,7 @@ impl Client {
             };
             let sent_at = self.now();
             let answer = self.request(|| {
-                self.server.change(|state| {
+                self.change(|state| {
                     if renew && !state.refresh(held.id, self.now()) {
                         return None;
                     }
@@ -194,25 +211,29 @@ impl KeyValueStore for Client {
         self.mine().timing = timing;
     }
 
+    fn rollbacks(&self) -> u64 {
+        self.mine().rollbacks
+    }
+
     async fn read(&self, prefix: &str, _: Consistency, _: Deadline) -> Result<Snapshot, Error> {
-        Ok(self.request(|| self.server.change(|state| Snapshot { entries: state.entries(prefix), cursor: Cursor(state.revision()) })).await)
+        Ok(self.request(|| self.change(|state| Snapshot { entries: state.entries(prefix), cursor: Cursor(state.revision()) })).await)
     }
 
     async fn get(&self, key: &str, _: Deadline) -> Result<Option<Entry>, Error> {
-        Ok(self.request(|| self.server.change(|state| state.get(key))).await)
+        Ok(self.request(|| self.change(|state| state.get(key))).await)
     }
 
     async fn put(&self, key: &str, value: &[u8], expect: Expect<'_>, _: Deadline) -> Result<Write, Error> {
         Self::check("write a key", key, value)?;
-        Ok(self.request(|| self.server.change(|state| state.put(key, value, expect))).await)
+        Ok(self.request(|| self.change(|state| state.put(key, value, expect))).await)
     }
 
     async fn delete(&self, key: &str, expect: Expect<'_>, _: Deadline) -> Result<Deletion, Error> {
-        Ok(self.request(|| self.server.change(|state| state.delete(key, expect))).await)
+        Ok(self.request(|| self.change(|state| state.delete(key, expect))).await)
     }
 
     async fn delete_prefix(&self, prefix: &str, _: Deadline) -> Result<(), Error> {
-        self.request(|| self.server.change(|state| state.delete_prefix(prefix))).await;
+        self.request(|| self.change(|state| state.delete_prefix(prefix))).await;
         Ok(())
     }
 
@@ -229,7 +250,7 @@ impl KeyValueStore for Client {
         Self::check(operation, key, value)?;
         let gone = || Error::new(NAME, operation, ErrorKind::HandleGone, Fate::NotApplied);
         let held = self.mine().handle.ok_or_else(gone)?;
-        let written = self.request(|| self.server.change(|state| state.put_bound(key, value, held.id))).await;
+        let written = self.request(|| self.change(|state| state.put_bound(key, value, held.id))).await;
         written.ok_or_else(|| {
             self.forget(held.id);
             gone()
@@ -266,16 +287,17 @@ impl KeyValueStore for Client {
     }
 
     async fn release_lock(&self, key: &str, held: &Entry, _: Deadline) -> Result<Deletion, Error> {
-        Ok(self.request(|| self.server.change(|state| state.delete(key, Expect::Revision(&held.revision)))).await)
+        Ok(self.request(|| self.change(|state| state.delete(key, Expect::Revision(&held.revision)))).await)
     }
 
     async fn wait_for_changes(&self, prefix: &str, after: Cursor, deadline: Deadline) -> Result<Changes, Error> {
+        let rollbacks = self.rollbacks();
         loop {
             let mut changed = std::pin::pin!(self.server.changes.notified());
             // From here on nothing is missed.
             changed.as_mut().enable();
-            let (keys, cursor) = self.server.change(|state| (state.changes_after(prefix, after), Cursor(state.revision())));
-            let unnamed = keys.is_none();
+            let (keys, cursor) = self.change(|state| (state.changes_after(prefix, after), Cursor(state.revision())));
+            let unnamed = keys.is_none() || self.rollbacks() != rollbacks;
             let keys = keys.unwrap_or_default();
             if unnamed || !keys.is_empty() || deadline.has_passed() {
                 return Ok(Changes { keys, unnamed, cursor });

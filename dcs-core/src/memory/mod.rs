@@ -21,7 +21,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 pub use self::client::Client;
-pub use self::state::{State, handle_id};
+pub use self::state::{Backup, State, handle_id};
 use crate::adapter::KeyValueDcs;
 use crate::keys::ClusterPath;
 use crate::model::{HandleId, MemberName};
@@ -87,6 +87,31 @@ impl Server {
     /// something.
     pub fn compact(&self) {
         self.change(State::compact);
+    }
+
+    /// Takes a backup for [`Server::restore`].
+    pub fn snapshot(&self) -> Backup {
+        self.change(|state| state.snapshot())
+    }
+
+    /// Restores `backup`, as [`State::restore`] describes. Each client that has used the server counts a
+    /// [rollback](crate::Dcs::rollbacks) at its next request.
+    pub fn restore(&self, backup: &Backup) {
+        self.roll_back(|state| state.restore(backup, self.clock.now()));
+    }
+
+    /// Removes all keys and handles and restarts the revision. Clients count a rollback, as after [`Server::restore`].
+    pub fn wipe(&self) {
+        self.roll_back(State::wipe);
+    }
+
+    fn roll_back(&self, operation: impl FnOnce(&mut State)) {
+        {
+            let mut state = self.lock();
+            operation(&mut state);
+            self.told.store(state.revision(), Ordering::Relaxed);
+        }
+        self.changes.notify_waiters();
     }
 
     /// Lets everything expire that is due. Happens by itself at every request and while somebody waits; a simulation

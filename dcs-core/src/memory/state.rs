@@ -20,8 +20,20 @@ pub struct State {
     changes: VecDeque<(u64, String, ChangeKind)>,
     /// Changes up to this revision are forgotten.
     compacted: u64,
+    /// How often the state was restored or wiped.
+    rollbacks: u64,
 }
 
+/// The keys, handles and revision of a store at one moment, for [`State::restore`].
+#[derive(Clone, Debug)]
+pub struct Backup {
+    revision: u64,
+    keys: BTreeMap<String, Stored>,
+    /// The ttl of each handle.
+    handles: BTreeMap<u64, Duration>,
+}
+
+#[derive(Clone, Debug)]
 struct Stored {
     value: Vec<u8>,
     revision: u64,
@@ -88,6 +100,10 @@ impl State {
         self.granted
     }
 
+    pub(super) fn has_handle(&self, handle: u64) -> bool {
+        self.handles.contains_key(&handle)
+    }
+
     /// Refreshes a handle. Returns whether it was still there.
     pub fn refresh(&mut self, handle: u64, now: Moment) -> bool {
         let life = self.handles.get_mut(&handle);
@@ -131,9 +147,36 @@ impl State {
         self.compacted = self.revision;
     }
 
-    /// The changes under `prefix` after `after`, or nothing if they are forgotten.
+    /// Takes a backup.
+    pub fn snapshot(&self) -> Backup {
+        let handles = self.handles.iter().map(|(id, life)| (*id, life.ttl)).collect();
+        Backup { revision: self.revision, keys: self.keys.clone(), handles }
+    }
+
+    /// Replaces everything with `backup`, as etcd does: the revision goes back, the handles in the backup get a full ttl from
+    /// `now`, and later handles are gone. Handle numbers are never reused.
+    pub fn restore(&mut self, backup: &Backup, now: Moment) {
+        self.wipe();
+        self.revision = backup.revision;
+        self.compacted = backup.revision;
+        self.keys = backup.keys.clone();
+        self.handles = backup.handles.iter().map(|(id, ttl)| (*id, Life { ttl: *ttl, expires_at: now + *ttl })).collect();
+        self.granted = backup.handles.keys().copied().fold(self.granted, u64::max);
+    }
+
+    /// Removes all keys and handles, and restarts the revision at zero.
+    pub fn wipe(&mut self) {
+        *self = Self { granted: self.granted, rollbacks: self.rollbacks + 1, ..Self::default() };
+    }
+
+    /// How often the state was restored or wiped.
+    pub fn rollbacks(&self) -> u64 {
+        self.rollbacks
+    }
+
+    /// The changes under `prefix` after `after`, or nothing if they are forgotten or `after` is from before a rollback.
     pub fn changes_after(&self, prefix: &str, after: Cursor) -> Option<Vec<Change>> {
-        if after.0 < self.compacted {
+        if after.0 < self.compacted || after.0 > self.revision {
             return None;
         }
         let new = self.changes.iter().filter(|(revision, key, _)| *revision > after.0 && key.starts_with(prefix));
