@@ -96,9 +96,9 @@ pub struct ShutdownPosition {
 /// How a stop ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StopOutcome {
-    /// The postmaster is gone; where it ended, if it was a primary that stopped cleanly.
+    /// The postmaster and all its backends are gone; where it ended, if it was a primary that stopped cleanly.
     Stopped(Option<ShutdownPosition>),
-    /// The postmaster is still there.
+    /// The postmaster or a backend is still there.
     Failed,
 }
 
@@ -260,6 +260,22 @@ pub struct SlotState {
     pub content: Vec<u8>,
 }
 
+/// A streaming WAL sender, with the details that tell a member from another receiver that uses its name.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ReplicationConnection {
+    /// The WAL sender's process.
+    pub pid: i32,
+    /// The name that the receiver has given.
+    pub application_name: String,
+    /// The client's address; nothing for a Unix socket.
+    pub address: Option<String>,
+    /// The replication slot in use.
+    pub slot: Option<String>,
+    /// The position that the receiver has acknowledged as flushed.
+    pub flushed: Option<Lsn>,
+}
+
 /// Events that operators' commands are called for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallbackEvent {
@@ -385,6 +401,12 @@ pub trait Postgres: Send + Sync + fmt::Debug {
     /// Stops the server. `events` hears what happens meanwhile.
     async fn stop(&self, request: StopRequest, events: Option<mpsc::Sender<StopEvent>>) -> StopOutcome;
 
+    /// Kills backends that have outlived their postmaster. Returns `true` if no server process of the data directory is left.
+    /// Leaves a running postmaster alone and returns `false`.
+    async fn kill_orphans(&self, deadline: Deadline) -> bool {
+        !self.observe(false, deadline).await.postmaster.is_running()
+    }
+
     /// Stops and starts the server, keeping role and recovery settings.
     async fn restart(&self, timeout: Duration, cancel: &Cancel) -> StartOutcome;
 
@@ -410,6 +432,27 @@ pub trait Postgres: Send + Sync + fmt::Debug {
     /// Writes a small WAL record that standbys get soon: one that waits for its minimum recovery point then accepts
     /// connections. A failure is logged; it is tried again if somebody still waits.
     async fn write_wal_record(&self, deadline: Deadline);
+
+    /// Writes a WAL record on a primary, and returns a position that a standby reaches only by receiving new WAL.
+    /// `switch_segment` also completes the segment, so that it is archived. The default only returns the flushed position.
+    async fn write_wal_marker(&self, _switch_segment: bool, deadline: Deadline) -> Option<Lsn> {
+        self.observe(false, deadline).await.monitor.lsn()
+    }
+
+    /// The streaming replication connections of this primary; nothing if they cannot be read.
+    async fn replication_connections(&self, _deadline: Deadline) -> Option<Vec<ReplicationConnection>> {
+        None
+    }
+
+    /// What [`Postgres::write_store_marker`] last wrote for this data directory.
+    async fn read_store_marker(&self) -> Option<String> {
+        None
+    }
+
+    /// Durably keeps the engine's note about the store with the data, so that the next agent can detect a store rollback.
+    async fn write_store_marker(&self, _text: String) -> Result<(), OperationFailed> {
+        Ok(())
+    }
 
     /// What this primary shows of its standbys and of synchronous replication; nothing if it does not answer.
     async fn synchronous_replication(&self, deadline: Deadline) -> Option<SyncSample>;

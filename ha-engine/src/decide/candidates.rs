@@ -62,7 +62,7 @@ pub(super) fn kind_word(request: &FailoverRequest) -> &'static str {
 }
 
 /// A member that can be asked.
-pub(super) fn target(member: &Member) -> Option<PeerTarget> {
+pub(crate) fn target(member: &Member) -> Option<PeerTarget> {
     let api_url = member.record.api_url.clone().filter(|url| !url.is_empty())?;
     Some(PeerTarget { name: member.name.clone(), api_url })
 }
@@ -83,11 +83,10 @@ pub(super) fn known_members(c: &Cycle<'_>) -> Vec<Member> {
             }
         }
     }
-    if let Some(remembered) = &c.memory.last_locked_view {
-        for member in &remembered.members {
-            if members.iter().all(|known| known.name != member.name) {
-                members.push(member.clone());
-            }
+    let remembered = c.memory.last_locked_view.iter().flat_map(|view| &view.members);
+    for member in remembered.chain(c.context.rollback.former_members()) {
+        if members.iter().all(|known| known.name != member.name) {
+            members.push(member.clone());
         }
     }
     members.retain(|member| member.name != *c.me());
@@ -96,7 +95,7 @@ pub(super) fn known_members(c: &Cycle<'_>) -> Vec<Member> {
 
 /// Whether `status` speaks for this cluster: a reused address may answer for another one. A standby cluster has the system
 /// identifier of the cluster that it follows, and another name.
-fn is_ours(c: &Cycle<'_>, status: &PeerStatus) -> bool {
+pub(super) fn is_ours(c: &Cycle<'_>, status: &PeerStatus) -> bool {
     let has_our_data = match (&status.system_id, &c.obs.server.system_id) {
         (Some(theirs), Some(ours)) => theirs == ours.as_str(),
         _ => true,
@@ -466,7 +465,9 @@ pub(super) fn failover_is_possible(c: &mut Cycle<'_>, request: Option<&FailoverR
         return Ok(false);
     }
     let answers = c.poll(&successors.targets)?;
-    let bar = bar(c, None);
+    // After a switchover has stopped the primary, a successor must have all of its WAL.
+    let stepped_down = c.view.is_unlocked() && c.cfg.standby_cluster.is_none() && request.is_some_and(|request| request.leader.is_some());
+    let bar = bar(c, stepped_down.then_some(c.view.status.last_lsn));
     let mut able = 0;
     c.asked.clear();
     for (name, answer) in answers {

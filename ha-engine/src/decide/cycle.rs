@@ -10,6 +10,7 @@ use dcs_core::model::{ClusterView, FailoverKey, FailoverRequest, MemberName, Rol
 use dcs_core::{Acquisition, Moment, Renewal};
 
 use super::action::{Answer, Answers, Ask, Effect, Reload, Severity, Task};
+use super::context::Context;
 use super::failsafe;
 use super::failsafe::exclusion::Promise;
 use super::journal::{self, Candidate, Record, Rule};
@@ -54,6 +55,8 @@ pub(super) struct Cycle<'a> {
     pub(super) promise: Option<Promise>,
     /// The next memory.
     pub(super) memory: Memory,
+    /// The next context.
+    pub(super) context: Context,
     /// What is wanted so far.
     pub(super) effects: Vec<Effect>,
     /// The long task to start.
@@ -72,6 +75,7 @@ pub(super) struct Cycle<'a> {
 
 impl<'a> Cycle<'a> {
     pub(super) fn new(
+        context: &Context,
         obs: &'a Observation,
         cfg: &'a GlobalConfig,
         memory: &Memory,
@@ -87,6 +91,7 @@ impl<'a> Cycle<'a> {
             view,
             promise: obs.promise.clone(),
             memory: memory.clone(),
+            context: context.clone(),
             effects: Vec::new(),
             task: None,
             wake_at: None,

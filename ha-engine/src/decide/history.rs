@@ -59,7 +59,7 @@ pub(crate) fn rebuild(
 pub(super) fn highest_timeline(c: &Cycle<'_>) -> Option<Timeline> {
     let views = c.memory.last_locked_view.iter().chain([&c.view]);
     let of_members = views.flat_map(|view| &view.members).filter_map(|member| member.record.timeline);
-    of_members.chain(c.view.history.as_ref().and_then(History::cluster_timeline)).max()
+    of_members.chain(c.view.history.as_ref().and_then(History::cluster_timeline)).chain(c.context.rollback.witness.timeline).max()
 }
 
 /// E4: the primary that holds the lock keeps the history.

@@ -10,10 +10,10 @@ use super::journal::Rule;
 use super::memory::{Critical, RewindState};
 use super::sync::Prepared;
 use super::sync::electorate::Electorate;
-use super::{action::DemoteKind, history, requests, slots, standby, sync, watchdog};
+use super::{action::DemoteKind, history, requests, rollback, slots, standby, sync, watchdog};
 
 /// How soon a promotion that could not be prepared is tried again.
-const PREPARE_AGAIN: Duration = Duration::from_secs(1);
+pub(super) const PREPARE_AGAIN: Duration = Duration::from_secs(1);
 const POSTPONED: &str = "Postponing promotion because synchronous replication state was updated by somebody else";
 
 /// Lets go of the lock that a standby has just taken, to race again at once.
@@ -47,6 +47,9 @@ pub(super) fn keep(c: &mut Cycle<'_>) -> Outcome {
         return Ok(c.noted(Rule::ReleaseNotPrimary, "removed leader lock because postgres is not running as primary"));
     }
     if c.renew()? {
+        if !standby_cluster && let Some(line) = rollback::check_inherited_lock(c)? {
+            return Ok(line);
+        }
         // H3
         slots::publish_status(c);
         if let Some(line) = requests::process(c)? {
@@ -109,6 +112,7 @@ pub(super) fn enforce_primary(c: &mut Cycle<'_>, as_primary: &str, promoting: &s
         c.memory.sync.appointed = false;
         sync::maintain(c)?;
         history::maintain(c)?;
+        rollback::witness_as_leader(c);
         return Ok(as_primary.to_owned());
     }
     if matches!(c.role(), Role::Primary | Role::Promoted) {

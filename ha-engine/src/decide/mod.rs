@@ -28,6 +28,7 @@ mod bootstrap;
 mod busy;
 mod candidates;
 mod consistency;
+pub(crate) mod context;
 mod cycle;
 pub mod failsafe;
 mod history;
@@ -46,6 +47,7 @@ mod replica;
 mod requests;
 pub mod restart;
 mod rewind;
+pub(crate) mod rollback;
 mod schedule;
 pub mod slots;
 mod standby;
@@ -61,12 +63,13 @@ use dcs_core::InitializeWrite;
 use dcs_core::model::Role;
 
 pub(crate) use self::bootstrap::reinitialize_source;
-pub(crate) use self::candidates::{Bar, Successors, disqualification};
+pub(crate) use self::candidates::{Bar, Successors, disqualification, target};
 pub use self::cycle::Now;
 pub(crate) use self::replica::{Follower, plan_nobody, upstream};
-pub(crate) use self::rewind::{Verdict, parted_at, thrown_away, verdict};
+pub(crate) use self::rewind::{DIVERGED, Verdict, parted_at, thrown_away, verdict};
 
 use self::action::{Answer, Answers, Ask, AtExit, Decision, Effect, ExitReason, Step, Task};
+use self::context::Context;
 use self::cycle::{Cycle, Interrupt, Outcome};
 use self::journal::{Record, Rule};
 use self::memory::{Memory, RewindState};
@@ -80,10 +83,21 @@ use crate::settings::GlobalConfig;
 /// Called with the same arguments and more answers until it is [`Step::Done`]. Deterministic: the same arguments give the
 /// same step.
 pub fn decide(obs: &Observation, cfg: &GlobalConfig, memory: &Memory, now: Now, answers: &Answers) -> Step {
+    match decide_in(&Context::trusting(), obs, cfg, memory, now, answers) {
+        Ok((decision, _)) => Step::Done(Box::new(decision)),
+        Err(asks) => Step::Ask(asks),
+    }
+}
+
+/// A decision with the next context, or the questions that must be answered first.
+pub(crate) type Decided = Result<(Decision, Context), Vec<Ask>>;
+
+/// [`decide`] with the engine's [`Context`].
+pub(crate) fn decide_in(context: &Context, obs: &Observation, cfg: &GlobalConfig, memory: &Memory, now: Now, answers: &Answers) -> Decided {
     let Ok(view) = &obs.view else {
-        return without_store(obs, cfg, memory, now, answers);
+        return without_store(context, obs, cfg, memory, now, answers);
     };
-    let mut c = Cycle::new(obs, cfg, memory, now, answers, view.clone());
+    let mut c = Cycle::new(context, obs, cfg, memory, now, answers, view.clone());
     match run(&mut c) {
         Ok(message) => {
             // C24
@@ -97,7 +111,7 @@ pub fn decide(obs: &Observation, cfg: &GlobalConfig, memory: &Memory, now: Now, 
                 c.push(Effect::TouchMember);
             }
             journal::complete(&mut c, &message);
-            Step::Done(Box::new(Decision {
+            let decision = Decision {
                 memory: c.memory,
                 effects: c.effects,
                 task: c.task,
@@ -106,23 +120,21 @@ pub fn decide(obs: &Observation, cfg: &GlobalConfig, memory: &Memory, now: Now, 
                 watch_members: c.watch_members,
                 sync_watch: c.sync_watch,
                 journal: c.journal,
-            }))
+            };
+            Ok((decision, c.context))
         }
-        Err(Interrupt::Ask(asks)) => Step::Ask(asks),
-        Err(Interrupt::StoreFailed) => without_store(obs, cfg, memory, now, answers),
+        Err(Interrupt::Ask(asks)) => Err(asks),
+        Err(Interrupt::StoreFailed) => without_store(context, obs, cfg, memory, now, answers),
     }
 }
 
-fn without_store(obs: &Observation, cfg: &GlobalConfig, memory: &Memory, now: Now, answers: &Answers) -> Step {
+fn without_store(context: &Context, obs: &Observation, cfg: &GlobalConfig, memory: &Memory, now: Now, answers: &Answers) -> Decided {
     // The last view that is known of: for what goes on without the store.
     let view = memory.last_locked_view.clone().unwrap_or_default();
-    let mut c = Cycle::new(obs, cfg, memory, now, answers, view);
-    let message = match store_lost::decide(&mut c) {
-        Ok(message) => message,
-        Err(asks) => return Step::Ask(asks),
-    };
-    let Cycle { memory, effects, journal, .. } = c;
-    Step::Done(Box::new(Decision { memory, effects, task: None, message, wake_at: None, watch_members: false, sync_watch: None, journal }))
+    let mut c = Cycle::new(context, obs, cfg, memory, now, answers, view);
+    let message = store_lost::decide(&mut c)?;
+    let Cycle { memory, context, effects, journal, .. } = c;
+    Ok((Decision { memory, effects, task: None, message, wake_at: None, watch_members: false, sync_watch: None, journal }, context))
 }
 
 /// Rows C, in order.
@@ -147,6 +159,9 @@ fn run(c: &mut Cycle<'_>) -> Outcome {
     // C8, C9
     if c.lock_is_mine() {
         bootstrap::repair_store(c);
+    }
+    if !c.lock_is_mine() {
+        rollback::witness_as_follower(c)?;
     }
     // C10
     if let Some(task) = c.obs.task.clone() {
@@ -221,6 +236,7 @@ fn remember_view(c: &mut Cycle<'_>) {
         c.memory.last_locked_view = Some(c.view.clone());
     }
     c.stand_back();
+    c.context.unlocked_since = c.view.is_unlocked().then(|| c.context.unlocked_since.unwrap_or(c.now.moment));
     if !c.view.is_unlocked() {
         c.memory.misleads_by_position = false;
     }

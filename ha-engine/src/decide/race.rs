@@ -8,7 +8,7 @@ use super::cycle::{Cycle, Outcome};
 use super::journal::{Record, Rule};
 use super::observation::{Monitor, PeerAnswer, PeerTarget};
 use super::sync::electorate::Electorate;
-use super::{failsafe, history};
+use super::{failsafe, history, rollback};
 use crate::settings::SyncMode;
 
 /// Whether this node should try to take the free lock.
@@ -50,6 +50,17 @@ pub(super) fn should_i_lead(c: &mut Cycle<'_>) -> Outcome<bool> {
     }
     if nofailover {
         return stay_out(c, Rule::RaceNoFailover, "the tag nofailover, or a failover_priority of 0, forbids it");
+    }
+    if rollback::waits_for_former_lease(c) {
+        return Ok(false);
+    }
+    // A restored store may hold a switchover request that was carried out long ago.
+    let request = request.filter(|request| request.scheduled_at.is_none() || !rollback::is_suspected(c));
+    if request.as_ref().is_some_and(|request| request.leader.is_some()) && !rollback::may_trust_switchover(c)? {
+        return Ok(false);
+    }
+    if c.cfg.synchronous_mode != SyncMode::Off && request.is_none() && rollback::is_suspected(c) {
+        return Ok(c.obs.watchdog.usable && rollback::is_most_advanced(c)?);
     }
     // Hardening rule X8: nobody knows who has every acknowledged commit. An operator may know.
     let named = request.as_ref().is_some_and(|request| request.candidate.as_ref() == Some(c.me()));
@@ -105,7 +116,7 @@ pub(super) fn should_i_lead(c: &mut Cycle<'_>) -> Outcome<bool> {
 }
 
 /// Not me: says why.
-fn stay_out(c: &mut Cycle<'_>, rule: Rule, why: &str) -> Outcome<bool> {
+pub(super) fn stay_out(c: &mut Cycle<'_>, rule: Rule, why: &str) -> Outcome<bool> {
     let candidate = c.failover().and_then(|key| key.request.candidate.clone());
     c.note(Record::new(rule, format!("this node does not take the free leader lock: {why}")).fact_if("requested_candidate", candidate));
     Ok(false)
@@ -174,6 +185,10 @@ fn race_with_request(c: &mut Cycle<'_>, request: &FailoverRequest) -> Outcome<Op
     let (action, me) = (action_word(Some(request)), c.me());
     // A candidate that was cut off while the leader stopped is one of many.
     let appointed = c.paused() || !lacks_the_end(c, request, c.obs.server.monitor.lsn().unwrap_or_default());
+    if !c.paused() && would_lose_commits(c, request, c.obs.server.monitor.lsn().unwrap_or_default()) && request.leader.as_ref() != Some(me)
+    {
+        return stay_out(c, Rule::RaceBehind, "it lacks the end of the WAL of the leader that is switching over").map(Some);
+    }
     if let Some(candidate) = request.candidate.as_ref().filter(|candidate| appointed || *candidate != me) {
         // K1
         if candidate == c.me() {
@@ -240,6 +255,19 @@ fn lacks_the_end(c: &Cycle<'_>, request: &FailoverRequest, position: Lsn) -> boo
     counts_votes && request.leader.is_some() && position < c.view.status.last_lsn
 }
 
+/// Whether the leader named by a due switchover request is still a member, so that it has released the lock and not crashed.
+fn has_stepped_down(c: &Cycle<'_>, request: &FailoverRequest) -> bool {
+    let is_due = request.scheduled_at.is_none_or(|at| at.instant() <= c.now.wall);
+    is_due && request.leader.as_ref().is_some_and(|leader| c.view.member(leader).is_some())
+}
+
+/// Whether promoting a node at `position` would lose commits that the leader of a switchover can still serve. That leader has
+/// one `ttl` to take the lock back. After that it counts as failed, and the switchover becomes a failover.
+fn would_lose_commits(c: &Cycle<'_>, request: &FailoverRequest, position: Lsn) -> bool {
+    let in_time = c.context.unlocked_since.is_none_or(|since| c.now.moment < since + c.cfg.ttl);
+    c.cfg.standby_cluster.is_none() && has_stepped_down(c, request) && in_time && position < c.view.status.last_lsn
+}
+
 /// Whether the candidate that `request` names answers and may promote.
 fn candidate_is_able(c: &mut Cycle<'_>, candidate: &MemberName, request: &FailoverRequest) -> Outcome<bool> {
     let action = action_word(Some(request));
@@ -253,8 +281,13 @@ fn candidate_is_able(c: &mut Cycle<'_>, candidate: &MemberName, request: &Failov
     let Some((_, answer)) = answers.first() else {
         return Ok(false);
     };
+    let is_unlisted = request.leader.is_some() && Electorate::of(&c.view, c.cfg).is_some_and(|electorate| !electorate.includes(candidate));
     let limitation = match answer {
-        PeerAnswer::Status(status) if lacks_the_end(c, request, status.position) => Some("lacking the end of what the leader had"),
+        // It stays out of a switchover, so deferring to it would leave the cluster without a leader.
+        PeerAnswer::Status(_) if is_unlisted => Some("not listed in the /sync key"),
+        PeerAnswer::Status(status) if lacks_the_end(c, request, status.position) || would_lose_commits(c, request, status.position) => {
+            Some("lacking the end of what the leader had")
+        }
         PeerAnswer::Status(status) => limitation(status, &member.record.tags, &known_lineage(c)),
         PeerAnswer::Unreachable => Some(NOT_REACHABLE),
     };

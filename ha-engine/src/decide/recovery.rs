@@ -135,6 +135,8 @@ pub(super) fn decide(c: &mut Cycle<'_>) -> Outcome {
     let standby_cluster = c.cfg.standby_cluster.is_some();
     if c.lock_is_mine() && !standby_cluster {
         c.memory.rewind = RewindState::Initial;
+        // The start may take long. Before the promotion, the members are asked again.
+        c.context.owns_lock = false;
         c.task = Some(Task::Follow { name: "restarting after failure", plan: replica::plan_nobody() });
         c.note(Record::new(Rule::StartReadOnly, "starting as readonly because i had the session lock").fact("control_state", state));
         return Ok("starting as readonly because i had the session lock".to_owned());

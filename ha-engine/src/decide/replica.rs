@@ -268,7 +268,7 @@ fn own_timeline(c: &Cycle<'_>) -> Outcome<Option<Timeline>> {
     }
 }
 
-fn recovery_diff(c: &Cycle<'_>, plan: &FollowPlan) -> Outcome<RecoveryDiff> {
+pub(super) fn recovery_diff(c: &Cycle<'_>, plan: &FollowPlan) -> Outcome<RecoveryDiff> {
     match c.need(Ask::RecoveryDiff(plan.clone()))? {
         Answer::RecoveryDiff(diff) => Ok(*diff),
         _ => Ok(RecoveryDiff::None),

@@ -38,6 +38,11 @@ pub(super) fn process(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
             Due::Now => c.info(format!("Manual scheduled {kind} at {at}")),
         }
     }
+    if request.scheduled_at.is_none() && c.context.rollback.witness.rolled_back && !c.paused() {
+        let line = format!("{action}: dropping a request that may predate the store rollback");
+        c.warn(line.clone());
+        return refuse(c, Rule::RequestStale, line);
+    }
     // M3
     if let Some(leader) = request.leader.as_ref().filter(|leader| *leader != c.me()) {
         let line = format!("{action}: leader name does not match: {leader} != {}", c.me());
@@ -55,6 +60,12 @@ pub(super) fn process(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
         let line = format!("{} is possible only to a specific candidate in a paused state", capitalized(action));
         c.warn(line.clone());
         return refuse(c, Rule::RequestPaused, line);
+    }
+    let is_running_primary = c.is_primary() && !c.obs.server.state.is_starting();
+    if request.leader.is_some() && !is_running_primary && c.cfg.standby_cluster.is_none() {
+        let line = format!("{action}: the leader is not running as a primary, so it cannot hand over its WAL; use failover instead");
+        c.warn(line.clone());
+        return refuse(c, Rule::RequestImpossible, line);
     }
     // M6
     if failover_is_possible(c, Some(&request), false)? {

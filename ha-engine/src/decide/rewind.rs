@@ -8,7 +8,10 @@ use super::journal::{Record, Rule};
 use super::memory::RewindState;
 use super::observation::Upstream;
 use super::{bootstrap, replica, standby};
-use crate::ports::{DivergenceFacts, Namesake};
+use crate::ports::{DivergenceFacts, Namesake, RecoveryDiff};
+
+/// The name of the task that replaces a diverged data directory.
+pub(crate) const DIVERGED: &str = "reinitializing due to diverged timelines";
 
 /// What comparing two histories says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,6 +58,12 @@ pub(crate) fn verdict(facts: &DivergenceFacts) -> Verdict {
         facts.local_lsn >= left.lsn || facts.checkpoint_end != Some(left.lsn)
     };
     if need { Verdict::Need } else { Verdict::NotNeed }
+}
+
+/// Whether a former primary counts as diverged only because the end of its shutdown checkpoint could not be read.
+fn end_is_unknown(facts: &DivergenceFacts) -> bool {
+    let switch = facts.leader_history.iter().flatten().find(|line| line.timeline == facts.local_timeline.0);
+    !facts.local_in_recovery && facts.checkpoint_end.is_none() && switch.is_some_and(|switch| facts.local_lsn < switch.lsn)
 }
 
 /// Where the local history left the leader's: the end of what both have. Nothing if that cannot be told.
@@ -117,7 +126,11 @@ fn settle_check(c: &mut Cycle<'_>) -> Outcome<Option<Verdict>> {
     let Answer::Divergence(Some(facts)) = c.need(Ask::Divergence(leader))? else {
         return Ok(None);
     };
-    let verdict = verdict(facts);
+    let verdict = match verdict(facts) {
+        // `pg_rewind` compares the histories itself. Nothing is deleted merely because the end of the WAL could not be read.
+        Verdict::Need if !c.obs.rewind_policy.can_rewind && end_is_unknown(facts) => Verdict::Inconclusive,
+        verdict => verdict,
+    };
     c.memory.uncompared &= verdict == Verdict::Inconclusive;
     match verdict {
         Verdict::Need => {
@@ -175,6 +188,9 @@ pub(super) fn rewind_or_reinitialize(c: &mut Cycle<'_>) -> Outcome<Option<String
     if half_rewound && !c.paused() && c.memory.rewind != RewindState::Failed {
         c.memory.rewind = RewindState::Need;
     }
+    if let Some(line) = protect_from_stale_leader(c)? {
+        return Ok(Some(line));
+    }
     if settle_check(c)? == Some(Verdict::Rebuild) {
         // Maintenance mode means hands off. The check is done again after it.
         if c.paused() {
@@ -182,11 +198,8 @@ pub(super) fn rewind_or_reinitialize(c: &mut Cycle<'_>) -> Outcome<Option<String
             return Ok(Some(c.noted(Rule::RewindFailed, STAYS_OUT)));
         }
         let Some(line) = rebuild(c) else { return Ok(Some(stay_out(c))) };
-        // The copy may have to wait, or be put off. Meanwhile the server would stream what does not fit, and acknowledge it.
+        // The task stops the server first, and may then put the copy off.
         c.memory.rewind = RewindState::Check;
-        if c.obs.server.postmaster.is_running() {
-            c.push(Effect::StopImmediately);
-        }
         return Ok(Some(line));
     }
     // W0
@@ -231,16 +244,48 @@ pub(super) fn rewind_or_reinitialize(c: &mut Cycle<'_>) -> Outcome<Option<String
     Ok(None)
 }
 
+/// Keeps diverged data if the leader may be the product of a store rollback. The server then runs as a standby without an
+/// upstream, so that the operator can inspect it or fail over to it. Returns the line of the cycle in that case.
+fn protect_from_stale_leader(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
+    let compares = c.memory.rewind == RewindState::Check && c.obs.rewind_policy.can_act();
+    let facts = match comparable_leader(c).filter(|_| compares).map(|leader| c.need(Ask::Divergence(leader))).transpose()? {
+        Some(Answer::Divergence(Some(facts))) if verdict(facts) != Verdict::Inconclusive => Some(facts),
+        _ => None,
+    };
+    let rollback = &mut c.context.rollback;
+    rollback.keeps_wal = match facts {
+        Some(facts) => verdict(facts) != Verdict::NotNeed && rollback.witness.distrusts(facts),
+        None => rollback.keeps_wal && compares,
+    };
+    if !rollback.keeps_wal {
+        return Ok(None);
+    }
+    let plan = replica::plan_nobody();
+    let diff = match c.obs.server.postmaster.is_running() {
+        true => replica::recovery_diff(c, &plan)?,
+        false => RecoveryDiff::Restart,
+    };
+    match diff {
+        RecoveryDiff::Restart if !c.paused() => c.task = Some(Task::Follow { name: "starting without an upstream", plan }),
+        RecoveryDiff::Reload => c.push(Effect::FollowByReload(plan)),
+        RecoveryDiff::Restart | RecoveryDiff::None => {}
+    }
+    let (Some(facts), Some(name)) = (facts, c.view.leader_name()) else {
+        return Ok(Some("not following: this node keeps diverged WAL until it can be compared with a leader".to_owned()));
+    };
+    let line =
+        format!("not rewinding to {name}: it may have been elected by a store that was rolled back, and this node has WAL that it lacks");
+    c.error(format!("{line}. Fail over to this node, or discard its WAL with `quoratectl reinit`"));
+    c.note(with_facts(Record::new(Rule::RewindForbidden, line.clone()), facts));
+    Ok(Some(line))
+}
+
 /// W3: a new copy, where a setting allows it.
 fn rebuild(c: &mut Cycle<'_>) -> Option<String> {
     if !c.obs.rewind_policy.rebuild_diverged || c.cfg.standby_cluster.is_some() {
         return None;
     }
-    let task = Task::Reinitialize {
-        name: "reinitializing due to diverged timelines".to_owned(),
-        source: bootstrap::clone_source(c),
-        follow: replica::plan(c),
-    };
+    let task = Task::Reinitialize { name: DIVERGED.to_owned(), source: bootstrap::clone_source(c), follow: replica::plan(c) };
     let line = c.start(task);
     Some(c.noted(Rule::Rebuild, line))
 }

@@ -13,6 +13,11 @@ use crate::settings::{WatchdogMode, WatchdogSettings};
 /// weaker; without it a margin of 0 would reset every healthy machine.
 const LEAST_PATIENCE: Duration = Duration::from_secs(1);
 
+/// How much earlier than `ttl` a lock can expire if the store's clock runs 1% faster than ours.
+pub(crate) fn drift_allowance(ttl: Duration) -> Duration {
+    ttl / 100
+}
+
 /// What a node's watchdog must do, with the timings of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchdogPlan {
@@ -40,7 +45,7 @@ impl WatchdogPlan {
     /// fire only after the lock can have expired.
     pub fn patience(&self) -> Duration {
         let margin = seconds(self.ttl) - self.timeout();
-        Duration::from_secs(u64::try_from(margin).unwrap_or(0)).max(LEAST_PATIENCE)
+        Duration::from_secs(u64::try_from(margin).unwrap_or(0)).saturating_sub(drift_allowance(self.ttl)).max(LEAST_PATIENCE)
     }
 
     /// Whether a node with this plan may lead without a device.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use dcs_core::model::{Lsn, Role};
 
 use super::Engine;
+use super::fenced::Fenced;
 use crate::cancel::Cancel;
 use crate::decide::action::{Decision, DemoteKind, Effect, Severity, Task};
 use crate::decide::memory::RewindState;
@@ -17,6 +18,7 @@ impl Engine {
         let Decision { memory, effects, task, message, wake_at, watch_members, sync_watch, journal } = decision;
         self.remember(memory);
         self.guard_lease();
+        self.settle_fence(&obs.server).await;
         self.time_takeover();
         if !journal.is_empty() {
             // Before anything is carried out: a stop may take long, and somebody may ask why meanwhile.
@@ -51,6 +53,7 @@ impl Engine {
         if !last.is_empty() {
             self.touch_member().await;
         }
+        self.save_store_marker(&obs.server).await;
     }
 
     async fn carry_out(&mut self, effect: Effect, obs: &Observation) {
@@ -68,7 +71,10 @@ impl Engine {
             Effect::CancelTask => {
                 self.cancel_task().await;
             }
-            Effect::ReleaseLock(last_lsn) => self.release_lock(last_lsn).await,
+            Effect::ReleaseLock(last_lsn) => match self.force_fenced(&obs.server).await {
+                Some(fenced) => self.release_lock(last_lsn, fenced).await,
+                None => tracing::error!("PostgreSQL could not be stopped; keeping the leader key until it is"),
+            },
             Effect::WriteInitialize(how, system_id) => {
                 let outcome = self.dcs.initialize(how, system_id.as_str(), self.short_write()).await;
                 report("write the system identifier to the store", outcome);
@@ -113,7 +119,11 @@ impl Engine {
             Effect::MoveDataDirectoryAside => {
                 report("move the data directory aside", self.postgres.move_data_directory_aside().await);
             }
-            Effect::DisableWatchdog => self.watchdog.disable().await,
+            Effect::DisableWatchdog => {
+                if let Some(fenced) = self.confirm_fenced(&obs.server).await {
+                    self.watchdog.disable(fenced).await;
+                }
+            }
             Effect::Exit(reason) => self.exit = Some(reason),
         }
     }
@@ -135,8 +145,9 @@ impl Engine {
         self.stop_and_disarm(request).await
     }
 
-    /// Releases the lock, unless PostgreSQL might still acknowledge something.
-    pub(super) async fn release_lock(&mut self, last_lsn: Option<Lsn>) {
+    /// Releases the lock and disarms the fence.
+    pub(super) async fn release_lock(&mut self, last_lsn: Option<Lsn>, fenced: Fenced) {
+        self.context.owns_lock = false;
         // Another node can take the lock before the store's response arrives, so stop reporting the lease first.
         let mut memory = self.memory.clone();
         memory.lease = None;
@@ -153,7 +164,7 @@ impl Engine {
             }
             Err(error) => tracing::error!("could not release the leader key: {}", error.chain()),
         }
-        self.fence.disarm();
+        self.fence.disarm(fenced);
         self.view = None;
         self.view_loaded_at = None;
         self.publish();
@@ -184,18 +195,18 @@ impl Engine {
             },
         };
         let outcome = self.stop_and_disarm(request).await;
-        if outcome == StopOutcome::Failed {
+        let Some(fenced) = Fenced::by_stop(outcome) else {
             // Hardening rule X19: a server that is still there keeps its lock and its fence.
             tracing::error!("PostgreSQL could not be stopped; keeping the leader key until it is");
             return;
-        }
+        };
         self.postgres.set_role(Role::Demoted);
         let mut memory = self.memory.clone();
         memory.lease = None;
         self.remember(memory);
-        self.fence.disarm();
+        self.fence.disarm(fenced);
         if kind == DemoteKind::Immediate {
-            self.release_lock(None).await;
+            self.release_lock(None, fenced).await;
         }
         // Whoever leads now may not be in the view that this was decided by; and without the store nobody knows.
         let view = match kind {

@@ -2,7 +2,7 @@
 
 use futures::future::join_all;
 
-use dcs_core::{Deadline, Fate, InitializeWrite, Interest, MemberInterest, Wake, Write};
+use dcs_core::{Acquisition, Deadline, Fate, InitializeWrite, Interest, MemberInterest, Wake, Write};
 
 use super::Engine;
 use super::failsafe::settled_by_acquisition;
@@ -89,6 +89,7 @@ impl Engine {
                     _ => self.dcs.attempt_to_acquire_leader(deadline).await,
                 };
                 self.exclusion.settle(request, settled_by_acquisition(&outcome));
+                self.context.owns_lock |= matches!(outcome, Ok(Acquisition::Won(_)));
                 Answer::Acquisition(outcome.map_err(|error| self.store_failed(&error)))
             }
             Ask::Load(_) => Answer::View(match self.dcs.load(self.store_deadline()).await {

@@ -207,6 +207,7 @@ impl Engine {
             memory.lease = Some(lease.shortened_to(settings.global.ttl));
             self.remember(memory);
             self.guard_lease();
+            self.publish();
         }
         self.dcs.set_timing(settings.global.timing());
         self.watchdog.configure(&settings);

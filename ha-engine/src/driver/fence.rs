@@ -12,6 +12,8 @@ use dcs_core::model::Role;
 use dcs_core::{Clock, LeaderLease, Moment};
 use tokio::sync::watch;
 
+use super::fenced::Fenced;
+use crate::decide::watchdog::drift_allowance;
 use crate::ports::{Hold, LeaseGuard, Postgres, StopHook, StopMode, StopOutcome, StopRequest};
 
 /// Time reserved to cut clients off.
@@ -31,6 +33,13 @@ pub(super) struct Fence {
     /// Holds the same, should this process be unable to do anything.
     guard: Arc<dyn LeaseGuard>,
     fired: Arc<AtomicBool>,
+    /// True at the start as well: a former agent may have left its lease guard armed.
+    may_be_armed: AtomicBool,
+}
+
+/// The earliest moment at which the store can expire the lock, allowing for clock drift.
+fn earliest_expiry(lease: LeaderLease) -> Moment {
+    lease.valid_until().saturating_sub(drift_allowance(lease.valid_until().saturating_since(lease.sent_at())))
 }
 
 impl Fence {
@@ -41,18 +50,19 @@ impl Fence {
         // Detached on purpose: it must outlive whatever the loop is doing, and ends with the sender.
         let fired = Arc::new(AtomicBool::new(false));
         drop(tokio::spawn(guard(clock, postgres, watched, Arc::clone(&fired))));
-        Self { deadline, guard: lease_guard, fired }
+        Self { deadline, guard: lease_guard, fired, may_be_armed: AtomicBool::new(true) }
     }
 
     /// The moment by which a primary with this lease must be stopped.
     pub(super) fn stop_at(lease: LeaderLease) -> Moment {
-        lease.valid_until().saturating_sub(GUARD)
+        earliest_expiry(lease).saturating_sub(GUARD)
     }
 
     /// Arms the fence for a primary that holds `lease`, and the lease guard if it is wanted.
     pub(super) fn arm(&self, lease: LeaderLease, guard: bool, postmaster: Option<(i32, i64)>) {
         self.deadline.send_replace(Some(Self::stop_at(lease)));
-        let until = lease.valid_until().saturating_sub(LAST_MOMENT);
+        self.may_be_armed.store(true, Ordering::Relaxed);
+        let until = earliest_expiry(lease).saturating_sub(LAST_MOMENT);
         self.guard.hold(guard.then_some(Hold { until, postmaster }));
     }
 
@@ -66,8 +76,13 @@ impl Fence {
         self.fired.swap(false, Ordering::Relaxed)
     }
 
-    /// Nothing needs guarding.
-    pub(super) fn disarm(&self) {
+    pub(super) fn may_be_armed(&self) -> bool {
+        self.may_be_armed.load(Ordering::Relaxed)
+    }
+
+    /// Disarms the fence and the lease guard.
+    pub(super) fn disarm(&self, _: Fenced) {
+        self.may_be_armed.store(false, Ordering::Relaxed);
         self.deadline.send_replace(None);
         self.guard.hold(None);
     }

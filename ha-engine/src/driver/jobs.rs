@@ -3,27 +3,32 @@
 //! A task works on PostgreSQL and asks others; it never writes the lock. What only the loop may do (release the lock) it
 //! asks of the loop, so that a release and a renewal can never cross.
 
+mod confirm;
 mod demote;
 mod give_up;
 mod slots;
+mod switchover;
 
 pub(super) use self::demote::ask_whether_somebody_has_everything;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use dcs_core::model::{Lsn, Role, Timeline};
+use dcs_core::model::{FailoverRequest, Lsn, Role, Timeline};
 use dcs_core::{Clock, Dcs, Deadline, LeaderLease, Moment};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::fence::Fence;
+use super::fenced::Fenced;
 use super::watchdog::Keeper;
 use super::{Engine, Next};
 use crate::cancel::{Cancel, CancelSource};
+use crate::decide::DIVERGED;
 use crate::decide::action::Task;
 use crate::decide::journal::{Record, Rule};
 use crate::decide::memory::{Critical, Memory, RefusedRewind, RewindState};
 use crate::decide::observation::{RunningTask, TaskKind};
+use crate::decide::rollback::Witness;
 use crate::handle::{Command, RestartAnswer};
 use crate::ports::{
     CloneSource, FollowPlan, Peers, Postgres, PromoteOutcome, RewindOutcome, StartOutcome, StopHook, StopMode, StopOutcome, StopRequest,
@@ -67,7 +72,9 @@ pub(super) enum TaskEvent {
     /// `pre_promote` has ended; whether it succeeded.
     PrePromote(bool),
     /// A stopped primary has nothing left to give: release the lock, with its final position if that is known.
-    Release(Option<Lsn>, oneshot::Sender<()>),
+    Release(Option<Lsn>, Fenced, oneshot::Sender<()>),
+    /// A switchover is called off for this reason. The reply says whether this node may run as the primary.
+    AbortSwitchover(FailoverRequest, String, oneshot::Sender<bool>),
     /// This node is about to go away: it must not be a synchronous standby. Whether that was published.
     LeaveDuty(oneshot::Sender<bool>),
     /// For the journal.
@@ -99,6 +106,10 @@ pub(super) enum TaskResult {
     Promote(PromoteOutcome),
     /// A graceful demotion: whether PostgreSQL stopped.
     Demote(bool),
+    /// A switchover was called off.
+    SwitchoverAborted,
+    /// A rewind or reinitialization was called off, because the stopped server did not show the divergence.
+    Unconfirmed,
     /// Logical slots were copied, and the server was restarted for it; the names, none if nothing was done.
     CopySlots(Vec<String>),
 }
@@ -114,6 +125,8 @@ impl TaskResult {
             | Self::Clone(ok)
             | Self::CrashRecovery(ok)
             | Self::Demote(ok) => done(ok).to_owned(),
+            Self::SwitchoverAborted => "called off".to_owned(),
+            Self::Unconfirmed => "called off: the divergence was not confirmed".to_owned(),
             Self::CopySlots(slots) if slots.is_empty() => "nothing was copied".to_owned(),
             Self::CopySlots(slots) => format!("copied {}", slots.join(", ")),
             Self::Start(StartOutcome::Running) => "PostgreSQL runs".to_owned(),
@@ -140,6 +153,7 @@ pub(super) struct Tools {
     pub(super) clock: Arc<dyn Clock>,
     pub(super) settings: Arc<EffectiveSettings>,
     pub(super) lease: watch::Receiver<Option<LeaderLease>>,
+    witness: Witness,
     events: mpsc::Sender<(u64, TaskEvent)>,
     number: u64,
     pub(super) cancel: Cancel,
@@ -179,6 +193,7 @@ impl Engine {
             clock: Arc::clone(&self.clock),
             settings: Arc::clone(&self.settings),
             lease: self.lease.subscribe(),
+            witness: self.context.rollback.witness,
             events: self.job_sender.clone(),
             number,
             cancel: cancel.token(),
@@ -289,9 +304,14 @@ impl Engine {
                 self.remember(memory);
                 Next::SleepOn
             }
-            TaskEvent::Release(final_lsn, reply) => {
+            TaskEvent::AbortSwitchover(request, reason, reply) => {
+                // The task may have been cancelled meanwhile.
+                let _ = reply.send(self.abort_switchover(&request, &reason).await);
+                Next::SleepOn
+            }
+            TaskEvent::Release(final_lsn, fenced, reply) => {
                 self.postgres.set_role(Role::Demoted);
-                self.release_lock(final_lsn).await;
+                self.release_lock(final_lsn, fenced).await;
                 // The task may have been cancelled meanwhile.
                 let _ = reply.send(());
                 self.touch_member().await;
@@ -316,6 +336,10 @@ impl Engine {
                 self.note(Record::new(Rule::TaskEnded, format!("{name}: {}", result.in_words())));
                 let memory = self.after_task(&result);
                 self.remember(memory);
+                if matches!(result, TaskResult::Clone(true) | TaskResult::Rewind(RewindOutcome::Done)) {
+                    // The data and their store marker are now the source's.
+                    (self.context.rollback, self.saved_witness) = Default::default();
+                }
                 self.settle_rewind_failure(&result).await;
                 self.publish();
                 if self.is_worth_a_cycle(&result) { Next::Run } else { Next::SleepOn }
@@ -330,6 +354,7 @@ impl Engine {
             result,
             TaskResult::Start(StartOutcome::Failed)
                 | TaskResult::Clone(false)
+                | TaskResult::Unconfirmed
                 | TaskResult::Rewind(RewindOutcome::NotYet(_) | RewindOutcome::Refused(_) | RewindOutcome::Failed)
         );
         // Trying these again at once would only fail again, lock or not.
@@ -351,7 +376,8 @@ impl Engine {
                 memory.rewind = RewindState::Initial;
             }
             TaskResult::Clone(_) => memory.rewind = RewindState::Initial,
-            TaskResult::Start(_) => {}
+            TaskResult::Start(_) | TaskResult::SwitchoverAborted => {}
+            TaskResult::Unconfirmed => memory.rewind = RewindState::Check,
             TaskResult::Rewind(RewindOutcome::Done) => {
                 memory.rewind = RewindState::Success;
             }
@@ -418,8 +444,15 @@ impl Tools {
                 TaskResult::StandbyBootstrap(self.clone_node(&name, source, &follow).await)
             }
             Task::PostBootstrap => TaskResult::PostBootstrap(self.post_bootstrap().await),
-            Task::Clone { name, source, follow } => TaskResult::Clone(self.clone_node(&name, source, &follow).await),
-            Task::Reinitialize { source, follow, .. } => {
+            Task::Clone { name, source, follow } => {
+                TaskResult::Clone(self.is_still_empty().await && self.clone_node(&name, source, &follow).await)
+            }
+            Task::Reinitialize { name, source, follow } => {
+                if name == DIVERGED
+                    && let Err(result) = self.confirm_divergence(self.leader().await.as_ref()).await
+                {
+                    return result;
+                }
                 // Hardening rule X16.
                 self.leave_sync_duty().await;
                 // A leader that does not release it may be lost, and then nobody but this node can take over without a loss.
@@ -461,6 +494,9 @@ impl Tools {
                 TaskResult::CrashRecovery(outcome.is_ok())
             }
             Task::Rewind { source, checkpointed, accounted_for } => {
+                if let Err(result) = self.confirm_divergence(Some(&source)).await {
+                    return result;
+                }
                 if !accounted_for {
                     if !self.account_for_wal(&format!("rewinding to {}", source.name), Some(&source)).await {
                         return TaskResult::Rewind(RewindOutcome::NotYet("the WAL that it gives up could not be kept".to_owned()));
@@ -484,6 +520,9 @@ impl Tools {
                 TaskResult::Start(self.postgres.restart(timeout, &self.cancel).await)
             }
             Task::DemoteCluster { remote, leads } => TaskResult::Demote(self.demote_cluster(&remote, leads).await),
+            Task::Demote { request, .. } if request.leader.is_some() && self.settings.global.standby_cluster.is_none() => {
+                self.switch_over(&request).await
+            }
             Task::Demote { request, .. } => TaskResult::Demote(self.demote_gracefully(&request).await),
             Task::CopyLogicalSlots { leader, slots } => TaskResult::CopySlots(self.copy_logical_slots(&leader, &slots).await),
         }

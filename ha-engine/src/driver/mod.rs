@@ -18,11 +18,13 @@ mod commands;
 mod duty;
 mod failsafe;
 mod fence;
+mod fenced;
 mod jobs;
 mod lookout;
 mod observe;
 mod publish;
 mod reloads;
+mod rollback;
 mod shutdown;
 mod slot_work;
 mod startup;
@@ -45,10 +47,12 @@ use self::lookout::Lookout;
 use self::slot_work::SlotWork;
 use self::watchdog::Keeper;
 use crate::decide::action::ExitReason;
+use crate::decide::context::Context;
 use crate::decide::failsafe::FailsafeMemory;
 use crate::decide::journal::{Record, Rule};
 use crate::decide::memory::Memory;
 use crate::decide::observation::ServerObservation;
+use crate::decide::rollback::Witness;
 use crate::handle::{Command, EngineHandle, Snapshot};
 use crate::journal::Journal;
 use crate::ports::{LeaseGuard, LocalState, Peers, Postgres, Watchdog};
@@ -120,6 +124,11 @@ pub struct Engine {
     /// Who waits for that.
     reloading: Vec<oneshot::Sender<()>>,
     memory: Memory,
+    context: Context,
+    /// The store's rollback count at the last load.
+    rollbacks: u64,
+    /// What the store marker in the data directory says; nothing if that is unknown.
+    saved_witness: Option<Witness>,
     view: Option<Arc<ClusterView>>,
     view_loaded_at: Option<Moment>,
     dcs_last_seen: i64,
@@ -227,6 +236,9 @@ impl Engine {
             reading: None,
             reloading: Vec::new(),
             memory: Memory::default(),
+            context: Context::default(),
+            rollbacks: 0,
+            saved_witness: None,
             view: None,
             view_loaded_at: None,
             dcs_last_seen: 0,
@@ -316,6 +328,8 @@ impl Engine {
     /// Takes a new memory into force: what a lease is worth is told to the fence and to running work at once.
     fn remember(&mut self, memory: Memory) {
         self.memory = memory;
+        // A cycle can win the lock and then load a shorter ttl.
+        self.memory.lease = self.memory.lease.map(|lease| lease.shortened_to(self.settings.global.ttl));
         self.lease.send_replace(self.memory.lease);
     }
 
@@ -368,7 +382,9 @@ impl Engine {
             return Next::PeriodOver;
         }
         let mut by_timer = false;
-        if let Some(at) = self.wake_at {
+        // With a long ttl, the drift allowance can take up the time that `loop_wait` leaves for a renewal.
+        let renew_at = self.stop_at().map(|stop_at| stop_at.saturating_sub(self.settings.global.retry_timeout));
+        if let Some(at) = self.wake_at.into_iter().chain(renew_at.filter(|at| *at > self.cycle_started)).min() {
             let until = at.saturating_since(now);
             if until <= remaining {
                 remaining = until;

@@ -8,7 +8,8 @@ use dcs_core::{Deadline, Error, ErrorKind, Moment, Renewal};
 
 use super::Engine;
 use super::fence::Fence;
-use crate::decide::action::{Answer, Answers, Ask, Step};
+use super::fenced::Fenced;
+use crate::decide::action::{Answer, Answers, Ask};
 use crate::decide::failsafe::exclusion::{Settled, Wanted};
 use crate::decide::journal::{Record, Rule};
 use crate::decide::observation::{Monitor, Observation, Postmaster, RewindPolicy, StoreFailed};
@@ -34,20 +35,12 @@ impl Engine {
             let what = "PostgreSQL was stopped: the leader lock could not be renewed before the lease on it was about to end";
             self.note(Record::new(Rule::DemoteLeaseEnded, what));
         }
-        let mut view = self.load_view(started).await;
-        self.time_takeover();
         let mut answers = Answers::default();
-        // Nothing slow stands between a loaded view and the renewal.
-        if let Ok(loaded) = view.clone()
-            && loaded.leader_name() == Some(&self.me)
-            && self.promise().is_none()
-        {
-            let renewal = self.renew(&loaded).await;
-            // A store that cannot renew is a store that is lost, whatever it could tell a moment ago.
-            if renewal.is_err() {
-                view = Err(StoreFailed);
-            }
-            answers.add(Ask::RenewLock, Answer::Renewal(renewal));
+        let mut view = self.load_and_renew(started, &mut answers).await;
+        // The store may have rolled back between the load and the renewal.
+        if matches!(answers.get(&Ask::RenewLock), Some(Answer::Renewal(Ok(Renewal::Lost)))) && self.dcs.rollbacks() != self.rollbacks {
+            answers = Answers::default();
+            view = self.load_and_renew(started, &mut answers).await;
         }
         if self.asks_again_soon() {
             return;
@@ -57,9 +50,12 @@ impl Engine {
             let mut rounds = 0;
             loop {
                 let now = Now { moment: self.clock.now(), wall: self.clock.wall() };
-                match decide::decide(&obs, &self.settings.global, &self.memory, now, &answers) {
-                    Step::Done(decision) => break decision,
-                    Step::Ask(asks) => {
+                match decide::decide_in(&self.context, &obs, &self.settings.global, &self.memory, now, &answers) {
+                    Ok((decision, context)) => {
+                        self.context = context;
+                        break decision;
+                    }
+                    Err(asks) => {
                         rounds += 1;
                         if rounds > MOST_ROUNDS {
                             tracing::error!(?asks, "Unexpected exception raised, please report it as a BUG");
@@ -73,7 +69,21 @@ impl Engine {
                 }
             }
         };
-        self.act(*decision, &obs).await;
+        self.act(decision, &obs).await;
+    }
+
+    /// Loads the view and renews the lock if the view names this node. Nothing slow stands between the two.
+    async fn load_and_renew(&mut self, started: Moment, answers: &mut Answers) -> Result<Arc<ClusterView>, StoreFailed> {
+        let view = self.load_view(started).await;
+        self.time_takeover();
+        let view = self.reclaim_lock(view?).await?;
+        if view.leader_name() == Some(&self.me) && self.promise().is_none() {
+            let renewal = self.renew(&view).await;
+            answers.add(Ask::RenewLock, Answer::Renewal(renewal));
+            // A store that cannot renew is a store that is lost, whatever it could tell a moment ago.
+            renewal?;
+        }
+        Ok(view)
     }
 
     /// The moment by which a primary that holds the lock must be stopped; nothing without a lease.
@@ -115,7 +125,7 @@ impl Engine {
         Deadline::after(budget)
     }
 
-    async fn load_view(&mut self, started: Moment) -> Result<Arc<ClusterView>, StoreFailed> {
+    pub(super) async fn load_view(&mut self, started: Moment) -> Result<Arc<ClusterView>, StoreFailed> {
         match self.dcs.load(self.deadline_before_renewal(started)).await {
             Ok(view) => Ok(self.take_view(view)),
             Err(error) => Err(self.store_failed(&error)),
@@ -145,7 +155,9 @@ impl Engine {
         self.view_loaded_at = Some(self.clock.now());
         self.dcs_last_seen = self.clock.wall().as_second();
         self.view = Some(Arc::clone(&view));
+        let reported = self.take_reported_rollback();
         self.take_config(&view);
+        self.check_for_rollback(&view, reported);
         self.exclusion.see(view.leader_name() == Some(&self.me), self.settings.global.ttl, self.clock.now());
         let mut memory = self.memory.clone();
         memory.failsafe.map.clone_from(&view.failsafe);
@@ -208,7 +220,7 @@ impl Engine {
         }
     }
 
-    /// Arms or disarms the fence, as role and lease say, and feeds the watchdog for a new lease.
+    /// Arms the fence for the current lease, or disarms it in maintenance mode, and feeds the watchdog for a new lease.
     pub(super) fn guard_lease(&mut self) {
         use dcs_core::model::Role;
 
@@ -225,9 +237,8 @@ impl Engine {
                 self.fence.arm(lease, guard, postmaster);
                 self.watchdog.feed(lease);
             }
-            _ if self.is_paused() || !primary => self.fence.disarm(),
-            // A primary whose belief was given up keeps the deadline it had.
-            _ => {}
+            // Outside maintenance mode the last deadline stays until the server is proven to accept no writes.
+            _ => Fenced::by_pause(&self.settings.global).into_iter().for_each(|paused| self.fence.disarm(paused)),
         }
     }
 
@@ -246,6 +257,11 @@ impl Engine {
             (_, Monitor::Primary(_)) if self.lock_is_mine() => self.postgres.synchronous_replication(deadline).await,
             _ => None,
         };
+        if synchronous.is_some()
+            && let Some(connections) = self.postgres.replication_connections(deadline).await
+        {
+            self.context.receivers.connections = connections;
+        }
         let watchdog = self.watchdog.observe().await;
         self.watchdog_failed = !watchdog.usable;
         let settings = Arc::clone(&self.settings);

@@ -7,6 +7,7 @@ use dcs_core::model::Tags;
 use super::Engine;
 use crate::decide::member::{self, Publication};
 use crate::decide::observation::{Monitor, ServerObservation};
+use crate::decide::rollback;
 use crate::decide::sync::duty;
 use crate::handle::Snapshot;
 
@@ -38,9 +39,13 @@ impl Engine {
         true
     }
 
-    /// The configured tags, and what this node's leave from synchronous duty adds to them.
+    /// The configured tags, and those that announce a leave from synchronous duty or a store rollback.
     fn tags_in_force(&self) -> Tags {
-        if self.off_duty { duty::off_duty(&self.settings.tags) } else { self.settings.tags.clone() }
+        let mut tags = if self.off_duty { duty::off_duty(&self.settings.tags) } else { self.settings.tags.clone() };
+        if self.context.rollback.is_open() {
+            tags.0.insert(rollback::TAG.to_owned(), true.into());
+        }
+        tags
     }
 
     /// The last observation with what has changed locally since.

@@ -8,6 +8,7 @@ use dcs_core::{Deadline, Renewal};
 use tokio::sync::mpsc;
 
 use super::Engine;
+use super::fenced::Fenced;
 use super::jobs::ask_whether_somebody_has_everything;
 use crate::decide::Successors;
 use crate::decide::action::{AtExit, ExitReason};
@@ -20,27 +21,28 @@ const ASK_CANDIDATES: Duration = Duration::from_millis(50);
 impl Engine {
     /// Ends without touching PostgreSQL, or after stopping it, as the reason says.
     pub(super) async fn leave(&mut self, exit: &ExitReason) {
-        match exit.postgres {
-            // The machine must not restart for a server that is left alone on purpose.
-            AtExit::GoesOn => self.watchdog.disable().await,
+        let fenced = match exit.postgres {
+            AtExit::GoesOn => match self.server.clone() {
+                Some(server) => self.confirm_fenced(&server).await,
+                None => None,
+            },
             AtExit::IsShutDown => return self.shut_down().await,
-            AtExit::IsStopped => {
-                if self.stop_immediately().await == StopOutcome::Failed {
-                    // What could not be stopped keeps its guards.
-                    return;
-                }
-            }
+            AtExit::IsStopped => Fenced::by_stop(self.stop_immediately().await),
+        };
+        // A server that may still commit keeps its guards.
+        if let Some(fenced) = fenced {
+            self.watchdog.disable(fenced).await;
+            self.fence.disarm(fenced);
         }
-        self.fence.disarm();
     }
 
     /// Ends in order: long work, PostgreSQL, the lock, the member key.
     pub(super) async fn shut_down(&mut self) {
         self.cancel_task().await;
-        if self.is_paused() {
+        if let Some(paused) = Fenced::by_pause(&self.settings.global) {
             tracing::info!("Leader key is not deleted and Postgresql is not stopped due paused state");
-            self.watchdog.disable().await;
-            self.fence.disarm();
+            self.watchdog.disable(paused).await;
+            self.fence.disarm(paused);
             return;
         }
         if self.memory.bootstrapping {
@@ -77,8 +79,8 @@ impl Engine {
                 biased;
                 outcome = &mut stop => break outcome.unwrap_or(StopOutcome::Failed),
                 event = heard.recv(), if listening => match event {
-                    Some(StopEvent::ShutDown(position)) => shut_down_at = Some(position),
-                    Some(StopEvent::BackendsGone) => self.watchdog.disable().await,
+                    Some(event @ StopEvent::ShutDown(position)) => shut_down_at = Some((position, Fenced::by_event(event))),
+                    Some(event @ StopEvent::BackendsGone) => self.watchdog.disable(Fenced::by_event(event)).await,
                     None => listening = false,
                 },
                 // Hardening rule X13: a stop that takes longer than the lock lives must not lose it half way.
@@ -97,7 +99,7 @@ impl Engine {
                     }
                 }
                 _ = asks.tick(), if leads && !released && shut_down_at.is_some() => {
-                    if let (Some(view), Some(position)) = (&view, &shut_down_at)
+                    if let (Some(view), Some((position, fenced))) = (&view, &shut_down_at)
                         && ask_whether_somebody_has_everything(
                             &*self.peers,
                             &Successors::of(view, &self.settings.global, &self.me, None, false),
@@ -106,22 +108,22 @@ impl Engine {
                         .await
                     {
                         self.postgres.set_role(Role::Demoted);
-                        self.release_lock(Some(position.final_lsn)).await;
+                        self.release_lock(Some(position.final_lsn), *fenced).await;
                         released = true;
                     }
                 }
             }
         };
-        match outcome {
-            StopOutcome::Stopped(position) => {
-                self.watchdog.disable().await;
-                self.fence.disarm();
+        match (outcome, Fenced::by_stop(outcome)) {
+            (StopOutcome::Stopped(position), Some(fenced)) => {
+                self.watchdog.disable(fenced).await;
+                self.fence.disarm(fenced);
                 if leads && !released {
-                    self.release_lock(position.map(|position| position.final_lsn)).await;
+                    self.release_lock(position.map(|position| position.final_lsn), fenced).await;
                 }
                 self.touch_stopped_member().await;
             }
-            StopOutcome::Failed => {
+            _ => {
                 let watchdog = if self.watchdog.is_running() { " Leaving watchdog running." } else { "" };
                 tracing::error!("PostgreSQL shutdown failed, leader key not removed.{watchdog}")
             }

@@ -8,6 +8,7 @@ use dcs_core::model::Role;
 use super::Engine;
 use crate::cancel::Cancel;
 use crate::decide::memory::RewindState;
+use crate::decide::sync::names::PLACEHOLDER;
 use crate::decide::{abandoned, plan_nobody};
 use crate::ports::{StopHook, StopMode, StopOutcome, StopRequest};
 
@@ -27,6 +28,10 @@ const STOP: Duration = Duration::from_secs(10);
 impl Engine {
     /// Waits for the store, makes sure that nobody else has this name, takes over what runs already. What is fatal.
     pub(super) async fn start_up(&mut self) -> Option<String> {
+        if self.me == PLACEHOLDER {
+            return Some(format!("the name '{PLACEHOLDER}' is reserved for strict synchronous mode: set another `name`"));
+        }
+        self.load_store_marker().await;
         let mut pause = FIRST_RETRY;
         let lease = self.fence.left_by_former_agent();
         let mut must_stop_at = abandoned::must_stop_at(&self.settings.global, self.source.has_dynamic_cache(), lease, self.started_at);
@@ -99,7 +104,8 @@ impl Engine {
         let (server, namesake) = tokio::join!(look, self.peers.is_alive(&self.settings.api_url, Deadline::after(NAMESAKE)));
         // One that does not answer has the role that its files show.
         if !server.is_or_becomes_primary() {
-            return true;
+            // A dead postmaster may have left backends.
+            return namesake || server.postmaster.is_running() || self.confirm_fenced(&server).await.is_some();
         }
         if namesake {
             tracing::error!("another agent of this node is running, and sees to PostgreSQL: this one waits for the store");

@@ -10,6 +10,7 @@ use dcs_core::{Clock, Deadline, LeaderLease, Moment};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::Engine;
+use super::fenced::Fenced;
 use crate::decide::action::Severity;
 use crate::decide::observation::WatchdogObservation;
 use crate::decide::watchdog::{Attempt, Verdict, WatchdogPlan, description, judge};
@@ -93,7 +94,7 @@ impl Keeper {
     }
 
     /// Stops the device and closes it.
-    pub(super) async fn disable(&self) {
+    pub(super) async fn disable(&self, _: Fenced) {
         if !self.is_running() {
             return;
         }
@@ -336,13 +337,13 @@ impl Engine {
         let listen = async {
             while let Some(event) = heard.recv().await {
                 if event == StopEvent::BackendsGone {
-                    self.watchdog.disable().await;
+                    self.watchdog.disable(Fenced::by_event(event)).await;
                 }
             }
         };
         let (outcome, ()) = tokio::join!(self.postgres.stop(request, Some(events)), listen);
-        if matches!(outcome, StopOutcome::Stopped(_)) {
-            self.watchdog.disable().await;
+        if let Some(fenced) = Fenced::by_stop(outcome) {
+            self.watchdog.disable(fenced).await;
         }
         outcome
     }

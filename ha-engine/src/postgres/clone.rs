@@ -151,7 +151,7 @@ impl LocalPostgres {
             return false;
         }
         for attempt in 1..=ATTEMPTS {
-            if !self.empty_data_directory().await {
+            if (attempt > 1 && self.has_other_data().await) || !self.empty_data_directory().await {
                 return false;
             }
             let done = match select(pin!(program.run(cancel, None)), pin!(self.secure_label())).await {
@@ -175,8 +175,20 @@ impl LocalPostgres {
             }
         }
         // Half a copy must not be taken for a data directory.
-        self.empty_data_directory().await;
+        if !self.has_other_data().await {
+            self.empty_data_directory().await;
+        }
         false
+    }
+
+    /// Whether a cluster has appeared that `pg_basebackup` did not write, for example because a volume was mounted meanwhile.
+    async fn has_other_data(&self) -> bool {
+        let path = self.data_dir();
+        let found = blocking(move || path.join("global/pg_control").is_file() && !data_dir::is_base_backup(&path)).await;
+        if found {
+            tracing::error!("the data directory now contains a cluster that is not this base backup: leaving it as it is");
+        }
+        found
     }
 
     /// Beside `pg_basebackup`, which brings nothing to disk before it has everything: sees to the label as soon as there is one.

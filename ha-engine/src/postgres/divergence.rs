@@ -80,16 +80,19 @@ impl LocalPostgres {
     }
 
     async fn running_position(&self, deadline: Deadline) -> Option<LocalPosition> {
-        let timeline = self.identify_own_timeline(deadline).await?;
-        match self.ask_monitor(false, deadline).await {
-            Ok((Monitor::Standby(standby), _)) => Some(LocalPosition { in_recovery: true, timeline, lsn: standby.replayed }),
-            // A primary that runs is not the one to be compared with a leader.
-            Ok(_) => None,
-            Err(error) => {
-                tracing::debug!("the replay position could not be read: {error}");
-                None
+        let replayed = || async move {
+            match self.ask_monitor(false, deadline).await {
+                Ok((Monitor::Standby(standby), _)) => Some(standby.replayed),
+                // A primary that runs is not the one to be compared with a leader.
+                Ok(_) => None,
+                Err(error) => {
+                    tracing::debug!("the replay position could not be read: {error}");
+                    None
+                }
             }
-        }
+        };
+        let (timeline, lsn) = read_together(|| self.identify_own_timeline(deadline), replayed).await?;
+        Some(LocalPosition { in_recovery: true, timeline, lsn })
     }
 
     /// Where the last checkpoint record of a cleanly stopped primary ends.
@@ -171,6 +174,23 @@ impl LocalPostgres {
     }
 }
 
+/// A standby's timeline and a position on that timeline. No query returns both, and replay may cross a timeline switch between
+/// two queries. So the timeline is read again after the position, until it is the same.
+async fn read_together<T, L>(mut timeline: impl FnMut() -> T, mut position: impl FnMut() -> L) -> Option<(Timeline, Lsn)>
+where
+    T: Future<Output = Option<Timeline>>,
+    L: Future<Output = Option<Lsn>>,
+{
+    let mut before = timeline().await?;
+    loop {
+        let (lsn, after) = (position().await?, timeline().await?);
+        if after == before {
+            return Some((after, lsn));
+        }
+        before = after;
+    }
+}
+
 /// Shows the part of the leader's history that matters here.
 fn log_history(lines: &[HistoryLine], local: Timeline) {
     let shown = |line: &HistoryLine| format!("{}\t{}\t{}", line.timeline, line.lsn, line.reason);
@@ -182,4 +202,23 @@ fn log_history(lines: &[HistoryLine], local: Timeline) {
         text.extend(["...".to_owned(), shown(last)]);
     }
     tracing::info!("primary: history={}", text.join("\n"));
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::future::ready;
+
+    use super::*;
+
+    /// Must hold: X32
+    #[tokio::test]
+    async fn a_position_is_never_paired_with_a_timeline_that_ended_before_it() {
+        for switch_at in 0..5 {
+            let reads = Cell::new(0);
+            let standby = || if reads.replace(reads.get() + 1) < switch_at { (Timeline(1), Lsn(100)) } else { (Timeline(2), Lsn(150)) };
+            let read = read_together(|| ready(Some(standby().0)), || ready(Some(standby().1))).await;
+            assert!([Some((Timeline(1), Lsn(100))), Some((Timeline(2), Lsn(150)))].contains(&read), "{switch_at}: {read:?}");
+        }
+    }
 }

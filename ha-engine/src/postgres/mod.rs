@@ -27,6 +27,7 @@ pub mod inquiry;
 pub mod lease_guard;
 mod namesake;
 mod observe;
+mod orphans;
 mod postmaster;
 mod processes;
 mod promote;
@@ -35,6 +36,7 @@ mod rewind;
 mod rewind_mark;
 mod roles;
 mod runner;
+mod server_processes;
 mod settings;
 mod single_user;
 mod skipped_timelines;
@@ -42,6 +44,7 @@ mod slots;
 mod start;
 mod status;
 mod stop;
+mod store_marker;
 mod synchronous;
 mod tls;
 mod wal_record;
@@ -92,7 +95,8 @@ use crate::decide::slots::{LogicalReport, LogicalSlot, LogicalWork, SlotPlan};
 use crate::decide::sync::sample::SyncSample;
 use crate::ports::{
     CallbackEvent, CloneSource, ControlData, DivergenceFacts, FollowPlan, Inconclusive, KeptWal, LocalState, OperationFailed, Postgres,
-    PromoteOutcome, RecoveryDiff, RewindOutcome, SlotState, StartOutcome, StatusReport, StopEvent, StopOutcome, StopRequest, WalToKeep,
+    PromoteOutcome, RecoveryDiff, ReplicationConnection, RewindOutcome, SlotState, StartOutcome, StatusReport, StopEvent, StopOutcome,
+    StopRequest, WalToKeep,
 };
 use crate::settings::{BootstrapSettings, EffectiveSettings};
 
@@ -410,6 +414,10 @@ impl Postgres for LocalPostgres {
         self.stop_server(request, events).await
     }
 
+    async fn kill_orphans(&self, deadline: Deadline) -> bool {
+        self.kill_orphaned_backends(deadline).await
+    }
+
     async fn restart(&self, timeout: Duration, cancel: &Cancel) -> StartOutcome {
         // A server that does not run is what its data directory says, not what it was when it stopped.
         let role = Some(self.role()).filter(|role| !matches!(role, Role::Demoted | Role::Uninitialized));
@@ -446,6 +454,22 @@ impl Postgres for LocalPostgres {
 
     async fn synchronous_replication(&self, deadline: Deadline) -> Option<SyncSample> {
         self.sample_synchronous_replication(deadline).await
+    }
+
+    async fn write_wal_marker(&self, switch_segment: bool, deadline: Deadline) -> Option<Lsn> {
+        self.write_marker_record(switch_segment, deadline).await
+    }
+
+    async fn replication_connections(&self, deadline: Deadline) -> Option<Vec<ReplicationConnection>> {
+        self.list_replication_connections(deadline).await
+    }
+
+    async fn read_store_marker(&self) -> Option<String> {
+        self.load_store_marker().await
+    }
+
+    async fn write_store_marker(&self, text: String) -> Result<(), OperationFailed> {
+        self.save_store_marker(text).await
     }
 
     async fn set_synchronous_names(&self, text: Option<&str>, deadline: Deadline) -> Result<Option<SyncSample>, OperationFailed> {

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use dcs_core::model::PendingRestart;
 
 use crate::decide::observation::PendingRestarts;
+use crate::decide::sync::names::PLACEHOLDER;
 use crate::ports::ControlData;
 use crate::settings::{EffectiveSettings, PostgresSettings, SyncMode};
 
@@ -92,7 +93,7 @@ impl SyncNames {
             Self::Configured => configured.get(Self::PARAMETER),
             // That nobody is waited for is said as well: the original configuration, which is read first, may name somebody.
             Self::Decided(names) => Some(names.as_str()),
-            Self::Undecided { wait_for_all } => wait_for_all.then_some("*"),
+            Self::Undecided { wait_for_all } => wait_for_all.then_some(PLACEHOLDER),
         };
         match value {
             Some(value) => parameters.insert(Self::PARAMETER, value),

@@ -25,21 +25,17 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 use super::processes::{self, Stat};
+use super::server_processes;
 use crate::ports::StopMode;
 
 /// How often a process is looked at where the kernel has no process handles.
 const POLL: Duration = Duration::from_millis(100);
-
-/// How far the start times of the pid file and of the process may be apart.
-const START_TIME_TOLERANCE: f64 = 3.0;
 
 /// `postmaster.pid`, as far as it is used.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct PidFile {
     /// Negative for a single-user server.
     pub(super) pid: i32,
-    /// Seconds since the epoch; as text, because it may be garbage.
-    start_time: Option<String>,
     /// What the postmaster says it is doing: `starting`, `stopping`, `ready` or `standby`.
     pub(super) status: Option<String>,
 }
@@ -54,7 +50,7 @@ impl PidFile {
         let lines: Vec<&str> = text.lines().map(str::trim).collect();
         let pid = lines.first()?.parse().ok().filter(|pid| *pid != 0)?;
         let line = |number: usize| lines.get(number).filter(|line| !line.is_empty()).map(|line| (*line).to_owned());
-        Some(Self { pid, start_time: line(2), status: line(7) })
+        Some(Self { pid, status: line(7) })
     }
 }
 
@@ -62,7 +58,7 @@ impl PidFile {
 #[derive(Clone, Debug)]
 pub(super) struct Process {
     stat: Stat,
-    /// Seconds since the epoch.
+    /// Seconds since the epoch. Only for display: it moves when the wall clock is set.
     pub(super) started_at: i64,
     /// Whether it is a single-user server, or something else that has the data directory for itself.
     pub(super) single_user: bool,
@@ -99,7 +95,7 @@ impl Process {
         let file = PidFile::read(data_dir)?;
         let mut process = Self::of(file.pid.checked_abs()?)?;
         process.single_user = file.pid < 0;
-        process.is_plausible(&file).then_some(process)
+        process.owns(data_dir).then_some(process)
     }
 
     /// One of `programs` that works on `data_dir` for an agent that was killed meanwhile. Until it has ended the directory belongs to it,
@@ -120,29 +116,16 @@ impl Process {
         let file = PidFile::read(data_dir)?;
         let pid = file.pid.checked_abs()?;
         match Self::of(pid) {
-            Some(process) => (!process.is_plausible(&file)).then_some(pid),
+            Some(process) => (!process.owns(data_dir)).then_some(pid),
             None => Stat::of(pid).map(|stat| stat.pid),
         }
     }
 
-    fn is_plausible(&self, file: &PidFile) -> bool {
-        match file.start_time.as_deref().map(str::parse::<i64>) {
-            Some(Ok(in_file)) if in_file != 0 => {
-                let of_process = self.stat.started_at();
-                #[expect(clippy::cast_precision_loss, reason = "seconds since the epoch")]
-                let apart = of_process.map_or(0.0, |started| (started - in_file as f64).abs());
-                if apart > START_TIME_TOLERANCE {
-                    tracing::info!(
-                        "Process {} is not postmaster, too much difference between PID file start time {in_file} and \
-                         process start time {}",
-                        self.pid(),
-                        of_process.unwrap_or_default()
-                    );
-                    return false;
-                }
-            }
-            Some(Err(_)) => tracing::warn!("Garbage start time value in pid file: '{}'", file.start_time.as_deref().unwrap_or_default()),
-            Some(Ok(_)) | None => {}
+    /// Whether this process, which the pid file of `data_dir` names, is the server that wrote the file.
+    fn owns(&self, data_dir: &Path) -> bool {
+        if !server_processes::wrote_pid_file(self.pid(), data_dir) {
+            tracing::info!("Process {} is not postmaster: it is not a PostgreSQL server of this data directory", self.pid());
+            return false;
         }
         // A pid file that was copied or survived a reboot may name us. A child of ours is a program that we run.
         let me = Pid::this().as_raw();

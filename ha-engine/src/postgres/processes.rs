@@ -60,10 +60,14 @@ impl Stat {
     }
 }
 
+/// The pids of all processes.
+pub(super) fn pids() -> impl Iterator<Item = i32> {
+    fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+}
+
 /// All processes, by pid.
 pub(super) fn all() -> BTreeMap<i32, Stat> {
-    let Ok(entries) = fs::read_dir("/proc") else { return BTreeMap::new() };
-    entries.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok()).filter_map(|pid| Some((pid, Stat::of(pid)?))).collect()
+    pids().filter_map(|pid| Some((pid, Stat::of(pid)?))).collect()
 }
 
 /// The children of `pid` that have not ended.
@@ -80,10 +84,7 @@ pub(super) fn children(pid: i32) -> Vec<Stat> {
 
 /// Those that were called as one of `programs`, for `directory`.
 pub(super) fn working_on(directory: &Path, programs: &[PathBuf]) -> Vec<Stat> {
-    let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
-    entries
-        .flatten()
-        .filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok())
+    pids()
         .filter(|pid| fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| is_call_for(&line, directory, programs)))
         .filter_map(Stat::of)
         .collect()

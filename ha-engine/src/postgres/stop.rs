@@ -60,6 +60,10 @@ impl LocalPostgres {
         self.book().stops += 1;
         let mut progress = Progress { events: events.as_ref(), backends_gone: false, judged: false, position: None };
         let Some(process) = self.postmaster().await else {
+            if !self.no_backend_survives().await {
+                self.enter(ServerState::StopFailed);
+                return StopOutcome::Failed;
+            }
             progress.tell_backends_gone().await;
             if !request.part_of_restart {
                 self.enter(ServerState::Stopped);
@@ -95,6 +99,11 @@ impl LocalPostgres {
         }
     }
 
+    /// Kills backends that a dead postmaster has left. A new postmaster proves that there are none: it would not have started.
+    async fn no_backend_survives(&self) -> bool {
+        self.kill_orphaned_backends(Deadline::after(PROGRAM)).await || self.postmaster().await.is_some()
+    }
+
     /// False if another stop has done so before.
     fn forget_ended_postmaster(&self, process: &Process) -> bool {
         let mut book = self.book();
@@ -106,15 +115,11 @@ impl LocalPostgres {
         first
     }
 
-    /// Signals and waits; false if the postmaster could not be signalled.
+    /// Signals and waits; false if the postmaster could not be signalled or a backend survives.
     async fn end_postmaster(&self, process: &Process, request: &StopRequest, progress: &mut Progress<'_>) -> bool {
         match process.signal_stop(request.mode) {
-            Signalled::Yes => {}
+            Signalled::Yes | Signalled::Gone => {}
             Signalled::No => return false,
-            Signalled::Gone => {
-                progress.tell_backends_gone().await;
-                return true;
-            }
         }
         let limit = request.timeout.filter(|timeout| !timeout.is_zero());
         if let Waited::Late = self.wait_for_end(process, request.mode, limit, progress).await {
@@ -127,6 +132,9 @@ impl LocalPostgres {
             if !aborted {
                 process.kill().await;
             }
+        }
+        if !self.no_backend_survives().await {
+            return false;
         }
         if request.mode == StopMode::Fast && !progress.judged {
             progress.position = self.shutdown_position_if_clean().await;
@@ -154,7 +162,8 @@ impl LocalPostgres {
                 let seen = blocking(move || {
                     // Until the postmaster has taken notice of the signal it may still fork new backends.
                     let noticed = PidFile::read(&data_dir).and_then(|file| file.status).is_some_and(|status| status == "stopping");
-                    noticed.then(|| process.client_backends())
+                    // The backends of a dead postmaster are no longer its children.
+                    noticed.then(|| process.client_backends()).filter(|_| process.is_alive())
                 });
                 match seen.await {
                     Some(backends) if backends.is_empty() => progress.tell_backends_gone().await,

@@ -12,7 +12,7 @@ use super::connection::{Connection, PATIENT_OPTIONS, Row};
 use super::parameters::SyncNames;
 use crate::decide::sync::names::StandbyNames;
 use crate::decide::sync::sample::{CommitLevel, SyncSample, SyncWord, Walsender};
-use crate::ports::OperationFailed;
+use crate::ports::{OperationFailed, ReplicationConnection};
 
 /// How often the server is asked whether it has read what was written.
 const POLL: Duration = Duration::from_millis(10);
@@ -45,6 +45,10 @@ const SAMPLE: &str = "SELECT pg_catalog.current_setting('synchronous_commit'), \
     (SELECT pg_catalog.json_agg(s) FROM (SELECT a.application_name, w.sync_state, w.write_lsn, w.flush_lsn, w.replay_lsn \
     FROM pg_catalog.pg_stat_get_wal_senders() AS w, pg_catalog.pg_stat_get_activity(w.pid) AS a \
     WHERE w.state = 'streaming') AS s)";
+
+const CONNECTIONS: &str = "SELECT w.pid, a.application_name, pg_catalog.host(a.client_addr), s.slot_name, w.flush_lsn \
+    FROM pg_catalog.pg_stat_get_wal_senders() AS w JOIN pg_catalog.pg_stat_get_activity(NULL) AS a ON a.pid = w.pid \
+    LEFT JOIN pg_catalog.pg_replication_slots AS s ON s.active_pid = w.pid WHERE w.state = 'streaming'";
 
 /// The answer to [`SAMPLE`].
 struct Shown {
@@ -97,6 +101,20 @@ fn read_walsenders(json: &str) -> Vec<Walsender> {
 impl LocalPostgres {
     pub(super) async fn sample_synchronous_replication(&self, deadline: Deadline) -> Option<SyncSample> {
         self.show_synchronous_replication(deadline).await?.sample
+    }
+
+    pub(super) async fn list_replication_connections(&self, deadline: Deadline) -> Option<Vec<ReplicationConnection>> {
+        let (rows, _) = self.heartbeat.query(&self.target(), CONNECTIONS, deadline).await.ok()?;
+        let read = |row: &Row| {
+            Some(ReplicationConnection {
+                pid: row.value(0)?,
+                application_name: row.text(1)?.to_owned(),
+                address: row.value(2),
+                slot: row.value(3),
+                flushed: row.value(4),
+            })
+        };
+        Some(rows.iter().filter_map(read).collect())
     }
 
     async fn show_synchronous_replication(&self, deadline: Deadline) -> Option<Shown> {

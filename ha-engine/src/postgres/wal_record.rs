@@ -1,9 +1,10 @@
 //! A small WAL record, for standbys that wait for the next one.
 
 use dcs_core::Deadline;
+use dcs_core::model::Lsn;
 
 use super::LocalPostgres;
-use super::connection::{Connection, SHORT_OPTIONS, SqlError};
+use super::connection::{Connection, PATIENT_OPTIONS, SHORT_OPTIONS, SqlError};
 
 /// The statement that writes the record.
 ///
@@ -21,6 +22,23 @@ impl LocalPostgres {
         if let Err(error) = self.try_write_record(deadline).await {
             tracing::warn!("no WAL record could be written for waiting standbys: {error}");
         }
+    }
+
+    /// Returns the first position after what was flushed before. The WAL writer flushes the record within `wal_writer_delay`.
+    pub(super) async fn write_marker_record(&self, switch_segment: bool, deadline: Deadline) -> Option<Lsn> {
+        let write = async {
+            let mut connection = Connection::open(&self.target(), "Patroni", PATIENT_OPTIONS, deadline).await?;
+            let rows = connection.query("SELECT pg_catalog.pg_current_wal_flush_lsn()", deadline).await?;
+            connection.query(statement(connection.server_version), deadline).await?;
+            if switch_segment {
+                connection.query("SELECT pg_catalog.pg_switch_wal()", deadline).await?;
+            }
+            Ok::<_, SqlError>(rows.first().and_then(|row| row.value(0)).map(|Lsn(flushed)| Lsn(flushed.saturating_add(1))))
+        };
+        write.await.unwrap_or_else(|error| {
+            tracing::warn!("could not write a WAL record: {error}");
+            None
+        })
     }
 
     async fn try_write_record(&self, deadline: Deadline) -> Result<(), SqlError> {

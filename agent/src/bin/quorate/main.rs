@@ -88,6 +88,8 @@ enum Command {
         /// The data directory of its server.
         data_dir: PathBuf,
     },
+    /// Restart the lease guard of a primary whose agent and guard have both died. The systemd unit runs this when the agent exits.
+    ResumeGuard,
     /// Run a node of the embedded store (`raft`) that votes and stores, without a PostgreSQL and a REST API.
     #[cfg(feature = "raft")]
     RaftController {
@@ -206,6 +208,16 @@ fn main() -> ExitCode {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => {
                 eprintln!("the lease guard is started by the agent: {error}");
+                ExitCode::FAILURE
+            }
+        },
+        Some(Command::ResumeGuard) => match lease_guard::resume() {
+            Ok(resumed) => {
+                resumed.iter().for_each(|data_dir| eprintln!("started a new lease guard for {}", data_dir.display()));
+                ExitCode::SUCCESS
+            }
+            Err(error) => {
+                eprintln!("cannot start a lease guard: {error}");
                 ExitCode::FAILURE
             }
         },

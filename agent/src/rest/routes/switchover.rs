@@ -20,6 +20,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use ha_engine::decide::journal::{Record, Rule};
 use ha_engine::decide::observation::{PeerAnswer, PeerTarget};
+use ha_engine::journal::Entry;
 use ha_engine::settings::SyncMode;
 use ha_engine::settings::values::{is_set, text};
 use http::{HeaderMap, StatusCode};
@@ -110,6 +111,7 @@ pub(super) async fn post(app: &App, headers: &HeaderMap, body: Body, kind: Kind)
         note_refusal(app, kind, &names, &problem);
         return Reply::text(StatusCode::PRECONDITION_FAILED, problem);
     }
+    let refused_before = last_refusal(app);
     match app.handle.dcs().set_failover(&request, None, app.store_deadline()).await {
         Ok(Write::Applied(_)) => {}
         failed => {
@@ -123,9 +125,20 @@ pub(super) async fn post(app: &App, headers: &HeaderMap, body: Body, kind: Kind)
     if request.scheduled_at.is_some() {
         return Reply::text(StatusCode::ACCEPTED, format!("{} scheduled", kind.title()));
     }
-    let (status, sentence) =
-        watch::until_done(app, view.leader_name().cloned(), request.candidate.as_ref()).await.sentence(kind, request.candidate.as_ref());
+    let outcome = watch::until_done(app, view.leader_name().cloned(), request.candidate.as_ref()).await;
+    if outcome == Outcome::Failed
+        && let Some(refusal) = last_refusal(app).filter(|refusal| Some(refusal) != refused_before.as_ref())
+    {
+        return Reply::text(StatusCode::PRECONDITION_FAILED, refusal.record.what);
+    }
+    let (status, sentence) = outcome.sentence(kind, request.candidate.as_ref());
     Reply::text(status, sentence)
+}
+
+/// The journal entry of the last switchover that this node, as the leader, called off to avoid losing commits.
+fn last_refusal(app: &App) -> Option<Entry> {
+    let has_reason = |record: &Record| record.rule == Rule::RequestImpossible && record.facts.iter().any(|fact| fact.name == "reason");
+    app.handle.snapshot().journal.entries().filter(|entry| has_reason(&entry.record)).max_by_key(|entry| entry.last).cloned()
 }
 
 /// A request that never reaches the leader leaves a trace all the same.

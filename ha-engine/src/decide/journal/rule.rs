@@ -109,11 +109,11 @@ rules! {
     RaceBehind = "race.behind", "G5", Refused;
     /// Another node has as much WAL and a higher failover_priority.
     RacePriority = "race.priority", "G8", Refused;
-    /// In quorum mode too few voters were seen to have no more WAL than this node.
+    /// In quorum mode too few voters were seen to have no more WAL than this node; after a store rollback, a member did not answer.
     RaceNoQuorum = "race.no_quorum", "G9", Refused;
     /// Failsafe mode: the node is not in the map of those who may take over without the store.
     RaceNotInFailsafe = "race.not_in_failsafe", "Q12", Refused;
-    /// Failsafe mode: the node has promised a leader without the store not to take over, or may have.
+    /// A leader without a lock may still be running: by a promise in failsafe mode, or by a lease that a store rollback has erased.
     RacePromised = "race.promised", "X20", Refused;
     /// A request names another candidate, and that one is able to take over.
     RaceForCandidate = "race.for_candidate", "K3 K5", Refused;
@@ -124,7 +124,7 @@ rules! {
 
     /// The leader is promoted to primary.
     Promote = "promote", "E7", Changed;
-    /// The promotion waits because the synchronous state could not be taken over.
+    /// The promotion waits because the synchronous state could not be taken over, or because this agent did not win the lock.
     PromotePostponed = "promote.postponed", "E6", Refused;
     /// The pre_promote script failed, and the lock is given back.
     PrePromoteFailed = "promote.script_failed", "E3", Changed;
@@ -165,7 +165,7 @@ rules! {
 
     /// A switchover or failover that was asked for begins: the leader steps down.
     RequestAccepted = "request.accepted", "M6", Changed;
-    /// A scheduled switchover was missed for too long to be meant any more.
+    /// A scheduled switchover is long overdue, or a request may predate a store rollback.
     RequestStale = "request.stale", "M2", Refused;
     /// A request names another leader than the one there is.
     RequestWrongLeader = "request.wrong_leader", "M3", Refused;
@@ -173,7 +173,7 @@ rules! {
     RequestAlreadyLeader = "request.already_leader", "M4", Refused;
     /// In maintenance mode a request needs a candidate.
     RequestPaused = "request.paused", "M5", Refused;
-    /// Nobody is able to take over.
+    /// No candidate can take over, or a switchover would lose commits.
     RequestImpossible = "request.impossible", "M7", Refused;
     /// A request is dropped because its candidate is not there.
     RequestDropped = "request.dropped", "K2", Refused;
@@ -205,7 +205,7 @@ rules! {
     RewindWaits = "rewind.waits", "W2", Refused;
     /// The node is built anew because its history has diverged and it cannot be rewound.
     Rebuild = "rewind.rebuild", "W3", Changed;
-    /// The node has diverged, and neither a rewind nor building it anew is possible or allowed.
+    /// The node has diverged and keeps its data: no setting allows discarding them, or the leader may stem from a store rollback.
     RewindForbidden = "rewind.forbidden", "W4", Refused;
     /// A rewind or a new copy throws WAL away that the leader does not have.
     WalGivenUp = "rewind.wal_given_up", "", Changed;
@@ -242,14 +242,14 @@ rules! {
     SyncKey = "sync.key", "5.5 5.7", Changed;
     /// synchronous_standby_names, which says whom commits wait for, is changed.
     SyncNames = "sync.names", "5.5 5.7", Changed;
-    /// The /sync key was not changed because somebody else had changed it.
+    /// Another writer changed the /sync key first, or an outside WAL receiver uses the name of a member.
     SyncRefused = "sync.refused", "5.5", Refused;
     /// The timeline history in the store is brought up to date.
     HistoryKey = "history.key", "E4", Changed;
 
-    /// The store cannot be reached, and there is nothing here that must stop because of it.
+    /// The store cannot be reached and nothing here must stop because of it, or the store was rolled back.
     StoreLost = "store.lost", "D1 D2", Noticed;
-    /// What the store has lost of the cluster is written again: its identity, or its configuration.
+    /// What the store has lost of the cluster is written again: its identity, its configuration, or the leader lock.
     StoreRepaired = "store.repaired", "C8 C9 C19", Changed;
     /// WAL replay had paused itself and is resumed.
     ReplayResumed = "follow.replay_resumed", "F7", Changed;

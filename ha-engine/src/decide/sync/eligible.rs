@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use dcs_core::model::{Lsn, Member, MemberName};
 
-use super::names::Names;
+use super::names::{EVERYBODY, Names};
 use super::sample::{SyncSample, SyncWord};
 use crate::settings::SyncMode;
 
@@ -36,8 +36,10 @@ struct Candidate<'a> {
 /// Members that may have sync duty: running, not `nosync`, not me.
 pub(crate) fn may_have_duty<'a>(members: &'a [Member], me: &MemberName) -> impl Iterator<Item = &'a Member> {
     let me = me.clone();
+    // PostgreSQL reads the name `*` as any standby, quoted or not.
     members
         .iter()
+        .filter(|member| member.name != EVERYBODY)
         .filter(move |member| member.record.is_running() && !member.record.tags.nosync() && !me.same_as_standby(member.name.as_str()))
 }
 

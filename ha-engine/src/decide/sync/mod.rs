@@ -22,7 +22,9 @@ mod on_mode;
 pub(crate) mod promotion;
 pub mod proven;
 mod quorum;
+pub(crate) mod receivers;
 pub mod sample;
+mod strict;
 #[cfg(test)]
 mod testing;
 pub mod watch;
@@ -122,6 +124,8 @@ pub(crate) struct Move {
     pub(crate) record_needed: bool,
     /// What comes next.
     pub(crate) next: Next,
+    /// Strict mode has no eligible standby, so commits wait.
+    pub(crate) none_eligible: bool,
 }
 
 /// The next move. `retention` is [`Retention::of`] the mode.
@@ -132,11 +136,11 @@ pub(crate) fn next_move(scene: &Scene<'_>, names: &StandbyNames, retention: Rete
     let (proof, record_needed) = scene.proof.after(&evidence, retention);
     let choice = eligible::Choice { members, me, mode: wanted.mode, count: wanted.count, maximum_lag: wanted.maximum_lag };
     let active = eligible::active(sample, &choice);
-    let next = match wanted.mode {
+    let next = strict::keep_listed(scene, names, &active).unwrap_or_else(|| match wanted.mode {
         SyncMode::Quorum => quorum_step(scene, names, &active, &proof),
         SyncMode::On | SyncMode::Off => named_step(scene, names, &active, &proof),
-    };
-    Move { proof, record_needed, next }
+    });
+    Move { proof, record_needed, next, none_eligible: wanted.strict && active.is_empty() }
 }
 
 fn named_step(scene: &Scene<'_>, names: &StandbyNames, active: &Names, proof: &Proof) -> Next {
@@ -228,6 +232,7 @@ pub(super) fn maintain(c: &mut Cycle<'_>) -> Outcome<()> {
         // A server that does not answer changes nothing, and nothing is known about it.
         return Ok(());
     };
+    receivers::check(c, &sample)?;
     let since = *c.memory.sync.primary_since.get_or_insert(c.now.moment);
     let mut pass = Pass { record: c.view.sync.record.clone(), revision: c.view.sync.revision.clone(), sample };
     if !c.memory.sync.decides_names {
@@ -243,7 +248,12 @@ pub(super) fn maintain(c: &mut Cycle<'_>) -> Outcome<()> {
 
 /// Hardening rule X22: the same is written again, so that a write that is still under way, made for the revision before this
 /// one, is refused. False if that did not work.
+///
+/// After a store rollback the listed standbys may lack commits, so the key is written without them.
 fn confirm_key(c: &mut Cycle<'_>, pass: &mut Pass) -> Outcome<bool> {
+    if c.context.rollback.sync_is_stale {
+        (pass.record, c.memory.sync.confirmed) = (record_of(c.me(), 0, &Names::default()), false);
+    }
     if c.memory.sync.confirmed || pass.record.leader.is_none() {
         return Ok(true);
     }
@@ -252,6 +262,7 @@ fn confirm_key(c: &mut Cycle<'_>, pass: &mut Pass) -> Outcome<bool> {
         return Ok(false);
     };
     pass.revision = Some(revision);
+    c.context.rollback.sync_is_stale = false;
     Ok(true)
 }
 
@@ -375,15 +386,20 @@ fn waits_for_reconnection(c: &mut Cycle<'_>, pass: &Pass, since: Moment) -> bool
 fn run(c: &mut Cycle<'_>, pass: &mut Pass) -> Outcome<Names> {
     let wanted = Wanted::of(c.cfg);
     let until = c.obs.cycle_started + c.cfg.loop_wait;
+    let members = receivers::members(c);
     for step in 1..=MOST_CHANGES {
+        pass.sample.walsenders.retain(|sender| !c.context.receivers.distrusted.contains(&sender.application_name));
         let names = StandbyNames::parse(&pass.sample.names).unwrap_or_else(|unparsable| {
             c.warn(unparsable.to_string());
             StandbyNames::default()
         });
         let scene =
-            Scene { me: c.me(), members: &c.view.members, wanted, record: &pass.record, sample: &pass.sample, proof: &c.memory.sync.proof };
-        let Move { proof, record_needed, next } = next_move(&scene, &names, Retention::of(wanted.mode));
+            Scene { me: c.me(), members: &members, wanted, record: &pass.record, sample: &pass.sample, proof: &c.memory.sync.proof };
+        let Move { proof, record_needed, next, none_eligible } = next_move(&scene, &names, Retention::of(wanted.mode));
         c.memory.sync.proof = proof;
+        if !std::mem::replace(&mut c.context.receivers.none_eligible, none_eligible) && none_eligible && !pass.record.standbys.is_empty() {
+            c.warn("no synchronous standby is available: commits wait, because synchronous_mode_strict is on");
+        }
         if record_needed && !c.effects.contains(&Effect::WriteWalRecord) {
             c.push(Effect::WriteWalRecord);
         }
@@ -428,7 +444,7 @@ fn run(c: &mut Cycle<'_>, pass: &mut Pass) -> Outcome<Names> {
 
 /// Says what would make another pass worth while before the period is over.
 fn look_out(c: &mut Cycle<'_>, pass: Pass, awaited: Names) {
-    let able: Names = eligible::may_have_duty(&c.view.members, c.me()).map(|member| member.name.clone()).collect();
+    let able: Names = eligible::may_have_duty(&receivers::members(c), c.me()).map(|member| member.name.clone()).collect();
     let streaming = able.iter().filter(|name| pass.sample.walsender(name.as_str()).is_some()).cloned().collect();
     c.sync_watch = Some(SyncWatch {
         since: c.now.moment,
@@ -440,5 +456,7 @@ fn look_out(c: &mut Cycle<'_>, pass: Pass, awaited: Names) {
         able,
         streaming,
         gone: BTreeMap::new(),
+        distrusted: c.context.receivers.distrusted.clone(),
+        blocked: c.context.receivers.none_eligible,
     });
 }

@@ -250,7 +250,7 @@ impl StandbyNames {
 
     /// The names that can be counted on: none if everybody counts, because then nobody does in particular.
     pub fn named(&self) -> Names {
-        if self.everybody { Names::default() } else { self.names.clone() }
+        if self.everybody { Names::default() } else { self.names.without(PLACEHOLDER) }
     }
 
     /// How many of [`Self::named`] a commit waits for.
@@ -261,6 +261,9 @@ impl StandbyNames {
 
 /// `*`: whoever connects first.
 pub const EVERYBODY: &str = "*";
+
+/// What strict mode waits for while there is no standby. Unlike `*`, no WAL receiver has this name by accident.
+pub(crate) const PLACEHOLDER: &str = "__patroni_strict_sync_replica_placeholder__";
 
 /// A name as it is written: quoted if it would be read as something else.
 fn written(name: &str) -> String {
@@ -284,11 +287,11 @@ pub fn all_of(names: &Names) -> String {
     }
 }
 
-/// The text that makes commits wait for any `number` of `names`; of anybody, if nobody is named.
+/// The text that makes commits wait for any `number` of `names`; of a placeholder, if nobody is named.
 pub fn any_of(number: usize, names: &Names) -> String {
     match (number, names.is_empty()) {
         (0, _) => String::new(),
-        (_, true) => format!("ANY {number} (*)"),
+        (_, true) => format!("ANY {number} ({PLACEHOLDER})"),
         (_, false) => format!("ANY {number} ({})", list(names)),
     }
 }
@@ -360,7 +363,7 @@ mod tests {
             (any_of(0, &names("a")), ""),
             (any_of(1, &names("a b")), "ANY 1 (a,b)"),
             (any_of(2, &names("first x\"y")), "ANY 2 (\"first\",\"x\"\"y\")"),
-            (any_of(1, &names("")), "ANY 1 (*)"),
+            (any_of(1, &names("")), "ANY 1 (__patroni_strict_sync_replica_placeholder__)"),
         ];
         for (text, expected) in cases {
             assert_eq!(text, expected);
@@ -387,7 +390,7 @@ mod tests {
             proptest::prop_assert_eq!(all.number, set.len());
             let any = StandbyNames::parse(&any_of(number, &set)).expect("ours");
             if number > 0 {
-                proptest::prop_assert_eq!((any.kind, any.number, &any.names), (Kind::Quorum, number, &set));
+                proptest::prop_assert_eq!((any.kind, any.number, &any.named(), any.everybody), (Kind::Quorum, number, &set, false));
             } else {
                 proptest::prop_assert_eq!(any, StandbyNames::default());
             }

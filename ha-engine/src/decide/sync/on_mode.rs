@@ -9,7 +9,7 @@
 
 use dcs_core::model::{MemberName, SyncRecord};
 
-use super::names::{self, EVERYBODY, Kind, Names, StandbyNames};
+use super::names::{self, Kind, Names, PLACEHOLDER, StandbyNames};
 use crate::decide::action::Severity;
 
 /// Where things are.
@@ -86,8 +86,9 @@ pub(crate) fn next(state: &State<'_>) -> Step {
         return Step::Write { standbys, before: Some((Severity::Info, said)), after: None };
     }
     // 6, 7
-    let (wanted, text) = if active.is_empty() && strict {
-        (StandbyNames { kind: Kind::Priority, number: 1, names: none, everybody: true }, EVERYBODY.to_owned())
+    let waits_for_nobody = active.is_empty() && strict;
+    let (wanted, text) = if waits_for_nobody {
+        (StandbyNames { kind: Kind::Priority, number: 1, names: none.with(&PLACEHOLDER.into()), everybody: false }, PLACEHOLDER.to_owned())
     } else if active.is_empty() {
         (StandbyNames::default(), String::new())
     } else {
@@ -96,10 +97,10 @@ pub(crate) fn next(state: &State<'_>) -> Step {
     };
     if *names != wanted {
         let mut before = Vec::new();
-        if wanted.everybody {
+        if waits_for_nobody {
             before.push((Severity::Warning, "No standbys available!".to_owned()));
         }
-        let shown = if wanted.everybody { format!("['{EVERYBODY}']") } else { active.as_list() };
+        let shown = wanted.names.as_list();
         before.push((Severity::Info, format!("Assigning synchronous standby status to {shown}")));
         return Step::SetNames { text, before };
     }
@@ -175,10 +176,11 @@ mod tests {
     }
 
     #[test]
-    fn strict_waits_for_anybody_rather_than_for_nobody() {
+    fn strict_mode_without_a_standby_waits_for_the_placeholder() {
         assert_eq!(step("a/b", "b", "-", "-", true), "write ", "/sync first");
-        assert_eq!(step("a/-", "b", "-", "-", true), "set *");
-        assert_eq!(step("a/-", "*", "-", "-", true), "done");
+        assert_eq!(step("a/-", "b", "-", "-", true), format!("set {PLACEHOLDER}"));
+        assert_eq!(step("a/-", PLACEHOLDER, "-", "-", true), "done");
+        assert_eq!(step("a/-", "*", "-", "-", true), format!("set {PLACEHOLDER}"));
         assert_eq!(step("a/-", "*", "b", "-", true), "set b");
     }
 

@@ -2,7 +2,7 @@
 
 use dcs_core::model::{MemberName, SyncRecord};
 
-use super::names::{self, EVERYBODY, Names};
+use super::names::{self, Names, PLACEHOLDER};
 use super::quorum::{quorum_of, voters_with};
 use crate::settings::SyncMode;
 
@@ -19,7 +19,7 @@ pub(crate) struct Preparation {
 /// The text while nobody is synchronous yet.
 pub(crate) fn names_of_nobody(mode: SyncMode, strict: bool) -> String {
     match mode {
-        SyncMode::On if strict => EVERYBODY.to_owned(),
+        SyncMode::On if strict => PLACEHOLDER.to_owned(),
         SyncMode::Quorum if strict => names::any_of(1, &Names::default()),
         _ => String::new(),
     }
@@ -28,6 +28,13 @@ pub(crate) fn names_of_nobody(mode: SyncMode, strict: bool) -> String {
 /// What `me` prepares in a synchronous mode. `stored` is what `/sync` says.
 pub(crate) fn prepare(me: &MemberName, stored: &SyncRecord, mode: SyncMode, strict: bool) -> Preparation {
     let nobody = names_of_nobody(mode, strict);
+    // Strict mode keeps waiting for the former members of the key, which have every acknowledged commit.
+    let former = stored.standbys.iter().chain(&stored.leader).cloned().collect::<Names>().without(me.as_str());
+    let was_listed = former.len() <= stored.standbys.len() && stored.quorum == 0;
+    if mode == SyncMode::On && strict && was_listed && !former.is_empty() {
+        let record = SyncRecord { leader: Some(me.clone()), standbys: former.sorted(), quorum: 0 };
+        return Preparation { record: Some(record), names: names::all_of(&former) };
+    }
     let (SyncMode::Quorum, Some(leader)) = (mode, &stored.leader) else {
         // Standbys become synchronous as they connect. In quorum mode the first pass after the promotion makes the key.
         let record = (mode == SyncMode::On).then(|| SyncRecord { leader: Some(me.clone()), ..SyncRecord::default() });
@@ -76,9 +83,18 @@ mod tests {
         let cases = [
             ("on", "b", stored("a", 0, "bc"), On, false, "b/0/", ""),
             ("on, for the first time", "b", stored("-", 0, ""), On, false, "b/0/", ""),
-            ("on, strict", "b", stored("a", 0, "b"), On, true, "b/0/", "*"),
+            ("on, strict", "b", stored("a", 0, "b"), On, true, "b/0/a", "a"),
+            ("on, strict, not listed", "c", stored("a", 0, "b"), On, true, "c/0/", PLACEHOLDER),
             ("quorum, for the first time", "b", stored("-", 0, ""), Quorum, false, "-", ""),
-            ("quorum, for the first time, strict", "b", stored("-", 0, ""), Quorum, true, "-", "ANY 1 (*)"),
+            (
+                "quorum, for the first time, strict",
+                "b",
+                stored("-", 0, ""),
+                Quorum,
+                true,
+                "-",
+                "ANY 1 (__patroni_strict_sync_replica_placeholder__)",
+            ),
             ("a voter", "b", stored("a", 1, "bc"), Quorum, false, "b/1/ac", "ANY 1 (a,c)"),
             ("everybody was needed to win", "b", stored("a", 2, "bc"), Quorum, false, "b/2/ac", ""),
             ("everybody was needed to win, strict", "b", stored("a", 2, "bc"), Quorum, true, "b/2/ac", "ANY 1 (a,c)"),

@@ -60,7 +60,7 @@ pub(crate) struct Evidence<'a> {
 }
 
 /// Whether commits wait for every single one of the names. The text may be somebody else's work.
-fn waits_for_each(names: &StandbyNames) -> bool {
+pub(super) fn waits_for_each(names: &StandbyNames) -> bool {
     names.kind == Kind::Priority && !names.everybody && names.number >= names.names.len()
 }
 

@@ -9,6 +9,7 @@ use dcs_core::model::SyncRecord;
 
 use super::names::{Names, StandbyNames};
 use super::proven::{Evidence, Proof};
+use super::receivers;
 use super::sample::SyncSample;
 use crate::settings::SyncMode;
 
@@ -42,6 +43,10 @@ pub struct SyncWatch {
     pub(super) streaming: Names,
     /// Since when standbys that commits wait for have been away.
     pub(super) gone: BTreeMap<String, Moment>,
+    /// The names that an outside receiver is known to use.
+    pub(super) distrusted: Names,
+    /// Strict mode has no eligible standby, so waiting commits are no news.
+    pub(super) blocked: bool,
 }
 
 impl SyncWatch {
@@ -63,6 +68,10 @@ impl SyncWatch {
             return true;
         }
         let Ok(names) = StandbyNames::parse(&sample.names) else { return false };
+        let is_in_doubt = |name: &str| !self.distrusted.contains(name) && receivers::doubt(sample, name).is_some();
+        if self.record.standbys.iter().any(|name| is_in_doubt(name.as_str())) {
+            return true;
+        }
         let listed: Names = self.record.standbys.iter().cloned().collect();
         let evidence = Evidence { sample, names: &names, mode: self.mode, listed: &listed, quorum: self.record.quorum };
         if !self.awaited.is_empty() && self.proof.would_grow(&evidence, &self.awaited) {
@@ -72,7 +81,7 @@ impl SyncWatch {
         for name in names.named().iter().filter(|name| !streams(name.as_str())) {
             self.gone.entry(name.as_str().to_lowercase()).or_insert(now);
         }
-        sample.commits_wait && self.gone.values().any(|since| now.saturating_since(*since) >= GONE)
+        sample.commits_wait && !self.blocked && self.gone.values().any(|since| now.saturating_since(*since) >= GONE)
     }
 }
 
@@ -104,6 +113,8 @@ mod tests {
             able: names("b c"),
             streaming: sample.walsenders.iter().map(|sender| MemberName::from(sender.application_name.as_str())).collect(),
             gone: BTreeMap::new(),
+            distrusted: Names::default(),
+            blocked: false,
         }
     }
 

@@ -368,8 +368,12 @@ fn k9_it_takes_the_lock_back_if_nobody_else_is_able() {
 #[test]
 fn k10_the_old_leader_does_not_count_in_a_switchover_race() {
     let mut situation = Situation::replica().requested(Some("b"), None).peer("b", standby_answer(9999)).peer("c", standby_answer(900));
+    situation.view.status.last_lsn = Lsn(1000);
+    assert_eq!(situation.line(), PROMOTED);
     situation.view.status.last_lsn = Lsn(10_000_000);
-    assert_eq!(situation.line(), PROMOTED, "nor does the lag");
+    assert_eq!(situation.line(), NOT_HEALTHIEST, "the old leader can still serve what this node lacks");
+    situation.view.members.retain(|member| member.name != "b");
+    assert_eq!(situation.line(), PROMOTED, "without the old leader this is a failover");
 }
 
 /// Must hold: case 11

@@ -203,17 +203,22 @@ fn after_a_promotion_voters_have_a_moment_to_connect() {
 
 /// Must hold: case 62, SAF11
 #[test]
-fn strict_mode_waits_for_anybody_when_there_is_nobody() {
-    let mut on = key(leader(json!(true), "b", &[]), "a", 0, &["b"]);
+fn strict_mode_waits_for_the_listed_standby_or_else_for_the_placeholder() {
+    let mut listed = key(leader(json!(true), "b", &[]), "a", 0, &["b"]);
+    listed.cfg.synchronous_mode_strict = true;
+    decided(&mut listed);
+    assert!(changes(&listed).is_empty());
+
+    let mut on = key(leader(json!(true), "*", &[]), "a", 0, &["b"]);
     on.cfg.synchronous_mode_strict = true;
     let decision = decided(&mut on);
-    assert_eq!(changes(&on), ["a/0/", "'*'"]);
+    assert_eq!(changes(&on), ["a/0/", "'__patroni_strict_sync_replica_placeholder__'"]);
     assert!(says(&decision, Severity::Warning, "No standbys available!"));
 
     let mut quorum = key(leader(json!("quorum"), "", &[]), "a", 0, &[]);
     quorum.cfg.synchronous_mode_strict = true;
     let decision = decided(&mut quorum);
-    assert_eq!(changes(&quorum), ["'ANY 1 (*)'"]);
+    assert_eq!(changes(&quorum), ["'ANY 1 (__patroni_strict_sync_replica_placeholder__)'"]);
     let line = "Replication factor 2 requested, but 0 synchronous standbys available. Commits will be delayed.";
     assert!(says(&decision, Severity::Warning, line));
 

@@ -14,17 +14,17 @@ fn plan(ttl: u64, loop_wait: u64, safety_margin: i64, mode: WatchdogMode) -> Wat
 #[test]
 fn hard_case_15_the_timeout_follows_the_life_of_the_lock() {
     for (ttl, loop_wait, margin, timeout, slack, patience) in [
-        (30, 10, 5, 25, 15, 5),
-        (30, 10, -1, 15, 5, 15),
-        (60, 10, 5, 55, 45, 5),
-        (20, 10, 5, 15, 5, 5),
-        (31, 10, -1, 15, 5, 16),
+        (30, 10, 5, 25, 15, 4700),
+        (30, 10, -1, 15, 5, 14_700),
+        (60, 10, 5, 55, 45, 4400),
+        (20, 10, 5, 15, 5, 4800),
+        (31, 10, -1, 15, 5, 15_690),
         // Nothing proven is ever as fresh as a margin of 0 demands.
-        (30, 10, 0, 30, 20, 1),
-        (20, 10, 15, 5, -5, 15),
+        (30, 10, 0, 30, 20, 1000),
+        (20, 10, 15, 5, -5, 14_800),
     ] {
         let plan = plan(ttl, loop_wait, margin, WatchdogMode::Automatic);
-        assert_eq!((plan.timeout(), plan.slack(), plan.patience().as_secs()), (timeout, slack, patience), "{ttl}/{loop_wait}/{margin}");
+        assert_eq!((plan.timeout(), plan.slack(), plan.patience().as_millis()), (timeout, slack, patience), "{ttl}/{loop_wait}/{margin}");
     }
 }
 

@@ -1,4 +1,4 @@
-//! Stepping down on request: nothing acknowledged may be lost, and the gap should be short.
+//! Stepping down for a manual failover or in a standby cluster. A primary's switchover is in [`switchover`](super::switchover).
 
 use std::time::Duration;
 
@@ -8,12 +8,13 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::{TaskEvent, Tools};
 use crate::decide::{Bar, Follower, Successors, Verdict, disqualification, plan_nobody, verdict};
+use crate::driver::fenced::Fenced;
 use crate::ports::{FollowPlan, Peers, ShutdownPosition, StopEvent, StopHook, StopMode, StopOutcome, StopRequest};
 
 /// How often candidates are asked whether they have everything.
-const ASK_CANDIDATES: Duration = Duration::from_millis(50);
+pub(super) const ASK_CANDIDATES: Duration = Duration::from_millis(50);
 /// How long one candidate may take to answer.
-const PEER: Duration = Duration::from_secs(2);
+pub(super) const PEER: Duration = Duration::from_secs(2);
 /// How long the old primary waits for the new one before it starts as a standby of nobody.
 const WAIT_FOR_LEADER: Duration = Duration::from_secs(5);
 
@@ -43,15 +44,15 @@ impl Tools {
         let view = self.dcs.load(self.budget()).await.ok();
         let whom = Heirs { view: view.as_ref(), request: Some(request), told: |position| position.final_lsn };
         let (outcome, released) = tokio::join!(self.postgres.stop(stop, Some(events)), self.release_when_caught_up(heard, whom));
-        let StopOutcome::Stopped(position) = outcome else {
+        let (StopOutcome::Stopped(position), Some(fenced)) = (outcome, Fenced::by_stop(outcome)) else {
             tracing::error!("PostgreSQL could not be stopped; keeping the leader key");
             return false;
         };
-        self.watchdog.disable().await;
+        self.watchdog.disable(fenced).await;
         self.postgres.set_role(Role::Demoted);
         if !released {
             // Nobody was seen to have everything while the server stopped: what is left to give is on disk now.
-            self.release(position.map(|position| position.final_lsn)).await;
+            self.release(position.map(|position| position.final_lsn), fenced).await;
         }
         self.follow_next_leader().await;
         true
@@ -116,26 +117,20 @@ impl Tools {
         }
     }
 
-    fn budget(&self) -> Deadline {
+    pub(super) fn budget(&self) -> Deadline {
         Deadline::after(self.settings.global.retry_timeout)
     }
 
     /// Follows the events of a stop; once the server has written its shutdown checkpoint, asks the candidates until one of
     /// them has it. Whether the lock was released.
     async fn release_when_caught_up(&self, mut heard: mpsc::Receiver<StopEvent>, heirs: Heirs<'_>) -> bool {
-        let position = loop {
-            match heard.recv().await {
-                Some(StopEvent::BackendsGone) => self.watchdog.disable().await,
-                Some(StopEvent::ShutDown(position)) => break position,
-                None => return false,
-            }
-        };
+        let Some((position, fenced)) = self.await_shutdown_checkpoint(&mut heard).await else { return false };
         let Some(view) = heirs.view else { return false };
         let successors = Successors::of(view, &self.settings.global, &self.me, heirs.request, false);
         loop {
             if ask_whether_somebody_has_everything(&*self.peers, &successors, &position).await {
                 self.postgres.set_role(Role::Demoted);
-                self.release(Some((heirs.told)(position))).await;
+                self.release(Some((heirs.told)(position)), fenced).await;
                 return true;
             }
             tokio::select! {
@@ -147,16 +142,26 @@ impl Tools {
         }
     }
 
-    async fn release(&self, final_lsn: Option<Lsn>) {
+    /// Follows the events of a stop up to the shutdown checkpoint. Nothing if the stop ends without reporting one.
+    pub(super) async fn await_shutdown_checkpoint(&self, heard: &mut mpsc::Receiver<StopEvent>) -> Option<(ShutdownPosition, Fenced)> {
+        loop {
+            match heard.recv().await? {
+                event @ StopEvent::BackendsGone => self.watchdog.disable(Fenced::by_event(event)).await,
+                event @ StopEvent::ShutDown(position) => return Some((position, Fenced::by_event(event))),
+            }
+        }
+    }
+
+    pub(super) async fn release(&self, final_lsn: Option<Lsn>, fenced: Fenced) {
         let (reply, done) = oneshot::channel();
-        if self.tell(TaskEvent::Release(final_lsn, reply)).await {
+        if self.tell(TaskEvent::Release(final_lsn, fenced, reply)).await {
             // Dropped without an answer: the engine is cancelling this task, and sees to the lock itself.
             let _ = done.await;
         }
     }
 
     /// Starts as a standby of the new leader; of nobody, if there is none for a while.
-    async fn follow_next_leader(&self) {
+    pub(super) async fn follow_next_leader(&self) {
         let deadline = Deadline::after(WAIT_FOR_LEADER);
         let mut plan = plan_nobody();
         while !self.cancel.is_cancelled() {
@@ -185,10 +190,15 @@ pub(in crate::driver) async fn ask_whether_somebody_has_everything(
     successors: &Successors,
     position: &ShutdownPosition,
 ) -> bool {
+    have_reached(peers, successors, position.checkpoint_end).await
+}
+
+/// Whether enough of `successors` have received WAL up to `lsn`.
+pub(super) async fn have_reached(peers: &dyn Peers, successors: &Successors, lsn: Lsn) -> bool {
     if successors.targets.is_empty() {
         return false;
     }
-    let bar = Bar { at_least: Some(position.checkpoint_end), last_lsn: position.checkpoint_end, ..Bar::default() };
+    let bar = Bar { at_least: Some(lsn), last_lsn: lsn, ..Bar::default() };
     let answers = peers.poll(&successors.targets, Deadline::after(PEER)).await;
     successors.are_enough(answers.iter().filter(|(name, answer)| disqualification(name, answer, &bar).is_none()).count())
 }

@@ -18,7 +18,7 @@ impl Tools {
     /// not be, so it must not be given up.
     pub(super) async fn account_for_wal(&self, deed: &str, source: Option<&Upstream>) -> bool {
         let keep = self.settings.global.keep_divergent_wal.clone();
-        if keep.is_some() && !self.stop_to_copy().await {
+        if keep.is_some() && !self.stop_cleanly().await {
             return false;
         }
         let compared = match source {
@@ -64,22 +64,22 @@ impl Tools {
         }
     }
 
-    async fn compare_with(&self, leader: &Upstream) -> Result<DivergenceFacts, Inconclusive> {
+    pub(super) async fn compare_with(&self, leader: &Upstream) -> Result<DivergenceFacts, Inconclusive> {
         self.postgres.observe_divergence(leader, Deadline::after(COMPARE)).await
     }
 
-    async fn leader(&self) -> Option<Upstream> {
+    pub(super) async fn leader(&self) -> Option<Upstream> {
         let view = self.dcs.load(Deadline::after(self.settings.global.retry_timeout)).await.ok()?;
         view.leader_member().filter(|leader| leader.name != self.me).and_then(upstream)
     }
 
-    /// WAL that a running server still recycles cannot be copied.
-    async fn stop_to_copy(&self) -> bool {
+    /// A fast shutdown, after which the control file is current and no WAL is recycled. Returns whether the server has stopped.
+    pub(super) async fn stop_cleanly(&self) -> bool {
         let request =
             StopRequest { mode: StopMode::Fast, checkpoint_first: false, hook: StopHook::Run, timeout: None, part_of_restart: false };
         let stopped = self.postgres.stop(request, None).await != StopOutcome::Failed;
         if !stopped {
-            tracing::error!("PostgreSQL could not be stopped to keep its WAL");
+            tracing::error!("PostgreSQL could not be stopped; its data directory is left as it is");
         }
         stopped
     }

@@ -20,8 +20,8 @@ use crate::decide::sync::names::{Kind, StandbyNames};
 use crate::decide::sync::sample::{SyncSample, SyncWord, Walsender};
 use crate::ports::{
     CallbackEvent, CloneSource, ControlData, DivergenceFacts, FollowPlan, Inconclusive, KeptWal, LocalState, OperationFailed, Postgres,
-    PromoteOutcome, RecoveryDiff, RewindOutcome, ShutdownPosition, SlotState, StartOutcome, StatusReport, StopEvent, StopHook, StopMode,
-    StopOutcome, StopRequest, WalToKeep,
+    PromoteOutcome, RecoveryDiff, ReplicationConnection, RewindOutcome, ShutdownPosition, SlotState, StartOutcome, StatusReport, StopEvent,
+    StopHook, StopMode, StopOutcome, StopRequest, WalToKeep,
 };
 use crate::settings::{BootstrapSettings, EffectiveSettings};
 
@@ -83,10 +83,10 @@ impl FakePostgres {
         self.enter(ServerState::Starting, Some(role));
         tokio::time::sleep(A_MOMENT).await;
         let started = self.world.change(&self.name, |server| {
-            server.running = server.data;
+            server.running = server.data && !server.broken && !server.orphan;
             server.primary = primary;
             server.starts += 1;
-            server.data
+            server.running
         });
         if !started {
             self.enter(ServerState::StartFailed, None);
@@ -212,7 +212,8 @@ impl Postgres for FakePostgres {
     }
 
     async fn history_file(&self, _: Timeline) -> Option<(Vec<HistoryLine>, jiff::Zoned)> {
-        None
+        let history = self.server().history;
+        (!history.is_empty()).then(|| (history, self.clock.wall().to_zoned(jiff::tz::TimeZone::UTC)))
     }
 
     async fn own_timeline(&self, _: Deadline) -> Option<Timeline> {
@@ -224,7 +225,12 @@ impl Postgres for FakePostgres {
     }
 
     async fn observe_divergence(&self, _: &Upstream, _: Deadline) -> Result<DivergenceFacts, Inconclusive> {
-        self.server().divergence.ok_or_else(|| Inconclusive("not compared here".to_owned()))
+        let server = self.server();
+        server
+            .divergence_when_stopped
+            .filter(|_| !server.running)
+            .or(server.divergence)
+            .ok_or_else(|| Inconclusive("not compared here".to_owned()))
     }
 
     async fn recovery_diff(&self, plan: &FollowPlan, _: Deadline) -> RecoveryDiff {
@@ -271,11 +277,16 @@ impl Postgres for FakePostgres {
     }
 
     async fn stop(&self, request: StopRequest, events: Option<mpsc::Sender<StopEvent>>) -> StopOutcome {
-        let before = self.server();
+        let mut before = self.server();
+        if let Some(lsn) = before.late_lsn {
+            before.lsn = lsn;
+            self.world.change(&self.name, |server| (server.lsn, server.late_lsn) = (lsn, None));
+        }
         if request.mode == StopMode::Immediate {
             assert_eq!(request.hook, StopHook::Skip, "nothing may precede the signal of an immediate stop");
         }
         if !before.running {
+            self.world.change(&self.name, |server| server.orphan = false);
             return StopOutcome::Stopped(None);
         }
         self.enter(ServerState::Stopping, None);
@@ -304,7 +315,10 @@ impl Postgres for FakePostgres {
             tokio::time::sleep(before.stop_takes).await;
             let _ = events.send(StopEvent::ShutDown(position)).await;
             // The archiver is still busy.
-            tokio::time::sleep(before.archiver_takes.max(A_MOMENT * 10)).await;
+            let aborted = self.until(|server| !server.running);
+            if tokio::time::timeout(before.archiver_takes.max(A_MOMENT * 10), aborted).await.is_ok() {
+                return StopOutcome::Stopped(Some(position));
+            }
         }
         if !clean {
             tokio::time::sleep(A_MOMENT).await;
@@ -312,6 +326,26 @@ impl Postgres for FakePostgres {
         self.world.change(&self.name, |server| (server.running, server.stopping) = (false, false));
         self.enter(ServerState::Stopped, None);
         StopOutcome::Stopped(clean.then_some(position))
+    }
+
+    async fn kill_orphans(&self, _: Deadline) -> bool {
+        if self.server().orphan {
+            self.world.change(&self.name, |server| server.orphan = false);
+        }
+        !self.server().running
+    }
+
+    async fn replication_connections(&self, _: Deadline) -> Option<Vec<ReplicationConnection>> {
+        Some(self.server().connections)
+    }
+
+    async fn read_store_marker(&self) -> Option<String> {
+        self.server().store_marker
+    }
+
+    async fn write_store_marker(&self, text: String) -> Result<(), OperationFailed> {
+        self.world.change(&self.name, |server| server.store_marker = Some(text));
+        Ok(())
     }
 
     async fn restart(&self, _: Duration, _: &Cancel) -> StartOutcome {
@@ -357,6 +391,10 @@ impl Postgres for FakePostgres {
         self.set_role(Role::Promoted);
         tokio::time::sleep(self.server().promotion_takes.max(A_MOMENT)).await;
         self.world.change(&self.name, |server| {
+            if server.keeps_history {
+                let (timeline, lsn) = (server.timeline, Lsn(server.lsn));
+                server.history.push(HistoryLine { timeline, lsn, reason: String::new(), timestamp: None, new_leader: None });
+            }
             server.primary = true;
             server.timeline += 1;
             server.following = None;
@@ -396,6 +434,7 @@ impl Postgres for FakePostgres {
         };
         let others = self.world.servers().clone();
         let walsenders = others.iter().filter(|(_, other)| streams(other)).map(|(name, other)| walsender(name, other));
+        let walsenders = walsenders.chain(server.outside_receivers.iter().map(|name| walsender(name, &server)));
         Some(SyncSample {
             names: server.names.clone(),
             settled: true,

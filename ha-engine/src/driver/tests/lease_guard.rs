@@ -31,6 +31,34 @@ async fn the_guard_holds_the_end_of_every_lease_and_what_it_must_stop() {
     assert_eq!((b.guard.holds(), c.guard.holds()), (None, None), "standbys need none");
 }
 
+/// Must hold: X1
+#[tokio::test(start_paused = true)]
+async fn fence_and_guard_allow_for_one_percent_of_clock_drift_at_any_ttl() {
+    for ttl in [30, 100, 600] {
+        let cluster = Cluster::new();
+        let [a, _b, _c] = cluster.of_three().await;
+        configure(&a, json!({"ttl": ttl})).await;
+        tokio::time::sleep(SECOND * 25).await;
+        cluster.world.change("a", |server| server.hangs = true);
+        tokio::time::sleep(SECOND * 11).await;
+        let lease = a.handle.snapshot().lease.expect("it leads");
+        let earliest_expiry = lease.sent_at() + SECOND * ttl * 99 / 100;
+        assert!(a.guard.holds().expect("armed").until + SECOND / 2 <= earliest_expiry, "ttl {ttl}");
+        cluster.until(SECOND * ttl, "the fence stops it", || cluster.world.server("a").aborted > 0).await;
+        assert!(cluster.clock.now() + SECOND * 9 / 10 <= earliest_expiry, "ttl {ttl}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_drift_allowance_does_not_fence_a_leader_with_the_longest_loop_wait() {
+    let cluster = Cluster::new();
+    let a = cluster.node("a").await;
+    cluster.until(SECOND * 30, "it leads", || is_leader(&a)).await;
+    configure(&a, json!({"ttl": 1000, "loop_wait": 994, "retry_timeout": 3})).await;
+    tokio::time::sleep(SECOND * 4000).await;
+    assert!(is_leader(&a) && cluster.world.server("a").aborted == 0);
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_nobody_could_replace_is_not_guarded_until_somebody_can() {
     let cluster = Cluster::new();

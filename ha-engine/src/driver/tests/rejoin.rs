@@ -177,3 +177,24 @@ async fn a_leader_whose_postgresql_does_not_stop_ends_without_giving_the_lock_ba
     assert_eq!(view.leader_name().map(ToString::to_string).as_deref(), Some("a"));
     assert!(!is_leader(&b) && !is_leader(&c));
 }
+
+/// The running server's timeline was read before its replay crossed the switch point, and its position afterwards.
+///
+/// Must hold: X32
+#[tokio::test(start_paused = true)]
+async fn a_divergence_that_the_stopped_server_does_not_confirm_discards_nothing() {
+    let cluster = Cluster::new();
+    let [a, b, _c] = cluster.of_three().await;
+    let rebuilt = cluster.world.change("b", |server| {
+        server.divergence = Some(diverged());
+        server.divergence_when_stopped = Some(DivergenceFacts { local_timeline: Timeline(2), ..diverged() });
+        server.following = None;
+        server.rebuilt
+    });
+    let called_off = || entries(&b, Rule::TaskEnded).iter().any(|entry| entry.record.what.contains("the divergence was not confirmed"));
+    cluster.until(Duration::from_secs(60), "the rewind is called off", called_off).await;
+    cluster.world.change("b", |server| server.divergence = server.divergence_when_stopped.take());
+    let follows = || cluster.world.server("b").running && cluster.world.server("b").following.as_deref() == Some("a");
+    cluster.until(Duration::from_secs(60), "b follows again", follows).await;
+    assert!(cluster.world.server("b").rebuilt == rebuilt && is_leader(&a));
+}

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use dcs_core::fault::{Call, Connection, Fault};
-use dcs_core::model::{FailoverRequest, Lsn, MemberName};
+use dcs_core::model::{FailoverRequest, MemberName};
 use dcs_core::{Deadline, InitializeWrite};
 
 use super::{Cluster, Ended, Node, is_leader, settings};
@@ -11,14 +11,14 @@ use crate::settings::{WatchdogMode, WatchdogSettings};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-async fn ask_for_switchover(leader: &Node, candidate: Option<&str>) {
+pub(super) async fn ask_for_switchover(leader: &Node, candidate: Option<&str>) {
     let request =
         FailoverRequest { leader: Some(leader.handle.me.clone()), candidate: candidate.map(MemberName::from), scheduled_at: None };
     leader.handle.dcs().set_failover(&request, None, Deadline::after(SECOND * 5)).await.expect("written");
     leader.handle.wake();
 }
 
-async fn owner(reader: &Node) -> Option<String> {
+pub(super) async fn owner(reader: &Node) -> Option<String> {
     let view = reader.handle.dcs().load(Deadline::after(SECOND * 5)).await.expect("loaded");
     view.leader_name().map(ToString::to_string)
 }
@@ -32,44 +32,6 @@ async fn hard_case_81_a_switchover_does_not_wait_for_the_archiver() {
     let took = cluster.until(SECOND * 60, "b leads", || cluster.world.writable() == ["b"] && is_leader(&b)).await;
     assert!(took < SECOND * 2, "{took:?}");
     assert!(cluster.world.server("a").running, "the postmaster of a is still there");
-}
-
-/// Must hold: X13
-#[tokio::test(start_paused = true)]
-async fn hard_case_82_a_switchover_waits_until_the_candidate_itself_has_everything() {
-    let cluster = Cluster::new();
-    let [a, b, c] = cluster.of_three().await;
-    for name in ["a", "c"] {
-        cluster.world.change(name, |server| server.lsn = 2000);
-    }
-    // It has the beginning of the last record.
-    cluster.world.change("b", |server| server.lsn = 1990);
-    cluster.world.change("a", |server| server.archiver_takes = SECOND * 600);
-    ask_for_switchover(&a, Some("b")).await;
-    cluster.until(SECOND * 5, "a takes no writes", || cluster.world.writable().is_empty()).await;
-    for _ in 0..60 {
-        tokio::time::sleep(SECOND).await;
-        assert_eq!(owner(&c).await.as_deref(), Some("a"), "b lacks the end of the log");
-    }
-    cluster.world.change("b", |server| server.lsn = 2000);
-    let took = cluster.until(SECOND * 5, "b leads", || cluster.world.writable() == ["b"] && is_leader(&b)).await;
-    assert!(took < SECOND, "{took:?}");
-}
-
-#[tokio::test(start_paused = true)]
-async fn hard_case_83_with_nobody_who_has_everything_the_lock_goes_when_the_server_has_stopped() {
-    let cluster = Cluster::new();
-    let [a, b, c] = cluster.of_three().await;
-    cluster.world.change("a", |server| (server.lsn, server.archiver_takes) = (2000, SECOND * 45));
-    ask_for_switchover(&a, None).await;
-    cluster.until(SECOND * 5, "a takes no writes", || cluster.world.writable().is_empty()).await;
-    while cluster.world.server("a").stopping {
-        assert_eq!(owner(&c).await.as_deref(), Some("a"));
-        tokio::time::sleep(SECOND).await;
-    }
-    cluster.until(SECOND * 5, "another leads", || is_leader(&b) || is_leader(&c)).await;
-    let status = c.handle.dcs().load(Deadline::after(SECOND * 5)).await.expect("loaded").status;
-    assert!(status.last_lsn >= Lsn(1000) && cluster.world.server("a").data, "what only a has stays where it is");
 }
 
 /// Must hold: P7-3, SAF20
@@ -122,7 +84,7 @@ async fn hard_case_107_a_primary_that_cannot_be_stopped_keeps_its_lock_and_its_w
 }
 
 /// The leader `a`, which requires its watchdog, and `b`.
-async fn watched() -> (Cluster, [Node; 2]) {
+pub(super) async fn watched() -> (Cluster, [Node; 2]) {
     let cluster = Cluster::new();
     let source = |name| settings(name).with_watchdog(WatchdogSettings { mode: WatchdogMode::Required, ..WatchdogSettings::default() });
     let a = cluster.node_with(source("a"), "a").await;

@@ -8,28 +8,29 @@ use serde_json::{Value, json};
 
 use super::{Cluster, Node, is_leader};
 use crate::decide::observation::StandbyMonitor;
+use crate::decide::sync::names::PLACEHOLDER;
 use crate::handle::{Command, RestartAnswer, RestartRequest};
 
-async fn configure(node: &Node, changes: Value) {
+pub(super) async fn configure(node: &Node, changes: Value) {
     let mut document = json!({"ttl": 30, "loop_wait": 10, "retry_timeout": 10}).as_object().cloned().expect("an object");
     document.extend(changes.as_object().cloned().expect("an object"));
     node.handle.dcs().set_config(&document, None, Deadline::after(Duration::from_secs(5))).await.expect("written");
     node.handle.wake();
 }
 
-async fn view(reader: &Node) -> ClusterView {
+pub(super) async fn view(reader: &Node) -> ClusterView {
     reader.handle.dcs().load(Deadline::after(Duration::from_secs(5))).await.expect("loaded")
 }
 
 /// `/sync` as `leader/quorum/standbys`.
-async fn key(reader: &Node) -> String {
+pub(super) async fn key(reader: &Node) -> String {
     let record = view(reader).await.sync.record;
     let standbys: Vec<String> = record.standbys.iter().map(ToString::to_string).collect();
     format!("{}/{}/{}", record.leader.map(|leader| leader.to_string()).unwrap_or_default(), record.quorum, standbys.join(""))
 }
 
 /// Waits until `/sync` is `expected`; how long it took.
-async fn until_key(cluster: &Cluster, reader: &Node, limit: Duration, expected: &str) -> Duration {
+pub(super) async fn until_key(cluster: &Cluster, reader: &Node, limit: Duration, expected: &str) -> Duration {
     let begin = cluster.clock.now();
     loop {
         let found = key(reader).await;
@@ -45,7 +46,7 @@ async fn until_key(cluster: &Cluster, reader: &Node, limit: Duration, expected: 
 const SOON: Duration = Duration::from_secs(2);
 
 /// A cluster of three in this mode, `b` synchronous if standbys are named.
-async fn cluster_in(mode: Value) -> (Cluster, [Node; 3]) {
+pub(super) async fn cluster_in(mode: Value) -> (Cluster, [Node; 3]) {
     let cluster = Cluster::new();
     let nodes = cluster.of_three().await;
     let expected = if mode == json!("quorum") { "a/1/bc" } else { "a/0/b" };
@@ -244,7 +245,7 @@ async fn hard_case_62_strict_mode_on_a_lone_node_waits_for_somebody_to_come() {
     cluster.until(Duration::from_secs(30), "it leads", || is_leader(&a)).await;
     configure(&a, json!({"synchronous_mode": true, "synchronous_mode_strict": true})).await;
     until_key(&cluster, &a, SOON, "a/0/").await;
-    cluster.until(SOON, "it waits for anybody", || cluster.world.server("a").names == "*").await;
+    cluster.until(SOON, "it waits for the placeholder", || cluster.world.server("a").names == PLACEHOLDER).await;
     let _b = cluster.node("b").await;
     until_key(&cluster, &a, Duration::from_secs(30), "a/0/b").await;
 }
@@ -257,4 +258,22 @@ async fn a_standby_votes_only_when_it_has_replayed_what_it_had() {
     tokio::time::sleep(Duration::from_secs(11)).await;
     let votes = |replays_own_log| b.handle.snapshot().may_vote(&StandbyMonitor { replays_own_log, ..StandbyMonitor::default() });
     assert_eq!([true, false].map(votes), [false, true]);
+}
+
+/// Must hold: X33
+#[tokio::test(start_paused = true)]
+async fn strict_mode_keeps_its_last_standbys_listed_so_that_they_can_take_over() {
+    for (mode, listed, names) in [(json!(true), "a/0/b", "b"), (json!("quorum"), "a/1/bc", "ANY 1 (b,c)")] {
+        let (cluster, [a, b, c]) = cluster_in(mode.clone()).await;
+        configure(&a, json!({"synchronous_mode": mode, "synchronous_mode_strict": true})).await;
+        for name in ["b", "c"] {
+            cluster.world.change(name, |server| server.disconnected = true);
+        }
+        tokio::time::sleep(Duration::from_secs(40)).await;
+        assert_eq!((key(&b).await.as_str(), cluster.world.server("a").names.as_str()), (listed, names));
+
+        a.task.abort();
+        cluster.world.change("a", |server| server.running = false);
+        cluster.until(Duration::from_secs(60), "a listed standby leads", || is_leader(&b) || is_leader(&c)).await;
+    }
 }

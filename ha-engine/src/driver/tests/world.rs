@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
-use dcs_core::model::{Lsn, Timeline};
+use dcs_core::model::{HistoryLine, Lsn, Timeline};
 use tokio::sync::watch;
 
 use crate::handle::EngineHandle;
-use crate::ports::DivergenceFacts;
+use crate::ports::{DivergenceFacts, ReplicationConnection};
 
 /// One server.
 #[derive(Clone, Debug, Default)]
@@ -91,6 +91,24 @@ pub(super) struct Server {
     pub(super) rebuilt: u32,
     /// Its data are a copy that nobody has claimed yet.
     pub(super) copied: bool,
+    /// A backend has outlived the postmaster and can still commit.
+    pub(super) orphan: bool,
+    /// The position that its last commits reach when it is stopped.
+    pub(super) late_lsn: Option<u64>,
+    /// It cannot be started.
+    pub(super) broken: bool,
+    /// What a comparison shows once the server is stopped, if that differs from `divergence`.
+    pub(super) divergence_when_stopped: Option<DivergenceFacts>,
+    /// Its `quorate.store`.
+    pub(super) store_marker: Option<String>,
+    /// The history file of its timeline.
+    pub(super) history: Vec<HistoryLine>,
+    /// Receivers outside the cluster that stream from it, by `application_name`. They flush everything.
+    pub(super) outside_receivers: Vec<String>,
+    /// Its replication connections in detail.
+    pub(super) connections: Vec<ReplicationConnection>,
+    /// It writes history files when it is promoted.
+    pub(super) keeps_history: bool,
 }
 
 /// What a script does that runs before a promotion.
@@ -156,7 +174,7 @@ impl World {
     pub(super) fn writable(&self) -> Vec<String> {
         self.servers()
             .iter()
-            .filter(|(_, server)| server.running && !server.stopping && server.primary)
+            .filter(|(_, server)| server.orphan || (server.running && !server.stopping && server.primary))
             .map(|(name, _)| name.clone())
             .collect()
     }

@@ -24,7 +24,7 @@ use nix::sys::mman::{MlockAllFlags, mlockall};
 use nix::sys::signal::SigSet;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-pub use self::process::{GuardProcess, ROLE, Relief};
+pub use self::process::{GuardProcess, ROLE, Relief, resume};
 use self::watch::{Guard, MERCY};
 
 /// What a guard says on its socket once it is ready, and locked in memory.

@@ -14,15 +14,13 @@ use dcs_core::{Clock, Moment};
 use super::LOCKED;
 use super::record::{self, Named, Record};
 use crate::ports::{Hold, LeaseGuard};
-use crate::postgres::locked;
 use crate::postgres::postmaster::Process;
+use crate::postgres::{locked, server_processes};
 
 /// The first argument of the program that is a guard.
 pub const ROLE: &str = "lease-guard";
 /// How long a guard may take until it is ready.
 const READY: Duration = Duration::from_secs(10);
-/// Seconds by which the start time of a process, and what was observed of it, may differ.
-const TOLERANCE: i64 = 3;
 
 /// A postmaster as it is observed: its pid, and its start time in seconds since the epoch.
 type Observed = (i32, i64);
@@ -60,6 +58,8 @@ impl GuardProcess {
         // The guard works elsewhere.
         let data_dir = std::path::absolute(data_dir)?;
         let record = record::open(&data_dir)?;
+        // The guard inherits this lock. Without it `resume` may start a second guard, which is harmless.
+        let _ = record.try_lock_shared();
         // Later agents have higher numbers, as long as the machine runs; then the record is gone, too.
         let generation = u64::try_from(clock.now().since_origin().as_nanos()).unwrap_or(u64::MAX);
         let found = Record::read(&record).and_then(|left| left.until);
@@ -80,16 +80,7 @@ impl GuardProcess {
                 Some(status) => tracing::error!("the lease guard has ended unexpectedly ({status}); starting another one"),
             }
         }
-        let (ours, theirs) = UnixStream::pair()?;
-        let child = Command::new("/proc/self/exe")
-            .arg(ROLE)
-            .arg(self.generation.to_string())
-            .arg(&self.data_dir)
-            .stdin(Stdio::from(self.record.try_clone()?))
-            .stdout(Stdio::from(OwnedFd::from(theirs)))
-            .env_remove("NOTIFY_SOCKET")
-            .current_dir("/")
-            .spawn()?;
+        let (child, ours) = spawn(self.generation, &self.data_dir, &self.record)?;
         let pid = child.id();
         ours.set_read_timeout(Some(READY))?;
         let mut said = String::new();
@@ -119,8 +110,8 @@ impl GuardProcess {
         {
             return Some(name);
         }
-        let (pid, started_at) = observed;
-        let process = Process::of(pid).filter(|process| (process.started_at - started_at).abs() <= TOLERANCE)?;
+        let (pid, _) = observed;
+        let process = Process::of(pid).filter(|_| server_processes::is_server(pid))?;
         let name = Named { pid, start_ticks: process.start_ticks() };
         *named = Some((observed, name));
         Some(name)
@@ -141,6 +132,48 @@ impl GuardProcess {
             }
         }));
     }
+}
+
+/// Starts a guard process. Returns it and the agent's end of the socket.
+fn spawn(generation: u64, data_dir: &Path, record: &File) -> io::Result<(Child, UnixStream)> {
+    let (ours, theirs) = UnixStream::pair()?;
+    let child = Command::new("/proc/self/exe")
+        .arg(ROLE)
+        .arg(generation.to_string())
+        .arg(data_dir)
+        .stdin(Stdio::from(record.try_clone()?))
+        .stdout(Stdio::from(OwnedFd::from(theirs)))
+        .env_remove("NOTIFY_SOCKET")
+        .current_dir("/")
+        .spawn()?;
+    Ok((child, ours))
+}
+
+/// Starts a guard for each of this user's armed leases whose agent and guard have both died. Returns their data directories.
+///
+/// A service manager calls this when the agent has exited. It needs no configuration, because a broken configuration may be the
+/// reason why the agent does not come back. The calling program must handle [`ROLE`] as for [`GuardProcess`].
+///
+/// # Errors
+///
+/// A guard could not be started.
+pub fn resume() -> io::Result<Vec<PathBuf>> {
+    let mut resumed = Vec::new();
+    for data_dir in record::data_directories() {
+        let file = record::open(&data_dir)?;
+        // A live agent or guard holds a shared lock.
+        if file.try_lock().is_err() {
+            continue;
+        }
+        file.lock_shared()?;
+        let Some(Record { generation, until: Some(_), .. }) = Record::read(&file) else { continue };
+        let (_guard, link) = spawn(generation, &data_dir, &file)?;
+        // Wait until the guard has its own session.
+        link.set_read_timeout(Some(READY))?;
+        BufReader::new(&link).read_line(&mut String::new())?;
+        resumed.push(data_dir);
+    }
+    Ok(resumed)
 }
 
 impl LeaseGuard for GuardProcess {

@@ -3,8 +3,10 @@
 //! Not a message: it is there when nobody listens, it outlives the agent, and the next agent of the same data directory
 //! finds it. Both sides only touch memory, so that neither a full pipe nor a disk that hangs can hold them up.
 
+use std::ffi::OsStr;
 use std::fs::{File, OpenOptions};
 use std::io;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -19,6 +21,8 @@ const MAGIC: [u8; 8] = *b"QUORATE1";
 const LENGTH: usize = 48;
 /// Where files are kept in memory on Linux.
 const IN_MEMORY: &str = "/dev/shm";
+/// How the name of a record file begins.
+const PREFIX: &str = "quorate-lease-guard.";
 
 /// A process that is named for ever: the pid may be used again, the pid with its start time not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,17 +81,32 @@ impl Record {
     }
 }
 
+fn directory() -> PathBuf {
+    let memory = Path::new(IN_MEMORY);
+    if memory.is_dir() { memory.to_owned() } else { std::env::temp_dir() }
+}
+
+/// The data directories that this user has records for.
+pub(super) fn data_directories() -> Vec<PathBuf> {
+    let stored_in = |entry: std::fs::DirEntry| {
+        let found = entry.metadata().ok()?;
+        let ours = entry.file_name().as_encoded_bytes().starts_with(PREFIX.as_bytes()) && found.uid() == Uid::effective().as_raw();
+        let content = (ours && found.is_file()).then(|| std::fs::read(entry.path()))?.ok()?;
+        let data_dir = PathBuf::from(OsStr::from_bytes(content.get(LENGTH..)?));
+        (path_of(&data_dir) == entry.path()).then_some(data_dir)
+    };
+    std::fs::read_dir(directory()).into_iter().flatten().flatten().filter_map(stored_in).collect()
+}
+
 /// Where the record of the agent of `data_dir` is, for this user.
 pub(super) fn path_of(data_dir: &Path) -> PathBuf {
-    let memory = Path::new(IN_MEMORY);
-    let directory = if memory.is_dir() { memory.to_owned() } else { std::env::temp_dir() };
     // FNV-1a: a name must be the same whoever computes it, which the standard library does not promise of its hashes.
     let hash = data_dir
         .as_os_str()
         .as_encoded_bytes()
         .iter()
         .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3));
-    directory.join(format!("quorate-lease-guard.{}.{hash:016x}", Uid::effective()))
+    directory().join(format!("{PREFIX}{}.{hash:016x}", Uid::effective()))
 }
 
 /// Opens the record of `data_dir`, and makes it if there is none. Behind the record stands the directory that it is about.

@@ -22,7 +22,7 @@ use nix::sys::signal::Signal;
 
 use super::record::{Named, Record};
 use crate::postgres::postmaster::Process;
-use crate::postgres::processes;
+use crate::postgres::{processes, server_processes};
 
 /// The longest wait without looking at the clock that counts suspend, and at the record.
 const LOOK: Duration = Duration::from_secs(1);
@@ -101,12 +101,22 @@ impl<A: AsFd> Guard<A> {
         if let Some(process) = known {
             self.end(process);
         }
-        // It may have been restarted since the agent could say so. Only now: this file is on a disk.
-        let owner = Process::owner_of(&self.data_dir).filter(|process| process.is_postmaster() && process.started() <= until);
-        if let Some(process) = &owner {
-            self.end(process);
-        }
-        known.is_some() || owner.is_some()
+        // The rest reads the disk, which may hang. Scan first: a server that starts meanwhile then shows up as the owner.
+        let found = server_processes::of(&self.data_dir);
+        let anything = match Process::owner_of(&self.data_dir) {
+            // The server was restarted after the agent last wrote the record.
+            Some(owner) if owner.is_postmaster() && owner.started() <= until => {
+                self.end(&owner);
+                true
+            }
+            None if !found.is_empty() => {
+                server_processes::kill_all(&found);
+                (self.say)(&format!("the leader lease has ended: killed {} PostgreSQL processes that had no postmaster", found.len()));
+                true
+            }
+            _ => false,
+        };
+        known.is_some() || anything
     }
 
     fn end(&self, process: &Process) {

@@ -67,7 +67,7 @@ fn synchronous_standby_names_belong_to_whoever_decides() {
     assert_eq!(names(SyncNames::Configured).as_deref(), Some("user"));
     assert_eq!(names(SyncNames::Decided("a".to_owned())).as_deref(), Some("a"));
     assert_eq!(names(SyncNames::Decided(String::new())).as_deref(), Some(""));
-    assert_eq!(names(SyncNames::Undecided { wait_for_all: true }).as_deref(), Some("*"));
+    assert_eq!(names(SyncNames::Undecided { wait_for_all: true }).as_deref(), Some(PLACEHOLDER));
     assert_eq!(names(SyncNames::Undecided { wait_for_all: false }), None);
 }
 

@@ -350,6 +350,8 @@ fn in_quorum_mode_the_candidate_of_a_switchover_needs_votes_if_it_lacks_the_end_
     let voter = |end: u64, candidate: &str| {
         let mut situation = key(in_mode(Situation::replica(), json!("quorum"), false), "b", 1, &["a", "c"]);
         situation.view.status.last_lsn = Lsn(end);
+        // The old leader is gone. Otherwise it would take the lock back.
+        situation.view.members.retain(|member| member.name != "b");
         situation.requested(Some("b"), Some(candidate))
     };
     assert_eq!(voter(1000, "a").line(), PROMOTED, "it has everything");

@@ -1,0 +1,24 @@
+//! Engine state that decisions use beside [`Memory`](super::memory::Memory), whose fields are public API and cannot grow.
+
+use dcs_core::Moment;
+
+use super::rollback::Rollback;
+use super::sync::receivers::Receivers;
+
+/// Like the memory, a decision receives the current one and returns the next.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Context {
+    /// Whether this process won the lock that names this node, or has checked the members since it found that lock.
+    pub(crate) owns_lock: bool,
+    /// Since when the lock has been free.
+    pub(crate) unlocked_since: Option<Moment>,
+    pub(crate) rollback: Rollback,
+    pub(crate) receivers: Receivers,
+}
+
+impl Context {
+    /// For callers that keep no context: the lock is taken at face value.
+    pub(super) fn trusting() -> Self {
+        Self { owns_lock: true, ..Self::default() }
+    }
+}

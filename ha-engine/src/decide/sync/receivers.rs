@@ -1,0 +1,122 @@
+//! Detects WAL receivers that use a member's name without being that member.
+//!
+//! PostgreSQL identifies a synchronous standby only by its `application_name`. A backup tool, a subscription or a standby of
+//! another cluster with the same name acknowledges commits in the member's place. While such a connection exists, the name is
+//! removed from `/sync` and from `synchronous_standby_names`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dcs_core::keys::slot_name_from_member;
+use dcs_core::model::{Member, MemberName, MemberRecord, Revision};
+
+use super::duty;
+use super::names::Names;
+use super::sample::SyncSample;
+use crate::decide::candidates::{is_ours, target};
+use crate::decide::cycle::{Cycle, Outcome};
+use crate::decide::journal::{Record, Rule};
+use crate::decide::observation::{PeerAnswer, STREAMING};
+use crate::ports::ReplicationConnection;
+
+/// What the primary knows about its replication connections.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Receivers {
+    /// The connections as last read.
+    pub(crate) connections: Vec<ReplicationConnection>,
+    /// Why each of these WAL senders is not the member that it names. A verdict lasts as long as the connection.
+    foreign: BTreeMap<i32, &'static str>,
+    /// The names that are not trusted now.
+    pub(super) distrusted: Names,
+    /// Whether the last pass of strict mode found no eligible standby.
+    pub(super) none_eligible: bool,
+}
+
+/// Why `name` cannot be trusted, judging by `sample` alone.
+pub(super) fn doubt(sample: &SyncSample, name: &str) -> Option<&'static str> {
+    let mut senders = sample.walsenders.iter().filter(|sender| sender.application_name.to_lowercase() == name.to_lowercase());
+    let first = senders.next()?;
+    if senders.next().is_some() {
+        return Some("several replication connections use this name");
+    }
+    (first.flushed.is_some() && first.replayed.is_none()).then_some("the connection does not replay WAL, so it is not a standby")
+}
+
+/// Finds the names that an outside receiver uses, and reports each once.
+pub(super) fn check(c: &mut Cycle<'_>, sample: &SyncSample) -> Outcome<()> {
+    judge_connections(c)?;
+    let known = c.view.members.iter().map(|member| &member.name).chain(&c.view.sync.record.standbys);
+    let names: BTreeSet<MemberName> = known.filter(|name| *name != c.me()).cloned().collect();
+    let before = std::mem::take(&mut c.context.receivers.distrusted);
+    for name in names {
+        let Receivers { connections, foreign, .. } = &c.context.receivers;
+        let judged = using(connections, &name).find_map(|connection| Some((connection, *foreign.get(&connection.pid)?)));
+        let Some(why) = doubt(sample, name.as_str()).or(judged.map(|(_, why)| why)) else { continue };
+        let addresses: Vec<&str> = using(connections, &name).map(|connection| connection.address.as_deref().unwrap_or("local")).collect();
+        let addresses = addresses.join(", ");
+        if !before.contains(name.as_str()) {
+            let what = format!("{name} cannot be a synchronous standby: {why}");
+            c.warn(format!("{what} (connected from: {addresses}). Give the other WAL receiver an application_name of its own"));
+            c.note(Record::new(Rule::SyncRefused, what).fact("addresses", addresses));
+        }
+        c.context.receivers.distrusted.insert(name);
+    }
+    Ok(())
+}
+
+fn using<'a>(connections: &'a [ReplicationConnection], name: &'a MemberName) -> impl Iterator<Item = &'a ReplicationConnection> {
+    connections.iter().filter(|connection| name.same_as_standby(&connection.application_name))
+}
+
+/// Checks each connection's slot, and asks the member for its position where the slot does not settle it.
+fn judge_connections(c: &mut Cycle<'_>) -> Outcome<()> {
+    let connections = c.context.receivers.connections.clone();
+    let mut foreign = c.context.receivers.foreign.clone();
+    foreign.retain(|pid, _| connections.iter().any(|connection| connection.pid == *pid));
+    let mut unverified = Vec::new();
+    for member in c.view.members.iter().filter(|member| member.name != *c.me()) {
+        let slot = slot_name_from_member(member.name.as_str());
+        let has_slot = |connection: &ReplicationConnection| connection.slot.as_ref() == Some(&slot);
+        let slot_in_use = using(&connections, &member.name).any(has_slot);
+        for connection in using(&connections, &member.name) {
+            if !has_slot(connection) && (slot_in_use || connection.slot.is_some()) {
+                foreign.insert(connection.pid, "the connection does not use the member's replication slot");
+            } else if !has_slot(connection) || member.record.replication_state.as_deref() != Some(STREAMING) {
+                unverified.push((member, connection));
+            }
+        }
+    }
+    // The member key is older than the sample, so it can only vouch for a connection.
+    unverified.retain(|(member, connection)| !foreign.contains_key(&connection.pid) && member.record.xlog_location < connection.flushed);
+    let mut targets: Vec<_> = unverified.iter().filter_map(|(member, _)| target(member)).collect();
+    targets.dedup();
+    for (name, answer) in c.poll(&targets)? {
+        let PeerAnswer::Status(status) = answer else { continue };
+        let is_behind = |connection: &ReplicationConnection| !status.position.is_zero() && Some(status.position) < connection.flushed;
+        for (_, connection) in unverified.iter().filter(|(member, connection)| member.name == *name && is_behind(connection)) {
+            if is_ours(c, status) && status.in_recovery {
+                foreign.insert(connection.pid, "the connection has acknowledged WAL that the member does not have");
+            }
+        }
+    }
+    c.context.receivers.foreign = foreign;
+    Ok(())
+}
+
+/// The members, with every distrusted name as a member that is tagged `nosync`.
+pub(super) fn members(c: &Cycle<'_>) -> Vec<Member> {
+    let distrusted = &c.context.receivers.distrusted;
+    let tags = duty::off_duty(&Default::default());
+    let barred = |name: &MemberName| Member {
+        name: name.clone(),
+        revision: Revision::from(0_i64),
+        handle: None,
+        record: MemberRecord { tags: tags.clone(), ..MemberRecord::default() },
+    };
+    c.view
+        .members
+        .iter()
+        .filter(|member| !distrusted.contains(member.name.as_str()))
+        .cloned()
+        .chain(distrusted.iter().map(barred))
+        .collect()
+}

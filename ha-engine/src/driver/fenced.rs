@@ -1,0 +1,97 @@
+//! The proof that no process of this data directory can commit.
+//!
+//! Releasing the leader lock, disarming the fence and the lease guard, and closing the watchdog all take a [`Fenced`]. Only this
+//! module can create one. A missing postmaster is not enough: its backends can outlive it.
+
+use std::time::Duration;
+
+use dcs_core::Deadline;
+use dcs_core::model::Role;
+
+use super::Engine;
+use crate::decide::observation::{DataDir, Monitor, Postmaster, ServerObservation};
+use crate::ports::{StopEvent, StopHook, StopMode, StopOutcome, StopRequest};
+use crate::settings::GlobalConfig;
+
+/// How long killed backends may take to exit.
+const KILL_ORPHANS: Duration = Duration::from_secs(2);
+
+/// No local process can commit, or maintenance mode has suspended fencing.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Fenced(());
+
+impl Fenced {
+    pub(super) fn by_stop(outcome: StopOutcome) -> Option<Self> {
+        matches!(outcome, StopOutcome::Stopped(_)).then_some(Self(()))
+    }
+
+    /// Both events follow the exit of the last client backend.
+    pub(super) fn by_event(event: StopEvent) -> Self {
+        match event {
+            StopEvent::BackendsGone | StopEvent::ShutDown(_) => Self(()),
+        }
+    }
+
+    pub(super) fn by_pause(global: &GlobalConfig) -> Option<Self> {
+        global.pause.then_some(Self(()))
+    }
+}
+
+/// Whether `server` runs in recovery or in single-user mode. PostgreSQL starts neither while an old backend is alive.
+fn accepts_no_writes(server: &ServerObservation) -> bool {
+    match (server.postmaster, &server.monitor) {
+        (Postmaster::SingleUser { .. }, _) | (_, Monitor::Standby(_)) => true,
+        (Postmaster::None, _) | (_, Monitor::Primary(_)) => false,
+        (Postmaster::Running { .. }, Monitor::NotAsked | Monitor::Failed) => {
+            matches!(server.data_dir, DataDir::Present { recovery_file: true, .. })
+        }
+    }
+}
+
+impl Engine {
+    /// Obtains the proof without stopping a running postmaster. Kills orphaned backends.
+    pub(super) async fn confirm_fenced(&self, server: &ServerObservation) -> Option<Fenced> {
+        if let Some(paused) = Fenced::by_pause(&self.settings.global) {
+            return Some(paused);
+        }
+        let role = self.postgres.local().role;
+        // A task may be starting or promoting the server right now.
+        if matches!(role, Role::Primary | Role::Promoted) && self.job.is_some() {
+            return None;
+        }
+        if role != Role::Promoted && accepts_no_writes(server) {
+            return Some(Fenced(()));
+        }
+        self.postgres.kill_orphans(Deadline::after(KILL_ORPHANS)).await.then_some(Fenced(()))
+    }
+
+    /// Obtains the proof, by an immediate shutdown if necessary.
+    pub(super) async fn force_fenced(&self, server: &ServerObservation) -> Option<Fenced> {
+        if let Some(fenced) = self.confirm_fenced(server).await {
+            return Some(fenced);
+        }
+        tracing::warn!("PostgreSQL may still accept writes: stopping it before the leader lock is released");
+        let request = StopRequest {
+            mode: StopMode::Immediate,
+            checkpoint_first: false,
+            hook: StopHook::Skip,
+            timeout: Some(self.settings.global.retry_timeout),
+            part_of_restart: false,
+        };
+        Fenced::by_stop(self.stop_and_disarm(request).await)
+    }
+
+    /// Before a decision takes effect: kills what a dead postmaster has left, and disarms the fence of a node that has no lease
+    /// and cannot commit.
+    pub(super) async fn settle_fence(&self, server: &ServerObservation) {
+        let primary = matches!(self.postgres.local().role, Role::Primary | Role::Promoted);
+        let disarm = self.fence.may_be_armed() && self.memory.lease.is_none() && !primary;
+        let crashed = server.postmaster == Postmaster::None && self.job.is_none();
+        if (disarm || crashed)
+            && let Some(fenced) = self.confirm_fenced(server).await
+            && disarm
+        {
+            self.fence.disarm(fenced);
+        }
+    }
+}

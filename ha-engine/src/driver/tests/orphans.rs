@@ -1,0 +1,40 @@
+//! A backend that outlives its postmaster must be gone before the lock is.
+
+use std::time::Duration;
+
+use super::{Cluster, is_leader};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Must hold: X29
+#[tokio::test(start_paused = true)]
+async fn an_orphaned_backend_is_killed_so_that_the_primary_can_restart() {
+    let cluster = Cluster::new();
+    let [a, _b, _c] = cluster.of_three().await;
+    cluster.world.change("a", |server| (server.running, server.orphan) = (false, true));
+    cluster.until(SECOND * 5, "a runs again", || cluster.world.server("a").running).await;
+    assert!(is_leader(&a) && !cluster.world.server("a").orphan);
+}
+
+/// Must hold: X29
+#[tokio::test(start_paused = true)]
+async fn the_lock_and_the_guard_are_kept_until_an_orphaned_backend_is_gone() {
+    for restart_agent in [false, true] {
+        let cluster = Cluster::new();
+        let [mut a, b, c] = cluster.of_three().await;
+        if restart_agent {
+            a.task.abort();
+        }
+        cluster.world.change("a", |server| (server.running, server.orphan, server.broken) = (false, true, true));
+        if restart_agent {
+            a = cluster.node("a").await;
+        }
+        let replaced = || {
+            let taken = is_leader(&b) || is_leader(&c);
+            assert!(!cluster.world.server("a").orphan || (!taken && (restart_agent || a.guard.holds().is_some())));
+            taken
+        };
+        cluster.until(SECOND * 20, "another node leads", replaced).await;
+        assert_eq!(a.guard.holds(), None);
+    }
+}

@@ -1,0 +1,168 @@
+//! A store that is restored from a backup or wiped.
+
+use std::time::Duration;
+
+use dcs_core::fault::Connection;
+use dcs_core::memory::Backup;
+use dcs_core::model::{HistoryLine, Lsn, Timeline};
+use serde_json::json;
+
+use super::stops::{ask_for_switchover, owner};
+use super::synchronous::{cluster_in, until_key};
+use super::{Cluster, Node, is_leader};
+use crate::decide::journal::Rule;
+use crate::handle::Command;
+use crate::ports::DivergenceFacts;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+fn has_noted(node: &Node, rule: Rule, text: &str) -> bool {
+    node.handle.snapshot().journal.entries().any(|entry| entry.record.rule == rule && entry.record.what.contains(text))
+}
+
+/// Takes a backup while `a` leads and then shuts `a` down. `b` takes over on timeline 2 and commits up to 2000.
+async fn back_up_and_replace_the_leader(cluster: &Cluster, [a, b, _]: &[Node; 3]) -> Backup {
+    let backup = cluster.store.snapshot();
+    cluster.world.change("b", |server| server.keeps_history = true);
+    cluster.world.change("c", |server| server.lsn -= 1);
+    a.handle.send(Command::Shutdown).await.expect("it runs");
+    cluster.until(SECOND * 30, "b leads", || is_leader(b) && cluster.world.writable() == ["b"]).await;
+    for name in ["b", "c"] {
+        cluster.world.change(name, |server| (server.timeline, server.lsn) = (2, 2000));
+    }
+    tokio::time::sleep(SECOND * 35).await;
+    backup
+}
+
+fn power_off(cluster: &Cluster, node: &Node) {
+    node.task.abort();
+    cluster.world.change(node.handle.me.as_str(), |server| server.running = false);
+}
+
+/// Asserts for `span` that `name` is the only primary, and that it is not restarted.
+async fn stays_primary(cluster: &Cluster, name: &str, span: Duration) {
+    let (starts, end) = (cluster.world.server(name).starts, cluster.clock.now() + span);
+    while cluster.clock.now() < end {
+        assert_eq!((cluster.world.writable(), cluster.world.server(name).starts), (vec![name.to_owned()], starts));
+        tokio::time::sleep(SECOND / 50).await;
+    }
+}
+
+/// Must hold: X30
+#[tokio::test(start_paused = true)]
+async fn a_primary_stays_up_when_a_restored_lock_names_its_predecessor() {
+    for mode in [json!(true), json!("quorum")] {
+        let (cluster, nodes) = cluster_in(mode).await;
+        let backup = back_up_and_replace_the_leader(&cluster, &nodes).await;
+        cluster.store.restore(&backup);
+        let _a = cluster.node("a").await;
+        stays_primary(&cluster, "b", SECOND * 60).await;
+        let [_, b, c] = &nodes;
+        assert_eq!(owner(c).await.as_deref(), Some("b"));
+        assert!(has_noted(b, Rule::StoreLost, "restored, wiped or rebuilt"));
+        assert!(!c.handle.snapshot().tags.0.contains_key("store_rollback"));
+    }
+}
+
+/// Must hold: X30
+#[tokio::test(start_paused = true)]
+async fn a_wipe_keeps_the_primary_up_and_a_later_switchover_works() {
+    let (cluster, [a, b, _c]) = cluster_in(json!(true)).await;
+    cluster.store.wipe();
+    stays_primary(&cluster, "a", SECOND * 35).await;
+    until_key(&cluster, &a, SECOND, "a/0/b").await;
+    ask_for_switchover(&a, Some("b")).await;
+    cluster.until(SECOND * 2, "b leads", || is_leader(&b)).await;
+}
+
+/// Must hold: X30
+#[tokio::test(start_paused = true)]
+async fn no_standby_takes_over_after_a_wipe_while_an_isolated_primary_has_its_lease() {
+    let cluster = Cluster::new();
+    let [a, b, c] = cluster.of_three().await;
+    a.plan.set_connection(Connection::Silent);
+    cluster.world.set_reachable("a", false);
+    cluster.store.wipe();
+    let replaced = || {
+        assert!(cluster.world.writable().len() <= 1, "split brain");
+        (is_leader(&b) || is_leader(&c)) && cluster.world.writable().len() == 1 && cluster.world.writable() != ["a"]
+    };
+    cluster.until(SECOND * 60, "a standby leads", replaced).await;
+}
+
+/// Must hold: X30
+#[tokio::test(start_paused = true)]
+async fn a_restored_lock_does_not_promote_a_node_on_an_old_timeline() {
+    let cluster = Cluster::new();
+    let nodes = cluster.of_three().await;
+    let backup = back_up_and_replace_the_leader(&cluster, &nodes).await;
+    power_off(&cluster, &nodes[1]);
+    cluster.store.restore(&backup);
+    let _a = cluster.node("a").await;
+    let replaced = || {
+        assert!(!cluster.world.writable().contains(&"a".to_owned()), "a lacks timeline 2");
+        cluster.world.writable() == ["c"]
+    };
+    cluster.until(SECOND * 60, "c leads", replaced).await;
+}
+
+/// The former leader may have committed without any standby, and the restored `/sync` does not show that.
+///
+/// Must hold: X30
+#[tokio::test(start_paused = true)]
+async fn a_restored_sync_key_elects_nobody_until_every_member_answers() {
+    let (cluster, [a, b, c]) = cluster_in(json!(true)).await;
+    let backup = cluster.store.snapshot();
+    for name in ["b", "c"] {
+        cluster.world.change(name, |server| server.disconnected = true);
+    }
+    until_key(&cluster, &a, SECOND * 21, "a/0/").await;
+    cluster.world.change("a", |server| server.lsn = 2000);
+    power_off(&cluster, &a);
+    cluster.store.restore(&backup);
+    tokio::time::sleep(SECOND * 120).await;
+    assert!(!is_leader(&b) && !is_leader(&c));
+    assert!(has_noted(&b, Rule::RaceNoQuorum, "a does not report its WAL position"));
+    let a = cluster.node("a").await;
+    cluster.until(SECOND * 30, "a leads again", || is_leader(&a) && cluster.world.writable() == ["a"]).await;
+}
+
+/// The nodes with the newer timeline are down during the restore, so only their store markers know of it.
+///
+/// Must hold: X30
+#[tokio::test(start_paused = true)]
+async fn a_node_is_not_rewound_to_a_leader_that_a_restored_store_has_elected() {
+    let cluster = Cluster::new();
+    let nodes = cluster.of_three().await;
+    let backup = back_up_and_replace_the_leader(&cluster, &nodes).await;
+    nodes[1..].iter().for_each(|node| power_off(&cluster, node));
+    cluster.store.restore(&backup);
+    cluster.world.change("a", |server| server.keeps_history = true);
+    let a = cluster.node("a").await;
+    cluster.until(SECOND * 60, "a leads", || is_leader(&a) && cluster.world.writable() == ["a"]).await;
+    tokio::time::sleep(SECOND * 11).await;
+
+    let switch = HistoryLine { timeline: 1, lsn: Lsn(1000), reason: String::new(), timestamp: None, new_leader: None };
+    let rebuilt = cluster.world.change("c", |server| {
+        server.divergence = Some(DivergenceFacts {
+            local_timeline: Timeline(2),
+            local_lsn: Lsn(2000),
+            local_in_recovery: true,
+            checkpoint_end: None,
+            leader_timeline: Timeline(2),
+            leader_history: Some(vec![switch]),
+            namesake: Some(crate::ports::Namesake::BeganOtherwise),
+        });
+        server.rebuilt
+    });
+    let c = cluster.node("c").await;
+    tokio::time::sleep(SECOND * 120).await;
+    let server = cluster.world.server("c");
+    assert!(server.rebuilt == rebuilt && server.running && server.following.is_none(), "{server:?}");
+    assert!(has_noted(&c, Rule::RewindForbidden, "rolled back"));
+
+    assert_eq!(c.handle.reinitialize(false, false).await.expect("it runs"), None);
+    cluster
+        .until(SECOND * 30, "the operator's decision is carried out", || cluster.world.server("c").following.as_deref() == Some("a"))
+        .await;
+}
