@@ -11,7 +11,7 @@ use std::process::{Command, ExitCode, Output};
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 
-use crate::variants::{VARIANTS, Variant};
+use crate::variants::{Harm, VARIANTS, Variant};
 
 /// Longer than any run takes in which time does not stand still: a broken rule may make a test wait for ever.
 const PATIENCE: &str = "600";
@@ -34,7 +34,7 @@ struct Detectors {
 }
 
 fn main() -> Result<ExitCode> {
-    let mut seeds = "0..20".to_owned();
+    let mut seeds = "0..96".to_owned();
     let mut names = Vec::new();
     let mut arguments = std::env::args().skip(1);
     while let Some(argument) = arguments.next() {
@@ -62,12 +62,21 @@ fn main() -> Result<ExitCode> {
 
     let (failed, found) = (detectors.failing_tests("")?, detectors.broken_invariant("")?);
     ensure!(failed.is_empty() && found.is_none(), "something fails although no rule is broken: {failed:?} {found:?}");
-    println!("| rule | what is broken | invariant | tests |\n| --- | --- | --- | --- |");
-    let mut missed = 0;
-    for Variant { name, rule, fault, .. } in
+    println!("| rule | what is broken | harm | simulation | tests |\n| --- | --- | --- | --- | --- |");
+    let (mut missed, mut unsafe_variants, mut simulated) = (0, 0, 0);
+    for Variant { name, rule, fault, harm, .. } in
         VARIANTS.iter().filter(|variant| names.is_empty() || names.iter().any(|name| name == variant.name))
     {
-        let (failed, found) = (detectors.failing_tests(name)?, detectors.broken_invariant(name)?);
+        let failed = detectors.failing_tests(name)?;
+        // The simulation runs all its seeds when it finds nothing, so it gets only the variants that it should find.
+        let found = if *harm == Harm::Safety { detectors.broken_invariant(name)? } else { None };
+        unsafe_variants += usize::from(*harm == Harm::Safety);
+        simulated += usize::from(found.as_ref().is_some_and(|invariant| invariant.starts_with("SAF")));
+        let (harm, otherwise) = match harm {
+            Harm::Safety => ("safety".to_owned(), "missed"),
+            Harm::CoveredBy(other) => (format!("covered by {other}"), "–"),
+            Harm::Availability => ("availability".to_owned(), "–"),
+        };
         let tests = match failed.as_slice() {
             [] => "–".to_owned(),
             [one] => format!("`{one}`"),
@@ -76,8 +85,9 @@ fn main() -> Result<ExitCode> {
         if failed.is_empty() && found.is_none() {
             missed += 1;
         }
-        println!("| {rule} | {fault} | {} | {tests} |", found.as_deref().unwrap_or("–"));
+        println!("| {rule} | {fault} | {harm} | {} | {tests} |", found.as_deref().unwrap_or(otherwise));
     }
+    println!("\nThe simulation finds a broken safety invariant for {simulated} of the {unsafe_variants} variants that harm safety.");
     if missed > 0 {
         eprintln!("{missed} of them were not noticed");
         return Ok(ExitCode::FAILURE);
@@ -137,7 +147,7 @@ impl Detectors {
     /// The invariant that the first bad history breaks. Which one that is, is told besides: other histories come with every
     /// change of the simulation.
     fn broken_invariant(&self, variant: &str) -> Result<Option<String>> {
-        let output = run(&self.simulation, &["--seeds", &self.seeds, "--minutes", "3", "--until-failure", "--no-shrink"], variant)?;
+        let output = run(&self.simulation, &["--seeds", &self.seeds, "--minutes", "1", "--until-failure", "--no-shrink"], variant)?;
         if output.status.success() {
             return Ok(None);
         }

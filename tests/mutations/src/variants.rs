@@ -13,6 +13,18 @@ pub(crate) struct Variant {
     /// What is wrong then.
     pub(crate) fault: &'static str,
     pub(crate) changes: &'static [Change],
+    pub(crate) harm: Harm,
+}
+
+/// What a variant can cause by itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Harm {
+    /// A safety invariant breaks.
+    Safety,
+    /// This other mechanism still keeps the invariants.
+    CoveredBy(&'static str),
+    /// Downtime, a delay or needless work.
+    Availability,
 }
 
 /// A piece of code, and what stands there instead.
@@ -32,12 +44,14 @@ pub(crate) const VARIANTS: &[Variant] = &[
     // ---- the lease -------------------------------------------------------------------------------------------------
     Variant {
         name: "no-time-for-the-stop",
+        harm: Harm::Safety,
         rule: "X1",
         fault: "the fence stops PostgreSQL only when the lease has ended, with no time left for the stop",
-        changes: &[change("driver/fence.rs", "lease.valid_until().saturating_sub(GUARD)", "lease.valid_until()")],
+        changes: &[change("driver/fence.rs", "earliest_expiry(lease).saturating_sub(GUARD)", "lease.valid_until()")],
     },
     Variant {
         name: "lease-counted-from-the-answer",
+        harm: Harm::Safety,
         rule: "X1",
         fault: "a renewed lease is counted from its answer instead of its request",
         changes: &[change(
@@ -48,36 +62,42 @@ pub(crate) const VARIANTS: &[Variant] = &[
     },
     Variant {
         name: "no-fence",
+        harm: Harm::Safety,
         rule: "X1",
         fault: "only the loop itself stops a primary whose lease ends",
         changes: &[change("driver/observe.rs", "self.fence.arm(lease, guard, postmaster)", "()")],
     },
     Variant {
         name: "renewal-comes-last",
+        harm: Harm::Availability,
         rule: "X1",
         fault: "a leader looks at its server before it renews the lock",
         changes: &[change("driver/observe.rs", "&& «self.promise().is_none()»", "false")],
     },
     Variant {
         name: "watchdog-fed-late",
+        harm: Harm::Safety,
         rule: "X1",
         fault: "the watchdog is fed however old the renewal is",
         changes: &[change("driver/watchdog.rs", "lease.sent_at() + patience", "self.clock.now() + patience")],
     },
     Variant {
         name: "lease-outlives-a-shorter-ttl",
+        harm: Harm::Safety,
         rule: "X1",
         fault: "a lease keeps its length when `ttl` is made shorter",
         changes: &[change("driver/commands.rs", "lease.shortened_to(settings.global.ttl)", "lease")],
     },
     Variant {
         name: "promotion-without-a-look-at-the-lease",
+        harm: Harm::Safety,
         rule: "X1",
         fault: "a promotion whose lease has ended meanwhile goes on",
         changes: &[change("driver/jobs.rs", "if «!self.may_be_primary()» {\n            tracing::warn!(\"not promoting", "false")],
     },
     Variant {
         name: "restart-without-a-look-at-the-lease",
+        harm: Harm::Safety,
         rule: "X1",
         fault: "a restart brings up a primary whose lease has ended",
         changes: &[change("driver/jobs.rs", "Task::Restart { .. } if «self.would_start_without_the_lock()»", "false")],
@@ -85,24 +105,28 @@ pub(crate) const VARIANTS: &[Variant] = &[
     // ---- the lock --------------------------------------------------------------------------------------------------
     Variant {
         name: "primary-ignores-the-lock-of-another",
+        harm: Harm::Safety,
         rule: "F4",
         fault: "a primary that sees the lock with somebody else goes on",
         changes: &[change("decide/replica.rs", "} else if «c.obs.server.is_or_becomes_primary()»", "false")],
     },
     Variant {
         name: "primary-ignores-a-refused-renewal",
+        harm: Harm::CoveredBy("the fence"),
         rule: "H7",
         fault: "a primary whose renewal is refused goes on",
         changes: &[change("decide/leader.rs", "c.push(Effect::Demote(DemoteKind::ImmediateNoLock))", "()")],
     },
     Variant {
         name: "refused-renewal-counts",
+        harm: Harm::CoveredBy("the fence"),
         rule: "H8",
         fault: "a refused renewal is taken for a successful one",
         changes: &[change("decide/cycle.rs", "self.memory.lease = None;\n                «Ok(false)»", "Ok(true)")],
     },
     Variant {
         name: "task-outlives-the-lock",
+        harm: Harm::CoveredBy("the fence"),
         rule: "A4",
         fault: "a primary that loses the lock while a task runs goes on",
         changes: &[change(
@@ -113,6 +137,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
     },
     Variant {
         name: "task-ends-before-the-clients",
+        harm: Harm::CoveredBy("the fence"),
         rule: "A4",
         fault: "a primary that loses the lock waits for the end of its task before it cuts clients off",
         changes: &[change(
@@ -123,18 +148,21 @@ pub(crate) const VARIANTS: &[Variant] = &[
     },
     Variant {
         name: "start-outlives-the-lock",
+        harm: Harm::CoveredBy("the fence"),
         rule: "S1",
         fault: "a primary that loses the lock while it starts goes on",
         changes: &[change("decide/starting.rs", "c.push(Effect::Demote(DemoteKind::ImmediateNoLock))", "()")],
     },
     Variant {
         name: "loop-ignores-a-lost-store",
+        harm: Harm::CoveredBy("the fence"),
         rule: "D4",
         fault: "the loop leaves a primary without its store to the fence",
         changes: &[change("decide/store_lost.rs", "None => «c.push(Effect::Demote(DemoteKind::Offline))»", "()")],
     },
     Variant {
         name: "nobody-minds-a-lost-store",
+        harm: Harm::Safety,
         rule: "D4, X1",
         fault: "neither the loop nor the fence stops a primary without its store",
         changes: &[
@@ -144,77 +172,89 @@ pub(crate) const VARIANTS: &[Variant] = &[
     },
     Variant {
         name: "lock-released-before-the-stop",
+        harm: Harm::Safety,
         rule: "1.16",
         fault: "a switchover releases the lock before PostgreSQL has stopped",
         changes: &[change(
-            "driver/jobs/demote.rs",
-            "let view = «self.dcs.load(self.budget()).await.ok()»;\n        let whom",
-            "{ let view = self.dcs.load(self.budget()).await.ok(); self.release(None).await; view }",
+            "driver/jobs/switchover.rs",
+            "tracing::info!(\"Demoting self (graceful)\")",
+            "self.release(None, Fenced::by_event(crate::ports::StopEvent::BackendsGone)).await",
         )],
     },
     // ---- the race --------------------------------------------------------------------------------------------------
     Variant {
         name: "bare-positions",
+        harm: Harm::Safety,
         rule: "X2",
         fault: "positions on different timelines are compared as they are",
         changes: &[change("decide/ballot.rs", "ballot.lineage.compare(*position, ballot.mine)", "position.lsn.cmp(&ballot.mine.lsn)")],
     },
     Variant {
         name: "misleading-position",
+        harm: Harm::Availability,
         rule: "X2",
         fault: "a node on an abandoned timeline keeps Patroni's agents from promoting",
         changes: &[change("driver/publish.rs", "self.memory.misleads_by_position", "false")],
     },
     Variant {
         name: "hidden-primary",
+        harm: Harm::Safety,
         rule: "X3",
         fault: "only nodes that could win are asked whether they are a primary",
         changes: &[change("decide/candidates.rs", "comparison.look_for_primaries", "false")],
     },
     Variant {
         name: "living-primary",
+        harm: Harm::Safety,
         rule: "G4",
         fault: "a living primary keeps nobody from promoting",
         changes: &[change("decide/candidates.rs", "Some((name, Said::Primary))", "None")],
     },
     Variant {
         name: "lag-is-no-matter",
+        harm: Harm::Safety,
         rule: "G1",
         fault: "a node that lags more than `maximum_lag_on_failover` wins",
         changes: &[change("decide/candidates.rs", "i64::try_from(behind).unwrap_or(i64::MAX) > c.cfg.maximum_lag_on_failover", "false")],
     },
     Variant {
         name: "positions-are-not-compared",
+        harm: Harm::Safety,
         rule: "G5",
         fault: "a node wins although others are further",
         changes: &[change("decide/ballot.rs", "if «order == Ordering::Greater»", "false")],
     },
     Variant {
         name: "votes-are-not-counted",
+        harm: Harm::Safety,
         rule: "G9",
         fault: "in quorum mode a node wins without votes",
         changes: &[change("decide/ballot.rs", "votes < electorate.quorum()", "false")],
     },
     Variant {
         name: "stranger-needs-no-more-votes",
+        harm: Harm::Safety,
         rule: "G9",
         fault: "in quorum mode who is no voter needs no more votes than a voter",
         changes: &[change("decide/ballot.rs", "if is_voter(ballot.me) { 0 } else { -1 }", "0")],
     },
     Variant {
         name: "old-primary-takes-the-lock",
+        harm: Harm::Safety,
         rule: "Q5",
         fault: "a primary on an old timeline takes the lock back",
         changes: &[change("decide/race.rs", "timeline < *newest", "false")],
     },
     Variant {
         name: "outsiders-race",
+        harm: Harm::Safety,
         rule: "Q13",
         fault: "in synchronous mode nodes outside `/sync` take part in the race",
         changes: &[change("decide/race.rs", "electorate.as_ref().is_some_and(|electorate| !electorate.lets_race(c.me()))", "false")],
     },
     Variant {
         name: "damaged-sync-key",
+        harm: Harm::Safety,
         rule: "X8",
         fault: "everybody races by a damaged `/sync`",
         changes: &[change("decide/race.rs", "&& «c.view.sync.damaged && !named»", "false")],
@@ -222,12 +262,14 @@ pub(crate) const VARIANTS: &[Variant] = &[
     // ---- stopping and starting ---------------------------------------------------------------------------------------
     Variant {
         name: "task-starts-the-server-again",
+        harm: Harm::CoveredBy("the fence"),
         rule: "X9",
         fault: "a primary that has lost the store stops its server, and lets the task go on that may start it",
         changes: &[change("decide/store_lost.rs", "c.push(Effect::CancelTask)", "()")],
     },
     Variant {
         name: "promotion-outlives-the-lock",
+        harm: Harm::CoveredBy("the fence"),
         rule: "X10",
         fault: "a promotion under way goes on when the lock is lost",
         changes: &[
@@ -237,24 +279,28 @@ pub(crate) const VARIANTS: &[Variant] = &[
     },
     Variant {
         name: "promotion-outlives-the-store",
+        harm: Harm::CoveredBy("the fence"),
         rule: "X10",
         fault: "a promotion under way goes on when the store is lost",
         changes: &[change("decide/store_lost.rs", "!c.obs.server.is_or_becomes_primary()", "!c.obs.server.is_primary()")],
     },
     Variant {
         name: "promotion-outlives-another-leader",
+        harm: Harm::CoveredBy("the fence"),
         rule: "X10",
         fault: "a promotion under way goes on when somebody else leads",
         changes: &[change("decide/replica.rs", "} else if «c.obs.server.is_or_becomes_primary()»", "c.is_primary()")],
     },
     Variant {
         name: "nobody-to-take-over",
+        harm: Harm::Availability,
         rule: "X11",
         fault: "a crashed primary that should fail over and has nobody to take over is not started as a primary",
         changes: &[change("decide/recovery.rs", "limit = Some(None)", "limit = None")],
     },
     Variant {
         name: "hook-before-an-immediate-stop",
+        harm: Harm::CoveredBy("the fence"),
         rule: "X12",
         fault: "a hook runs before clients are cut off at once",
         changes: &[change(
@@ -265,89 +311,103 @@ pub(crate) const VARIANTS: &[Variant] = &[
     },
     Variant {
         name: "end-of-the-log-is-missing",
+        harm: Harm::Safety,
         rule: "X13",
         fault: "a stopping leader gives the lock to a node that lacks the end of its log",
         changes: &[change("decide/candidates.rs", "Some(least) if «position < least»", "false")],
     },
     Variant {
         name: "checkpoint-record-is-missing",
+        harm: Harm::Availability,
         rule: "X13",
         fault: "a stopping leader gives the lock to a node that has the beginning of its last record",
-        changes: &[change("driver/jobs/demote.rs", "at_least: Some(«position.checkpoint_end»)", "position.checkpoint")],
+        changes: &[change("driver/jobs/switchover.rs", "else { «position.checkpoint_end» }", "position.checkpoint")],
     },
     Variant {
         name: "lock-lost-while-stopping",
+        harm: Harm::CoveredBy("the fence"),
         rule: "X13",
         fault: "an agent that ends does not renew the lock while its server stops",
         changes: &[change("driver/shutdown.rs", "leads && !released && renewing", "false")],
     },
     Variant {
         name: "unreadable-history",
+        harm: Harm::Availability,
         rule: "X14",
         fault: "an unreadable history counts as the same history",
         changes: &[change("decide/rewind.rs", "return «Verdict::Inconclusive»", "Verdict::NotNeed")],
     },
     Variant {
         name: "divergence-of-a-standby",
+        harm: Harm::Availability,
         rule: "W0",
         fault: "a standby that left the leader's history is taken for one that did not",
         changes: &[change("decide/rewind.rs", "facts.local_lsn > left.lsn", "false")],
     },
     Variant {
         name: "divergence-of-a-primary",
+        harm: Harm::Availability,
         rule: "W0",
         fault: "a former primary that left the leader's history is taken for one that did not",
         changes: &[change("decide/rewind.rs", "facts.local_lsn >= left.lsn || facts.checkpoint_end != Some(left.lsn)", "false")],
     },
     Variant {
         name: "rewind-before-the-checkpoint",
+        harm: Harm::Safety,
         rule: "W2",
         fault: "a node rewinds from a leader that has not finished its checkpoint",
         changes: &[change("decide/rewind.rs", "!checkpointed && !source.remote", "false")],
     },
     Variant {
         name: "schedule-without-a-timer",
+        harm: Harm::Availability,
         rule: "X15",
         fault: "a scheduled switchover waits for the next cycle instead of its time",
         changes: &[change("decide/requests.rs", "c.wake_at(c.now.moment + wait)", "()")],
     },
     Variant {
         name: "duty-during-a-rebuild",
+        harm: Harm::Availability,
         rule: "X16",
         fault: "a synchronous standby is built anew while commits wait for it",
         changes: &[change("driver/jobs.rs", "// Hardening rule X16.\n                «self.leave_sync_duty().await»", "()")],
     },
     Variant {
         name: "late-member-key",
+        harm: Harm::Availability,
         rule: "X17",
         fault: "a changed state or role is published by the next cycle",
         changes: &[change("driver/publish.rs", "self.publish();\n        «self.touch_member().await»", "true")],
     },
     Variant {
         name: "forgotten-slots",
+        harm: Harm::Safety,
         rule: "X18",
         fault: "a new leader forgets the slots that the former one kept for absent members",
         changes: &[change("decide/slots/status.rs", "memory.retain_slots_seen.entry(name.clone()).or_insert(now);", "")],
     },
     Variant {
         name: "failed-stop",
+        harm: Harm::Safety,
         rule: "X19",
         fault: "a server that could not be stopped counts as stopped, and the lock is released",
-        changes: &[change("driver/act.rs", "outcome == StopOutcome::Failed", "false")],
+        changes: &[change("driver/act.rs", "Fenced::by_stop(outcome)", "Fenced::by_stop(StopOutcome::Stopped(None))")],
     },
     Variant {
         name: "failed-stop-of-a-switchover",
+        harm: Harm::Safety,
         rule: "X19",
         fault: "a switchover releases the lock although the server could not be stopped",
         changes: &[change(
-            "driver/jobs/demote.rs",
-            "let StopOutcome::Stopped(position) = outcome else {\n            «tracing::error!(\"PostgreSQL could not be stopped; keeping the leader key\")»",
-            "self.release(None).await",
+            "driver/jobs/switchover.rs",
+            "tracing::error!(\"PostgreSQL could not be stopped; keeping the leader key\")",
+            "self.release(None, Fenced::by_event(crate::ports::StopEvent::BackendsGone)).await",
         )],
     },
     // ---- failsafe mode -----------------------------------------------------------------------------------------------
     Variant {
         name: "word-outlives-the-lease",
+        harm: Harm::CoveredBy("the fence"),
         rule: "X7",
         fault: "the others are asked for their word for longer than the lease lasts",
         changes: &[change(
@@ -358,36 +418,42 @@ pub(crate) const VARIANTS: &[Variant] = &[
     },
     Variant {
         name: "word-after-the-fence",
+        harm: Harm::CoveredBy("the fence"),
         rule: "X7",
         fault: "a word that comes after the end of the lease extends it",
         changes: &[change("driver/failsafe.rs", "known.is_some_and(|lease| self.clock.now() >= Fence::stop_at(lease))", "false")],
     },
     Variant {
         name: "word-given-by-a-claimant",
+        harm: Harm::Safety,
         rule: "X20",
         fault: "a node that takes the lock promises somebody else not to",
         changes: &[change("decide/failsafe/exclusion.rs", "if «self.claims(now)» {", "false")],
     },
     Variant {
         name: "word-broken",
+        harm: Harm::Safety,
         rule: "X20",
         fault: "a node that has promised not to takes the lock",
         changes: &[change("decide/failsafe/exclusion.rs", "if let Some(promise) = «self.promise(ttl, now)»", "None")],
     },
     Variant {
         name: "lock-asked-for-and-forgotten",
+        harm: Harm::Safety,
         rule: "X20",
         fault: "a request for the lock whose outcome nobody knows counts as refused",
         changes: &[change("decide/failsafe/exclusion.rs", "self.unsettled |= request.0 == Wanted::New", "()")],
     },
     Variant {
         name: "word-forgotten-by-a-restart",
+        harm: Harm::Safety,
         rule: "X20",
         fault: "a restarted agent takes for granted that it has promised nothing",
         changes: &[change("decide/candidates.rs", "failsafe::may_have_promised(c, answers, comparison.except.as_ref())", "false")],
     },
     Variant {
         name: "unknown-node-races",
+        harm: Harm::Safety,
         rule: "Q12",
         fault: "a node that the leader would not ask for its word takes the lock",
         changes: &[change("decide/race.rs", "failsafe::keeps_out(&c.view, c.me())", "false")],
@@ -395,6 +461,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
     // ---- synchronous modes -------------------------------------------------------------------------------------------
     Variant {
         name: "proofs-survive-a-change",
+        harm: Harm::Safety,
         rule: "X4",
         fault: "in quorum mode standbys stay proven when `synchronous_standby_names` changes",
         changes: &[change(
@@ -405,6 +472,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
     },
     Variant {
         name: "sync-key-names-the-old-leader",
+        harm: Harm::Safety,
         rule: "X5",
         fault: "in quorum mode `/sync` still names the old leader when the new one is promoted",
         changes: &[change(
@@ -415,6 +483,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
     },
     Variant {
         name: "sync-key-keeps-its-standbys",
+        harm: Harm::Safety,
         rule: "5.8",
         fault: "with named standbys a node is promoted without writing `/sync` before",
         changes: &[change(
@@ -425,18 +494,21 @@ pub(crate) const VARIANTS: &[Variant] = &[
     },
     Variant {
         name: "quorum-listing-is-proof",
+        harm: Harm::Safety,
         rule: "X6",
         fault: "a standby that quorum mode left in `/sync` counts as proven",
         changes: &[change("decide/sync/proven.rs", "&& «self.quorum == 0» &&", "true")],
     },
     Variant {
         name: "verdict-on-an-older-sync-key",
+        harm: Harm::Safety,
         rule: "X21",
         fault: "a node is promoted although `/sync` has changed since it was elected",
         changes: &[change("decide/unlocked.rs", "c.view.sync.revision != elected_by", "false")],
     },
     Variant {
         name: "sync-key-of-another",
+        harm: Harm::Safety,
         rule: "X21",
         fault: "a primary takes a free lock although `/sync` is led by another node",
         changes: &[change(
@@ -447,54 +519,63 @@ pub(crate) const VARIANTS: &[Variant] = &[
     },
     Variant {
         name: "commits-in-memory",
+        harm: Harm::Safety,
         rule: "X24",
         fault: "a node takes the lock although what it has received is not on disk yet",
         changes: &[change("decide/unlocked.rs", "c.cfg.synchronous_mode != SyncMode::Off && in_memory", "false")],
     },
     Variant {
         name: "followed-before-compared",
+        harm: Harm::Safety,
         rule: "X25",
         fault: "a standby follows a leader whose timeline is not newer than its own, and compares afterwards",
         changes: &[change("decide/replica.rs", "compare_before_following(c)?", "None::<String>")],
     },
     Variant {
         name: "vote-before-the-replay",
+        harm: Harm::Safety,
         rule: "X26",
         fault: "a restarted standby votes with what it has replayed so far",
         changes: &[change("handle.rs", "!standby.replays_own_log", "true")],
     },
     Variant {
         name: "listed-for-lost-data",
+        harm: Harm::Safety,
         rule: "X27",
         fault: "a node whose data were lost and copied anew leads by its former listing",
         changes: &[change("decide/race.rs", "if c.memory.sync_applies { electorate } else { electorate.without(c.me()) }", "electorate")],
     },
     Variant {
         name: "timeline-given-twice",
+        harm: Harm::Availability,
         rule: "X28",
         fault: "a new timeline gets a number that another node has used",
         changes: &[change("decide/leader.rs", "history::highest_timeline(c)", "None")],
     },
     Variant {
         name: "write-under-way",
+        harm: Harm::Safety,
         rule: "X22",
         fault: "`/sync` is built on while a write of it may still be under way",
         changes: &[change("decide/sync/mod.rs", "if «c.memory.sync.confirmed || pass.record.leader.is_none()»", "true")],
     },
     Variant {
         name: "early-barrier",
+        harm: Harm::Safety,
         rule: "X23",
         fault: "the barrier is taken before commits wait for the new names",
         changes: &[change("decide/sync/proven.rs", "proof.barrier.is_none() && «sample.settled»", "true")],
     },
     Variant {
         name: "no-barrier",
+        harm: Harm::Safety,
         rule: "5.4",
         fault: "a standby counts as proven wherever it is",
         changes: &[change("decide/sync/proven.rs", "if «position >= barrier»", "position >= barrier || !position.is_zero()")],
     },
     Variant {
         name: "listed-before-it-is-proven",
+        harm: Harm::Safety,
         rule: "5.5",
         fault: "a standby enters `/sync` as soon as it streams",
         changes: &[
@@ -504,26 +585,70 @@ pub(crate) const VARIANTS: &[Variant] = &[
     },
     Variant {
         name: "names-before-the-sync-key",
+        harm: Harm::Safety,
         rule: "5.5",
         fault: "a lost standby leaves `synchronous_standby_names` before it leaves `/sync`",
         changes: &[change("decide/sync/on_mode.rs", "!listed.is_subset(confirmed)", "false")],
     },
     Variant {
         name: "fewer-votes-without-proof",
+        harm: Harm::Safety,
         rule: "5.7",
         fault: "a quorum is lowered before enough voters are proven",
         changes: &[change("decide/sync/quorum.rs", "unproven.len() <= wanted_quorum", "true")],
     },
     Variant {
         name: "quorum-order-swapped",
+        harm: Harm::Safety,
         rule: "5.7",
         fault: "fewer standbys are waited for before more votes are asked for",
         changes: &[change("decide/sync/quorum.rs", "number > 0 && voting + acknowledging > common", "true")],
     },
     Variant {
         name: "promotion-before-commits-wait",
+        harm: Harm::Safety,
         rule: "5.8",
         fault: "a node is promoted although the names that commits wait for could not be set",
         changes: &[change("decide/sync/mod.rs", "c.memory.sync.decides_names |= done;\n    «Ok(prepared(done))»", "Ok(prepared(true))")],
+    },
+    // ---- orphans, rollbacks and torn observations ----------------------------------------------------------------------
+    Variant {
+        name: "orphans-survive",
+        harm: Harm::Safety,
+        rule: "X29",
+        fault: "a missing postmaster counts as proof that nothing can commit",
+        changes: &[change(
+            "driver/fenced.rs",
+            "self.postgres.kill_orphans(Deadline::after(KILL_ORPHANS)).await",
+            "!server.postmaster.is_running()",
+        )],
+    },
+    Variant {
+        name: "inherited-lock-is-trusted",
+        harm: Harm::Safety,
+        rule: "X30",
+        fault: "a standby is promoted by a lock that it did not win",
+        changes: &[change("decide/rollback.rs", "c.context.owns_lock || c.paused()", "true")],
+    },
+    Variant {
+        name: "election-during-a-forgotten-lease",
+        harm: Harm::Safety,
+        rule: "X30",
+        fault: "a standby takes the lock of a wiped store while the former lease runs",
+        changes: &[change("decide/race.rs", "rollback::waits_for_former_lease(c)", "false")],
+    },
+    Variant {
+        name: "restored-sync-key-elects",
+        harm: Harm::Safety,
+        rule: "X30",
+        fault: "an election goes by a restored `/sync`",
+        changes: &[change("decide/race.rs", "request.is_none() && «rollback::is_suspected(c)»", "false")],
+    },
+    Variant {
+        name: "divergence-is-not-confirmed",
+        harm: Harm::Safety,
+        rule: "X32",
+        fault: "data are discarded without a second comparison",
+        changes: &[change("driver/jobs/confirm.rs", "matches!(verdict(&facts), Verdict::Need | Verdict::Rebuild)", "true")],
     },
 ];

@@ -66,7 +66,7 @@ pub fn step(world: &mut Inner) {
     for server in servers.values_mut().filter(|server| server.restores && !server.frozen) {
         let (Some(data), Some(process)) = (&mut server.data, &mut server.process) else { continue };
         let restores = matches!(process.phase, Phase::Recovery { redo_until, .. } if redo_until <= *now) && data.upstream.is_none();
-        if !restores || process.receiver.next_attempt > *now {
+        if !restores || process.replays_own_log || process.receiver.next_attempt > *now {
             continue;
         }
         process.receiver.next_attempt = *now + RETRY;

@@ -135,6 +135,7 @@ pub async fn rewind(me: &LocalServer, source: &Upstream, checkpointed: bool, can
     if reach(&me.world.lock(), me.me, &source.name, is_checkpointed) != Some(true) {
         return RewindOutcome::NotYet(format!("Can not use {} for rewind: leader has not run a checkpoint yet", source.name));
     }
+    me.world.lock().check_removal(me.me);
     let span = Duration::from_millis(me.world.lock().rng.u64(200..2_500));
     if run(me, &source.name, true, span, cancel).await {
         return RewindOutcome::Done;
@@ -146,6 +147,7 @@ fn rewind_to(world: &mut Inner, me: Name, source: Name) -> bool {
     let Some(theirs) = reach(world, me, source, |_, data| data.clone()) else { return false };
     let Some(data) = world.servers.get_mut(me).and_then(|server| server.data.as_mut()) else { return false };
     data.torn = false;
+    data.store_marker.clone_from(&theirs.store_marker);
     if let Some(fork) = data.wal.fork_by_history(&theirs.wal) {
         let lost = data.wal.end().saturating_sub(fork);
         data.wal.truncate(fork);

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::Name;
+use crate::ambush::Transition;
 use crate::operators::StoreKey;
 use crate::server::Phase;
 use crate::world::Inner;
@@ -30,6 +31,8 @@ pub struct AgentState {
     pub since: Duration,
     /// Its engine decides: it is past its start-up, which waits for the store.
     pub decides: bool,
+    /// It was told to shut down.
+    pub ends: bool,
     pub sees: Glimpse,
     /// Since when it believes in maintenance mode.
     pub paused_since: Option<Duration>,
@@ -88,6 +91,12 @@ pub struct Checker {
     /// Until when agents may believe something wrong that people made them believe: a key was deleted, maintenance mode has
     /// ended.
     pub waived_until: Duration,
+    /// Until when the store's content may be that of a rollback.
+    pub(crate) stale_until: Duration,
+    /// There was a rollback that no agent may have noticed: no row is protected any more.
+    pub(crate) blind: bool,
+    /// The leader that has released the lock for a switchover, and when.
+    pub(crate) stepped_down: Option<(Name, Duration)>,
     /// Who was promoted when, to which timeline.
     pub promotions: Vec<(Duration, Name, u32)>,
     /// How far behind, in bytes, a node may be promoted.
@@ -120,10 +129,14 @@ pub struct Checker {
     pub(crate) without_lock: Lasting,
     /// Leaders whose watchdog is not armed.
     pub(crate) unarmed: Lasting,
+    /// Servers that have ignored signals, until they are stopped or have a lease again.
+    pub(crate) was_unstoppable: BTreeSet<Name>,
 }
 
 /// The time that an agent reserves to cut clients off.
 const GUARD: Duration = Duration::from_millis(1_100);
+/// The `safety_margin` of every watchdog.
+const MARGIN: Duration = Duration::from_secs(5);
 /// How long an agent that has come to may take to find out that it must stop its server.
 pub(crate) const COMES_TO: Duration = Duration::from_secs(3);
 /// How long something may go on that was begun, or asked for, before maintenance mode.
@@ -162,7 +175,7 @@ impl Checker {
 
     /// Whether rows that `node` acknowledges now must survive.
     pub(crate) fn protects(&self, node: Name) -> bool {
-        self.synchronous && !self.by_hand && !self.made_by_hand.contains(node)
+        self.synchronous && !self.blind && !self.by_hand && !self.made_by_hand.contains(node)
     }
 
     pub(crate) fn is_waived(&self, now: Duration) -> bool {
@@ -174,7 +187,7 @@ impl Inner {
     /// The invariants of every moment.
     pub fn check(&mut self) {
         let now = self.now;
-        let writable: Vec<Name> = self.servers.values().filter(|server| server.is_writable(now)).map(|server| server.name).collect();
+        let writable: Vec<Name> = self.servers.values().filter(|server| server.can_commit(now)).map(|server| server.name).collect();
         for (name, agent) in &mut self.checker.agents {
             // With less left, whoever came to only now cannot stop its server in time.
             if agent.runs && !agent.sees.paused && (agent.sees.lease_left > GUARD || !writable.contains(name)) {
@@ -198,12 +211,18 @@ impl Inner {
             found.extend(self.check_duties(node, writable.contains(&node), owner.as_deref()));
         }
         if self.checker.owner != owner {
+            let (former, next) = (self.checker.owner.as_deref().and_then(crate::name_of), owner.as_deref().and_then(crate::name_of));
+            self.transitions.extend(former.map(|node| (Transition::LockFreed, node)));
+            self.transitions.extend(next.map(|node| (Transition::LockTaken, node)));
+            found.extend(self.check_handover(former, next));
+            found.extend(next.and_then(|next| self.check_acquisition(next)));
             self.trace.note(now, "store", &format!("the leader lock is with {}", owner.as_deref().unwrap_or("nobody")));
         }
         self.checker.owner = owner;
         if !writable.is_empty() {
             self.checker.last_writable = now;
         }
+        found.extend(self.overlong_lease());
         found.extend(self.unsafe_sync_key());
         let torn = self.servers.values().filter(|server| server.process.is_some() && server.data.as_ref().is_some_and(|data| data.torn));
         found.extend(torn.map(|server| format!("SAF12: {} runs on what a rewind has left that was broken off", server.name)));
@@ -223,9 +242,15 @@ impl Inner {
         }
         let agent = |name: &Name| self.checker.agents.get(name).copied().unwrap_or_default();
         let acts = |name: &Name| agent(name).runs && agent(name).responsible;
-        let answerable: Vec<Name> = writable.iter().copied().filter(|name| acts(name) || self.is_fenced(name)).collect();
+        // The agent of a server that ignores signals must not release the lock, but cannot keep it from expiring.
+        let unstoppable = |name: &Name| self.servers[name].unstoppable || self.checker.was_unstoppable.contains(name);
+        let answerable: Vec<Name> =
+            writable.iter().copied().filter(|name| (acts(name) || self.is_fenced(name)) && !unstoppable(name)).collect();
         if answerable.len() > 1 {
             found.push(format!("SAF1: {answerable:?} are writable, and an agent, a guard or a watchdog should prevent that"));
+        }
+        if self.now < self.checker.stale_until {
+            return found;
         }
         for name in answerable.into_iter().filter(|name| owner != Some(*name) && agent(name).has_word_until <= self.now) {
             // The lock was let go, and its former owner can still write.
@@ -243,7 +268,14 @@ impl Inner {
     fn check_duties(&mut self, node: Name, writable: bool, owner: Option<&str>) -> Option<String> {
         let (now, waived) = (self.now, self.checker.is_waived(self.now));
         let agent = self.checker.agents[node];
-        let runs = agent.runs && writable && !waived;
+        let server = &self.servers[node];
+        if server.unstoppable {
+            self.checker.was_unstoppable.insert(node);
+        } else if !writable || (owner == Some(node) && agent.sees.lease_left > GUARD) {
+            self.checker.was_unstoppable.remove(node);
+        }
+        let helpless = (server.hangs && !agent.responsible) || self.checker.was_unstoppable.contains(node);
+        let runs = agent.runs && writable && !waived && !helpless && now >= self.checker.stale_until;
         // An agent that came to with a writable server must have settled what it may do, also if it only waits for the store. Any other has
         // no such server, whoever started it.
         let without_lock = runs && !agent.sees.paused && agent.has_word_until <= now && owner.is_some_and(|owner| owner != node);
@@ -257,11 +289,45 @@ impl Inner {
             .then(|| format!("SAF20: {node} has been leading for a while without the watchdog that is required"))
     }
 
+    /// When the lock of `node` expires in the store, and its ttl. Nothing if `node` is entitled to rely on more than that.
+    fn expiry_of_lock(&self, node: Name) -> Option<(Duration, Duration)> {
+        let lock = self.store.get(&crate::key("leader")).filter(|lock| lock.value == node.as_bytes())?;
+        let excused = self.checker.is_waived(self.now) || self.now < self.checker.stale_until;
+        self.expiries.of(&lock.handle?).filter(|_| !excused && self.checker.agents[node].has_word_until <= self.now)
+    }
+
+    /// SAF15: a lease, less the drift allowance, ends before the lock.
+    fn overlong_lease(&self) -> Option<String> {
+        let node = crate::name_of(self.checker.owner.as_deref()?)?;
+        let agent = self.checker.agents.get(node).filter(|agent| agent.runs)?;
+        let (expires, ttl) = self.expiry_of_lock(node)?;
+        let believed = self.now + agent.sees.lease_left;
+        (believed > expires + ttl / 100).then(|| format!("SAF15: the lease of {node} ends {:?} after its lock", believed - expires))
+    }
+
+    /// An agent feeds a watchdog that has this timeout.
+    pub(crate) fn check_fed(&mut self, node: Name, timeout: Duration) {
+        // After a change of the ttl, the timeout follows the next feed.
+        if self.expiry_of_lock(node).is_some_and(|(expires, ttl)| timeout + MARGIN == ttl && self.now + timeout > expires + ttl / 100) {
+            self.violation(format!("SAF20: {node} feeds its watchdog so late that it would fire after the lock has expired"));
+        }
+    }
+
     /// An agent lets its watchdog go.
     pub(crate) fn check_disarmed(&mut self, node: Name) {
         let paused = self.checker.agents.get(node).is_some_and(|agent| agent.sees.paused) || self.checker.paused;
-        if !paused && self.servers.get(node).is_some_and(|server| server.is_writable(self.now)) {
+        if !paused && self.servers.get(node).is_some_and(|server| server.can_commit(self.now)) {
             self.violation(format!("SAF20: {node} lets its watchdog go while clients can write"));
+        }
+    }
+
+    /// An agent sends the release of its lock.
+    pub(crate) fn check_release(&mut self, node: Name) {
+        if let Some(what) = self.lossy_release(node) {
+            self.violation(what);
+        }
+        if !self.checker.is_waived(self.now) && !self.checker.agents[node].sees.paused && self.servers[node].can_commit(self.now) {
+            self.violation(format!("SAF2: {node} releases the lock while its server can commit"));
         }
     }
 

@@ -4,6 +4,7 @@ use dcs_core::Expect;
 use serde_json::Value;
 
 use crate::Name;
+use crate::ambush::Transition;
 use crate::data::{ControlState, Data};
 use crate::operators::StoreKey;
 use crate::scenario::Scenario;
@@ -18,6 +19,7 @@ impl Inner {
     /// An agent sends a write; an empty `value` deletes. `leads`: the last that it has heard from the store is that it has the lock.
     pub(crate) fn check_write(&mut self, node: Name, leads: bool, key: &str, value: &[u8], expect: Expect<'_>) {
         if key == crate::key("sync") {
+            self.transitions.push((Transition::SyncKeyWritten, node));
             if !leads {
                 self.violation(format!("SAF10: {node} writes /sync without the lock"));
             }
@@ -40,18 +42,14 @@ impl Inner {
         }
     }
 
-    /// An agent removes its data directory.
+    /// An agent removes its data directory, or rewinds it.
     pub(crate) fn check_removal(&mut self, node: Name) {
         // The control file of a primary that has crashed does not say where its log ends, and so it counts as diverged.
         let has_an_end = |data: &Data| data.control.state == ControlState::ShutDown || data.control.minimum > 0;
-        let Some(own) = self.servers[node].data.as_ref().filter(|data| !data.torn && has_an_end(data)) else { return };
-        // Whoever it was compared with has led at some time.
-        let has_led = |name: Name| name == crate::NODES[0] || self.checker.promotions.iter().any(|(_, who, _)| *who == name);
-        let contains_it = |theirs: &Data| theirs.wal.continues(&own.wal) && theirs.wal.agrees_with(&own.wal);
-        let mut leaders = self.servers.values().filter(|server| server.name != node && has_led(server.name));
-        let has_diverged = leaders.any(|leader| !leader.data.as_ref().is_some_and(contains_it));
-        if !has_diverged && !self.checker.reinitialized.contains(node) {
-            self.violation(format!("SAF14: {node} removes its data unasked, and they have not diverged"));
+        let server = &self.servers[node];
+        let is_whole = server.data.as_ref().is_some_and(|data| !data.torn && has_an_end(data));
+        if is_whole && !server.found_diverged && !self.checker.reinitialized.contains(node) {
+            self.violation(format!("SAF14: {node} discards its data unasked, and they have not diverged"));
         }
     }
 

@@ -59,6 +59,8 @@ pub struct Data {
     pub names: String,
     /// They were copied here, and nobody has claimed them yet.
     pub copied: bool,
+    /// `quorate.store`
+    pub store_marker: Option<String>,
     /// The newest timeline whose history file is here.
     pub known_timeline: u32,
     /// Physical slots, and where each consumer is.
@@ -88,6 +90,7 @@ impl Data {
             slot: None,
             names: String::new(),
             copied: false,
+            store_marker: None,
             known_timeline: 1,
             slots: BTreeMap::new(),
         }

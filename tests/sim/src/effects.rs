@@ -8,8 +8,8 @@ use crate::data::Data;
 use crate::faults::{What, Whom};
 use crate::network::{PLANES, Plane, Weather};
 use crate::run::Simulation;
-use crate::world::StoreMode;
-use crate::{Name, STORE, operators};
+use crate::world::{Inner, StoreMode};
+use crate::{Name, STORE, operators, rollback};
 
 impl What {
     /// It begins (`begins`), or it ends. Whom it hits has been resolved.
@@ -29,6 +29,39 @@ impl What {
             }
             Self::StoreSilent => sim.world.lock().store_mode = if begins { StoreMode::Silent } else { StoreMode::Up },
             Self::StoreRefuses => sim.world.lock().store_mode = if begins { StoreMode::Refusing } else { StoreMode::Up },
+            Self::StoreRestored(_) if begins => rollback::back_up(sim),
+            Self::StoreRestored(kind) => rollback::roll_back(sim, kind),
+            Self::StoreWiped(kind) if begins => rollback::roll_back(sim, kind),
+            Self::SilentWatch(Whom::Node(node)) if begins => drop(sim.world.lock().silent_watches.insert(node)),
+            Self::SilentWatch(Whom::Node(node)) => drop(sim.world.lock().silent_watches.remove(node)),
+            Self::PostmasterKilled(Whom::Node(node)) if begins => {
+                let mut world = sim.world.lock();
+                let Inner { servers, rng, now, .. } = &mut *world;
+                servers.get_mut(node).into_iter().for_each(|server| server.kill_postmaster(*now, *now + lasts, rng));
+            }
+            Self::Unstoppable(Whom::Node(node)) => sim.with_server(node, |server| server.unstoppable = begins),
+            Self::LoopHangs(Whom::Node(node)) => sim.with_server(node, |server| {
+                server.hangs = begins;
+                server.changed();
+            }),
+            Self::SlowPrePromote(Whom::Node(node)) => sim.with_server(node, |server| {
+                server.pre_promote_hangs = begins;
+                server.changed();
+            }),
+            Self::FastCheckpoint(Whom::Node(node)) if begins => {
+                let until = sim.now() + lasts;
+                sim.with_server(node, |server| server.process.iter_mut().for_each(|process| process.hurries_until = until));
+            }
+            Self::SlowReplay(Whom::Node(node)) => sim.with_server(node, |server| server.replays_slowly = begins),
+            Self::LateSyncWrites(Whom::Node(node)) if begins => {
+                let until = sim.now() + lasts;
+                sim.world.lock().sync_writes_held.insert(node, until);
+            }
+            Self::TornReads(Whom::Node(node)) => sim.with_server(node, |server| server.torn_reads = begins),
+            Self::SlowReload(Whom::Node(node)) if begins => {
+                let until = sim.now() + lasts;
+                sim.with_server(node, |server| server.reloads_at = until);
+            }
             Self::BadWeather(Whom::Node(node), plane) => {
                 let bad = Weather { lost: 0.15, doubled: 0.1, delay: Duration::from_millis(1_500) };
                 let mut world = sim.world.lock();
@@ -72,8 +105,9 @@ impl What {
             Self::SlowStop(Whom::Node(node)) => sim.with_server(node, |server| server.stops_slowly = begins),
             Self::ClockJumps(Whom::Node(node), seconds) => sim.host(node).set_wall_clock(if begins { seconds } else { 0 }),
             Self::NoWatchdog(Whom::Node(node)) => sim.world.lock().fencing.entry(node).or_default().device.broken = begins,
-            Self::Switchover if begins => operators::switchover(sim, None),
-            Self::Failover(Whom::Node(node)) if begins => operators::switchover(sim, Some(node)),
+            Self::Switchover if begins => operators::switchover(sim, None, true),
+            Self::SwitchoverTo(Whom::Node(node)) if begins => operators::switchover(sim, Some(node), true),
+            Self::Failover(Whom::Node(node)) if begins => operators::switchover(sim, Some(node), false),
             Self::Restart(Whom::Node(node)) if begins => restart(sim, node),
             Self::Reinitialize(Whom::Node(node)) if begins => reinitialize(sim, node),
             Self::ClusterPromoted if begins => operators::promote_cluster(sim),
@@ -93,7 +127,10 @@ impl What {
 
     /// Whether agents may do something because of it that they would not do by themselves in maintenance mode.
     const fn is_a_request(self) -> bool {
-        matches!(self, Self::Switchover | Self::Failover(_) | Self::Restart(_) | Self::Reinitialize(_) | Self::ClusterPromoted)
+        matches!(
+            self,
+            Self::Switchover | Self::SwitchoverTo(_) | Self::Failover(_) | Self::Restart(_) | Self::Reinitialize(_) | Self::ClusterPromoted
+        )
     }
 }
 

@@ -17,6 +17,8 @@ pub enum Whom {
     Replica,
     /// The first standby that `/sync` lists.
     Synchronous,
+    /// The node whose transition has set off an [`Ambush`](crate::Ambush).
+    Actor,
     Node(Name),
 }
 
@@ -38,6 +40,12 @@ pub enum What {
     OnlyStore(Whom),
     StoreSilent,
     StoreRefuses,
+    /// The store is backed up when this begins, and restored when it ends.
+    StoreRestored(Rollback),
+    /// The store loses everything.
+    StoreWiped(Rollback),
+    /// The node's watch stays open and delivers nothing.
+    SilentWatch(Whom),
     /// Messages to and from the node are lost, doubled and late; WAL is only late.
     BadWeather(Whom, Plane),
 
@@ -49,6 +57,24 @@ pub enum What {
     /// The agent is killed, and started again in the end.
     AgentDies(Whom),
     PostgresDies(Whom),
+    /// Only the postmaster is killed. A backend can still commit for as long as this lasts.
+    PostmasterKilled(Whom),
+    /// The postmaster ignores every signal.
+    Unstoppable(Whom),
+    /// The agent's loop blocks on the data directory. Its other tasks keep running.
+    LoopHangs(Whom),
+    /// The `pre_promote` script takes until this ends.
+    SlowPrePromote(Whom),
+    /// A running standby's timeline is read before a timeline switch, and its position after it.
+    TornReads(Whom),
+    /// A new `synchronous_standby_names` takes effect late, or not before this ends.
+    SlowReload(Whom),
+    /// The checkpointer is in a fast checkpoint and does not read the configuration.
+    FastCheckpoint(Whom),
+    /// A standby that starts meanwhile accepts connections long before it has replayed its own WAL.
+    SlowReplay(Whom),
+    /// The node's writes of `/sync` reach the store only when this ends.
+    LateSyncWrites(Whom),
     /// Power is lost; what was not on disk is gone.
     MachineDies(Whom),
     /// The whole machine sleeps.
@@ -73,6 +99,8 @@ pub enum What {
     // ---- what operators do --------------------------------------------------------------------------------------------
     /// Somebody asks for a switchover, to whoever is best.
     Switchover,
+    /// Somebody asks for a switchover to this node.
+    SwitchoverTo(Whom),
     /// Somebody asks for a failover to this node, whoever leads.
     Failover(Whom),
     /// Somebody restarts the node's PostgreSQL.
@@ -93,6 +121,15 @@ pub enum What {
     KeyDeleted(StoreKey),
     /// Somebody writes nonsense into a key of the store.
     KeyDamaged(StoreKey),
+}
+
+/// Whether agents are able to notice a store rollback.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rollback {
+    /// Some member that saw the store before is running and reachable: there must be no split brain and no loss.
+    Witnessed,
+    /// Other faults may hide it. The cluster must still recover, with an operator's help.
+    Blind,
 }
 
 /// Something that goes wrong for a while.
@@ -116,6 +153,7 @@ impl Whom {
         let leader = || sim.world.lock().lock_owner().and_then(|owner| crate::name_of(&owner));
         match self {
             Self::Node(name) => Some(name),
+            Self::Actor => None,
             Self::Leader => leader(),
             Self::Replica => {
                 let leader = leader()?;
@@ -140,6 +178,17 @@ impl What {
             | Self::AgentEnds(whom)
             | Self::AgentDies(whom)
             | Self::PostgresDies(whom)
+            | Self::PostmasterKilled(whom)
+            | Self::Unstoppable(whom)
+            | Self::LoopHangs(whom)
+            | Self::SlowPrePromote(whom)
+            | Self::TornReads(whom)
+            | Self::SlowReload(whom)
+            | Self::FastCheckpoint(whom)
+            | Self::SlowReplay(whom)
+            | Self::LateSyncWrites(whom)
+            | Self::SilentWatch(whom)
+            | Self::SwitchoverTo(whom)
             | Self::MachineDies(whom)
             | Self::MachineSleeps(whom)
             | Self::DataLost(whom)
@@ -157,6 +206,8 @@ impl What {
             | Self::StoppedByHand(whom) => Some(whom),
             Self::StoreSilent
             | Self::StoreRefuses
+            | Self::StoreRestored(_)
+            | Self::StoreWiped(_)
             | Self::Switchover
             | Self::ClusterPromoted
             | Self::Paused
@@ -172,6 +223,14 @@ impl What {
             *whom = Whom::Node(whom.resolve(sim)?);
         }
         Some(self)
+    }
+
+    /// The same with `actor` in the place of [`Whom::Actor`].
+    pub(crate) fn aimed_at(mut self, actor: Name) -> Self {
+        if let Some(whom @ Whom::Actor) = self.whom() {
+            *whom = Whom::Node(actor);
+        }
+        self
     }
 
     /// Whether both cannot go on at once: they are the same, or about the life of one process, or of the one store.

@@ -42,9 +42,10 @@ impl Default for Device {
 impl Inner {
     /// Whether a server that may write is stopped in time even if its agent does nothing.
     pub(crate) fn is_fenced(&self, node: Name) -> bool {
-        let (fencing, server) = (self.fencing.get(node), self.servers.get(node).and_then(|server| server.process.as_ref()));
-        let (Some(fencing), Some(process)) = (fencing, server) else { return false };
-        let by_guard = fencing.guard.is_some_and(|until| process.launched_at <= until);
+        let (Some(fencing), Some(server)) = (self.fencing.get(node), self.servers.get(node)) else { return false };
+        let launched_at = server.process.as_ref().map(|process| process.launched_at).or(server.orphan.map(|(launched_at, _)| launched_at));
+        let Some(launched_at) = launched_at else { return false };
+        let by_guard = fencing.guard.is_some_and(|until| launched_at <= until);
         !fencing.slept && (by_guard || fencing.device.fed_at.is_some())
     }
 
@@ -58,7 +59,8 @@ impl Inner {
             // Whoever starts a server later knows what it does.
             let started_before =
                 server.process.as_ref().is_some_and(|process| fencing.guard.is_some_and(|until| process.launched_at <= until));
-            if late && started_before && !server.is_stopping(StopMode::Immediate) {
+            server.orphan.take_if(|_| late);
+            if late && started_before && !server.unstoppable && !server.is_stopping(StopMode::Immediate) {
                 self.trace.note(now, node, "the lease guard stops PostgreSQL");
                 server.stop(StopMode::Immediate, now, &mut self.rng);
             }
@@ -156,10 +158,12 @@ impl Watchdog for LocalFencing {
         if self.clock.now() > not_after {
             return Ok(false);
         }
-        self.with(|fencing, now| {
+        let timeout = self.with(|fencing, now| {
             fencing.device.fed_at = fencing.device.fed_at.map(|_| now);
             fencing.slept = false;
+            fencing.device.timeout
         });
+        self.world.lock().check_fed(self.me, timeout);
         Ok(true)
     }
 

@@ -202,6 +202,7 @@ impl Host {
                 (state.since, state.responsible) = (now, false);
             }
             (state.runs, state.decides) = (runs, decides);
+            state.ends = self.agent.is_some() && (state.ends || self.stays_down);
             state.see(glimpse, now);
         }
         let ended = self.agent.as_ref().and_then(|agent| agent.shown.lock().unwrap_or_else(PoisonError::into_inner).ended.take());

@@ -12,6 +12,7 @@
 
 #![expect(missing_docs, reason = "the fields of simulated things are named after what PostgreSQL and the specification call them")]
 
+pub mod ambush;
 pub mod archive;
 pub mod building;
 pub mod checker;
@@ -22,6 +23,7 @@ pub mod faults;
 pub mod fencing;
 pub mod files;
 pub mod host;
+mod incidents;
 pub mod local;
 pub mod looking;
 pub mod network;
@@ -30,6 +32,7 @@ pub mod peers;
 pub mod port;
 mod promotions;
 pub mod replication;
+mod rollback;
 pub mod run;
 pub mod scenario;
 mod schedule;
@@ -41,7 +44,8 @@ pub mod trace;
 pub mod wal;
 pub mod world;
 
-pub use crate::faults::{Fault, What, Whom};
+pub use crate::ambush::{Ambush, Transition};
+pub use crate::faults::{Fault, Rollback, What, Whom};
 pub use crate::operators::{Change, StoreKey};
 pub use crate::run::{Outcome, run};
 pub use crate::scenario::{MODES, Mode, Scenario};

@@ -11,6 +11,7 @@ use ha_engine::ports::{LocalState, Postgres, StartOutcome};
 use tokio::sync::watch;
 
 use crate::Name;
+use crate::ambush::Transition;
 use crate::data::Data;
 use crate::server::{Process, Server};
 use crate::world::{Inner, World};
@@ -67,6 +68,10 @@ impl LocalServer {
         world.trace.note(world.now, self.me, what);
     }
 
+    pub(crate) fn transition(&self, transition: Transition) {
+        self.world.lock().transitions.push((transition, self.me));
+    }
+
     /// Notes what the agent does to its server, and whether it may.
     pub(crate) fn act(&self, what: &str) {
         self.note(what);
@@ -100,6 +105,7 @@ impl LocalServer {
         }
         self.world.lock().check_identity(self.me);
         self.enter(ServerState::Starting);
+        self.transition(Transition::StartBegun);
         let ready = |server: &Server, _| match &server.process {
             None => Some(StartOutcome::Failed),
             Some(process) => process.answers().then_some(StartOutcome::Running),

@@ -39,6 +39,7 @@ pub fn monitor(process: &Process, data: &Data, restores: bool, now: Duration) ->
                     true => Some("streaming".to_owned()),
                     false => restores.then(|| "in archive recovery".to_owned()),
                 },
+                replays_own_log: process.replays_own_log,
                 ..StandbyMonitor::default()
             })
         }

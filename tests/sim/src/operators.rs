@@ -159,7 +159,10 @@ impl Inner {
     }
 
     fn damage_key(&mut self, key: StoreKey) {
-        self.lay_hands_on(key);
+        // A damaged `/sync` must elect nobody. Only its deletion gives up the guarantee.
+        if key != StoreKey::Sync {
+            self.lay_hands_on(key);
+        }
         self.change_store(|state, _| {
             let keys = state.entries(&crate::key(key.name())).into_iter().map(|entry| entry.key);
             for key in keys.collect::<Vec<_>>() {
@@ -247,11 +250,20 @@ fn by_hand(sim: &Simulation, node: Name, act: impl FnOnce(&mut crate::server::Se
     }
 }
 
-/// What `POST /switchover` on the leader does, or `POST /failover` with a candidate.
-pub(crate) fn switchover(sim: &mut Simulation, candidate: Option<Name>) {
+/// What `POST /failover` does while nobody leads.
+pub(crate) fn fail_over_to(sim: &Simulation, candidate: Name) {
+    let mut world = sim.world.lock();
+    let request = json!({"member": candidate}).to_string();
+    world.change_store(|state, _| drop(state.put(&crate::key("failover"), request.as_bytes(), Expect::Any)));
+    world.checker.requested_at = Some(world.now);
+    world.checker.forget_what_is_protected();
+}
+
+/// What `POST /switchover` on the leader does, or `POST /failover` unless the request is `planned`.
+pub(crate) fn switchover(sim: &mut Simulation, candidate: Option<Name>, planned: bool) {
     let Some(leader) = Whom::Leader.resolve(sim) else { return };
     let Some(handle) = sim.host(leader).handle() else { return };
-    let from = Some(MemberName::from(leader)).filter(|_| candidate.is_none());
+    let from = Some(MemberName::from(leader)).filter(|_| planned);
     let request = FailoverRequest { leader: from, candidate: candidate.map(MemberName::from), scheduled_at: None };
     sim.host(leader).spawn(async move {
         let written = handle.dcs().set_failover(&request, None, Deadline::after(Duration::from_secs(5))).await;

@@ -19,6 +19,7 @@ use ha_engine::ports::{
 use ha_engine::settings::{BootstrapSettings, EffectiveSettings};
 use tokio::sync::{mpsc, watch};
 
+use crate::ambush::Transition;
 use crate::data::{ControlState, Data};
 use crate::local::LocalServer;
 use crate::server::{Phase, Process, RELOADED, Server};
@@ -64,6 +65,7 @@ impl Postgres for LocalServer {
 
     async fn observe(&self, with_slots: bool, _: Deadline) -> ServerObservation {
         tokio::time::sleep(QUERY).await;
+        self.until(FOREVER, &Cancel::never(), |server, _| (!server.hangs).then_some(())).await;
         self.take_over_finished_start();
         let local = self.local();
         self.look(|server, now| {
@@ -156,7 +158,8 @@ impl Postgres for LocalServer {
             let control = &data.control;
             match &server.process {
                 Some(process) if process.answers() && matches!(process.phase, Phase::Recovery { .. }) => {
-                    Some((data.wal.timeline, data.wal.replayed, true, None))
+                    let before_switch = data.wal.history.last().map(|(timeline, _)| *timeline).filter(|_| server.torn_reads);
+                    Some((before_switch.unwrap_or(data.wal.timeline), data.wal.replayed, true, None))
                 }
                 Some(process) if process.answers() => None,
                 Some(_) if !self.local().state.is_starting() => None,
@@ -175,11 +178,13 @@ impl Postgres for LocalServer {
         tokio::time::sleep(QUERY * 10).await;
         let own = self.look(|server, _| server.data.as_ref().map(|data| data.wal.clone())).unwrap_or_default();
         let theirs = building::ask(self, &leader.name, deadline, |process, data| {
-            let answer = || (data.wal.timeline, looking::history_lines(&data.wal), own.namesake_in(&data.wal));
+            let contains = data.wal.continues(&own) && data.wal.agrees_with(&own);
+            let answer = || (data.wal.timeline, looking::history_lines(&data.wal), own.namesake_in(&data.wal), contains);
             (process.phase == Phase::Production).then(answer)
         });
-        let (leader_timeline, history, namesake) =
+        let (leader_timeline, history, namesake, contains) =
             theirs.await.flatten().ok_or_else(|| inconclusive("the leader cannot be used for a comparison now"))?;
+        self.change(|server, _, _| server.found_diverged |= !contains);
         Ok(DivergenceFacts {
             local_timeline: Timeline(timeline),
             local_lsn: Lsn(lsn),
@@ -240,6 +245,7 @@ impl Postgres for LocalServer {
     async fn stop(&self, request: StopRequest, events: Option<mpsc::Sender<StopEvent>>) -> StopOutcome {
         let id = self.look(|server, _| server.process.as_ref().map(|process| process.id));
         let Some(id) = id else {
+            self.change(|server, _, _| server.orphan = None);
             self.enter(ServerState::Stopped);
             return StopOutcome::Stopped(None);
         };
@@ -250,6 +256,11 @@ impl Postgres for LocalServer {
             self.enter(ServerState::Stopping);
         }
         self.act(&format!("stops ({:?})", request.mode));
+        self.transition(Transition::StopBegun);
+        if self.look(|server, _| server.unstoppable) {
+            self.enter(ServerState::StopFailed);
+            return StopOutcome::Failed;
+        }
         self.change(|server, rng, now| server.stop(request.mode, now, rng));
         let gone = |server: &Server| server.process.as_ref().is_none_or(|process| process.id != id);
         let clean = |server: &Server| {
@@ -269,6 +280,7 @@ impl Postgres for LocalServer {
                 while self.look(cut_off).is_none() {
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
+                self.change(|server, _, _| server.orphan = None);
                 // A receiver that went away has heard enough.
                 let _ = events.send(StopEvent::BackendsGone).await;
                 let judged = |server: &Server, _: Duration| if gone(server) { Some(None) } else { clean(server).map(Some) };
@@ -283,11 +295,34 @@ impl Postgres for LocalServer {
             self.change(|server, rng, now| server.stop(StopMode::Immediate, now, rng));
             self.until(FOREVER, &Cancel::never(), |server, _| gone(server).then_some(())).await;
         }
+        self.change(|server, _, _| server.orphan = None);
         if !request.part_of_restart {
             self.enter(ServerState::Stopped);
         }
         let position = self.look(|server, _| if server.process.is_none() { clean(server) } else { None });
         StopOutcome::Stopped(position.filter(|_| request.mode == StopMode::Fast))
+    }
+
+    async fn kill_orphans(&self, _: Deadline) -> bool {
+        self.change(|server, _, _| {
+            server.orphan = None;
+            server.process.is_none()
+        })
+    }
+
+    async fn write_wal_marker(&self, _: bool, deadline: Deadline) -> Option<Lsn> {
+        let flushed = self.process(|process, data, now| process.is_writable(now).then_some(data.wal.flushed))??;
+        self.write_wal_record(deadline).await;
+        Some(Lsn(flushed + 1))
+    }
+
+    async fn read_store_marker(&self) -> Option<String> {
+        self.look(|server, _| server.data.as_ref()?.store_marker.clone())
+    }
+
+    async fn write_store_marker(&self, text: String) -> Result<(), OperationFailed> {
+        self.change(|server, _, _| server.data.iter_mut().for_each(|data| data.store_marker = Some(text.clone())));
+        Ok(())
     }
 
     async fn restart(&self, timeout: Duration, cancel: &Cancel) -> StartOutcome {
@@ -299,8 +334,7 @@ impl Postgres for LocalServer {
             part_of_restart: true,
         };
         self.enter(ServerState::Restarting);
-        self.stop(request, None).await;
-        if cancel.is_cancelled() {
+        if self.stop(request, None).await == StopOutcome::Failed || cancel.is_cancelled() {
             self.enter(ServerState::RestartFailed);
             return StartOutcome::Failed;
         }
@@ -339,7 +373,9 @@ impl Postgres for LocalServer {
                 part_of_restart: true,
             };
             self.enter(ServerState::Restarting);
-            self.stop(request, None).await;
+            if self.stop(request, None).await == StopOutcome::Failed {
+                return StartOutcome::Failed;
+            }
         }
         if cancel.is_cancelled() {
             self.enter(ServerState::StartFailed);
@@ -348,8 +384,8 @@ impl Postgres for LocalServer {
         self.start(plan.role, timeout, cancel).await
     }
 
-    async fn run_pre_promote(&self, _: &Cancel) -> bool {
-        true
+    async fn run_pre_promote(&self, cancel: &Cancel) -> bool {
+        self.until(FOREVER, cancel, |server, _| (!server.pre_promote_hangs).then_some(())).await.is_some()
     }
 
     async fn skip_timelines(&self, taken: Timeline, _: Deadline) {
@@ -361,6 +397,7 @@ impl Postgres for LocalServer {
             return PromoteOutcome::Cancelled;
         }
         self.act("requests its promotion");
+        self.transition(Transition::PromotionRequested);
         self.world.lock().check_promotion_request(self.me);
         if !self.change(|server, rng, now| server.promote(now, rng)) {
             return PromoteOutcome::Failed;
@@ -435,6 +472,7 @@ impl Postgres for LocalServer {
         let wanted = text.unwrap_or_default().to_owned();
         let runs = self.local().state == ServerState::Running;
         self.note(&format!("synchronous_standby_names = '{wanted}'"));
+        self.transition(Transition::NamesSet);
         if !runs {
             self.change(|server, _, _| {
                 if let Some(data) = &mut server.data {
@@ -457,7 +495,9 @@ impl Postgres for LocalServer {
                 {
                     return Ok(Some(sample));
                 }
-            } else if self.process(|process, _, _| process.names_text == wanted).unwrap_or(false) {
+            } else if self.process(|process, _, now| process.names_text == wanted && (wanted.is_empty() || process.hurries_until <= now))
+                == Some(true)
+            {
                 return Ok(None);
             }
             tokio::time::sleep(Duration::from_millis(10)).await;

@@ -6,6 +6,7 @@ use serde_json::Value;
 
 use crate::Name;
 use crate::checker::{Acknowledged, COMES_TO};
+use crate::data::{ControlState, Data};
 use crate::network::{Plane, Weather};
 use crate::operators::StoreKey;
 use crate::world::Inner;
@@ -14,6 +15,8 @@ use crate::world::Inner;
 const SETTLED: Duration = Duration::from_secs(5);
 /// How long a request for a node of somebody's choice may be the reason for a promotion.
 const NAMED: Duration = Duration::from_secs(60);
+/// Just under the shortest `ttl` of any history. After a `ttl`, a switchover counts as a failover.
+const SHORTEST_TTL: Duration = Duration::from_secs(19);
 
 impl Inner {
     /// A client was told that its row is safe.
@@ -37,6 +40,7 @@ impl Inner {
     fn is_outvoted(&self, node: Name, sync: &Value) -> bool {
         let agent = self.checker.agents.get(node).copied().unwrap_or_default();
         let answered_for = (agent.runs && agent.responsible) || self.is_fenced(node) || self.lock_owner().as_deref() == Some(node);
+        let answered_for = answered_for && (!self.checker.was_unstoppable.contains(node) || self.lock_owner().as_deref() == Some(node));
         !answered_for && (self.counts_votes() || sync.get("leader").is_none_or(|leader| leader != node))
     }
 
@@ -55,9 +59,74 @@ impl Inner {
         }
         // Whom an operator names need not be the best.
         let named = self.checker.requested_at.is_some_and(|at| self.now.saturating_sub(at) < NAMED);
-        if !self.checker.synchronous && !named {
+        if !self.checker.synchronous && !named && self.now >= self.checker.stale_until {
             self.check_winner(node);
         }
+    }
+
+    /// SAF23: a primary that is shutting down for a switchover releases the lock only when another node has its last row.
+    pub(crate) fn lossy_release(&self, node: Name) -> Option<String> {
+        let request: Value = serde_json::from_slice(&self.store.get(&crate::key("failover"))?.value).ok()?;
+        let (server, agent) = (&self.servers[node], self.checker.agents[node]);
+        let shuts_down = server.process.is_some() && server.data.as_ref()?.control.state == ControlState::ShutDown;
+        let last = self.checker.acknowledged.last().filter(|row| row.node == node)?;
+        let has_it = |data: &Data| data.wal.hash_at(last.end) == Some(last.hash);
+        let is_alone =
+            self.servers.values().filter(|other| other.name != node).all(|other| other.data.as_ref().is_some_and(|data| !has_it(data)));
+        let steps_down = request["leader"] == node && shuts_down && !agent.ends && !self.checker.is_waived(self.now);
+        (steps_down && is_alone).then(|| format!("SAF23: {node} releases the lock in a switchover, and no other node has row {}", last.row))
+    }
+
+    /// SAF24: `node` has taken the lock. It is not a primary of an abandoned timeline, and no primary was there for it to see.
+    pub(crate) fn check_acquisition(&self, node: Name) -> Option<String> {
+        let named = self.checker.requested_at.is_some_and(|at| self.now.saturating_sub(at) < NAMED);
+        let agent = self.checker.agents.get(node).filter(|agent| agent.runs && !agent.sees.paused && !self.checker.paused)?;
+        // An agent that was frozen, or whose request was delayed, acts on what it saw earlier.
+        let settled = |at: Duration| self.now.saturating_sub(at) > SETTLED;
+        let calm = |plane, node| self.network.weather(plane, node) == Weather::default();
+        if named || !settled(agent.since) || !settled(self.network.changed_at) || !calm(Plane::Store, node) || self.checker.blind {
+            return None;
+        }
+        let server = &self.servers[node];
+        if server.is_writable(self.now) {
+            let history: Value = serde_json::from_slice(&self.store.get(&crate::key("history"))?.value).ok()?;
+            let ended = history.as_array()?.last()?[0].as_u64()?;
+            let abandoned = u64::from(server.data.as_ref()?.wal.timeline) <= ended;
+            return abandoned.then(|| format!("SAF24: {node} takes the lock as the primary of an abandoned timeline"));
+        }
+        let primary = self.servers.values().find(|other| {
+            let agent = self.checker.agents.get(other.name).copied().unwrap_or_default();
+            let answers = other.process.as_ref().is_some_and(|process| process.answers() && settled(process.accepting_since));
+            let reachable = self.network.is_open_both_ways(Plane::Peers, node, other.name)
+                && calm(Plane::Peers, node)
+                && calm(Plane::Peers, other.name);
+            let is_member = self.store.get(&crate::key(&format!("members/{}", other.name))).is_some()
+                && !self.checker.tampered.contains(&StoreKey::Members);
+            other.is_writable(self.now) && answers && agent.decides && settled(agent.since) && reachable && is_member
+        })?;
+        Some(format!("SAF24: {node} takes the lock although {} answers as a primary", primary.name))
+    }
+
+    /// SAF23: the node that takes the lock from a leader that has shut down for a switchover has all of that leader's rows.
+    pub(crate) fn check_handover(&mut self, former: Option<Name>, next: Option<Name>) -> Option<String> {
+        let stored = |name: &str| self.store.get(&crate::key(name)).and_then(|entry| serde_json::from_slice::<Value>(&entry.value).ok());
+        let (request, status) = (stored("failover"), stored("status"));
+        if let Some(former) = former {
+            // The others go by the final position in `/status`.
+            let told = |data: &Data| status.as_ref().is_some_and(|status| status["optime"] == data.control.checkpoint);
+            let clean = self.servers[former].data.as_ref().is_some_and(|data| data.control.state == ControlState::ShutDown && told(data));
+            self.checker.stepped_down = clean.then_some((former, self.now));
+        }
+        let (next, (former, at)) = (next?, self.checker.stepped_down.take()?);
+        let is_member = self.store.get(&crate::key(&format!("members/{former}"))).is_some();
+        let switches_over = is_member && request.is_some_and(|request| request["leader"] == former);
+        let excused = self.checker.is_waived(self.now) || self.checker.tampered.contains(&StoreKey::Status);
+        if excused || !switches_over || self.now.saturating_sub(at) > SHORTEST_TTL {
+            return None;
+        }
+        let last = self.checker.acknowledged.last().filter(|row| row.node == former)?;
+        let has_it = self.servers[next].data.as_ref().is_none_or(|data| data.wal.hash_at(last.end) == Some(last.hash));
+        (!has_it).then(|| format!("SAF23: {next} takes over from {former} in a switchover without row {}", last.row))
     }
 
     /// SAF5, SAF6: of those who could be promoted as well, nobody is further; and it is not too far behind.
@@ -80,7 +149,10 @@ impl Inner {
             let open = self.network.is_open_both_ways(Plane::Peers, node, other.name)
                 && self.network.weather(Plane::Peers, node) == Weather::default()
                 && self.network.weather(Plane::Peers, other.name) == Weather::default();
-            let calm = settled(process.accepting_since) && process.receiver.connection.is_none();
+            let calm = settled(process.accepting_since)
+                && !process.replays_own_log
+                && !other.replays_slowly
+                && process.receiver.connection.is_none();
             let may_lead = !self.checker.never_lead.contains(other.name);
             // Nobody can ask a node whose address somebody has taken out of the store.
             let is_known = !self.checker.tampered.contains(&StoreKey::Members)
@@ -95,7 +167,7 @@ impl Inner {
 
     /// SAF9: whoever may win by what `/sync` says now has every row that was acknowledged, or somebody it must ask has.
     pub(crate) fn unsafe_sync_key(&mut self) -> Option<String> {
-        let frontier = self.checker.frontier?;
+        let frontier = self.checker.frontier.filter(|_| self.now >= self.checker.stale_until)?;
         let look = (self.store.revision(), frontier.end);
         if std::mem::replace(&mut self.checker.looked, look) == look {
             return None;

@@ -49,7 +49,9 @@ fn latency(rng: &mut Rng, delay: Duration) -> Duration {
 fn receive(standby: &mut Server, source: Option<&mut Server>, network: &Network, now: Duration, rng: &mut Rng) -> Option<String> {
     let me = standby.name;
     let (Some(data), Some(process)) = (&mut standby.data, &mut standby.process) else { return None };
-    let streams = process.stopping.is_none() && matches!(process.phase, Phase::Recovery { redo_until, .. } if redo_until <= now);
+    let streams = process.stopping.is_none()
+        && !process.replays_own_log
+        && matches!(process.phase, Phase::Recovery { redo_until, .. } if redo_until <= now);
     let Some(source) = source.filter(|_| streams) else {
         process.receiver.connection = None;
         return None;

@@ -5,15 +5,16 @@ use std::time::Duration;
 
 use ha_engine::settings::WatchdogMode;
 
+use crate::ambush::Ambush;
 use crate::checker::Checker;
-use crate::faults::What;
+use crate::faults::{Fault, What};
 use crate::host::Host;
 use crate::network::{PLANES, Plane};
 use crate::scenario::{Mode, Scenario};
 use crate::server::{Phase, Process, Server};
 use crate::trace::{self, SharedTrace};
 use crate::world::World;
-use crate::{Name, REMOTE, STORE, building};
+use crate::{Name, REMOTE, STORE, building, rollback};
 
 /// Agents and world take turns of this length; no message is faster.
 pub const QUANTUM: Duration = Duration::from_millis(10);
@@ -149,6 +150,7 @@ impl Simulation {
         self.crash_server(node);
         let mut world = self.world.lock();
         let Some(server) = world.servers.get_mut(node) else { return };
+        server.orphan = None;
         if building::break_off(server).is_some_and(|program| !program.rewinds) {
             server.half_copy = true;
         }
@@ -231,7 +233,7 @@ impl Simulation {
     }
 
     /// Runs until `done`; `false` if `limit` passed before, or something is wrong.
-    fn until(&mut self, limit: Duration, mut done: impl FnMut(&Self) -> bool) -> bool {
+    pub(crate) fn until(&mut self, limit: Duration, mut done: impl FnMut(&Self) -> bool) -> bool {
         let end = self.now() + limit;
         while !done(self) {
             if self.now() >= end || self.broken() {
@@ -267,7 +269,7 @@ impl Simulation {
     }
 
     /// Whether there is one primary, with the lock, and everybody else follows it as it should.
-    fn is_whole(&self) -> bool {
+    pub(crate) fn is_whole(&self) -> bool {
         let world = self.world.lock();
         let Some(leader) = world.lock_owner() else { return false };
         world.servers.values().filter(|server| server.name != REMOTE).all(|server| {
@@ -309,6 +311,7 @@ impl Simulation {
             return;
         }
         self.note("everything is healed");
+        rollback::help(self);
         // LIV6, with what building everybody anew takes.
         let bound = scenario.ttl() + scenario.loop_wait() * 6 + Duration::from_secs(90);
         if !self.until(bound, Self::is_whole) && !self.broken() {
@@ -356,7 +359,9 @@ impl Simulation {
     fn run_faults(&mut self) {
         let begin = self.now();
         let scenario = Arc::clone(&self.scenario);
-        let mut waiting: Vec<_> = scenario.faults.iter().rev().collect();
+        let mut waiting: Vec<Fault> = scenario.faults.iter().rev().copied().collect();
+        let mut ambushes = scenario.ambushes.clone();
+        self.world.lock().transitions.clear();
         let mut active: Vec<(Duration, What)> = Vec::new();
         loop {
             let now = self.now();
@@ -370,6 +375,13 @@ impl Simulation {
                     index += 1;
                 }
             }
+            let (at, transitions) = (now.saturating_sub(begin), std::mem::take(&mut self.world.lock().transitions));
+            ambushes.retain(|ambush| {
+                let Some(actor) = ambush.set_off_by(&transitions, at) else { return at < ambush.from + Ambush::PATIENCE };
+                let fault = Fault { at: at + ambush.delay, lasts: ambush.lasts, what: ambush.what.aimed_at(actor) };
+                waiting.insert(waiting.partition_point(|later| later.at > fault.at), fault);
+                false
+            });
             while waiting.last().is_some_and(|fault| begin + fault.at <= now) {
                 let Some(fault) = waiting.pop() else { break };
                 let Some(what) = fault.what.resolved(self) else { continue };
@@ -381,7 +393,7 @@ impl Simulation {
                 what.apply(self, true, fault.lasts);
                 active.push((now + fault.lasts, what));
             }
-            if (waiting.is_empty() && active.is_empty()) || self.broken() {
+            if (waiting.is_empty() && active.is_empty() && ambushes.is_empty()) || self.broken() {
                 return;
             }
             self.step();

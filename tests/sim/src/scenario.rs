@@ -7,6 +7,7 @@ use fastrand::Rng;
 use ha_engine::settings::{Authentication, BootstrapSettings, InCode, PostgresSettings, ServerAddress};
 use serde_json::{Map, Value, json};
 
+use crate::ambush::Ambush;
 use crate::faults::Fault;
 use crate::schedule::schedule;
 use crate::setup::Setup;
@@ -52,7 +53,8 @@ impl fmt::Display for Scenario {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { seed, mode, nodes, count, timing, setup, .. } = self;
         write!(f, "seed {seed}, mode {mode}, {nodes} nodes, {count} synchronous, timing {timing:?}, {setup:?}")?;
-        self.faults.iter().try_for_each(|fault| write!(f, "\n    {fault}"))
+        self.faults.iter().try_for_each(|fault| write!(f, "\n    {fault}"))?;
+        self.ambushes.iter().try_for_each(|ambush| write!(f, "\n    {ambush}"))
     }
 }
 
@@ -71,6 +73,7 @@ pub struct Scenario {
     pub maximum_lag: u64,
     pub setup: Setup,
     pub faults: Vec<Fault>,
+    pub ambushes: Vec<Ambush>,
     /// How long faults may begin.
     pub span: Duration,
 }
@@ -90,10 +93,11 @@ impl Scenario {
             maximum_lag: if rng.bool() { 1_048_576 } else { 4_000 },
             setup: Setup::default(),
             faults: Vec::new(),
+            ambushes: Vec::new(),
             span,
         };
         scenario.setup = Setup::random(&mut rng, scenario.names());
-        scenario.faults = schedule(&mut rng, scenario.names(), span);
+        schedule(&mut rng, &mut scenario);
         scenario
     }
 
@@ -110,6 +114,7 @@ impl Scenario {
             maximum_lag: 1_048_576,
             setup: Setup::default(),
             faults,
+            ambushes: Vec::new(),
             span,
         }
     }

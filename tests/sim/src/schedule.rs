@@ -4,13 +4,44 @@ use std::time::Duration;
 
 use fastrand::Rng;
 
-use crate::Name;
+use crate::ambush::{Ambush, TRANSITIONS, Transition};
 use crate::faults::{Fault, What, Whom};
 use crate::network::PLANES;
 use crate::operators::{Change, StoreKey};
+use crate::scenario::Scenario;
+use crate::{Name, incidents};
 
-/// A schedule for these nodes.
-pub(crate) fn schedule(rng: &mut Rng, nodes: &[Name], span: Duration) -> Vec<Fault> {
+/// Gives `scenario` its faults: the [incident](incidents) that its seed stands for, then faults at random times and in transitions.
+pub(crate) fn schedule(rng: &mut Rng, scenario: &mut Scenario) {
+    let begin = incidents::add(rng, scenario);
+    let nodes = scenario.names();
+    for fault in random_faults(rng, nodes, scenario.span) {
+        let at = begin + fault.at;
+        let on = TRANSITIONS[rng.usize(..TRANSITIONS.len())];
+        scenario.ambushes.extend((0..rng.u8(0..3)).map(|_| ambush(rng, nodes, at, on)));
+        scenario.faults.push(Fault { at, ..fault });
+    }
+    scenario.faults.sort_by_key(|fault| fault.at);
+}
+
+pub(crate) fn millis(rng: &mut Rng, range: std::ops::Range<u64>) -> Duration {
+    Duration::from_millis(rng.u64(range))
+}
+
+/// A fault for the next transition `on` after `from`.
+fn ambush(rng: &mut Rng, nodes: &[Name], from: Duration, on: Transition) -> Ambush {
+    let victim = if rng.u8(0..3) > 0 { Whom::Actor } else { whom(rng, nodes) };
+    Ambush {
+        from,
+        on,
+        delay: if rng.bool() { Duration::ZERO } else { millis(rng, 0..400) },
+        lasts: if rng.bool() { millis(rng, 100..10_000) } else { millis(rng, 30_000..60_000) },
+        what: fault(rng, victim),
+    }
+}
+
+/// Faults and operators' acts at random times.
+fn random_faults(rng: &mut Rng, nodes: &[Name], span: Duration) -> Vec<Fault> {
     let mut faults = Vec::new();
     let mut at = Duration::from_secs(1);
     while at < span {
@@ -19,7 +50,15 @@ pub(crate) fn schedule(rng: &mut Rng, nodes: &[Name], span: Duration) -> Vec<Fau
             1 | 2 => Duration::from_millis(rng.u64(3_000..25_000)),
             _ => Duration::from_millis(rng.u64(25_000..70_000)),
         };
-        let what = if rng.u8(0..10) < 7 { fault(rng, nodes) } else { act(rng, nodes) };
+        let victim = whom(rng, nodes);
+        let what = if rng.u8(0..10) < 7 { fault(rng, victim) } else { act(rng, nodes) };
+        if let What::SwitchoverTo(candidate) = what
+            && rng.bool()
+        {
+            // The candidate stops streaming shortly before, or during the switchover.
+            let at = (at + millis(rng, 0..3_000)).saturating_sub(Duration::from_secs(2));
+            faults.push(Fault { at, lasts, what: What::CutReplication(candidate) });
+        }
         if what == What::Paused {
             // What was begun before it may go on for a while: only a long one shows what agents do unasked.
             let least = Duration::from_secs(if rng.bool() { 40 } else { 130 });
@@ -53,9 +92,18 @@ fn whom(rng: &mut Rng, nodes: &[Name]) -> Whom {
 }
 
 /// Something goes wrong.
-fn fault(rng: &mut Rng, nodes: &[Name]) -> What {
-    let whom = whom(rng, nodes);
-    match rng.u8(0..26) {
+fn fault(rng: &mut Rng, whom: Whom) -> What {
+    match rng.u8(0..37) {
+        34 => What::FastCheckpoint(whom),
+        35 => What::SlowReplay(whom),
+        36 => What::LateSyncWrites(whom),
+        26 => What::SilentWatch(whom),
+        27 | 28 => What::PostmasterKilled(whom),
+        29 => What::Unstoppable(whom),
+        30 => What::LoopHangs(whom),
+        31 => What::SlowPrePromote(whom),
+        32 => What::TornReads(whom),
+        33 => What::SlowReload(whom),
         0 | 1 => What::CutFromStore(whom),
         2 => What::DeafToStore(whom, rng.bool()),
         3 => What::CutFromPeers(whom),
@@ -83,7 +131,8 @@ fn fault(rng: &mut Rng, nodes: &[Name]) -> What {
 /// An operator does something.
 fn act(rng: &mut Rng, nodes: &[Name]) -> What {
     let whom = whom(rng, nodes);
-    match rng.u8(0..13) {
+    match rng.u8(0..15) {
+        13 | 14 => What::SwitchoverTo(Whom::Node(nodes[rng.usize(..nodes.len())])),
         12 => What::ClusterPromoted,
         0 | 1 => What::Switchover,
         2 => What::Restart(whom),

@@ -102,6 +102,8 @@ pub struct Process {
     pub next_write: Duration,
     pub accepting_since: Duration,
     pub next_restartpoint: Duration,
+    /// A standby that has replayed only up to its minimum recovery point, and does not stream yet.
+    pub replays_own_log: bool,
 }
 
 impl Process {
@@ -195,6 +197,22 @@ pub struct Server {
     pub stops_slowly: bool,
     /// It gets its log from the archive if nobody streams it (`restore_command`).
     pub restores: bool,
+    /// A backend has outlived the postmaster of a primary: when that was launched, and until when the backend can commit.
+    pub orphan: Option<(Duration, Duration)>,
+    /// The postmaster ignores signals.
+    pub unstoppable: bool,
+    /// Looking at the data directory blocks.
+    pub hangs: bool,
+    /// `pre_promote` does not end.
+    pub pre_promote_hangs: bool,
+    /// See [`What::TornReads`](crate::What::TornReads).
+    pub torn_reads: bool,
+    /// See [`What::SlowReplay`](crate::What::SlowReplay).
+    pub replays_slowly: bool,
+    /// It reads its configuration no earlier than this.
+    pub reloads_at: Duration,
+    /// Whether a comparison since the last start was with a leader whose history really lacks some of this WAL.
+    pub found_diverged: bool,
     processes: u64,
 }
 
@@ -219,6 +237,14 @@ impl Server {
             starts_slowly: false,
             stops_slowly: false,
             restores: false,
+            orphan: None,
+            unstoppable: false,
+            hangs: false,
+            pre_promote_hangs: false,
+            torn_reads: false,
+            replays_slowly: false,
+            reloads_at: Duration::ZERO,
+            found_diverged: false,
             processes: 0,
         }
     }
@@ -240,13 +266,27 @@ impl Server {
         !self.frozen && self.process.as_ref().is_some_and(|process| process.is_writable(now))
     }
 
+    /// Whether any process could commit here now, a backend without a postmaster included.
+    pub fn can_commit(&self, now: Duration) -> bool {
+        self.is_writable(now) || (!self.frozen && self.orphan.is_some())
+    }
+
+    /// Kills the postmaster alone. On a primary one backend keeps running until `until`.
+    pub fn kill_postmaster(&mut self, now: Duration, until: Duration, rng: &mut Rng) {
+        if let Some(process) = self.process.as_ref().filter(|process| process.is_writable(now)) {
+            self.orphan = Some((process.launched_at, until));
+        }
+        self.crash(rng);
+    }
+
     /// Starts a process on the data; as a standby, or as the primary that it was. `false`: there is no data, or somebody works on it.
     pub fn launch(&mut self, standby: bool, now: Duration, rng: &mut Rng) -> bool {
-        let Some(data) = self.data.as_mut().filter(|_| self.program.is_none()) else { return false };
+        let Some(data) = self.data.as_mut().filter(|_| self.program.is_none() && self.orphan.is_none()) else { return false };
         if self.process.is_some() {
             return true;
         }
         self.processes += 1;
+        self.found_diverged = false;
         (data.standby, data.label) = (standby, false);
         let clean = matches!(data.control.state, ControlState::ShutDown | ControlState::ShutDownInRecovery);
         let redo = now
@@ -283,6 +323,10 @@ impl Server {
             next_write: now,
             accepting_since: now,
             next_restartpoint: now + RESTARTPOINT,
+            replays_own_log: standby
+                && self.replays_slowly
+                && data.control.minimum > 0
+                && data.control.minimum_timeline == data.wal.timeline,
         });
         self.changed();
         true
@@ -307,7 +351,7 @@ impl Server {
 
     /// Sends the signal of a stop. A harsher one replaces a gentle one.
     pub fn stop(&mut self, mode: StopMode, now: Duration, rng: &mut Rng) {
-        let Some(process) = &mut self.process else { return };
+        let Some(process) = self.process.as_mut().filter(|_| !self.unstoppable) else { return };
         if process.stopping.is_some_and(|stop| stop.mode == mode || stop.mode == StopMode::Immediate) {
             return;
         }
@@ -351,7 +395,7 @@ impl Server {
         let Some(data) = &mut self.data else { return };
         text.clone_into(&mut data.names);
         if let Some(process) = &mut self.process {
-            process.new_names = Some((now + between(rng, 0, 60), text.to_owned()));
+            process.new_names = Some((now.max(self.reloads_at) + between(rng, 0, 60), text.to_owned()));
         }
     }
 
@@ -361,6 +405,7 @@ impl Server {
         if self.frozen {
             return happenings;
         }
+        self.orphan.take_if(|(_, until)| *until <= now);
         if self.fails_to_start && self.process.as_ref().is_some_and(|process| !process.answers() && process.stopping.is_none()) {
             self.process = None;
             self.changed();
@@ -388,7 +433,7 @@ impl Server {
                 data.wal.flush();
                 data.control.state = ControlState::InProduction;
                 data.control.checkpoint_timeline = data.wal.timeline;
-                process.phase = Phase::Production;
+                (process.phase, process.accepting_since) = (Phase::Production, now);
                 changed = true;
             }
             Phase::Recovery { redo_until, accepting } => {
@@ -396,7 +441,8 @@ impl Server {
                     data.wal.flushed = data.wal.end();
                 }
                 if redo_until <= now {
-                    data.wal.replayed = data.wal.flushed;
+                    process.replays_own_log &= self.replays_slowly;
+                    data.wal.replayed = if process.replays_own_log { data.control.minimum.min(data.wal.flushed) } else { data.wal.flushed };
                     if !accepting && data.wal.replayed >= data.control.minimum {
                         process.phase = Phase::Recovery { redo_until, accepting: true };
                         process.accepting_since = now;
@@ -426,7 +472,7 @@ impl Server {
                 // Until its first checkpoint only this tells of the new timeline.
                 (data.control.minimum, data.control.minimum_timeline) = (data.wal.end(), data.wal.timeline);
                 data.standby = false;
-                process.phase = Phase::Production;
+                (process.phase, process.accepting_since) = (Phase::Production, now);
                 happenings.push(Happening::Promoted { timeline: data.wal.timeline, at });
                 changed = true;
             }

@@ -40,5 +40,10 @@ fn invariant(violation: &str) -> &str {
 }
 
 fn simpler(scenario: &Scenario) -> Vec<Scenario> {
-    scenario.setup.simpler().into_iter().map(|setup| Scenario { setup, ..scenario.clone() }).collect()
+    let without_ambush = (0..scenario.ambushes.len()).map(|index| {
+        let mut fewer = scenario.clone();
+        fewer.ambushes.remove(index);
+        fewer
+    });
+    without_ambush.chain(scenario.setup.simpler().into_iter().map(|setup| Scenario { setup, ..scenario.clone() })).collect()
 }

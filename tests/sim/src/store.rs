@@ -7,19 +7,38 @@ use std::time::Duration;
 use async_trait::async_trait;
 use dcs_core::fault::Expected;
 use dcs_core::memory::{State, handle_id};
-use dcs_core::model::Revision;
+use dcs_core::model::{HandleId, Revision};
 use dcs_core::{
     Capabilities, Changes, Clock, Consistency, Cursor, Deadline, Deletion, Entry, Error, ErrorKind, Expect, Fate, Grip, Handle,
     KeyValueStore, LeaderLease, LockAttempt, LockRenewal, Moment, Snapshot, Timing, Write,
 };
 
 use crate::Name;
+use crate::ambush::Transition;
 use crate::world::{Reply, World};
 
 /// How this store calls itself.
 const STORE: &str = "simulated";
 /// How long a watch is believed to be alive without a word.
 const WATCH: Duration = Duration::from_secs(2);
+
+/// When each handle expires, and its ttl.
+#[derive(Clone, Debug, Default)]
+pub struct Expiries(Arc<Mutex<Vec<(HandleId, Duration, Duration)>>>);
+
+impl Expiries {
+    fn note(&self, handle: u64, now: Moment, ttl: Duration) {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let handle = handle_id(handle);
+        all.retain(|(other, expires, _)| *other != handle && *expires > now.since_origin());
+        all.push((handle, now.since_origin() + ttl, ttl));
+    }
+
+    pub(crate) fn of(&self, handle: &HandleId) -> Option<(Duration, Duration)> {
+        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all.iter().find(|(other, ..)| other == handle).map(|(_, expires, ttl)| (*expires, *ttl))
+    }
+}
 
 /// A client of the store, as one process of an agent has it.
 pub struct Client {
@@ -34,6 +53,10 @@ struct Mine {
     handle: Option<Held>,
     /// The last that it has heard is that it has the lock.
     leads: bool,
+    /// The revision of the lock whose release was sent last.
+    released: Option<Revision>,
+    /// The store's rollback count in its first answer and in its latest.
+    rollbacks: Option<(u64, u64)>,
 }
 
 #[derive(Clone, Copy)]
@@ -46,7 +69,7 @@ struct Held {
 impl Client {
     /// A client on the node `me`, which has no handle yet.
     pub fn new(world: World, me: Name, clock: Arc<dyn Clock>, timing: Timing) -> Self {
-        Self { world, me, clock, mine: Mutex::new(Mine { timing, handle: None, leads: false }) }
+        Self { world, me, clock, mine: Mutex::new(Mine { timing, handle: None, leads: false, released: None, rollbacks: None }) }
     }
 
     fn mine(&self) -> MutexGuard<'_, Mine> {
@@ -62,10 +85,20 @@ impl Client {
     ) -> Result<R, Error> {
         let attempt = (self.mine().timing.retry_timeout / 3).max(Duration::from_secs(1));
         let until = deadline.at_most(attempt);
-        let answer = self.world.ask_store(self.me, request);
+        // A restore breaks every connection, so no request crosses it.
+        let epoch = self.world.lock().store.rollbacks();
+        let answer = self.world.ask_store(self.me, move |state, now| (state.rollbacks() == epoch).then(|| request(state, now)));
         match until.bound(operation, answer).await {
-            Ok(Ok(Reply::Answer(answer))) => Ok(answer),
-            Ok(Ok(Reply::Refused)) => Err(Error::new(STORE, operation, ErrorKind::Unavailable, Fate::NotApplied)),
+            Ok(Ok(Reply::Answer(Some(answer)))) => {
+                let mut mine = self.mine();
+                let (first, latest) = mine.rollbacks.unwrap_or((epoch, epoch));
+                mine.rollbacks = Some((first, latest.max(epoch)));
+                if epoch > latest {
+                    mine.handle = None;
+                }
+                Ok(answer)
+            }
+            Ok(Ok(Reply::Answer(None) | Reply::Refused)) => Err(Error::new(STORE, operation, ErrorKind::Unavailable, Fate::NotApplied)),
             Ok(Err(_)) => {
                 // The question or its answer got lost, and nobody tells.
                 tokio::time::sleep_until(until.instant()).await;
@@ -96,7 +129,12 @@ impl Client {
         if sent_at.saturating_since(held.lease.sent_at()) < fresh {
             return Ok(held);
         }
-        if self.call("refresh the lease", deadline, move |state, now| state.refresh(held.id, now)).await? {
+        let expiries = self.world.lock().expiries.clone();
+        let refresh = move |state: &mut State, now| {
+            expiries.note(held.id, now, held.ttl);
+            state.refresh(held.id, now)
+        };
+        if self.call("refresh the lease", deadline, refresh).await? {
             Ok(self.keep(held.id, held.ttl, sent_at))
         } else {
             self.new_handle(deadline).await
@@ -106,7 +144,13 @@ impl Client {
     async fn new_handle(&self, deadline: Deadline) -> Result<Held, Error> {
         let ttl = self.mine().timing.ttl;
         let sent_at = self.clock.now();
-        let id = self.call("make a lease", deadline, move |state, now| state.grant(ttl, now)).await?;
+        let expiries = self.world.lock().expiries.clone();
+        let grant = move |state: &mut State, now| {
+            let id = state.grant(ttl, now);
+            expiries.note(id, now, ttl);
+            id
+        };
+        let id = self.call("make a lease", deadline, grant).await?;
         Ok(self.keep(id, ttl, sent_at))
     }
 
@@ -142,9 +186,13 @@ impl Client {
             };
             let sent_at = self.clock.now();
             let (key, owner, judge) = (key.to_owned(), owner.to_owned(), judge.clone());
+            let expiries = self.world.lock().expiries.clone();
+            if renew {
+                self.world.lock().transitions.push((Transition::Renews, self.me));
+            }
             let transaction = move |state: &mut State, now: Moment| {
-                if renew && !state.refresh(held.id, now) {
-                    return None;
+                if renew {
+                    state.refresh(held.id, now).then(|| expiries.note(held.id, now, held.ttl))?;
                 }
                 let entry = state.get(&key);
                 Some(match judge(entry.as_ref(), held.id) {
@@ -197,6 +245,10 @@ impl KeyValueStore for Client {
         self.mine().timing = timing;
     }
 
+    fn rollbacks(&self) -> u64 {
+        self.mine().rollbacks.map_or(0, |(first, latest)| latest.saturating_sub(first))
+    }
+
     async fn read(&self, prefix: &str, _: Consistency, deadline: Deadline) -> Result<Snapshot, Error> {
         let prefix = prefix.to_owned();
         let read = move |state: &mut State, _| Snapshot { entries: state.entries(&prefix), cursor: Cursor(state.revision()) };
@@ -213,6 +265,18 @@ impl KeyValueStore for Client {
     async fn put(&self, key: &str, value: &[u8], expect: Expect<'_>, deadline: Deadline) -> Result<Write, Error> {
         self.check_write(key, value, expect);
         let (key, value, expect) = (key.to_owned(), value.to_owned(), Expected::of(expect));
+        {
+            let mut world = self.world.lock();
+            if let Some(until) =
+                world.sync_writes_held.get(self.me).copied().filter(|until| *until > world.now && key == crate::key("sync"))
+            {
+                let epoch = world.store.rollbacks();
+                world.schedule(until, move |world| {
+                    world.change_store(|state, _| (state.rollbacks() == epoch).then(|| state.put(&key, &value, expect.as_expect())));
+                });
+                return Err(Error::new(STORE, "write a key", ErrorKind::Unavailable, Fate::Unknown));
+            }
+        }
         self.call("write a key", deadline, move |state, _| state.put(&key, &value, expect.as_expect())).await
     }
 
@@ -279,6 +343,10 @@ impl KeyValueStore for Client {
     }
 
     async fn release_lock(&self, key: &str, held: &Entry, deadline: Deadline) -> Result<Deletion, Error> {
+        // A release that is repeated before the next acquisition concerns a lock that was given up earlier.
+        if self.mine().released.replace(held.revision.clone()).as_ref() != Some(&held.revision) {
+            self.world.lock().check_release(self.me);
+        }
         let (key, revision) = (key.to_owned(), held.revision.clone());
         self.call("release the leader lock", deadline, move |state, _| state.delete(&key, Expect::Revision(&revision))).await
     }

@@ -1,11 +1,11 @@
 //! Everything outside the agents, at one virtual moment: servers, store, messages under way, and what clients were told.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use dcs_core::memory::State;
+use dcs_core::memory::{Backup, State};
 use dcs_core::model::Lsn;
 use dcs_core::{Changes, Cursor, Moment};
 use fastrand::Rng;
@@ -14,11 +14,13 @@ use ha_engine::decide::observation::PeerAnswer;
 use serde_json::{Map, Value};
 use tokio::sync::{mpsc, oneshot};
 
+use crate::ambush::Transition;
 use crate::archive::Archive;
 use crate::checker::Checker;
 use crate::fencing::Fencing;
 use crate::network::{Network, Plane, Weather};
 use crate::server::{Happening, Server};
+use crate::store::Expiries;
 use crate::trace::SharedTrace;
 use crate::{Name, STORE, archive, building, replication};
 
@@ -90,6 +92,16 @@ pub struct Inner {
     pub network: Network,
     pub store: State,
     pub store_mode: StoreMode,
+    /// The backup of the store that is about to be restored.
+    pub backup: Option<Backup>,
+    /// Nodes whose watches deliver nothing.
+    pub silent_watches: BTreeSet<Name>,
+    /// Until when each node's writes of `/sync` are held up.
+    pub sync_writes_held: BTreeMap<Name, Duration>,
+    /// When each handle expires in the store, and its ttl. Requests write it when they arrive.
+    pub expiries: Expiries,
+    /// The transitions since the schedule last looked, with their actors.
+    pub transitions: Vec<(Transition, Name)>,
     /// Boxed: each is taken out and put back in every step.
     pub servers: BTreeMap<Name, Box<Server>>,
     pub archive: Archive,
@@ -128,6 +140,11 @@ impl World {
             network: Network::default(),
             store: State::default(),
             store_mode: StoreMode::Up,
+            backup: None,
+            silent_watches: BTreeSet::new(),
+            sync_writes_held: BTreeMap::new(),
+            expiries: Expiries::default(),
+            transitions: Vec::new(),
             servers: nodes.iter().map(|name| (*name, Box::new(Server::new(name)))).collect(),
             archive: Archive::default(),
             fencing: BTreeMap::new(),
@@ -182,6 +199,11 @@ impl World {
     pub fn ask_peer(&self, from: Name, to: Name, asked: Asked) -> oneshot::Receiver<Reply<Told>> {
         let (reply, answer) = oneshot::channel();
         let mut world = self.lock();
+        match asked {
+            Asked::Word(_) => world.transitions.push((Transition::FailsafeRequest, from)),
+            Asked::State if world.lock_owner().is_none() => world.transitions.push((Transition::Polls, from)),
+            Asked::State => {}
+        }
         world.send(Plane::Peers, from, to, move |world| {
             let call = PeerCall { from, to, asked, reply };
             let undelivered = match world.inboxes.get(to) {
@@ -294,7 +316,7 @@ impl Inner {
                 continue;
             }
             let changes = self.store.changes_after(&watcher.prefix, watcher.after);
-            if changes.as_ref().is_some_and(Vec::is_empty) {
+            if changes.as_ref().is_some_and(Vec::is_empty) || self.silent_watches.contains(watcher.client) {
                 self.watchers.push(watcher);
                 continue;
             }
@@ -343,6 +365,7 @@ impl Inner {
             }
             Happening::Promoted { timeline, at } => {
                 self.trace.note(self.now, node, &format!("PROMOTED to timeline {timeline} at {at}"));
+                self.transitions.push((Transition::Promoted, node));
                 self.check_promotion(node, timeline);
             }
         }

@@ -21,7 +21,7 @@ fn judge(mode: Mode) {
     }
 }
 
-/// Must hold: SAF1, SAF2, SAF3, SAF5, SAF6, SAF12, SAF13, SAF14, SAF15, SAF17, SAF21, LIV6, LIV8, LIV10
+/// Must hold: SAF1, SAF2, SAF3, SAF5, SAF6, SAF12, SAF13, SAF14, SAF15, SAF17, SAF21, SAF23, SAF24, LIV6, LIV8, LIV10
 #[test]
 fn asynchronous_clusters_have_one_primary_and_become_whole_again() {
     judge(Mode::Async);
