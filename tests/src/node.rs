@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::io::Write;
 use std::net::SocketAddr;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
@@ -12,7 +13,9 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 use tokio::process::Child;
+use tokio::task::JoinHandle;
 use tokio::time::timeout;
+use tokio_postgres::config::TargetSessionAttrs;
 
 use crate::poll::{self, PATIENCE};
 use crate::postgres::{self, Server};
@@ -256,6 +259,40 @@ impl Node {
         let postmaster = self.postmaster().with_context(|| format!("no postmaster runs on {}", self.name))?;
         kill(postmaster, signal)?;
         Ok(())
+    }
+
+    /// Moves the start time in `postmaster.pid` by `seconds`. To an agent this is the same as a step of the wall clock.
+    ///
+    /// # Errors
+    ///
+    /// If there is no pid file.
+    pub fn shift_start_time(&self, seconds: i64) -> Result<()> {
+        let path = self.data_dir.join("postmaster.pid");
+        let text = fs::read_to_string(&path)?;
+        let offset: usize = text.split_inclusive('\n').take(2).map(str::len).sum();
+        let started: i64 = text.lines().nth(2).context("the pid file has no start time")?.parse()?;
+        // In place, because the postmaster reads the file too.
+        let file = fs::OpenOptions::new().write(true).open(path)?;
+        Ok(file.write_all_at((started + seconds).to_string().as_bytes(), offset as u64)?)
+    }
+
+    /// Starts a transaction that keeps a backend busy for `span` and then commits locally. The task returns whether it committed.
+    ///
+    /// # Errors
+    ///
+    /// If the backend does not get busy.
+    pub async fn busy_backend(&self, span: Duration) -> Result<JoinHandle<bool>> {
+        let client = postgres::connect(&self.postgres, TargetSessionAttrs::ReadWrite, Duration::from_secs(5)).await?;
+        client.batch_execute("SET synchronous_commit = local; CREATE TEMPORARY TABLE slow (i int)").await?;
+        // Unlike `pg_sleep`, a backend that waits for a program does not notice the death of its postmaster.
+        let copy = format!("COPY slow FROM PROGRAM 'sleep {}; echo 1'", span.as_secs());
+        let committed = tokio::spawn(async move { client.batch_execute(&copy).await.is_ok() });
+        poll::until("the backend is busy", Duration::from_secs(5), async || {
+            ensure!(!self.server_processes("COPY").is_empty(), "no backend copies");
+            Ok(())
+        })
+        .await?;
+        Ok(committed)
     }
 
     /// Kills everything on the node at once, as losing power does: agent, its helpers, PostgreSQL.

@@ -1,6 +1,7 @@
 //! A cluster: its store, its nodes, the clients that watch it, and the questions a scenario asks.
 
 mod builder;
+mod rollback;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -59,6 +59,11 @@ impl Server {
         Ok(Self::new(&plan.name, program))
     }
 
+    /// Its working directory.
+    pub(crate) fn directory(&self) -> &Path {
+        &self.program.directory
+    }
+
     /// What it says.
     pub(crate) fn log(&self) -> &Path {
         &self.log

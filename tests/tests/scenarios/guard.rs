@@ -128,6 +128,44 @@ async fn in_pause_the_guard_leaves_the_postgresql_of_a_dead_agent_alone() -> Res
     cluster.finish(Loss::None).await
 }
 
+/// Must hold: X29
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restarted_agent_recognizes_its_primary_after_a_step_of_the_wall_clock() -> Result<()> {
+    let cluster = Cluster::builder().members(2).store(StoreKind::Etcd).unhurried().start().await?;
+    let leader = cluster.leader().await?;
+    let postmaster = leader.postmaster();
+
+    leader.shift_start_time(-3600)?;
+    leader.kill_agent().await?;
+    leader.start()?;
+
+    cluster.eventually_leads(leader).await?;
+    ensure!(leader.postmaster() == postmaster && leader.timeline().await? == 1);
+    cluster.finish(Loss::None).await
+}
+
+/// Must hold: X29
+#[tokio::test(flavor = "multi_thread")]
+async fn an_orphaned_backend_is_killed_by_the_agent_or_else_by_the_guard() -> Result<()> {
+    let cluster = Cluster::builder().members(2).store(StoreKind::Etcd).start().await?;
+    for agent_dies in [false, true] {
+        let leader = cluster.eventually_settled().await?;
+        let committed = leader.busy_backend(cluster.times.ttl * 3).await?;
+
+        if agent_dies {
+            leader.kill_agent().await?;
+        }
+        leader.signal_postmaster(Signal::SIGKILL)?;
+
+        ensure!(!committed.await?, "the orphaned backend has committed");
+        if agent_dies {
+            cluster.eventually_leader_other_than(leader).await?;
+        }
+        cluster.eventually_writes().await?;
+    }
+    cluster.finish(Loss::SUDDEN_DEATH).await
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_guard_that_is_killed_is_replaced() -> Result<()> {
     let cluster = Cluster::builder().store(StoreKind::Etcd).start().await?;

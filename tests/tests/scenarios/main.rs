@@ -64,6 +64,7 @@ mod reinit;
 mod rejoin;
 mod replication;
 mod restart;
+mod rollback;
 mod security;
 mod slots;
 mod standby;

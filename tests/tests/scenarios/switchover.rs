@@ -1,8 +1,10 @@
 //! Handing leadership over on request.
 
 use anyhow::{Result, ensure};
+use nix::sys::signal::Signal;
 use serde_json::json;
-use tests::{Cluster, Loss, StoreKind};
+use tests::poll::{self, PATIENCE};
+use tests::{Cluster, Loss, Node, StoreKind, process};
 
 on_every_store! {
     every_store: [
@@ -119,4 +121,112 @@ async fn a_manual_failover_moves_the_leader_to_the_candidate(store: StoreKind) -
     cluster.eventually_leads(candidate).await?;
     cluster.eventually_follows(old, candidate).await?;
     cluster.finish(Loss::None).await
+}
+
+/// Must hold: X31
+#[tokio::test(flavor = "multi_thread")]
+async fn a_switchover_to_a_candidate_that_does_not_stream_is_refused_without_a_restart() -> Result<()> {
+    let cluster = Cluster::builder().members(2).store(StoreKind::Etcd).unhurried().start().await?;
+    let leader = cluster.leader().await?;
+    let (candidate, postmaster) = (cluster.another(leader)?, leader.postmaster());
+    let receiver = candidate.server_processes("walreceiver");
+    process::signal_all(&receiver, Signal::SIGSTOP);
+
+    let answer = cluster.switchover(leader, &leader.name, Some(&candidate.name)).await?;
+
+    let reason = format!("switchover is not possible: {} has not received new WAL", candidate.name);
+    ensure!(answer.status == 412 && answer.body.starts_with(&reason), "{answer:?}");
+    ensure!(leader.postmaster() == postmaster);
+    process::signal_all(&receiver, Signal::SIGCONT);
+    switches_over(&cluster, leader, candidate).await?;
+    cluster.finish(Loss::None).await
+}
+
+/// Must hold: X31
+#[tokio::test(flavor = "multi_thread")]
+async fn the_primary_resumes_if_the_candidate_stalls_during_the_shutdown() -> Result<()> {
+    let cluster = Cluster::builder().members(2).store(StoreKind::Etcd).unhurried().start().await?;
+    let leader = cluster.leader().await?;
+    let (candidate, postmaster) = (cluster.another(leader)?, leader.postmaster());
+    let receiver = candidate.server_processes("walreceiver");
+    // The hook runs after the candidate has passed the check.
+    let freeze = format!("sh -c 'kill -STOP {}'", receiver[0]);
+    leader.change_file(|file| file["postgresql"]["before_stop"] = json!(freeze))?;
+    leader.kill_agent().await?;
+    leader.start()?;
+    cluster.eventually_leads(leader).await?;
+
+    let answer = cluster.switchover(leader, &leader.name, Some(&candidate.name)).await?;
+
+    ensure!(answer.status != 200, "{answer:?}");
+    poll::until("the primary runs again", PATIENCE, async || {
+        ensure!(leader.postmaster() != postmaster && leader.ask("SELECT pg_is_in_recovery()").await? == "f");
+        Ok(())
+    })
+    .await?;
+    ensure!(leader.timeline().await? == 1 && leader.read_log().contains("has not received the shutdown checkpoint"));
+    process::signal_all(&receiver, Signal::SIGCONT);
+    cluster.eventually_writes().await?;
+    cluster.eventually_follows(candidate, leader).await?;
+    cluster.finish(Loss::None).await
+}
+
+/// Must hold: X31
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cascading_and_a_reconnecting_candidate_take_over_without_a_loss() -> Result<()> {
+    let builder = Cluster::builder().store(StoreKind::Etcd).unhurried().local_of(2, json!({"tags": {"replicatefrom": "pg2"}}));
+    let mut cluster = builder.assemble().await?;
+    cluster.nodes()[0].start()?;
+    cluster.eventually_leads(&cluster.nodes()[0]).await?;
+    for at in 1..3 {
+        cluster.nodes()[at].start()?;
+        cluster.eventually_follows(&cluster.nodes()[at], &cluster.nodes()[at - 1]).await?;
+    }
+    cluster.begin_checking().await?;
+    let [first, _, last] = cluster.nodes() else { anyhow::bail!("three nodes were asked for") };
+
+    switches_over(&cluster, first, last).await?;
+    cluster.eventually_follows(first, last).await?;
+    last.execute("SELECT pg_terminate_backend(pid) FROM pg_stat_replication").await?;
+    switches_over(&cluster, last, first).await?;
+    cluster.finish(Loss::None).await
+}
+
+/// Must hold: X31
+#[tokio::test(flavor = "multi_thread")]
+async fn a_candidate_that_is_fed_from_the_archive_takes_over_without_a_loss() -> Result<()> {
+    // Relative to a data directory, this is beside the directories of the nodes.
+    let archive = "../../archive";
+    let settings = json!({"postgresql": {
+        "parameters": {"archive_mode": "on", "archive_command": format!("cp %p {archive}/%f.part && mv {archive}/%f.part {archive}/%f")},
+        "recovery_conf": {"restore_command": format!("cp {archive}/%f %p")},
+    }, "maximum_lag_on_failover": 1 << 30});
+    let cluster = Cluster::builder().members(2).store(StoreKind::Etcd).unhurried().dynamic(&settings).assemble().await?;
+    let [old, new] = cluster.nodes() else { anyhow::bail!("two nodes were asked for") };
+    ensure!(old.data_dir.ancestors().nth(2) == Some(cluster.sandbox().directory()));
+    cluster.sandbox().make("archive")?;
+    old.start()?;
+    cluster.eventually_leads(old).await?;
+    new.change_file(|file| file["tags"] = json!({"nostream": true}))?;
+    new.start()?;
+    poll::until("the candidate is up", PATIENCE, async || {
+        ensure!(new.get("/replica").await?.status == 200);
+        Ok(())
+    })
+    .await?;
+    old.execute("CREATE TABLE kept AS SELECT generate_series(1, 1000)").await?;
+
+    cluster.switchover(old, &old.name, Some(&new.name)).await?;
+
+    cluster.eventually_leads(new).await?;
+    ensure!(new.ask("SELECT count(*) FROM kept").await? == "1000");
+    cluster.finish_unchecked();
+    Ok(())
+}
+
+async fn switches_over(cluster: &Cluster, from: &Node, to: &Node) -> Result<()> {
+    let answer = cluster.switchover(from, &from.name, Some(&to.name)).await?;
+    ensure!(answer.status == 200, "{answer:?}");
+    cluster.eventually_leads(to).await?;
+    cluster.eventually_writes().await
 }

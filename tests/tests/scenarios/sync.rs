@@ -7,6 +7,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 use tests::poll::{self, PATIENCE};
+use tests::postgres::SUPERUSER;
 use tests::settings::Times;
 use tests::{Cluster, Loss, Node, StoreKind};
 use tokio::time::{Instant, timeout};
@@ -25,6 +26,8 @@ on_every_store! {
         a_restarted_synchronous_standby_hands_its_duty_over_first,
     ]
 }
+
+const PLACEHOLDER: &str = "__patroni_strict_sync_replica_placeholder__";
 
 /// What the store says about synchronous replication.
 async fn key(cluster: &Cluster) -> Result<Value> {
@@ -215,10 +218,10 @@ async fn alone_a_strict_primary_waits_and_another_goes_on(store: StoreKind) -> R
     for replica in cluster.others(leader) {
         replica.signal_postmaster(Signal::SIGINT)?;
     }
-    poll::until("the primary waits for anybody", PATIENCE, async || {
-        ensure!(names(leader).await? == "*", "{}", names(leader).await?);
-        let key = key(&cluster).await?;
-        ensure!(standbys(&key).is_empty(), "{key}");
+    poll::until("the primary waits for a standby that is down", PATIENCE, async || {
+        ensure!(leader.ask("SELECT count(*) FROM pg_stat_replication").await? == "0");
+        let (names, listed) = (names(leader).await?, standbys(&key(&cluster).await?));
+        ensure!(listed == [names.clone()] || (listed.is_empty() && names == PLACEHOLDER), "{names}, {listed:?}");
         Ok(())
     })
     .await?;
@@ -325,5 +328,35 @@ async fn a_restarted_synchronous_standby_hands_its_duty_over_first(store: StoreK
     ensure!(after != before, "{after:?} has kept its duty");
     cluster.eventually_writes().await?;
     cluster.eventually_follows(restarted, leader).await?;
+    cluster.finish(Loss::None).await
+}
+
+/// Must hold: X33
+#[tokio::test(flavor = "multi_thread")]
+async fn an_outside_receiver_does_not_acknowledge_in_the_place_of_the_synchronous_standby() -> Result<()> {
+    let modes = json!({"synchronous_mode": true, "synchronous_mode_strict": true});
+    let cluster = Cluster::builder().members(2).store(StoreKind::Etcd).unhurried().dynamic(&modes).start().await?;
+    let leader = cluster.leader().await?;
+    let standby = cluster.another(leader)?;
+    eventually_synchronous(&cluster, leader, 1).await?;
+    let (host, port) = (leader.postgres.sockets.display(), leader.postgres.address.port());
+    let source = format!("host={host} port={port} user={} application_name={}", SUPERUSER.0, standby.name);
+    let directory = cluster.sandbox().make("outside")?;
+    let program = leader.program(&tests::postgres::bin_dir()?.join("pg_receivewal"));
+    let program = program.arguments(["--synchronous", "--dbname", &source, "--directory"]).arguments([&directory]);
+
+    let mut outside = program.spawn(&cluster.sandbox().directory().join("outside.log"))?;
+
+    poll::until("commits wait for the placeholder", PATIENCE, async || {
+        ensure!(names(leader).await? == PLACEHOLDER && standbys(&key(&cluster).await?).is_empty());
+        Ok(())
+    })
+    .await?;
+    ensure!(leader.read_log().contains(&format!("{} cannot be a synchronous standby", standby.name)));
+    let write = leader.execute("INSERT INTO probes DEFAULT VALUES");
+    ensure!(timeout(Duration::from_secs(2), write).await.is_err(), "the outside receiver has acknowledged a commit");
+    outside.kill().await?;
+    eventually_synchronous(&cluster, leader, 1).await?;
+    cluster.eventually_writes().await?;
     cluster.finish(Loss::None).await
 }

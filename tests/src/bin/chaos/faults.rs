@@ -81,6 +81,25 @@ pub(crate) enum What {
     DiskFull {
         whom: Whom,
     },
+    /// The node's open connections to the store go silent, its watch among them. New connections work.
+    SilentConnections {
+        whom: Whom,
+    },
+    /// The leader's postmaster is killed while a backend is busy with a transaction.
+    OrphanedBackend,
+    /// The agent is restarted after a step of the wall clock by this many seconds.
+    ClockStep {
+        whom: Whom,
+        seconds: i64,
+    },
+    /// A switchover to this node. Its WAL receiver may be frozen first.
+    Switchover {
+        whom: Whom,
+        stalled: bool,
+    },
+    /// The store is backed up, and restored when the fault is over.
+    StoreRestored,
+    StoreWiped,
     /// A server of the store, counted from zero.
     StoreServer {
         server: usize,
@@ -118,6 +137,9 @@ const SERVER_PROCESSES: [&str; 5] = ["walsender", "walreceiver", "checkpointer",
 pub(crate) fn round(seed: u64, number: u64, store: StoreKind) -> Vec<Fault> {
     // Neighbouring seeds and rounds have nothing in common.
     let mut rng = Rng::with_seed(Rng::with_seed(seed).u64(..) ^ number.wrapping_mul(0x9E37_79B9_7F4A_7C15));
+    if rng.u8(0..5) == 0 {
+        return incident(&mut rng);
+    }
     let mut faults: Vec<Fault> = Vec::new();
     let mut at = Duration::ZERO;
     for _ in 0..rng.u8(1..=4) {
@@ -136,10 +158,23 @@ pub(crate) fn round(seed: u64, number: u64, store: StoreKind) -> Vec<Fault> {
     faults
 }
 
+/// A round that no random fault overlaps. A rollback can be survived without a loss only if some node notices it.
+fn incident(rng: &mut Rng) -> Vec<Fault> {
+    let fault = |at, lasts, what| Fault { at: Duration::from_secs(at), lasts: Duration::from_secs(lasts), what };
+    let mut switchover = |at| fault(at, 0, What::Switchover { whom: Whom::Follower(rng.usize(0..2)), stalled: false });
+    // Each former leader compares its history while its replay crosses the switch point.
+    let back_to_back = [1, 5, 9, 13].map(&mut switchover);
+    match rng.u8(0..4) {
+        0 => vec![fault(0, 0, What::StoreWiped)],
+        1 => back_to_back.into(),
+        _ => vec![fault(0, 12, What::StoreRestored), back_to_back[0]],
+    }
+}
+
 /// Whether these two could take agent and lease guard from the same node.
 fn unguarded(one: What, other: What) -> bool {
     let takes = |what, role| matches!(what, What::Process { role: taken, .. } if taken == role);
-    let both = |one, other| takes(one, Role::Agent) && takes(other, Role::LeaseGuard);
+    let both = |one, other| (takes(one, Role::Agent) || matches!(one, What::ClockStep { .. })) && takes(other, Role::LeaseGuard);
     both(one, other) || both(other, one)
 }
 
@@ -148,7 +183,11 @@ fn what(rng: &mut Rng, store: StoreKind, delays: bool) -> What {
     let side = [Side::Peers, Side::Store, Side::Everybody][rng.usize(0..3)];
     let fate = if rng.bool() { Fate::Killed } else { Fate::Frozen };
     let server = rng.usize(0..STORE_SERVERS.into());
-    match rng.u8(0..32) {
+    match rng.u8(0..40) {
+        32..=33 => What::SilentConnections { whom },
+        34..=35 => What::OrphanedBackend,
+        36..=37 => What::ClockStep { whom, seconds: rng.i64(-7_200..=7_200) },
+        38..=39 => What::Switchover { whom: Whom::Follower(rng.usize(0..2)), stalled: true },
         0..=4 => What::Loss { whom, side, way: Way::Both, percent: 100 },
         5..=8 => What::Loss { whom, side, way: if rng.bool() { Way::In } else { Way::Out }, percent: 100 },
         9..=11 => What::Loss { whom, side, way: Way::Both, percent: rng.u8(10..60) },
@@ -185,6 +224,13 @@ impl What {
             Self::Process { role: Role::Server(_), fate: Fate::Frozen, .. } => "process of PostgreSQL frozen",
             Self::PowerLoss { .. } => "node killed",
             Self::DiskFull { .. } => "disk full",
+            Self::SilentConnections { .. } => "silent store connections",
+            Self::OrphanedBackend => "orphaned backend",
+            Self::ClockStep { .. } => "wall-clock step",
+            Self::Switchover { stalled: false, .. } => "switchover",
+            Self::Switchover { stalled: true, .. } => "switchover, candidate stalled",
+            Self::StoreRestored => "store restored",
+            Self::StoreWiped => "store wiped",
             Self::StoreServer { fate: Fate::Killed, .. } => "store server killed",
             Self::StoreServer { fate: Fate::Frozen, .. } => "store server frozen",
             Self::StoreServerCut { .. } => "store server cut off",
@@ -198,8 +244,12 @@ impl What {
             | Self::Delay { whom, .. }
             | Self::Process { whom, .. }
             | Self::PowerLoss { whom }
+            | Self::SilentConnections { whom }
+            | Self::ClockStep { whom, .. }
+            | Self::Switchover { whom, .. }
             | Self::DiskFull { whom } => Some(whom),
-            Self::StoreServer { .. } | Self::StoreServerCut { .. } => None,
+            Self::OrphanedBackend => Some(Whom::Leader),
+            Self::StoreServer { .. } | Self::StoreServerCut { .. } | Self::StoreRestored | Self::StoreWiped => None,
         }
     }
 }
@@ -218,6 +268,13 @@ impl fmt::Display for What {
             Self::Process { role, fate, .. } => write!(f, "has its {role} {fate}"),
             Self::PowerLoss { .. } => write!(f, "has everything killed"),
             Self::DiskFull { .. } => write!(f, "has no room on its disk"),
+            Self::SilentConnections { .. } => write!(f, "hears nothing on its open connections to the store"),
+            Self::OrphanedBackend => write!(f, "has its postmaster killed while a backend is busy"),
+            Self::ClockStep { seconds, .. } => write!(f, "has its agent restarted after a clock step of {seconds} s"),
+            Self::Switchover { stalled: false, .. } => write!(f, "is the candidate of a switchover"),
+            Self::Switchover { stalled: true, .. } => write!(f, "is the candidate of a switchover and receives no WAL"),
+            Self::StoreRestored => write!(f, "a backup of the store waits to be restored"),
+            Self::StoreWiped => write!(f, "the store is wiped"),
             Self::StoreServer { server, fate } => write!(f, "server {} of the store is {fate}", server + 1),
             Self::StoreServerCut { server } => write!(f, "server {} of the store is cut off from everybody", server + 1),
         }
@@ -271,7 +328,7 @@ mod tests {
     fn every_kind_of_fault_comes_and_agent_and_guard_are_never_out_in_one_round() {
         let rounds: Vec<_> = (0..500).map(|number| round(2, number, StoreKind::Etcd)).collect();
         let kinds: BTreeSet<&str> = rounds.iter().flatten().map(|fault| fault.what.kind()).collect();
-        assert_eq!(kinds.len(), 17, "{kinds:?}");
+        assert_eq!(kinds.len(), 24, "{kinds:?}");
         for faults in &rounds {
             assert!(!faults.is_empty());
             let hit = |role| faults.iter().any(|fault| matches!(fault.what, What::Process { role: taken, .. } if taken == role));

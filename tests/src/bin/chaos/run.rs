@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use store_servers::Network;
 use tests::checker::Pace;
@@ -11,7 +11,7 @@ use tests::{Agent, Cluster, Loss, StoreKind, namespaces, poll};
 use tokio::time::{Instant, sleep};
 
 use crate::Wanted;
-use crate::faults::{self, Fault};
+use crate::faults::{self, Fault, What};
 use crate::report::Report;
 use crate::strike::{self, Cure, Faults};
 
@@ -211,6 +211,8 @@ async fn rounds(cluster: &mut Cluster, wanted: Wanted, report: &mut Report) -> R
 async fn one_round(cluster: &Cluster, wanted: Wanted, faults: &[Fault], story: &mut Story, report: &mut Report) -> Result<()> {
     let began = Instant::now();
     let mut trouble = Faults::of(cluster, wanted.store);
+    let only_switchovers = faults.iter().all(|fault| matches!(fault.what, What::Switchover { stalled: false, .. }));
+    let discarded = discards(cluster);
     let mut to_come = faults.iter().peekable();
     let mut cures: Vec<(Instant, String, Cure)> = Vec::new();
     loop {
@@ -234,7 +236,18 @@ async fn one_round(cluster: &Cluster, wanted: Wanted, faults: &[Fault], story: &
         story.tell(&format!("the agent of {} has ended by itself", node.name));
         node.start()?;
     }
-    recover(cluster, wanted.mode, story, report).await
+    recover(cluster, wanted.mode, story, report).await?;
+    if only_switchovers {
+        let now = discards(cluster);
+        ensure!(now == discarded, "a node was rewound or reinitialized after a clean switchover");
+    }
+    trouble.check_orphans().await
+}
+
+/// How often nodes have been rewound or reinitialized.
+fn discards(cluster: &Cluster) -> usize {
+    let count = |log: String| ["pg_rewind exit code", "Removing data directory"].map(|line| log.matches(line).count());
+    cluster.nodes().iter().flat_map(|node| count(node.read_log())).sum()
 }
 
 /// Lets a fault begin, and says what it is, unless there is nothing to hit.

@@ -1,14 +1,17 @@
 //! Letting things go wrong, and setting them right again.
 
+use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use store_servers::network::SERVERS;
 use tests::{Cluster, Link, Node, StoreKind, namespaces, process};
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
 
 use crate::faults::{Fate, Role, STORE_SERVERS, Side, Way, What, Whom};
 use crate::packets::{self, Loss};
@@ -22,6 +25,7 @@ const PROXIES: [u8; 2] = [51, 151];
 /// PostgreSQL and the REST API; and the embedded store.
 const PEER_PORTS: [u16; 2] = [5432, 8008];
 const RAFT_PORT: u16 = 2222;
+const ETCD_PORT: u16 = 2379;
 
 /// The host numbers that get a network namespace.
 pub(crate) fn hosts(store: StoreKind) -> Vec<u8> {
@@ -34,11 +38,26 @@ pub(crate) fn proxies() -> Vec<u8> {
     PROXIES.iter().flat_map(|first| *first..first + NODES).collect()
 }
 
+/// The local ports of the connections to the store in the network namespace of `agent`.
+fn client_ports(agent: Pid, store: StoreKind) -> Vec<u16> {
+    let server = if store == StoreKind::Raft { RAFT_PORT } else { ETCD_PORT };
+    let port = |address: &str| u16::from_str_radix(address.rsplit(':').next()?, 16).ok();
+    let table = std::fs::read_to_string(format!("/proc/{agent}/net/tcp")).unwrap_or_default();
+    let client = |line: &str| {
+        let mut addresses = line.split_whitespace().skip(1);
+        let (local, remote) = (port(addresses.next()?)?, port(addresses.next()?)?);
+        (remote == server).then_some(local)
+    };
+    table.lines().filter_map(client).collect::<BTreeSet<u16>>().into_iter().collect()
+}
+
 /// What goes wrong at the moment.
 pub(crate) struct Faults<'a> {
     cluster: &'a Cluster,
     store: StoreKind,
     losses: Vec<(u8, Vec<Loss>)>,
+    /// Whether each orphaned backend has committed.
+    orphans: Vec<JoinHandle<bool>>,
 }
 
 /// What sets it right again.
@@ -57,11 +76,21 @@ pub(crate) enum Cure {
     Resurrect(usize),
     /// What took the room on the disk is removed.
     Remove(PathBuf),
+    /// The store is restored from its backup.
+    Restore,
 }
 
 impl<'a> Faults<'a> {
     pub(crate) const fn of(cluster: &'a Cluster, store: StoreKind) -> Self {
-        Self { cluster, store, losses: Vec::new() }
+        Self { cluster, store, losses: Vec::new(), orphans: Vec::new() }
+    }
+
+    /// Fails if a backend has committed long after its postmaster was killed.
+    pub(crate) async fn check_orphans(self) -> Result<()> {
+        for committed in self.orphans {
+            ensure!(!committed.await?, "an orphaned backend has committed after the lease of its node had ended");
+        }
+        Ok(())
     }
 
     /// Who it is now.
@@ -107,6 +136,42 @@ impl<'a> Faults<'a> {
                     let _ = leader.ask("SELECT pg_logical_emit_message(false, 'filler', 'x'), pg_switch_wal()").await;
                 }
                 Some(Cure::Remove(ballast))
+            }
+            What::SilentConnections { .. } => {
+                let ports = target.agent_pid().map(|agent| client_ports(agent, self.store)).unwrap_or_default();
+                if ports.is_empty() {
+                    return Ok(None);
+                }
+                let others = hosts(self.store).into_iter().chain(proxies()).map(|other| self.cluster.sandbox().network().address(other));
+                Some(self.lose(host, vec![Loss { others: others.collect(), ports, way: Way::Both, percent: 100 }])?)
+            }
+            What::OrphanedBackend => {
+                // Other faults may have left no writable server here.
+                let busy = timeout(Duration::from_secs(3), target.busy_backend(self.cluster.times.ttl * 3)).await;
+                let Ok(Ok(committed)) = busy else { return Ok(None) };
+                self.orphans.push(committed);
+                Self::hit(target, Role::Postmaster, Fate::Killed)
+            }
+            What::ClockStep { seconds, .. } if target.is_agent_running() && target.shift_start_time(seconds).is_ok() => {
+                target.kill_agent().await?;
+                target.start()?;
+                Some(Cure::None)
+            }
+            What::ClockStep { .. } => None,
+            What::Switchover { stalled, .. } => {
+                let cure = if stalled { Self::hit(target, Role::Server("walreceiver"), Fate::Frozen) } else { None };
+                let leader = &self.cluster.nodes()[self.find(Whom::Leader)?];
+                // The request stays in the store if nobody waits for the answer, and a refusal is as good as a success.
+                let _ = timeout(Duration::from_secs(1), self.cluster.switchover(leader, &leader.name, Some(&target.name))).await;
+                cure.or(Some(Cure::None))
+            }
+            What::StoreRestored => {
+                self.cluster.back_up_store().await?;
+                Some(Cure::Restore)
+            }
+            What::StoreWiped => {
+                self.cluster.wipe_store().await?;
+                Some(Cure::None)
             }
             What::StoreServer { server, fate } => {
                 let signal = if fate == Fate::Killed { Signal::SIGKILL } else { Signal::SIGSTOP };
@@ -165,6 +230,7 @@ impl<'a> Faults<'a> {
                     node.start()?;
                 }
             }
+            Cure::Restore => self.cluster.restore_store().await?,
             Cure::Resurrect(server) => self.cluster.store.resurrect(server).await?,
             Cure::Remove(ballast) => match std::fs::remove_file(&ballast) {
                 // It was filled twice, and has had room since the first time was over.

@@ -31,7 +31,7 @@ async fn under_systemd_postgresql_outlives_an_agent_that_crashes_and_ends_with_t
         skip::report("systemd, installed and not necessarily running, which only root can start");
         return Ok(());
     }
-    let cluster = Cluster::builder().store(store).members(1).assemble().await?;
+    let cluster = Cluster::builder().store(store).members(1).dynamic(&json!({"quorate": {"lease_guard": "on"}})).assemble().await?;
     let [node] = cluster.nodes() else { anyhow::bail!("one node was asked for") };
     let directory = cluster.sandbox().directory();
     let units = write_units(&cluster, node)?;
@@ -98,20 +98,38 @@ async fn live_under(machine: &Machine<'_>, cluster: &Cluster, node: &Node) -> Re
 
     machine.systemctl(&["stop", "quorate"]).await?;
     ensure!(!node.data_dir.join("postmaster.pid").exists(), "PostgreSQL goes on without the service");
+
+    // Agent and guard die together, and a broken configuration keeps the next agent from starting.
+    machine.systemctl(&["start", "quorate"]).await?;
+    cluster.eventually_leads(node).await?;
+    fs::write(node.file(), "{")?;
+    let is_ours =
+        |pid: &Pid| process::command_line(*pid).get(1).is_some_and(|word| word == "lease-guard" || Path::new(word) == node.file());
+    let doomed: Vec<Pid> = process::working_in(machine.directory).into_iter().filter(is_ours).collect();
+    ensure!(doomed.len() >= 2, "{doomed:?}");
+    process::signal_all(&doomed, Signal::SIGSTOP);
+    process::signal_all(&doomed, Signal::SIGKILL);
+    poll::until("a new guard has stopped PostgreSQL", PATIENCE, async || {
+        ensure!(node.ask("SELECT 1").await.is_err(), "it answers");
+        Ok(())
+    })
+    .await?;
+    ensure!(node.read_log().contains("started a new lease guard"));
     Ok(())
 }
 
-/// The unit as it is shipped, what `systemctl edit` would add to it here, and what it waits for.
+/// The shipped unit with the path of our program, what `systemctl edit` would add to it here, and what it waits for.
 fn write_units(cluster: &Cluster, node: &Node) -> Result<PathBuf> {
     let units = cluster.sandbox().directory().join("units");
     let changes = units.join("quorate.service.d");
     fs::create_dir_all(&changes)?;
     let shipped = Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging/systemd/quorate.service");
-    fs::copy(&shipped, units.join("quorate.service")).with_context(|| format!("cannot copy {}", shipped.display()))?;
+    let agent = agents::runnable_by_all(&agents::beside_us("quorate")?, cluster.sandbox().directory())?;
+    let unit = fs::read_to_string(&shipped).with_context(|| format!("cannot read {}", shipped.display()))?;
+    fs::write(units.join("quorate.service"), unit.replace("/usr/bin/quorate", &agent.to_string_lossy()))?;
     for target in TARGETS {
         fs::write(units.join(target), "[Unit]\nDescription=Nothing\n")?;
     }
-    let agent = agents::runnable_by_all(&agents::beside_us("quorate")?, cluster.sandbox().directory())?;
     let user = &cluster.sandbox().account().name;
     let text = format!(
         "[Service]\nUser={user}\nGroup=\nExecStart=\nExecStart={} {}\nStandardOutput=append:{log}\nStandardError=append:{log}\n",

@@ -1,0 +1,61 @@
+//! A store that is restored from a backup, or wiped.
+
+use anyhow::{Result, ensure};
+use serde_json::json;
+use tests::poll::{self, PATIENCE};
+use tests::settings::Times;
+use tests::{Cluster, Loss, StoreKind};
+
+use crate::sync::eventually_synchronous;
+
+on_every_store! {
+    etcd_and_raft: [
+        a_restored_lock_does_not_promote_the_former_leader,
+        failover_works_after_the_store_was_wiped,
+    ]
+}
+
+/// Must hold: X30
+async fn a_restored_lock_does_not_promote_the_former_leader(store: StoreKind) -> Result<()> {
+    let cluster = Cluster::builder().store(store).times(Times::steady()).dynamic(&json!({"synchronous_mode": true})).start().await?;
+    let old = cluster.leader().await?;
+    eventually_synchronous(&cluster, old, 1).await?;
+    cluster.back_up_store().await?;
+    old.stop().await?;
+    let new = cluster.eventually_leader_other_than(old).await?;
+    eventually_synchronous(&cluster, new, 1).await?;
+    new.execute("CREATE TABLE kept AS SELECT generate_series(1, 1000)").await?;
+
+    cluster.restore_store().await?;
+    old.start()?;
+
+    cluster.eventually_settled().await?;
+    cluster.eventually_writes().await?;
+    for node in cluster.nodes() {
+        poll::until(&format!("{} has the rows", node.name), PATIENCE, async || {
+            ensure!(node.ask("SELECT count(*) FROM kept").await? == "1000");
+            Ok(())
+        })
+        .await?;
+    }
+    ensure!(cluster.nodes().iter().any(|node| node.read_log().contains("the store was restored, wiped or rebuilt")));
+    cluster.finish(Loss::None).await
+}
+
+/// Must hold: X30
+async fn failover_works_after_the_store_was_wiped(store: StoreKind) -> Result<()> {
+    let cluster = Cluster::builder().store(store).times(Times::steady()).start().await?;
+    // The new store must stay below this revision until the leader dies.
+    for count in 0..300 {
+        cluster.store.put("/other", &count.to_string()).await?;
+    }
+
+    cluster.wipe_store().await?;
+
+    let leader = cluster.eventually_settled().await?;
+    cluster.eventually_writes().await?;
+    leader.kill().await?;
+    cluster.eventually_leader_other_than(leader).await?;
+    cluster.eventually_writes().await?;
+    cluster.finish(Loss::SUDDEN_DEATH).await
+}
