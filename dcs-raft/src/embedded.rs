@@ -1,45 +1,32 @@
 //! The node in this process: its storage, its connections, its thread, and the task that sees to it that it has a cluster.
 
-use std::collections::BTreeMap;
-use std::io;
-use std::sync::{Arc, OnceLock};
+mod aliases;
+mod assemble;
+mod discover;
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use dcs_core::{Clock, Deadline, chain};
+use dcs_core::{Clock, Deadline};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use crate::client::{Ask, AskError, Client};
 use crate::cluster::Cluster;
-use crate::command::{Foundation, Member};
+use crate::command::Foundation;
 use crate::config::Config;
 use crate::driver::Driver;
 use crate::identity::{ClusterId, NodeId};
-use crate::membership::{self, Step};
+use crate::membership;
 use crate::message::{Identity, PeerFrame, Request, Response, Welcome};
-use crate::replica::{Options, Replica, ReplicaError};
 use crate::status::{NodeRole, Status};
-use crate::storage::{OpenError, RedbStorage, Remembered, Storage as _, WriteError};
+use crate::storage::{OpenError, RedbStorage};
 use crate::transport::{
-    Accept, Address, ClientConnection, Introduction, Limits, Listener, LocalNode, PeerLinks, Security, SecurityError, TransportError,
+    Accept, Address, Introduction, Limits, Listener, PeerLinks, Security, SecurityError, SecuritySettings, TransportError,
 };
-
-/// How long one node may take to say who it is, or to let another one in.
-const ASK: Duration = Duration::from_secs(3);
-
-/// The pause between two looks at the others.
-const LOOK_AGAIN: Duration = Duration::from_millis(300);
-
-/// How long a founder that hears from a majority waits for the rest. A node that comes later is one that cannot be lost
-/// until then.
-const WAIT_FOR_ALL: Duration = Duration::from_secs(5);
-
-/// How often the log says that a node still has no cluster.
-const SAY_AGAIN: Duration = Duration::from_secs(10);
-
-/// How often a node that has a cluster looks whether the others know it as it is.
-const CHECK: Duration = Duration::from_secs(10);
 
 /// The longest that a client is let wait in one request.
 const LONGEST_WAIT: Duration = Duration::from_secs(120);
@@ -83,8 +70,11 @@ struct Shared {
     id: NodeId,
     security: Arc<Security>,
     clock: Arc<dyn Clock>,
-    /// Set once, when the node has a cluster.
-    member: OnceLock<Membership>,
+    /// The cluster that the node belongs to. It is known before the replica runs, so that the partners do not mistake a
+    /// starting member for a new node.
+    cluster: watch::Sender<Option<ClusterId>>,
+    /// Set while the replica runs.
+    member: watch::Sender<Option<Arc<Membership>>>,
     /// Why it has none yet.
     waiting_for: watch::Sender<String>,
     /// Why it takes part no more, if so.
@@ -93,9 +83,21 @@ struct Shared {
 
 #[derive(Debug)]
 struct Membership {
-    cluster: ClusterId,
+    foundation: Foundation,
     driver: Driver,
     links: Arc<PeerLinks>,
+    /// The nodes that connected as members of this cluster. A connection may date from a foundation that this node has
+    /// discarded, and its frames must not reach the replica.
+    welcomed: RwLock<BTreeSet<NodeId>>,
+}
+
+impl Membership {
+    async fn status(&self) -> Option<Status> {
+        match self.driver.request(Request::Status).await {
+            Response::Status(status) => Some(*status),
+            _ => None,
+        }
+    }
 }
 
 impl Node {
@@ -111,18 +113,21 @@ impl Node {
         let (storage, remembered) = blocking(move || RedbStorage::open(&directory)).await?;
         let security = Arc::new(Security::new(config.security.clone()).await?);
         let bind = config.bind_addr.clone().unwrap_or_else(|| address.clone());
+        let usable = remembered.foundation.as_ref().filter(|foundation| membership::defect(foundation).is_none());
         let shared = Arc::new(Shared {
             config,
             address,
             id: remembered.id,
             security: Arc::clone(&security),
             clock,
-            member: OnceLock::new(),
+            cluster: watch::Sender::new(usable.map(|foundation| foundation.cluster)),
+            member: watch::Sender::new(None),
             waiting_for: watch::Sender::new("the other nodes have not been asked yet".to_owned()),
             ended: watch::Sender::new(None),
         });
         let door = Arc::new(Door(Arc::clone(&shared)));
         let listener = Listener::start(&bind, security, door, Limits::default()).await?;
+        warn_if_exposed(listener.local_address(), &shared.config.security);
         let assembling = Assembling(tokio::spawn(Arc::clone(&shared).assemble(storage, remembered)));
         Ok(Self { shared, listener, assembling })
     }
@@ -160,7 +165,9 @@ impl Node {
     ///
     /// They cannot be used; what there was stays in force.
     pub async fn reload(&self, config: &Config) -> Result<(), SecurityError> {
-        self.shared.security.reload(config.security.clone()).await
+        self.shared.security.reload(config.security.clone()).await?;
+        warn_if_exposed(self.listener.local_address(), &config.security);
+        Ok(())
     }
 
     /// The cluster as this node sees it, for a [`RaftStore`](crate::store::RaftStore). May outlive the node: then nothing is
@@ -177,7 +184,7 @@ impl Node {
         let _ended = (&mut self.assembling.0).await;
         self.listener.stop().await;
         // The others hold no driver of their own: whoever still asks is answered that the node has ended.
-        if let Some(member) = self.shared.member.get() {
+        if let Some(member) = self.shared.member() {
             member.driver.stop(Deadline::after(STOP)).await;
         }
     }
@@ -233,243 +240,47 @@ impl Drop for Assembling {
 }
 
 impl Shared {
+    fn member(&self) -> Option<Arc<Membership>> {
+        self.member.borrow().clone()
+    }
+
     fn identity(&self) -> Identity {
-        let members = self.member.get().map(|member| member.driver.members()).unwrap_or_default();
+        let members = self.member().map(|member| member.driver.members()).unwrap_or_default();
         Identity {
             id: self.id,
             address: self.address.to_string(),
-            cluster: self.member.get().map(|member| member.cluster),
+            cluster: *self.cluster.borrow(),
             members: members.into_values().map(|member| member.address).collect(),
             partners: self.config.partners.iter().map(Address::to_string).collect(),
         }
     }
 
     async fn answer(&self, request: Request) -> Response {
-        match (request, self.member.get()) {
+        match (request, self.member()) {
             (Request::Discover, _) => Response::Identity(self.identity()),
             (Request::Wait { prefix, after, milliseconds }, Some(member)) => {
                 let deadline = Deadline::after(Duration::from_millis(milliseconds).min(LONGEST_WAIT));
-                Response::Changes(member.driver.changes().wait(&prefix, after, deadline).await)
+                // A long wait must not keep the links of a discarded foundation open.
+                let changes = member.driver.changes().clone();
+                drop(member);
+                Response::Changes(changes.wait(&prefix, after, deadline).await)
             }
+            (Request::Join { id, address }, Some(member)) => self.admit(&member, id, address).await,
+            (Request::Remove { address }, Some(member)) => aliases::remove(&member, address).await,
             (request, Some(member)) => member.driver.request(request).await,
             (_, None) => Response::Unknown(self.waiting_for.borrow().clone()),
         }
     }
-
-    /// Sees to it that the node has a cluster, and afterwards that the others know it as it is.
-    async fn assemble(self: Arc<Self>, storage: RedbStorage, remembered: Remembered) {
-        if let Err(error) = self.become_member(storage, remembered).await {
-            let problem = chain(&error);
-            tracing::error!("this node cannot take part in the Raft cluster: {problem}");
-            self.waiting_for.send_replace(problem.clone());
-            self.ended.send_replace(Some(problem));
-            return;
-        }
-        let ended = async {
-            match self.member.get() {
-                Some(member) => member.driver.ended().await,
-                None => std::future::pending().await,
-            }
-        };
-        let mut ended = std::pin::pin!(ended);
-        loop {
-            tokio::select! {
-                why = &mut ended => {
-                    self.ended.send_replace(Some(why));
-                    return;
-                }
-                () = tokio::time::sleep(CHECK) => self.check_membership().await,
-            }
-        }
-    }
-
-    async fn become_member(&self, mut storage: RedbStorage, mut remembered: Remembered) -> Result<(), AssembleError> {
-        let foundation = match remembered.foundation.clone() {
-            Some(foundation) => foundation,
-            None => {
-                let foundation = self.find_cluster().await;
-                storage = write_foundation(storage, foundation.clone()).await?;
-                remembered.foundation = Some(foundation.clone());
-                foundation
-            }
-        };
-        let ticks = self.config.election.as_millis() / self.config.heartbeat.as_millis().max(1);
-        let options = Options {
-            address: self.address.to_string(),
-            election_ticks: u32::try_from(ticks).unwrap_or(u32::MAX),
-            snapshot_entries: self.config.snapshot_entries,
-            seed: fastrand::u64(..),
-        };
-        let now = self.clock.now();
-        let replica = blocking(move || Replica::new(remembered, storage, options, now)).await?;
-        self.check_files(foundation.cluster, replica.state().members()).await?;
-        let local = LocalNode { id: self.id, address: self.address.to_string(), cluster: foundation.cluster };
-        let links = Arc::new(PeerLinks::new(local, Arc::clone(&self.security), tokio::runtime::Handle::current()));
-        let driver = Driver::start(replica, Arc::clone(&links), Arc::clone(&self.clock), self.config.heartbeat)?;
-        // It is empty: only this task fills it, once.
-        let _ = self.member.set(Membership { cluster: foundation.cluster, driver, links });
-        Ok(())
-    }
-
-    /// Waits until there is a cluster to be part of.
-    async fn find_cluster(&self) -> Foundation {
-        let partners: Vec<String> = self.config.partners.iter().map(Address::to_string).collect();
-        let address = self.address.to_string();
-        let mut said: Option<tokio::time::Instant> = None;
-        let mut majority_since: Option<tokio::time::Instant> = None;
-        loop {
-            let Answers { answers, refusals } = self.ask_partners().await;
-            let majority = membership::is_majority_there(&partners, &answers);
-            majority_since = majority_since.filter(|_| majority).or_else(|| majority.then(tokio::time::Instant::now));
-            let patient = majority_since.is_none_or(|since| since.elapsed() < WAIT_FOR_ALL);
-            let mut problem = match membership::next_step(self.id, &address, &partners, &answers, patient) {
-                Step::Found(nodes) => {
-                    tracing::info!("this node founds a Raft cluster of {} nodes", nodes.len());
-                    return membership::foundation(ClusterId(fastrand::u128(..)), nodes, || NodeId(fastrand::u64(1..)));
-                }
-                Step::JoinThrough(member) => match self.join_through(&member).await {
-                    Ok(foundation) => {
-                        tracing::info!("this node joins the Raft cluster of {member}");
-                        return foundation;
-                    }
-                    Err(problem) => format!("{member} has a cluster and does not let this node in: {problem}"),
-                },
-                Step::Wait(why) => why,
-            };
-            // Without these it would look as if the others were not there.
-            refusals.iter().for_each(|refusal| problem.push_str(&format!("; {refusal}")));
-            if said.is_none_or(|said| said.elapsed() >= SAY_AGAIN) {
-                said = Some(tokio::time::Instant::now());
-                if refusals.is_empty() {
-                    tracing::info!("{problem}");
-                } else {
-                    tracing::warn!("{problem}");
-                }
-            }
-            self.waiting_for.send_replace(problem);
-            tokio::time::sleep(LOOK_AGAIN).await;
-        }
-    }
-
-    async fn ask_partners(&self) -> Answers {
-        let questions = self.config.partners.iter().map(|partner| async move { (partner, self.ask(partner, &Request::Discover).await) });
-        let mut all = Answers::default();
-        for (partner, answer) in futures::future::join_all(questions).await {
-            match answer {
-                Ok(Response::Identity(identity)) => all.answers.push(identity),
-                Ok(_) => {}
-                Err(Unanswered { problem, needs_a_person: true }) => all.refusals.push(format!("{partner}: {problem}")),
-                Err(Unanswered { problem, .. }) => tracing::debug!("{partner} does not say who it is: {problem}"),
-            }
-        }
-        all.answers = membership::of_others(self.id, all.answers);
-        all
-    }
-
-    /// The files may be those of a node of another cluster. If the partners have one, this node must not serve another
-    /// beside it: clients would be answered by the wrong one. Nobody is asked as long as the files and the configuration
-    /// agree about who is a member.
-    async fn check_files(&self, cluster: ClusterId, members: &BTreeMap<NodeId, Member>) -> Result<(), AssembleError> {
-        let is_member = |address: &Address| members.values().any(|member| member.address == address.to_string());
-        if is_member(&self.address) && self.config.partners.iter().all(is_member) {
-            return Ok(());
-        }
-        let Answers { answers, .. } = self.ask_partners().await;
-        if answers.iter().any(|answer| answer.cluster == Some(cluster)) {
-            return Ok(());
-        }
-        match answers.into_iter().find_map(|answer| Some((answer.address, answer.cluster?))) {
-            Some((partner, theirs)) => Err(AssembleError::OtherCluster { ours: cluster, partner, theirs }),
-            None => Ok(()),
-        }
-    }
-
-    async fn join_through(&self, member: &str) -> Result<Foundation, String> {
-        let member = member.parse::<Address>().map_err(|error| error.chain())?;
-        let request = Request::Join { id: self.id, address: self.address.to_string() };
-        match self.ask(&member, &request).await.map_err(|unanswered| unanswered.problem)? {
-            Response::Joined(foundation) => Ok(foundation),
-            Response::Refused(problem) | Response::Unknown(problem) => Err(problem),
-            _ => Err("its answer makes no sense".to_owned()),
-        }
-    }
-
-    async fn ask(&self, node: &Address, request: &Request) -> Result<Response, Unanswered> {
-        let deadline = Deadline::after(ASK);
-        let connection = ClientConnection::open(node, &self.security, deadline)
-            .await
-            .map_err(|error| Unanswered { problem: error.chain(), needs_a_person: error.needs_a_person() })?;
-        connection.request(request, deadline).await.map_err(|error| Unanswered { problem: chain(&error), needs_a_person: false })
-    }
-
-    /// A node that hears of no leader may have been removed, or be reached somewhere else than the others believe.
-    async fn check_membership(&self) {
-        let Some(member) = self.member.get() else { return };
-        let Response::Status(status) = member.driver.request(Request::Status).await else { return };
-        if status.role == NodeRole::Removed {
-            tracing::warn!(
-                "this node was removed from the Raft cluster; to let it join again, stop the agent and move `raft.data_dir` away"
-            );
-            return;
-        }
-        let address = self.address.to_string();
-        let known_here = member.driver.members().get(&self.id).is_some_and(|known| known.address == address);
-        if status.leader.is_some() && known_here {
-            return;
-        }
-        let Answers { answers, .. } = self.ask_partners().await;
-        for answer in answers.into_iter().filter(|answer| answer.cluster == Some(member.cluster)) {
-            if answer.members.contains(&address) {
-                return;
-            }
-            if known_here {
-                tracing::warn!("{} does not count this node as a member: it may have been removed", answer.address);
-            }
-            match self.join_through(&answer.address).await {
-                Ok(_) => return,
-                Err(problem) => tracing::warn!("{} does not take note of {address}: {problem}", answer.address),
-            }
-        }
-    }
 }
 
-#[derive(Debug, thiserror::Error)]
-enum AssembleError {
-    #[error(transparent)]
-    Write(#[from] WriteError),
-    #[error(transparent)]
-    Replica(#[from] ReplicaError),
-    #[error("cannot start a thread")]
-    Thread(#[from] io::Error),
-    #[error(
-        "its files are those of another cluster, {ours}: {partner} belongs to {theirs}\n\n\
-         hint: stop the agent, move what is in `raft.data_dir` away and start it again: the node then joins the cluster of \
-         its partners; or correct `raft.partner_addrs`"
-    )]
-    OtherCluster { ours: ClusterId, partner: String, theirs: ClusterId },
-}
-
-/// What the partners say.
-#[derive(Debug, Default)]
-struct Answers {
-    answers: Vec<Identity>,
-    /// Those who are there and do not talk to this node until somebody changes a setting.
-    refusals: Vec<String>,
-}
-
-/// A node did not answer.
-#[derive(Debug)]
-struct Unanswered {
-    problem: String,
-    needs_a_person: bool,
-}
-
-async fn write_foundation(mut storage: RedbStorage, foundation: Foundation) -> Result<RedbStorage, WriteError> {
-    blocking(move || {
-        storage.found(&foundation)?;
-        Ok(storage)
-    })
-    .await
+/// Warns if other machines can reach a listener that authenticates no one.
+fn warn_if_exposed(listener: SocketAddr, security: &SecuritySettings) {
+    if security.password.is_none() && security.tls.is_none() && !listener.ip().to_canonical().is_loopback() {
+        tracing::warn!(
+            "the Raft store listens on {listener} WITHOUT AUTHENTICATION: anyone who can reach this port can take the leader lock \
+             and change the cluster's configuration; set `raft.password` or `raft.tls` on all nodes"
+        );
+    }
 }
 
 /// Does something that blocks, beside the runtime.
@@ -488,25 +299,28 @@ struct Door(Arc<Shared>);
 #[async_trait]
 impl Accept for Door {
     async fn welcome(&self, introduction: &Introduction) -> Welcome {
-        let Some(member) = self.0.member.get() else {
+        let Some(member) = self.0.member() else {
             return Welcome::Refused(format!("this node takes part in no cluster: {}", *self.0.waiting_for.borrow()));
         };
-        if introduction.cluster != member.cluster {
+        if introduction.cluster != member.foundation.cluster {
             return Welcome::Refused(format!(
                 "this node belongs to another cluster, {}; if that one was formed anew after a majority was lost, \
                  stop the agent that is refused and move its `raft.data_dir` away: then it joins",
-                member.cluster
+                member.foundation.cluster
             ));
         }
         if introduction.to != self.0.id {
             return Welcome::Refused(format!("this is node {}: the one that was here has lost its files or has moved", self.0.id));
         }
+        member.welcomed.write().unwrap_or_else(PoisonError::into_inner).insert(introduction.from);
         member.links.introduce(introduction.from, &introduction.address);
         Welcome::Accepted
     }
 
     async fn frame(&self, from: NodeId, frame: PeerFrame) {
-        if let Some(member) = self.0.member.get() {
+        if let Some(member) = self.0.member()
+            && member.welcomed.read().unwrap_or_else(PoisonError::into_inner).contains(&from)
+        {
             member.driver.frame(from, frame);
         }
     }

@@ -1,69 +1,198 @@
-//! How a node that has no cluster gets one: it founds one with the others, or joins the one they have.
+//! Decides whether a node without a cluster founds one, joins one or waits.
 //!
-//! Who founds must be certain, because two nodes that do it at once would make two clusters. It is the node with the
-//! smallest address of those it knows, and only when it hears from a majority of them and none has a cluster. It gives the
-//! rest some time to come. Nodes that are not there even then are counted in under a placeholder, so that the majority is
-//! one of all nodes from the beginning; each takes its place when it comes.
+//! Nodes are counted by id, so a node that is configured under several addresses counts once. The node with the smallest
+//! `self_addr` founds the cluster, once a majority answers and none of them has a cluster. A partner that does not answer
+//! becomes a voter under a placeholder id, which it takes over when it starts.
+//!
+//! Two founders cannot produce two working clusters: each foundation needs a majority of all nodes, and a node holds one
+//! foundation at a time. A node may discard its foundation until it has voted or stored an entry; see [`defect`].
 
 use std::collections::BTreeSet;
 
 use crate::command::{Foundation, Member};
 use crate::identity::{ClusterId, NodeId};
 use crate::message::Identity;
+use crate::transport::Endpoint;
 
-/// What a node that has no cluster does next.
+/// The result of querying one entry of `partner_addrs`.
+#[derive(Clone, Debug)]
+pub(crate) struct Probe {
+    pub(crate) endpoint: Endpoint,
+    pub(crate) answer: Option<Partner>,
+}
+
+/// A node that answered.
+#[derive(Clone, Debug)]
+pub(crate) struct Partner {
+    pub(crate) identity: Identity,
+    /// Whether it reported a term above zero: its cluster has reached a majority at least once.
+    pub(crate) has_elected: bool,
+}
+
+/// The configured nodes, with one entry per node.
+#[derive(Clone, Debug)]
+pub(crate) struct Roster {
+    id: NodeId,
+    address: String,
+    /// The other nodes that answered.
+    partners: Vec<Partner>,
+    /// The nodes that did not answer.
+    missing: Vec<Endpoint>,
+    /// The missing node that is expected to found the cluster, if any.
+    missing_founder: Option<String>,
+    /// A configuration mistake that prevents telling two nodes apart.
+    conflict: Option<String>,
+}
+
+/// What a node without a cluster does next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// It founds a cluster of these addresses; those that answered have an id.
+    /// It founds a cluster of these addresses; the nodes that answered have an id.
     Found(Vec<(String, Option<NodeId>)>),
-    /// It asks the node at this address to be let in.
+    /// It asks the node at this address to add it.
     JoinThrough(String),
     /// It waits, for the reason given.
     Wait(String),
 }
 
-/// What the node at `address`, which knows `partners`, does after it has asked all of them and got these `answers`. With
-/// `patient` it founds nothing as long as somebody is missing.
-pub(crate) fn next_step(id: NodeId, address: &str, partners: &[String], answers: &[Identity], patient: bool) -> Step {
-    if let Some(member) = answers.iter().find(|answer| answer.cluster.is_some()) {
-        return Step::JoinThrough(member.address.clone());
+impl Roster {
+    /// Groups the probes of node `id`, whose `self_addr` is `own`, by node.
+    pub(crate) fn new(id: NodeId, own: Endpoint, probes: Vec<Probe>) -> Self {
+        let address = own.to_string();
+        let (mut partners, mut silent, mut reached) = (Vec::<Partner>::new(), Vec::new(), vec![own.clone()]);
+        let (mut spellings_differ, mut conflict) = (false, None);
+        for Probe { endpoint, answer } in probes {
+            let Some(partner) = answer else {
+                silent.push(endpoint);
+                continue;
+            };
+            spellings_differ |= endpoint.to_string() != partner.identity.address;
+            reached.push(endpoint);
+            let known = partners.iter().map(|known| (known.identity.id, &known.identity.address));
+            let new = (partner.identity.id, &partner.identity.address);
+            let same = known.chain([(id, &address)]).find(|known| known.0 == new.0 || known.1 == new.1);
+            match same {
+                None => partners.push(partner),
+                Some(known) if known == new => {}
+                Some(known) => conflict = Some(describe_conflict(known, new)),
+            }
+        }
+        // The most specific addresses come first, so that a name with several hosts behind it does not merge those hosts.
+        silent.sort_by_key(|endpoint| (endpoint.sockets().is_empty(), endpoint.sockets().len(), endpoint.to_string()));
+        let mut missing: Vec<Endpoint> = Vec::new();
+        for (position, endpoint) in silent.iter().enumerate() {
+            let is_counted = endpoint.is_loopback_alias_of(&own)
+                || reached.iter().chain(&silent[..position]).any(|counted| endpoint.covers(counted))
+                || partners.iter().any(|partner| partner.identity.address == endpoint.to_string());
+            if !is_counted {
+                missing.push(endpoint.clone());
+            }
+        }
+        missing.sort_by_key(Endpoint::to_string);
+        let missing_founder = if spellings_differ {
+            // The `self_addr` of a missing node is unknown. Its IP address is the same under every spelling.
+            let lowest = |endpoint: &Endpoint| endpoint.sockets().first().copied();
+            let present = reached.iter().filter_map(lowest).min();
+            missing.iter().find(|endpoint| lowest(endpoint).is_some_and(|socket| Some(socket) < present))
+        } else {
+            missing.first().filter(|first| reached.iter().all(|present| first.to_string() < present.to_string()))
+        };
+        Self { id, address, partners, missing_founder: missing_founder.map(Endpoint::to_string), missing, conflict }
     }
-    let everybody: BTreeSet<&str> = partners.iter().map(String::as_str).chain([address]).collect();
-    let founder = everybody.first().copied().unwrap_or(address);
-    let there = 1 + answers.len();
-    if founder != address {
-        let is_there = answers.iter().any(|answer| answer.address == founder);
-        let doing = if is_there { "is waiting for a majority of its partners" } else { "does not answer" };
-        return Step::Wait(format!("there is no cluster yet; {founder} founds it, because its address is the first, and {doing}"));
+
+    /// The other nodes that answered.
+    pub(crate) fn partners(&self) -> &[Partner] {
+        &self.partners
     }
-    if !is_majority_there(partners, answers) || (patient && there < everybody.len()) {
-        let missing: Vec<&str> = everybody
-            .iter()
-            .copied()
-            .filter(|other| *other != address && !answers.iter().any(|answer| answer.address == **other))
-            .collect();
-        let text = format!(
-            "there is no cluster yet; this node founds it when its partners are there, or a majority for some seconds: {there} of {} are",
-            everybody.len()
-        );
-        return Step::Wait(format!("{text}, missing are {}", missing.join(", ")));
+
+    /// Whether this node and those that answered are a majority.
+    pub(crate) fn has_majority(&self) -> bool {
+        1 + self.partners.len() > self.missing.len()
     }
-    let id_of = |other: &str| match answers.iter().find(|answer| answer.address == other) {
-        Some(answer) => Some(answer.id),
-        None => (other == address).then_some(id),
-    };
-    Step::Found(everybody.into_iter().map(|other| (other.to_owned(), id_of(other))).collect())
+
+    /// A member of the cluster to join. All nodes make the same choice: a cluster that has held an election, else the one
+    /// with the smallest id.
+    fn preferred(&self) -> Option<&Partner> {
+        let members = self.partners.iter().filter(|partner| partner.identity.cluster.is_some());
+        members.min_by_key(|partner| (!partner.has_elected, partner.identity.cluster))
+    }
+
+    /// The next step. With `patient` the founder also waits for missing nodes that it does not need for a majority.
+    pub(crate) fn next_step(&self, patient: bool) -> Step {
+        if let Some(member) = self.preferred() {
+            return Step::JoinThrough(member.identity.address.clone());
+        }
+        if let Some(conflict) = &self.conflict {
+            return Step::Wait(format!("there is no cluster yet, and none is founded: {conflict}"));
+        }
+        let wait_for = |founder: &str, state: &str| {
+            Step::Wait(format!("there is no cluster yet; {founder} founds it, because its address is the first, and {state}"))
+        };
+        if let Some(founder) = &self.missing_founder {
+            return wait_for(founder, "does not answer");
+        }
+        let others = self.partners.iter().map(|partner| (partner.identity.address.clone(), Some(partner.identity.id)));
+        let mut nodes: BTreeSet<_> = others.chain([(self.address.clone(), Some(self.id))]).collect();
+        if let Some((founder, _)) = nodes.first().filter(|(first, _)| *first != self.address) {
+            return wait_for(founder, "is waiting for a majority of its partners");
+        }
+        let missing: Vec<String> = self.missing.iter().map(Endpoint::to_string).collect();
+        if !self.has_majority() || (patient && !missing.is_empty()) {
+            return Step::Wait(format!(
+                "there is no cluster yet; this node founds it when its partners are there, or a majority for some seconds: \
+                 {} of {} are, missing are {}",
+                nodes.len(),
+                nodes.len() + missing.len(),
+                missing.join(", ")
+            ));
+        }
+        nodes.extend(missing.into_iter().map(|address| (address, None)));
+        Step::Found(nodes.into_iter().collect())
+    }
+
+    /// The configuration mistake that prevents telling two nodes apart, if there is one.
+    pub(crate) fn conflict(&self) -> Option<&str> {
+        self.conflict.as_deref()
+    }
+
+    /// Why a node that has neither voted nor stored an entry should not keep or accept `foundation`.
+    pub(crate) fn objection(&self, foundation: &Foundation) -> Option<String> {
+        let cluster = Some(foundation.cluster);
+        if self.partners.iter().any(|partner| partner.has_elected && partner.identity.cluster == cluster) {
+            return None;
+        }
+        if let Some(defect) = defect(foundation) {
+            return Some(defect);
+        }
+        if let Some(rival) = self.preferred().filter(|rival| rival.has_elected || rival.identity.cluster < cluster) {
+            return Some(format!("{} belongs to another cluster", rival.identity.address));
+        }
+        // Changing a member needs a leader, and a leader may need that member.
+        let mut nodes =
+            self.partners.iter().map(|partner| (partner.identity.id, &partner.identity.address)).chain([(self.id, &self.address)]);
+        let changed = nodes.find(|(id, address)| {
+            foundation.members.iter().any(|member| !member.absent && (member.id == *id) != (member.address == **address))
+        });
+        changed.map(|(_, address)| format!("{address} has changed its `raft.self_addr` or lost its files since the cluster was founded"))
+    }
 }
 
-/// Whether a node that knows `partners` and got these answers, one of each node, is in a majority with those who answered.
-pub(crate) fn is_majority_there(partners: &[String], answers: &[Identity]) -> bool {
-    (1 + answers.len()) * 2 > 1 + partners.len()
+fn describe_conflict(known: (NodeId, &String), new: (NodeId, &String)) -> String {
+    if known.0 == new.0 {
+        format!(
+            "{} and {} have the same node id, so one `raft.data_dir` is a copy of the other; move it away on one of them",
+            known.1, new.1
+        )
+    } else {
+        format!("two nodes have the `raft.self_addr` {}; give each node the address at which the others reach it", new.1)
+    }
 }
 
-/// The answers of other nodes, one of each: a node may be known under several names, this one among them.
-pub(crate) fn of_others(id: NodeId, answers: impl IntoIterator<Item = Identity>) -> Vec<Identity> {
-    let mut seen = BTreeSet::from([id]);
-    answers.into_iter().filter(|answer| seen.insert(answer.id)).collect()
+/// Why a cluster with this foundation can never elect a leader. Earlier versions wrote such foundations when
+/// `partner_addrs` and `self_addr` spelled a node differently.
+pub(crate) fn defect(foundation: &Foundation) -> Option<String> {
+    let (placeholders, all) = (foundation.members.iter().filter(|member| member.absent).count(), foundation.members.len());
+    (placeholders * 2 >= all).then(|| format!("{placeholders} of its {all} voters are placeholders, so it can never elect a leader"))
 }
 
 /// The foundation of a cluster of these nodes. Those without an id get a placeholder.
@@ -74,60 +203,4 @@ pub(crate) fn foundation(cluster: ClusterId, nodes: Vec<(String, Option<NodeId>)
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn answer(id: u64, address: &str, cluster: Option<u128>) -> Identity {
-        let cluster = cluster.map(ClusterId);
-        Identity { id: NodeId(id), address: address.to_owned(), cluster, members: Vec::new(), partners: Vec::new() }
-    }
-
-    fn partners(names: &[&str]) -> Vec<String> {
-        names.iter().map(|name| (*name).to_owned()).collect()
-    }
-
-    #[test]
-    fn a_node_alone_founds_at_once() {
-        assert_eq!(next_step(NodeId(1), "a:1", &[], &[], true), Step::Found(vec![("a:1".to_owned(), Some(NodeId(1)))]));
-    }
-
-    #[test]
-    fn the_first_address_founds_when_a_majority_is_there() {
-        let others = partners(&["b:1", "c:1"]);
-        assert!(matches!(next_step(NodeId(1), "a:1", &others, &[], false), Step::Wait(why) if why.ends_with("missing are b:1, c:1")));
-        let nodes = vec![("a:1".to_owned(), Some(NodeId(1))), ("b:1".to_owned(), Some(NodeId(2))), ("c:1".to_owned(), None)];
-        let answers = [answer(2, "b:1", None)];
-        assert!(matches!(next_step(NodeId(1), "a:1", &others, &answers, true), Step::Wait(why) if why.ends_with("missing are c:1")));
-        assert_eq!(next_step(NodeId(1), "a:1", &others, &answers, false), Step::Found(nodes));
-    }
-
-    #[test]
-    fn nobody_is_counted_twice() {
-        let answers = of_others(NodeId(1), [answer(2, "b:1", None), answer(1, "a:1", None), answer(2, "b:1", None)]);
-        assert_eq!(answers, [answer(2, "b:1", None)]);
-        // Three names of one partner are no majority of four.
-        assert!(!is_majority_there(&partners(&["b:1", "b.example:1", "10.0.0.2:1"]), &answers));
-    }
-
-    #[test]
-    fn nobody_else_founds() {
-        let others = partners(&["a:1", "c:1"]);
-        let step = next_step(NodeId(2), "b:1", &others, &[answer(3, "c:1", None)], false);
-        assert!(matches!(step, Step::Wait(why) if why.contains("a:1 founds it") && why.ends_with("does not answer")));
-    }
-
-    #[test]
-    fn whoever_sees_a_cluster_joins_it() {
-        let others = partners(&["b:1", "c:1"]);
-        let answers = [answer(2, "b:1", None), answer(3, "c:1", Some(7))];
-        assert_eq!(next_step(NodeId(1), "a:1", &others, &answers, true), Step::JoinThrough("c:1".to_owned()));
-    }
-
-    #[test]
-    fn who_is_not_there_is_counted_in_under_a_placeholder() {
-        let nodes = vec![("a:1".to_owned(), Some(NodeId(1))), ("b:1".to_owned(), None)];
-        let foundation = foundation(ClusterId(9), nodes, || NodeId(77));
-        assert_eq!(foundation.members[1], Member { id: NodeId(77), address: "b:1".to_owned(), absent: true });
-        assert!(!foundation.members[0].absent);
-    }
-}
+mod tests;

@@ -26,6 +26,7 @@
 
 mod address;
 mod client;
+mod endpoint;
 mod error;
 mod frame;
 mod link;
@@ -43,6 +44,7 @@ mod tests;
 
 pub use self::address::Address;
 pub use self::client::{ClientConnection, RequestError};
+pub(crate) use self::endpoint::Endpoint;
 pub use self::error::TransportError;
 pub use self::link::{LinkStatus, LocalNode, PeerLinks};
 pub use self::listener::{Accept, Introduction, Limits, Listener};

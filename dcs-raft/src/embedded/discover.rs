@@ -1,0 +1,89 @@
+//! Asks other nodes who they are.
+
+use std::time::Duration;
+
+use dcs_core::{Deadline, chain};
+use futures::future::join_all;
+
+use super::Shared;
+use crate::command::Foundation;
+use crate::membership::{Partner, Probe, Roster};
+use crate::message::{Identity, Request, Response};
+use crate::transport::{Address, ClientConnection, Endpoint};
+
+/// How long one node may take to identify itself or to add another node.
+pub(super) const ASK: Duration = Duration::from_secs(3);
+
+/// What the partners answered.
+#[derive(Debug)]
+pub(super) struct Survey {
+    pub(super) roster: Roster,
+    /// Problems that last until the operator changes a setting.
+    pub(super) refusals: Vec<String>,
+}
+
+/// A node did not answer.
+#[derive(Debug)]
+struct Unanswered {
+    problem: String,
+    needs_a_person: bool,
+}
+
+impl Shared {
+    /// Queries every entry of `partner_addrs`.
+    pub(super) async fn survey(&self) -> Survey {
+        let deadline = Deadline::after(ASK);
+        let probe = |address| async move { tokio::join!(Endpoint::resolve(address, deadline), self.partner_at(address, deadline)) };
+        let (own, results) = tokio::join!(Endpoint::resolve(&self.address, deadline), join_all(self.config.partners.iter().map(probe)));
+        let (mut probes, mut refusals) = (Vec::new(), Vec::new());
+        for (endpoint, answer) in results {
+            match &answer {
+                Ok(_) => {}
+                Err(Unanswered { problem, needs_a_person: true }) => refusals.push(format!("{endpoint}: {problem}")),
+                Err(Unanswered { problem, .. }) => tracing::debug!("{endpoint} does not say who it is: {problem}"),
+            }
+            probes.push(Probe { endpoint, answer: answer.ok() });
+        }
+        Survey { roster: Roster::new(self.id, own, probes), refusals }
+    }
+
+    async fn partner_at(&self, address: &Address, deadline: Deadline) -> Result<Partner, Unanswered> {
+        let connection = self.connect(address, deadline).await?;
+        let identity = identify(&connection, deadline).await?;
+        let has_elected = identity.cluster.is_some()
+            && matches!(connection.request(&Request::Status, deadline).await, Ok(Response::Status(status)) if status.term > 0);
+        Ok(Partner { identity, has_elected })
+    }
+
+    /// The node that answers at `address`.
+    pub(super) async fn node_at(&self, address: &Address, deadline: Deadline) -> Option<Identity> {
+        identify(&self.connect(address, deadline).await.ok()?, deadline).await.ok()
+    }
+
+    /// Asks `member` to add this node, or to record its new address.
+    pub(super) async fn join_through(&self, member: &str) -> Result<Foundation, String> {
+        let deadline = Deadline::after(ASK);
+        let member = member.parse::<Address>().map_err(|error| error.chain())?;
+        let connection = self.connect(&member, deadline).await.map_err(|unanswered| unanswered.problem)?;
+        let request = Request::Join { id: self.id, address: self.address.to_string() };
+        match connection.request(&request, deadline).await.map_err(|error| chain(&error))? {
+            Response::Joined(foundation) => Ok(foundation),
+            Response::Refused(problem) | Response::Unknown(problem) => Err(problem),
+            _ => Err("its answer makes no sense".to_owned()),
+        }
+    }
+
+    async fn connect(&self, node: &Address, deadline: Deadline) -> Result<ClientConnection, Unanswered> {
+        let opened = ClientConnection::open(node, &self.security, deadline).await;
+        opened.map_err(|error| Unanswered { problem: error.chain(), needs_a_person: error.needs_a_person() })
+    }
+}
+
+async fn identify(connection: &ClientConnection, deadline: Deadline) -> Result<Identity, Unanswered> {
+    let problem = match connection.request(&Request::Discover, deadline).await {
+        Ok(Response::Identity(identity)) => return Ok(identity),
+        Ok(_) => "its answer makes no sense".to_owned(),
+        Err(error) => chain(&error),
+    };
+    Err(Unanswered { problem, needs_a_person: false })
+}
