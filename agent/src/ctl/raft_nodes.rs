@@ -1,6 +1,7 @@
 //! The nodes of the embedded store, each asked for itself: so what is seen is also what a minority sees, or a node that
 //! hears of no leader.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -89,6 +90,20 @@ impl RaftNodes {
         View::new(nodes)
     }
 
+    /// The addresses under which `status` lists the node at `address`, which may be spelled differently. There are several
+    /// if a name resolves to several members.
+    pub(crate) async fn listed_as<'a>(&self, status: &'a Status, address: &Address, deadline: Deadline) -> Vec<&'a str> {
+        let aliases = address.aliases_among(&members(status), deadline.at_most(self.patience)).await;
+        if !aliases.is_empty() {
+            return aliases;
+        }
+        // A node may answer on several interfaces.
+        let Ok(Response::Identity(node)) = self.ask(address, &Request::Discover, deadline).await else { return Vec::new() };
+        let own = (status.role != NodeRole::Removed).then_some((status.id, &status.address));
+        let listed = status.peers.iter().map(|peer| (peer.id, &peer.address)).chain(own);
+        listed.filter(|(id, _)| *id == node.id).map(|(_, address)| address.as_str()).collect()
+    }
+
     /// Asks one node how it is.
     pub async fn status_of(&self, node: &Address, deadline: Deadline) -> Seen {
         let status = match self.ask(node, &Request::Status, deadline).await {
@@ -117,18 +132,17 @@ pub struct View {
 }
 
 impl View {
-    /// A node that was reached under two names counts once, under its own.
+    /// A node that was reached under several names counts once, under its own name if that is among them.
     fn new(mut nodes: Vec<Seen>) -> Self {
-        let own: Vec<(u64, String)> = nodes
-            .iter()
-            .filter_map(|seen| seen.status.as_ref().ok().map(|status| (status, &seen.address)))
-            .filter(|(status, address)| status.address == **address)
-            .map(|(status, address)| (status.id.0, address.clone()))
-            .collect();
-        nodes.retain(|seen| match &seen.status {
-            Ok(status) => own.iter().all(|(id, address)| *id != status.id.0 || *address == seen.address),
-            Err(_) => true,
-        });
+        let mut names = BTreeMap::new();
+        for seen in &nodes {
+            if let Ok(status) = &seen.status
+                && (status.address == seen.address || !names.contains_key(&status.id))
+            {
+                names.insert(status.id, seen.address.clone());
+            }
+        }
+        nodes.retain(|seen| seen.status.as_ref().map_or(true, |status| names.get(&status.id) == Some(&seen.address)));
         Self { nodes }
     }
 

@@ -95,6 +95,30 @@ async fn a_node_joins_another_one_goes_and_one_takes_the_place_of_another() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_may_be_named_by_any_spelling_of_its_address() {
+    let mut nodes = Nodes::start(3).await;
+    let third = nodes.addresses[2].clone();
+    // The resolver reads `127.2` as 127.0.0.2.
+    let alias = third.replace("127.0.0.", "127.");
+    let mut tool = tool(&nodes, 0, 3).await;
+
+    let outcome = tool.run(&["raft", "add", &alias]).await;
+    assert_eq!(outcome.printed, format!("{third} is a member of the Raft cluster already, and votes\n"), "{}", outcome.whole());
+    let outcome = tool.run(&["raft", "transfer", &alias]).await;
+    assert!(outcome.printed.contains(&format!("{third} leads the Raft cluster")), "{}", outcome.whole());
+    let outcome = tool.run(&["raft", "replace", "--force", &third, &alias]).await;
+    assert!(outcome.error().contains("takes its own place by itself"), "{}", outcome.whole());
+
+    nodes.stop_node(2).await;
+    let settled = |statuses: &[dcs_raft::status::Status]| {
+        statuses.iter().all(|status| status.has_quorum && status.leader.as_ref().is_some_and(|leader| *leader != third))
+    };
+    nodes.until("another node leads", settled).await;
+    let outcome = tool.run(&["raft", "remove", "--force", &alias]).await;
+    assert_eq!(outcome.printed, format!("Success: {third} is removed from the Raft cluster\n"), "{}", outcome.whole());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_the_cluster_refuses_is_told_in_its_words() {
     let mut nodes = Nodes::start(3).await;
     let leader = nodes.until_complete(3).await;

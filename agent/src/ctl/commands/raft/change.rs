@@ -26,8 +26,7 @@ pub(super) async fn add(context: &mut Context, nodes: &RaftNodes, address: &Addr
 
 pub(super) async fn remove(context: &mut Context, nodes: &RaftNodes, address: &Address, force: bool) -> Result<(), Failure> {
     let view = nodes.look(Deadline::after(LIMIT)).await;
-    let name = address.to_string();
-    must_be_member(view.best()?, &name)?;
+    let name = member_at(nodes, view.best()?, address).await?;
     confirm(context, &format!("Are you sure you want to remove {name} from the Raft cluster?"), force, "remove").await?;
     take_out(context, nodes, &name).await
 }
@@ -40,13 +39,15 @@ pub(super) async fn replace(
     limit: Duration,
     force: bool,
 ) -> Result<(), Failure> {
-    let (gone, come) = (old.to_string(), new.to_string());
+    let itself = || Failure::error(format!("A node that comes back to {old} without its files takes its own place by itself: start it"));
     if old == new {
-        let text = format!("A node that comes back to {gone} without its files takes its own place by itself: start it");
-        return Err(Failure::error(text));
+        return Err(itself());
     }
     let view = nodes.look(Deadline::after(LIMIT)).await;
-    must_be_member(view.best()?, &gone)?;
+    let (gone, come) = (member_at(nodes, view.best()?, old).await?, new.to_string());
+    if nodes.listed_as(view.best()?, new, Deadline::after(LIMIT)).await.contains(&gone.as_str()) {
+        return Err(itself());
+    }
     let question = format!("Are you sure you want to replace {gone} by {come} in the Raft cluster?");
     confirm(context, &question, force, "replace").await?;
     join(context, nodes, &view, new, limit).await?;
@@ -56,14 +57,16 @@ pub(super) async fn replace(
 pub(super) async fn transfer(context: &mut Context, nodes: &RaftNodes, to: Option<&Address>) -> Result<(), Failure> {
     let view = nodes.look(Deadline::after(LIMIT)).await;
     let former = view.leader().ok_or_else(|| no_leader(&view))?;
-    let wanted = to.map(Address::to_string);
+    let wanted = match to {
+        Some(to) => Some(member_at(nodes, former, to).await?),
+        None => None,
+    };
     if wanted.as_ref().is_some_and(|wanted| *wanted == former.address) {
         return context.console.line(format!("{} leads the Raft cluster already", former.address));
     }
     let to = match &wanted {
         None => None,
         Some(wanted) => {
-            must_be_member(former, wanted)?;
             let voter = former.peers.iter().find(|peer| peer.address == *wanted && peer.voter && !peer.absent);
             Some(voter.ok_or_else(|| Failure::error(format!("{wanted} does not vote: it cannot lead")))?.id)
         }
@@ -80,14 +83,19 @@ pub(super) async fn transfer(context: &mut Context, nodes: &RaftNodes, to: Optio
 
 /// Waits until the node votes. Nobody but the node itself can ask to be a member, so this only sees to it that it will.
 async fn join(context: &mut Context, nodes: &RaftNodes, view: &View, address: &Address, limit: Duration) -> Result<(), Failure> {
-    let name = address.to_string();
     let best = view.best()?;
+    let answer = nodes.ask(address, &Request::Discover, Deadline::after(LIMIT)).await;
+    // The cluster lists a node under its `self_addr`.
+    let name = match &answer {
+        Ok(Response::Identity(identity)) => identity.address.clone(),
+        _ => member_at(nodes, best, address).await.unwrap_or_else(|_| address.to_string()),
+    };
     if view.leader().is_some_and(|leader| votes(leader, &name)) {
         return context.console.line(format!("{name} is a member of the Raft cluster already, and votes"));
     }
     let others = members(best).join(", ");
-    match nodes.ask(address, &Request::Discover, Deadline::after(LIMIT)).await {
-        Ok(Response::Identity(identity)) => can_join(&identity, best, &name, &others).map_err(Failure::error)?,
+    match answer {
+        Ok(Response::Identity(identity)) => can_join(nodes, &identity, best, &others).await.map_err(Failure::error)?,
         Ok(_) => return Err(Failure::error(format!("What answers at {name} makes no sense"))),
         Err(problem) => {
             return Err(Failure::error(format!(
@@ -118,18 +126,23 @@ async fn join(context: &mut Context, nodes: &RaftNodes, view: &View, address: &A
 }
 
 /// Whether a node will become a member without anybody's help; if not, why.
-fn can_join(identity: &Identity, best: &Status, name: &str, members: &str) -> Result<(), String> {
-    if identity.address != name {
-        return Err(format!("The node at {name} calls itself {}: the other nodes know it by that address", identity.address));
-    }
+async fn can_join(nodes: &RaftNodes, identity: &Identity, best: &Status, members: &str) -> Result<(), String> {
+    let name = &identity.address;
     match identity.cluster {
         Some(cluster) if cluster != best.cluster => Err(format!(
             "{name} belongs to another Raft cluster, {cluster}\n\nhint: to let it join this one, stop it, move its `raft.data_dir` away, \
              and start it with `raft.partner_addrs` that name members: {members}"
         )),
         Some(_) => Ok(()),
-        None if identity.partners.iter().any(|partner| members.split(", ").any(|member| member == partner)) => Ok(()),
-        None => Err(format!("{name} knows no member of this Raft cluster\n\nhint: put members into its `raft.partner_addrs`: {members}")),
+        None => {
+            let deadline = Deadline::after(LIMIT);
+            for partner in identity.partners.iter().filter_map(|partner| partner.parse::<Address>().ok()) {
+                if !nodes.listed_as(best, &partner, deadline).await.is_empty() {
+                    return Ok(());
+                }
+            }
+            Err(format!("{name} knows no member of this Raft cluster\n\nhint: put members into its `raft.partner_addrs`: {members}"))
+        }
     }
 }
 
@@ -172,12 +185,13 @@ fn no_leader(view: &View) -> Failure {
     }
 }
 
-fn must_be_member(status: &Status, address: &str) -> Result<(), Failure> {
-    let members = members(status);
-    if members.contains(&address) {
-        return Ok(());
+/// The address under which the cluster lists the one member at `address`.
+async fn member_at(nodes: &RaftNodes, status: &Status, address: &Address) -> Result<String, Failure> {
+    match nodes.listed_as(status, address, Deadline::after(LIMIT)).await[..] {
+        [member] => Ok(member.to_owned()),
+        [] => Err(Failure::error(format!("{address} is not a member of the Raft cluster; members are {}", members(status).join(", ")))),
+        ref several => Err(Failure::error(format!("{address} matches several members; name one of {}", several.join(", ")))),
     }
-    Err(Failure::error(format!("{address} is not a member of the Raft cluster; members are {}", members.join(", "))))
 }
 
 async fn confirm(context: &mut Context, question: &str, force: bool, action: &str) -> Result<(), Failure> {
