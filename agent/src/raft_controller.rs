@@ -34,6 +34,7 @@ impl RaftController {
     ///
     /// The `raft` section is missing, has no `self_addr` or an unusable value, or its files or address cannot be used.
     pub async fn start(local: LocalConfig) -> Result<Self, ControllerError> {
+        local.log_warnings_about("`raft.");
         let settings = local.raft()?;
         let config = stores::raft_config(&settings)?;
         if config.self_addr.is_none() {
@@ -56,7 +57,10 @@ impl RaftController {
     pub async fn reload(&mut self) -> &LocalConfig {
         match self.local.read_again() {
             Ok(Some(local)) => match secrets_of(&local, &self.node).await {
-                Ok(()) => self.local = local,
+                Ok(()) => {
+                    local.log_warnings_about("`raft.");
+                    self.local = local;
+                }
                 Err(error) => tracing::error!("the former configuration stays in force: {}", chain(&error)),
             },
             // It is the environment, which does not change; files of certificates may have.

@@ -11,8 +11,9 @@ use std::sync::Arc;
 use ha_engine::settings::values;
 use serde_json::Value;
 
+use super::blanks::{Blanks, Lost};
 use super::tree::{Mapping, Place, Source};
-use super::yaml;
+use super::yaml::{self, SyntaxError};
 
 /// What every variable of ours begins with.
 pub const PREFIX: &str = "PATRONI_";
@@ -145,6 +146,9 @@ pub struct Environment {
     configuration: Option<String>,
     taken: BTreeSet<String>,
     warnings: Vec<String>,
+    blanks: Blanks,
+    /// The first variable with an unknown YAML tag.
+    unknown_tag: Option<SyntaxError>,
 }
 
 impl fmt::Debug for Environment {
@@ -177,7 +181,10 @@ impl Environment {
                 Ok(value) => {
                     reader.variables.insert(name[PREFIX.len()..].to_owned(), value);
                 }
-                Err(_) => reader.warnings.push(format!("{name} is not UTF-8 and is ignored")),
+                Err(_) => {
+                    reader.warnings.push(format!("{name} is not UTF-8 and is ignored"));
+                    reader.undecodable.insert(name[PREFIX.len()..].to_owned());
+                }
             }
         }
         reader.read()
@@ -198,6 +205,15 @@ impl Environment {
         self.configuration.as_deref()
     }
 
+    /// The security settings that the variables leave empty.
+    ///
+    /// # Errors
+    ///
+    /// A variable has an unknown YAML tag.
+    pub(super) fn checked(&self) -> Result<&Blanks, SyntaxError> {
+        self.unknown_tag.clone().map_or(Ok(&self.blanks), Err)
+    }
+
     /// What could not be used, and why.
     pub fn warnings(&self) -> &[String] {
         &self.warnings
@@ -208,9 +224,14 @@ impl Environment {
 struct Reader {
     /// Without the prefix.
     variables: BTreeMap<String, String>,
+    /// The variables that are not UTF-8, without the prefix.
+    undecodable: BTreeSet<String>,
     tree: Mapping,
     taken: BTreeSet<String>,
     warnings: Vec<String>,
+    blanks: Blanks,
+    /// The first variable with an unknown YAML tag.
+    unknown_tag: Option<SyntaxError>,
 }
 
 impl Reader {
@@ -247,7 +268,8 @@ impl Reader {
         }
         self.read_stores();
         let configuration = self.take("CONFIGURATION");
-        Environment { tree: self.tree, configuration, taken: self.taken, warnings: self.warnings }
+        let Self { tree, taken, warnings, blanks, unknown_tag, .. } = self;
+        Environment { tree, configuration, taken, warnings, blanks, unknown_tag }
     }
 
     /// `<SECTION>_<SUFFIX>`: every section that has one of the suffixes of a store.
@@ -277,8 +299,9 @@ impl Reader {
             } else {
                 self.convert(&name, &text, kind)
             };
-            if let Some(value) = value {
-                self.insert(&name, &[&path[0], &path[1]], value);
+            match value {
+                Some(value) => self.insert(&name, &[&path[0], &path[1]], value),
+                None => self.blanks.add(&path.join("."), place_of(&name), (!text.is_empty()).then_some(Lost::Unreadable)),
             }
         }
         for section in ["etcd", "etcd3"] {
@@ -298,15 +321,27 @@ impl Reader {
 
     /// An empty variable counts as unset.
     fn set(&mut self, name: &str, path: &[&str], kind: Kind) {
-        let Some(text) = self.take(name).filter(|text| !text.is_empty()) else { return };
-        if let Some(value) = self.convert(name, &text, kind).filter(|value| kind != Kind::List || values::is_set(value)) {
-            self.insert(name, path, value);
-        }
+        let lost = match self.take(name) {
+            None if self.undecodable.contains(name) => Some(Lost::Unreadable),
+            None => return,
+            Some(text) if text.is_empty() => None,
+            Some(text) => match self.convert(name, &text, kind) {
+                Some(value) if kind != Kind::List || values::is_set(&value) => {
+                    self.insert(name, path, value);
+                    if !text.trim().is_empty() {
+                        return;
+                    }
+                    None
+                }
+                Some(_) => None,
+                None => Some(Lost::Unreadable),
+            },
+        };
+        self.blanks.add(&path.join("."), place_of(name), lost);
     }
 
     fn insert(&mut self, name: &str, path: &[&str], value: Value) {
-        let place = Place::of(&Arc::new(Source::Variable(format!("{PREFIX}{name}"))));
-        self.tree.insert_at(path, value, &place);
+        self.tree.insert_at(path, value, &place_of(name));
     }
 
     fn convert(&mut self, name: &str, text: &str, kind: Kind) -> Option<Value> {
@@ -346,6 +381,10 @@ impl Reader {
         let source = Arc::new(Source::Variable(format!("{PREFIX}{name}")));
         match yaml::parse(&complete, &source) {
             Ok(document) => Some(document.root.to_value()).filter(|value| !value.is_null()),
+            Err(error) if error.is_unknown_tag() => {
+                self.unknown_tag.get_or_insert(error);
+                None
+            }
             Err(error) => {
                 // The text itself may be a credential (AUTH_DATA) and is left out of the log: it stands below the first line.
                 let error = error.to_string();
@@ -355,6 +394,10 @@ impl Reader {
             }
         }
     }
+}
+
+fn place_of(name: &str) -> Place {
+    Place::of(&Arc::new(Source::Variable(format!("{PREFIX}{name}"))))
 }
 
 fn kind_of(section: &str, key: &str) -> Kind {

@@ -13,6 +13,7 @@ use super::merge;
 use super::rest_api::RestApiSettings;
 use super::schema;
 use super::section::Section;
+use super::security;
 use super::source::{self, Origin};
 use super::store::StoreSettings;
 use super::tree::{Mapping, Places, deep_equal};
@@ -63,7 +64,9 @@ impl LocalConfig {
 
     fn new(origin: Origin, tree: &Mapping, mut warnings: Vec<String>, environment: Environment) -> Self {
         warnings.extend(schema::unknown_keys(tree));
-        Self { origin, tree: tree.to_map(), places: tree.places(), warnings, environment }
+        let (tree, places) = (tree.to_map(), tree.places());
+        warnings.extend(security::ineffective_settings(&tree, &places));
+        Self { origin, tree, places, warnings, environment }
     }
 
     /// The same configuration with `change` made to its tree, as command line options do. Places stay those of the files.
@@ -110,9 +113,17 @@ impl LocalConfig {
         self.tree.get("citus").filter(|section| merge::is_citus(section))
     }
 
-    /// What is doubtful: unknown keys with the nearest known name, doubled keys, variables that could not be read.
+    /// What is doubtful: unknown keys with the nearest known name, doubled keys, variables that could not be read,
+    /// security settings without effect.
     pub fn warnings(&self) -> &[String] {
         &self.warnings
+    }
+
+    /// Logs the warnings that contain `topic`. For programs that read only a part of the configuration.
+    pub(crate) fn log_warnings_about(&self, topic: &str) {
+        for warning in self.warnings.iter().filter(|warning| warning.contains(topic)) {
+            tracing::warn!("{warning}");
+        }
     }
 
     /// The environment at start.

@@ -11,6 +11,7 @@
 //! and a remedy. Nothing here changes the process environment.
 
 mod address;
+mod blanks;
 mod bootstrap;
 mod cache;
 mod cluster_wide;
@@ -31,6 +32,7 @@ mod rest_api;
 mod schema;
 pub(crate) mod secrets;
 mod section;
+mod security;
 mod source;
 mod store;
 mod tags;

@@ -5,6 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::blanks::Blanks;
 use super::env::{CONFIGURATION, Environment};
 use super::error::ConfigError;
 use super::tree::{Content, Mapping, Source};
@@ -31,24 +32,39 @@ pub(super) struct Loaded {
 
 /// Loads the configuration: from `path` if it exists, else from `PATRONI_CONFIGURATION`, else from the other variables.
 pub(super) fn load(path: Option<&Path>, environment: &Environment) -> Result<Loaded, ConfigError> {
-    let mut warnings = environment.warnings().to_vec();
+    let mut findings = Findings { warnings: environment.warnings().to_vec(), blanks: Blanks::default() };
     if let Some(path) = path.filter(|path| path.exists()) {
-        let mut tree = load_path(path, &mut warnings)?;
+        let mut tree = load_path(path, &mut findings)?;
+        findings.blanks.extend(environment.checked()?);
         tree.patch(environment.tree().clone());
-        return Ok(Loaded { origin: Origin::Path(path.to_owned()), tree, warnings });
+        return findings.finish(Origin::Path(path.to_owned()), tree);
     }
     if let Some(text) = environment.configuration() {
         let source = Arc::new(Source::Variable(CONFIGURATION.to_owned()));
         let mut tree = Mapping::default();
-        if add(&mut tree, text, &source, &mut warnings)? && !tree.is_empty() {
-            return Ok(Loaded { origin: Origin::Configuration, tree, warnings });
+        if add(&mut tree, text, &source, &mut findings)? && !tree.is_empty() {
+            return findings.finish(Origin::Configuration, tree);
         }
     }
-    Ok(Loaded { origin: Origin::Environment, tree: environment.tree().clone(), warnings })
+    findings.blanks.extend(environment.checked()?);
+    findings.finish(Origin::Environment, environment.tree().clone())
+}
+
+/// What was noticed in the sources so far.
+struct Findings {
+    warnings: Vec<String>,
+    blanks: Blanks,
+}
+
+impl Findings {
+    fn finish(mut self, origin: Origin, tree: Mapping) -> Result<Loaded, ConfigError> {
+        self.warnings.extend(self.blanks.check(&tree)?);
+        Ok(Loaded { origin, tree, warnings: self.warnings })
+    }
 }
 
 /// Loads a file, or every `*.yml` and `*.yaml` of a directory in the order of their names.
-fn load_path(path: &Path, warnings: &mut Vec<String>) -> Result<Mapping, ConfigError> {
+fn load_path(path: &Path, findings: &mut Findings) -> Result<Mapping, ConfigError> {
     let unreadable = |path: &Path| {
         let path = path.to_owned();
         move |error: io::Error| ConfigError::Unreadable { path, error }
@@ -78,7 +94,7 @@ fn load_path(path: &Path, warnings: &mut Vec<String>) -> Result<Mapping, ConfigE
             error: io::Error::new(io::ErrorKind::InvalidData, "the file is not UTF-8"),
         })?;
         let source = Arc::new(Source::File(file));
-        if !add(&mut tree, &text, &source, warnings)? {
+        if !add(&mut tree, &text, &source, findings)? {
             return Err(ConfigError::NotAMapping(source.to_string()));
         }
     }
@@ -86,12 +102,14 @@ fn load_path(path: &Path, warnings: &mut Vec<String>) -> Result<Mapping, ConfigE
 }
 
 /// Patches the document in `text` over `tree`. `false` if it is empty; anything else but a mapping is an error.
-fn add(tree: &mut Mapping, text: &str, source: &Arc<Source>, warnings: &mut Vec<String>) -> Result<bool, ConfigError> {
-    let document = yaml::parse(text.strip_prefix('\u{feff}').unwrap_or(text), source)?;
+fn add(tree: &mut Mapping, text: &str, source: &Arc<Source>, findings: &mut Findings) -> Result<bool, ConfigError> {
+    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+    let document = yaml::parse(text, source)?;
     match document.root.content {
         Content::Mapping(mapping) => {
+            findings.blanks.add_document(&mapping, text);
             tree.patch(mapping);
-            warnings.extend(document.warnings);
+            findings.warnings.extend(document.warnings);
             Ok(true)
         }
         Content::Scalar(serde_json::Value::Null) => Ok(false),

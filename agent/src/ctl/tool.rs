@@ -90,6 +90,7 @@ async fn run(invocation: Invocation, program: Option<OsString>) -> Result<(), Fa
     for warning in config.warnings() {
         tracing::debug!("{warning}");
     }
+    config.log_warnings_about("`ctl.insecure` is not");
     let mut context = Context {
         program: arguments::program(program.as_ref()),
         command: command.name(),

@@ -4,6 +4,7 @@
 //! a key that is written twice counts with its last value and is warned about.
 
 mod plain;
+mod tags;
 mod write;
 
 use std::fmt;
@@ -31,19 +32,33 @@ pub struct Document {
 }
 
 /// The text is not YAML. The message has line, column, and the line itself with a caret; secrets in it and around it are hidden.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 #[error("{source_name} is not valid YAML{position}\n{details}")]
 pub struct SyntaxError {
     source_name: String,
     position: String,
     details: String,
+    is_unknown_tag: bool,
+}
+
+impl SyntaxError {
+    /// The tag may be a password, so the message quotes neither the tag nor its line.
+    fn unknown_tag(source: &Source, (line, column): (usize, usize)) -> Self {
+        let details = "unknown tag: YAML reads text that begins with `!` as a tag\n\nhint: put the value in quotes, as in `key: '!text'`";
+        let position = format!(" (line {line}, column {column})");
+        Self { source_name: source.to_string(), position, details: details.to_owned(), is_unknown_tag: true }
+    }
+
+    pub(super) fn is_unknown_tag(&self) -> bool {
+        self.is_unknown_tag
+    }
 }
 
 /// Reads `text`, which comes from `source`.
 ///
 /// # Errors
 ///
-/// The text is not YAML.
+/// The text is not YAML, or has a tag other than the standard ones.
 pub fn parse(text: &str, source: &Arc<Source>) -> Result<Document, SyntaxError> {
     let options = serde_saphyr::options! {
         budget: serde_saphyr::budget! { max_depth: MAX_DEPTH },
@@ -56,6 +71,9 @@ pub fn parse(text: &str, source: &Arc<Source>) -> Result<Document, SyntaxError> 
         let root = Node { content: Content::Scalar(Value::Null), place: Place::of(source) };
         return Ok(Document { root, warnings: Vec::new() });
     }
+    if let Some(at) = tags::first_unknown(text) {
+        return Err(SyntaxError::unknown_tag(source, at));
+    }
     let parsed: Spanned<Raw> = serde_saphyr::from_str_with_options(text, options).map_err(|error| {
         let position = error
             .location()
@@ -67,7 +85,7 @@ pub fn parse(text: &str, source: &Arc<Source>) -> Result<Document, SyntaxError> 
             formatter: &DefaultMessageFormatter,
             source_name: Some(&name),
         });
-        SyntaxError { position, details: without_secrets(&details, text), source_name: name }
+        SyntaxError { position, details: without_secrets(&details, text), source_name: name, is_unknown_tag: false }
     })?;
     let mut reader = Reader { text, source, warnings: Vec::new() };
     let root = reader.node(parsed, "");
