@@ -10,7 +10,7 @@ use dcs_core::tls::{ClientTls, TlsError, Verify};
 use ha_engine::settings::Secret;
 use http::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 
-use crate::config::BasicAuth;
+use crate::config::{BasicAuth, CtlSettings};
 
 /// How REST APIs are called: the `ctl` section, and the `restapi` section where that says nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -68,6 +68,20 @@ pub enum HttpClientError {
 }
 
 impl HttpClientSettings {
+    /// The settings with which an agent calls other agents. Requests carry the REST API password, so the agent verifies
+    /// its peers as `quoratectl` does. Without a configured CA it accepts any certificate, as Patroni always does.
+    pub(crate) fn for_peers(ctl: CtlSettings) -> Self {
+        Self {
+            credentials: ctl.authentication.as_ref().map(BasicCredentials::from),
+            insecure: ctl.insecure || ctl.cacert.is_none(),
+            ca: ctl.cacert,
+            cert: ctl.certfile,
+            key: ctl.keyfile,
+            key_password: ctl.keyfile_password,
+            connect_timeout: None,
+        }
+    }
+
     /// Makes a client. Reads files, and blocks while it does.
     ///
     /// The client has no other time limit of its own: every request carries one. It keeps no idle connections, so that a
@@ -127,7 +141,11 @@ pub fn endpoint_url(api_url: &str, endpoint: &str) -> Option<String> {
 
 /// An error of the HTTP client with all its causes, without the URL.
 pub fn explain(error: reqwest::Error) -> String {
-    chain(&error.without_url())
+    let text = chain(&error.without_url());
+    if !text.contains("invalid peer certificate") {
+        return text;
+    }
+    format!("{text}; the certificate must be signed by `ctl.cacert` and name the host of `restapi.connect_address`")
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ use serde_json::{Map, Value};
 use tokio::sync::watch;
 
 use crate::config::{AgentSettings, ConfigError, CtlSettings, LocalConfig};
-use crate::http_client::{BasicCredentials, HttpClientError, HttpClientSettings};
+use crate::http_client::{HttpClientError, HttpClientSettings};
 use crate::peers::HttpPeers;
 use crate::rest::{self, RestError, RestServer};
 use crate::stores;
@@ -305,16 +305,7 @@ fn relief(settings: &EffectiveSettings, clock: &dyn dcs_core::Clock) -> Arc<dyn 
 
 /// The client for calling other agents.
 async fn client(ctl: CtlSettings) -> Result<reqwest::Client, HttpClientError> {
-    let settings = HttpClientSettings {
-        credentials: ctl.authentication.as_ref().map(BasicCredentials::from),
-        ca: ctl.cacert,
-        cert: ctl.certfile,
-        key: ctl.keyfile,
-        key_password: ctl.keyfile_password,
-        // As in Patroni, an agent does not insist on the other's certificate: what it learns is confirmed by the store.
-        insecure: true,
-        connect_timeout: None,
-    };
+    let settings = HttpClientSettings::for_peers(ctl);
     // Beside the tasks that must not wait for a disk.
     let made = tokio::task::spawn_blocking(move || settings.client()).await;
     made.map_err(|panic| TlsError::Setup(Box::new(panic)))?

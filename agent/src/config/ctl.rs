@@ -13,7 +13,7 @@ use super::section::Section;
 pub struct CtlSettings {
     /// Credentials; those of the REST API by default.
     pub authentication: Option<BasicAuth>,
-    /// Whether server certificates are not verified. The agent itself always behaves as if it were true.
+    /// Whether server certificates are not verified. Without a `cacert` the agent behaves as if it were true.
     pub insecure: bool,
     /// Who signs server certificates; the REST API's `cafile` by default.
     pub cacert: Option<PathBuf>,

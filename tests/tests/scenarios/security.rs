@@ -9,11 +9,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use serde_json::json;
-use store_servers::certificates::Workshop;
+use serde_json::{Value, json};
+use store_servers::Servers;
+use store_servers::certificates::{Files, Workshop};
 use tests::poll::{self, PATIENCE};
 use tests::postgres::SUPERUSER;
-use tests::settings::Times;
+use tests::settings::{self, Times};
 use tests::{Cluster, Loss, Node, StoreKind, process};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
@@ -196,6 +197,94 @@ async fn nodes_are_copied_and_rewound_with_an_encrypted_key_whose_password_is_no
     ensure!(log.contains("running pg_rewind") && secret_in(&log).is_none(), "{log}");
     ensure!(!log.lines().any(|line| line.contains("pg_rewind") && line.contains(KEY)), "{log}");
     cluster.finish(UNREPLICATED).await
+}
+
+/// The example of `docs/security.md`, with this node's addresses and files.
+fn documented_example(node: &Node, own: &Files, ca: &Files, etcd: &Servers) -> Result<Value> {
+    let page = include_str!("../../../docs/security.md");
+    let block = page.split_once("```yaml\n").and_then(|(_, rest)| rest.split_once("```")).context("an example")?.0;
+    let mut text = block.to_owned();
+    for (documented, actual) in [
+        ("10.0.0.1:8008", node.rest.to_string()),
+        ("10.0.0.1:2379, 10.0.0.2:2379, 10.0.0.3:2379", etcd.hosts().join(", ")),
+        ("10.0.0.0/24", "127.0.0.0/8".to_owned()),
+        ("/etc/quorate/node1.crt", own.cert.display().to_string()),
+        ("/etc/quorate/node1.key", own.key.display().to_string()),
+        ("/etc/quorate/ca.crt", ca.cert.display().to_string()),
+        ("'...'", API.to_owned()),
+    ] {
+        ensure!(text.contains(documented), "the example no longer has {documented}");
+        text = text.replace(documented, &actual);
+    }
+    ensure!(!text.contains("10.0.0.") && !text.contains("/etc/"), "the example has a new address or file:\n{text}");
+    Ok(serde_saphyr::from_str(&text)?)
+}
+
+/// Waits until the log of `node` has a line with all of `words`.
+async fn eventually_logs(node: &Node, words: &[&str]) -> Result<()> {
+    poll::until(&format!("{} logs {words:?}", node.name), PATIENCE, async || {
+        ensure!(node.read_log().lines().any(|line| words.iter().all(|word| line.contains(word))));
+        Ok(())
+    })
+    .await
+}
+
+/// Waits until `quoratectl list` shows a running leader and a streaming replica, and returns them in that order.
+async fn eventually_listed(cluster: &Cluster) -> Result<(&Node, &Node)> {
+    poll::until("one node leads and the other streams", PATIENCE, async || {
+        let members: Vec<Value> = serde_json::from_str(&cluster.ctl(&["list", "-f", "json"]).await?.success()?)?;
+        let find = |role: &str, state: &str| {
+            let member = members.iter().find(|member| member["Role"] == role && member["State"] == state);
+            cluster.node(member.and_then(|member| member["Member"].as_str()).with_context(|| format!("{members:?}"))?)
+        };
+        Ok((find("Leader", "running")?, find("Replica", "streaming")?))
+    })
+    .await
+}
+
+/// Must hold: C9-1, C9-2
+#[tokio::test(flavor = "multi_thread")]
+async fn the_documented_configuration_works_and_rejects_a_peer_with_the_certificate_of_another_host() -> Result<()> {
+    let workshop = Workshop::open().context("there is no `openssl`")?;
+    let ca = workshop.self_signed("ca", "DNS:ca");
+    // The example names its own store, so the harness's embedded one never starts.
+    let builder = Cluster::builder().members(2).store(StoreKind::Raft).times(Times::steady());
+    let cluster = builder.dynamic(&crate::failsafe::failsafe()).assemble().await?;
+    let account = cluster.sandbox().account();
+    account.own(workshop.path())?;
+    let etcd = Servers::start(|network, directory| {
+        let files = workshop.signed_by(&ca, "etcd", &format!("IP:{}", network.address(store_servers::network::SERVERS)), "1");
+        store_servers::etcd::Options::with_tls(&files).plan(network, directory)
+    })?;
+    store_servers::etcd::serves(&etcd, 0).await;
+    for node in cluster.nodes() {
+        let own = workshop.signed_by(&ca, &node.name, &format!("IP:{}", node.rest.ip()), "1");
+        account.own(&own.key)?;
+        let example = documented_example(node, &own, &ca, &etcd)?;
+        node.change_file(|file| {
+            settings::exchange_store(file, "etcd3", json!({}));
+            settings::merge(file, &example);
+        })?;
+    }
+    cluster.start_all()?;
+    let (old, new) = eventually_listed(&cluster).await?;
+    ensure!(!old.read_log().contains("patroni.yml:"), "the example causes a warning");
+
+    let printed = cluster.ctl(&["switchover", "--leader", &old.name, "--candidate", &new.name, "--force"]).await?.success()?;
+    ensure!(printed.contains("Successfully switched over"), "{printed}");
+    ensure!(eventually_listed(&cluster).await?.0.name == new.name);
+
+    etcd.freeze(0).await;
+    eventually_logs(new, &["Got response from", "/failsafe: Accepted"]).await?;
+
+    let foreign = workshop.signed_by(&ca, "foreign", "DNS:another-host", "1");
+    account.own(&foreign.key)?;
+    // Renewed files are served without a reload. PostgreSQL keeps the certificate that it has loaded.
+    std::fs::rename(&foreign.key, workshop.path().join(format!("{}.key", old.name)))?;
+    std::fs::rename(&foreign.cert, workshop.path().join(format!("{}.crt", old.name)))?;
+    eventually_logs(new, &["Request failed to", "/failsafe", "invalid peer certificate"]).await?;
+    cluster.finish_unchecked();
+    Ok(())
 }
 
 /// Must hold: R1-5, R6-6

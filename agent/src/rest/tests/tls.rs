@@ -10,7 +10,7 @@ use tempfile::TempDir;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 
-use crate::config::{RestApiSettings, RestTls, VerifyClient};
+use crate::config::{CtlSettings, RestApiSettings, RestTls, VerifyClient};
 use crate::http_client::HttpClientSettings;
 use crate::rest::connection::Acceptor;
 use crate::rest::testing::{Node, PATIENCE, is_kept_waiting, settings};
@@ -57,6 +57,20 @@ impl Node {
     async fn https(&self, client: &reqwest::Client, method: &str, target: &str) -> Option<(u16, String)> {
         let answer = self.send_with(client, "https", method, target, None).await.ok()?;
         Some((answer.status, answer.body))
+    }
+}
+
+#[tokio::test]
+async fn an_agent_verifies_its_peers_whenever_a_ca_is_configured() {
+    let directory = TempDir::new().unwrap();
+    let (files, other) = (lone(&directory, "node"), lone(&directory, "other"));
+    let node = Node::with(&https(&files, &files.cert, VerifyClient::None)).await;
+    for (ca, insecure, answered) in
+        [(Some(&files), false, true), (Some(&other), false, false), (Some(&other), true, true), (None, false, true)]
+    {
+        let ctl = CtlSettings { cacert: ca.map(|files| files.cert.clone()), insecure, ..CtlSettings::default() };
+        let client = HttpClientSettings::for_peers(ctl.clone()).client().unwrap();
+        assert_eq!(node.https(&client, "GET", "/patroni").await.is_some(), answered, "{ctl:?}");
     }
 }
 
