@@ -13,6 +13,7 @@ use serde_json::json;
 use store_servers::Servers;
 use store_servers::conformance::{Client, Subject, TIMING};
 use store_servers::consul::{Options, consul, leader_finder};
+use store_servers::silencer::Watch;
 
 fn main() {
     store_servers::conformance::main([
@@ -67,6 +68,10 @@ impl Subject for On {
         // The trial allows three, one of them for the status. A renewal proves the session and the key each with a request of its own.
         (need == Need::RequestCount)
             .then(|| "a leader's cycle needs three requests here before it writes anything; tests/specific counts them".to_owned())
+    }
+
+    fn watch(&self) -> Result<Watch, &'static str> {
+        Ok(Watch::Http("&wait="))
     }
 
     async fn start(&self) -> Result<Servers, BoxError> {

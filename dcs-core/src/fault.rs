@@ -338,6 +338,10 @@ impl KeyValueStore for FaultyStore {
         self.inner.rollbacks()
     }
 
+    async fn check_for_rollback(&self, prefix: &str, deadline: Deadline) -> Result<(), Error> {
+        self.inner.check_for_rollback(prefix, deadline).await
+    }
+
     fn set_timing(&self, timing: Timing) {
         self.inner.set_timing(timing);
     }

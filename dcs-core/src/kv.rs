@@ -241,6 +241,16 @@ pub trait KeyValueStore: Send + Sync + fmt::Debug {
         0
     }
 
+    /// Brings [`KeyValueStore::rollbacks`] up to date for the keys under `prefix`. The adapter calls this after it has written the
+    /// lock, because the response to a write may not show a rollback.
+    ///
+    /// # Errors
+    ///
+    /// The store could not be read.
+    async fn check_for_rollback(&self, _prefix: &str, _deadline: Deadline) -> Result<(), Error> {
+        Ok(())
+    }
+
     /// Reads every key that begins with `prefix`. Nothing there is an empty snapshot, not an error.
     ///
     /// # Contract

@@ -20,6 +20,7 @@ pub mod memory;
 pub mod model;
 pub mod options;
 pub mod own_writes;
+pub mod rollback;
 #[cfg(feature = "tls")]
 pub mod tls;
 pub mod tries;

@@ -14,6 +14,7 @@ use serde_json::{Map, Value, json};
 use store_servers::Servers;
 use store_servers::conformance::{Client, Subject, TIMING};
 use store_servers::etcd::{Options, Version};
+use store_servers::silencer::Watch;
 
 fn main() {
     store_servers::conformance::main([
@@ -63,6 +64,10 @@ impl Subject for On {
     fn lacks(&self, need: Need) -> Option<String> {
         // The trial allows three. A renewal proves the lease and the key each with a request of its own.
         (need == Need::RequestCount).then(|| "a leader's cycle has four requests here; tests/specific counts them".to_owned())
+    }
+
+    fn watch(&self) -> Result<Watch, &'static str> {
+        Ok(Watch::Grpc("/service/"))
     }
 
     async fn start(&self) -> Result<Servers, BoxError> {
@@ -133,6 +138,10 @@ impl Subject for ByV2 {
 
     fn lacks(&self, need: Need) -> Option<String> {
         (need == Need::RequestCount).then(|| "the member key is written in every cycle; tests/specific counts".to_owned())
+    }
+
+    fn watch(&self) -> Result<Watch, &'static str> {
+        Ok(Watch::Http("wait=true"))
     }
 
     async fn start(&self) -> Result<Servers, BoxError> {

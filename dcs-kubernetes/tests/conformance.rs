@@ -6,7 +6,7 @@ mod support;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -81,6 +81,11 @@ impl Subject for On {
         }
     }
 
+    /// Each trial starts its API servers twice.
+    fn lacks_rollback(&self) -> Option<String> {
+        (self.options.servers > 1).then(|| "the suite on one API server covers rollbacks".to_owned())
+    }
+
     /// An API server needs 300 MB.
     fn own_servers(&self) -> usize {
         1
@@ -119,8 +124,8 @@ impl Subject for On {
         let seen = Arc::clone(&agent);
         // Agents have observed the lock for as long as they have been there.
         agent.load(Deadline::after(TIMING.retry_timeout)).await?;
-        let dcs =
-            Staged { agent, reader, api, namespace, scope: who.scope.clone(), name: who.name.clone(), has_a_pod: AtomicBool::new(false) };
+        let (scope, name) = (who.scope.clone(), who.name.clone());
+        let dcs = Staged { agent, reader, api, namespace, scope, name, has_a_pod: AtomicBool::new(false), rollbacks: AtomicU64::new(0) };
         Ok(Client { dcs: Arc::new(dcs), server_in_use: Box::new(move || seen.server()) })
     }
 
@@ -161,12 +166,15 @@ struct Staged {
     scope: String,
     name: String,
     has_a_pod: AtomicBool,
+    /// The agent's rollback count when its pod was last checked. A rollback may remove the pod.
+    rollbacks: AtomicU64,
 }
 
 impl Staged {
     /// Somebody has made the pod before its agent says anything.
     async fn ensure_pod(&self) {
-        if !self.has_a_pod.load(Ordering::Relaxed) {
+        let rollbacks = self.agent.rollbacks();
+        if self.rollbacks.swap(rollbacks, Ordering::Relaxed) != rollbacks || !self.has_a_pod.load(Ordering::Relaxed) {
             let labels = labels(&self.scope);
             let made = self.api.make_pod(&self.namespace, &self.name, &labels, "10.1.2.3");
             made.await.expect("a pod can be made");
@@ -227,6 +235,14 @@ impl Dcs for Staged {
 
     async fn release_leader(&self, last_lsn: Option<Lsn>, deadline: Deadline) -> Result<bool, Error> {
         self.agent.release_leader(last_lsn, deadline).await
+    }
+
+    fn rollbacks(&self) -> u64 {
+        self.agent.rollbacks()
+    }
+
+    async fn evict_leader(&self, seen: &Leader, deadline: Deadline) -> Result<bool, Error> {
+        self.agent.evict_leader(seen, deadline).await
     }
 
     async fn touch_member(&self, record: &MemberRecord, deadline: Deadline) -> Result<Touched, Error> {

@@ -74,6 +74,7 @@ fn all() -> Vec<(&'static str, Test)> {
             a_watch_that_ends_goes_on,
             a_list_is_asked_for_again_in_the_next_cycle_whatever_pause_was_asked_for,
             a_watch_that_tells_nothing_any_more_is_found_out,
+            silent_watches_do_not_freeze_the_view_and_are_replaced,
             a_cycle_asks_nothing_but_the_renewal_while_there_is_one_and_something_otherwise,
         }
         access: {

@@ -8,7 +8,7 @@ use crate::keys::Key;
 use crate::model::{Leader, Lsn, MemberName, Status};
 use crate::tries::Tries;
 use crate::{
-    Acquisition, Deadline, Deletion, Entry, Error, ErrorKind, Expect, Grip, LeaderLease, LockAttempt, LockRenewal, Moment, Renewal,
+    Acquisition, Deadline, Deletion, Entry, Error, ErrorKind, Expect, Fate, Grip, LeaderLease, LockAttempt, LockRenewal, Moment, Renewal,
 };
 
 /// How the lock may be taken.
@@ -22,6 +22,29 @@ pub(super) enum How {
 
 impl KeyValueDcs {
     pub(super) async fn acquire(&self, how: How, deadline: Deadline) -> Result<Acquisition, Error> {
+        let acquisition = self.write_lock(how, deadline).await?;
+        if matches!(acquisition, Acquisition::Won(_)) {
+            self.check_for_rollback(deadline).await?;
+        }
+        Ok(acquisition)
+    }
+
+    /// Updates the rollback count after the lock was written. On an error the lock may be ours, so its fate is unknown.
+    async fn check_for_rollback(&self, deadline: Deadline) -> Result<(), Error> {
+        // A client that has never loaded has nothing to compare with.
+        if self.known().cursor().is_none() {
+            return Ok(());
+        }
+        let mut tries = self.tries("check the store for a rollback", deadline);
+        loop {
+            match tries.run(self.store.check_for_rollback(self.path.prefix(), deadline)).await {
+                Ok(()) => return Ok(()),
+                Err(error) => tries.after(Error { fate: Fate::Unknown, ..error }).await?,
+            }
+        }
+    }
+
+    async fn write_lock(&self, how: How, deadline: Deadline) -> Result<Acquisition, Error> {
         let key = self.key(Key::Leader);
         let mut tries = self.tries("acquire the leader lock", deadline);
         self.finish_release(deadline).await?;
@@ -100,7 +123,15 @@ impl KeyValueDcs {
             let sent_at = self.clock.now();
             let attempt = self.store.renew_lock(&key, self.name.as_str(), &seen, deadline);
             match tries.run(attempt).await {
-                Ok(LockRenewal::Kept(grip)) => return Ok(Renewal::Renewed(self.hold(&key, grip, sent_at))),
+                Ok(LockRenewal::Kept(grip)) => {
+                    // The key was missing or bound to another handle, as it is after a rollback.
+                    let repaired = grip.written.is_some() && !self.store.capabilities().liveness_per_key;
+                    let lease = self.hold(&key, grip, sent_at);
+                    if repaired {
+                        self.check_for_rollback(deadline).await?;
+                    }
+                    return Ok(Renewal::Renewed(lease));
+                }
                 // The view is older than the last change of our own key.
                 Ok(LockRenewal::Moved(entry)) => seen = entry,
                 Ok(LockRenewal::Lost) => return Ok(Renewal::Lost),
@@ -150,7 +181,8 @@ impl KeyValueDcs {
                     self.known().deleted(&key, revision.as_ref());
                     return Ok(true);
                 }
-                Ok(_) => return Ok(false),
+                Ok(Deletion::Absent) => return Ok(tries.may_have_been_applied()),
+                Ok(Deletion::Refused) => return Ok(false),
                 Err(error) => tries.after(error).await?,
             }
         }

@@ -6,21 +6,24 @@ use std::pin::Pin;
 use super::Need::{
     ExpiringMembers, Link, OneHandle, Outside, RequestCount, RestartAll, Revoke, StopAll, ThreeServers, UniqueRevisions, WatchOfEverything,
 };
-use super::{Need, Scene};
-use super::{cancel, content, expiry, faults, leader, members, values, watched, watching};
+use super::{Harness, Need, Scene};
+use super::{cancel, content, expiry, faults, leader, members, rollback, values, watched, watching};
 
 /// One trial.
 pub(super) struct Case {
     pub(super) name: &'static str,
     pub(super) needs: &'static [Need],
+    /// Why a harness cannot run it, apart from `needs`.
+    pub(super) lacks: fn(&dyn Harness) -> Option<String>,
     pub(super) run: fn(Scene) -> Pin<Box<dyn Future<Output = ()>>>,
 }
 
 macro_rules! cases {
-    ($($module:ident: { $($name:ident $([$($need:ident),+])?,)+ })+) => {
+    ($($module:ident: { $($name:ident $([$($need:ident),+])? $(unless $lacks:ident)?,)+ })+) => {
         vec![$($(Case {
             name: stringify!($name),
             needs: &[$($($need),+)?],
+            lacks: |_harness| None$(.or_else(|| _harness.$lacks()))?,
             run: |scene| Box::pin($module::$name(scene)),
         },)+)+]
     };
@@ -53,6 +56,7 @@ pub(super) fn all() -> Vec<Case> {
             a22_take_leader_on_a_free_lock_wins,
             a25_a_leader_cycle_writes_status_and_failsafe_after_the_lock,
             a26_unchanged_status_and_failsafe_are_not_written [Outside],
+            a79_eviction_deletes_only_the_lock_that_was_seen,
             a72_a_leader_cycle_needs_three_requests [RequestCount],
         }
         expiry: {
@@ -102,6 +106,13 @@ pub(super) fn all() -> Vec<Case> {
             a76_what_woke_a_member_is_in_its_next_view [WatchOfEverything],
             a77_a_member_is_shown_its_own_writes_while_its_watch_runs,
             a78_a_member_that_is_cut_off_is_not_shown_the_past_for_long [Link],
+            a80_a_silent_watch_does_not_freeze_the_view_and_is_replaced unless lacks_silent_watch,
+        }
+        rollback: {
+            a81_a_restore_is_counted_and_members_continue [RestartAll] unless lacks_rollback,
+            a82_a_restore_is_counted_after_the_revision_has_passed_the_old_one [RestartAll] unless lacks_rollback,
+            a83_a_wipe_is_counted_before_a_renewal_succeeds [RestartAll] unless lacks_rollback,
+            a84_deleted_keys_are_no_rollback [Outside],
         }
         faults: {
             a56_a_server_that_is_not_in_use_may_stop [ThreeServers],

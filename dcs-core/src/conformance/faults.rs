@@ -29,6 +29,7 @@ async fn goes_on(a: &Actor, b: &Actor) {
         assert!(!b.acquires().await);
         assert_eq!(b.view().await.leader_name(), Some(&a.name));
     }
+    assert_eq!((a.dcs.rollbacks(), b.dcs.rollbacks()), (0, 0), "a failed server is no rollback");
 }
 
 pub(super) async fn a56_a_server_that_is_not_in_use_may_stop(scene: Scene) {
@@ -166,6 +167,7 @@ pub(super) async fn a61_all_servers_restart_with_their_data(scene: Scene) {
     let view = b.view().await;
     assert_eq!(view.leader_name() == Some(&a.name), renewed.is_some(), "held or lost, never both: {view:?}");
     assert!(view.config.is_some_and(|config| config.is_usable()), "the data is still there");
+    assert_eq!((a.dcs.rollbacks(), b.dcs.rollbacks()), (0, 0), "a restart is no rollback");
 }
 
 pub(super) async fn a62_slow_answers_are_awaited_and_very_slow_ones_are_not(scene: Scene) {

@@ -130,6 +130,16 @@ pub trait Harness: Send + Sync {
     /// Why `need` cannot be had here, in a few words; nothing if it can.
     fn lacks(&self, need: Need) -> Option<String>;
 
+    /// Why the stages cannot [back up](Stage::back_up), [restore](Stage::restore) and [wipe](Stage::wipe) the store; `None` if they can.
+    fn lacks_rollback(&self) -> Option<String> {
+        Some("the harness cannot restore or wipe the store".to_owned())
+    }
+
+    /// Why the stages cannot [silence a watch](Stage::silence_watches); `None` if they can.
+    fn lacks_silent_watch(&self) -> Option<String> {
+        Some("the harness cannot silence a watch".to_owned())
+    }
+
     /// What a trial runs on.
     ///
     /// # Errors
@@ -236,6 +246,51 @@ pub trait Stage: Send + Sync {
     /// [`NotOffered`], or it failed.
     async fn thaw(&self, _server: usize) -> Result<(), BoxError> {
         Err(NotOffered(Need::StopAll).into())
+    }
+
+    /// Takes a backup of the store, which keeps running.
+    ///
+    /// # Errors
+    ///
+    /// [`NotOffered`], or it failed.
+    async fn back_up(&self) -> Result<(), BoxError> {
+        Err(NotOffered(Need::RestartAll).into())
+    }
+
+    /// Restores the last backup, and waits until the store serves.
+    ///
+    /// # Errors
+    ///
+    /// [`NotOffered`], or it failed.
+    async fn restore(&self) -> Result<(), BoxError> {
+        Err(NotOffered(Need::RestartAll).into())
+    }
+
+    /// Restarts the store without data, and waits until it serves.
+    ///
+    /// # Errors
+    ///
+    /// [`NotOffered`], or it failed.
+    async fn wipe(&self) -> Result<(), BoxError> {
+        Err(NotOffered(Need::RestartAll).into())
+    }
+
+    /// A new client whose watches [`Stage::silence_watches`] affects.
+    ///
+    /// # Errors
+    ///
+    /// [`NotOffered`], or it cannot be made.
+    async fn connect_for_silence(&self, _who: &Who) -> Result<Arc<dyn Dcs>, BoxError> {
+        Err(NotOffered(Need::Link).into())
+    }
+
+    /// Drops all further events of the open watches of those clients. Their connections stay open; other requests and new watches work.
+    ///
+    /// # Errors
+    ///
+    /// [`NotOffered`], or no watch is open.
+    fn silence_watches(&self) -> Result<(), BoxError> {
+        Err(NotOffered(Need::Link).into())
     }
 
     /// How many requests have been sent to the servers so far, watches not counted.

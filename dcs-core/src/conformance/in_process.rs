@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use super::{AsyncRevoke, Harness, KeyValueOutside, Link, Need, Outside, Profile, Stage, Who};
+use super::{AsyncRevoke, Harness, KeyValueOutside, Link, Need, NotOffered, Outside, Profile, Stage, Who};
 use crate::adapter::KeyValueDcs;
 use crate::fault::{Connection, Fault, FaultyStore, Plan};
 use crate::keys::ClusterPath;
@@ -32,6 +32,41 @@ pub trait InProcess: Send + Sync + 'static {
     ///
     /// It is bound to none.
     async fn revoke(&self, entry: &Entry) -> Result<(), BoxError>;
+
+    /// Whether the three methods below are implemented.
+    fn can_roll_back() -> bool
+    where
+        Self: Sized,
+    {
+        false
+    }
+
+    /// As [`Stage::back_up`].
+    ///
+    /// # Errors
+    ///
+    /// [`NotOffered`].
+    fn back_up(&self) -> Result<(), BoxError> {
+        Err(NotOffered(Need::RestartAll).into())
+    }
+
+    /// As [`Stage::restore`].
+    ///
+    /// # Errors
+    ///
+    /// [`NotOffered`], or there is no backup.
+    fn restore(&self) -> Result<(), BoxError> {
+        Err(NotOffered(Need::RestartAll).into())
+    }
+
+    /// As [`Stage::wipe`].
+    ///
+    /// # Errors
+    ///
+    /// [`NotOffered`].
+    fn wipe(&self) -> Result<(), BoxError> {
+        Err(NotOffered(Need::RestartAll).into())
+    }
 }
 
 /// The harness of such a store. `found` makes an empty one, whose time is that of the clock.
@@ -65,6 +100,10 @@ where
 
     fn lacks(&self, need: Need) -> Option<String> {
         (need == Need::ThreeServers).then(|| "there is only one server".to_owned())
+    }
+
+    fn lacks_rollback(&self) -> Option<String> {
+        (!S::can_roll_back()).then(|| "the harness cannot restore or wipe the store".to_owned())
     }
 
     fn runtime(&self) -> std::io::Result<tokio::runtime::Runtime> {
@@ -136,6 +175,18 @@ impl<S: InProcess> Stage for Set<S> {
     async fn thaw(&self, _: usize) -> Result<(), BoxError> {
         self.servers.set_connection(Connection::Up);
         Ok(())
+    }
+
+    async fn back_up(&self) -> Result<(), BoxError> {
+        self.store.back_up()
+    }
+
+    async fn restore(&self) -> Result<(), BoxError> {
+        self.store.restore()
+    }
+
+    async fn wipe(&self) -> Result<(), BoxError> {
+        self.store.wipe()
     }
 
     fn requests(&self) -> Option<u64> {

@@ -204,3 +204,18 @@ pub(super) async fn a72_a_leader_cycle_needs_three_requests(scene: Scene) {
         assert!(sent <= 3, "{sent} requests: load, renew and status are enough, the member key has not changed");
     }
 }
+
+pub(super) async fn a79_eviction_deletes_only_the_lock_that_was_seen(scene: Scene) {
+    let (a, b) = (scene.member("a").await, scene.member("b").await);
+    let evicts = async |seen| b.must("evict", b.dcs.evict_leader(seen, b.soon()).await);
+    a.wins().await;
+    let first = b.leader().await.expect("a leads");
+    assert!(a.releases().await);
+    assert!(!evicts(&first).await, "there is no lock");
+    a.wins().await;
+    assert!(!evicts(&first).await, "it is another lock of the same member");
+    let second = b.leader().await.expect("a still leads");
+    assert!(evicts(&second).await);
+    b.wins().await;
+    assert_eq!(a.renews(&second).await, None);
+}

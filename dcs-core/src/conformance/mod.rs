@@ -29,6 +29,7 @@ mod expiry;
 mod faults;
 mod leader;
 mod members;
+mod rollback;
 mod values;
 mod watched;
 mod watching;
@@ -49,6 +50,7 @@ pub fn trials(harness: Arc<dyn Harness>) -> Vec<Trial> {
         .into_iter()
         .map(|case| {
             let lacking = case.needs.iter().find_map(|need| need.missing_in(&profile).map(str::to_owned).or_else(|| harness.lacks(*need)));
+            let lacking = lacking.or_else(|| (case.lacks)(&*harness));
             let ignored = lacking.is_some();
             let harness = Arc::clone(&harness);
             let trial = Trial::test(case.name, move || {

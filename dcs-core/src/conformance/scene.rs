@@ -50,6 +50,12 @@ impl Scene {
         (Actor { dcs, name: name.into(), timing: self.timing, clock: self.stage.clock() }, link)
     }
 
+    /// A new member whose watches the stage can silence.
+    pub(super) async fn member_for_silence(&self, name: &str) -> Actor {
+        let dcs = self.stage.connect_for_silence(&self.who("", name)).await.expect("a client can be made");
+        Actor { dcs, name: name.into(), timing: self.timing, clock: self.stage.clock() }
+    }
+
     pub(super) async fn outside(&self) -> Hand {
         Hand(self.stage.outside(&self.scope).await.expect("a hand outside can be had"))
     }

@@ -1,4 +1,4 @@
-//! What a member is shown while its watch runs (ours, 76 to 78): a store may then serve views without asking anybody, and
+//! What a member is shown while its watch runs (ours, 76 to 78 and 80): a store may then serve views without asking anybody, and
 //! none of that may be seen from outside.
 
 use std::time::Duration;
@@ -18,11 +18,11 @@ fn config(number: u64) -> Map<String, Value> {
     Map::from_iter([("number".to_owned(), number.into())])
 }
 
-fn number(view: &ClusterView) -> Option<u64> {
+pub(super) fn number(view: &ClusterView) -> Option<u64> {
     view.config.as_ref()?.data.as_ref()?.get("number")?.as_u64()
 }
 
-async fn write(member: &Actor, value: u64) -> Revision {
+pub(super) async fn write(member: &Actor, value: u64) -> Revision {
     match member.must("write config", member.dcs.set_config(&config(value), None, member.soon()).await) {
         Write::Applied(revision) => revision,
         Write::Refused => panic!("nothing was asked of the configuration"),
@@ -30,7 +30,7 @@ async fn write(member: &Actor, value: u64) -> Revision {
 }
 
 /// Runs as an agent does for some cycles in which nothing happens.
-async fn idles(member: &Actor) {
+pub(super) async fn idles(member: &Actor) {
     for _ in 0..3 {
         member.view().await;
         member.touch(&member.record()).await;
@@ -116,4 +116,47 @@ pub(super) async fn a78_a_member_that_is_cut_off_is_not_shown_the_past_for_long(
         Ok(())
     })
     .await;
+}
+
+/// Waits until a change of the lock by `writer` ends a wait of `watcher`. The lock must be free, or held by `writer`.
+pub(super) async fn is_woken_by_the_lock(watcher: &Actor, writer: &Actor) {
+    eventually("a wake-up", watcher.timing.retry_timeout * 6, || async {
+        watcher.view().await;
+        watcher.touch(&watcher.record()).await;
+        // Uses up wake-ups with other causes.
+        if watcher.waits(Interest::FOLLOWER, Duration::ZERO).await.0 == Wake::Changed {
+            return Err("it was woken before the change".to_owned());
+        }
+        if !writer.releases().await {
+            writer.attempt().await;
+        }
+        match watcher.waits(Interest::FOLLOWER, watcher.timing.loop_wait).await {
+            (Wake::Changed, _) => Ok(()),
+            (Wake::TimedOut, _) => Err("the wait timed out".to_owned()),
+        }
+    })
+    .await;
+}
+
+pub(super) async fn a80_a_silent_watch_does_not_freeze_the_view_and_is_replaced(scene: Scene) {
+    let (a, b) = (scene.member("a").await, scene.member_for_silence("b").await);
+    write(&a, 0).await;
+    eventually("an open watch", b.timing.retry_timeout * 3, || async {
+        idles(&b).await;
+        scene.stage.silence_watches().map_err(|error| error.to_string())
+    })
+    .await;
+    write(&a, 1).await;
+    let written = Instant::now();
+    loop {
+        let age = written.elapsed();
+        if number(&b.view().await) == Some(1) {
+            break;
+        }
+        assert!(age <= b.timing.loop_wait * 3 / 2, "the view lacks a write from {age:?} ago");
+        b.touch(&b.record()).await;
+        b.waits(Interest::FOLLOWER, Duration::from_millis(100)).await;
+    }
+    is_woken_by_the_lock(&b, &a).await;
+    assert_eq!(b.dcs.rollbacks(), 0);
 }

@@ -3,10 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use dcs_core::model::ClusterView;
 use dcs_core::{Dcs, Interest, Timing, Wake};
-use serde_json::Map;
+use dcs_kubernetes::Config;
+use serde_json::{Map, json};
+use store_servers::silencer::{Silencer, Watch};
 use store_servers::{Servers, eventually};
+use tokio::time::Instant;
 
+use crate::support::kubeconfig_by_http;
 use crate::support::middle::{Fault, Middle, Request};
 use crate::{Outcome, PATIENCE, Place, TIMING};
 
@@ -58,7 +63,7 @@ pub(super) async fn a_watch_that_ends_goes_on(servers: Arc<Servers>) -> Outcome 
 pub(super) async fn a_watch_that_tells_nothing_any_more_is_found_out(servers: Arc<Servers>) -> Outcome {
     let place = Place::with_config_maps(Arc::clone(&servers)).await?;
     let link = dcs_core::conformance::proxy::Proxy::start(servers.addresses()[0]).await?;
-    let user = serde_json::json!({"token": crate::ADMIN});
+    let user = json!({"token": crate::ADMIN});
     let config = crate::with_kubeconfig(&servers, &place.section(), link.address(), &user)?;
     let (a, b) = (place.member("a", "10.0.0.1").await?, place.member_with("b", "10.0.0.2", config).await?);
     a.wins().await?;
@@ -148,5 +153,43 @@ pub(super) async fn a_list_is_asked_for_again_in_the_next_cycle_whatever_pause_w
     middle.meet(Request::List, Fault::Headers(503, &[("retry-after", "3600")]), 1);
     place.member_behind("a", &middle).await?;
     assert_eq!(middle.answered(503), [Request::List]);
+    Ok(())
+}
+
+pub(super) async fn silent_watches_do_not_freeze_the_view_and_are_replaced(servers: Arc<Servers>) -> Outcome {
+    let place = Place::with_config_maps(Arc::clone(&servers)).await?;
+    let middle = Middle::before(&servers).await?;
+    let silencer = Silencer::start(middle.address(), Watch::Http("watch=true")).await?;
+    let kubeconfig = kubeconfig_by_http(&servers, silencer.address(), &json!({"token": crate::ADMIN}))?;
+    let config = Config::from_section(&place.section())?.with_kubeconfig(kubeconfig);
+    let (a, b) = (place.member("a", "10.0.0.1").await?, place.member_with("b", "10.0.0.2", config).await?);
+    eventually("both watches are open", PATIENCE, || async {
+        let open = middle.count(Request::Watch);
+        if open >= 2 { Ok(()) } else { Err(format!("{open} watches")) }
+    })
+    .await;
+    assert_eq!(silencer.silence(), 2);
+    let watches = middle.count(Request::Watch);
+
+    a.dcs.set_config(&Map::from_iter([("ttl".to_owned(), 30.into())]), None, a.soon()).await?;
+    a.touches("starting", "replica").await?;
+    let written = Instant::now();
+    let is_current =
+        |view: &ClusterView| view.config.is_some() && view.members.iter().any(|member| member.record.state.as_deref() == Some("starting"));
+    loop {
+        let age = written.elapsed();
+        if is_current(&b.dcs.load(b.soon()).await?) {
+            break;
+        }
+        assert!(age <= TIMING.loop_wait * 3 / 2, "the view lacks a write from {age:?} ago");
+        b.dcs.wait(Interest::LEADER, Duration::from_millis(100)).await;
+    }
+    eventually("new watches", PATIENCE, || async {
+        b.dcs.load(b.soon()).await.map_err(|error| error.chain())?;
+        let opened = middle.count(Request::Watch) - watches;
+        if opened >= 2 { Ok(()) } else { Err(format!("{opened} new watches")) }
+    })
+    .await;
+    assert_eq!(b.dcs.rollbacks(), 0);
     Ok(())
 }

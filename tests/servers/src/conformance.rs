@@ -14,6 +14,7 @@ use dcs_core::{BootClock, BoxError, Clock, Dcs, Timing};
 use libtest_mimic::{Arguments, Conclusion, Trial};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::silencer::{Silencer, Watch};
 use crate::{Servers, report_not_run};
 
 /// Short, but long enough for three servers on a busy machine to elect a leader within `retry_timeout`.
@@ -48,6 +49,20 @@ pub trait Subject: Send + Sync + 'static {
     /// Why `need` cannot be had for a reason of its own; nothing if it can.
     fn lacks(&self, _need: Need) -> Option<String> {
         None
+    }
+
+    /// Why its servers cannot be restored and wiped; `None` if they can.
+    fn lacks_rollback(&self) -> Option<String> {
+        None
+    }
+
+    /// How a proxy recognizes the client's watch.
+    ///
+    /// # Errors
+    ///
+    /// Why a proxy cannot.
+    fn watch(&self) -> Result<Watch, &'static str> {
+        Err("a proxy cannot recognize the watch")
     }
 
     /// How many trials with servers of their own run at once.
@@ -233,6 +248,14 @@ impl Harness for Suite {
         }
     }
 
+    fn lacks_rollback(&self) -> Option<String> {
+        self.subject.lacks_rollback()
+    }
+
+    fn lacks_silent_watch(&self) -> Option<String> {
+        self.subject.watch().err().map(str::to_owned)
+    }
+
     fn runtime(&self) -> std::io::Result<tokio::runtime::Runtime> {
         runtime(self.subject.servers())
     }
@@ -245,13 +268,15 @@ impl Harness for Suite {
             let suite = self.clone();
             (tokio::task::spawn_blocking(move || suite.start_shared()).await??, None)
         };
-        Ok(Arc::new(OnServers { clients: Mutex::default(), subject: Arc::clone(&self.subject), servers, _permit: permit }))
+        let subject = Arc::clone(&self.subject);
+        Ok(Arc::new(OnServers { clients: Mutex::default(), silencers: Mutex::default(), subject, servers, _permit: permit }))
     }
 }
 
 struct OnServers {
     /// Which server each client uses, in the order in which they were made.
     clients: Mutex<Vec<InUse>>,
+    silencers: Mutex<Vec<Silencer>>,
     subject: Arc<dyn Subject>,
     servers: Arc<Servers>,
     /// Given back once the servers are gone.
@@ -263,6 +288,12 @@ impl OnServers {
         let client = self.subject.client(&self.servers, through, who, self.clock()).await?;
         self.clients.lock().unwrap_or_else(PoisonError::into_inner).push(client.server_in_use);
         Ok(client.dcs)
+    }
+
+    async fn all_serve(&self) {
+        for server in 0..self.subject.servers() {
+            self.subject.serves(&self.servers, server).await;
+        }
     }
 }
 
@@ -325,6 +356,37 @@ impl Stage for OnServers {
     async fn thaw(&self, server: usize) -> Result<(), BoxError> {
         self.servers.thaw(server);
         Ok(())
+    }
+
+    async fn back_up(&self) -> Result<(), BoxError> {
+        Ok(self.servers.back_up().await?)
+    }
+
+    async fn restore(&self) -> Result<(), BoxError> {
+        self.servers.restore()?;
+        self.all_serve().await;
+        Ok(())
+    }
+
+    async fn wipe(&self) -> Result<(), BoxError> {
+        self.servers.wipe_all()?;
+        self.all_serve().await;
+        Ok(())
+    }
+
+    async fn connect_for_silence(&self, who: &Who) -> Result<Arc<dyn Dcs>, BoxError> {
+        let mut through = Vec::new();
+        for server in self.servers.addresses().into_iter().take(self.subject.servers()) {
+            let silencer = Silencer::start(server, self.subject.watch()?).await?;
+            through.push(silencer.address());
+            self.silencers.lock().unwrap_or_else(PoisonError::into_inner).push(silencer);
+        }
+        self.client(Some(&through), who).await
+    }
+
+    fn silence_watches(&self) -> Result<(), BoxError> {
+        let silenced: usize = self.silencers.lock().unwrap_or_else(PoisonError::into_inner).iter().map(Silencer::silence).sum();
+        if silenced == 0 { Err("no watch is open".into()) } else { Ok(()) }
     }
 }
 

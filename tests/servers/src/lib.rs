@@ -22,6 +22,7 @@ pub mod network;
 mod plan;
 mod poll;
 mod servers;
+pub mod silencer;
 pub mod zookeeper;
 
 pub use find::{directory, on_the_path, program};

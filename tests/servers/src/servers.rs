@@ -12,7 +12,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
@@ -30,6 +30,9 @@ const GRACE: Duration = Duration::from_secs(600);
 
 /// The line in a log that begins what the newest process says.
 const STARTED: &str = "--- started ---";
+
+/// The copy of a server's data, in its directory.
+const BACKUP: &str = "backup";
 
 /// Running servers; killed when this is dropped, and when the test dies.
 #[derive(Debug)]
@@ -171,6 +174,44 @@ impl Servers {
         self.restart(index);
     }
 
+    /// Copies the data of all servers while they are frozen, like a snapshot of their disks.
+    ///
+    /// # Errors
+    ///
+    /// The data cannot be copied.
+    pub async fn back_up(&self) -> Result<()> {
+        for index in 0..self.len() {
+            self.freeze(index).await;
+        }
+        let copied = self.servers.iter().try_for_each(|Running { plan, .. }| replace(&plan.directory, BACKUP, Some(plan.data)));
+        (0..self.len()).for_each(|index| self.thaw(index));
+        copied
+    }
+
+    /// Restarts all servers with the data of the last [backup](Self::back_up).
+    ///
+    /// # Errors
+    ///
+    /// The data cannot be replaced, or a server cannot be started.
+    pub fn restore(&self) -> Result<()> {
+        self.restart_all_from(Some(BACKUP))
+    }
+
+    /// Restarts all servers without data.
+    ///
+    /// # Errors
+    ///
+    /// The data cannot be removed, or a server cannot be started.
+    pub fn wipe_all(&self) -> Result<()> {
+        self.restart_all_from(None)
+    }
+
+    fn restart_all_from(&self, source: Option<&str>) -> Result<()> {
+        (0..self.len()).for_each(|index| self.kill(index));
+        self.servers.iter().try_for_each(|Running { plan, .. }| replace(&plan.directory, plan.data, source))?;
+        self.servers.iter().try_for_each(Running::start)
+    }
+
     /// Stops a server without ending it: connections stay open and silent.
     ///
     /// # Panics
@@ -259,6 +300,20 @@ impl Running {
         *self.child() = Some(child);
         Ok(())
     }
+}
+
+/// Removes the subdirectory `target` of `directory`, and copies `source` there if that exists.
+fn replace(directory: &Path, target: &str, source: Option<&str>) -> Result<()> {
+    let target = directory.join(target);
+    if target.exists() {
+        std::fs::remove_dir_all(&target)?;
+    }
+    if let Some(source) = source.map(|source| directory.join(source)).filter(|source| source.exists()) {
+        // Servers preallocate large, mostly empty logs.
+        let status = Command::new("cp").args(["-a", "--sparse=always"]).args([&source, &target]).status()?;
+        ensure!(status.success(), "cannot copy {}: {status}", source.display());
+    }
+    Ok(())
 }
 
 fn tail(log: &str, lines: usize) -> String {

@@ -1,0 +1,123 @@
+//! Stores that are restored from a backup or wiped (81 to 84).
+
+use super::Scene;
+use super::scene::{Actor, eventually};
+use super::watched::{idles, is_woken_by_the_lock, number, write};
+use crate::model::{Lsn, MemberRecord};
+use crate::{Renewal, Touched};
+
+/// The number of writes that a rollback loses. A restarted store's own writes must not make up for them.
+const LOST_WRITES: u64 = 60;
+
+/// The configuration's number in the backup.
+const BACKED_UP: u64 = 0;
+
+/// The record that a member publishes after the backup.
+fn newer_record(member: &Actor) -> MemberRecord {
+    MemberRecord { xlog_location: Some(Lsn(7)), ..member.record() }
+}
+
+/// Two members with running watches, and a backup that lacks their last writes.
+async fn past_a_backup(scene: &Scene) -> (Actor, Actor) {
+    let (a, b) = (scene.member("a").await, scene.member("b").await);
+    write(&a, BACKED_UP).await;
+    b.touch(&b.record()).await;
+    scene.stage.back_up().await.expect("the store can be backed up");
+    sees(&a, Some(BACKED_UP)).await;
+    for value in 1..=LOST_WRITES {
+        write(&a, value).await;
+    }
+    tokio::join!(idles(&a), idles(&b));
+    b.touch(&newer_record(&b)).await;
+    for member in [&a, &b] {
+        sees(member, Some(LOST_WRITES)).await;
+        assert_eq!(member.dcs.rollbacks(), 0);
+    }
+    (a, b)
+}
+
+/// Loads until the view has this configuration.
+async fn sees(member: &Actor, expected: Option<u64>) {
+    eventually(&format!("configuration {expected:?} in the view of {member:?}"), member.timing.retry_timeout * 6, || async {
+        let shown = number(&member.dcs.load(member.soon()).await.map_err(|error| error.chain())?);
+        if shown == expected { Ok(()) } else { Err(format!("{shown:?}")) }
+    })
+    .await;
+}
+
+/// Both members see the rolled-back store and count it once. Writes, views and wake-ups work again.
+async fn recover(a: &Actor, b: &Actor, config: Option<u64>) {
+    let mut counted = Vec::new();
+    for member in [a, b] {
+        sees(member, config).await;
+        counted.push(member.dcs.rollbacks());
+    }
+    // A restarted store may serve reads before it grants handles.
+    eventually("the lost member record", b.timing.retry_timeout * 6, || async {
+        let touched = b.dcs.touch_member(&newer_record(b), b.soon()).await.map_err(|error| error.chain())?;
+        assert_eq!(touched, Touched::Written);
+        Ok(())
+    })
+    .await;
+    tokio::join!(idles(a), idles(b));
+    write(a, LOST_WRITES + 1).await;
+    sees(b, Some(LOST_WRITES + 1)).await;
+    is_woken_by_the_lock(b, a).await;
+    assert_eq!(counted, [1, 1], "the count when the first rolled-back view was returned");
+    assert_eq!((a.dcs.rollbacks(), b.dcs.rollbacks()), (1, 1), "one rollback is counted once");
+}
+
+pub(super) async fn a81_a_restore_is_counted_and_members_continue(scene: Scene) {
+    let (a, b) = past_a_backup(&scene).await;
+    scene.stage.restore().await.expect("the store can be restored");
+    recover(&a, &b, Some(BACKED_UP)).await;
+}
+
+pub(super) async fn a82_a_restore_is_counted_after_the_revision_has_passed_the_old_one(scene: Scene) {
+    let (a, b) = past_a_backup(&scene).await;
+    scene.stage.restore().await.expect("the store can be restored");
+    let other = scene.member_of("-other", "c").await;
+    sees(&other, None).await;
+    for value in 0..LOST_WRITES * 4 {
+        write(&other, value).await;
+    }
+    recover(&a, &b, Some(BACKED_UP)).await;
+    assert_eq!(other.dcs.rollbacks(), 0, "it connected after the restore");
+}
+
+pub(super) async fn a83_a_wipe_is_counted_before_a_renewal_succeeds(scene: Scene) {
+    let (a, b) = past_a_backup(&scene).await;
+    a.wins().await;
+    let seen = a.leader().await.expect("a leads");
+    scene.stage.wipe().await.expect("the store can be wiped");
+    // Connecting creates what the operator has to provide, such as a namespace.
+    sees(&scene.member("c").await, None).await;
+    let renewal = eventually("a renewal", a.timing.retry_timeout * 6, || async {
+        a.dcs.renew_leader(&seen, a.soon()).await.map_err(|error| error.chain())
+    })
+    .await;
+    let counted = a.dcs.rollbacks();
+    assert!(matches!(renewal, Renewal::Renewed(_)), "the leader creates its lock again");
+    recover(&a, &b, None).await;
+    assert_eq!(counted, 1, "the count when the renewal returned");
+}
+
+pub(super) async fn a84_deleted_keys_are_no_rollback(scene: Scene) {
+    let (a, b, outside) = (scene.member("a").await, scene.member("b").await, scene.outside().await);
+    write(&a, 1).await;
+    idles(&b).await;
+    a.wins().await;
+    b.view().await;
+    // First the newest key, then all keys.
+    outside.delete("leader").await;
+    b.view().await;
+    b.must("delete the cluster", b.dcs.delete_cluster(b.soon()).await);
+    for member in [&a, &b] {
+        sees(member, None).await;
+    }
+    write(&a, 2).await;
+    for member in [&a, &b] {
+        sees(member, Some(2)).await;
+        assert_eq!(member.dcs.rollbacks(), 0);
+    }
+}
