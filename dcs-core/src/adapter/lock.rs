@@ -39,7 +39,8 @@ impl KeyValueDcs {
         loop {
             match tries.run(self.store.check_for_rollback(self.path.prefix(), deadline)).await {
                 Ok(()) => return Ok(()),
-                Err(error) => tries.after(Error { fate: Fate::Unknown, ..error }).await?,
+                // Every kind of error is retried: giving up would leave a lock that its owner does not use.
+                Err(error) => tries.again(Error { fate: Fate::Unknown, ..error }, None).await?,
             }
         }
     }

@@ -522,3 +522,40 @@ async fn whoever_sees_the_whole_of_a_citus_cluster_is_told_its_groups() {
     }
     assert_eq!(world.a.groups(soon()).await.expect("it can be read"), [0, 12].into());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_rollback_ends_one_wait_and_lost_values_are_written_again_without_a_load() {
+    let world = World::new();
+    let status = Status { last_lsn: Lsn(7), ..Status::default() };
+    let backup = world.server.snapshot();
+    world.a.load(soon()).await.unwrap();
+    assert!(world.a.write_status(&status, false, soon()).await.unwrap());
+    assert!(!world.a.write_status(&status, false, soon()).await.unwrap());
+
+    let restore = async {
+        tokio::time::sleep(secs(1)).await;
+        world.server.restore(&backup);
+    };
+    let (wake, ()) = tokio::join!(world.a.wait(Interest::LEADER, secs(5)), restore);
+    assert_eq!((wake, world.a.rollbacks()), (Wake::Changed, 1));
+    assert_eq!(world.a.wait(Interest::LEADER, secs(5)).await, Wake::TimedOut);
+    assert!(world.a.write_status(&status, false, soon()).await.unwrap());
+    assert_eq!(world.b.rollbacks(), 0, "it never used the store");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restored_lock_lives_a_full_ttl_and_later_handles_are_gone() {
+    let world = World::new();
+    assert!(matches!(world.a.attempt_to_acquire_leader(soon()).await.unwrap(), Acquisition::Won(_)));
+    let backup = world.server.snapshot();
+    tokio::time::sleep(TTL * 2).await;
+    assert!(matches!(world.b.attempt_to_acquire_leader(soon()).await.unwrap(), Acquisition::Won(_)));
+    let later = world.b.load(soon()).await.unwrap().leader.unwrap().handle.unwrap();
+
+    world.server.restore(&backup);
+    assert!(!world.server.revoke(&later));
+    tokio::time::sleep(TTL - secs(1)).await;
+    assert_eq!(world.text(Key::Leader).as_deref(), Some("a"));
+    tokio::time::sleep(secs(1)).await;
+    assert_eq!(world.text(Key::Leader), None);
+}
