@@ -16,8 +16,9 @@ use std::future::Future;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
+use dcs_core::rollback::{Baseline, Detector, revisions};
 use dcs_core::tls::TlsError;
-use dcs_core::{Cursor, Deadline, Error, Fate, Timing};
+use dcs_core::{Cursor, Deadline, Entry, Error, Fate, Timing};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
@@ -91,6 +92,8 @@ struct Shared<W> {
     state: Mutex<State<W>>,
     /// The serial of the connection in use; zero if there is none.
     in_use: watch::Sender<u64>,
+    /// Its count changes only while `state` is locked, together with the cursors.
+    detector: Detector,
 }
 
 #[derive(Debug)]
@@ -125,7 +128,8 @@ impl<W: Wire> Client<W> {
             asked_for_members: None,
             discovery: None,
         };
-        Self { shared: Arc::new(Shared { config, state: Mutex::new(state), in_use: watch::Sender::new(0) }) }
+        let (in_use, detector) = (watch::Sender::new(0), Detector::new(W::STORE));
+        Self { shared: Arc::new(Shared { config, state: Mutex::new(state), in_use, detector }) }
     }
 
     pub(crate) fn timing(&self) -> Timing {
@@ -190,9 +194,48 @@ impl<W: Wire> Client<W> {
         self.shared.lock().memory.revision(cursor)
     }
 
-    /// Takes note of an answer that came outside of [`Client::run`].
-    pub(crate) fn observe(&self, header: Header, proof: Proof) -> Standing {
-        self.shared.lock().memory.observe(header, proof)
+    pub(crate) fn detector(&self) -> &Detector {
+        &self.shared.detector
+    }
+
+    /// The rollback count, and what is known of the history since the last rollback.
+    pub(crate) fn history(&self) -> (u64, Memory) {
+        let state = self.shared.lock();
+        (self.detector().count(), state.memory)
+    }
+
+    /// Takes note of the answer to a request that was sent at the rollback count `rollbacks`. Returns `None` if another request has
+    /// detected a rollback since: the answer may be from either side of it.
+    pub(crate) fn observe(&self, rollbacks: u64, header: Header, proof: Proof) -> Option<Standing> {
+        let mut state = self.shared.lock();
+        if self.detector().count() != rollbacks {
+            return None;
+        }
+        let Some(evidence) = state.memory.contradiction(header, proof) else { return Some(state.memory.observe(header, proof)) };
+        self.roll_back(&mut state, rollbacks, header, &evidence);
+        Some(Standing::Current)
+    }
+
+    /// Checks the keys of a read against `baseline`, and records them. Returns `false` if a majority must confirm the read.
+    pub(crate) fn accept_read<T>(&self, baseline: &Baseline, backing: Backing, answer: &Answer<T>, entries: &[Entry]) -> bool {
+        if answer.standing == Standing::Behind {
+            return false;
+        }
+        match baseline.contradiction(revisions(entries)) {
+            None => self.detector().record(baseline, answer.header.revision, revisions(entries)),
+            Some(_) if backing != Backing::Majority => return false,
+            Some(evidence) => self.roll_back(&mut self.shared.lock(), baseline.rollbacks(), answer.header, &evidence),
+        }
+        true
+    }
+
+    /// Reports a rollback and drops the connection, which restarts the watch and the keepalive stream.
+    fn roll_back(&self, state: &mut State<W>, rollbacks: u64, header: Header, evidence: &str) {
+        if self.detector().report(rollbacks, evidence) {
+            state.memory.begin_anew(header);
+            state.connection = None;
+            self.shared.in_use.send_replace(0);
+        }
     }
 
     /// Does `request`, with as many servers as the deadline allows.
@@ -209,7 +252,8 @@ impl<W: Wire> Client<W> {
     {
         let mut tries = Tries::new(W::STORE, call.operation);
         while !deadline.has_passed() {
-            let floor = self.shared.lock().memory.floor();
+            let (rollbacks, memory) = self.history();
+            let floor = memory.floor();
             let proof = match call.backing {
                 Backing::Majority => Proof::Majority { floor },
                 Backing::OneServer => Proof::OneServer { floor },
@@ -225,7 +269,11 @@ impl<W: Wire> Client<W> {
                     Ok(Ok(value)) => {
                         connection.has_answered();
                         let header = value.header().unwrap_or_default();
-                        let standing = self.observe(header, proof);
+                        let standing = match self.observe(rollbacks, header, proof) {
+                            Some(standing) => standing,
+                            None if call.repeat == Repeat::Freely => continue,
+                            None => Standing::Current,
+                        };
                         self.find_members_if_due(&connection);
                         return Ok(Answer { value, header, standing });
                     }

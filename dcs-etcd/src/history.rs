@@ -63,7 +63,20 @@ impl Memory {
         self.newest.term
     }
 
-    /// Takes note of an answer.
+    /// Describes why `header` proves a rollback, if it does. A lower revision counts only if a majority confirms it.
+    pub(crate) fn contradiction(&self, header: Header, proof: Proof) -> Option<String> {
+        let (old, new) = (self.newest.cluster, header.cluster);
+        match proof {
+            _ if old == 0 || new == 0 => None,
+            _ if old != new => Some(format!("the cluster id changed from {old:x} to {new:x}")),
+            Proof::Majority { floor } if header.revision < floor => {
+                Some(format!("the revision went back from {floor} to {}", header.revision))
+            }
+            Proof::Majority { .. } | Proof::OneServer { .. } => None,
+        }
+    }
+
+    /// Takes note of an answer that is no [contradiction](Self::contradiction).
     pub(crate) fn observe(&mut self, header: Header, proof: Proof) -> Standing {
         if header == Header::default() {
             // Some intermediaries leave it out. Nothing can be said then.
@@ -73,28 +86,10 @@ impl Memory {
             self.newest = header;
             return Standing::Current;
         }
-        if header.cluster != self.newest.cluster {
-            tracing::warn!(
-                old = format_args!("{:x}", self.newest.cluster),
-                new = format_args!("{:x}", header.cluster),
-                "the id of the etcd cluster has changed"
-            );
-            self.begin_anew(header);
-            return Standing::Current;
-        }
         match proof {
             Proof::OneServer { floor } if self.is_older(header.term) || header.revision < floor => {
                 tracing::debug!(?header, newest = ?self.newest, "an etcd server is behind");
                 Standing::Behind
-            }
-            Proof::Majority { floor } if header.revision < floor => {
-                tracing::warn!(
-                    seen = floor,
-                    now = header.revision,
-                    "the history of the etcd cluster has gone back: its data were restored or wiped"
-                );
-                self.begin_anew(header);
-                Standing::Current
             }
             // A majority may also lower the term: the higher one was seen on a server that had been cut off.
             Proof::Majority { .. } | Proof::OneServer { .. } => {
@@ -111,7 +106,8 @@ impl Memory {
         term != 0 && term < self.newest.term
     }
 
-    fn begin_anew(&mut self, header: Header) {
+    /// Continues from `header` after a rollback. All earlier cursors become invalid.
+    pub(crate) fn begin_anew(&mut self, header: Header) {
         self.base = self.cursor(self.newest.revision).0 + 1;
         self.newest = header;
     }
@@ -171,13 +167,16 @@ mod tests {
         memory.observe(header(1, 5, 100), ONE);
         let old = memory.cursor(100);
         // Restored under the same id: term and revision are lower, and a majority says so.
-        assert_eq!(memory.observe(header(1, 2, 7), Proof::Majority { floor: 100 }), Standing::Current);
+        assert_eq!(memory.contradiction(header(1, 2, 7), Proof::OneServer { floor: 100 }), None, "it may only lag");
+        assert!(memory.contradiction(header(1, 2, 7), Proof::Majority { floor: 100 }).is_some());
+        memory.begin_anew(header(1, 2, 7));
         assert!(memory.cursor(7) > old);
         assert_eq!(memory.revision(old), None);
         assert_eq!(memory.revision(memory.cursor(7)), Some(7));
         // Another cluster at the same addresses.
         let old = memory.cursor(7);
-        assert_eq!(memory.observe(header(2, 2, 3), ONE), Standing::Current);
+        assert!(memory.contradiction(header(2, 2, 3), ONE).is_some());
+        memory.begin_anew(header(2, 2, 3));
         assert!(memory.cursor(3) > old);
     }
 
@@ -195,6 +194,7 @@ mod tests {
         let mut memory = Memory::default();
         let floor = memory.floor();
         memory.observe(header(1, 5, 11), Proof::Majority { floor });
+        assert_eq!(memory.contradiction(header(1, 5, 10), Proof::Majority { floor }), None);
         assert_eq!(memory.observe(header(1, 5, 10), Proof::Majority { floor }), Standing::Current);
         assert_eq!(memory.floor(), 11);
     }

@@ -3,7 +3,7 @@
 //! ```text
 //!   a read at revision R ──► all entries, as of R
 //!   the watch, after R   ──► one entry after the other
-//!   a gap in the watch, a write that was refused ──► forgotten until the next read
+//!   a new stream, a gap in the watch, a refused write ──► forgotten until the next read
 //! ```
 //!
 //! What it shows is always a state that the store had: a read as a whole, or all events up to one revision. A write of our
@@ -24,12 +24,21 @@ pub(crate) struct Mirror {
 }
 
 impl Mirror {
-    /// Everything was read while the watch had seen what happened up to `seen`. An older reading is left aside.
-    pub(crate) fn replace(&mut self, snapshot: &Snapshot, seen: Cursor) {
-        if snapshot.cursor >= seen.max(self.read_at.unwrap_or_default()) {
+    /// Everything was read while the watch had seen what happened up to `seen`. Ignores an older read, and then returns `false`.
+    pub(crate) fn replace(&mut self, snapshot: &Snapshot, seen: Cursor) -> bool {
+        let is_current = snapshot.cursor >= seen.max(self.read_at.unwrap_or_default());
+        if is_current {
             self.entries = snapshot.entries.iter().map(|entry| (entry.key.clone(), entry.clone())).collect();
             self.read_at = Some(snapshot.cursor);
         }
+        is_current
+    }
+
+    /// Whether `snapshot` shows a change that the watch, which has reached `seen`, has yet to deliver.
+    pub(crate) fn lacks_a_change_in(&self, snapshot: &Snapshot, seen: Cursor) -> bool {
+        let is_known = |entry: &Entry| self.entries.get(&entry.key) == Some(entry);
+        self.read_at.is_some_and(|read_at| snapshot.cursor > read_at.max(seen))
+            && !(snapshot.entries.len() == self.entries.len() && snapshot.entries.iter().all(is_known))
     }
 
     /// The watch has seen `change` at `at`. What a key that is not ours to read holds is in no snapshot either.

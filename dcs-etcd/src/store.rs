@@ -7,6 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use dcs_core::model::Revision;
 use dcs_core::own_writes::OwnWrites;
+use dcs_core::rollback::revisions;
 use dcs_core::tls::TlsError;
 use dcs_core::{
     Capabilities, Changes, Clock, Consistency, Cursor, Deadline, Deletion, Entry, Error, ErrorKind, Expect, Fate, Grip, Handle,
@@ -18,7 +19,7 @@ use crate::client::{Answer, Backing, Call, Client, Repeat};
 use crate::config::Config;
 use crate::connect::Connection;
 use crate::error::{STORE, malformed};
-use crate::history::{Header, Standing};
+use crate::history::Header;
 use crate::lease::{Held, Keeper, handle_id};
 use crate::watcher::Watcher;
 use crate::wire::Headed;
@@ -88,6 +89,7 @@ impl Etcd {
 
     async fn transact(&self, call: Call, key: &str, txn: Txn, deadline: Deadline) -> Result<Answer<TxnResponse>, Error> {
         let _writing = (call.repeat == Repeat::IfNotApplied).then(|| self.own_writes.begin(key));
+        let rollbacks = self.rollbacks();
         let answer = self
             .client
             .run(call, deadline, |connection: Arc<Connection>| {
@@ -96,7 +98,7 @@ impl Etcd {
             })
             .await?;
         match (call.repeat, answer.value.succeeded()) {
-            (Repeat::IfNotApplied, true) => self.watcher.must_show(answer.header.revision),
+            (Repeat::IfNotApplied, true) => self.changed(rollbacks, key, answer.header.revision),
             // Whatever the condition was made of is out of date.
             (_, false) => self.watcher.forget_entries(),
             (Repeat::Freely, true) => {}
@@ -128,6 +130,7 @@ impl Etcd {
         deadline: Deadline,
     ) -> Result<Answer<etcd_client::PutResponse>, Error> {
         let _writing = self.own_writes.begin(key);
+        let rollbacks = self.rollbacks();
         let answer = self
             .client
             .run(write(operation), deadline, |connection: Arc<Connection>| {
@@ -135,28 +138,42 @@ impl Etcd {
                 async move { kv.put(key, value, Some(options)).await }
             })
             .await?;
-        self.watcher.must_show(answer.header.revision);
+        self.changed(rollbacks, key, answer.header.revision);
         Ok(answer)
     }
 
-    /// Everything under `prefix` as the watch knows it, if the server has answered a question of ours within one period and the
-    /// time that one server may take. If it has not, it is asked now what this cycle asks anyway: whether our lease lives. Who
-    /// holds no lease has no such proof, and reads.
-    async fn mirrored(&self, prefix: &str, deadline: Deadline) -> Option<Snapshot> {
-        self.watcher.mirrored(prefix)?;
-        let silence = self.clock.now().saturating_since(self.leases.held()?.lease.sent_at());
-        if silence > self.client.timing().loop_wait + self.client.share() {
-            // A failure shows again when everything is read.
-            self.leases.ensure(deadline.at_most(self.client.share())).await.ok()?;
-        }
-        self.watcher.mirrored(prefix)
+    /// Records an own write that was sent at the rollback count `rollbacks`.
+    fn changed(&self, rollbacks: u64, key: &str, revision: u64) {
+        self.client.detector().record_change(rollbacks, key, revision);
+        self.watcher.must_show(revision);
     }
 
-    fn read_through(&self, prefix: &str, answer: Answer<etcd_client::GetResponse>) -> Snapshot {
-        let entries = answer.value.kvs().iter().filter_map(entry).collect();
-        let snapshot = Snapshot { entries, cursor: self.client.cursor(answer.header.revision) };
-        self.watcher.has_read(prefix, &snapshot);
-        snapshot
+    /// Everything under `prefix` from the mirror, if that is usable. A client without a lease is no member, and always reads.
+    fn mirrored(&self, prefix: &str) -> Option<Snapshot> {
+        self.leases.held()?;
+        let baseline = self.client.detector().baseline(prefix);
+        let snapshot = self.watcher.mirrored(prefix, self.clock.now())?;
+        self.client.detector().record(&baseline, self.client.revision(snapshot.cursor)?, revisions(&snapshot.entries));
+        Some(snapshot)
+    }
+
+    /// Reads everything under `prefix` from a server. Falls back to a linearizable read if one server's answer looks too old.
+    async fn read_through(&self, prefix: &str, mut backing: Backing, deadline: Deadline) -> Result<Snapshot, Error> {
+        loop {
+            let (baseline, sent_at) = (self.client.detector().baseline(prefix), self.clock.now());
+            let options = GetOptions::new().with_prefix();
+            let options = if backing == Backing::Majority { options } else { options.with_serializable() };
+            let answer = self.range(read("load the cluster", backing), prefix, options, deadline).await?;
+            let entries: Vec<_> = answer.value.kvs().iter().filter_map(entry).collect();
+            if self.client.accept_read(&baseline, backing, &answer, &entries) {
+                let snapshot = Snapshot { entries, cursor: self.client.cursor(answer.header.revision) };
+                if self.rollbacks() == baseline.rollbacks() {
+                    self.watcher.has_read(prefix, &snapshot, sent_at);
+                }
+                return Ok(snapshot);
+            }
+            backing = Backing::Majority;
+        }
     }
 
     /// The lease of a lock that a transaction under `term` has just shown to be bound to `held`; nothing if that lease
@@ -251,22 +268,22 @@ impl KeyValueStore for Etcd {
         self.client.set_timing(timing);
     }
 
+    fn rollbacks(&self) -> u64 {
+        self.client.detector().count()
+    }
+
+    async fn check_for_rollback(&self, prefix: &str, deadline: Deadline) -> Result<(), Error> {
+        self.read(prefix, Consistency::Linearizable, deadline).await.map(drop)
+    }
+
     async fn read(&self, prefix: &str, consistency: Consistency, deadline: Deadline) -> Result<Snapshot, Error> {
-        const OPERATION: &str = "load the cluster";
-        let options = GetOptions::new().with_prefix();
-        if consistency == Consistency::Relaxed {
-            if let Some(snapshot) = self.mirrored(prefix, deadline).await {
-                return Ok(snapshot);
-            }
-            let call = read(OPERATION, Backing::OneServer);
-            let answer = self.range(call, prefix, options.clone().with_serializable(), deadline).await?;
-            if answer.standing == Standing::Current {
-                return Ok(self.read_through(prefix, answer));
-            }
-            // The server is behind what we have seen. If it can still reach the others, this makes it catch up.
+        if consistency == Consistency::Linearizable {
+            return self.read_through(prefix, Backing::Majority, deadline).await;
         }
-        let answer = self.range(read(OPERATION, Backing::Majority), prefix, options, deadline).await?;
-        Ok(self.read_through(prefix, answer))
+        match self.mirrored(prefix) {
+            Some(snapshot) => Ok(snapshot),
+            None => self.read_through(prefix, Backing::OneServer, deadline).await,
+        }
     }
 
     async fn get(&self, key: &str, deadline: Deadline) -> Result<Option<Entry>, Error> {

@@ -10,7 +10,7 @@ use etcd_client::{EventType, WatchOptions, WatchResponse};
 use crate::client::Client;
 use crate::connect::Connection;
 use crate::failure::Failure;
-use crate::history::{Header, Proof, Standing};
+use crate::history::{Header, Memory, Proof, Standing};
 use crate::store::entry;
 use crate::watcher::{Ended, Log, Watches, give_up, switched};
 use crate::wire::Wire;
@@ -26,8 +26,8 @@ impl Watches for Connection {
 
 async fn stream(client: &Client<Connection>, connection: &Connection, prefix: &str, log: &Log) -> Ended {
     let mut in_use = client.in_use();
-    let seen = log.seen();
-    let from = client.revision(seen);
+    let history @ (_, memory) = client.history();
+    let from = memory.revision(log.seen());
     let start = from.and_then(|revision| i64::try_from(revision).ok()).map_or(0, |revision| revision + 1);
     let options = WatchOptions::new().with_prefix().with_progress_notify().with_start_revision(start);
 
@@ -46,11 +46,13 @@ async fn stream(client: &Client<Connection>, connection: &Connection, prefix: &s
     if from.is_none() {
         // The cluster has begun another history. This watch begins now; what was before has no name.
         let now = next.as_ref().and_then(WatchResponse::header).map(Header::from).unwrap_or_default();
-        log.skip_to(client.cursor(now.revision));
+        log.skip_to(memory.cursor(now.revision));
     }
+    // etcd may have been restored while no stream was open, and accepts a start revision in the future without an error.
+    log.forget_entries();
     loop {
         let Some(response) = next else { return give_up(client, connection, Failure::lost("the watch has ended")) };
-        if let Some(ended) = take_in(client, connection, &response, log) {
+        if let Some(ended) = take_in(client, connection, history, &response, log) {
             return ended;
         }
         next = tokio::select! {
@@ -64,16 +66,26 @@ async fn stream(client: &Client<Connection>, connection: &Connection, prefix: &s
     }
 }
 
-fn take_in(client: &Client<Connection>, connection: &Connection, response: &WatchResponse, log: &Log) -> Option<Ended> {
+/// Adds one message to the log. `rollbacks` and `memory` are from before the stream was opened.
+fn take_in(
+    client: &Client<Connection>,
+    connection: &Connection,
+    (rollbacks, memory): (u64, Memory),
+    response: &WatchResponse,
+    log: &Log,
+) -> Option<Ended> {
     let header = response.header().map(Header::from).unwrap_or_default();
-    if client.observe(header, Proof::OneServer { floor: 0 }) == Standing::Behind {
+    if client.observe(rollbacks, header, Proof::OneServer { floor: 0 }) == Some(Standing::Behind) {
         return Some(give_up(client, connection, Failure::lost("it is behind the other servers")));
+    }
+    if client.detector().count() != rollbacks {
+        return Some(Ended::Again);
     }
     if response.canceled() {
         if response.compact_revision() > 0 {
             let oldest = u64::try_from(response.compact_revision()).unwrap_or_default();
             tracing::debug!(oldest, "what the watch missed was compacted away");
-            log.skip_to(client.cursor(oldest.saturating_sub(1)));
+            log.skip_to(memory.cursor(oldest.saturating_sub(1)));
             return Some(Ended::Again);
         }
         let status = tonic::Status::unknown(response.cancel_reason());
@@ -90,7 +102,7 @@ fn take_in(client: &Client<Connection>, connection: &Connection, response: &Watc
         };
         // A key that is not valid UTF-8 is somebody else's; that something happened is told all the same.
         let key = String::from_utf8_lossy(kv.key()).into_owned();
-        let at = client.cursor(u64::try_from(kv.mod_revision()).unwrap_or_default());
+        let at = memory.cursor(u64::try_from(kv.mod_revision()).unwrap_or_default());
         let entry = if kind == ChangeKind::Deleted { None } else { entry(kv) };
         changes.push((at, Change { key, kind, revision: Some(Revision::from(kv.mod_revision())), entry }));
     }
@@ -100,7 +112,7 @@ fn take_in(client: &Client<Connection>, connection: &Connection, response: &Watc
     // Only a message without events says how far the server has come: one with events may be followed by older ones than
     // its header.
     if response.events().is_empty() && !response.created() {
-        log.advance(client.cursor(header.revision));
+        log.advance(memory.cursor(header.revision));
     }
     None
 }

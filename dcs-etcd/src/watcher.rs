@@ -10,14 +10,16 @@
 //! plays back what happened in between. Only if that is not there any more, or if the cluster's history went back, the log
 //! says that something unnamed may have changed. How one watch is done is the protocol's: [`Watches`].
 //!
-//! A watch that tells values keeps a [`Mirror`] of the prefix besides, which relaxed reads are served from.
+//! A watch that tells values keeps a [`Mirror`] of the prefix besides, which relaxed reads are served from. The mirror is
+//! served for at most 1.5 `loop_wait` after a direct read. If a direct read shows a change that the watch still has not delivered
+//! a `loop_wait` later, the watch is silent and is reopened.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use dcs_core::{Change, Changes, Cursor, Deadline, Snapshot};
+use dcs_core::{Change, Changes, Cursor, Deadline, Moment, Snapshot};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -96,11 +98,13 @@ impl<W: Watches> Watcher<W> {
     }
 
     /// Everything under `prefix` as the watch knows it; nothing if it does not run, is not known to see what the server in
-    /// use sees, or has not seen everything yet.
-    pub(crate) fn mirrored(&self, prefix: &str) -> Option<Snapshot> {
+    /// use sees, or has not seen everything yet, or if the last direct read is too old.
+    pub(crate) fn mirrored(&self, prefix: &str, now: Moment) -> Option<Snapshot> {
         let log = self.running(prefix)?;
         let (serial, term) = (self.client.serial_in_use()?, self.client.term());
+        let max_age = self.client.timing().loop_wait * 3 / 2;
         let entries = log.entries();
+        entries.verified_at.filter(|at| now.saturating_since(*at) <= max_age)?;
         match entries.stream {
             Some(stream) if stream.serial == serial && stream.term >= term => {}
             Some(stream) if stream.serial == serial => {
@@ -116,12 +120,21 @@ impl<W: Watches> Watcher<W> {
         self.client.revision(snapshot.cursor).map(|_| snapshot)
     }
 
-    /// Everything under `prefix` was read.
-    pub(crate) fn has_read(&self, prefix: &str, snapshot: &Snapshot) {
-        if let Some(log) = self.running(prefix) {
-            let mut entries = log.entries();
-            let seen = entries.seen;
-            entries.mirror.replace(snapshot, seen);
+    /// Everything under `prefix` was read, by a request that was sent at `sent_at`.
+    pub(crate) fn has_read(&self, prefix: &str, snapshot: &Snapshot, sent_at: Moment) {
+        let Some(log) = self.running(prefix) else { return };
+        let loop_wait = self.client.timing().loop_wait;
+        let mut entries = log.entries();
+        let seen = entries.seen;
+        entries.overdue.take_if(|(at, _)| seen > *at);
+        if entries.overdue.take_if(|(_, since)| sent_at.saturating_since(*since) >= loop_wait).is_some() {
+            tracing::info!("the etcd watch has not delivered a change that a read showed; reopening it");
+            log.renew.notify_one();
+        } else if entries.mirror.lacks_a_change_in(snapshot, seen) {
+            entries.overdue.get_or_insert((seen, sent_at));
+        }
+        if entries.mirror.replace(snapshot, seen) {
+            entries.verified_at = Some(sent_at);
         }
     }
 
@@ -136,7 +149,7 @@ impl<W: Watches> Watcher<W> {
     /// The store has something else than was read from here.
     pub(crate) fn forget_entries(&self) {
         if let Some(running) = &*self.lock() {
-            running.log.entries().mirror.forget();
+            running.log.forget_entries();
         }
     }
 
@@ -187,6 +200,10 @@ struct Stream {
 #[derive(Debug)]
 struct Entries {
     mirror: Mirror,
+    /// When the read that last filled the mirror was sent.
+    verified_at: Option<Moment>,
+    /// The position of the watch when a read showed a later change, and when that read was sent.
+    overdue: Option<(Cursor, Moment)>,
     stream: Option<Stream>,
     /// The last change of each key.
     changes: BTreeMap<String, (Cursor, Change)>,
@@ -200,7 +217,7 @@ impl Log {
     /// An empty one.
     pub(crate) fn beginning_at(cursor: Cursor) -> Self {
         let (mirror, changes) = (Mirror::default(), BTreeMap::new());
-        let entries = Entries { mirror, stream: None, changes, seen: cursor, named_after: cursor };
+        let entries = Entries { mirror, verified_at: None, overdue: None, stream: None, changes, seen: cursor, named_after: cursor };
         Self { entries: Mutex::new(entries), changed: watch::Sender::new(0), renew: Notify::new() }
     }
 
@@ -265,6 +282,11 @@ impl Log {
         entries.mirror.missed(at);
         drop(entries);
         self.changed.send_modify(|count| *count += 1);
+    }
+
+    /// Empties the mirror until the next direct read.
+    pub(crate) fn forget_entries(&self) {
+        self.entries().mirror.forget();
     }
 
     /// The stream on connection `serial` is open, and its server at `term`.

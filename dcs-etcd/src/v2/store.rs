@@ -18,7 +18,7 @@ use super::answer::{Event, Node, Problem, Reply, code};
 use super::connection::{Connection, Request};
 use super::{Config, STORE, error};
 use crate::client::{Answer, Backing, Call, Client, Repeat};
-use crate::history::{Header, Standing};
+use crate::history::Header;
 use crate::watcher::Watcher;
 use crate::wire::Headed;
 
@@ -93,7 +93,12 @@ impl EtcdV2 {
     ) -> Result<Result<Event, Problem>, Error> {
         let _writing = self.own_writes.begin(key);
         let call = Call { operation, repeat: Repeat::IfNotApplied, backing: Backing::Majority };
-        Ok(self.ask(call, &request, deadline).await?.value.outcome)
+        let rollbacks = self.rollbacks();
+        let outcome = self.ask(call, &request, deadline).await?.value.outcome;
+        if let Ok(event) = &outcome {
+            self.client.detector().record_change(rollbacks, key, event.node.modified_index);
+        }
+        Ok(outcome)
     }
 
     /// Writes a key with the ttl.
@@ -167,19 +172,33 @@ impl KeyValueStore for EtcdV2 {
         self.client.set_timing(timing);
     }
 
+    fn rollbacks(&self) -> u64 {
+        self.client.detector().count()
+    }
+
+    async fn check_for_rollback(&self, prefix: &str, deadline: Deadline) -> Result<(), Error> {
+        self.read(prefix, Consistency::Linearizable, deadline).await.map(drop)
+    }
+
     async fn read(&self, prefix: &str, consistency: Consistency, deadline: Deadline) -> Result<Snapshot, Error> {
         const OPERATION: &str = "load the cluster";
-        let request = Request::get(prefix).with("recursive", true);
-        if consistency == Consistency::Relaxed {
-            let answer = self.ask(read(OPERATION, Backing::OneServer), &request, deadline).await?;
-            if answer.standing == Standing::Current {
-                return self.snapshot(OPERATION, prefix, answer);
+        let mut backing = if consistency == Consistency::Relaxed { Backing::OneServer } else { Backing::Majority };
+        loop {
+            let baseline = self.client.detector().baseline(prefix);
+            let request = Request::get(prefix).with("recursive", true);
+            let request = if backing == Backing::Majority { request.with("quorum", true) } else { request };
+            let answer = self.ask(read(OPERATION, backing), &request, deadline).await?;
+            let entries: Vec<_> = match &answer.value.outcome {
+                Ok(event) => event.node.entries().into_iter().filter(|entry| entry.key.starts_with(prefix)).collect(),
+                Err(problem) if problem.error_code == code::KEY_NOT_FOUND => Vec::new(),
+                Err(problem) => return Err(unexpected(OPERATION, problem.clone())),
+            };
+            if self.client.accept_read(&baseline, backing, &answer, &entries) {
+                return Ok(Snapshot { entries, cursor: self.client.cursor(answer.header.revision) });
             }
-            // The server is behind what we have seen. If it can still reach the others, this makes it catch up.
+            // The server lags, or the store was rolled back. A quorum read tells which.
+            backing = Backing::Majority;
         }
-        let request = request.with("quorum", true);
-        let answer = self.ask(read(OPERATION, Backing::Majority), &request, deadline).await?;
-        self.snapshot(OPERATION, prefix, answer)
     }
 
     async fn get(&self, key: &str, deadline: Deadline) -> Result<Option<Entry>, Error> {
@@ -298,18 +317,6 @@ impl KeyValueStore for EtcdV2 {
 }
 
 impl EtcdV2 {
-    fn snapshot(&self, operation: &'static str, prefix: &str, answer: Answer<Reply>) -> Result<Snapshot, Error> {
-        let cursor = self.client.cursor(answer.header.revision);
-        match answer.value.outcome {
-            Ok(event) => {
-                let entries = event.node.entries().into_iter().filter(|entry| entry.key.starts_with(prefix)).collect();
-                Ok(Snapshot { entries, cursor })
-            }
-            Err(problem) if problem.error_code == code::KEY_NOT_FOUND => Ok(Snapshot { entries: Vec::new(), cursor }),
-            Err(problem) => Err(unexpected(operation, problem)),
-        }
-    }
-
     async fn delete_as(&self, operation: &'static str, key: &str, expect: Expect<'_>, deadline: Deadline) -> Result<Deletion, Error> {
         let request = Request::delete(key);
         let request = match expect {

@@ -33,7 +33,8 @@ impl Watches for Connection {
 /// One long poll. A leader's renewals end it every `loop_wait`; it ends by itself a while later, because nothing else tells a
 /// silent connection from a quiet store.
 async fn poll(client: &Client<Connection>, connection: &Connection, key: &str, log: &Log) -> Ended {
-    let from = client.revision(log.seen());
+    let (rollbacks, memory) = client.history();
+    let from = memory.revision(log.seen());
     let request = Request::get(key).with("wait", true);
     let request = match from {
         Some(index) => request.with("waitIndex", index + 1),
@@ -46,12 +47,15 @@ async fn poll(client: &Client<Connection>, connection: &Connection, key: &str, l
         Err(expired) => return give_up(client, connection, Failure::lost(expired)),
     };
     let header = header_of(response.headers());
-    if client.observe(header, Proof::OneServer { floor: 0 }) == Standing::Behind {
+    if client.observe(rollbacks, header, Proof::OneServer { floor: 0 }) == Some(Standing::Behind) {
         return give_up(client, connection, Failure::lost("it is behind the other servers"));
+    }
+    if client.detector().count() != rollbacks {
+        return Ended::Again;
     }
     if from.is_none() {
         // The cluster has begun another history. This watch begins now; what was before has no name.
-        log.skip_to(client.cursor(header.revision));
+        log.skip_to(memory.cursor(header.revision));
     }
     let timing = client.timing();
     let end = Deadline::after(timing.loop_wait + timing.retry_timeout);
@@ -67,12 +71,12 @@ async fn poll(client: &Client<Connection>, connection: &Connection, key: &str, l
             }
             let index = event.node.modified_index;
             let change = Change { key: key.to_owned(), kind: kind_of(&event), revision: Some(Revision::from(index)), entry: None };
-            log.add(vec![(client.cursor(index), change)]);
+            log.add(vec![(memory.cursor(index), change)]);
             Ended::Again
         }
         Err(problem) if problem.error_code == code::INDEX_CLEARED => {
             tracing::debug!(now = problem.index, "what the watch missed is forgotten");
-            log.skip_to(client.cursor(problem.index));
+            log.skip_to(memory.cursor(problem.index));
             Ended::Again
         }
         Err(problem) => give_up(client, connection, super::error::failure(problem)),

@@ -12,12 +12,12 @@ use dcs_etcd::Etcd;
 use serde_json::json;
 
 use crate::support::{Cluster, can_run};
-use crate::{LEADER, MEMBER, PATIENCE, PREFIX, existing, loads, quick, soon, store, store_with, wins};
+use crate::{LEADER, MEMBER, PATIENCE, PREFIX, existing, loads, soon, store, store_with, wins};
 use store_servers::conformance::TIMING;
 use store_servers::etcd::Options;
 use store_servers::eventually;
 
-/// The times of an installation: within a test no lease has to be proved again.
+/// The times of an installation: within a test no lease has to be proved again, and no mirror verified.
 fn calm() -> Timing {
     Timing { ttl: Duration::from_secs(30), loop_wait: Duration::from_secs(10), ..TIMING }
 }
@@ -110,27 +110,25 @@ async fn who_never_waits_or_holds_no_lease_always_asks() {
 }
 
 #[tokio::test]
-async fn a_lease_that_was_not_proved_for_long_shows_nothing_without_asking() {
-    if !can_run("a_lease_that_was_not_proved_for_long_shows_nothing_without_asking") {
+async fn the_mirror_is_verified_by_a_read_after_a_cycle_and_a_half() {
+    if !can_run("the_mirror_is_verified_by_a_read_after_a_cycle_and_a_half") {
         return;
     }
     let cluster = Cluster::start(&Options::default()).await;
-    let a = store_with(&cluster.section(json!({})), quick());
+    let a = store(&cluster);
     warm(&a, &cluster).await;
-    let longest = quick().loop_wait + (quick().retry_timeout / 3).max(Duration::from_secs(1));
-    let sent = a.handle().expect("it has one").lease.sent_at();
-    eventually("a question", PATIENCE, || async {
-        let before = cluster.requests().expect("etcd counts them");
+    let before = cluster.requests().expect("etcd counts them");
+    let warmed = BootClock.now();
+    eventually("a read", PATIENCE, || async {
+        let age = BootClock.now().saturating_since(warmed);
         read(&a).await;
         match cluster.requests().expect("etcd counts them") - before {
-            0 => Err("it was served from memory".to_owned()),
+            0 if age <= TIMING.loop_wait * 3 / 2 => Err("it was served from the mirror".to_owned()),
             1 => Ok(()),
-            more => panic!("{more} questions"),
+            requests => panic!("{requests} requests after {age:?}"),
         }
     })
     .await;
-    assert!(BootClock.now().saturating_since(sent) > longest);
-    assert!(a.handle().expect("it has one").lease.sent_at() > sent, "what was asked is whether the lease lives");
 }
 
 #[tokio::test]

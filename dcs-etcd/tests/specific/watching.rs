@@ -125,6 +125,8 @@ async fn a_compaction_while_the_watch_is_out_loses_no_wake_up() {
     let changes = wait(&a, after, PATIENCE).await;
     assert!(changes.unnamed, "{changes:?}");
     assert!(changes.cursor > after);
+    a.read(PREFIX, Consistency::Relaxed, soon()).await.expect("it can be read");
+    assert_eq!(a.rollbacks(), 0, "a compaction is no rollback");
     // And it goes on from there.
     let next = wait(&a, changes.cursor, Duration::from_millis(300)).await;
     b.put(MEMBER, b"{}", Expect::Any, soon()).await.expect("it can be written");
