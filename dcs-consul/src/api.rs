@@ -343,6 +343,13 @@ impl Client {
         Ok(pairs(&answer)?.into_iter().next())
     }
 
+    /// The index of the last change to any key, which Consul reports for a key that does not exist. `None` if it does not.
+    pub(crate) async fn table_index(&self, prefix: &str, deadline: Deadline) -> Result<Option<u64>, Failure> {
+        let request = Request::of_key(Method::GET, &format!("{prefix}no-such-key")).mode(Mode::Consistent);
+        let answer = self.ask(request, deadline).await?;
+        Ok(if pairs(&answer)?.is_empty() { answer.index } else { None })
+    }
+
     /// Carries out all steps or none.
     pub(crate) async fn transact(&self, transaction: Transaction, deadline: Deadline) -> Result<Transacted, Failure> {
         let answer = self.ask(Request::put("txn").with_body(transaction.body), deadline).await?;

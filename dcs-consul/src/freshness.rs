@@ -22,6 +22,11 @@ pub(crate) struct Mark {
 }
 
 impl Mark {
+    /// The highest index seen.
+    pub(crate) fn index(&self) -> u64 {
+        self.index
+    }
+
     /// Whether a relaxed answer can show that at all.
     pub(crate) fn may_be_met(&self) -> bool {
         self.changes == self.shown

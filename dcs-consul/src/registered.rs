@@ -195,6 +195,14 @@ impl Dcs for Registered {
         self.cluster.release_leader(last_lsn, deadline).await
     }
 
+    fn rollbacks(&self) -> u64 {
+        self.cluster.rollbacks()
+    }
+
+    async fn evict_leader(&self, seen: &Leader, deadline: Deadline) -> Result<bool, Error> {
+        self.cluster.evict_leader(seen, deadline).await
+    }
+
     async fn touch_member(&self, record: &MemberRecord, deadline: Deadline) -> Result<Touched, Error> {
         let touched = self.cluster.touch_member(record, deadline).await?;
         self.update(record, deadline).await;

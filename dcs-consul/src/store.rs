@@ -7,6 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use dcs_core::model::Revision;
 use dcs_core::own_writes::OwnWrites;
+use dcs_core::rollback::{Baseline, Detector, revisions};
 use dcs_core::tls::TlsError;
 use dcs_core::{
     Capabilities, Changes, Clock, Consistency, Cursor, Deadline, Deletion, Entry, Error, ErrorKind, Expect, Fate, Grip, Handle,
@@ -17,7 +18,7 @@ use crate::api::{Listing, Step, Transacted, Transaction, says_gone};
 use crate::client::Client;
 use crate::config::{Config, Mode, Registration};
 use crate::error::{Failure, STORE};
-use crate::freshness::Freshness;
+use crate::freshness::{Freshness, Mark};
 use crate::session::{Held, Keeper};
 use crate::turns::Turns;
 use crate::views::Views;
@@ -45,6 +46,7 @@ pub struct Consul {
     views: Arc<Views>,
     watcher: Watcher,
     freshness: Arc<Freshness>,
+    detector: Detector,
     turns: Turns,
     own_writes: OwnWrites,
 }
@@ -67,6 +69,7 @@ impl Consul {
             client,
             views,
             freshness: Arc::default(),
+            detector: Detector::new(STORE),
             turns: Turns::default(),
             own_writes: OwnWrites::default(),
         }
@@ -113,18 +116,42 @@ impl Consul {
     }
 
     async fn list(&self, prefix: &str, consistency: Consistency, deadline: Deadline) -> Result<Listing, Failure> {
+        let baseline = self.detector.baseline(prefix);
         let mark = self.freshness.mark(prefix);
         let mode = self.client.mode();
         if mark.may_be_met() && consistency == Consistency::Relaxed && mode != Mode::Consistent {
             let listing = self.client.list(prefix, mode, deadline).await?;
-            if mark.is_met_by(listing.index) && !listing.leaderless {
+            if mark.is_met_by(listing.index) && !listing.leaderless && baseline.contradiction(revisions(&listing.entries)).is_none() {
                 self.freshness.saw(prefix, listing.index);
+                self.record(&baseline, &listing);
                 return Ok(listing);
             }
         }
         let listing = self.client.list(prefix, Mode::Consistent, deadline).await?;
+        let evidence = match baseline.contradiction(revisions(&listing.entries)) {
+            None if listing.index != 0 && listing.index < mark.index() => self.lower_index(prefix, mark, deadline).await?,
+            evidence => evidence,
+        };
         self.freshness.saw_truth(prefix, mark, listing.index);
+        if let Some(evidence) = evidence {
+            self.detector.report(baseline.rollbacks(), &evidence);
+        }
+        self.record(&baseline, &listing);
         Ok(listing)
+    }
+
+    fn record(&self, baseline: &Baseline, listing: &Listing) {
+        // An empty listing may only mean that the token may not read the keys.
+        if !listing.entries.is_empty() {
+            self.detector.record(baseline, listing.index, revisions(&listing.entries));
+        }
+    }
+
+    /// Describes the rollback if the index of the whole key-value table is below `mark`. The index of a prefix is no evidence: it also
+    /// drops when Consul reaps tombstones.
+    async fn lower_index(&self, prefix: &str, mark: Mark, deadline: Deadline) -> Result<Option<String>, Failure> {
+        let index = self.client.table_index(prefix, deadline).await?.filter(|index| *index < mark.index());
+        Ok(index.map(|index| format!("the index went back from {} to {index}", mark.index())))
     }
 
     /// One transaction that writes `key`.
@@ -135,8 +162,8 @@ impl Consul {
     async fn carry_out(&self, key: &str, transaction: Transaction, deadline: Deadline) -> Result<Transacted, Failure> {
         let _writing = self.own_writes.begin(key);
         let (client, freshness, written) = (self.client.clone(), Arc::clone(&self.freshness), key.to_owned());
+        let (deletes, rollbacks) = (transaction.deletes(), self.detector.count());
         let write = async move {
-            let deletes = transaction.deletes();
             let outcome = client.transact(transaction, deadline).await;
             match &outcome {
                 Ok(Transacted::Applied(_)) if deletes => freshness.may_have_changed(&written),
@@ -147,7 +174,11 @@ impl Consul {
             }
             outcome
         };
-        self.turns.write(key, deadline, write).await
+        let outcome = self.turns.write(key, deadline, write).await?;
+        if let Transacted::Applied(index) = outcome {
+            self.detector.record_change(rollbacks, key, index);
+        }
+        Ok(outcome)
     }
 
     /// Reads one key as it is now, after everything that we have done to it.
@@ -248,6 +279,14 @@ impl KeyValueStore for Consul {
 
     fn set_timing(&self, timing: Timing) {
         self.client.set_timing(timing);
+    }
+
+    fn rollbacks(&self) -> u64 {
+        self.detector.count()
+    }
+
+    async fn check_for_rollback(&self, prefix: &str, deadline: Deadline) -> Result<(), Error> {
+        self.read(prefix, Consistency::Linearizable, deadline).await.map(drop)
     }
 
     async fn read(&self, prefix: &str, consistency: Consistency, deadline: Deadline) -> Result<Snapshot, Error> {

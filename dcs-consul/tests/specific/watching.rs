@@ -109,6 +109,7 @@ async fn a_consul_restored_from_a_backup_hides_no_change() {
     // Its indexes are lower than those of before.
     let after = cursor_of(&a).await;
     assert!(after > before);
+    assert_eq!(a.rollbacks(), 1);
     let status = a.get("/service/demo/status", soon()).await.expect("Consul answers");
     assert_eq!(status, None);
     let waits = async { changes(&a, after, soon()).await };
@@ -119,6 +120,8 @@ async fn a_consul_restored_from_a_backup_hides_no_change() {
     let (told, ()) = tokio::join!(waits, writes);
     assert_eq!(names(&told), [LEADER]);
     assert_eq!(existing(&a, LEADER).await.value, b"x");
+    cursor_of(&a).await;
+    assert_eq!(a.rollbacks(), 1, "one restore is counted once");
 }
 
 #[tokio::test]
