@@ -9,6 +9,7 @@ mod error;
 mod exhibitor;
 mod host;
 mod lock;
+mod rollback;
 mod session;
 mod store;
 mod tls;

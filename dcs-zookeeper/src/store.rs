@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use dcs_core::model::{HandleId, Revision};
+use dcs_core::rollback::Detector;
 use dcs_core::{
     Capabilities, Changes, Clock, Consistency, Cursor, Deadline, Deletion, Entry, Error, Expect, Handle, KeyValueStore, LockAttempt,
     LockRenewal, Snapshot, Timing, WatchScope, Write,
@@ -36,6 +37,7 @@ pub struct ZooKeeper {
     root: String,
     shapes: Shapes,
     pub(crate) watcher: Watcher,
+    pub(crate) detector: Detector,
 }
 
 impl fmt::Debug for ZooKeeper {
@@ -49,7 +51,14 @@ impl ZooKeeper {
     pub fn new(config: Config, timing: Timing, clock: Arc<dyn Clock>) -> Self {
         let client = Client::new(&config, timing, clock);
         let watcher = Watcher::new(client.clone(), config.root.clone());
-        Self { client, section: config.section, root: config.root, shapes: Shapes::default(), watcher }
+        Self {
+            client,
+            section: config.section,
+            root: config.root,
+            shapes: Shapes::default(),
+            watcher,
+            detector: Detector::new(config.section),
+        }
     }
 
     /// Goes on with the credentials, the certificates and the ACLs of `config`, without losing the session. The servers stay
@@ -111,7 +120,7 @@ impl ZooKeeper {
 
     /// Reads everything below `prefix`. Both kinds of reads begin with a `sync`, sent together with the first questions: a
     /// server may be behind the others, and it costs no time of its own.
-    async fn load(&self, prefix: &str, deadline: Deadline) -> Result<Vec<Node>, Failure> {
+    pub(crate) async fn load(&self, prefix: &str, deadline: Deadline) -> Result<Vec<Node>, Failure> {
         let path = self.path(prefix.trim_end_matches('/'));
         let path = path.as_str();
         let mut reading = Reading::of(path, self.shapes.of(path));
@@ -167,12 +176,13 @@ impl ZooKeeper {
         deadline: Deadline,
     ) -> Result<zk::Stat, Failure> {
         let create = async || {
-            let writing = self.watcher.writes(connection, path);
+            let (writing, rollbacks) = (self.watcher.writes(connection, path), self.detector.count());
             let acls = self.acls();
             let made = self
                 .client
                 .ask_on(connection, deadline, |client| async move { Ok(client.create(path, value, &mode.with_acls(acls.get())).await?.0) });
             let (stat, _) = made.await?;
+            self.record_write(rollbacks, path, &stat);
             writing.applied(1, Some(revision_of(&stat)));
             Ok(stat)
         };
@@ -193,9 +203,10 @@ impl ZooKeeper {
         version: Option<i32>,
         deadline: Deadline,
     ) -> Result<zk::Stat, Failure> {
-        let writing = self.watcher.writes(connection, path);
+        let (writing, rollbacks) = (self.watcher.writes(connection, path), self.detector.count());
         let set = self.client.ask_on(connection, deadline, |client| async move { Ok(client.set_data(path, value, version).await?) });
         let (stat, _) = set.await?;
+        self.record_write(rollbacks, path, &stat);
         writing.applied(1, Some(revision_of(&stat)));
         Ok(stat)
     }
@@ -379,10 +390,18 @@ impl KeyValueStore for ZooKeeper {
         self.client.set_timing(timing);
     }
 
+    fn rollbacks(&self) -> u64 {
+        self.detector.count()
+    }
+
+    async fn check_for_rollback(&self, prefix: &str, deadline: Deadline) -> Result<(), Error> {
+        self.read(prefix, Consistency::Linearizable, deadline).await.map(drop)
+    }
+
     async fn read(&self, prefix: &str, _: Consistency, deadline: Deadline) -> Result<Snapshot, Error> {
         self.client.loads();
         let cursor = self.watcher.position();
-        let nodes = self.load(prefix, deadline).await.map_err(|failure| failure.during("load the cluster"))?;
+        let nodes = self.load_checked(prefix, deadline).await.map_err(|failure| failure.during("load the cluster"))?;
         let entries = nodes.into_iter().filter(|node| !node.is_directory()).map(|node| self.entry(node)).collect();
         Ok(Snapshot { entries, cursor })
     }
