@@ -36,7 +36,7 @@ use crate::transport::Address;
 
 /// How far behind the end of the old log the new one begins: more entries than others can have had beyond it. At a hundred a
 /// second that is a third of a year.
-const GAP: u64 = 1_000_000_000;
+pub(crate) const GAP: u64 = 1_000_000_000;
 
 /// What a stopped node has.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -5,6 +5,7 @@
 //! refresh goes along with what is done: an acquisition is one transaction, and so is a renewal.
 
 mod lock;
+mod rollback;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,11 +13,13 @@ use std::time::Duration;
 use async_trait::async_trait;
 use dcs_core::model::Revision;
 use dcs_core::own_writes::OwnWrites;
+use dcs_core::rollback::revisions;
 use dcs_core::{
     Capabilities, Change, ChangeKind, Changes, Clock, Consistency, Cursor, Deadline, Deletion, Entry, Error, ErrorKind, Expect, Fate,
     Handle, KeyValueStore, LockAttempt, LockRenewal, Snapshot, Timing, WatchScope, Write,
 };
 
+use self::rollback::{History, Position};
 use crate::STORE;
 use crate::cluster::{Cluster, ClusterError};
 use crate::command::{Condition, Done, Operation, Reply, StoredKey, Transaction};
@@ -36,17 +39,34 @@ pub struct RaftStore {
     cluster: Arc<dyn Cluster>,
     keeper: Keeper,
     own_writes: OwnWrites,
+    history: History,
 }
 
 impl RaftStore {
     /// The store of `cluster`. Leases are counted on `clock`. Nothing is sent yet.
     pub fn new(cluster: Arc<dyn Cluster>, timing: Timing, clock: Arc<dyn Clock>) -> Self {
-        Self { cluster, keeper: Keeper::new(timing, clock), own_writes: OwnWrites::default() }
+        Self { cluster, keeper: Keeper::new(timing, clock), own_writes: OwnWrites::default(), history: History::default() }
     }
 
     async fn propose(&self, operation: &'static str, transaction: Transaction, deadline: Deadline) -> Result<Reply, Error> {
+        let sent = self.history.position();
         let answer = deadline.bound(operation, self.cluster.propose(transaction, deadline)).await;
-        answer.unwrap_or_else(|late| Err(ClusterError::NoAnswer(late.into()))).map_err(|error| failed(operation, error))
+        let reply = answer.unwrap_or_else(|late| Err(ClusterError::NoAnswer(late.into()))).map_err(|error| failed(operation, error))?;
+        self.observe(sent, reply.index, None);
+        if self.rollbacks() != sent.rollbacks {
+            // The transaction may have used a handle number that now belongs to another client.
+            return Err(Error::new(STORE, operation, ErrorKind::Unavailable, Fate::Unknown).because("the store was rolled back"));
+        }
+        Ok(reply)
+    }
+
+    /// Records a response. A rollback discards the handle: handles are log indices, which the cluster may then reuse.
+    fn observe(&self, sent: Position, index: u64, evidence: Option<String>) {
+        if self.history.observe(sent, index, evidence)
+            && let Some(held) = self.keeper.held()
+        {
+            self.keeper.forget(held.id);
+        }
     }
 
     async fn read_keys(&self, operation: &'static str, prefix: &str, deadline: Deadline) -> Result<Snapshot, Error> {
@@ -139,13 +159,27 @@ impl KeyValueStore for RaftStore {
         self.keeper.set_timing(timing);
     }
 
+    fn rollbacks(&self) -> u64 {
+        self.history.detector.count()
+    }
+
+    async fn check_for_rollback(&self, prefix: &str, deadline: Deadline) -> Result<(), Error> {
+        self.read(prefix, Consistency::Linearizable, deadline).await.map(drop)
+    }
+
     /// Always linearizable: a node that is cut off must not show what it knows, because it cannot know how old that is.
     async fn read(&self, prefix: &str, _: Consistency, deadline: Deadline) -> Result<Snapshot, Error> {
-        self.read_keys("load the cluster", prefix, deadline).await
+        let (sent, baseline) = (self.history.position(), self.history.detector.baseline(prefix));
+        let snapshot = self.read_keys("load the cluster", prefix, deadline).await?;
+        self.observe(sent, snapshot.cursor.0, baseline.contradiction(revisions(&snapshot.entries)));
+        self.history.detector.record(&baseline, snapshot.cursor.0, revisions(&snapshot.entries));
+        Ok(snapshot)
     }
 
     async fn get(&self, key: &str, deadline: Deadline) -> Result<Option<Entry>, Error> {
+        let sent = self.history.position();
         let found = self.read_keys("read a key", key, deadline).await?;
+        self.observe(sent, found.cursor.0, None);
         Ok(found.entries.into_iter().find(|entry| entry.key == key))
     }
 
