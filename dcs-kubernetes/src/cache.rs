@@ -1,12 +1,13 @@
 //! What is known of the cluster's objects, and since when the lock has not changed.
 //!
-//! Fed by two watches, by the answers to our own writes, and by the loads that read the lock's object. Whatever comes in counts
+//! Fed by two watches, by the answers to our own writes, and by the loads that list or read. Whatever comes in counts
 //! only if its resource version is newer than what is here, so that it does not matter in which order these arrive.
 //!
 //! No object lives as long as somebody refreshes it: a leader that stopped renewing is one whose annotations have not changed
 //! for longer than its ttl, by our own clock. Clocks of different nodes are never compared.
 
 use std::collections::BTreeMap;
+use std::mem::take;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -84,6 +85,10 @@ struct Shelf {
     came: BTreeMap<String, Moment>,
     /// How many lists have arrived.
     listed: u64,
+    /// When the newest list was requested; `None` after a rollback.
+    listed_at: Option<Moment>,
+    /// What the watch had reported when a list showed a change that it had not.
+    overdue: Option<u64>,
     /// What the watch has reported up to now.
     reported: u64,
     /// When it got there.
@@ -140,24 +145,45 @@ impl Cache {
         let at = version_number(&list.metadata.resource_version);
         self.update(|state, names, now| {
             let shelf = state.shelf(kind);
-            let before = std::mem::take(shelf);
-            for object in list.items.unwrap_or_default() {
-                shelf.put(object, now);
-            }
-            // What came in meanwhile, our own writes above all, may be newer than the list.
-            let meanwhile = |name: &String| before.came.get(name).is_some_and(|came| *came >= asked);
-            for (name, version) in before.deleted.iter().filter(|(name, version)| meanwhile(name) && **version > at) {
-                shelf.delete(name, *version, now);
-            }
-            for (_, known) in before.items.iter().filter(|(name, known)| meanwhile(name) && known.version() > at) {
-                shelf.put(Object::clone(known), now);
-            }
-            shelf.listed = before.listed + 1;
+            shelf.replace(list, asked, now);
+            shelf.listed += 1;
             shelf.reported = at;
             shelf.reported_at = Some(asked);
-            shelf.followed = before.followed;
+            shelf.overdue = None;
+            shelf.problem = None;
             state.observe(names, now);
         });
+    }
+
+    /// Like [`Cache::replace`], for a list from which no watch starts. Returns whether the watch is silent: it has reported nothing since
+    /// the previous such list showed a change.
+    pub(crate) fn verify(&self, kind: Kind, list: List, asked: Moment) -> bool {
+        self.update(|state, names, now| {
+            let shelf = state.shelf(kind);
+            let is_silent = shelf.followed && shelf.overdue == Some(shelf.reported);
+            let before = shelf.versions();
+            shelf.replace(list, asked, now);
+            shelf.overdue = (shelf.versions() != before).then_some(shelf.reported);
+            state.observe(names, now);
+            is_silent
+        })
+    }
+
+    /// When the newest list of this kind was requested; `None` after a rollback.
+    pub(crate) fn listed_at(&self, kind: Kind) -> Option<Moment> {
+        self.state().shelf(kind).listed_at
+    }
+
+    /// The store was rolled back: the next load lists both kinds, and those lists replace every object whatever its version.
+    pub(crate) fn invalidate(&self) {
+        let mut state = self.state();
+        for kind in [Kind::Objects, Kind::Pods] {
+            let shelf = state.shelf(kind);
+            shelf.deleted.clear();
+            shelf.came.clear();
+            shelf.listed_at = None;
+            shelf.reported_at = None;
+        }
     }
 
     /// One object, as the server gave it. Whether it was news.
@@ -303,6 +329,31 @@ impl State {
 }
 
 impl Shelf {
+    /// Replaces the objects with those of `list`, unless a list that was requested later has arrived first.
+    fn replace(&mut self, list: List, asked: Moment, now: Moment) {
+        if self.listed_at > Some(asked) {
+            return;
+        }
+        self.listed_at = Some(asked);
+        let at = version_number(&list.metadata.resource_version);
+        let (items, deleted, came) = (take(&mut self.items), take(&mut self.deleted), take(&mut self.came));
+        for object in list.items.unwrap_or_default() {
+            self.put(object, now);
+        }
+        // What came in meanwhile, our own writes above all, may be newer than the list.
+        let meanwhile = |name: &String| came.get(name).is_some_and(|came| *came >= asked);
+        for (name, version) in deleted.iter().filter(|(name, version)| meanwhile(name) && **version > at) {
+            self.delete(name, *version, now);
+        }
+        for (_, known) in items.iter().filter(|(name, known)| meanwhile(name) && known.version() > at) {
+            self.put(Object::clone(known), now);
+        }
+    }
+
+    fn versions(&self) -> Vec<(String, u64)> {
+        self.items.iter().map(|(name, object)| (name.clone(), object.version())).collect()
+    }
+
     fn put(&mut self, object: Object, now: Moment) -> bool {
         let (name, version) = (object.metadata.name.clone(), object.version());
         let newest = self.items.get(&name).map(|known| known.version()).max(self.deleted.get(&name).copied());

@@ -12,6 +12,8 @@
 //! That is as old as one and a half cycles at most, so that a renewal may come late: a server that says nothing any more is
 //! asked. Everybody asks as soon as nobody seems to hold the lock: what may lead to a promotion is read and not remembered.
 //! Whoever holds the lock hears of its own renewals like everybody else, and proves by the next one that nothing has changed.
+//!
+//! This concerns the lock alone. [`crate::verify`] bounds the age of everything else.
 
 use std::time::Duration;
 

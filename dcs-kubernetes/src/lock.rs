@@ -7,7 +7,7 @@
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use dcs_core::model::{Lsn, MemberName};
+use dcs_core::model::{Leader, Lsn, MemberName};
 use dcs_core::{Acquisition, Deadline, Error, ErrorKind, Fate, LeaderLease, Moment, Renewal};
 use jiff::Timestamp;
 use serde_json::Value;
@@ -22,6 +22,7 @@ use crate::subsets::{self, Wanted};
 const ACQUIRE: &str = "acquire the leader lock";
 const RENEW: &str = "renew the leader lock";
 const RELEASE: &str = "release the leader lock";
+const EVICT: &str = "delete a stale leader lock";
 
 /// The least time in which it makes sense to look what became of a write.
 const TO_LOOK: Duration = Duration::from_secs(1);
@@ -30,6 +31,19 @@ const TO_WRITE: Duration = Duration::from_millis(500);
 
 impl Kubernetes {
     pub(crate) async fn acquire(&self, deadline: Deadline) -> Result<Acquisition, Error> {
+        let acquisition = self.write_claim(deadline).await?;
+        if matches!(acquisition, Acquisition::Won(_)) {
+            // A rollback may have changed other objects and left the lock's version alone.
+            let mut tries = self.tries(ACQUIRE, deadline);
+            while let Err(failure) = self.verify(Kind::Objects, deadline).await {
+                let pause = failure.pause;
+                tries.again(Failure { fate: Fate::Unknown, ..failure }.into_error(ACQUIRE), pause).await?;
+            }
+        }
+        Ok(acquisition)
+    }
+
+    async fn write_claim(&self, deadline: Deadline) -> Result<Acquisition, Error> {
         let Some(lock) = self.free_lock(deadline).await? else { return Ok(self.judge_held()) };
         // What the annotations say is what the lease is worth, even if a reload changes it meanwhile.
         let ttl = self.shared.timing().ttl;
@@ -286,6 +300,28 @@ impl Kubernetes {
                         return Ok(true);
                     }
                 }
+            }
+        }
+    }
+
+    /// Removes the leader's name from the lock's object, if the object still has the version in `seen`.
+    pub(crate) async fn evict(&self, seen: &Leader, deadline: Deadline) -> Result<bool, Error> {
+        let mut tries = self.tries(EVICT, deadline);
+        loop {
+            let there = self.read_lock_object(deadline, EVICT).await?;
+            let Some(object) = there.filter(|object| object.annotation(annotation::LEADER).is_some()) else {
+                return Ok(tries.may_have_been_applied());
+            };
+            if object.revision() != seen.revision || object.annotation(annotation::LEADER) != Some(seen.name.as_str()) {
+                return Ok(false);
+            }
+            let (ask, annotations) = self.giving_up(&object, None);
+            match self.write(&self.shared.names.leader, &annotations, &ask, deadline).await {
+                Ok(_) => return Ok(true),
+                Err(failure) if matches!(failure.class, Class::Conflict | Class::Absent) && !tries.may_have_been_applied() => {
+                    return Ok(false);
+                }
+                Err(failure) => try_again(&mut tries, failure, EVICT).await?,
             }
         }
     }

@@ -11,6 +11,7 @@ use dcs_core::codec;
 use dcs_core::keys::parse_group;
 use dcs_core::model::{ClusterView, FailoverRequest, Leader, Lsn, MemberName, MemberRecord, Revision, Status, SyncRecord};
 use dcs_core::own_writes::OwnWrites;
+use dcs_core::rollback::Detector;
 use dcs_core::tries::{Jitter, Tries};
 use dcs_core::{
     Acquisition, Clock, Dcs, Deadline, Error, ErrorKind, Fate, InitializeWrite, Interest, LeaderLease, Renewal, Timing, Touched, Wake,
@@ -73,6 +74,7 @@ pub(crate) struct Shared {
     timing: Mutex<Timing>,
     /// Changes when the watches shall list again, because what they told turned out to be wrong.
     pub(crate) distrust: watch::Sender<u64>,
+    pub(crate) detector: Detector,
     pub(crate) own_writes: OwnWrites,
     pub(crate) once: Once,
 }
@@ -114,6 +116,7 @@ impl Kubernetes {
             jitter: Jitter::default(),
             timing: Mutex::new(timing),
             distrust: watch::Sender::new(0),
+            detector: Detector::new(STORE),
             own_writes: OwnWrites::default(),
             once: Once::default(),
             config: Mutex::new(config),
@@ -204,12 +207,22 @@ impl Kubernetes {
     pub(crate) async fn read(&self, name: &str, deadline: Deadline) -> Result<Option<Arc<Object>>, Failure> {
         let known = self.shared.cache.get(Kind::Objects, name);
         let ask = Ask::get(self.shared.paths.object(name));
+        let baseline = self.shared.baseline(Kind::Objects);
         match self.shared.client.call::<Object>(&ask, deadline).await {
             Ok(object) => {
-                self.shared.cache.apply(Kind::Objects, object);
+                self.shared.check_object(&baseline, &object);
+                if self.rollbacks() == baseline.rollbacks() {
+                    self.shared.cache.apply(Kind::Objects, object);
+                } else {
+                    self.verify(Kind::Objects, deadline).await?;
+                }
                 Ok(self.shared.cache.get(Kind::Objects, name))
             }
             Err(failure) if failure.class == Class::Absent => {
+                if known.is_some() {
+                    // Only a list tells a deleted object from a rollback.
+                    self.verify(Kind::Objects, deadline).await?;
+                }
                 self.shared.cache.is_absent(Kind::Objects, name, known.as_deref());
                 Ok(self.shared.cache.get(Kind::Objects, name))
             }
@@ -219,8 +232,9 @@ impl Kubernetes {
 
     /// Sends a write of these annotations of the object `name`, and takes its answer into the cache.
     pub(crate) async fn write(&self, name: &str, annotations: &Annotations, ask: &Ask, deadline: Deadline) -> Result<Arc<Object>, Failure> {
-        let own = self.shared.own_writes.begin(name);
+        let (own, rollbacks) = (self.shared.own_writes.begin(name), self.rollbacks());
         let object: Object = self.shared.client.call(ask, deadline).await?;
+        self.shared.record_change(rollbacks, Kind::Objects, &object);
         self.shared.cache.apply(Kind::Objects, object.clone());
         self.know_own_write(&object, annotations);
         drop(own);
@@ -250,12 +264,19 @@ impl Kubernetes {
     async fn load_once(&self, deadline: Deadline) -> Result<ClusterView, Failure> {
         let content = match self.who {
             Who::Agent => {
+                let rollbacks = self.rollbacks();
                 self.know(deadline).await?;
                 self.shared.client.refresh_servers(deadline).await;
-                match self.remember() {
+                self.verify_if_due(deadline).await?;
+                let content = match self.remember() {
                     Some(content) => content,
                     None => self.ask(deadline).await?,
+                };
+                if self.rollbacks() != rollbacks {
+                    // The content may be from both sides of the rollback. The next attempt lists everything.
+                    return Err(Failure::not_sent("the store was rolled back during the load"));
                 }
+                content
             }
             Who::ControlTool => {
                 self.list_everything(deadline).await?;
@@ -446,6 +467,14 @@ impl Dcs for Kubernetes {
 
     async fn release_leader(&self, last_lsn: Option<Lsn>, deadline: Deadline) -> Result<bool, Error> {
         self.release(last_lsn, deadline).await
+    }
+
+    fn rollbacks(&self) -> u64 {
+        self.shared.detector.count()
+    }
+
+    async fn evict_leader(&self, seen: &Leader, deadline: Deadline) -> Result<bool, Error> {
+        self.evict(seen, deadline).await
     }
 
     async fn touch_member(&self, record: &MemberRecord, deadline: Deadline) -> Result<Touched, Error> {

@@ -20,7 +20,7 @@ use serde_json::Value;
 use crate::cache::Kind;
 use crate::client::{Ask, next_chunk};
 use crate::error::{Class, Failure, Status, classify};
-use crate::object::{Metadata, Object, version_number};
+use crate::object::{List, Metadata, Object, version_number};
 use crate::store::Shared;
 
 /// Servers send a bookmark every minute.
@@ -99,8 +99,10 @@ async fn rest(shared: &Shared, pause: Duration) {
 
 async fn list_and_watch(shared: &Shared, kind: Kind) -> Result<(), Failure> {
     let mut version = list(shared, kind, Deadline::after(shared.timing().retry_timeout)).await?;
-    loop {
-        match watch(shared, kind, &version).await {
+    let rollbacks = shared.detector.count();
+    // After a rollback `version` is in the future, where a watch would wait silently.
+    while shared.detector.count() == rollbacks {
+        match watch(shared, kind, &version, rollbacks).await {
             Ok(End::At { version: at, said_something }) => {
                 version = at;
                 if !said_something {
@@ -124,19 +126,30 @@ async fn list_and_watch(shared: &Shared, kind: Kind) -> Result<(), Failure> {
             Err(failure) => return Err(failure),
         }
     }
+    Ok(())
 }
 
 /// Lists everything, as it is now, into the cache. Returns the version to watch from.
 pub(crate) async fn list(shared: &Shared, kind: Kind, deadline: Deadline) -> Result<String, Failure> {
-    let asked = shared.clock.now();
-    let ask = Ask::get(shared.paths.list(kind));
-    let list: crate::object::List = shared.client.call(&ask, deadline).await?;
+    let (list, asked) = fetch(shared, kind, deadline).await?;
     let version = list.metadata.resource_version.clone();
     shared.cache.replace(kind, list, asked);
     Ok(version)
 }
 
-async fn watch(shared: &Shared, kind: Kind, from: &str) -> Result<End, Failure> {
+/// Lists everything as it is now, and checks the list for a rollback. Also returns when the list was requested.
+pub(crate) async fn fetch(shared: &Shared, kind: Kind, deadline: Deadline) -> Result<(List, Moment), Failure> {
+    let ask = Ask::get(shared.paths.list(kind));
+    loop {
+        let (baseline, asked) = (shared.baseline(kind), shared.clock.now());
+        let list: List = shared.client.call(&ask, deadline).await?;
+        if shared.accept_list(kind, &baseline, &list) {
+            return Ok((list, asked));
+        }
+    }
+}
+
+async fn watch(shared: &Shared, kind: Kind, from: &str, rollbacks: u64) -> Result<End, Failure> {
     let mut switches = shared.client.switches();
     let mut distrust = shared.distrust.subscribe();
     let timing = shared.timing();
@@ -152,7 +165,7 @@ async fn watch(shared: &Shared, kind: Kind, from: &str) -> Result<End, Failure> 
         _ = distrust.changed() => return Ok(End::ListAgain),
     };
     let _following = shared.cache.follow(kind);
-    let mut reader = Reader { shared, kind, version: from.to_owned(), said_something: false, line: Vec::new() };
+    let mut reader = Reader { shared, kind, rollbacks, version: from.to_owned(), said_something: false, line: Vec::new() };
     loop {
         let chunk = tokio::select! {
             chunk = tokio::time::timeout(LONGEST_SILENCE, next_chunk(&mut body)) => chunk,
@@ -176,6 +189,8 @@ async fn watch(shared: &Shared, kind: Kind, from: &str) -> Result<End, Failure> 
 struct Reader<'a> {
     shared: &'a Shared,
     kind: Kind,
+    /// The rollback count when the watch was opened.
+    rollbacks: u64,
     version: String,
     said_something: bool,
     line: Vec<u8>,
@@ -205,11 +220,15 @@ impl Reader<'_> {
         if line.trim_ascii().is_empty() {
             return Ok(None);
         }
+        if self.shared.detector.count() != self.rollbacks {
+            return Ok(Some(End::ListAgain));
+        }
         let event: Event = serde_json::from_slice(line).map_err(Failure::strange)?;
         self.said_something = true;
         match event.kind.as_str() {
             "ADDED" | "MODIFIED" => {
                 let (object, version) = object(event.object)?;
+                self.shared.record_change(self.rollbacks, self.kind, &object);
                 self.shared.cache.apply(self.kind, object);
                 self.reached(&version);
             }

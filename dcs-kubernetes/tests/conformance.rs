@@ -83,7 +83,7 @@ impl Subject for On {
 
     /// Each trial starts its API servers twice.
     fn lacks_rollback(&self) -> Option<String> {
-        (self.options.servers > 1).then(|| "the suite on one API server covers rollbacks".to_owned())
+        (self.options.servers > 1 || self.use_endpoints).then(|| "the suite on ConfigMaps covers rollbacks".to_owned())
     }
 
     /// An API server needs 300 MB.

@@ -233,6 +233,7 @@ pub(super) async fn a_leader_cycle_needs_three_requests_at_most(servers: Arc<Ser
     let place = Place::with_endpoints(Arc::clone(&servers)).await?;
     let middle = Middle::before(&servers).await?;
     let a = place.member_behind("a", &middle).await?;
+    a.dcs.set_timing(crate::support::CALM);
     a.wins().await?;
     a.touches("running", "primary").await?;
     let count = || [Request::Get, Request::List, Request::Patch, Request::PatchPod, Request::Create].map(|kind| middle.count(kind));

@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dcs_core::model::ClusterView;
-use dcs_core::{Dcs, Interest, Timing, Wake};
+use dcs_core::{Dcs, Interest, Wake};
 use dcs_kubernetes::Config;
 use serde_json::{Map, json};
 use store_servers::silencer::{Silencer, Watch};
 use store_servers::{Servers, eventually};
 use tokio::time::Instant;
 
-use crate::support::kubeconfig_by_http;
 use crate::support::middle::{Fault, Middle, Request};
+use crate::support::{CALM, kubeconfig_by_http};
 use crate::{Outcome, PATIENCE, Place, TIMING};
 
 /// What a server says of a version that it does not remember.
@@ -24,7 +24,10 @@ async fn a_change_wakes_whoever_waits(servers: Arc<Servers>, fault: Option<Fault
     if let Some(fault) = fault {
         middle.meet(Request::Watch, fault, 4);
     }
-    let (a, b) = (place.member("a", "10.0.0.1").await?, place.member_behind("b", &middle).await?);
+    let a = place.member("a", "10.0.0.1").await?;
+    let b = place.without_pod("b", place.config_through(&middle, &json!({"token": crate::ADMIN}), &place.section())?);
+    b.dcs.set_timing(CALM);
+    b.dcs.load(b.soon()).await?;
     a.dcs.set_config(&Map::new(), None, a.soon()).await?;
     eventually("the first watches are over", PATIENCE, || async {
         if middle.count(Request::Watch) >= 4 { Ok(()) } else { Err(format!("{} watches", middle.count(Request::Watch))) }
@@ -93,7 +96,7 @@ pub(super) async fn a_cycle_asks_nothing_but_the_renewal_while_there_is_one_and_
     let middle = Middle::before(&servers).await?;
     let (a, b) = (place.member("a", "10.0.0.1").await?, place.member_behind("b", &middle).await?);
     // Longer than the machine may need to pass an event on.
-    b.dcs.set_timing(Timing { loop_wait: Duration::from_secs(10), ..TIMING });
+    b.dcs.set_timing(CALM);
     let count = || [Request::Get, Request::List, Request::Patch, Request::PatchPod, Request::Create].map(|kind| middle.count(kind));
     a.wins().await?;
     b.touches("running", "replica").await?;
@@ -116,7 +119,8 @@ pub(super) async fn a_cycle_asks_nothing_but_the_renewal_while_there_is_one_and_
     assert_eq!(count(), idle, "the renewals that the watch told of say enough");
 
     // Nobody renews any more.
-    let asked = |before: [usize; 5]| [before[0] + 1, before[1], before[2], before[3], before[4]];
+    // With a short `loop_wait` the periodic lists come on top.
+    let asked = |before: [usize; 5]| [before[0] + 1, middle.count(Request::List), before[2], before[3], before[4]];
     b.dcs.set_timing(TIMING);
     eventually("the server is asked", TIMING.loop_wait * 5, || async {
         let leader = b.leader().await.map_err(|error| error.to_string())?;
@@ -130,7 +134,7 @@ pub(super) async fn a_cycle_asks_nothing_but_the_renewal_while_there_is_one_and_
     assert_eq!(b.leader().await?, None);
     assert_eq!(count(), asked(before), "whoever may lead next looks for itself");
     // Whoever leads hears of its own renewals: they are all that it asks.
-    b.dcs.set_timing(Timing { loop_wait: Duration::from_secs(10), ..TIMING });
+    b.dcs.set_timing(CALM);
     b.wins().await?;
     assert_eq!(b.leader().await?.as_deref(), Some("b"));
     for _ in 0..3 {
@@ -191,5 +195,22 @@ pub(super) async fn silent_watches_do_not_freeze_the_view_and_are_replaced(serve
     })
     .await;
     assert_eq!(b.dcs.rollbacks(), 0);
+    Ok(())
+}
+
+pub(super) async fn failing_lists_do_not_stop_a_leader_and_show_a_follower_no_old_view(servers: Arc<Servers>) -> Outcome {
+    let place = Place::with_config_maps(Arc::clone(&servers)).await?;
+    let middle = Middle::before(&servers).await?;
+    let (a, b) = (place.member_behind("a", &middle).await?, place.member_behind("b", &middle).await?);
+    a.wins().await?;
+    middle.meet(Request::List, Fault::Headers(429, &[("retry-after", "3600")]), usize::MAX);
+    let failing = Instant::now();
+    while failing.elapsed() <= TIMING.loop_wait * 3 / 2 {
+        a.dcs.wait(Interest::LEADER, TIMING.loop_wait).await;
+        a.keeps().await?;
+    }
+    assert_eq!(a.leader().await?.as_deref(), Some("a"));
+    assert!(middle.answered(429).contains(&Request::List), "the leader tried to list");
+    assert!(b.dcs.load(b.soon()).await.is_err());
     Ok(())
 }

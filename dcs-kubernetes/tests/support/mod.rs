@@ -18,6 +18,9 @@ use store_servers::apiserver::{ADMIN, Api, kubeconfig_for};
 pub const TIMING: Timing =
     Timing { ttl: Duration::from_secs(10), loop_wait: Duration::from_secs(1), retry_timeout: Duration::from_secs(6) };
 
+/// For tests that count requests: the periodic lists are not due within a test.
+pub const CALM: Timing = Timing { loop_wait: Duration::from_secs(120), ..TIMING };
+
 /// How long something may take that is awaited and not measured: nothing that works comes near it.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
