@@ -242,7 +242,7 @@ pub trait KeyValueStore: Send + Sync + fmt::Debug {
     }
 
     /// Brings [`KeyValueStore::rollbacks`] up to date for the keys under `prefix`. The adapter calls this after it has written the
-    /// lock, because the response to a write may not show a rollback.
+    /// lock, because the response to a write may not show a rollback. A store that checks as part of that write keeps the default.
     ///
     /// # Errors
     ///

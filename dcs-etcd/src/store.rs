@@ -106,6 +106,18 @@ impl Etcd {
         Ok(answer)
     }
 
+    /// A transaction on the lock. If the branch that ran ends with [`list_op`], checks that list for a rollback, which saves the request
+    /// of [`KeyValueStore::check_for_rollback`].
+    async fn transact_lock(&self, call: Call, key: &str, txn: Txn, deadline: Deadline) -> Result<Answer<TxnResponse>, Error> {
+        let baseline = self.client.detector().baseline(directory(key));
+        let answer = self.transact(call, key, txn, deadline).await?;
+        if let [_, TxnOpResponse::Get(list)] = answer.value.op_responses().as_slice() {
+            let entries: Vec<_> = list.kvs().iter().filter_map(entry).collect();
+            self.client.accept_read(&baseline, Backing::Majority, &answer, &entries);
+        }
+        Ok(answer)
+    }
+
     async fn range(
         &self,
         call: Call,
@@ -227,8 +239,11 @@ impl Etcd {
 
     async fn attempt_to_create(&self, key: &str, owner: &str, held: Held, deadline: Deadline) -> Result<LockAttempt, Error> {
         const OPERATION: &str = "acquire the leader lock";
-        let txn = Txn::new().when([is_absent(key)]).and_then([put_op(key, owner, Some(held.id))]).or_else([TxnOp::get(key, None)]);
-        let answer = self.transact(write(OPERATION), key, txn, deadline).await?;
+        let txn = Txn::new()
+            .when([is_absent(key)])
+            .and_then([put_op(key, owner, Some(held.id)), list_op(key)])
+            .or_else([TxnOp::get(key, None), list_op(key)]);
+        let answer = self.transact_lock(write(OPERATION), key, txn, deadline).await?;
         if !answer.value.succeeded() {
             return Ok(LockAttempt::Held(found(&answer.value, OPERATION)?));
         }
@@ -239,8 +254,8 @@ impl Etcd {
 
     async fn attempt_to_take(&self, key: &str, owner: &str, held: Held, deadline: Deadline) -> Result<LockAttempt, Error> {
         const OPERATION: &str = "take the leader lock";
-        let options = PutOptions::new().with_lease(held.id);
-        let answer = self.put_with(OPERATION, key, owner.as_bytes(), options, deadline).await?;
+        let txn = Txn::new().and_then([put_op(key, owner, Some(held.id)), list_op(key)]);
+        let answer = self.transact_lock(write(OPERATION), key, txn, deadline).await?;
         let lease = self.grip(held, answer.header.term, deadline).await?;
         let lease = lease.ok_or_else(|| gone_after_all(OPERATION))?;
         Ok(LockAttempt::Won(Grip { lease, written: Some(revision(answer.header.revision)) }))
@@ -270,10 +285,6 @@ impl KeyValueStore for Etcd {
 
     fn rollbacks(&self) -> u64 {
         self.client.detector().count()
-    }
-
-    async fn check_for_rollback(&self, prefix: &str, deadline: Deadline) -> Result<(), Error> {
-        self.read(prefix, Consistency::Linearizable, deadline).await.map(drop)
     }
 
     async fn read(&self, prefix: &str, consistency: Consistency, deadline: Deadline) -> Result<Snapshot, Error> {
@@ -372,7 +383,7 @@ impl KeyValueStore for Etcd {
         let mut held = self.leases.refresh(deadline).await?;
         let mut step = Step::first(owner, seen, held);
         loop {
-            let answer = match self.transact(step.call(), key, step.transaction(key, owner, seen, held), deadline).await {
+            let answer = match self.transact_lock(step.call(), key, step.transaction(key, owner, seen, held), deadline).await {
                 Err(error) if error.kind == ErrorKind::HandleGone => {
                     self.leases.forget(held.id);
                     held = self.leases.refresh(deadline).await?;
@@ -454,11 +465,11 @@ impl Step {
 
     fn transaction(self, key: &str, owner: &str, seen: &Entry, held: Held) -> Txn {
         let ours = vec![Compare::value(key, CompareOp::Equal, owner), Compare::lease(key, CompareOp::Equal, held.id)];
-        let put = || put_op(key, owner, Some(held.id));
+        let put = || [put_op(key, owner, Some(held.id)), list_op(key)];
         let txn = match self {
             Self::Confirm => Txn::new().when(ours),
-            Self::Rebind => Txn::new().when([has_revision(key, &seen.revision).unwrap_or(is_absent(key))]).and_then([put()]),
-            Self::Create => Txn::new().when([is_absent(key)]).and_then([put()]),
+            Self::Rebind => Txn::new().when([has_revision(key, &seen.revision).unwrap_or(is_absent(key))]).and_then(put()),
+            Self::Create => Txn::new().when([is_absent(key)]).and_then(put()),
         };
         txn.or_else([TxnOp::get(key, None)])
     }
@@ -514,6 +525,16 @@ fn has_revision(key: &str, expected: &Revision) -> Option<Compare> {
 
 fn put_op(key: &str, value: impl Into<Vec<u8>>, lease: Option<i64>) -> TxnOp {
     TxnOp::put(key, value, lease.map(|lease| PutOptions::new().with_lease(lease)))
+}
+
+/// Reads all keys of the cluster that the lock `key` belongs to.
+fn list_op(key: &str) -> TxnOp {
+    TxnOp::get(directory(key), Some(GetOptions::new().with_prefix()))
+}
+
+/// `key` up to and including its last slash.
+fn directory(key: &str) -> &str {
+    key.trim_end_matches(|character| character != '/')
 }
 
 /// A key that is not valid UTF-8 is somebody else's.

@@ -8,29 +8,27 @@ use crate::error::{Class, Failure};
 use crate::store::Kubernetes;
 use crate::watch::fetch;
 
-const KINDS: [Kind; 2] = [Kind::Objects, Kind::Pods];
-
 impl Kubernetes {
-    /// Lists each kind whose last list is too old.
+    /// Lists each kind whose last list is too old, the older one first. The lists run in turn, so they need no further connection.
     pub(crate) async fn verify_if_due(&self, deadline: Deadline) -> Result<(), Failure> {
         let (cache, now) = (&self.shared.cache, self.shared.clock.now());
         let max_age = self.shared.timing().loop_wait * 3 / 2;
-        // An API server throttles lists before writes. That must not demote a leader, whose next renewal proves its lock.
-        let optional =
-            cache.lock().holder.as_deref() == Some(self.shared.name.as_str()) && KINDS.iter().all(|kind| cache.listed_at(*kind).is_some());
-        let deadline = if optional { deadline.at_most(deadline.remaining() / 3) } else { deadline };
-        let [objects, pods] = KINDS.map(|kind| async move {
-            let is_fresh = cache.listed_at(kind).is_some_and(|at| now.saturating_since(at) <= max_age);
-            if is_fresh { Ok(()) } else { self.verify(kind, deadline).await }
-        });
-        let (objects, pods) = tokio::join!(objects, pods);
-        match objects.and(pods) {
-            Err(failure) if optional => {
-                tracing::debug!(error = %failure.cause, "the list failed; the leader uses its cache");
-                Ok(())
+        let mut due = Vec::from([Kind::Objects, Kind::Pods].map(|kind| (cache.listed_at(kind), kind)));
+        due.retain(|(listed_at, _)| listed_at.is_none_or(|at| now.saturating_since(at) > max_age));
+        due.sort_by_key(|(listed_at, _)| *listed_at);
+        let leads = cache.lock().holder.as_deref() == Some(self.shared.name.as_str());
+        let last_start = deadline.at_most(deadline.remaining() / 4);
+        for (listed_at, kind) in due {
+            if !leads || listed_at.is_none() {
+                self.verify(kind, deadline).await?;
+            } else if !last_start.has_passed()
+                && let Err(failure) = self.verify(kind, deadline.at_most(deadline.remaining() / 2)).await
+            {
+                // Slow or throttled lists must not demote a leader, whose next renewal proves its lock.
+                tracing::debug!(error = %failure.cause, ?kind, "the list failed; the leader uses its cache");
             }
-            outcome => outcome,
         }
+        Ok(())
     }
 
     /// Lists one kind into the cache, and restarts the watches if they are silent.

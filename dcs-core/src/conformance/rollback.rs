@@ -4,7 +4,7 @@ use super::Scene;
 use super::scene::{Actor, eventually};
 use super::watched::{idles, is_woken_by_the_lock, number, write};
 use crate::model::{Lsn, MemberRecord};
-use crate::{Renewal, Touched};
+use crate::{Acquisition, Renewal, Touched};
 
 /// The number of writes that a rollback loses. A restarted store's own writes must not make up for them.
 const LOST_WRITES: u64 = 60;
@@ -81,7 +81,16 @@ pub(super) async fn a82_a_restore_is_counted_after_the_revision_has_passed_the_o
     for value in 0..LOST_WRITES * 4 {
         write(&other, value).await;
     }
+    eventually("the lock", a.timing.retry_timeout * 6, || async {
+        match a.dcs.attempt_to_acquire_leader(a.soon()).await {
+            Ok(Acquisition::Won(_)) => Ok(()),
+            outcome => Err(format!("{outcome:?}")),
+        }
+    })
+    .await;
+    let counted = a.dcs.rollbacks();
     recover(&a, &b, Some(BACKED_UP)).await;
+    assert_eq!(counted, 1, "the count when the acquisition returned");
     assert_eq!(other.dcs.rollbacks(), 0, "it connected after the restore");
 }
 
