@@ -3,11 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use dcs_core::{Dcs, Interest, Timing, Wake};
-use serde_json::Map;
+use dcs_core::model::ClusterView;
+use dcs_core::{Dcs, Interest, Wake};
+use dcs_kubernetes::Config;
+use serde_json::{Map, json};
+use store_servers::silencer::{Silencer, Watch};
 use store_servers::{Servers, eventually};
+use tokio::time::Instant;
 
 use crate::support::middle::{Fault, Middle, Request};
+use crate::support::{CALM, kubeconfig_by_http};
 use crate::{Outcome, PATIENCE, Place, TIMING};
 
 /// What a server says of a version that it does not remember.
@@ -19,7 +24,10 @@ async fn a_change_wakes_whoever_waits(servers: Arc<Servers>, fault: Option<Fault
     if let Some(fault) = fault {
         middle.meet(Request::Watch, fault, 4);
     }
-    let (a, b) = (place.member("a", "10.0.0.1").await?, place.member_behind("b", &middle).await?);
+    let a = place.member("a", "10.0.0.1").await?;
+    let b = place.without_pod("b", place.config_through(&middle, &json!({"token": crate::ADMIN}), &place.section())?);
+    b.dcs.set_timing(CALM);
+    b.dcs.load(b.soon()).await?;
     a.dcs.set_config(&Map::new(), None, a.soon()).await?;
     eventually("the first watches are over", PATIENCE, || async {
         if middle.count(Request::Watch) >= 4 { Ok(()) } else { Err(format!("{} watches", middle.count(Request::Watch))) }
@@ -58,7 +66,7 @@ pub(super) async fn a_watch_that_ends_goes_on(servers: Arc<Servers>) -> Outcome 
 pub(super) async fn a_watch_that_tells_nothing_any_more_is_found_out(servers: Arc<Servers>) -> Outcome {
     let place = Place::with_config_maps(Arc::clone(&servers)).await?;
     let link = dcs_core::conformance::proxy::Proxy::start(servers.addresses()[0]).await?;
-    let user = serde_json::json!({"token": crate::ADMIN});
+    let user = json!({"token": crate::ADMIN});
     let config = crate::with_kubeconfig(&servers, &place.section(), link.address(), &user)?;
     let (a, b) = (place.member("a", "10.0.0.1").await?, place.member_with("b", "10.0.0.2", config).await?);
     a.wins().await?;
@@ -88,7 +96,7 @@ pub(super) async fn a_cycle_asks_nothing_but_the_renewal_while_there_is_one_and_
     let middle = Middle::before(&servers).await?;
     let (a, b) = (place.member("a", "10.0.0.1").await?, place.member_behind("b", &middle).await?);
     // Longer than the machine may need to pass an event on.
-    b.dcs.set_timing(Timing { loop_wait: Duration::from_secs(10), ..TIMING });
+    b.dcs.set_timing(CALM);
     let count = || [Request::Get, Request::List, Request::Patch, Request::PatchPod, Request::Create].map(|kind| middle.count(kind));
     a.wins().await?;
     b.touches("running", "replica").await?;
@@ -111,7 +119,8 @@ pub(super) async fn a_cycle_asks_nothing_but_the_renewal_while_there_is_one_and_
     assert_eq!(count(), idle, "the renewals that the watch told of say enough");
 
     // Nobody renews any more.
-    let asked = |before: [usize; 5]| [before[0] + 1, before[1], before[2], before[3], before[4]];
+    // With a short `loop_wait` the periodic lists come on top.
+    let asked = |before: [usize; 5]| [before[0] + 1, middle.count(Request::List), before[2], before[3], before[4]];
     b.dcs.set_timing(TIMING);
     eventually("the server is asked", TIMING.loop_wait * 5, || async {
         let leader = b.leader().await.map_err(|error| error.to_string())?;
@@ -125,7 +134,7 @@ pub(super) async fn a_cycle_asks_nothing_but_the_renewal_while_there_is_one_and_
     assert_eq!(b.leader().await?, None);
     assert_eq!(count(), asked(before), "whoever may lead next looks for itself");
     // Whoever leads hears of its own renewals: they are all that it asks.
-    b.dcs.set_timing(Timing { loop_wait: Duration::from_secs(10), ..TIMING });
+    b.dcs.set_timing(CALM);
     b.wins().await?;
     assert_eq!(b.leader().await?.as_deref(), Some("b"));
     for _ in 0..3 {
@@ -148,5 +157,60 @@ pub(super) async fn a_list_is_asked_for_again_in_the_next_cycle_whatever_pause_w
     middle.meet(Request::List, Fault::Headers(503, &[("retry-after", "3600")]), 1);
     place.member_behind("a", &middle).await?;
     assert_eq!(middle.answered(503), [Request::List]);
+    Ok(())
+}
+
+pub(super) async fn silent_watches_do_not_freeze_the_view_and_are_replaced(servers: Arc<Servers>) -> Outcome {
+    let place = Place::with_config_maps(Arc::clone(&servers)).await?;
+    let middle = Middle::before(&servers).await?;
+    let silencer = Silencer::start(middle.address(), Watch::Http("watch=true")).await?;
+    let kubeconfig = kubeconfig_by_http(&servers, silencer.address(), &json!({"token": crate::ADMIN}))?;
+    let config = Config::from_section(&place.section())?.with_kubeconfig(kubeconfig);
+    let (a, b) = (place.member("a", "10.0.0.1").await?, place.member_with("b", "10.0.0.2", config).await?);
+    eventually("both watches are open", PATIENCE, || async {
+        let open = middle.count(Request::Watch);
+        if open >= 2 { Ok(()) } else { Err(format!("{open} watches")) }
+    })
+    .await;
+    assert_eq!(silencer.silence(), 2);
+    let watches = middle.count(Request::Watch);
+
+    a.dcs.set_config(&Map::from_iter([("ttl".to_owned(), 30.into())]), None, a.soon()).await?;
+    a.touches("starting", "replica").await?;
+    let written = Instant::now();
+    let is_current =
+        |view: &ClusterView| view.config.is_some() && view.members.iter().any(|member| member.record.state.as_deref() == Some("starting"));
+    loop {
+        let age = written.elapsed();
+        if is_current(&b.dcs.load(b.soon()).await?) {
+            break;
+        }
+        assert!(age <= TIMING.loop_wait * 3 / 2, "the view lacks a write from {age:?} ago");
+        b.dcs.wait(Interest::LEADER, Duration::from_millis(100)).await;
+    }
+    eventually("new watches", PATIENCE, || async {
+        b.dcs.load(b.soon()).await.map_err(|error| error.chain())?;
+        let opened = middle.count(Request::Watch) - watches;
+        if opened >= 2 { Ok(()) } else { Err(format!("{opened} new watches")) }
+    })
+    .await;
+    assert_eq!(b.dcs.rollbacks(), 0);
+    Ok(())
+}
+
+pub(super) async fn failing_lists_do_not_stop_a_leader_and_show_a_follower_no_old_view(servers: Arc<Servers>) -> Outcome {
+    let place = Place::with_config_maps(Arc::clone(&servers)).await?;
+    let middle = Middle::before(&servers).await?;
+    let (a, b) = (place.member_behind("a", &middle).await?, place.member_behind("b", &middle).await?);
+    a.wins().await?;
+    middle.meet(Request::List, Fault::Headers(429, &[("retry-after", "3600")]), usize::MAX);
+    let failing = Instant::now();
+    while failing.elapsed() <= TIMING.loop_wait * 3 / 2 {
+        a.dcs.wait(Interest::LEADER, TIMING.loop_wait).await;
+        a.keeps().await?;
+    }
+    assert_eq!(a.leader().await?.as_deref(), Some("a"));
+    assert!(middle.answered(429).contains(&Request::List), "the leader tried to list");
+    assert!(b.dcs.load(b.soon()).await.is_err());
     Ok(())
 }

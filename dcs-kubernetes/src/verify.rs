@@ -1,0 +1,53 @@
+//! Bounds the age of the cache. A watch can stay open and deliver nothing, so a load lists again what was last listed more than
+//! 1.5 `loop_wait` ago.
+
+use dcs_core::Deadline;
+
+use crate::cache::Kind;
+use crate::error::{Class, Failure};
+use crate::store::Kubernetes;
+use crate::watch::fetch;
+
+impl Kubernetes {
+    /// Lists each kind whose last list is too old, the older one first. The lists run in turn, so they need no further connection.
+    pub(crate) async fn verify_if_due(&self, deadline: Deadline) -> Result<(), Failure> {
+        let (cache, now) = (&self.shared.cache, self.shared.clock.now());
+        let max_age = self.shared.timing().loop_wait * 3 / 2;
+        let mut due = Vec::from([Kind::Objects, Kind::Pods].map(|kind| (cache.listed_at(kind), kind)));
+        due.retain(|(listed_at, _)| listed_at.is_none_or(|at| now.saturating_since(at) > max_age));
+        due.sort_by_key(|(listed_at, _)| *listed_at);
+        let leads = cache.lock().holder.as_deref() == Some(self.shared.name.as_str());
+        let last_start = deadline.at_most(deadline.remaining() / 4);
+        for (listed_at, kind) in due {
+            if !leads || listed_at.is_none() {
+                self.verify(kind, deadline).await?;
+            } else if !last_start.has_passed()
+                && let Err(failure) = self.verify(kind, deadline.at_most(deadline.remaining() / 2)).await
+            {
+                // Slow or throttled lists must not demote a leader, whose next renewal proves its lock.
+                tracing::debug!(error = %failure.cause, ?kind, "the list failed; the leader uses its cache");
+            }
+        }
+        Ok(())
+    }
+
+    /// Lists one kind into the cache, and restarts the watches if they are silent.
+    pub(crate) async fn verify(&self, kind: Kind, deadline: Deadline) -> Result<(), Failure> {
+        match fetch(&self.shared, kind, deadline).await {
+            Ok((list, asked)) => {
+                if self.shared.cache.verify(kind, list, asked) {
+                    tracing::info!(?kind, "the watch does not tell what the API server says; listing again");
+                    self.distrust_watches();
+                }
+                Ok(())
+            }
+            Err(failure) if failure.class == Class::Denied && !failure.may_pass() => {
+                self.shared.once.say("list", || {
+                    tracing::warn!(error = %failure.cause, ?kind, "listing is forbidden; a silent watch or a restore may go unnoticed");
+                });
+                Ok(())
+            }
+            Err(failure) => Err(failure),
+        }
+    }
+}
