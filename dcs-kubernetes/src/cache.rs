@@ -87,6 +87,8 @@ struct Shelf {
     listed: u64,
     /// When the newest list was requested; `None` after a rollback.
     listed_at: Option<Moment>,
+    /// The version of that list, if it is a number.
+    listed_version: Option<u64>,
     /// What the watch had reported when a list showed a change that it had not.
     overdue: Option<u64>,
     /// What the watch has reported up to now.
@@ -193,6 +195,17 @@ impl Cache {
             state.observe(names, now);
             news
         })
+    }
+
+    /// One object from the watch. Ignores an event that the newest list includes: the object may have been deleted since.
+    pub(crate) fn apply_event(&self, kind: Kind, object: Object) {
+        self.update(|state, names, now| {
+            let shelf = state.shelf(kind);
+            if Some(object.version()) > shelf.listed_version {
+                shelf.put(object, now);
+            }
+            state.observe(names, now);
+        });
     }
 
     /// One object was deleted, which is what it looked like at the last.
@@ -335,6 +348,7 @@ impl Shelf {
             return;
         }
         self.listed_at = Some(asked);
+        self.listed_version = list.metadata.resource_version.parse().ok();
         let at = version_number(&list.metadata.resource_version);
         let (items, deleted, came) = (take(&mut self.items), take(&mut self.deleted), take(&mut self.came));
         for object in list.items.unwrap_or_default() {
@@ -433,6 +447,16 @@ mod tests {
         assert_eq!(cache.lock().holder.as_deref(), Some("a"));
         clock.pass(11);
         assert_eq!(cache.lock().holder, None);
+    }
+
+    #[test]
+    fn a_lagging_watch_does_not_bring_back_what_a_list_showed_to_be_deleted() {
+        let (cache, clock) = cache();
+        cache.verify(Kind::Objects, serde_json::from_value(json!({"metadata": {"resourceVersion": "5"}})).unwrap(), clock.now());
+        cache.apply_event(Kind::Objects, leader(4, json!({"leader": "a"})));
+        assert_eq!(cache.lock().holder, None);
+        cache.apply_event(Kind::Objects, leader(6, json!({"leader": "b"})));
+        assert_eq!(cache.lock().holder.as_deref(), Some("b"));
     }
 
     #[test]

@@ -229,7 +229,7 @@ impl Reader<'_> {
             "ADDED" | "MODIFIED" => {
                 let (object, version) = object(event.object)?;
                 self.shared.record_change(self.rollbacks, self.kind, &object);
-                self.shared.cache.apply(self.kind, object);
+                self.shared.cache.apply_event(self.kind, object);
                 self.reached(&version);
             }
             "DELETED" => {
