@@ -1,7 +1,7 @@
 //! A store that is restored from a backup, or wiped.
 
 use anyhow::{Result, ensure};
-use serde_json::json;
+use serde_json::{Value, json};
 use tests::poll::{self, PATIENCE};
 use tests::settings::Times;
 use tests::{Cluster, Loss, StoreKind};
@@ -25,6 +25,13 @@ async fn a_restored_lock_does_not_promote_the_former_leader(store: StoreKind) ->
     let new = cluster.eventually_leader_other_than(old).await?;
     eventually_synchronous(&cluster, new, 1).await?;
     new.execute("CREATE TABLE kept AS SELECT generate_series(1, 1000)").await?;
+    // Restoring the embedded store restarts the agents, which then know only what they have recorded.
+    poll::until("the new leader has recorded its timeline", PATIENCE, async || {
+        let marker: Value = serde_json::from_str(&std::fs::read_to_string(new.data_dir.join("quorate.store"))?)?;
+        ensure!(marker["timeline"] == 2, "{marker}");
+        Ok(())
+    })
+    .await?;
 
     cluster.restore_store().await?;
     old.start()?;

@@ -183,12 +183,14 @@ async fn a_cascading_and_a_reconnecting_candidate_take_over_without_a_loss() -> 
         cluster.eventually_follows(&cluster.nodes()[at], &cluster.nodes()[at - 1]).await?;
     }
     cluster.begin_checking().await?;
-    let [first, _, last] = cluster.nodes() else { anyhow::bail!("three nodes were asked for") };
+    let [first, relay, last] = cluster.nodes() else { anyhow::bail!("three nodes were asked for") };
 
     switches_over(&cluster, first, last).await?;
     cluster.eventually_follows(first, last).await?;
     last.execute("SELECT pg_terminate_backend(pid) FROM pg_stat_replication").await?;
     switches_over(&cluster, last, first).await?;
+    // The final checks expect every running standby to stream from the leader.
+    relay.stop().await?;
     cluster.finish(Loss::None).await
 }
 

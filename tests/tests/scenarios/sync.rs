@@ -7,7 +7,6 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 use tests::poll::{self, PATIENCE};
-use tests::postgres::SUPERUSER;
 use tests::settings::Times;
 use tests::{Cluster, Loss, Node, StoreKind};
 use tokio::time::{Instant, timeout};
@@ -339,8 +338,8 @@ async fn an_outside_receiver_does_not_acknowledge_in_the_place_of_the_synchronou
     let leader = cluster.leader().await?;
     let standby = cluster.another(leader)?;
     eventually_synchronous(&cluster, leader, 1).await?;
-    let (host, port) = (leader.postgres.sockets.display(), leader.postgres.address.port());
-    let source = format!("host={host} port={port} user={} application_name={}", SUPERUSER.0, standby.name);
+    let (host, port) = (leader.postgres.address.ip(), leader.postgres.address.port());
+    let source = format!("host={host} port={port} user=replicator password=rep-secret application_name={}", standby.name);
     let directory = cluster.sandbox().make("outside")?;
     let program = leader.program(&tests::postgres::bin_dir()?.join("pg_receivewal"));
     let program = program.arguments(["--synchronous", "--dbname", &source, "--directory"]).arguments([&directory]);
