@@ -50,8 +50,14 @@ impl RaftStore {
 
     async fn propose(&self, operation: &'static str, transaction: Transaction, deadline: Deadline) -> Result<Reply, Error> {
         let sent = self.history.position();
+        let (then, otherwise) = (deletions(&transaction.then), deletions(&transaction.otherwise));
         let answer = deadline.bound(operation, self.cluster.propose(transaction, deadline)).await;
         let reply = answer.unwrap_or_else(|late| Err(ClusterError::NoAnswer(late.into()))).map_err(|error| failed(operation, error))?;
+        // The index of a reply to another request is no evidence of a rollback.
+        let expected = if reply.held { then } else { otherwise };
+        if !fits(&reply, &expected) {
+            return Err(nonsense(operation));
+        }
         self.observe(sent, reply.index, None);
         if self.rollbacks() != sent.rollbacks {
             // The transaction may have used a handle number that now belongs to another client.
@@ -308,6 +314,18 @@ fn check_size(operation: &'static str, key: &str, value: &[u8]) -> Result<(), Er
     }
     let problem = format!("`{key}` would have {} bytes; {MAX_VALUE} are allowed", value.len());
     Err(Error::new(STORE, operation, ErrorKind::Misconfigured, Fate::NotApplied).because(problem))
+}
+
+/// For each operation, whether it deletes keys.
+fn deletions(operations: &[Operation]) -> Vec<bool> {
+    let removes = |operation: &Operation| matches!(operation, Operation::Delete { .. } | Operation::DeletePrefix { .. });
+    operations.iter().map(removes).collect()
+}
+
+/// Whether `reply` has one result per operation, and reports a deletion only where one was requested.
+fn fits(reply: &Reply, deletions: &[bool]) -> bool {
+    reply.done.len() == deletions.len()
+        && reply.done.iter().zip(deletions).all(|(done, removes)| *removes || !matches!(done, Done::Deleted(_)))
 }
 
 /// The reply is not one to what was proposed.

@@ -89,6 +89,7 @@ enum Command {
         data_dir: PathBuf,
     },
     /// Restart the lease guard of a primary whose agent and guard have both died. The systemd unit runs this when the agent exits.
+    #[command(hide = true)]
     ResumeGuard,
     /// Run a node of the embedded store (`raft`) that votes and stores, without a PostgreSQL and a REST API.
     #[cfg(feature = "raft")]
