@@ -184,7 +184,8 @@ async fn a_checkpoint_that_goes_on(lab: Lab) {
     let outcome = primary.postgres.set_synchronous_names(Some("nobody"), brief()).await;
     assert_eq!(primary.names().await, "nobody");
     // Nobody has that name: only a commit that does not wait comes back.
-    primary.must("CREATE TABLE unprotected AS SELECT 1 AS n").await;
+    // The commit changes no page, because the stopped checkpointer may hold the lock of one.
+    primary.must("SELECT pg_logical_emit_message(true, 'unprotected', 'commit')").await;
     assert!(!primary.sample().await.settled);
     let refused = outcome.expect_err("commits do not wait");
     assert!(refused.to_string().contains("not every process"), "{refused}");

@@ -348,10 +348,10 @@ async fn an_outside_receiver_does_not_acknowledge_in_the_place_of_the_synchronou
 
     poll::until("commits wait for the placeholder", PATIENCE, async || {
         ensure!(names(leader).await? == PLACEHOLDER && standbys(&key(&cluster).await?).is_empty());
+        ensure!(leader.read_log().contains(&format!("{} cannot be a synchronous standby", standby.name)));
         Ok(())
     })
     .await?;
-    ensure!(leader.read_log().contains(&format!("{} cannot be a synchronous standby", standby.name)));
     let write = leader.execute("INSERT INTO probes DEFAULT VALUES");
     ensure!(timeout(Duration::from_secs(2), write).await.is_err(), "the outside receiver has acknowledged a commit");
     outside.kill().await?;
