@@ -147,7 +147,7 @@ impl Remote {
         let security = self.security().await?;
         let first = self.current().node;
         let mut last_problem: Option<TransportError> = None;
-        let mut all_refuse = true;
+        let mut refusals = 0;
         for node in (first..first + self.nodes.len()).map(|node| node % self.nodes.len()) {
             match ClientConnection::open(&self.nodes[node], security, deadline.at_most(CONNECT)).await {
                 Ok(connection) => {
@@ -157,7 +157,7 @@ impl Remote {
                 }
                 Err(error) => {
                     tracing::debug!("cannot use the node at {}: {}", self.nodes[node], error.chain());
-                    all_refuse &= error.needs_a_person();
+                    refusals += usize::from(error.needs_a_person());
                     last_problem = Some(error);
                 }
             }
@@ -166,7 +166,7 @@ impl Remote {
             }
         }
         Err(match last_problem {
-            Some(error) if all_refuse => AskError::Denied(error.into()),
+            Some(error) if refusals == self.nodes.len() => AskError::Denied(error.into()),
             Some(error) => AskError::NotSent(error.into()),
             None => AskError::NotSent("no node is known".into()),
         })
