@@ -12,6 +12,8 @@ pub(crate) struct Context {
     pub(crate) owns_lock: bool,
     /// Since when the lock has been free.
     pub(crate) unlocked_since: Option<Moment>,
+    /// How many promotions in a row PostgreSQL has not survived.
+    pub(super) crashed_promotions: u32,
     pub(crate) rollback: Rollback,
     pub(crate) receivers: Receivers,
 }

@@ -110,6 +110,7 @@ pub(super) fn enforce_primary(c: &mut Cycle<'_>, as_primary: &str, promoting: &s
         // E4
         c.set_role(Role::Primary);
         c.memory.sync.appointed = false;
+        c.context.crashed_promotions = 0;
         sync::maintain(c)?;
         history::maintain(c)?;
         rollback::witness_as_leader(c);

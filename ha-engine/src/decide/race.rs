@@ -20,11 +20,15 @@ pub(super) fn should_i_lead(c: &mut Cycle<'_>) -> Outcome<bool> {
     // Q1
     if let Some(released) = c.memory.released_lock_at {
         if c.now.moment.saturating_since(released) < c.cfg.ttl {
-            let line = "backoff: skip leader race after pre_promote script failure and releasing the lock voluntarily";
+            let line = match c.context.crashed_promotions >= super::recovery::PROMOTION_ATTEMPTS {
+                true => "backoff: skip leader race because PostgreSQL crashed when it was promoted",
+                false => "backoff: skip leader race after pre_promote script failure and releasing the lock voluntarily",
+            };
             c.info(line);
             return stay_out(c, Rule::RaceBackoff, line);
         }
         c.memory.released_lock_at = None;
+        c.context.crashed_promotions = 0;
     }
     let nofailover = c.obs.tags.nofailover();
     let request = c.failover().map(|key| key.request.clone());

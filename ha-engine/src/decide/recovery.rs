@@ -14,6 +14,9 @@ use super::{replica, rewind, watchdog};
 use crate::ports::CallbackEvent;
 use crate::settings::SyncMode;
 
+/// A node gives up the lock when PostgreSQL has crashed in so many promotions in a row.
+pub(super) const PROMOTION_ATTEMPTS: u32 = 2;
+
 /// Rows P: a line if the cycle ends here.
 pub(super) fn judge_attempt(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     c.memory.recovering = false;
@@ -128,6 +131,9 @@ pub(super) fn decide(c: &mut Cycle<'_>) -> Outcome {
             return Ok(rewind::single_user_recovery(c));
         }
     }
+    if let Some(line) = give_up_promotion(c) {
+        return Ok(line);
+    }
     // R10
     c.reload(Reload::BeforeStarting)?;
     c.memory.recovering = true;
@@ -165,4 +171,22 @@ pub(super) fn decide(c: &mut Cycle<'_>) -> Outcome {
     };
     c.note(Record::new(Rule::StartStandby, line).fact("control_state", state));
     Ok(line.to_owned())
+}
+
+/// Releases the lock if PostgreSQL keeps crashing in its promotion. With a full disk it still starts as a standby, so no start ever fails.
+fn give_up_promotion(c: &mut Cycle<'_>) -> Option<String> {
+    if !c.lock_is_mine() || c.role() != Role::Promoted {
+        return None;
+    }
+    c.context.crashed_promotions = c.context.crashed_promotions.saturating_add(1);
+    if c.context.crashed_promotions < PROMOTION_ATTEMPTS {
+        return None;
+    }
+    c.set_role(Role::Demoted);
+    c.push(Effect::Call(CallbackEvent::RoleChange));
+    c.memory.released_lock_at = Some(c.now.moment);
+    c.release_lock();
+    let line = "released the leader lock because PostgreSQL crashes when it is promoted";
+    c.error(format!("{line}. Check its log and the free disk space"));
+    Some(c.noted(Rule::ReleaseStartFailed, line))
 }

@@ -77,7 +77,7 @@ rules! {
     RaceWon = "race.won", "U5", Changed;
     /// Somebody else was faster to take the free lock.
     RaceLost = "race.lost", "U4", Refused;
-    /// After a failed pre_promote script this node stays out of the race for the length of ttl.
+    /// After a failed pre_promote script or promotion this node stays out of the race for the length of ttl.
     RaceBackoff = "race.backoff", "Q1", Refused;
     /// PostgreSQL is still starting.
     RaceStarting = "race.starting", "Q3", Refused;

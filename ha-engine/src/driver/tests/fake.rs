@@ -390,6 +390,10 @@ impl Postgres for FakePostgres {
     async fn promote(&self, _: Duration, _: &Cancel) -> PromoteOutcome {
         self.set_role(Role::Promoted);
         tokio::time::sleep(self.server().promotion_takes.max(A_MOMENT)).await;
+        if self.server().promotion_crashes {
+            self.world.change(&self.name, |server| server.running = false);
+            return PromoteOutcome::Failed;
+        }
         self.world.change(&self.name, |server| {
             if server.keeps_history {
                 let (timeline, lsn) = (server.timeline, Lsn(server.lsn));

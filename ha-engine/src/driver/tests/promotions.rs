@@ -37,6 +37,24 @@ async fn hard_case_29_after_a_failed_pre_promote_script_another_node_leads() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_node_that_crashes_in_every_promotion_releases_the_lock() {
+    let cluster = Cluster::new();
+    let [a, b, c] = cluster.of_three().await;
+    // Only `b` may win, until `c` has what it has.
+    cluster.world.change("b", |server| (server.promotion_crashes, server.lsn) = (true, 1100));
+    dies(&cluster, &a, "a");
+    let has_released = || b.handle.snapshot().journal.entries().any(|entry| entry.record.rule == Rule::ReleaseStartFailed);
+    cluster.until(SECOND * 70, "b has released the lock", has_released).await;
+    cluster.world.change("c", |server| server.lsn = 1100);
+    cluster.until(SECOND * 11, "c leads", || cluster.world.writable() == ["c"] && is_leader(&c)).await;
+
+    cluster.world.change("b", |server| server.promotion_crashes = false);
+    tokio::time::sleep(SECOND * 31).await;
+    dies(&cluster, &c, "c");
+    cluster.until(SECOND * 60, "b leads", || cluster.world.writable() == ["b"] && is_leader(&b)).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn hard_case_30_a_pre_promote_script_that_hangs_is_ended_when_the_lock_is_lost() {
     let cluster = Cluster::new();
     let [a, b, c] = cluster.of_three().await;
