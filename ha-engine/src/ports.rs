@@ -60,6 +60,18 @@ pub struct StopRequest {
     pub part_of_restart: bool,
 }
 
+impl StopRequest {
+    /// An immediate shutdown without checkpoint or hook.
+    pub(crate) const fn immediate(timeout: Duration) -> Self {
+        Self { mode: StopMode::Immediate, checkpoint_first: false, hook: StopHook::Skip, timeout: Some(timeout), part_of_restart: false }
+    }
+
+    /// A fast shutdown after a checkpoint and `before_stop`.
+    pub(crate) const fn graceful(timeout: Option<Duration>) -> Self {
+        Self { mode: StopMode::Fast, checkpoint_first: true, hook: StopHook::Run, timeout, part_of_restart: false }
+    }
+}
+
 /// Whether the operator's `before_stop` command runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StopHook {

@@ -134,15 +134,8 @@ impl Engine {
         view.members.iter().filter_map(|member| member.record.version_parts()).any(|version| version.as_slice() < [2, 1, 0].as_slice())
     }
 
-    pub(super) async fn stop_immediately(&mut self) -> StopOutcome {
-        let request = StopRequest {
-            mode: StopMode::Immediate,
-            checkpoint_first: false,
-            hook: StopHook::Skip,
-            timeout: Some(self.settings.global.retry_timeout),
-            part_of_restart: false,
-        };
-        self.stop_and_disarm(request).await
+    pub(super) async fn stop_immediately(&self) -> StopOutcome {
+        self.stop_and_disarm(StopRequest::immediate(self.settings.global.retry_timeout)).await
     }
 
     /// Releases the lock and disarms the fence.

@@ -11,7 +11,7 @@ use crate::decide::failsafe::exclusion::Wanted;
 use crate::decide::observation::StoreFailed;
 
 /// A peer has this long to answer.
-const PEER: std::time::Duration = std::time::Duration::from_secs(2);
+pub(super) const PEER: std::time::Duration = std::time::Duration::from_secs(2);
 /// Reading the control file, a history file, or comparing histories.
 const LOOK: std::time::Duration = std::time::Duration::from_secs(10);
 

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 
 use super::fenced::Fenced;
 use crate::decide::watchdog::drift_allowance;
-use crate::ports::{Hold, LeaseGuard, Postgres, StopHook, StopMode, StopOutcome, StopRequest};
+use crate::ports::{Hold, LeaseGuard, Postgres, StopOutcome, StopRequest};
 
 /// Time reserved to cut clients off.
 pub(super) const GUARD: Duration = Duration::from_secs(1);
@@ -108,13 +108,7 @@ async fn guard(clock: Arc<dyn Clock>, postgres: Arc<dyn Postgres>, mut deadline:
         }
         if matches!(postgres.local().role, Role::Primary | Role::Promoted) {
             tracing::error!("the leader lock could not be renewed in time: stopping PostgreSQL before another node can be promoted");
-            let request = StopRequest {
-                mode: StopMode::Immediate,
-                checkpoint_first: false,
-                hook: StopHook::Skip,
-                timeout: Some(GUARD),
-                part_of_restart: false,
-            };
+            let request = StopRequest::immediate(GUARD);
             if postgres.stop(request, None).await == StopOutcome::Failed {
                 // Try again: nothing matters more.
                 tokio::time::sleep(LOOK_AGAIN).await;

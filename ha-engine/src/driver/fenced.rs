@@ -10,7 +10,7 @@ use dcs_core::model::Role;
 
 use super::Engine;
 use crate::decide::observation::{DataDir, Monitor, Postmaster, ServerObservation};
-use crate::ports::{StopEvent, StopHook, StopMode, StopOutcome, StopRequest};
+use crate::ports::{StopEvent, StopOutcome};
 use crate::settings::GlobalConfig;
 
 /// How long killed backends may take to exit.
@@ -71,14 +71,7 @@ impl Engine {
             return Some(fenced);
         }
         tracing::warn!("PostgreSQL may still accept writes: stopping it before the leader lock is released");
-        let request = StopRequest {
-            mode: StopMode::Immediate,
-            checkpoint_first: false,
-            hook: StopHook::Skip,
-            timeout: Some(self.settings.global.retry_timeout),
-            part_of_restart: false,
-        };
-        Fenced::by_stop(self.stop_and_disarm(request).await)
+        Fenced::by_stop(self.stop_immediately().await)
     }
 
     /// Before a decision takes effect: kills what a dead postmaster has left, and disarms the fence of a node that has no lease

@@ -9,6 +9,7 @@ use dcs_core::model::{ClusterView, Role};
 use dcs_core::{Acquisition, Deadline};
 
 use super::Engine;
+use super::answers::PEER;
 use crate::decide::action::{Answer, Ask};
 use crate::decide::journal::{Record, Rule};
 use crate::decide::memory::RewindState;
@@ -17,8 +18,6 @@ use crate::decide::rollback::{self, Witness};
 use crate::decide::sync::SyncMemory;
 use crate::decide::target;
 
-/// How long the holder of a restored lock has to answer.
-const PEER: Duration = Duration::from_secs(2);
 /// How long reading the store marker may take at startup.
 const READ_MARKER: Duration = Duration::from_secs(10);
 

@@ -93,21 +93,21 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Safety,
         rule: "X1",
         fault: "a promotion whose lease has ended meanwhile goes on",
-        changes: &[change("driver/jobs.rs", "if «!self.may_be_primary()» {\n            tracing::warn!(\"not promoting", "false")],
+        changes: &[change("driver/jobs/tasks.rs", "if «!self.may_be_primary()» {\n            tracing::warn!(\"not promoting", "false")],
     },
     Variant {
         name: "restart-without-a-look-at-the-lease",
         harm: Harm::Safety,
         rule: "X1",
         fault: "a restart brings up a primary whose lease has ended",
-        changes: &[change("driver/jobs.rs", "Task::Restart { .. } if «self.would_start_without_the_lock()»", "false")],
+        changes: &[change("driver/jobs/tasks.rs", "Task::Restart { .. } if «self.would_start_without_the_lock()»", "false")],
     },
     // ---- the lock --------------------------------------------------------------------------------------------------
     Variant {
         name: "primary-ignores-the-lock-of-another",
         harm: Harm::Safety,
         rule: "F4",
-        fault: "a primary that sees the lock with somebody else goes on",
+        fault: "a primary that sees another member holding the lock keeps running",
         changes: &[change("decide/replica.rs", "} else if «c.obs.server.is_or_becomes_primary()»", "false")],
     },
     Variant {
@@ -288,7 +288,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         name: "promotion-outlives-another-leader",
         harm: Harm::CoveredBy("the fence"),
         rule: "X10",
-        fault: "a promotion under way goes on when somebody else leads",
+        fault: "a promotion continues although another member leads",
         changes: &[change("decide/replica.rs", "} else if «c.obs.server.is_or_becomes_primary()»", "c.is_primary()")],
     },
     Variant {
@@ -369,8 +369,8 @@ pub(crate) const VARIANTS: &[Variant] = &[
         name: "duty-during-a-rebuild",
         harm: Harm::Availability,
         rule: "X16",
-        fault: "a synchronous standby is built anew while commits wait for it",
-        changes: &[change("driver/jobs.rs", "// Hardening rule X16.\n                «self.leave_sync_duty().await»", "()")],
+        fault: "a synchronous standby is reinitialized while commits wait for it",
+        changes: &[change("driver/jobs/tasks.rs", "// Hardening rule X16.\n                «self.leave_sync_duty().await»", "()")],
     },
     Variant {
         name: "late-member-key",
@@ -427,7 +427,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         name: "word-given-by-a-claimant",
         harm: Harm::Safety,
         rule: "X20",
-        fault: "a node that takes the lock promises somebody else not to",
+        fault: "a node takes the lock and promises another member not to",
         changes: &[change("decide/failsafe/exclusion.rs", "if «self.claims(now)» {", "false")],
     },
     Variant {
@@ -542,7 +542,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         name: "listed-for-lost-data",
         harm: Harm::Safety,
         rule: "X27",
-        fault: "a node whose data were lost and copied anew leads by its former listing",
+        fault: "a node whose data were lost and cloned again is elected by its former `/sync` entry",
         changes: &[change("decide/race.rs", "if c.memory.sync_applies { electorate } else { electorate.without(c.me()) }", "electorate")],
     },
     Variant {

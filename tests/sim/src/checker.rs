@@ -97,6 +97,8 @@ pub struct Checker {
     pub(crate) blind: bool,
     /// The leader that has released the lock for a switchover, and when.
     pub(crate) stepped_down: Option<(Name, Duration)>,
+    /// The nodes that, in this step, fed a watchdog that would outlast their lock.
+    pub(crate) fed_late: BTreeSet<Name>,
     /// Who was promoted when, to which timeline.
     pub promotions: Vec<(Duration, Name, u32)>,
     /// How far behind, in bytes, a node may be promoted.
@@ -223,6 +225,10 @@ impl Inner {
             self.checker.last_writable = now;
         }
         found.extend(self.overlong_lease());
+        let fed_late =
+            std::mem::take(&mut self.checker.fed_late).into_iter().filter(|node| self.checker.agents[node].has_word_until <= now);
+        found
+            .extend(fed_late.map(|node| format!("SAF20: {node} feeds its watchdog so late that it would fire after the lock has expired")));
         found.extend(self.unsafe_sync_key());
         let torn = self.servers.values().filter(|server| server.process.is_some() && server.data.as_ref().is_some_and(|data| data.torn));
         found.extend(torn.map(|server| format!("SAF12: {} runs on what a rewind has left that was broken off", server.name)));
@@ -305,11 +311,11 @@ impl Inner {
         (believed > expires + ttl / 100).then(|| format!("SAF15: the lease of {node} ends {:?} after its lock", believed - expires))
     }
 
-    /// An agent feeds a watchdog that has this timeout.
+    /// An agent feeds a watchdog that has this timeout. The verdict waits for the end of the step, which shows a failsafe extension.
     pub(crate) fn check_fed(&mut self, node: Name, timeout: Duration) {
         // After a change of the ttl, the timeout follows the next feed.
         if self.expiry_of_lock(node).is_some_and(|(expires, ttl)| timeout + MARGIN == ttl && self.now + timeout > expires + ttl / 100) {
-            self.violation(format!("SAF20: {node} feeds its watchdog so late that it would fire after the lock has expired"));
+            self.checker.fed_late.insert(node);
         }
     }
 

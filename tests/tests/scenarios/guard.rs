@@ -137,8 +137,16 @@ async fn a_restarted_agent_recognizes_its_primary_after_a_step_of_the_wall_clock
 
     leader.shift_start_time(-3600)?;
     leader.kill_agent().await?;
+    let logged = leader.read_log().len();
     leader.start()?;
 
+    // The lock outlives the old agent, so only a cycle of the new one shows anything.
+    poll::until("the new agent leads without acting", PATIENCE, async || {
+        let idle = format!("no action. I am ({}), the leader with the lock", leader.name);
+        ensure!(leader.read_log().get(logged..).is_some_and(|log| log.contains(&idle)), "its log does not say so");
+        Ok(())
+    })
+    .await?;
     cluster.eventually_leads(leader).await?;
     ensure!(leader.postmaster() == postmaster && leader.timeline().await? == 1);
     cluster.finish(Loss::None).await

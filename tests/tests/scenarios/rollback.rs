@@ -26,12 +26,14 @@ async fn a_restored_lock_does_not_promote_the_former_leader(store: StoreKind) ->
     eventually_synchronous(&cluster, new, 1).await?;
     new.execute("CREATE TABLE kept AS SELECT generate_series(1, 1000)").await?;
     // Restoring the embedded store restarts the agents, which then know only what they have recorded.
-    poll::until("the new leader has recorded its timeline", PATIENCE, async || {
-        let marker: Value = serde_json::from_str(&std::fs::read_to_string(new.data_dir.join("quorate.store"))?)?;
-        ensure!(marker["timeline"] == 2, "{marker}");
-        Ok(())
-    })
-    .await?;
+    if store == StoreKind::Raft {
+        poll::until("the new leader has recorded its timeline", PATIENCE, async || {
+            let marker: Value = serde_json::from_str(&std::fs::read_to_string(new.data_dir.join("quorate.store"))?)?;
+            ensure!(marker["timeline"] == 2, "{marker}");
+            Ok(())
+        })
+        .await?;
+    }
 
     cluster.restore_store().await?;
     old.start()?;
@@ -51,7 +53,8 @@ async fn a_restored_lock_does_not_promote_the_former_leader(store: StoreKind) ->
 
 /// Must hold: X30
 async fn failover_works_after_the_store_was_wiped(store: StoreKind) -> Result<()> {
-    let cluster = Cluster::builder().store(store).times(Times::steady()).start().await?;
+    // A cycle that fails while the store is down would discard the cached view by itself, so the wipe must fit between two cycles.
+    let cluster = Cluster::builder().store(store).times(Times::default_of_patroni()).start().await?;
     // The new store must stay below this revision until the leader dies.
     for count in 0..300 {
         cluster.store.put("/other", &count.to_string()).await?;

@@ -33,13 +33,7 @@ impl Tools {
     /// record, and follows whoever leads next. Whether PostgreSQL stopped.
     pub(super) async fn demote_gracefully(&self, request: &FailoverRequest) -> bool {
         tracing::info!("Demoting self (graceful)");
-        let stop = StopRequest {
-            mode: StopMode::Fast,
-            checkpoint_first: true,
-            hook: StopHook::Run,
-            timeout: self.settings.global.stop_timeout(),
-            part_of_restart: false,
-        };
+        let stop = StopRequest::graceful(self.settings.global.stop_timeout());
         let (events, heard) = mpsc::channel(4);
         let view = self.dcs.load(self.budget()).await.ok();
         let whom = Heirs { view: view.as_ref(), request: Some(request), told: |position| position.final_lsn };

@@ -18,7 +18,7 @@ use crate::decide::Successors;
 use crate::decide::journal::{Record, Rule};
 use crate::driver::Engine;
 use crate::driver::fenced::Fenced;
-use crate::ports::{ShutdownPosition, StopHook, StopMode, StopOutcome, StopRequest};
+use crate::ports::{ShutdownPosition, StopOutcome, StopRequest};
 
 /// The least time that a candidate gets to receive WAL. A standby retries its upstream and the archive every 5 s by default.
 const CATCH_UP: Duration = Duration::from_secs(12);
@@ -75,25 +75,18 @@ impl Tools {
 
     /// Stops the server and releases the lock if a candidate receives everything. Nothing if the server could not be stopped.
     async fn stop_and_hand_over(&self, successors: &Successors) -> Option<HandOver> {
-        let stop = StopRequest {
-            mode: StopMode::Fast,
-            checkpoint_first: true,
-            hook: StopHook::Run,
-            timeout: self.settings.global.stop_timeout(),
-            part_of_restart: false,
-        };
+        let stop = StopRequest::graceful(self.settings.global.stop_timeout());
         let (events, mut heard) = mpsc::channel(4);
         let while_stopping = async {
             let (position, fenced) = self.await_shutdown_checkpoint(&mut heard).await?;
             let handed_over = self.release_when_received(successors, position, fenced).await;
             if handed_over == HandOver::Late {
                 // The checkpoint is on disk. The postmaster may only be waiting for a stalled standby or the archiver.
-                let abort = StopRequest { mode: StopMode::Immediate, checkpoint_first: false, hook: StopHook::Skip, ..stop.clone() };
-                self.postgres.stop(StopRequest { timeout: Some(self.settings.global.retry_timeout), ..abort }, None).await;
+                self.postgres.stop(StopRequest::immediate(self.settings.global.retry_timeout), None).await;
             }
             Some(handed_over)
         };
-        let (outcome, handed_over) = tokio::join!(self.postgres.stop(stop.clone(), Some(events)), while_stopping);
+        let (outcome, handed_over) = tokio::join!(self.postgres.stop(stop, Some(events)), while_stopping);
         let fenced = Fenced::by_stop(outcome)?;
         self.watchdog.disable(fenced).await;
         Some(match (handed_over, outcome) {

@@ -103,12 +103,13 @@ async fn live_under(machine: &Machine<'_>, cluster: &Cluster, node: &Node) -> Re
     machine.systemctl(&["start", "quorate"]).await?;
     cluster.eventually_leads(node).await?;
     fs::write(node.file(), "{")?;
-    let is_ours =
-        |pid: &Pid| process::command_line(*pid).get(1).is_some_and(|word| word == "lease-guard" || Path::new(word) == node.file());
-    let doomed: Vec<Pid> = process::working_in(machine.directory).into_iter().filter(is_ours).collect();
-    ensure!(doomed.len() >= 2, "{doomed:?}");
-    process::signal_all(&doomed, Signal::SIGSTOP);
-    process::signal_all(&doomed, Signal::SIGKILL);
+    let agent = machine.systemctl(&["show", "--property=MainPID", "--value", "quorate"]).await?;
+    let log = node.read_log();
+    let (guard, _) =
+        log.rsplit_once("lease guard started (pid ").and_then(|(_, rest)| rest.split_once(')')).context("no guard has started")?;
+    for signal in ["STOP", "KILL"] {
+        machine.run("sh", &["-c", r#"kill -s "$0" "$@""#, signal, guard, agent.trim()]).await?;
+    }
     poll::until("a new guard has stopped PostgreSQL", PATIENCE, async || {
         ensure!(node.ask("SELECT 1").await.is_err(), "it answers");
         Ok(())
@@ -149,9 +150,14 @@ impl<'a> Machine<'a> {
     }
 
     async fn systemctl(&self, arguments: &[&str]) -> Result<String> {
+        self.run("systemctl", arguments).await
+    }
+
+    /// Runs a program inside the machine, whose process ids are its own.
+    async fn run(&self, program: &str, arguments: &[&str]) -> Result<String> {
         let target = format!("--target={}", self.manager);
         let inside = Program::new(&installed("nsenter")?, self.directory, &Account::root()?);
-        let inside = inside.arguments([target.as_str(), "--pid", "--mount", "--", "systemctl"]);
-        inside.arguments(arguments).run().await?.success().with_context(|| format!("systemctl {arguments:?}"))
+        let inside = inside.arguments([target.as_str(), "--pid", "--mount", "--", program]);
+        inside.arguments(arguments).run().await?.success().with_context(|| format!("{program} {arguments:?}"))
     }
 }

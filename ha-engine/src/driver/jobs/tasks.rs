@@ -1,0 +1,198 @@
+//! What each task does while it runs beside the loop.
+
+use std::time::Duration;
+
+use dcs_core::Deadline;
+use dcs_core::model::{Role, Timeline};
+
+use super::{TaskEvent, TaskResult, Tools};
+use crate::decide::DIVERGED;
+use crate::decide::action::Task;
+use crate::driver::fence::Fence;
+use crate::ports::{CloneSource, FollowPlan, PromoteOutcome, RewindOutcome, StartOutcome, StopOutcome, StopRequest};
+use crate::settings::BootstrapSettings;
+
+/// How long a new standby waits for its slot on the upstream before it starts anyway.
+const WAIT_FOR_SLOT: Duration = Duration::from_secs(5);
+/// How often it looks.
+const LOOK_FOR_SLOT: Duration = Duration::from_millis(100);
+
+impl Tools {
+    pub(super) async fn run(&self, task: Task) -> TaskResult {
+        match task {
+            Task::Bootstrap => TaskResult::Bootstrap(self.bootstrap().await),
+            Task::BootstrapStandbyLeader { source, follow } => {
+                let name = match &source.node {
+                    Some(remote) => format!("bootstrap clone from remote member {}", remote.name),
+                    None => "bootstrap clone from the archive".to_owned(),
+                };
+                TaskResult::StandbyBootstrap(self.clone_node(&name, source, &follow).await)
+            }
+            Task::PostBootstrap => TaskResult::PostBootstrap(self.post_bootstrap().await),
+            Task::Clone { name, source, follow } => {
+                TaskResult::Clone(self.is_still_empty().await && self.clone_node(&name, source, &follow).await)
+            }
+            Task::Reinitialize { name, source, follow } => {
+                if name == DIVERGED
+                    && let Err(result) = self.confirm_divergence(self.leader().await.as_ref()).await
+                {
+                    return result;
+                }
+                // Hardening rule X16.
+                self.leave_sync_duty().await;
+                // A leader that does not release it may be lost, and then nobody but this node can take over without a loss.
+                if self.may_be_needed().await {
+                    let reason = "this node is not built anew: by the /sync key it may have commits that no other node has but the leader";
+                    tracing::error!("{reason}");
+                    return TaskResult::Rewind(RewindOutcome::NotYet(reason.to_owned()));
+                }
+                let request = StopRequest::immediate(self.settings.global.retry_timeout);
+                if self.postgres.stop(request, None).await == StopOutcome::Failed {
+                    tracing::error!("PostgreSQL could not be stopped; its data directory is left as it is");
+                    return TaskResult::Clone(false);
+                }
+                if !self.account_for_wal("building this node anew", None).await {
+                    return TaskResult::Clone(false);
+                }
+                let from = source
+                    .node
+                    .as_ref()
+                    .map_or_else(|| "bootstrap (without leader)".to_owned(), |node| format!("bootstrap from '{}'", node.name));
+                TaskResult::Clone(self.clone_node(&from, source, &follow).await)
+            }
+            Task::StartPrimaryAfterFailure { .. } if !self.may_be_primary() => {
+                tracing::warn!("not starting as primary: the leader lock was not confirmed in time");
+                TaskResult::Start(StartOutcome::Failed)
+            }
+            Task::StartPrimaryAfterFailure { timeout } => TaskResult::Start(self.postgres.start_as_primary(timeout, &self.cancel).await),
+            Task::CrashRecovery => {
+                let outcome = self.postgres.single_user_recovery(&self.cancel).await;
+                if let Err(error) = &outcome {
+                    tracing::error!("{error}");
+                }
+                TaskResult::CrashRecovery(outcome.is_ok())
+            }
+            Task::Rewind { source, checkpointed, accounted_for } => {
+                if let Err(result) = self.confirm_divergence(Some(&source)).await {
+                    return result;
+                }
+                if !accounted_for {
+                    if !self.account_for_wal(&format!("rewinding to {}", source.name), Some(&source)).await {
+                        return TaskResult::Rewind(RewindOutcome::NotYet("the WAL that it gives up could not be kept".to_owned()));
+                    }
+                    self.tell(TaskEvent::WalAccountedFor(source.name.clone())).await;
+                }
+                let outcome = self.postgres.rewind(&source, checkpointed, &self.cancel).await;
+                if let RewindOutcome::NotYet(reason) = &outcome {
+                    tracing::info!("{reason}");
+                }
+                TaskResult::Rewind(outcome)
+            }
+            Task::Follow { plan, .. } => TaskResult::Start(self.postgres.follow(&plan, false, None, &self.cancel).await),
+            Task::Promote { taken } => TaskResult::Promote(self.promote(taken).await),
+            Task::Restart { .. } if self.would_start_without_the_lock() => {
+                tracing::warn!("not restarting: it would come up as a primary, and the leader lock was not confirmed in time");
+                TaskResult::Start(StartOutcome::Failed)
+            }
+            Task::Restart { timeout } => {
+                self.leave_sync_duty().await;
+                TaskResult::Start(self.postgres.restart(timeout, &self.cancel).await)
+            }
+            Task::DemoteCluster { remote, leads } => TaskResult::Demote(self.demote_cluster(&remote, leads).await),
+            Task::Demote { request, .. } if request.leader.is_some() && self.settings.global.standby_cluster.is_none() => {
+                self.switch_over(&request).await
+            }
+            Task::Demote { request, .. } => TaskResult::Demote(self.demote_gracefully(&request).await),
+            Task::CopyLogicalSlots { leader, slots } => TaskResult::CopySlots(self.copy_logical_slots(&leader, &slots).await),
+        }
+    }
+
+    /// Tells the loop something; `false` if the loop has gone.
+    pub(in crate::driver) async fn tell(&self, event: TaskEvent) -> bool {
+        self.events.send((self.number, event)).await.is_ok()
+    }
+
+    /// Whether there is proof, for long enough to act on it, that the lock is still ours; in pause none is needed.
+    pub(super) fn may_be_primary(&self) -> bool {
+        let lease = *self.lease.borrow();
+        self.settings.global.pause || lease.is_some_and(|lease| self.clock.now() < Fence::stop_at(lease))
+    }
+
+    /// Whether a start of the server as it is would make a primary of it that has no right to be one: it was one until
+    /// somebody, the fence above all, stopped it.
+    fn would_start_without_the_lock(&self) -> bool {
+        matches!(self.postgres.local().role, Role::Primary | Role::Promoted | Role::Demoted) && !self.may_be_primary()
+    }
+
+    fn how_to_bootstrap(&self) -> BootstrapSettings {
+        self.settings.bootstrap.clone().unwrap_or_default()
+    }
+
+    async fn bootstrap(&self) -> bool {
+        match self.postgres.bootstrap(&self.how_to_bootstrap(), &self.cancel).await {
+            Ok(()) => true,
+            Err(error) => {
+                tracing::error!("{error}");
+                false
+            }
+        }
+    }
+
+    async fn post_bootstrap(&self) -> bool {
+        match self.postgres.post_bootstrap(&self.how_to_bootstrap(), &self.cancel).await {
+            Ok(()) => true,
+            Err(error) => {
+                tracing::error!("{error}");
+                false
+            }
+        }
+    }
+
+    async fn clone_node(&self, name: &str, mut source: CloneSource, follow: &FollowPlan) -> bool {
+        if source.methods.is_empty() {
+            source.methods = self.settings.postgresql.create_replica_methods.clone();
+        }
+        let from = name.strip_prefix("bootstrap ").unwrap_or(name);
+        if let Err(error) = self.postgres.as_ref().clone_from(&source, &self.cancel).await {
+            tracing::error!("failed to bootstrap {from}: {error}");
+            return false;
+        }
+        tracing::info!("bootstrapped {from}");
+        self.wait_for_slot(follow).await;
+        self.postgres.follow(follow, false, None, &self.cancel).await != StartOutcome::Failed
+    }
+
+    /// A standby whose slot is not there yet would fail its first connection and then wait five seconds.
+    async fn wait_for_slot(&self, plan: &FollowPlan) {
+        let (Some(upstream), Some(slot)) = (&plan.upstream, &plan.slot) else {
+            return;
+        };
+        let deadline = Deadline::after(WAIT_FOR_SLOT);
+        let mut told = false;
+        while !deadline.has_passed() && !self.cancel.is_cancelled() {
+            if self.postgres.slot_exists_on(upstream, slot, deadline).await != Some(false) {
+                return;
+            }
+            if !told {
+                told = true;
+                tracing::info!("waiting for replication slot {slot} on {}", upstream.name);
+            }
+            tokio::time::sleep(LOOK_FOR_SLOT).await;
+        }
+    }
+
+    async fn promote(&self, taken: Option<Timeline>) -> PromoteOutcome {
+        let ready = self.postgres.run_pre_promote(&self.cancel).await && !self.cancel.is_cancelled();
+        if !self.tell(TaskEvent::PrePromote(ready)).await || !ready {
+            return PromoteOutcome::Cancelled;
+        }
+        if let Some(taken) = taken {
+            self.postgres.skip_timelines(taken, Deadline::after(self.settings.global.retry_timeout)).await;
+        }
+        if !self.may_be_primary() {
+            tracing::warn!("not promoting: the leader lock was not confirmed in time");
+            return PromoteOutcome::Cancelled;
+        }
+        self.postgres.promote(self.settings.global.loop_wait, &self.cancel).await
+    }
+}
