@@ -1,5 +1,9 @@
 //! A flag that ends long work.
 
+use std::fmt;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+
 use tokio::sync::watch;
 
 /// What is wanted of the work.
@@ -17,6 +21,17 @@ pub struct Cancel {
     wish: watch::Receiver<Wish>,
     /// The least that ends the work.
     heeds: Wish,
+    also: Option<Condition>,
+}
+
+/// A second reason to cancel.
+#[derive(Clone)]
+struct Condition(Arc<AssertUnwindSafe<Box<dyn Fn() -> bool + Send + Sync>>>);
+
+impl fmt::Debug for Condition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Condition")
+    }
 }
 
 /// The side that cancels. Dropping it without cancelling lets the work finish.
@@ -31,7 +46,7 @@ impl CancelSource {
 
     /// The side that looks at it.
     pub fn token(&self) -> Cancel {
-        Cancel { wish: self.0.subscribe(), heeds: Wish::WindDown }
+        Cancel { wish: self.0.subscribe(), heeds: Wish::WindDown, also: None }
     }
 
     /// Cancels. Idempotent.
@@ -62,9 +77,16 @@ impl Cancel {
         Self { heeds: Wish::End, ..self.clone() }
     }
 
+    /// The same flag, which [`is_cancelled`](Self::is_cancelled) also reports while `condition` holds. The work evaluates the
+    /// condition itself, so the answer does not depend on which task runs first after the process was frozen.
+    pub(crate) fn or_when(&self, condition: impl Fn() -> bool + Send + Sync + 'static) -> Self {
+        Self { also: Some(Condition(Arc::new(AssertUnwindSafe(Box::new(condition))))), ..self.clone() }
+    }
+
     /// Whether it was cancelled.
     pub fn is_cancelled(&self) -> bool {
-        *self.wish.borrow() >= self.heeds
+        let wished = *self.wish.borrow() >= self.heeds;
+        wished || self.also.as_ref().is_some_and(|Condition(holds)| (holds.0)())
     }
 
     /// Waits for the cancellation; for ever if it never comes. Safe to drop.

@@ -419,6 +419,12 @@ pub trait Postgres: Send + Sync + fmt::Debug {
         !self.observe(false, deadline).await.postmaster.is_running()
     }
 
+    /// Whether `upstream` accepts connections, as `pg_isready` reports it. A standby that could not compare its history with the
+    /// leader's follows that leader only if this is `true`.
+    async fn accepts_connections(&self, _upstream: &Upstream, _deadline: Deadline) -> bool {
+        true
+    }
+
     /// Stops and starts the server, keeping role and recovery settings.
     async fn restart(&self, timeout: Duration, cancel: &Cancel) -> StartOutcome;
 

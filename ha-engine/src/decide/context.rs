@@ -3,6 +3,7 @@
 use dcs_core::Moment;
 
 use super::rollback::Rollback;
+use super::shared_timeline::SharedTimeline;
 use super::sync::receivers::Receivers;
 
 /// Like the memory, a decision receives the current one and returns the next.
@@ -14,13 +15,16 @@ pub(crate) struct Context {
     pub(crate) unlocked_since: Option<Moment>,
     /// How many promotions in a row PostgreSQL has not survived.
     pub(super) crashed_promotions: u32,
+    /// When the store first answered an agent that had to wait for it at its start.
+    pub(crate) store_returned_at: Option<Moment>,
+    pub(crate) shared_timeline: SharedTimeline,
     pub(crate) rollback: Rollback,
     pub(crate) receivers: Receivers,
 }
 
 impl Context {
-    /// For callers that keep no context: the lock is taken at face value.
+    /// For callers that keep no context: the lock and timeline numbers are taken at face value.
     pub(super) fn trusting() -> Self {
-        Self { owns_lock: true, ..Self::default() }
+        Self { owns_lock: true, shared_timeline: SharedTimeline::assumed(), ..Self::default() }
     }
 }

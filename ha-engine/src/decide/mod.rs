@@ -49,6 +49,7 @@ pub mod restart;
 mod rewind;
 pub(crate) mod rollback;
 mod schedule;
+pub(crate) mod shared_timeline;
 pub mod slots;
 mod standby;
 mod starting;
@@ -253,6 +254,7 @@ fn remember_view(c: &mut Cycle<'_>) {
         c.memory.sync = SyncMemory { decides_names, appointed: appointed && c.lock_is_mine(), ..SyncMemory::default() };
     }
     c.memory.leader_timeline = c.view.leader_member().and_then(|leader| leader.record.timeline);
+    shared_timeline::observe(c);
 }
 
 /// What has become of the leader lock since the last view that had a leader.

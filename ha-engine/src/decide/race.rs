@@ -1,6 +1,7 @@
 //! "Am I the one?": the leader race (rows Q and K of section 2). Every node judges for itself; the store arbitrates.
 
-use dcs_core::model::{FailoverRequest, Lsn, MemberName, Timeline};
+use dcs_core::keys::slot_name_from_member;
+use dcs_core::model::{FailoverRequest, Lsn, Member, MemberName, Timeline};
 
 use super::action::Ask;
 use super::candidates::{self, Comparison, NOT_REACHABLE, action_word, known_lineage, limitation, target};
@@ -101,6 +102,9 @@ pub(super) fn should_i_lead(c: &mut Cycle<'_>) -> Outcome<bool> {
     }
     // Q14
     let mut members = candidates::known_members(c);
+    if electorate.is_none() && awaits_members(c, &members) {
+        return stay_out(c, Rule::RaceBackoff, "the store has just come back, and other members have not registered again yet");
+    }
     let former_leader = match &electorate {
         Some(electorate) => {
             members.retain(|member| electorate.includes(&member.name));
@@ -117,6 +121,14 @@ pub(super) fn should_i_lead(c: &mut Cycle<'_>) -> Outcome<bool> {
         except: None,
     };
     candidates::is_healthiest(c, &comparison)
+}
+
+/// Member keys expire in a store outage, and an agent that was started during it remembers none. If `/status` shows members that are
+/// not `known`, they get one period to register, because they may have more WAL.
+fn awaits_members(c: &Cycle<'_>, known: &[Member]) -> bool {
+    let slots: Vec<_> = known.iter().map(|member| &member.name).chain([c.me()]).map(|name| slot_name_from_member(name.as_str())).collect();
+    let is_early = c.context.store_returned_at.is_some_and(|at| c.now.moment < at + c.cfg.loop_wait);
+    is_early && c.view.status.retain_slots.iter().any(|slot| !slots.contains(slot))
 }
 
 /// Not me: says why.

@@ -10,7 +10,7 @@ use super::cycle::{Cycle, Outcome};
 use super::journal::{Record, Rule};
 use super::memory::RewindState;
 use super::observation::DataDir;
-use super::{replica, rewind, watchdog};
+use super::{replica, rewind, shared_timeline, watchdog};
 use crate::ports::CallbackEvent;
 use crate::settings::SyncMode;
 
@@ -162,7 +162,10 @@ pub(super) fn decide(c: &mut Cycle<'_>) -> Outcome {
     }
     // R13 to R15
     c.memory.uncompared = c.memory.rewind == RewindState::Check;
-    let plan = if replica::awaits_promotion(c) { replica::plan_nobody() } else { replica::plan(c) };
+    let plan = replica::plan(c);
+    // A base backup may need WAL from its upstream to start at all.
+    let waits = replica::awaits_promotion(c) || (!backup_label && shared_timeline::starts_without_upstream(c, &plan));
+    let plan = if waits { replica::plan_nobody() } else { plan };
     c.task = Some(Task::Follow { name: "restarting after failure", plan });
     let line = match standby_cluster {
         true if c.lock_is_mine() => "starting as a standby leader because i had the session lock",

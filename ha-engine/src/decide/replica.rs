@@ -7,7 +7,7 @@ use super::cycle::{Cycle, Outcome};
 use super::journal::{Record, Rule};
 use super::memory::RewindState;
 use super::observation::{Monitor, Upstream};
-use super::{action::DemoteKind, reconnect, rewind, standby};
+use super::{action::DemoteKind, reconnect, rewind, shared_timeline, standby};
 use crate::endpoint::ConnUrl;
 use crate::ports::{CallbackEvent, FollowPlan, RecoveryDiff};
 use crate::settings::{EffectiveSettings, GlobalConfig, StandbyCluster};
@@ -173,7 +173,7 @@ pub(super) fn follow(c: &mut Cycle<'_>, demoted: &str, following: &str, reload: 
     }
     let diff = recovery_diff(c, &plan)?;
     if diff != RecoveryDiff::None {
-        if let Some(line) = compare_before_following(c)? {
+        if let Some(line) = compare_before_following(c, &plan)? {
             return Ok(line);
         }
         let upstream = plan.upstream.as_ref().map_or("nobody", |upstream| upstream.name.as_str());
@@ -221,11 +221,10 @@ fn is_starting_for_long(c: &Cycle<'_>) -> bool {
     c.obs.server.state.is_starting() && periods > 0 && periods.is_multiple_of(STARTING)
 }
 
-/// Hardening rule X25: a standby compares before it follows a leader whose timeline is not newer than its own. Such a leader has no WAL for
-/// it now; once it is promoted its timeline may have the number of ours and be another one, and what it sends would damage this node.
-/// A line if the cycle ends here.
-fn compare_before_following(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
-    let Some(leader) = c.view.leader_member() else { return Ok(None) };
+/// Rule X25: a standby compares before it follows a leader whose timeline is not newer than its own, or whose history may contain
+/// [another timeline of the same number](shared_timeline). A line if the cycle ends here.
+fn compare_before_following(c: &mut Cycle<'_>, plan: &FollowPlan) -> Outcome<Option<String>> {
+    let Some(leader) = c.view.leader_member().cloned() else { return Ok(None) };
     if c.cfg.standby_cluster.is_some() || !c.obs.rewind_policy.can_act() || leader.name == *c.me() {
         return Ok(None);
     }
@@ -233,23 +232,26 @@ fn compare_before_following(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
         let line = format!("not following {} yet: it cannot be compared with before it is a primary", leader.name);
         return Ok(Some(c.noted(Rule::FollowWaits, line)));
     }
-    let Some(own) = own_timeline(c)? else { return Ok(None) };
-    let (name, primary) = (leader.name.clone(), leader.record.role() == Some(Role::Primary));
-    let older = leader.record.timeline.is_some_and(|timeline| timeline < own);
-    let same = primary && leader.record.timeline == Some(own);
-    if !older && !same {
+    let own = own_timeline(c)?;
+    let timelines = leader.record.timeline.zip(own);
+    let older = timelines.is_some_and(|(theirs, own)| theirs < own);
+    let same = leader.record.role() == Some(Role::Primary) && timelines.is_some_and(|(theirs, own)| theirs == own);
+    let in_doubt = plan.upstream.is_some() && shared_timeline::is_in_doubt(c, &leader.name, own);
+    if !older && !same && !in_doubt {
         return Ok(None);
     }
     c.arm_rewind_check();
     if let Some(line) = rewind::rewind_or_reinitialize(c)? {
         return Ok(Some(line));
     }
-    // A leader of the same timeline that cannot be asked is followed all the same: it is the former one in nearly every case.
-    if !older || c.memory.rewind != RewindState::Check {
-        return Ok(None);
-    }
-    let line = format!("not following {name} yet: it is on an older timeline, and cannot be compared with now");
-    Ok(Some(c.noted(Rule::FollowWaits, line)))
+    let reason = match c.memory.rewind {
+        RewindState::Check if older => "it is on an older timeline, and cannot be compared with now",
+        RewindState::Check if in_doubt && shared_timeline::awaits_comparison(c, &leader, plan)? => {
+            "the timelines must be compared first, and it is not reachable as a primary"
+        }
+        _ => return Ok(None),
+    };
+    Ok(Some(c.noted(Rule::FollowWaits, format!("not following {} yet: {reason}", leader.name))))
 }
 
 /// Hardening rule X25, for data that may be those of a primary which died before it could tell of its timeline: a leader that is just being
@@ -259,12 +261,12 @@ pub(super) fn awaits_promotion(c: &Cycle<'_>) -> bool {
     c.memory.uncompared && c.memory.rewind == RewindState::Check && c.cfg.standby_cluster.is_none() && is_no_primary_yet
 }
 
-/// The timeline of this standby. An agent that has just begun has to ask for it.
+/// The timeline of this standby, which may have changed since the last cycle.
 fn own_timeline(c: &Cycle<'_>) -> Outcome<Option<Timeline>> {
-    match (c.memory.own_last_timeline, &c.obs.server.monitor) {
-        (None, Monitor::Standby(standby)) => c.timeline_of(standby),
+    match &c.obs.server.monitor {
+        Monitor::Standby(standby) => Ok(c.timeline_of(standby)?.max(c.memory.own_last_timeline)),
         // A server that is starting cannot be asked.
-        (known, _) => Ok(known),
+        _ => Ok(c.memory.own_last_timeline),
     }
 }
 

@@ -94,6 +94,12 @@ fn acquired(c: &mut Cycle<'_>, appointed: bool) -> Outcome {
     c.note(Record::new(Rule::RaceWon, what));
     let (elected_by, led_by) = (c.view.sync.revision.clone(), c.view.sync.record.leader.clone());
     c.reload(Reload::AfterAcquisition)?;
+    if !c.lock_is_mine() {
+        c.warn("the leader lock expired or was deleted right after this node took it");
+        c.memory.lease = None;
+        let (demoted, following) = ("demoted self because the leader lock is lost", "not promoting because the leader lock is lost");
+        return replica::follow(c, demoted, following, false);
+    }
     // An operator who names somebody does so whatever the key says; but not for the time after somebody else was promoted.
     let appointed = appointed && c.view.sync.record.leader == led_by;
     c.memory.sync.appointed = appointed;

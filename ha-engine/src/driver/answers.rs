@@ -8,7 +8,9 @@ use super::Engine;
 use super::failsafe::settled_by_acquisition;
 use crate::decide::action::{Answer, Ask, SyncWrite};
 use crate::decide::failsafe::exclusion::Wanted;
-use crate::decide::observation::StoreFailed;
+use crate::decide::observation::{StoreFailed, Upstream};
+use crate::decide::shared_timeline::Compared;
+use crate::ports::DivergenceFacts;
 
 /// A peer has this long to answer.
 pub(super) const PEER: std::time::Duration = std::time::Duration::from_secs(2);
@@ -40,19 +42,30 @@ impl Engine {
         }
     }
 
+    /// Compares the histories. If that fails, records whether `leader` refuses the comparison or is out of reach.
+    async fn compare_with(&mut self, leader: &Upstream) -> Option<DivergenceFacts> {
+        let deadline = self.for_a_look_elsewhere(Deadline::after(LOOK));
+        let mut facts = self.postgres.observe_divergence(leader, deadline).await;
+        let probe = self.for_a_look_elsewhere(Deadline::after(PEER));
+        let reachable = facts.is_err() && !leader.remote && self.postgres.accepts_connections(leader, probe).await;
+        if reachable && self.context.shared_timeline.last_comparison != Compared::Refused {
+            // The leader may have come back between the comparison and the probe.
+            facts = self.postgres.observe_divergence(leader, self.for_a_look_elsewhere(Deadline::after(LOOK))).await;
+        }
+        self.context.shared_timeline.last_comparison = match (&facts, reachable) {
+            (Ok(_), _) => Compared::Answered,
+            (Err(_), true) => Compared::Refused,
+            (Err(_), false) => Compared::Unreachable,
+        };
+        facts.inspect_err(|reason| tracing::info!("{reason}")).ok()
+    }
+
     async fn look(&self, ask: &Ask) -> Option<Answer> {
         let deadline = Deadline::after(LOOK);
         Some(match ask {
             Ask::Poll(targets) => Answer::Peers(self.peers.poll(targets, Deadline::after(PEER)).await),
             Ask::Word(appeal) => self.ask_for_word(appeal).await,
             Ask::ControlData => Answer::ControlData(self.postgres.control_data(deadline).await.ok()),
-            Ask::Divergence(leader) => match self.postgres.observe_divergence(leader, self.for_a_look_elsewhere(deadline)).await {
-                Ok(facts) => Answer::Divergence(Some(facts)),
-                Err(reason) => {
-                    tracing::info!("{reason}");
-                    Answer::Divergence(None)
-                }
-            },
             Ask::Position(leader) => Answer::Position(self.postgres.position_of(leader, Deadline::after(PEER)).await),
             Ask::RecoveryDiff(plan) => Answer::RecoveryDiff(self.postgres.recovery_diff(plan, deadline).await),
             Ask::OwnTimeline => Answer::OwnTimeline(self.postgres.own_timeline(Deadline::after(PEER)).await),
@@ -71,6 +84,7 @@ impl Engine {
 
     async fn write(&mut self, ask: &Ask) -> Answer {
         match ask {
+            Ask::Divergence(leader) => Answer::Divergence(self.compare_with(leader).await),
             Ask::RenewLock => {
                 let view = self.view.clone();
                 Answer::Renewal(match view {
@@ -186,7 +200,6 @@ const fn only_looks(ask: &Ask) -> bool {
         Ask::Poll(_)
             | Ask::Word(_)
             | Ask::ControlData
-            | Ask::Divergence(_)
             | Ask::Position(_)
             | Ask::RecoveryDiff(_)
             | Ask::OwnTimeline

@@ -380,6 +380,10 @@ impl Postgres for LocalPostgres {
         self.ask_for_position(leader, deadline).await
     }
 
+    async fn accepts_connections(&self, upstream: &Upstream, deadline: Deadline) -> bool {
+        walsender::knock(&self.leader_target(upstream), deadline).await == walsender::Readiness::Accepting
+    }
+
     async fn slot_exists_on(&self, upstream: &Upstream, slot: &str, deadline: Deadline) -> Option<bool> {
         self.find_slot_on(upstream, slot, deadline).await
     }

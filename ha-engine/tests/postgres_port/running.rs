@@ -264,6 +264,10 @@ async fn a_start_that_cannot_work(lab: Lab) {
     assert_eq!(node.postgres.local().state, ServerState::StartFailed);
     drop(squatter);
     assert_eq!(node.postgres.start_as_primary(None, &Cancel::never()).await, StartOutcome::Running);
+    // A server that survived a stop and still answers counts as running again.
+    node.postgres.set_state(ServerState::StopFailed);
+    node.observe().await;
+    assert_eq!(node.postgres.local().state, ServerState::Running);
     // A directory that cannot be made is fatal for a start, and says so.
     node.postgres.stop(stop_request(StopMode::Fast), None).await;
     std::fs::write(lab.path().join("file"), "").expect("a file");

@@ -529,7 +529,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Safety,
         rule: "X25",
         fault: "a standby follows a leader whose timeline is not newer than its own, and compares afterwards",
-        changes: &[change("decide/replica.rs", "compare_before_following(c)?", "None::<String>")],
+        changes: &[change("decide/replica.rs", "compare_before_following(c, &plan)?", "None::<String>")],
     },
     Variant {
         name: "vote-before-the-replay",

@@ -128,9 +128,12 @@ impl LocalServer {
         if answers && self.local().state.is_starting() {
             self.enter(ServerState::Running);
         }
+        if self.local().state.is_starting() && self.look(|server, _| server.process.is_none()) {
+            self.enter(ServerState::StartFailed);
+        }
         let settled = matches!(
             self.local().state,
-            ServerState::StartFailed | ServerState::RestartFailed | ServerState::Stopped | ServerState::Crashed
+            ServerState::StartFailed | ServerState::RestartFailed | ServerState::StopFailed | ServerState::Stopped | ServerState::Crashed
         );
         if answers && settled {
             self.enter(ServerState::Running);

@@ -212,6 +212,10 @@ impl Postgres for LocalServer {
         building::ask(self, &leader.name, deadline, tell).await.flatten()
     }
 
+    async fn accepts_connections(&self, upstream: &Upstream, deadline: Deadline) -> bool {
+        building::ask(self, &upstream.name, deadline, |_, _| ()).await.is_some()
+    }
+
     async fn slot_exists_on(&self, upstream: &Upstream, slot: &str, deadline: Deadline) -> Option<bool> {
         building::ask(self, &upstream.name, deadline, |_, data| data.slots.contains_key(slot)).await
     }

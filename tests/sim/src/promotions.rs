@@ -197,7 +197,7 @@ impl Inner {
         // promotion ends it when it wakes, with the lock long gone: whether anybody is misled by that, SAF1 and SAF2 say.
         let agent = self.checker.agents.get(node).copied().unwrap_or_default();
         let has_just_come_to = self.now.saturating_sub(agent.since) <= COMES_TO;
-        let outdated = has_just_come_to && self.lock_owner().is_some_and(|owner| owner != node);
+        let outdated = has_just_come_to && self.lock_owner().is_none_or(|owner| owner != node);
         let lost = if self.checker.made_by_hand.contains(node) || outdated { Vec::new() } else { self.lost_on(node) };
         if let Some(first) = lost.first() {
             self.violation(format!(

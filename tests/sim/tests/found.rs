@@ -2,13 +2,26 @@
 
 use std::time::Duration;
 
-use simulation::{Fault, Mode, Outcome, Scenario, Tag, What, Whom, run};
+use simulation::{Ambush, Fault, Mode, Outcome, Scenario, Tag, Transition, What, Whom, run};
 
 const A: Whom = Whom::Node("a");
 const B: Whom = Whom::Node("b");
+const C: Whom = Whom::Node("c");
 
 const fn fault(at: u64, lasts: u64, what: What) -> Fault {
     Fault { at: Duration::from_secs(at), lasts: Duration::from_secs(lasts), what }
+}
+
+/// A fault that begins `delay` milliseconds after the first such transition from second `from` on.
+const fn ambush(from: u64, on: Transition, delay: u64, lasts: u64, what: What) -> Ambush {
+    Ambush { from: Duration::from_secs(from), on, delay: Duration::from_millis(delay), lasts: Duration::from_secs(lasts), what }
+}
+
+/// Plays a race with several seeds, which vary the time that each step takes.
+fn play_race(mode: Mode, faults: &[Fault], ambushes: &[Ambush]) {
+    for seed in 1..=6 {
+        play(&Scenario { seed, ambushes: ambushes.to_vec(), ..Scenario::with(mode, faults.to_vec()) });
+    }
 }
 
 /// Plays a scenario in which every invariant held.
@@ -62,11 +75,52 @@ fn a_cascading_standby_is_rewound_when_its_upstream_was() {
 /// Must hold: X28
 #[test]
 fn a_node_that_has_missed_a_timeline_does_not_use_its_number() {
-    let faults = vec![
-        fault(1, 100, What::CutReplication(Whom::Node("c"))),
-        fault(5, 120, What::MachineDies(A)),
-        fault(50, 70, What::MachineDies(B)),
-    ];
+    let faults = vec![fault(1, 100, What::CutReplication(C)), fault(5, 120, What::MachineDies(A)), fault(50, 70, What::MachineDies(B))];
     let outcome = play(&Scenario::with(Mode::Async, faults));
     assert_eq!(outcome.promotions.iter().map(|(_, who, timeline)| (*who, *timeline)).collect::<Vec<_>>(), [("b", 2), ("c", 3)]);
+}
+
+/// Must hold: SAF1, X1
+#[test]
+fn an_agent_that_was_frozen_in_a_restart_does_not_start_its_primary_after_a_failover() {
+    let frozen = ambush(4, Transition::StopBegun, 0, 60, What::AgentStalls(A));
+    for seed in 1..=6 {
+        let outcome = play(&Scenario { seed, ambushes: vec![frozen], ..Scenario::with(Mode::Async, vec![fault(5, 70, What::Restart(A))]) });
+        let thawed = outcome.history.iter().skip_while(|line| !line.contains("ends: AgentStalls"));
+        let stops: Vec<_> = thawed.filter(|line| line.contains("postmaster has ended")).collect();
+        assert!(stops.is_empty(), "a postmaster was launched without the lock: {stops:?}");
+    }
+}
+
+/// Must hold: SAF10
+#[test]
+fn a_candidate_whose_lock_expired_while_it_was_frozen_does_not_write_the_sync_key() {
+    let frozen = ambush(4, Transition::LockTaken, 0, 60, What::AgentStalls(Whom::Actor));
+    play_race(Mode::Strict, &[fault(5, 70, What::SwitchoverTo(B))], &[frozen]);
+}
+
+/// The first winner is isolated before it can publish its timeline, so the second one uses the same number.
+/// Must hold: SAF12, X25
+#[test]
+fn a_former_primary_does_not_follow_a_leader_that_it_cannot_reach_for_the_comparison() {
+    let isolated = ambush(4, Transition::PromotionRequested, 0, 80, What::Isolated(Whom::Actor));
+    play_race(Mode::Async, &[fault(5, 200, What::MachineDies(A)), fault(100, 40, What::CutReplication(Whom::Leader))], &[isolated]);
+}
+
+/// Must hold: SAF12, X25
+#[test]
+fn a_restarted_former_primary_does_not_follow_a_leader_that_it_cannot_reach_for_the_comparison() {
+    let dies = ambush(4, Transition::Promoted, 0, 80, What::MachineDies(Whom::Actor));
+    play_race(Mode::Async, &[fault(5, 200, What::MachineDies(A)), fault(100, 40, What::CutReplication(Whom::Leader))], &[dies]);
+}
+
+/// The member keys expire in the outage, and the restarted agent of `c` has never seen them.
+/// Must hold: SAF6
+#[test]
+fn after_a_store_outage_a_restarted_agent_waits_for_the_other_members() {
+    for outage in 60..70 {
+        let faults = vec![fault(1, 90, What::CutReplication(C)), fault(5, outage, What::StoreRefuses), fault(10, 5, What::AgentDies(C))];
+        let outcome = play(&Scenario::with(Mode::Async, faults));
+        assert!(outcome.promotions.iter().all(|(_, who, _)| *who != "c"), "{:?}", outcome.promotions);
+    }
 }

@@ -132,7 +132,7 @@ impl Tools {
             self.postgres.set_role(Role::Demoted);
             return TaskResult::Demote(true);
         }
-        self.postgres.start_as_primary(None, &self.cancel).await;
+        self.postgres.start_as_primary(None, &self.while_leading()).await;
         TaskResult::SwitchoverAborted
     }
 }

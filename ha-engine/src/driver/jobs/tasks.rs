@@ -6,6 +6,7 @@ use dcs_core::Deadline;
 use dcs_core::model::{Role, Timeline};
 
 use super::{TaskEvent, TaskResult, Tools};
+use crate::cancel::Cancel;
 use crate::decide::DIVERGED;
 use crate::decide::action::Task;
 use crate::driver::fence::Fence;
@@ -64,7 +65,9 @@ impl Tools {
                 tracing::warn!("not starting as primary: the leader lock was not confirmed in time");
                 TaskResult::Start(StartOutcome::Failed)
             }
-            Task::StartPrimaryAfterFailure { timeout } => TaskResult::Start(self.postgres.start_as_primary(timeout, &self.cancel).await),
+            Task::StartPrimaryAfterFailure { timeout } => {
+                TaskResult::Start(self.postgres.start_as_primary(timeout, &self.while_leading()).await)
+            }
             Task::CrashRecovery => {
                 let outcome = self.postgres.single_user_recovery(&self.cancel).await;
                 if let Err(error) = &outcome {
@@ -96,7 +99,9 @@ impl Tools {
             }
             Task::Restart { timeout } => {
                 self.leave_sync_duty().await;
-                TaskResult::Start(self.postgres.restart(timeout, &self.cancel).await)
+                let tools = self.clone();
+                let cancel = self.cancel.or_when(move || tools.would_start_without_the_lock());
+                TaskResult::Start(self.postgres.restart(timeout, &cancel).await)
             }
             Task::DemoteCluster { remote, leads } => TaskResult::Demote(self.demote_cluster(&remote, leads).await),
             Task::Demote { request, .. } if request.leader.is_some() && self.settings.global.standby_cluster.is_none() => {
@@ -116,6 +121,12 @@ impl Tools {
     pub(super) fn may_be_primary(&self) -> bool {
         let lease = *self.lease.borrow();
         self.settings.global.pause || lease.is_some_and(|lease| self.clock.now() < Fence::stop_at(lease))
+    }
+
+    /// Cancels a start as the primary, or a promotion, whose lease ends before it takes effect.
+    pub(super) fn while_leading(&self) -> Cancel {
+        let tools = self.clone();
+        self.cancel.or_when(move || !tools.may_be_primary())
     }
 
     /// Whether a start of the server as it is would make a primary of it that has no right to be one: it was one until
@@ -193,6 +204,6 @@ impl Tools {
             tracing::warn!("not promoting: the leader lock was not confirmed in time");
             return PromoteOutcome::Cancelled;
         }
-        self.postgres.promote(self.settings.global.loop_wait, &self.cancel).await
+        self.postgres.promote(self.settings.global.loop_wait, &self.while_leading()).await
     }
 }
