@@ -179,6 +179,14 @@ impl Answers {
     pub fn get(&self, ask: &Ask) -> Option<&Answer> {
         self.0.iter().find(|(asked, _)| asked == ask).map(|(_, answer)| answer)
     }
+
+    /// What members have answered in all polls so far.
+    pub(super) fn polled(&self) -> impl Iterator<Item = &(MemberName, PeerAnswer)> {
+        self.0.iter().flat_map(|(_, answer)| match answer {
+            Answer::Peers(answers) => answers.as_slice(),
+            _ => &[],
+        })
+    }
 }
 
 /// How important a log line is.

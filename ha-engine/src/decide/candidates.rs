@@ -3,7 +3,7 @@
 
 use std::cmp::Ordering;
 
-use dcs_core::model::{ClusterView, FailoverRequest, Lsn, Member, MemberName, Tags, Timeline};
+use dcs_core::model::{ClusterView, FailoverRequest, Lsn, Member, MemberName, Role, Tags, Timeline};
 
 use super::action::{Ask, Effect};
 use super::ballot::{self, Ballot, Said};
@@ -133,6 +133,8 @@ pub(super) struct Comparison<'m> {
     pub(super) look_for_primaries: bool,
     /// Left out of that search: the leader of a switchover, who has stepped down. Only whoever may have promised it not to race asks it.
     pub(super) except: Option<MemberName>,
+    /// Whether an operator has named this node, which overrides `failover_priority`.
+    pub(super) named: bool,
 }
 
 /// "Am I at least as far as everybody who could take over?" (section 2.3)
@@ -193,6 +195,8 @@ pub(super) fn is_healthiest(c: &mut Cycle<'_>, comparison: &Comparison<'_>) -> O
             counts(name).is_some_and(|member| limitation(status, &member.record.tags, &lineage).is_none())
                 && status.in_recovery
                 && !status.position.is_zero()
+                // A node that `/failsafe` keeps out of the race may vote, but nobody waits for it to win.
+                && !(c.cfg.failsafe_mode && failsafe::keeps_out(&c.view, name) && lineage.compare(position_of(status), mine).is_gt())
         })
         .copied()
         .collect();
@@ -241,7 +245,7 @@ pub(super) fn is_healthiest(c: &mut Cycle<'_>, comparison: &Comparison<'_>) -> O
     let ballot = Ballot {
         me: c.me(),
         mine,
-        priority: c.obs.tags.failover_priority(),
+        priority: if comparison.named { i64::MAX } else { c.obs.tags.failover_priority() },
         lineage: &lineage,
         former_leader: comparison.former_leader.as_ref(),
         electorate: comparison.electorate,
@@ -364,6 +368,8 @@ pub(crate) struct Successors {
     quorum: Option<i64>,
     /// The synchronous standbys, if only they may take over.
     restricted_to: Option<String>,
+    /// The timeline of the primary that steps down.
+    timeline: Option<Timeline>,
 }
 
 impl Successors {
@@ -394,7 +400,13 @@ impl Successors {
             .collect();
         let insists = named.is_some() && !exclude_candidate;
         let quorum = electorate.as_ref().filter(|electorate| electorate.counts_votes() && !insists).map(Electorate::quorum);
-        Self { targets, quorum, restricted_to: electorate.map(|electorate| electorate.standbys()) }
+        let timeline = view.member(me).filter(|me| me.record.role() == Some(Role::Primary)).and_then(|me| me.record.timeline);
+        Self { targets, quorum, restricted_to: electorate.map(|electorate| electorate.standbys()), timeline }
+    }
+
+    /// Whether `answer` tells of another timeline than the primary's, so that its position says nothing about the primary's WAL.
+    pub(crate) fn is_on_another_timeline(&self, answer: &PeerAnswer) -> bool {
+        matches!(answer, PeerAnswer::Status(status) if status.timeline.zip(self.timeline).is_some_and(|(theirs, own)| theirs != own))
     }
 
     /// Whether `able` of them are enough.

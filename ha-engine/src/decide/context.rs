@@ -1,6 +1,7 @@
 //! Engine state that decisions use beside [`Memory`](super::memory::Memory), whose fields are public API and cannot grow.
 
 use dcs_core::Moment;
+use dcs_core::model::{MemberName, Timeline};
 
 use super::rollback::Rollback;
 use super::shared_timeline::SharedTimeline;
@@ -17,6 +18,10 @@ pub(crate) struct Context {
     pub(super) crashed_promotions: u32,
     /// When the store first answered an agent that had to wait for it at its start.
     pub(crate) store_returned_at: Option<Moment>,
+    /// The last node seen to hold the lock as a standby, and the timeline that its promotion would begin.
+    pub(super) pending_promotion: Option<(MemberName, Timeline)>,
+    /// A value of `synchronous_standby_names` that was written and not seen in force. The server may still load it.
+    pub(super) pending_names: Option<String>,
     pub(crate) shared_timeline: SharedTimeline,
     pub(crate) rollback: Rollback,
     pub(crate) receivers: Receivers,

@@ -48,7 +48,7 @@ pub(super) struct Cycle<'a> {
     pub(super) cfg: &'a GlobalConfig,
     /// The time.
     pub(super) now: Now,
-    answers: &'a Answers,
+    pub(super) answers: &'a Answers,
     /// The view that rows work with: as observed, or as loaded again.
     pub(super) view: Arc<ClusterView>,
     /// The word that binds this node not to race.

@@ -1,12 +1,13 @@
 //! The timeline history in the store (section 13).
 
-use dcs_core::model::{History, HistoryLine, Timeline};
+use dcs_core::model::{History, HistoryLine, MemberName, Role, Timeline};
 use serde_json::{Value, json};
 
 use super::action::{Answer, Ask, Effect};
+use super::candidates::is_ours;
 use super::cycle::{Cycle, Outcome};
 use super::journal::{Record, Rule};
-use super::observation::Monitor;
+use super::observation::{Monitor, PeerAnswer};
 
 /// Whether the stored history is complete for a primary on `timeline`.
 fn is_complete(stored: Option<&History>, timeline: Timeline) -> bool {
@@ -60,6 +61,43 @@ pub(super) fn highest_timeline(c: &Cycle<'_>) -> Option<Timeline> {
     let views = c.memory.last_locked_view.iter().chain([&c.view]);
     let of_members = views.flat_map(|view| &view.members).filter_map(|member| member.record.timeline);
     of_members.chain(c.view.history.as_ref().and_then(History::cluster_timeline)).chain(c.context.rollback.witness.timeline).max()
+}
+
+/// Remembers the timeline number that another node takes if it is promoted with the lock that it holds. It may fail before it
+/// can publish that number.
+pub(super) fn note_pending_promotion(c: &mut Cycle<'_>) {
+    let Some(leader) = c.view.leader_member().filter(|leader| leader.name != *c.me() && c.cfg.standby_cluster.is_none()) else { return };
+    let pending = c.context.pending_promotion.as_ref();
+    match leader.record.role() {
+        Some(Role::Replica | Role::Promoted) if pending.is_none_or(|(name, _)| *name != leader.name) => {
+            let highest = highest_timeline(c).max(pending.map(|(_, timeline)| *timeline));
+            c.context.pending_promotion = highest.map(|highest| (leader.name.clone(), next(highest)));
+        }
+        Some(Role::Primary) if pending.is_some_and(|(name, _)| *name == leader.name) => c.context.pending_promotion = None,
+        _ => {}
+    }
+}
+
+/// Rule X28: the highest timeline number that another node has used, or may have used without publishing it.
+pub(super) fn taken_timeline(c: &Cycle<'_>) -> Option<Timeline> {
+    let answered: Vec<(&MemberName, Timeline)> = (c.answers.polled())
+        .filter_map(|(name, answer)| match answer {
+            PeerAnswer::Status(status) if is_ours(c, status) => Some((name, status.timeline?)),
+            _ => None,
+        })
+        .collect();
+    let is_silent = |member: &MemberName| member != c.me() && answered.iter().all(|(name, _)| *name != member);
+    let pending = c.context.pending_promotion.as_ref().filter(|(name, _)| is_silent(name)).map(|(_, timeline)| *timeline);
+    // `/sync` is written before a promotion, the history after it.
+    let last = c.view.history.as_ref().and_then(|history| Some((history.lines.last()?.new_leader.as_ref()?, history.cluster_timeline()?)));
+    let elected = c.view.sync.record.leader.as_ref().filter(|elected| is_silent(elected));
+    let unpublished =
+        last.zip(elected).filter(|((promoted, _), elected)| !elected.same_as_standby(promoted)).map(|((_, timeline), _)| next(timeline));
+    answered.iter().map(|(_, timeline)| *timeline).chain(highest_timeline(c)).chain(pending).chain(unpublished).max()
+}
+
+const fn next(timeline: Timeline) -> Timeline {
+    Timeline(timeline.0.saturating_add(1))
 }
 
 /// E4: the primary that holds the lock keeps the history.

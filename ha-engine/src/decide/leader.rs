@@ -137,7 +137,7 @@ pub(super) fn enforce_primary(c: &mut Cycle<'_>, as_primary: &str, promoting: &s
     c.memory.critical = Critical::Pending;
     // The checkpoint after an earlier promotion says nothing about this one.
     c.memory.rewind = RewindState::Initial;
-    c.task = Some(Task::Promote { taken: history::highest_timeline(c) });
+    c.task = Some(Task::Promote { taken: history::taken_timeline(c) });
     Ok(c.noted(Rule::Promote, promoting))
 }
 

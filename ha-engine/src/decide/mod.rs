@@ -233,6 +233,7 @@ fn run(c: &mut Cycle<'_>) -> Outcome {
 /// C2: what a loaded view changes in memory.
 fn remember_view(c: &mut Cycle<'_>) {
     note_change_of_leader(c);
+    history::note_pending_promotion(c);
     if !c.view.is_unlocked() || c.memory.last_locked_view.is_none() {
         c.memory.last_locked_view = Some(c.view.clone());
     }
@@ -249,6 +250,7 @@ fn remember_view(c: &mut Cycle<'_>) {
         }
     }
     if !c.obs.server.is_primary() {
+        c.context.pending_names = None;
         // What was proven was about the primary that this server was.
         let SyncMemory { decides_names, appointed, .. } = c.memory.sync;
         c.memory.sync = SyncMemory { decides_names, appointed: appointed && c.lock_is_mine(), ..SyncMemory::default() };

@@ -1,5 +1,7 @@
 //! "Am I the one?": the leader race (rows Q and K of section 2). Every node judges for itself; the store arbitrates.
 
+use std::cmp::Ordering;
+
 use dcs_core::keys::slot_name_from_member;
 use dcs_core::model::{FailoverRequest, Lsn, Member, MemberName, Timeline};
 
@@ -7,7 +9,7 @@ use super::action::Ask;
 use super::candidates::{self, Comparison, NOT_REACHABLE, action_word, known_lineage, limitation, target};
 use super::cycle::{Cycle, Outcome};
 use super::journal::{Record, Rule};
-use super::observation::{Monitor, PeerAnswer, PeerTarget};
+use super::observation::{Monitor, PeerAnswer, PeerStatus, PeerTarget};
 use super::sync::electorate::Electorate;
 use super::{failsafe, history, rollback};
 use crate::settings::SyncMode;
@@ -119,6 +121,7 @@ pub(super) fn should_i_lead(c: &mut Cycle<'_>) -> Outcome<bool> {
         electorate: electorate.as_ref(),
         look_for_primaries: true,
         except: None,
+        named: false,
     };
     candidates::is_healthiest(c, &comparison)
 }
@@ -208,7 +211,8 @@ fn race_with_request(c: &mut Cycle<'_>, request: &FailoverRequest) -> Outcome<Op
     if let Some(candidate) = request.candidate.as_ref().filter(|candidate| appointed || *candidate != me) {
         // K1
         if candidate == c.me() {
-            return Ok(Some(c.paused() || candidates::may_be_appointed(c, request.leader.is_some())?));
+            let may_be_appointed = c.paused() || candidates::may_be_appointed(c, request.leader.is_some())?;
+            return Ok(Some(may_be_appointed && keeps_synchronous_commits(c, request)?));
         }
         if c.paused() {
             // K2
@@ -236,12 +240,10 @@ fn race_with_request(c: &mut Cycle<'_>, request: &FailoverRequest) -> Outcome<Op
         // K7
         return stay_out(c, Rule::RaceNoCandidate, "in maintenance mode a request must name its candidate").map(Some);
     }
-    if request.leader.as_ref() == Some(c.me()) {
-        // K8, K9: I stepped down. Leave it to the others if one of them is able; otherwise take it back.
-        if candidates::failover_is_possible(c, Some(request), request.candidate.is_some())? {
-            return stay_out(c, Rule::RaceSteppedDown, "it has stepped down, and others are able to take over").map(Some);
-        }
-        return Ok(Some(true));
+    // K8, K9: a leader that has stepped down leaves the lock to the others if one of them is able. Otherwise it races like them,
+    // because another node may have been promoted since the request was made.
+    if request.leader.as_ref() == Some(c.me()) && candidates::failover_is_possible(c, Some(request), request.candidate.is_some())? {
+        return stay_out(c, Rule::RaceSteppedDown, "it has stepped down, and others are able to take over").map(Some);
     }
     // K10
     let electorate = electorate(c);
@@ -260,8 +262,33 @@ fn race_with_request(c: &mut Cycle<'_>, request: &FailoverRequest) -> Outcome<Op
         electorate: electorate.as_ref(),
         look_for_primaries: true,
         except: request.leader.clone(),
+        named: false,
     };
     candidates::is_healthiest(c, &comparison).map(Some)
+}
+
+/// Whether the candidate of a switchover is known to have every synchronous commit. The leader may have failed before it could
+/// hand over, so the candidate must be listed in `/sync` and, in quorum mode, get its votes.
+fn keeps_synchronous_commits(c: &mut Cycle<'_>, request: &FailoverRequest) -> Outcome<bool> {
+    let Some(electorate) = electorate(c).filter(|_| request.leader.is_some() && !c.is_primary()) else { return Ok(true) };
+    if !electorate.includes(c.me()) {
+        return not_listed(c);
+    }
+    if electorate.quorum() == 0 {
+        return Ok(true);
+    }
+    let mut members = candidates::known_members(c);
+    members.retain(|member| electorate.includes(&member.name));
+    let comparison = Comparison {
+        members: &members,
+        check_lag: false,
+        former_leader: electorate.leader().cloned(),
+        electorate: Some(&electorate),
+        look_for_primaries: true,
+        except: request.leader.clone(),
+        named: true,
+    };
+    candidates::is_healthiest(c, &comparison)
 }
 
 /// Whether a node at `position` lacks the end of what the leader of a switchover had. Where votes are counted, it may then lack commits that
@@ -298,12 +325,14 @@ fn candidate_is_able(c: &mut Cycle<'_>, candidate: &MemberName, request: &Failov
         return Ok(false);
     };
     let is_unlisted = request.leader.is_some() && Electorate::of(&c.view, c.cfg).is_some_and(|electorate| !electorate.includes(candidate));
+    let needs_votes = request.leader.is_some() && Electorate::of(&c.view, c.cfg).is_some_and(|electorate| electorate.quorum() > 0);
     let limitation = match answer {
         // It stays out of a switchover, so deferring to it would leave the cluster without a leader.
         PeerAnswer::Status(_) if is_unlisted => Some("not listed in the /sync key"),
         PeerAnswer::Status(status) if lacks_the_end(c, request, status.position) || would_lose_commits(c, request, status.position) => {
             Some("lacking the end of what the leader had")
         }
+        PeerAnswer::Status(status) if needs_votes && is_behind_me(c, status)? => Some("behind this node"),
         PeerAnswer::Status(status) => limitation(status, &member.record.tags, &known_lineage(c)),
         PeerAnswer::Unreachable => Some(NOT_REACHABLE),
     };
@@ -317,6 +346,14 @@ fn candidate_is_able(c: &mut Cycle<'_>, candidate: &MemberName, request: &Failov
             Ok(false)
         }
     }
+}
+
+/// Whether the standby that has answered `status` lacks WAL that this one has.
+fn is_behind_me(c: &Cycle<'_>, status: &PeerStatus) -> Outcome<bool> {
+    let Monitor::Standby(own) = &c.obs.server.monitor else { return Ok(false) };
+    let (mine, timeline) = (c.obs.server.monitor.lsn().unwrap_or_default(), c.timeline_of(own)?);
+    let by_timeline = status.timeline.zip(timeline).map_or(Ordering::Equal, |(theirs, own)| theirs.cmp(&own));
+    Ok(status.in_recovery && by_timeline.then(status.position.cmp(&mine)).is_lt())
 }
 
 /// The question that takes a free lock.

@@ -174,10 +174,15 @@ pub(super) fn is_suspected(c: &Cycle<'_>) -> bool {
     c.cfg.standby_cluster.is_none() && (c.context.rollback.is_open() || c.view.members.iter().any(announces))
 }
 
+/// Whether the leader from before a rollback may still accept writes.
+fn former_lease_may_run(c: &Cycle<'_>) -> bool {
+    let Rollback { lease_until, former_leader, .. } = &c.context.rollback;
+    lease_until.is_some_and(|until| c.now.moment < until) && former_leader.as_ref() != Some(c.me())
+}
+
 /// Whether a standby must leave the free lock alone because the former leader may still accept writes.
 pub(super) fn waits_for_former_lease(c: &mut Cycle<'_>) -> bool {
-    let Rollback { lease_until, former_leader, .. } = &c.context.rollback;
-    let waits = lease_until.is_some_and(|until| c.now.moment < until) && former_leader.as_ref() != Some(c.me());
+    let waits = former_lease_may_run(c);
     if waits {
         let what = "this node does not take the free leader lock yet: the lease from before the store rollback may still be running";
         c.note(Record::new(Rule::RacePromised, what));
@@ -248,6 +253,7 @@ pub(super) fn check_inherited_lock(c: &mut Cycle<'_>) -> Outcome<Option<String>>
             None
         }
         _ if c.obs.server.is_or_becomes_primary() => return Ok(None),
+        _ if former_lease_may_run(c) => Some("the lease from before the store rollback may still be running".to_owned()),
         Monitor::Standby(standby) if !standby.replays_own_log => match suspected && c.cfg.synchronous_mode != SyncMode::Off {
             true => Some("the store was rolled back".to_owned()),
             false => superseded(c, &ask_members(c)?)?.map(|(_, why)| why),

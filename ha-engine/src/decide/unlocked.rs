@@ -94,7 +94,8 @@ fn acquired(c: &mut Cycle<'_>, appointed: bool) -> Outcome {
     c.note(Record::new(Rule::RaceWon, what));
     let (elected_by, led_by) = (c.view.sync.revision.clone(), c.view.sync.record.leader.clone());
     c.reload(Reload::AfterAcquisition)?;
-    if !c.lock_is_mine() {
+    let has_lease = c.memory.lease.is_some_and(|lease| lease.is_valid(c.now.moment));
+    if !(c.lock_is_mine() || c.view.is_unlocked() && has_lease) {
         c.warn("the leader lock expired or was deleted right after this node took it");
         c.memory.lease = None;
         let (demoted, following) = ("demoted self because the leader lock is lost", "not promoting because the leader lock is lost");

@@ -2,7 +2,7 @@
 
 use futures::future::join_all;
 
-use dcs_core::{Acquisition, Deadline, Fate, InitializeWrite, Interest, MemberInterest, Wake, Write};
+use dcs_core::{Acquisition, Deadline, Fate, InitializeWrite, Interest, MemberInterest, Renewal, Wake, Write};
 
 use super::Engine;
 use super::failsafe::settled_by_acquisition;
@@ -177,9 +177,19 @@ impl Engine {
                     }
                 }
             }
-            Ask::ActivateWatchdog => Answer::WatchdogActivated(self.watchdog.activate(self.store_deadline()).await),
+            Ask::ActivateWatchdog => Answer::WatchdogActivated(self.arm_watchdog().await),
             // The others only look.
             _ => Answer::Waited,
+        }
+    }
+
+    /// Arms the watchdog. Its timeout starts now, so a lock that was last refreshed earlier is renewed: it would expire first.
+    async fn arm_watchdog(&mut self) -> bool {
+        let may_lead = self.watchdog.activate(self.store_deadline()).await;
+        let is_fresh = self.memory.lease.is_some_and(|lease| self.watchdog.is_covered_by(lease, self.clock.now()));
+        match self.view.clone().filter(|view| view.leader_name() == Some(&self.me)) {
+            Some(view) if self.watchdog.is_running() && !is_fresh => matches!(self.renew(&view).await, Ok(Renewal::Renewed(_))),
+            _ => may_lead,
         }
     }
 

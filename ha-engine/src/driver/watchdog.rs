@@ -82,6 +82,11 @@ impl Keeper {
         }
     }
 
+    /// Whether a device that is fed `now` fires before `lease` ends.
+    pub(super) fn is_covered_by(&self, lease: LeaderLease, now: Moment) -> bool {
+        now <= lease.sent_at() + self.plan.borrow().patience()
+    }
+
     /// Feeds the device for `lease`, once for every renewal.
     pub(super) fn feed(&mut self, lease: LeaderLease) {
         if lease.sent_at() <= self.fed_for || !self.is_running() {
@@ -143,8 +148,8 @@ struct Task {
     device: Arc<dyn Watchdog>,
     wanted: WatchdogPlan,
     active: Option<Active>,
-    /// The plan that could not be carried out. It is not tried again before something about it changes.
-    given_up: Option<WatchdogPlan>,
+    /// The plan that could not be carried out. It is tried again when the device changes, or after a `ttl` if it is required.
+    given_up: Option<(WatchdogPlan, Moment)>,
     running: watch::Sender<bool>,
     /// What was said about the last attempt, so that it is said once.
     said: Vec<(Severity, String)>,
@@ -185,8 +190,10 @@ impl Task {
 
     /// Whether an attempt would end as the last one did.
     fn is_hopeless(&self) -> bool {
-        self.wanted.settings.driver == WatchdogDriver::Unknown
-            || self.given_up.as_ref().is_some_and(|plan| plan.settings.is_same_device_as(&self.wanted.settings))
+        let settings = &self.wanted.settings;
+        let is_due = |at: Moment| settings.mode == WatchdogMode::Required && self.clock.now() >= at + self.wanted.ttl;
+        settings.driver == WatchdogDriver::Unknown
+            || self.given_up.as_ref().is_some_and(|(plan, at)| plan.settings.is_same_device_as(settings) && !is_due(*at))
     }
 
     async fn is_usable(&self) -> bool {
@@ -218,8 +225,8 @@ impl Task {
                 self.disable().await;
             }
         }
-        if !keep && !matches!(attempt, Attempt::TooTight) {
-            self.given_up = Some(plan);
+        if !keep && !matches!(attempt, Attempt::TooTight | Attempt::NoDevice) {
+            self.given_up = Some((plan, self.clock.now()));
         }
         may_lead
     }

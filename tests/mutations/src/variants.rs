@@ -487,9 +487,9 @@ pub(crate) const VARIANTS: &[Variant] = &[
         rule: "5.8",
         fault: "with named standbys a node is promoted without writing `/sync` before",
         changes: &[change(
-            "decide/sync/promotion.rs",
-            "(mode == SyncMode::On).then(|| SyncRecord { leader: Some(me.clone()), ..SyncRecord::default() })",
-            "None",
+            "decide/sync/mod.rs",
+            "write_key(c, &record, expected.as_ref())?.is_none()",
+            "mode == SyncMode::Quorum && write_key(c, &record, expected.as_ref())?.is_none()",
         )],
     },
     Variant {

@@ -343,7 +343,10 @@ impl Inner {
         let believed = self.checker.agents.get(node).and_then(|agent| agent.paused_since).is_some_and(long_ago);
         // A replica whose leader was promoted by hand is rewound also then.
         let paused = self.checker.paused && !self.checker.by_hand && believed;
-        if paused && self.checker.requested_at.is_none_or(long_ago) {
+        let request =
+            self.store.get(&crate::key("failover")).and_then(|entry| serde_json::from_slice::<serde_json::Value>(&entry.value).ok());
+        let is_named = request.is_some_and(|request| request["member"] == node);
+        if paused && !is_named && self.checker.requested_at.is_none_or(long_ago) {
             self.violation(format!("SAF18: in maintenance mode, and unasked, {node} {what}"));
         }
     }

@@ -153,7 +153,8 @@ impl Inner {
                 && !process.replays_own_log
                 && !other.replays_slowly
                 && process.receiver.connection.is_none();
-            let may_lead = !self.checker.never_lead.contains(other.name);
+            let failsafe = self.store.get(&crate::key("failsafe")).and_then(|entry| serde_json::from_slice::<Value>(&entry.value).ok());
+            let may_lead = !self.checker.never_lead.contains(other.name) && failsafe.is_none_or(|map| map.get(other.name).is_some());
             // Nobody can ask a node whose address somebody has taken out of the store.
             let is_known = !self.checker.tampered.contains(&StoreKey::Members)
                 || self.store.get(&crate::key(&format!("members/{}", other.name))).is_some();

@@ -63,10 +63,18 @@ pub(crate) fn help(sim: &mut Simulation) {
         let stuck: Vec<Name> = sim.names().iter().copied().filter(|node| blames_a_rollback(sim, node)).collect();
         if Whom::Leader.resolve(sim).is_some() {
             stuck.into_iter().for_each(|node| What::Reinitialize(Whom::Node(node)).apply(sim, true, Duration::ZERO));
-        } else if let Some(best) = most_advanced(sim).filter(|_| !stuck.is_empty()) {
+        } else if let Some(best) = most_advanced(sim).filter(|_| !stuck.is_empty() || lag_behind_a_manual_promotion(sim)) {
             operators::fail_over_to(sim, best);
         }
     }
+}
+
+/// After a promotion by hand, the newest timeline may have branched off long before the last leader's position.
+/// `maximum_lag_on_failover` then forbids every automatic promotion.
+fn lag_behind_a_manual_promotion(sim: &mut Simulation) -> bool {
+    let by_hand = !sim.world.lock().checker.chosen.is_empty();
+    let handle = most_advanced(sim).and_then(|node| sim.host(node).handle());
+    by_hand && handle.is_some_and(|handle| handle.snapshot().journal.entries().any(|entry| entry.record.rule == Rule::RaceLag))
 }
 
 fn blames_a_rollback(sim: &mut Simulation, node: Name) -> bool {

@@ -116,17 +116,21 @@ fn hard_case_23_whoever_has_the_newest_timeline_wins_over_a_longer_abandoned_one
     assert_eq!(promoted.iter().map(|(who, _)| *who).collect::<Vec<_>>(), [successor, third]);
 }
 
-/// The successor of `a` dies as soon as it is promoted, before anybody knows of its timeline; the next one calls its own by the same
-/// number.
+/// The successor of `a` dies as soon as it is promoted, before anybody knows of its timeline. The next one skips that number if its
+/// agent has seen the successor's lock, and otherwise uses it too.
+/// Must hold: X28
 #[test]
 fn hard_case_58_a_node_with_another_timeline_of_the_same_number_is_built_anew() {
     let first = fault(5, 200, What::MachineDies(A));
     let (successor, at) = promotions(&play(Mode::Async, vec![first]))[0];
     let dies = Fault { at: at + Duration::from_millis(20), lasts: seconds(100), what: What::MachineDies(Whom::Node(successor)) };
-    let outcome = play(Mode::Async, vec![first, dies]);
-    let timelines: Vec<u32> = outcome.promotions.iter().map(|(_, _, timeline)| *timeline).collect();
-    assert_eq!(timelines, [2, 2], "{:?}", outcome.promotions);
-    assert!(says(&outcome, "reinitializing due to diverged timelines"));
+    let forgets = Fault { at: dies.at, lasts: seconds(40), what: What::AgentDies(Whom::Node(if successor == "b" { "c" } else { "b" })) };
+    for (faults, expected) in [(vec![first, dies], [2, 3]), (vec![first, dies, forgets], [2, 2])] {
+        let outcome = play(Mode::Async, faults);
+        let timelines: Vec<u32> = outcome.promotions.iter().map(|(_, _, timeline)| *timeline).collect();
+        assert_eq!(timelines, expected, "{:?}", outcome.promotions);
+        assert_eq!(says(&outcome, "reinitializing due to diverged timelines"), expected == [2, 2]);
+    }
 }
 
 /// In strict mode the standbys are stopped one after the other, and then the leader dies.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use simulation::{Ambush, Fault, Mode, Outcome, Scenario, Tag, Transition, What, Whom, run};
+use simulation::{Ambush, Fault, Mode, Outcome, Rollback, Scenario, Tag, Transition, What, Whom, run};
 
 const A: Whom = Whom::Node("a");
 const B: Whom = Whom::Node("b");
@@ -99,19 +99,16 @@ fn a_candidate_whose_lock_expired_while_it_was_frozen_does_not_write_the_sync_ke
     play_race(Mode::Strict, &[fault(5, 70, What::SwitchoverTo(B))], &[frozen]);
 }
 
-/// The first winner is isolated before it can publish its timeline, so the second one uses the same number.
+/// `b` fails before it can publish its timeline. The agent of `c` is down meanwhile, so `c` uses the same number.
 /// Must hold: SAF12, X25
 #[test]
 fn a_former_primary_does_not_follow_a_leader_that_it_cannot_reach_for_the_comparison() {
-    let isolated = ambush(4, Transition::PromotionRequested, 0, 80, What::Isolated(Whom::Actor));
-    play_race(Mode::Async, &[fault(5, 200, What::MachineDies(A)), fault(100, 40, What::CutReplication(Whom::Leader))], &[isolated]);
-}
-
-/// Must hold: SAF12, X25
-#[test]
-fn a_restarted_former_primary_does_not_follow_a_leader_that_it_cannot_reach_for_the_comparison() {
-    let dies = ambush(4, Transition::Promoted, 0, 80, What::MachineDies(Whom::Actor));
-    play_race(Mode::Async, &[fault(5, 200, What::MachineDies(A)), fault(100, 40, What::CutReplication(Whom::Leader))], &[dies]);
+    let faults = vec![fault(4, 75, What::AgentDies(C)), fault(5, 200, What::MachineDies(A)), fault(100, 60, What::CutReplication(C))];
+    for (on, what) in [(Transition::PromotionRequested, What::Isolated(B)), (Transition::Promoted, What::MachineDies(B))] {
+        let outcome = play(&Scenario { ambushes: vec![ambush(4, on, 0, 80, what)], ..Scenario::with(Mode::Async, faults.clone()) });
+        assert_eq!(outcome.promotions.iter().map(|(_, who, timeline)| (*who, *timeline)).collect::<Vec<_>>(), [("b", 2), ("c", 2)]);
+        assert!(outcome.history.iter().any(|line| line.contains("not following c yet: the timelines must be compared first")));
+    }
 }
 
 /// The member keys expire in the outage, and the restarted agent of `c` has never seen them.
@@ -123,4 +120,38 @@ fn after_a_store_outage_a_restarted_agent_waits_for_the_other_members() {
         let outcome = play(&Scenario::with(Mode::Async, faults));
         assert!(outcome.promotions.iter().all(|(_, who, _)| *who != "c"), "{:?}", outcome.promotions);
     }
+}
+
+/// The reload that empties the names is late, and the standby is back before it.
+/// Must hold: SAF9
+#[test]
+fn a_standby_is_not_listed_while_the_server_may_still_load_other_names() {
+    play_race(Mode::On, &[fault(5, 30, What::SlowReload(A)), fault(22, 2, What::PostgresDies(A))], &[]);
+}
+
+/// Must hold: SAF1, X30
+#[test]
+fn a_restored_lock_does_not_promote_while_an_isolated_primary_has_its_lease() {
+    play_race(
+        Mode::Async,
+        &[
+            fault(5, 59, What::StoreRestored(Rollback::Witnessed)),
+            fault(7, 59, What::Switchover),
+            fault(62, 55, What::Isolated(Whom::Leader)),
+        ],
+        &[],
+    );
+}
+
+/// `a` went on alone on the first timeline, so its position is higher than the new primary's.
+/// Must hold: SAF23, X31
+#[test]
+fn a_switchover_does_not_count_wal_of_another_timeline() {
+    let faults = [
+        fault(1, 131, What::CutReplication(A)),
+        fault(30, 45, What::CutFromStore(A)),
+        fault(30, 45, What::CutFromPeers(A)),
+        fault(133, 40, What::Switchover),
+    ];
+    play_race(Mode::Async, &faults, &[ambush(30, Transition::Promoted, 7_000, 70, What::MachineDies(Whom::Actor))]);
 }

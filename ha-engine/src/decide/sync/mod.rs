@@ -298,7 +298,7 @@ pub(super) fn clear_key(c: &mut Cycle<'_>) -> Outcome<bool> {
 /// Synchronous mode is off: the key is cleared, then the operator's value comes into force. False if the key could not be cleared, or the
 /// value is not in force yet.
 pub(super) fn turn_off(c: &mut Cycle<'_>) -> Outcome<bool> {
-    (c.memory.sync.proof, c.memory.sync.confirmed) = (Proof::default(), false);
+    (c.memory.sync.proof, c.memory.sync.confirmed, c.context.pending_names) = (Proof::default(), false, None);
     if !clear_key(c)? {
         return Ok(false);
     }
@@ -340,13 +340,11 @@ pub(super) fn prepare_promotion(c: &mut Cycle<'_>) -> Outcome<Prepared> {
     let promotion::Preparation { record, names } = promotion::prepare(c.me(), &c.view.sync.record, mode, c.cfg.synchronous_mode_strict);
     // Also what is there already is written: so it is known to be what this node was elected by.
     let expected = c.view.sync.revision.clone();
-    if let Some(record) = record {
-        if write_key(c, &record, expected.as_ref())?.is_none() {
-            return Ok(Prepared::Outdated);
-        }
-        let before = c.view.sync.record.clone();
-        note_record(c, &before, &record);
+    if write_key(c, &record, expected.as_ref())?.is_none() {
+        return Ok(Prepared::Outdated);
     }
+    let before = c.view.sync.record.clone();
+    note_record(c, &before, &record);
     let done = matches!(c.need(Ask::SetSynchronousNames { step: 0, text: names })?, Answer::NamesSet { done: true, .. });
     c.memory.sync.decides_names |= done;
     Ok(prepared(done))
@@ -403,7 +401,9 @@ fn run(c: &mut Cycle<'_>, pass: &mut Pass) -> Outcome<Names> {
         if record_needed && !c.effects.contains(&Effect::WriteWalRecord) {
             c.push(Effect::WriteWalRecord);
         }
-        match next {
+        // Nothing is built on the value in force while the server may still load another.
+        c.context.pending_names.take_if(|pending| *pending == pass.sample.names);
+        match c.context.pending_names.clone().map_or(next, |text| Next::Set(text, Vec::new())) {
             Next::Stop(awaited) => return Ok(awaited),
             Next::Write(record, before, after) => {
                 if !c.has_time_for(&Ask::WriteSync(record.clone(), pass.revision.clone()), until) {
@@ -425,14 +425,16 @@ fn run(c: &mut Cycle<'_>, pass: &mut Pass) -> Outcome<Names> {
                 }
             }
             Next::Set(text, before) => {
-                let ask = Ask::SetSynchronousNames { step, text };
+                let ask = Ask::SetSynchronousNames { step, text: text.clone() };
                 if !c.has_time_for(&ask, until) {
                     return Ok(names.named());
                 }
                 c.effects.extend(before.into_iter().map(|(severity, line)| Effect::Log(severity, line)));
                 let Answer::NamesSet { done: true, sample: Some(sample) } = c.need(ask)? else {
+                    c.context.pending_names = Some(text);
                     return Ok(names.named());
                 };
+                c.context.pending_names = None;
                 let what = format!("synchronous_standby_names is '{}' now", sample.names);
                 c.note(Record::new(Rule::SyncNames, what).fact("before", &pass.sample.names));
                 pass.sample = sample.clone();

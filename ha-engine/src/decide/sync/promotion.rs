@@ -9,9 +9,9 @@ use crate::settings::SyncMode;
 /// What is written, in this order, before PostgreSQL is asked to promote.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Preparation {
-    /// `/sync`; nothing if it has never been written. Refused: no promotion now. It is written also if it stays as it is, as a
+    /// `/sync`. Refused: no promotion now. It is written also if it stays as it is, as a
     /// check of what the node was elected by.
-    pub(crate) record: Option<SyncRecord>,
+    pub(crate) record: SyncRecord,
     /// `synchronous_standby_names`.
     pub(crate) names: String,
 }
@@ -33,12 +33,11 @@ pub(crate) fn prepare(me: &MemberName, stored: &SyncRecord, mode: SyncMode, stri
     let was_listed = former.len() <= stored.standbys.len() && stored.quorum == 0;
     if mode == SyncMode::On && strict && was_listed && !former.is_empty() {
         let record = SyncRecord { leader: Some(me.clone()), standbys: former.sorted(), quorum: 0 };
-        return Preparation { record: Some(record), names: names::all_of(&former) };
+        return Preparation { record, names: names::all_of(&former) };
     }
     let (SyncMode::Quorum, Some(leader)) = (mode, &stored.leader) else {
-        // Standbys become synchronous as they connect. In quorum mode the first pass after the promotion makes the key.
-        let record = (mode == SyncMode::On).then(|| SyncRecord { leader: Some(me.clone()), ..SyncRecord::default() });
-        return Preparation { record, names: nobody };
+        // Standbys become synchronous as they connect.
+        return Preparation { record: SyncRecord { leader: Some(me.clone()), ..SyncRecord::default() }, names: nobody };
     };
     // Whoever could win before can win after, and every commit from now on reaches one of them.
     let all = stored.standbys.iter().cloned().collect::<Names>().with(leader);
@@ -53,7 +52,7 @@ pub(crate) fn prepare(me: &MemberName, stored: &SyncRecord, mode: SyncMode, stri
     } else {
         SyncRecord { leader: Some(me.clone()), standbys: voters_with(me, leader, stored).sorted(), quorum: stored.quorum }
     };
-    Preparation { record: Some(record), names: text }
+    Preparation { record, names: text }
 }
 
 #[cfg(test)]
@@ -70,11 +69,8 @@ mod tests {
     /// The record as `leader/quorum/standbys`, and the text.
     fn prepared(me: &str, record: &SyncRecord, mode: SyncMode, strict: bool) -> (String, String) {
         let Preparation { record, names } = prepare(&MemberName::from(me), record, mode, strict);
-        let shown = record.map(|record| {
-            let standbys: Vec<String> = record.standbys.iter().map(ToString::to_string).collect();
-            format!("{}/{}/{}", record.leader.expect("a leader"), record.quorum, standbys.join(""))
-        });
-        (shown.unwrap_or_else(|| "-".to_owned()), names)
+        let standbys: Vec<String> = record.standbys.iter().map(ToString::to_string).collect();
+        (format!("{}/{}/{}", record.leader.expect("a leader"), record.quorum, standbys.join("")), names)
     }
 
     #[test]
@@ -85,14 +81,14 @@ mod tests {
             ("on, for the first time", "b", stored("-", 0, ""), On, false, "b/0/", ""),
             ("on, strict", "b", stored("a", 0, "b"), On, true, "b/0/a", "a"),
             ("on, strict, not listed", "c", stored("a", 0, "b"), On, true, "c/0/", PLACEHOLDER),
-            ("quorum, for the first time", "b", stored("-", 0, ""), Quorum, false, "-", ""),
+            ("quorum, for the first time", "b", stored("-", 0, ""), Quorum, false, "b/0/", ""),
             (
                 "quorum, for the first time, strict",
                 "b",
                 stored("-", 0, ""),
                 Quorum,
                 true,
-                "-",
+                "b/0/",
                 "ANY 1 (__patroni_strict_sync_replica_placeholder__)",
             ),
             ("a voter", "b", stored("a", 1, "bc"), Quorum, false, "b/1/ac", "ANY 1 (a,c)"),
@@ -112,8 +108,7 @@ mod tests {
         for (me, leader, voters) in [("b", "a", "bcd"), ("e", "a", "bcd"), ("a", "a", "bcd"), ("b", "a", "b"), ("b", "a", "")] {
             for quorum in 0..6 {
                 let before = stored(leader, quorum, voters);
-                let Preparation { record, names } = prepare(&MemberName::from(me), &before, SyncMode::Quorum, false);
-                let after = record.unwrap_or(before);
+                let Preparation { record: after, names } = prepare(&MemberName::from(me), &before, SyncMode::Quorum, false);
                 let names = StandbyNames::parse(&names).expect("ours");
                 let voters: Names = after.standbys.iter().cloned().collect();
                 let quorum = usize::try_from(after.quorum).expect("small");

@@ -274,6 +274,7 @@ fn hard_case_29_q1_after_a_failed_pre_promote_script_the_node_stays_out_for_a_tt
     situation.memory.released_lock_at = Some(situation.now);
     assert_eq!(situation.line(), NOT_HEALTHIEST);
     situation.now = situation.now + situation.cfg.ttl;
+    situation.acquisition = Ok(Acquisition::Won(dcs_core::LeaderLease::granted(situation.now, situation.cfg.ttl)));
     assert_eq!(situation.line(), PROMOTED);
 }
 

@@ -194,5 +194,6 @@ pub(super) async fn have_reached(peers: &dyn Peers, successors: &Successors, lsn
     }
     let bar = Bar { at_least: Some(lsn), last_lsn: lsn, ..Bar::default() };
     let answers = peers.poll(&successors.targets, Deadline::after(PEER)).await;
-    successors.are_enough(answers.iter().filter(|(name, answer)| disqualification(name, answer, &bar).is_none()).count())
+    let comparable = answers.iter().filter(|(_, answer)| !successors.is_on_another_timeline(answer));
+    successors.are_enough(comparable.filter(|(name, answer)| disqualification(name, answer, &bar).is_none()).count())
 }

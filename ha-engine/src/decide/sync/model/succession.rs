@@ -79,8 +79,8 @@ impl World {
         let prepared = prepare(&name, &self.sync, self.cfg.synchronous_mode, self.cfg.synchronous_mode_strict);
         // The named mode has no safety without its write.
         let writes = self.rules.key_before_promotion || self.cfg.synchronous_mode == SyncMode::On;
-        if let Some(record) = prepared.record.filter(|_| writes) {
-            self.put(record, self.revision);
+        if writes {
+            self.put(prepared.record, self.revision);
         }
         if dies(self) {
             self.nodes[candidate].up = false;

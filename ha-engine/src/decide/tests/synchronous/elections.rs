@@ -346,7 +346,7 @@ fn hard_case_79_q9_and_k4_a_switchover_is_for_listed_nodes() {
 
 /// Commits were acknowledged by `c` alone while `a` was cut off.
 #[test]
-fn in_quorum_mode_the_candidate_of_a_switchover_needs_votes_if_it_lacks_the_end_of_what_the_leader_had() {
+fn in_quorum_mode_the_candidate_of_a_switchover_needs_votes_if_the_leader_is_gone() {
     let voter = |end: u64, candidate: &str| {
         let mut situation = key(in_mode(Situation::replica(), json!("quorum"), false), "b", 1, &["a", "c"]);
         situation.view.status.last_lsn = Lsn(end);
@@ -354,7 +354,7 @@ fn in_quorum_mode_the_candidate_of_a_switchover_needs_votes_if_it_lacks_the_end_
         situation.view.members.retain(|member| member.name != "b");
         situation.requested(Some("b"), Some(candidate))
     };
-    assert_eq!(voter(1000, "a").line(), PROMOTED, "it has everything");
+    assert_eq!(voter(1000, "a").line(), NOT_HEALTHIEST, "the position in the store may be out of date");
     assert_eq!(voter(1001, "a").line(), NOT_HEALTHIEST, "nobody votes for it");
     assert_eq!(voter(1001, "a").peer("c", standby_answer(1001)).line(), NOT_HEALTHIEST);
     assert_eq!(voter(1001, "a").peer("c", standby_answer(1000)).line(), PROMOTED, "nobody has acknowledged more");
@@ -384,4 +384,47 @@ fn hard_case_76_m7_a_leader_steps_down_only_if_a_listed_node_can_follow() {
     both.peers.insert("b".to_owned(), standby_answer(1000));
     assert_eq!(both.line(), "switchover: demoting myself");
     assert_eq!(leading(&["b", "c"], 1, json!("quorum")).requested(Some("a"), Some("c")).line(), "switchover: demoting myself");
+}
+
+/// The leader may have failed before it could hand over.
+/// Must hold: X31
+#[test]
+fn the_candidate_of_a_switchover_needs_its_votes_also_in_pause() {
+    for paused in [false, true] {
+        let promotes = |voters: &[&str], position_of_c| {
+            let mut situation = key(in_mode(Situation::replica(), json!("quorum"), false), "b", 1, voters).requested(Some("b"), Some("a"));
+            situation.cfg.pause = paused;
+            matches!(situation.peer("c", standby_answer(position_of_c)).decide().task, Some(Task::Promote { .. }))
+        };
+        assert_eq!([promotes(&["a", "c"], 1000), promotes(&["a", "c"], 1001), promotes(&["c", "d"], 1000)], [true, false, false]);
+    }
+}
+
+/// Must hold: X31
+#[test]
+fn a_voter_does_not_defer_to_a_switchover_candidate_that_is_behind_it() {
+    let line = |position_of_c| {
+        let voter = key(in_mode(Situation::replica(), json!("quorum"), false), "b", 1, &["a", "c"]);
+        voter.requested(Some("b"), Some("c")).peer("c", standby_answer(position_of_c)).line()
+    };
+    assert_eq!([line(1000), line(999)], [NOT_HEALTHIEST, PROMOTED]);
+}
+
+/// `b` was promoted after the request, and failed before it could clear it.
+/// Must hold: X21
+#[test]
+fn the_leader_of_an_old_switchover_request_does_not_take_the_lock_back_without_an_election() {
+    let former = key(in_mode(Situation::replica(), json!("quorum"), false), "b", 1, &["a", "c"]).requested(Some("a"), None);
+    assert_eq!(former.peer("c", standby_answer(1001)).line(), NOT_HEALTHIEST);
+}
+
+/// Must hold: X28
+#[test]
+fn a_promotion_skips_the_timeline_of_a_silent_node_that_was_elected_after_the_last_promotion() {
+    let taken = |elected: &str| {
+        let mut situation = key(in_mode(Situation::replica(), json!(true), false), elected, 0, &["a"]).history(&[(1, 900)]);
+        situation.view.history.iter_mut().flat_map(|history| &mut history.lines).for_each(|line| line.new_leader = Some("b".to_owned()));
+        situation.decide().task
+    };
+    assert_eq!([taken("b"), taken("c")], [2, 3].map(|timeline| Some(Task::Promote { taken: Some(Timeline(timeline)) })));
 }
