@@ -31,7 +31,8 @@ pub(crate) fn rebuild(
     keep: usize,
 ) -> Value {
     let known = |line: &HistoryLine| stored?.lines.iter().find(|known| known.timeline == line.timeline && known.lsn == line.lsn);
-    let newest = timeline.0.saturating_sub(1);
+    // The parent timeline. A promotion may have skipped numbers after it.
+    let newest = file.iter().map(|line| line.timeline).filter(|parent| *parent < timeline.0).max().unwrap_or_default();
     let entries: Vec<Value> = file
         .iter()
         .map(|line| {
@@ -160,6 +161,8 @@ mod tests {
     /// Must hold: P18-2
     #[test]
     fn only_as_many_lines_as_configured_are_kept() {
+        let after_a_skip = rebuild(&[line(1, 10, None)], "now", None, Timeline(3), "b", 0);
+        assert_eq!(after_a_skip[0][4], "b");
         let value = rebuild(&[line(1, 10, None), line(2, 20, None)], "now", None, Timeline(3), "b", 1);
         assert_eq!(value.as_array().map(Vec::len), Some(1));
     }

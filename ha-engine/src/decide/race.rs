@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 
 use dcs_core::keys::slot_name_from_member;
-use dcs_core::model::{FailoverRequest, Lsn, Member, MemberName, Timeline};
+use dcs_core::model::{FailoverRequest, Lsn, Member, MemberName, Role, Timeline};
 
 use super::action::Ask;
 use super::candidates::{self, Comparison, NOT_REACHABLE, action_word, known_lineage, limitation, target};
@@ -11,6 +11,7 @@ use super::cycle::{Cycle, Outcome};
 use super::journal::{Record, Rule};
 use super::observation::{Monitor, PeerAnswer, PeerStatus, PeerTarget};
 use super::sync::electorate::Electorate;
+use super::unlocked::RACE_AGAIN;
 use super::{failsafe, history, rollback};
 use crate::settings::SyncMode;
 
@@ -212,7 +213,11 @@ fn race_with_request(c: &mut Cycle<'_>, request: &FailoverRequest) -> Outcome<Op
         // K1
         if candidate == c.me() {
             let may_be_appointed = c.paused() || candidates::may_be_appointed(c, request.leader.is_some())?;
-            return Ok(Some(may_be_appointed && keeps_synchronous_commits(c, request)?));
+            let is_lossless = may_be_appointed && keeps_synchronous_commits(c, request)?;
+            if may_be_appointed && !is_lossless {
+                wait_or_withdraw(c)?;
+            }
+            return Ok(Some(is_lossless));
         }
         if c.paused() {
             // K2
@@ -268,17 +273,19 @@ fn race_with_request(c: &mut Cycle<'_>, request: &FailoverRequest) -> Outcome<Op
 }
 
 /// Whether the candidate of a switchover is known to have every synchronous commit. The leader may have failed before it could
-/// hand over, so the candidate must be listed in `/sync` and, in quorum mode, get its votes.
+/// hand over, so the candidate must be listed in `/sync` or, in quorum mode, get its votes.
 fn keeps_synchronous_commits(c: &mut Cycle<'_>, request: &FailoverRequest) -> Outcome<bool> {
     let Some(electorate) = electorate(c).filter(|_| request.leader.is_some() && !c.is_primary()) else { return Ok(true) };
-    if !electorate.includes(c.me()) {
+    if !electorate.lets_race(c.me()) {
         return not_listed(c);
     }
-    if electorate.quorum() == 0 {
+    if electorate.includes(c.me()) && electorate.quorum() == 0 {
         return Ok(true);
     }
+    // The former leader is asked once it runs as a standby.
+    let can_vote = |member: &Member| request.leader.as_ref() != Some(&member.name) || member.record.role() == Some(Role::Replica);
     let mut members = candidates::known_members(c);
-    members.retain(|member| electorate.includes(&member.name));
+    members.retain(|member| electorate.includes(&member.name) && can_vote(member));
     let comparison = Comparison {
         members: &members,
         check_lag: false,
@@ -289,6 +296,19 @@ fn keeps_synchronous_commits(c: &mut Cycle<'_>, request: &FailoverRequest) -> Ou
         named: true,
     };
     candidates::is_healthiest(c, &comparison)
+}
+
+/// The candidate of a switchover cannot take over. Patroni's agents defer to it for as long as the request stands, so outside
+/// maintenance mode it withdraws the request after one `ttl`, and an ordinary election follows.
+fn wait_or_withdraw(c: &mut Cycle<'_>) -> Outcome<()> {
+    c.wake_at(c.now.moment + RACE_AGAIN);
+    if !c.paused() && c.context.unlocked_since.is_some_and(|since| c.now.moment >= since + c.cfg.ttl) {
+        let line = "switchover: withdrawing the request because this node, its candidate, may lack synchronous commits";
+        c.warn(line);
+        c.note(Record::new(Rule::RequestDropped, line));
+        c.clean_failover(true)?;
+    }
+    Ok(())
 }
 
 /// Whether a node at `position` lacks the end of what the leader of a switchover had. Where votes are counted, it may then lack commits that

@@ -15,7 +15,7 @@ use crate::settings::SyncMode;
 const WAIT_FOR_LOCK: Duration = Duration::from_secs(2);
 /// How soon a node that was not the one looks again: what kept it out (a primary that was just stopping, a candidate that
 /// just died) may be over, and nothing in the store would tell.
-const RACE_AGAIN: Duration = Duration::from_secs(1);
+pub(super) const RACE_AGAIN: Duration = Duration::from_secs(1);
 /// How soon a node looks again whether everything that it has received is on disk.
 const FLUSH: Duration = Duration::from_millis(200);
 

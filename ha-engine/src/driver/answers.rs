@@ -2,6 +2,7 @@
 
 use futures::future::join_all;
 
+use dcs_core::model::Role;
 use dcs_core::{Acquisition, Deadline, Fate, InitializeWrite, Interest, MemberInterest, Renewal, Wake, Write};
 
 use super::Engine;
@@ -188,7 +189,11 @@ impl Engine {
         let may_lead = self.watchdog.activate(self.store_deadline()).await;
         let is_fresh = self.memory.lease.is_some_and(|lease| self.watchdog.is_covered_by(lease, self.clock.now()));
         match self.view.clone().filter(|view| view.leader_name() == Some(&self.me)) {
-            Some(view) if self.watchdog.is_running() && !is_fresh => matches!(self.renew(&view).await, Ok(Renewal::Renewed(_))),
+            Some(view) if self.watchdog.is_running() && !is_fresh => match self.renew(&view).await {
+                Ok(renewal) => matches!(renewal, Renewal::Renewed(_)),
+                // A running primary is left to the fence and to the rules for a lost store.
+                Err(StoreFailed) => self.postgres.local().role == Role::Primary,
+            },
             _ => may_lead,
         }
     }

@@ -550,7 +550,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Availability,
         rule: "X28",
         fault: "a new timeline gets a number that another node has used",
-        changes: &[change("decide/leader.rs", "history::highest_timeline(c)", "None")],
+        changes: &[change("decide/leader.rs", "history::taken_timeline(c)", "None")],
     },
     Variant {
         name: "write-under-way",
@@ -649,6 +649,6 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Safety,
         rule: "X32",
         fault: "data are discarded without a second comparison",
-        changes: &[change("driver/jobs/confirm.rs", "matches!(verdict(&facts), Verdict::Need | Verdict::Rebuild)", "true")],
+        changes: &[change("driver/jobs/confirm.rs", "repairs.contains(&verdict(&facts))", "true")],
     },
 ];

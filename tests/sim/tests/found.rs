@@ -155,3 +155,17 @@ fn a_switchover_does_not_count_wal_of_another_timeline() {
     ];
     play_race(Mode::Async, &faults, &[ambush(30, Transition::Promoted, 7_000, 70, What::MachineDies(Whom::Actor))]);
 }
+
+/// `b` decides to rewind. Before it can, `a` is promoted to a timeline with the number of its own, which `pg_rewind` cannot repair.
+/// Must hold: SAF12, X32
+#[test]
+fn a_rewind_is_called_off_if_the_leader_has_taken_the_same_timeline_number_since() {
+    let faults = vec![fault(2, 90, What::AgentDies(A)), fault(46, 70, What::CutFromStore(B)), fault(117, 22, What::StoreRefuses)];
+    let ambushes = vec![
+        ambush(1, Transition::Promoted, 0, 90, What::AgentDies(Whom::Actor)),
+        ambush(110, Transition::StopBegun, 0, 23, What::Restart(A)),
+    ];
+    for seed in 1..=6 {
+        play(&Scenario { seed, ambushes: ambushes.clone(), ..Scenario::with(Mode::Async, faults.clone()) });
+    }
+}

@@ -31,7 +31,8 @@ use dcs_core::model::{
 use dcs_core::{Acquisition, LeaderLease, Moment, Renewal};
 use serde_json::{Map, Value, json};
 
-use super::action::{Answer, Answers, Ask, Decision, Effect, Severity, Step, SyncWrite};
+use super::action::{Answer, Answers, Ask, Decision, Effect, Severity, SyncWrite};
+use super::context::Context;
 use super::failsafe::Extension;
 use super::failsafe::exclusion::Promise;
 use super::memory::Memory;
@@ -41,7 +42,7 @@ use super::observation::{
 };
 use super::sync::names::{Kind, StandbyNames};
 use super::sync::sample::{SyncSample, SyncWord};
-use super::{Now, decide};
+use super::{Now, decide_in};
 use crate::ports::{ControlData, DivergenceFacts, RecoveryDiff};
 use crate::settings::GlobalConfig;
 
@@ -54,6 +55,7 @@ pub(super) struct Situation {
     pub(super) store_lost: bool,
     pub(super) cfg: GlobalConfig,
     pub(super) memory: Memory,
+    pub(super) context: Context,
     pub(super) wall: jiff::Timestamp,
     pub(super) now: Moment,
     pub(super) renewal: Result<Renewal, StoreFailed>,
@@ -170,6 +172,7 @@ impl Situation {
             store_lost: false,
             cfg: global(json!({})),
             memory: Memory { managed: true, ..Memory::default() },
+            context: Context::trusting(),
             wall: jiff::Timestamp::from_second(1_800_000_000).expect("in range"),
             now: Moment::from_origin(Duration::from_secs(1001)),
             renewal: Ok(Renewal::Renewed(lease())),
@@ -347,17 +350,13 @@ impl Situation {
         let now = Now { moment: self.now, wall: self.wall };
         let mut answers = Answers::default();
         for _ in 0..32 {
-            match decide(&self.obs, &self.cfg, &self.memory, now, &answers) {
-                Step::Done(decision) => {
-                    let again = decide(&self.obs, &self.cfg, &self.memory, now, &answers);
-                    assert_eq!(
-                        format!("{again:?}"),
-                        format!("{:?}", Step::Done(decision.clone())),
-                        "the same arguments give the same step"
-                    );
-                    return *decision;
+            let step = || decide_in(&self.context, &self.obs, &self.cfg, &self.memory, now, &answers).map(|(decision, _)| decision);
+            match step() {
+                Ok(decision) => {
+                    assert_eq!(format!("{:?}", step()), format!("{:?}", Ok::<_, ()>(&decision)), "the same arguments give the same step");
+                    return decision;
                 }
-                Step::Ask(asks) => {
+                Err(asks) => {
                     assert!(!asks.is_empty(), "an empty list of questions would never end");
                     for ask in asks {
                         self.asked.push(ask.clone());

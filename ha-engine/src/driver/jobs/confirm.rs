@@ -17,7 +17,8 @@ const OBSERVE: Duration = Duration::from_secs(10);
 
 impl Tools {
     /// Stops the server and compares its history with the leader's again. An error is the result with which the task must end.
-    pub(super) async fn confirm_divergence(&self, leader: Option<&Upstream>) -> Result<(), TaskResult> {
+    /// `repairs` are the verdicts that the task can repair: `pg_rewind` would leave another timeline of the same number as it is.
+    pub(super) async fn confirm_divergence(&self, leader: Option<&Upstream>, repairs: &[Verdict]) -> Result<(), TaskResult> {
         let not_yet = |reason: String| {
             tracing::info!("{reason}");
             Err(TaskResult::Rewind(RewindOutcome::NotYet(reason)))
@@ -34,7 +35,7 @@ impl Tools {
             Ok(facts) => facts,
             Err(reason) => return not_yet(format!("cannot confirm the divergence from {}: {reason}", leader.name)),
         };
-        if matches!(verdict(&facts), Verdict::Need | Verdict::Rebuild) && !self.witness.distrusts(&facts) {
+        if repairs.contains(&verdict(&facts)) && !self.witness.distrusts(&facts) {
             return Ok(());
         }
         tracing::warn!("keeping the data: a second comparison with {}, with the server stopped, does not allow discarding it", leader.name);

@@ -7,8 +7,8 @@ use dcs_core::model::{Role, Timeline};
 
 use super::{TaskEvent, TaskResult, Tools};
 use crate::cancel::Cancel;
-use crate::decide::DIVERGED;
 use crate::decide::action::Task;
+use crate::decide::{DIVERGED, Verdict};
 use crate::driver::fence::Fence;
 use crate::ports::{CloneSource, FollowPlan, PromoteOutcome, RewindOutcome, StartOutcome, StopOutcome, StopRequest};
 use crate::settings::BootstrapSettings;
@@ -35,7 +35,7 @@ impl Tools {
             }
             Task::Reinitialize { name, source, follow } => {
                 if name == DIVERGED
-                    && let Err(result) = self.confirm_divergence(self.leader().await.as_ref()).await
+                    && let Err(result) = self.confirm_divergence(self.leader().await.as_ref(), &[Verdict::Need, Verdict::Rebuild]).await
                 {
                     return result;
                 }
@@ -76,7 +76,7 @@ impl Tools {
                 TaskResult::CrashRecovery(outcome.is_ok())
             }
             Task::Rewind { source, checkpointed, accounted_for } => {
-                if let Err(result) = self.confirm_divergence(Some(&source)).await {
+                if let Err(result) = self.confirm_divergence(Some(&source), &[Verdict::Need]).await {
                     return result;
                 }
                 if !accounted_for {

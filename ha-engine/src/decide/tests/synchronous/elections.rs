@@ -428,3 +428,16 @@ fn a_promotion_skips_the_timeline_of_a_silent_node_that_was_elected_after_the_la
     };
     assert_eq!([taken("b"), taken("c")], [2, 3].map(|timeline| Some(Task::Promote { taken: Some(Timeline(timeline)) })));
 }
+
+/// Must hold: X31
+#[test]
+fn a_switchover_candidate_without_votes_withdraws_the_request_after_a_ttl() {
+    let mut candidate = key(in_mode(Situation::replica(), json!("quorum"), false), "b", 1, &["a", "c"]).requested(Some("b"), Some("a"));
+    candidate.context.unlocked_since = Some(candidate.now);
+    let mut withdraws_after = |wait| {
+        candidate.now = candidate.now + wait;
+        candidate.decide();
+        candidate.asked.iter().any(|ask| matches!(ask, Ask::WriteFailover(request, Some(_)) if request.is_empty()))
+    };
+    assert_eq!([29, 1].map(std::time::Duration::from_secs).map(&mut withdraws_after), [false, true]);
+}
