@@ -203,7 +203,10 @@ impl Inner {
         };
         let is_in_sync_key = |name: Name| !self.checker.synchronous || self.sync_key().is_some_and(|sync| sync["leader"] == name);
         // A promotion by hand does not wait until the agent has said whom commits wait for.
-        let has_its_names = |name: Name| self.servers[name].process.as_ref().is_some_and(|process| process.new_names.is_none());
+        let lists_nobody = || self.synchronous_standbys().is_empty();
+        let has_its_names = |name: Name| {
+            self.servers[name].process.as_ref().is_some_and(|process| process.new_names.is_none() && (process.waits || lists_nobody()))
+        };
         let is_adopted =
             |name: Name| writable.contains(&name) && has_its_names(name) && owner.as_deref() == Some(name) && is_in_sync_key(name);
         self.checker.made_by_hand =
@@ -346,7 +349,9 @@ impl Inner {
         let request =
             self.store.get(&crate::key("failover")).and_then(|entry| serde_json::from_slice::<serde_json::Value>(&entry.value).ok());
         let is_named = request.is_some_and(|request| request["member"] == node);
-        if paused && !is_named && self.checker.requested_at.is_none_or(long_ago) {
+        // A rewind that began before maintenance mode is completed in it, and ends with a start.
+        let rejoins = self.servers[node].built && self.servers[node].process.is_none() && what == "starts as a standby";
+        if paused && !is_named && !rejoins && self.checker.requested_at.is_none_or(long_ago) {
             self.violation(format!("SAF18: in maintenance mode, and unasked, {node} {what}"));
         }
     }

@@ -131,6 +131,10 @@ impl LocalServer {
         if self.local().state.is_starting() && self.look(|server, _| server.process.is_none()) {
             self.enter(ServerState::StartFailed);
         }
+        let rejects = self.process(|process, _, _| !process.answers() && process.stopping.is_none()).unwrap_or(false);
+        if rejects && self.local().state == ServerState::Running {
+            self.enter(ServerState::Starting);
+        }
         let settled = matches!(
             self.local().state,
             ServerState::StartFailed | ServerState::RestartFailed | ServerState::StopFailed | ServerState::Stopped | ServerState::Crashed

@@ -178,7 +178,10 @@ impl Postgres for LocalServer {
         tokio::time::sleep(QUERY * 10).await;
         let own = self.look(|server, _| server.data.as_ref().map(|data| data.wal.clone())).unwrap_or_default();
         let theirs = building::ask(self, &leader.name, deadline, |process, data| {
-            let contains = data.wal.continues(&own) && data.wal.agrees_with(&own);
+            // After a rewind the data files are ahead of the WAL, up to the minimum recovery point.
+            let has_minimum = data.wal.left_at(timeline).map_or(timeline == data.wal.timeline, |left| !in_recovery || lsn <= left);
+            let is_consistent = lsn <= own.end();
+            let contains = data.wal.continues(&own) && data.wal.agrees_with(&own) && (is_consistent || has_minimum);
             let answer = || (data.wal.timeline, looking::history_lines(&data.wal), own.namesake_in(&data.wal), contains);
             (process.phase == Phase::Production).then(answer)
         });
