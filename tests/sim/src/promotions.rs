@@ -59,7 +59,9 @@ impl Inner {
         }
         // Whom an operator names need not be the best.
         let named = self.checker.requested_at.is_some_and(|at| self.now.saturating_sub(at) < NAMED);
-        if !self.checker.synchronous && !named && self.now >= self.checker.stale_until {
+        // The request fails if the server has crashed since the election.
+        let runs = self.servers[node].process.is_some();
+        if runs && !self.checker.synchronous && !named && self.now >= self.checker.stale_until {
             self.check_winner(node);
         }
     }
@@ -198,7 +200,9 @@ impl Inner {
         // promotion ends it when it wakes, with the lock long gone: whether anybody is misled by that, SAF1 and SAF2 say.
         let agent = self.checker.agents.get(node).copied().unwrap_or_default();
         let has_just_come_to = self.now.saturating_sub(agent.since) <= COMES_TO;
-        let outdated = has_just_come_to && self.lock_owner().is_none_or(|owner| owner != node);
+        // Nor can anything stop a requested promotion on a node without an agent, a guard or a watchdog.
+        let is_unattended = !agent.runs && !self.is_fenced(node);
+        let outdated = (has_just_come_to || is_unattended) && self.lock_owner().is_none_or(|owner| owner != node);
         let lost = if self.checker.made_by_hand.contains(node) || outdated { Vec::new() } else { self.lost_on(node) };
         if let Some(first) = lost.first() {
             self.violation(format!(
