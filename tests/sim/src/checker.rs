@@ -348,9 +348,9 @@ impl Inner {
         let paused = self.checker.paused && !self.checker.by_hand && believed;
         let request =
             self.store.get(&crate::key("failover")).and_then(|entry| serde_json::from_slice::<serde_json::Value>(&entry.value).ok());
-        let is_named = request.is_some_and(|request| request["member"] == node);
+        let is_named = request.is_some_and(|request| request["member"] == node) && what == "requests its promotion";
         // A rewind that began before maintenance mode is completed in it, and ends with a start.
-        let rejoins = self.servers[node].built && self.servers[node].process.is_none() && what == "starts as a standby";
+        let rejoins = self.servers[node].built && self.servers[node].found_diverged && what == "starts as a standby";
         if paused && !is_named && !rejoins && self.checker.requested_at.is_none_or(long_ago) {
             self.violation(format!("SAF18: in maintenance mode, and unasked, {node} {what}"));
         }

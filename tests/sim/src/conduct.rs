@@ -29,7 +29,9 @@ impl Inner {
         }
         let is_paused_primary = self.checker.is_waived(self.now) && self.servers[node].is_writable(self.now);
         let request = self.store.get(key).and_then(|entry| serde_json::from_slice::<Value>(&entry.value).ok());
-        let withdraws = request.is_some_and(|request| request["member"] == node) && matches!(expect, Expect::Revision(_));
+        let withdraws = self.lock_owner().is_none()
+            && request.is_some_and(|request| request["member"] == node)
+            && matches!(expect, Expect::Revision(_));
         if key == crate::key("failover") && !is_a_request(value) && !leads && !is_paused_primary && !withdraws {
             self.violation(format!("SAF17: {node} clears a request without the lock"));
         }
