@@ -175,7 +175,7 @@ pub struct DivergenceFacts {
     pub leader_timeline: Timeline,
     /// The leader's history; none if the server has none for its timeline.
     pub leader_history: Option<Vec<HistoryLine>>,
-    /// The leader is or was on a timeline that has the number of the local one, and is another.
+    /// The leader is or was on a different timeline that has the number of the local one, or of an ancestor of the local one.
     pub namesake: Option<Namesake>,
 }
 

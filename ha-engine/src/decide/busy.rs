@@ -7,6 +7,7 @@ use super::candidates::failover_is_possible;
 use super::cycle::{Cycle, Outcome};
 use super::journal::Rule;
 use super::observation::{RunningTask, TaskKind};
+use super::replica;
 
 pub(super) fn decide(c: &mut Cycle<'_>, task: &RunningTask) -> Outcome {
     let name = &task.name;
@@ -48,6 +49,7 @@ pub(super) fn decide(c: &mut Cycle<'_>, task: &RunningTask) -> Outcome {
             return Ok(c.noted(Rule::DemoteLockLost, format!("lost leader lock during {name}")));
         }
     }
+    replica::while_task_waits_for_start(c, task)?;
     // A5
     if c.view.is_unlocked() {
         c.info("not healthy enough for leader race");

@@ -20,6 +20,8 @@ pub(crate) struct Context {
     pub(crate) store_returned_at: Option<Moment>,
     /// The last node seen to hold the lock as a standby, and the timeline that its promotion would begin.
     pub(super) pending_promotion: Option<(MemberName, Timeline)>,
+    /// The highest timeline that any member or `/history` has shown.
+    pub(super) highest_seen: Option<Timeline>,
     /// A value of `synchronous_standby_names` that was written and not seen in force. The server may still load it.
     pub(super) pending_names: Option<String>,
     pub(crate) shared_timeline: SharedTimeline,

@@ -9,6 +9,10 @@ use super::cycle::{Cycle, Outcome};
 use super::journal::{Record, Rule};
 use super::observation::{Monitor, PeerAnswer};
 
+/// A line of the history names the timeline that ended, and readers take the next number for the new one. After skipped numbers the
+/// reason ends with this text and the real number.
+const CONTINUES: &str = "; continues on timeline ";
+
 /// Whether the stored history is complete for a primary on `timeline`.
 fn is_complete(stored: Option<&History>, timeline: Timeline) -> bool {
     let Some(stored) = stored else {
@@ -17,7 +21,13 @@ fn is_complete(stored: Option<&History>, timeline: Timeline) -> bool {
     if timeline.0 == 1 {
         return matches!(&stored.raw, Value::Array(entries) if entries.is_empty());
     }
-    stored.lines.last().is_some_and(|last| last.timeline + 1 == timeline.0 && last.timestamp.is_some() && last.new_leader.is_some())
+    stored.lines.last().is_some_and(|last| successor(last) == timeline && last.timestamp.is_some() && last.new_leader.is_some())
+}
+
+/// The timeline that began where `line` ends.
+fn successor(line: &HistoryLine) -> Timeline {
+    let stated = line.reason.rsplit_once(CONTINUES).and_then(|(_, number)| number.parse().ok());
+    stated.map_or(next(Timeline(line.timeline)), Timeline)
 }
 
 /// The history to store: the local file's lines; older ones keep time and leader as stored, the newest gets the file's
@@ -36,7 +46,9 @@ pub(crate) fn rebuild(
     let entries: Vec<Value> = file
         .iter()
         .map(|line| {
-            let mut entry = vec![json!(line.timeline), json!(line.lsn.0), json!(line.reason)];
+            let skipped = line.timeline == newest && successor(line) != timeline;
+            let reason = if skipped { format!("{}{CONTINUES}{timeline}", line.reason) } else { line.reason.clone() };
+            let mut entry = vec![json!(line.timeline), json!(line.lsn.0), json!(reason)];
             let (timestamp, leader) = match known(line) {
                 Some(known) => (known.timestamp.clone(), known.new_leader.clone()),
                 None if line.timeline == newest => (Some(written_at.to_owned()), Some(me.to_owned())),
@@ -64,6 +76,20 @@ pub(super) fn highest_timeline(c: &Cycle<'_>) -> Option<Timeline> {
     of_members.chain(c.view.history.as_ref().and_then(History::cluster_timeline)).chain(c.context.rollback.witness.timeline).max()
 }
 
+/// The highest timeline that this agent has ever seen in the store or in an answer. A member stops reporting its timeline when its
+/// server stops, and `/history` can be damaged or rolled back.
+pub(super) fn highest_seen(c: &Cycle<'_>) -> Option<Timeline> {
+    let in_history = c.view.history.as_ref().and_then(|history| history.lines.last()).map(successor);
+    answered_timelines(c).map(|(_, timeline)| timeline).chain(in_history).chain(highest_timeline(c)).chain(c.context.highest_seen).max()
+}
+
+fn answered_timelines<'a>(c: &'a Cycle<'_>) -> impl Iterator<Item = (&'a MemberName, Timeline)> {
+    c.answers.polled().filter_map(|(name, answer)| match answer {
+        PeerAnswer::Status(status) if is_ours(c, status) => Some((name, status.timeline?)),
+        _ => None,
+    })
+}
+
 /// Remembers the timeline number that another node takes if it is promoted with the lock that it holds. It may fail before it
 /// can publish that number.
 pub(super) fn note_pending_promotion(c: &mut Cycle<'_>) {
@@ -71,7 +97,7 @@ pub(super) fn note_pending_promotion(c: &mut Cycle<'_>) {
     let pending = c.context.pending_promotion.as_ref();
     match leader.record.role() {
         Some(Role::Replica | Role::Promoted) if pending.is_none_or(|(name, _)| *name != leader.name) => {
-            let highest = highest_timeline(c).max(pending.map(|(_, timeline)| *timeline));
+            let highest = highest_seen(c).max(pending.map(|(_, timeline)| *timeline));
             c.context.pending_promotion = highest.map(|highest| (leader.name.clone(), next(highest)));
         }
         Some(Role::Primary) if pending.is_some_and(|(name, _)| *name == leader.name) => c.context.pending_promotion = None,
@@ -81,20 +107,19 @@ pub(super) fn note_pending_promotion(c: &mut Cycle<'_>) {
 
 /// Rule X28: the highest timeline number that another node has used, or may have used without publishing it.
 pub(super) fn taken_timeline(c: &Cycle<'_>) -> Option<Timeline> {
-    let answered: Vec<(&MemberName, Timeline)> = (c.answers.polled())
-        .filter_map(|(name, answer)| match answer {
-            PeerAnswer::Status(status) if is_ours(c, status) => Some((name, status.timeline?)),
-            _ => None,
-        })
-        .collect();
-    let is_silent = |member: &MemberName| member != c.me() && answered.iter().all(|(name, _)| *name != member);
+    let is_silent = |member: &MemberName| member != c.me() && answered_timelines(c).all(|(name, _)| name != member);
     let pending = c.context.pending_promotion.as_ref().filter(|(name, _)| is_silent(name)).map(|(_, timeline)| *timeline);
     // `/sync` is written before a promotion, the history after it.
-    let last = c.view.history.as_ref().and_then(|history| Some((history.lines.last()?.new_leader.as_ref()?, history.cluster_timeline()?)));
+    let last = c
+        .view
+        .history
+        .as_ref()
+        .and_then(|history| history.lines.last())
+        .and_then(|line| Some((line.new_leader.as_ref()?, successor(line))));
     let elected = c.view.sync.record.leader.as_ref().filter(|elected| is_silent(elected));
     let unpublished =
         last.zip(elected).filter(|((promoted, _), elected)| !elected.same_as_standby(promoted)).map(|((_, timeline), _)| next(timeline));
-    answered.iter().map(|(_, timeline)| *timeline).chain(highest_timeline(c)).chain(pending).chain(unpublished).max()
+    highest_seen(c).max(pending).max(unpublished)
 }
 
 const fn next(timeline: Timeline) -> Timeline {
@@ -117,7 +142,7 @@ pub(super) fn maintain(c: &mut Cycle<'_>) -> Outcome<()> {
     }
     if let Answer::HistoryFile(Some((file, written_at))) = c.need(Ask::HistoryFile(timeline))? {
         let value = rebuild(file, written_at, c.view.history.as_ref(), timeline, c.me().as_str(), c.cfg.max_timelines_history);
-        // Where a number was skipped, only this shows that the history is complete.
+        // A history file without lines never gives a complete history.
         if c.view.history.as_ref().is_some_and(|stored| stored.raw == value) {
             return Ok(());
         }
@@ -162,7 +187,7 @@ mod tests {
     #[test]
     fn only_as_many_lines_as_configured_are_kept() {
         let after_a_skip = rebuild(&[line(1, 10, None)], "now", None, Timeline(3), "b", 0);
-        assert_eq!(after_a_skip[0][4], "b");
+        assert_eq!(after_a_skip, json!([[1, 10, "no recovery target specified; continues on timeline 3", "now", "b"]]));
         let value = rebuild(&[line(1, 10, None), line(2, 20, None)], "now", None, Timeline(3), "b", 1);
         assert_eq!(value.as_array().map(Vec::len), Some(1));
     }
@@ -172,6 +197,8 @@ mod tests {
         let complete = stored(vec![line(1, 10, Some(("then", "a")))]);
         assert!(is_complete(Some(&complete), Timeline(2)));
         assert!(!is_complete(Some(&complete), Timeline(3)));
+        let skipped = HistoryLine { reason: "any; continues on timeline 3".to_owned(), ..line(1, 10, Some(("then", "a"))) };
+        assert!(is_complete(Some(&stored(vec![skipped])), Timeline(3)));
         assert!(!is_complete(Some(&stored(vec![line(1, 10, None)])), Timeline(2)), "old agents wrote less");
         assert!(is_complete(None, Timeline(1)), "a missing key stays missing on the first timeline");
         assert!(!is_complete(None, Timeline(2)));

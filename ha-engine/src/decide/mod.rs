@@ -111,6 +111,7 @@ pub(crate) fn decide_in(context: &Context, obs: &Observation, cfg: &GlobalConfig
             if !c.effects.iter().any(|effect| matches!(effect, Effect::Exit(_))) {
                 c.push(Effect::TouchMember);
             }
+            c.context.highest_seen = history::highest_seen(&c);
             journal::complete(&mut c, &message);
             let decision = Decision {
                 memory: c.memory,
@@ -279,6 +280,10 @@ fn note_change_of_leader(c: &mut Cycle<'_>) {
             c.note(record);
         }
         (Some(leader), former) if former.as_ref() != Some(&leader) => {
+            // Rule X25. A cascading standby keeps its upstream, so nothing else makes it compare.
+            if former.is_some() && leader != *c.me() && c.obs.tags.replicatefrom().is_some() && c.cfg.standby_cluster.is_none() {
+                c.arm_rewind_check();
+            }
             let what = match former {
                 Some(former) => format!("{leader} holds the leader lock now; {former} held it before"),
                 None => format!("{leader} holds the leader lock"),
@@ -362,8 +367,8 @@ fn look_after(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     Ok(slots::copy(c, missing))
 }
 
-/// The timeline of a standby: what its WAL receiver says, otherwise what it says itself. That is asked again until it is the
-/// leader's: who restores from an archive comes to a new timeline long after the leader.
+/// The timeline of a standby: that of its WAL receiver, or else asked in every cycle, because a standby that restores from an
+/// archive can switch timelines at any time.
 fn note_own_timeline(c: &mut Cycle<'_>) -> Outcome<()> {
     let Monitor::Standby(standby) = &c.obs.server.monitor else {
         return Ok(());
@@ -377,8 +382,7 @@ fn note_own_timeline(c: &mut Cycle<'_>) -> Outcome<()> {
     if promoting {
         return Ok(());
     }
-    let is_the_leaders = c.memory.cached_own_timeline.is_some_and(|own| c.memory.leader_timeline == Some(own));
-    if !is_the_leaders && let Answer::OwnTimeline(Some(timeline)) = c.need(Ask::OwnTimeline)? {
+    if let Answer::OwnTimeline(Some(timeline)) = c.need(Ask::OwnTimeline)? {
         c.memory.cached_own_timeline = Some(*timeline);
         c.memory.own_last_timeline = Some(*timeline);
     }

@@ -1,12 +1,12 @@
 //! Following somebody else (rows F of section 1.15), and whom to follow.
 
-use dcs_core::model::{ClusterView, Member, MemberName, Role, Tags, Timeline};
+use dcs_core::model::{ClusterView, Member, MemberName, Role, ServerState, Tags, Timeline};
 
 use super::action::{Answer, Ask, Effect, Reload, Task};
 use super::cycle::{Cycle, Outcome};
 use super::journal::{Record, Rule};
 use super::memory::RewindState;
-use super::observation::{Monitor, Upstream};
+use super::observation::{Monitor, RunningTask, Upstream};
 use super::{action::DemoteKind, reconnect, rewind, shared_timeline, standby};
 use crate::endpoint::ConnUrl;
 use crate::ports::{CallbackEvent, FollowPlan, RecoveryDiff};
@@ -198,9 +198,9 @@ pub(super) fn follow(c: &mut Cycle<'_>, demoted: &str, following: &str, reload: 
             if moves {
                 c.push(Effect::Call(CallbackEvent::RoleChange));
             }
-            // F12: the same leader on a new timeline was promoted again after a crash.
+            // F12: the leader was promoted again after a crash, or this node has followed the archive or its upstream to another timeline.
             if let (Some(own), Some(leader)) = (c.memory.own_last_timeline, c.memory.leader_timeline)
-                && own < leader
+                && own != leader
                 && !c.memory.rewind.is_open()
             {
                 c.arm_rewind_check();
@@ -212,6 +212,29 @@ pub(super) fn follow(c: &mut Cycle<'_>, demoted: &str, following: &str, reload: 
         }
     }
     Ok(following.to_owned())
+}
+
+/// Rule X25: a standby that cannot follow the new leader yet disconnects from its former upstream. That node may be reinitialized
+/// meanwhile, and would then send WAL of a history that nobody has compared.
+fn leave_former_upstream(c: &mut Cycle<'_>) -> Outcome<()> {
+    if !c.paused() && recovery_diff(c, &plan_nobody())? == RecoveryDiff::Reload {
+        c.push(Effect::FollowByReload(plan_nobody()));
+    }
+    Ok(())
+}
+
+/// A task waits for the standby that it has started. That can take `pg_ctl_timeout` if the upstream is gone.
+pub(super) fn while_task_waits_for_start(c: &mut Cycle<'_>, task: &RunningTask) -> Outcome<()> {
+    let server = &c.obs.server;
+    let waits = server.state == ServerState::Starting && server.postmaster.is_running() && server.since >= task.since;
+    if !waits || server.role != Role::Replica || c.cfg.standby_cluster.is_some() || !c.obs.rewind_policy.can_act() {
+        return Ok(());
+    }
+    let plan = plan(c);
+    if plan.upstream.is_some() && recovery_diff(c, &plan)? != RecoveryDiff::None {
+        leave_former_upstream(c)?;
+    }
+    Ok(())
 }
 
 /// Whether a standby is still starting, once in so many periods. Nobody can ask it for its timeline, so that a leader who was promoted anew
@@ -229,8 +252,7 @@ fn compare_before_following(c: &mut Cycle<'_>, plan: &FollowPlan) -> Outcome<Opt
         return Ok(None);
     }
     if awaits_promotion(c) {
-        let line = format!("not following {} yet: it cannot be compared with before it is a primary", leader.name);
-        return Ok(Some(c.noted(Rule::FollowWaits, line)));
+        return wait_for_comparison(c, &leader.name, "it cannot be compared with before it is a primary");
     }
     let own = own_timeline(c)?;
     let timelines = leader.record.timeline.zip(own);
@@ -251,7 +273,12 @@ fn compare_before_following(c: &mut Cycle<'_>, plan: &FollowPlan) -> Outcome<Opt
         }
         _ => return Ok(None),
     };
-    Ok(Some(c.noted(Rule::FollowWaits, format!("not following {} yet: {reason}", leader.name))))
+    wait_for_comparison(c, &leader.name, reason)
+}
+
+fn wait_for_comparison(c: &mut Cycle<'_>, leader: &MemberName, reason: &str) -> Outcome<Option<String>> {
+    leave_former_upstream(c)?;
+    Ok(Some(c.noted(Rule::FollowWaits, format!("not following {leader} yet: {reason}"))))
 }
 
 /// Hardening rule X25, for data that may be those of a primary which died before it could tell of its timeline: a leader that is just being

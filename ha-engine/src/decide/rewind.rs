@@ -1,5 +1,7 @@
 //! Has this node's history diverged from the leader's, and what follows from it (section 1.17 and rows W).
 
+use std::cmp::Ordering;
+
 use dcs_core::model::{Lsn, Role};
 
 use super::action::{Answer, Ask, Effect, Reload, Task};
@@ -29,17 +31,12 @@ pub(crate) enum Verdict {
 
 /// Compares two histories.
 pub(crate) fn verdict(facts: &DivergenceFacts) -> Verdict {
-    if facts.local_timeline > facts.leader_timeline {
-        return Verdict::Need;
-    }
-    if facts.local_timeline == facts.leader_timeline {
-        return if facts.namesake.is_some() { Verdict::Rebuild } else { Verdict::NotNeed };
-    }
-    // Of earlier timelines `pg_rewind` compares where they begin, and no more.
-    match facts.namesake {
-        Some(Namesake::BeganElsewhere) => return Verdict::Need,
-        Some(Namesake::BeganOtherwise) => return Verdict::Rebuild,
-        None => {}
+    // `pg_rewind` compares the numbers of timelines and where they begin, and no more.
+    match (facts.namesake, facts.local_timeline.cmp(&facts.leader_timeline)) {
+        (Some(Namesake::BeganOtherwise), _) | (Some(Namesake::BeganElsewhere), Ordering::Equal) => return Verdict::Rebuild,
+        (Some(Namesake::BeganElsewhere), _) | (None, Ordering::Greater) => return Verdict::Need,
+        (None, Ordering::Equal) => return Verdict::NotNeed,
+        (None, Ordering::Less) => {}
     }
     // Hardening rule X14: without the leader's history nothing is known.
     let Some(history) = &facts.leader_history else {
@@ -66,12 +63,18 @@ fn end_is_unknown(facts: &DivergenceFacts) -> bool {
     !facts.local_in_recovery && facts.checkpoint_end.is_none() && switch.is_some_and(|switch| facts.local_lsn < switch.lsn)
 }
 
+/// Whether the leader is or was on a timeline with the number of the local one.
+fn leader_used_local_number(facts: &DivergenceFacts) -> bool {
+    let local = facts.local_timeline;
+    local == facts.leader_timeline || facts.leader_history.iter().flatten().any(|line| line.timeline == local.0)
+}
+
 /// Where the local history left the leader's: the end of what both have. Nothing if that cannot be told.
 pub(crate) fn parted_at(facts: &DivergenceFacts) -> Option<Lsn> {
     let history = facts.leader_history.as_deref().unwrap_or_default();
     let left = match facts.namesake {
-        Some(_) => history.iter().rfind(|line| line.timeline < facts.local_timeline.0),
-        None => history.iter().find(|line| line.timeline == facts.local_timeline.0),
+        Some(_) if leader_used_local_number(facts) => history.iter().rfind(|line| line.timeline < facts.local_timeline.0),
+        _ => history.iter().find(|line| line.timeline == facts.local_timeline.0),
     };
     Some(left?.lsn.min(facts.local_lsn))
 }
@@ -150,9 +153,11 @@ fn settle_check(c: &mut Cycle<'_>) -> Outcome<Option<Verdict>> {
         Verdict::Rebuild => {
             c.memory.rewind = RewindState::Failed;
             let timeline = facts.local_timeline;
-            let what = format!(
-                "timeline {timeline} of this node is not timeline {timeline} of {against}: both were promoted without knowing of each other"
-            );
+            let differs = match leader_used_local_number(facts) {
+                true => format!("timeline {timeline} of this node is not timeline {timeline} of {against}"),
+                false => format!("an ancestor of timeline {timeline} of this node is not the timeline with that number on {against}"),
+            };
+            let what = format!("{differs}: both were promoted without knowing of each other");
             c.warn(what.clone());
             c.note(with_facts(Record::new(Rule::Diverged, what), facts));
         }
@@ -351,6 +356,8 @@ mod tests {
         let namesake = DivergenceFacts { namesake: Some(Namesake::BeganOtherwise), ..facts(3, 999, true, 3) };
         assert_eq!(verdict(&namesake), Verdict::Rebuild);
         assert_eq!((parted_at(&namesake), thrown_away(&namesake)), (Some(Lsn(200)), Some(799)));
+        let ancestor = DivergenceFacts { local_timeline: Timeline(4), ..namesake };
+        assert_eq!((verdict(&ancestor), parted_at(&ancestor)), (Verdict::Rebuild, None));
     }
 
     #[test]

@@ -50,6 +50,11 @@ pub(super) fn observe(c: &mut Cycle<'_>) {
     if !standby.is_streaming() || timeline.is_none() || leader.record.timeline != timeline {
         return;
     }
+    // The WAL may come from another primary whose timeline has the same number.
+    let primaries = c.view.members.iter().filter(|member| member.record.role() == Some(Role::Primary)).count();
+    if c.memory.rewind.is_open() || primaries > 1 {
+        return;
+    }
     let shared = &mut c.context.shared_timeline;
     if std::mem::replace(&mut shared.timeline, timeline) != timeline {
         shared.members.clear();

@@ -148,7 +148,7 @@ impl LocalPostgres {
             let history = match local.cmp(&timeline) {
                 Ordering::Less => walsender.history(timeline, deadline).await?,
                 // Only to tell two timelines of one number apart: without it they count as one.
-                Ordering::Equal if timeline > Timeline(1) => walsender.history(timeline, deadline).await.ok().flatten(),
+                _ if timeline > Timeline(1) => walsender.history(timeline, deadline).await.ok().flatten(),
                 _ => None,
             };
             Ok::<_, super::walsender::WalsenderError>((identity, history))

@@ -1,9 +1,8 @@
-//! Two timelines with one number.
+//! Detects two different timelines with the same number.
 //!
-//! Of two nodes that are promoted one after the other without knowing of each other, both may choose the same number for their
-//! timeline: the first one died before anybody saw it. Their histories look alike then, and a standby of the one would follow the
-//! other into nonsense. But a promotion begins its timeline with a record of its own, with the time in it. The checksum in the header of
-//! that record tells the two apart.
+//! Two nodes that are promoted without knowing of each other can choose the same timeline number at the same position. Their history
+//! files are then identical, and both streaming and `pg_rewind` would mix the two. A promotion begins its timeline with a record that
+//! contains the time, so the checksum in that record's header tells them apart.
 
 use std::io::{Read, Seek, SeekFrom};
 
@@ -47,8 +46,38 @@ impl Place {
     }
 }
 
+/// One timeline of a server's history.
+#[derive(Clone, Copy, Debug)]
+struct Span {
+    timeline: Timeline,
+    begin: Lsn,
+    /// How far the server has it; nothing for the timeline that a primary writes.
+    end: Option<Lsn>,
+}
+
+impl Span {
+    /// All timelines of a server that is on `current`, oldest first.
+    fn all(history: &[HistoryLine], current: Timeline, end: Option<Lsn>) -> Vec<Self> {
+        let ends = history.iter().map(|line| (Timeline(line.timeline), Some(line.lsn))).chain([(current, end)]);
+        let begins = [Lsn(0)].into_iter().chain(history.iter().map(|line| line.lsn));
+        ends.zip(begins).map(|((timeline, end), begin)| Self { timeline, begin, end }).collect()
+    }
+
+    fn has_first_record(&self) -> bool {
+        self.end.is_none_or(|end| end.0.saturating_sub(self.begin.0) >= FIRST_PAGE_HEADER + RECORD_HEADER)
+    }
+
+    /// Where a server with `history` has the first record of this timeline. A later timeline that begins in the same segment has a
+    /// copy of it, and the original may have been renamed or removed.
+    fn place_in(&self, history: &[Self], segment: u64, page: u64) -> Option<Place> {
+        let last = history.iter().rfind(|span| span.begin.0.checked_div(segment) == self.begin.0.checked_div(segment))?;
+        Place::of_first_record(last.timeline, self.begin, segment, page)
+    }
+}
+
 impl LocalPostgres {
-    /// How the leader's timeline with the number of the local one differs from that. Nothing as well if it has none, or if that cannot be told.
+    /// How the two histories differ although they use the same timeline number: for the local timeline, or for the ancestor from
+    /// which `pg_rewind` would start. Nothing if they do not, or if that cannot be told.
     pub(super) async fn namesake(
         &self,
         leader: &Upstream,
@@ -57,24 +86,35 @@ impl LocalPostgres {
         leader_history: &[HistoryLine],
         deadline: Deadline,
     ) -> Option<Namesake> {
-        let left = leader_history.iter().find(|line| line.timeline == local.timeline.0);
-        if left.is_none() && leader_timeline != local.timeline {
+        if leader_history.is_empty() {
             return None;
         }
-        let theirs = leader_history.iter().rfind(|line| line.timeline < local.timeline.0)?;
-        let own = self.read_history_file(local.timeline).await?.0.pop()?;
-        if (own.timeline, own.lsn) != (theirs.timeline, theirs.lsn) {
-            return Some(Namesake::BeganElsewhere);
+        let own = Span::all(&self.read_history_file(local.timeline).await?.0, local.timeline, local.in_recovery.then_some(local.lsn));
+        let theirs = Span::all(leader_history, leader_timeline, None);
+        let common: Vec<(&Span, &Span)> =
+            own.iter().zip(&theirs).take_while(|(own, theirs)| (own.timeline, own.begin) == (theirs.timeline, theirs.begin)).collect();
+        // No promotion began the first timeline. If the newest common one is the same, so are its ancestors.
+        let newest = common.iter().skip(1).rfind(|(own, theirs)| own.has_first_record() && theirs.has_first_record());
+        if let Some((span, _)) = newest
+            && self.first_records_differ(span, &own, (leader, &theirs), deadline).await == Some(true)
+        {
+            return Some(Namesake::BeganOtherwise);
         }
-        // What is not there cannot be compared.
-        let lacks_the_record = |end: Lsn| end.0 < own.lsn.0 + FIRST_PAGE_HEADER + RECORD_HEADER;
-        if (local.in_recovery && lacks_the_record(local.lsn)) || left.is_some_and(|left| lacks_the_record(left.lsn)) {
-            return None;
-        }
+        theirs.iter().skip(common.len()).any(|span| span.timeline == local.timeline).then_some(Namesake::BeganElsewhere)
+    }
+
+    async fn first_records_differ(
+        &self,
+        span: &Span,
+        own: &[Span],
+        (leader, theirs): (&Upstream, &[Span]),
+        deadline: Deadline,
+    ) -> Option<bool> {
         let control = self.read_control_data(deadline).await.ok()?;
         let number = |label| control.value(label).and_then(|value| value.parse().ok());
-        let place = Place::of_first_record(local.timeline, own.lsn, number("Bytes per WAL segment")?, number("WAL block size")?)?;
-        (self.read_own_wal(&place).await? != self.read_wal_of(leader, &place, deadline).await?).then_some(Namesake::BeganOtherwise)
+        let (segment, page) = (number("Bytes per WAL segment")?, number("WAL block size")?);
+        let own = self.read_own_wal(&span.place_in(own, segment, page)?).await?;
+        Some(own != self.read_wal_of(leader, &span.place_in(theirs, segment, page)?, deadline).await?)
     }
 
     /// The header at `place`, in hexadecimal digits.
@@ -104,7 +144,7 @@ impl LocalPostgres {
         match ask.await {
             Ok(rows) => rows.first().and_then(|row| row.text(0).map(str::to_owned)),
             Err(error) => {
-                tracing::info!("the first record of timeline {} on {} could not be read: {error}", &place.file[..8], leader.name);
+                tracing::info!("could not read WAL file {} on {} to compare timelines: {error}", place.file, leader.name);
                 None
             }
         }

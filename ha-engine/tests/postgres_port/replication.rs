@@ -10,7 +10,7 @@ use ha_engine::decide::action::Severity;
 use ha_engine::decide::observation::Monitor;
 use ha_engine::decide::slots::{SlotDrop, SlotPlan};
 use ha_engine::ports::{
-    FollowPlan, Postgres, PromoteOutcome, RecoveryDiff, RewindOutcome, StartOutcome, StopHook, StopMode, StopOutcome, StopRequest,
+    FollowPlan, Namesake, Postgres, PromoteOutcome, RecoveryDiff, RewindOutcome, StartOutcome, StopHook, StopMode, StopOutcome, StopRequest,
 };
 use ha_engine::postgres::LocalPostgres;
 use ha_engine::settings::Credentials;
@@ -166,6 +166,35 @@ async fn two_timelines_of_one_number(lab: Lab) {
         let facts = node.postgres.observe_divergence(&first.upstream(), soon()).await.expect("both can be asked");
         assert_eq!((facts.namesake.is_some(), facts.leader_timeline), (is_another, Timeline(3)), "{facts:?}");
     }
+}
+
+/// `pg_rewind` would take timeline 2 for the common ancestor, and keep the rows that only the local timeline 2 has.
+/// Must hold: X32
+async fn two_ancestors_of_one_number(lab: Lab) {
+    let first = lab.primary("pg1").await;
+    let second = lab.standby("pg2", &first).await;
+    let third = lab.standby("pg3", &first).await;
+    promote_after_stop(&first, &second).await;
+    promote(&third).await;
+    second.must("CREATE TABLE only_here ()").await;
+    first.follow(&second).await;
+    first.eventually_streams().await;
+    promote_after_stop(&second, &first).await;
+    first.postgres.stop(stop_request(StopMode::Fast), None).await;
+
+    let facts = first.postgres.observe_divergence(&third.upstream(), soon()).await.expect("both can be asked");
+    assert_eq!((facts.local_timeline, facts.leader_timeline), (Timeline(3), Timeline(2)));
+    assert_eq!(facts.namesake, Some(Namesake::BeganOtherwise));
+
+    // A promotion with archiving on renames the last segment of the parent timeline.
+    for entry in std::fs::read_dir(first.data_dir().join("pg_wal")).expect("pg_wal").flatten() {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if name.starts_with("00000002") && name.len() == 24 {
+            std::fs::rename(entry.path(), entry.path().with_extension("partial")).expect("it can be renamed");
+        }
+    }
+    let facts = first.postgres.observe_divergence(&third.upstream(), soon()).await.expect("both can be asked");
+    assert_eq!(facts.namesake, Some(Namesake::BeganOtherwise));
 }
 
 /// Must hold: X28
@@ -461,6 +490,7 @@ crate::lab_tests! {
     a_standby_changes_its_upstream_by_reload => another_upstream_needs_a_reload_only;
     a_clean_switchover_shows_no_divergence => a_clean_switchover_needs_no_rewind;
     hard_case_58_two_timelines_of_one_number_are_told_apart => two_timelines_of_one_number;
+    timelines_of_one_number_are_told_apart_as_ancestors_too => two_ancestors_of_one_number;
     a_timeline_that_another_node_has_used_is_skipped_and_all_can_follow => a_number_that_is_taken;
     a_comparison_that_is_not_possible_is_inconclusive => histories_that_cannot_be_compared;
     with_a_user_for_rewinding_the_superuser_connects_to_its_own_server_only => a_superuser_that_stays_at_home;

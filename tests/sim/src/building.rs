@@ -161,7 +161,11 @@ fn rewind_to(world: &mut Inner, me: Name, source: Name) -> bool {
         // It is consistent where the source writes next, and accepts nobody before it has that record.
         data.control.minimum = theirs.wal.end() + 1;
         data.control.minimum_timeline = data.wal.timeline;
+        let is_mixed = !data.wal.records.iter().all(|record| theirs.wal.hash_at(record.end) == Some(record.hash));
         world.trace.note(world.now, me, &format!("rewound to {source}: {lost} bytes thrown away"));
+        if is_mixed {
+            world.violation(format!("SAF12: after its rewind {me} has WAL that {source} never had"));
+        }
     }
     true
 }

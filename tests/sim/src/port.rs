@@ -194,7 +194,7 @@ impl Postgres for LocalServer {
             local_in_recovery: in_recovery,
             checkpoint_end: end.map(Lsn),
             leader_timeline: Timeline(leader_timeline),
-            leader_history: Some(history).filter(|_| timeline <= leader_timeline),
+            leader_history: Some(history).filter(|lines| !lines.is_empty()),
             namesake,
         })
     }

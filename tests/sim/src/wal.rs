@@ -105,14 +105,17 @@ impl Wal {
         long.hash_at(short.end()) == short.hash_at(short.end())
     }
 
-    /// How the timeline of `other` that has the number of this log's differs from that, if there is one and it does.
+    /// How this log and `other` differ although they use the same timeline number, if they do.
     pub fn namesake_in(&self, other: &Self) -> Option<Namesake> {
-        let began = |wal: &Self| {
-            let switch = *wal.history.iter().rfind(|(left, _)| *left < self.timeline)?;
-            Some((switch, wal.records.iter().find(|record| record.timeline == self.timeline)?.kind))
-        };
-        let (own, theirs) = (began(self)?, began(other)?);
-        (own != theirs).then_some(if own.0 == theirs.0 { Namesake::BeganOtherwise } else { Namesake::BeganElsewhere })
+        let first = |wal: &Self, timeline| wal.records.iter().find(|record| record.timeline == timeline).copied();
+        let begin = |wal: &Self, timeline| wal.history.iter().copied().take_while(|(left, _)| *left < timeline).collect::<Vec<_>>();
+        let own = self.history.iter().map(|(left, _)| *left).chain([self.timeline]);
+        let mut differing = own.filter(|timeline| first(self, *timeline).zip(first(other, *timeline)).is_some_and(|(a, b)| a != b));
+        let timeline = differing.next()?;
+        if begin(self, timeline) == begin(other, timeline) {
+            return Some(Namesake::BeganOtherwise);
+        }
+        first(other, self.timeline).map(|_| Namesake::BeganElsewhere)
     }
 
     /// Whether `own` could go on with this log, by its history alone, as PostgreSQL judges.

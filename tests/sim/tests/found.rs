@@ -169,3 +169,25 @@ fn a_rewind_is_called_off_if_the_leader_has_taken_the_same_timeline_number_since
         play(&Scenario { seed, ambushes: ambushes.clone(), ..Scenario::with(Mode::Async, faults.clone()) });
     }
 }
+
+/// `b` streams from `c` while `a` holds the lock on another timeline 2. That does not show that `a` and `b` share a timeline.
+/// Must hold: SAF12, X25
+#[test]
+fn streaming_from_a_second_primary_does_not_vouch_for_the_leaders_timeline() {
+    let at = |from: u64, lasts: u64, what| Fault { at: Duration::from_millis(from), lasts: Duration::from_millis(lasts), what };
+    let faults = vec![
+        at(1_840, 90_400, What::AgentDies(A)),
+        at(1_840, 90_040, What::CutReplication(A)),
+        at(45_150, 70_220, What::CutFromStore(B)),
+        at(116_360, 169_840, What::Paused),
+        at(208_960, 10_710, What::NoStart(A)),
+        at(225_490, 100, What::StoppedByHand(Whom::Leader)),
+    ];
+    let ambushes = [
+        ambush(1, Transition::Promoted, 0, 90, What::AgentDies(Whom::Actor)),
+        ambush(207, Transition::LockTaken, 67, 43, What::DeafToStore(Whom::Actor, true)),
+        ambush(266, Transition::Promoted, 0, 37, What::PostgresDies(Whom::Actor)),
+        ambush(287, Transition::NamesSet, 0, 32, What::MachineDies(Whom::Actor)),
+    ];
+    play_race(Mode::Strict, &faults, &ambushes);
+}

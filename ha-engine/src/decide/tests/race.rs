@@ -1,7 +1,7 @@
 //! Rows Q, K and U: nobody leads.
 
 use dcs_core::Acquisition;
-use dcs_core::model::{Lsn, MemberName, Role, Timeline};
+use dcs_core::model::{History, HistoryLine, Lsn, MemberName, Role, Timeline};
 use serde_json::json;
 
 use super::super::action::{Ask, Effect, Severity, Task};
@@ -448,6 +448,19 @@ fn a_promotion_knows_of_the_timeline_of_a_member_that_does_not_answer() {
     let mut situation = Situation::replica().peer("b", PeerAnswer::Unreachable).peer("c", standby_answer(900));
     situation.view.members.iter_mut().filter(|member| member.name == "b").for_each(|member| member.record.timeline = Some(Timeline(7)));
     assert_eq!(situation.decide().task, Some(Task::Promote { taken: Some(Timeline(7)) }));
+}
+
+/// Must hold: X28
+#[test]
+fn a_promotion_skips_a_timeline_that_only_the_history_or_its_memory_shows() {
+    let mut situation = Situation::replica();
+    let reason = "no recovery target specified; continues on timeline 3".to_owned();
+    let lines = vec![HistoryLine { timeline: 1, lsn: Lsn(1000), reason, timestamp: None, new_leader: None }];
+    situation.view.history = Some(History { revision: 1_i64.into(), raw: json!([]), lines });
+    situation.cfg.check_timeline = false;
+    assert_eq!(situation.decide().task, Some(Task::Promote { taken: Some(Timeline(3)) }));
+    situation.context.highest_seen = Some(Timeline(5));
+    assert_eq!(situation.decide().task, Some(Task::Promote { taken: Some(Timeline(5)) }));
 }
 
 #[test]

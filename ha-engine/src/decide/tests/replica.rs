@@ -5,7 +5,8 @@ use serde_json::json;
 
 use super::super::action::{Ask, Decision, DemoteKind, Effect, Task};
 use super::super::memory::RewindState;
-use super::super::observation::Monitor;
+use super::super::observation::{Monitor, TaskKind};
+use super::super::replica::plan_nobody;
 use super::{Situation, deeds};
 use crate::ports::{DivergenceFacts, Namesake, RecoveryDiff};
 
@@ -157,9 +158,9 @@ fn hard_case_57_f12_the_same_leader_on_a_new_timeline_is_a_reason_to_compare() {
     assert!(situation.asked.iter().any(|ask| matches!(ask, Ask::Divergence(_))));
 }
 
-/// A new timeline is in an archive only when its first segment is full, long after the leader has begun it.
+/// The archive may get the leader's timeline late, or have a timeline that the leader is not on.
 #[test]
-fn a_standby_without_a_wal_receiver_is_asked_for_its_timeline_until_it_is_the_leaders() {
+fn a_standby_without_a_wal_receiver_is_asked_for_its_timeline_in_every_cycle() {
     let mut situation = Situation::replica().led_by("b").tagged("nostream", json!(true));
     if let Monitor::Standby(standby) = &mut situation.obs.server.monitor {
         standby.received_timeline = None;
@@ -167,7 +168,7 @@ fn a_standby_without_a_wal_receiver_is_asked_for_its_timeline_until_it_is_the_le
     for member in &mut situation.view.members {
         member.record.timeline = Some(Timeline(2));
     }
-    for (own, asked) in [(1, 1), (1, 2), (2, 3), (2, 3)] {
+    for (own, asked) in [(1, 1), (1, 2), (2, 3), (3, 4)] {
         situation.own_timeline = Some(Timeline(own));
         situation.memory = situation.decide().memory;
         assert_eq!(situation.memory.cached_own_timeline, situation.own_timeline);
@@ -178,7 +179,9 @@ fn a_standby_without_a_wal_receiver_is_asked_for_its_timeline_until_it_is_the_le
 /// Must hold: X25
 #[test]
 fn x25_a_leader_whose_timeline_is_not_newer_is_compared_with_before_it_is_followed() {
-    let follows = |decision: &Decision| deeds(decision).iter().any(|effect| matches!(effect, Effect::FollowByReload(_)));
+    let follows = |decision: &Decision| {
+        deeds(decision).iter().any(|effect| matches!(effect, Effect::FollowByReload(plan) if plan.upstream.is_some()))
+    };
     let led_on = |timeline: u32, role: &str| {
         let mut situation = Situation::replica().led_by("b");
         situation.recovery_diff = RecoveryDiff::Reload;
@@ -192,6 +195,7 @@ fn x25_a_leader_whose_timeline_is_not_newer_is_compared_with_before_it_is_follow
     // Not promoted yet: it has nothing for us, and what it will have is to be seen.
     let waiting = led_on(1, "replica").decide();
     assert!(!follows(&waiting) && waiting.watch_members && waiting.memory.rewind == RewindState::Check);
+    assert!(deeds(&waiting).contains(&&Effect::FollowByReload(plan_nobody())), "it disconnects from its former upstream");
     assert_eq!(waiting.message, "not following b yet: it is on an older timeline, and cannot be compared with now");
     // An agent that has just begun asks its server for the timeline first.
     let mut begun = led_on(1, "replica");
@@ -287,4 +291,37 @@ fn x10_a_promotion_under_way_stops_when_somebody_else_leads() {
     let decision = situation.decide();
     assert!(deeds(&decision).contains(&&Effect::Demote(DemoteKind::ImmediateNoLock)));
     assert!(!deeds(&decision).contains(&&Effect::SetRole(Role::Replica)), "the mark of the promotion stays until it is stopped");
+}
+
+/// Must hold: X25
+#[test]
+fn a_standby_that_is_still_starting_disconnects_from_a_former_leader() {
+    let disconnects = |state, diff| {
+        let mut situation = Situation::replica().led_by("b").busy(TaskKind::Other);
+        (situation.obs.server.state, situation.obs.server.since, situation.recovery_diff) = (state, situation.now, diff);
+        deeds(&situation.decide()).contains(&&Effect::FollowByReload(plan_nobody()))
+    };
+    assert!(disconnects(ServerState::Starting, RecoveryDiff::Reload));
+    assert!(!disconnects(ServerState::Starting, RecoveryDiff::None), "it already follows the leader");
+    assert!(!disconnects(ServerState::Stopping, RecoveryDiff::Reload), "the task is still changing the data directory");
+}
+
+#[test]
+fn a_standby_on_a_newer_timeline_than_the_leader_is_compared_although_its_upstream_stays() {
+    let mut situation = Situation::replica().led_by("b");
+    situation.view.members.iter_mut().for_each(|member| member.record.timeline = Some(Timeline(2)));
+    situation.memory.own_last_timeline = Some(Timeline(3));
+    situation.divergence = diverged().map(|facts| DivergenceFacts { local_timeline: Timeline(3), ..facts });
+    assert_eq!(situation.line(), "running pg_rewind from b");
+}
+
+/// Must hold: X25
+#[test]
+fn a_cascading_standby_is_compared_with_every_new_leader() {
+    let mut situation = Situation::replica().led_by("b").tagged("replicatefrom", json!("c"));
+    situation.divergence = diverged();
+    situation.memory.last_locked_view = Some(situation.view.clone());
+    assert_eq!(situation.decide().task, None);
+    situation.memory.last_locked_view = Some(Situation::replica().led_by("c").view);
+    assert_eq!(situation.line(), "running pg_rewind from b");
 }
