@@ -479,7 +479,9 @@ pub(super) fn failover_is_possible(c: &mut Cycle<'_>, request: Option<&FailoverR
     let answers = c.poll(&successors.targets)?;
     // After a switchover has stopped the primary, a successor must have all of its WAL.
     let stepped_down = c.view.is_unlocked() && c.cfg.standby_cluster.is_none() && request.is_some_and(|request| request.leader.is_some());
-    let bar = bar(c, stepped_down.then_some(c.view.status.last_lsn));
+    // A leader that crashed has not published its last position.
+    let end = c.view.status.last_lsn.max(c.obs.server.monitor.lsn().unwrap_or_default());
+    let bar = bar(c, stepped_down.then_some(end));
     let mut able = 0;
     c.asked.clear();
     for (name, answer) in answers {

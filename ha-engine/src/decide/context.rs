@@ -1,5 +1,7 @@
 //! Engine state that decisions use beside [`Memory`](super::memory::Memory), whose fields are public API and cannot grow.
 
+use std::collections::BTreeMap;
+
 use dcs_core::Moment;
 use dcs_core::model::{MemberName, Timeline};
 
@@ -20,6 +22,8 @@ pub(crate) struct Context {
     pub(crate) store_returned_at: Option<Moment>,
     /// The last node seen to hold the lock as a standby, and the timeline that its promotion would begin.
     pub(super) pending_promotion: Option<(MemberName, Timeline)>,
+    /// When each standby was last seen in maintenance mode, if it has not been heard of since.
+    pub(super) seen_in_pause: BTreeMap<MemberName, Moment>,
     /// The highest timeline that any member or `/history` has shown.
     pub(super) highest_seen: Option<Timeline>,
     /// A value of `synchronous_standby_names` that was written and not seen in force. The server may still load it.

@@ -93,15 +93,34 @@ fn answered_timelines<'a>(c: &'a Cycle<'_>) -> impl Iterator<Item = (&'a MemberN
 /// Remembers the timeline number that another node takes if it is promoted with the lock that it holds. It may fail before it
 /// can publish that number.
 pub(super) fn note_pending_promotion(c: &mut Cycle<'_>) {
-    let Some(leader) = c.view.leader_member().filter(|leader| leader.name != *c.me() && c.cfg.standby_cluster.is_none()) else { return };
+    let Some(leader) = c.view.leader_member().filter(|_| c.cfg.standby_cluster.is_none()) else { return };
     let pending = c.context.pending_promotion.as_ref();
     match leader.record.role() {
-        Some(Role::Replica | Role::Promoted) if pending.is_none_or(|(name, _)| *name != leader.name) => {
+        Some(Role::Replica | Role::Promoted) if leader.name != *c.me() && pending.is_none_or(|(name, _)| *name != leader.name) => {
             let highest = highest_seen(c).max(pending.map(|(_, timeline)| *timeline));
             c.context.pending_promotion = highest.map(|highest| (leader.name.clone(), next(highest)));
         }
         Some(Role::Primary) if pending.is_some_and(|(name, _)| *name == leader.name) => c.context.pending_promotion = None,
         _ => {}
+    }
+}
+
+/// If this node's promotion fails, its successor still skips the number, and this node must allow for that.
+pub(super) fn note_own_promotion(c: &mut Cycle<'_>, taken: Option<Timeline>) {
+    c.context.pending_promotion = taken.map(|taken| (c.me().clone(), next(taken)));
+    // `taken` allows for them, and a member that never returns must not cost a number in every promotion.
+    c.context.seen_in_pause.clear();
+}
+
+/// Remembers the standbys that an operator may have promoted in maintenance mode, until they have reported their role since.
+pub(super) fn note_pause(c: &mut Cycle<'_>) {
+    let (now, leader) = (c.now.moment, c.memory.last_locked_view.as_ref().and_then(|view| view.leader_name()));
+    if c.paused() {
+        let known = c.view.members.iter().map(|member| &member.name).chain(&c.view.sync.record.standbys);
+        c.context.seen_in_pause.extend(known.filter(|name| Some(*name) != leader).map(|name| (name.clone(), now)));
+    } else {
+        // A member key may be up to one `ttl` old.
+        c.context.seen_in_pause.retain(|name, seen| c.view.member(name).is_none() || now < *seen + c.cfg.ttl);
     }
 }
 
@@ -119,7 +138,8 @@ pub(super) fn taken_timeline(c: &Cycle<'_>) -> Option<Timeline> {
     let elected = c.view.sync.record.leader.as_ref().filter(|elected| is_silent(elected));
     let unpublished =
         last.zip(elected).filter(|((promoted, _), elected)| !elected.same_as_standby(promoted)).map(|((_, timeline), _)| next(timeline));
-    highest_seen(c).max(pending).max(unpublished)
+    let by_hand = highest_seen(c).filter(|_| c.context.seen_in_pause.keys().any(is_silent)).map(next);
+    highest_seen(c).max(pending).max(unpublished).max(by_hand)
 }
 
 const fn next(timeline: Timeline) -> Timeline {

@@ -137,7 +137,9 @@ pub(super) fn enforce_primary(c: &mut Cycle<'_>, as_primary: &str, promoting: &s
     c.memory.critical = Critical::Pending;
     // The checkpoint after an earlier promotion says nothing about this one.
     c.memory.rewind = RewindState::Initial;
-    c.task = Some(Task::Promote { taken: history::taken_timeline(c) });
+    let taken = history::taken_timeline(c);
+    history::note_own_promotion(c, taken);
+    c.task = Some(Task::Promote { taken });
     Ok(c.noted(Rule::Promote, promoting))
 }
 

@@ -232,7 +232,7 @@ fn race_with_request(c: &mut Cycle<'_>, request: &FailoverRequest) -> Outcome<Op
             return stay_out(c, Rule::RaceForCandidate, "the request names another candidate").map(Some);
         }
         // K4
-        let outsider = !(c.memory.sync_applies && c.view.sync.lists_or_leads(c.me()));
+        let outsider = electorate(c).is_some_and(|electorate| !electorate.includes(c.me()));
         if c.cfg.synchronous_mode == SyncMode::On && outsider {
             c.info(format!("{action}: {} is not listed in the /sync key", c.me()));
             return not_listed(c).map(Some);
@@ -252,18 +252,22 @@ fn race_with_request(c: &mut Cycle<'_>, request: &FailoverRequest) -> Outcome<Op
     }
     // K10
     let electorate = electorate(c);
+    // A former leader that runs as a standby and is ahead of this node takes the lock back.
+    let may_return = |member: &Member| {
+        electorate.is_none() && c.cfg.standby_cluster.is_none() && member.record.role() == Some(Role::Replica) && is_in_first_ttl(c)
+    };
     let members: Vec<_> = c
         .view
         .members
         .iter()
-        .filter(|member| member.name != *c.me() && request.leader.as_ref() != Some(&member.name))
+        .filter(|member| member.name != *c.me() && (request.leader.as_ref() != Some(&member.name) || may_return(member)))
         .filter(|member| electorate.as_ref().is_none_or(|electorate| electorate.lists(&member.name)))
         .cloned()
         .collect();
     let comparison = Comparison {
         members: &members,
         check_lag: false,
-        former_leader: electorate.as_ref().and_then(|electorate| electorate.leader().cloned()),
+        former_leader: electorate.as_ref().map_or(request.leader.as_ref(), Electorate::leader).cloned(),
         electorate: electorate.as_ref(),
         look_for_primaries: true,
         except: request.leader.clone(),
@@ -302,7 +306,7 @@ fn keeps_synchronous_commits(c: &mut Cycle<'_>, request: &FailoverRequest) -> Ou
 /// maintenance mode it withdraws the request after one `ttl`, and an ordinary election follows.
 fn wait_or_withdraw(c: &mut Cycle<'_>) -> Outcome<()> {
     c.wake_at(c.now.moment + RACE_AGAIN);
-    if !c.paused() && c.context.unlocked_since.is_some_and(|since| c.now.moment >= since + c.cfg.ttl) {
+    if !c.paused() && !is_in_first_ttl(c) {
         let line = "switchover: withdrawing the request because this node, its candidate, may lack synchronous commits";
         c.warn(line);
         c.note(Record::new(Rule::RequestDropped, line));
@@ -327,8 +331,12 @@ fn has_stepped_down(c: &Cycle<'_>, request: &FailoverRequest) -> bool {
 /// Whether promoting a node at `position` would lose commits that the leader of a switchover can still serve. That leader has
 /// one `ttl` to take the lock back. After that it counts as failed, and the switchover becomes a failover.
 fn would_lose_commits(c: &Cycle<'_>, request: &FailoverRequest, position: Lsn) -> bool {
-    let in_time = c.context.unlocked_since.is_none_or(|since| c.now.moment < since + c.cfg.ttl);
-    c.cfg.standby_cluster.is_none() && has_stepped_down(c, request) && in_time && position < c.view.status.last_lsn
+    c.cfg.standby_cluster.is_none() && has_stepped_down(c, request) && is_in_first_ttl(c) && position < c.view.status.last_lsn
+}
+
+/// Whether the lock has been free for less than one `ttl`.
+fn is_in_first_ttl(c: &Cycle<'_>) -> bool {
+    c.context.unlocked_since.is_none_or(|since| c.now.moment < since + c.cfg.ttl)
 }
 
 /// Whether the candidate that `request` names answers and may promote.

@@ -193,6 +193,10 @@ pub(super) fn rewind_or_reinitialize(c: &mut Cycle<'_>) -> Outcome<Option<String
     if half_rewound && !c.paused() && c.memory.rewind != RewindState::Failed {
         c.memory.rewind = RewindState::Need;
     }
+    // Rule X32. Single-user recovery writes WAL, after which the standby has diverged for certain. So an earlier verdict is not enough.
+    if c.memory.rewind == RewindState::Need && !half_rewound && needs_single_user_recovery(c)? {
+        c.memory.rewind = RewindState::Check;
+    }
     if let Some(line) = protect_from_stale_leader(c)? {
         return Ok(Some(line));
     }
@@ -216,11 +220,7 @@ pub(super) fn rewind_or_reinitialize(c: &mut Cycle<'_>) -> Outcome<Option<String
     };
     if c.obs.rewind_policy.can_rewind {
         // W1
-        if !half_rewound
-            && !c.obs.server.postmaster.is_running()
-            && c.memory.crash_recovery_started.is_none()
-            && cluster_state(c)?.as_deref() == Some("in archive recovery")
-        {
+        if !half_rewound && needs_single_user_recovery(c)? {
             return Ok(Some(single_user_recovery(c)));
         }
         // W2
@@ -247,6 +247,12 @@ pub(super) fn rewind_or_reinitialize(c: &mut Cycle<'_>) -> Outcome<Option<String
     let what = "this node has diverged and stays out: a rewind is not possible, and no setting allows to build the node anew";
     c.note(Record::new(Rule::RewindForbidden, what));
     Ok(None)
+}
+
+/// Whether the data are those of a crashed standby, which `pg_rewind` refuses.
+fn needs_single_user_recovery(c: &mut Cycle<'_>) -> Outcome<bool> {
+    let is_down = !c.obs.server.postmaster.is_running() && c.memory.crash_recovery_started.is_none();
+    Ok(is_down && c.obs.rewind_policy.can_rewind && cluster_state(c)?.as_deref() == Some("in archive recovery"))
 }
 
 /// Keeps diverged data if the leader may be the product of a store rollback. The server then runs as a standby without an

@@ -36,6 +36,8 @@ pub struct AgentState {
     pub sees: Glimpse,
     /// Since when it believes in maintenance mode.
     pub paused_since: Option<Duration>,
+    /// When it last believed in maintenance mode, or had yet to reach the store.
+    pub unaware_at: Duration,
     /// Until when all others have given their word that they do not ask for the lock.
     pub has_word_until: Duration,
 }
@@ -45,6 +47,9 @@ impl AgentState {
         self.sees = glimpse;
         if glimpse.by_word {
             self.has_word_until = now + glimpse.lease_left;
+        }
+        if glimpse.paused || !self.decides {
+            self.unaware_at = now;
         }
         self.responsible &= !glimpse.paused;
         self.paused_since = if glimpse.paused { self.paused_since.or(Some(now)) } else { None };
@@ -244,8 +249,10 @@ impl Inner {
     /// Who can write, and who may.
     fn check_primaries(&self, writable: &[Name], owner: Option<&str>) -> Vec<String> {
         let mut found = Vec::new();
+        // An agent that is cut off from the store does not know that maintenance mode has ended.
+        let is_left_alone = |name: Name| self.checker.chosen.contains(name) && self.now < self.checker.agents[name].unaware_at + COMES_TO;
         if self.follows_another()
-            && let Some(name) = writable.iter().find(|name| **name != crate::REMOTE)
+            && let Some(name) = writable.iter().find(|name| **name != crate::REMOTE && !is_left_alone(name))
         {
             found.push(format!("SAF19: {name} is a primary in a standby cluster"));
         }

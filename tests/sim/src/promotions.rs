@@ -41,6 +41,13 @@ impl Inner {
         let agent = self.checker.agents.get(node).copied().unwrap_or_default();
         let answered_for = (agent.runs && agent.responsible) || self.is_fenced(node) || self.lock_owner().as_deref() == Some(node);
         let answered_for = answered_for && (!self.checker.was_unstoppable.contains(node) || self.lock_owner().as_deref() == Some(node));
+        // Its agent counts on a lease that an operator has cut short.
+        let is_deposed = self.checker.tampered.contains(&StoreKey::Leader)
+            && !agent.sees.lease_left.is_zero()
+            && self.lock_owner().as_deref() != Some(node);
+        if is_deposed && self.counts_votes() {
+            return true;
+        }
         !answered_for && (self.counts_votes() || sync.get("leader").is_none_or(|leader| leader != node))
     }
 

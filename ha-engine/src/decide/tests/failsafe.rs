@@ -266,6 +266,10 @@ fn in_a_switchover_without_a_candidate_the_former_leader_is_asked_by_whoever_may
         if just_started {
             situation.obs.started_at = situation.now;
         }
+        if matches!(&answer, Some(PeerAnswer::Status(status)) if !status.in_recovery) {
+            let former = situation.view.members.iter_mut().filter(|member| member.name == "c");
+            former.for_each(|member| member.record.role = Some("primary".to_owned()));
+        }
         situation.peers.extend(answer.map(|answer| ("c".to_owned(), answer)));
         situation.decide();
         situation.asked.contains(&Ask::AcquireLock)
@@ -273,7 +277,7 @@ fn in_a_switchover_without_a_candidate_the_former_leader_is_asked_by_whoever_may
     let PeerAnswer::Status(status) = standby_answer(0) else { unreachable!("a status") };
     let primary = PeerAnswer::Status(PeerStatus { in_recovery: false, ..status });
     assert!(!takes_the_lock(true, Some(primary.clone())), "c was cut off from the store before it heard of the switchover");
-    assert!(takes_the_lock(true, Some(standby_answer(9999))), "c has stepped down, and does not count");
+    assert!(takes_the_lock(true, Some(standby_answer(1000))), "c has stepped down, and is not ahead");
     assert!(takes_the_lock(true, None), "c has stepped down, and is gone");
     assert!(takes_the_lock(false, Some(primary)), "this agent knows that it has promised nothing");
 }

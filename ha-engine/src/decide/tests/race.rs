@@ -367,14 +367,54 @@ fn k9_it_takes_the_lock_back_if_nobody_else_is_able() {
 }
 
 #[test]
-fn k10_the_old_leader_does_not_count_in_a_switchover_race() {
-    let mut situation = Situation::replica().requested(Some("b"), None).peer("b", standby_answer(9999)).peer("c", standby_answer(900));
+fn k10_a_switchover_race_is_won_by_a_node_with_all_of_the_old_leaders_wal() {
+    let mut situation = Situation::replica().requested(Some("b"), None).peer("b", standby_answer(1000)).peer("c", standby_answer(900));
     situation.view.status.last_lsn = Lsn(1000);
     assert_eq!(situation.line(), PROMOTED);
     situation.view.status.last_lsn = Lsn(10_000_000);
     assert_eq!(situation.line(), NOT_HEALTHIEST, "the old leader can still serve what this node lacks");
     situation.view.members.retain(|member| member.name != "b");
     assert_eq!(situation.line(), PROMOTED, "without the old leader this is a failover");
+}
+
+/// The leader crashed during a switchover, so `/status` is behind, and it is back as a standby.
+/// Must hold: SAF6
+#[test]
+fn a_former_leader_that_is_ahead_wins_although_the_request_names_it() {
+    let mut former = Situation::replica().requested(Some("a"), None).peer("b", standby_answer(999));
+    former.view.status.last_lsn = Lsn(900);
+    assert_eq!(former.line(), PROMOTED);
+
+    let mut other = Situation::replica().requested(Some("b"), None).peer("b", standby_answer(1001));
+    other.view.status.last_lsn = Lsn(900);
+    other.view.members.iter_mut().for_each(|member| member.record.role = Some("replica".to_owned()));
+    assert_eq!(other.line(), NOT_HEALTHIEST);
+    other.context.unlocked_since = Some(other.now);
+    other.now = other.now + other.cfg.ttl;
+    other.decide();
+    assert!(other.asked.contains(&Ask::AcquireLock), "a Patroni agent never takes the lock back");
+}
+
+/// Must hold: X28
+#[test]
+fn a_promotion_allows_for_a_silent_standby_that_was_last_seen_in_maintenance_mode() {
+    let taken = |answer| {
+        let mut situation = Situation::replica().peer("b", answer);
+        situation.view.members.iter_mut().for_each(|member| member.record.timeline = Some(Timeline(1)));
+        situation.context.seen_in_pause.insert("b".into(), situation.now);
+        situation.decide().task
+    };
+    assert_eq!(taken(PeerAnswer::Unreachable), Some(Task::Promote { taken: Some(Timeline(2)) }));
+    assert_eq!(taken(standby_answer(900)), Some(Task::Promote { taken: Some(Timeline(1)) }));
+}
+
+/// Must hold: LIV6
+#[test]
+fn with_an_empty_sync_key_a_request_for_an_unreachable_candidate_does_not_block_the_election() {
+    let mut situation = Situation::replica().requested(None, Some("b")).peer("b", PeerAnswer::Unreachable);
+    situation.cfg.synchronous_mode = crate::settings::SyncMode::On;
+    situation.decide();
+    assert!(situation.asked.contains(&Ask::AcquireLock));
 }
 
 /// Must hold: case 11

@@ -320,8 +320,21 @@ fn a_standby_on_a_newer_timeline_than_the_leader_is_compared_although_its_upstre
 fn a_cascading_standby_is_compared_with_every_new_leader() {
     let mut situation = Situation::replica().led_by("b").tagged("replicatefrom", json!("c"));
     situation.divergence = diverged();
-    situation.memory.last_locked_view = Some(situation.view.clone());
+    situation.memory.last_locked_view = Some(situation.view.clone().into());
     assert_eq!(situation.decide().task, None);
-    situation.memory.last_locked_view = Some(Situation::replica().led_by("c").view);
+    situation.memory.last_locked_view = Some(Situation::replica().led_by("c").view.into());
     assert_eq!(situation.line(), "running pg_rewind from b");
+}
+
+/// Must hold: X32
+#[test]
+fn a_crashed_standby_is_compared_again_before_single_user_recovery() {
+    let task = |divergence| {
+        let mut situation = Situation::stopped(Role::Replica).led_by("b").control_state("in archive recovery");
+        (situation.memory.rewind, situation.divergence) = (RewindState::Need, divergence);
+        situation.decide().task
+    };
+    assert_eq!(task(diverged()), Some(Task::CrashRecovery));
+    assert!(matches!(task(diverged().map(|facts| DivergenceFacts { local_lsn: Lsn(800), ..facts })), Some(Task::Follow { .. })));
+    assert!(matches!(task(None), Some(Task::Follow { .. })));
 }

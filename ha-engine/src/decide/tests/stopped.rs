@@ -506,6 +506,6 @@ fn s5_a_standby_that_is_starting_goes_on_as_usual() {
 #[test]
 fn w1_a_standby_stopped_in_the_middle_of_recovery_recovers_before_it_is_rewound() {
     let mut situation = Situation::stopped(Role::Replica).led_by("b").control_state("in archive recovery");
-    situation.memory.rewind = RewindState::Need;
+    (situation.memory.rewind, situation.divergence) = (RewindState::Need, super::replica::diverged());
     assert_eq!(situation.decide().task, Some(Task::CrashRecovery));
 }
