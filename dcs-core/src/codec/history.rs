@@ -13,7 +13,7 @@ pub fn encode_history_lines(lines: &[HistoryLine]) -> Value {
 /// Reads the history: the value as it is (null if it is not JSON), and the lines that can be understood.
 ///
 /// A line that cannot be read is left out, but if it is the last one there are no lines at all: the one before it says
-/// something about another timeline.
+/// something about another timeline. A line for timeline 0 is a note of the engine, and is only in the value.
 pub fn decode_history(bytes: &[u8]) -> Decoded<(Value, Vec<HistoryLine>)> {
     let raw = match json(bytes) {
         Ok(raw) => raw,
@@ -26,7 +26,7 @@ pub fn decode_history(bytes: &[u8]) -> Decoded<(Value, Vec<HistoryLine>)> {
     let lines: Vec<_> = entries.iter().map(decode_line).collect();
     let unreadable = lines.iter().filter(|line| line.is_none()).count();
     let last_is_good = lines.last().is_none_or(Option::is_some);
-    let lines = if last_is_good { lines.into_iter().flatten().collect() } else { Vec::new() };
+    let lines = if last_is_good { lines.into_iter().flatten().filter(|line| line.timeline > 0).collect() } else { Vec::new() };
     let problem = (unreadable > 0).then(|| format!("{unreadable} of its entries cannot be understood"));
     Decoded::with((raw, lines), problem)
 }

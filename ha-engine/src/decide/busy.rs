@@ -28,7 +28,8 @@ pub(super) fn decide(c: &mut Cycle<'_>, task: &RunningTask) -> Outcome {
     }
     if !c.memory.bootstrapping && !c.paused() {
         // A3
-        let primary = matches!(c.obs.server.role, Role::Primary | Role::Promoted);
+        // A rewind runs with the server stopped, and cancelling it would leave the data unusable.
+        let primary = matches!(c.obs.server.role, Role::Primary | Role::Promoted) && task.kind != TaskKind::Rewind;
         if !primary && (task.kind == TaskKind::Promote { pre_promote_pending: true }) {
             c.push(Effect::CancelTask);
             return Ok(c.noted(Rule::PromoteCancelled, "lost leader before promote"));

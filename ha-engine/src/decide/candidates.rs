@@ -266,7 +266,9 @@ pub(super) fn is_healthiest(c: &mut Cycle<'_>, comparison: &Comparison<'_>) -> O
 /// restarted it may have promised a leader without the store not to race. `in_turn`: the former leader was asked to step down. It had
 /// the lock until then, so nobody counts on a promise, unless it lost the store before it heard of that.
 pub(super) fn may_be_appointed(c: &mut Cycle<'_>, in_turn: bool) -> Outcome<bool> {
-    if !failsafe::may_have_promised(c, &[], None) {
+    // A leader in failsafe mode does not ask a node outside `/failsafe`.
+    let is_unasked = c.cfg.failsafe_mode && failsafe::keeps_out(&c.view, c.me());
+    if !failsafe::may_have_promised(c, &[], None) && !is_unasked {
         return Ok(true);
     }
     let targets: Vec<PeerTarget> = known_members(c).iter().filter_map(target).collect();
@@ -276,7 +278,13 @@ pub(super) fn may_be_appointed(c: &mut Cycle<'_>, in_turn: bool) -> Outcome<bool
     if !somebody_leads && (in_turn || !failsafe::may_have_promised(c, answers, None)) {
         return Ok(true);
     }
-    note_forgotten_promise(c);
+    if is_unasked && somebody_leads {
+        let what = "this node does not take the free leader lock: the /failsafe key does not list it, and another node is a primary";
+        c.warn(what);
+        c.note(Record::new(Rule::RacePrimaryAlive, what));
+    } else {
+        note_forgotten_promise(c);
+    }
     Ok(false)
 }
 

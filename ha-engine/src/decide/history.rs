@@ -13,6 +13,9 @@ use super::observation::{Monitor, PeerAnswer};
 /// reason ends with this text and the real number.
 const CONTINUES: &str = "; continues on timeline ";
 
+/// A reservation is a first line for timeline 0, with a reason such as `timeline 5 is reserved by node1`.
+const RESERVED: &str = " is reserved by ";
+
 /// Whether the stored history is complete for a primary on `timeline`.
 fn is_complete(stored: Option<&History>, timeline: Timeline) -> bool {
     let Some(stored) = stored else {
@@ -80,7 +83,9 @@ pub(super) fn highest_timeline(c: &Cycle<'_>) -> Option<Timeline> {
 /// server stops, and `/history` can be damaged or rolled back.
 pub(super) fn highest_seen(c: &Cycle<'_>) -> Option<Timeline> {
     let in_history = c.view.history.as_ref().and_then(|history| history.lines.last()).map(successor);
-    answered_timelines(c).map(|(_, timeline)| timeline).chain(in_history).chain(highest_timeline(c)).chain(c.context.highest_seen).max()
+    let reserved = reservation(c.view.history.as_ref()).filter(|(_, node)| *c.me() != *node).map(|(timeline, _)| timeline);
+    let answered = answered_timelines(c).map(|(_, timeline)| timeline).max();
+    answered.max(in_history).max(reserved).max(highest_timeline(c)).max(c.context.highest_seen)
 }
 
 fn answered_timelines<'a>(c: &'a Cycle<'_>) -> impl Iterator<Item = (&'a MemberName, Timeline)> {
@@ -93,10 +98,10 @@ fn answered_timelines<'a>(c: &'a Cycle<'_>) -> impl Iterator<Item = (&'a MemberN
 /// Remembers the timeline number that another node takes if it is promoted with the lock that it holds. It may fail before it
 /// can publish that number.
 pub(super) fn note_pending_promotion(c: &mut Cycle<'_>) {
-    let Some(leader) = c.view.leader_member().filter(|_| c.cfg.standby_cluster.is_none()) else { return };
+    let Some(leader) = c.view.leader_member().filter(|leader| leader.name != *c.me() && c.cfg.standby_cluster.is_none()) else { return };
     let pending = c.context.pending_promotion.as_ref();
     match leader.record.role() {
-        Some(Role::Replica | Role::Promoted) if leader.name != *c.me() && pending.is_none_or(|(name, _)| *name != leader.name) => {
+        Some(Role::Replica | Role::Promoted) if pending.is_none_or(|(name, _)| *name != leader.name) => {
             let highest = highest_seen(c).max(pending.map(|(_, timeline)| *timeline));
             c.context.pending_promotion = highest.map(|highest| (leader.name.clone(), next(highest)));
         }
@@ -105,11 +110,41 @@ pub(super) fn note_pending_promotion(c: &mut Cycle<'_>) {
     }
 }
 
-/// If this node's promotion fails, its successor still skips the number, and this node must allow for that.
-pub(super) fn note_own_promotion(c: &mut Cycle<'_>, taken: Option<Timeline>) {
-    c.context.pending_promotion = taken.map(|taken| (c.me().clone(), next(taken)));
-    // `taken` allows for them, and a member that never returns must not cost a number in every promotion.
-    c.context.seen_in_pause.clear();
+/// The timeline that `/history` says a node is about to begin, and that node.
+fn reservation(history: Option<&History>) -> Option<(Timeline, &str)> {
+    let first = history?.raw.get(0).filter(|entry| entry[0] == 0)?;
+    let (timeline, node) = first[2].as_str()?.strip_prefix("timeline ")?.split_once(RESERVED)?;
+    Some((Timeline(timeline.parse().ok()?), node))
+}
+
+/// What a promotion must skip.
+pub(super) enum Skip {
+    /// All numbers up to this one.
+    Upto(Option<Timeline>),
+    /// The store does not show the reservation yet.
+    Unpublished,
+}
+
+/// Rule X28. Other nodes cannot guess a number that was reached by skipping. Their next timeline could be the same or a lower one, and
+/// this node would then look newer than its successor. So it reserves such a number in `/history` before it promotes.
+pub(super) fn reserve(c: &mut Cycle<'_>) -> Skip {
+    let history = c.view.history.as_ref();
+    let own = c.view.member(c.me()).and_then(|me| me.record.timeline).max(c.memory.own_last_timeline).unwrap_or(Timeline(1));
+    if let Some((reserved, node)) = reservation(history)
+        && *c.me() == node
+        && highest_seen(c).max(Some(own)) < Some(reserved)
+    {
+        return Skip::Upto(Some(Timeline(reserved.0.saturating_sub(1))));
+    }
+    let taken = taken_timeline(c);
+    let expected = history.and_then(|history| history.lines.last()).map_or(own, |last| successor(last).max(own));
+    let mut entries = history.and_then(|history| history.raw.as_array()).cloned().unwrap_or_default();
+    let Some(skipped) = taken.filter(|taken| *taken > expected) else { return Skip::Upto(taken) };
+    entries.retain(|entry| entry[0] != 0);
+    entries.insert(0, json!([0, 0, format!("timeline {}{RESERVED}{}", next(skipped), c.me())]));
+    c.push(Effect::WriteHistory(Value::Array(entries)));
+    // In maintenance mode a later cycle would not promote.
+    if c.paused() { Skip::Upto(taken) } else { Skip::Unpublished }
 }
 
 /// Remembers the standbys that an operator may have promoted in maintenance mode, until they have reported their role since.
@@ -125,7 +160,7 @@ pub(super) fn note_pause(c: &mut Cycle<'_>) {
 }
 
 /// Rule X28: the highest timeline number that another node has used, or may have used without publishing it.
-pub(super) fn taken_timeline(c: &Cycle<'_>) -> Option<Timeline> {
+fn taken_timeline(c: &Cycle<'_>) -> Option<Timeline> {
     let is_silent = |member: &MemberName| member != c.me() && answered_timelines(c).all(|(name, _)| name != member);
     let pending = c.context.pending_promotion.as_ref().filter(|(name, _)| is_silent(name)).map(|(_, timeline)| *timeline);
     // `/sync` is written before a promotion, the history after it.

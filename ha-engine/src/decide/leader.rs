@@ -14,6 +14,8 @@ use super::{action::DemoteKind, history, requests, rollback, slots, standby, syn
 
 /// How soon a promotion that could not be prepared is tried again.
 pub(super) const PREPARE_AGAIN: Duration = Duration::from_secs(1);
+/// How soon a node looks whether its timeline number is reserved.
+const RESERVE_AGAIN: Duration = Duration::from_millis(100);
 const POSTPONED: &str = "Postponing promotion because synchronous replication state was updated by somebody else";
 
 /// Lets go of the lock that a standby has just taken, to race again at once.
@@ -130,6 +132,10 @@ pub(super) fn enforce_primary(c: &mut Cycle<'_>, as_primary: &str, promoting: &s
             return Ok(c.noted(Rule::PromotePostponed, POSTPONED));
         }
     }
+    let history::Skip::Upto(taken) = history::reserve(c) else {
+        c.wake_at(c.now.moment + RESERVE_AGAIN);
+        return Ok(c.noted(Rule::PromotePostponed, "postponing promotion until the store shows the timeline number that it reserves"));
+    };
     // E7
     c.memory.failsafe.extension = None;
     slots::warn_before_promotion(c);
@@ -137,8 +143,8 @@ pub(super) fn enforce_primary(c: &mut Cycle<'_>, as_primary: &str, promoting: &s
     c.memory.critical = Critical::Pending;
     // The checkpoint after an earlier promotion says nothing about this one.
     c.memory.rewind = RewindState::Initial;
-    let taken = history::taken_timeline(c);
-    history::note_own_promotion(c, taken);
+    // `taken` allows for them, and a member that never returns must not cost a number in every promotion.
+    c.context.seen_in_pause.clear();
     c.task = Some(Task::Promote { taken });
     Ok(c.noted(Rule::Promote, promoting))
 }

@@ -85,9 +85,22 @@ pub(super) fn should_i_lead(c: &mut Cycle<'_>) -> Outcome<bool> {
         return not_listed(c);
     }
     // Q10
-    if let Some(request) = request {
-        return Ok(race_with_request(c, &request)?.unwrap_or(false));
+    if let Some(request) = &request
+        && let Some(verdict) = race_with_request(c, request)?
+    {
+        return Ok(verdict);
     }
+    let stepped_down = request.and_then(|request| request.leader);
+    let wins = wins_election(c, electorate.as_ref(), stepped_down.as_ref())?;
+    if named && stepped_down.is_some() && !wins {
+        wait_or_withdraw(c)?;
+    }
+    Ok(wins)
+}
+
+/// The election among all eligible nodes. It also decides if a request names no candidate, or one that cannot take over.
+/// `stepped_down` is the leader of such a switchover.
+fn wins_election(c: &mut Cycle<'_>, electorate: Option<&Electorate>, stepped_down: Option<&MemberName>) -> Outcome<bool> {
     // Q11
     if !c.obs.watchdog.usable {
         c.warn("Watchdog device is not usable");
@@ -99,7 +112,7 @@ pub(super) fn should_i_lead(c: &mut Cycle<'_>) -> Outcome<bool> {
         return stay_out(c, Rule::RaceNotInFailsafe, "the /failsafe key does not list it");
     }
     // Q13
-    if electorate.as_ref().is_some_and(|electorate| !electorate.lets_race(c.me())) {
+    if electorate.is_some_and(|electorate| !electorate.lets_race(c.me())) {
         c.info(format!("not taking part in the leader race: {} is not listed in the /sync key", c.me()));
         return not_listed(c);
     }
@@ -108,20 +121,23 @@ pub(super) fn should_i_lead(c: &mut Cycle<'_>) -> Outcome<bool> {
     if electorate.is_none() && awaits_members(c, &members) {
         return stay_out(c, Rule::RaceBackoff, "the store has just come back, and other members have not registered again yet");
     }
-    let former_leader = match &electorate {
+    // K10: it counts only once it runs as a standby. If it is ahead of the others then, it takes the lock back.
+    let may_return = electorate.is_none() && c.cfg.standby_cluster.is_none() && is_in_first_ttl(c);
+    members.retain(|member| stepped_down != Some(&member.name) || (may_return && member.record.role() == Some(Role::Replica)));
+    let former_leader = match electorate {
         Some(electorate) => {
             members.retain(|member| electorate.includes(&member.name));
             electorate.leader().cloned()
         }
-        None => c.memory.last_locked_view.as_ref().and_then(|view| view.leader_name().cloned()),
+        None => stepped_down.or_else(|| c.memory.last_locked_view.as_ref()?.leader_name()).cloned(),
     };
     let comparison = Comparison {
         members: &members,
         check_lag: true,
         former_leader,
-        electorate: electorate.as_ref(),
+        electorate,
         look_for_primaries: true,
-        except: None,
+        except: stepped_down.cloned(),
         named: false,
     };
     candidates::is_healthiest(c, &comparison)
@@ -200,11 +216,10 @@ fn is_on_an_old_timeline(c: &mut Cycle<'_>, newest: Option<Timeline>) -> bool {
     true
 }
 
-/// Rows K: a race after somebody asked for it and the old leader has stepped down. Nothing: no definite answer.
+/// Rows K: a race after somebody asked for it and the old leader has stepped down. Nothing: the request does not decide it.
 fn race_with_request(c: &mut Cycle<'_>, request: &FailoverRequest) -> Outcome<Option<bool>> {
     let (action, me) = (action_word(Some(request)), c.me());
-    // A candidate that was cut off while the leader stopped is one of many.
-    let appointed = c.paused() || !lacks_the_end(c, request, c.obs.server.monitor.lsn().unwrap_or_default());
+    let appointed = c.paused() || !needs_election(c, request, me, c.obs.server.monitor.lsn().unwrap_or_default());
     if !c.paused() && would_lose_commits(c, request, c.obs.server.monitor.lsn().unwrap_or_default()) && request.leader.as_ref() != Some(me)
     {
         return stay_out(c, Rule::RaceBehind, "it lacks the end of the WAL of the leader that is switching over").map(Some);
@@ -250,30 +265,7 @@ fn race_with_request(c: &mut Cycle<'_>, request: &FailoverRequest) -> Outcome<Op
     if request.leader.as_ref() == Some(c.me()) && candidates::failover_is_possible(c, Some(request), request.candidate.is_some())? {
         return stay_out(c, Rule::RaceSteppedDown, "it has stepped down, and others are able to take over").map(Some);
     }
-    // K10
-    let electorate = electorate(c);
-    // A former leader that runs as a standby and is ahead of this node takes the lock back.
-    let may_return = |member: &Member| {
-        electorate.is_none() && c.cfg.standby_cluster.is_none() && member.record.role() == Some(Role::Replica) && is_in_first_ttl(c)
-    };
-    let members: Vec<_> = c
-        .view
-        .members
-        .iter()
-        .filter(|member| member.name != *c.me() && (request.leader.as_ref() != Some(&member.name) || may_return(member)))
-        .filter(|member| electorate.as_ref().is_none_or(|electorate| electorate.lists(&member.name)))
-        .cloned()
-        .collect();
-    let comparison = Comparison {
-        members: &members,
-        check_lag: false,
-        former_leader: electorate.as_ref().map_or(request.leader.as_ref(), Electorate::leader).cloned(),
-        electorate: electorate.as_ref(),
-        look_for_primaries: true,
-        except: request.leader.clone(),
-        named: false,
-    };
-    candidates::is_healthiest(c, &comparison).map(Some)
+    Ok(None)
 }
 
 /// Whether the candidate of a switchover is known to have every synchronous commit. The leader may have failed before it could
@@ -307,7 +299,7 @@ fn keeps_synchronous_commits(c: &mut Cycle<'_>, request: &FailoverRequest) -> Ou
 fn wait_or_withdraw(c: &mut Cycle<'_>) -> Outcome<()> {
     c.wake_at(c.now.moment + RACE_AGAIN);
     if !c.paused() && !is_in_first_ttl(c) {
-        let line = "switchover: withdrawing the request because this node, its candidate, may lack synchronous commits";
+        let line = "switchover: withdrawing the request because this node, its candidate, may lack commits";
         c.warn(line);
         c.note(Record::new(Rule::RequestDropped, line));
         c.clean_failover(true)?;
@@ -315,11 +307,11 @@ fn wait_or_withdraw(c: &mut Cycle<'_>) -> Outcome<()> {
     Ok(())
 }
 
-/// Whether a node at `position` lacks the end of what the leader of a switchover had. Where votes are counted, it may then lack commits that
-/// were acknowledged, and a switchover is no consent to lose them.
-fn lacks_the_end(c: &Cycle<'_>, request: &FailoverRequest, position: Lsn) -> bool {
-    let counts_votes = Electorate::of(&c.view, c.cfg).is_some_and(|electorate| electorate.counts_votes());
-    counts_votes && request.leader.is_some() && position < c.view.status.last_lsn
+/// Whether being named in a switchover gives `candidate` no advantage, because the leader may have failed instead of handing over.
+/// A switchover is no consent to lose the WAL beyond `position`, and a leader in failsafe mode does not ask nodes outside `/failsafe`.
+fn needs_election(c: &Cycle<'_>, request: &FailoverRequest, candidate: &MemberName, position: Lsn) -> bool {
+    let lacks_wal = c.cfg.standby_cluster.is_none() && position < c.view.status.last_lsn;
+    request.leader.is_some() && (lacks_wal || (c.cfg.failsafe_mode && failsafe::keeps_out(&c.view, candidate)))
 }
 
 /// Whether the leader named by a due switchover request is still a member, so that it has released the lock and not crashed.
@@ -357,8 +349,8 @@ fn candidate_is_able(c: &mut Cycle<'_>, candidate: &MemberName, request: &Failov
     let limitation = match answer {
         // It stays out of a switchover, so deferring to it would leave the cluster without a leader.
         PeerAnswer::Status(_) if is_unlisted => Some("not listed in the /sync key"),
-        PeerAnswer::Status(status) if lacks_the_end(c, request, status.position) || would_lose_commits(c, request, status.position) => {
-            Some("lacking the end of what the leader had")
+        PeerAnswer::Status(status) if needs_election(c, request, candidate, status.position) => {
+            Some("behind the leader's last position, or not listed in the /failsafe key")
         }
         PeerAnswer::Status(status) if needs_votes && is_behind_me(c, status)? => Some("behind this node"),
         PeerAnswer::Status(status) => limitation(status, &member.record.tags, &known_lineage(c)),

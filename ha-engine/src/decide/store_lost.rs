@@ -22,8 +22,8 @@ pub(super) fn decide(c: &mut Cycle<'_>) -> Result<String, Vec<Ask>> {
         failsafe::maintain_slots(c);
         return Ok(lost(c));
     }
-    // D3
-    if failsafe::may_go_on(c)? {
+    // D3. A standby cluster must not have a primary.
+    if c.cfg.standby_cluster.is_none() && failsafe::may_go_on(c)? {
         failsafe::maintain_slots(c);
         let line = "continue to run as a leader because failsafe mode is enabled and all members are accessible";
         return Ok(c.noted(Rule::FailsafeGoesOn, line));

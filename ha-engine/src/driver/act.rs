@@ -44,6 +44,8 @@ impl Engine {
             self.demote(DemoteKind::ImmediateNoLock, obs).await;
         }
         if let Some(task) = task {
+            // The task may bring up a primary. A restarted agent that still finds `pause` in its cache would leave that running.
+            self.save_dynamic().await;
             self.start_task(task, None);
         }
         let pause = if self.is_paused() { "PAUSE: " } else { "" };

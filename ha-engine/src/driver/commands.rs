@@ -275,7 +275,7 @@ impl Engine {
 
     /// Keeps the document in its cache file. A busy disk may take long to say that it is there: the loop waits for that only as
     /// long as leaves time for the next renewal.
-    async fn save_dynamic(&mut self) {
+    pub(super) async fn save_dynamic(&mut self) {
         if self.saving.as_ref().is_some_and(|former| !former.is_finished()) {
             return;
         }

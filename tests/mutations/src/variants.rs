@@ -250,7 +250,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Safety,
         rule: "Q13",
         fault: "in synchronous mode nodes outside `/sync` take part in the race",
-        changes: &[change("decide/race.rs", "electorate.as_ref().is_some_and(|electorate| !electorate.lets_race(c.me()))", "false")],
+        changes: &[change("decide/race.rs", "electorate.is_some_and(|electorate| !electorate.lets_race(c.me()))", "false")],
     },
     Variant {
         name: "damaged-sync-key",
@@ -550,7 +550,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Availability,
         rule: "X28",
         fault: "a new timeline gets a number that another node has used",
-        changes: &[change("decide/leader.rs", "history::taken_timeline(c)", "None")],
+        changes: &[change("decide/history.rs", "let taken = taken_timeline(c);", "let taken = taken_timeline(c).filter(|_| false);")],
     },
     Variant {
         name: "write-under-way",

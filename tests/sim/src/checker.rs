@@ -132,6 +132,7 @@ pub struct Checker {
     /// When somebody was last writable.
     pub(crate) last_writable: Duration,
     pub(crate) owner: Option<String>,
+    pub(crate) owner_since: Duration,
     /// Agents whose server is writable while somebody else has the lock.
     pub(crate) without_lock: Lasting,
     /// Leaders whose watchdog is not armed.
@@ -197,7 +198,9 @@ impl Inner {
         let writable: Vec<Name> = self.servers.values().filter(|server| server.can_commit(now)).map(|server| server.name).collect();
         for (name, agent) in &mut self.checker.agents {
             // With less left, whoever came to only now cannot stop its server in time.
-            if agent.runs && !agent.sees.paused && (agent.sees.lease_left > GUARD || !writable.contains(name)) {
+            // Nor can it see that a former agent has requested a promotion.
+            let promotes = self.servers[name].process.as_ref().is_some_and(|process| matches!(process.phase, Phase::Promoting { .. }));
+            if agent.runs && !agent.sees.paused && (agent.sees.lease_left > GUARD || !(writable.contains(name) || promotes)) {
                 agent.responsible = true;
             }
         }
@@ -222,6 +225,7 @@ impl Inner {
         }
         if self.checker.owner != owner {
             let (former, next) = (self.checker.owner.as_deref().and_then(crate::name_of), owner.as_deref().and_then(crate::name_of));
+            self.checker.owner_since = now;
             self.transitions.extend(former.map(|node| (Transition::LockFreed, node)));
             self.transitions.extend(next.map(|node| (Transition::LockTaken, node)));
             found.extend(self.check_handover(former, next));

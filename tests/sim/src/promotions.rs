@@ -147,7 +147,9 @@ impl Inner {
         if last.saturating_sub(winner.end()) > self.checker.maximum_lag {
             self.violation(format!("SAF5: {node} is promoted at {}, and the leader was at {last}", winner.end()));
         }
-        let settled = |at: Duration| self.now.saturating_sub(at) > SETTLED;
+        // The election may be long past, if `pre_promote` was slow.
+        let elected_at = if self.checker.owner.as_deref() == Some(node) { self.checker.owner_since } else { self.now };
+        let settled = |at: Duration| elected_at.saturating_sub(at) > SETTLED;
         if !settled(self.network.changed_at) || !settled(self.checker.last_writable) {
             return;
         }

@@ -191,3 +191,15 @@ fn streaming_from_a_second_primary_does_not_vouch_for_the_leaders_timeline() {
     ];
     play_race(Mode::Strict, &faults, &ambushes);
 }
+
+/// The cycle that sees the end of maintenance mode promotes, and the agent dies before that cycle is over.
+/// Must hold: SAF2
+#[test]
+fn a_promotion_does_not_leave_maintenance_mode_in_the_configuration_cache() {
+    let faults = [fault(5, 60, What::Paused), fault(10, 200, What::MachineDies(A))];
+    let ambushes = [
+        ambush(60, Transition::PromotionRequested, 0, 90, What::Isolated(Whom::Actor)),
+        ambush(60, Transition::PromotionRequested, 10, 2, What::AgentDies(Whom::Actor)),
+    ];
+    play_race(Mode::Async, &faults, &ambushes);
+}

@@ -32,7 +32,8 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
         entry.iter().cloned().chain(missing).take(headings.len()).collect::<Vec<_>>()
     };
     let raw = view.history.map(|history| history.raw).unwrap_or_default();
-    let rows = raw.as_array().into_iter().flatten().filter_map(Value::as_array).map(full).collect();
+    // A line for timeline 0 reserves a number for a promotion.
+    let rows = raw.as_array().into_iter().flatten().filter(|entry| entry[0] != 0).filter_map(Value::as_array).map(full).collect();
     let listing = Listing { title: String::new(), columns: headings.map(|(heading, align)| (heading.into(), align)).to_vec(), rows };
     context.console.write(&listing.render(options.format, EmptyValues::Kept))
 }

@@ -20,7 +20,8 @@ pub(super) async fn cluster(app: &App) -> Reply {
 pub(super) async fn history(app: &App) -> Reply {
     match app.view().await {
         Ok(view) => match view.history.as_ref().map(|history| &history.raw) {
-            Some(lines @ Value::Array(_)) => Reply::json(StatusCode::OK, lines),
+            // A line for timeline 0 reserves a number for a promotion.
+            Some(Value::Array(lines)) => Reply::json(StatusCode::OK, &lines.iter().filter(|line| line[0] != 0).cloned().collect::<Value>()),
             _ => Reply::json(StatusCode::OK, &json!([])),
         },
         Err(reply) => reply,

@@ -473,6 +473,15 @@ async fn the_cluster_is_read_anew_for_everybody_who_asks() {
 
 /// Must hold: GET /history
 #[tokio::test]
+async fn history_leaves_out_a_reserved_timeline() {
+    let node = Node::start().await;
+    let line = json!([1, 67_171_424, "no recovery target specified"]);
+    node.dcs.set_history(&json!([[0, 0, "timeline 4 is reserved by b"], line]), deadline()).await.unwrap();
+    node.cycle().await;
+    assert_eq!(node.get("/history").await.json(), json!([line]));
+}
+
+#[tokio::test]
 async fn history_comes_from_the_view_or_the_store() {
     let node = Node::start().await;
     assert_eq!(node.get("/history").await.json(), json!([]));

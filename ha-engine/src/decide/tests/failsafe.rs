@@ -431,3 +431,19 @@ proptest! {
         }
     }
 }
+
+/// The leader goes on without the store and never heard of the request. It has not asked this node for a promise.
+/// Must hold: SAF1, X20
+#[test]
+fn a_request_does_not_let_a_node_outside_the_failsafe_key_promote_beside_the_leader() {
+    let PeerAnswer::Status(status) = standby_answer(1000) else { unreachable!("a status") };
+    let primary = PeerAnswer::Status(PeerStatus { in_recovery: false, ..status });
+    for (leader, candidate, answer) in
+        [(Some("c"), None, PeerAnswer::Unreachable), (Some("c"), Some("a"), PeerAnswer::Unreachable), (None, Some("a"), primary)]
+    {
+        let mut situation = failsafe(Situation::replica()).requested(leader, candidate).peer("c", answer);
+        situation.view.failsafe = Some(map(&["b", "c"]));
+        situation.decide();
+        assert!(!situation.asked.contains(&Ask::AcquireLock), "{leader:?} to {candidate:?}");
+    }
+}

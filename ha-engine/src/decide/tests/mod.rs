@@ -369,6 +369,18 @@ impl Situation {
         panic!("the decision keeps asking: {:?}", self.asked);
     }
 
+    /// Decides. If that reserves a timeline, stores the reservation and decides again.
+    pub(super) fn decide_after_reservation(&mut self) -> Decision {
+        let decision = self.decide();
+        let Some(Effect::WriteHistory(value)) = decision.effects.iter().find(|effect| matches!(effect, Effect::WriteHistory(_))) else {
+            return decision;
+        };
+        assert_eq!(decision.task, None, "the promotion waits for the reservation");
+        let (raw, lines) = dcs_core::codec::decode_history(value.to_string().as_bytes()).value;
+        self.view.history = Some(History { revision: 2_i64.into(), raw, lines });
+        self.decide()
+    }
+
     /// Decides, and returns the line of the cycle.
     pub(super) fn line(&mut self) -> String {
         self.decide().message

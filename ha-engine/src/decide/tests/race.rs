@@ -243,7 +243,7 @@ fn x2_a_candidate_behind_the_newest_timeline_is_judged_by_its_member_key() {
 fn x3_an_answer_that_counts_only_for_living_primaries_makes_no_timeline_the_newest() {
     let mut situation = Situation::replica().peer("b", standby_answer(900)).peer("c", on_timeline(standby_answer(5000), 9));
     situation.view.members[2].record.tags.0.insert("nofailover".to_owned(), json!(true));
-    assert_eq!(situation.line(), PROMOTED);
+    assert_eq!(situation.decide_after_reservation().message, PROMOTED);
     assert!(!situation.asked.iter().any(|ask| matches!(ask, Ask::HistoryFile(_))));
 }
 
@@ -374,6 +374,7 @@ fn k10_a_switchover_race_is_won_by_a_node_with_all_of_the_old_leaders_wal() {
     situation.view.status.last_lsn = Lsn(10_000_000);
     assert_eq!(situation.line(), NOT_HEALTHIEST, "the old leader can still serve what this node lacks");
     situation.view.members.retain(|member| member.name != "b");
+    situation.view.status.last_lsn = Lsn(2000);
     assert_eq!(situation.line(), PROMOTED, "without the old leader this is a failover");
 }
 
@@ -402,7 +403,7 @@ fn a_promotion_allows_for_a_silent_standby_that_was_last_seen_in_maintenance_mod
         let mut situation = Situation::replica().peer("b", answer);
         situation.view.members.iter_mut().for_each(|member| member.record.timeline = Some(Timeline(1)));
         situation.context.seen_in_pause.insert("b".into(), situation.now);
-        situation.decide().task
+        situation.decide_after_reservation().task
     };
     assert_eq!(taken(PeerAnswer::Unreachable), Some(Task::Promote { taken: Some(Timeline(2)) }));
     assert_eq!(taken(standby_answer(900)), Some(Task::Promote { taken: Some(Timeline(1)) }));
@@ -415,6 +416,28 @@ fn with_an_empty_sync_key_a_request_for_an_unreachable_candidate_does_not_block_
     situation.cfg.synchronous_mode = crate::settings::SyncMode::On;
     situation.decide();
     assert!(situation.asked.contains(&Ask::AcquireLock));
+}
+
+/// Must hold: SAF5
+#[test]
+fn a_switchover_whose_leader_has_failed_does_not_lift_the_lag_limit() {
+    for candidate in [None, Some("a")] {
+        let mut situation = Situation::replica().requested(Some("b"), candidate);
+        situation.view.members.retain(|member| member.name != "b");
+        situation.view.status.last_lsn = Lsn(10_000_000);
+        assert_eq!(situation.line(), NOT_HEALTHIEST, "{candidate:?}");
+    }
+}
+
+/// Must hold: X28
+#[test]
+fn a_timeline_that_another_node_has_reserved_is_skipped() {
+    let mut situation = Situation::replica();
+    let raw = json!([[0, 0, "timeline 6 is reserved by b"]]);
+    situation.view.history = Some(History { revision: 1_i64.into(), raw, lines: Vec::new() });
+    assert_eq!(situation.decide_after_reservation().task, Some(Task::Promote { taken: Some(Timeline(6)) }));
+    let history = situation.view.history.expect("a history");
+    assert_eq!((history.cluster_timeline(), &history.raw), (Some(Timeline(1)), &json!([[0, 0, "timeline 7 is reserved by a"]])));
 }
 
 /// Must hold: case 11
@@ -469,7 +492,7 @@ fn g2_and_g3_with_check_timeline_an_old_or_unknown_timeline_stays_out() {
 fn an_unknown_own_timeline_compares_bare_positions() {
     let mut situation = Situation::replica().peer("b", on_timeline(standby_answer(1000), 7));
     situation.own_timeline = None;
-    assert_eq!(situation.line(), PROMOTED);
+    assert_eq!(situation.decide_after_reservation().message, PROMOTED);
     let mut situation = Situation::replica().peer("b", on_timeline(standby_answer(1001), 7));
     situation.own_timeline = None;
     assert_eq!(situation.line(), NOT_HEALTHIEST);
@@ -487,7 +510,7 @@ fn a_node_that_was_not_the_one_looks_again_soon() {
 fn a_promotion_knows_of_the_timeline_of_a_member_that_does_not_answer() {
     let mut situation = Situation::replica().peer("b", PeerAnswer::Unreachable).peer("c", standby_answer(900));
     situation.view.members.iter_mut().filter(|member| member.name == "b").for_each(|member| member.record.timeline = Some(Timeline(7)));
-    assert_eq!(situation.decide().task, Some(Task::Promote { taken: Some(Timeline(7)) }));
+    assert_eq!(situation.decide_after_reservation().task, Some(Task::Promote { taken: Some(Timeline(7)) }));
 }
 
 /// Must hold: X28
@@ -500,7 +523,7 @@ fn a_promotion_skips_a_timeline_that_only_the_history_or_its_memory_shows() {
     situation.cfg.check_timeline = false;
     assert_eq!(situation.decide().task, Some(Task::Promote { taken: Some(Timeline(3)) }));
     situation.context.highest_seen = Some(Timeline(5));
-    assert_eq!(situation.decide().task, Some(Task::Promote { taken: Some(Timeline(5)) }));
+    assert_eq!(situation.decide_after_reservation().task, Some(Task::Promote { taken: Some(Timeline(5)) }));
 }
 
 #[test]

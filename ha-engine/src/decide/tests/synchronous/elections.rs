@@ -424,7 +424,7 @@ fn a_promotion_skips_the_timeline_of_a_silent_node_that_was_elected_after_the_la
     let taken = |elected: &str| {
         let mut situation = key(in_mode(Situation::replica(), json!(true), false), elected, 0, &["a"]).history(&[(1, 900)]);
         situation.view.history.iter_mut().flat_map(|history| &mut history.lines).for_each(|line| line.new_leader = Some("b".to_owned()));
-        situation.decide().task
+        situation.decide_after_reservation().task
     };
     assert_eq!([taken("b"), taken("c")], [2, 3].map(|timeline| Some(Task::Promote { taken: Some(Timeline(timeline)) })));
 }
