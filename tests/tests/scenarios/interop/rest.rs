@@ -126,13 +126,22 @@ async fn either_agent_gives_the_same_answer_to_every_request(store: StoreKind) -
             }
         }
     }
-    // Every agent leads once.
-    let by_ours = everything(leader, &ours.name).await?;
-    ensure!(cluster.switchover(leader, &leader.name, Some(&theirs.name)).await?.status == 200);
-    cluster.eventually_leads(theirs).await?;
-    cluster.eventually_settled().await?;
-    let by_theirs = everything(theirs, &ours.name).await?;
-    for (request, ours) in &by_ours {
+    // Each agent answers as a leader that was promoted and has published its history.
+    let mut answers = Vec::new();
+    for (promotions, (from, to)) in (1..).zip([(leader, theirs), (theirs, leader)]) {
+        ensure!(cluster.switchover(from, &from.name, Some(&to.name)).await?.status == 200);
+        cluster.eventually_leads(to).await?;
+        cluster.eventually_settled().await?;
+        poll::until("the history shows the promotion", Duration::from_secs(60), async || {
+            let history: Vec<Value> = serde_json::from_str(&ask(to, "GET", "/history", None).await?.body)?;
+            ensure!(history.len() == promotions, "{history:?}");
+            Ok(())
+        })
+        .await?;
+        answers.push(everything(to, &ours.name).await?);
+    }
+    let [by_theirs, by_ours] = answers.as_slice() else { anyhow::bail!("two leaders were asked") };
+    for (request, ours) in by_ours {
         let theirs = by_theirs.get(request).context("the same requests")?;
         if theirs != ours {
             writeln!(differences, "{request} of a leader\n--- Patroni\n{theirs}\n--- Quorate\n{ours}\n")?;
