@@ -36,8 +36,6 @@ pub struct AgentState {
     pub sees: Glimpse,
     /// Since when it believes in maintenance mode.
     pub paused_since: Option<Duration>,
-    /// When it last believed in maintenance mode, or had yet to reach the store.
-    pub unaware_at: Duration,
     /// Until when all others have given their word that they do not ask for the lock.
     pub has_word_until: Duration,
 }
@@ -47,9 +45,6 @@ impl AgentState {
         self.sees = glimpse;
         if glimpse.by_word {
             self.has_word_until = now + glimpse.lease_left;
-        }
-        if glimpse.paused || !self.decides {
-            self.unaware_at = now;
         }
         self.responsible &= !glimpse.paused;
         self.paused_since = if glimpse.paused { self.paused_since.or(Some(now)) } else { None };
@@ -132,7 +127,6 @@ pub struct Checker {
     /// When somebody was last writable.
     pub(crate) last_writable: Duration,
     pub(crate) owner: Option<String>,
-    pub(crate) owner_since: Duration,
     /// Agents whose server is writable while somebody else has the lock.
     pub(crate) without_lock: Lasting,
     /// Leaders whose watchdog is not armed.
@@ -198,9 +192,7 @@ impl Inner {
         let writable: Vec<Name> = self.servers.values().filter(|server| server.can_commit(now)).map(|server| server.name).collect();
         for (name, agent) in &mut self.checker.agents {
             // With less left, whoever came to only now cannot stop its server in time.
-            // Nor can it see that a former agent has requested a promotion.
-            let promotes = self.servers[name].process.as_ref().is_some_and(|process| matches!(process.phase, Phase::Promoting { .. }));
-            if agent.runs && !agent.sees.paused && (agent.sees.lease_left > GUARD || !(writable.contains(name) || promotes)) {
+            if agent.runs && !agent.sees.paused && (agent.sees.lease_left > GUARD || !writable.contains(name)) {
                 agent.responsible = true;
             }
         }
@@ -225,7 +217,6 @@ impl Inner {
         }
         if self.checker.owner != owner {
             let (former, next) = (self.checker.owner.as_deref().and_then(crate::name_of), owner.as_deref().and_then(crate::name_of));
-            self.checker.owner_since = now;
             self.transitions.extend(former.map(|node| (Transition::LockFreed, node)));
             self.transitions.extend(next.map(|node| (Transition::LockTaken, node)));
             found.extend(self.check_handover(former, next));
@@ -253,10 +244,8 @@ impl Inner {
     /// Who can write, and who may.
     fn check_primaries(&self, writable: &[Name], owner: Option<&str>) -> Vec<String> {
         let mut found = Vec::new();
-        // An agent that is cut off from the store does not know that maintenance mode has ended.
-        let is_left_alone = |name: Name| self.checker.chosen.contains(name) && self.now < self.checker.agents[name].unaware_at + COMES_TO;
         if self.follows_another()
-            && let Some(name) = writable.iter().find(|name| **name != crate::REMOTE && !is_left_alone(name))
+            && let Some(name) = writable.iter().find(|name| **name != crate::REMOTE)
         {
             found.push(format!("SAF19: {name} is a primary in a standby cluster"));
         }

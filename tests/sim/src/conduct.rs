@@ -32,9 +32,7 @@ impl Inner {
         let withdraws = self.lock_owner().is_none()
             && request.is_some_and(|request| request["member"] == node)
             && matches!(expect, Expect::Revision(_));
-        // The request was cleared while the withdrawal was on its way, so the store refuses the write.
-        let is_too_late = matches!(expect, Expect::Revision(_)) && !self.store.get(key).is_some_and(|entry| is_a_request(&entry.value));
-        if key == crate::key("failover") && !is_a_request(value) && !leads && !is_paused_primary && !withdraws && !is_too_late {
+        if key == crate::key("failover") && !is_a_request(value) && !leads && !is_paused_primary && !withdraws {
             self.violation(format!("SAF17: {node} clears a request without the lock"));
         }
     }

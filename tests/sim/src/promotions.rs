@@ -41,13 +41,6 @@ impl Inner {
         let agent = self.checker.agents.get(node).copied().unwrap_or_default();
         let answered_for = (agent.runs && agent.responsible) || self.is_fenced(node) || self.lock_owner().as_deref() == Some(node);
         let answered_for = answered_for && (!self.checker.was_unstoppable.contains(node) || self.lock_owner().as_deref() == Some(node));
-        // Its agent counts on a lease that an operator has cut short.
-        let is_deposed = self.checker.tampered.contains(&StoreKey::Leader)
-            && !agent.sees.lease_left.is_zero()
-            && self.lock_owner().as_deref() != Some(node);
-        if is_deposed && self.counts_votes() {
-            return true;
-        }
         !answered_for && (self.counts_votes() || sync.get("leader").is_none_or(|leader| leader != node))
     }
 
@@ -147,9 +140,7 @@ impl Inner {
         if last.saturating_sub(winner.end()) > self.checker.maximum_lag {
             self.violation(format!("SAF5: {node} is promoted at {}, and the leader was at {last}", winner.end()));
         }
-        // The election may be long past, if `pre_promote` was slow.
-        let elected_at = if self.checker.owner.as_deref() == Some(node) { self.checker.owner_since } else { self.now };
-        let settled = |at: Duration| elected_at.saturating_sub(at) > SETTLED;
+        let settled = |at: Duration| self.now.saturating_sub(at) > SETTLED;
         if !settled(self.network.changed_at) || !settled(self.checker.last_writable) {
             return;
         }

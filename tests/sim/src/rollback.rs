@@ -63,12 +63,6 @@ pub(crate) fn help(sim: &mut Simulation) {
         let stuck: Vec<Name> = sim.names().iter().copied().filter(|node| blames_a_rollback(sim, node)).collect();
         if Whom::Leader.resolve(sim).is_some() {
             stuck.into_iter().for_each(|node| What::Reinitialize(Whom::Node(node)).apply(sim, true, Duration::ZERO));
-        } else if let Some(node) = last_copy_after_a_manual_promotion(sim) {
-            operators::pause(sim, true);
-            sim.until(sim.scenario().loop_wait() * 2, |_| false);
-            operators::promote(sim, node);
-            sim.until(sim.scenario().loop_wait() * 2, |_| false);
-            operators::pause(sim, false);
         } else if let Some(best) = most_advanced(sim).filter(|_| !stuck.is_empty() || lag_behind_a_manual_promotion(sim)) {
             operators::fail_over_to(sim, best);
         }
@@ -81,17 +75,6 @@ fn lag_behind_a_manual_promotion(sim: &mut Simulation) -> bool {
     let by_hand = !sim.world.lock().checker.chosen.is_empty();
     let handle = most_advanced(sim).and_then(|node| sim.host(node).handle());
     by_hand && handle.is_some_and(|handle| handle.snapshot().journal.entries().any(|entry| entry.record.rule == Rule::RaceLag))
-}
-
-/// A `nofailover` node that was promoted by hand and failed before any other node had finished its rewind to it. Agents must not
-/// promote it, and no other node can start.
-fn last_copy_after_a_manual_promotion(sim: &Simulation) -> Option<Name> {
-    let world = sim.world.lock();
-    let is_usable =
-        |node: &Name| world.servers[node].data.as_ref().is_some_and(|data| !data.torn && data.control.minimum <= data.wal.end());
-    let usable: Vec<Name> = sim.names().iter().copied().filter(is_usable).collect();
-    let &[node] = usable.as_slice() else { return None };
-    (world.checker.never_lead.contains(node) && world.checker.chosen.contains(node)).then_some(node)
 }
 
 fn blames_a_rollback(sim: &mut Simulation, node: Name) -> bool {
