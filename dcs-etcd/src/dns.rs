@@ -13,7 +13,7 @@ use crate::endpoint::Endpoint;
 /// An answer is good for this long, unless everything behind it has failed.
 pub(crate) const GOOD_FOR: Duration = Duration::from_secs(600);
 
-/// After a failure nobody is asked for this long.
+/// While known addresses work, a failed lookup is not repeated for this long.
 pub(crate) const BAD_FOR: Duration = Duration::from_secs(30);
 
 /// What DNS said last.
@@ -35,17 +35,15 @@ pub(crate) struct Names {
 pub(crate) enum Freshness {
     /// The one that is known will do.
     Remembered,
-    /// No server works: ask again. A question that failed a moment ago is not repeated all the same.
+    /// No server works: ask again, even if the last lookup has just failed.
     Anew,
 }
 
 impl<T> Answer<T> {
     /// Whether it is time to ask.
     pub(crate) fn is_due(&self, freshness: Freshness) -> bool {
-        if self.failed.as_ref().is_some_and(|(at, _)| at.elapsed() < BAD_FOR) {
-            return false;
-        }
-        freshness == Freshness::Anew || self.told.as_ref().is_none_or(|(at, _)| at.elapsed() >= GOOD_FOR)
+        let Some((told_at, _)) = self.told.as_ref().filter(|_| freshness == Freshness::Remembered) else { return true };
+        told_at.elapsed() >= GOOD_FOR && self.failed.as_ref().is_none_or(|(at, _)| at.elapsed() >= BAD_FOR)
     }
 
     /// Takes in what was found.
@@ -152,19 +150,20 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn after_a_failure_the_last_addresses_stay_and_dns_is_left_alone_for_half_a_minute() {
+    async fn a_failed_lookup_keeps_the_last_addresses_and_is_repeated_at_once_if_none_works() {
         let mut names = Names::default();
         let found = vec!["10.0.0.1:2379".parse().unwrap()];
         names.take_in(vec![(named("etcd.example.com"), Ok(found.clone()))]);
         tokio::time::advance(GOOD_FOR).await;
         names.take_in(vec![(named("etcd.example.com"), Err("servfail".to_owned()))]);
         assert_eq!(names.addresses(&named("etcd.example.com")), Ok(found));
-        assert!(!due(&names, Freshness::Remembered) && !due(&names, Freshness::Anew));
+        assert!(!due(&names, Freshness::Remembered) && due(&names, Freshness::Anew));
         tokio::time::advance(BAD_FOR).await;
         assert!(due(&names, Freshness::Remembered));
 
         names.take_in(vec![(named("other"), Err("servfail".to_owned()))]);
         assert_eq!(names.addresses(&named("other")), Err("servfail".to_owned()));
+        assert!(!names.due([named("other")], Freshness::Remembered).is_empty(), "it has no address to fall back on");
         names.keep(&[named("etcd.example.com")]);
         assert!(names.addresses(&named("other")).unwrap_err().contains("not looked up"));
     }

@@ -95,14 +95,7 @@ impl Servers {
                 endpoints.push(endpoint.clone());
             }
         }
-        let mut due = self.names.due(start, freshness);
-        due.extend(
-            self.names
-                .due(self.members.iter().cloned(), Freshness::Remembered)
-                .into_iter()
-                .filter(|e| !due.contains(e))
-                .collect::<Vec<_>>(),
-        );
+        let due = self.names.due(endpoints.iter().cloned(), freshness);
         self.names.take_in(dns::ask(due, deadline).await);
         self.names.keep(&endpoints);
 

@@ -194,8 +194,10 @@ async fn what_dns_names_comes_before_what_is_configured_and_is_remembered() {
     let config = Config { srv: Some(nowhere.srv(None)), ..config };
     let (servers, first) = look_up(servers, &config, Occasion::AllFailed).await;
     assert_eq!((first.as_deref(), nowhere.asked().len()), (Some("http://localhost:4001"), SERVICES.len()));
-    // Once it has failed it is left alone for a while.
-    let (_, first) = look_up(servers, &config, Occasion::AllFailed).await;
+    // A failed lookup is repeated at once while no server works, and otherwise left alone.
+    let (servers, first) = look_up(servers, &config, Occasion::AllFailed).await;
+    assert_eq!((first.as_deref(), nowhere.asked().len()), (Some("http://localhost:4001"), SERVICES.len()));
+    let (_, first) = look_up(servers, &config, Occasion::Members(Vec::new())).await;
     assert_eq!((first.as_deref(), nowhere.asked().len()), (Some("http://localhost:4001"), 0));
 }
 
