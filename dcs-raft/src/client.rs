@@ -124,6 +124,13 @@ impl<A: Ask> Cluster for Client<A> {
         }
     }
 
+    async fn lost_majority(&self, deadline: Deadline) -> Option<String> {
+        match self.ask.ask(&Request::Status, deadline).await {
+            Ok(Response::Status(status)) => status.lost_majority(),
+            _ => None,
+        }
+    }
+
     async fn wait(&self, prefix: &str, after: u64, deadline: Deadline) -> Result<ChangedKeys, ClusterError> {
         let milliseconds = u64::try_from(deadline.remaining().as_millis()).unwrap_or(u64::MAX);
         let request = Request::Wait { prefix: prefix.to_owned(), after, milliseconds };

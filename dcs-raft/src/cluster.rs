@@ -39,6 +39,11 @@ pub trait Cluster: Send + Sync + fmt::Debug {
     ///
     /// Nobody can say what changes.
     async fn wait(&self, prefix: &str, after: u64, deadline: Deadline) -> Result<ChangedKeys, ClusterError>;
+
+    /// Describes a lost majority, with the unreachable nodes. Nothing if there is a majority, or no node says.
+    async fn lost_majority(&self, _deadline: Deadline) -> Option<String> {
+        None
+    }
 }
 
 /// What a read returned.

@@ -4,6 +4,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::identity::{ClusterId, NodeId};
 
+/// A node without a leader asks every voter more often than this.
+const SILENT_MS: u64 = 3_000;
+
 /// What a node is in its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -57,6 +60,24 @@ pub struct Status {
     pub version: String,
     /// Why it cannot write to its storage, if it cannot.
     pub storage_problem: Option<String>,
+}
+
+impl Status {
+    /// Describes the loss of the majority as this node sees it.
+    pub(crate) fn lost_majority(&self) -> Option<String> {
+        let voters = || self.peers.iter().filter(|peer| peer.voter);
+        // A frozen node, or one behind a link that drops packets, stays connected for a while.
+        let is_silent = |peer: &PeerStatus| !self.has_quorum && peer.last_contact_ms.is_none_or(|ago| ago > SILENT_MS);
+        let unreachable: Vec<&str> = voters().filter(|peer| !peer.connected || is_silent(peer)).map(|peer| peer.address.as_str()).collect();
+        let total = voters().count() + usize::from(!matches!(self.role, NodeRole::Learner | NodeRole::Removed));
+        let (reachable, needed) = (total - unreachable.len(), total / 2 + 1);
+        (reachable < needed && !unreachable.is_empty()).then(|| {
+            let (node, unreachable) = (&self.address, unreachable.join(", "));
+            format!(
+                "the Raft majority is lost: {node} reaches {reachable} of {total} voters and needs {needed}; unreachable: {unreachable}"
+            )
+        })
+    }
 }
 
 /// Another member, as a node sees it.

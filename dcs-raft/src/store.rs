@@ -27,6 +27,9 @@ use crate::error::{failed, handle_gone};
 use crate::lease::{self, Held, Keeper, handle_id};
 use crate::message::{ChangedHow, ChangedKey};
 
+/// The longest pause between two diagnoses of a slow request, and the limit of one.
+const DIAGNOSE: Duration = Duration::from_secs(1);
+
 /// The largest value that is taken, in bytes: a mebibyte, and room for what is around it.
 pub const MAX_VALUE: usize = (1 << 20) + (64 << 10);
 
@@ -48,11 +51,38 @@ impl RaftStore {
         Self { cluster, keeper: Keeper::new(timing, clock), own_writes: OwnWrites::default(), history: History::default() }
     }
 
+    /// Waits for `request`. While it is slow, asks whether the majority is lost, so that a timeout can name the cause.
+    async fn ask<T>(
+        &self,
+        operation: &'static str,
+        request: impl Future<Output = Result<T, ClusterError>>,
+        deadline: Deadline,
+    ) -> Result<T, Error> {
+        let mut diagnosis = None;
+        let diagnose = async {
+            let pause = (deadline.remaining() / 3).clamp(DIAGNOSE / 10, DIAGNOSE);
+            loop {
+                tokio::time::sleep(pause).await;
+                diagnosis = self.cluster.lost_majority(Deadline::after(DIAGNOSE)).await;
+            }
+        };
+        let answer = tokio::select! {
+            biased;
+            answer = deadline.bound(operation, request) => answer.unwrap_or_else(|late| Err(ClusterError::NoAnswer(late.into()))),
+            never = diagnose => never,
+        };
+        answer.map_err(|error| failed(operation, error)).map_err(|error| match diagnosis {
+            Some(diagnosis) if error.kind == ErrorKind::Unavailable => {
+                Error::new(STORE, operation, error.kind, error.fate).because(diagnosis)
+            }
+            _ => error,
+        })
+    }
+
     async fn propose(&self, operation: &'static str, transaction: Transaction, deadline: Deadline) -> Result<Reply, Error> {
         let sent = self.history.position();
         let (then, otherwise) = (deletions(&transaction.then), deletions(&transaction.otherwise));
-        let answer = deadline.bound(operation, self.cluster.propose(transaction, deadline)).await;
-        let reply = answer.unwrap_or_else(|late| Err(ClusterError::NoAnswer(late.into()))).map_err(|error| failed(operation, error))?;
+        let reply = self.ask(operation, self.cluster.propose(transaction, deadline), deadline).await?;
         // The index of a reply to another request is no evidence of a rollback.
         let expected = if reply.held { then } else { otherwise };
         if !fits(&reply, &expected) {
@@ -76,8 +106,7 @@ impl RaftStore {
     }
 
     async fn read_keys(&self, operation: &'static str, prefix: &str, deadline: Deadline) -> Result<Snapshot, Error> {
-        let answer = deadline.bound(operation, self.cluster.read(prefix, deadline)).await;
-        let keys = answer.unwrap_or_else(|late| Err(ClusterError::NoAnswer(late.into()))).map_err(|error| failed(operation, error))?;
+        let keys = self.ask(operation, self.cluster.read(prefix, deadline), deadline).await?;
         Ok(Snapshot { entries: keys.keys.into_iter().map(entry).collect(), cursor: Cursor(keys.index) })
     }
 
