@@ -154,8 +154,16 @@ async fn no_commit_is_lost_in_a_switchover_and_a_failed_node_comes_back_in_stric
 
     let new = cluster.eventually_leader_other_than(old).await?;
     ensure!(able.contains(&new.name), "{} took over, and not {able:?}", new.name);
-    eventually_synchronous(&cluster, new, 1).await?;
+    // At first the key lists the former leader. If the third node connects sooner, it lists nobody for a moment.
+    cluster.eventually_settled().await?;
     cluster.eventually_writes().await?;
+    poll::until("the listed standby is the one that commits wait for", PATIENCE, async || {
+        let waited_for = new.ask("SELECT application_name FROM pg_stat_replication WHERE sync_state = 'sync'").await?;
+        let key = key(&cluster).await?;
+        ensure!(standbys(&key) == [waited_for], "{key}");
+        Ok(())
+    })
+    .await?;
     new.kill().await?;
     cluster.eventually_leader_other_than(new).await?;
     new.start()?;
