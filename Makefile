@@ -13,6 +13,7 @@
 # make check   everything CI checks besides; never writes to the tree
 # make bench   the embedded store beside etcd, our agent beside Patroni (QUICK=1: one round of each; ONLY=stores, agents or
 #              requests, those of idle agents to each store: that part alone; STORE="Kubernetes Endpoints": to that store alone)
+#              ONLY=incidents: outages beside Patroni; ONLY=overload: 20 minutes of saturation at ttl 5 (TTL=8: at another)
 # make conformance   the contract of a store on every store, as one table
 # make sim     simulated clusters under faults (SEEDS=0..1000: which; MODE=async, on, strict, quorum or all; MINUTES=5: how long
 #              faults may begin in each). A failing seed is shrunk, and its history printed
@@ -109,7 +110,7 @@ check:
 bench:
 	@scripts/install-deps bench
 	@$(CARGO) build --release $(HARNESS)
-	@$(TARGET)/release/bench $(if $(QUICK),--quick) $(if $(ONLY),--only $(ONLY)) $(if $(STORE),--store '$(STORE)')
+	@$(TARGET)/release/bench $(if $(QUICK),--quick) $(if $(ONLY),--only $(ONLY)) $(if $(STORE),--store '$(STORE)') $(if $(TTL),--ttl $(TTL))
 
 conformance:
 	@scripts/install-deps test

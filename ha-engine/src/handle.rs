@@ -11,9 +11,10 @@ use tokio::sync::{mpsc, oneshot, watch};
 use crate::decide::failsafe::FailsafeMemory;
 use crate::decide::failsafe::exclusion::FailsafeCall;
 use crate::decide::journal::Record;
-use crate::decide::observation::{Monitor, PeerAnswer, PeerStatus, ServerObservation, StandbyMonitor};
+use crate::decide::observation::{Monitor, PeerAnswer, PeerStatus, PeerTarget, ServerObservation, StandbyMonitor};
 use crate::decide::restart::ScheduledRestart;
 use crate::driver::SharedExclusion;
+use crate::health::Health;
 use crate::journal::Journal;
 use crate::ports::{LocalState, Postgres};
 use crate::settings::{EffectiveSettings, SyncMode};
@@ -179,6 +180,8 @@ pub struct EngineHandle {
     pub(crate) postgres: Arc<dyn Postgres>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) exclusion: SharedExclusion,
+    pub(crate) health: watch::Receiver<Health>,
+    pub(crate) known_members: watch::Receiver<Vec<PeerTarget>>,
 }
 
 impl EngineHandle {
@@ -192,7 +195,18 @@ impl EngineHandle {
         postgres: Arc<dyn Postgres>,
         clock: Arc<dyn Clock>,
     ) -> Self {
-        Self { me, mailbox, snapshot, dcs, postgres, clock, exclusion: SharedExclusion::default() }
+        let (health, known_members) = (watch::Sender::default().subscribe(), watch::Sender::default().subscribe());
+        Self { me, mailbox, snapshot, dcs, postgres, clock, exclusion: SharedExclusion::default(), health, known_members }
+    }
+
+    /// The current verdict on the local PostgreSQL. It does not depend on the loop or on the store.
+    pub fn health(&self) -> Health {
+        self.health.borrow().clone()
+    }
+
+    /// The members as last loaded, also while the store is down.
+    pub fn known_members(&self) -> Vec<PeerTarget> {
+        self.known_members.borrow().clone()
     }
 
     /// What the engine knows now.

@@ -17,6 +17,7 @@ use crate::decide::failsafe::exclusion::FailsafeCall;
 use crate::decide::observation::{Monitor, PeerAnswer, PeerTarget, PendingRestarts, ServerObservation, SlotObservation, Upstream};
 use crate::decide::slots::{LogicalReport, LogicalSlot, LogicalWork, SlotPlan};
 use crate::decide::sync::sample::SyncSample;
+use crate::health::Probes;
 use crate::settings::{BootstrapSettings, EffectiveSettings, ReplicaMethod, WatchdogSettings};
 
 /// What this node's PostgreSQL is, as far as the agent knows without asking it. Changes are published at once.
@@ -361,6 +362,12 @@ pub trait Postgres: Send + Sync + fmt::Debug {
     /// The status for REST answers, at most `max_age` old; askers share one query.
     async fn report(&self, max_age: Duration, deadline: Deadline) -> Arc<StatusReport>;
 
+    /// One round of health probes; nothing if no postmaster runs. A probe that has not ended by the deadline is reported as
+    /// silent, and must not be started a second time while it runs. The default finds no fault in a running server.
+    async fn probe(&self, _deadline: Deadline) -> Option<Probes> {
+        (self.local().state == ServerState::Running && self.local().role != Role::Promoted).then(Probes::default)
+    }
+
     /// Reads the control file.
     async fn control_data(&self, deadline: Deadline) -> Result<ControlData, OperationFailed>;
 
@@ -412,6 +419,12 @@ pub trait Postgres: Send + Sync + fmt::Debug {
 
     /// Stops the server. `events` hears what happens meanwhile.
     async fn stop(&self, request: StopRequest, events: Option<mpsc::Sender<StopEvent>>) -> StopOutcome;
+
+    /// Kills a server that may be hung. Returns `true` once none of its processes can acknowledge a commit. A process that is
+    /// stuck in the kernel may still exist then, so [`Postgres::stop`] must follow before the data directory is used again.
+    async fn fence(&self, deadline: Deadline) -> bool {
+        self.stop(StopRequest::immediate(deadline.remaining()), None).await != StopOutcome::Failed
+    }
 
     /// Kills backends that have outlived their postmaster. Returns `true` if no server process of the data directory is left.
     /// Leaves a running postmaster alone and returns `false`.

@@ -58,6 +58,8 @@ pub struct Timings {
     /// Takeovers, second phase: from having the lock to leading with PostgreSQL.
     pub promotions: Histogram,
     takeover: Takeover,
+    /// The last and the lowest lease margin.
+    margins: Option<(Duration, Duration)>,
 }
 
 /// How far this node is with taking over.
@@ -73,6 +75,20 @@ enum Takeover {
 }
 
 impl Timings {
+    /// How long the primary could still have run when the last renewal was confirmed; nothing before the first one.
+    pub fn lease_margin(&self) -> Option<Duration> {
+        self.margins.map(|(last, _)| last)
+    }
+
+    /// The lowest [`Timings::lease_margin`] since the agent started.
+    pub fn lowest_lease_margin(&self) -> Option<Duration> {
+        self.margins.map(|(_, lowest)| lowest)
+    }
+
+    pub(crate) fn add_margin(&mut self, margin: Duration) {
+        self.margins = Some((margin, self.lowest_lease_margin().map_or(margin, |lowest| lowest.min(margin))));
+    }
+
     /// What is the case at `now`: whether nobody holds the lock, whether this node may believe to hold it, and what it is.
     pub(crate) fn see(&mut self, now: Moment, unlocked: bool, leads: bool, role: Role) {
         let is_promoted = matches!(role, Role::Primary | Role::StandbyLeader);

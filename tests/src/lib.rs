@@ -18,6 +18,7 @@ pub mod agents;
 pub mod checker;
 pub mod cluster;
 pub mod history;
+pub mod incidents;
 pub mod namespaces;
 pub mod node;
 pub mod poll;

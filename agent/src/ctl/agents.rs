@@ -30,6 +30,11 @@ pub trait Agents: Send + Sync {
     ///
     /// No connection could be made, or it broke before the answer was complete.
     async fn call(&self, method: Method, url: &str, body: Option<&Value>) -> Result<Answer, Unreachable>;
+
+    /// The URL of the agent that the configuration file belongs to, if it is a node's file.
+    fn own_url(&self) -> Option<String> {
+        None
+    }
 }
 
 /// The address of one of the agent's endpoints; of what it publishes itself, without endpoint.

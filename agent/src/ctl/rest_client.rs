@@ -26,6 +26,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct RestClient {
     settings: HttpClientSettings,
     client: tokio::sync::OnceCell<reqwest::Client>,
+    own_url: Option<String>,
 }
 
 impl RestClient {
@@ -46,7 +47,8 @@ impl RestClient {
             insecure: insecure || configured,
             connect_timeout: Some(CONNECT_TIMEOUT),
         };
-        Ok(Self { settings, client: tokio::sync::OnceCell::new() })
+        let own_url = config.rest_api().ok().map(|(rest, _)| rest.api_url());
+        Ok(Self { settings, client: tokio::sync::OnceCell::new(), own_url })
     }
 
     async fn client(&self) -> Result<&reqwest::Client, Unreachable> {
@@ -61,6 +63,10 @@ impl RestClient {
 
 #[async_trait]
 impl Agents for RestClient {
+    fn own_url(&self) -> Option<String> {
+        self.own_url.clone()
+    }
+
     async fn call(&self, method: Method, url: &str, body: Option<&Value>) -> Result<Answer, Unreachable> {
         let client = self.client().await?;
         let mut attempt = 1;

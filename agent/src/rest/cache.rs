@@ -11,12 +11,13 @@ use bytes::Bytes;
 use dcs_core::model::{ServerState, Timeline};
 use dcs_core::{Deadline, Moment};
 use ha_engine::decide::observation::Monitor;
+use ha_engine::health::Health;
 use ha_engine::ports::{LocalState, ServerStatus, StatusReport};
 use ha_engine::{EngineHandle, Snapshot};
 use serde_json::Value;
 use tokio::sync::{Mutex, watch};
 
-use super::dto::status_json;
+use super::dto::{health_json, status_json};
 use super::status::{Facts, may_be_asked};
 use crate::python;
 use crate::telemetry::{LogHandle, QueueState};
@@ -73,7 +74,8 @@ pub enum Report {
 pub struct Cache {
     handle: EngineHandle,
     local: watch::Receiver<LocalState>,
-    last: RwLock<Option<Arc<Status>>>,
+    /// With the verdict that its body shows.
+    last: RwLock<Option<(Arc<Status>, Health)>>,
     /// The last report that was read for somebody who wanted a fresh one; held while the next is read.
     turn: Mutex<Option<Arc<StatusReport>>>,
     /// The timeline of a standby, as read last.
@@ -108,7 +110,7 @@ impl Cache {
         let last = self.last.read().unwrap_or_else(PoisonError::into_inner).clone();
         let report = if self.may_ask() && wanted != Report::None {
             // A report from before a restart or a promotion would show the former role.
-            let current = last.as_ref().filter(|last| last.local == *self.local.borrow());
+            let current = last.as_ref().map(|(last, _)| last).filter(|last| last.local == *self.local.borrow());
             match current.and_then(|last| last.report.as_ref()).filter(|report| is_good(report, wanted, asked)) {
                 Some(report) => Some(Arc::clone(report)),
                 None => self.ask(wanted, asked, deadline).await,
@@ -172,19 +174,20 @@ impl Cache {
     /// The last status if it was made from the same things, otherwise a new one.
     fn render(
         &self,
-        last: Option<Arc<Status>>,
+        last: Option<(Arc<Status>, Health)>,
         snapshot: Arc<Snapshot>,
         report: Option<Arc<StatusReport>>,
         timeline: Option<Timeline>,
         any_report: bool,
     ) -> Arc<Status> {
         let view_is_fresh = snapshot.fresh_view(self.handle.clock().now()).is_some();
-        let failsafe = self.handle.failsafe_is_active();
+        let (failsafe, health) = (self.handle.failsafe_is_active(), self.handle.health());
         let log = self.log.get().map(LogHandle::queue_state).filter(|queue| queue.waiting > USUAL_QUEUE);
         let local = {
             // Held no longer than it takes to look: PostgreSQL's side writes here.
             let local = self.local.borrow();
-            if let Some(last) = last
+            if let Some((last, shown)) = last
+                && (shown.level(), shown.evidence()) == (health.level(), health.evidence())
                 && Arc::ptr_eq(&last.snapshot, &snapshot)
                 && last.facts.has_view == view_is_fresh
                 && last.facts.failsafe == failsafe
@@ -199,10 +202,12 @@ impl Cache {
         let me = &self.handle.me;
         let facts = Facts::gather(&snapshot, me, &local, report.as_deref(), view_is_fresh, failsafe);
         let mut status = Status { snapshot, local, report, timeline, facts, log, body: Bytes::new() };
-        status.body = Bytes::from(python::json(&Value::Object(status_json(&status, me))));
+        let mut body = Value::Object(status_json(&status, me));
+        body["quorate"]["health"] = health_json(&health);
+        status.body = Bytes::from(python::json(&body));
         let status = Arc::new(status);
         if !any_report {
-            *self.last.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::clone(&status));
+            *self.last.write().unwrap_or_else(PoisonError::into_inner) = Some((Arc::clone(&status), health));
         }
         status
     }

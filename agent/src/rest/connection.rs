@@ -18,19 +18,16 @@ use http::Request;
 use hyper::body::Incoming;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use super::app::App;
 use super::auth::Caller;
+use super::room::{Room, Seat};
 use super::{routes, socket};
 
 /// How long a TLS handshake may take.
 const HANDSHAKE_LIMIT: Duration = Duration::from_secs(5);
-
-/// How many connections may be open at once. More are closed as soon as they come.
-pub(super) const MAX_CONNECTIONS: usize = 512;
 
 type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
@@ -38,12 +35,12 @@ type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 #[derive(Clone, Debug)]
 pub(super) struct Acceptor {
     tls: Arc<RwLock<Option<Arc<rustls::ServerConfig>>>>,
-    room: Arc<Semaphore>,
+    room: Arc<Room>,
 }
 
 impl Acceptor {
     pub(super) fn new(tls: Option<Arc<rustls::ServerConfig>>) -> Self {
-        Self { tls: Arc::new(RwLock::new(tls)), room: Arc::new(Semaphore::new(MAX_CONNECTIONS)) }
+        Self { tls: Arc::new(RwLock::new(tls)), room: Room::new() }
     }
 
     /// How TLS is talked now.
@@ -64,14 +61,12 @@ impl Accept<TcpStream, Connection> for Acceptor {
 
     fn accept(&self, stream: TcpStream, mut connection: Connection) -> Self::Future {
         let tls = self.tls();
-        let room = Arc::clone(&self.room).try_acquire_owned();
+        let room = Arc::clone(&self.room);
         Box::pin(async move {
-            let Ok(room) = room else {
-                tracing::debug!("{} is sent away: {MAX_CONNECTIONS} connections are open", connection.caller.address);
-                return Err(io::Error::other("too many connections"));
-            };
-            connection.room = Some(Arc::new(room));
+            let seat = room.enter().await.ok_or_else(|| io::Error::other("too many connections"))?;
+            connection.seat = Some(Arc::clone(&seat));
             socket::prepare(&stream)?;
+            let stream = Evictable { stream, seat };
             let Some(tls) = tls else { return Ok((Transport::Plain(stream), connection)) };
             let handshake = TlsAcceptor::from(tls).accept(stream);
             let stream = match tokio::time::timeout(HANDSHAKE_LIMIT, handshake).await {
@@ -93,14 +88,13 @@ impl Accept<TcpStream, Connection> for Acceptor {
 pub(super) struct Connection {
     app: Arc<App>,
     caller: Caller,
-    /// Kept as long as the connection lives.
-    room: Option<Arc<OwnedSemaphorePermit>>,
+    seat: Option<Arc<Seat>>,
 }
 
 impl Connection {
     pub(super) fn new(app: Arc<App>, address: SocketAddr) -> Self {
         let caller = Caller { address: address.ip().to_canonical(), has_certificate: false };
-        Self { app, caller, room: None }
+        Self { app, caller, seat: None }
     }
 }
 
@@ -114,15 +108,63 @@ impl tower::Service<Request<Incoming>> for Connection {
     }
 
     fn call(&mut self, request: Request<Incoming>) -> Self::Future {
-        let (app, caller) = (Arc::clone(&self.app), self.caller);
-        Box::pin(async move { Ok(routes::answer(&app, caller, request).await) })
+        let (app, caller, seat) = (Arc::clone(&self.app), self.caller, self.seat.clone());
+        seat.iter().for_each(|seat| seat.set_idle(false));
+        Box::pin(async move {
+            let response = routes::answer(&app, caller, request).await;
+            seat.iter().for_each(|seat| seat.set_idle(true));
+            Ok(response)
+        })
     }
 }
 
 /// The stream below HTTP.
 pub(super) enum Transport {
-    Plain(TcpStream),
-    Tls(Box<TlsStream<TcpStream>>),
+    Plain(Evictable),
+    Tls(Box<TlsStream<Evictable>>),
+}
+
+/// A socket that fails when its connection is evicted, in the TLS handshake or later.
+pub(super) struct Evictable {
+    stream: TcpStream,
+    seat: Arc<Seat>,
+}
+
+impl Evictable {
+    /// What has arrived is still read and answered. Only an operation that would wait fails.
+    fn unless_evicted<T>(&self, cx: &Context<'_>, polled: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        if polled.is_pending() { self.seat.poll_evicted(cx).map(|()| Err(io::ErrorKind::ConnectionAborted.into())) } else { polled }
+    }
+}
+
+impl AsyncRead for Evictable {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let polled = Pin::new(&mut self.stream).poll_read(cx, buffer);
+        self.unless_evicted(cx, polled)
+    }
+}
+
+impl AsyncWrite for Evictable {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(cx, &[io::IoSlice::new(data)])
+    }
+
+    fn poll_write_vectored(mut self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[io::IoSlice<'_>]) -> Poll<io::Result<usize>> {
+        let polled = Pin::new(&mut self.stream).poll_write_vectored(cx, data);
+        self.unless_evicted(cx, polled)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
 }
 
 impl AsyncRead for Transport {

@@ -6,6 +6,7 @@
 use dcs_core::model::{Lsn, MemberName, Role, ServerState};
 use ha_engine::decide::member::COMPATIBLE_VERSION;
 use ha_engine::decide::observation::Monitor;
+use ha_engine::health::Health;
 use ha_engine::ports::ServerStatus;
 use serde_json::{Map, Value, json};
 
@@ -58,6 +59,11 @@ pub fn status_json(node: &Status, me: &MemberName) -> Map<String, Value> {
         }
     }
     status.0
+}
+
+/// The health verdict, as `GET /patroni` and `GET /journal` show it.
+pub(super) fn health_json(health: &Health) -> Value {
+    json!({"status": health.level().as_str(), "evidence": health.evidence()})
 }
 
 /// What is only known if the server answered.

@@ -113,6 +113,13 @@ pub fn is_healthy(path: &str, query: &Query, node: Node<'_>) -> bool {
     good && has_tags(node.tags, query)
 }
 
+/// Whether `path` fails regardless of [`is_healthy`], because PostgreSQL cannot serve. The leader paths only say who holds the lock.
+pub(super) fn cannot_serve(path: &str, node: Node<'_>, failed: bool) -> bool {
+    let wants_primary = is_about_leadership(path);
+    // A lock can name a node that is not promoted yet, or that a restored store takes for the leader.
+    !path.contains("leader") && (failed || (wants_primary && node.facts.role != Role::Primary))
+}
+
 /// Whether every `tag_<key>=<value>` of the query is a tag of the node.
 fn has_tags(tags: &Tags, query: &Query) -> bool {
     let wanted = query.iter().filter_map(|(key, value)| Some((key.strip_prefix("tag_")?, value)));

@@ -16,11 +16,13 @@ pub mod cache;
 mod connection;
 pub mod dto;
 pub mod health;
+mod health_metrics;
 pub mod metrics;
 pub mod query;
 #[cfg(feature = "raft")]
 mod raft_metrics;
 pub mod reply;
+mod room;
 mod routes;
 mod server;
 mod socket;

@@ -192,7 +192,14 @@ pub(super) fn is_healthiest(c: &mut Cycle<'_>, comparison: &Comparison<'_>) -> O
     let contenders: Vec<(&MemberName, &PeerStatus)> = usable
         .iter()
         .filter(|(name, status)| {
-            counts(name).is_some_and(|member| limitation(status, &member.record.tags, &lineage).is_none())
+            // A node that has withdrawn says `nofailover` in its answer only. It still votes, but nobody waits for it to win.
+            let only_votes = |member: &Member| {
+                votes(member)
+                    && status.tags.nofailover()
+                    && !member.record.tags.nofailover()
+                    && lineage.compare(position_of(status), mine).is_le()
+            };
+            counts(name).is_some_and(|member| limitation(status, &member.record.tags, &lineage).is_none() || only_votes(member))
                 && status.in_recovery
                 && !status.position.is_zero()
                 // A node that `/failsafe` keeps out of the race may vote, but nobody waits for it to win.
@@ -235,7 +242,8 @@ pub(super) fn is_healthiest(c: &mut Cycle<'_>, comparison: &Comparison<'_>) -> O
         .into_iter()
         .filter_map(|(name, status)| {
             let counted = contenders.iter().any(|(contender, _)| *contender == name);
-            let standby = || Said::Standby { position: position_of(status), priority: status.tags.failover_priority() };
+            let priority = if status.tags.nofailover() { 0 } else { status.tags.failover_priority() };
+            let standby = || Said::Standby { position: position_of(status), priority };
             match status.in_recovery {
                 false => Some((name, Said::Primary)),
                 true => counted.then(|| (name, standby())),

@@ -5,9 +5,11 @@ use std::collections::BTreeMap;
 use dcs_core::Moment;
 use dcs_core::model::{MemberName, Timeline};
 
+use super::handover::Fitness;
 use super::rollback::Rollback;
 use super::shared_timeline::SharedTimeline;
 use super::sync::receivers::Receivers;
+use super::sync::stalls::Stalls;
 
 /// Like the memory, a decision receives the current one and returns the next.
 #[derive(Clone, Debug, Default)]
@@ -31,6 +33,10 @@ pub(crate) struct Context {
     pub(crate) shared_timeline: SharedTimeline,
     pub(crate) rollback: Rollback,
     pub(crate) receivers: Receivers,
+    pub(crate) stalls: Stalls,
+    pub(crate) fitness: Fitness,
+    /// Why the last request to the store failed.
+    pub(crate) store_error: Option<String>,
 }
 
 impl Context {

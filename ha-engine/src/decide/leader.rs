@@ -10,7 +10,7 @@ use super::journal::Rule;
 use super::memory::{Critical, RewindState};
 use super::sync::Prepared;
 use super::sync::electorate::Electorate;
-use super::{action::DemoteKind, history, requests, rollback, slots, standby, sync, watchdog};
+use super::{action::DemoteKind, handover, history, requests, rollback, slots, standby, sync, watchdog};
 
 /// How soon a promotion that could not be prepared is tried again.
 pub(super) const PREPARE_AGAIN: Duration = Duration::from_secs(1);
@@ -101,7 +101,8 @@ pub(super) fn enforce_primary(c: &mut Cycle<'_>, as_primary: &str, promoting: &s
         return Ok("Not promoting self because watchdog could not be activated".to_owned());
     }
     if !c.paused() && c.memory.critical == Critical::Done(false) {
-        // E3
+        // E3. A key that cannot be restored must not keep the lock here.
+        handover::restore_sync_key(c)?;
         c.warn("Releasing the leader key voluntarily because the pre-promote script failed");
         c.memory.released_lock_at = Some(c.now.moment);
         c.memory.critical = Critical::Idle;
@@ -122,8 +123,12 @@ pub(super) fn enforce_primary(c: &mut Cycle<'_>, as_primary: &str, promoting: &s
         // E5: the promotion was accepted and the monitoring query does not show it yet.
         return Ok(as_primary.to_owned());
     }
+    let overdue = handover::are_names_overdue(c);
+    handover::count_attempt(c);
     // E6: a stale synchronous state would describe somebody else's promises.
-    match sync::prepare_promotion(c)? {
+    let prepared = sync::prepare_promotion(c, overdue)?;
+    handover::note_preparation(c, prepared == Prepared::NotYet);
+    match prepared {
         Prepared::Done => {}
         // Elected by what is no longer so: the lock is for whoever is elected by what is so now.
         Prepared::Outdated if !c.memory.sync.appointed => return Ok(race_again(c)),

@@ -5,6 +5,7 @@
 //!
 //! ```text
 //!   view lost ───────────────► store_lost (D)
+//!   I lead and cannot serve ─► handover
 //!   a task runs ─────────────► busy (A)
 //!   starting ────────────────► starting (S)
 //!   bootstrap in progress ───► bootstrap (B)
@@ -31,6 +32,7 @@ mod consistency;
 pub(crate) mod context;
 mod cycle;
 pub mod failsafe;
+pub(crate) mod handover;
 mod history;
 pub mod journal;
 mod leader;
@@ -165,6 +167,9 @@ fn run(c: &mut Cycle<'_>) -> Outcome {
     if !c.lock_is_mine() {
         rollback::witness_as_follower(c)?;
     }
+    if let Some(line) = handover::decide(c)? {
+        return Ok(line);
+    }
     // C10
     if let Some(task) = c.obs.task.clone() {
         if c.memory.bootstrapping && c.memory.critical != memory::Critical::Pending {
@@ -252,7 +257,7 @@ fn remember_view(c: &mut Cycle<'_>) {
         }
     }
     if !c.obs.server.is_primary() {
-        c.context.pending_names = None;
+        (c.context.pending_names, c.context.stalls) = Default::default();
         // What was proven was about the primary that this server was.
         let SyncMemory { decides_names, appointed, .. } = c.memory.sync;
         c.memory.sync = SyncMemory { decides_names, appointed: appointed && c.lock_is_mine(), ..SyncMemory::default() };

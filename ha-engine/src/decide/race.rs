@@ -26,6 +26,9 @@ pub(super) fn should_i_lead(c: &mut Cycle<'_>) -> Outcome<bool> {
         if c.now.moment.saturating_since(released) < c.cfg.ttl {
             let line = match c.context.crashed_promotions >= super::recovery::PROMOTION_ATTEMPTS {
                 true => "backoff: skip leader race because PostgreSQL crashed when it was promoted",
+                false if c.context.fitness.has_handed_over(released) => {
+                    "backoff: skip leader race because PostgreSQL could not be promoted"
+                }
                 false => "backoff: skip leader race after pre_promote script failure and releasing the lock voluntarily",
             };
             c.info(line);
@@ -58,6 +61,11 @@ pub(super) fn should_i_lead(c: &mut Cycle<'_>) -> Outcome<bool> {
     }
     if nofailover {
         return stay_out(c, Rule::RaceNoFailover, "the tag nofailover, or a failover_priority of 0, forbids it");
+    }
+    if request.as_ref().is_none_or(|request| request.candidate.as_ref() != Some(c.me()))
+        && let Some(why) = unfit(c)
+    {
+        return stay_out(c, Rule::RaceBackoff, &why);
     }
     if rollback::waits_for_former_lease(c) {
         return Ok(false);
@@ -96,6 +104,16 @@ pub(super) fn should_i_lead(c: &mut Cycle<'_>) -> Outcome<bool> {
         wait_or_withdraw(c)?;
     }
     Ok(wins)
+}
+
+/// Why this standby's health keeps it out of the race for now.
+fn unfit(c: &Cycle<'_>) -> Option<String> {
+    let health = &c.context.fitness.health;
+    if health.is_failed() {
+        return Some(format!("PostgreSQL has failed ({})", health.summary()));
+    }
+    let is_early = c.context.unlocked_since.is_some_and(|since| c.now.moment < since + RACE_AGAIN * 2);
+    (health.replay_stalled && is_early).then(|| "WAL replay is stalled, so an equally advanced standby goes first".to_owned())
 }
 
 /// The election among all eligible nodes. It also decides if a request names no candidate, or one that cannot take over.

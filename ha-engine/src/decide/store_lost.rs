@@ -42,11 +42,14 @@ pub(super) fn decide(c: &mut Cycle<'_>) -> Result<String, Vec<Ask>> {
         }
         None => c.push(Effect::Demote(DemoteKind::Offline)),
     }
-    Ok(c.noted(Rule::DemoteStoreLost, "demoted self because DCS is not accessible and I was a leader"))
+    let line = "demoted self because DCS is not accessible and I was a leader";
+    c.note(Record::new(Rule::DemoteStoreLost, line).fact_if("error", c.context.store_error.clone()));
+    Ok(line.to_owned())
 }
 
 /// Nothing is changed here because of it.
 fn lost(c: &mut Cycle<'_>) -> String {
-    c.note(Record::new(Rule::StoreLost, "the store cannot be reached: nothing is changed here, and nobody can be elected from here"));
+    let what = "the store cannot be reached: nothing is changed here, and nobody can be elected from here";
+    c.note(Record::new(Rule::StoreLost, what).fact_if("error", c.context.store_error.clone()));
     "DCS is not accessible".to_owned()
 }

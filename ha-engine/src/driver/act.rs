@@ -37,6 +37,9 @@ impl Engine {
         let cancels_promotion = self.is_promoting() && first.contains(&Effect::CancelTask);
         for effect in first {
             self.carry_out(effect, obs).await;
+            if !demotes {
+                self.renew_if_due().await;
+            }
         }
         let became_primary = matches!(self.postgres.local().role, Role::Primary | Role::Promoted);
         if cancels_promotion && !demotes && became_primary && !self.is_paused() {
@@ -59,15 +62,24 @@ impl Engine {
     }
 
     async fn carry_out(&mut self, effect: Effect, obs: &Observation) {
+        let postgres = Arc::clone(&self.postgres);
         match effect {
             Effect::Log(severity, text) => log(severity, &text),
             Effect::SetRole(role) => self.postgres.set_role(role),
-            Effect::SetState(state) => self.postgres.set_state(state),
+            Effect::SetState(state) => {
+                self.count_crash(state);
+                self.postgres.set_state(state);
+            }
             Effect::TouchMember => {
                 self.touch_member().await;
             }
             Effect::StopImmediately => {
                 self.stop_immediately().await;
+            }
+            Effect::Demote(kind) if self.context.fitness.kill => {
+                self.context.fitness.kill = false;
+                let released = self.kill_and_release().await;
+                self.demote(if released { DemoteKind::ImmediateNoLock } else { kind }, obs).await;
             }
             Effect::Demote(kind) => self.demote(kind, obs).await,
             Effect::CancelTask => {
@@ -110,7 +122,7 @@ impl Engine {
                 }
             }
             Effect::MaintainSlots(plan) => {
-                self.postgres.apply_slots(&plan, self.short_write()).await;
+                self.renewing(postgres.apply_slots(&plan, self.short_write())).await;
             }
             Effect::TendLogicalSlots(work) => self.slot_work.begin(&self.postgres, work),
             Effect::EnforceFeedback(on) => self.enforce_feedback(on).await,

@@ -1,9 +1,11 @@
 //! Answering what a decision asks.
 
+use std::sync::Arc;
+
 use futures::future::join_all;
 
 use dcs_core::model::Role;
-use dcs_core::{Acquisition, Deadline, Fate, InitializeWrite, Interest, MemberInterest, Renewal, Wake, Write};
+use dcs_core::{Acquisition, Dcs, Deadline, Fate, InitializeWrite, Interest, MemberInterest, Renewal, Wake, Write};
 
 use super::Engine;
 use super::failsafe::settled_by_acquisition;
@@ -11,7 +13,7 @@ use crate::decide::action::{Answer, Ask, SyncWrite};
 use crate::decide::failsafe::exclusion::Wanted;
 use crate::decide::observation::{StoreFailed, Upstream};
 use crate::decide::shared_timeline::Compared;
-use crate::ports::DivergenceFacts;
+use crate::ports::{DivergenceFacts, Peers, Postgres};
 
 /// A peer has this long to answer.
 pub(super) const PEER: std::time::Duration = std::time::Duration::from_secs(2);
@@ -26,7 +28,8 @@ impl Engine {
     pub(super) async fn answer(&mut self, asks: Vec<Ask>) -> Vec<(Ask, Answer)> {
         let (looking, writing): (Vec<Ask>, Vec<Ask>) = asks.into_iter().partition(only_looks);
         let mut answers = Vec::with_capacity(looking.len() + writing.len());
-        let looks = join_all(looking.iter().map(|ask| self.look(ask))).await;
+        let (dcs, postgres, peers) = (Arc::clone(&self.dcs), Arc::clone(&self.postgres), Arc::clone(&self.peers));
+        let looks = self.renewing(join_all(looking.iter().map(|ask| look(&*dcs, &*postgres, &*peers, ask)))).await;
         answers.extend(looking.into_iter().zip(looks).filter_map(|(ask, answer)| Some((ask, answer?))));
         for ask in writing {
             let answer = self.write(&ask).await;
@@ -61,30 +64,10 @@ impl Engine {
         facts.inspect_err(|reason| tracing::info!("{reason}")).ok()
     }
 
-    async fn look(&self, ask: &Ask) -> Option<Answer> {
-        let deadline = Deadline::after(LOOK);
-        Some(match ask {
-            Ask::Poll(targets) => Answer::Peers(self.peers.poll(targets, Deadline::after(PEER)).await),
-            Ask::Word(appeal) => self.ask_for_word(appeal).await,
-            Ask::ControlData => Answer::ControlData(self.postgres.control_data(deadline).await.ok()),
-            Ask::Position(leader) => Answer::Position(self.postgres.position_of(leader, Deadline::after(PEER)).await),
-            Ask::RecoveryDiff(plan) => Answer::RecoveryDiff(self.postgres.recovery_diff(plan, deadline).await),
-            Ask::OwnTimeline => Answer::OwnTimeline(self.postgres.own_timeline(Deadline::after(PEER)).await),
-            Ask::HistoryFile(timeline) => {
-                let file = self.postgres.history_file(*timeline).await;
-                Answer::HistoryFile(file.map(|(lines, written)| (lines, dcs_core::model::ScheduledTime::from(&written).to_string())))
-            }
-            Ask::WaitForLock(limit) => {
-                let interest = Interest { members: MemberInterest::None, ..Interest::FOLLOWER };
-                let _: Wake = self.dcs.wait(interest, *limit).await;
-                Answer::Waited
-            }
-            _ => return None,
-        })
-    }
-
     async fn write(&mut self, ask: &Ask) -> Answer {
+        let postgres = Arc::clone(&self.postgres);
         match ask {
+            Ask::Word(appeal) => self.ask_for_word(appeal).await,
             Ask::Divergence(leader) => Answer::Divergence(self.compare_with(leader).await),
             Ask::RenewLock => {
                 let view = self.view.clone();
@@ -149,7 +132,7 @@ impl Engine {
             }
             Ask::ClaimData => {
                 let deadline = self.within_lease(Deadline::after(LOOK));
-                let claimed = match deadline.bound("the data directory", self.postgres.claim_data()).await {
+                let claimed = match self.renewing(deadline.bound("the data directory", postgres.claim_data())).await {
                     Ok(claimed) => claimed.map_err(|error| error.to_string()),
                     Err(late) => Err(late.to_string()),
                 };
@@ -160,7 +143,7 @@ impl Engine {
             }
             Ask::UseConfiguredNames => {
                 let deadline = self.within_lease(Deadline::after(SET_NAMES));
-                match self.postgres.set_synchronous_names(None, deadline).await {
+                match self.renewing(postgres.set_synchronous_names(None, deadline)).await {
                     Ok(sample) => Answer::NamesSet { done: true, sample },
                     Err(error) => {
                         tracing::warn!("the configured synchronous_standby_names are not in force yet: {error}");
@@ -170,7 +153,7 @@ impl Engine {
             }
             Ask::SetSynchronousNames { text, .. } => {
                 let deadline = self.within_lease(Deadline::after(SET_NAMES));
-                match self.postgres.set_synchronous_names(Some(text), deadline).await {
+                match self.renewing(postgres.set_synchronous_names(Some(text), deadline)).await {
                     Ok(sample) => Answer::NamesSet { done: true, sample },
                     Err(error) => {
                         tracing::warn!("synchronous_standby_names could not be set to '{text}': {error}");
@@ -209,11 +192,31 @@ impl Engine {
     }
 }
 
+async fn look(dcs: &dyn Dcs, postgres: &dyn Postgres, peers: &dyn Peers, ask: &Ask) -> Option<Answer> {
+    let deadline = Deadline::after(LOOK);
+    Some(match ask {
+        Ask::Poll(targets) => Answer::Peers(peers.poll(targets, Deadline::after(PEER)).await),
+        Ask::ControlData => Answer::ControlData(postgres.control_data(deadline).await.ok()),
+        Ask::Position(leader) => Answer::Position(postgres.position_of(leader, Deadline::after(PEER)).await),
+        Ask::RecoveryDiff(plan) => Answer::RecoveryDiff(postgres.recovery_diff(plan, deadline).await),
+        Ask::OwnTimeline => Answer::OwnTimeline(postgres.own_timeline(Deadline::after(PEER)).await),
+        Ask::HistoryFile(timeline) => {
+            let file = postgres.history_file(*timeline).await;
+            Answer::HistoryFile(file.map(|(lines, written)| (lines, dcs_core::model::ScheduledTime::from(&written).to_string())))
+        }
+        Ask::WaitForLock(limit) => {
+            let interest = Interest { members: MemberInterest::None, ..Interest::FOLLOWER };
+            let _: Wake = dcs.wait(interest, *limit).await;
+            Answer::Waited
+        }
+        _ => return None,
+    })
+}
+
 const fn only_looks(ask: &Ask) -> bool {
     matches!(
         ask,
         Ask::Poll(_)
-            | Ask::Word(_)
             | Ask::ControlData
             | Ask::Position(_)
             | Ask::RecoveryDiff(_)

@@ -16,6 +16,9 @@ use crate::settings::GlobalConfig;
 /// How long killed backends may take to exit.
 const KILL_ORPHANS: Duration = Duration::from_secs(2);
 
+/// How long killing a hung server may take.
+const KILL_SERVER: Duration = Duration::from_secs(3);
+
 /// No local process can commit, or maintenance mode has suspended fencing.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Fenced(());
@@ -72,6 +75,25 @@ impl Engine {
         }
         tracing::warn!("PostgreSQL may still accept writes: stopping it before the leader lock is released");
         Fenced::by_stop(self.stop_immediately().await)
+    }
+
+    /// Kills a server that may be hung and releases the lock, without waiting for processes that are stuck in the kernel.
+    /// Returns whether the lock was released.
+    pub(super) async fn kill_and_release(&mut self) -> bool {
+        let has_task = self.interrupt_task();
+        let mut killed = self.postgres.fence(Deadline::after(KILL_SERVER)).await;
+        if has_task {
+            // The task may have been launching a postmaster.
+            self.cancel_task().await;
+            killed = self.postgres.fence(Deadline::after(KILL_SERVER)).await;
+        }
+        if killed {
+            self.postgres.set_role(Role::Demoted);
+            self.release_lock(None, Fenced(())).await;
+            self.watchdog.disable(Fenced(())).await;
+            self.touch_member().await;
+        }
+        killed
     }
 
     /// Before a decision takes effect: kills what a dead postmaster has left, and disarms the fence of a node that has no lease

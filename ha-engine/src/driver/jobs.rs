@@ -202,6 +202,11 @@ impl Engine {
         true
     }
 
+    /// Tells the running task to end, without waiting for it. Returns whether there is one.
+    pub(super) fn interrupt_task(&self) -> bool {
+        self.job.as_ref().inspect(|job| job.cancel.cancel()).is_some()
+    }
+
     /// Cancels the running task and waits for its end, for a leader at most until its server must be stopped. `false` if it
     /// has not ended by then: it then still counts as running, because two tasks on one data directory would ruin it.
     ///

@@ -22,8 +22,10 @@ mod fenced;
 mod jobs;
 mod lookout;
 mod observe;
+mod prober;
 mod publish;
 mod reloads;
+mod renewal;
 mod rollback;
 mod shutdown;
 mod slot_work;
@@ -44,6 +46,7 @@ pub(crate) use self::failsafe::SharedExclusion;
 use self::fence::Fence;
 use self::jobs::{RunningJob, TaskEvent};
 use self::lookout::Lookout;
+use self::prober::Prober;
 use self::slot_work::SlotWork;
 use self::watchdog::Keeper;
 use crate::decide::action::ExitReason;
@@ -51,7 +54,7 @@ use crate::decide::context::Context;
 use crate::decide::failsafe::FailsafeMemory;
 use crate::decide::journal::{Record, Rule};
 use crate::decide::memory::Memory;
-use crate::decide::observation::ServerObservation;
+use crate::decide::observation::{PeerTarget, ServerObservation};
 use crate::decide::rollback::Witness;
 use crate::handle::{Command, EngineHandle, Snapshot};
 use crate::journal::Journal;
@@ -134,6 +137,8 @@ pub struct Engine {
     dcs_last_seen: i64,
     /// The store has answered in this cycle, and refused.
     refused: bool,
+    /// A renewal in the middle of this cycle has failed.
+    renewal_failed: bool,
     server: Option<Arc<ServerObservation>>,
     job: Option<RunningJob>,
     /// The number of the next job: events of former ones are told apart by it.
@@ -155,6 +160,9 @@ pub struct Engine {
     started_at: Moment,
     watchdog: Keeper,
     lookout: Lookout,
+    prober: Prober,
+    /// The members of the last view that could be loaded.
+    known_members: watch::Sender<Vec<PeerTarget>>,
     lease: watch::Sender<Option<LeaderLease>>,
     mailbox: mpsc::Receiver<Command>,
     snapshot: watch::Sender<Arc<Snapshot>>,
@@ -204,7 +212,11 @@ impl Engine {
         };
         let snapshot = watch::Sender::new(Arc::new(initial));
         let exclusion = SharedExclusion::default();
+        let prober = Prober::start(Arc::clone(&clock), Arc::clone(&postgres), snapshot.subscribe());
+        let known_members = watch::Sender::default();
         let handle = EngineHandle {
+            health: prober.subscribe(),
+            known_members: known_members.subscribe(),
             me: settings.name.clone(),
             mailbox: commands,
             snapshot: snapshot.subscribe(),
@@ -221,6 +233,8 @@ impl Engine {
             lookout: Lookout::start(Arc::clone(&clock), Arc::clone(&postgres)),
             watchdog: Keeper::start(Arc::clone(&clock), watchdog, &settings),
             watchdog_failed: false,
+            prober,
+            known_members,
             dcs,
             peers,
             clock,
@@ -243,6 +257,7 @@ impl Engine {
             view_loaded_at: None,
             dcs_last_seen: 0,
             refused: false,
+            renewal_failed: false,
             server: None,
             job: None,
             next_job: 0,
@@ -382,8 +397,8 @@ impl Engine {
             return Next::PeriodOver;
         }
         let mut by_timer = false;
-        // With a long ttl, the drift allowance can take up the time that `loop_wait` leaves for a renewal.
-        let renew_at = self.stop_at().map(|stop_at| stop_at.saturating_sub(self.settings.global.retry_timeout));
+        // A short grant, or the drift allowance of a long one, can take up the time that `loop_wait` leaves for a renewal.
+        let renew_at = if self.renewal_failed { Some(now) } else { self.renewal_due() };
         if let Some(at) = self.wake_at.into_iter().chain(renew_at.filter(|at| *at > self.cycle_started)).min() {
             let until = at.saturating_since(now);
             if until <= remaining {
@@ -423,6 +438,7 @@ impl Engine {
             report = self.slot_work.ended() => if self.slot_work.keep(report) { Next::Run } else { Next::SleepOn },
             () = postgres.postmaster_ended(), if watch_postmaster => Next::Run,
             () = self.lookout.has_seen_something() => Next::Run,
+            () = self.prober.has_failed(), if !self.refused => Next::Run,
             Ok(()) = changes.changed() => {
                 self.publish_change().await;
                 Next::SleepOn

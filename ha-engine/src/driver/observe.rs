@@ -10,7 +10,6 @@ use super::Engine;
 use super::fence::Fence;
 use super::fenced::Fenced;
 use crate::decide::action::{Answer, Answers, Ask};
-use crate::decide::failsafe::exclusion::{Settled, Wanted};
 use crate::decide::journal::{Record, Rule};
 use crate::decide::observation::{Monitor, Observation, Postmaster, RewindPolicy, StoreFailed};
 use crate::decide::{self, Now};
@@ -30,7 +29,7 @@ impl Engine {
     pub(super) async fn cycle(&mut self) {
         let started = self.clock.now();
         self.cycle_started = started;
-        self.refused = false;
+        (self.refused, self.renewal_failed) = (false, false);
         if self.fence.has_fired() {
             let what = "PostgreSQL was stopped: the leader lock could not be renewed before the lease on it was about to end";
             self.note(Record::new(Rule::DemoteLeaseEnded, what));
@@ -155,6 +154,7 @@ impl Engine {
         self.view_loaded_at = Some(self.clock.now());
         self.dcs_last_seen = self.clock.wall().as_second();
         self.view = Some(Arc::clone(&view));
+        self.known_members.send_replace(view.members.iter().filter_map(decide::target).collect());
         let reported = self.take_reported_rollback();
         self.take_config(&view);
         self.check_for_rollback(&view, reported);
@@ -176,6 +176,7 @@ impl Engine {
     pub(super) fn store_failed(&mut self, error: &Error) -> StoreFailed {
         tracing::error!("Error communicating with DCS: {}", error.chain());
         self.refused = matches!(error.kind, ErrorKind::Denied | ErrorKind::Malformed | ErrorKind::Misconfigured);
+        self.context.store_error = Some(error.chain().to_string());
         self.view = None;
         self.view_loaded_at = None;
         StoreFailed
@@ -186,36 +187,13 @@ impl Engine {
         let Some(leader) = &view.leader else {
             return Ok(Renewal::Lost);
         };
-        let Ok(request) = self.begin(Wanted::Again) else {
-            return Ok(Renewal::Lost);
-        };
-        let asked = self.clock.now();
-        let outcome = self.dcs.renew_leader(leader, self.store_deadline()).await;
-        let now = self.clock.now();
-        self.exclusion.settle(
-            request,
-            match &outcome {
-                Ok(Renewal::Renewed(lease)) if lease.is_valid(now) => Settled::Ours(*lease),
-                Ok(Renewal::Lost) => Settled::NotOurs,
-                Ok(Renewal::Renewed(_)) | Err(_) => Settled::Unknown,
-            },
-        );
-        match outcome {
-            Ok(Renewal::Renewed(lease)) if !lease.is_valid(now) => {
+        match self.send_renewal(leader, self.store_deadline()).await {
+            Ok(Renewal::Renewed(lease)) if !lease.is_valid(self.clock.now()) => {
                 // An answer that comes after its own end proves nothing.
                 tracing::error!("the renewal of the leader lock took longer than the lock lives");
                 Err(StoreFailed)
             }
-            Ok(Renewal::Renewed(lease)) => {
-                let mut memory = self.memory.clone();
-                memory.lease = Some(memory.lease.map_or(lease, |known| known.latest(lease)));
-                self.remember(memory);
-                self.timings.renewals.add(now.saturating_since(asked));
-                self.guard_lease();
-                self.publish();
-                Ok(Renewal::Renewed(lease))
-            }
-            Ok(Renewal::Lost) => Ok(Renewal::Lost),
+            Ok(renewal) => Ok(renewal),
             Err(error) => Err(self.store_failed(&error)),
         }
     }
@@ -250,15 +228,24 @@ impl Engine {
             // A server that is sick must not take the time in which the others can be asked.
             deadline = deadline.at_most(limit.saturating_since(self.clock.now()).max(OBSERVE_AT_LEAST));
         }
-        let server = self.postgres.observe(with_slots, deadline).await;
+        if self.prober.health().stuck >= OBSERVE_AT_LEAST * 2 {
+            // Waiting for a server that hangs would only delay the hand-over.
+            deadline = deadline.at_most(OBSERVE_AT_LEAST);
+        }
+        let postgres = Arc::clone(&self.postgres);
+        let server = self.renewing(postgres.observe(with_slots, deadline)).await;
         self.server = Some(Arc::new(server.clone()));
+        self.take_health(&server);
+        if let Some(waits) = self.lookout.take_waits() {
+            self.context.stalls.waits = waits;
+        }
         let synchronous = match (self.settings.global.synchronous_mode, &server.monitor) {
             (SyncMode::Off, _) => None,
-            (_, Monitor::Primary(_)) if self.lock_is_mine() => self.postgres.synchronous_replication(deadline).await,
+            (_, Monitor::Primary(_)) if self.lock_is_mine() => self.renewing(postgres.synchronous_replication(deadline)).await,
             _ => None,
         };
         if synchronous.is_some()
-            && let Some(connections) = self.postgres.replication_connections(deadline).await
+            && let Some(connections) = self.renewing(postgres.replication_connections(deadline)).await
         {
             self.context.receivers.connections = connections;
         }
@@ -294,10 +281,10 @@ impl Engine {
         }
     }
 
-    async fn rewind_policy(&self, settings: &EffectiveSettings) -> RewindPolicy {
-        let postgresql = &settings.postgresql;
+    async fn rewind_policy(&mut self, settings: &EffectiveSettings) -> RewindPolicy {
+        let (postgresql, postgres) = (&settings.postgresql, Arc::clone(&self.postgres));
         RewindPolicy {
-            can_rewind: postgresql.use_pg_rewind && self.postgres.can_rewind().await,
+            can_rewind: postgresql.use_pg_rewind && self.renewing(postgres.can_rewind()).await,
             rebuild_diverged: postgresql.remove_data_directory_on_diverged_timelines,
         }
     }

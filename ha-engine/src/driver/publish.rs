@@ -7,8 +7,8 @@ use dcs_core::model::Tags;
 use super::Engine;
 use crate::decide::member::{self, Publication};
 use crate::decide::observation::{Monitor, ServerObservation};
-use crate::decide::rollback;
 use crate::decide::sync::duty;
+use crate::decide::{handover, rollback};
 use crate::handle::Snapshot;
 
 impl Engine {
@@ -60,10 +60,11 @@ impl Engine {
     }
 
     /// What `GET /patroni` says. While this node's position misleads, Patroni's agents must skip it; the member key does not
-    /// say so, because for agents that compare timelines nothing is wrong with it.
+    /// say so, because for agents that compare timelines nothing is wrong with it. A node that has withdrawn says the same.
     fn tags_to_tell(&self) -> Tags {
         let mut tags = self.tags_in_force();
-        if self.memory.misleads_by_position {
+        let withdrawn = handover::is_withdrawn(&self.context.fitness.health, &self.memory, &self.settings.global, self.clock.now());
+        if self.memory.misleads_by_position || withdrawn {
             tags.0.insert("nofailover".to_owned(), true.into());
         }
         tags

@@ -19,7 +19,7 @@ impl Engine {
         let (postgres, settings) = (Arc::clone(&self.postgres), Arc::clone(&self.settings));
         let patience = self.deadline_before_renewal(self.clock.now());
         let mut applying = tokio::spawn(async move { postgres.apply_settings(settings, force_reload).await });
-        match patience.bound("new settings", &mut applying).await {
+        match self.renewing(patience.bound("new settings", &mut applying)).await {
             Ok(ended) => self.settings_are_applied(ended),
             Err(_) => {
                 tracing::warn!("taking new settings into use takes long; going on without waiting for it");

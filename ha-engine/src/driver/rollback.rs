@@ -100,14 +100,16 @@ impl Engine {
         if self.saved_witness == Some(witness) || !has_data || self.job.is_some() {
             return;
         }
+        let postgres = Arc::clone(&self.postgres);
         let write = async {
             // A cluster that has never left its first timeline needs no file.
-            if witness == Witness::default() && self.postgres.read_store_marker().await.is_none() {
+            if witness == Witness::default() && postgres.read_store_marker().await.is_none() {
                 return Ok(());
             }
-            self.postgres.write_store_marker(witness.to_text()).await
+            postgres.write_store_marker(witness.to_text()).await
         };
-        match self.within_lease(self.short_write()).bound("write the store marker", write).await {
+        let deadline = self.within_lease(self.short_write());
+        match self.renewing(deadline.bound("write the store marker", write)).await {
             Ok(Ok(())) => self.saved_witness = Some(witness),
             Ok(Err(error)) => tracing::warn!("{error}"),
             Err(late) => tracing::warn!("{late}"),

@@ -13,6 +13,7 @@ use super::jobs::ask_whether_somebody_has_everything;
 use crate::decide::Successors;
 use crate::decide::action::{AtExit, ExitReason};
 use crate::handle::Command;
+use crate::health::Health;
 use crate::ports::{StopEvent, StopHook, StopMode, StopOutcome, StopRequest};
 
 /// How often candidates are asked while the server stops.
@@ -72,47 +73,66 @@ impl Engine {
         let mut asks = tokio::time::interval(ASK_CANDIDATES);
         // Nobody is asked before the server has written its last checkpoint; what is missed until then is not made up for.
         asks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut renewals = tokio::time::interval(self.settings.global.loop_wait);
+        let granted = self.memory.lease.map_or(Duration::MAX, |lease| lease.valid_until().saturating_since(lease.sent_at()));
+        let mut renewals = tokio::time::interval(self.settings.global.loop_wait.min(granted / 3).max(ASK_CANDIDATES));
+        let (mut health, mut stalled) = (self.prober.subscribe(), false);
         let outcome = loop {
             tokio::select! {
-                // Renewals and requests come before questions, which may take longer than the pause between them.
-                biased;
-                outcome = &mut stop => break outcome.unwrap_or(StopOutcome::Failed),
-                event = heard.recv(), if listening => match event {
-                    Some(event @ StopEvent::ShutDown(position)) => shut_down_at = Some((position, Fenced::by_event(event))),
-                    Some(event @ StopEvent::BackendsGone) => self.watchdog.disable(Fenced::by_event(event)).await,
-                    None => listening = false,
-                },
-                // Hardening rule X13: a stop that takes longer than the lock lives must not lose it half way.
-                _ = renewals.tick(), if leads && !released && renewing => {
-                    if let Some(view) = &view && self.renew(view).await == Ok(Renewal::Lost) {
-                        // Somebody else may lead now: nothing more may be acknowledged here.
-                        released = true;
-                        self.stop_immediately().await;
-                    }
-                }
-                // Everybody else finds that the engine is gone.
-                Some(command) = self.mailbox.recv() => {
-                    if matches!(command, Command::Shutdown) && renewing {
-                        tracing::warn!("asked to end once more: the leader lock is not renewed any longer");
-                        renewing = false;
-                    }
-                }
-                _ = asks.tick(), if leads && !released && shut_down_at.is_some() => {
-                    if let (Some(view), Some((position, fenced))) = (&view, &shut_down_at)
-                        && ask_whether_somebody_has_everything(
-                            &*self.peers,
-                            &Successors::of(view, &self.settings.global, &self.me, None, false),
-                            position,
-                        )
-                        .await
-                    {
-                        self.postgres.set_role(Role::Demoted);
-                        self.release_lock(Some(position.final_lsn), *fenced).await;
-                        released = true;
-                    }
-                }
+                           // Renewals and requests come before questions, which may take longer than the pause between them.
+                           biased;
+                           outcome = &mut stop => break outcome.unwrap_or(StopOutcome::Failed),
+                           event = heard.recv(), if listening => match event {
+                               Some(event @ StopEvent::ShutDown(position)) => shut_down_at = Some((position, Fenced::by_event(event))),
+                               Some(event @ StopEvent::BackendsGone) => self.watchdog.disable(Fenced::by_event(event)).await,
+                               None => listening = false,
+                           },
+                           // Hardening rule X13: a stop that takes longer than the lock lives must not lose it half way.
+                           _ = renewals.tick(), if leads && !released && renewing => {
+                               if let Some(view) = &view && self.renew(view).await == Ok(Renewal::Lost) {
+                                   // Somebody else may lead now: nothing more may be acknowledged here.
+                                   released = true;
+                                   self.stop_immediately().await;
+                               }
+                           }
+                           Ok(()) = async { health.wait_for(Health::is_hung).await.map(drop) }, if !stalled && !released => {
+                               stalled = true;
+                               tracing::warn!("not waiting for PostgreSQL any longer: {}", self.prober.health().summary());
+                               match (shut_down_at, leads) {
+                                   // The data are safe, so the archiver may take as long as it needs, but without the lock.
+                                   (Some((position, fenced)), true) => {
+                                       self.postgres.set_role(Role::Demoted);
+                                       self.release_lock(Some(position.final_lsn), fenced).await;
+                                       released = true;
+                                   }
+                                   (Some(_), false) => {}
+                                   (None, true) => released = self.kill_and_release().await,
+                                   (None, false) => {
+            self.stop_immediately().await;
             }
+                               }
+                           }
+                           // Everybody else finds that the engine is gone.
+                           Some(command) = self.mailbox.recv() => {
+                               if matches!(command, Command::Shutdown) && renewing {
+                                   tracing::warn!("asked to end once more: the leader lock is not renewed any longer");
+                                   renewing = false;
+                               }
+                           }
+                           _ = asks.tick(), if leads && !released && shut_down_at.is_some() => {
+                               if let (Some(view), Some((position, fenced))) = (&view, &shut_down_at)
+                                   && ask_whether_somebody_has_everything(
+                                       &*self.peers,
+                                       &Successors::of(view, &self.settings.global, &self.me, None, false),
+                                       position,
+                                   )
+                                   .await
+                               {
+                                   self.postgres.set_role(Role::Demoted);
+                                   self.release_lock(Some(position.final_lsn), *fenced).await;
+                                   released = true;
+                               }
+                           }
+                       }
         };
         match (outcome, Fenced::by_stop(outcome)) {
             (StopOutcome::Stopped(position), Some(fenced)) => {

@@ -38,6 +38,15 @@ pub(super) const SHORT_OPTIONS: &str = "-c statement_timeout=2000 -c search_path
 /// Server settings of connections whose statements may take their time.
 pub(super) const PATIENT_OPTIONS: &str = "-c statement_timeout=0 -c search_path=pg_catalog";
 
+/// Overrides the defaults of the cluster, the database and the role that would change what the agent's statements do.
+pub(super) const NEUTRAL_OPTIONS: &str = concat!(
+    r"-c default_transaction_read_only=off -c default_transaction_isolation=read\ committed -c role=none -c lock_timeout=0",
+    " -c idle_in_transaction_session_timeout=0 -c exit_on_error=off -c bytea_output=hex"
+);
+
+/// More of these, with the first version that has them. An older server would refuse the connection.
+const NEWER_TIMEOUTS: [(u32, &str); 2] = [(140_000, "SET idle_session_timeout = 0;"), (170_000, "SET transaction_timeout = 0;")];
+
 /// The statement was cancelled, e.g. by `statement_timeout`.
 const QUERY_CANCELED: &str = "57014";
 
@@ -59,7 +68,7 @@ pub(super) struct Target {
     pub(super) dbname: String,
     /// libpq's TLS keywords.
     pub(super) tls: BTreeMap<String, String>,
-    /// Whether only a writable server will do.
+    /// Whether only a server that is not in recovery will do.
     pub(super) writable: bool,
 }
 
@@ -77,7 +86,7 @@ impl Target {
         }
     }
 
-    /// The same, accepting only a server that can be written to.
+    /// The same, accepting only a server that is not in recovery.
     pub(super) fn writable(mut self) -> Self {
         self.writable = true;
         self
@@ -274,7 +283,7 @@ impl Connection {
                 .user(target.user_name())
                 .dbname(&target.dbname)
                 .application_name(application_name)
-                .options(options)
+                .options(format!("{NEUTRAL_OPTIONS} {options}"))
                 .port(target.port)
                 .channel_binding(target.channel_binding())
                 .keepalives_idle(SILENCE)
@@ -283,15 +292,16 @@ impl Connection {
             if let Some(password) = password {
                 config.password(password.expose());
             }
-            if target.writable {
-                config.target_session_attrs(tokio_postgres::config::TargetSessionAttrs::ReadWrite);
-            }
             match place {
                 Place::Host(host) => config.host(host),
                 Place::Socket(directory) => config.host_path(directory),
             };
             match limit.bound("a connection to PostgreSQL", Self::attempt(config, attempt, &target.tls)).await {
-                Ok(Ok(connection)) => return Ok(connection),
+                Ok(Ok(mut connection)) => match connection.prepare(target.writable, deadline).await {
+                    Ok(true) => return Ok(connection),
+                    Ok(false) => last = failed("the server is in recovery".to_owned(), None),
+                    Err(error) => last = error,
+                },
                 Ok(Err(error)) => {
                     last = failed(chain(&error), error.code().map(|code| code.code().to_owned()));
                 }
@@ -300,6 +310,13 @@ impl Connection {
             }
         }
         Err(last)
+    }
+
+    /// Turns newer timeouts off. Returns `false` if a primary is wanted and the server is in recovery.
+    async fn prepare(&mut self, primary: bool, deadline: Deadline) -> Result<bool, SqlError> {
+        let known = NEWER_TIMEOUTS.iter().filter(|(since, _)| self.server_version >= *since).map(|(_, sql)| *sql);
+        let sql: String = known.chain(primary.then_some("SELECT pg_catalog.pg_is_in_recovery()")).collect();
+        Ok(sql.is_empty() || !self.query(&sql, deadline).await?.iter().any(|row| row.flag(0)))
     }
 
     async fn attempt(mut config: Config, attempt: &Attempt, options: &BTreeMap<String, String>) -> Result<Self, tokio_postgres::Error> {

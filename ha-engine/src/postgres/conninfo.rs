@@ -87,7 +87,8 @@ impl ConnInfo {
         }
         // Of several remote hosts only the primary will do, with or without a slot.
         if upstream.remote && upstream.host.contains(',') {
-            conninfo.set("target_session_attrs", "read-write");
+            // `read-write` also rejects a primary with `default_transaction_read_only`, but older versions know nothing else.
+            conninfo.set("target_session_attrs", if major >= 140_000 { "primary" } else { "read-write" });
         }
         conninfo.0.retain(|keyword, _| since(keyword) <= major);
         conninfo

@@ -29,6 +29,7 @@ mod namesake;
 mod observe;
 mod orphans;
 mod postmaster;
+mod probes;
 mod processes;
 mod promote;
 mod query;
@@ -93,6 +94,7 @@ use crate::cancel::Cancel;
 use crate::decide::observation::{ServerObservation, SlotObservation, Upstream};
 use crate::decide::slots::{LogicalReport, LogicalSlot, LogicalWork, SlotPlan};
 use crate::decide::sync::sample::SyncSample;
+use crate::health::Probes;
 use crate::ports::{
     CallbackEvent, CloneSource, ControlData, DivergenceFacts, FollowPlan, Inconclusive, KeptWal, LocalState, OperationFailed, Postgres,
     PromoteOutcome, RecoveryDiff, ReplicationConnection, RewindOutcome, SlotState, StartOutcome, StatusReport, StopEvent, StopOutcome,
@@ -117,6 +119,7 @@ pub struct LocalPostgres {
     callbacks: Callbacks,
     control: control::Cache,
     reports: status::Cache,
+    probes: probes::InFlight,
     modes: files::Modes,
     /// Held while `postgresql.conf` is written, so that what was decided last is what stays in it.
     writing: tokio::sync::Mutex<()>,
@@ -145,6 +148,7 @@ impl LocalPostgres {
             callbacks: Callbacks::default(),
             control: control::Cache::default(),
             reports: status::Cache::default(),
+            probes: probes::InFlight::default(),
             modes: files::Modes::from_umask(umask::inherited()),
             writing: tokio::sync::Mutex::default(),
         });
@@ -416,6 +420,14 @@ impl Postgres for LocalPostgres {
 
     async fn stop(&self, request: StopRequest, events: Option<mpsc::Sender<StopEvent>>) -> StopOutcome {
         self.stop_server(request, events).await
+    }
+
+    async fn probe(&self, deadline: Deadline) -> Option<Probes> {
+        self.run_probes(deadline).await
+    }
+
+    async fn fence(&self, deadline: Deadline) -> bool {
+        deadline.bound("kill PostgreSQL", self.kill_server(deadline)).await.unwrap_or(false)
     }
 
     async fn kill_orphans(&self, deadline: Deadline) -> bool {

@@ -275,7 +275,7 @@ fn is_auxiliary(title: &str) -> bool {
 }
 
 /// Whether a process title begins with one of these, behind the name of the cluster if there is one.
-fn is_of_kind(title: &str, kinds: &[&str]) -> bool {
+pub(super) fn is_of_kind(title: &str, kinds: &[&str]) -> bool {
     let Some(rest) = title.strip_prefix("postgres: ") else { return false };
     let is_kind = |text: &str| {
         let begins =

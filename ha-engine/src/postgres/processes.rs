@@ -70,16 +70,22 @@ pub(super) fn all() -> BTreeMap<i32, Stat> {
     pids().filter_map(|pid| Some((pid, Stat::of(pid)?))).collect()
 }
 
-/// The children of `pid` that have not ended.
-pub(super) fn children(pid: i32) -> Vec<Stat> {
+/// The children of `pid`, oldest first, including those that it has not reaped.
+pub(super) fn child_pids(pid: i32) -> Vec<i32> {
     // The kernel lists children per thread; a postmaster has one thread. The file is missing on kernels built without it.
     match fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")) {
-        Ok(list) => list.split_ascii_whitespace().filter_map(|pid| Stat::of(pid.parse().ok()?)).collect(),
-        Err(_) => all().into_values().filter(|stat| stat.parent == pid).collect::<Vec<_>>(),
+        Ok(list) => list.split_ascii_whitespace().filter_map(|pid| pid.parse().ok()).collect(),
+        Err(_) => {
+            let mut found: Vec<Stat> = all().into_values().filter(|stat| stat.parent == pid).collect();
+            found.sort_by_key(|stat| stat.start_ticks);
+            found.iter().map(|stat| stat.pid).collect()
+        }
     }
-    .into_iter()
-    .filter(|stat| !stat.ended)
-    .collect()
+}
+
+/// The children of `pid` that have not ended.
+pub(super) fn children(pid: i32) -> Vec<Stat> {
+    child_pids(pid).into_iter().filter_map(Stat::of).filter(|stat| !stat.ended).collect()
 }
 
 /// Those that were called as one of `programs`, for `directory`.
@@ -113,13 +119,16 @@ pub(super) fn descendants(pid: i32) -> Vec<Stat> {
     found
 }
 
-/// How much `pid` and each of its descendants have read and written so far; nothing if that cannot be seen.
+/// How much `pid` has read and written so far; nothing if that cannot be seen.
+pub(super) fn bytes_moved(pid: i32) -> Option<u64> {
+    let text = fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
+    let count = |label: &str| text.lines().find_map(|line| line.strip_prefix(label))?.trim().parse::<u64>().ok();
+    Some(count("rchar:")?.wrapping_add(count("wchar:")?))
+}
+
+/// The same for `pid` and each of its descendants.
 pub(super) fn traffic(pid: i32) -> Option<Vec<(i32, u64)>> {
-    let of = |pid: i32| -> Option<(i32, u64)> {
-        let text = fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
-        let count = |label: &str| text.lines().find_map(|line| line.strip_prefix(label))?.trim().parse::<u64>().ok();
-        Some((pid, count("rchar:")?.wrapping_add(count("wchar:")?)))
-    };
+    let of = |pid: i32| Some((pid, bytes_moved(pid)?));
     let own = of(pid)?;
     let mut all: Vec<(i32, u64)> = descendants(pid).iter().filter_map(|stat| of(stat.pid)).collect();
     all.push(own);
@@ -147,6 +156,14 @@ pub(super) fn kill_tree(pid: i32) -> Vec<Stat> {
         }
     }
     killed
+}
+
+/// Whether the process has ended or has `SIGKILL` pending. Either way it never runs its own code again.
+pub(super) fn is_killed(stat: &Stat) -> bool {
+    const KILL: u64 = 1 << (Signal::SIGKILL as u64 - 1);
+    let status = fs::read_to_string(format!("/proc/{}/status", stat.pid)).unwrap_or_default();
+    let mut pending = status.lines().filter_map(|line| line.strip_prefix("ShdPnd:").or_else(|| line.strip_prefix("SigPnd:")));
+    pending.any(|mask| u64::from_str_radix(mask.trim(), 16).is_ok_and(|mask| mask & KILL != 0)) || !is_alive(stat)
 }
 
 /// Whether the very process of `stat` is still alive. A zombie is not.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use dcs_core::Deadline;
 use dcs_core::model::{HistoryLine, Lsn, Timeline};
 
-use super::connection::{Connection, PATIENT_OPTIONS, SHORT_OPTIONS};
+use super::connection::{Connection, NEUTRAL_OPTIONS, PATIENT_OPTIONS, SHORT_OPTIONS};
 use super::control::{ClusterState, ReadError};
 use super::external::missing_segment;
 use super::runner::{Finished, Program, RunError};
@@ -253,7 +253,7 @@ impl LocalPostgres {
             .args(["--source-server", &handover.connstring])
             .in_english()
             .patience(PATIENCE)
-            .env("PGOPTIONS", "-c statement_timeout=0");
+            .env("PGOPTIONS", format!("{NEUTRAL_OPTIONS} -c statement_timeout=0"));
         let program = handover.give_to(program).outliving();
         if cancel.is_cancelled() {
             return Attempt::Cancelled;

@@ -18,12 +18,15 @@ use super::connection::{Connection, PATIENT_OPTIONS};
 use super::control::ClusterState;
 use super::postmaster::{PidFile, Process, Signalled};
 use super::runner::Program;
-use super::{LocalPostgres, PROGRAM, blocking, waldump};
+use super::{LocalPostgres, PROGRAM, blocking, processes, server_processes, waldump};
 use crate::cancel::Cancel;
 use crate::ports::{CallbackEvent, ControlData, ShutdownPosition, StopEvent, StopHook, StopMode, StopOutcome, StopRequest};
 
 /// How often a stopping server is looked at.
 const POLL: Duration = Duration::from_millis(50);
+
+/// How long a server that may be hung has to obey an immediate shutdown before it is killed.
+const GRACE: Duration = Duration::from_secs(1);
 
 /// How the wait for a stopping postmaster ended.
 enum Waited {
@@ -97,6 +100,34 @@ impl LocalPostgres {
             self.enter(ServerState::StopFailed);
             StopOutcome::Failed
         }
+    }
+
+    /// See [`Postgres::fence`](crate::ports::Postgres::fence).
+    pub(super) async fn kill_server(&self, deadline: Deadline) -> bool {
+        self.book().stops += 1;
+        let Some(process) = self.postmaster().await else { return self.kill_orphaned_backends(deadline).await };
+        if process.signal_stop(StopMode::Immediate) == Signalled::No {
+            return false;
+        }
+        self.enter(ServerState::Stopping);
+        let survivor = tokio::time::timeout(GRACE, process.ended()).await.is_err().then(|| process.pid());
+        if survivor.is_some() {
+            tracing::warn!("Sending SIGKILL to Postmaster and its children");
+        }
+        let data_dir = self.data_dir();
+        let killed = blocking(move || {
+            let mut found = survivor.map(processes::kill_tree).unwrap_or_default();
+            // This also finds a backend that was started while the tree was read.
+            let others = server_processes::of(&data_dir);
+            server_processes::kill_all(&others);
+            found.extend(others);
+            found.iter().all(processes::is_killed)
+        });
+        let killed = killed.await;
+        if killed && self.forget_ended_postmaster(&process) {
+            self.notify(CallbackEvent::Stop);
+        }
+        killed
     }
 
     /// Kills backends that a dead postmaster has left. A new postmaster proves that there are none: it would not have started.

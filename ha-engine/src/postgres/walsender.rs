@@ -66,6 +66,9 @@ pub(super) struct Identity {
     pub(super) position: Lsn,
 }
 
+/// Makes a session read-only only if the server is in recovery.
+const NOT_READ_ONLY: &str = "-c default_transaction_read_only=off";
+
 /// An open replication connection.
 pub(super) struct Walsender {
     wire: Wire,
@@ -91,8 +94,8 @@ impl Walsender {
             let opening = async {
                 let mut wire = Wire::open(place, target, attempt).await?;
                 wire.log_in(target, password.as_ref()).await?;
-                if target.writable && wire.is_read_only().await? {
-                    return Err(Trouble::unexpected("the server does not allow writes"));
+                if target.writable && wire.is_in_recovery().await? {
+                    return Err(Trouble::unexpected("the server is in recovery"));
                 }
                 Ok::<_, Trouble>(wire)
             };
@@ -285,7 +288,7 @@ impl Wire {
 
     async fn log_in(&mut self, target: &Target, password: Option<&Secret>) -> Result<(), Trouble> {
         let user = target.user_name();
-        self.say_hello(&[("user", &user), ("replication", "true"), ("application_name", "Patroni")]).await?;
+        self.say_hello(&[("user", &user), ("replication", "true"), ("application_name", "Patroni"), ("options", NOT_READ_ONLY)]).await?;
         let password =
             || password.map(Secret::expose).ok_or_else(|| Trouble::unexpected("the server asks for a password, and none is configured"));
         if target.channel_binding() == ChannelBinding::Require {
@@ -328,8 +331,9 @@ impl Wire {
         Ok(scram.finish(body.data())?)
     }
 
-    /// Whether the server refuses writes: of several hosts that are named, only the primary's histories count.
-    async fn is_read_only(&mut self) -> Result<bool, Trouble> {
+    /// A physical replication connection cannot run SQL, and `in_hot_standby` needs PostgreSQL 14. The login turns
+    /// `default_transaction_read_only` off, which leaves recovery as the only cause of a read-only transaction.
+    async fn is_in_recovery(&mut self) -> Result<bool, Trouble> {
         let row = self.ask("SHOW transaction_read_only").await?.unwrap_or_default();
         Ok(row.first().and_then(Option::as_deref) != Some(b"off"))
     }

@@ -55,8 +55,8 @@ pub(crate) const VARIANTS: &[Variant] = &[
         rule: "X1",
         fault: "a renewed lease is counted from its answer instead of its request",
         changes: &[change(
-            "driver/observe.rs",
-            "memory.lease.map_or(lease, |known| known.latest(lease))",
+            "driver/renewal.rs",
+            "memory.lease.map_or(*lease, |known| known.latest(*lease))",
             "dcs_core::LeaderLease::granted(now, self.settings.global.ttl)",
         )],
     },

@@ -30,7 +30,7 @@ fn share_history_files(servers: &mut BTreeMap<Name, Box<Server>>) {
     if !servers.values().any(|server| server.restores) {
         return;
     }
-    let archiving = servers.values().filter(|server| !server.frozen).filter_map(|server| {
+    let archiving = servers.values().filter(|server| !server.stands_still()).filter_map(|server| {
         let in_production = server.process.as_ref()?.phase == Phase::Production;
         server.data.as_ref().filter(|_| in_production)
     });
@@ -46,7 +46,7 @@ pub fn step(world: &mut Inner) {
     share_history_files(servers);
     if *now >= archive.next {
         archive.next = *now + TIMEOUT;
-        for server in servers.values().filter(|server| !server.frozen) {
+        for server in servers.values().filter(|server| !server.stands_still()) {
             let (Some(data), Some(process)) = (&server.data, &server.process) else { continue };
             if process.phase == Phase::Production {
                 let log = archive.logs.entry(data.wal.timeline).or_insert_with(|| {
@@ -63,7 +63,7 @@ pub fn step(world: &mut Inner) {
         }
     }
     let mut damaged = Vec::new();
-    for server in servers.values_mut().filter(|server| server.restores && !server.frozen) {
+    for server in servers.values_mut().filter(|server| server.restores && !server.stands_still()) {
         let (Some(data), Some(process)) = (&mut server.data, &mut server.process) else { continue };
         let restores = matches!(process.phase, Phase::Recovery { redo_until, .. } if redo_until <= *now) && data.upstream.is_none();
         if !restores || process.replays_own_log || process.receiver.next_attempt > *now {

@@ -20,7 +20,7 @@ use crate::world::Inner;
 fn reach<T>(world: &Inner, me: &str, node: &str, ask: impl FnOnce(&Process, &Data) -> T) -> Option<T> {
     let (me, node) = (crate::name_of(me)?, crate::name_of(node)?);
     let server = world.servers.get(node)?;
-    let reachable = world.network.is_open_both_ways(Plane::Postgres, me, node) && !server.frozen;
+    let reachable = world.network.is_open_both_ways(Plane::Postgres, me, node) && !server.stands_still();
     let (process, data) = (server.process.as_ref()?, server.data.as_ref()?);
     (reachable && process.answers()).then(|| ask(process, data))
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::Name;
 use crate::ambush::Transition;
+use crate::health::Liveness;
 use crate::operators::StoreKey;
 use crate::server::Phase;
 use crate::world::Inner;
@@ -69,7 +70,7 @@ pub(crate) struct Lasting(BTreeMap<Name, Duration>);
 
 impl Lasting {
     /// How long it has been the case.
-    fn note(&mut self, node: Name, is_the_case: bool, now: Duration) -> Duration {
+    pub(crate) fn note(&mut self, node: Name, is_the_case: bool, now: Duration) -> Duration {
         if !is_the_case {
             self.0.remove(node);
             return Duration::ZERO;
@@ -133,6 +134,7 @@ pub struct Checker {
     pub(crate) unarmed: Lasting,
     /// Servers that have ignored signals, until they are stopped or have a lease again.
     pub(crate) was_unstoppable: BTreeSet<Name>,
+    pub(crate) liveness: Liveness,
 }
 
 /// The time that an agent reserves to cut clients off.
@@ -214,11 +216,13 @@ impl Inner {
         let mut found = if self.checker.is_waived(now) { Vec::new() } else { self.check_primaries(&writable, owner.as_deref()) };
         for node in self.checker.agents.keys().copied().collect::<Vec<_>>() {
             found.extend(self.check_duties(node, writable.contains(&node), owner.as_deref()));
+            found.extend(self.check_service(node, owner.as_deref()));
         }
         if self.checker.owner != owner {
             let (former, next) = (self.checker.owner.as_deref().and_then(crate::name_of), owner.as_deref().and_then(crate::name_of));
             self.transitions.extend(former.map(|node| (Transition::LockFreed, node)));
             self.transitions.extend(next.map(|node| (Transition::LockTaken, node)));
+            former.into_iter().for_each(|node| self.checker.liveness.note_release(node, now));
             found.extend(self.check_handover(former, next));
             found.extend(next.and_then(|next| self.check_acquisition(next)));
             self.trace.note(now, "store", &format!("the leader lock is with {}", owner.as_deref().unwrap_or("nobody")));

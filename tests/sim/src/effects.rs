@@ -101,6 +101,19 @@ impl What {
                     sim.crash_server(node);
                 }
             }
+            Self::PostgresHangs(Whom::Node(node)) => {
+                sim.with_server(node, |server| server.process.iter_mut().for_each(|it| it.hung = begins))
+            }
+            Self::PostmasterHangs(Whom::Node(node)) => {
+                sim.with_server(node, |server| server.process.iter_mut().for_each(|it| it.deaf = begins))
+            }
+            Self::PromotionRejected(Whom::Node(node)) => sim.with_server(node, |server| server.ailments.rejects_promotion = begins),
+            Self::PromotionStalls(Whom::Node(node)) => sim.with_server(node, |server| server.ailments.promotion_stalls = begins),
+            Self::ShutdownStalls(Whom::Node(node)) => sim.with_server(node, |server| server.ailments.shutdown_stalls = begins),
+            Self::Overloaded(Whom::Node(node)) => sim.with_server(node, |server| server.ailments.overloaded = begins),
+            Self::ShortLeases(Whom::Node(node), seconds) => {
+                sim.with_server(node, |server| server.ailments.longest_lease = begins.then(|| Duration::from_secs(seconds)))
+            }
             Self::SlowStart(Whom::Node(node)) => sim.with_server(node, |server| server.starts_slowly = begins),
             Self::SlowStop(Whom::Node(node)) => sim.with_server(node, |server| server.stops_slowly = begins),
             Self::ClockJumps(Whom::Node(node), seconds) => sim.host(node).set_wall_clock(if begins { seconds } else { 0 }),

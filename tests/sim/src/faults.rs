@@ -93,6 +93,20 @@ pub enum What {
     SlowStop(Whom),
     /// The wall clock is set forward or back by so many seconds.
     ClockJumps(Whom, i64),
+    /// Every process of the running PostgreSQL stands still. Only a kill ends that early.
+    PostgresHangs(Whom),
+    /// The running postmaster accepts no connections. Its backends go on.
+    PostmasterHangs(Whom),
+    /// The promotion request cannot be written.
+    PromotionRejected(Whom),
+    /// A requested promotion makes no progress.
+    PromotionStalls(Whom),
+    /// An orderly shutdown makes no progress.
+    ShutdownStalls(Whom),
+    /// The CPU and the disk are saturated: every probe times out, and the server still commits.
+    Overloaded(Whom),
+    /// The store grants the node leases of so many seconds at most.
+    ShortLeases(Whom, u64),
     /// The watchdog device cannot be opened.
     NoWatchdog(Whom),
 
@@ -199,6 +213,13 @@ impl What {
             | Self::SlowStop(whom)
             | Self::ClockJumps(whom, _)
             | Self::NoWatchdog(whom)
+            | Self::PostgresHangs(whom)
+            | Self::PostmasterHangs(whom)
+            | Self::PromotionRejected(whom)
+            | Self::PromotionStalls(whom)
+            | Self::ShutdownStalls(whom)
+            | Self::Overloaded(whom)
+            | Self::ShortLeases(whom, _)
             | Self::Failover(whom)
             | Self::Restart(whom)
             | Self::Reinitialize(whom)

@@ -22,6 +22,7 @@ mod effects;
 pub mod faults;
 pub mod fencing;
 pub mod files;
+pub mod health;
 pub mod host;
 mod incidents;
 pub mod local;

@@ -24,7 +24,7 @@ pub fn shutdown_position(control: &Control) -> ShutdownPosition {
 pub fn monitor(process: &Process, data: &Data, restores: bool, now: Duration) -> Monitor {
     let wal = &data.wal;
     match process.phase {
-        _ if process.stopping.is_some_and(|stop| now >= stop.clients_gone_at) => Monitor::Failed,
+        _ if process.hung || process.stopping.is_some_and(|stop| now >= stop.clients_gone_at) => Monitor::Failed,
         Phase::Production => Monitor::Primary(PrimaryMonitor { timeline: Timeline(wal.timeline), lsn: Lsn(wal.flushed) }),
         Phase::Recovery { .. } | Phase::Promoting { .. } => {
             let receiver = &process.receiver;

@@ -11,6 +11,7 @@ use ha_engine::Cancel;
 use ha_engine::decide::observation::{DataDir, Monitor, Postmaster, ServerObservation, SlotObservation, Upstream};
 use ha_engine::decide::slots::{LogicalReport, LogicalSlot, LogicalWork, SlotPlan};
 use ha_engine::decide::sync::sample::{CommitLevel, SyncSample};
+use ha_engine::health::Probes;
 use ha_engine::ports::{
     CallbackEvent, CloneSource, ControlData, DivergenceFacts, FollowPlan, Inconclusive, KeptWal, LocalState, OperationFailed, Postgres,
     PromoteOutcome, RecoveryDiff, RewindOutcome, ServerStatus, SlotState, StartOutcome, StatusReport, StopEvent, StopMode, StopOutcome,
@@ -116,6 +117,10 @@ impl Postgres for LocalServer {
             })
         });
         Arc::new(StatusReport { read_at: self.clock.now(), server })
+    }
+
+    async fn probe(&self, _: Deadline) -> Option<Probes> {
+        self.look(|server, now| crate::health::probes(server, now))
     }
 
     async fn control_data(&self, _: Deadline) -> Result<ControlData, OperationFailed> {

@@ -26,7 +26,7 @@ pub fn step(world: &mut Inner) {
         let upstream = standby.data.as_ref().and_then(|data| data.upstream).filter(|upstream| upstream != name);
         let mut source = upstream.and_then(|upstream| world.servers.remove(upstream));
         let mut damage = None;
-        if !standby.frozen {
+        if !standby.stands_still() {
             damage = receive(&mut standby, source.as_deref_mut(), &world.network, world.now, &mut world.rng);
         }
         if let Some(source) = source {
@@ -56,7 +56,7 @@ fn receive(standby: &mut Server, source: Option<&mut Server>, network: &Network,
         process.receiver.connection = None;
         return None;
     };
-    let open = !source.frozen && network.is_open_both_ways(Plane::Postgres, me, source.name);
+    let open = !source.stands_still() && network.is_open_both_ways(Plane::Postgres, me, source.name);
     let receiver = &mut process.receiver;
     receiver.delay = network.weather(Plane::Postgres, me).delay.max(network.weather(Plane::Postgres, source.name).delay);
     if let Some((from, id)) = receiver.connection {
@@ -156,11 +156,13 @@ fn flow(data: &mut Data, process: &mut Process, me: Name, theirs: &Data, other: 
 /// A standby that is gone is forgotten at once if its machine says so, otherwise after a while.
 fn forget_dead_standbys(world: &mut Inner, name: Name) {
     let Some(mut server) = world.servers.remove(name) else { return };
-    if let Some(process) = server.process.as_mut().filter(|_| !server.frozen) {
+    let runs = !server.stands_still();
+    if let Some(process) = server.process.as_mut().filter(|_| runs) {
         let id = process.id;
         process.walsenders.retain(|standby, sender| {
             let other = world.servers.get(standby);
-            let reachable = other.is_some_and(|other| !other.frozen) && world.network.is_open_both_ways(Plane::Postgres, name, standby);
+            let reachable =
+                other.is_some_and(|other| !other.stands_still()) && world.network.is_open_both_ways(Plane::Postgres, name, standby);
             let connected = other
                 .and_then(|other| other.process.as_ref())
                 .is_some_and(|process| process.id == sender.process && process.receiver.connection == Some((name, id)));

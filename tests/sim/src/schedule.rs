@@ -21,7 +21,29 @@ pub(crate) fn schedule(rng: &mut Rng, scenario: &mut Scenario) {
         scenario.ambushes.extend((0..rng.u8(0..3)).map(|_| ambush(rng, nodes, at, on)));
         scenario.faults.push(Fault { at, ..fault });
     }
+    add_sickness(rng, scenario, begin);
     scenario.faults.sort_by_key(|fault| fault.at);
+}
+
+/// Gives half of the histories servers that run and cannot serve.
+fn add_sickness(rng: &mut Rng, scenario: &mut Scenario, begin: Duration) {
+    let count = if rng.bool() { rng.u8(1..5) } else { 0 };
+    for _ in 0..count {
+        let (at, lasts) = (begin + scenario.span.mul_f64(rng.f64()), millis(rng, 5_000..70_000));
+        let victim = whom(rng, scenario.names());
+        let (on, what) = match rng.u8(0..7) {
+            0 | 1 => (None, What::PostgresHangs(victim)),
+            2 => (None, What::PostmasterHangs(victim)),
+            3 => (None, What::Overloaded(victim)),
+            4 => (Some(Transition::LockTaken), What::PromotionRejected(Whom::Actor)),
+            5 => (Some(Transition::LockTaken), What::PromotionStalls(Whom::Actor)),
+            _ => (Some(Transition::StopBegun), What::ShutdownStalls(Whom::Actor)),
+        };
+        match on {
+            Some(on) => scenario.ambushes.push(Ambush { from: at, on, delay: Duration::ZERO, lasts, what }),
+            None => scenario.faults.push(Fault { at, lasts, what }),
+        }
+    }
 }
 
 pub(crate) fn millis(rng: &mut Rng, range: std::ops::Range<u64>) -> Duration {

@@ -11,6 +11,7 @@ use tokio::sync::watch;
 
 use crate::Name;
 use crate::data::{ControlState, Data};
+use crate::health::Ailments;
 use crate::wal::Kind;
 
 /// How long a standby waits before it tries its upstream again (`wal_retrieve_retry_interval`).
@@ -104,6 +105,10 @@ pub struct Process {
     pub next_restartpoint: Duration,
     /// A standby that has replayed only up to its minimum recovery point, and does not stream yet.
     pub replays_own_log: bool,
+    /// See [`What::PostgresHangs`](crate::What::PostgresHangs).
+    pub hung: bool,
+    /// See [`What::PostmasterHangs`](crate::What::PostmasterHangs).
+    pub deaf: bool,
 }
 
 impl Process {
@@ -115,6 +120,7 @@ impl Process {
     /// Whether it answers queries.
     pub fn answers(&self) -> bool {
         self.stopping.is_none()
+            && !self.hung
             && matches!(self.phase, Phase::Production | Phase::Recovery { accepting: true, .. } | Phase::Promoting { .. })
     }
 
@@ -213,6 +219,7 @@ pub struct Server {
     pub reloads_at: Duration,
     /// Whether a comparison since the last start was with a leader whose history really lacks some of this WAL.
     pub found_diverged: bool,
+    pub ailments: Ailments,
     processes: u64,
 }
 
@@ -245,6 +252,7 @@ impl Server {
             replays_slowly: false,
             reloads_at: Duration::ZERO,
             found_diverged: false,
+            ailments: Ailments::default(),
             processes: 0,
         }
     }
@@ -259,6 +267,11 @@ impl Server {
     /// Tells who waits that something is different.
     pub fn changed(&self) {
         self.changes.send_modify(|count| *count += 1);
+    }
+
+    /// Whether the machine sleeps or PostgreSQL hangs.
+    pub fn stands_still(&self) -> bool {
+        self.frozen || self.process.as_ref().is_some_and(|process| process.hung)
     }
 
     /// Whether a client could write here now.
@@ -307,6 +320,8 @@ impl Server {
         let names_text = data.names.clone();
         self.process = Some(Process {
             id: self.processes,
+            hung: false,
+            deaf: false,
             started_at: i64::try_from(now.as_secs()).unwrap_or(i64::MAX),
             launched_at: now,
             phase,
@@ -367,6 +382,7 @@ impl Server {
             }
         };
         process.stopping = Some(stopping);
+        process.hung &= mode == StopMode::Fast;
         process.receiver.connection = None;
         self.changed();
     }
@@ -381,8 +397,8 @@ impl Server {
         let Some(process) = self.process.as_mut().filter(|process| process.stopping.is_none()) else { return false };
         match process.phase {
             Phase::Promoting { .. } | Phase::Production => return true,
-            Phase::Recovery { .. } => {}
-            Phase::CrashRecovery { .. } => return false,
+            Phase::Recovery { .. } if !self.ailments.rejects_promotion => {}
+            Phase::Recovery { .. } | Phase::CrashRecovery { .. } => return false,
         }
         process.phase = Phase::Promoting { until: now + between(rng, 30, 800) };
         process.receiver = Receiver::default();
@@ -402,7 +418,7 @@ impl Server {
     /// Lets time pass.
     pub fn tick(&mut self, now: Duration, rng: &mut Rng, rows: &mut u64, busy: bool) -> Vec<Happening> {
         let mut happenings = Vec::new();
-        if self.frozen {
+        if self.stands_still() {
             return happenings;
         }
         self.orphan.take_if(|(_, until)| *until <= now);
@@ -455,7 +471,7 @@ impl Server {
                     data.control.minimum_timeline = data.wal.timeline;
                 }
             }
-            Phase::Promoting { until } if until <= now && disk => {
+            Phase::Promoting { until } if until <= now && disk && !self.ailments.promotion_stalls => {
                 data.wal.flush();
                 if data.wal.end() < data.control.minimum {
                     happenings.push(Happening::Note("PostgreSQL ends: its log does not reach a consistent state".to_owned()));
@@ -517,7 +533,9 @@ impl Server {
 
     fn progress_of_stop(&mut self, now: Duration, disk: bool, happenings: &mut Vec<Happening>) -> bool {
         let (Some(data), Some(process)) = (&mut self.data, &mut self.process) else { return false };
-        let Some(stop) = process.stopping else { return false };
+        let Some(stop) = process.stopping.filter(|stop| stop.mode == StopMode::Immediate || !self.ailments.shutdown_stalls) else {
+            return false;
+        };
         let primary = process.phase == Phase::Production;
         let mut changed = false;
         if stop.mode == StopMode::Fast && now >= stop.checkpoint_at && disk && data.control.state == ControlState::InProduction && primary {

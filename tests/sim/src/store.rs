@@ -118,8 +118,13 @@ impl Client {
     }
 
     fn current(&self) -> Option<Held> {
+        let longest = self.longest_lease();
         let mine = self.mine();
-        mine.handle.filter(|held| held.ttl == mine.timing.ttl)
+        mine.handle.filter(|held| held.ttl == mine.timing.ttl.min(longest))
+    }
+
+    fn longest_lease(&self) -> Duration {
+        self.world.lock().servers[self.me].ailments.longest_lease.unwrap_or(Duration::MAX)
     }
 
     async fn live_handle(&self, deadline: Deadline) -> Result<Held, Error> {
@@ -142,7 +147,7 @@ impl Client {
     }
 
     async fn new_handle(&self, deadline: Deadline) -> Result<Held, Error> {
-        let ttl = self.mine().timing.ttl;
+        let ttl = self.longest_lease().min(self.mine().timing.ttl);
         let sent_at = self.clock.now();
         let expiries = self.world.lock().expiries.clone();
         let grant = move |state: &mut State, now| {

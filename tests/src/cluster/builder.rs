@@ -10,6 +10,7 @@ use super::{Cluster, programs};
 use crate::agents::Agent;
 use crate::checker::Pace;
 use crate::node::{Addresses, Links, Node};
+use crate::poll::{self, PATIENCE};
 use crate::postgres;
 use crate::proxy::Proxy;
 use crate::sandbox::Sandbox;
@@ -262,7 +263,8 @@ impl Builder {
         Ok(cluster)
     }
 
-    /// Starts everything so that the first node leads: it is alone when the cluster is made. No clients come yet.
+    /// Starts everything so that the first node leads: it is alone when the cluster is made, or, as the embedded store needs a majority,
+    /// gets the lead by a switchover. No clients come yet.
     ///
     /// # Errors
     ///
@@ -271,6 +273,15 @@ impl Builder {
         let cluster = self.assemble().await?;
         let first = cluster.nodes().first().context("a cluster has nodes")?;
         first.start()?;
+        if cluster.store.raft().is_ok() {
+            cluster.start_all()?;
+            poll::until("the first node leads", PATIENCE, async || {
+                let leader = cluster.eventually_settled().await?;
+                ensure!(leader.name == first.name || cluster.switchover(leader, &leader.name, Some(&first.name)).await?.status == 200);
+                Ok(())
+            })
+            .await?;
+        }
         cluster.eventually_leads(first).await?;
         cluster.start_all()?;
         cluster.eventually_settled().await?;

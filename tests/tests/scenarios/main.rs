@@ -44,6 +44,7 @@ macro_rules! on_every_outside_store {
 }
 
 mod adoption;
+mod availability;
 mod backup;
 mod bootstrap;
 mod configuration;

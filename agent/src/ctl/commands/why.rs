@@ -6,7 +6,7 @@ use http::Method;
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
-use dcs_core::model::Member;
+use dcs_core::model::{Member, MemberRecord, Revision};
 use ha_engine::settings::values;
 
 use crate::config::yaml;
@@ -52,11 +52,10 @@ struct Told {
 ///
 /// # Errors
 ///
-/// The cluster cannot be read, or none of its members answers.
+/// Neither the store nor the local agent names the members, or none of them answers.
 pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
     let since = options.since.as_deref().map(|since| point_in_time(&context.time, since)).transpose()?;
-    let view = context.open_one(&options.target).await?.load().await?;
-    let mut asked = members::of_role(&view, Role::Any);
+    let mut asked = find_members(context, &options.target).await?;
     asked.sort_by(|left, right| left.name.cmp(&right.name));
     if let Some(unknown) = options.members.iter().find(|name| asked.iter().all(|member| member.name != name.as_str())) {
         return Err(Failure::error(format!("{unknown} is not a member of cluster")));
@@ -68,12 +67,13 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
     };
     let answers = futures::future::join_all(asked.iter().map(|member| ask(context, member, &endpoint))).await;
     let mut story = Vec::new();
-    let mut answered = 0;
+    let (mut answered, mut verdicts) = (0, String::new());
     for (member, answer) in asked.iter().zip(answers) {
         match answer {
-            Ok(told) => {
+            Ok(journal) => {
                 answered += 1;
-                story.extend(told);
+                verdicts.extend(verdict(member, &journal));
+                story.extend(journal["entries"].as_array().into_iter().flatten().filter_map(|entry| told(member, entry)));
             }
             Err(reason) => tracing::warn!("{} does not say why: {reason}", member.name),
         }
@@ -87,7 +87,7 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
     let older = story.len().saturating_sub(limit);
     let story = story.split_off(older);
     let text = match options.format {
-        Format::Pretty | Format::Topology => pretty(&story, older, &context.time),
+        Format::Pretty | Format::Topology => pretty(&story, older, &context.time) + &verdicts,
         Format::Json => format!("{}\n", python::json(&data(&story))),
         Format::Yaml => format!("{}\n", yaml::block(&data(&story))),
         Format::Tsv => table(&story, &context.time).render(Format::Tsv, EmptyValues::Kept),
@@ -106,14 +106,41 @@ fn point_in_time(time: &LocalTime, text: &str) -> Result<Timestamp, Failure> {
     }
 }
 
-async fn ask(context: &Context, member: &Member, endpoint: &str) -> Result<Vec<Told>, String> {
+/// The members as the store lists them or, while it is down, as the agent of the configuration file last saw them.
+async fn find_members(context: &Context, target: &Target) -> Result<Vec<Member>, Failure> {
+    let name = context.cluster_name(target)?;
+    let failure = match async { context.open_one(target).await?.load().await }.await {
+        Ok(view) => return Ok(members::of_role(&view, Role::Any)),
+        Err(failure) => failure,
+    };
+    let Some(own_url) = context.agents.own_url().filter(|_| target.group.is_none()) else { return Err(failure) };
+    let journal = ask(context, &member_at("", &own_url), "journal?limit=0").await.unwrap_or_default();
+    let Some(own_name) = journal["name"].as_str().filter(|_| journal["scope"] == name) else { return Err(failure) };
+    tracing::warn!("{failure}; asking the members that {own_name} knows");
+    let others = journal["members"].as_object().into_iter().flatten().filter(|(name, _)| *name != own_name);
+    Ok(others.filter_map(|(name, url)| Some(member_at(name, url.as_str()?))).chain([member_at(own_name, &own_url)]).collect())
+}
+
+fn member_at(name: &str, api_url: &str) -> Member {
+    let record = MemberRecord { api_url: Some(api_url.to_owned()), ..MemberRecord::default() };
+    Member { name: name.into(), revision: Revision::from(0_i64), handle: None, record }
+}
+
+/// The journal of a member.
+async fn ask(context: &Context, member: &Member, endpoint: &str) -> Result<Value, String> {
     let answer = tokio::time::timeout(PATIENCE, context.call(member, Method::GET, Some(endpoint), None))
         .await
         .map_err(|_| format!("no answer within {} seconds", PATIENCE.as_secs()))?
         .map_err(|unreachable| unreachable.to_string())?;
     let journal: Value = serde_json::from_str(&answer.text).unwrap_or_default();
-    let entries = journal.get("entries").and_then(Value::as_array).ok_or("its agent keeps no journal")?;
-    Ok(entries.iter().filter_map(|entry| told(member, entry)).collect())
+    if journal["entries"].is_array() { Ok(journal) } else { Err("its agent keeps no journal".to_owned()) }
+}
+
+/// A line about a member that is not healthy now.
+fn verdict(member: &Member, journal: &Value) -> Option<String> {
+    let status = journal["health"]["status"].as_str().filter(|status| *status != "healthy")?;
+    let evidence: Vec<&str> = journal["health"]["evidence"].as_array()?.iter().filter_map(Value::as_str).collect();
+    Some(format!("Health of {} now: {status} ({})\n", member.name, evidence.join("; ")))
 }
 
 fn told(member: &Member, entry: &Value) -> Option<Told> {

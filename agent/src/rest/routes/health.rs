@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use dcs_core::model::{Role, ServerState};
+use ha_engine::health::Level;
 use http::{StatusCode, Uri};
 
 use super::raft;
@@ -12,12 +13,16 @@ use crate::rest::health::{self, Node};
 use crate::rest::metrics::metrics_text;
 use crate::rest::query::Query;
 use crate::rest::reply::Reply;
-use crate::rest::timing_metrics;
+use crate::rest::{health_metrics, timing_metrics};
 
 /// 200 or 503, judged now: a lease that has ended while a report was waited for counts as ended.
 fn code(app: &App, uri: &Uri, status: &Status) -> StatusCode {
-    let healthy = health::is_healthy(uri.path(), &Query::parse(uri.query()), node(app, status));
-    code_of(healthy)
+    let (path, node) = (uri.path(), node(app, status));
+    code_of(health::is_healthy(path, &Query::parse(uri.query()), node) && !health::cannot_serve(path, node, has_failed(app)))
+}
+
+fn has_failed(app: &App) -> bool {
+    app.handle.health().level() == Level::Failed
 }
 
 fn code_of(good: bool) -> StatusCode {
@@ -71,6 +76,9 @@ pub(super) fn liveness(app: &App) -> Reply {
 
 pub(super) async fn readiness(app: &App, uri: &Uri) -> Reply {
     let snapshot = app.handle.snapshot();
+    if has_failed(app) {
+        return Reply::status_only(StatusCode::SERVICE_UNAVAILABLE);
+    }
     if snapshot.is_leader(app.handle.clock().now()) {
         return Reply::status_only(StatusCode::OK);
     }
@@ -88,6 +96,7 @@ pub(super) async fn metrics(app: &App) -> Reply {
     let mut text = metrics_text(&status, &app.handle.me);
     let snapshot = &status.snapshot;
     text.push_str(&timing_metrics::metrics_text(&snapshot.timings, &snapshot.settings.scope, app.handle.me.as_str()));
+    text.push_str(&health_metrics::metrics_text(&app.handle.health(), snapshot, app.handle.me.as_str()));
     text.push_str(&raft::metrics(app).await);
     Reply::metrics(text)
 }

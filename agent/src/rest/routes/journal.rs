@@ -8,6 +8,7 @@ use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
 use crate::rest::app::App;
+use crate::rest::dto::health_json;
 use crate::rest::query::Query;
 use crate::rest::reply::Reply;
 
@@ -24,6 +25,8 @@ pub(super) fn get(app: &App, uri: &http::Uri) -> Reply {
     let mut entries: Vec<Value> =
         journal.entries().rev().filter(|entry| wanted.since.is_none_or(|since| entry.last >= since)).take(wanted.limit).map(told).collect();
     entries.reverse();
+    let members: Map<String, Value> =
+        app.handle.known_members().into_iter().map(|member| (member.name.to_string(), member.api_url.into())).collect();
     Reply::json(
         StatusCode::OK,
         &json!({
@@ -31,6 +34,8 @@ pub(super) fn get(app: &App, uri: &http::Uri) -> Reply {
             "scope": snapshot.settings.scope,
             "forgotten": journal.forgotten(),
             "entries": entries,
+            "health": health_json(&app.handle.health()),
+            "members": members,
         }),
     )
 }

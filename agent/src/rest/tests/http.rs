@@ -19,6 +19,7 @@ async fn a_load_balancer_of_the_old_school_gets_a_status_line() {
     assert!(answer.starts_with("HTTP/1.0 503 Service Unavailable\r\n"), "{answer}");
     assert!(answer.ends_with("\r\n\r\n"), "{answer}");
     node.lead();
+    node.postgres.change(|local| local.role = dcs_core::model::Role::Primary);
     let answer = node.raw("OPTIONS / HTTP/1.0\r\n\r\n").await;
     assert!(answer.starts_with("HTTP/1.0 200 OK\r\n") && answer.ends_with("\r\n\r\n"), "{answer}");
     let answer = node.raw("HEAD /primary HTTP/1.0\r\nHost: x\r\n\r\n").await;
@@ -258,34 +259,24 @@ async fn who_does_not_finish_a_request_is_hung_up_on() {
 
 /// Must hold: R1-5
 #[tokio::test]
-async fn connections_beyond_the_limit_are_closed_and_room_comes_back() {
+async fn at_the_connection_limit_the_longest_idle_connection_is_closed() {
     let node = Node::start().await;
+    let mut oldest = TcpStream::connect(node.address).await.unwrap();
+    assert_eq!(node.get("/patroni").await.status, 200);
     let mut open = Vec::new();
-    for _ in 0..crate::rest::connection::MAX_CONNECTIONS {
+    for _ in 0..crate::rest::room::MAX_CONNECTIONS + 50 {
         open.push(TcpStream::connect(node.address).await.unwrap());
     }
-    let closed = async {
-        let mut stream = TcpStream::connect(node.address).await.unwrap();
-        // The server may close before it has read.
-        let _ = stream.write_all(b"OPTIONS / HTTP/1.0\r\n\r\n").await;
-        let mut answer = Vec::new();
-        let _ = stream.read_to_end(&mut answer).await;
-        answer
-    };
-    assert_eq!(closed.await, b"");
-    open.truncate(10);
-    let room = async {
-        loop {
-            let mut stream = TcpStream::connect(node.address).await.unwrap();
-            let _ = stream.write_all(b"OPTIONS / HTTP/1.0\r\n\r\n").await;
-            let mut answer = Vec::new();
-            let _ = stream.read_to_end(&mut answer).await;
-            if !answer.is_empty() {
-                return;
-            }
-        }
-    };
-    tokio::time::timeout(PATIENCE, room).await.expect("room comes back");
+    assert_eq!(node.get("/patroni").await.status, 200);
+    // Without eviction it would stay open for ten seconds, and answer.
+    let _ = oldest.write_all(b"OPTIONS / HTTP/1.0\r\n\r\n").await;
+    let mut answer = Vec::new();
+    let _ = oldest.read_to_end(&mut answer).await;
+    assert_eq!(answer, b"");
+    let newest = open.last_mut().unwrap();
+    newest.write_all(b"OPTIONS / HTTP/1.0\r\n\r\n").await.unwrap();
+    newest.read_to_end(&mut answer).await.unwrap();
+    assert!(answer.starts_with(b"HTTP/1.0 "), "{answer:?}");
 }
 
 #[tokio::test]

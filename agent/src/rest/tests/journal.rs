@@ -16,7 +16,8 @@ async fn an_empty_journal_is_told_to_everybody() {
     let answer = node.get("/journal").await;
     assert_eq!(answer.status, 200, "reading needs no password");
     let journal: Value = serde_json::from_str(&answer.body).unwrap();
-    assert_eq!(journal, json!({"name": "a", "scope": "batman", "forgotten": 0, "entries": []}));
+    let health = json!({"status": "healthy", "evidence": []});
+    assert_eq!(journal, json!({"name": "a", "scope": "batman", "forgotten": 0, "entries": [], "health": health, "members": {}}));
     assert_eq!(node.send(Method::POST.as_str(), "/journal", None).await.status, 501, "it cannot be written");
 }
 

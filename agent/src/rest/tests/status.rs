@@ -138,10 +138,21 @@ async fn a_promoted_standby_leaves_the_replica_pool_at_once() {
 }
 
 #[tokio::test]
+async fn a_standby_that_holds_the_lock_is_the_leader_and_not_the_primary() {
+    let node = Node::start().await;
+    node.see_a_leader();
+    node.lead();
+    for (path, status) in [("/leader", 200), ("/", 503), ("/primary", 503), ("/master", 503), ("/read-write", 503)] {
+        assert_eq!((node.get(path).await.status, node.send("OPTIONS", path, None).await.status), (status, status), "{path}");
+    }
+}
+
+#[tokio::test]
 async fn a_hanging_server_does_not_hold_up_what_the_lease_decides() {
     let node = Node::start().await;
     node.see_a_leader();
     node.lead();
+    node.postgres.change(|local| local.role = Role::Primary);
     node.postgres.hang();
     assert_eq!(node.send("OPTIONS", "/primary", None).await.status, 200);
     assert_eq!(node.postgres.queries(), 0, "nobody waited for it");

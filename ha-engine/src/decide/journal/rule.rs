@@ -77,7 +77,7 @@ rules! {
     RaceWon = "race.won", "U5", Changed;
     /// Somebody else was faster to take the free lock.
     RaceLost = "race.lost", "U4", Refused;
-    /// After a failed pre_promote script or promotion this node stays out of the race for the length of ttl.
+    /// This node stays out of the race: for ttl after a failed pre_promote script or promotion, or because of its health.
     RaceBackoff = "race.backoff", "Q1", Refused;
     /// PostgreSQL is still starting.
     RaceStarting = "race.starting", "Q3", Refused;
@@ -145,11 +145,11 @@ rules! {
     FailsafeGoesOn = "failsafe.goes_on", "D3", Refused;
     /// PostgreSQL was stopped because the lease on the lock was about to end.
     DemoteLeaseEnded = "demote.lease_ended", "X1", Changed;
-    /// A start or crash recovery takes too long, and somebody else can take over.
+    /// PostgreSQL has failed, or its start, recovery, promotion or shutdown has missed its deadline.
     DemoteTooSlow = "demote.too_slow", "A1 S2", Changed;
-    /// A start takes too long, and nobody else can take over.
+    /// The leader cannot serve and keeps the lock: no other node can take over, or it has handed over recently.
     DemoteNobodyElse = "demote.nobody_else", "S3", Refused;
-    /// The primary has crashed, primary_start_timeout is 0, and somebody else can take over.
+    /// The primary has crashed, primary_start_timeout is 0 or quorate.max_crashes is reached, and another node can take over.
     DemoteCrashed = "demote.crashed", "R4", Changed;
 
     /// The lock is given back, in maintenance mode: PostgreSQL is not a running primary.
@@ -277,7 +277,7 @@ rules! {
     AgentStarted = "agent.started", "14.1", Noticed;
     /// A task was begun for which no rule left a record of its own.
     Task = "task", "", Changed;
-    /// Something was done for which no rule left a record of its own.
+    /// The health verdict changed, or something was done for which no rule left a record of its own.
     Effect = "effect", "", Changed;
 }
 

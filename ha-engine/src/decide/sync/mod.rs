@@ -24,6 +24,7 @@ pub mod proven;
 mod quorum;
 pub(crate) mod receivers;
 pub mod sample;
+pub(crate) mod stalls;
 mod strict;
 #[cfg(test)]
 mod testing;
@@ -233,6 +234,7 @@ pub(super) fn maintain(c: &mut Cycle<'_>) -> Outcome<()> {
         return Ok(());
     };
     receivers::check(c, &sample)?;
+    stalls::check(c, &sample);
     let since = *c.memory.sync.primary_since.get_or_insert(c.now.moment);
     let mut pass = Pass { record: c.view.sync.record.clone(), revision: c.view.sync.revision.clone(), sample };
     if !c.memory.sync.decides_names {
@@ -322,8 +324,18 @@ pub(super) enum Prepared {
     NotYet,
 }
 
-/// 5.8: what must be in place before a promotion.
-pub(super) fn prepare_promotion(c: &mut Cycle<'_>) -> Outcome<Prepared> {
+/// Writes `record` over what the preparation of a promotion has left in `/sync`. Returns whether that is known to be done.
+pub(super) fn put_back(c: &mut Cycle<'_>, record: &SyncRecord) -> Outcome<bool> {
+    let (before, expected) = (c.view.sync.record.clone(), c.view.sync.revision.clone());
+    let written = write_key(c, record, expected.as_ref())?.is_some();
+    if written {
+        c.note(Record::new(Rule::SyncKey, "restored the /sync key from before the election").fact("before", before.standbys.join(",")));
+    }
+    Ok(written)
+}
+
+/// 5.8: what must be in place before a promotion. `overdue`: the names of earlier attempts never came into force.
+pub(super) fn prepare_promotion(c: &mut Cycle<'_>, overdue: bool) -> Outcome<Prepared> {
     // Hardening rule X27: whoever has won has everything, and whom an operator has named need not. It comes before the key says that this node
     // may win alone.
     if !c.memory.sync_applies && c.obs.server.copied {
@@ -337,6 +349,8 @@ pub(super) fn prepare_promotion(c: &mut Cycle<'_>) -> Outcome<Prepared> {
     if mode == SyncMode::Off {
         return turn_off(c).map(prepared);
     }
+    // A stuck checkpointer never makes commits wait. Outside strict mode the node then starts without voters, as in mode `on`.
+    let mode = if overdue && !c.cfg.synchronous_mode_strict { SyncMode::On } else { mode };
     let promotion::Preparation { record, names } = promotion::prepare(c.me(), &c.view.sync.record, mode, c.cfg.synchronous_mode_strict);
     // Also what is there already is written: so it is known to be what this node was elected by.
     let expected = c.view.sync.revision.clone();
@@ -387,6 +401,7 @@ fn run(c: &mut Cycle<'_>, pass: &mut Pass) -> Outcome<Names> {
     let members = receivers::members(c);
     for step in 1..=MOST_CHANGES {
         pass.sample.walsenders.retain(|sender| !c.context.receivers.distrusted.contains(&sender.application_name));
+        pass.sample.walsenders.retain(|sender| !c.context.stalls.bars(&sender.application_name));
         let names = StandbyNames::parse(&pass.sample.names).unwrap_or_else(|unparsable| {
             c.warn(unparsable.to_string());
             StandbyNames::default()
@@ -446,7 +461,7 @@ fn run(c: &mut Cycle<'_>, pass: &mut Pass) -> Outcome<Names> {
 
 /// Says what would make another pass worth while before the period is over.
 fn look_out(c: &mut Cycle<'_>, pass: Pass, awaited: Names) {
-    let able: Names = eligible::may_have_duty(&receivers::members(c), c.me()).map(|member| member.name.clone()).collect();
+    let able = stalls::able(c);
     let streaming = able.iter().filter(|name| pass.sample.walsender(name.as_str()).is_some()).cloned().collect();
     c.sync_watch = Some(SyncWatch {
         since: c.now.moment,
@@ -460,5 +475,7 @@ fn look_out(c: &mut Cycle<'_>, pass: Pass, awaited: Names) {
         gone: BTreeMap::new(),
         distrusted: c.context.receivers.distrusted.clone(),
         blocked: c.context.receivers.none_eligible,
+        waits: c.context.stalls.waits.clone(),
+        limit_without_replacement: stalls::limit_without_replacement(c),
     });
 }

@@ -11,6 +11,7 @@ use super::names::{Names, StandbyNames};
 use super::proven::{Evidence, Proof};
 use super::receivers;
 use super::sample::SyncSample;
+use super::stalls::Waits;
 use crate::settings::SyncMode;
 
 /// The pause between looks while a proof is awaited.
@@ -47,6 +48,10 @@ pub struct SyncWatch {
     pub(super) distrusted: Names,
     /// Strict mode has no eligible standby, so waiting commits are no news.
     pub(super) blocked: bool,
+    /// How long commits have waited for each standby.
+    pub(crate) waits: Waits,
+    /// When a standby counts as stalled although no other could replace it.
+    pub(super) limit_without_replacement: Option<Duration>,
 }
 
 impl SyncWatch {
@@ -59,6 +64,10 @@ impl SyncWatch {
     /// Takes a look into account. True: a cycle should run now.
     pub fn look(&mut self, sample: &SyncSample, now: Moment) -> bool {
         let streams = |name: &str| sample.walsender(name).is_some();
+        self.waits.see(sample, now);
+        if !self.waits.stalled(sample, &self.able, self.limit_without_replacement, now).is_empty() {
+            return true;
+        }
         // Somebody changed it past us, or every process has read it by now.
         if sample.names != self.text {
             return true;
@@ -115,6 +124,8 @@ mod tests {
             gone: BTreeMap::new(),
             distrusted: Names::default(),
             blocked: false,
+            waits: Waits::default(),
+            limit_without_replacement: None,
         }
     }
 

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use dcs_core::model::{FailoverRequest, Role};
+use dcs_core::model::{FailoverRequest, Lsn, MemberRecord, Role};
 use dcs_core::{Deadline, Renewal};
 use tokio::sync::{mpsc, oneshot};
 
@@ -56,7 +56,7 @@ impl Tools {
         CATCH_UP.max(self.settings.global.retry_timeout)
     }
 
-    /// Checks that a candidate receives new WAL while the primary still serves clients. An error without a reason is a timeout.
+    /// Checks that a candidate receives and replays new WAL while the primary still serves clients. An error without a reason is a timeout.
     async fn probe(&self, successors: &Successors) -> Result<(), Option<&'static str>> {
         let deadline = Deadline::after(self.catch_up_limit());
         let marker = self.postgres.write_wal_marker(false, deadline).await.ok_or("the primary cannot write WAL")?;
@@ -70,7 +70,36 @@ impl Tools {
             }
             tokio::time::sleep(ASK_CANDIDATES).await;
         }
+        while !self.replays(successors, marker).await {
+            if deadline.has_passed() || self.cancel.is_cancelled() {
+                return Err(Some("WAL replay on the candidate is stalled or far behind"));
+            }
+            tokio::time::sleep(ASK_CANDIDATES).await;
+        }
         Ok(())
+    }
+
+    /// Whether a candidate has replayed WAL up to `marker`. Its promotion would otherwise begin with that, while no primary runs.
+    async fn replays(&self, successors: &Successors, marker: Lsn) -> bool {
+        let sample = self.postgres.synchronous_replication(self.budget()).await.unwrap_or_default();
+        let mut indirect = Vec::new();
+        for target in &successors.targets {
+            match sample.walsender(target.name.as_str()) {
+                Some(sender) if sender.replayed >= Some(marker) => return true,
+                Some(_) => {}
+                None => indirect.push(&target.name),
+            }
+        }
+        if indirect.is_empty() {
+            return false;
+        }
+        // A cascading or archive-fed standby reports only through its member key, which is up to `loop_wait` old.
+        let Ok(view) = self.dcs.load(self.budget()).await else { return false };
+        let allowed = u64::try_from(self.settings.global.maximum_lag_on_failover).unwrap_or_default();
+        let keeps_up = |record: &MemberRecord| {
+            record.replay_lsn.is_none_or(|replayed| record.receive_lsn.unwrap_or_default().saturating_sub(replayed) <= allowed)
+        };
+        indirect.into_iter().filter_map(|name| view.member(name)).any(|member| keeps_up(&member.record))
     }
 
     /// Stops the server and releases the lock if a candidate receives everything. Nothing if the server could not be stopped.

@@ -165,3 +165,18 @@ async fn x7_a_word_after_the_end_of_the_lease_extends_nothing() {
     tokio::time::sleep(SECOND * 30).await;
     assert!(matches!(engine.ask_for_word(&appeal).await, Answer::Word(None)));
 }
+
+#[tokio::test(start_paused = true)]
+async fn at_ttl_5_a_slow_cycle_does_not_delay_the_renewal() {
+    let cluster = Cluster::new();
+    let [a, _b, _c] = cluster.of_three().await;
+    configure(&a, json!({"ttl": 5, "loop_wait": 1, "retry_timeout": 2, "quorate": {"low_ttl": true}})).await;
+    cluster.until(SECOND * 20, "the ttl is in force", || a.handle.snapshot().settings.global.ttl == SECOND * 5).await;
+    tokio::time::sleep(SECOND * 3).await;
+    cluster.world.change("a", |server| server.stuck = true);
+    for _ in 0..70 {
+        tokio::time::sleep(SECOND / 10).await;
+        let age = cluster.clock.now().saturating_since(a.handle.snapshot().lease.expect("it leads").sent_at());
+        assert!(age < SECOND * 3 / 2, "{age:?}");
+    }
+}

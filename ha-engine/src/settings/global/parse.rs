@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 
 use super::{GlobalConfig, LeaseGuardMode, StandbyCluster, SyncMode};
-use crate::settings::values;
+use crate::settings::{HealthPolicy, values};
 
 /// The document cannot be used; the former configuration stays in force.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -65,6 +65,7 @@ impl GlobalConfig {
         if let Some(unknown) = lease_guard(document).err() {
             warnings.push(format!("quorate.lease_guard={unknown} is not one of automatic, off, on; using automatic"));
         }
+        warnings.extend(HealthPolicy::read(document, config.ttl).1);
         Ok((config, warnings))
     }
 

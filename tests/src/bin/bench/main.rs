@@ -1,16 +1,20 @@
 //! `make bench`: our agent beside Patroni from PyPI, with the same `patroni.yml` and the same store, in one run; before that the embedded
 //! store beside etcd, and after it what idle agents ask of each store. With `--only stores`, `agents` or `requests` one of these alone.
+//! `--only incidents` and `--only overload` run only on request.
 //!
 //! What is measured is what a client sees: for how long nobody took its writes. Everything happens on loopback and is bounded in count and
 //! time. One agent's cluster runs after the other's, so that neither takes the processor from the other.
 
+mod incidents;
 mod load;
 mod measure;
+mod overload;
 mod requests;
 mod store;
 mod table;
 
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::Result;
 use tests::{Agent, StoreKind};
@@ -20,14 +24,16 @@ use crate::measure::Plan;
 use crate::table::StoreResult;
 
 /// What can be measured alone.
-const PARTS: [&str; 3] = ["stores", "agents", "requests"];
+const PARTS: [&str; 5] = ["stores", "agents", "requests", "incidents", "overload"];
+/// So many of them run by default.
+const USUAL_PARTS: usize = 3;
 
 #[tokio::main]
 async fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let Some(wanted) = read(&arguments) else {
         let stores = StoreKind::OUTSIDE.map(StoreKind::name).join("|");
-        eprintln!("usage: bench [--quick] [--only {}] [--store {stores}]", PARTS.join("|"));
+        eprintln!("usage: bench [--quick] [--only {}] [--store {stores}] [--ttl SECONDS]", PARTS.join("|"));
         return ExitCode::from(2);
     };
     match compare(&wanted).await {
@@ -45,17 +51,25 @@ struct Wanted {
     parts: Vec<&'static str>,
     /// Whose requests.
     stores: Vec<StoreKind>,
+    /// The ttl and the length of the overload run.
+    overload: (Duration, Duration),
 }
 
 fn read(arguments: &[String]) -> Option<Wanted> {
-    let mut wanted = Wanted { plan: Plan::FULL, parts: PARTS.to_vec(), stores: StoreKind::OUTSIDE.to_vec() };
+    let mut wanted = Wanted {
+        plan: Plan::FULL,
+        parts: PARTS[..USUAL_PARTS].to_vec(),
+        stores: StoreKind::OUTSIDE.to_vec(),
+        overload: (incidents::FAST.ttl, Duration::from_secs(20 * 60)),
+    };
     let mut arguments = arguments.iter().map(String::as_str);
     while let Some(argument) = arguments.next() {
         match argument {
-            "--quick" => wanted.plan = Plan::QUICK,
+            "--quick" => (wanted.plan, wanted.overload.1) = (Plan::QUICK, Duration::from_secs(2 * 60)),
+            "--ttl" => wanted.overload.0 = Duration::from_secs(arguments.next()?.parse().ok().filter(|ttl| *ttl >= 5)?),
             "--only" => {
                 let only = arguments.next()?;
-                wanted.parts.retain(|part| *part == only);
+                wanted.parts = PARTS.into_iter().filter(|part| *part == only).collect();
             }
             "--store" => {
                 let only = arguments.next()?;
@@ -68,7 +82,13 @@ fn read(arguments: &[String]) -> Option<Wanted> {
 }
 
 async fn compare(wanted: &Wanted) -> Result<()> {
-    let Wanted { plan, parts, stores } = wanted;
+    let Wanted { plan, parts, stores, overload: (ttl, span) } = wanted;
+    if parts.contains(&"incidents") {
+        incidents::compare(&version_of_patroni().await?).await?;
+    }
+    if parts.contains(&"overload") {
+        overload::run(*ttl, *span).await?;
+    }
     if parts.contains(&"stores") {
         compare_stores(plan).await?;
         println!();

@@ -102,6 +102,6 @@ fn render<M>(lines: &[Line<M>], names: [&str; 2], measured: [&M; 2]) -> String {
     out
 }
 
-fn verdict(reached: bool, aim: &str) -> String {
+pub(crate) fn verdict(reached: bool, aim: &str) -> String {
     format!("{aim}: {}", if reached { "reached" } else { "missed" })
 }

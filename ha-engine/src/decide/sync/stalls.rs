@@ -1,0 +1,132 @@
+//! Detects standbys that stay connected but stop acknowledging while commits wait.
+//!
+//! PostgreSQL itself waits for `wal_sender_timeout`. A stalled standby is treated as disconnected, so the usual order of changes
+//! to `/sync` and `synchronous_standby_names` replaces it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use dcs_core::Moment;
+use dcs_core::model::Lsn;
+
+use super::eligible;
+use super::names::Names;
+use super::sample::SyncSample;
+use crate::decide::cycle::Cycle;
+use crate::decide::journal::{Record, Rule};
+
+/// How long commits wait for a standby that makes no progress while another one does.
+const WITH_REPLACEMENT: Duration = Duration::from_secs(2);
+
+/// For each standby that is behind while commits wait: its position, and since when it has been there. Names are in lower case.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Waits(BTreeMap<String, (Lsn, Moment)>);
+
+impl Waits {
+    pub(super) fn see(&mut self, sample: &SyncSample, now: Moment) {
+        let before = std::mem::take(&mut self.0);
+        for sender in sample.walsenders.iter().filter(|_| sample.commits_wait) {
+            let Some(position) = sender.position(sample.level).filter(|position| *position < sample.flushed) else { continue };
+            let name = sender.application_name.to_lowercase();
+            let since = before.get(&name).filter(|(known, _)| *known == position).map_or(now, |(_, since)| *since);
+            self.0.insert(name, (position, since));
+        }
+    }
+
+    /// Those of the `able` standbys that have stalled. `alone` is the limit if none of the others is further.
+    pub(super) fn stalled(&self, sample: &SyncSample, able: &Names, alone: Option<Duration>, now: Moment) -> Names {
+        let waited = |name: &str| self.0.get(&name.to_lowercase()).map(|(position, since)| (*position, now.saturating_since(*since)));
+        let is_ahead = |name: &str, position: Lsn| {
+            let moves = waited(name).is_none_or(|(_, waited)| waited < WITH_REPLACEMENT);
+            moves && sample.walsender(name).is_some_and(|sender| sender.position(sample.level) > Some(position))
+        };
+        let has_stalled = |name: &str| {
+            waited(name).is_some_and(|(position, waited)| {
+                let limit = if able.iter().any(|other| is_ahead(other.as_str(), position)) { Some(WITH_REPLACEMENT) } else { alone };
+                limit.is_some_and(|limit| waited >= limit)
+            })
+        };
+        able.iter().filter(|name| has_stalled(name.as_str())).cloned().collect()
+    }
+}
+
+/// What the primary knows about stalled standbys.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Stalls {
+    pub(crate) waits: Waits,
+    /// The stalled standbys, each with the position that it must reach before it is eligible again.
+    barred: BTreeMap<String, Lsn>,
+}
+
+impl Stalls {
+    pub(super) fn bars(&self, name: &str) -> bool {
+        self.barred.contains_key(&name.to_lowercase())
+    }
+}
+
+/// The members that may be synchronous and have not stalled.
+pub(super) fn able(c: &Cycle<'_>) -> Names {
+    let members = super::receivers::members(c);
+    eligible::may_have_duty(&members, c.me())
+        .map(|member| member.name.clone())
+        .filter(|name| !c.context.stalls.bars(name.as_str()))
+        .collect()
+}
+
+/// How long commits wait for a stalled standby that has no replacement. Strict mode waits in any case.
+pub(super) fn limit_without_replacement(c: &Cycle<'_>) -> Option<Duration> {
+    let policy = c.cfg.health();
+    (policy.detects_hangs && !c.cfg.synchronous_mode_strict).then_some(policy.hang_timeout)
+}
+
+/// Bars the standbys that have stalled, and admits those that have caught up.
+pub(super) fn check(c: &mut Cycle<'_>, sample: &SyncSample) {
+    let is_behind = |name: &str, goal: Lsn| sample.walsender(name).is_some_and(|sender| sender.position(sample.level) < Some(goal));
+    c.context.stalls.barred.retain(|name, goal| is_behind(name, *goal));
+    // The sample is as old as the cycle, however long the decision takes.
+    c.context.stalls.waits.see(sample, c.obs.cycle_started);
+    let stalled = c.context.stalls.waits.stalled(sample, &able(c), limit_without_replacement(c), c.obs.cycle_started);
+    for name in stalled.iter() {
+        let what = format!("{name} cannot be a synchronous standby until it has caught up: it stopped acknowledging while commits waited");
+        c.warn(what.clone());
+        c.note(Record::new(Rule::SyncRefused, what));
+        c.context.stalls.barred.insert(name.as_str().to_lowercase(), sample.flushed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::sample::{SyncWord, Walsender};
+    use super::super::testing::letters;
+    use super::*;
+
+    #[test]
+    fn a_standby_stalls_only_if_commits_wait_and_it_makes_no_progress() {
+        // The positions of `b` and `c` in each second, for a primary that is at 100.
+        type Positions = fn(u64) -> [u64; 2];
+        let cases: [(&str, bool, Positions, u64, &str); 7] = [
+            ("frozen", true, |_| [50, 100], 2, "b"),
+            ("not long enough", true, |_| [50, 100], 1, ""),
+            ("slow", true, |second| [50 + second, 100], 20, ""),
+            ("no commit waits", false, |_| [50, 100], 20, ""),
+            ("no replacement", true, |_| [50, 50], 9, ""),
+            ("the other is stalled further on", true, |_| [50, 60], 9, ""),
+            ("no replacement for too long", true, |_| [50, 50], 10, "bc"),
+        ];
+        for (what, commits_wait, positions, seconds, expected) in cases {
+            let (mut waits, mut stalled) = (Waits::default(), Names::default());
+            for second in 0..=seconds {
+                let sender = |(name, at): (&str, u64)| {
+                    let at = Some(Lsn(at));
+                    Walsender { application_name: name.to_owned(), sync: SyncWord::Async, written: at, flushed: at, replayed: at }
+                };
+                let walsenders = ["B", "c"].into_iter().zip(positions(second)).map(sender).collect();
+                let sample = SyncSample { flushed: Lsn(100), commits_wait, walsenders, ..SyncSample::default() };
+                let now = Moment::from_origin(Duration::from_secs(second));
+                waits.see(&sample, now);
+                stalled = waits.stalled(&sample, &letters("bc"), Some(Duration::from_secs(10)), now);
+            }
+            assert_eq!(stalled, letters(expected), "{what}");
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! Runs the health probes in a task of its own, so that the verdict is current whatever the loop is waiting for.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use dcs_core::model::{Role, ServerState};
+use dcs_core::{Clock, Deadline};
+use tokio::sync::{mpsc, watch};
+
+use super::Engine;
+use crate::decide::journal::{Record, Rule};
+use crate::decide::observation::{Postmaster, ServerObservation};
+use crate::handle::Snapshot;
+use crate::health::{Evidence, Health, Level, PERIOD, Stage};
+use crate::ports::Postgres;
+
+/// How long one round waits for its probes.
+const ROUND: Duration = Duration::from_secs(1);
+
+/// The task's handle. It ends when this is dropped.
+#[derive(Debug)]
+pub(super) struct Prober {
+    health: watch::Receiver<Health>,
+    crashes: mpsc::Sender<()>,
+    /// The level that the log and the journal show.
+    reported: Level,
+}
+
+impl Prober {
+    pub(super) fn start(clock: Arc<dyn Clock>, postgres: Arc<dyn Postgres>, snapshot: watch::Receiver<Arc<Snapshot>>) -> Self {
+        let (verdicts, health) = watch::channel(Health::default());
+        let (crashes, crashed) = mpsc::channel(8);
+        // Detached on purpose: it ends with the sender of the crashes.
+        drop(tokio::spawn(probe(clock, postgres, snapshot, crashed, verdicts)));
+        Self { health, crashes, reported: Level::Healthy }
+    }
+
+    pub(super) fn subscribe(&self) -> watch::Receiver<Health> {
+        self.health.clone()
+    }
+
+    pub(super) fn health(&self) -> Health {
+        self.health.borrow().clone()
+    }
+
+    /// Completes when the server has failed, and the loop has not acted on that yet. Safe to cancel.
+    pub(super) async fn has_failed(&self) {
+        if self.reported == Level::Failed || self.subscribe().wait_for(Health::is_failed).await.is_err() {
+            std::future::pending().await
+        }
+    }
+}
+
+async fn probe(
+    clock: Arc<dyn Clock>,
+    postgres: Arc<dyn Postgres>,
+    snapshot: watch::Receiver<Arc<Snapshot>>,
+    mut crashed: mpsc::Receiver<()>,
+    verdicts: watch::Sender<Health>,
+) {
+    let (mut evidence, mut changes) = (Evidence::default(), postgres.subscribe());
+    loop {
+        let next_round = tokio::time::sleep(PERIOD);
+        let role = changes.borrow_and_update().role;
+        let probes = postgres.probe(Deadline::after(ROUND)).await;
+        evidence.add(probes, role, clock.now());
+        verdicts.send_replace(evidence.verdict(&snapshot.borrow().settings.global.health()));
+        tokio::select! {
+            biased;
+            crash = crashed.recv() => match crash {
+                Some(()) => evidence.add_crash(clock.now()),
+                None => return,
+            },
+            Ok(()) = changes.changed() => {}
+            () = next_round => {}
+        }
+    }
+}
+
+impl Engine {
+    /// Counts the death of a primary's postmaster, which is about to enter `state`.
+    pub(super) fn count_crash(&self, state: ServerState) {
+        let local = self.postgres.local();
+        if state == ServerState::Crashed && local.state != state && local.role == Role::Primary {
+            // A full queue already holds more crashes than the verdict needs.
+            let _ = self.prober.crashes.try_send(());
+        }
+    }
+
+    /// Gives the next decision the verdict on `server`, and reports a change of it.
+    pub(super) fn take_health(&mut self, server: &ServerObservation) {
+        let health = self.prober.health();
+        // Every start and stop is "degraded" for a moment, and has its own records.
+        let is_routine = health.level == Level::Degraded && health.stage() != Some(Stage::Ready);
+        let before = self.prober.reported;
+        if health.level != before && (!is_routine || before == Level::Failed) {
+            self.prober.reported = if is_routine { Level::Healthy } else { health.level };
+            let what = match health.level {
+                Level::Healthy => "health: PostgreSQL is healthy again".to_owned(),
+                level => format!("health: {} ({})", level.as_str(), health.summary()),
+            };
+            if health.level == Level::Healthy {
+                tracing::info!("{what}")
+            } else {
+                tracing::warn!("{what}")
+            }
+            self.note(Record::new(Rule::Effect, what).fact("health", health.level.as_str()));
+        }
+        let is_probed =
+            matches!(server.postmaster, Postmaster::Running { pid, .. } if health.server.is_some_and(|(probed, _)| probed == pid));
+        self.context.fitness.health = if is_probed || health.crash_loop { health } else { Health::default() };
+    }
+}

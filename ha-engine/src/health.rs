@@ -1,0 +1,146 @@
+//! Whether the local PostgreSQL can serve.
+//!
+//! ```text
+//!   Postgres::probe ─► Probes ─► Evidence ─► Health ─► hand-over, REST API, metrics
+//! ```
+//!
+//! A slow server is *degraded*. It has *failed* only when a probe has had no answer for `quorate.hang_timeout` and nothing
+//! independent of that probe has shown progress in that time.
+
+mod evidence;
+#[cfg(test)]
+mod tests;
+
+use std::time::Duration;
+
+use dcs_core::model::Lsn;
+
+pub(crate) use self::evidence::{Evidence, PERIOD};
+
+/// The result of one probe.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Probe {
+    /// It succeeded, or does not apply.
+    #[default]
+    Passed,
+    /// It ended with this error. An error is an answer, so it never counts as a hang.
+    Error(String),
+    /// It has no answer yet, or timed out.
+    Silent,
+}
+
+/// What the postmaster says it is doing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Stage {
+    /// It does not accept sessions yet.
+    Starting,
+    /// It accepts sessions.
+    #[default]
+    Ready,
+    /// It has begun to shut down.
+    Stopping,
+}
+
+/// One round of probes of a running server. Counters mean nothing by themselves: a change between two rounds is progress.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Probes {
+    /// The postmaster's process ID.
+    pub postmaster: i32,
+    /// What the postmaster is doing.
+    pub stage: Stage,
+    /// A query on the agent's existing connection.
+    pub query: Probe,
+    /// A new connection, without a login.
+    pub connection: Probe,
+    /// A small write and fsync on the data and WAL volumes.
+    pub storage: Probe,
+    /// Whether that write failed for lack of space.
+    pub disk_full: bool,
+    /// The flushed position of a primary or the replayed position of a standby, if the query was answered.
+    pub position: Option<Lsn>,
+    /// Whether sessions wait for WAL to be written or, on a standby, received WAL waits to be replayed.
+    pub backlog: bool,
+    /// The checkpointer's process ID, if the query was answered. It changes when a backend crashes.
+    pub checkpointer: Option<i32>,
+    /// Changes when the postmaster starts or reaps a process.
+    pub children: u64,
+    /// Changes while recovery, a checkpoint or a shutdown uses CPU time or does I/O.
+    pub work: u64,
+    /// Changes when the probed block device completes a write.
+    pub device: u64,
+    /// Whether a server process is running or waiting for the CPU or the disk. Needed only while the query is silent.
+    pub busy: bool,
+}
+
+/// The verdict, from best to worst.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Level {
+    /// Every probe passes.
+    #[default]
+    Healthy,
+    /// Something is slow or wrong, but is no reason for a failover.
+    Degraded,
+    /// The server cannot serve.
+    Failed,
+}
+
+impl Level {
+    /// `healthy`, `degraded` or `failed`.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Healthy => "healthy",
+            Self::Degraded => "degraded",
+            Self::Failed => "failed",
+        }
+    }
+}
+
+/// The verdict on the local PostgreSQL, with its evidence.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Health {
+    pub(crate) level: Level,
+    pub(crate) evidence: Vec<String>,
+    /// The postmaster that was probed, and its stage; nothing if none runs.
+    pub(crate) server: Option<(i32, Stage)>,
+    /// The primary has reached `quorate.max_crashes`. Unlike other evidence, this outlives a postmaster.
+    pub(crate) crash_loop: bool,
+    /// It has failed by a stall, and not only by a crash loop or a full disk.
+    pub(crate) hung: bool,
+    /// A standby does not replay the WAL that it has received.
+    pub(crate) replay_stalled: bool,
+    /// How long recovery and the checkpointer have done no work.
+    pub(crate) idle: Duration,
+    /// How long the quietest probe has been without an answer or other progress.
+    pub(crate) stuck: Duration,
+}
+
+impl Health {
+    /// The verdict.
+    pub const fn level(&self) -> Level {
+        self.level
+    }
+
+    /// The findings behind the verdict, worst first. Empty on a healthy node.
+    pub fn evidence(&self) -> &[String] {
+        &self.evidence
+    }
+
+    pub(crate) fn is_failed(&self) -> bool {
+        self.level == Level::Failed
+    }
+
+    pub(crate) fn is_hung(&self) -> bool {
+        self.hung
+    }
+
+    pub(crate) fn stage(&self) -> Option<Stage> {
+        self.server.map(|(_, stage)| stage)
+    }
+
+    pub(crate) fn summary(&self) -> String {
+        self.evidence.join("; ")
+    }
+}

@@ -1,0 +1,180 @@
+//! Turns rounds of probes into a verdict. Pure: time is an argument.
+
+use std::time::Duration;
+
+use dcs_core::Moment;
+use dcs_core::model::{Lsn, Role};
+
+use super::{Health, Level, Probe, Probes, Stage};
+use crate::settings::HealthPolicy;
+
+/// The time between two rounds of probes.
+pub(crate) const PERIOD: Duration = Duration::from_secs(2);
+/// How long a crash counts towards `quorate.max_crashes`.
+const CRASH_WINDOW: Duration = Duration::from_secs(600);
+
+/// How long a probe has failed to complete.
+#[derive(Clone, Copy, Debug, Default)]
+struct Stall {
+    /// Nothing if the last round completed.
+    waiting: Option<Duration>,
+    /// The part of that time since the last sign of progress.
+    stuck: Duration,
+}
+
+impl Stall {
+    fn after(self, waits: bool, progress: bool, elapsed: Duration) -> Self {
+        match (waits, self.waiting) {
+            (false, _) => Self::default(),
+            (true, None) => Self { waiting: Some(Duration::ZERO), stuck: Duration::ZERO },
+            (true, Some(so_far)) => {
+                Self { waiting: Some(so_far + elapsed), stuck: if progress { Duration::ZERO } else { self.stuck + elapsed } }
+            }
+        }
+    }
+
+    fn is_slow(self) -> bool {
+        self.waiting.is_some_and(|waiting| waiting >= PERIOD / 2)
+    }
+}
+
+/// What is known about one postmaster.
+#[derive(Clone, Debug, Default)]
+struct Server {
+    last: Probes,
+    probed_at: Moment,
+    role: Option<Role>,
+    position: Option<Lsn>,
+    checkpointer: Option<i32>,
+    /// Whether the agent was logged in when its query last ended. A login that hangs may be the agent's own problem.
+    had_session: bool,
+    query: Stall,
+    connection: Stall,
+    storage: Stall,
+    wal: Stall,
+    /// Recovery, checkpoints and shutdown.
+    work: Stall,
+}
+
+/// Everything that the probes have shown so far.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Evidence {
+    server: Option<Server>,
+    crashes: Vec<Moment>,
+    probed_at: Moment,
+}
+
+impl Evidence {
+    /// Records a crash of the primary.
+    pub(crate) fn add_crash(&mut self, now: Moment) {
+        self.crashes.push(now);
+    }
+
+    /// Takes a round of probes into account; nothing if no postmaster runs.
+    pub(crate) fn add(&mut self, probes: Option<Probes>, role: Role, now: Moment) {
+        self.crashes.retain(|at| role != Role::Replica && now.saturating_since(*at) < CRASH_WINDOW);
+        self.probed_at = now;
+        let known = self.server.take();
+        let Some(probes) = probes else { return };
+        let fresh = || Server { last: probes.clone(), probed_at: now, ..Server::default() };
+        let mut server = known.filter(|known| known.last.postmaster == probes.postmaster).unwrap_or_else(fresh);
+        if role == Role::Primary && server.checkpointer.zip(probes.checkpointer).is_some_and(|(before, now)| before != now) {
+            self.crashes.push(now);
+        }
+        server.add(probes, role, now);
+        self.server = Some(server);
+    }
+
+    /// The verdict.
+    pub(crate) fn verdict(&self, policy: &HealthPolicy) -> Health {
+        let mut findings = match &self.server {
+            Some(server) => server.findings(policy),
+            None => vec![(Level::Degraded, "PostgreSQL is not running".to_owned())],
+        };
+        let crashes = self.crashes.len();
+        // A primary that no other node has replaced serves again after its recovery, and must not stay failed.
+        let is_recent = self.crashes.last().is_some_and(|at| self.probed_at < *at + PERIOD * 3);
+        let crash_loop = is_recent && policy.max_crashes.is_some_and(|most| crashes >= most);
+        if crash_loop || crashes > 1 {
+            findings.push((failed_if(crash_loop), format!("crashes of the primary in the last 10 minutes: {crashes}")));
+        }
+        findings.sort_by_key(|(level, _)| std::cmp::Reverse(*level));
+        let server = self.server.as_ref();
+        Health {
+            level: findings.first().map_or(Level::Healthy, |(level, _)| *level),
+            evidence: findings.into_iter().map(|(_, text)| text).collect(),
+            server: server.map(|server| (server.last.postmaster, server.last.stage)),
+            crash_loop,
+            hung: server.is_some_and(|server| {
+                let stalls_only = HealthPolicy { failover_on_full_disk: false, ..*policy };
+                server.findings(&stalls_only).iter().any(|(level, _)| *level == Level::Failed)
+            }),
+            replay_stalled: server.is_some_and(|server| server.role != Some(Role::Primary) && server.wal.is_slow()),
+            idle: server.map_or(Duration::ZERO, |server| server.work.stuck),
+            stuck: server.map_or(Duration::ZERO, |server| server.query.stuck.max(server.connection.stuck)),
+        }
+    }
+}
+
+const fn failed_if(failed: bool) -> Level {
+    if failed { Level::Failed } else { Level::Degraded }
+}
+
+impl Server {
+    fn add(&mut self, probes: Probes, role: Role, now: Moment) {
+        // Time in which the agent did not run, on a paused virtual machine for example, is no evidence against the server.
+        let elapsed = now.saturating_since(self.probed_at).min(PERIOD * 2);
+        let last = &self.last;
+        let silent = |probe: &Probe| *probe == Probe::Silent && probes.stage != Stage::Starting;
+        let advanced = probes.position.is_some() && probes.position != self.position;
+        // While storage is slow, its own probe decides.
+        let slow_storage = silent(&probes.storage);
+        self.storage = self.storage.after(slow_storage, advanced || probes.device != last.device, elapsed);
+        self.connection = self.connection.after(silent(&probes.connection), probes.children != last.children, elapsed);
+        self.query = self.query.after(silent(&probes.query), probes.busy || slow_storage || !self.had_session, elapsed);
+        if probes.query != Probe::Silent {
+            self.had_session = probes.query == Probe::Passed;
+            self.wal = self.wal.after(probes.backlog && !advanced, slow_storage, elapsed);
+        }
+        let replays = advanced && role != Role::Primary;
+        let begins = probes.stage != last.stage || self.role != Some(role);
+        self.work = self.work.after(!begins, replays || probes.work != last.work, elapsed);
+        self.position = probes.position.or(self.position);
+        self.checkpointer = probes.checkpointer.or(self.checkpointer);
+        (self.last, self.probed_at, self.role) = (probes, now, Some(role));
+    }
+
+    fn findings(&self, policy: &HealthPolicy) -> Vec<(Level, String)> {
+        let hangs = |stall: Stall| policy.detects_hangs && stall.stuck >= policy.hang_timeout;
+        let stalled = |stall: Stall, slow: &str, hung: &str| {
+            stall.is_slow().then(|| (failed_if(hangs(stall)), if hangs(stall) { hung } else { slow }.to_owned()))
+        };
+        let error = |probe: &Probe, level: Level, what: &str| match probe {
+            Probe::Error(error) => Some((level, format!("{what}: {error}"))),
+            Probe::Passed | Probe::Silent => None,
+        };
+        let mut findings = vec![
+            stalled(self.storage, "storage is slow", "a write to the data or WAL volume does not complete"),
+            error(&self.last.storage, failed_if(self.last.disk_full && policy.failover_on_full_disk), "the storage probe failed"),
+        ];
+        match (self.last.stage, self.role) {
+            (Stage::Starting, _) => findings.push(Some((Level::Degraded, "PostgreSQL is starting".to_owned()))),
+            (Stage::Stopping, _) => {
+                let text = if hangs(self.work) { "the shutdown makes no progress" } else { "PostgreSQL is shutting down" };
+                findings.push(Some((failed_if(hangs(self.work)), text.to_owned())));
+            }
+            (Stage::Ready, role) => findings.extend([
+                stalled(self.connection, "new connections are slow", "the postmaster does not accept connections"),
+                stalled(self.query, "queries are slow", "queries get no answer"),
+                match role {
+                    Some(Role::Primary) => stalled(self.wal, "WAL writes are slow", "commits wait, and no WAL is written"),
+                    Some(Role::Promoted) => stalled(self.work, "the promotion is slow", "the promotion makes no progress"),
+                    _ => self.wal.is_slow().then(|| (Level::Degraded, "WAL replay is stalled".to_owned())),
+                },
+                error(&self.last.connection, Level::Degraded, "the connection probe failed"),
+                error(&self.last.query, Level::Degraded, "the agent's query failed"),
+            ]),
+        }
+        findings.into_iter().flatten().collect()
+    }
+}

@@ -1,0 +1,99 @@
+use std::time::Duration;
+
+use dcs_core::Moment;
+use dcs_core::model::{Lsn, Role};
+use serde_json::{Value, json};
+
+use super::Level::{Degraded, Failed, Healthy};
+use super::{Evidence, Health, PERIOD, Probe, Probes, Stage};
+use crate::settings::HealthPolicy;
+
+fn policy(settings: &Value) -> HealthPolicy {
+    HealthPolicy::read(json!({"quorate": settings}).as_object().expect("an object"), Duration::from_secs(20)).0
+}
+
+fn at(round: u32) -> Moment {
+    Moment::from_origin(PERIOD * round)
+}
+
+fn answered() -> Probes {
+    Probes { postmaster: 1, position: Some(Lsn(1)), checkpointer: Some(2), ..Probes::default() }
+}
+
+/// Changes the probes of a round.
+type Symptom = fn(&mut Probes, u64);
+
+/// The verdict after one healthy round and `rounds` with `symptom`.
+fn verdict(settings: &Value, role: Role, rounds: u32, symptom: Symptom) -> Health {
+    let mut evidence = Evidence::default();
+    evidence.add(Some(answered()), role, at(0));
+    for round in 1..=rounds {
+        let mut probes = answered();
+        symptom(&mut probes, round.into());
+        evidence.add(Some(probes), role, at(round));
+    }
+    evidence.verdict(&policy(settings))
+}
+
+fn silent_query(probes: &mut Probes) {
+    (probes.query, probes.position, probes.checkpointer) = (Probe::Silent, None, None);
+}
+
+#[test]
+fn a_stall_fails_a_server_only_without_independent_progress() {
+    let refused = |probes: &mut Probes, _| probes.query = Probe::Error("too many clients".to_owned());
+    let cases: [(&str, Role, Symptom, _); 20] = [
+        ("idle", Role::Primary, |_, _| {}, Healthy),
+        ("postmaster hangs", Role::Primary, |p, n| (p.connection, p.position) = (Probe::Silent, Some(Lsn(n))), Failed),
+        ("connection storm", Role::Primary, |p, n| (p.connection, p.children) = (Probe::Silent, n), Degraded),
+        ("backends hang", Role::Primary, |p, _| silent_query(p), Failed),
+        ("CPU saturated", Role::Primary, |p, _| (p.query, p.busy) = (Probe::Silent, true), Degraded),
+        ("login refused", Role::Primary, refused, Degraded),
+        ("login hangs", Role::Primary, |p, n| p.query = if n == 1 { Probe::Error("lost".to_owned()) } else { Probe::Silent }, Degraded),
+        ("storage hangs", Role::Primary, |p, _| p.storage = Probe::Silent, Failed),
+        ("I/O saturated", Role::Primary, |p, n| (p.storage, p.backlog, p.device) = (Probe::Silent, true, n), Degraded),
+        ("fsync slow, WAL advances", Role::Primary, |p, n| (p.storage, p.position) = (Probe::Silent, Some(Lsn(n))), Degraded),
+        ("WAL stuck", Role::Primary, |p, _| p.backlog = true, Failed),
+        ("WAL busy", Role::Primary, |p, n| (p.backlog, p.position) = (true, Some(Lsn(n + 1))), Healthy),
+        ("replay stalled", Role::Replica, |p, _| p.backlog = true, Degraded),
+        ("promotion stuck", Role::Promoted, |_, _| {}, Failed),
+        ("promotion replays", Role::Promoted, |p, n| p.position = Some(Lsn(n)), Degraded),
+        ("shutdown stuck", Role::Primary, |p, _| p.stage = Stage::Stopping, Failed),
+        ("shutdown checkpoint", Role::Primary, |p, n| (p.stage, p.work) = (Stage::Stopping, n), Degraded),
+        ("long recovery", Role::Primary, |p, _| (p.stage, p.query) = (Stage::Starting, Probe::Silent), Degraded),
+        ("disk full", Role::Primary, |p, _| (p.storage, p.disk_full) = (Probe::Error("full".to_owned()), true), Degraded),
+        ("crash loop", Role::Primary, |p, n| p.checkpointer = i32::try_from(n).ok(), Degraded),
+    ];
+    for (what, role, symptom, expected) in cases {
+        let health = verdict(&json!({}), role, 30, symptom);
+        assert_eq!((health.level(), health.evidence().is_empty()), (expected, expected == Healthy), "{what}: {health:?}");
+        assert_ne!(verdict(&json!({}), role, 5, symptom).level(), Failed, "{what}: before hang_timeout");
+        assert_ne!(verdict(&json!({"hang_timeout": 0}), role, 30, symptom).level(), Failed, "{what}: turned off");
+    }
+}
+
+#[test]
+fn a_full_disk_and_a_crash_loop_fail_a_primary_if_configured() {
+    let full: Symptom = |p, _| (p.storage, p.disk_full) = (Probe::Error("full".to_owned()), true);
+    assert_eq!(verdict(&json!({"failover_on_full_disk": true}), Role::Primary, 1, full).level(), Failed);
+    let crash: Symptom = |p, n| p.checkpointer = i32::try_from(n + 2).ok();
+    let limit = json!({"max_crashes": 3});
+    assert_eq!([2, 3].map(|crashes| verdict(&limit, Role::Primary, crashes, crash).level()), [Degraded, Failed]);
+    let recovered: Symptom = |p, n| p.checkpointer = i32::try_from(n.min(3) + 2).ok();
+    assert_eq!(verdict(&limit, Role::Primary, 6, recovered).level(), Degraded);
+    assert_eq!(verdict(&limit, Role::Replica, 3, crash).level(), Healthy);
+}
+
+#[test]
+fn a_pause_of_the_whole_machine_and_a_former_postmaster_are_no_evidence() {
+    let silent = Probes { connection: Probe::Silent, ..answered() };
+    let mut evidence = Evidence::default();
+    for round in [0, 100] {
+        evidence.add(Some(silent.clone()), Role::Primary, at(round));
+    }
+    assert_eq!(evidence.verdict(&policy(&json!({}))).level(), Degraded);
+    (101..110).for_each(|round| evidence.add(Some(silent.clone()), Role::Primary, at(round)));
+    assert_eq!(evidence.verdict(&policy(&json!({}))).level(), Failed);
+    evidence.add(Some(Probes { postmaster: 9, ..silent }), Role::Primary, at(110));
+    assert_eq!(evidence.verdict(&policy(&json!({}))).level(), Healthy);
+}

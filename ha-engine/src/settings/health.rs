@@ -1,0 +1,90 @@
+//! The `quorate:` settings of the dynamic configuration that say when a server has failed.
+
+use std::time::Duration;
+
+use serde_json::{Map, Value};
+
+use super::{GlobalConfig, values};
+
+/// The default is half of `ttl`, but no less than this: a saturated disk can stall for seconds whatever the `ttl` is.
+const LEAST_DEFAULT: Duration = Duration::from_secs(10);
+/// Two rounds of probes.
+const LEAST_SECONDS: i64 = 4;
+const MOST_SECONDS: i64 = 86_400;
+
+/// When a server counts as failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct HealthPolicy {
+    /// False if `hang_timeout` is 0.
+    pub(crate) detects_hangs: bool,
+    /// How long something may make no progress. If hang detection is off, the default still bounds an operator's failover.
+    pub(crate) hang_timeout: Duration,
+    /// So many crashes in ten minutes fail a primary.
+    pub(crate) max_crashes: Option<usize>,
+    pub(crate) failover_on_full_disk: bool,
+}
+
+impl HealthPolicy {
+    /// Reads the policy. An invalid value has its default and a warning.
+    pub(crate) fn read(document: &Map<String, Value>, ttl: Duration) -> (Self, Vec<String>) {
+        let mut reader = Reader { section: document.get("quorate"), warnings: Vec::new() };
+        let seconds = reader.get("hang_timeout", "0 (off), or between 4 and 86400 seconds", |value| {
+            let valid = |seconds: &i64| *seconds == 0 || (LEAST_SECONDS..=MOST_SECONDS).contains(seconds);
+            values::int(value, Some("s")).filter(valid).map(i64::unsigned_abs)
+        });
+        let crashes = reader.get("max_crashes", "a number; 0 is off", |value| usize::try_from(values::int(value, None)?).ok());
+        let full_disk = reader.get("failover_on_full_disk", "true or false", values::bool_word);
+        let policy = Self {
+            detects_hangs: seconds != Some(0),
+            hang_timeout: seconds.filter(|seconds| *seconds > 0).map_or((ttl / 2).max(LEAST_DEFAULT), Duration::from_secs),
+            max_crashes: crashes.filter(|crashes| *crashes > 0),
+            failover_on_full_disk: full_disk.unwrap_or(false),
+        };
+        (policy, reader.warnings)
+    }
+}
+
+struct Reader<'a> {
+    section: Option<&'a Value>,
+    warnings: Vec<String>,
+}
+
+impl Reader<'_> {
+    fn get<T>(&mut self, key: &str, wanted: &str, parse: impl FnOnce(&Value) -> Option<T>) -> Option<T> {
+        let value = self.section?.get(key).filter(|value| !value.is_null())?;
+        let parsed = parse(value);
+        if parsed.is_none() {
+            self.warnings.push(format!("quorate.{key}={} must be {wanted}; using the default", values::text(value)));
+        }
+        parsed
+    }
+}
+
+impl GlobalConfig {
+    pub(crate) fn health(&self) -> HealthPolicy {
+        HealthPolicy::read(&self.document, self.ttl).0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn health_settings_have_defaults_and_invalid_values_are_reported() {
+        for (ttl, section, expected, warnings) in [
+            (30, json!(null), (true, 15, None, false), 0),
+            (5, json!({}), (true, 10, None, false), 0),
+            (30, json!({"hang_timeout": "1min", "max_crashes": 3, "failover_on_full_disk": "on"}), (true, 60, Some(3), true), 0),
+            (30, json!({"hang_timeout": 0, "max_crashes": 0}), (false, 15, None, false), 0),
+            (30, json!({"hang_timeout": 1, "max_crashes": -1, "failover_on_full_disk": []}), (true, 15, None, false), 3),
+            (30, json!({"hang_timeout": i64::MAX}), (true, 15, None, false), 1),
+        ] {
+            let (read, told) = HealthPolicy::read(json!({"quorate": section}).as_object().unwrap(), Duration::from_secs(ttl));
+            let found = (read.detects_hangs, read.hang_timeout.as_secs(), read.max_crashes, read.failover_on_full_disk);
+            assert_eq!((found, told.len()), (expected, warnings), "{section}: {told:?}");
+        }
+    }
+}

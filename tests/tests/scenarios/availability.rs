@@ -1,0 +1,257 @@
+//! Only a node that can serve keeps the leader lock, and a node that can serve does not lose it.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use nix::sys::signal::Signal;
+use serde_json::{Value, json};
+use tests::incidents::{self, Incident, eventually_answers, first_commit};
+use tests::poll::{self, PATIENCE};
+use tests::settings::Times;
+use tests::{Cluster, Loss, Node, StoreKind, postgres, process, skip};
+use tokio_postgres::config::TargetSessionAttrs;
+
+use crate::pause::eventually_known;
+
+on!(raft, Raft, a_hung_primary_is_replaced, a_winner_that_cannot_be_promoted_hands_over, why_names_a_lost_majority,);
+on!(zookeeper, ZooKeeper, a_session_shorter_than_the_ttl_keeps_the_primary,);
+on!(
+    etcd,
+    Etcd,
+    a_hung_postmaster_is_replaced,
+    a_stuck_checkpointer_does_not_block_a_failover,
+    a_frozen_synchronous_standby_is_replaced,
+    a_synchronous_standby_whose_link_drops_packets_is_replaced,
+    session_defaults_do_not_block_a_failover,
+    in_pause_a_hung_primary_is_reported_and_only_an_operator_replaces_it,
+    exhausted_connections_and_a_refused_login_only_degrade_a_primary,
+    a_crash_loop_hands_over_if_configured,
+    a_full_disk_hands_over_if_configured,
+    a_switchover_is_refused_while_replay_is_stalled,
+);
+
+/// Causes `incident`, expects the next commit on `writer`, and checks the cluster after the cause is gone.
+async fn survives(store: StoreKind, incident: Incident, writer: Option<&str>, loss: Loss) -> Result<()> {
+    // PostgreSQL must not be the one that notices a silent standby.
+    let dynamic = json!({"postgresql": {"parameters": {"wal_sender_timeout": 0}}});
+    let mut cluster = incident.prepare(Cluster::builder().store(store).times(Times::steady()).dynamic(&dynamic)).await?;
+    cluster.begin_checking().await?;
+
+    incident.strike(&cluster).await?;
+
+    let found = first_commit(&cluster, PATIENCE).await.context("no node commits")?;
+    ensure!(writer.map_or(found.name != "pg1", |writer| found.name == writer), "{} commits", found.name);
+    incident.heal(&cluster).await?;
+    cluster.finish(loss).await
+}
+
+/// Must hold: LIV11
+async fn a_hung_primary_is_replaced(store: StoreKind) -> Result<()> {
+    survives(store, Incident::ServerHangs, None, Loss::SUDDEN_DEATH).await
+}
+
+async fn a_hung_postmaster_is_replaced(store: StoreKind) -> Result<()> {
+    survives(store, Incident::PostmasterHangs, None, Loss::SUDDEN_DEATH).await
+}
+
+/// Must hold: LIV11
+async fn a_winner_that_cannot_be_promoted_hands_over(store: StoreKind) -> Result<()> {
+    survives(store, Incident::WinnerCannotPromote, Some("pg3"), Loss::None).await
+}
+
+async fn a_stuck_checkpointer_does_not_block_a_failover(store: StoreKind) -> Result<()> {
+    survives(store, Incident::CheckpointerStuck, None, Loss::None).await
+}
+
+/// Must hold: LIV5
+async fn a_frozen_synchronous_standby_is_replaced(store: StoreKind) -> Result<()> {
+    survives(store, Incident::StandbyFrozen, Some("pg1"), Loss::None).await
+}
+
+async fn a_synchronous_standby_whose_link_drops_packets_is_replaced(store: StoreKind) -> Result<()> {
+    survives(store, Incident::StandbyLinkDrops, Some("pg1"), Loss::None).await
+}
+
+async fn session_defaults_do_not_block_a_failover(store: StoreKind) -> Result<()> {
+    let incident = Incident::ReadOnlyDefault;
+    let mut cluster = incident.prepare(Cluster::builder().store(store).times(Times::steady())).await?;
+    let (first, second) = (cluster.node("pg1")?, cluster.node("pg2")?);
+    // A clone counts as synchronous once it has compared its position with the primary's.
+    poll::until("pg2 reports its position", PATIENCE, async || {
+        ensure!(second.status().await?["xlog"]["replayed_location"].as_u64() > Some(0));
+        Ok(())
+    })
+    .await?;
+    first.execute("BEGIN READ WRITE; CREATE TABLE kept AS SELECT 1; COMMIT").await?;
+    // A standby refuses every statement of a session with this default.
+    first.execute("BEGIN READ WRITE; ALTER ROLE CURRENT_USER SET default_transaction_isolation = serializable; COMMIT").await?;
+
+    first.kill().await?;
+
+    ensure!(first_commit(&cluster, PATIENCE).await.is_some_and(|node| node.name == second.name));
+    incident.heal(&cluster).await?;
+    eventually_answers(first, "/replica", 200).await?;
+    second.execute("BEGIN READ WRITE; ALTER ROLE CURRENT_USER RESET default_transaction_isolation; COMMIT").await?;
+    cluster.eventually_follows(first, second).await?;
+    ensure!(first.ask("SELECT count(*) FROM kept").await? == "1");
+    incidents::set_read_only(&cluster, "off").await?;
+    cluster.begin_checking().await?;
+    cluster.finish(Loss::None).await
+}
+
+/// Waits for this verdict, with evidence that contains `finding`.
+async fn eventually_judged(node: &Node, status: &str, finding: &str) -> Result<()> {
+    poll::until(&format!("{} is {status}", node.name), PATIENCE, async || {
+        let health: Value = node.status().await?["quorate"]["health"].clone();
+        ensure!(health["status"] == status && health["evidence"].to_string().contains(finding), "{health}");
+        Ok(())
+    })
+    .await
+}
+
+/// Must hold: quorate_health, quorate_lease_margin_seconds, quorate_lease_margin_min_seconds
+async fn in_pause_a_hung_primary_is_reported_and_only_an_operator_replaces_it(store: StoreKind) -> Result<()> {
+    let cluster = Cluster::builder().store(store).times(Times::steady()).dynamic(&json!({"quorate": {"hang_timeout": 4}})).start().await?;
+    let old = cluster.leader().await?;
+    let new = cluster.another(old)?;
+    eventually_judged(old, "healthy", "[]").await?;
+    cluster.patch_config(&json!({"pause": true})).await?;
+    eventually_known(&cluster, true).await?;
+
+    incidents::signal_server(old, Signal::SIGSTOP);
+
+    eventually_judged(old, "failed", "the postmaster does not accept connections").await?;
+    for (path, status) in [("/primary", 503), ("/read-write", 503), ("/health", 503), ("/readiness", 503), ("/leader", 200)] {
+        ensure!(old.get(path).await?.status == status, "{path}");
+    }
+    let metrics = old.get("/metrics").await?.body;
+    ensure!(metrics.contains("status=\"failed\"} 1") && metrics.contains("\nquorate_lease_margin_seconds{"), "{metrics}");
+    let why = cluster.ctl(&["why"]).await?.success()?;
+    ensure!(why.contains(&format!("Health of {} now: failed", old.name)) && !why.contains("handing over"), "{why}");
+
+    let answer = new.send("POST", "/failover", &json!({"candidate": new.name})).await?;
+    cluster.eventually_leads(new).await.with_context(|| format!("{answer:?}"))?;
+    cluster.patch_config(&json!({"pause": null})).await?;
+    cluster.finish(Loss::SUDDEN_DEATH).await
+}
+
+async fn exhausted_connections_and_a_refused_login_only_degrade_a_primary(store: StoreKind) -> Result<()> {
+    let builder = Cluster::builder().store(store).members(2).unhurried().dynamic(&json!({"quorate": {"hang_timeout": 4}}));
+    let mut cluster = builder.start_led_by_the_first().await?;
+    let (leader, standby) = (cluster.node("pg1")?, cluster.node("pg2")?);
+    let (postmaster, connect) = (leader.postmaster(), || postgres::connect(&leader.postgres, TargetSessionAttrs::Any, PATIENCE));
+    let session = connect().await?;
+    let mut crowd = Vec::new();
+    while let Ok(client) = connect().await {
+        crowd.push(client);
+    }
+    let end_agent_sessions = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name LIKE 'Patroni%'";
+    session.batch_execute("ALTER ROLE CURRENT_USER NOLOGIN").await?;
+    session.batch_execute(end_agent_sessions).await?;
+
+    eventually_judged(leader, "degraded", "the agent's query failed").await?;
+    let refusals = || leader.read_log().matches("falling back to cached role").count();
+    poll::until("the agent has been locked out for more than hang_timeout", PATIENCE, async || {
+        ensure!(refusals() > 10);
+        Ok(())
+    })
+    .await?;
+
+    ensure!(leader.get("/primary").await?.status == 200 && leader.postmaster() == postmaster);
+    session.batch_execute("ALTER ROLE CURRENT_USER LOGIN").await?;
+    drop(crowd);
+    eventually_judged(leader, "healthy", "[]").await?;
+    cluster.eventually_follows(standby, leader).await?;
+    cluster.begin_checking().await?;
+    cluster.finish(Loss::None).await
+}
+
+async fn a_crash_loop_hands_over_if_configured(store: StoreKind) -> Result<()> {
+    let dynamic = json!({"quorate": {"max_crashes": 2}});
+    let cluster = Cluster::builder().store(store).members(2).times(Times::steady()).dynamic(&dynamic).start().await?;
+    let old = cluster.leader().await?;
+
+    poll::until("the primary hands over", PATIENCE, async || {
+        if old.get("/primary").await?.status == 200 && old.status().await?["quorate"]["health"]["status"] == "healthy" {
+            process::signal_all(&old.server_processes("walwriter"), Signal::SIGKILL);
+            // The probes must see the server between two crashes.
+            tokio::time::sleep(Duration::from_secs(3)).await;
+        }
+        ensure!(old.read_log().contains("handing over the leader lock: PostgreSQL has failed (crashes of the primary"));
+        Ok(())
+    })
+    .await?;
+
+    cluster.finish(Loss::SUDDEN_DEATH).await
+}
+
+async fn a_full_disk_hands_over_if_configured(store: StoreKind) -> Result<()> {
+    if !nix::unistd::Uid::effective().is_root() {
+        skip::report("a small file system, which only root can mount");
+        return Ok(());
+    }
+    let builder = Cluster::builder().store(store).members(2).times(Times::steady()).volume_of(0, "300m");
+    let mut cluster = builder.start_led_by_the_first().await?;
+    let (first, second) = (cluster.node("pg1")?, cluster.node("pg2")?);
+
+    let ballast = first.fill_volume()?;
+
+    eventually_judged(first, "degraded", "the storage probe failed").await?;
+    second.send("PATCH", "/config", &json!({"quorate": {"failover_on_full_disk": true}})).await?;
+    cluster.eventually_leads(second).await?;
+    std::fs::remove_file(ballast)?;
+    cluster.eventually_follows(first, second).await?;
+    cluster.begin_checking().await?;
+    cluster.finish(Loss::None).await
+}
+
+async fn a_switchover_is_refused_while_replay_is_stalled(store: StoreKind) -> Result<()> {
+    let cluster = Cluster::builder().store(store).members(2).times(Times::steady()).start().await?;
+    let leader = cluster.leader().await?;
+    let (candidate, postmaster) = (cluster.another(leader)?, leader.postmaster());
+    process::signal_all(&candidate.server_processes("startup"), Signal::SIGSTOP);
+
+    let answer = cluster.switchover(leader, &leader.name, Some(&candidate.name)).await?;
+
+    ensure!(answer.status != 200 && leader.read_log().contains("WAL replay on the candidate is stalled"), "{answer:?}");
+    ensure!(leader.postmaster() == postmaster);
+    process::signal_all(&candidate.server_processes("startup"), Signal::SIGCONT);
+    cluster.finish(Loss::None).await
+}
+
+async fn why_names_a_lost_majority(store: StoreKind) -> Result<()> {
+    let cluster = Cluster::builder().store(store).start_led_by_the_first().await?;
+    let first = cluster.node("pg1")?;
+
+    for other in cluster.others(first) {
+        other.kill().await?;
+    }
+
+    eventually_answers(first, "/primary", 503).await?;
+    poll::until("why names the cause", PATIENCE, async || {
+        let why = cluster.ctl(&["why"]).await?.success()?;
+        ensure!(why.contains("demote.") && why.contains("the Raft majority is lost") && why.contains("1 of 3 voters"), "{why}");
+        Ok(())
+    })
+    .await?;
+    cluster.finish_unchecked();
+    Ok(())
+}
+
+/// ZooKeeper grants 40 s at most.
+async fn a_session_shorter_than_the_ttl_keeps_the_primary(store: StoreKind) -> Result<()> {
+    let cluster = Cluster::builder().store(store).members(1).unhurried().start().await?;
+    let leader = cluster.leader().await?;
+    let postmaster = leader.postmaster();
+
+    cluster.patch_config(&json!({"ttl": 150, "loop_wait": 60, "retry_timeout": 45})).await?;
+
+    let longer_than_a_session = tokio::time::Instant::now() + Duration::from_secs(45);
+    poll::until("a whole session timeout has passed", PATIENCE, async || {
+        ensure!(tokio::time::Instant::now() > longer_than_a_session);
+        Ok(())
+    })
+    .await?;
+    ensure!(leader.read_log().contains("ZooKeeper grants a shorter session") && leader.postmaster() == postmaster);
+    cluster.finish(Loss::None).await
+}
