@@ -2,6 +2,9 @@
 //!
 //! Every state in which the holder serves no writes has evidence of progress or a deadline. Starts and crash recovery have theirs
 //! in [`starting`](super::starting) and [`busy`](super::busy); all others are here. `docs/availability.md` lists them.
+//!
+//! Deadlines are compared with the start of the cycle. A decision runs again after each answer, and must not switch to a
+//! hand-over once the same cycle has written `/sync` for a promotion.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -92,8 +95,8 @@ pub(super) fn decide(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
         return Ok(None);
     };
     let fitness = &mut c.context.fitness;
-    let due = *fitness.due_since.get_or_insert(c.now.moment) + patience * ((1 << fitness.handovers.len().min(MOST_DOUBLINGS)) - 1);
-    if c.now.moment < due {
+    let due = *fitness.due_since.get_or_insert(c.obs.cycle_started) + patience * ((1 << fitness.handovers.len().min(MOST_DOUBLINGS)) - 1);
+    if c.obs.cycle_started < due {
         c.wake_at(due);
         c.noted(Rule::DemoteNobodyElse, format!("delaying the hand-over because this node has handed over recently: {why}"));
         return Ok(None);
@@ -118,7 +121,7 @@ pub(super) fn decide(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
 
 /// Updates the clocks of [`Fitness`].
 fn track(c: &mut Cycle<'_>) {
-    let (now, server) = (c.now.moment, &c.obs.server);
+    let (now, server) = (c.obs.cycle_started, &c.obs.server);
     let serves = match c.cfg.standby_cluster {
         // Its tasks, a reinitialization for example, hold up no writes.
         Some(_) => server.state == ServerState::Running || c.obs.task.is_some(),
@@ -153,7 +156,7 @@ fn trouble(c: &mut Cycle<'_>, health: &Health) -> Option<(String, Duration)> {
     let (_, last_progress) = c.context.fitness.unserved?;
     let limit = c.cfg.primary_start_timeout.max(c.memory.start_timeout.unwrap_or_default()).max(c.cfg.ttl);
     let what = c.obs.task.as_ref().map_or_else(|| "this node".to_owned(), |task| format!("the task `{}`", task.name));
-    (c.now.moment >= last_progress + limit).then(|| (format!("{what} has made no progress for {} s", limit.as_secs()), hang_timeout))
+    (c.obs.cycle_started >= last_progress + limit).then(|| (format!("{what} has made no progress for {} s", limit.as_secs()), hang_timeout))
 }
 
 /// A stalled shutdown becomes an immediate one. Whatever asked for it then continues, so a restart or a switchover loses nothing.
@@ -176,7 +179,7 @@ fn blocked_failover(c: &mut Cycle<'_>) -> Option<FailoverRequest> {
         return None;
     }
     c.wake_at(c.now.moment + RETRY);
-    let (fitness, now) = (&c.context.fitness, c.now.moment);
+    let (fitness, now) = (&c.context.fitness, c.obs.cycle_started);
     let stalled = |since: Moment| now.saturating_since(since).min(fitness.health.idle) >= c.cfg.health().hang_timeout;
     let is_starting = fitness.health.stage() == Some(Stage::Starting);
     let blocked = match &c.obs.task {
@@ -208,11 +211,12 @@ fn is_idle_standby(c: &Cycle<'_>) -> bool {
 pub(super) fn count_attempt(c: &mut Cycle<'_>) {
     let trusted = c.cfg.synchronous_mode != SyncMode::Off && !c.view.sync.damaged && !rollback::is_suspected(c);
     let elected_by = trusted.then(|| c.view.sync.record.clone());
-    let first = Promotion { since: c.now.moment, attempts: 0, names_pending: false, postmaster: c.obs.server.postmaster, elected_by };
+    let first =
+        Promotion { since: c.obs.cycle_started, attempts: 0, names_pending: false, postmaster: c.obs.server.postmaster, elected_by };
     let promotion = c.context.fitness.promotion.get_or_insert(first);
     promotion.attempts = promotion.attempts.saturating_add(1);
-    if c.now.moment < promotion.since + PROMPTLY || promotion.attempts < 2 {
-        c.wake_at(c.now.moment + RETRY);
+    if c.obs.cycle_started < promotion.since + PROMPTLY || promotion.attempts <= 2 {
+        c.wake_at(c.obs.cycle_started + RETRY);
     }
 }
 
@@ -228,7 +232,7 @@ pub(super) fn are_names_overdue(c: &Cycle<'_>) -> bool {
 
 /// Whether repeated attempts have not even led to a promotion request.
 fn is_promotion_overdue(c: &Cycle<'_>) -> bool {
-    let overdue = |promotion: &Promotion| promotion.attempts >= 2 && c.now.moment >= promotion.since + PROMPTLY;
+    let overdue = |promotion: &Promotion| promotion.attempts >= 2 && c.obs.cycle_started >= promotion.since + PROMPTLY;
     is_idle_standby(c) && c.context.fitness.promotion.as_ref().is_some_and(overdue)
 }
 

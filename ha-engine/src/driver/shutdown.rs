@@ -14,7 +14,7 @@ use crate::decide::Successors;
 use crate::decide::action::{AtExit, ExitReason};
 use crate::handle::Command;
 use crate::health::Health;
-use crate::ports::{StopEvent, StopHook, StopMode, StopOutcome, StopRequest};
+use crate::ports::{ShutdownPosition, StopEvent, StopHook, StopMode, StopOutcome, StopRequest};
 
 /// How often candidates are asked while the server stops.
 const ASK_CANDIDATES: Duration = Duration::from_millis(50);
@@ -78,61 +78,48 @@ impl Engine {
         let (mut health, mut stalled) = (self.prober.subscribe(), false);
         let outcome = loop {
             tokio::select! {
-                           // Renewals and requests come before questions, which may take longer than the pause between them.
-                           biased;
-                           outcome = &mut stop => break outcome.unwrap_or(StopOutcome::Failed),
-                           event = heard.recv(), if listening => match event {
-                               Some(event @ StopEvent::ShutDown(position)) => shut_down_at = Some((position, Fenced::by_event(event))),
-                               Some(event @ StopEvent::BackendsGone) => self.watchdog.disable(Fenced::by_event(event)).await,
-                               None => listening = false,
-                           },
-                           // Hardening rule X13: a stop that takes longer than the lock lives must not lose it half way.
-                           _ = renewals.tick(), if leads && !released && renewing => {
-                               if let Some(view) = &view && self.renew(view).await == Ok(Renewal::Lost) {
-                                   // Somebody else may lead now: nothing more may be acknowledged here.
-                                   released = true;
-                                   self.stop_immediately().await;
-                               }
-                           }
-                           Ok(()) = async { health.wait_for(Health::is_hung).await.map(drop) }, if !stalled && !released => {
-                               stalled = true;
-                               tracing::warn!("not waiting for PostgreSQL any longer: {}", self.prober.health().summary());
-                               match (shut_down_at, leads) {
-                                   // The data are safe, so the archiver may take as long as it needs, but without the lock.
-                                   (Some((position, fenced)), true) => {
-                                       self.postgres.set_role(Role::Demoted);
-                                       self.release_lock(Some(position.final_lsn), fenced).await;
-                                       released = true;
-                                   }
-                                   (Some(_), false) => {}
-                                   (None, true) => released = self.kill_and_release().await,
-                                   (None, false) => {
-            self.stop_immediately().await;
+                // Renewals and requests come before questions, which may take longer than the pause between them.
+                biased;
+                outcome = &mut stop => break outcome.unwrap_or(StopOutcome::Failed),
+                event = heard.recv(), if listening => match event {
+                    Some(event @ StopEvent::ShutDown(position)) => shut_down_at = Some((position, Fenced::by_event(event))),
+                    Some(event @ StopEvent::BackendsGone) => self.watchdog.disable(Fenced::by_event(event)).await,
+                    None => listening = false,
+                },
+                // Hardening rule X13: a stop that takes longer than the lock lives must not lose it half way.
+                _ = renewals.tick(), if leads && !released && renewing => {
+                    if let Some(view) = &view && self.renew(view).await == Ok(Renewal::Lost) {
+                        // Somebody else may lead now: nothing more may be acknowledged here.
+                        released = true;
+                        self.stop_immediately().await;
+                    }
+                }
+                Ok(()) = async { health.wait_for(Health::is_hung).await.map(drop) }, if !stalled && !released => {
+                    stalled = true;
+                    released = self.stop_waiting(leads, shut_down_at).await;
+                }
+                // Everybody else finds that the engine is gone.
+                Some(command) = self.mailbox.recv() => {
+                    if matches!(command, Command::Shutdown) && renewing {
+                        tracing::warn!("asked to end once more: the leader lock is not renewed any longer");
+                        renewing = false;
+                    }
+                }
+                _ = asks.tick(), if leads && !released && shut_down_at.is_some() => {
+                    if let (Some(view), Some((position, fenced))) = (&view, &shut_down_at)
+                        && ask_whether_somebody_has_everything(
+                            &*self.peers,
+                            &Successors::of(view, &self.settings.global, &self.me, None, false),
+                            position,
+                        )
+                        .await
+                    {
+                        self.postgres.set_role(Role::Demoted);
+                        self.release_lock(Some(position.final_lsn), *fenced).await;
+                        released = true;
+                    }
+                }
             }
-                               }
-                           }
-                           // Everybody else finds that the engine is gone.
-                           Some(command) = self.mailbox.recv() => {
-                               if matches!(command, Command::Shutdown) && renewing {
-                                   tracing::warn!("asked to end once more: the leader lock is not renewed any longer");
-                                   renewing = false;
-                               }
-                           }
-                           _ = asks.tick(), if leads && !released && shut_down_at.is_some() => {
-                               if let (Some(view), Some((position, fenced))) = (&view, &shut_down_at)
-                                   && ask_whether_somebody_has_everything(
-                                       &*self.peers,
-                                       &Successors::of(view, &self.settings.global, &self.me, None, false),
-                                       position,
-                                   )
-                                   .await
-                               {
-                                   self.postgres.set_role(Role::Demoted);
-                                   self.release_lock(Some(position.final_lsn), *fenced).await;
-                                   released = true;
-                               }
-                           }
-                       }
         };
         match (outcome, Fenced::by_stop(outcome)) {
             (StopOutcome::Stopped(position), Some(fenced)) => {
@@ -146,6 +133,25 @@ impl Engine {
             _ => {
                 let watchdog = if self.watchdog.is_running() { " Leaving watchdog running." } else { "" };
                 tracing::error!("PostgreSQL shutdown failed, leader key not removed.{watchdog}")
+            }
+        }
+    }
+
+    /// Acts on a shutdown that makes no progress. Returns whether the lock was released.
+    async fn stop_waiting(&mut self, leads: bool, shut_down_at: Option<(ShutdownPosition, Fenced)>) -> bool {
+        tracing::warn!("PostgreSQL does not shut down: {}", self.prober.health().summary());
+        match (shut_down_at, leads) {
+            // The data are safe, so the archiver may take as long as it needs, but without the lock.
+            (Some((position, fenced)), true) => {
+                self.postgres.set_role(Role::Demoted);
+                self.release_lock(Some(position.final_lsn), fenced).await;
+                true
+            }
+            (Some(_), false) => false,
+            (None, true) => self.kill_and_release().await,
+            (None, false) => {
+                self.stop_immediately().await;
+                false
             }
         }
     }

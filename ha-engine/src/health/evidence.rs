@@ -95,7 +95,7 @@ impl Evidence {
         // A primary that no other node has replaced serves again after its recovery, and must not stay failed.
         let is_recent = self.crashes.last().is_some_and(|at| self.probed_at < *at + PERIOD * 3);
         let crash_loop = is_recent && policy.max_crashes.is_some_and(|most| crashes >= most);
-        if crash_loop || crashes > 1 {
+        if crashes > 1 || (crashes == 1 && policy.max_crashes.is_some()) {
             findings.push((failed_if(crash_loop), format!("crashes of the primary in the last 10 minutes: {crashes}")));
         }
         findings.sort_by_key(|(level, _)| std::cmp::Reverse(*level));

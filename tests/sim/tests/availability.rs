@@ -84,7 +84,10 @@ fn a_winner_that_cannot_be_promoted_hands_over() {
     }
     for mode in [Mode::Strict, Mode::Quorum] {
         let faults = [fault(1, 90, What::FastCheckpoint(B)), fault(5, 90, What::AgentEnds(A))];
-        promotes(&scenario(mode, &faults), &["c"], 7, ten_seconds);
+        // With a short period the deadline passes in the middle of an attempt.
+        for timing in [[30, 10, 10], [20, 2, 5], [20, 1, 5]] {
+            promotes(&Scenario { timing, ..scenario(mode, &faults) }, &["c"], 7, ten_seconds - Duration::from_secs(3));
+        }
     }
     for mode in [Mode::Async, Mode::Strict, Mode::Quorum] {
         let stalls = scenario(mode, &[fault(1, 90, What::PromotionStalls(B)), fault(5, 90, What::AgentEnds(A))]);

@@ -321,7 +321,8 @@ impl Builder {
             rest: sandbox.network().free(1 + index, 8008)?,
             data_dir: volume.join("data"),
         };
-        let links = if self.links { Some(links(index, sandbox, store, &addresses).await?) } else { None };
+        let nodes: Vec<PathBuf> = (0..self.members).map(|index| sandbox.directory().join(self.name_of(index))).collect();
+        let links = if self.links { Some(links(index, sandbox, store, &addresses, &nodes).await?) } else { None };
         let (rest, postgres) = links.as_ref().map_or((addresses.rest, addresses.postgres), |links| {
             let [rest, postgres] = &links.inbound;
             (rest.address(), postgres.address())
@@ -351,7 +352,7 @@ impl Builder {
     }
 }
 
-async fn links(index: u8, sandbox: &Sandbox, store: &dyn Store, addresses: &Addresses) -> Result<Links> {
+async fn links(index: u8, sandbox: &Sandbox, store: &dyn Store, addresses: &Addresses, nodes: &[PathBuf]) -> Result<Links> {
     let network = sandbox.network();
     let mut to_store = Vec::new();
     for endpoint in store.endpoints() {
@@ -360,6 +361,6 @@ async fn links(index: u8, sandbox: &Sandbox, store: &dyn Store, addresses: &Addr
     let inbound = (network.address(51 + index), 0);
     Ok(Links {
         store: to_store,
-        inbound: [Proxy::start(inbound.into(), addresses.rest).await?, Proxy::start(inbound.into(), addresses.postgres).await?],
+        inbound: [Proxy::start(inbound.into(), addresses.rest).await?, Proxy::between(inbound.into(), addresses.postgres, nodes).await?],
     })
 }

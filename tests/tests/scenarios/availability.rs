@@ -1,7 +1,5 @@
 //! Only a node that can serve keeps the leader lock, and a node that can serve does not lose it.
 
-use std::time::Duration;
-
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
@@ -25,6 +23,7 @@ on!(
     session_defaults_do_not_block_a_failover,
     in_pause_a_hung_primary_is_reported_and_only_an_operator_replaces_it,
     exhausted_connections_and_a_refused_login_only_degrade_a_primary,
+    an_agent_that_is_stopped_does_not_wait_for_a_hung_primary,
     a_crash_loop_hands_over_if_configured,
     a_full_disk_hands_over_if_configured,
     a_switchover_is_refused_while_replay_is_stalled,
@@ -41,6 +40,10 @@ async fn survives(store: StoreKind, incident: Incident, writer: Option<&str>, lo
 
     let found = first_commit(&cluster, PATIENCE).await.context("no node commits")?;
     ensure!(writer.map_or(found.name != "pg1", |writer| found.name == writer), "{} commits", found.name);
+    if writer == Some("pg1") {
+        eventually_answers(cluster.node("pg3")?, "/sync", 200).await?;
+    }
+    ensure!(!cluster.node("pg2")?.read_log().contains("updated by someone else"), "a hand-over wrote /sync from a stale view");
     incident.heal(&cluster).await?;
     cluster.finish(loss).await
 }
@@ -166,22 +169,33 @@ async fn exhausted_connections_and_a_refused_login_only_degrade_a_primary(store:
     cluster.finish(Loss::None).await
 }
 
+async fn an_agent_that_is_stopped_does_not_wait_for_a_hung_primary(store: StoreKind) -> Result<()> {
+    let dynamic = json!({"quorate": {"hang_timeout": 4}});
+    let cluster = Cluster::builder().store(store).members(2).unhurried().dynamic(&dynamic).start().await?;
+    let old = cluster.leader().await?;
+
+    process::signal_all(&old.server_processes("checkpointer"), Signal::SIGSTOP);
+    old.stop().await?;
+
+    cluster.eventually_leader_other_than(old).await?;
+    cluster.finish(Loss::SUDDEN_DEATH).await
+}
+
 async fn a_crash_loop_hands_over_if_configured(store: StoreKind) -> Result<()> {
     let dynamic = json!({"quorate": {"max_crashes": 2}});
     let cluster = Cluster::builder().store(store).members(2).times(Times::steady()).dynamic(&dynamic).start().await?;
     let old = cluster.leader().await?;
 
+    eventually_judged(old, "healthy", "[]").await?;
+    process::signal_all(&old.server_processes("walwriter"), Signal::SIGKILL);
+    eventually_judged(old, "degraded", "crashes of the primary in the last 10 minutes: 1").await?;
+    old.signal_postmaster(Signal::SIGKILL)?;
+
     poll::until("the primary hands over", PATIENCE, async || {
-        if old.get("/primary").await?.status == 200 && old.status().await?["quorate"]["health"]["status"] == "healthy" {
-            process::signal_all(&old.server_processes("walwriter"), Signal::SIGKILL);
-            // The probes must see the server between two crashes.
-            tokio::time::sleep(Duration::from_secs(3)).await;
-        }
         ensure!(old.read_log().contains("handing over the leader lock: PostgreSQL has failed (crashes of the primary"));
         Ok(())
     })
     .await?;
-
     cluster.finish(Loss::SUDDEN_DEATH).await
 }
 
@@ -246,12 +260,8 @@ async fn a_session_shorter_than_the_ttl_keeps_the_primary(store: StoreKind) -> R
 
     cluster.patch_config(&json!({"ttl": 150, "loop_wait": 60, "retry_timeout": 45})).await?;
 
-    let longer_than_a_session = tokio::time::Instant::now() + Duration::from_secs(45);
-    poll::until("a whole session timeout has passed", PATIENCE, async || {
-        ensure!(tokio::time::Instant::now() > longer_than_a_session);
-        Ok(())
-    })
-    .await?;
+    let session = postgres::connect(&leader.postgres, TargetSessionAttrs::Any, PATIENCE).await?;
+    session.batch_execute("SELECT pg_sleep(45)").await.context("a statement that outlasts the ZooKeeper session")?;
     ensure!(leader.read_log().contains("ZooKeeper grants a shorter session") && leader.postmaster() == postmaster);
     cluster.finish(Loss::None).await
 }
