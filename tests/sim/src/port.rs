@@ -120,7 +120,7 @@ impl Postgres for LocalServer {
     }
 
     async fn probe(&self, _: Deadline) -> Option<Probes> {
-        self.look(|server, now| crate::health::probes(server, now))
+        self.look(crate::health::probes)
     }
 
     async fn control_data(&self, _: Deadline) -> Result<ControlData, OperationFailed> {
