@@ -93,7 +93,7 @@ pub enum What {
     SlowStop(Whom),
     /// The wall clock is set forward or back by so many seconds.
     ClockJumps(Whom, i64),
-    /// Every process of the running PostgreSQL stands still. Only a kill ends that early.
+    /// Every process of the running PostgreSQL is frozen. Only a kill ends that early.
     PostgresHangs(Whom),
     /// The running postmaster accepts no connections. Its backends go on.
     PostmasterHangs(Whom),
