@@ -3,7 +3,7 @@
 
 use std::cmp::Ordering;
 
-use dcs_core::model::{ClusterView, FailoverRequest, Lsn, Member, MemberName, Role, Tags, Timeline};
+use dcs_core::model::{ClusterView, FailoverRequest, Lsn, Member, MemberName, Role, ServerState, Tags, Timeline};
 
 use super::action::{Ask, Effect};
 use super::ballot::{self, Ballot, Said};
@@ -12,6 +12,7 @@ use super::failsafe;
 use super::journal::{Candidate, Record, Rule};
 use super::observation::{PeerAnswer, PeerStatus, PeerTarget};
 use super::position::{Lineage, Position};
+use super::race::is_in_first_ttl;
 use super::sync::electorate::Electorate;
 use crate::settings::GlobalConfig;
 
@@ -175,6 +176,12 @@ pub(super) fn is_healthiest(c: &mut Cycle<'_>, comparison: &Comparison<'_>) -> O
         note_forgotten_promise(c);
         return Ok(false);
     }
+    if let Some(leader) = comparison.electorate.and_then(|electorate| leader_with_a_live_lease(c, electorate, answers)) {
+        let what = format!("this node does not take the free leader lock yet: {leader} does not answer, and its lease has not expired");
+        c.info(what.clone());
+        c.note(Record::new(Rule::RacePrimaryAlive, what));
+        return Ok(false);
+    }
     let usable: Vec<(&MemberName, &PeerStatus)> = answers
         .iter()
         .filter_map(|(name, answer)| match answer {
@@ -270,30 +277,45 @@ pub(super) fn is_healthiest(c: &mut Cycle<'_>, comparison: &Comparison<'_>) -> O
     Ok(false)
 }
 
-/// K1: whether this node may take the lock because an operator has named it. It is compared with nobody; but before its agent was
-/// restarted it may have promised a leader without the store not to race. `in_turn`: the former leader was asked to step down. It had
-/// the lock until then, so nobody counts on a promise, unless it lost the store before it heard of that.
-pub(super) fn may_be_appointed(c: &mut Cycle<'_>, in_turn: bool) -> Outcome<bool> {
+/// K1: whether this node may take the lock because an operator has named it. It is compared with nobody, but no other node may be a
+/// primary, and before its agent was restarted it may have promised a leader without the store not to race.
+///
+/// `stepping_down` is the leader of a switchover. It had the lock until then, so nobody counts on a promise, unless it lost the store
+/// before it heard of the request.
+pub(super) fn may_be_appointed(c: &mut Cycle<'_>, stepping_down: Option<&MemberName>) -> Outcome<bool> {
     // A leader in failsafe mode does not ask a node outside `/failsafe`.
     let is_unasked = c.cfg.failsafe_mode && failsafe::keeps_out(&c.view, c.me());
-    if !failsafe::may_have_promised(c, &[], None) && !is_unasked {
-        return Ok(true);
+    let may_have_promised = failsafe::may_have_promised(c, &[], None);
+    let mut members = known_members(c);
+    if !may_have_promised && !is_unasked {
+        // A request can outlast maintenance mode, in which an operator has promoted another node.
+        let is_listed_as_primary = |name| c.view.member(name).is_some_and(|member| member.record.role() == Some(Role::Primary));
+        members =
+            members.iter().filter(|member| stepping_down != Some(&member.name) && is_listed_as_primary(&member.name)).cloned().collect();
     }
-    let targets: Vec<PeerTarget> = known_members(c).iter().filter_map(target).collect();
-    let answers = c.poll(&targets)?;
+    let answers = c.poll(&members.iter().filter_map(target).collect::<Vec<_>>())?;
     let writes = |answer: &PeerAnswer| matches!(answer, PeerAnswer::Status(status) if !status.in_recovery && is_ours(c, status));
-    let somebody_leads = answers.iter().any(|(_, answer)| writes(answer));
-    if !somebody_leads && (in_turn || !failsafe::may_have_promised(c, answers, None)) {
-        return Ok(true);
-    }
-    if is_unasked && somebody_leads {
-        let what = "this node does not take the free leader lock: the /failsafe key does not list it, and another node is a primary";
-        c.warn(what);
+    if let Some((primary, _)) = answers.iter().find(|(_, answer)| writes(answer)) {
+        let what = format!("this node does not take the free leader lock: {primary} answers that it is a primary");
+        c.warn(what.clone());
         c.note(Record::new(Rule::RacePrimaryAlive, what));
-    } else {
-        note_forgotten_promise(c);
+        return Ok(false);
     }
-    Ok(false)
+    if may_have_promised && stepping_down.is_none() && failsafe::may_have_promised(c, answers, None) {
+        note_forgotten_promise(c);
+        return Ok(false);
+    }
+    Ok(true)
+}
+
+/// The quorum leader, if its lock was deleted and its lease may still be valid: it does not answer, and its member key, which
+/// expires with that lease, still shows a running primary. A voter that misses the election could go on acknowledging its commits.
+fn leader_with_a_live_lease<'a>(c: &Cycle<'_>, electorate: &'a Electorate, answers: &[(MemberName, PeerAnswer)]) -> Option<&'a MemberName> {
+    let leader = electorate.leader().filter(|_| electorate.counts_votes() && is_in_first_ttl(c))?;
+    let member = c.view.member(leader).filter(|member| member.handle.is_some())?;
+    let is_primary = member.record.role() == Some(Role::Primary) && member.record.state.as_deref() == Some(ServerState::Running.as_str());
+    let is_silent = answers.iter().any(|(name, answer)| name == leader && matches!(answer, PeerAnswer::Unreachable));
+    (is_primary && is_silent).then_some(leader)
 }
 
 fn note_forgotten_promise(c: &mut Cycle<'_>) {

@@ -245,7 +245,7 @@ fn race_with_request(c: &mut Cycle<'_>, request: &FailoverRequest) -> Outcome<Op
     if let Some(candidate) = request.candidate.as_ref().filter(|candidate| appointed || *candidate != me) {
         // K1
         if candidate == c.me() {
-            let may_be_appointed = c.paused() || candidates::may_be_appointed(c, request.leader.is_some())?;
+            let may_be_appointed = c.paused() || candidates::may_be_appointed(c, request.leader.as_ref())?;
             let is_lossless = may_be_appointed && keeps_synchronous_commits(c, request)?;
             if may_be_appointed && !is_lossless {
                 wait_or_withdraw(c)?;
@@ -345,7 +345,7 @@ fn would_lose_commits(c: &Cycle<'_>, request: &FailoverRequest, position: Lsn) -
 }
 
 /// Whether the lock has been free for less than one `ttl`.
-fn is_in_first_ttl(c: &Cycle<'_>) -> bool {
+pub(super) fn is_in_first_ttl(c: &Cycle<'_>) -> bool {
     c.context.unlocked_since.is_none_or(|since| c.now.moment < since + c.cfg.ttl)
 }
 

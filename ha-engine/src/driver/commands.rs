@@ -164,6 +164,10 @@ impl Engine {
         let half_rewound = self.server.as_ref().is_some_and(|server| server.is_half_rewound());
         let reason = match self.memory.rewind {
             RewindState::Failed => "a rewind has failed: this node stays out until it is reinitialized",
+            // Without `standby.signal` PostgreSQL would start as a primary on the old timeline.
+            _ if self.postgres.local().role == Role::Promoted => {
+                "a promotion has not finished: outside maintenance mode the agent restarts PostgreSQL as a standby"
+            }
             // Nobody has looked since.
             RewindState::Success => return None,
             _ if half_rewound => "a rewind was interrupted: this node stays out until it is rewound to a leader or reinitialized",

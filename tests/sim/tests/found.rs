@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use simulation::{Ambush, Fault, Mode, Outcome, Rollback, Scenario, Tag, Transition, What, Whom, run};
+use simulation::{Ambush, Fault, Mode, Outcome, Rollback, Scenario, StoreKey, Tag, Transition, What, Whom, run};
 
 const A: Whom = Whom::Node("a");
 const B: Whom = Whom::Node("b");
@@ -202,4 +202,40 @@ fn a_promotion_does_not_leave_maintenance_mode_in_the_configuration_cache() {
         ambush(60, Transition::PromotionRequested, 10, 2, What::AgentDies(Whom::Actor)),
     ];
     play_race(Mode::Async, &faults, &ambushes);
+}
+
+/// The failover request outlasts maintenance mode, in which an operator promotes `b`.
+/// Must hold: SAF24
+#[test]
+fn the_candidate_of_a_stored_failover_request_does_not_take_the_lock_beside_a_primary() {
+    let faults = [fault(5, 90, What::Paused), fault(20, 1, What::Failover(C)), fault(60, 1, What::PromotedByHand(B))];
+    let ambushes = [ambush(20, Transition::StopBegun, 0, 1, What::PostgresDies(C))];
+    play_race(Mode::On, &faults, &ambushes);
+}
+
+/// `c` sees nothing of the failover and keeps streaming from `a`, whose lease is still valid when the partition heals.
+/// Must hold: SAF9
+#[test]
+fn deleting_the_leader_key_of_an_isolated_primary_loses_no_quorum_commit() {
+    let at = |from: u64, lasts: u64, what| Fault { at: Duration::from_millis(from), lasts: Duration::from_millis(lasts), what };
+    let faults = [
+        at(41_870, 9_870, What::Isolated(A)),
+        at(41_940, 1_000, What::KeyDeleted(StoreKey::Leader)),
+        at(43_170, 32_530, What::CutFromStore(C)),
+    ];
+    play_race(Mode::Quorum, &faults, &[]);
+}
+
+/// PostgreSQL has removed `standby.signal` and not yet switched timelines, so a plain start would continue the old one.
+/// Must hold: SAF12
+#[test]
+fn a_restart_in_maintenance_mode_does_not_complete_a_crashed_promotion() {
+    let ambushes = vec![
+        ambush(10, Transition::PromotionRequested, 0, 60, What::Paused),
+        ambush(10, Transition::PromotionRequested, 60, 1, What::PostgresDies(Whom::Actor)),
+        ambush(10, Transition::PromotionRequested, 15_000, 1, What::Restart(Whom::Actor)),
+    ];
+    let outcome = play(&Scenario { ambushes, ..Scenario::with(Mode::Async, vec![fault(10, 100, What::MachineDies(A))]) });
+    let starts = outcome.history.iter().filter(|line| line.contains("starts as a primary")).count();
+    assert_eq!(starts, 1, "only the bootstrap starts a primary:\n{}", outcome.history.join("\n"));
 }
