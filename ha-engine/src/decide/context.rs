@@ -20,8 +20,10 @@ pub(crate) struct Context {
     pub(crate) unlocked_since: Option<Moment>,
     /// How many promotions in a row PostgreSQL has not survived.
     pub(super) crashed_promotions: u32,
-    /// When the store first answered an agent that had to wait for it at its start.
-    pub(crate) store_returned_at: Option<Moment>,
+    /// When the store first answered this agent.
+    pub(crate) store_reached_at: Option<Moment>,
+    /// Whether this node was promoted manually beside the leader, and has neither led nor been rewound since.
+    pub(crate) is_stray: bool,
     /// The last node seen to hold the lock as a standby, and the timeline that its promotion would begin.
     pub(super) pending_promotion: Option<(MemberName, Timeline)>,
     /// When each standby was last seen in maintenance mode, if it has not been heard of since.

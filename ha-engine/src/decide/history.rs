@@ -4,10 +4,12 @@ use dcs_core::model::{History, HistoryLine, MemberName, Role, Timeline};
 use serde_json::{Value, json};
 
 use super::action::{Answer, Ask, Effect};
-use super::candidates::is_ours;
+use super::candidates::{is_ours, target};
 use super::cycle::{Cycle, Outcome};
 use super::journal::{Record, Rule};
+use super::memory::RewindState;
 use super::observation::{Monitor, PeerAnswer};
+use super::rollback;
 
 /// A line of the history names the timeline that ended, and readers take the next number for the new one. After skipped numbers the
 /// reason ends with this text and the real number.
@@ -157,6 +159,33 @@ pub(super) fn note_pause(c: &mut Cycle<'_>) {
         // A member key may be up to one `ttl` old.
         c.context.seen_in_pause.retain(|name, seen| c.view.member(name).is_none() || now < *seen + c.cfg.ttl);
     }
+}
+
+/// The timeline that `elected`, the leader in `/sync`, may have begun without publishing it, if `/history` still ends with this node.
+pub(super) fn unpublished_timeline(c: &Cycle<'_>, elected: &MemberName) -> Outcome<Option<Timeline>> {
+    let published = match c.view.history.as_ref().and_then(|history| history.lines.last()) {
+        Some(last) if last.new_leader.as_deref() != Some(c.me().as_str()) => return Ok(None),
+        last => last.map_or(Timeline(1), successor),
+    };
+    let targets: Vec<_> = c.view.member(elected).and_then(target).into_iter().collect();
+    let answered = c.poll(&targets)?.iter().find_map(|(_, answer)| match answer {
+        PeerAnswer::Status(status) if is_ours(c, status) => status.timeline,
+        _ => None,
+    });
+    Ok(answered.or(Some(next(published))))
+}
+
+/// Tracks the timeline of a manual promotion beside the lock holder. It is the newest, but lacks the commits that the leader has
+/// acknowledged since, so this node must neither win nor vote with it.
+pub(super) fn note_stray_timeline(c: &mut Cycle<'_>) {
+    let leader = c.view.leader_member().filter(|leader| leader.name != *c.me() && leader.record.role() == Some(Role::Primary));
+    let is_stray = match (&c.obs.server.monitor, leader.and_then(|leader| leader.record.timeline)) {
+        (Monitor::Primary(own), Some(leaders)) if c.paused() => leaders < own.timeline,
+        (Monitor::Standby(own), _) if own.replication_state.as_deref() == Some("streaming") => false,
+        _ => c.context.is_stray && c.memory.rewind != RewindState::Success,
+    };
+    // After a rollback the lock may name a leader of the past.
+    c.context.is_stray = is_stray && !c.lock_is_mine() && !rollback::is_suspected(c);
 }
 
 /// Rule X28: the highest timeline number that another node has used, or may have used without publishing it.

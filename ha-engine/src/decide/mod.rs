@@ -244,6 +244,7 @@ fn remember_view(c: &mut Cycle<'_>) {
         c.memory.last_locked_view = Some(c.view.clone());
     }
     history::note_pause(c);
+    history::note_stray_timeline(c);
     c.stand_back();
     c.context.unlocked_since = c.view.is_unlocked().then(|| c.context.unlocked_since.unwrap_or(c.now.moment));
     if !c.view.is_unlocked() {

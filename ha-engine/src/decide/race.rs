@@ -53,7 +53,7 @@ pub(super) fn should_i_lead(c: &mut Cycle<'_>) -> Outcome<bool> {
         return stay_out(c, Rule::RaceStarting, "PostgreSQL is still starting");
     }
     if c.is_primary() {
-        return Ok(may_primary_lead(c));
+        return may_primary_lead(c);
     }
     // Q7, Q8
     if c.paused() {
@@ -124,6 +124,9 @@ fn wins_election(c: &mut Cycle<'_>, electorate: Option<&Electorate>, stepped_dow
         c.warn("Watchdog device is not usable");
         return Ok(false);
     }
+    if electorate.is_some() && c.context.is_stray {
+        return stay_out(c, Rule::RaceOldTimeline, "it was promoted manually beside the leader, and lacks the leader's later commits");
+    }
     // Q12
     if c.cfg.failsafe_mode && failsafe::keeps_out(&c.view, c.me()) {
         c.info(format!("not taking part in the leader race: {} is not listed in the /failsafe key", c.me()));
@@ -137,7 +140,7 @@ fn wins_election(c: &mut Cycle<'_>, electorate: Option<&Electorate>, stepped_dow
     // Q14
     let mut members = candidates::known_members(c);
     if electorate.is_none() && awaits_members(c, &members) {
-        return stay_out(c, Rule::RaceBackoff, "the store has just come back, and other members have not registered again yet");
+        return stay_out(c, Rule::RaceBackoff, "this agent has just reached the store, and other members have not registered yet");
     }
     // K10: it counts only once it runs as a standby. If it is ahead of the others then, it takes the lock back.
     let may_return = electorate.is_none() && c.cfg.standby_cluster.is_none() && is_in_first_ttl(c);
@@ -161,11 +164,11 @@ fn wins_election(c: &mut Cycle<'_>, electorate: Option<&Electorate>, stepped_dow
     candidates::is_healthiest(c, &comparison)
 }
 
-/// Member keys expire in a store outage, and an agent that was started during it remembers none. If `/status` shows members that are
+/// Member keys expire in a store outage, and an agent that has just started remembers none. If `/status` shows members that are
 /// not `known`, they get one period to register, because they may have more WAL.
 fn awaits_members(c: &Cycle<'_>, known: &[Member]) -> bool {
     let slots: Vec<_> = known.iter().map(|member| &member.name).chain([c.me()]).map(|name| slot_name_from_member(name.as_str())).collect();
-    let is_early = c.context.store_returned_at.is_some_and(|at| c.now.moment < at + c.cfg.loop_wait);
+    let is_early = c.context.store_reached_at.is_some_and(|at| c.now.moment < at + c.cfg.loop_wait);
     is_early && c.view.status.retain_slots.iter().any(|slot| !slots.contains(slot))
 }
 
@@ -198,30 +201,30 @@ fn not_listed(c: &mut Cycle<'_>) -> Outcome<bool> {
 }
 
 /// Q4 to Q6: whether a running primary may take the free lock.
-pub(super) fn may_primary_lead(c: &mut Cycle<'_>) -> bool {
+pub(super) fn may_primary_lead(c: &mut Cycle<'_>) -> Outcome<bool> {
+    let successor = Electorate::of(&c.view, c.cfg).filter(|electorate| !electorate.is_led_by(c.me())).and_then(|it| it.leader().cloned());
     if c.paused() {
-        let foreign = c.view.system_id().is_some_and(|id| c.obs.server.system_id.as_ref() != Some(&id));
-        if foreign {
+        if c.view.system_id().is_some_and(|id| c.obs.server.system_id.as_ref() != Some(&id)) {
             c.note(Record::new(Rule::RaceForeign, "this primary does not take the free leader lock: its data belong to another cluster"));
+            return Ok(false);
         }
         // Hardening rule X21 holds here too for a primary that has missed a failover: the others would be rewound to it, and lose what its
         // successor has acknowledged. One that somebody has promoted by hand is on no older timeline.
-        let has_a_successor = Electorate::of(&c.view, c.cfg).is_some_and(|electorate| !electorate.is_led_by(c.me()));
+        let Some(successor) = successor else { return Ok(true) };
         // The history alone does not show a successor that has skipped this number (X28).
-        return !(foreign || has_a_successor && is_on_an_old_timeline(c, history::highest_timeline(c)));
+        let newest = history::highest_timeline(c).max(history::unpublished_timeline(c, &successor)?);
+        return Ok(!is_on_an_old_timeline(c, newest));
     }
     if is_on_an_old_timeline(c, candidates::cluster_timeline(&c.view)) {
-        return false;
+        return Ok(false);
     }
     // Hardening rule X21: the key is written before a promotion, the history after it. What another leader acknowledged since is
     // not here.
-    if let Some(leader) =
-        Electorate::of(&c.view, c.cfg).filter(|electorate| !electorate.is_led_by(c.me())).and_then(|it| it.leader().cloned())
-    {
+    if let Some(leader) = successor {
         c.warn(format!("I am a primary, but by the /sync key {leader} was to be promoted after me"));
-        return false;
+        return Ok(false);
     }
-    true
+    Ok(true)
 }
 
 /// Q5: whether this primary is behind `newest`; it says so then.

@@ -112,7 +112,7 @@ fn acquired(c: &mut Cycle<'_>, appointed: bool) -> Outcome {
         if !c.is_primary() {
             return Ok(leader::race_again(c));
         }
-        if !race::may_primary_lead(c) {
+        if !race::may_primary_lead(c)? {
             c.arm_rewind_check();
             c.push(Effect::Demote(DemoteKind::Immediate));
             return Ok("demoting self because i am not the healthiest node".to_owned());

@@ -94,7 +94,7 @@ impl Engine {
             message: self.last_message.clone(),
             timeline,
             watchdog_failed: self.watchdog_failed,
-            sync_applies: self.memory.sync_applies,
+            sync_applies: self.memory.sync_applies && !self.context.is_stray,
             journal: self.journal.clone(),
             timings: self.timings.clone(),
         }));

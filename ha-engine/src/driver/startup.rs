@@ -53,7 +53,7 @@ impl Engine {
             }
             pause = (pause * 2).min(LAST_RETRY);
         };
-        self.context.store_returned_at = (pause > FIRST_RETRY).then(|| self.clock.now());
+        self.context.store_reached_at = Some(self.clock.now());
         if let Some(api_url) = view.member(&self.me).and_then(|member| member.record.api_url.clone())
             && self.peers.is_alive(&api_url, Deadline::after(NAMESAKE)).await
         {

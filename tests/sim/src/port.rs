@@ -56,7 +56,9 @@ impl Postgres for LocalServer {
         match found {
             None => {}
             Some((standby, None)) => self.set_role(if standby { Role::Replica } else { Role::Demoted }),
-            Some((_, Some((answers, primary)))) => {
+            Some((standby, Some((answers, primary)))) => {
+                // Like the real port, go by the files until the server answers.
+                let primary = if answers { primary } else { !standby };
                 self.set_role(if primary { Role::Primary } else { Role::Replica });
                 self.enter(if answers { ServerState::Running } else { ServerState::Starting });
             }

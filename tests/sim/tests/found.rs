@@ -239,3 +239,45 @@ fn a_restart_in_maintenance_mode_does_not_complete_a_crashed_promotion() {
     let starts = outcome.history.iter().filter(|line| line.contains("starts as a primary")).count();
     assert_eq!(starts, 1, "only the bootstrap starts a primary:\n{}", outcome.history.join("\n"));
 }
+
+/// `b` acknowledges commits and is stopped before it can publish its timeline. `a` has been a primary without an agent all along.
+/// Must hold: X21
+#[test]
+fn in_maintenance_mode_a_primary_does_not_take_the_lock_after_an_unpublished_promotion() {
+    let faults = [fault(10, 70, What::AgentDies(A)), fault(55, 100, What::Paused)];
+    play_race(Mode::On, &faults, &[ambush(10, Transition::PromotionRequested, 100, 60, What::Isolated(Whom::Actor))]);
+}
+
+/// `b` is on the newest timeline, but the leader has acknowledged commits since `b` was promoted.
+/// Must hold: SAF9
+#[test]
+fn a_standby_that_was_promoted_beside_the_leader_does_not_win_on_its_timeline() {
+    let faults = vec![
+        fault(5, 40, What::Paused),
+        fault(20, 1, What::PromotedByHand(B)),
+        fault(40, 60, What::CutReplication(B)),
+        fault(50, 60, What::MachineDies(A)),
+    ];
+    play_race(Mode::Quorum, &faults, &[]);
+}
+
+/// Every member key has expired, and `c` starts before the others have registered again.
+/// Must hold: SAF6
+#[test]
+fn an_agent_that_starts_just_after_a_store_outage_waits_for_the_other_members() {
+    let at = |from: u64, lasts: u64, what| Fault { at: Duration::from_millis(from), lasts: Duration::from_millis(lasts), what };
+    play_race(Mode::Async, &[at(10_000, 65_100, What::AgentEnds(C)), at(15_000, 60_000, What::StoreRefuses)], &[]);
+}
+
+/// The new agent finds a primary that is still in crash recovery.
+/// Must hold: SAF1
+#[test]
+fn an_adopted_primary_that_is_still_starting_is_stopped_when_the_store_is_lost() {
+    let faults = [
+        fault(5, 100, What::DiskStalls(A)),
+        fault(6, 1, What::PostmasterKilled(A)),
+        fault(20, 1, What::AgentDies(A)),
+        fault(30, 90, What::Isolated(A)),
+    ];
+    play_race(Mode::Async, &faults, &[]);
+}
