@@ -147,7 +147,7 @@ pub(super) fn is_healthiest(c: &mut Cycle<'_>, comparison: &Comparison<'_>) -> O
     let mut targets: Vec<PeerTarget> = counted.iter().filter_map(|member| target(member)).collect();
     if comparison.look_for_primaries {
         // It may have lost the store before it heard of the switchover, and count on a promise that this agent has forgotten.
-        let except = comparison.except.as_ref().filter(|_| !failsafe::may_have_promised(c, &[], None));
+        let except = comparison.except.as_ref().filter(|name| !failsafe::may_have_promised(c, &[], None) && !is_listed_as_primary(c, name));
         for member in known_members(c) {
             if except != Some(&member.name) && targets.iter().all(|known| known.name != member.name) {
                 targets.extend(target(&member));
@@ -288,10 +288,7 @@ pub(super) fn may_be_appointed(c: &mut Cycle<'_>, stepping_down: Option<&MemberN
     let may_have_promised = failsafe::may_have_promised(c, &[], None);
     let mut members = known_members(c);
     if !may_have_promised && !is_unasked {
-        // A request can outlast maintenance mode, in which an operator has promoted another node.
-        let is_listed_as_primary = |name| c.view.member(name).is_some_and(|member| member.record.role() == Some(Role::Primary));
-        members =
-            members.iter().filter(|member| stepping_down != Some(&member.name) && is_listed_as_primary(&member.name)).cloned().collect();
+        members.retain(|member| is_listed_as_primary(c, &member.name));
     }
     let answers = c.poll(&members.iter().filter_map(target).collect::<Vec<_>>())?;
     let writes = |answer: &PeerAnswer| matches!(answer, PeerAnswer::Status(status) if !status.in_recovery && is_ours(c, status));
@@ -308,14 +305,20 @@ pub(super) fn may_be_appointed(c: &mut Cycle<'_>, stepping_down: Option<&MemberN
     Ok(true)
 }
 
+/// Whether the member key of `name` shows a running primary. The leader of a switchover has published its stop by the time the lock is
+/// free, but a request can outlast maintenance mode, in which an operator may promote any node.
+fn is_listed_as_primary(c: &Cycle<'_>, name: &MemberName) -> bool {
+    let record = c.view.member(name).map(|member| &member.record);
+    record.is_some_and(|record| record.role() == Some(Role::Primary) && record.state.as_deref() == Some(ServerState::Running.as_str()))
+}
+
 /// The quorum leader, if its lock was deleted and its lease may still be valid: it does not answer, and its member key, which
 /// expires with that lease, still shows a running primary. A voter that misses the election could go on acknowledging its commits.
 fn leader_with_a_live_lease<'a>(c: &Cycle<'_>, electorate: &'a Electorate, answers: &[(MemberName, PeerAnswer)]) -> Option<&'a MemberName> {
     let leader = electorate.leader().filter(|_| electorate.counts_votes() && is_in_first_ttl(c))?;
-    let member = c.view.member(leader).filter(|member| member.handle.is_some())?;
-    let is_primary = member.record.role() == Some(Role::Primary) && member.record.state.as_deref() == Some(ServerState::Running.as_str());
+    let has_lease = c.view.member(leader)?.handle.is_some();
     let is_silent = answers.iter().any(|(name, answer)| name == leader && matches!(answer, PeerAnswer::Unreachable));
-    (is_primary && is_silent).then_some(leader)
+    (has_lease && is_silent && is_listed_as_primary(c, leader)).then_some(leader)
 }
 
 fn note_forgotten_promise(c: &mut Cycle<'_>) {

@@ -319,7 +319,9 @@ fn keeps_synchronous_commits(c: &mut Cycle<'_>, request: &FailoverRequest) -> Ou
 /// maintenance mode it withdraws the request after one `ttl`, and an ordinary election follows.
 fn wait_or_withdraw(c: &mut Cycle<'_>) -> Outcome<()> {
     c.wake_at(c.now.moment + RACE_AGAIN);
-    if !c.paused() && !is_in_first_ttl(c) {
+    // After a stall the view is too old to act on: a new leader may have cleared the request.
+    let is_fresh = c.now.moment < c.obs.cycle_started + c.cfg.retry_timeout;
+    if !c.paused() && !is_in_first_ttl(c) && is_fresh {
         let line = "switchover: withdrawing the request because this node, its candidate, may lack commits";
         c.warn(line);
         c.note(Record::new(Rule::RequestDropped, line));

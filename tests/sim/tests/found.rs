@@ -281,3 +281,10 @@ fn an_adopted_primary_that_is_still_starting_is_stopped_when_the_store_is_lost()
     ];
     play_race(Mode::Async, &faults, &[]);
 }
+
+/// The switchover request outlasts maintenance mode, in which an operator promotes its former leader again.
+/// Must hold: SAF24
+#[test]
+fn the_candidate_of_a_stored_switchover_request_asks_a_former_leader_that_is_a_primary_again() {
+    play(&Scenario::random(16044, Mode::On, Duration::from_secs(300)));
+}
