@@ -5,6 +5,7 @@ mod api;
 mod client;
 mod config;
 mod error;
+mod factory;
 mod freshness;
 mod registered;
 mod service;
@@ -15,5 +16,6 @@ mod views;
 mod watch;
 
 pub use crate::config::Config;
+pub use crate::factory::ConsulFactory;
 pub use crate::registered::open;
 pub use crate::store::Consul;

@@ -10,7 +10,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use dcs_core::adapter::KeyValueDcs;
 use dcs_core::keys::ClusterPath;
-use dcs_core::model::{ClusterView, FailoverRequest, HandleId, Leader, Lsn, MemberName, MemberRecord, Revision, Status, SyncRecord};
+use dcs_core::model::{
+    Announcement, ClusterView, FailoverRequest, HandleId, Leader, Lsn, MemberName, MemberRecord, Revision, Status, SyncRecord,
+};
 use dcs_core::{Acquisition, Clock, Dcs, Deadline, Error, InitializeWrite, Interest, KeyValueStore, Renewal, Timing, Touched, Wake, Write};
 use serde_json::{Map, Value};
 
@@ -35,10 +37,14 @@ pub fn open(
     name: MemberName,
 ) -> (Arc<Consul>, Arc<dyn Dcs>) {
     let store = Arc::new(Consul::new(config, timing, Arc::clone(&clock)));
-    store.set_session_name(&format!("{scope}-{name}"));
-    let cluster = KeyValueDcs::new(Arc::clone(&store) as _, clock, path, name, timing);
-    let registered = Registered { cluster, store: Arc::clone(&store), scope: scope.to_owned(), memory: Mutex::default() };
-    (store, Arc::new(registered))
+    let dcs = register(&store, KeyValueDcs::new(Arc::clone(&store) as _, clock, path, name, timing), scope);
+    (store, dcs)
+}
+
+/// `cluster`, whose member is registered as a service while `register_service` is on.
+pub(crate) fn register(store: &Arc<Consul>, cluster: KeyValueDcs, scope: &str) -> Arc<dyn Dcs> {
+    store.set_session_name(&format!("{scope}-{}", cluster.name()));
+    Arc::new(Registered { cluster, store: Arc::clone(store), scope: scope.to_owned(), memory: Mutex::default() })
 }
 
 /// The decorated cluster.
@@ -233,6 +239,18 @@ impl Dcs for Registered {
         self.cluster.delete_sync(expected, deadline).await
     }
 
+    fn announcement(&self) -> Option<Announcement> {
+        self.cluster.announcement()
+    }
+
+    async fn announce(&self, announcement: &Announcement, deadline: Deadline) -> Result<bool, Error> {
+        self.cluster.announce(announcement, deadline).await
+    }
+
+    fn key_value_store(&self) -> Option<Arc<dyn KeyValueStore>> {
+        self.cluster.key_value_store()
+    }
+
     async fn set_history(&self, history: &Value, deadline: Deadline) -> Result<(), Error> {
         self.cluster.set_history(history, deadline).await
     }
@@ -259,6 +277,10 @@ impl Dcs for Registered {
 
     fn wake(&self) {
         self.cluster.wake();
+    }
+
+    fn timing(&self) -> Option<Timing> {
+        self.cluster.timing()
     }
 
     fn set_timing(&self, timing: Timing) {

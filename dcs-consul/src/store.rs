@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use dcs_core::forks::Forks;
 use dcs_core::model::Revision;
 use dcs_core::own_writes::OwnWrites;
 use dcs_core::rollback::{Baseline, Detector, revisions};
@@ -49,6 +50,8 @@ pub struct Consul {
     detector: Detector,
     turns: Turns,
     own_writes: OwnWrites,
+    clock: Arc<dyn Clock>,
+    forks: Forks<Self, Config>,
 }
 
 impl fmt::Debug for Consul {
@@ -63,7 +66,9 @@ impl Consul {
         let client = Client::new(&config, timing);
         let views = Arc::new(Views::default());
         Self {
-            sessions: Keeper::new(client.clone(), clock, config.checks),
+            forks: Forks::new(config.clone()),
+            sessions: Keeper::new(client.clone(), Arc::clone(&clock), config.checks),
+            clock,
             registration: Mutex::new(config.registration),
             watcher: Watcher::new(client.clone(), Arc::clone(&views)),
             client,
@@ -93,6 +98,9 @@ impl Consul {
     pub async fn set_access(&self, config: &Config) -> Result<(), TlsError> {
         self.client.set_access(config.access.clone()).await?;
         self.registration_slot().clone_from(&config.registration);
+        for fork in self.forks.reconfigure(|next| next.access = config.access.clone()) {
+            fork.client.set_access(config.access.clone()).await?;
+        }
         Ok(())
     }
 
@@ -279,6 +287,10 @@ impl KeyValueStore for Consul {
 
     fn set_timing(&self, timing: Timing) {
         self.client.set_timing(timing);
+    }
+
+    fn fork(&self, timing: Timing) -> Option<Arc<dyn KeyValueStore>> {
+        Some(self.forks.add(|config| Self::new(config, timing, Arc::clone(&self.clock))))
     }
 
     fn rollbacks(&self) -> u64 {

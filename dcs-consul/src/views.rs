@@ -4,14 +4,14 @@
 //! forgets deletions (after 15 minutes), and when it is restored from a backup. So whether something changed is found out by
 //! comparing what is there, and the index only says where a long poll goes on.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use dcs_core::{Change, ChangeKind, Cursor, Entry};
 
 use crate::api::Listing;
 
-/// How many views are remembered. A cursor that is older gets "something changed".
+/// How many views of one prefix are remembered. A cursor that is older gets "something changed".
 const REMEMBERED: usize = 8;
 
 /// By key. Views share what did not change between them.
@@ -24,14 +24,13 @@ pub(crate) struct Views(Mutex<Inner>);
 #[derive(Debug, Default)]
 struct Inner {
     last: u64,
-    /// Oldest first.
-    views: VecDeque<View>,
+    /// By prefix, oldest first.
+    views: HashMap<String, VecDeque<View>>,
 }
 
 #[derive(Clone, Debug)]
 struct View {
     cursor: Cursor,
-    prefix: String,
     /// Where a long poll for changes of this view goes on.
     index: u64,
     content: Arc<Content>,
@@ -55,8 +54,9 @@ impl Views {
 
     /// Takes in an answer. The same content as before is the same view.
     pub(crate) fn record(&self, prefix: &str, listing: &Listing) -> Cursor {
-        let mut inner = self.inner();
-        let mut newest = inner.views.iter_mut().rev().find(|view| view.prefix == prefix);
+        let Inner { last, views } = &mut *self.inner();
+        let views = views.entry(prefix.to_owned()).or_default();
+        let mut newest = views.back_mut();
         let known = |entry: &Entry| newest.as_ref()?.content.get(&entry.key).filter(|known| ***known == *entry).cloned();
         let share = |entry: &Entry| (entry.key.clone(), known(entry).unwrap_or_else(|| Arc::new(entry.clone())));
         let content: Content = listing.entries.iter().map(share).collect();
@@ -66,11 +66,11 @@ impl Views {
             newest.index = listing.index;
             return newest.cursor;
         }
-        inner.last += 1;
-        let cursor = Cursor(inner.last);
-        inner.views.push_back(View { cursor, prefix: prefix.to_owned(), index: listing.index, content: Arc::new(content) });
-        if inner.views.len() > REMEMBERED {
-            inner.views.pop_front();
+        *last += 1;
+        let cursor = Cursor(*last);
+        views.push_back(View { cursor, index: listing.index, content: Arc::new(content) });
+        if views.len() > REMEMBERED {
+            views.pop_front();
         }
         cursor
     }
@@ -79,7 +79,7 @@ impl Views {
     pub(crate) fn since(&self, prefix: &str, known: Cursor) -> Since {
         let (before, newest) = {
             let inner = self.inner();
-            let mut of_prefix = inner.views.iter().filter(|view| view.prefix == prefix);
+            let mut of_prefix = inner.views.get(prefix).into_iter().flatten();
             let before = of_prefix.clone().find(|view| view.cursor == known).cloned();
             (before, of_prefix.next_back().cloned())
         };

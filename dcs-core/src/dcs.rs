@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 
-use crate::model::{ClusterView, FailoverRequest, Leader, Lsn, MemberName, MemberRecord, Revision, Status, SyncRecord};
-use crate::{Deadline, Error, Interest, LeaderLease, Wake};
+use crate::model::{Announcement, ClusterView, FailoverRequest, Leader, Lsn, MemberName, MemberRecord, Revision, Status, SyncRecord};
+use crate::{Deadline, Error, ErrorKind, Fate, Interest, KeyValueStore, LeaderLease, Wake};
 
 /// The three timing settings that a store needs to know.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,6 +19,20 @@ pub struct Timing {
     pub loop_wait: Duration,
     /// The bound of one operation that is retried.
     pub retry_timeout: Duration,
+}
+
+impl Timing {
+    /// `ttl`, with a third of it for each of the other two. A leader then survives one failed renewal.
+    pub fn from_ttl(ttl: Duration) -> Self {
+        Self { ttl, loop_wait: ttl / 3, retry_timeout: ttl / 3 }
+    }
+}
+
+impl Default for Timing {
+    /// 30, 10 and 10 seconds.
+    fn default() -> Self {
+        Self::from_ttl(Duration::from_secs(30))
+    }
 }
 
 /// The outcome of trying to take the leader lock.
@@ -80,10 +95,10 @@ pub enum InitializeWrite {
 /// - Every operation ends by its deadline, give or take a scheduling delay, whatever the servers do. Transient failures
 ///   are retried inside it.
 /// - A definite "no" of the store is a value. An error means that the store could not be used; its
-///   [`Fate`](crate::Fate) says whether a write may have happened.
+///   [`Fate`] says whether a write may have happened.
 /// - Damaged or foreign content never makes an operation fail; it is reported in [`ClusterView::damages`].
 /// - Dropping a future of this trait leaves the store usable and means the same as an error with
-///   [`Fate::Unknown`](crate::Fate::Unknown): no lock may be believed that was not confirmed.
+///   [`Fate::Unknown`]: no lock may be believed that was not confirmed.
 #[async_trait]
 pub trait Dcs: Send + Sync + fmt::Debug {
     /// The store's name as in the configuration, e.g. `etcd3`.
@@ -105,7 +120,7 @@ pub trait Dcs: Send + Sync + fmt::Debug {
     ///
     /// # Errors
     ///
-    /// With [`Fate::Unknown`](crate::Fate::Unknown) the lock may be ours. Nothing may be promoted on the strength of
+    /// With [`Fate::Unknown`] the lock may be ours. Nothing may be promoted on the strength of
     /// it; the next load reads it back.
     async fn attempt_to_acquire_leader(&self, deadline: Deadline) -> Result<Acquisition, Error>;
 
@@ -240,6 +255,11 @@ pub trait Dcs: Send + Sync + fmt::Debug {
     /// [shortened](LeaderLease::shortened_to).
     fn set_timing(&self, timing: Timing);
 
+    /// The timing that this value was made with or last given, if the backend tells.
+    fn timing(&self) -> Option<Timing> {
+        None
+    }
+
     /// How often this client has seen the store lose confirmed writes: it was restored from a backup, wiped or rebuilt.
     ///
     /// The count never decreases. It grows no later than [`Dcs::load`] returns the first view from after the rollback,
@@ -258,5 +278,28 @@ pub trait Dcs: Send + Sync + fmt::Debug {
     /// The key may still be there.
     async fn evict_leader(&self, _seen: &Leader, _deadline: Deadline) -> Result<bool, Error> {
         Ok(false)
+    }
+
+    /// The stored announcement as of the last load. Its leader may have lost the lock since.
+    fn announcement(&self) -> Option<Announcement> {
+        None
+    }
+
+    /// Stores `announcement` atomically if it [supersedes](Announcement::supersedes) the stored one, and returns whether it did.
+    /// Another member's announcement ends a [`Dcs::wait`], if the store watches more than the lock.
+    ///
+    /// Only elections with fencing tokens need this; the engine does not.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Dcs::set_failover`]. The default fails with [`ErrorKind::Misconfigured`].
+    async fn announce(&self, _announcement: &Announcement, _deadline: Deadline) -> Result<bool, Error> {
+        let error = Error::new(self.store_name(), "announce the leadership", ErrorKind::Misconfigured, Fate::NotApplied);
+        Err(error.because("this backend has no fencing tokens: implement `Dcs::announce`, or use `Election::start`"))
+    }
+
+    /// The client below this value, if it is built on one. The conformance kit runs its key-value trials on it.
+    fn key_value_store(&self) -> Option<Arc<dyn KeyValueStore>> {
+        None
     }
 }

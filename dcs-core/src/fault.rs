@@ -334,6 +334,10 @@ impl KeyValueStore for FaultyStore {
         self.inner.capabilities()
     }
 
+    fn fork(&self, timing: Timing) -> Option<Arc<dyn KeyValueStore>> {
+        Some(Self::new(self.inner.fork(timing)?, self.plan.clone()))
+    }
+
     fn rollbacks(&self) -> u64 {
         self.inner.rollbacks()
     }

@@ -114,6 +114,11 @@ impl ClusterPath {
         format!("{}{key}", self.prefix)
     }
 
+    /// The key of an election's [`Announcement`](crate::model::Announcement).
+    pub(crate) fn announcement_key(&self) -> String {
+        format!("{}term", self.prefix)
+    }
+
     /// An absolute key relative to the prefix; nothing if it is not under it.
     pub fn relative<'a>(&self, absolute: &'a str) -> Option<&'a str> {
         absolute.strip_prefix(self.prefix.as_str())

@@ -30,6 +30,7 @@
 //! - A [`Revision`] is compared for equality only, belongs to one key, and is never reused for another content of it.
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -222,7 +223,8 @@ impl Default for Capabilities {
 /// A key-value store with liveness handles, as one client sees it.
 ///
 /// A client has at most one handle. It makes one when an operation needs it (never just by being created: the control
-/// tool has none), and all its bound keys hang on it; for stores without, see [`Capabilities::liveness_per_key`].
+/// tool has none), and all its bound keys hang on it; for stores without, see [`Capabilities::liveness_per_key`]. Calls may overlap,
+/// also for several locks.
 #[async_trait]
 pub trait KeyValueStore: Send + Sync + fmt::Debug {
     /// The store's name as in the configuration, e.g. `etcd3`. Stands in errors and logs.
@@ -235,6 +237,14 @@ pub trait KeyValueStore: Send + Sync + fmt::Debug {
     /// with the new lifetime; keys bound to the old one stay until they are bound to the new one or the old one expires,
     /// and the old handle is not revoked (it would take the lock with it).
     fn set_timing(&self, timing: Timing);
+
+    /// Another client of the same servers, with a handle and a watch of its own. Sends nothing.
+    ///
+    /// The [adapter](crate::adapter::KeyValueDcs) asks for one when users of this client differ in their timing or namespace. With the
+    /// default they share one handle, which is safe, but their locks all expire after the longest of their ttls.
+    fn fork(&self, _timing: Timing) -> Option<Arc<dyn KeyValueStore>> {
+        None
+    }
 
     /// How often this client has seen the store lose confirmed writes. See [`Dcs::rollbacks`](crate::Dcs::rollbacks).
     fn rollbacks(&self) -> u64 {

@@ -1,8 +1,10 @@
 #![doc = include_str!("../README.md")]
 
 pub mod adapter;
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod answer;
 pub mod clock;
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod codec;
 #[cfg(feature = "conformance")]
 pub mod conformance;
@@ -12,6 +14,7 @@ pub mod election;
 mod error;
 #[cfg(feature = "memory")]
 pub mod fault;
+pub mod forks;
 pub mod keys;
 mod kv;
 mod lease;
@@ -19,10 +22,14 @@ mod lease;
 pub mod memory;
 pub mod model;
 pub mod options;
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod own_writes;
+pub mod registry;
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod rollback;
 #[cfg(feature = "tls")]
 pub mod tls;
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod tries;
 mod watch;
 

@@ -16,12 +16,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use dcs_core::model::HandleId;
-use dcs_core::{Clock, Deadline, Error, Handle, LeaderLease, Moment};
+use dcs_core::{Clock, Deadline, Error, ErrorKind, Fate, Handle, LeaderLease, Moment};
 use etcd_client::{GetOptions, LeaseGrantResponse, LeaseKeepAliveResponse, LeaseKeepAliveStream, LeaseKeeper};
 
 use crate::client::{Backing, Call, Client, Repeat};
 use crate::connect::Connection;
-use crate::error::malformed;
+use crate::error::{STORE, malformed};
 use crate::failure::Failure;
 use crate::history::{Header, Standing};
 use crate::wire::{Headed, Wire};
@@ -32,6 +32,8 @@ pub(crate) struct Keeper {
     client: Client<Connection>,
     clock: Arc<dyn Clock>,
     slot: Mutex<Slot>,
+    /// Refreshes take turns, because there is one stream of keepalives.
+    turn: tokio::sync::Mutex<()>,
 }
 
 #[derive(Debug, Default)]
@@ -103,7 +105,7 @@ pub(crate) fn handle_id(lease: i64) -> HandleId {
 
 impl Keeper {
     pub(crate) fn new(client: Client<Connection>, clock: Arc<dyn Clock>) -> Self {
-        Self { client, clock, slot: Mutex::default() }
+        Self { client, clock, slot: Mutex::default(), turn: tokio::sync::Mutex::default() }
     }
 
     fn slot(&self) -> MutexGuard<'_, Slot> {
@@ -141,9 +143,16 @@ impl Keeper {
     ///
     /// A question without an answer takes its stream with it, so that no later answer can be mistaken for its own.
     pub(crate) async fn refresh(&self, deadline: Deadline) -> Result<Held, Error> {
+        let called_at = self.clock.now();
+        let turn = deadline.bound("an earlier refresh", self.turn.lock()).await;
+        let _turn = turn.map_err(|late| Error::new(STORE, "refresh the lease", ErrorKind::Unavailable, Fate::NotApplied).because(late))?;
         if let Some(held) = self.held()
             && held.asked == self.client.timing().ttl
         {
+            // Another caller's refresh was sent after this call began, so it proves as much.
+            if held.lease.sent_at() > called_at && held.term.is_some() {
+                return Ok(held);
+            }
             if let Some(held) = self.keep_alive(held, deadline).await? {
                 return Ok(held);
             }
@@ -157,7 +166,6 @@ impl Keeper {
         const OPERATION: &str = "get a lease";
         let asked = self.client.timing().ttl;
         let seconds = i64::try_from(asked.as_millis().div_ceil(1000).max(1)).unwrap_or(i64::MAX);
-        let before = self.held();
         let call = Call { operation: OPERATION, repeat: Repeat::Freely, backing: Backing::Majority };
         let answer = self
             .client
@@ -171,18 +179,9 @@ impl Keeper {
         let granted = lifetime(response.ttl()).ok_or_else(|| malformed(OPERATION, "the lease has no ttl"))?;
         let lease = LeaderLease::granted(sent_at, granted);
         let new = Held { id: response.id(), asked, granted, lease, term: Some(answer.header.term) };
-        let mut slot = self.slot();
-        match slot.held {
-            // Somebody else in this process was faster. Keys must not hang on two leases; ours expires unused.
-            Some(other) if Some(other) != before && other.asked == asked => Ok(other),
-            _ => {
-                slot.held = Some(new);
-                slot.stream = None;
-                drop(slot);
-                tracing::debug!(lease = new.id, ttl = ?granted, "etcd granted a lease");
-                Ok(new)
-            }
-        }
+        *self.slot() = Slot { held: Some(new), stream: None };
+        tracing::debug!(lease = new.id, ttl = ?granted, "etcd granted a lease");
+        Ok(new)
     }
 
     /// Refreshes `held`; nothing if it does not exist any more.

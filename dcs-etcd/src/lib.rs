@@ -7,6 +7,7 @@ mod connect;
 mod dns;
 mod endpoint;
 mod error;
+mod factory;
 mod failure;
 mod history;
 mod http;
@@ -24,4 +25,5 @@ mod watcher;
 mod wire;
 
 pub use crate::config::Config;
+pub use crate::factory::{EtcdFactory, EtcdV2Factory};
 pub use crate::store::Etcd;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use dcs_core::forks::Forks;
 use dcs_core::model::Revision;
 use dcs_core::own_writes::OwnWrites;
 use dcs_core::rollback::revisions;
@@ -51,6 +52,7 @@ pub struct Etcd {
     watcher: Watcher<Connection>,
     own_writes: OwnWrites,
     clock: Arc<dyn Clock>,
+    forks: Forks<Self, Config>,
 }
 
 impl fmt::Debug for Etcd {
@@ -62,10 +64,11 @@ impl fmt::Debug for Etcd {
 impl Etcd {
     /// A store at the servers of `config`. Nothing is sent yet.
     pub fn new(config: Config, timing: Timing, clock: Arc<dyn Clock>) -> Self {
+        let forks = Forks::new(config.clone());
         let client = Client::new(config, timing);
         let leases = Keeper::new(client.clone(), Arc::clone(&clock));
         let watcher = Watcher::new(client.clone());
-        Self { client, leases, watcher, own_writes: OwnWrites::default(), clock }
+        Self { client, leases, watcher, own_writes: OwnWrites::default(), clock, forks }
     }
 
     /// Goes on with the user, the password and the certificates of `config`, without losing the lease. The servers stay those
@@ -79,7 +82,11 @@ impl Etcd {
     ///
     /// Dropping the future means that nothing changes.
     pub async fn set_access(&self, config: &Config) -> Result<(), TlsError> {
-        self.client.set_access(&config.access).await
+        self.client.set_access(&config.access).await?;
+        for fork in self.forks.reconfigure(|next| next.access = config.access.clone()) {
+            fork.client.set_access(&config.access).await?;
+        }
+        Ok(())
     }
 
     /// The server in use, as `host:port`, for logs and tests. Nothing before the first request and after a failure.
@@ -281,6 +288,10 @@ impl KeyValueStore for Etcd {
 
     fn set_timing(&self, timing: Timing) {
         self.client.set_timing(timing);
+    }
+
+    fn fork(&self, timing: Timing) -> Option<Arc<dyn KeyValueStore>> {
+        Some(self.forks.add(|config| Self::new(config, timing, Arc::clone(&self.clock))))
     }
 
     fn rollbacks(&self) -> u64 {

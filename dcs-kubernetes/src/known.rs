@@ -19,6 +19,7 @@ const SYNC: [&str; 3] = [annotation::LEADER, annotation::SYNC_STANDBY, annotatio
 pub(crate) struct Known {
     /// Who leads, and since when.
     pub(crate) leader: Option<(String, Option<String>)>,
+    pub(crate) term: Option<String>,
     pub(crate) status: [Option<String>; 3],
     pub(crate) config: Option<String>,
     pub(crate) failover: [Option<String>; 3],
@@ -34,6 +35,7 @@ impl Known {
         let [failover, sync] = [content.failover.as_deref(), content.sync.as_deref()];
         Self {
             leader: content.holder.clone().map(|holder| (holder, text(leader, annotation::ACQUIRE_TIME))),
+            term: text(leader, annotation::TERM),
             status: texts(leader, STATUS),
             config: text(content.config.as_deref(), annotation::CONFIG),
             failover: texts(failover, FAILOVER),
@@ -53,6 +55,9 @@ impl Known {
         };
         if *name == names.leader {
             learn(&mut self.status, STATUS);
+            if is(annotation::TERM) {
+                self.term = text(Some(written), annotation::TERM);
+            }
             if is(annotation::LEADER) {
                 // Written a moment ago, and so not expired.
                 let holder = text(Some(written), annotation::LEADER).filter(|holder| !holder.is_empty());
@@ -69,7 +74,7 @@ impl Known {
 
     /// The objects that say something else `now`, and which `me` wants to hear of.
     pub(crate) fn news<'a>(&self, now: &'a Self, interest: Interest, names: &'a Names, me: &str) -> Vec<&'a str> {
-        let leader = self.leader != now.leader || (interest.status && self.status != now.status);
+        let leader = self.leader != now.leader || self.term != now.term || (interest.status && self.status != now.status);
         let mut news = Vec::new();
         let objects = [
             (leader, &names.leader),

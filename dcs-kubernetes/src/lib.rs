@@ -6,6 +6,7 @@ mod client;
 mod config;
 mod connect;
 mod error;
+mod factory;
 mod freshness;
 mod known;
 mod lock;
@@ -22,4 +23,5 @@ mod waiting;
 mod watch;
 
 pub use crate::config::Config;
+pub use crate::factory::KubernetesFactory;
 pub use crate::store::{Kubernetes, Who};

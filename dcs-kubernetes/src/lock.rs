@@ -7,14 +7,14 @@
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use dcs_core::model::{Leader, Lsn, MemberName};
+use dcs_core::model::{Announcement, Leader, Lsn, MemberName};
 use dcs_core::{Acquisition, Deadline, Error, ErrorKind, Fate, LeaderLease, Moment, Renewal};
 use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::cache::{Kind, Lock};
 use crate::client::Ask;
-use crate::error::{Class, Failure};
+use crate::error::{Class, Failure, STORE};
 use crate::object::{Annotations, Object, annotation};
 use crate::store::{Kubernetes, try_again, undecided};
 use crate::subsets::{self, Wanted};
@@ -22,6 +22,7 @@ use crate::subsets::{self, Wanted};
 const ACQUIRE: &str = "acquire the leader lock";
 const RENEW: &str = "renew the leader lock";
 const RELEASE: &str = "release the leader lock";
+const ANNOUNCE: &str = "announce the leadership";
 const EVICT: &str = "delete a stale leader lock";
 
 /// The least time in which it makes sense to look what became of a write.
@@ -322,6 +323,27 @@ impl Kubernetes {
                     return Ok(false);
                 }
                 Err(failure) => try_again(&mut tries, failure, EVICT).await?,
+            }
+        }
+    }
+
+    /// Writes the announcement into the lock's object, on the condition of that object's version.
+    pub(crate) async fn write_announcement(&self, announcement: &Announcement, deadline: Deadline) -> Result<bool, Error> {
+        let (name, annotations) = (&self.shared.names.leader, vec![(annotation::TERM, Some(announcement.encode()))]);
+        let mut tries = self.tries(ANNOUNCE, deadline);
+        loop {
+            let Some(object) = self.read_lock_object(deadline, ANNOUNCE).await? else { return Ok(false) };
+            let stored = object.annotation(annotation::TERM).map(str::as_bytes);
+            if !announcement.supersedes(stored, STORE, &format!("the annotation `term` of {name}"))? {
+                return Ok(false);
+            }
+            let ask = self.patch(name, Some(&object), &annotations, Some(&object.metadata.resource_version), None);
+            match self.write(name, &annotations, &ask, deadline).await {
+                Ok(_) => return Ok(true),
+                Err(failure) if matches!(failure.class, Class::Conflict | Class::Absent) => {
+                    tries.again(failure.into_error(ANNOUNCE), None).await?;
+                }
+                Err(failure) => try_again(&mut tries, failure, ANNOUNCE).await?,
             }
         }
     }

@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use dcs_core::codec;
 use dcs_core::keys::parse_group;
-use dcs_core::model::{ClusterView, FailoverRequest, Leader, Lsn, MemberName, MemberRecord, Revision, Status, SyncRecord};
+use dcs_core::model::{Announcement, ClusterView, FailoverRequest, Leader, Lsn, MemberName, MemberRecord, Revision, Status, SyncRecord};
 use dcs_core::own_writes::OwnWrites;
 use dcs_core::rollback::Detector;
 use dcs_core::tries::{Jitter, Tries};
@@ -477,6 +477,14 @@ impl Dcs for Kubernetes {
         self.evict(seen, deadline).await
     }
 
+    fn announcement(&self) -> Option<Announcement> {
+        Announcement::decode(self.known().as_ref()?.term.as_ref()?.as_bytes())
+    }
+
+    async fn announce(&self, announcement: &Announcement, deadline: Deadline) -> Result<bool, Error> {
+        self.write_announcement(announcement, deadline).await
+    }
+
     async fn touch_member(&self, record: &MemberRecord, deadline: Deadline) -> Result<Touched, Error> {
         self.touch(record, deadline).await
     }
@@ -540,6 +548,10 @@ impl Dcs for Kubernetes {
 
     fn wake(&self) {
         self.wake.notify_one();
+    }
+
+    fn timing(&self) -> Option<Timing> {
+        Some(self.shared.timing())
     }
 
     fn set_timing(&self, timing: Timing) {

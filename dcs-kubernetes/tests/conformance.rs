@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use dcs_core::conformance::{Need, Outside, Profile, Who as Member};
-use dcs_core::model::{ClusterView, FailoverRequest, Leader, Lsn, MemberRecord, Revision, Status, SyncRecord};
+use dcs_core::model::{Announcement, ClusterView, FailoverRequest, Leader, Lsn, MemberRecord, Revision, Status, SyncRecord};
 use dcs_core::{
     Acquisition, BoxError, Clock, Dcs, Deadline, Entry, Error, InitializeWrite, Interest, Renewal, Timing, Touched, Wake, Write,
 };
@@ -272,6 +272,14 @@ impl Dcs for Staged {
 
     async fn delete_sync(&self, expected: Option<&Revision>, deadline: Deadline) -> Result<bool, Error> {
         self.agent.delete_sync(expected, deadline).await
+    }
+
+    fn announcement(&self) -> Option<Announcement> {
+        self.agent.announcement()
+    }
+
+    async fn announce(&self, announcement: &Announcement, deadline: Deadline) -> Result<bool, Error> {
+        self.agent.announce(announcement, deadline).await
     }
 
     async fn set_history(&self, history: &Value, deadline: Deadline) -> Result<(), Error> {

@@ -71,6 +71,10 @@ impl Keeper {
     }
 
     /// What a request that is sent now proves is counted from here.
+    pub(crate) fn clock(&self) -> Arc<dyn Clock> {
+        Arc::clone(&self.clock)
+    }
+
     pub(crate) fn now(&self) -> Moment {
         self.clock.now()
     }

@@ -194,6 +194,10 @@ impl KeyValueStore for RaftStore {
         self.keeper.set_timing(timing);
     }
 
+    fn fork(&self, timing: Timing) -> Option<Arc<dyn KeyValueStore>> {
+        Some(Arc::new(Self::new(Arc::clone(&self.cluster), timing, self.keeper.clock())))
+    }
+
     fn rollbacks(&self) -> u64 {
         self.history.detector.count()
     }

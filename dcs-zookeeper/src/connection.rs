@@ -69,16 +69,35 @@ impl Drop for Connection {
 pub(crate) struct Connected {
     pub(crate) client: zk::Client,
     task: JoinHandle<()>,
+    loss: Ending,
 }
 
 /// Takes the task that the library wants to spawn.
 #[derive(Default)]
-struct Catcher(Mutex<Option<JoinHandle<()>>>);
+struct Catcher(Mutex<Option<JoinHandle<()>>>, Ending);
 
 impl Spawn for Catcher {
     fn spawn(&self, task: Task) {
-        let handle = tokio::spawn(Box::into_pin(task.future));
+        let loss = self.1.clone();
+        let handle = tokio::spawn(async move {
+            let mut running = Box::into_pin(task.future);
+            // Declared later, so it is dropped first.
+            let mut cancelled = Cancelled(Some(loss));
+            running.as_mut().await;
+            cancelled.0 = None;
+        });
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(handle);
+    }
+}
+
+/// Notes the loss when the library's task is dropped unfinished, as in a runtime shutdown. A watch that is polled after that panics.
+struct Cancelled(Option<Ending>);
+
+impl Drop for Cancelled {
+    fn drop(&mut self) {
+        if let Some(loss) = &self.0 {
+            loss.note(Loss::Connection);
+        }
     }
 }
 
@@ -97,13 +116,12 @@ pub(crate) async fn connect(connector: zk::Connector, server: &str) -> Result<Co
     .await?;
     let task = catcher.0.lock().unwrap_or_else(PoisonError::into_inner).take();
     let task = task.ok_or_else(|| zk::Error::UnexpectedError("the library has spawned no task".to_owned()))?;
-    Ok(Connected { client, task })
+    Ok(Connected { client, task, loss: catcher.1.clone() })
 }
 
 impl Connection {
     pub(crate) fn new(serial: u64, server: String, session: Arc<Session>, access: u64, connected: Connected) -> Self {
-        let Connected { client, task } = connected;
-        let loss = Ending::default();
+        let Connected { client, task, loss } = connected;
         let connection = Self { serial, server, session, access, task: task.abort_handle(), loss, client };
         let (loss, mut states) = (connection.loss.clone(), connection.client.state_watcher());
         tokio::spawn(async move {

@@ -7,6 +7,7 @@ mod connection;
 mod diagnosis;
 mod error;
 mod exhibitor;
+mod factory;
 mod host;
 mod lock;
 mod rollback;
@@ -17,4 +18,5 @@ mod tree;
 mod watch;
 
 pub use crate::config::Config;
+pub use crate::factory::{ExhibitorFactory, ZooKeeperFactory};
 pub use crate::store::ZooKeeper;

@@ -64,12 +64,12 @@ impl ZooKeeper {
             let connection = self.client.connection(Need::CurrentTtl, deadline).await?;
             match self.claim(&connection, key, owner, deadline).await {
                 Ok((Claim::Created(written), sent_at)) => {
-                    connection.session.has_replaced();
+                    connection.session.has_replaced(key);
                     let lease = connection.session.is_proved(sent_at);
                     return Ok(LockAttempt::Won(Grip { lease, written }));
                 }
                 Ok((Claim::Exists(node), sent_at)) => {
-                    if connection.session.is_replacing() && node.stat.ephemeral_owner == connection.session.id {
+                    if connection.session.is_replacing(key) && node.stat.ephemeral_owner == connection.session.id {
                         self.client.disown(&connection);
                     } else {
                         connection.session.is_proved(sent_at);
@@ -94,14 +94,14 @@ impl ZooKeeper {
             };
             let node = match claim {
                 Claim::Created(written) => {
-                    session.has_replaced();
+                    session.has_replaced(key);
                     return Ok(LockRenewal::Kept(Grip { lease: session.is_proved(sent_at), written }));
                 }
                 Claim::Exists(node) => node,
             };
             let ours = node.data == owner.as_bytes();
             if node.stat.ephemeral_owner == session.id {
-                if session.is_replacing() {
+                if session.is_replacing(key) {
                     self.client.disown(&connection);
                     return Err(Failure::Unproved(NOT_KNOWN_WHOSE));
                 }
@@ -113,7 +113,7 @@ impl ZooKeeper {
                 });
             }
             // What was sent before has been executed by now, and the node is not the one that it would have made.
-            session.has_replaced();
+            session.has_replaced(key);
             session.is_proved(sent_at);
             if !ours {
                 return Ok(LockRenewal::Lost);
@@ -124,7 +124,7 @@ impl ZooKeeper {
             if revision_of(&node.stat) != seen.revision || handle_of(&node.stat) != seen.handle {
                 return Ok(LockRenewal::Moved(self.entry(node)));
             }
-            match self.replace(&connection, &node, owner.as_bytes(), deadline).await {
+            match self.replace(&connection, key, &node, owner.as_bytes(), deadline).await {
                 Ok((Replacement::Done(written), sent_at)) => {
                     let lease = session.is_proved(sent_at);
                     return Ok(LockRenewal::Kept(Grip { lease, written }));
@@ -186,6 +186,7 @@ impl ZooKeeper {
     async fn replace(
         &self,
         connection: &Connection,
+        key: &str,
         node: &Node,
         owner: &[u8],
         deadline: Deadline,
@@ -193,7 +194,7 @@ impl ZooKeeper {
         let session = &connection.session;
         let (acls, path, version) = (self.acls(), node.path.as_str(), node.stat.version);
         let writing = self.watcher.writes(connection, path);
-        session.begins_to_replace();
+        session.begins_to_replace(key);
         let answer = self
             .client
             .ask_on(connection, deadline, |client| async move {
@@ -211,7 +212,7 @@ impl ZooKeeper {
                         self.client.disown(connection);
                         return Err(Failure::Unproved("somebody had taken the lock just before its node was replaced"));
                     }
-                    session.has_replaced();
+                    session.has_replaced(key);
                     let written = written(created);
                     writing.applied(3, written.clone());
                     tracing::info!(
@@ -224,12 +225,12 @@ impl ZooKeeper {
                 _ => Err(Failure::Malformed("the transaction's answer lacks what was asked for")),
             },
             Err(Failure::Client(zk::Error::BadVersion | zk::Error::NoNode | zk::Error::NodeExists)) => {
-                session.has_replaced();
+                session.has_replaced(key);
                 Ok((Replacement::Changed, self.client.now()))
             }
             Err(failure) => {
                 if failure.judge().1 == dcs_core::Fate::NotApplied {
-                    session.has_replaced();
+                    session.has_replaced(key);
                 }
                 Err(failure)
             }
@@ -246,7 +247,7 @@ impl ZooKeeper {
         }
         let session = &connection.session;
         let version = if node.stat.ephemeral_owner == session.id {
-            if session.is_replacing() {
+            if session.is_replacing(key) {
                 self.client.disown(&connection);
                 return Err(Failure::Unproved(NOT_KNOWN_WHOSE));
             }
@@ -256,7 +257,7 @@ impl ZooKeeper {
             if self.client.is_disowned(node.stat.ephemeral_owner) {
                 return Err(Failure::Unproved(LEFT_TO_EXPIRE));
             }
-            match self.replace(&connection, &node, &held.value, deadline).await? {
+            match self.replace(&connection, key, &node, &held.value, deadline).await? {
                 (Replacement::Done(_), _) => 0,
                 (Replacement::Changed, _) => return Ok(Deletion::Refused),
             }

@@ -11,7 +11,7 @@
 //! A session outlives its connections. Only a server's word ends it: a lost connection never does. A changed ttl is
 //! another session; the old one is left alone and expires by itself, after its keys have moved.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::collections::HashSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -32,8 +32,8 @@ pub(crate) struct Session {
     /// The ttl that was asked for.
     pub(crate) asked: Duration,
     proof: Mutex<Proof>,
-    /// A transaction that replaces the lock's node was sent, and it is not known whose node it replaced.
-    replacing: AtomicBool,
+    /// The locks whose node a transaction may have replaced, while it is not known whose node that was.
+    replacing: Mutex<HashSet<String>>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -73,7 +73,7 @@ impl Session {
     /// which the client says nothing to a server.
     pub(crate) fn new(info: SessionInfo, asked: Duration, granted: Duration, idle: Duration, sent_at: Moment) -> Self {
         let proof = Proof::new(asked.min(granted), idle, sent_at);
-        Self { id: info.id().0, info, asked, proof: Mutex::new(proof), replacing: AtomicBool::new(false) }
+        Self { id: info.id().0, info, asked, proof: Mutex::new(proof), replacing: Mutex::default() }
     }
 
     /// A connection at `sent_at` has resumed it, and from now on it lives as long as that connection was granted. Returns
@@ -113,17 +113,21 @@ impl Session {
         self.proof().is_proved(sent_at)
     }
 
-    /// From now until [`Session::has_replaced`] it is not known whose node the lock of this session replaced.
-    pub(crate) fn begins_to_replace(&self) {
-        self.replacing.store(true, Ordering::SeqCst);
+    /// From now until [`Session::has_replaced`] it is not known whose node the lock `key` replaced.
+    pub(crate) fn begins_to_replace(&self, key: &str) {
+        self.replacing().insert(key.to_owned());
     }
 
-    pub(crate) fn has_replaced(&self) {
-        self.replacing.store(false, Ordering::SeqCst);
+    pub(crate) fn has_replaced(&self, key: &str) {
+        self.replacing().remove(key);
     }
 
-    pub(crate) fn is_replacing(&self) -> bool {
-        self.replacing.load(Ordering::SeqCst)
+    pub(crate) fn is_replacing(&self, key: &str) -> bool {
+        self.replacing().contains(key)
+    }
+
+    fn replacing(&self) -> MutexGuard<'_, HashSet<String>> {
+        self.replacing.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use dcs_core::forks::Forks;
 use dcs_core::model::{HandleId, Revision};
 use dcs_core::rollback::Detector;
 use dcs_core::{
@@ -38,6 +39,8 @@ pub struct ZooKeeper {
     shapes: Shapes,
     pub(crate) watcher: Watcher,
     pub(crate) detector: Detector,
+    clock: Arc<dyn Clock>,
+    forks: Forks<Self, Config>,
 }
 
 impl fmt::Debug for ZooKeeper {
@@ -49,10 +52,12 @@ impl fmt::Debug for ZooKeeper {
 impl ZooKeeper {
     /// A store at the servers of `config`. Nothing is sent yet.
     pub fn new(config: Config, timing: Timing, clock: Arc<dyn Clock>) -> Self {
-        let client = Client::new(&config, timing, clock);
+        let client = Client::new(&config, timing, Arc::clone(&clock));
         let watcher = Watcher::new(client.clone(), config.root.clone());
         Self {
             client,
+            clock,
+            forks: Forks::new(config.clone()),
             section: config.section,
             root: config.root,
             shapes: Shapes::default(),
@@ -77,6 +82,9 @@ impl ZooKeeper {
             // A broken file must not cost a connection that works. What cannot be judged now shows at the next connection.
             let made = tokio::task::spawn_blocking(move || tls.config()).await;
             made.map_or(Ok(()), |made| made.map(drop))?;
+        }
+        for fork in self.forks.reconfigure(|next| next.access = access.clone()) {
+            fork.client.set_access(access.clone());
         }
         self.client.set_access(access);
         Ok(())
@@ -388,6 +396,10 @@ impl KeyValueStore for ZooKeeper {
 
     fn set_timing(&self, timing: Timing) {
         self.client.set_timing(timing);
+    }
+
+    fn fork(&self, timing: Timing) -> Option<Arc<dyn KeyValueStore>> {
+        Some(self.forks.add(|config| Self::new(config, timing, Arc::clone(&self.clock))))
     }
 
     fn rollbacks(&self) -> u64 {

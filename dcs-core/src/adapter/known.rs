@@ -216,6 +216,7 @@ impl Watcher<'_> {
                 MemberInterest::States => Wanted::IfStateChanged,
                 MemberInterest::Any => Wanted::Yes,
             },
+            None if key == self.path.announcement_key() => Wanted::Yes,
             Some(Key::Initialize | Key::History | Key::Failsafe) | None => Wanted::No,
         }
     }

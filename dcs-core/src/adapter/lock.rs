@@ -8,7 +8,8 @@ use crate::keys::Key;
 use crate::model::{Leader, Lsn, MemberName, Status};
 use crate::tries::Tries;
 use crate::{
-    Acquisition, Deadline, Deletion, Entry, Error, ErrorKind, Expect, Fate, Grip, LeaderLease, LockAttempt, LockRenewal, Moment, Renewal,
+    Acquisition, Deadline, Deletion, Entry, Error, ErrorKind, Expect, Fate, Grip, KeyValueStore, LeaderLease, LockAttempt, LockRenewal,
+    Moment, Renewal,
 };
 
 /// How the lock may be taken.

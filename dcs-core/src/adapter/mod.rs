@@ -9,9 +9,11 @@
 //! | `values` | the permanent keys |
 //! | `waiting` | sleeping until something of interest changes |
 //! | `known` | what the last read and the own writes since tell |
+//! | `sharing` | several adapters on one client |
 
 mod known;
 mod lock;
+mod sharing;
 mod values;
 mod waiting;
 
@@ -28,9 +30,10 @@ use serde_json::{Map, Value};
 use tokio::sync::Notify;
 
 use self::known::Known;
+use self::sharing::Share;
 use crate::codec::{self, RawValue};
 use crate::keys::{ClusterPath, Key};
-use crate::model::{ClusterView, FailoverRequest, Leader, Lsn, MemberName, MemberRecord, Revision, Status, SyncRecord};
+use crate::model::{Announcement, ClusterView, FailoverRequest, Leader, Lsn, MemberName, MemberRecord, Revision, Status, SyncRecord};
 use crate::tries::{Jitter, Tries};
 use crate::{
     Acquisition, Clock, Consistency, Dcs, Deadline, Entry, Error, InitializeWrite, Interest, KeyValueStore, Renewal, Snapshot, Timing,
@@ -38,14 +41,18 @@ use crate::{
 };
 
 /// One cluster in a key-value store, as one member (or the control tool) sees it.
+///
+/// Any number of adapters may use one client. Those with the same [`Timing`] and namespace share its handle and one watch, which needs
+/// the right to read that namespace. Others get a [fork](KeyValueStore::fork) of the client. While adapters share a handle, it has the
+/// longest ttl that any of them has asked for.
 pub struct KeyValueDcs {
-    store: Arc<dyn KeyValueStore>,
+    store: Share,
     clock: Arc<dyn Clock>,
     path: ClusterPath,
     name: MemberName,
     consistency: Consistency,
     jitter: Jitter,
-    ttl: Mutex<Duration>,
+    timing: Mutex<Timing>,
     known: Mutex<Known>,
     /// The lock as it was when its release was sent, and the store's rollback count then, until the answer has come.
     releasing: Mutex<Option<(Entry, u64)>>,
@@ -58,15 +65,14 @@ pub struct KeyValueDcs {
 impl KeyValueDcs {
     /// The cluster at `path` in `store`, seen as the member `name`. Leases are counted on `clock`. Nothing is sent yet.
     pub fn new(store: Arc<dyn KeyValueStore>, clock: Arc<dyn Clock>, path: ClusterPath, name: MemberName, timing: Timing) -> Self {
-        store.set_timing(timing);
         Self {
-            store,
+            store: Share::new(store, &clock, &path, &name, timing),
             clock,
             path,
             name,
             consistency: Consistency::Relaxed,
             jitter: Jitter::default(),
-            ttl: Mutex::new(timing.ttl),
+            timing: Mutex::new(timing),
             known: Mutex::new(Known::default()),
             releasing: Mutex::new(None),
             reported: Mutex::new(Vec::new()),
@@ -194,6 +200,18 @@ impl Dcs for KeyValueDcs {
         self.evict(seen, deadline).await
     }
 
+    fn announcement(&self) -> Option<Announcement> {
+        Announcement::decode(&self.known().entry(&self.path.announcement_key())?.value)
+    }
+
+    async fn announce(&self, announcement: &Announcement, deadline: Deadline) -> Result<bool, Error> {
+        self.write_announcement(announcement, deadline).await
+    }
+
+    fn key_value_store(&self) -> Option<Arc<dyn KeyValueStore>> {
+        Some(Arc::clone(self.store.origin()))
+    }
+
     async fn touch_member(&self, record: &MemberRecord, deadline: Deadline) -> Result<Touched, Error> {
         let key = self.own_member_key();
         let value = codec::encode_member(record);
@@ -271,13 +289,14 @@ impl Dcs for KeyValueDcs {
         self.wake.notify_one();
     }
 
+    fn timing(&self) -> Option<Timing> {
+        Some(*self.timing.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
     fn set_timing(&self, timing: Timing) {
         self.store.set_timing(timing);
-        let before = {
-            let mut ttl = self.ttl.lock().unwrap_or_else(PoisonError::into_inner);
-            std::mem::replace(&mut *ttl, timing.ttl)
-        };
-        if before != timing.ttl {
+        let before = std::mem::replace(&mut *self.timing.lock().unwrap_or_else(PoisonError::into_inner), timing);
+        if before.ttl != timing.ttl {
             // The keys hang on a handle with the old ttl until the next cycle: let that be now.
             self.wake();
         }

@@ -5,8 +5,8 @@ use serde_json::{Map, Value};
 use super::KeyValueDcs;
 use crate::codec;
 use crate::keys::Key;
-use crate::model::{Revision, Status};
-use crate::{Deadline, Deletion, Error, Expect, InitializeWrite, Write};
+use crate::model::{Announcement, Revision, Status};
+use crate::{Deadline, Deletion, Error, Expect, InitializeWrite, KeyValueStore, Write};
 
 /// What a refusal means after an attempt that got no answer, when the value that is there now is the one we wanted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -124,6 +124,31 @@ impl KeyValueDcs {
         }
         self.set(Key::Failsafe, &text, None, "write the failsafe members", deadline).await?;
         Ok(true)
+    }
+
+    pub(super) async fn write_announcement(&self, announcement: &Announcement, deadline: Deadline) -> Result<bool, Error> {
+        let (key, text) = (self.path.announcement_key(), announcement.encode());
+        let mut tries = self.tries("announce the leadership", deadline);
+        loop {
+            let attempt = async {
+                let stored = self.store.get(&key, deadline).await?;
+                if !announcement.supersedes(stored.as_ref().map(|entry| entry.value.as_slice()), self.store.name(), &key)? {
+                    return Ok(None);
+                }
+                let expect = stored.as_ref().map_or(Expect::Absent, |entry| Expect::Revision(&entry.revision));
+                self.store.put(&key, text.as_bytes(), expect, deadline).await.map(Some)
+            };
+            match tries.run(attempt).await {
+                Ok(None) => return Ok(false),
+                Ok(Some(Write::Applied(revision))) => {
+                    self.known().wrote(&key, text.as_bytes(), &revision, None);
+                    return Ok(true);
+                }
+                // The key changed after it was read.
+                Ok(Some(Write::Refused)) => {}
+                Err(error) => tries.after(error).await?,
+            }
+        }
     }
 
     fn is_known(&self, key: Key<'_>, same: impl FnOnce(&[u8]) -> bool) -> bool {

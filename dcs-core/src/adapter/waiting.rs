@@ -7,12 +7,12 @@ use tokio::time::{Instant, sleep_until};
 
 use super::KeyValueDcs;
 use super::known::{Watcher, Worth};
-use crate::{Changes, Consistency, Deadline, Error, Interest, Wake};
+use crate::{Changes, Consistency, Deadline, Error, Interest, KeyValueStore, Wake};
 
 /// The pause after a failed attempt to wait. A dead store times out; it never makes the caller spin.
-const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(1);
+pub(super) const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(1);
 /// The least time between two attempts that brought nothing and cannot say why they ended.
-const PAUSE_AFTER_NOTHING: Duration = Duration::from_millis(200);
+pub(super) const PAUSE_AFTER_NOTHING: Duration = Duration::from_millis(200);
 
 /// What one look at the store said.
 enum Look {

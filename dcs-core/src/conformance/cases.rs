@@ -7,7 +7,9 @@ use super::Need::{
     ExpiringMembers, Link, OneHandle, Outside, RequestCount, RestartAll, Revoke, StopAll, ThreeServers, UniqueRevisions, WatchOfEverything,
 };
 use super::{Harness, Need, Scene};
-use super::{cancel, content, expiry, faults, leader, members, rollback, values, watched, watching};
+use super::{cancel, content, elections, expiry, faults, kv_keys, kv_locks, leader, members, rollback, values, watched, watching};
+use crate::ErrorKind;
+use crate::model::Announcement;
 
 /// One trial.
 pub(super) struct Case {
@@ -16,6 +18,22 @@ pub(super) struct Case {
     /// Why a harness cannot run it, apart from `needs`.
     pub(super) lacks: fn(&dyn Harness) -> Option<String>,
     pub(super) run: fn(Scene) -> Pin<Box<dyn Future<Output = ()>>>,
+}
+
+impl Case {
+    /// Why the trial does not apply to the store of `scene`, as far as only a client can tell. The first letter of its name says what
+    /// it needs.
+    pub(super) async fn does_not_apply_to(&self, scene: &Scene) -> Option<&'static str> {
+        if self.name.starts_with(['k', 's']) {
+            return scene.member("probe").await.dcs.key_value_store().is_none().then_some("it is no key-value store");
+        }
+        if self.name.starts_with('e') {
+            let probe = scene.member_of("probe", "probe").await;
+            let refusal = probe.dcs.announce(&Announcement::new(1, probe.name.clone(), ""), probe.soon()).await.err();
+            return refusal.filter(|error| error.kind == ErrorKind::Misconfigured).map(|_| "it has no fencing tokens");
+        }
+        None
+    }
 }
 
 macro_rules! cases {
@@ -57,7 +75,7 @@ pub(super) fn all() -> Vec<Case> {
             a25_a_leader_cycle_writes_status_and_failsafe_after_the_lock,
             a26_unchanged_status_and_failsafe_are_not_written [Outside],
             a79_eviction_deletes_only_the_lock_that_was_seen,
-            a72_a_leader_cycle_needs_three_requests [RequestCount],
+            a72_a_leader_cycle_needs_three_requests [RequestCount, OneHandle],
         }
         expiry: {
             a15_a_renewed_lock_outlives_its_ttl,
@@ -126,6 +144,44 @@ pub(super) fn all() -> Vec<Case> {
             a64_a_lost_answer_to_a_conditional_write_leaves_old_or_new [Link],
             a66_a_member_that_was_cut_off_finds_its_lock_lost [Link],
             a67_servers_restart_one_after_the_other [ThreeServers],
+        }
+        kv_keys: {
+            k01_a_prefix_covers_its_keys_and_no_others,
+            k02_reads_show_acknowledged_writes_unchanged,
+            k03_a_write_happens_only_if_its_condition_holds,
+            k04_a_deletion_happens_only_if_its_condition_holds,
+            k05_a_revision_is_never_reused,
+            k06_a_conditional_write_is_atomic,
+            k07_a_value_beyond_the_limit_is_refused,
+            k08_a_lost_answer_is_never_reported_as_not_applied [Link],
+            k09_a_silent_server_gives_an_error_by_the_deadline [Link],
+            k10_a_change_before_a_wait_is_reported_also_after_a_cancelled_one,
+        }
+        kv_locks: {
+            k20_all_bound_keys_name_the_current_handle [OneHandle],
+            k21_an_acquisition_never_overwrites_not_even_its_own_name,
+            k22_an_acquisition_is_atomic,
+            k23_a_renewal_leaves_the_lock_of_another_member_alone,
+            k24_a_renewal_keeps_the_revision [OneHandle],
+            k25_a_renewal_moves_the_lock_from_another_handle_only_as_it_was_seen [OneHandle],
+            k26_a_renewal_creates_a_missing_lock_atomically,
+            k27_a_renewal_moves_the_lock_atomically [OneHandle],
+            k28_a_late_release_leaves_a_later_lock_alone,
+            k29_a_release_is_atomic,
+            k30_a_release_leaves_the_other_bound_keys,
+            k31_a_lock_outlives_the_lease_of_its_acquisition,
+            k32_a_renewal_refreshes_and_the_lock_outlives_its_lease,
+            k33_a_slow_answer_does_not_lengthen_a_lease [Link],
+            k34_a_bound_key_moves_to_the_current_handle_and_outlives_its_lease [OneHandle],
+            k35_a_new_ttl_leaves_the_old_handle_and_its_lease_is_true,
+            k36_a_revoked_handle_proves_nothing [Revoke, OneHandle],
+        }
+        elections: {
+            e01_every_leadership_has_a_higher_token_and_observers_see_its_value,
+            e02_a_stalled_leader_cannot_take_the_token_of_its_successor,
+            s01_a_shorter_ttl_on_the_same_client_gives_no_second_leader [Link],
+            s02_elections_on_one_client_hand_over_promptly,
+            s03_an_abandoned_lock_expires_although_its_client_is_in_use,
         }
         cancel: {
             a71_dropping_any_future_leaves_the_client_usable,

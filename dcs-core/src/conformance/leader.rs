@@ -1,6 +1,7 @@
 //! The leader lock, as long as nothing expires (items 10 to 14, 16 to 22, 25, 26, 72).
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde_json::{Map, Value};
 
@@ -135,6 +136,8 @@ pub(super) async fn a21_release_publishes_the_final_position_and_keeps_the_slots
             if view.is_unlocked() {
                 return view;
             }
+            // Virtual time only passes while every task sleeps, and the release may be waiting for it.
+            tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
     let (released, view) = tokio::join!(release, watch);

@@ -11,13 +11,18 @@
 //! libtest_mimic::run(&arguments, conformance::trials(harness())).exit();
 //! ```
 //!
-//! The number in a trial's name is that of the conformance list in the specification of the store. A trial that needs
-//! something which the harness does not have is listed as ignored, with the reason.
+//! | trials | what they test |
+//! | --- | --- |
+//! | `a…` | the [`Dcs`](crate::Dcs) contract |
+//! | `k…` | the [`KeyValueStore`](crate::KeyValueStore) contract, on the bare client: conditions, atomicity, lease accounting |
+//! | `e…` | fencing tokens and published values |
+//! | `s…` | several elections on one client |
 //!
-//! Not here, because no store-neutral trial can show them: Citus groups (9), credentials, TLS and addresses (68 to 70), and
-//! work beside Patroni (73 to 75).
+//! A trial that needs something which the harness or the store does not have is listed as ignored, with the reason. No trial covers
+//! Citus groups, credentials, TLS or work beside Patroni.
 
 mod cases;
+mod client;
 mod harness;
 mod in_process;
 pub mod proxy;
@@ -25,8 +30,11 @@ mod scene;
 
 mod cancel;
 mod content;
+mod elections;
 mod expiry;
 mod faults;
+mod kv_keys;
+mod kv_locks;
 mod leader;
 mod members;
 mod rollback;
@@ -36,7 +44,7 @@ mod watching;
 
 use std::sync::Arc;
 
-use libtest_mimic::Trial;
+use libtest_mimic::{Completion, Trial};
 
 pub use self::harness::{AsyncRevoke, Harness, KeyValueOutside, Link, Need, NotOffered, Outside, Profile, Stage, Who};
 pub use self::in_process::{InProcess, InVirtualTime};
@@ -53,12 +61,15 @@ pub fn trials(harness: Arc<dyn Harness>) -> Vec<Trial> {
             let lacking = lacking.or_else(|| (case.lacks)(&*harness));
             let ignored = lacking.is_some();
             let harness = Arc::clone(&harness);
-            let trial = Trial::test(case.name, move || {
+            let trial = Trial::ignorable_test(case.name, move || {
                 let runtime = harness.runtime()?;
                 runtime.block_on(async {
                     let scene = Scene::set(&*harness, case.name, case.needs).await?;
+                    if let Some(reason) = case.does_not_apply_to(&scene).await {
+                        return Ok(Completion::ignored_with(reason));
+                    }
                     (case.run)(scene).await;
-                    Ok(())
+                    Ok(Completion::Completed)
                 })
             });
             let kind = lacking.map_or_else(|| store.to_owned(), |reason| format!("{store}: {reason}"));

@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{Harness, Link, Need, Outside, Profile, Stage, Who};
+use crate::keys::ClusterPath;
 use crate::model::{ClusterView, Leader, MemberName, MemberRecord};
 use crate::{Acquisition, BoxError, Clock, Dcs, Deadline, Entry, Error, Interest, LeaderLease, Renewal, Timing, Touched, Wake};
 
@@ -58,6 +59,11 @@ impl Scene {
 
     pub(super) async fn outside(&self) -> Hand {
         Hand(self.stage.outside(&self.scope).await.expect("a hand outside can be had"))
+    }
+
+    /// The cluster whose name is this one's and `suffix`.
+    pub(super) fn path(&self, suffix: &str) -> ClusterPath {
+        ClusterPath::new(None, &format!("{}{suffix}", self.scope))
     }
 
     /// The time after which an abandoned key must be gone.

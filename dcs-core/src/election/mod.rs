@@ -43,19 +43,25 @@
 //! # }
 //! ```
 
+mod builder;
 mod runner;
 mod term;
 
 use std::fmt;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures::stream::{BoxStream, Stream, StreamExt as _};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
-use self::runner::{Campaign, Runner};
+pub use self::builder::{ElectionBuilder, InvalidElection};
+use self::runner::{Campaign, Runner, Settings};
 pub use self::term::{Leadership, Lost};
-use crate::model::MemberName;
+use crate::model::{Announcement, MemberName};
+use crate::registry::Store;
 use crate::{Clock, Dcs, Error, ErrorKind, Fate, Timing};
 
 /// Campaigns that wait for their turn. A program has one, or a few by mistake.
@@ -82,6 +88,7 @@ pub struct Election {
     margin: Duration,
     campaigns: mpsc::Sender<Campaign>,
     seen: watch::Receiver<Seen>,
+    announced: watch::Receiver<Option<Announcement>>,
     task: JoinHandle<()>,
 }
 
@@ -93,13 +100,29 @@ impl Election {
     /// if only one process of the host takes part; otherwise add what tells them apart. Before the same program starts another
     /// election under the name it [leaves](Election::leave) the former one. `timing` is that of `dcs`, and `clock` the one
     /// that its leases are counted on. `dcs` is used for nothing else.
+    ///
+    /// Nothing is checked, and leaderships have no fencing token; [`Election::builder`] does both.
     pub fn start(dcs: Arc<dyn Dcs>, me: MemberName, clock: Arc<dyn Clock>, timing: Timing) -> Self {
-        let store = dcs.store_name();
+        Self::spawn(dcs, Settings { me, clock, timing, value: None }, None)
+    }
+
+    /// Prepares to take part in the election that `dcs` is the lock of. `me` is the name that `dcs` was made with, under the rules of
+    /// [`Election::start`]. With a [`Store`], use [`Store::election`].
+    pub fn builder(dcs: Arc<dyn Dcs>, me: impl Into<MemberName>) -> ElectionBuilder {
+        ElectionBuilder::on(dcs, me.into())
+    }
+
+    fn spawn(dcs: Arc<dyn Dcs>, settings: Settings, keep_open: Option<Store>) -> Self {
+        let (store, me, margin) = (dcs.store_name(), settings.me.clone(), settings.timing.ttl / 10);
         let (campaigns, queue) = mpsc::channel(QUEUE);
-        let (runner, seen) = Runner::new(dcs, me.clone(), clock, timing, queue);
+        let runner = Runner::new(dcs, settings, queue);
+        let (seen, announced) = runner.subscribe();
         // Not aborted when this is dropped: it still has to let go of the lock then, and ends by itself.
-        let task = tokio::spawn(runner.run());
-        Self { me, store, margin: timing.ttl / 10, campaigns, seen, task }
+        let task = tokio::spawn(async move {
+            runner.run().await;
+            drop(keep_open);
+        });
+        Self { me, store, margin, campaigns, seen, announced, task }
     }
 
     /// The same with another margin: how long before the end of its lease a leadership is over. It has to be long enough for
@@ -142,6 +165,21 @@ impl Election {
         let mut seen = self.seen.clone();
         seen.mark_changed();
         Observer { seen }
+    }
+
+    /// The fencing token and value of the current leader, first as known now and then at every change. An item is `None` while no
+    /// announced leader is known. Like [`Seen`] it is for routing and proves nothing. The stream ends with the election.
+    pub fn announcements(&self) -> Announcements {
+        let mut announced = self.announced.clone();
+        announced.mark_changed();
+        Announcements(Box::pin(
+            futures::stream::unfold(announced, async |mut announced| {
+                announced.changed().await.ok()?;
+                let item = announced.borrow_and_update().clone();
+                Some((item, announced))
+            })
+            .fuse(),
+        ))
     }
 
     /// Takes no part any more: waits until nothing is left that could touch the lock. That is at once if the leadership, if
@@ -187,5 +225,37 @@ impl Observer {
     pub async fn next(&mut self) -> Option<Seen> {
         self.seen.changed().await.ok()?;
         Some(self.seen.borrow_and_update().clone())
+    }
+}
+
+/// The [`Stream`] of [`Election::announcements`].
+pub struct Announcements(BoxStream<'static, Option<Announcement>>);
+
+impl Announcements {
+    /// Waits for the next announced leader, starting with the current one. `None` once the election has ended.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future loses nothing.
+    pub async fn next_leader(&mut self) -> Option<Announcement> {
+        loop {
+            if let Some(announcement) = self.0.next().await? {
+                return Some(announcement);
+            }
+        }
+    }
+}
+
+impl Stream for Announcements {
+    type Item = Option<Announcement>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.0.poll_next_unpin(context)
+    }
+}
+
+impl fmt::Debug for Announcements {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Announcements").finish_non_exhaustive()
     }
 }

@@ -10,13 +10,24 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::Seen;
 use super::term::{Leadership, Term};
-use crate::model::{ClusterView, Leader, MemberName};
+use crate::model::{Announcement, ClusterView, Leader, MemberName};
 use crate::{Acquisition, Clock, Dcs, Deadline, Error, ErrorKind, Fate, Interest, Moment, Renewal, Timing};
 
 /// How long a candidate that has just let the lock go leaves it to others, unless one of them takes it.
 const COURTESY: Duration = Duration::from_secs(1);
 /// The longest pause after something failed.
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(1);
+/// The shortest pause between two requests of one kind, so that no answer of a store makes the task spin.
+const MIN_PAUSE: Duration = Duration::from_millis(20);
+
+/// What an election is started with.
+pub(super) struct Settings {
+    pub(super) me: MemberName,
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) timing: Timing,
+    /// What to announce with each leadership; `None` to announce nothing.
+    pub(super) value: Option<String>,
+}
 
 /// Somebody who wants to lead.
 pub(super) struct Campaign {
@@ -46,6 +57,10 @@ pub(super) struct Runner {
     timing: Timing,
     campaigns: mpsc::Receiver<Campaign>,
     seen: watch::Sender<Seen>,
+    value: Option<String>,
+    announced: watch::Sender<Option<Announcement>>,
+    /// The highest token seen. It survives a store that is restored or wiped.
+    last_token: u64,
     /// When the store was read last.
     seen_at: Moment,
     /// The lock may be ours: an acquisition was confirmed or got no answer, and no release of it was confirmed since.
@@ -58,18 +73,28 @@ pub(super) struct Runner {
 }
 
 impl Runner {
-    pub(super) fn new(
-        dcs: Arc<dyn Dcs>,
-        me: MemberName,
-        clock: Arc<dyn Clock>,
-        timing: Timing,
-        campaigns: mpsc::Receiver<Campaign>,
-    ) -> (Self, watch::Receiver<Seen>) {
-        let seen = watch::Sender::new(Seen::Unknown);
-        let observed = seen.subscribe();
-        let seen_at = clock.now();
-        let runner = Self { dcs, me, clock, timing, campaigns, seen, seen_at, unsettled: false, courtesy: seen_at, failing: false };
-        (runner, observed)
+    pub(super) fn new(dcs: Arc<dyn Dcs>, settings: Settings, campaigns: mpsc::Receiver<Campaign>) -> Self {
+        let Settings { me, clock, timing, value } = settings;
+        let (seen, announced, seen_at) = (watch::Sender::new(Seen::Unknown), watch::Sender::new(None), clock.now());
+        Self {
+            dcs,
+            me,
+            clock,
+            timing,
+            campaigns,
+            seen,
+            value,
+            announced,
+            last_token: 0,
+            seen_at,
+            unsettled: false,
+            courtesy: seen_at,
+            failing: false,
+        }
+    }
+
+    pub(super) fn subscribe(&self) -> (watch::Receiver<Seen>, watch::Receiver<Option<Announcement>>) {
+        (self.seen.subscribe(), self.announced.subscribe())
     }
 
     /// Runs until nobody can want anything any more.
@@ -131,13 +156,42 @@ impl Runner {
             // The answer took as long as the lease. Asking again brings a newer one.
             return (Standing::Candidate(campaign), self.short_pause());
         };
+        let announcement = match self.announce(&term).await {
+            Ok(announcement) => announcement,
+            Err(error) => {
+                // Another candidate may be able to. If this fails too, the next cycle finds the lock.
+                let _ = self.release().await;
+                return self.give_up_or_go_on(Standing::Candidate(campaign), error);
+            }
+        };
         let (released, outcome) = oneshot::channel();
-        let leadership = Leadership::new(Arc::clone(&term), outcome);
+        let leadership = Leadership::new(Arc::clone(&term), announcement.as_ref().map(|announcement| announcement.token), outcome);
         // If it does not arrive nobody acts upon it, and it is given up.
         let _ = campaign.reply.send(Ok(leadership));
-        self.show(Seen::Leader(self.me.clone()));
+        self.show(Seen::Leader(self.me.clone()), announcement);
         let pause = self.until_renewal(&term);
         (Standing::Leader(Reign { term, released }), pause)
+    }
+
+    /// Takes the next fencing token for `term`, if this election announces its leaders.
+    ///
+    /// The token follows the last one seen while the lock was not another's, and the store refuses it if a later leader has taken it.
+    /// So a candidate that stalls here can never outbid its successor.
+    async fn announce(&mut self, term: &Term) -> Result<Option<Announcement>, Error> {
+        let Some(value) = self.value.clone() else { return Ok(None) };
+        loop {
+            let announcement = Announcement::new(self.last_token.saturating_add(1), self.me.clone(), &value);
+            if self.dcs.announce(&announcement, self.in_time(term)).await? {
+                self.last_token = announcement.token;
+                return Ok(Some(announcement));
+            }
+            tokio::time::sleep(MIN_PAUSE).await;
+            let view = self.load(self.in_time(term)).await?;
+            if self.leads(&view).is_none() || term.is_over() {
+                let error = Error::new(self.dcs.store_name(), "announce the leadership", ErrorKind::Unavailable, Fate::NotApplied);
+                return Err(error.because("the lock was lost first"));
+            }
+        }
     }
 
     /// Renews the lock while the term lasts, lets it go when nobody acts upon it any more.
@@ -208,7 +262,10 @@ impl Runner {
         let view = self.dcs.load(deadline).await?;
         self.succeeded();
         self.seen_at = self.clock.now();
-        self.show(view.leader_name().cloned().map_or(Seen::Nobody, Seen::Leader));
+        let announcement = self.dcs.announcement();
+        self.last_token = self.last_token.max(announcement.as_ref().map_or(0, |announcement| announcement.token));
+        let current = announcement.filter(|announcement| view.leader_name() == Some(&announcement.leader));
+        self.show(view.leader_name().cloned().map_or(Seen::Nobody, Seen::Leader), current);
         Ok(view)
     }
 
@@ -251,7 +308,7 @@ impl Runner {
             tracing::info!(error = error.chain(), "the election of {} cannot go on; trying again", self.me);
         }
         if self.clock.now() >= self.seen_at + self.timing.ttl {
-            self.show(Seen::Unknown);
+            self.show(Seen::Unknown, None);
         }
     }
 
@@ -259,12 +316,9 @@ impl Runner {
         self.failing = false;
     }
 
-    fn show(&self, seen: Seen) {
-        self.seen.send_if_modified(|before| {
-            let differs = *before != seen;
-            *before = seen;
-            differs
-        });
+    fn show(&self, seen: Seen, announcement: Option<Announcement>) {
+        self.seen.send_if_modified(|shown| std::mem::replace(shown, seen) != *shown);
+        self.announced.send_if_modified(|shown| std::mem::replace(shown, announcement) != *shown);
     }
 
     /// The lock as it was loaded, if our name is on it.
@@ -283,7 +337,9 @@ impl Runner {
 
     /// How long until the lock is to be renewed.
     fn until_renewal(&self, term: &Term) -> Duration {
-        (term.proved_at() + self.timing.loop_wait).saturating_since(self.clock.now())
+        // A store may grant less than the ttl.
+        let due = (term.proved_at() + self.timing.loop_wait).saturating_since(self.clock.now());
+        (if due < term.remaining() { due } else { term.remaining() / 2 }).max(MIN_PAUSE)
     }
 
     fn short_pause(&self) -> Duration {

@@ -82,15 +82,12 @@ impl Term {
         *self.state.borrow()
     }
 
-    /// Takes in a renewal. One that comes when the term is over changes nothing.
+    /// Takes in a renewal, even a shorter one: the lock may be bound to another handle now. One that comes when the term is over changes nothing.
     pub(super) fn extend(&self, lease: LeaderLease) {
         self.look();
         self.state.send_if_modified(|state| {
-            let extends = !state.is_over() && lease.valid_until() > state.lease.valid_until();
-            if extends {
-                state.lease = lease;
-            }
-            extends
+            let latest = state.lease.latest(lease);
+            !state.is_over() && std::mem::replace(&mut state.lease, latest) != latest
         });
     }
 
@@ -162,6 +159,7 @@ impl Term {
 /// whether work that it allowed still goes on. [`Leadership::resign`] tells that it does not, and lets others in at once.
 pub struct Leadership {
     term: Arc<Term>,
+    token: Option<u64>,
     /// What became of the lock.
     released: oneshot::Receiver<Result<(), Error>>,
     /// Somebody has it who can act upon it.
@@ -170,8 +168,8 @@ pub struct Leadership {
 
 impl Leadership {
     /// One that is on its way to whoever asked for it. Dropped before it arrives, it is given up: nobody has seen it.
-    pub(super) fn new(term: Arc<Term>, released: oneshot::Receiver<Result<(), Error>>) -> Self {
-        Self { term, released, arrived: false }
+    pub(super) fn new(term: Arc<Term>, token: Option<u64>, released: oneshot::Receiver<Result<(), Error>>) -> Self {
+        Self { term, token, released, arrived: false }
     }
 
     /// The same in the hands of whoever asked for it.
@@ -189,6 +187,15 @@ impl Leadership {
     pub fn lease(&self) -> Result<LeaderLease, Lost> {
         let state = self.term.look();
         state.over.map_or(Ok(state.lease), Err)
+    }
+
+    /// A number that is higher for every later leadership of this election. Send it with each write, and have the receiver refuse a
+    /// token below the highest that it has seen. `None` only for an election from [`Election::start`](super::Election::start).
+    ///
+    /// The count is kept in the store. After a restore or a wipe, a leader counts on from the highest token that it has seen itself or
+    /// that the store still holds, so **a candidate that started later may repeat a token**. Raise the stored token first.
+    pub fn fencing_token(&self) -> Option<u64> {
+        self.token
     }
 
     /// Completes when the leadership is over: the margin before the lease can end, or as soon as the store says that the lock
@@ -261,7 +268,7 @@ mod tests {
         let clock: Arc<dyn Clock> = Arc::new(TokioClock::default());
         let lease = LeaderLease::granted(clock.now(), TTL);
         let term = Term::begin(Arc::clone(&clock), lease, MARGIN).expect("a fresh lease");
-        let leadership = Leadership::new(Arc::clone(&term), oneshot::channel().1).arrive();
+        let leadership = Leadership::new(Arc::clone(&term), None, oneshot::channel().1).arrive();
         (clock, term, leadership)
     }
 

@@ -211,6 +211,10 @@ impl KeyValueStore for Client {
         self.mine().timing = timing;
     }
 
+    fn fork(&self, timing: Timing) -> Option<Arc<dyn KeyValueStore>> {
+        Some(self.server.client(timing))
+    }
+
     fn rollbacks(&self) -> u64 {
         self.mine().rollbacks
     }

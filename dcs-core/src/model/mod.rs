@@ -3,6 +3,7 @@
 //! Plain values: they know no socket, file, clock or random number. How they are written and read is in
 //! [`crate::codec`].
 
+mod announcement;
 mod config;
 mod failover;
 mod history;
@@ -15,6 +16,7 @@ mod status;
 mod sync;
 mod view;
 
+pub use self::announcement::Announcement;
 pub use self::config::DynamicConfig;
 pub use self::failover::{FailoverKey, FailoverRequest};
 pub use self::history::{History, HistoryLine};

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use dcs_core::forks::Forks;
 use dcs_core::model::{HandleId, Revision};
 use dcs_core::own_writes::OwnWrites;
 use dcs_core::tls::TlsError;
@@ -31,6 +32,7 @@ pub struct EtcdV2 {
     watcher: Watcher<Connection>,
     own_writes: OwnWrites,
     advised: AtomicBool,
+    forks: Forks<Self, Config>,
 }
 
 impl fmt::Debug for EtcdV2 {
@@ -54,9 +56,10 @@ impl Headed for Sent {
 impl EtcdV2 {
     /// A store at the servers of `config`. Nothing is sent yet.
     pub fn new(config: Config, timing: Timing, clock: Arc<dyn Clock>) -> Self {
+        let forks = Forks::new(config.clone());
         let client = Client::new(config.0, timing);
         let watcher = Watcher::new(client.clone());
-        Self { client, clock, watcher, own_writes: OwnWrites::default(), advised: AtomicBool::new(false) }
+        Self { client, clock, watcher, own_writes: OwnWrites::default(), advised: AtomicBool::new(false), forks }
     }
 
     /// Goes on with the user, the password and the certificates of `config`. The servers stay those that the store was made
@@ -70,7 +73,11 @@ impl EtcdV2 {
     ///
     /// Dropping the future means that nothing changes.
     pub async fn set_access(&self, config: &Config) -> Result<(), TlsError> {
-        self.client.set_access(&config.0.access).await
+        self.client.set_access(&config.0.access).await?;
+        for fork in self.forks.reconfigure(|next| next.0.access = config.0.access.clone()) {
+            fork.client.set_access(&config.0.access).await?;
+        }
+        Ok(())
     }
 
     /// The server in use, as `host:port`, for logs and tests. Nothing before the first request and after a failure.
@@ -170,6 +177,10 @@ impl KeyValueStore for EtcdV2 {
 
     fn set_timing(&self, timing: Timing) {
         self.client.set_timing(timing);
+    }
+
+    fn fork(&self, timing: Timing) -> Option<Arc<dyn KeyValueStore>> {
+        Some(self.forks.add(|config| Self { advised: AtomicBool::new(true), ..Self::new(config, timing, Arc::clone(&self.clock)) }))
     }
 
     fn rollbacks(&self) -> u64 {

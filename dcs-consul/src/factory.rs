@@ -1,0 +1,71 @@
+//! The section `consul`.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use dcs_core::Dcs;
+use dcs_core::registry::{Backend, Factory, KeyValueBackend, OpenError, Participant, Purpose, StoreConfig, StoreUrl};
+
+use crate::registered::register;
+use crate::{Config, Consul};
+
+/// Opens the section `consul`, or `consul://host:8500/namespace`.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct ConsulFactory;
+
+impl ConsulFactory {
+    /// The factory, for [`Registry::with`](dcs_core::registry::Registry::with).
+    pub const fn new() -> Self {
+        Self
+    }
+}
+
+#[async_trait]
+impl Factory for ConsulFactory {
+    fn section(&self) -> &'static str {
+        "consul"
+    }
+
+    fn check(&self, config: &StoreConfig) -> Result<(), OpenError> {
+        Config::from_section(&config.options)?;
+        Ok(())
+    }
+
+    async fn open(&self, config: &StoreConfig) -> Result<Box<dyn Backend>, OpenError> {
+        let client = Arc::new(Consul::new(Config::from_section(&config.options)?, config.timing, Arc::clone(&config.clock)));
+        Ok(Box::new(Open { clusters: KeyValueBackend::new(Arc::clone(&client) as _, config), client, purpose: config.purpose }))
+    }
+
+    fn is_same_store(&self, former: &StoreConfig, now: &StoreConfig) -> Result<bool, OpenError> {
+        Ok(Config::from_section(&former.options)?.shares_servers_with(&Config::from_section(&now.options)?))
+    }
+
+    fn read_url(&self, url: &StoreUrl) -> Result<StoreConfig, OpenError> {
+        match url.addresses(8500).as_slice() {
+            [only] => Ok(url.config([("host", only.as_str().into())])),
+            _ => Err(OpenError::new("a `consul` URL takes one host, usually the local Consul agent")),
+        }
+    }
+}
+
+#[derive(Debug)]
+struct Open {
+    clusters: KeyValueBackend,
+    client: Arc<Consul>,
+    purpose: Purpose,
+}
+
+#[async_trait]
+impl Backend for Open {
+    fn dcs(&self, participant: &Participant) -> Arc<dyn Dcs> {
+        match self.purpose {
+            Purpose::Member => register(&self.client, self.clusters.adapter(participant), &participant.scope),
+            _ => self.clusters.dcs(participant),
+        }
+    }
+
+    async fn reload(&self, config: &StoreConfig) -> Result<(), OpenError> {
+        self.client.set_access(&Config::from_section(&config.options)?).await.map_err(OpenError::caused_by)
+    }
+}

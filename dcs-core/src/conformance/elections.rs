@@ -1,0 +1,122 @@
+//! Elections: their fencing tokens, and several of them on one client.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout};
+
+use super::Scene;
+use super::client::Client;
+use super::scene::{Actor, eventually, takes_at_most};
+use crate::adapter::KeyValueDcs;
+use crate::election::{Election, Leadership};
+use crate::model::Announcement;
+use crate::{Dcs, Timing};
+
+async fn wins(election: &Election, scene: &Scene) -> Leadership {
+    timeout(scene.longest_life() * 3, election.campaign()).await.expect("the lock becomes free").expect("the store can be used")
+}
+
+fn with_tokens(member: &Actor) -> Election {
+    let timing = Timing { retry_timeout: member.timing.retry_timeout.min(member.timing.ttl - member.timing.loop_wait), ..member.timing };
+    let builder = Election::builder(Arc::clone(&member.dcs), member.name.clone()).clock(Arc::clone(&member.clock)).timing(timing);
+    builder.value(format!("{}:80 \"é\"", member.name)).start().expect("the timing of the harness is usable")
+}
+
+pub(super) async fn e01_every_leadership_has_a_higher_token_and_observers_see_its_value(scene: Scene) {
+    let observer = with_tokens(&scene.member("observer").await);
+    let mut announcements = observer.announcements();
+    let mut last = 0;
+    // Each is a new process, so the count can only come from the store.
+    for (name, resigns) in [("a", true), ("a", true), ("b", false), ("a", true)] {
+        let election = with_tokens(&scene.member(name).await);
+        let leadership = wins(&election, &scene).await;
+        let token = leadership.fencing_token().expect("the builder's elections have tokens");
+        assert!(token > last, "{token} after {last}");
+        last = token;
+        let seen = async {
+            while announcements.next_leader().await != Some(Announcement::new(token, name.into(), format!("{name}:80 \"é\""))) {}
+        };
+        timeout(scene.timing.ttl, seen).await.expect("the observer sees the leader");
+        if resigns {
+            leadership.resign().await.expect("the lock is released");
+        }
+    }
+}
+
+pub(super) async fn e02_a_stalled_leader_cannot_take_the_token_of_its_successor(scene: Scene) {
+    let (a, b) = (scene.member("a").await, scene.member("b").await);
+    let announces = async |member: &Actor, token| {
+        member.must("announce", member.dcs.announce(&Announcement::new(token, member.name.clone(), ""), member.soon()).await)
+    };
+    b.wins().await;
+    assert!(announces(&b, 2).await && announces(&b, 2).await, "a retry succeeds");
+    assert!(!announces(&a, 1).await && !announces(&a, 2).await);
+    for token in 3..13 {
+        let (one, other) = tokio::join!(announces(&a, token), announces(&b, token));
+        assert_ne!(one, other, "token {token}");
+    }
+}
+
+fn adapter(scene: &Scene, client: &Client, election: &str, ttl: Duration) -> (Arc<dyn Dcs>, Timing) {
+    let timing = Timing { ttl, ..scene.timing };
+    let (store, clock) = (Arc::clone(&client.store), Arc::clone(&client.clock));
+    (Arc::new(KeyValueDcs::new(store, clock, scene.path(election), client.name.as_str().into(), timing)), timing)
+}
+
+fn join(scene: &Scene, client: &Client, election: &str, ttl: Duration) -> Election {
+    let (dcs, timing) = adapter(scene, client, election, ttl);
+    Election::start(dcs, client.name.as_str().into(), Arc::clone(&client.clock), timing)
+}
+
+pub(super) async fn s01_a_shorter_ttl_on_the_same_client_gives_no_second_leader(scene: Scene) {
+    let ((a, link), b) = (scene.client_behind_link("a").await, scene.client("b").await);
+    let long = join(&scene, &a, "", scene.timing.ttl * 2);
+    let leadership = wins(&long, &scene).await;
+    let short = join(&scene, &a, "short", scene.timing.ttl);
+    let _other = wins(&short, &scene).await;
+    sleep(scene.timing.loop_wait * 2).await;
+    link.cut().await;
+    b.sees_it_outlive("leader", leadership.lease().expect("it still leads")).await;
+}
+
+pub(super) async fn s02_elections_on_one_client_hand_over_promptly(scene: Scene) {
+    // Without its wake-up a candidate would notice the free lock only after `loop_wait`.
+    let ttl = scene.timing.ttl * 3;
+    let mut scene = scene;
+    scene.timing.loop_wait = ttl / 3;
+    let (a, b) = (scene.client("a").await, scene.client("b").await);
+    let pairs: Vec<_> = ["1", "2", "3"].map(|name| (join(&scene, &a, name, ttl), join(&scene, &b, name, ttl))).into();
+    for (first, second) in &pairs {
+        takes_at_most("a hand-over", Duration::from_millis(1_500), async || {
+            let leadership = wins(first, &scene).await;
+            let resign = async {
+                sleep(Duration::from_secs(1)).await;
+                let begun = Instant::now();
+                leadership.resign().await.expect("the lock is released");
+                begun
+            };
+            let (begun, next) = tokio::join!(resign, wins(second, &scene));
+            let took = begun.elapsed();
+            next.resign().await.expect("the lock is released");
+            took
+        })
+        .await;
+    }
+}
+
+pub(super) async fn s03_an_abandoned_lock_expires_although_its_client_is_in_use(scene: Scene) {
+    let (a, b) = (scene.client("a").await, scene.client("b").await);
+    let other = join(&scene, &a, "other", scene.timing.ttl);
+    let leadership = wins(&other, &scene).await;
+    let (dcs, timing) = adapter(&scene, &a, "", scene.timing.ttl);
+    let stuck = Actor { dcs, name: "a".into(), timing, clock: Arc::clone(&a.clock) };
+    stuck.touch(&stuck.record()).await;
+    b.sees_it_outlive("leader", stuck.wins().await).await;
+    eventually("the expiry of both keys", scene.longest_life(), || async {
+        b.get("leader").await.or(b.get("members/a").await).map_or(Ok(()), |entry| Err(format!("{entry:?}")))
+    })
+    .await;
+    assert!(leadership.lease().is_ok(), "the other election is not affected");
+    stuck.wins().await;
+}

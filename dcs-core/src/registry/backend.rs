@@ -1,0 +1,101 @@
+//! What a backend implements to be opened by name.
+
+use std::any::Any;
+use std::fmt;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+
+use super::{OpenError, Participant, Purpose, StoreConfig, StoreUrl};
+use crate::adapter::KeyValueDcs;
+use crate::keys::ClusterPath;
+use crate::{Clock, Consistency, Dcs, KeyValueStore};
+
+/// Opens one kind of store from its configuration section.
+#[async_trait]
+pub trait Factory: Send + Sync + 'static {
+    /// The name of the section, and the scheme of its URLs. In lower case.
+    fn section(&self) -> &'static str;
+
+    /// Validates the options without opening anything. [`Options`](crate::options::Options) reads them with good errors.
+    ///
+    /// # Errors
+    ///
+    /// An option is missing or unusable.
+    fn check(&self, config: &StoreConfig) -> Result<(), OpenError>;
+
+    /// Opens the store. It should not wait for external servers: an agent has to start while they are down.
+    ///
+    /// # Errors
+    ///
+    /// An option is unusable, or a local resource cannot be opened.
+    async fn open(&self, config: &StoreConfig) -> Result<Box<dyn Backend>, OpenError>;
+
+    /// Whether `now` still names the servers of `former`, so that [`Backend::reload`] may apply it. By default no option may change.
+    ///
+    /// # Errors
+    ///
+    /// An option is unusable.
+    fn is_same_store(&self, former: &StoreConfig, now: &StoreConfig) -> Result<bool, OpenError> {
+        Ok(former.options == now.options)
+    }
+
+    /// The configuration that `url` stands for. The registry adds the URL's parameters as options.
+    ///
+    /// # Errors
+    ///
+    /// The URL does not fit this store. By default none does.
+    fn read_url(&self, url: &StoreUrl) -> Result<StoreConfig, OpenError> {
+        Err(OpenError::new(format!("`{0}` cannot be given as a URL; configure the section `{0}`", url.scheme)))
+    }
+}
+
+/// An open store, as its [`Factory`] returns it. For a [`KeyValueStore`], [`KeyValueBackend`] is one.
+#[async_trait]
+pub trait Backend: Any + Send + Sync + fmt::Debug {
+    /// One cluster as `participant` sees it. May be called any number of times, and sends nothing.
+    fn dcs(&self, participant: &Participant) -> Arc<dyn Dcs>;
+
+    /// Applies a configuration that [names the same store](Factory::is_same_store).
+    ///
+    /// # Errors
+    ///
+    /// It cannot be used. The former one must stay in force.
+    async fn reload(&self, _config: &StoreConfig) -> Result<(), OpenError> {
+        Ok(())
+    }
+
+    /// Releases what has to be released in order, such as files.
+    async fn close(&self) {}
+}
+
+/// A [`Backend`] that serves every participant from one key-value client.
+#[derive(Debug)]
+pub struct KeyValueBackend {
+    client: Arc<dyn KeyValueStore>,
+    namespace: Option<String>,
+    consistency: Consistency,
+    clock: Arc<dyn Clock>,
+}
+
+impl KeyValueBackend {
+    /// `client` with the namespace, purpose and clock of `config`.
+    pub fn new(client: Arc<dyn KeyValueStore>, config: &StoreConfig) -> Self {
+        let consistency = if config.purpose == Purpose::Tool { Consistency::Linearizable } else { Consistency::Relaxed };
+        Self { client, namespace: config.namespace.clone(), consistency, clock: Arc::clone(&config.clock) }
+    }
+
+    /// The adapter for `participant`, for backends that wrap it.
+    pub fn adapter(&self, participant: &Participant) -> KeyValueDcs {
+        let path = ClusterPath::new(self.namespace.as_deref(), &participant.scope);
+        let path = participant.group.map_or_else(|| path.clone(), |group| path.group(group));
+        KeyValueDcs::new(Arc::clone(&self.client), Arc::clone(&self.clock), path, participant.name.clone(), participant.timing)
+            .with_consistency(self.consistency)
+    }
+}
+
+impl Backend for KeyValueBackend {
+    fn dcs(&self, participant: &Participant) -> Arc<dyn Dcs> {
+        Arc::new(self.adapter(participant))
+    }
+}

@@ -1,0 +1,107 @@
+//! What a store is opened with, and for whom.
+
+use std::fmt;
+use std::sync::Arc;
+
+use serde_json::{Map, Value};
+
+use crate::model::MemberName;
+use crate::options::OptionError;
+use crate::{BootClock, Clock, Timing};
+
+/// A store's section, and what every store needs besides.
+#[derive(Clone)]
+#[non_exhaustive]
+pub struct StoreConfig {
+    /// The name of the section, such as `etcd3`.
+    pub section: String,
+    /// The options in the section.
+    pub options: Map<String, Value>,
+    /// The prefix of all clusters; `service` by default.
+    pub namespace: Option<String>,
+    /// What the store is opened for.
+    pub purpose: Purpose,
+    /// The timing that a client starts with. Each [`Participant`] brings its own.
+    pub timing: Timing,
+    /// The clock that leases are counted on.
+    pub clock: Arc<dyn Clock>,
+}
+
+impl StoreConfig {
+    /// The section `section` for members, in the default namespace, on [`BootClock`].
+    pub fn new(section: impl Into<String>, options: Map<String, Value>) -> Self {
+        let (purpose, timing) = (Purpose::Member, Timing::default());
+        Self { section: section.into(), options, namespace: None, purpose, timing, clock: Arc::new(BootClock) }
+    }
+}
+
+impl fmt::Debug for StoreConfig {
+    /// Option names only: the values contain credentials.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StoreConfig")
+            .field("section", &self.section)
+            .field("options", &self.options.keys().collect::<Vec<_>>())
+            .field("namespace", &self.namespace)
+            .finish_non_exhaustive()
+    }
+}
+
+/// What a store is opened for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Purpose {
+    /// Agents and candidates, which hold locks.
+    Member,
+    /// A short-lived tool. Every read is linearizable, and no embedded node is started.
+    Tool,
+}
+
+/// One user of one cluster or election.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Participant {
+    /// The name of the cluster or election.
+    pub scope: String,
+    /// The name of the member; empty for a tool.
+    pub name: MemberName,
+    /// Its timing.
+    pub timing: Timing,
+    /// The Citus group within the cluster, if a tool looks at one.
+    pub group: Option<u32>,
+}
+
+impl Participant {
+    /// The member `name` of `scope`.
+    pub fn new(scope: impl Into<String>, name: impl Into<MemberName>, timing: Timing) -> Self {
+        Self { scope: scope.into(), name: name.into(), timing, group: None }
+    }
+}
+
+/// A store cannot be opened or reloaded as configured.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+#[non_exhaustive]
+pub struct OpenError {
+    /// The option at fault, so that the agent can name its file and line.
+    pub option: Option<&'static str>,
+    /// What is wrong, and what to do.
+    pub message: String,
+}
+
+impl OpenError {
+    /// An error about the section as a whole.
+    pub fn new(message: impl Into<String>) -> Self {
+        Self { option: None, message: message.into() }
+    }
+
+    /// `error` with all its causes.
+    pub fn caused_by(error: impl std::error::Error) -> Self {
+        Self::new(crate::chain(&error))
+    }
+}
+
+impl From<OptionError> for OpenError {
+    fn from(error: OptionError) -> Self {
+        Self { option: Some(error.key).filter(|key| !key.is_empty()), message: error.to_string() }
+    }
+}

@@ -1,0 +1,176 @@
+//! Opens a store that a configuration section or a URL names.
+//!
+//! ```text
+//!   Registry ──open──► Factory ──► Store ──┬── dcs(participant) ──► Dcs, for an engine or a tool
+//!                                          └── election(..)     ──► Election
+//! ```
+//!
+//! Each backend crate exports its [`Factory`]. A program registers the ones that it wants; see `docs/embedding.md` for examples.
+
+mod backend;
+mod config;
+mod url;
+
+use std::any::Any;
+use std::fmt;
+use std::sync::Arc;
+
+use serde_json::Value;
+
+pub use self::backend::{Backend, Factory, KeyValueBackend};
+pub use self::config::{OpenError, Participant, Purpose, StoreConfig};
+pub use self::url::StoreUrl;
+use crate::election::ElectionBuilder;
+use crate::model::MemberName;
+use crate::{Clock, Dcs};
+
+/// The backends that a program can use, by the name of their section.
+#[derive(Clone, Default)]
+pub struct Registry {
+    factories: Vec<Arc<dyn Factory>>,
+}
+
+impl Registry {
+    /// A registry without backends.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Adds `factory`. It replaces an earlier one with the same section.
+    #[must_use]
+    pub fn with(mut self, factory: impl Factory) -> Self {
+        self.factories.retain(|known| known.section() != factory.section());
+        self.factories.push(Arc::new(factory));
+        self
+    }
+
+    /// The registered sections, in the order of their registration.
+    pub fn sections(&self) -> Vec<&'static str> {
+        self.factories.iter().map(|factory| factory.section()).collect()
+    }
+
+    /// The factory for `section`.
+    ///
+    /// # Errors
+    ///
+    /// None is registered.
+    pub fn factory(&self, section: &str) -> Result<&Arc<dyn Factory>, OpenError> {
+        self.factories.iter().find(|factory| factory.section() == section).ok_or_else(|| {
+            OpenError::new(format!("no backend is registered for `{section}`; this program has: {}", self.sections().join(", ")))
+        })
+    }
+
+    /// The configuration that a [URL](StoreUrl) stands for.
+    ///
+    /// # Errors
+    ///
+    /// The URL is malformed, its scheme is not registered, or that backend has no URLs.
+    pub fn read_url(&self, url: &str) -> Result<StoreConfig, OpenError> {
+        let url = StoreUrl::parse(url)?;
+        let mut config = self.factory(&url.scheme)?.read_url(&url)?;
+        config.options.extend(url.parameters);
+        Ok(config)
+    }
+
+    /// Opens the store of `config`. External servers are first contacted when the store is used.
+    ///
+    /// # Errors
+    ///
+    /// The section is not registered, an option is unusable, or an embedded store cannot start.
+    pub async fn open(&self, config: StoreConfig) -> Result<Store, OpenError> {
+        let factory = Arc::clone(self.factory(&config.section)?);
+        factory.check(&config)?;
+        let backend = factory.open(&config).await?;
+        Ok(Store(Arc::new(Opened { factory, backend, clock: Arc::clone(&config.clock), config: tokio::sync::Mutex::new(config) })))
+    }
+
+    /// Opens the store whose section `section` has the `options` of a JSON object.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Registry::open`], and if `options` is not an object.
+    pub async fn open_section(&self, section: &str, options: Value) -> Result<Store, OpenError> {
+        let Value::Object(options) = options else { return Err(OpenError::new(format!("`{section}` must be a mapping of options"))) };
+        self.open(StoreConfig::new(section, options)).await
+    }
+
+    /// Opens the store of a [URL](StoreUrl), such as `etcd3://host:2379/namespace`.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Registry::read_url`] and [`Registry::open`].
+    pub async fn open_url(&self, url: &str) -> Result<Store, OpenError> {
+        self.open(self.read_url(url)?).await
+    }
+}
+
+impl fmt::Debug for Registry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Registry").field(&self.sections()).finish()
+    }
+}
+
+/// An open store. Clones, and all elections and clusters made from it, share its connections.
+#[derive(Clone)]
+pub struct Store(Arc<Opened>);
+
+struct Opened {
+    factory: Arc<dyn Factory>,
+    backend: Box<dyn Backend>,
+    clock: Arc<dyn Clock>,
+    /// The configuration in force. Locked for the whole of a reload.
+    config: tokio::sync::Mutex<StoreConfig>,
+}
+
+impl Store {
+    /// One cluster as `participant` sees it. Keep the store for as long as the result is in use: an embedded node ends with it.
+    pub fn dcs(&self, participant: &Participant) -> Arc<dyn Dcs> {
+        self.0.backend.dcs(participant)
+    }
+
+    /// Prepares to take part in the election `election` as `candidate`. The election keeps the store open.
+    pub fn election(&self, election: impl Into<String>, candidate: impl Into<MemberName>) -> ElectionBuilder {
+        ElectionBuilder::in_store(self.clone(), election.into(), candidate.into())
+    }
+
+    /// The clock that leases are counted on.
+    pub fn clock(&self) -> &Arc<dyn Clock> {
+        &self.0.clock
+    }
+
+    /// The backend, if it is a `T`.
+    pub fn backend<T: Backend>(&self) -> Option<&T> {
+        (self.0.backend.as_ref() as &dyn Any).downcast_ref()
+    }
+
+    /// Applies new credentials and certificates without losing any lock.
+    ///
+    /// # Errors
+    ///
+    /// `config` is unusable or names another store. The former one stays in force.
+    pub async fn reload(&self, config: StoreConfig) -> Result<(), OpenError> {
+        let mut in_force = self.0.config.lock().await;
+        // The credentials of other servers would lock the client out of those that it stays with.
+        if config.section != in_force.section || !self.0.factory.is_same_store(&in_force, &config)? {
+            return Err(OpenError::new(format!("`{}` names other servers now; restart to use them", config.section)));
+        }
+        if config.namespace != in_force.namespace {
+            return Err(OpenError::new("the namespace cannot change while the store is open; restart to use another"));
+        }
+        self.0.factory.check(&config)?;
+        self.0.backend.reload(&config).await?;
+        *in_force = config;
+        Ok(())
+    }
+
+    /// Shuts the store down for all its users. An embedded node hands over what it leads and closes its files.
+    pub async fn close(&self) {
+        self.0.backend.close().await;
+    }
+}
+
+impl fmt::Debug for Store {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Store").field(&self.0.backend).finish()
+    }
+}

@@ -1,0 +1,174 @@
+//! Opening stores by section and URL, and elections on an open store. In virtual time.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use dcs_core::election::ElectionBuilder;
+use dcs_core::memory::Server;
+use dcs_core::options::Options;
+use dcs_core::registry::{Backend, Factory, KeyValueBackend, OpenError, Registry, Store, StoreConfig, StoreUrl};
+use dcs_core::{Deadline, ErrorKind, Expect, KeyValueStore, Timing, TokioClock};
+use serde_json::json;
+use tokio::time::sleep;
+
+const fn secs(seconds: u64) -> Duration {
+    Duration::from_secs(seconds)
+}
+
+struct InMemory(Arc<Server>);
+
+#[async_trait]
+impl Factory for InMemory {
+    fn section(&self) -> &'static str {
+        "memory"
+    }
+
+    fn check(&self, config: &StoreConfig) -> Result<(), OpenError> {
+        Options::new("memory", &config.options).number("size", 1)?;
+        Ok(())
+    }
+
+    async fn open(&self, config: &StoreConfig) -> Result<Box<dyn Backend>, OpenError> {
+        Ok(Box::new(KeyValueBackend::new(self.0.client(config.timing), config)))
+    }
+
+    fn read_url(&self, url: &StoreUrl) -> Result<StoreConfig, OpenError> {
+        Ok(url.config([("hosts", url.addresses(7).into())]))
+    }
+}
+
+fn server() -> Arc<Server> {
+    Server::new(Arc::new(TokioClock::default()))
+}
+
+async fn open(server: &Arc<Server>) -> Store {
+    let registry = Registry::new().with(InMemory(Arc::clone(server)));
+    let mut config = registry.read_url("memory:///jobs").expect("a URL");
+    config.clock = Arc::clone(server.clock());
+    registry.open(config).await.expect("it opens")
+}
+
+/// The token of one leadership of a new candidate.
+async fn lead_once(store: &Store, name: &str) -> Option<u64> {
+    let election = store.election("reports", name).start().expect("valid");
+    let leadership = election.campaign().await.expect("the store works");
+    let token = leadership.fencing_token();
+    leadership.resign().await.expect("released");
+    token
+}
+
+#[test]
+fn a_url_gives_hosts_namespace_and_options() {
+    let registry = Registry::new().with(InMemory(server()));
+    for (url, namespace, options) in [
+        ("memory://", None, json!({"hosts": ["localhost:7"]})),
+        (" MEMORY://a:1,[::1]/ns/ ", Some("/ns/"), json!({"hosts": ["a:1", "[::1]:7"]})),
+        ("memory://a/?password=p%26q+r=@/&", None, json!({"hosts": ["a:7"], "password": "p&q+r=@/"})),
+    ] {
+        let config = registry.read_url(url).expect(url);
+        assert_eq!((config.namespace.as_deref(), json!(config.options)), (namespace, options), "{url}");
+    }
+}
+
+#[tokio::test]
+async fn what_cannot_be_opened_says_why_and_shows_no_password() {
+    let registry = Registry::new().with(InMemory(server()));
+    for (url, expected) in [
+        ("a:1", "needs a scheme"),
+        ("redis://a", "no backend is registered for `redis`; this program has: memory"),
+        ("memory://a:70000", "The port `70000`"),
+        ("memory://a:x?password=secret", "is not a port"),
+        ("memory://u:secret@a", "credentials as parameters"),
+        ("memory://u:secret/x@a", "is not a port"),
+        ("memory://a?secret", "option=value"),
+        ("memory://a?password=secret%ff", "UTF-8"),
+        ("memory://a?size=0", "`memory.size`: it must be at least 1"),
+    ] {
+        let message = registry.open_url(url).await.expect_err(url).to_string();
+        assert!(message.contains(expected) && !message.contains("secret"), "{url}: {message}");
+    }
+    assert!(registry.open_section("memory", json!("text")).await.is_err());
+}
+
+#[tokio::test]
+async fn a_reload_changes_neither_servers_nor_namespace() {
+    let registry = Registry::new().with(InMemory(server()));
+    let store = registry.open_url("memory://a/ns").await.expect("it opens");
+    for (url, expected) in [("memory://a/ns", None), ("memory://b/ns", Some("other servers")), ("memory://a/other", Some("namespace"))] {
+        let refusal = store.reload(registry.read_url(url).expect(url)).await.err();
+        assert_eq!(
+            refusal.as_ref().map(|error| expected.is_some_and(|text| error.message.contains(text))),
+            expected.map(|_| true),
+            "{refusal:?}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_builder_refuses_what_cannot_work() {
+    let store = open(&server()).await;
+    let valid = || store.election("reports", "a");
+    let timing = |ttl, loop_wait, retry| Timing { ttl: secs(ttl), loop_wait: secs(loop_wait), retry_timeout: secs(retry) };
+    let cases: [(ElectionBuilder, &str); 10] = [
+        (store.election("reports", " "), "candidate's name"),
+        (store.election("/", "a"), "election's name"),
+        (valid().value("x".repeat(16 * 1024 + 1)), "16384"),
+        (valid().ttl(Duration::ZERO), "from 1 second"),
+        (valid().ttl(Duration::MAX), "to 24 hours"),
+        (valid().timing(timing(30, 0, 10)), "greater than zero"),
+        (valid().timing(timing(30, 25, 10)), "exceeds ttl"),
+        (valid().timing(timing(30, u64::MAX, u64::MAX)), "exceeds ttl"),
+        (valid().margin(secs(16)), "half of ttl"),
+        (valid().timing(timing(30, 28, 1)), "before its first renewal"),
+    ];
+    for (builder, expected) in cases {
+        let message = builder.start().expect_err(expected).to_string();
+        assert!(message.contains(expected), "{message}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_candidate_that_saw_the_last_token_counts_on_after_a_wipe_and_a_new_one_starts_over() {
+    let server = server();
+    let store = open(&server).await;
+    assert_eq!((lead_once(&store, "a").await, lead_once(&store, "b").await), (Some(1), Some(2)));
+    let witness = store.election("reports", "c").start().expect("valid");
+    sleep(secs(1)).await;
+    server.wipe();
+    assert_eq!(lead_once(&open(&server).await, "d").await, Some(1));
+    assert_eq!(witness.campaign().await.expect("the store works").fencing_token(), Some(3));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_damaged_token_ends_the_campaign_and_is_not_overwritten() {
+    let server = server();
+    for damaged in ["", "7", r#"{"token": -1}"#, r#"{"token": 18446744073709551615, "leader": "", "value": ""}"#] {
+        let outside = server.client(Timing::default());
+        outside.put("/jobs/reports/term", damaged.as_bytes(), Expect::Any, Deadline::after(secs(1))).await.expect("written");
+        let election = open(&server).await.election("reports", "a").start().expect("valid");
+        let error = election.campaign().await.expect_err(damaged);
+        assert!(error.kind == ErrorKind::Malformed && error.chain().contains("/jobs/reports/term"), "{}", error.chain());
+        assert_eq!(server.entries().iter().map(|entry| entry.value.as_slice()).collect::<Vec<_>>(), [damaged.as_bytes()]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_grow_linearly_with_the_elections_whatever_their_ttls() {
+    let mut per_election = Vec::new();
+    for count in [10, 100] {
+        let server = server();
+        let store = open(&server).await;
+        let mut leading = Vec::new();
+        for number in 0..count {
+            let election = store.election(format!("job-{number}"), "a").ttl(secs([30, 6][number % 2])).start().expect("valid");
+            leading.push((election.campaign().await.expect("the store works"), election));
+        }
+        let before = server.requests();
+        sleep(secs(60)).await;
+        assert!(leading.iter().all(|(leadership, _)| leadership.lease().is_ok()));
+        per_election.push((server.requests() - before) / count as u64);
+    }
+    // One read and one renewal for each `loop_wait`: 12 and 60 in a minute.
+    assert!(per_election.iter().all(|requests| *requests <= 40), "{per_election:?}");
+}

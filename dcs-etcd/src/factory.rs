@@ -1,0 +1,119 @@
+//! The sections `etcd3` and `etcd`: the two APIs of etcd, which do not see each other's keys.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use dcs_core::Dcs;
+use dcs_core::registry::{Backend, Factory, KeyValueBackend, OpenError, Participant, StoreConfig, StoreUrl};
+
+use crate::v2::{self, EtcdV2};
+use crate::{Config, Etcd};
+
+/// Opens the section `etcd3`, or `etcd3://host:2379,other:2379/namespace`.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct EtcdFactory;
+
+impl EtcdFactory {
+    /// The factory, for [`Registry::with`](dcs_core::registry::Registry::with).
+    pub const fn new() -> Self {
+        Self
+    }
+}
+
+#[async_trait]
+impl Factory for EtcdFactory {
+    fn section(&self) -> &'static str {
+        "etcd3"
+    }
+
+    fn check(&self, config: &StoreConfig) -> Result<(), OpenError> {
+        Config::from_section(&config.options)?;
+        Ok(())
+    }
+
+    async fn open(&self, config: &StoreConfig) -> Result<Box<dyn Backend>, OpenError> {
+        let client = Arc::new(Etcd::new(Config::from_section(&config.options)?, config.timing, Arc::clone(&config.clock)));
+        Ok(Box::new(Open { clusters: KeyValueBackend::new(Arc::clone(&client) as _, config), client }))
+    }
+
+    fn is_same_store(&self, former: &StoreConfig, now: &StoreConfig) -> Result<bool, OpenError> {
+        Ok(Config::from_section(&former.options)?.shares_servers_with(&Config::from_section(&now.options)?))
+    }
+
+    fn read_url(&self, url: &StoreUrl) -> Result<StoreConfig, OpenError> {
+        Ok(config_of(url))
+    }
+}
+
+/// Opens the section `etcd`, or `etcd://host:2379/namespace`: the v2 API.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct EtcdV2Factory;
+
+impl EtcdV2Factory {
+    /// The factory, for [`Registry::with`](dcs_core::registry::Registry::with).
+    pub const fn new() -> Self {
+        Self
+    }
+}
+
+#[async_trait]
+impl Factory for EtcdV2Factory {
+    fn section(&self) -> &'static str {
+        "etcd"
+    }
+
+    fn check(&self, config: &StoreConfig) -> Result<(), OpenError> {
+        v2::Config::from_section(&config.options)?;
+        Ok(())
+    }
+
+    async fn open(&self, config: &StoreConfig) -> Result<Box<dyn Backend>, OpenError> {
+        let client = Arc::new(EtcdV2::new(v2::Config::from_section(&config.options)?, config.timing, Arc::clone(&config.clock)));
+        Ok(Box::new(Open { clusters: KeyValueBackend::new(Arc::clone(&client) as _, config), client }))
+    }
+
+    fn is_same_store(&self, former: &StoreConfig, now: &StoreConfig) -> Result<bool, OpenError> {
+        Ok(v2::Config::from_section(&former.options)?.shares_servers_with(&v2::Config::from_section(&now.options)?))
+    }
+
+    fn read_url(&self, url: &StoreUrl) -> Result<StoreConfig, OpenError> {
+        Ok(config_of(url))
+    }
+}
+
+fn config_of(url: &StoreUrl) -> StoreConfig {
+    match url.addresses(2379).as_slice() {
+        [only] => url.config([("host", only.as_str().into())]),
+        all => url.config([("hosts", all.into())]),
+    }
+}
+
+#[derive(Debug)]
+struct Open<C> {
+    clusters: KeyValueBackend,
+    client: Arc<C>,
+}
+
+#[async_trait]
+impl Backend for Open<Etcd> {
+    fn dcs(&self, participant: &Participant) -> Arc<dyn Dcs> {
+        self.clusters.dcs(participant)
+    }
+
+    async fn reload(&self, config: &StoreConfig) -> Result<(), OpenError> {
+        self.client.set_access(&Config::from_section(&config.options)?).await.map_err(OpenError::caused_by)
+    }
+}
+
+#[async_trait]
+impl Backend for Open<EtcdV2> {
+    fn dcs(&self, participant: &Participant) -> Arc<dyn Dcs> {
+        self.clusters.dcs(participant)
+    }
+
+    async fn reload(&self, config: &StoreConfig) -> Result<(), OpenError> {
+        self.client.set_access(&v2::Config::from_section(&config.options)?).await.map_err(OpenError::caused_by)
+    }
+}
