@@ -17,6 +17,7 @@ use crate::driver::SharedExclusion;
 use crate::health::Health;
 use crate::journal::Journal;
 use crate::ports::{LocalState, Postgres};
+use crate::primary_work::PrimaryWork;
 use crate::settings::{EffectiveSettings, SyncMode};
 use crate::timings::Timings;
 
@@ -182,6 +183,7 @@ pub struct EngineHandle {
     pub(crate) exclusion: SharedExclusion,
     pub(crate) health: watch::Receiver<Health>,
     pub(crate) known_members: watch::Receiver<Vec<PeerTarget>>,
+    pub(crate) work: PrimaryWork,
 }
 
 impl EngineHandle {
@@ -196,7 +198,18 @@ impl EngineHandle {
         clock: Arc<dyn Clock>,
     ) -> Self {
         let (health, known_members) = (watch::Sender::default().subscribe(), watch::Sender::default().subscribe());
-        Self { me, mailbox, snapshot, dcs, postgres, clock, exclusion: SharedExclusion::default(), health, known_members }
+        Self {
+            me,
+            mailbox,
+            snapshot,
+            dcs,
+            postgres,
+            clock,
+            exclusion: SharedExclusion::default(),
+            health,
+            known_members,
+            work: PrimaryWork::default(),
+        }
     }
 
     /// The current verdict on the local PostgreSQL. It does not depend on the loop or on the store.
@@ -234,8 +247,9 @@ impl EngineHandle {
         &self.clock
     }
 
-    /// Proof that the local PostgreSQL is the primary of the cluster, as good as it is now: for programs that have something
-    /// to do where the primary is and nowhere else. What is begun on the strength of it must end before it does.
+    /// The lease, if the local PostgreSQL is the primary at this moment. Its end is an upper bound only: a switchover or a crash
+    /// releases the lock earlier, and another node can then be the primary while this lease is still valid. Run work that must not
+    /// overlap through [`EngineHandle::while_primary`].
     ///
     /// Nothing on every other node, while a promotion is under way, and for a primary that maintenance mode keeps going
     /// without the lock.

@@ -160,6 +160,13 @@ impl Engine {
         memory.lease = None;
         self.remember(memory);
         self.publish();
+        if self.work.is_running() {
+            // The wait may outlast the watchdog's timeout.
+            self.watchdog.disable(fenced).await;
+            if !self.work.ended(dcs_core::Deadline::after(self.work_until.saturating_since(self.clock.now()))).await {
+                tracing::error!("work in `while_primary` has not stopped by the end of the lease: it blocks its thread or is not polled");
+            }
+        }
         match self.dcs.release_leader(last_lsn, self.store_deadline_without_lease()).await {
             Ok(true) => {
                 self.exclusion.let_go();

@@ -28,7 +28,7 @@ const LOOK: Duration = Duration::from_millis(100);
 
 /// Holds the deadline. The task ends when this is dropped.
 #[derive(Debug)]
-pub(super) struct Fence {
+pub(crate) struct Fence {
     deadline: watch::Sender<Option<Moment>>,
     /// Holds the same, should this process be unable to do anything.
     guard: Arc<dyn LeaseGuard>,
@@ -54,7 +54,7 @@ impl Fence {
     }
 
     /// The moment by which a primary with this lease must be stopped.
-    pub(super) fn stop_at(lease: LeaderLease) -> Moment {
+    pub(crate) fn stop_at(lease: LeaderLease) -> Moment {
         earliest_expiry(lease).saturating_sub(GUARD)
     }
 

@@ -43,7 +43,7 @@ use serde_json::{Map, Value};
 use tokio::sync::{mpsc, oneshot, watch};
 
 pub(crate) use self::failsafe::SharedExclusion;
-use self::fence::Fence;
+pub(crate) use self::fence::Fence;
 use self::jobs::{RunningJob, TaskEvent};
 use self::lookout::Lookout;
 use self::prober::Prober;
@@ -59,6 +59,7 @@ use crate::decide::rollback::Witness;
 use crate::handle::{Command, EngineHandle, Snapshot};
 use crate::journal::Journal;
 use crate::ports::{LeaseGuard, LocalState, Peers, Postgres, Watchdog};
+use crate::primary_work::PrimaryWork;
 use crate::settings::{EffectiveSettings, SettingsError, SettingsSource};
 use crate::timings::Timings;
 
@@ -164,6 +165,9 @@ pub struct Engine {
     /// The members of the last view that could be loaded.
     known_members: watch::Sender<Vec<PeerTarget>>,
     lease: watch::Sender<Option<LeaderLease>>,
+    work: PrimaryWork,
+    /// The end of the last lease, after which `work` is not waited for.
+    work_until: Moment,
     mailbox: mpsc::Receiver<Command>,
     snapshot: watch::Sender<Arc<Snapshot>>,
     cycle_started: Moment,
@@ -214,7 +218,9 @@ impl Engine {
         let exclusion = SharedExclusion::default();
         let prober = Prober::start(Arc::clone(&clock), Arc::clone(&postgres), snapshot.subscribe());
         let known_members = watch::Sender::default();
+        let work = PrimaryWork::default();
         let handle = EngineHandle {
+            work: work.clone(),
             health: prober.subscribe(),
             known_members: known_members.subscribe(),
             me: settings.name.clone(),
@@ -234,6 +240,8 @@ impl Engine {
             watchdog: Keeper::start(Arc::clone(&clock), watchdog, &settings),
             watchdog_failed: false,
             prober,
+            work,
+            work_until: now,
             known_members,
             dcs,
             peers,
@@ -346,6 +354,10 @@ impl Engine {
         // A cycle can win the lock and then load a shorter ttl.
         self.memory.lease = self.memory.lease.map(|lease| lease.shortened_to(self.settings.global.ttl));
         self.lease.send_replace(self.memory.lease);
+        match self.memory.lease {
+            Some(lease) => self.work_until = lease.valid_until(),
+            None => self.work.cancel(),
+        }
     }
 
     /// Publishes what the cycle has come to and when the next one is due, and sleeps until then or until something happens.

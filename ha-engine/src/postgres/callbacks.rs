@@ -105,6 +105,7 @@ impl Runner {
 
 fn spawn(call: &Call) -> std::io::Result<Child> {
     let mut command = Command::new(&call.program);
+    super::umask::apply(command.as_std_mut());
     for name in processes::configuration_variables() {
         command.env_remove(name);
     }

@@ -3,8 +3,9 @@
 //! Each copy has a directory of its own, made under another name and renamed when it is complete and on disk: what has the
 //! final name is whole. Nothing here ever removes one.
 
-use std::fs::{self, File};
+use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use dcs_core::Deadline;
@@ -43,7 +44,8 @@ fn copy(from: &Path, into: &Path, wal: &WalToKeep, size: u64, cancel: &Cancel) -
     let mut unfinished = into.as_os_str().to_owned();
     unfinished.push(".unfinished");
     let unfinished = PathBuf::from(unfinished);
-    fs::create_dir_all(&unfinished)?;
+    // The process may have a host's umask, and WAL holds table data.
+    DirBuilder::new().recursive(true).mode(0o750 & fs::metadata(from)?.mode() | 0o700).create(&unfinished)?;
     match copy_files(from, &unfinished, wal, size, cancel) {
         Ok(segments) => {
             fs::rename(&unfinished, into)?;

@@ -353,6 +353,7 @@ impl Launch {
 
     fn prepare(&self, command: &mut std::process::Command, arguments: &[std::ffi::OsString], channel: OwnedFd) {
         command.args(arguments).stdin(Stdio::from(channel));
+        super::umask::apply(command);
         for (name, _) in std::env::vars_os() {
             let text = name.to_string_lossy();
             if text.starts_with("PATRONI_") || text.starts_with("KUBERNETES_") || text == "NOTIFY_SOCKET" {

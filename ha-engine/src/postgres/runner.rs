@@ -177,6 +177,7 @@ impl Program {
         }
         tracing::debug!("calling: {self}");
         let mut command = Command::new(&self.program);
+        super::umask::apply(command.as_std_mut());
         for name in processes::configuration_variables() {
             command.env_remove(name);
         }

@@ -4,8 +4,11 @@
 //! open to others. Files outside of it keep the modes that whoever started the agent has asked for.
 
 use std::fs;
+use std::os::unix::process::CommandExt as _;
 use std::path::Path;
+use std::process::Command;
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use nix::sys::stat::Mode;
 
@@ -25,6 +28,50 @@ pub fn inherited() -> u32 {
 /// From now on nothing that this process creates, or a program that it starts, is open to others; to the group only if the data directory is.
 pub fn restrict(data_dir: &Path) {
     inherited();
-    let mask = if data_dir::is_group_readable(data_dir) { Mode::from_bits_truncate(0o027) } else { Mode::from_bits_truncate(0o077) };
-    nix::sys::stat::umask(mask);
+    nix::sys::stat::umask(mask_for(data_dir));
+}
+
+/// Like [`restrict`], but only for the programs that the engine starts. For hosts that need their own umask.
+pub fn restrict_children(data_dir: &Path) {
+    // With several engines in one process, the strictest mask applies.
+    FOR_CHILDREN.fetch_or(mask_for(data_dir).bits(), Ordering::Relaxed);
+}
+
+/// The mask of [`restrict_children`]; zero if children inherit the umask of the process.
+static FOR_CHILDREN: AtomicU32 = AtomicU32::new(0);
+
+/// Gives the program of `command` the mask of [`restrict_children`].
+pub(super) fn apply(command: &mut Command) {
+    let mask = Mode::from_bits_truncate(FOR_CHILDREN.load(Ordering::Relaxed));
+    if mask.is_empty() {
+        return;
+    }
+    #[expect(unsafe_code, reason = "the standard library has no other way to set a child's umask")]
+    // SAFETY: `umask` is async-signal-safe, and the closure neither allocates nor locks.
+    unsafe {
+        command.pre_exec(move || {
+            nix::sys::stat::umask(mask);
+            Ok(())
+        });
+    }
+}
+
+fn mask_for(data_dir: &Path) -> Mode {
+    Mode::from_bits_truncate(if data_dir::is_group_readable(data_dir) { 0o027 } else { 0o077 })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn children_get_the_mask_and_the_process_keeps_its_own() {
+        let shown = |command: &mut Command| command.args(["-c", "umask"]).output().expect("a shell").stdout;
+        let before = shown(&mut Command::new("sh"));
+        restrict_children(Path::new("/nonexistent"));
+        let mut child = Command::new("sh");
+        apply(&mut child);
+        assert_eq!(shown(&mut child), b"0077\n");
+        assert_eq!(shown(&mut Command::new("sh")), before);
+    }
 }

@@ -7,6 +7,7 @@ mod lease_guard;
 mod leases;
 mod mixed;
 mod orphans;
+mod primary_work;
 mod promotions;
 mod receivers;
 mod rejoin;
