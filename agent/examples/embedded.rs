@@ -27,7 +27,7 @@ async fn main() -> Outcome<ExitCode> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut stop = std::pin::pin!(async { terminate.recv().await.unwrap_or_default() });
     // Nothing if it was asked to stop while it still waited for the store.
-    let Some(agent) = Agent::start(config, stop.as_mut()).await? else { return Ok(ExitCode::SUCCESS) };
+    let Some(agent) = Agent::builder(config).keep_umask().start(stop.as_mut()).await? else { return Ok(ExitCode::SUCCESS) };
 
     let job = tokio::spawn(do_where_the_primary_is(agent.handle().clone()));
     // Until somebody asks for the end, or PostgreSQL cannot be looked after any more.
@@ -42,12 +42,16 @@ async fn main() -> Outcome<ExitCode> {
 /// What this program is there for. It could use the local database, which takes writes here and now.
 async fn do_where_the_primary_is(engine: EngineHandle) {
     let mut pieces = 0;
-    loop {
-        // Asked anew for every piece: it is over when the lease is, whatever else this node still believes.
-        if let Some(lease) = engine.primary_lease() {
-            pieces += 1;
-            println!("{} does piece {pieces}, and has {:.1?} left for it", engine.me, lease.remaining(engine.clock().now()));
-        }
-        tokio::time::sleep(Duration::from_secs(1)).await;
+    while engine.until_primary().await.is_ok() {
+        // Dropped before the lock is released, so it never overlaps with the same loop on another node.
+        let work = engine.while_primary(async {
+            loop {
+                pieces += 1;
+                println!("{} does piece {pieces}", engine.me);
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+        });
+        let Err(ended): Result<std::convert::Infallible, _> = work.await;
+        println!("{} stops: {ended}", engine.me);
     }
 }

@@ -21,6 +21,7 @@ use ha_engine::{Command, EngineHandle};
 use serde_json::{Map, Value};
 use tokio::sync::watch;
 
+use crate::builder::AgentBuilder;
 use crate::config::{AgentSettings, ConfigError, CtlSettings, LocalConfig};
 use crate::http_client::{HttpClientError, HttpClientSettings};
 use crate::peers::HttpPeers;
@@ -120,7 +121,7 @@ impl Agent {
     ///
     /// The configuration cannot be used, the REST API cannot be opened, or another agent of this name is running.
     pub async fn start(local: LocalConfig, stop: impl Future<Output = ()> + Send) -> Result<Option<Self>, StartError> {
-        Self::bring_up(local, stop, false).await
+        Self::builder(local).start(stop).await
     }
 
     /// The same with a lease guard, which is this program once more, called with `lease-guard GENERATION DATA_DIR`. Its `main`
@@ -131,10 +132,20 @@ impl Agent {
     ///
     /// As for [`Agent::start`].
     pub async fn start_guarded(local: LocalConfig, stop: impl Future<Output = ()> + Send) -> Result<Option<Self>, StartError> {
-        Self::bring_up(local, stop, true).await
+        Self::builder(local).lease_guard().start(stop).await
     }
 
-    async fn bring_up(local: LocalConfig, stop: impl Future<Output = ()> + Send, guarded: bool) -> Result<Option<Self>, StartError> {
+    /// Prepares an agent with other stores, or one that leaves the umask alone. By default it starts as with [`Agent::start`].
+    pub fn builder(local: LocalConfig) -> AgentBuilder {
+        AgentBuilder { local, ready: None, lease_guard: false, keep_umask: false }
+    }
+
+    pub(crate) async fn bring_up(
+        local: LocalConfig,
+        guarded: bool,
+        keep_umask: bool,
+        stop: impl Future<Output = ()> + Send,
+    ) -> Result<Option<Self>, StartError> {
         let clock: Arc<dyn dcs_core::Clock> = Arc::new(BootClock);
         let settings = Arc::new(AgentSettings::new(local)?);
         let store = settings.local().store()?;
@@ -145,6 +156,8 @@ impl Agent {
             () = &mut stop => return Ok(None),
             opened = stores::open(&store, effective.global.timing(), Arc::clone(&clock)) => opened?,
         };
+        let restrict = if keep_umask { umask::restrict_children } else { umask::restrict };
+        restrict(&effective.postgresql.data_dir);
         let begun = tokio::select! {
             biased;
             () = stop => Ok(None),
@@ -174,7 +187,6 @@ impl Agent {
         guarded: bool,
     ) -> Result<impl FnOnce(stores::Access) -> Self, StartError> {
         let peers = Arc::new(HttpPeers::new(client(settings.local().ctl()?).await?));
-        umask::restrict(&effective.postgresql.data_dir);
         let postgres = LocalPostgres::new(Arc::clone(&effective), Arc::clone(&clock));
         let (source, reloads) = {
             let reloads = watch::Sender::new(0);

@@ -6,6 +6,8 @@ use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::Path;
 use std::process::ExitCode;
 
+use dcs_core::registry::Registry;
+
 use super::env::Environment;
 use super::generate::running::{self, RunningServer};
 use super::generate::{Host, laid_over, sample, this_host};
@@ -16,8 +18,19 @@ use crate::ctl::prompt::{Console, StandardInput};
 /// `--validate-config`: every finding on stderr, one line each. Exit status 0 if there is none, and then, if `print` is
 /// set, the merged local configuration on stdout.
 pub fn validate_config(path: Option<&Path>, environment: Environment, options: ValidateOptions, print: bool) -> ExitCode {
+    validate_config_with(crate::builtin_stores(), path, environment, options, print)
+}
+
+/// The same for a program with the stores of `registry`.
+pub(crate) fn validate_config_with(
+    registry: Registry,
+    path: Option<&Path>,
+    environment: Environment,
+    options: ValidateOptions,
+    print: bool,
+) -> ExitCode {
     let local = match LocalConfig::load_unchecked(path, environment) {
-        Ok(local) => local,
+        Ok(local) => local.with_registry(registry),
         Err(error) => return failed(&error.to_string()),
     };
     let findings = validate::validate(&local, options);

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::path::Path;
 
+use dcs_core::registry::Registry;
 use serde_json::{Map, Value};
 
 use super::ctl::CtlSettings;
@@ -10,13 +11,15 @@ use super::env::Environment;
 use super::error::{ConfigError, KeyError, KeyPlace};
 use super::log::LogSettings;
 use super::merge;
+use super::overlay::Overlay;
 use super::rest_api::RestApiSettings;
 use super::schema;
 use super::section::Section;
 use super::security;
 use super::source::{self, Origin};
-use super::store::StoreSettings;
+use super::store::{StoreSettings, Stores};
 use super::tree::{Mapping, Places, deep_equal};
+use crate::stores::builtin_stores;
 
 /// The local configuration of one node: files or variables, with the environment laid over.
 #[derive(Clone)]
@@ -26,6 +29,8 @@ pub struct LocalConfig {
     places: Places,
     warnings: Vec<String>,
     environment: Environment,
+    overlay: Overlay,
+    stores: Stores,
 }
 
 impl fmt::Debug for LocalConfig {
@@ -66,17 +71,66 @@ impl LocalConfig {
         warnings.extend(schema::unknown_keys(tree));
         let (tree, places) = (tree.to_map(), tree.places());
         warnings.extend(security::ineffective_settings(&tree, &places));
-        Self { origin, tree, places, warnings, environment }
+        Self { origin, tree, places, warnings, environment, overlay: Overlay::default(), stores: Stores::new(builtin_stores()) }
     }
 
-    /// The same configuration with `change` made to its tree, as command line options do. Places stay those of the files.
+    /// The same configuration with `change` made to its tree. Places stay those of the files.
+    ///
+    /// Every key that `change` adds, alters or removes stays that way after a reload. Assigning the value that a key has already is no
+    /// change; [`LocalConfig::with_setting`] fixes a key in any case.
     #[must_use]
     pub fn changed(mut self, change: impl FnOnce(&mut Map<String, Value>)) -> Self {
+        let before = self.tree.clone();
+        change(&mut self.tree);
+        self.overlay.record(&[], &before, &self.tree);
+        self
+    }
+
+    /// The same configuration with the key at `path` fixed to `value`, whatever the files say now or after a reload.
+    ///
+    /// ```
+    /// # fn example(config: agent::LocalConfig) {
+    /// let config = config.with_setting(&["restapi", "authentication"], serde_json::json!({"username": "ops", "password": "secret"}));
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn with_setting(mut self, path: &[&str], value: impl Into<Value>) -> Self {
+        self.overlay.push(path.iter().map(|key| (*key).to_owned()).collect(), Some(value.into()));
+        self.overlay.apply(&mut self.tree);
+        self
+    }
+
+    /// The same configuration without the top-level `keys`, whatever the files say now or after a reload.
+    pub(crate) fn without_settings(mut self, keys: &[&str]) -> Self {
+        keys.iter().for_each(|key| self.overlay.push(vec![(*key).to_owned()], None));
+        self.overlay.apply(&mut self.tree);
+        self
+    }
+
+    /// Like [`LocalConfig::changed`], but only until the files are read again.
+    pub(super) fn changed_until_reload(mut self, change: impl FnOnce(&mut Map<String, Value>)) -> Self {
         change(&mut self.tree);
         self
     }
 
-    /// Reads the files again, with the environment as it was at start. Nothing to read is `None`.
+    /// The same configuration for a program whose stores are those of `registry`, instead of the [built-in](builtin_stores) ones.
+    #[must_use]
+    pub fn with_registry(self, registry: Registry) -> Self {
+        self.with_stores(Stores::new(registry))
+    }
+
+    fn with_stores(mut self, stores: Stores) -> Self {
+        let sections = stores.sections();
+        self.warnings.retain(|warning| !sections.iter().any(|section| schema::is_about_unknown_key(warning, section)));
+        Self { stores, ..self }
+    }
+
+    /// Every section that names a store, in the order in which they are looked for.
+    pub(crate) fn store_sections(&self) -> Vec<&'static str> {
+        self.stores.sections()
+    }
+
+    /// Reads the files again, with the environment as it was at start and the settings made in code. Nothing to read is `None`.
     ///
     /// # Errors
     ///
@@ -87,7 +141,9 @@ impl LocalConfig {
             let error = std::io::Error::from(std::io::ErrorKind::NotFound);
             return Err(ConfigError::Unreadable { path: path.clone(), error });
         }
-        Self::load(Some(path), self.environment.clone()).map(Some)
+        let mut next = Self::load(Some(path), self.environment.clone())?.with_stores(self.stores.clone());
+        self.overlay.apply(&mut next.tree);
+        Ok(Some(Self { overlay: self.overlay.clone(), ..next }))
     }
 
     /// Where it came from.
@@ -198,12 +254,12 @@ impl LocalConfig {
     ///
     /// There is no such section.
     pub fn raft(&self) -> Result<StoreSettings, ConfigError> {
-        Ok(StoreSettings::read_raft(&self.root(), &self.places)?)
+        Ok(StoreSettings::read_raft(&self.root(), &self.places, &self.stores)?)
     }
 
     fn read_store(&self, needs_name: bool) -> Result<StoreSettings, ConfigError> {
         let merged = merge::effective(&Map::new(), &self.tree).map_err(|error| self.located(error))?;
-        Ok(StoreSettings::read(&Section::root(&merged.tree, &self.places), &self.places, needs_name)?)
+        Ok(StoreSettings::read(&Section::root(&merged.tree, &self.places), &self.places, &self.stores, needs_name)?)
     }
 
     /// `error`, with the place of its key if it has none yet.

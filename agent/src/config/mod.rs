@@ -24,6 +24,7 @@ mod local;
 mod log;
 mod merge;
 mod node;
+mod overlay;
 #[cfg(test)]
 mod parity;
 mod postgresql;
@@ -42,6 +43,7 @@ mod watchdog;
 pub mod yaml;
 
 pub use self::address::{NotAnAddress, split_host_port, url};
+pub(crate) use self::commands::validate_config_with;
 pub use self::commands::{generate_config, generate_sample_config, validate_config};
 pub use self::ctl::CtlSettings;
 pub use self::env::{CONFIGURATION, Environment, PREFIX};

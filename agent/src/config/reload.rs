@@ -159,7 +159,7 @@ fn log_remarks(local: &LocalConfig) {
 /// `next`, but what the agent is bound to is as in `current`. Also the paths where they differ about that.
 fn bound(next: LocalConfig, current: &LocalConfig) -> (LocalConfig, Vec<String>) {
     let mut waiting = Vec::new();
-    let next = next.changed(|tree| {
+    let next = next.changed_until_reload(|tree| {
         keep(tree, current.tree(), "", &BOUND_TO, &mut waiting);
         if let (Some(Value::Object(next)), Some(Value::Object(former))) = (tree.get_mut("postgresql"), current.tree().get("postgresql")) {
             keep(next, former, "postgresql", &BOUND_TO_IN_POSTGRESQL, &mut waiting);

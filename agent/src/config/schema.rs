@@ -164,6 +164,11 @@ fn warning(entry: &Entry, path: &str, near: Option<&str>) -> String {
     }
 }
 
+/// Whether `warning` reports the top-level key `key` as unknown.
+pub(super) fn is_about_unknown_key(warning: &str, key: &str) -> bool {
+    warning.contains(&format!(": unknown key `{key}` is ignored"))
+}
+
 /// The known name that `key` is probably meant to be.
 fn nearest<'a>(key: &str, known: &[(&'a str, Below)]) -> Option<&'a str> {
     let allowed = (key.chars().count() / 3).max(1);

@@ -1,7 +1,10 @@
 //! Which store, and its section.
 
 use std::fmt;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
 
+use dcs_core::registry::Registry;
 use serde_json::{Map, Value};
 
 use super::error::{KeyError, KeyPlace};
@@ -27,6 +30,22 @@ pub struct StoreSettings {
     /// Other stores' sections that are present and not used.
     pub ignored: Vec<&'static str>,
     places: Places,
+    stores: Stores,
+}
+
+/// The registry of a configuration. The wrapper keeps the types that hold it unwind safe; a registry is never changed in place.
+#[derive(Clone)]
+pub(super) struct Stores(Arc<AssertUnwindSafe<Registry>>);
+
+impl Stores {
+    pub(super) fn new(registry: Registry) -> Self {
+        Self(Arc::new(AssertUnwindSafe(registry)))
+    }
+
+    /// Every section that names a store, in the order in which they are looked for: Patroni's, built in or not, and then the others.
+    pub(super) fn sections(&self) -> Vec<&'static str> {
+        STORES.into_iter().chain(self.0.sections().into_iter().filter(|section| !STORES.contains(section))).collect()
+    }
 }
 
 impl fmt::Debug for StoreSettings {
@@ -44,8 +63,8 @@ impl fmt::Debug for StoreSettings {
 
 impl StoreSettings {
     /// Finds the store in the effective tree. `name` may be missing for the control tool.
-    pub(super) fn read(root: &Section<'_>, places: &Places, needs_name: bool) -> Result<Self, KeyError> {
-        let present: Vec<&'static str> = STORES.into_iter().filter(|section| root.map().contains_key(*section)).collect();
+    pub(super) fn read(root: &Section<'_>, places: &Places, stores: &Stores, needs_name: bool) -> Result<Self, KeyError> {
+        let present: Vec<&'static str> = stores.sections().into_iter().filter(|section| root.map().contains_key(*section)).collect();
         let Some((&section, ignored)) = present.split_first() else {
             return Err(KeyError {
                 key: String::new(),
@@ -53,7 +72,7 @@ impl StoreSettings {
                 problem: format!(
                     "Can not find suitable configuration of distributed configuration store\nAvailable \
                      implementations: {}",
-                    crate::stores::available().join(", ")
+                    stores.0.sections().join(", ")
                 ),
                 hint: Some(
                     "for etcd, add a section `etcd3:` with `hosts: HOST:2379,HOST:2379`; for Consul, `consul:` with `host: HOST:8500`; for \
@@ -71,11 +90,12 @@ impl StoreSettings {
             name: if needs_name { root.required_text("name")? } else { root.text("name")?.unwrap_or_default() },
             ignored: ignored.to_vec(),
             places: places.clone(),
+            stores: stores.clone(),
         })
     }
 
     /// The section `raft` alone, for whoever has to do with the nodes of the embedded store and not with a cluster in it.
-    pub(super) fn read_raft(root: &Section<'_>, places: &Places) -> Result<Self, KeyError> {
+    pub(super) fn read_raft(root: &Section<'_>, places: &Places, stores: &Stores) -> Result<Self, KeyError> {
         let Some(options) = root.section("raft")? else {
             return Err(KeyError {
                 key: "raft".to_owned(),
@@ -95,7 +115,13 @@ impl StoreSettings {
             name: String::new(),
             ignored: Vec::new(),
             places: places.clone(),
+            stores: stores.clone(),
         })
+    }
+
+    /// The registry that the section is opened with.
+    pub(crate) fn registry(&self) -> &Registry {
+        &self.stores.0
     }
 
     /// An error about `key` of the section, or about the section as a whole if it is empty.

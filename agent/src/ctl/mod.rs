@@ -41,4 +41,5 @@ pub mod time;
 mod tool;
 pub mod topology;
 
+pub(crate) use self::tool::main_with;
 pub use self::tool::{execute, main};

@@ -7,10 +7,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use dcs_core::registry::Registry;
 use serde_json::{Map, Value};
 
 use crate::config::secrets::hide_in_urls;
-use crate::config::{ConfigError, Environment, LocalConfig, STORES};
+use crate::config::{ConfigError, Environment, LocalConfig};
 
 use super::arguments::Global;
 use super::failure::Failure;
@@ -55,7 +56,7 @@ impl Settings {
             citus: citus.is_some(),
             citus_group: citus.and_then(|citus| citus["group"].as_u64()?.try_into().ok()),
             retry_timeout: retry_timeout.map_or(RETRY_TIMEOUT, |seconds: u32| Duration::from_secs(seconds.max(1).into())),
-            servers: servers(tree),
+            servers: servers(tree, &config.store_sections()),
         }
     }
 
@@ -66,8 +67,8 @@ impl Settings {
 }
 
 /// The store and its servers as they were configured, for messages.
-fn servers(tree: &Map<String, Value>) -> String {
-    let Some((name, section)) = STORES.iter().find_map(|name| Some((name, tree.get(*name)?))) else {
+fn servers(tree: &Map<String, Value>, sections: &[&str]) -> String {
+    let Some((name, section)) = sections.iter().find_map(|&name| Some((name, tree.get(name)?))) else {
         return "no store is configured".to_owned();
     };
     let address = ["hosts", "host", "url", "proxy", "srv"].iter().find_map(|key| section.get(*key));
@@ -77,7 +78,7 @@ fn servers(tree: &Map<String, Value>) -> String {
             format!("{name} at {}", hide_in_urls(&hosts.join(", ")))
         }
         Some(Value::String(host)) => format!("{name} at {}", hide_in_urls(host)),
-        _ => (*name).to_owned(),
+        _ => name.to_owned(),
     }
 }
 
@@ -87,6 +88,11 @@ fn servers(tree: &Map<String, Value>) -> String {
 ///
 /// A named file is not there, a file cannot be read, or the store's URL means nothing.
 pub fn load(global: &Global, environment: Environment) -> Result<LocalConfig, Failure> {
+    load_with(&crate::builtin_stores(), global, environment)
+}
+
+/// The same for a program with the stores of `registry`.
+pub(super) fn load_with(registry: &Registry, global: &Global, environment: Environment) -> Result<LocalConfig, Failure> {
     let path = match &global.config_file {
         Some(path) if is_readable(path) => Some(path.clone()),
         Some(path) => {
@@ -101,11 +107,11 @@ pub fn load(global: &Global, environment: Environment) -> Result<LocalConfig, Fa
         Some(path) => tracing::debug!("Loading configuration from file {}", path.display()),
         None => tracing::debug!("There is no configuration file; using the environment"),
     }
-    let config = LocalConfig::load_unchecked(path.as_deref(), environment).map_err(|error| unusable(&error))?;
-    match global.dcs_url.as_deref().map(url::parse).transpose()? {
-        Some(store) => Ok(config.changed(|tree| store.put_into(tree))),
-        None => Ok(config),
-    }
+    let config =
+        LocalConfig::load_unchecked(path.as_deref(), environment).map_err(|error| unusable(&error))?.with_registry(registry.clone());
+    let Some(url) = &global.dcs_url else { return Ok(config) };
+    let (store, sections) = (url::parse(registry, url)?, config.store_sections());
+    Ok(config.changed(|tree| url::put_into(tree, store, &sections)))
 }
 
 /// The failure for a configuration that cannot be used. That no store is configured at all has two lines of its own.

@@ -7,10 +7,11 @@ use std::time::Duration;
 use async_trait::async_trait;
 use serde_json::Value;
 
+use dcs_core::registry::Purpose;
 use dcs_core::{BootClock, Dcs, Timing};
 
 use crate::config::LocalConfig;
-use crate::stores;
+use crate::stores::{self, Opened};
 
 use super::context::Stores;
 use super::failure::Failure;
@@ -23,7 +24,7 @@ type Address = (String, Option<u32>);
 #[derive(Debug)]
 pub(super) struct ConfiguredStores {
     config: LocalConfig,
-    opened: Mutex<HashMap<Address, Arc<dyn Dcs>>>,
+    opened: Mutex<HashMap<Address, Opened>>,
 }
 
 impl ConfiguredStores {
@@ -33,7 +34,7 @@ impl ConfiguredStores {
     }
 
     /// Never held across an await.
-    fn opened(&self) -> MutexGuard<'_, HashMap<Address, Arc<dyn Dcs>>> {
+    fn opened(&self) -> MutexGuard<'_, HashMap<Address, Opened>> {
         self.opened.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -42,8 +43,8 @@ impl ConfiguredStores {
 impl Stores for ConfiguredStores {
     async fn open(&self, scope: &str, group: Option<u32>) -> Result<Arc<dyn Dcs>, Failure> {
         let address = (scope.to_owned(), group);
-        if let Some(dcs) = self.opened().get(&address) {
-            return Ok(Arc::clone(dcs));
+        if let Some(opened) = self.opened().get(&address) {
+            return Ok(Arc::clone(&opened.dcs));
         }
         let retry_timeout = Settings::of(&self.config).retry_timeout;
         let timing = Timing { ttl: Duration::from_secs(30), loop_wait: Duration::from_secs(10), retry_timeout };
@@ -51,9 +52,10 @@ impl Stores for ConfiguredStores {
             tree.insert("scope".to_owned(), Value::String(scope.to_owned()));
         });
         let store = config.store_for_control_tool().map_err(|error| settings::unusable(&error))?;
-        let opened = stores::open_for_control_tool(&store, group, timing, Arc::new(BootClock)).await;
-        let dcs = opened.map_err(|error| settings::unusable(&error.into()))?;
-        self.opened().insert(address, Arc::clone(&dcs));
+        let opened = stores::open_for(Purpose::Tool, &store, group, timing, Arc::new(BootClock)).await;
+        let opened = opened.map_err(|error| settings::unusable(&error.into()))?;
+        let dcs = Arc::clone(&opened.dcs);
+        self.opened().insert(address, opened);
         Ok(dcs)
     }
 }

@@ -6,6 +6,7 @@ use std::future::Future;
 use std::io::Write as _;
 use std::process::ExitCode;
 
+use dcs_core::registry::Registry;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::config::Environment;
@@ -28,12 +29,17 @@ use super::{arguments, log};
 
 /// Runs the tool with the arguments of this process.
 pub fn main() -> ExitCode {
+    main_with(&crate::builtin_stores())
+}
+
+/// The same for a program with the stores of `registry`.
+pub(crate) fn main_with(registry: &Registry) -> ExitCode {
     let variable = |name: &str| env::var(name).ok();
     log::start(variable);
     let program = arguments::program(env::args_os().next().as_ref());
     let ended = match arguments::answer_to_a_variable(&program, variable) {
         Some(answer) => answer.and_then(|text| Console::standard().write(&text)),
-        None => do_what_was_typed(&program),
+        None => do_what_was_typed(registry, &program),
     };
     let Err(failure) = ended else { return ExitCode::SUCCESS };
     if let Some(report) = failure.report() {
@@ -43,21 +49,21 @@ pub fn main() -> ExitCode {
     ExitCode::from(failure.exit_status())
 }
 
-fn do_what_was_typed(program: &str) -> Result<(), Failure> {
+fn do_what_was_typed(registry: &Registry, program: &str) -> Result<(), Failure> {
     match Invocation::parse(env::args_os())? {
         Parsed::Answer(text) => Console::standard().write(&text),
         Parsed::ForTheShell(wanted) => Console::standard().write(&arguments::tell_the_shell(wanted, program)?),
-        Parsed::Run(invocation) => run_to_end(*invocation, env::args_os().next()),
+        Parsed::Run(invocation) => run_to_end(registry, *invocation, env::args_os().next()),
     }
 }
 
-fn run_to_end(invocation: Invocation, program: Option<OsString>) -> Result<(), Failure> {
+fn run_to_end(registry: &Registry, invocation: Invocation, program: Option<OsString>) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .build()
         .map_err(|error| Failure::error(format!("the tool cannot start: {error}")))?;
-    let ended = runtime.block_on(until_interrupted(run(invocation, program), ignored_signals()));
+    let ended = runtime.block_on(until_interrupted(run(registry, invocation, program), ignored_signals()));
     // A thread may still wait for an answer that nobody needs any more.
     runtime.shutdown_background();
     ended
@@ -84,9 +90,9 @@ async fn until_interrupted(command: impl Future<Output = Result<(), Failure>>, i
     }
 }
 
-async fn run(invocation: Invocation, program: Option<OsString>) -> Result<(), Failure> {
+async fn run(registry: &Registry, invocation: Invocation, program: Option<OsString>) -> Result<(), Failure> {
     let Invocation { global, command } = invocation;
-    let config = settings::load(&global, Environment::of_this_process())?;
+    let config = settings::load_with(registry, &global, Environment::of_this_process())?;
     for warning in config.warnings() {
         tracing::debug!("{warning}");
     }

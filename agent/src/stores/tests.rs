@@ -1,6 +1,7 @@
 use std::time::Duration;
 
 use dcs_core::BootClock;
+use dcs_core::keys::ClusterPath;
 
 use super::*;
 use crate::config::{Environment, LocalConfig};
@@ -104,4 +105,16 @@ fn keys_begin_with_the_namespace_and_the_name_of_the_cluster() {
         let path = ClusterPath::new(settings.namespace.as_deref(), &settings.scope);
         assert_eq!(path.prefix(), prefix);
     }
+}
+
+#[tokio::test]
+async fn a_ready_store_replaces_the_configured_ones() {
+    let text = "{scope: demo, name: n1, etcd3: {host: h}, raft: {partner_addrs: ['h:1']}}";
+    let local = LocalConfig::load(None, Environment::read([("PATRONI_CONFIGURATION", text)])).expect("YAML");
+    let dcs = dcs_core::memory::Server::new(Arc::new(BootClock)).dcs(ClusterPath::new(None, "demo"), "n1".into(), TIMING);
+    let settings = crate::Agent::builder(local).dcs(dcs).registry(builtin_stores()).config().store().expect("a store");
+    assert!(settings.ignored.is_empty());
+    let mut opened = open(&settings, TIMING, Arc::new(BootClock)).await.expect("open");
+    assert_eq!(opened.dcs.store_name(), "memory");
+    opened.access.follow(&settings).await.expect("nothing changed");
 }

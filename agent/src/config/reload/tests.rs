@@ -592,3 +592,23 @@ fn logging_is_read_with_its_old_words() {
     let error = Node::with(&minimal_with("log: {level: loud}")).load(&[]).log().expect_err("unknown").to_string();
     assert!(error.contains("quorate.yml:16:7: `loud` is not a level of logging"), "{error}");
 }
+
+#[test]
+fn settings_made_in_code_survive_every_reload() {
+    let node = Node::with(&format!("{MINIMAL}tags: {{nosync: true, noloadbalance: true}}\nlog: {{level: DEBUG}}\n"));
+    let local = node.load(&[]).with_setting(&["log", "level"], "DEBUG").changed(|tree| {
+        tree["restapi"]["authentication"] = json!({"username": "ops", "password": "secret"});
+        tree["tags"].as_object_mut().expect("a mapping").remove("nosync");
+    });
+    let settings = AgentSettings::new(local).expect("usable");
+    for port in [8009, 8010] {
+        let text = MINIMAL.replace("8008", &port.to_string());
+        node.write("quorate.yml", &format!("{text}tags: {{nosync: true, clonefrom: true}}\nlog: {{level: ERROR}}\n"));
+        assert!(settings.reload_local().expect("usable"));
+        settings.take_local(&Map::new()).expect("usable");
+        let local = settings.local();
+        assert!(local.rest_api().expect("usable").0.authentication.is_some());
+        assert_eq!(local.tree()["restapi"]["listen"], format!("127.0.0.1:{port}"), "the file still decides the other keys");
+        assert_eq!((&local.tree()["tags"], &local.tree()["log"]), (&json!({"clonefrom": true}), &json!({"level": "DEBUG"})));
+    }
+}

@@ -15,7 +15,7 @@ use serde_json::{Map, Value};
 use super::error::ConfigError;
 use super::local::LocalConfig;
 use super::tree::join;
-use super::{node, secrets, yaml};
+use super::{STORES, node, secrets, yaml};
 
 /// What the command line asks for besides.
 #[derive(Clone, Copy, Debug, Default)]
@@ -32,7 +32,10 @@ pub fn validate(local: &LocalConfig, options: ValidateOptions) -> Vec<String> {
     let context = Context { options, bin_dir: text("bin_dir"), bin_name };
     let tree = Value::Object(local.tree().clone());
     let low_ttl = tree.pointer("/bootstrap/dcs/quorate/low_ttl").and_then(values::bool_word).unwrap_or(false);
-    let outcomes = rules::root(low_ttl).check(&tree, &context).into_iter().filter(|outcome| !outcome.is_fine());
+    // The rules know Patroni's stores only. Another one is checked by its factory, among the problems below.
+    let has_other_store = local.store_sections().iter().any(|section| !STORES.contains(section) && local.tree().contains_key(*section));
+    let is_replaced = |outcome: &Outcome| has_other_store && outcome.value.is_none() && STORES.contains(&outcome.path.as_str());
+    let outcomes = rules::root(low_ttl).check(&tree, &context).into_iter().filter(|outcome| !outcome.is_fine() && !is_replaced(outcome));
     let (paths, mut findings): (Vec<String>, Vec<String>) =
         outcomes.filter_map(|outcome| Some((outcome.path.clone(), line(local, outcome)?))).unzip();
     // The keys one by one were the one thing; now as a whole, and for this version. What was found already is not told again.

@@ -1,92 +1,59 @@
 //! `-d [SCHEME://][HOST][:PORT][/NAMESPACE]`: a store on the command line.
 
-use serde_json::{Map, Value, json};
+use dcs_core::registry::{OpenError, Registry, StoreConfig, StoreUrl};
+use serde_json::{Map, Value};
 
-use crate::config::STORES;
 use crate::ctl::failure::Failure;
 
-/// The schemes with their usual ports. Without a scheme the port decides; the last one is what nobody else is.
-const SCHEMES: [(&str, u16); 5] = [("zookeeper", 2181), ("exhibitor", 8181), ("consul", 8500), ("etcd3", 2379), ("etcd", 2379)];
+/// Without a scheme the port decides. Any other port means `etcd`, as it does for Patroni.
+const SCHEMES: [(&str, u16); 3] = [("zookeeper", 2181), ("exhibitor", 8181), ("consul", 8500)];
 
-/// A store given by its URL.
-#[derive(Clone, Debug, PartialEq)]
-pub(super) struct Store {
-    section: &'static str,
-    options: Value,
-    namespace: Option<String>,
-}
-
-impl Store {
-    /// Takes the place of every store that is configured.
-    pub(super) fn put_into(self, tree: &mut Map<String, Value>) {
-        for section in STORES {
-            tree.shift_remove(section);
-        }
-        tree.insert(self.section.to_owned(), self.options);
-        if let Some(namespace) = self.namespace {
-            tree.insert("namespace".to_owned(), Value::String(namespace));
-        }
+/// Puts `store` in the place of all `sections`.
+pub(super) fn put_into(tree: &mut Map<String, Value>, store: StoreConfig, sections: &[&str]) {
+    tree.retain(|key, _| !sections.contains(&key.as_str()));
+    tree.insert(store.section, Value::Object(store.options));
+    if let Some(namespace) = store.namespace {
+        tree.insert("namespace".to_owned(), Value::String(namespace));
     }
 }
 
-/// Reads the URL.
+/// Reads the URL. Unlike a [`StoreUrl`] it may lack the scheme, and credentials before the host are ignored.
 ///
 /// # Errors
 ///
 /// The scheme is not that of a store, or the port is not a number.
-pub(super) fn parse(url: &str) -> Result<Store, Failure> {
-    let (scheme, rest) = url.split_once("//").unwrap_or(("", url));
-    let scheme = scheme.strip_suffix(':').unwrap_or(scheme);
-    let (authority, path) = match rest.find('/') {
-        Some(slash) => rest.split_at(slash),
-        None => (rest, ""),
+pub(super) fn parse(registry: &Registry, url: &str) -> Result<StoreConfig, Failure> {
+    let failure = |error: OpenError| Failure::error(error.message);
+    let (scheme, rest) = url.split_once("//").filter(|(scheme, _)| !scheme.contains(['?', '@'])).unwrap_or(("", url));
+    let host_begins = rest.split(['/', '?']).next().and_then(|authority| authority.rfind('@')).map_or(0, |at| at + 1);
+    let rest = &rest[host_begins..];
+    let scheme = match scheme.strip_suffix(':').unwrap_or(scheme) {
+        "" => {
+            let port = StoreUrl::parse(&format!("etcd://{rest}")).map_err(failure)?.hosts.first().and_then(|(_, port)| *port);
+            SCHEMES.iter().find(|(_, usual)| port == Some(*usual)).map_or("etcd", |(scheme, _)| scheme)
+        }
+        scheme => scheme,
     };
-    let (host, port) = host_and_port(authority, url)?;
-
-    let (section, usual_port) = if scheme.is_empty() {
-        // `etcd` has the port of `etcd3` and is what a URL without scheme has always meant.
-        let by_port = SCHEMES[..3].iter().find(|(_, usual)| port == Some(*usual));
-        by_port.copied().unwrap_or(SCHEMES[4])
-    } else {
-        let known = SCHEMES.iter().find(|(name, _)| scheme.eq_ignore_ascii_case(name));
-        *known.ok_or_else(|| Failure::error(format!("Unknown dcs scheme: {scheme}")))?
-    };
-    let port = port.unwrap_or(usual_port);
-    let address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
-    let options = match section {
-        "zookeeper" => json!({ "hosts": [address] }),
-        "exhibitor" => json!({ "hosts": [host], "port": port }),
-        _ => json!({ "host": address }),
-    };
-    let namespace = Some(path.trim()).filter(|path| !matches!(*path, "" | "/")).map(str::to_owned);
-    Ok(Store { section, options, namespace })
-}
-
-fn host_and_port<'a>(authority: &'a str, url: &str) -> Result<(&'a str, Option<u16>), Failure> {
-    let address = authority.rsplit_once('@').map_or(authority, |(_, address)| address);
-    let (host, port) = match address.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
-        Some((host, tail)) => (host, tail.strip_prefix(':').unwrap_or("")),
-        None => address.rsplit_once(':').unwrap_or((address, "")),
-    };
-    let host = if host.is_empty() { "localhost" } else { host };
-    if port.is_empty() {
-        return Ok((host, None));
+    if registry.factory(&scheme.to_ascii_lowercase()).is_err() {
+        return Err(Failure::error(format!("Unknown dcs scheme: {scheme}")));
     }
-    // What looks like a port may be the beginning of a password with a `/` in it.
-    let place = if url.contains('@') { "of the store's URL".to_owned() } else { format!("`{port}` in `{url}`") };
-    let number = port.parse().map_err(|_| Failure::error(format!("The port {place} is not a port")))?;
-    Ok((host, Some(number)))
+    registry.read_url(&format!("{scheme}://{rest}")).map_err(failure)
 }
 
 #[cfg(test)]
 mod tests {
     use serde_json::{Map, Value, json};
 
-    use super::parse;
+    use super::{Failure, StoreConfig, put_into};
+    use crate::config::STORES;
+
+    fn parse(url: &str) -> Result<StoreConfig, Failure> {
+        super::parse(&crate::builtin_stores(), url)
+    }
 
     fn tree(url: &str) -> Value {
         let mut tree = Map::new();
-        parse(url).expect("a store").put_into(&mut tree);
+        put_into(&mut tree, parse(url).expect("a store"), &STORES);
         Value::Object(tree)
     }
 
@@ -102,6 +69,10 @@ mod tests {
             ("localhost:2181", json!({"zookeeper": {"hosts": ["localhost:2181"]}})),
             ("//h:8181", json!({"exhibitor": {"hosts": ["h"], "port": 8181}})),
             ("h:2379", json!({"etcd": {"host": "h:2379"}})),
+            ("ETCD3://user:secret@h", json!({"etcd3": {"host": "h:2379"}})),
+            ("etcd3://a,b:1?username=u&password=p%26@", json!({"etcd3": {"hosts": ["a:2379", "b:1"], "username": "u", "password": "p&@"}})),
+            ("raft://a,b", json!({"raft": {"partner_addrs": ["a:2222", "b:2222"]}})),
+            ("h:1?password=a//b", json!({"etcd": {"host": "h:1", "password": "a//b"}})),
             ("etcd3://[::1]:2380", json!({"etcd3": {"host": "[::1]:2380"}})),
         ] {
             assert_eq!(tree(url), expected, "{url}");
@@ -112,7 +83,7 @@ mod tests {
     fn the_url_takes_the_place_of_all_stores() {
         let mut tree = json!({"kubernetes": {}, "etcd3": {"host": "x"}, "raft": {}, "namespace": "a", "scope": "s"});
         let map = tree.as_object_mut().expect("an object");
-        parse("etcd3://y").expect("a store").put_into(map);
+        put_into(map, parse("etcd3://y").expect("a store"), &STORES);
         assert_eq!(tree, json!({"namespace": "a", "scope": "s", "etcd3": {"host": "y:2379"}}));
     }
 

@@ -19,7 +19,7 @@ use self::client::Writer;
 use self::cluster::{Cluster, Node, TTL};
 use self::host::Programs;
 use self::sandbox::Sandbox;
-use crate::Signals;
+use super::serve::Signals;
 
 /// The limit for each step. A step takes a few seconds on an idle machine.
 const STEP_LIMIT: Duration = Duration::from_secs(120);

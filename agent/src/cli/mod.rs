@@ -1,30 +1,21 @@
-//! `quorate`: the agent beside a PostgreSQL; and, as `quorate raft-controller`, a node of the embedded store without one.
-//!
-//! Started under the name `quoratectl` or `patronictl`, this program is the control tool, so packages need only one executable.
+//! The two command lines, for programs that bring stores of their own.
 
 mod demo;
+mod serve;
 
 use std::ffi::OsString;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::{Arc, Mutex, PoisonError};
 
-use agent::config::{Environment, LocalConfig, LogLevel, ValidateOptions};
-use agent::first_process;
-use agent::for_the_shell::{self, ForTheShell, Section};
-use agent::supervise::Agent;
-use agent::telemetry::Log;
 use clap::builder::{OsStringValueParser, TypedValueParser as _};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueHint};
-use dcs_core::chain;
-use ha_engine::driver::Ended;
+use dcs_core::registry::Registry;
 use ha_engine::postgres::lease_guard;
-use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::sync::watch;
 
-/// Exit status when the log could not be written at the end.
-const LOG_STUCK: u8 = 5;
+use self::serve::{Service, act_as_init, serve};
+use crate::config::{Environment, ValidateOptions};
+use crate::for_the_shell::{self, ForTheShell, Section};
 
 /// The name under which the witness of Patroni is started.
 const RAFT_CONTROLLER_OF_PATRONI: &str = "patroni_raft_controller";
@@ -142,14 +133,6 @@ const SECTIONS: [Section; 3] = [
     },
 ];
 
-/// What is run until a signal comes.
-#[derive(Clone, Copy, Debug)]
-enum Service {
-    Agent,
-    #[cfg(feature = "raft")]
-    RaftController,
-}
-
 /// The command line of a program with this name.
 fn definition(name: &str) -> clap::Command {
     Arguments::command().display_name(name).version(for_the_shell::version(name))
@@ -185,24 +168,33 @@ fn demo_names_a_configuration(arguments: &[OsString], cwd: &Path) -> bool {
     std::fs::read_dir(&path).map_or_else(|_| path.exists(), |entries| entries.flatten().any(is_yaml))
 }
 
-fn main() -> ExitCode {
+/// Runs the command line of `quoratectl` with the stores of `registry`.
+pub fn ctl_main(registry: Registry) -> ExitCode {
+    crate::ctl::main_with(&registry)
+}
+
+/// Runs the command line of `quorate` with the stores of `registry`: the agent with its signals, log and lease guard, and
+/// `--validate-config`. Started under the name `quoratectl` or `patronictl`, it runs [`ctl_main`] instead.
+///
+/// Call it first in `main`, and outside a runtime: the lease guard is this program, started once more.
+pub fn main(registry: Registry) -> ExitCode {
     if matches!(for_the_shell::called(std::env::args_os().next().as_ref(), "quorate").as_str(), "quoratectl" | "patronictl") {
-        return agent::ctl::main();
+        return ctl_main(registry);
     }
     let arguments = parse(std::env::args_os()).unwrap_or_else(|error| error.exit());
     let environment = Environment::of_this_process();
     if arguments.validate_config {
         let options = ValidateOptions { ignore_listen_port: arguments.ignore_listen_port };
-        return agent::config::validate_config(arguments.config.as_deref(), environment, options, arguments.print);
+        return crate::config::validate_config_with(registry, arguments.config.as_deref(), environment, options, arguments.print);
     }
     if arguments.generate_sample_config {
-        return agent::config::generate_sample_config(arguments.config.as_deref(), &environment);
+        return crate::config::generate_sample_config(arguments.config.as_deref(), &environment);
     }
     if arguments.generate_config {
-        return agent::config::generate_config(arguments.config.as_deref(), arguments.dsn.as_deref(), &environment);
+        return crate::config::generate_config(arguments.config.as_deref(), arguments.dsn.as_deref(), &environment);
     }
     match arguments.command {
-        None => serve(Service::Agent, arguments.config.as_deref(), environment),
+        None => serve(Service::Agent, arguments.config.as_deref(), environment, registry),
         Some(Command::Demo(options)) => act_as_init().unwrap_or_else(|| demo::run(&options)),
         Some(Command::DemoJanitor) => demo::janitor(),
         Some(Command::LeaseGuard { generation, data_dir }) => match lease_guard::run(generation, data_dir) {
@@ -223,7 +215,7 @@ fn main() -> ExitCode {
             }
         },
         #[cfg(feature = "raft")]
-        Some(Command::RaftController { config }) => serve(Service::RaftController, config.as_deref(), environment),
+        Some(Command::RaftController { config }) => serve(Service::RaftController, config.as_deref(), environment, registry),
         #[cfg(feature = "raft")]
         Some(Command::RaftRecover { config, force }) => recover(config.as_deref(), environment, force),
         Some(Command::ForTheShell(wanted)) => tell_the_shell(wanted),
@@ -243,72 +235,19 @@ fn tell_the_shell(wanted: ForTheShell) -> ExitCode {
     }
 }
 
-/// As process 1, runs this program in a child and returns its exit status. Returns nothing if the caller is to do the work itself.
-fn act_as_init() -> Option<ExitCode> {
-    if first_process::is_this() {
-        return Some(match first_process::run_this_program_in_a_child() {
-            Ok(status) => ExitCode::from(status),
-            Err(error) => {
-                eprintln!("as process 1 the agent works in a child, which cannot be started: {error}");
-                ExitCode::FAILURE
-            }
-        });
-    }
-    if let Err(error) = first_process::receive_signals() {
-        eprintln!("signals cannot be received: {error}");
-        return Some(ExitCode::FAILURE);
-    }
-    None
-}
-
-/// Runs the service with log, runtime and signals around it, until it ends.
-fn serve(service: Service, config: Option<&Path>, environment: Environment) -> ExitCode {
-    if let Some(code) = act_as_init() {
-        return code;
-    }
-    let log = match Log::install(LogLevel::Info) {
-        Ok(log) => log,
-        Err(error) => {
-            eprintln!("the log cannot be started: {error}");
-            return ExitCode::FAILURE;
-        }
-    };
-    let local = match LocalConfig::load(config, environment) {
-        Ok(local) => local,
-        Err(error) => {
-            eprintln!("{}", chain(&error));
-            return ExitCode::FAILURE;
-        }
-    };
-    let runtime = match tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build() {
-        Ok(runtime) => runtime,
-        Err(error) => {
-            eprintln!("the asynchronous runtime cannot be started: {error}");
-            return ExitCode::FAILURE;
-        }
-    };
-    let log = Arc::new(Mutex::new(log));
-    let code =
-        if apply_log_settings(&log, &local) { runtime.block_on(supervise(service, local, Arc::clone(&log))) } else { ExitCode::FAILURE };
-    // Blocking work that is still under way (a file system that hangs) must not hold up the end.
-    runtime.shutdown_background();
-    match Arc::into_inner(log).and_then(|log| log.into_inner().ok()).map(Log::shutdown) {
-        // Not a word about it: what is stuck may be stderr, and would hold up the end for ever.
-        Some(Err(_)) => ExitCode::from(LOG_STUCK),
-        _ => code,
-    }
-}
-
 /// Forms a new cluster of the embedded store, in a conversation.
 #[cfg(feature = "raft")]
 fn recover(config: Option<&Path>, environment: Environment, force: bool) -> ExitCode {
-    use agent::ctl::failure::Failure;
-    use agent::ctl::prompt::Console;
+    use dcs_core::chain;
+
+    use crate::config::LocalConfig;
+    use crate::ctl::failure::Failure;
+    use crate::ctl::prompt::Console;
 
     let recovered = || {
         let local = LocalConfig::load(config, environment).map_err(|error| Failure::error(chain(&error)))?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let ended = runtime.block_on(agent::raft_recover::run(&local, force, &mut Console::standard()));
+        let ended = runtime.block_on(crate::raft_recover::run(&local, force, &mut Console::standard()));
         runtime.shutdown_background();
         ended
     };
@@ -317,162 +256,6 @@ fn recover(config: Option<&Path>, environment: Environment, force: bool) -> Exit
         eprint!("{report}");
     }
     ExitCode::from(failure.exit_status())
-}
-
-/// Takes the `log` section into use; `false` if it cannot be used, which is then said.
-fn apply_log_settings(log: &Mutex<Log>, local: &LocalConfig) -> bool {
-    let (settings, warnings) = match local.log() {
-        Ok(settings) => settings,
-        Err(error) => {
-            tracing::error!("{}", chain(&error));
-            return false;
-        }
-    };
-    for warning in warnings {
-        tracing::warn!("{warning}");
-    }
-    let applied = log.lock().unwrap_or_else(PoisonError::into_inner).apply(&settings);
-    if let Err(error) = &applied {
-        tracing::error!("{error}");
-    }
-    applied.is_ok()
-}
-
-/// What the operating system asks for.
-struct Signals {
-    /// How often the program was asked to stop.
-    stopped: watch::Receiver<u32>,
-    hangup: Signal,
-}
-
-impl Signals {
-    /// Listens from now on.
-    fn listen() -> std::io::Result<Self> {
-        let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
-        let hangup = signal(SignalKind::hangup())?;
-        let (stop, stopped) = watch::channel(0_u32);
-        tokio::spawn(async move {
-            // The sender stays alive with this task.
-            loop {
-                tokio::select! {
-                    _ = terminate.recv() => {}
-                    _ = interrupt.recv() => {}
-                }
-                stop.send_modify(|times| *times = times.saturating_add(1));
-            }
-        });
-        Ok(Self { stopped, hangup })
-    }
-
-    /// Completes when the program is asked to stop.
-    fn asked_to_stop(&self) -> impl Future<Output = ()> + Send + use<> {
-        self.asked_so_often(1)
-    }
-
-    /// Completes when the program was asked to stop so often.
-    fn asked_so_often(&self, often: u32) -> impl Future<Output = ()> + Send + use<> {
-        let mut stopped = self.stopped.clone();
-        async move {
-            // A closed channel means that the signal task has gone; then nobody can ask any more.
-            if stopped.wait_for(|times| *times >= often).await.is_err() {
-                std::future::pending::<()>().await;
-            }
-        }
-    }
-}
-
-/// Keeps the service up until a signal or its own end.
-async fn supervise(service: Service, local: LocalConfig, log: Arc<Mutex<Log>>) -> ExitCode {
-    if rustls::crypto::aws_lc_rs::default_provider().install_default().is_err() {
-        tracing::debug!("a cryptography provider was installed before");
-    }
-    let signals = match Signals::listen() {
-        Ok(signals) => signals,
-        Err(error) => {
-            tracing::error!(critical = true, "signals cannot be handled on this system: {error}");
-            return ExitCode::FAILURE;
-        }
-    };
-    match service {
-        Service::Agent => run_agent(local, &log, signals).await,
-        #[cfg(feature = "raft")]
-        Service::RaftController => run_raft_controller(local, &log, signals).await,
-    }
-}
-
-/// Brings the agent up and keeps it until a signal or its own end.
-async fn run_agent(local: LocalConfig, log: &Mutex<Log>, signals: Signals) -> ExitCode {
-    let agent = match Agent::start_guarded(local, signals.asked_to_stop()).await {
-        Ok(Some(agent)) => agent,
-        Ok(None) => return ExitCode::SUCCESS,
-        Err(error) => {
-            tracing::error!(critical = true, "{}", chain(&error));
-            return ExitCode::FAILURE;
-        }
-    };
-    agent.show_log_queue(log.lock().unwrap_or_else(PoisonError::into_inner).handle());
-    let asked_to_stop = signals.asked_to_stop();
-    let stopping = async move {
-        asked_to_stop.await;
-        agent::service_manager::stopping();
-    };
-    let (handle, again) = (agent.handle().clone(), signals.asked_so_often(2));
-    tokio::spawn(async move {
-        again.await;
-        // An engine that is gone has nothing left to give up.
-        let _ = handle.send(ha_engine::Command::Shutdown).await;
-    });
-    let handle = agent.handle().clone();
-    tokio::spawn(async move {
-        let mut hangup = signals.hangup;
-        while hangup.recv().await.is_some() {
-            agent::service_manager::reloading();
-            if handle.reload().await.is_err() {
-                return;
-            }
-            agent::service_manager::ready();
-        }
-    });
-    agent::service_manager::ready();
-    let reloaded = |local: &LocalConfig| {
-        apply_log_settings(log, local);
-    };
-    match agent.run(stopping, reloaded).await {
-        Ended::Shutdown => ExitCode::SUCCESS,
-        Ended::Fatal(_) => ExitCode::FAILURE,
-    }
-}
-
-/// Brings a witness up and keeps it until a signal or its own end.
-#[cfg(feature = "raft")]
-async fn run_raft_controller(local: LocalConfig, log: &Mutex<Log>, mut signals: Signals) -> ExitCode {
-    for warning in local.warnings() {
-        tracing::debug!("{warning}");
-    }
-    let mut controller = match agent::raft_controller::RaftController::start(local).await {
-        Ok(controller) => controller,
-        Err(error) => {
-            tracing::error!(critical = true, "{}", chain(&error));
-            return ExitCode::FAILURE;
-        }
-    };
-    // Not when it has a cluster: the others may be started after it.
-    agent::service_manager::ready();
-    let mut asked_to_stop = std::pin::pin!(signals.asked_to_stop());
-    let code = loop {
-        tokio::select! {
-            () = &mut asked_to_stop => break ExitCode::SUCCESS,
-            // What went wrong was said by the node. The service manager may start it anew.
-            _ = controller.ended() => break ExitCode::FAILURE,
-            Some(()) = signals.hangup.recv() => {}
-        }
-        agent::service_manager::reloading();
-        apply_log_settings(log, controller.reload().await);
-        agent::service_manager::ready();
-    };
-    agent::service_manager::stopping();
-    controller.stop().await;
-    code
 }
 
 #[cfg(test)]

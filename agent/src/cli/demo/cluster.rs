@@ -8,7 +8,7 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use agent::config::yaml;
+use crate::config::yaml;
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
 use tokio::process::Child;
