@@ -6,6 +6,8 @@
 # make test-stores     whole clusters on Consul, ZooKeeper, Kubernetes and etcd v2
 # make test-versions   what depends on PostgreSQL's version, on 13 to 18 (VERSIONS="13 17": on these)
 # make test-compat     the public API, stored data and a rolling upgrade, against the released commit
+# make test-embedding  the SQLite backend, which is built outside the workspace
+# make crates  packages the library crates with `cargo package`, and builds each from its package
 # make test-package    the packages on a clean Debian system
 # make test-image      the Containerfile, with buildah
 # make test-watchdog   the watchdog on a real device, in a small virtual machine that it may reset
@@ -13,7 +15,8 @@
 # make check   everything CI checks besides; never writes to the tree
 # make bench   the embedded store beside etcd, our agent beside Patroni (QUICK=1: one round of each; ONLY=stores, agents or
 #              requests, those of idle agents to each store: that part alone; STORE="Kubernetes Endpoints": to that store alone)
-#              ONLY=incidents: outages beside Patroni; ONLY=overload: 20 minutes of saturation at ttl 5 (TTL=8: at another)
+#              ONLY=incidents: outages beside Patroni; ONLY=overload: 20 minutes of saturation at ttl 5 (TTL=8: at another);
+#              ONLY=elections: 100 and 1,000 elections on one client
 # make conformance   the contract of a store on every store, as one table
 # make sim     simulated clusters under faults (SEEDS=0..1000: which; MODE=async, on, strict, quorum or all; MINUTES=5: how long
 #              faults may begin in each). A failing seed is shrunk, and its history printed
@@ -25,7 +28,7 @@
 # make fmt     formats
 
 .PHONY: demo package test test-all test-safety test-stores test-versions test-compat test-package test-image test-watchdog
-.PHONY: test-default test-doc interop check bench conformance sim mutations chaos fmt build
+.PHONY: test-embedding crates test-default test-doc interop check bench conformance sim mutations chaos fmt build
 .DELETE_ON_ERROR:
 SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
@@ -36,6 +39,7 @@ export CARGO
 VERSIONS ?= 13 14 15 16 17 18
 # What the targets below build. `make check` compiles the same selections.
 HARNESS := -p agent -p tests --bins
+LIBRARIES := $(addprefix --package ,dcs-core dcs-etcd dcs-consul dcs-zookeeper dcs-kubernetes dcs-raft ha-engine agent)
 SIMULATION := -p simulation --bins
 # Failures are told in words; a backtrace of the harness adds nothing to them.
 export RUST_LIB_BACKTRACE ?= 0
@@ -60,7 +64,7 @@ test:
 	scripts/run-tests quick doc
 
 test-all:
-	$(MAKE) --jobs 1 --keep-going test-default test-doc test-versions test-compat test-package test-image test-watchdog interop
+	$(MAKE) --jobs 1 --keep-going test-default test-doc test-versions test-compat test-embedding test-package test-image test-watchdog interop
 
 test-default test-doc test-safety test-stores: test-%:
 	@scripts/install-deps test
@@ -73,6 +77,18 @@ test-versions:
 test-compat:
 	@scripts/install-deps compat
 	scripts/test-compat
+
+test-embedding: EXAMPLE := --manifest-path examples/sqlite-store/Cargo.toml
+test-embedding: export CARGO_TARGET_DIR := $(abspath $(TARGET))
+test-embedding:
+	@scripts/install-deps test
+	$(CARGO) fmt $(EXAMPLE) --check
+	$(CARGO) clippy $(EXAMPLE) --locked --all-targets --no-deps -- -D warnings
+	$(CARGO) test $(EXAMPLE) --locked --quiet
+
+crates:
+	@scripts/install-deps build
+	$(CARGO) package --locked $(LIBRARIES)
 
 test-package: package
 	tests/package/run deb
@@ -103,6 +119,7 @@ check:
 	scripts/ledger check
 	shellcheck --external-sources scripts/{check-builds,package,run-tests,test-compat} tests/package/* packaging/debian/postinst
 	scripts/check-builds
+	$(CARGO) package --locked --quiet --allow-dirty --no-verify $(LIBRARIES)
 	$(CARGO) check --locked --quiet $(HARNESS)
 	$(CARGO) check --locked --quiet $(SIMULATION)
 	$(CARGO) check --locked --quiet -p mutations

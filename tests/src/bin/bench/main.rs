@@ -1,10 +1,11 @@
 //! `make bench`: our agent beside Patroni from PyPI, with the same `patroni.yml` and the same store, in one run; before that the embedded
 //! store beside etcd, and after it what idle agents ask of each store. With `--only stores`, `agents` or `requests` one of these alone.
-//! `--only incidents` and `--only overload` run only on request.
+//! `--only incidents`, `overload` and `elections` run only on request.
 //!
 //! What is measured is what a client sees: for how long nobody took its writes. Everything happens on loopback and is bounded in count and
 //! time. One agent's cluster runs after the other's, so that neither takes the processor from the other.
 
+mod elections;
 mod incidents;
 mod load;
 mod measure;
@@ -24,7 +25,7 @@ use crate::measure::Plan;
 use crate::table::StoreResult;
 
 /// What can be measured alone.
-const PARTS: [&str; 5] = ["stores", "agents", "requests", "incidents", "overload"];
+const PARTS: [&str; 6] = ["stores", "agents", "requests", "incidents", "overload", "elections"];
 /// So many of them run by default.
 const USUAL_PARTS: usize = 3;
 
@@ -53,6 +54,8 @@ struct Wanted {
     stores: Vec<StoreKind>,
     /// The ttl and the length of the overload run.
     overload: (Duration, Duration),
+    /// The one store of the elections, in the child process that measures it.
+    elections_on: Option<String>,
 }
 
 fn read(arguments: &[String]) -> Option<Wanted> {
@@ -61,6 +64,7 @@ fn read(arguments: &[String]) -> Option<Wanted> {
         parts: PARTS[..USUAL_PARTS].to_vec(),
         stores: StoreKind::OUTSIDE.to_vec(),
         overload: (incidents::FAST.ttl, Duration::from_secs(20 * 60)),
+        elections_on: None,
     };
     let mut arguments = arguments.iter().map(String::as_str);
     while let Some(argument) = arguments.next() {
@@ -71,6 +75,7 @@ fn read(arguments: &[String]) -> Option<Wanted> {
                 let only = arguments.next()?;
                 wanted.parts = PARTS.into_iter().filter(|part| *part == only).collect();
             }
+            "--elections-on" => (wanted.parts, wanted.elections_on) = (vec!["elections"], Some(arguments.next()?.to_owned())),
             "--store" => {
                 let only = arguments.next()?;
                 wanted.stores.retain(|store| store.name().eq_ignore_ascii_case(only));
@@ -82,7 +87,10 @@ fn read(arguments: &[String]) -> Option<Wanted> {
 }
 
 async fn compare(wanted: &Wanted) -> Result<()> {
-    let Wanted { plan, parts, stores, overload: (ttl, span) } = wanted;
+    let Wanted { plan, parts, stores, overload: (ttl, span), elections_on } = wanted;
+    if parts.contains(&"elections") {
+        elections::run(elections_on.as_deref()).await?;
+    }
     if parts.contains(&"incidents") {
         incidents::compare(&version_of_patroni().await?).await?;
     }
