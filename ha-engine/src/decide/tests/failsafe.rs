@@ -279,7 +279,8 @@ fn in_a_switchover_without_a_candidate_the_former_leader_is_asked_by_whoever_may
     assert!(!takes_the_lock(true, Some(primary.clone())), "c was cut off from the store before it heard of the switchover");
     assert!(takes_the_lock(true, Some(standby_answer(1000))), "c has stepped down, and is not ahead");
     assert!(takes_the_lock(true, None), "c has stepped down, and is gone");
-    assert!(takes_the_lock(false, Some(primary)), "this agent knows that it has promised nothing");
+    assert!(!takes_the_lock(false, Some(primary)), "c is listed as a primary and answers as one");
+    assert!(takes_the_lock(false, Some(standby_answer(1000))), "this agent knows that it has promised nothing");
 }
 
 #[test]

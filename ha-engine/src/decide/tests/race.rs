@@ -5,7 +5,7 @@ use dcs_core::model::{History, HistoryLine, Lsn, MemberName, Role, Timeline};
 use serde_json::json;
 
 use super::super::action::{Ask, Effect, Severity, Task};
-use super::super::observation::{Monitor, PeerAnswer, PeerStatus};
+use super::super::observation::{Monitor, PeerAnswer, PeerStatus, PrimaryMonitor};
 use super::{SYSTEM_ID, Situation, deeds, says, standby_answer};
 
 const PROMOTED: &str = "promoted self to leader by acquiring session lock";
@@ -530,6 +530,8 @@ fn a_promotion_skips_a_timeline_that_only_the_history_or_its_memory_shows() {
 fn in_pause_a_primary_stands_back_for_a_successor_that_only_a_member_key_tells_of() {
     let takes_the_lock = |timeline| {
         let mut situation = Situation::primary().paused().peer("b", PeerAnswer::Unreachable);
+        // Promoted by hand. On timeline 1 it stands back in any case, because `b` may have begun timeline 2.
+        situation.obs.server.monitor = Monitor::Primary(PrimaryMonitor { timeline: Timeline(2), lsn: Lsn(1000) });
         situation.cfg.synchronous_mode = crate::settings::SyncMode::On;
         situation.view.sync.record.leader = Some("b".into());
         situation.view.members.iter_mut().filter(|member| member.name == "b").for_each(|member| member.record.timeline = Some(timeline));

@@ -4,7 +4,7 @@ use dcs_core::model::{Lsn, MemberName, Revision, SyncState, Timeline};
 use serde_json::{Value, json};
 
 use super::super::super::action::{Ask, DemoteKind, Effect, Severity, Task};
-use super::super::super::observation::{Monitor, PeerAnswer, Postmaster};
+use super::super::super::observation::{Monitor, PeerAnswer, Postmaster, PrimaryMonitor};
 use super::super::{Situation, global, says, standby_answer};
 use super::{POSTPONED, PROMOTED, changes, in_mode, key, leader};
 
@@ -130,7 +130,10 @@ fn x21_a_primary_does_not_take_a_free_lock_that_the_key_gives_to_another() {
     assert!(says(&decision, Severity::Warning, "by the /sync key b was to be promoted after me"));
     assert_eq!(primary("A").line(), "acquired session lock as a leader");
     assert_eq!(in_mode(Situation::primary(), json!("quorum"), false).line(), "acquired session lock as a leader", "never in use");
-    assert_eq!(primary("b").paused().line(), "acquired session lock as a leader", "an operator is at work");
+    let mut promoted = primary("b").paused();
+    promoted.obs.server.monitor = Monitor::Primary(PrimaryMonitor { timeline: Timeline(2), lsn: Lsn(1000) });
+    assert_eq!(promoted.line(), "acquired session lock as a leader", "an operator is at work");
+    assert_eq!(primary("b").paused().line(), "continue to run as primary without lock", "b may have begun timeline 2");
 
     // It was so when the race began.
     let mut late = primary("a");
@@ -434,10 +437,15 @@ fn a_promotion_skips_the_timeline_of_a_silent_node_that_was_elected_after_the_la
 fn a_switchover_candidate_without_votes_withdraws_the_request_after_a_ttl() {
     let mut candidate = key(in_mode(Situation::replica(), json!("quorum"), false), "b", 1, &["a", "c"]).requested(Some("b"), Some("a"));
     candidate.context.unlocked_since = Some(candidate.now);
-    let mut withdraws_after = |wait| {
+    let mut withdraws_after = |wait, stalled: bool| {
         candidate.now = candidate.now + wait;
+        if !stalled {
+            candidate.obs.cycle_started = candidate.now;
+        }
+        candidate.asked.clear();
         candidate.decide();
         candidate.asked.iter().any(|ask| matches!(ask, Ask::WriteFailover(request, Some(_)) if request.is_empty()))
     };
-    assert_eq!([29, 1].map(std::time::Duration::from_secs).map(&mut withdraws_after), [false, true]);
+    assert_eq!([29, 1].map(std::time::Duration::from_secs).map(|wait| withdraws_after(wait, false)), [false, true]);
+    assert!(!withdraws_after(std::time::Duration::from_secs(10), true), "the view is older than `retry_timeout`");
 }
