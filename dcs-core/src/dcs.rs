@@ -286,6 +286,7 @@ pub trait Dcs: Send + Sync + fmt::Debug {
     }
 
     /// Stores `announcement` atomically if it [supersedes](Announcement::supersedes) the stored one, and returns whether it did.
+    /// After a lost response it may be stored although the result is `false`; the caller then takes the next token.
     /// Another member's announcement ends a [`Dcs::wait`], if the store watches more than the lock.
     ///
     /// Only elections with fencing tokens need this; the engine does not.

@@ -127,3 +127,16 @@ impl<'a> Options<'a> {
         Ok(texts.into_iter().map(str::trim).filter(|text| !text.is_empty()).collect())
     }
 }
+
+/// `text` without the `user:password` of the URLs in it, also of those that lack their scheme.
+pub fn hide_in_urls(text: &str) -> String {
+    // Up to the last one: people write `@` and `/` in passwords as they are.
+    let hidden = |word: &str| match word.rsplit_once('@') {
+        Some((before, host)) if before.contains(':') => {
+            let user = before.split_once("://").map_or_else(|| before.trim_start_matches(['`', '\'', '"', '[']), |(_, user)| user);
+            format!("{}***@{host}", &before[..before.len() - user.len()])
+        }
+        _ => word.to_owned(),
+    };
+    text.split_inclusive(' ').map(hidden).collect()
+}

@@ -81,6 +81,9 @@ async fn what_cannot_be_opened_says_why_and_shows_no_password() {
         ("memory://a:x?password=secret", "is not a port"),
         ("memory://u:secret@a", "credentials as parameters"),
         ("memory://u:secret/x@a", "is not a port"),
+        ("memory://a&password=secret", "begin with `?`"),
+        ("memory://a/ns&password=secret", "begin with `?`"),
+        ("memory://a?size=https://root:secret@a", "`memory.size`"),
         ("memory://a?secret", "option=value"),
         ("memory://a?password=secret%ff", "UTF-8"),
         ("memory://a?size=0", "`memory.size`: it must be at least 1"),
@@ -171,4 +174,22 @@ async fn requests_grow_linearly_with_the_elections_whatever_their_ttls() {
     }
     // One read and one renewal for each `loop_wait`: 12 and 60 in a minute.
     assert!(per_election.iter().all(|requests| *requests <= 40), "{per_election:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_name_is_used_once_on_a_store_and_its_successor_waits_for_the_release() {
+    let store = open(&server()).await;
+    let first = store.election("reports", "a").start().expect("valid");
+    let leadership = first.campaign().await.expect("the store works");
+    let refusal = store.election("/reports/", "a").start().expect_err("the name is in use");
+    assert!(refusal.to_string().contains("already a candidate"), "{refusal}");
+
+    drop(first);
+    let second = store.election("reports", "a").start().expect("the name is free");
+    let mut campaign = std::pin::pin!(second.campaign());
+    assert!(tokio::time::timeout(secs(10), &mut campaign).await.is_err(), "two leaders");
+    drop(leadership);
+    let successor = campaign.await.expect("the store works");
+    assert_eq!(successor.fencing_token(), Some(2));
+    assert!(tokio::time::timeout(secs(120), successor.lost()).await.is_err(), "the first election released the lock of the second");
 }

@@ -2,6 +2,8 @@
 //!
 //! What is quoted has a mistake in it, so its structure cannot be relied on: secrets are known by the words that stand before them.
 
+pub(crate) use dcs_core::options::hide_in_urls;
+
 /// What stands in the place of a secret.
 const HIDDEN: &str = "***";
 
@@ -34,19 +36,6 @@ pub(super) fn hide(text: &str) -> String {
         Some(value) => hide_in_urls(&text[..value]) + HIDDEN,
         None => hide_in_urls(text),
     }
-}
-
-/// `text` without the `user:password` of the URLs in it, also of those that lack their scheme.
-pub(crate) fn hide_in_urls(text: &str) -> String {
-    // Up to the last one: people write `@` and `/` in passwords as they are.
-    let hidden = |word: &str| match word.rsplit_once('@') {
-        Some((before, host)) if before.contains(':') => {
-            let user = before.split_once("://").map_or_else(|| before.trim_start_matches(['`', '\'', '"', '[']), |(_, user)| user);
-            format!("{}{HIDDEN}@{host}", &before[..before.len() - user.len()])
-        }
-        _ => word.to_owned(),
-    };
-    text.split_inclusive(' ').map(hidden).collect()
 }
 
 /// The last of `lines`, with which a YAML text begins, without secrets. It may go on with a value that began above.

@@ -50,7 +50,7 @@ pub(super) async fn e02_a_stalled_leader_cannot_take_the_token_of_its_successor(
         member.must("announce", member.dcs.announce(&Announcement::new(token, member.name.clone(), ""), member.soon()).await)
     };
     b.wins().await;
-    assert!(announces(&b, 2).await && announces(&b, 2).await, "a retry succeeds");
+    assert!(announces(&b, 2).await && !announces(&b, 2).await, "a token is given out once, even to one candidate");
     assert!(!announces(&a, 1).await && !announces(&a, 2).await);
     for token in 3..13 {
         let (one, other) = tokio::join!(announces(&a, token), announces(&b, token));

@@ -88,21 +88,25 @@ impl ElectionBuilder {
     ///
     /// # Errors
     ///
-    /// A name is empty, the value is too long, or no leader could keep its lock with these timings.
+    /// A name is empty or in use on this [`Store`], the value is too long, or no leader could keep its lock with these timings.
     pub fn start(self) -> Result<Election, InvalidElection> {
         let margin = self.margin.unwrap_or(self.timing.ttl / 10);
         if let Some(problem) = self.problem(margin) {
             return Err(InvalidElection(problem));
         }
         let Self { source, me, clock, timing, value, .. } = self;
-        let (dcs, store) = match source {
+        let (dcs, place) = match source {
             Source::Ready(dcs) => {
                 dcs.set_timing(timing);
                 (dcs, None)
             }
-            Source::Scope(store, scope) => (store.dcs(&Participant::new(scope, me.clone(), timing)), Some(store)),
+            Source::Scope(store, scope) => {
+                let taken = || InvalidElection(format!("`{me}` is already a candidate in `{scope}` on this store; choose another name"));
+                let seat = store.seats().take(&scope, &me).ok_or_else(taken)?;
+                (store.dcs(&Participant::new(scope, me.clone(), timing)), Some((store, seat)))
+            }
         };
-        Ok(Election::spawn(dcs, Settings { me, clock, timing, value: Some(value) }, store).with_margin(margin))
+        Ok(Election::spawn(dcs, Settings { me, clock, timing, value: Some(value) }, place).with_margin(margin))
     }
 
     fn problem(&self, margin: Duration) -> Option<String> {

@@ -45,6 +45,7 @@
 
 mod builder;
 mod runner;
+mod seats;
 mod term;
 
 use std::fmt;
@@ -59,6 +60,8 @@ use tokio::task::JoinHandle;
 
 pub use self::builder::{ElectionBuilder, InvalidElection};
 use self::runner::{Campaign, Runner, Settings};
+use self::seats::Seat;
+pub(crate) use self::seats::Seats;
 pub use self::term::{Leadership, Lost};
 use crate::model::{Announcement, MemberName};
 use crate::registry::Store;
@@ -90,6 +93,7 @@ pub struct Election {
     seen: watch::Receiver<Seen>,
     announced: watch::Receiver<Option<Announcement>>,
     task: JoinHandle<()>,
+    _claim: Option<Arc<()>>,
 }
 
 impl Election {
@@ -112,17 +116,21 @@ impl Election {
         ElectionBuilder::on(dcs, me.into())
     }
 
-    fn spawn(dcs: Arc<dyn Dcs>, settings: Settings, keep_open: Option<Store>) -> Self {
+    fn spawn(dcs: Arc<dyn Dcs>, settings: Settings, place: Option<(Store, Seat)>) -> Self {
         let (store, me, margin) = (dcs.store_name(), settings.me.clone(), settings.timing.ttl / 10);
         let (campaigns, queue) = mpsc::channel(QUEUE);
         let runner = Runner::new(dcs, settings, queue);
         let (seen, announced) = runner.subscribe();
+        let (keep_open, claim) = place.map(|(store, seat)| ((store, seat.turn), seat.claim)).unzip();
         // Not aborted when this is dropped: it still has to let go of the lock then, and ends by itself.
         let task = tokio::spawn(async move {
+            let _turn = match &keep_open {
+                Some((_, turn)) => Some(turn.lock().await),
+                None => None,
+            };
             runner.run().await;
-            drop(keep_open);
         });
-        Self { me, store, margin, campaigns, seen, announced, task }
+        Self { me, store, margin, campaigns, seen, announced, task, _claim: claim }
     }
 
     /// The same with another margin: how long before the end of its lease a leadership is over. It has to be long enough for

@@ -33,7 +33,8 @@ impl Announcement {
         serde_json::from_slice(stored).ok().filter(|announcement: &Self| announcement.token < u64::MAX)
     }
 
-    /// Whether this may replace `stored`: its token is higher, or it is the same announcement. `store` and `place` are for the error.
+    /// Whether this may replace `stored`: its token is higher. An equal one may be that of an earlier leadership of the same
+    /// candidate. `store` and `place` are for the error.
     ///
     /// # Errors
     ///
@@ -41,7 +42,7 @@ impl Announcement {
     pub fn supersedes(&self, stored: Option<&[u8]>, store: &'static str, place: &str) -> Result<bool, Error> {
         match stored.map(Self::decode) {
             None => Ok(true),
-            Some(Some(stored)) => Ok(stored.token < self.token || stored == *self),
+            Some(Some(stored)) => Ok(stored.token < self.token),
             Some(None) => Err(Error::new(store, "announce the leadership", ErrorKind::Malformed, Fate::NotApplied).because(format!(
                 r#"{place} holds no fencing token; set it to {{"token": N, "leader": "", "value": ""}}, where N is the highest token in use"#
             ))),

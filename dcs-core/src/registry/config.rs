@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde_json::{Map, Value};
 
 use crate::model::MemberName;
-use crate::options::OptionError;
+use crate::options::{OptionError, hide_in_urls};
 use crate::{BootClock, Clock, Timing};
 
 /// A store's section, and what every store needs besides.
@@ -77,7 +77,7 @@ impl Participant {
     }
 }
 
-/// A store cannot be opened or reloaded as configured.
+/// A store cannot be opened or reloaded as configured. Credentials in URLs are removed from the message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 #[non_exhaustive]
@@ -91,7 +91,7 @@ pub struct OpenError {
 impl OpenError {
     /// An error about the section as a whole.
     pub fn new(message: impl Into<String>) -> Self {
-        Self { option: None, message: message.into() }
+        Self { option: None, message: hide_in_urls(&message.into()) }
     }
 
     /// `error` with all its causes.
@@ -102,6 +102,6 @@ impl OpenError {
 
 impl From<OptionError> for OpenError {
     fn from(error: OptionError) -> Self {
-        Self { option: Some(error.key).filter(|key| !key.is_empty()), message: error.to_string() }
+        Self { option: Some(error.key).filter(|key| !key.is_empty()), message: hide_in_urls(&error.to_string()) }
     }
 }

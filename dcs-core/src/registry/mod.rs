@@ -20,7 +20,7 @@ use serde_json::Value;
 pub use self::backend::{Backend, Factory, KeyValueBackend};
 pub use self::config::{OpenError, Participant, Purpose, StoreConfig};
 pub use self::url::StoreUrl;
-use crate::election::ElectionBuilder;
+use crate::election::{ElectionBuilder, Seats};
 use crate::model::MemberName;
 use crate::{Clock, Dcs};
 
@@ -81,7 +81,13 @@ impl Registry {
         let factory = Arc::clone(self.factory(&config.section)?);
         factory.check(&config)?;
         let backend = factory.open(&config).await?;
-        Ok(Store(Arc::new(Opened { factory, backend, clock: Arc::clone(&config.clock), config: tokio::sync::Mutex::new(config) })))
+        Ok(Store(Arc::new(Opened {
+            factory,
+            backend,
+            seats: Seats::default(),
+            clock: Arc::clone(&config.clock),
+            config: tokio::sync::Mutex::new(config),
+        })))
     }
 
     /// Opens the store whose section `section` has the `options` of a JSON object.
@@ -117,6 +123,7 @@ pub struct Store(Arc<Opened>);
 struct Opened {
     factory: Arc<dyn Factory>,
     backend: Box<dyn Backend>,
+    seats: Seats,
     clock: Arc<dyn Clock>,
     /// The configuration in force. Locked for the whole of a reload.
     config: tokio::sync::Mutex<StoreConfig>,
@@ -131,6 +138,10 @@ impl Store {
     /// Prepares to take part in the election `election` as `candidate`. The election keeps the store open.
     pub fn election(&self, election: impl Into<String>, candidate: impl Into<MemberName>) -> ElectionBuilder {
         ElectionBuilder::in_store(self.clone(), election.into(), candidate.into())
+    }
+
+    pub(crate) fn seats(&self) -> &Seats {
+        &self.0.seats
     }
 
     /// The clock that leases are counted on.

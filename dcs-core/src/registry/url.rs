@@ -36,6 +36,9 @@ impl StoreUrl {
         if authority.contains('@') {
             return Err(OpenError::new("the store's URL takes credentials as parameters, as in `etcd3://host?username=u&password=p`"));
         }
+        if authority.contains(['&', '=']) || path.contains('&') {
+            return Err(OpenError::new("the parameters of the store's URL begin with `?`, as in `etcd3://host?username=u&password=p`"));
+        }
         Ok(Self {
             scheme: scheme.to_ascii_lowercase(),
             hosts: authority.split(',').map(|host| host_and_port(host.trim(), url)).collect::<Result<_, _>>()?,

@@ -9,7 +9,7 @@ use tokio::sync::{RwLock, RwLockReadGuard};
 use super::{Group, lock};
 use crate::keys::{ClusterPath, Key};
 use crate::model::MemberName;
-use crate::{Clock, Deadline, Error, Expect, Handle, KeyValueStore, Moment};
+use crate::{Clock, Deadline, Error, ErrorKind, Expect, Handle, KeyValueStore, Moment};
 
 /// The lock key and the member key of one member.
 pub(super) struct Tenancy {
@@ -98,7 +98,6 @@ impl Tenancy {
 /// Expires the tenancies of `group` as they fall due, and forgets the vacant ones that no adapter uses.
 pub(super) async fn run(group: &Group, client: &dyn KeyValueStore) {
     loop {
-        tokio::time::sleep(group.timing().ttl / 20).await;
         let due: Vec<_> = {
             let mut state = lock(&group.state);
             state.tenancies.retain(|_, tenancy| Arc::strong_count(tenancy) > 1 || *lock(&tenancy.life) != Life::Vacant);
@@ -107,8 +106,12 @@ pub(super) async fn run(group: &Group, client: &dyn KeyValueStore) {
         for tenancy in due {
             if let Err(error) = tenancy.expire(client, Deadline::after(group.timing().retry_timeout)).await {
                 tracing::debug!(error = error.chain(), "cannot expire the keys of {}; trying again", tenancy.name);
-                break;
+                // Any other error may concern this prefix alone.
+                if error.kind == ErrorKind::Unavailable {
+                    break;
+                }
             }
         }
+        tokio::time::sleep(group.timing().ttl / 20).await;
     }
 }
