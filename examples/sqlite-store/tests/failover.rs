@@ -6,11 +6,12 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, Uid, User};
 use tempfile::TempDir;
+use tokio::time::Instant;
 
 /// The directory of the programs, the store and the nodes.
 struct Site {
@@ -91,6 +92,7 @@ postgresql:
         fs::read_to_string(self.path(&format!("{name}.log"))).unwrap_or_default()
     }
 
+    #[expect(clippy::disallowed_methods, reason = "this test has no runtime to block")]
     fn until(&self, what: &str, condition: impl Fn() -> bool) {
         let begun = Instant::now();
         while !condition() {
