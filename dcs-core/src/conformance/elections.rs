@@ -91,7 +91,10 @@ pub(super) async fn s02_elections_on_one_client_hand_over_promptly(scene: Scene)
         takes_at_most("a hand-over", Duration::from_millis(1_500), async || {
             let leadership = wins(first, &scene).await;
             let resign = async {
-                sleep(Duration::from_secs(1)).await;
+                sleep(Duration::from_millis(500)).await;
+                // It begins to wait after `second`, and must not take the client's watch away from it.
+                let _bystander = join(&scene, &b, "bystander", ttl);
+                sleep(Duration::from_millis(500)).await;
                 let begun = Instant::now();
                 leadership.resign().await.expect("the lock is released");
                 begun
