@@ -25,7 +25,8 @@ impl Site {
         let postgres = std::env::var_os("QUORATE_TEST_PG_BIN").map(PathBuf::from).or_else(newest).expect("PostgreSQL is installed");
         let site = Self { directory: TempDir::new().expect("a directory"), postgres };
         fs::set_permissions(site.directory.path(), fs::Permissions::from_mode(0o777)).expect("ours");
-        fs::copy(env!("CARGO_BIN_EXE_sqlite-store"), site.path("agent")).expect("copied");
+        // Not `fs::copy`: a child of the other test could inherit the open file, and executing it would fail with ETXTBSY.
+        assert!(Command::new("cp").arg(env!("CARGO_BIN_EXE_sqlite-store")).arg(site.path("agent")).status().expect("cp runs").success());
         symlink("agent", site.path("quoratectl")).expect("linked");
         site
     }
