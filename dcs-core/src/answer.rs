@@ -1,16 +1,15 @@
-//! Answers that come piece by piece, and must not fill the memory of an agent that keeps a database up: at the address of a server
-//! may be anybody.
+//! Limits the size of streamed responses, so that an untrusted server cannot exhaust the agent's memory.
 
-/// The answer is larger than anything that is waited for.
+/// The response exceeds the size limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the answer has more than {0} bytes")]
+#[error("the response exceeds {0} bytes")]
 pub struct TooLarge(pub usize);
 
-/// Adds the next `piece` to what has come of an answer.
+/// Appends `piece` to a partial response.
 ///
 /// # Errors
 ///
-/// It would have more than `largest` bytes. The rest need not be read.
+/// The response would exceed `largest` bytes. The rest need not be read.
 pub fn extend(body: &mut Vec<u8>, piece: &[u8], largest: usize) -> Result<(), TooLarge> {
     if piece.len() > largest.saturating_sub(body.len()) {
         return Err(TooLarge(largest));

@@ -1,12 +1,13 @@
-//! Two clocks: one that only moves forward, for what a lease is worth, and the wall clock, for what people read.
+//! A monotonic clock for leases and timeouts, and a wall clock for displayed times.
 
 use std::fmt;
 use std::ops::{Add, Sub};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use nix::time::{ClockId, clock_gettime};
 
-/// A point on a clock that never goes back and goes on while the machine sleeps.
+/// A point on a monotonic clock that keeps running during suspend.
 ///
 /// Only differences mean something; moments of different machines cannot be compared.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -59,13 +60,19 @@ impl fmt::Debug for Moment {
     }
 }
 
-/// Where the time comes from. Real in the agent, virtual in simulations.
+/// The source of time: real in the agent, virtual in simulations.
 pub trait Clock: Send + Sync + fmt::Debug {
     /// Now, on the clock that judges leases and timeouts.
     fn now(&self) -> Moment;
 
     /// Now, on the wall clock. For schedules and published times only.
     fn wall(&self) -> jiff::Timestamp;
+
+    /// A future that completes no later than when this clock reaches `at`, also across a suspend, which tokio's timers do not count. It
+    /// may complete early. The default has none, and the caller then polls the clock.
+    fn alarm(&self, _at: Moment) -> Option<BoxFuture<'static, ()>> {
+        None
+    }
 }
 
 /// `CLOCK_BOOTTIME` and the system's wall clock.

@@ -1,4 +1,4 @@
-//! The domain contract.
+//! The [`Dcs`] trait: the cluster operations that every store provides.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use crate::model::{Announcement, ClusterView, FailoverRequest, Leader, Lsn, MemberName, MemberRecord, Revision, Status, SyncRecord};
+use crate::model::{
+    Announcement, ClusterView, FailoverRequest, Leader, Lsn, MemberName, MemberRecord, Revision, Sites, Status, SyncRecord,
+};
 use crate::{Deadline, Error, ErrorKind, Fate, Interest, KeyValueStore, LeaderLease, Wake};
 
 /// The three timing settings that a store needs to know.
@@ -15,9 +17,9 @@ use crate::{Deadline, Error, ErrorKind, Fate, Interest, KeyValueStore, LeaderLea
 pub struct Timing {
     /// How long the leader and member keys outlive their last refresh.
     pub ttl: Duration,
-    /// The pause between two cycles of the engine.
+    /// The interval between two cycles of the engine.
     pub loop_wait: Duration,
-    /// The bound of one operation that is retried.
+    /// The time limit of one operation, including retries.
     pub retry_timeout: Duration,
 }
 
@@ -40,7 +42,7 @@ impl Default for Timing {
 pub enum Acquisition {
     /// The lock is ours until the lease ends.
     Won(LeaderLease),
-    /// Somebody holds it; the name if it was seen.
+    /// Another member holds it; the name, if known.
     Lost(Option<MemberName>),
 }
 
@@ -58,7 +60,7 @@ pub enum Renewal {
 pub enum Write {
     /// It was applied; the new revision of the value.
     Applied(Revision),
-    /// The store answered that the condition did not hold. Nothing was written.
+    /// The condition did not hold. Nothing was written.
     Refused,
 }
 
@@ -72,7 +74,7 @@ impl Write {
 /// What touching the member key did.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Touched {
-    /// The key was written. Always, in a store where only that keeps it alive.
+    /// The key was written. Stores in which only a write refreshes the key always return this.
     Written,
     /// The stored record is the same and bound to our handle: nothing was written.
     Unchanged,
@@ -83,7 +85,7 @@ pub enum Touched {
 pub enum InitializeWrite {
     /// Only if the key does not exist.
     CreateOnly,
-    /// Whatever is there.
+    /// Unconditionally.
     Overwrite,
 }
 
@@ -92,13 +94,10 @@ pub enum InitializeWrite {
 /// # Contract
 ///
 /// - At most one member holds the lock at any revision.
-/// - Every operation ends by its deadline, give or take a scheduling delay, whatever the servers do. Transient failures
-///   are retried inside it.
-/// - A definite "no" of the store is a value. An error means that the store could not be used; its
-///   [`Fate`] says whether a write may have happened.
-/// - Damaged or foreign content never makes an operation fail; it is reported in [`ClusterView::damages`].
-/// - Dropping a future of this trait leaves the store usable and means the same as an error with
-///   [`Fate::Unknown`]: no lock may be believed that was not confirmed.
+/// - Every operation ends by its deadline, apart from scheduling delay. It retries transient failures until then.
+/// - A definite rejection is a value. An error means that the store was unusable; its [`Fate`] says whether a write may have happened.
+/// - Damaged or foreign content never fails an operation; it is reported in [`ClusterView::damages`].
+/// - Dropping a future leaves the store usable and is equivalent to [`Fate::Unknown`]: never assume an unconfirmed lock.
 #[async_trait]
 pub trait Dcs: Send + Sync + fmt::Debug {
     /// The store's name as in the configuration, e.g. `etcd3`.
@@ -114,19 +113,16 @@ pub trait Dcs: Send + Sync + fmt::Debug {
 
     /// Tries to become the leader: creates the leader key, bound to our handle, only if it does not exist.
     ///
-    /// If an earlier try of the same call ended without an answer and the key turns out to be ours with our handle, the
-    /// outcome is [`Acquisition::Won`]. While we hold the lock already it never extends a stale belief: the outcome is
-    /// `Won` only if the key is bound to our current handle.
+    /// If an earlier attempt of the same call got no response and the key is ours with our handle, the outcome is [`Acquisition::Won`]. If
+    /// the key already has our name, the outcome is `Won` only if it is bound to our current handle.
     ///
     /// # Errors
     ///
-    /// With [`Fate::Unknown`] the lock may be ours. Nothing may be promoted on the strength of
-    /// it; the next load reads it back.
+    /// With [`Fate::Unknown`] the lock may be ours. The caller must not promote; the next load reads the lock back.
     async fn attempt_to_acquire_leader(&self, deadline: Deadline) -> Result<Acquisition, Error>;
 
-    /// Renews our lock. Proves ownership of the *key* (by our name), not only life of the handle: a lock left by an
-    /// earlier process of our name is taken over and bound to our handle; a key that vanished is created again if nobody
-    /// else took it; a key of somebody else is [`Renewal::Lost`] and left untouched.
+    /// Renews the lock and proves that the *key* has our name, not only that the handle is alive. A lock of an earlier process with our
+    /// name is rebound to our handle. A missing key is recreated. Another member's key is left untouched and yields [`Renewal::Lost`].
     ///
     /// `seen` is the leader of the view that this cycle works with.
     ///
@@ -142,8 +138,8 @@ pub trait Dcs: Send + Sync + fmt::Debug {
     /// As for [`Dcs::attempt_to_acquire_leader`].
     async fn take_leader(&self, deadline: Deadline) -> Result<Acquisition, Error>;
 
-    /// Gives the lock up: writes `last_lsn` into `status` first (if given; slots are kept), then deletes the leader key
-    /// if it is ours. `false` means that it was not ours; then nothing is deleted. The member key stays.
+    /// Releases the lock: writes `last_lsn` into `status` first (if given; slots are kept), then deletes the leader key if it is ours.
+    /// `false` means that it was not ours; then nothing is deleted. The member key stays.
     ///
     /// # Errors
     ///
@@ -243,8 +239,8 @@ pub trait Dcs: Send + Sync + fmt::Debug {
     /// Some keys may be left.
     async fn delete_cluster(&self, deadline: Deadline) -> Result<(), Error>;
 
-    /// Sleeps until something of interest may have changed since the last load, [`Dcs::wake`] is called, or `timeout` is
-    /// over. Watches wake; they do not inform. Never fails: a dead store times out.
+    /// Waits until something relevant may have changed since the last load, [`Dcs::wake`] is called, or `timeout` expires. The caller must
+    /// load again to learn what changed. Never fails: an unreachable store times out.
     async fn wait(&self, interest: Interest, timeout: Duration) -> Wake;
 
     /// Ends a running [`Dcs::wait`], or the next one, at once.
@@ -255,7 +251,7 @@ pub trait Dcs: Send + Sync + fmt::Debug {
     /// [shortened](LeaderLease::shortened_to).
     fn set_timing(&self, timing: Timing);
 
-    /// The timing that this value was made with or last given, if the backend tells.
+    /// The current timing, if the backend reports it.
     fn timing(&self) -> Option<Timing> {
         None
     }
@@ -278,6 +274,24 @@ pub trait Dcs: Send + Sync + fmt::Debug {
     /// The key may still be there.
     async fn evict_leader(&self, _seen: &Leader, _deadline: Deadline) -> Result<bool, Error> {
         Ok(false)
+    }
+
+    /// Sets this member's site, which [`Dcs::write_status`] then stores as the current one. The default ignores it.
+    fn set_site(&self, _site: &str) {}
+
+    /// The stored sites as of the last load. The default has none.
+    fn sites(&self) -> Sites {
+        Sites::default()
+    }
+
+    /// Writes the failover key unconditionally, with the site that the next leader should be in.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Dcs::set_failover`]. The default fails with [`ErrorKind::Misconfigured`].
+    async fn set_failover_to_site(&self, _request: &FailoverRequest, _site: &str, _deadline: Deadline) -> Result<Write, Error> {
+        let error = Error::new(self.store_name(), "write the failover request", ErrorKind::Misconfigured, Fate::NotApplied);
+        Err(error.because("this backend does not store sites: name a candidate instead"))
     }
 
     /// The stored announcement as of the last load. Its leader may have lost the lock since.

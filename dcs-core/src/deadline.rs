@@ -1,25 +1,24 @@
-//! The only way time limits are passed.
+//! Deadlines, which carry every time limit.
 
 use std::future::Future;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// What a longer span counts as: settings and requests may name spans that no clock can add to the present.
+/// The cap on spans: settings and requests may contain values that would overflow the clock.
 const FOR_EVER: Duration = Duration::from_secs(30 * 365 * 86_400);
 
-/// The instant by which an operation must have ended. Copied down every call, so that nobody starts a new ten seconds
-/// inside somebody else's ten.
+/// The instant by which an operation must end. It is passed down every call, so that nested timeouts do not add up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Deadline(Instant);
 
 /// A deadline passed before the operation had ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("no answer in time: {0}")]
+#[error("timed out: {0}")]
 pub struct DeadlineExpired(pub &'static str);
 
 impl Deadline {
-    /// The deadline `span` from now. Any span will do: the longest ones are cut to thirty years.
+    /// The deadline `span` from now, capped at thirty years.
     pub fn after(span: Duration) -> Self {
         Self(Instant::now() + span.min(FOR_EVER))
     }
@@ -34,12 +33,12 @@ impl Deadline {
         self.0
     }
 
-    /// What is left; zero once it has passed.
+    /// The remaining time; zero once the deadline has passed.
     pub fn remaining(self) -> Duration {
         self.0.saturating_duration_since(Instant::now())
     }
 
-    /// Whether nothing is left.
+    /// Whether the deadline has passed.
     pub fn has_passed(self) -> bool {
         self.remaining().is_zero()
     }

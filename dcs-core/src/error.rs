@@ -1,9 +1,9 @@
-//! What goes wrong with a store, in terms of what the caller may conclude.
+//! Store errors, classified by what the caller may conclude.
 
 /// The cause of an error, kept for the log.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync + 'static>;
 
-/// A store could not do what was asked, or cannot tell whether it did.
+/// A store operation failed, or its outcome is unknown.
 ///
 /// A lost race, a failed condition and an absent key are results, never errors.
 #[derive(Debug, thiserror::Error)]
@@ -27,11 +27,11 @@ pub struct Error {
 pub enum ErrorKind {
     /// The store could not be used within the deadline: try again later. Nothing may be concluded about the lock.
     Unavailable,
-    /// The liveness handle is gone and could not be made anew within the deadline.
+    /// The liveness handle is gone and could not be recreated within the deadline.
     HandleGone,
-    /// The store answered and refused for good: credentials or permissions.
+    /// The store rejected the credentials or denied permission.
     Denied,
-    /// The store answered with something that cannot be understood.
+    /// The store sent an invalid response.
     Malformed,
     /// The store's limits or our configuration do not allow this request at all.
     Misconfigured,
@@ -43,13 +43,13 @@ impl std::fmt::Display for ErrorKind {
             Self::Unavailable => "the store is not available",
             Self::HandleGone => "the lease or session is gone",
             Self::Denied => "the store refused access",
-            Self::Malformed => "the store's answer cannot be understood",
-            Self::Misconfigured => "the store cannot take this request",
+            Self::Malformed => "the store sent an invalid response",
+            Self::Misconfigured => "the store cannot accept this request",
         })
     }
 }
 
-/// What became of a write that did not succeed.
+/// The outcome of a failed write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
     /// It did not happen and will not.
@@ -77,8 +77,7 @@ impl Error {
     }
 }
 
-/// An error with all its causes, in one line. A cause whose text stands in it already is not said again: libraries tend to
-/// repeat what they pass on.
+/// Formats an error and its causes on one line. Skips a cause whose text is already included, because libraries often repeat it.
 pub fn chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();

@@ -1,8 +1,7 @@
-//! A wrapper around any store that delays, drops and repeats its calls, and cuts its client off.
+//! Fault injection: wraps a store to delay, drop and repeat its calls, or to partition its client.
 //!
-//! What happens to which call comes from a [`Plan`]: scripted ("the next acquire loses its answer"), seeded (the same seed
-//! is the same history), or switched (the whole connection is cut or silent until it heals). Several clients may share a
-//! plan, which is an outage of the servers; a plan of its own for one client is a partition of that client.
+//! A [`Plan`] selects the faults: scripted ("the next acquire loses its response"), seeded (reproducible), or switched (the connection is
+//! cut or silent until healed). A plan shared by several clients simulates a server outage; a plan for one client simulates a partition.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -77,7 +76,7 @@ pub enum Connection {
     Silent,
 }
 
-/// How often which fault happens by chance: probabilities between 0 and 1, tried in this order.
+/// The probability of each random fault, between 0 and 1, tried in this order.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Odds {
     /// [`Fault::DropRequest`]
@@ -121,19 +120,19 @@ impl Plan {
         Self::by_chance(attempt, 0, Odds::default())
     }
 
-    /// Faults by chance; the same seed and the same calls are the same history.
+    /// Random faults, reproducible for the same seed and calls.
     pub fn by_chance(attempt: Duration, seed: u64, odds: Odds) -> Self {
         let rng = fastrand::Rng::with_seed(seed);
         let chance = Chance { always: None, script: VecDeque::new(), odds, rng, calls: 0 };
         Self(Arc::new(Shared { connection: watch::Sender::new(Connection::Up), chance: Mutex::new(chance), attempt }))
     }
 
-    /// The next call (of this kind, if given) meets `fault`. Comes before chance; several stand in a queue.
+    /// Injects `fault` into the next call (of this kind, if given). Scripted faults queue up and take precedence over random ones.
     pub fn next(&self, call: Option<Call>, fault: Fault) {
         self.chance().script.push_back((call, fault));
     }
 
-    /// From now on every call that the script does not speak of meets `fault`; nothing leaves it to chance again.
+    /// Injects `fault` into every unscripted call; `None` restores random faults.
     pub fn always(&self, fault: Option<Fault>) {
         self.chance().always = fault;
     }
@@ -143,7 +142,7 @@ impl Plan {
         self.0.connection.send_replace(connection);
     }
 
-    /// Changes how often things go wrong by chance.
+    /// Changes the probabilities of random faults.
     pub fn set_odds(&self, odds: Odds) {
         self.chance().odds = odds;
     }
@@ -247,7 +246,7 @@ impl FaultyStore {
                 let request = send();
                 tokio::spawn(async move {
                     tokio::time::sleep(span).await;
-                    // Nobody is there any more to hear the answer.
+                    // The caller is gone.
                     drop(request.await);
                 });
                 Err(self.in_vain(deadline).await)

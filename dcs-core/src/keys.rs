@@ -1,7 +1,7 @@
-//! Where each thing stands in the store: namespace, scope, group and key names, and the name of a member's slot.
+//! The key layout: namespace, scope, group and key names, and members' slot names.
 //!
-//! Only this module knows the spelling of keys. `/<namespace>/<scope>/` (with Citus `/<namespace>/<scope>/<group>/`) is the
-//! cluster's prefix; everything under it that is not a [`Key`] belongs to somebody else and is left alone.
+//! Only this module knows the spelling of keys. `/<namespace>/<scope>/` (with Citus `/<namespace>/<scope>/<group>/`) is the cluster's
+//! prefix; everything under it that is not a [`Key`] is foreign and is left alone.
 
 use std::fmt;
 
@@ -20,24 +20,24 @@ pub enum Key<'a> {
     Config,
     /// The leader lock.
     Leader,
-    /// What the member of this name says about itself.
+    /// The record that this member publishes.
     Member(&'a str),
     /// A request for a switchover or failover.
     Failover,
     /// The synchronous state.
     Sync,
-    /// The timelines left behind.
+    /// The timeline history.
     History,
     /// The leader's positions.
     Status,
     /// The leader's position as agents before 2.1.0 wrote and read it.
     LegacyOptime,
-    /// Whom the leader asks in failsafe mode.
+    /// The members that the leader contacts in failsafe mode.
     Failsafe,
 }
 
 impl<'a> Key<'a> {
-    /// Reads a key relative to the cluster's prefix; nothing for a key of somebody else.
+    /// Parses a key relative to the cluster's prefix; `None` for a foreign key.
     pub fn parse(relative: &'a str) -> Option<Self> {
         Some(match relative {
             "initialize" => Self::Initialize,
@@ -129,7 +129,7 @@ impl ClusterPath {
         parse_group(self.relative(absolute)?.split_once('/')?.0)
     }
 
-    /// Reads an absolute key; nothing for a key of somebody else.
+    /// Parses an absolute key; `None` for a foreign key.
     pub fn parse<'a>(&self, absolute: &'a str) -> Option<Key<'a>> {
         Key::parse(self.relative(absolute)?)
     }
@@ -145,7 +145,7 @@ pub fn parse_group(element: &str) -> Option<u32> {
 /// The name of the replication slot that the leader keeps for a member: lower case, `-` and `.` as `_`, other characters
 /// that a slot's name cannot have as `u` and their code point in decimal, cut to [`SLOT_NAME_LENGTH`].
 ///
-/// Two members can have the same slot name; whoever makes slots has to notice.
+/// Two members can map to the same slot name; the caller must detect that.
 pub fn slot_name_from_member(member: &str) -> String {
     let mut name = String::with_capacity(member.len());
     for character in member.to_lowercase().chars() {

@@ -1,4 +1,4 @@
-//! The narrow contract of a key-value store with liveness handles.
+//! The [`KeyValueStore`] trait: a key-value store with liveness handles (leases or sessions).
 //!
 //! etcd, Consul, ZooKeeper and the embedded Raft differ in how a key is kept alive and in what one request can do
 //! atomically. [`KeyValueStore`] names what Quorate needs of them, no more; [`adapter`](crate::adapter) turns any of
@@ -13,21 +13,19 @@
 //!
 //! # Rules for every method
 //!
-//! - **One call is one attempt.** A store does not repeat a write whose fate is unknown: the adapter does, because only
-//!   it knows how to read back. A store that knows several servers moves on to the next one after a failure and says
-//!   [`ErrorKind::Unavailable`](crate::ErrorKind::Unavailable); reads, refreshes and attempts that certainly did not
-//!   reach a server (connection refused) may be taken to the next server inside one call.
-//! - **The deadline is the whole operation's.** An attempt spends its share: with *n* servers about a *n*-th of
-//!   `retry_timeout`, at least one second, never more than what is left. So a silent server costs one attempt, not the
-//!   operation. A call ends by the deadline whatever the servers do.
-//! - **A definite no is a value.** Errors say what became of the write ([`Fate`](crate::Fate)):
-//!   [`NotApplied`](crate::Fate::NotApplied) only if it certainly did not and will not happen.
-//! - **Cancel safety.** Dropping a future leaves the store usable, and means the same as an error with
-//!   [`Fate::Unknown`](crate::Fate::Unknown).
-//! - Keys are absolute, begin with one slash and contain no empty part: `/service/demo/leader`. Prefixes end with a
-//!   slash. A store with another spelling (Consul has no leading slash) translates at its edge, both ways.
-//! - Values are bytes and come back unchanged.
-//! - A [`Revision`] is compared for equality only, belongs to one key, and is never reused for another content of it.
+//! - **One call is one attempt.** A store never repeats a write with an unknown outcome; the adapter does, because it can read back. After
+//!   a failure, a store with several servers switches to the next one and returns
+//!   [`ErrorKind::Unavailable`](crate::ErrorKind::Unavailable). Within one call it may retry reads, refreshes and requests that certainly
+//!   reached no server (connection refused).
+//! - **The deadline covers the whole operation.** With *n* servers an attempt gets about `retry_timeout` / *n*, at least one second and at
+//!   most the remaining time. A silent server thus costs one attempt. A call always ends by the deadline.
+//! - **A definite rejection is a value.** Errors carry the [`Fate`](crate::Fate) of the write: [`NotApplied`](crate::Fate::NotApplied) only
+//!   if it certainly was not and will not be applied.
+//! - **Cancel safety.** Dropping a future leaves the store usable and is equivalent to [`Fate::Unknown`](crate::Fate::Unknown).
+//! - Keys are absolute, begin with one slash and have no empty segment: `/service/demo/leader`. Prefixes end with a slash. A store with
+//!   another syntax (Consul has no leading slash) translates in both directions.
+//! - Values are bytes and are returned unchanged.
+//! - A [`Revision`] is compared only for equality, belongs to one key, and is never reused for another value of that key.
 
 use std::fmt;
 use std::sync::Arc;
@@ -71,7 +69,7 @@ pub enum Consistency {
     /// May be slightly behind (a cache fed by a watch, a replica), but never hides a write of this client, and never
     /// comes from a server that is known to be behind.
     Relaxed,
-    /// Includes every write that was acknowledged to anybody before the read was sent.
+    /// Includes every write that was acknowledged to any client before the read was sent.
     Linearizable,
 }
 
@@ -103,8 +101,8 @@ pub enum Deletion {
 pub struct Handle {
     /// Its identity, as [`Entry::handle`] shows it.
     pub id: HandleId,
-    /// Until when keys bound to it certainly live, unless somebody deletes them. Counted from before the last
-    /// successful refresh was *sent*, with the lifetime that the store really granted.
+    /// Until when keys bound to it cannot expire. Counted from before the last successful refresh was *sent*, with the lifetime that the
+    /// store really granted.
     pub lease: LeaderLease,
 }
 
@@ -114,7 +112,7 @@ pub struct Grip {
     /// Until when that is certain: the lease of the handle that the key is bound to. It is counted from the refresh of
     /// that handle, which may lie before the request that wrote the key, and is never later than that allows.
     pub lease: LeaderLease,
-    /// The key's new revision if this call wrote it, and the store tells.
+    /// The key's new revision, if this call wrote it and the store reports it.
     pub written: Option<Revision>,
 }
 
@@ -135,7 +133,7 @@ pub enum LockRenewal {
     /// The key holds our name, but it is neither bound to our current handle nor what the caller had seen. It was left
     /// alone. The caller looks at this entry, and may try again with it as `seen`.
     Moved(Entry),
-    /// The key belongs to somebody else, or somebody else was faster. It was left alone.
+    /// Another member holds the key or created it first. It was left alone.
     Lost,
 }
 
@@ -157,9 +155,9 @@ pub struct Change {
     pub key: String,
     /// What happened to it last.
     pub kind: ChangeKind,
-    /// The revision of that change, as the writer was told it; nothing if the store does not say.
+    /// The revision of that change, as returned to the writer; `None` if the store does not report it.
     pub revision: Option<Revision>,
-    /// What it holds since, if the store's watch tells that. Nothing says nothing.
+    /// The new entry, if the watch delivers it. `None` means unknown.
     pub entry: Option<Entry>,
 }
 
@@ -171,7 +169,7 @@ pub struct Changes {
     /// Something may have changed that cannot be named: a reconnected or compacted watch, a watch on the prefix as a
     /// whole. The adapter reads the prefix and compares.
     pub unnamed: bool,
-    /// Where the next wait goes on. Everything up to here has been reported.
+    /// Where the next wait resumes. Everything up to here has been reported.
     pub cursor: Cursor,
 }
 
@@ -194,16 +192,15 @@ pub struct Capabilities {
     /// The synchronous state is cleared by writing `{}` instead of deleting the key (ZooKeeper: a re-created node
     /// starts at version 0 again, so a deletion would forget the versions).
     pub empties_sync: bool,
-    /// How much longer than asked everybody but the leader waits, so that they run just after it and see fresh data.
+    /// The extra time that followers wait, so that they run just after the leader and see fresh data.
     pub follower_delay: Duration,
     /// How much later than its ttl a dead owner's key may still be there, at most.
     pub expiry_granularity: Duration,
     /// The largest value it takes, in bytes, if there is a limit worth knowing.
     pub max_value: Option<usize>,
-    /// Each bound key lives by itself, and only writing it keeps it alive (etcd's API version 2). Such a store has no
-    /// handle: [`KeyValueStore::handle`] is nothing, [`KeyValueStore::ensure_handle`] proves nothing, and
-    /// [`Entry::handle`] tells two lives of a key apart. The adapter then writes the member key in every cycle, and proves
-    /// a lock whose acquisition got no answer by renewing it.
+    /// Each bound key has its own ttl, refreshed only by writing it (etcd v2). Such a store has no handle: [`KeyValueStore::handle`] is
+    /// `None`, [`KeyValueStore::ensure_handle`] proves nothing, and [`Entry::handle`] distinguishes incarnations of a key. The adapter then
+    /// writes the member key in every cycle, and confirms an unanswered acquisition by renewing the lock.
     pub liveness_per_key: bool,
 }
 
@@ -222,12 +219,11 @@ impl Default for Capabilities {
 
 /// A key-value store with liveness handles, as one client sees it.
 ///
-/// A client has at most one handle. It makes one when an operation needs it (never just by being created: the control
-/// tool has none), and all its bound keys hang on it; for stores without, see [`Capabilities::liveness_per_key`]. Calls may overlap,
-/// also for several locks.
+/// A client has at most one handle, and all its bound keys use it. It creates the handle on first need, so the control tool has none. For
+/// stores without handles see [`Capabilities::liveness_per_key`]. Calls may overlap, also for several locks.
 #[async_trait]
 pub trait KeyValueStore: Send + Sync + fmt::Debug {
-    /// The store's name as in the configuration, e.g. `etcd3`. Stands in errors and logs.
+    /// The store's name as in the configuration, e.g. `etcd3`. Used in errors and logs.
     fn name(&self) -> &'static str;
 
     /// What it can do. Does not change.
@@ -287,8 +283,8 @@ pub trait KeyValueStore: Send + Sync + fmt::Debug {
     ///
     /// # Errors
     ///
-    /// Whether it was written is told by the fate. A value beyond the store's limit is
-    /// [`Misconfigured`](crate::ErrorKind::Misconfigured) and not applied.
+    /// The fate says whether it was written. A value beyond the store's limit is [`Misconfigured`](crate::ErrorKind::Misconfigured) and not
+    /// applied.
     async fn put(&self, key: &str, value: &[u8], expect: Expect<'_>, deadline: Deadline) -> Result<Write, Error>;
 
     /// Deletes a key if `expect` holds, atomically. [`Expect::Absent`] makes no sense here and is answered
@@ -296,7 +292,7 @@ pub trait KeyValueStore: Send + Sync + fmt::Debug {
     ///
     /// # Errors
     ///
-    /// Whether it was deleted is told by the fate.
+    /// The fate says whether it was deleted.
     async fn delete(&self, key: &str, expect: Expect<'_>, deadline: Deadline) -> Result<Deletion, Error>;
 
     /// Deletes every key that begins with `prefix`, in no particular order.
@@ -306,8 +302,8 @@ pub trait KeyValueStore: Send + Sync + fmt::Debug {
     /// Some keys may be left.
     async fn delete_prefix(&self, prefix: &str, deadline: Deadline) -> Result<(), Error>;
 
-    /// The current handle and the last proof of its life, without asking the store. Nothing before the first one was
-    /// made, and after the store said that it is gone. The proof may be over already.
+    /// The current handle and its last lease, without a request. `None` before the first handle, and after the store reported it gone. The
+    /// lease may have expired.
     fn handle(&self) -> Option<Handle>;
 
     /// Makes sure that the current handle exists and was refreshed less than `loop_wait` ago: refreshes it if not, makes
@@ -316,7 +312,7 @@ pub trait KeyValueStore: Send + Sync + fmt::Debug {
     ///
     /// # Errors
     ///
-    /// No proof could be had. Nothing is known about the handle.
+    /// The handle could not be confirmed; its state is unknown.
     async fn ensure_handle(&self, deadline: Deadline) -> Result<Handle, Error>;
 
     /// Writes a key bound to the current handle, whatever is there. The caller has just ensured the handle.
@@ -342,7 +338,7 @@ pub trait KeyValueStore: Send + Sync + fmt::Debug {
     ///
     /// # Errors
     ///
-    /// With [`Fate::Unknown`](crate::Fate::Unknown) the key may have been created; the adapter looks.
+    /// With [`Fate::Unknown`](crate::Fate::Unknown) the key may have been created; the adapter reads it back.
     async fn acquire_lock(&self, key: &str, owner: &str, deadline: Deadline) -> Result<LockAttempt, Error>;
 
     /// Writes the lock `key` whatever is there, at the end of a bootstrap. A store without a safe form of that does what
@@ -364,15 +360,14 @@ pub trait KeyValueStore: Send + Sync + fmt::Debug {
     /// | ours by name, in a store without handles | written again: a new revision | `Kept` |
     /// | ours by name, bound to another handle, as in `seen` | bound to the current one | `Kept` |
     /// | ours by name, bound to another handle, not as in `seen` | untouched | `Moved` |
-    /// | absent | created, only if still absent | `Kept`, or `Lost` to whoever was faster |
-    /// | somebody else's | untouched | `Lost` |
+    /// | absent | created, only if still absent | `Kept`, or `Lost` to a faster member |
+    /// | another member's | untouched | `Lost` |
     ///
-    /// - Each row is atomic where the store can (etcd: one transaction). Where it cannot (Consul, ZooKeeper delete and
-    ///   create), somebody else may win between, which is `Lost`.
-    /// - A handle that is gone is made anew first; a refresh that the store did not confirm is never taken for one.
-    /// - `seen` is the lock as the caller last loaded it. Its revision is the condition under which the key moves from
-    ///   another handle to ours: a renewal that an earlier process of our name had sent, and that the network delivers
-    ///   only now, must not move the key back to the handle of the dead. It is never a reason to skip the proof.
+    /// - Each row is atomic where the store allows (etcd: one transaction). Consul and ZooKeeper delete and create, so another member may
+    ///   win in between, which is `Lost`.
+    /// - A handle that is gone is recreated first. An unconfirmed refresh never counts as one.
+    /// - `seen` is the lock as the caller last loaded it. Its revision is the condition for rebinding the key, so that a delayed renewal of
+    ///   an earlier process with our name cannot rebind it to that process's handle. It is never a reason to skip the proof.
     ///
     /// # Errors
     ///
@@ -383,9 +378,8 @@ pub trait KeyValueStore: Send + Sync + fmt::Debug {
     /// Deletes the lock `key` if it is still exactly `held`, which the caller has just read and found to be its own.
     /// Atomic. Other keys bound to the same handle stay.
     ///
-    /// The revision counts, not only the name: a release that the network delivers late must not end a lock that its
-    /// owner has taken anew meanwhile. (etcd: a transaction on the mod_revision. Consul: `cas`. ZooKeeper: the version, by
-    /// the session that owns the node.)
+    /// The revision must match, not only the name: a delayed release must not delete a lock that its owner has since reacquired. (etcd: a
+    /// transaction on the mod_revision. Consul: `cas`. ZooKeeper: the version, by the session that owns the node.)
     ///
     /// # Errors
     ///

@@ -1,14 +1,14 @@
-//! How long a node may believe that it holds the leader lock.
+//! How long a node may assume that it holds the leader lock.
 
 use std::cmp::Ordering;
 use std::time::Duration;
 
 use crate::Moment;
 
-/// Proof that the leader lock was ours, and until when that proof is good.
+/// Proof that the leader lock was ours, and until when it is valid.
 ///
-/// `valid_until` is counted from *before* the request was sent, so that it ends before the store can let the lock go.
-/// Code that acts as primary holds one of these.
+/// `valid_until` is counted from *before* the request was sent, so that it ends before the store can expire the lock. Code that acts as
+/// primary holds one of these.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaderLease {
     sent_at: Moment,
@@ -21,8 +21,8 @@ impl LeaderLease {
         Self { sent_at, valid_until: sent_at + ttl }
     }
 
-    /// The same proof for a lock that from now on lives `ttl` only. Whoever lowers the ttl shortens its lease *before* it
-    /// tells the store: the next renewal may bind the lock to a shorter-lived handle without its answer arriving.
+    /// The same proof for a lock whose lifetime is now `ttl`. Shorten the lease *before* passing a lower ttl to the store: the next renewal
+    /// may bind the lock to a shorter-lived handle and lose its response.
     #[must_use]
     pub fn shortened_to(self, ttl: Duration) -> Self {
         Self { valid_until: self.valid_until.min(self.sent_at + ttl), ..self }
@@ -33,12 +33,12 @@ impl LeaderLease {
         self.sent_at
     }
 
-    /// The moment from which nothing may be concluded any more.
+    /// When the lease ends.
     pub const fn valid_until(self) -> Moment {
         self.valid_until
     }
 
-    /// Whether it is still proof at `now`.
+    /// Whether the lease is valid at `now`.
     pub fn is_valid(self, now: Moment) -> bool {
         now < self.valid_until
     }
@@ -48,9 +48,8 @@ impl LeaderLease {
         self.valid_until.saturating_since(now)
     }
 
-    /// The newer of two leases: the one whose proof was sent later, even if it ends earlier. The store may have cut the life
-    /// of the lock short meanwhile, and then the older one is worth nothing any more. Of one and the same proof, what it
-    /// was shortened to.
+    /// The lease whose request was sent later, even if it ends earlier: the store may have shortened the lock's lifetime since the older
+    /// one. Of two leases from the same request, the shorter one.
     #[must_use]
     pub fn latest(self, other: Self) -> Self {
         match other.sent_at.cmp(&self.sent_at) {

@@ -15,6 +15,8 @@ mod error;
 #[cfg(feature = "memory")]
 pub mod fault;
 pub mod forks;
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
+pub mod host_port;
 pub mod keys;
 mod kv;
 mod lease;
@@ -27,6 +29,7 @@ pub mod own_writes;
 pub mod registry;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod rollback;
+mod seats;
 #[cfg(feature = "tls")]
 pub mod tls;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]

@@ -1,7 +1,6 @@
 //! The options of a store's section, read with errors that name the option.
 //!
-//! Values from the environment are text, so numbers and truth values are read from text too. Null and empty text count as
-//! absent.
+//! Environment values are strings, so numbers and booleans are also parsed from strings. Null and the empty string count as absent.
 
 use std::fmt;
 
@@ -37,7 +36,7 @@ impl std::error::Error for OptionError {}
 /// let options = Options::new("etcd3", section.as_object().unwrap());
 /// assert_eq!(options.texts("hosts", "host").unwrap(), ["a", "b"]);
 /// assert_eq!(options.text("proxy").unwrap(), None);
-/// assert_eq!(options.truth("port").unwrap_err().to_string(), "`etcd3.port`: `2379` is neither true nor false");
+/// assert_eq!(options.truth("port").unwrap_err().to_string(), "`etcd3.port`: `2379` is not a boolean; use true or false");
 /// ```
 #[derive(Clone, Copy, Debug)]
 pub struct Options<'a> {
@@ -61,7 +60,7 @@ impl<'a> Options<'a> {
         self.options.get(key).filter(|value| !value.is_null() && value.as_str().is_none_or(|text| !text.trim().is_empty()))
     }
 
-    /// Text.
+    /// A string.
     ///
     /// # Errors
     ///
@@ -72,15 +71,15 @@ impl<'a> Options<'a> {
             Some(Value::String(text)) => Ok(Some(text.clone())),
             // A password of digits only, written without quotes.
             Some(Value::Number(number)) => Ok(Some(number.to_string())),
-            Some(_) => Err(self.error(key, "it must be text")),
+            Some(_) => Err(self.error(key, "it must be a string")),
         }
     }
 
-    /// A truth value, in any of the words that YAML has for them.
+    /// A boolean, in any of YAML's spellings.
     ///
     /// # Errors
     ///
-    /// It is none of them.
+    /// The value is not a boolean.
     pub fn truth(&self, key: &'static str) -> Result<Option<bool>, OptionError> {
         let Some(value) = self.value(key) else { return Ok(None) };
         let text = match value {
@@ -91,25 +90,25 @@ impl<'a> Options<'a> {
         match text.as_str() {
             "on" | "true" | "yes" | "1" => Ok(Some(true)),
             "off" | "false" | "no" | "0" => Ok(Some(false)),
-            _ => Err(self.error(key, format!("`{text}` is neither true nor false"))),
+            _ => Err(self.error(key, format!("`{text}` is not a boolean; use true or false"))),
         }
     }
 
-    /// A whole number that is at least `least`.
+    /// An integer that is at least `least`.
     ///
     /// # Errors
     ///
-    /// It is no number, or less than that.
+    /// The value is not an integer, or is less than `least`.
     pub fn number(&self, key: &'static str, least: u64) -> Result<Option<u64>, OptionError> {
         let Some(text) = self.text(key)? else { return Ok(None) };
         match text.trim().parse() {
             Ok(number) if number >= least => Ok(Some(number)),
             Ok(_) => Err(self.error(key, format!("it must be at least {least}"))),
-            Err(_) => Err(self.error(key, format!("`{text}` is not a whole number"))),
+            Err(_) => Err(self.error(key, format!("`{text}` is not an integer"))),
         }
     }
 
-    /// A list, or text with commas, of texts; `form` says in errors what they look like. Absent is empty.
+    /// A list of strings, or a comma-separated string; empty if absent. `form` describes an element in errors.
     ///
     /// # Errors
     ///
@@ -120,9 +119,9 @@ impl<'a> Options<'a> {
             Some(Value::String(text)) => text.split(',').collect(),
             Some(Value::Array(list)) => {
                 let texts = list.iter().map(Value::as_str).collect::<Option<_>>();
-                texts.ok_or_else(|| self.error(key, format!("every element must be text of the form `{form}`")))?
+                texts.ok_or_else(|| self.error(key, format!("every element must be a string of the form `{form}`")))?
             }
-            Some(_) => return Err(self.error(key, format!("it must be a list, or text with commas, of `{form}`"))),
+            Some(_) => return Err(self.error(key, format!("it must be a list or a comma-separated string of `{form}`"))),
         };
         Ok(texts.into_iter().map(str::trim).filter(|text| !text.is_empty()).collect())
     }

@@ -1,8 +1,7 @@
-//! Keys that this client is writing just now.
+//! Tracks this client's writes in flight.
 //!
-//! A watch can be faster than the answer to the write that it reports. Whoever waits would then be told of a change that
-//! nobody knows yet to be our own, and wake for nothing. So a report about such a key is held back until the answer is
-//! there. Stores whose watch is served apart from their writes use this in
+//! A watch event can arrive before the response to the write that caused it, and would wake the writer needlessly. So events for such keys
+//! are held until the response arrives. Stores with a separate watch stream use this in
 //! [`wait_for_changes`](crate::KeyValueStore::wait_for_changes).
 
 use std::collections::HashMap;
@@ -12,14 +11,14 @@ use tokio::sync::Notify;
 
 use crate::{Changes, Deadline};
 
-/// The keys being written, each as often as it is.
+/// The keys being written, counted once per write.
 #[derive(Debug, Default)]
 pub struct OwnWrites {
     keys: Mutex<HashMap<String, usize>>,
     ended: Notify,
 }
 
-/// One write, from before it is sent until its answer is there or nobody waits for it any more, which is when this is dropped.
+/// A guard for one write. Create it before sending, and drop it on the response or on cancellation.
 #[derive(Debug)]
 pub struct OwnWrite<'a> {
     writes: &'a OwnWrites,

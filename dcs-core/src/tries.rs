@@ -1,4 +1,4 @@
-//! Repeating what failed, inside one deadline.
+//! Retries with exponential backoff, within one deadline.
 
 use std::fmt;
 use std::future::Future;
@@ -8,19 +8,39 @@ use std::time::Duration;
 
 use crate::{Deadline, Error, ErrorKind, Fate};
 
-/// The first pause between two attempts. Doubles up to [`LONGEST_PAUSE`].
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
-/// The longest pause, before jitter.
+/// Before jitter.
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
-/// The most that chance adds to a pause, so that clients that failed together do not come back together.
+/// Keeps clients that failed together from retrying together.
 const MOST_JITTER: Duration = Duration::from_millis(800);
 
-/// Chance, for the pauses between attempts.
+/// Pauses that double from 100 ms to 1 s, plus random jitter.
+#[derive(Debug)]
+pub struct Backoff {
+    pause: Duration,
+    spread: u32,
+}
+
+impl Backoff {
+    /// Jitter adds at most `spread` times the pause, and never more than 800 ms.
+    pub const fn new(spread: u32) -> Self {
+        Self { pause: FIRST_PAUSE, spread }
+    }
+
+    /// The next pause.
+    pub fn next(&mut self, jitter: &Jitter) -> Duration {
+        let pause = self.pause + jitter.upto(self.pause.saturating_mul(self.spread).min(MOST_JITTER));
+        self.pause = (self.pause * 2).min(LONGEST_PAUSE);
+        pause
+    }
+}
+
+/// The source of randomness for backoff.
 #[derive(Default)]
 pub struct Jitter(Mutex<fastrand::Rng>);
 
 impl Jitter {
-    /// Repeatable chance, for tests and simulations.
+    /// Repeatable jitter, for tests and simulations.
     pub fn with_seed(seed: u64) -> Self {
         Self(Mutex::new(fastrand::Rng::with_seed(seed)))
     }
@@ -44,7 +64,7 @@ pub struct Tries<'a> {
     operation: &'static str,
     deadline: Deadline,
     jitter: &'a Jitter,
-    pause: Duration,
+    backoff: Backoff,
     /// An earlier attempt may have been applied, or may still be.
     unknown: bool,
     /// An earlier attempt has failed.
@@ -59,7 +79,7 @@ impl<'a> Tries<'a> {
     /// The attempts of `operation` in `store`, none of which begins after `deadline`.
     pub fn new(store: &'static str, operation: &'static str, deadline: Deadline, jitter: &'a Jitter) -> Self {
         let denial = AssertUnwindSafe(None);
-        Self { store, operation, deadline, jitter, pause: FIRST_PAUSE, unknown: false, failed: false, handle_gone: false, denial }
+        Self { store, operation, deadline, jitter, backoff: Backoff::new(1), unknown: false, failed: false, handle_gone: false, denial }
     }
 
     /// Whether an earlier attempt may have been applied: then a refusal may be the echo of our own success.
@@ -98,7 +118,7 @@ impl<'a> Tries<'a> {
                 self.handle_gone = true;
                 return Ok(());
             }
-            ErrorKind::HandleGone | ErrorKind::Unavailable => self.next_pause(),
+            ErrorKind::HandleGone | ErrorKind::Unavailable => self.backoff.next(self.jitter),
         };
         self.sleep(error, pause).await
     }
@@ -111,14 +131,8 @@ impl<'a> Tries<'a> {
     /// No time is left for another attempt. If the last attempt got no answer and the one before it was denied, the error is that denial.
     pub async fn again(&mut self, error: Error, pause: Option<Duration>) -> Result<(), Error> {
         self.unknown |= error.fate == Fate::Unknown;
-        let pause = pause.unwrap_or_else(|| self.next_pause());
+        let pause = pause.unwrap_or_else(|| self.backoff.next(self.jitter));
         self.sleep(error, pause).await
-    }
-
-    fn next_pause(&mut self) -> Duration {
-        let pause = self.pause + self.jitter.upto(self.pause.min(MOST_JITTER));
-        self.pause = (self.pause * 2).min(LONGEST_PAUSE);
-        pause
     }
 
     async fn sleep(&mut self, error: Error, pause: Duration) -> Result<(), Error> {
@@ -137,7 +151,7 @@ impl<'a> Tries<'a> {
     /// The error for "an attempt got no answer, and what became of it cannot be told".
     pub fn undecided(&self) -> Error {
         self.error(ErrorKind::Unavailable, Fate::Unknown)
-            .because("an attempt got no answer, and its effect cannot be told apart from somebody else's")
+            .because("an attempt got no answer, and its effect cannot be told apart from another client's")
     }
 
     fn last(&self, mut error: Error) -> Error {

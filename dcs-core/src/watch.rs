@@ -1,16 +1,15 @@
-//! What a wait for changes may and may not promise.
+//! What a wait for changes reacts to and returns.
 
-/// Why a wait ended. A wake-up informs about nothing: the caller reads everything again.
+/// Why a wait ended. It does not say what changed: the caller loads again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wake {
-    /// Something of interest may have changed, or somebody called [`crate::Dcs::wake`].
+    /// Something relevant may have changed, or [`crate::Dcs::wake`] was called.
     Changed,
-    /// The time is over.
+    /// The timeout expired.
     TimedOut,
 }
 
-/// Which changes should end a wait, beside the ones that always do: the leader key, the configuration and the
-/// failover request, when changed by somebody else.
+/// Which changes end a wait. Another client's change to the leader key, the configuration or the failover request always does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Interest {
     /// Changes of `status`. A leader writes it itself and does not wait for it.
@@ -26,19 +25,18 @@ pub struct Interest {
 pub enum MemberInterest {
     /// None.
     None,
-    /// A key that did not exist before, or whose `state` is another one: a server starts, runs or stops somewhere. The
-    /// leader makes a slot for who is new and helps who starts; a standby looks after an upstream that is back. A member that
-    /// gives up synchronous duty (tag `nosync`) counts too. Positions change all the time and wake nobody.
+    /// A new member, a changed `state`, or a member that sets the tag `nosync`. The leader then creates a slot or assists a starting
+    /// member, and a standby notices that its upstream is back. Position updates do not end the wait.
     States,
-    /// Every change: a task is waiting for a member to say something.
+    /// Every change: a task is waiting for a member's update.
     Any,
 }
 
 impl Interest {
     /// What a leader waits for.
     pub const LEADER: Self = Self { status: false, sync: false, members: MemberInterest::States };
-    /// What everybody else waits for.
+    /// What a follower waits for.
     pub const FOLLOWER: Self = Self { status: true, sync: false, members: MemberInterest::States };
-    /// What an election waits for: only what always counts.
+    /// What an election waits for: only the changes that always end a wait.
     pub const LOCK: Self = Self { status: false, sync: false, members: MemberInterest::None };
 }

@@ -98,7 +98,9 @@ async fn what_cannot_be_opened_says_why_and_shows_no_password() {
 async fn a_reload_changes_neither_servers_nor_namespace() {
     let registry = Registry::new().with(InMemory(server()));
     let store = registry.open_url("memory://a/ns").await.expect("it opens");
-    for (url, expected) in [("memory://a/ns", None), ("memory://b/ns", Some("other servers")), ("memory://a/other", Some("namespace"))] {
+    for (url, expected) in
+        [("memory://a/ns", None), ("memory://b/ns", Some("the servers in `memory` changed")), ("memory://a/other", Some("namespace"))]
+    {
         let refusal = store.reload(registry.read_url(url).expect(url)).await.err();
         assert_eq!(
             refusal.as_ref().map(|error| expected.is_some_and(|text| error.message.contains(text))),

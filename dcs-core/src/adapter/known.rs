@@ -1,7 +1,7 @@
-//! What a client knows from its last read and its own writes since.
+//! The state from a client's last read, plus its own writes since.
 //!
-//! It serves three purposes: not to write what is there already, not to be woken by one's own writes, and to find out
-//! what changed when the store cannot say. It never decides about the lock.
+//! It is used to skip redundant writes, to ignore wake-ups from own writes, and to find changes that the store cannot name. It never
+//! decides who holds the lock.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
@@ -174,15 +174,15 @@ fn state_of(entry: &Entry) -> (Option<String>, bool) {
 /// What changes are worth.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Worth {
-    /// Somebody should look.
+    /// The changes wake the waiter.
     Waking,
     /// What is in these keys decides, and the watch has not told it.
     Reading(BTreeSet<String>),
-    /// Nobody asked for them.
+    /// The waiter is not interested in them.
     Nothing,
 }
 
-/// Whether somebody wants to know of a change.
+/// Whether a change is relevant to the waiter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Wanted {
     Yes,

@@ -15,7 +15,7 @@ use crate::{
 /// How the lock may be taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum How {
-    /// Only if nobody holds it.
+    /// Only if the lock is free.
     CreateOnly,
     /// Whatever is there, on stores that have a safe form of that.
     Overwrite,
@@ -64,8 +64,8 @@ impl KeyValueDcs {
         }
     }
 
-    /// The key exists. Usually somebody was faster. But it is ours if an earlier attempt of this call was applied and
-    /// its answer got lost, or if we held the lock all along: then it carries our name and our current handle.
+    /// The key exists, usually because another member was faster. It is ours if it has our name and current handle: an earlier attempt was
+    /// applied and lost its response, or we held the lock already.
     async fn judge_held(
         &self,
         key: &str,
@@ -159,7 +159,7 @@ impl KeyValueDcs {
                 }
             };
             let Some(held) = held else {
-                // Nobody else deletes a key of ours, so if it is gone an attempt without answer has done it.
+                // No other member deletes our key, so if it is gone, an unanswered attempt deleted it.
                 return Ok(self.releasing().take().is_some());
             };
             if let Some(position) = position.take() {
@@ -200,8 +200,8 @@ impl KeyValueDcs {
         Ok(true)
     }
 
-    /// Ends a release that got no answer before the lock is believed to be ours again. A renewal leaves the key as it is,
-    /// so the release, if the network still delivers it, would delete a lock that somebody acts upon.
+    /// Completes an unanswered release before the lock counts as ours again. A renewal leaves the key unchanged, so a delayed release could
+    /// otherwise delete a lock that is in use.
     async fn finish_release(&self, deadline: Deadline) -> Result<(), Error> {
         let Some((held, _)) = self.releasing().clone() else { return Ok(()) };
         let mut tries = self.tries("finish releasing the leader lock", deadline);

@@ -1,14 +1,13 @@
-//! Any [`KeyValueStore`] as a [`Dcs`].
+//! Implements [`Dcs`] for any [`KeyValueStore`].
 //!
-//! What all key-value stores have in common is here, once: which key is written with which condition, what an answer
-//! means for the caller, how often something is tried again, and how an answer that got lost is read back.
+//! The adapter holds the logic common to all key-value stores: write conditions, retries, and reading back after a lost response.
 //!
 //! | module | what it does |
 //! | --- | --- |
 //! | `lock` | the leader lock |
 //! | `values` | the permanent keys |
-//! | `waiting` | sleeping until something of interest changes |
-//! | `known` | what the last read and the own writes since tell |
+//! | `waiting` | waiting for relevant changes |
+//! | `known` | the last read, plus own writes since |
 //! | `sharing` | several adapters on one client |
 
 mod known;
@@ -31,9 +30,11 @@ use tokio::sync::Notify;
 
 use self::known::Known;
 use self::sharing::Share;
-use crate::codec::{self, RawValue};
+use crate::codec::{self, RawValue, sites};
 use crate::keys::{ClusterPath, Key};
-use crate::model::{Announcement, ClusterView, FailoverRequest, Leader, Lsn, MemberName, MemberRecord, Revision, Status, SyncRecord};
+use crate::model::{
+    Announcement, ClusterView, FailoverRequest, Leader, Lsn, MemberName, MemberRecord, Revision, Sites, Status, SyncRecord,
+};
 use crate::tries::{Jitter, Tries};
 use crate::{
     Acquisition, Clock, Consistency, Dcs, Deadline, Entry, Error, InitializeWrite, Interest, KeyValueStore, Renewal, Snapshot, Timing,
@@ -53,6 +54,7 @@ pub struct KeyValueDcs {
     consistency: Consistency,
     jitter: Jitter,
     timing: Mutex<Timing>,
+    site: Mutex<Option<String>>,
     known: Mutex<Known>,
     /// The lock as it was when its release was sent, and the store's rollback count then, until the answer has come.
     releasing: Mutex<Option<(Entry, u64)>>,
@@ -73,6 +75,7 @@ impl KeyValueDcs {
             consistency: Consistency::Relaxed,
             jitter: Jitter::default(),
             timing: Mutex::new(timing),
+            site: Mutex::default(),
             known: Mutex::new(Known::default()),
             releasing: Mutex::new(None),
             reported: Mutex::new(Vec::new()),
@@ -88,7 +91,7 @@ impl KeyValueDcs {
         self
     }
 
-    /// The same with repeatable chance, for tests and simulations.
+    /// Uses seeded randomness, for tests and simulations.
     #[must_use]
     pub fn with_seed(mut self, seed: u64) -> Self {
         self.jitter = Jitter::with_seed(seed);
@@ -198,6 +201,20 @@ impl Dcs for KeyValueDcs {
 
     async fn evict_leader(&self, seen: &Leader, deadline: Deadline) -> Result<bool, Error> {
         self.evict(seen, deadline).await
+    }
+
+    fn set_site(&self, site: &str) {
+        *self.site.lock().unwrap_or_else(PoisonError::into_inner) = Some(site.to_owned());
+    }
+
+    fn sites(&self) -> Sites {
+        let read = |key, field| sites::read(&self.known().entry(&self.key(key))?.value, field);
+        Sites { current: read(Key::Status, sites::CURRENT), requested: read(Key::Failover, sites::REQUESTED) }
+    }
+
+    async fn set_failover_to_site(&self, request: &FailoverRequest, site: &str, deadline: Deadline) -> Result<Write, Error> {
+        let text = sites::add(codec::encode_failover(request), sites::REQUESTED, Some(site));
+        self.set(Key::Failover, &text, None, "write the failover request", deadline).await
     }
 
     fn announcement(&self) -> Option<Announcement> {

@@ -1,4 +1,4 @@
-//! The adapter over the store in memory, with faults and with paused time.
+//! Tests the adapter on the in-memory store, with injected faults and paused time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,7 +52,7 @@ impl World {
         KeyValueDcs::new(store, Arc::clone(server.clock()), path(), name.into(), timing()).with_seed(7)
     }
 
-    /// The hand of somebody else in the store.
+    /// Direct access to the store, as another client.
     fn outside(&self) -> Arc<dyn KeyValueStore> {
         self.server.client(timing())
     }

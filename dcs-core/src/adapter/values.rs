@@ -1,9 +1,11 @@
 //! The permanent keys.
 
+use std::sync::PoisonError;
+
 use serde_json::{Map, Value};
 
 use super::KeyValueDcs;
-use crate::codec;
+use crate::codec::{self, sites};
 use crate::keys::Key;
 use crate::model::{Announcement, Revision, Status};
 use crate::{Deadline, Deletion, Error, Expect, InitializeWrite, KeyValueStore, Write};
@@ -42,13 +44,13 @@ impl KeyValueDcs {
             InitializeWrite::CreateOnly => Expect::Absent,
             InitializeWrite::Overwrite => Expect::Any,
         };
-        // Everybody who bootstraps writes the same empty text: finding it there does not say whose it is, and two nodes
-        // that both believe it to be theirs make two clusters.
+        // Every bootstrapping member writes the same empty value, so reading it back does not identify the writer. Two members that both
+        // claimed it would create two clusters.
         let equal = if system_id.is_empty() { Equal::IsUndecided } else { Equal::IsSuccess };
         self.put(Key::Initialize, system_id, expect, equal, "write the initialize key", deadline).await
     }
 
-    /// Deletes the `initialize` key as it is now: one that somebody else creates meanwhile stays.
+    /// Deletes the current `initialize` key, but not one that another member creates meanwhile.
     pub(super) async fn delete_initialize(&self, deadline: Deadline) -> Result<(), Error> {
         let key = self.key(Key::Initialize);
         let mut tries = self.tries("cancel the initialization", deadline);
@@ -101,7 +103,8 @@ impl KeyValueDcs {
     /// Writes `status`, and the legacy position if asked to, unless it is known to be there already.
     pub(super) async fn write_changed_status(&self, status: &Status, legacy_optime: bool, deadline: Deadline) -> Result<bool, Error> {
         let operation = "write the status";
-        let text = codec::encode_status(status);
+        let site = self.site.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let text = sites::add(codec::encode_status(status), sites::CURRENT, site.as_deref());
         let mut wrote = false;
         if !self.is_known(Key::Status, |stored| same_json(stored, text.as_bytes())) {
             self.set(Key::Status, &text, None, operation, deadline).await?;

@@ -1,4 +1,4 @@
-//! Sleeping until something of interest changes.
+//! Waits for relevant changes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -51,7 +51,7 @@ impl KeyValueDcs {
                 Ok(Ok(Look::Irrelevant)) => continue,
                 Ok(Ok(Look::Nothing)) => PAUSE_AFTER_NOTHING,
                 Ok(Err(error)) => {
-                    tracing::debug!(error = error.chain(), "the watch failed; waiting again");
+                    tracing::debug!(error = error.chain(), "the watch failed; retrying");
                     PAUSE_AFTER_FAILURE
                 }
                 Err(_) => break,
@@ -98,8 +98,8 @@ impl KeyValueDcs {
         })
     }
 
-    /// Whether one of these members' keys says another state than when it was loaded. Of a watch that names keys and does not tell
-    /// what is in them; one small read costs less than a cycle of the caller for every position that a member publishes.
+    /// Whether one of these members has changed its state since the last load. For watches that report only key names: one small read is
+    /// cheaper than a cycle of the caller for every position update.
     async fn any_tells_another_state(&self, keys: BTreeSet<String>, deadline: Deadline) -> Result<bool, Error> {
         for key in keys {
             let now = self.store.get(&key, deadline).await?;

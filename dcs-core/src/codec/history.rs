@@ -27,7 +27,7 @@ pub fn decode_history(bytes: &[u8]) -> Decoded<(Value, Vec<HistoryLine>)> {
     let unreadable = lines.iter().filter(|line| line.is_none()).count();
     let last_is_good = lines.last().is_none_or(Option::is_some);
     let lines = if last_is_good { lines.into_iter().flatten().filter(|line| line.timeline > 0).collect() } else { Vec::new() };
-    let problem = (unreadable > 0).then(|| format!("{unreadable} of its entries cannot be understood"));
+    let problem = (unreadable > 0).then(|| format!("{unreadable} of its entries are invalid"));
     Decoded::with((raw, lines), problem)
 }
 

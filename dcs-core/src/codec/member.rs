@@ -107,9 +107,7 @@ fn from_url(url: &str) -> MemberRecord {
 fn url_of_parameters(parameters: &Value) -> Option<String> {
     let host = parameters.get("host")?.as_str().filter(|host| !host.is_empty())?;
     let port = parameters.get("port").map_or(Some(5432), numbers::unsigned)?;
-    let bracketed = host.contains(':') && !host.starts_with('[');
-    let host = if bracketed { format!("[{host}]") } else { host.to_owned() };
-    Some(format!("postgresql://{host}:{port}"))
+    Some(format!("postgresql://{}:{port}", crate::host_port::Bracketed(host)))
 }
 
 fn pending_restart(take: &mut Taker<'_>) -> Option<BTreeMap<String, PendingRestart>> {

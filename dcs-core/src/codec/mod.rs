@@ -1,8 +1,7 @@
-//! The text forms of what stands in the store, byte for byte as existing clusters write and read them.
+//! Encodes and decodes stored values in Patroni's formats.
 //!
-//! Every reader takes any bytes whatever and never fails: what cannot be understood becomes what the specification says
-//! for it, and the problem is told beside it ([`Decoded::problem`]). Every writer produces compact JSON. Fields that this
-//! version does not know are kept.
+//! Decoders accept any bytes and never fail: invalid content yields a fallback value and a [`Decoded::problem`]. Encoders produce compact
+//! JSON. Unknown fields are preserved.
 //!
 //! | module | keys |
 //! | --- | --- |
@@ -13,14 +12,15 @@
 //! | `history` | `history` |
 //! | `view` | all of them together, and `initialize`, `leader`, `config` |
 //! | `text` | equality by text and the merge patch, used by the REST API and the control tool too |
-//! | `python` | the text that equality is about, which messages and tables show as well |
-//! | `time` | points in time as people write them |
+//! | `python` | Python's text form, used for equality, messages and tables |
+//! | `time` | timestamps |
 
 mod history;
 mod member;
 mod numbers;
 pub mod python;
 mod requests;
+pub(crate) mod sites;
 mod status;
 mod sync;
 mod text;
@@ -39,9 +39,9 @@ pub use self::view::{RawValue, decode_config, decode_view};
 /// What a stored value reads as, and what is wrong with it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Decoded<T> {
-    /// What it reads as; what the specification says for damaged content, if it is damaged.
+    /// The decoded value, or the fallback if the content is damaged.
     pub value: T,
-    /// What is wrong, in words for the log; nothing if the value is as it should be.
+    /// What is wrong, for the log; `None` if the value is valid.
     pub problem: Option<String>,
 }
 
@@ -59,7 +59,7 @@ impl<T> Decoded<T> {
     }
 }
 
-/// Reads JSON; the problem in words if it is none.
+/// Parses JSON, or describes the problem.
 fn json(bytes: &[u8]) -> Result<serde_json::Value, String> {
     serde_json::from_slice(bytes).map_err(|error| format!("it is not JSON ({error})"))
 }

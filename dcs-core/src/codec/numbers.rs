@@ -1,4 +1,4 @@
-//! Numbers as other agents write them: sometimes as text, sometimes with a fraction.
+//! Decodes numbers that other agents may write as strings or with a fraction.
 
 use serde_json::Value;
 

@@ -1,4 +1,4 @@
-//! Values as Python prints them: what existing agents compare values by, and what their messages and tables show.
+//! Formats values as Python does. Patroni compares values in this form and prints it in messages and tables.
 
 use std::fmt::Write as _;
 

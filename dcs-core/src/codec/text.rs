@@ -1,8 +1,7 @@
 //! Equality by text, and the merge patch of the dynamic configuration that is built on it.
 //!
-//! Existing agents compare scalars by their printed form, in Python's spelling: `101` and `"101"` are the same, `true` and
-//! `"true"` are not (it prints as `True`). Agents of both kinds write the same keys, so both must agree on what counts
-//! as a change; otherwise they would undo each other's formatting for ever.
+//! Patroni compares scalars by their Python text form: `101` equals `"101"`, but `true` (printed as `True`) differs from `"true"`. In a
+//! mixed cluster both must agree on what is a change, or they would keep rewriting each other's values.
 
 use serde_json::{Map, Value};
 

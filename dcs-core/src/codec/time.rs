@@ -1,4 +1,4 @@
-//! Points in time as people and other agents write them.
+//! Parses timestamps written by operators and other agents.
 
 use jiff::civil::{Date, DateTime, Time};
 use jiff::tz::Offset;
@@ -18,13 +18,15 @@ pub enum ScheduleError {
 
 /// Reads a date and time with offset: ISO 8601 and RFC 3339, with `T` or blanks between date and time, minutes, seconds and
 /// fraction optional, the offset as `Z`, `UTC`, `+hh`, `+hhmm` or `+hh:mm`, with or without blanks before it. As people write
-/// them, `2030/5/6 7:08` is a time as well.
+/// them, `2030/5/6 7:08` and `2030-05-06 7:08 PM` are times as well, and so are dates with a month name, such as the output of
+/// `date` and `date -R`.
 ///
 /// # Errors
 ///
 /// See [`ScheduleError`]; the two cases have different answers in the REST API.
 pub fn parse_schedule(text: &str) -> Result<ScheduledTime, ScheduleError> {
-    let mut input = Input(text.trim());
+    let numeric = with_numeric_date(text);
+    let mut input = Input(numeric.as_deref().unwrap_or(text).trim());
     let civil = input.date_time().ok_or(ScheduleError::NotParsable)?;
     input.blanks();
     if input.0.is_empty() {
@@ -33,6 +35,33 @@ pub fn parse_schedule(text: &str) -> Result<ScheduledTime, ScheduleError> {
     let offset = input.offset().filter(|_| input.0.is_empty()).ok_or(ScheduleError::NotParsable)?;
     let instant = offset.to_timestamp(civil).map_err(|_| ScheduleError::NotParsable)?;
     Ok(ScheduledTime::new(instant, offset))
+}
+
+const MONTHS: [&str; 12] =
+    ["january", "february", "march", "april", "may", "june", "july", "august", "september", "october", "november", "december"];
+const WEEKDAYS: [&str; 7] = ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
+
+/// Rewrites a text that has a month name, a day and a four-digit year in any order, so that it begins with an ISO date. `None` if one
+/// of them is missing, or if a weekday contradicts the date.
+fn with_numeric_date(text: &str) -> Option<String> {
+    let text = text.to_ascii_lowercase();
+    let mut words: Vec<&str> = text.split([' ', ',']).filter(|word| !word.is_empty()).collect();
+    let mut take_name = |names: &[&str]| {
+        let index_of = |word: &str| names.iter().position(|name| word.len() >= 3 && name.starts_with(word));
+        let (at, index) = words.iter().enumerate().find_map(|(at, word)| Some((at, index_of(word)?)))?;
+        words.remove(at);
+        i8::try_from(index + 1).ok()
+    };
+    let (month, weekday) = (take_name(&MONTHS)?, take_name(&WEEKDAYS));
+    let is_number = |word: &str, lengths: &[usize]| lengths.contains(&word.len()) && word.bytes().all(|byte| byte.is_ascii_digit());
+    let year = words.remove(words.iter().position(|word| is_number(word, &[4]))?);
+    let is_day = |at: &usize| is_number(words[*at], &[1, 2]) && !matches!(words.get(at + 1), Some(&("am" | "pm")));
+    let day = words.remove((0..words.len()).find(is_day)?);
+    let date = Date::new(year.parse().ok()?, month, day.parse().ok()?).ok()?;
+    // A second bare number could be the day as well.
+    let has_time = words.first().is_none_or(|first| !is_number(first, &[1, 2, 4]) || matches!(words.get(1), Some(&("am" | "pm"))));
+    (has_time && weekday.is_none_or(|weekday| weekday == date.weekday().to_monday_one_offset()))
+        .then(|| format!("{date} {}", words.join(" ")))
 }
 
 /// What is still to be read.
@@ -75,7 +104,18 @@ impl Input<'_> {
             second = if more { self.digits(2)? } else { 0 };
         }
         let nanoseconds = if more && (self.skip('.') || self.skip(',')) { self.fraction()? } else { 0 };
-        Time::new(small(hour)?, small(minute)?, small(second)?, nanoseconds).ok()
+        Time::new(small(self.hour_of_day(hour)?)?, small(minute)?, small(second)?, nanoseconds).ok()
+    }
+
+    /// Applies a following `AM` or `PM` to `hour`.
+    fn hour_of_day(&mut self, hour: i32) -> Option<i32> {
+        let Some((word, rest)) = self.0.trim_start_matches(' ').split_at_checked(2) else { return Some(hour) };
+        let Some(half) = [("am", 0), ("pm", 12)].into_iter().find_map(|(name, half)| word.eq_ignore_ascii_case(name).then_some(half))
+        else {
+            return Some(hour);
+        };
+        self.0 = rest;
+        (1..=12).contains(&hour).then_some(hour % 12 + half)
     }
 
     /// The digits after the decimal point, in nanoseconds; what is finer is cut off.
@@ -195,6 +235,33 @@ mod tests {
             "9999-12-31T23:59:59-23:59",
         ] {
             assert_eq!(parse_schedule(text), Err(ScheduleError::NotParsable), "{text}");
+        }
+    }
+
+    #[test]
+    fn month_names_and_the_twelve_hour_clock_are_read_if_they_are_unambiguous() {
+        let read = |text| match parse_schedule(text) {
+            Ok(time) => Some(time.to_string()),
+            Err(ScheduleError::NoTimeZone(civil)) => Some(civil.to_string()),
+            Err(ScheduleError::NotParsable) => None,
+        };
+        for (text, expected) in [
+            ("Tue, 01 May 2040 22:00:00 +0200", Some("2040-05-01T22:00:00+02:00")),
+            ("Tue May  1 22:00:00 UTC 2040", Some("2040-05-01T22:00:00+00:00")),
+            ("Tue 01 May 2040 10:00:00 PM UTC", Some("2040-05-01T22:00:00+00:00")),
+            ("2040-05-01 10:00 PM", Some("2040-05-01T22:00:00")),
+            ("2040-05-01 12:30am -05:00", Some("2040-05-01T00:30:00-05:00")),
+            ("September 3, 2040 12 pm", Some("2040-09-03T12:00:00")),
+            ("10 pm 1 May 2040", Some("2040-05-01T22:00:00")),
+            ("1 May 2040", Some("2040-05-01T00:00:00")),
+            ("Wed, 01 May 2040 22:00:00 +0200", None),
+            ("2040-05-01 13:00 PM", None),
+            ("1 May 2040 10:00 CET", None),
+            ("10 May 11 2040", None),
+            ("1 May 10:00", None),
+            ("31 April 2040", None),
+        ] {
+            assert_eq!(read(text).as_deref(), expected, "{text}");
         }
     }
 }

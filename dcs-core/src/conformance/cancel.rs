@@ -1,4 +1,4 @@
-//! Dropping what is under way (item 71).
+//! Trials for cancel safety.
 
 use std::future::Future;
 use std::pin::pin;

@@ -76,6 +76,7 @@ pub(super) fn all() -> Vec<Case> {
             a26_unchanged_status_and_failsafe_are_not_written [Outside],
             a79_eviction_deletes_only_the_lock_that_was_seen,
             a72_a_leader_cycle_needs_three_requests [RequestCount, OneHandle],
+            a85_a_leader_cycle_needs_four_requests_on_any_store [RequestCount],
         }
         expiry: {
             a15_a_renewed_lock_outlives_its_ttl,

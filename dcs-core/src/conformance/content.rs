@@ -1,4 +1,4 @@
-//! Loading, and what may be stored (items 1 to 8).
+//! Trials for loading and for stored content.
 
 use std::time::Duration;
 
@@ -58,7 +58,7 @@ async fn write_everything(member: &Actor) {
     member.must("write status", dcs.write_status(&status, false, soon()).await);
     member.must("write failsafe", dcs.write_failsafe(&config("two"), soon()).await);
     member.must("write failover", dcs.set_failover(&request(member), None, soon()).await);
-    // Without a revision only if there is none to be had, as whoever writes it does.
+    // Like a real writer, omit the revision only if the key has none.
     let seen = member.view().await.sync.revision;
     member.must("write sync", dcs.set_sync(&sync(member), seen.as_ref(), soon()).await);
     member.must("write history", dcs.set_history(&json!([[1, 42, "no recovery target specified"]]), soon()).await);
@@ -66,7 +66,7 @@ async fn write_everything(member: &Actor) {
 
 pub(super) async fn a03_foreign_keys_are_ignored_and_survive(scene: Scene) {
     let (a, hand) = (scene.member("a").await, scene.outside().await);
-    // Below a member that is there, ZooKeeper lets nobody make a key.
+    // ZooKeeper allows no children under an ephemeral member node.
     let foreign = ["foo", "members/x/b", "optime/other", "leaderx", "config2/x", "01/leader"];
     for key in foreign {
         hand.put(key, "somebody else's").await;

@@ -1,4 +1,4 @@
-//! What time does to the lock and to members (items 15, 23, 24, 27, 29, 31, 65).
+//! Trials for the expiry of the lock and of member keys.
 
 use std::time::Duration;
 
@@ -35,7 +35,7 @@ pub(super) async fn a23_an_abandoned_lock_lives_its_ttl_and_no_longer(scene: Sce
     .await;
 }
 
-/// Waits until nobody holds the lock.
+/// Waits until the lock is free.
 async fn lock_is_gone(scene: &Scene, watcher: &Actor) -> Moment {
     eventually("the expiry of the lock", scene.longest_life() * 2, || async {
         match watcher.leader().await {
@@ -46,7 +46,7 @@ async fn lock_is_gone(scene: &Scene, watcher: &Actor) -> Moment {
     .await
 }
 
-/// How long a lock lived after it was renewed for the last time: at least as long as its holder believed in it.
+/// How long a lock lived after its last renewal: at least as long as its holder's lease.
 fn life(scene: &Scene, lease: LeaderLease, gone: Moment) -> Duration {
     let lived = gone - lease.sent_at();
     let believed = lease.valid_until() - lease.sent_at();
@@ -147,7 +147,7 @@ pub(super) async fn a65_a_member_that_slept_past_its_ttl_does_not_believe_in_its
     assert_eq!(a.renews(&seen).await, None, "the lock is somebody else's");
     assert_eq!(b.view().await.leader_name(), Some(&b.name));
 
-    // The other way: nobody took it meanwhile.
+    // The other case: no member took it meanwhile.
     let seen = b.leader().await.expect("b leads");
     tokio::time::sleep(scene.timing.ttl * 2 + scene.profile.expiry_granularity).await;
     let renewed = b.renews(&seen).await;

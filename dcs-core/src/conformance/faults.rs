@@ -1,4 +1,4 @@
-//! Servers that die, freeze and come back, and connections that lose things (items 56 to 67).
+//! Trials for crashed, frozen and restarted servers, and for lossy connections.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -22,7 +22,7 @@ async fn led(scene: &Scene) -> (Actor, Actor) {
     (a, b)
 }
 
-/// Everything that decides about the lock still works, for the leader and for somebody else.
+/// Asserts that all lock operations still work, for the leader and for another member.
 async fn goes_on(a: &Actor, b: &Actor) {
     for _ in 0..2 {
         assert!(a.leads_a_cycle().await.is_some(), "the lock was lost");
@@ -71,7 +71,7 @@ async fn thaw_all(scene: &Scene) {
     }
 }
 
-/// The operation must fail, say why in the right words, and take no longer than it may.
+/// Asserts that the operation fails in time and with the right error.
 async fn fails_in_time<T: std::fmt::Debug>(member: &Actor, what: &str, mut operation: impl AsyncFnMut() -> Result<T, Error>) {
     takes_at_most(what, member.timing.retry_timeout + SLACK, async || {
         let begun = Instant::now();

@@ -1,4 +1,4 @@
-//! What a store must offer so that the trials can run against it.
+//! The traits that a backend implements to run the trials.
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,10 +9,10 @@ use async_trait::async_trait;
 use crate::keys::ClusterPath;
 use crate::{BoxError, Clock, Dcs, Deadline, Entry, Expect, KeyValueStore, Timing};
 
-/// Something that not every harness can do, or that not every store promises.
+/// A capability that a trial needs from the harness or the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Need {
-    /// Reading and writing keys behind the members' backs: [`Stage::outside`].
+    /// Reading and writing keys directly, bypassing the members: [`Stage::outside`].
     Outside,
     /// Ending a liveness handle by hand: [`Outside::revoke`].
     Revoke,
@@ -22,7 +22,7 @@ pub enum Need {
     StopAll,
     /// Killing all servers and starting them again with their data.
     RestartAll,
-    /// A client whose connection can be delayed, cut and robbed of its answers: [`Stage::connect_through_link`].
+    /// A client whose connection can be delayed, cut or made to drop responses: [`Stage::connect_through_link`].
     Link,
     /// Counting what was sent to the servers: [`Stage::requests`].
     RequestCount,
@@ -37,13 +37,12 @@ pub enum Need {
 }
 
 impl Need {
-    /// Whether the trial does something to servers, so that it needs some of its own.
+    /// Whether the trial disrupts servers and therefore needs its own.
     pub fn disturbs_others(self) -> bool {
         matches!(self, Self::ThreeServers | Self::StopAll | Self::RestartAll | Self::RequestCount)
     }
 
-    /// Why a store of this profile has no use for a trial that needs it, so that the trial is listed as ignored and never as
-    /// passed.
+    /// Why a store with this profile lacks the capability. A trial that needs it is listed as ignored, never as passed.
     pub(super) fn missing_in(self, profile: &Profile) -> Option<&'static str> {
         match self {
             Self::ExpiringMembers if !profile.expires_members => Some("members do not expire in this store"),
@@ -67,7 +66,7 @@ impl fmt::Display for NotOffered {
 
 impl std::error::Error for NotOffered {}
 
-/// What is different from store to store and may be, as trials must know it.
+/// The permitted differences between stores.
 #[derive(Clone, Copy, Debug)]
 pub struct Profile {
     /// How much later than its ttl an abandoned key may still be there.
@@ -127,7 +126,7 @@ pub trait Harness: Send + Sync {
     /// How it differs from others.
     fn profile(&self) -> Profile;
 
-    /// Why `need` cannot be had here, in a few words; nothing if it can.
+    /// A short reason why `need` is not available; `None` if it is.
     fn lacks(&self, need: Need) -> Option<String>;
 
     /// Why the stages cannot [back up](Stage::back_up), [restore](Stage::restore) and [wipe](Stage::wipe) the store; `None` if they can.
@@ -144,7 +143,7 @@ pub trait Harness: Send + Sync {
     ///
     /// # Errors
     ///
-    /// The runtime cannot be made.
+    /// The runtime cannot be built.
     fn runtime(&self) -> std::io::Result<tokio::runtime::Runtime> {
         tokio::runtime::Builder::new_current_thread().enable_all().build()
     }
@@ -154,11 +153,11 @@ pub trait Harness: Send + Sync {
     ///
     /// # Errors
     ///
-    /// The servers cannot be had.
+    /// The servers cannot be started.
     async fn stage(&self, needs: &[Need]) -> Result<Arc<dyn Stage>, BoxError>;
 }
 
-/// Servers for one trial, and what can be done to them. What is not overridden is not offered.
+/// The servers of one trial, and fault injection for them. The default methods return [`NotOffered`].
 #[async_trait]
 pub trait Stage: Send + Sync {
     /// The clock on which the members' leases are counted.
@@ -168,14 +167,14 @@ pub trait Stage: Send + Sync {
     ///
     /// # Errors
     ///
-    /// It cannot be made.
+    /// The client cannot be created.
     async fn connect(&self, who: &Who) -> Result<Arc<dyn Dcs>, BoxError>;
 
-    /// A hand in the cluster `scope` that is none of its members.
+    /// Direct access to the keys of the cluster `scope`.
     ///
     /// # Errors
     ///
-    /// [`NotOffered`], or it cannot be had.
+    /// [`NotOffered`], or connecting failed.
     async fn outside(&self, _scope: &str) -> Result<Arc<dyn Outside>, BoxError> {
         Err(NotOffered(Need::Outside).into())
     }
@@ -184,7 +183,7 @@ pub trait Stage: Send + Sync {
     ///
     /// # Errors
     ///
-    /// [`NotOffered`], or it cannot be had.
+    /// [`NotOffered`], or connecting failed.
     async fn connect_through_link(&self, _who: &Who) -> Result<(Arc<dyn Dcs>, Arc<dyn Link>), BoxError> {
         Err(NotOffered(Need::Link).into())
     }
@@ -198,7 +197,7 @@ pub trait Stage: Send + Sync {
     ///
     /// # Errors
     ///
-    /// [`NotOffered`], or it cannot be told.
+    /// [`NotOffered`], or the server is unknown.
     async fn server_in_use(&self) -> Result<usize, BoxError> {
         Err(NotOffered(Need::ThreeServers).into())
     }
@@ -221,7 +220,7 @@ pub trait Stage: Send + Sync {
         Err(NotOffered(Need::RestartAll).into())
     }
 
-    /// Waits until a server that was started again takes part.
+    /// Waits until a restarted server has rejoined.
     ///
     /// # Errors
     ///
@@ -239,7 +238,7 @@ pub trait Stage: Send + Sync {
         Err(NotOffered(Need::StopAll).into())
     }
 
-    /// Lets a frozen server go on.
+    /// Resumes a frozen server.
     ///
     /// # Errors
     ///
@@ -299,7 +298,7 @@ pub trait Stage: Send + Sync {
     }
 }
 
-/// A hand in the store that is none of the members. Keys are relative to the cluster's prefix.
+/// Direct access to the store, bypassing the members. Keys are relative to the cluster's prefix.
 #[async_trait]
 pub trait Outside: Send + Sync {
     /// Writes a permanent key, whatever is there.
@@ -333,7 +332,7 @@ pub trait Outside: Send + Sync {
     }
 }
 
-/// Something between one client and its servers. Everything is in force until it is changed.
+/// A faulty link between one client and its servers. Each setting stays in effect until it is changed.
 #[async_trait]
 pub trait Link: Send + Sync {
     /// How long one attempt at one server may take, so that a trial knows what "slow" means.
@@ -342,13 +341,13 @@ pub trait Link: Send + Sync {
     /// Delays every answer by `delay`; zero ends it.
     async fn delay_answers(&self, delay: Duration);
 
-    /// Lets requests through and keeps answers back for good; `false` ends it, with the connection broken.
+    /// Forwards requests but drops responses; `false` ends this and breaks the connection.
     async fn lose_answers(&self, lose: bool);
 
-    /// Cuts the connection: nothing goes through, and nobody is told.
+    /// Partitions the client: all traffic is dropped silently.
     async fn cut(&self);
 
-    /// Ends everything.
+    /// Removes all faults.
     async fn heal(&self);
 }
 
@@ -362,7 +361,7 @@ pub struct KeyValueOutside<F> {
     pub revoke: F,
 }
 
-/// How long the hand outside may take.
+/// The timeout of direct access.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 #[async_trait]
@@ -392,7 +391,7 @@ where
     }
 }
 
-/// How a store ends a liveness handle by hand.
+/// Revokes a liveness handle.
 #[async_trait]
 pub trait AsyncRevoke: Send + Sync {
     /// Ends the handle that `entry` is bound to.

@@ -1,5 +1,5 @@
-//! The suite on a store that runs in this process, in virtual time. What happens to its servers happens in front of them:
-//! a [`Plan`] that all clients share stands for "the servers", and one of a client's own for its link.
+//! Runs the suite on an in-process store in virtual time. A [`Plan`] shared by all clients simulates server faults; a per-client plan
+//! simulates link faults.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The promises of [`KeyValueStore`](crate::KeyValueStore) about permanent keys, errors and the watch.
+//! The guarantees of [`KeyValueStore`](crate::KeyValueStore) about permanent keys, errors and the watch.
 
 use std::collections::HashSet;
 use std::time::Duration;

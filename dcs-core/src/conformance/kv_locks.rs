@@ -1,4 +1,4 @@
-//! The promises of [`KeyValueStore`](crate::KeyValueStore) about handles, leases and the lock.
+//! The guarantees of [`KeyValueStore`](crate::KeyValueStore) about handles, leases and the lock.
 
 use tokio::time::sleep;
 

@@ -1,4 +1,4 @@
-//! The leader lock, as long as nothing expires (items 10 to 14, 16 to 22, 25, 26, 72).
+//! Trials for the leader lock, without expiry.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -35,7 +35,7 @@ pub(super) async fn a12_acquiring_again_does_not_extend_the_belief(scene: Scene)
     let first = a.wins().await;
     tokio::time::sleep(a.timing.loop_wait / 4).await;
     if let Acquisition::Won(second) = a.attempt().await {
-        // Either nothing new was learned, or the store was asked anew.
+        // Either the lease is unchanged, or the store confirmed it again.
         assert!(second == first || second.sent_at() > first.sent_at(), "{first:?} {second:?}");
         assert!(second.valid_until() <= a.clock.now() + a.timing.ttl);
     }
@@ -128,7 +128,7 @@ pub(super) async fn a21_release_publishes_the_final_position_and_keeps_the_slots
     let status = Status { last_lsn: Lsn(10), slots, retain_slots: vec!["c".to_owned()] };
     a.must("write status", a.dcs.write_status(&status, false, a.soon()).await);
 
-    // Whoever sees the lock free sees the position as well.
+    // A member that sees the lock free also sees the position.
     let release = async { a.must("release", a.dcs.release_leader(Some(Lsn(42)), a.soon()).await) };
     let watch = async {
         loop {
@@ -191,7 +191,17 @@ pub(super) async fn a26_unchanged_status_and_failsafe_are_not_written(scene: Sce
     assert!(a.must("write", a.dcs.write_status(&status(2), false, a.soon()).await));
 }
 
+/// Load, renew and write the status. The member key has not changed.
 pub(super) async fn a72_a_leader_cycle_needs_three_requests(scene: Scene) {
+    leader_cycles_need(3, scene).await;
+}
+
+/// A store with liveness per key must also rewrite the member key.
+pub(super) async fn a85_a_leader_cycle_needs_four_requests_on_any_store(scene: Scene) {
+    leader_cycles_need(4, scene).await;
+}
+
+async fn leader_cycles_need(most: u64, scene: Scene) {
     let a = scene.member("a").await;
     a.wins().await;
     a.touch(&a.record()).await;
@@ -204,7 +214,7 @@ pub(super) async fn a72_a_leader_cycle_needs_three_requests(scene: Scene) {
         a.touch(&a.record()).await;
         a.must("write", a.dcs.write_status(&status(lsn), false, a.soon()).await);
         let sent = requests() - before;
-        assert!(sent <= 3, "{sent} requests: load, renew and status are enough, the member key has not changed");
+        assert!(sent <= most, "{sent} requests in one cycle, and {most} are enough");
     }
 }
 

@@ -1,4 +1,4 @@
-//! Member keys, as long as nothing expires (items 28, 30, 32).
+//! Trials for member keys, without expiry.
 
 use super::Scene;
 use crate::Touched;

@@ -1,7 +1,6 @@
-//! The executable contract: one list of trials that every store must pass.
+//! The conformance suite: trials that every store must pass.
 //!
-//! A store offers a [`Harness`], which says how its servers are reached and what can be done to them, and runs
-//! [`trials`] with libtest-mimic:
+//! A backend implements [`Harness`] to connect to its servers and inject faults, and runs [`trials`] with libtest-mimic:
 //!
 //! ```no_run
 //! # use std::sync::Arc;

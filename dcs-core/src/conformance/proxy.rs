@@ -1,9 +1,10 @@
-//! A link between one client and one server that can be slow, lossy or cut.
+//! A proxy between one client and one server that can delay, drop or cut traffic.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
@@ -24,18 +25,66 @@ struct Condition {
     generation: u64,
 }
 
-/// The link. Works until it is dropped.
+/// The TCP side of a test proxy: accepts connections and runs a handler for each. Dropping it closes them all.
 #[derive(Debug)]
-pub struct Proxy {
-    listen: SocketAddr,
-    condition: watch::Sender<Condition>,
+pub struct Listener {
+    address: SocketAddr,
     task: AbortHandle,
 }
 
-impl Drop for Proxy {
+impl Listener {
+    /// Listens on a free loopback port.
+    ///
+    /// # Errors
+    ///
+    /// No port is free.
+    pub async fn start<F: Future + Send + 'static>(handler: impl Fn(TcpStream) -> F + Send + 'static) -> io::Result<Self> {
+        Self::bind((Ipv4Addr::LOCALHOST, 0).into(), handler).await
+    }
+
+    /// Listens on `address`.
+    ///
+    /// # Errors
+    ///
+    /// The address cannot be bound.
+    pub async fn bind<F: Future + Send + 'static>(
+        address: SocketAddr,
+        handler: impl Fn(TcpStream) -> F + Send + 'static,
+    ) -> io::Result<Self> {
+        let listener = TcpListener::bind(address).await?;
+        let address = listener.local_addr()?;
+        let task = tokio::spawn(async move {
+            let mut connections = JoinSet::new();
+            loop {
+                tokio::select! {
+                    accepted = listener.accept() => if let Ok((client, _)) = accepted {
+                        let _ = client.set_nodelay(true);
+                        connections.spawn(handler(client).map(drop));
+                    },
+                    Some(_) = connections.join_next() => {}
+                }
+            }
+        });
+        Ok(Self { address, task: task.abort_handle() })
+    }
+
+    /// Where clients connect.
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+}
+
+impl Drop for Listener {
     fn drop(&mut self) {
         self.task.abort();
     }
+}
+
+/// The link. Works until it is dropped.
+#[derive(Debug)]
+pub struct Proxy {
+    listener: Listener,
+    condition: watch::Sender<Condition>,
 }
 
 impl Proxy {
@@ -45,16 +94,14 @@ impl Proxy {
     ///
     /// There is no port to listen on.
     pub async fn start(server: SocketAddr) -> io::Result<Self> {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-        let listen = listener.local_addr()?;
         let (condition, observed) = watch::channel(Condition::default());
-        let task = tokio::spawn(serve(listener, server, observed)).abort_handle();
-        Ok(Self { listen, condition, task })
+        let listener = Listener::start(move |client| connect(client, server, observed.clone())).await?;
+        Ok(Self { listener, condition })
     }
 
     /// Where the client connects.
     pub fn address(&self) -> SocketAddr {
-        self.listen
+        self.listener.address
     }
 
     /// Delays every answer; zero ends it.
@@ -70,7 +117,7 @@ impl Proxy {
         });
     }
 
-    /// Lets nothing through, and tells nobody.
+    /// Drops all traffic silently.
     pub fn cut(&self) {
         self.condition.send_modify(|condition| condition.cut = true);
     }
@@ -88,20 +135,6 @@ impl Proxy {
     }
 }
 
-async fn serve(listener: TcpListener, server: SocketAddr, condition: watch::Receiver<Condition>) {
-    let mut connections = JoinSet::new();
-    loop {
-        tokio::select! {
-            accepted = listener.accept() => {
-                if let Ok((client, _)) = accepted {
-                    connections.spawn(connect(client, server, condition.clone()));
-                }
-            }
-            Some(_) = connections.join_next() => {}
-        }
-    }
-}
-
 async fn connect(client: TcpStream, server: SocketAddr, mut condition: watch::Receiver<Condition>) {
     let generation = condition.borrow().generation;
     let mut during = condition.clone();
@@ -110,7 +143,7 @@ async fn connect(client: TcpStream, server: SocketAddr, mut condition: watch::Re
             return;
         }
         let Ok(server) = TcpStream::connect(server).await else { return };
-        let (_, _) = (client.set_nodelay(true), server.set_nodelay(true));
+        let _ = server.set_nodelay(true);
         let (from_client, to_client) = client.into_split();
         let (from_server, to_server) = server.into_split();
         // Either end closing ends both.

@@ -1,4 +1,4 @@
-//! Stores that are restored from a backup or wiped (81 to 84).
+//! Trials for stores that are restored from a backup or wiped.
 
 use super::Scene;
 use super::scene::{Actor, eventually};

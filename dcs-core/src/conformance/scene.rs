@@ -1,4 +1,4 @@
-//! What trials are told in: members that do things and say what came of it.
+//! Helpers that trials use to drive members and check the results.
 
 use std::fmt;
 use std::future::Future;

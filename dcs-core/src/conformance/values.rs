@@ -1,4 +1,4 @@
-//! The permanent keys: compare-and-set and all that (items 33 to 45).
+//! Trials for permanent keys and compare-and-set.
 
 use serde_json::{Map, Value, json};
 

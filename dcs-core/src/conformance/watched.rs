@@ -1,5 +1,4 @@
-//! What a member is shown while its watch runs (ours, 76 to 78 and 80): a store may then serve views without asking anybody, and
-//! none of that may be seen from outside.
+//! Trials for views while a watch runs. A store may serve them from a cache, but the caller must not see a difference.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Waiting for changes (items 46 to 55).
+//! Trials for waiting for changes.
 
 use std::future::Future;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::{Interest, MemberInterest, Wake};
 
 /// Within this time after the cause, a wait must have ended.
 const PROMPT: Duration = Duration::from_secs(1);
-/// So long somebody waits before something happens.
+/// How long a trial waits before it triggers the event.
 const BEFORE: Duration = Duration::from_millis(300);
 
 /// Lets `watcher` wait while `cause` happens after a moment. Returns why the wait ended, and how long after the cause.

@@ -39,6 +39,13 @@ enum Source {
     Scope(Store, String),
 }
 
+impl Store {
+    /// Prepares to take part in the election `election` as `candidate`. The election keeps the store open.
+    pub fn election(&self, election: impl Into<String>, candidate: impl Into<MemberName>) -> ElectionBuilder {
+        ElectionBuilder::in_store(self.clone(), election.into(), candidate.into())
+    }
+}
+
 impl ElectionBuilder {
     pub(super) fn on(dcs: Arc<dyn Dcs>, me: MemberName) -> Self {
         Self { timing: dcs.timing().unwrap_or_default(), ..Self::new(Source::Ready(dcs), me, Arc::new(BootClock)) }

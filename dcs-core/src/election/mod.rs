@@ -1,4 +1,4 @@
-//! Electing one of several tasks, for programs that have no PostgreSQL.
+//! Leader election for any program, without PostgreSQL.
 //!
 //! ```text
 //!   Election ──campaign()──► one task ──load, acquire, renew, release, wait──► Dcs
@@ -6,13 +6,12 @@
 //!      └─observe()─► Observer   └─► Leadership: lease(), lost(), hold(work), resign()
 //! ```
 //!
-//! - **Who acts as leader holds a value that proves it.** [`Leadership::lease`] is judged by the clock at the moment of
-//!   asking, and the [`LeaderLease`](crate::LeaderLease) that it returns says until when the answer is good.
-//! - **Leadership ends before the lock can.** From a margin before the end of the lease on the leadership is over, for
-//!   good; the work has that margin to stop. Nothing has to run for that but the clock: a store that hangs, a task that is
-//!   starved and a machine that was asleep end it all the same.
-//! - **What is not known is not leadership.** An attempt or a renewal without an answer proves nothing.
-//! - **A lock that nobody here acts upon is let go**: at once by [`Leadership::resign`], otherwise when the lease has ended.
+//! - **The leader holds a proof.** [`Leadership::lease`] checks the clock on every call and returns a [`LeaderLease`](crate::LeaderLease)
+//!   with the time until which it is valid.
+//! - **Leadership ends before the lock can expire.** It ends permanently one margin before the lease does; the work has that margin to
+//!   stop. This depends only on the clock, so it also holds if the store hangs, a task is starved or the machine was suspended.
+//! - **An unknown outcome is not leadership.** An acquisition or renewal without a response proves nothing.
+//! - **An unused lock is released**: at once by [`Leadership::resign`], otherwise when the lease has ended.
 //!
 //! # Example
 //!
@@ -45,7 +44,6 @@
 
 mod builder;
 mod runner;
-mod seats;
 mod term;
 
 use std::fmt;
@@ -60,22 +58,21 @@ use tokio::task::JoinHandle;
 
 pub use self::builder::{ElectionBuilder, InvalidElection};
 use self::runner::{Campaign, Runner, Settings};
-use self::seats::Seat;
-pub(crate) use self::seats::Seats;
 pub use self::term::{Leadership, Lost};
 use crate::model::{Announcement, MemberName};
 use crate::registry::Store;
+use crate::seats::Seat;
 use crate::{Clock, Dcs, Error, ErrorKind, Fate, Timing};
 
-/// Campaigns that wait for their turn. A program has one, or a few by mistake.
+/// The capacity of the queue of waiting campaigns. A program normally has one.
 const QUEUE: usize = 4;
 
-/// What is known about who leads. For people and for routing: it may be over by the time it is read, and proves nothing.
+/// The last known leader, for display and routing. It may be stale and proves nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Seen {
     /// The store has not been read yet, or not for longer than the ttl.
     Unknown,
-    /// Nobody.
+    /// There is no leader.
     Nobody,
     /// This candidate.
     Leader(MemberName),
@@ -83,8 +80,8 @@ pub enum Seen {
 
 /// Takes part in an election: as a candidate, an observer, or both.
 ///
-/// A task does the work. It ends when this value has been dropped and no leadership of it is left, and lets go of the lock
-/// before. [`Election::leave`] waits for that.
+/// A background task runs the election. Once this value and all its leaderships are dropped, the task releases the lock and ends.
+/// [`Election::leave`] waits for that.
 pub struct Election {
     me: MemberName,
     store: &'static str,
@@ -97,13 +94,11 @@ pub struct Election {
 }
 
 impl Election {
-    /// Takes part in the election that `dcs` is the lock of, as the candidate `me`: the name that `dcs` was made with. Must
-    /// be called in a tokio runtime.
+    /// Joins the election on the lock of `dcs` as `me`, the name that `dcs` was created with. Must be called in a tokio runtime.
     ///
-    /// A name belongs to one candidate at a time, because that is how a store knows whose its lock is. A host name alone does
-    /// if only one process of the host takes part; otherwise add what tells them apart. Before the same program starts another
-    /// election under the name it [leaves](Election::leave) the former one. `timing` is that of `dcs`, and `clock` the one
-    /// that its leases are counted on. `dcs` is used for nothing else.
+    /// The store identifies the lock holder by name, so each candidate needs a unique name. A host name is enough if only one process per
+    /// host takes part. [Leave](Election::leave) an election before starting another under the same name. `timing` and `clock` must be
+    /// those of `dcs`, and `dcs` must not be used for anything else.
     ///
     /// Nothing is checked, and leaderships have no fencing token; [`Election::builder`] does both.
     pub fn start(dcs: Arc<dyn Dcs>, me: MemberName, clock: Arc<dyn Clock>, timing: Timing) -> Self {
@@ -122,7 +117,7 @@ impl Election {
         let runner = Runner::new(dcs, settings, queue);
         let (seen, announced) = runner.subscribe();
         let (keep_open, claim) = place.map(|(store, seat)| ((store, seat.turn), seat.claim)).unzip();
-        // Not aborted when this is dropped: it still has to let go of the lock then, and ends by itself.
+        // Not aborted on drop: the task still has to release the lock, and then ends by itself.
         let task = tokio::spawn(async move {
             let _turn = match &keep_open {
                 Some((_, turn)) => Some(turn.lock().await),
@@ -133,8 +128,8 @@ impl Election {
         Self { me, store, margin, campaigns, seen, announced, task, _claim: claim }
     }
 
-    /// The same with another margin: how long before the end of its lease a leadership is over. It has to be long enough for
-    /// the work to stop; unless set it is a tenth of the ttl, and never more than half of a lease.
+    /// Sets the margin: how long before the end of its lease a leadership ends. It must be long enough for the work to stop. The default is
+    /// a tenth of the ttl, and the maximum is half a lease.
     #[must_use]
     pub fn with_margin(mut self, margin: Duration) -> Self {
         self.margin = margin;
@@ -146,15 +141,13 @@ impl Election {
         &self.me
     }
 
-    /// Waits until this candidate leads, however long that takes; a store that cannot be used for a while is waited for, too.
-    /// Woken by the store when the lock becomes free.
+    /// Waits without a time limit until this candidate leads, also through store outages. The store wakes it when the lock becomes free.
     ///
-    /// One leadership at a time: a campaign begun while another of this election goes on, or while its leadership lasts, has
-    /// its turn afterwards.
+    /// There is one leadership at a time: a campaign queues behind a running campaign or leadership of the same election.
     ///
     /// # Errors
     ///
-    /// Trying again cannot help: the store refuses access, or its configuration does not allow what is needed.
+    /// The failure is permanent: the store denies access, or its configuration does not allow the request.
     ///
     /// # Cancel safety
     ///
@@ -168,7 +161,7 @@ impl Election {
         outcome.await.map_err(|_| ended())?.map(Leadership::arrive)
     }
 
-    /// Tells who leads, from now on.
+    /// Returns an observer of the current leader.
     pub fn observe(&self) -> Observer {
         let mut seen = self.seen.clone();
         seen.mark_changed();
@@ -190,8 +183,8 @@ impl Election {
         ))
     }
 
-    /// Takes no part any more: waits until nothing is left that could touch the lock. That is at once if the leadership, if
-    /// there was one, has been resigned; otherwise its lease has to run out first.
+    /// Leaves the election and waits until no task can touch the lock. Unless the leadership was resigned, this waits for its lease to
+    /// expire.
     ///
     /// # Cancel safety
     ///
@@ -212,20 +205,20 @@ impl fmt::Debug for Election {
     }
 }
 
-/// Who leads, as it changes.
+/// Follows changes of the leader.
 #[derive(Clone, Debug)]
 pub struct Observer {
     seen: watch::Receiver<Seen>,
 }
 
 impl Observer {
-    /// What is known now.
+    /// The last known leader.
     pub fn now(&self) -> Seen {
         self.seen.borrow().clone()
     }
 
-    /// Waits for something new, and returns it; the first call returns at once. What came and went between two calls is left
-    /// out. Nothing once the election has ended.
+    /// Waits for a change and returns the latest state; the first call returns at once. States between two calls are skipped. `None` once
+    /// the election has ended.
     ///
     /// # Cancel safety
     ///

@@ -1,7 +1,7 @@
-//! The one task of an election: it alone talks to the store.
+//! The background task of an election. Only this task accesses the store.
 //!
-//! Each cycle reads the store and does one thing: tries for the lock, renews it, or lets it go. Between two cycles it waits
-//! for a change in the store, for its term to end, or for somebody who wants something.
+//! Each cycle reads the store and then acquires, renews or releases the lock. Between cycles the task waits for a change in the store, the
+//! end of its term, or a request.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,25 +29,25 @@ pub(super) struct Settings {
     pub(super) value: Option<String>,
 }
 
-/// Somebody who wants to lead.
+/// A request to lead.
 pub(super) struct Campaign {
     pub(super) margin: Duration,
     pub(super) reply: oneshot::Sender<Result<Leadership, Error>>,
 }
 
 /// A term, and who wants to hear how it ended.
-struct Reign {
+struct ActiveTerm {
     term: Arc<Term>,
     released: oneshot::Sender<Result<(), Error>>,
 }
 
 /// What the task is up to.
 enum Standing {
-    /// Nobody wants to lead.
+    /// No campaign is running.
     Aside,
     Candidate(Campaign),
-    /// Until the lock has been let go.
-    Leader(Reign),
+    /// Until the lock has been released.
+    Leader(ActiveTerm),
 }
 
 pub(super) struct Runner {
@@ -65,8 +65,7 @@ pub(super) struct Runner {
     seen_at: Moment,
     /// The lock may be ours: an acquisition was confirmed or got no answer, and no release of it was confirmed since.
     unsettled: bool,
-    /// Until then others may take the lock that was let go. They have to hear of it first, and whoever let it go would always
-    /// be faster.
+    /// Until then the released lock is left to the others. The former holder would otherwise always win the race.
     courtesy: Moment,
     /// The last operation failed.
     failing: bool,
@@ -97,7 +96,7 @@ impl Runner {
         (self.seen.subscribe(), self.announced.subscribe())
     }
 
-    /// Runs until nobody can want anything any more.
+    /// Runs until no further request can arrive.
     pub(super) async fn run(mut self) {
         let mut standing = Standing::Aside;
         loop {
@@ -145,7 +144,7 @@ impl Runner {
                 return (Standing::Candidate(campaign), self.timing.loop_wait);
             }
             Err(error) => {
-                // Whoever gets no answer may hold the lock, and must not act on it. The next cycle finds out.
+                // Without a response we may hold the lock, but must not act on it. The next cycle finds out.
                 self.unsettled |= error.fate == Fate::Unknown;
                 return self.give_up_or_go_on(Standing::Candidate(campaign), error);
             }
@@ -166,11 +165,11 @@ impl Runner {
         };
         let (released, outcome) = oneshot::channel();
         let leadership = Leadership::new(Arc::clone(&term), announcement.as_ref().map(|announcement| announcement.token), outcome);
-        // If it does not arrive nobody acts upon it, and it is given up.
+        // A leadership that is not delivered is resigned.
         let _ = campaign.reply.send(Ok(leadership));
         self.show(Seen::Leader(self.me.clone()), announcement);
         let pause = self.until_renewal(&term);
-        (Standing::Leader(Reign { term, released }), pause)
+        (Standing::Leader(ActiveTerm { term, released }), pause)
     }
 
     /// Takes the next fencing token for `term`, if this election announces its leaders.
@@ -194,12 +193,12 @@ impl Runner {
         }
     }
 
-    /// Renews the lock while the term lasts, lets it go when nobody acts upon it any more.
-    async fn reign(&mut self, reign: Reign) -> (Standing, Duration) {
+    /// Renews the lock during the term, and releases it once no work relies on it.
+    async fn reign(&mut self, reign: ActiveTerm) -> (Standing, Duration) {
         if reign.term.is_vacant() {
             let outcome = self.release().await;
             let pause = if outcome.is_ok() { Duration::ZERO } else { self.short_pause() };
-            // Whoever dropped the leadership does not listen. A failed release is tried again while nobody wants to lead.
+            // A caller that dropped the leadership is not listening. A failed release is retried while no campaign runs.
             let _ = reign.released.send(outcome);
             return (Standing::Aside, pause);
         }
@@ -211,8 +210,8 @@ impl Runner {
             return (Standing::Leader(reign), self.timing.loop_wait);
         }
         let Some(leader) = self.leads(&view) else {
-            // Deleted, or somebody else's. It is not taken back, not even if it is free: somebody may have led meanwhile.
-            tracing::warn!(leader = ?view.leader_name(), "the leader lock of {} was taken away", self.me);
+            // The lock was deleted or taken over. Do not retake it even if it is free: another candidate may have led meanwhile.
+            tracing::warn!(leader = ?view.leader_name(), "the leader lock of {} was taken over or deleted", self.me);
             reign.term.take_away();
             return (Standing::Leader(reign), Duration::ZERO);
         };
@@ -232,7 +231,7 @@ impl Runner {
         }
     }
 
-    /// Waits until there is something to do. Nothing once nobody can want anything any more.
+    /// Waits for work. `None` once no further request can arrive.
     async fn rest(&mut self, standing: Standing, pause: Duration) -> Option<Standing> {
         let change = self.dcs.wait(Interest::LOCK, pause);
         match standing {
@@ -292,7 +291,7 @@ impl Runner {
         self.failed(&error);
         match (standing, error.kind) {
             (Standing::Candidate(campaign), ErrorKind::Denied | ErrorKind::Malformed | ErrorKind::Misconfigured) => {
-                // If nobody listens any more the error was logged all the same.
+                // The error is logged even if the receiver is gone.
                 let _ = campaign.reply.send(Err(error));
                 (Standing::Aside, self.short_pause())
             }
@@ -303,9 +302,9 @@ impl Runner {
     /// Tells about a failure once, until something succeeds.
     fn failed(&mut self, error: &Error) {
         if std::mem::replace(&mut self.failing, true) {
-            tracing::debug!(error = error.chain(), "the election of {} still cannot go on", self.me);
+            tracing::debug!(error = error.chain(), "the election of {} is still failing", self.me);
         } else {
-            tracing::info!(error = error.chain(), "the election of {} cannot go on; trying again", self.me);
+            tracing::info!(error = error.chain(), "the election of {} failed; retrying", self.me);
         }
         if self.clock.now() >= self.seen_at + self.timing.ttl {
             self.show(Seen::Unknown, None);

@@ -7,8 +7,7 @@
 //!      │ and each renewal moves this ►│ to stop       │ may lead
 //! ```
 //!
-//! Whoever looks after `stop_at` ends it, be it the task that renews or the one that works; both look at the same state, so
-//! what has ended for one has ended for the other.
+//! The first task to check the state after `stop_at` ends the term. The renewing task and the working task share that state, so they agree.
 
 use std::fmt;
 use std::sync::Arc;
@@ -18,7 +17,7 @@ use tokio::sync::{oneshot, watch};
 
 use crate::{Clock, Error, LeaderLease, Moment};
 
-/// The longest sleep without looking at the clock that counts suspend.
+/// The longest sleep between checks of the clock that counts suspend.
 const LOOK: Duration = Duration::from_secs(1);
 
 /// Why a leadership is over.
@@ -27,12 +26,12 @@ pub enum Lost {
     /// Its lease is about to end, and could not be renewed in time.
     #[error("the leader lock could not be renewed in time")]
     NotRenewed,
-    /// The store says that the lock is not ours any more: somebody deleted it, or it expired early.
-    #[error("the leader lock was taken away")]
+    /// The store reports that the lock is no longer ours: it was deleted, or it expired early.
+    #[error("the leader lock was taken over or deleted")]
     TakenAway,
 }
 
-/// What the one who works and the one who renews share.
+/// State shared by the working task and the renewing task.
 pub(super) struct Term {
     clock: Arc<dyn Clock>,
     margin: Duration,
@@ -43,34 +42,34 @@ pub(super) struct Term {
 struct State {
     lease: LeaderLease,
     over: Option<Lost>,
-    /// Nobody acts any more, although the lease may still be good.
+    /// The work has stopped, although the lease may still be valid.
     resigned: bool,
     /// The leadership was dropped.
     dropped: bool,
 }
 
 impl State {
-    /// From when on nothing new may begin.
+    /// The time from which no new work may start.
     fn stop_at(&self, margin: Duration) -> Moment {
         let length = self.lease.valid_until() - self.lease.sent_at();
         self.lease.valid_until().saturating_sub(margin.min(length / 2))
     }
 
-    /// Whether the one who works may still do so.
+    /// Whether the term has ended.
     fn is_over(&self) -> bool {
         self.over.is_some() || self.resigned || self.dropped
     }
 }
 
 impl Term {
-    /// The term that begins with `lease`; nothing if that is over already.
+    /// The term that begins with `lease`; `None` if it has already ended.
     pub(super) fn begin(clock: Arc<dyn Clock>, lease: LeaderLease, margin: Duration) -> Option<Arc<Self>> {
         let state = State { lease, over: None, resigned: false, dropped: false };
         let term = Self { clock, margin, state: watch::Sender::new(state) };
         (!term.is_over()).then(|| Arc::new(term))
     }
 
-    /// The state as it is now: the clock may have ended the term since somebody looked last.
+    /// The current state, after checking the clock.
     fn look(&self) -> State {
         self.state.send_if_modified(|state| {
             let runs_out = !state.is_over() && self.clock.now() >= state.stop_at(self.margin);
@@ -82,7 +81,7 @@ impl Term {
         *self.state.borrow()
     }
 
-    /// Takes in a renewal, even a shorter one: the lock may be bound to another handle now. One that comes when the term is over changes nothing.
+    /// Applies a renewal, even a shorter one: the lock may now be bound to another handle. Has no effect after the term has ended.
     pub(super) fn extend(&self, lease: LeaderLease) {
         self.look();
         self.state.send_if_modified(|state| {
@@ -91,7 +90,7 @@ impl Term {
         });
     }
 
-    /// Ends the term because the store says so.
+    /// Ends the term because the store reports the lock lost.
     pub(super) fn take_away(&self) {
         self.state.send_if_modified(|state| {
             let ends = !state.is_over();
@@ -117,7 +116,7 @@ impl Term {
         self.look().is_over()
     }
 
-    /// Whether nobody can be acting upon it any more: resigned, or the lease itself has ended.
+    /// Whether no work can still rely on the term: it was resigned, or the lease has ended.
     pub(super) fn is_vacant(&self) -> bool {
         let state = self.look();
         state.resigned || !state.lease.is_valid(self.clock.now())
@@ -128,7 +127,7 @@ impl Term {
         self.until(|state| state.is_over(), |state| state.stop_at(self.margin)).await;
     }
 
-    /// Completes when nobody can be acting upon it any more.
+    /// Completes when no work can still rely on the term.
     pub(super) async fn vacant(&self) {
         self.until(|state| state.resigned, |state| state.lease.valid_until()).await;
     }
@@ -155,35 +154,35 @@ impl Term {
 
 /// Proof of being the leader, renewed in the background as long as it is held.
 ///
-/// Dropping it ends the renewals, and others can lead when the lease has run out: up to a ttl later, because nothing tells
-/// whether work that it allowed still goes on. [`Leadership::resign`] tells that it does not, and lets others in at once.
+/// Dropping it stops the renewals. The work may still be running, so others can lead only once the lease expires, up to a ttl later.
+/// [`Leadership::resign`] releases the lock at once.
 pub struct Leadership {
     term: Arc<Term>,
     token: Option<u64>,
-    /// What became of the lock.
+    /// The result of releasing the lock.
     released: oneshot::Receiver<Result<(), Error>>,
-    /// Somebody has it who can act upon it.
+    /// The caller has received it and may act on it.
     arrived: bool,
 }
 
 impl Leadership {
-    /// One that is on its way to whoever asked for it. Dropped before it arrives, it is given up: nobody has seen it.
+    /// A leadership not yet delivered to the caller. If it is dropped before delivery, it is resigned.
     pub(super) fn new(term: Arc<Term>, token: Option<u64>, released: oneshot::Receiver<Result<(), Error>>) -> Self {
         Self { term, token, released, arrived: false }
     }
 
-    /// The same in the hands of whoever asked for it.
+    /// Marks it as delivered to the caller.
     pub(super) fn arrive(mut self) -> Self {
         self.arrived = true;
         self
     }
 
-    /// The proof, as good as it is now. Ask at each moment of acting; hand it to those who act, to be compared with the
-    /// clock again there, or its end to whoever can refuse what comes too late.
+    /// The current lease. Call this before each action. Pass the lease to the code that acts so that it can check the clock again, or pass
+    /// its end to a receiver that can reject late requests.
     ///
     /// # Errors
     ///
-    /// The leadership is over, for good. What was begun must end before the last proof does.
+    /// The leadership has ended permanently. Running work must finish before the last lease ends.
     pub fn lease(&self) -> Result<LeaderLease, Lost> {
         let state = self.term.look();
         state.over.map_or(Ok(state.lease), Err)
@@ -198,8 +197,7 @@ impl Leadership {
         self.token
     }
 
-    /// Completes when the leadership is over: the margin before the lease can end, or as soon as the store says that the lock
-    /// is somebody else's.
+    /// Completes when the leadership ends: one margin before the lease does, or as soon as the store reports the lock lost.
     ///
     /// # Cancel safety
     ///
@@ -210,8 +208,8 @@ impl Leadership {
         self.term.look().over.unwrap_or(Lost::NotRenewed)
     }
 
-    /// Does `work` while the leadership lasts. If that ends first the work is dropped where it is waiting: so it must not
-    /// block the thread, and what it has spawned it must end itself.
+    /// Runs `work` while the leadership lasts, and drops it at its current await point if the leadership ends first. `work` must not block
+    /// the thread, and must stop any tasks that it spawned.
     ///
     /// # Errors
     ///
@@ -224,19 +222,19 @@ impl Leadership {
         }
     }
 
-    /// Gives the lock up, so that somebody else can lead at once. All work that acted as leader must have ended before. A
-    /// campaign of the same candidate leaves it to the others for a second.
+    /// Releases the lock, so that another candidate can lead at once. All work as leader must have ended. This candidate's next campaign
+    /// waits a second to let the others go first.
     ///
     /// # Errors
     ///
-    /// The lock may still be there. It is tried again in the background; at the latest it expires.
+    /// The lock may still exist. The release is retried in the background until the lock expires.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future does not take it back.
+    /// Dropping the future does not undo the resignation.
     pub async fn resign(mut self) -> Result<(), Error> {
         self.term.state.send_modify(|state| state.resigned = true);
-        // Without the task that would have told it there is nobody who renews either.
+        // If the task is gone, nothing renews the lock either.
         (&mut self.released).await.unwrap_or(Ok(()))
     }
 }
@@ -277,7 +275,7 @@ mod tests {
         for late in [Duration::ZERO, MARGIN / 2, TTL] {
             let (clock, term, leadership) = term();
             tokio::time::advance(TTL - MARGIN + late).await;
-            // Nobody has looked at the clock since, and the new lease is a good one.
+            // The clock has not been checked since, and the new lease is valid.
             term.extend(LeaderLease::granted(clock.now(), TTL));
             assert_eq!(leadership.lease(), Err(Lost::NotRenewed), "{late:?} after it was over");
             assert_eq!(leadership.lost().await, Lost::NotRenewed);
@@ -317,7 +315,7 @@ mod tests {
         let (_, seen, leadership) = term();
         drop(leadership);
         assert!(seen.is_over() && !seen.is_vacant(), "whoever had it may still be working");
-        // Answered, and nobody came for it.
+        // Sent, but never received.
         let (_, unseen, mut leadership) = term();
         leadership.arrived = false;
         let (reply, outcome) = oneshot::channel();

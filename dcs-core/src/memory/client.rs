@@ -1,4 +1,4 @@
-//! One client of the server in memory.
+//! A client of the in-memory server.
 
 use std::fmt;
 use std::sync::atomic::Ordering;
@@ -306,7 +306,7 @@ impl KeyValueStore for Client {
             if unnamed || !keys.is_empty() || deadline.has_passed() {
                 return Ok(Changes { keys, unnamed, cursor });
             }
-            // An expiry is a change, and nobody else may be there to notice it.
+            // An expiry is a change, and no other request may come to trigger it.
             let until = self.server.next_expiry().map_or(deadline, |expiry| deadline.at_most(expiry));
             tokio::select! {
                 // In order, so that simulations repeat themselves.

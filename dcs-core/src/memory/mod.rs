@@ -1,8 +1,7 @@
 //! A store in memory: one [`Server`], any number of clients.
 //!
-//! It behaves as a real one would: handles expire by its clock and take their keys along, conditions are checked, a
-//! handle that is gone is refused, a value that is too large as well, and a watch that was away for too long is told so.
-//! With [`TokioClock`](crate::TokioClock) and paused time, years pass in a moment.
+//! It behaves like a real store: handles expire with their keys, conditions are checked, expired handles and oversized values are rejected,
+//! and a watch that fell too far behind is notified. [`TokioClock`](crate::TokioClock) with paused time runs it in virtual time.
 //!
 //! ```text
 //!   Client "a" ──┐
@@ -83,8 +82,7 @@ impl Server {
         self.change(|state| state.revoke(handle))
     }
 
-    /// Forgets which changes there were, as compaction does. Whoever waits from an older position is told that it missed
-    /// something.
+    /// Discards the change history, like compaction. A wait from an older position reports an unnamed change.
     pub fn compact(&self) {
         self.change(State::compact);
     }
@@ -114,8 +112,7 @@ impl Server {
         self.changes.notify_waiters();
     }
 
-    /// Lets everything expire that is due. Happens by itself at every request and while somebody waits; a simulation
-    /// with a clock of its own calls it when that clock has moved.
+    /// Expires everything that is due. Requests and waits do this automatically; a simulation calls it after advancing its own clock.
     pub fn expire(&self) {
         self.change(|_| ());
     }

@@ -1,4 +1,4 @@
-//! What the server remembers: a plain state machine without time of its own.
+//! The server's state machine. The caller supplies the time.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
@@ -9,8 +9,7 @@ use crate::{Change, ChangeKind, Cursor, Deletion, Entry, Expect, Moment, Write};
 /// How many changes are remembered for those who wait.
 const REMEMBERED_CHANGES: usize = 4_096;
 
-/// Keys, handles and changes. Whoever has a clock and a way to reach it makes a store of it: [`Server`](super::Server), or a
-/// simulation with a network of its own.
+/// Keys, handles and changes. [`Server`](super::Server) or a simulation adds a clock and a transport.
 #[derive(Default)]
 pub struct State {
     revision: u64,

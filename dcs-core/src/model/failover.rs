@@ -2,7 +2,7 @@
 
 use super::{MemberName, Revision, ScheduledTime};
 
-/// What somebody asked for. With a leader it is a switchover, with only a candidate a failover.
+/// An operator's request. With a leader it is a switchover, with only a candidate a failover.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FailoverRequest {
     /// The node to step down.

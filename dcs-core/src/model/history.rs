@@ -1,4 +1,4 @@
-//! The timelines that the cluster has left behind.
+//! The timeline history.
 
 use serde_json::Value;
 

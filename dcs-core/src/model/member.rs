@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 
 use super::{HandleId, Lsn, MemberName, Revision, Timeline};
 
-/// A word of the store's vocabulary that this version does not know.
+/// A role or state name that this version does not know.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not a known name")]
 pub struct UnknownName(pub String);
@@ -20,7 +20,7 @@ macro_rules! named {
         pub enum $type { $($(#[$inner])* $variant,)+ }
 
         impl $type {
-            /// The text that stands in member keys and REST answers.
+            /// The text used in member keys and REST responses.
             pub const fn as_str(self) -> &'static str {
                 match self { $(Self::$variant => $text,)+ }
             }
@@ -276,6 +276,11 @@ impl MemberRecord {
         self.role.as_deref().and_then(|role| role.parse().ok())
     }
 
+    /// The member's site, if it has one.
+    pub fn site(&self) -> Option<&str> {
+        self.other.get("site")?.as_str().filter(|site| !site.is_empty())
+    }
+
     /// Whether the state is `running`.
     pub fn is_running(&self) -> bool {
         self.state.as_deref() == Some(ServerState::Running.as_str())
@@ -296,6 +301,6 @@ pub struct Member {
     pub revision: Revision,
     /// The liveness handle that its key is bound to.
     pub handle: Option<HandleId>,
-    /// What it says; all empty if the value is damaged.
+    /// The published record; empty if the value is damaged.
     pub record: MemberRecord,
 }

@@ -1,7 +1,6 @@
 //! The cluster as the store describes it.
 //!
-//! Plain values: they know no socket, file, clock or random number. How they are written and read is in
-//! [`crate::codec`].
+//! Plain data without I/O, clocks or randomness. [`crate::codec`] encodes and decodes it.
 
 mod announcement;
 mod config;
@@ -12,6 +11,7 @@ mod lsn;
 mod member;
 mod names;
 mod schedule;
+mod sites;
 mod status;
 mod sync;
 mod view;
@@ -25,6 +25,7 @@ pub use self::lsn::{Lsn, Timeline};
 pub use self::member::{Member, MemberRecord, PendingRestart, Role, ServerState, Tags, UnknownName};
 pub use self::names::{HandleId, MemberName, Revision, SystemId};
 pub use self::schedule::ScheduledTime;
+pub use self::sites::Sites;
 pub use self::status::Status;
 pub use self::sync::{SyncRecord, SyncState};
 pub use self::view::{ClusterView, Damage};

@@ -1,4 +1,4 @@
-//! Newtypes for what must not be mixed up.
+//! Newtypes for names and identifiers.
 
 use std::borrow::Borrow;
 use std::fmt;

@@ -1,4 +1,4 @@
-//! A planned time, as people wrote it.
+//! A scheduled time with its original UTC offset.
 
 use std::fmt;
 

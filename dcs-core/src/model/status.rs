@@ -1,4 +1,4 @@
-//! What the leader tells about its positions.
+//! The WAL positions that the leader publishes.
 
 use std::collections::BTreeMap;
 

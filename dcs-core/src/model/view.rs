@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use super::{DynamicConfig, FailoverKey, History, Leader, Member, MemberName, Status, SyncState, SystemId};
 
-/// A stored value that could not be understood. It is kept as it is, and treated as the codec's table says.
+/// An invalid stored value. It is left unchanged and read as the codec's fallback.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damage {
     /// The key, relative to the cluster's path.
@@ -16,13 +16,13 @@ pub struct Damage {
 /// One immutable view of the cluster.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ClusterView {
-    /// The `initialize` key: empty while somebody bootstraps, otherwise a system identifier.
+    /// The `initialize` key: empty while a member bootstraps, otherwise a system identifier.
     pub initialize: Option<String>,
     /// The dynamic configuration.
     pub config: Option<DynamicConfig>,
     /// Who holds the lock.
     pub leader: Option<Leader>,
-    /// What the leader last told about its positions.
+    /// The positions that the leader last published.
     pub status: Status,
     /// The members, sorted by name.
     pub members: Vec<Member>,
@@ -39,7 +39,7 @@ pub struct ClusterView {
 }
 
 impl ClusterView {
-    /// Whether nobody holds the lock.
+    /// Whether the lock is free.
     pub fn is_unlocked(&self) -> bool {
         self.leader.is_none()
     }

@@ -65,7 +65,7 @@ pub trait Backend: Any + Send + Sync + fmt::Debug {
         Ok(())
     }
 
-    /// Releases what has to be released in order, such as files.
+    /// Releases resources that need a graceful shutdown, such as files.
     async fn close(&self) {}
 }
 

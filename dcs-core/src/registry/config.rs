@@ -1,4 +1,4 @@
-//! What a store is opened with, and for whom.
+//! The configuration and the participants of a store.
 
 use std::fmt;
 use std::sync::Arc;

@@ -20,8 +20,7 @@ use serde_json::Value;
 pub use self::backend::{Backend, Factory, KeyValueBackend};
 pub use self::config::{OpenError, Participant, Purpose, StoreConfig};
 pub use self::url::StoreUrl;
-use crate::election::{ElectionBuilder, Seats};
-use crate::model::MemberName;
+use crate::seats::Seats;
 use crate::{Clock, Dcs};
 
 /// The backends that a program can use, by the name of their section.
@@ -135,11 +134,6 @@ impl Store {
         self.0.backend.dcs(participant)
     }
 
-    /// Prepares to take part in the election `election` as `candidate`. The election keeps the store open.
-    pub fn election(&self, election: impl Into<String>, candidate: impl Into<MemberName>) -> ElectionBuilder {
-        ElectionBuilder::in_store(self.clone(), election.into(), candidate.into())
-    }
-
     pub(crate) fn seats(&self) -> &Seats {
         &self.0.seats
     }
@@ -163,7 +157,7 @@ impl Store {
         let mut in_force = self.0.config.lock().await;
         // The credentials of other servers would lock the client out of those that it stays with.
         if config.section != in_force.section || !self.0.factory.is_same_store(&in_force, &config)? {
-            return Err(OpenError::new(format!("`{}` names other servers now; restart to use them", config.section)));
+            return Err(OpenError::new(format!("the servers in `{}` changed; restart to use them", config.section)));
         }
         if config.namespace != in_force.namespace {
             return Err(OpenError::new("the namespace cannot change while the store is open; restart to use another"));
@@ -174,7 +168,7 @@ impl Store {
         Ok(())
     }
 
-    /// Shuts the store down for all its users. An embedded node hands over what it leads and closes its files.
+    /// Shuts the store down for all its users. An embedded node transfers Raft leadership and closes its files.
     pub async fn close(&self) {
         self.0.backend.close().await;
     }

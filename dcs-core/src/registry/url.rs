@@ -4,6 +4,7 @@ use percent_encoding::percent_decode_str;
 use serde_json::{Map, Value};
 
 use super::{OpenError, StoreConfig};
+use crate::host_port::{self, Bracketed};
 
 /// `SCHEME://[HOST[:PORT][,...]][/PATH][?OPTION=VALUE[&...]]`.
 ///
@@ -49,10 +50,7 @@ impl StoreUrl {
 
     /// Every host as `host:port`.
     pub fn addresses(&self, default_port: u16) -> Vec<String> {
-        let address = |(host, port): &(String, Option<u16>)| match port.unwrap_or(default_port) {
-            port if host.contains(':') => format!("[{host}]:{port}"),
-            port => format!("{host}:{port}"),
-        };
+        let address = |(host, port): &(String, Option<u16>)| format!("{}:{}", Bracketed(host), port.unwrap_or(default_port));
         self.hosts.iter().map(address).collect()
     }
 
@@ -75,10 +73,9 @@ impl std::fmt::Debug for StoreUrl {
 }
 
 fn host_and_port(address: &str, url: &str) -> Result<(String, Option<u16>), OpenError> {
-    let (host, port) = match address.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
-        Some((host, tail)) => (host, tail.strip_prefix(':').unwrap_or(tail)),
-        None => address.rsplit_once(':').unwrap_or((address, "")),
-    };
+    let (host, port) =
+        host_port::split(address).map_err(|problem| OpenError::new(format!("invalid host in the store's URL: {problem}")))?;
+    let port = port.unwrap_or_default();
     let host = if host.is_empty() { "localhost" } else { host }.to_owned();
     if port.is_empty() {
         return Ok((host, None));

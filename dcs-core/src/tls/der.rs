@@ -1,32 +1,33 @@
-//! The few facts about a certificate that the verification library keeps to itself.
+//! Certificate fields that `rustls-webpki` does not expose.
 //!
-//! Everything that matters for a chain is checked by `rustls-webpki`. What is read here serves what that library does not do: a
-//! certificate that *is* a trust anchor has no chain, an old one has its name in the subject, and one of version 1 is not read by it at all.
+//! That library checks every chain. These fields serve the cases that it does not handle: a certificate that is itself a trust anchor,
+//! a host name in the subject, and X.509 version 1.
 
-/// What is read from a certificate.
+use x509_cert::certificate::{CertificateInner, Raw};
+use x509_cert::der::asn1::{AnyRef, BitStringRef, ObjectIdentifier};
+use x509_cert::der::oid::db::{rfc4519, rfc5280};
+use x509_cert::der::{Decode as _, Reader as _, SliceReader};
+
+/// What is read from a certificate. Slices are the original bytes, because encoding a parsed value again can change it.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Facts<'a> {
-    /// Not valid before this second since the epoch.
+    /// Seconds since the epoch.
     pub(super) not_before: i64,
-    /// Not valid after this second since the epoch.
+    /// Seconds since the epoch.
     pub(super) not_after: i64,
     /// The last common name of the subject.
-    pub(super) common_name: Option<&'a str>,
-    /// Whether there are subject alternative names; then the common name is no name of the subject.
+    pub(super) common_name: Option<String>,
+    /// If so, the common name does not identify the subject.
     pub(super) has_alternative_names: bool,
-    /// Whether it is that of an authority which may sign for some names only.
     pub(super) has_name_constraints: bool,
-    /// Whether it is of version 1: it says no version, and ends with its key.
     pub(super) is_version_one: bool,
     /// The contents of the issuer's name.
     pub(super) issuer: &'a [u8],
     /// The whole `SubjectPublicKeyInfo`.
     pub(super) key_info: &'a [u8],
-    /// The key in it.
     pub(super) key: Bits<'a>,
-    /// What the issuer has signed.
+    /// The `TBSCertificate`, which the issuer has signed.
     pub(super) signed: &'a [u8],
-    /// The issuer's signature.
     pub(super) signature: Bits<'a>,
 }
 
@@ -39,156 +40,57 @@ pub(super) struct Bits<'a> {
 }
 
 impl<'a> Bits<'a> {
-    /// Reads an algorithm, a string of whole bytes, and nothing else.
-    pub(super) fn read(elements: &'a [u8]) -> Option<Self> {
-        let mut elements = Reader(elements);
-        let bits = Self { algorithm: elements.expect(SEQUENCE)?, bytes: elements.expect(BIT_STRING)?.strip_prefix(&[0])? };
-        elements.peek().is_none().then_some(bits)
+    /// Reads an `AlgorithmIdentifier` and a bit string of whole bytes, with nothing after them.
+    pub(super) fn read(der: &'a [u8]) -> Option<Self> {
+        let [algorithm, bits] = elements(der)?[..] else { return None };
+        Some(Self { algorithm: contents(algorithm)?, bytes: BitStringRef::from_der(bits).ok()?.as_bytes()? })
     }
 }
 
-const SEQUENCE: u8 = 0x30;
-const SET: u8 = 0x31;
-const BIT_STRING: u8 = 0x03;
-const OBJECT_ID: u8 = 0x06;
-const UTC_TIME: u8 = 0x17;
-const GENERALIZED_TIME: u8 = 0x18;
-const VERSION: u8 = 0xA0;
-const EXTENSIONS: u8 = 0xA3;
-
-/// `id-at-commonName`, 2.5.4.3
-const COMMON_NAME: &[u8] = &[0x55, 0x04, 0x03];
-/// `id-ce-subjectAltName`, 2.5.29.17
-const ALTERNATIVE_NAMES: &[u8] = &[0x55, 0x1D, 0x11];
-/// `id-ce-nameConstraints`, 2.5.29.30
-const NAME_CONSTRAINTS: &[u8] = &[0x55, 0x1D, 0x1E];
-
 impl<'a> Facts<'a> {
-    /// Reads a certificate in DER; nothing if it is not one.
-    pub(super) fn read(certificate: &'a [u8]) -> Option<Self> {
-        let mut parts = Reader(Reader(certificate).expect(SEQUENCE)?);
-        let signed = parts.whole()?;
-        let signature = Bits::read(parts.0)?;
-        let mut fields = Reader(Reader(signed).expect(SEQUENCE)?);
-        let version = fields.expect(VERSION);
-        fields.next()?; // serial number
-        fields.expect(SEQUENCE).filter(|algorithm| *algorithm == signature.algorithm)?;
-        let issuer = fields.expect(SEQUENCE)?;
-        let mut validity = Reader(fields.expect(SEQUENCE)?);
-        let not_before = seconds(validity.next()?)?;
-        let not_after = seconds(validity.next()?)?;
-        let common_name = common_name(fields.expect(SEQUENCE)?);
-        let key_info = fields.whole()?;
-        let key = Bits::read(Reader(key_info).expect(SEQUENCE)?)?;
-        let is_version_one = version.is_none() && fields.peek().is_none();
-        let (mut has_alternative_names, mut has_name_constraints) = (false, false);
-        while let Some((tag, contents)) = fields.next() {
-            if tag == EXTENSIONS {
-                has_alternative_names = has_extension(contents, ALTERNATIVE_NAMES)?;
-                has_name_constraints = has_extension(contents, NAME_CONSTRAINTS)?;
-            }
+    /// Reads a DER certificate. Returns `None` if it is malformed.
+    pub(super) fn read(der: &'a [u8]) -> Option<Self> {
+        // `Raw` accepts serial numbers of more than 20 bytes, as OpenSSL does.
+        let certificate = CertificateInner::<Raw>::from_der(der).ok()?;
+        let tbs = certificate.tbs_certificate();
+        if tbs.signature() != certificate.signature_algorithm() {
+            return None;
         }
+        let body = contents(der)?;
+        let signed = *elements(body)?.first()?;
+        let fields = elements(contents(signed)?)?;
+        // Only the version, which version 1 omits, has a context-specific tag before the key.
+        let has_version = fields.first()?.starts_with(&[0xA0]);
+        let [_serial, _algorithm, issuer, _validity, _subject, key_info, ref optional @ ..] = fields[usize::from(has_version)..] else {
+            return None;
+        };
+        let has = |id: ObjectIdentifier| tbs.extensions().into_iter().flatten().any(|extension| extension.extn_id == id);
+        let common_name = tbs.subject().iter().filter(|attribute| attribute.oid == rfc4519::COMMON_NAME).last();
         Some(Self {
-            not_before,
-            not_after,
-            common_name,
-            has_alternative_names,
-            has_name_constraints,
-            is_version_one,
-            issuer,
+            not_before: tbs.validity().not_before.to_unix_duration().as_secs().try_into().ok()?,
+            not_after: tbs.validity().not_after.to_unix_duration().as_secs().try_into().ok()?,
+            common_name: common_name.and_then(|name| String::from_utf8(name.value.value().to_vec()).ok()),
+            has_alternative_names: has(rfc5280::ID_CE_SUBJECT_ALT_NAME),
+            has_name_constraints: has(rfc5280::ID_CE_NAME_CONSTRAINTS),
+            is_version_one: !has_version && optional.is_empty(),
+            issuer: contents(issuer)?,
             key_info,
-            key,
+            key: Bits::read(contents(key_info)?)?,
             signed,
-            signature,
+            signature: Bits::read(body.get(signed.len()..)?)?,
         })
     }
 }
 
-fn common_name(subject: &[u8]) -> Option<&str> {
-    let mut found = None;
-    let mut subject = Reader(subject);
-    while let Some(set) = subject.expect(SET) {
-        let mut set = Reader(set);
-        while let Some(attribute) = set.expect(SEQUENCE) {
-            let mut attribute = Reader(attribute);
-            if attribute.expect(OBJECT_ID)? == COMMON_NAME {
-                let (_, text) = attribute.next()?;
-                found = std::str::from_utf8(text).ok();
-            }
-        }
-    }
-    found
+/// An element without its tag and length.
+fn contents(element: &[u8]) -> Option<&[u8]> {
+    AnyRef::from_der(element).ok().map(|element| element.value())
 }
 
-fn has_extension(extensions: &[u8], wanted: &[u8]) -> Option<bool> {
-    let mut list = Reader(Reader(extensions).expect(SEQUENCE)?);
-    while let Some(extension) = list.expect(SEQUENCE) {
-        if Reader(extension).expect(OBJECT_ID)? == wanted {
-            return Some(true);
-        }
-    }
-    Some(false)
-}
-
-/// A point in time of the certificate, in seconds since the epoch.
-fn seconds((tag, text): (u8, &[u8])) -> Option<i64> {
-    let text = std::str::from_utf8(text).ok()?.strip_suffix('Z')?;
-    let (year, rest) = match tag {
-        UTC_TIME => {
-            let year: i16 = digits(text, 0, 2)?;
-            // RFC 5280, 4.1.2.5.1
-            (if year < 50 { 2000 + year } else { 1900 + year }, text.get(2..)?)
-        }
-        GENERALIZED_TIME => (digits(text, 0, 4)?, text.get(4..)?),
-        _ => return None,
-    };
-    if rest.len() != 10 {
-        return None;
-    }
-    let part = |index: usize| digits::<i8>(rest, index * 2, 2);
-    let date = jiff::civil::Date::new(year, part(0)?, part(1)?).ok()?;
-    let time = jiff::civil::Time::new(part(2)?, part(3)?, part(4)?, 0).ok()?;
-    jiff::tz::Offset::UTC.to_timestamp(date.to_datetime(time)).ok().map(jiff::Timestamp::as_second)
-}
-
-fn digits<T: std::str::FromStr>(text: &str, start: usize, count: usize) -> Option<T> {
-    let digits = text.get(start..start + count)?;
-    if digits.bytes().all(|byte| byte.is_ascii_digit()) { digits.parse().ok() } else { None }
-}
-
-/// What is left of a run of DER elements.
-struct Reader<'a>(&'a [u8]);
-
-impl<'a> Reader<'a> {
-    fn peek(&self) -> Option<u8> {
-        self.0.first().copied()
-    }
-
-    /// The contents of the next element, if it has this tag.
-    fn expect(&mut self, tag: u8) -> Option<&'a [u8]> {
-        if self.peek() == Some(tag) { self.next().map(|(_, contents)| contents) } else { None }
-    }
-
-    /// The next element, with its tag and length.
-    fn whole(&mut self) -> Option<&'a [u8]> {
-        let before = self.0;
-        self.next()?;
-        before.get(..before.len() - self.0.len())
-    }
-
-    /// The next element: tag and contents.
-    fn next(&mut self) -> Option<(u8, &'a [u8])> {
-        let (&[tag, first], rest) = self.0.split_first_chunk::<2>()?;
-        let (length, rest) = if first < 0x80 {
-            (usize::from(first), rest)
-        } else {
-            let (bytes, rest) = rest.split_at_checked(usize::from(first & 0x7F)).filter(|(bytes, _)| bytes.len() <= 4)?;
-            (bytes.iter().fold(0, |length, byte| length << 8 | usize::from(*byte)), rest)
-        };
-        let (contents, rest) = rest.split_at_checked(length)?;
-        self.0 = rest;
-        Some((tag, contents))
-    }
+/// Splits consecutive elements, each with its tag and length.
+fn elements(der: &[u8]) -> Option<Vec<&[u8]>> {
+    let mut reader = SliceReader::new(der).ok()?;
+    std::iter::from_fn(|| (!reader.is_finished()).then(|| reader.tlv_bytes().ok())).collect()
 }
 
 #[cfg(test)]
@@ -196,12 +98,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_forms_of_time_are_read() {
-        assert_eq!(seconds((UTC_TIME, b"700101000001Z")), Some(1));
-        assert_eq!(seconds((UTC_TIME, b"491231235959Z")), Some(2_524_607_999));
-        assert_eq!(seconds((GENERALIZED_TIME, b"20500101000000Z")), Some(2_524_608_000));
-        for bad in [&b"700101000001"[..], b"7001010000Z", b"701301000001Z", b"70010100000+Z", b"", b"Z", b"\xff"] {
-            assert_eq!(seconds((UTC_TIME, bad)), None, "{bad:?}");
+    fn both_forms_of_time_and_a_long_serial_number_are_read() {
+        let mut parameters = rcgen::CertificateParams::default();
+        // UTCTime ends with 2049.
+        (parameters.not_before, parameters.not_after) = (rcgen::date_time_ymd(1970, 1, 2), rcgen::date_time_ymd(2050, 1, 1));
+        parameters.serial_number = Some(vec![0x7F; 32].into());
+        let certificate = parameters.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap();
+        let facts = Facts::read(certificate.der()).unwrap();
+        assert_eq!((facts.not_before, facts.not_after), (86_400, 2_524_608_000));
+
+        let date = certificate.der().windows(6).position(|bytes| bytes == b"700102").unwrap();
+        for bad in [b"701302", b"70010+"] {
+            let mut der = certificate.der().to_vec();
+            der[date..date + 6].copy_from_slice(bad);
+            assert_eq!(Facts::read(&der), None, "{bad:?}");
         }
     }
 

@@ -13,6 +13,8 @@
 //! Both settings read files when they are turned into a configuration, and block while they do.
 
 mod der;
+mod libpq;
+mod p521;
 mod pem;
 #[cfg(test)]
 mod tests;
@@ -190,7 +192,7 @@ impl ClientParts {
             (_, None) => system_anchors(),
         };
         let verifier = ServerVerifier::new(anchors, Vec::new(), self.verify, &provider()).map_err(setup)?;
-        let builder = client_builder(verifier)?;
+        let builder = client_builder(verifier, provider())?;
         match self.identity {
             None => Ok(builder.with_no_client_auth()),
             Some((chain, key)) => Ok(builder.with_client_cert_resolver(identity(chain, key).map_err(setup)?)),
@@ -198,8 +200,11 @@ impl ClientParts {
     }
 }
 
-fn client_builder(verifier: ServerVerifier) -> Result<rustls::ConfigBuilder<ClientConfig, rustls::client::WantsClientCert>, TlsError> {
-    Ok(ClientConfig::builder_with_provider(provider())
+fn client_builder(
+    verifier: ServerVerifier,
+    provider: Arc<CryptoProvider>,
+) -> Result<rustls::ConfigBuilder<ClientConfig, rustls::client::WantsClientCert>, TlsError> {
+    Ok(ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(setup)?
         .dangerous()
@@ -213,6 +218,20 @@ impl ClientTls {
     ///
     /// A file is missing, damaged or of no use; the error names it.
     pub fn config(&self) -> Result<ClientConfig, TlsError> {
+        self.config_with(false)
+    }
+
+    /// Like [`ClientTls::config`], for a connection to PostgreSQL: host names match by libpq's rules, a server certificate may have
+    /// `CA:TRUE` or critical policies, and the curve P-521 is offered.
+    ///
+    /// # Errors
+    ///
+    /// As for [`ClientTls::config`].
+    pub fn config_like_libpq(&self) -> Result<ClientConfig, TlsError> {
+        self.config_with(true)
+    }
+
+    fn config_with(&self, like_libpq: bool) -> Result<ClientConfig, TlsError> {
         let anchors = match (self.verify, &self.ca) {
             (Verify::Nothing, _) => Anchors::none(),
             (_, Some(path)) => anchors_in(path)?,
@@ -227,8 +246,13 @@ impl ClientTls {
                 .map_err(|problem| TlsError::Damaged { path: path.clone(), problem: problem.to_string() })?;
             lists.extend(more);
         }
-        let verifier = ServerVerifier::new(anchors, lists, self.verify, &provider()).map_err(setup)?;
-        let builder = client_builder(verifier)?;
+        let mut provider = provider();
+        let mut verifier = ServerVerifier::new(anchors, lists, self.verify, &provider).map_err(setup)?;
+        if like_libpq {
+            verifier.like_libpq = true;
+            Arc::make_mut(&mut provider).kx_groups.push(&p521::Group);
+        }
+        let builder = client_builder(verifier, provider)?;
         let Some(cert) = &self.cert else { return Ok(builder.with_no_client_auth()) };
         Ok(builder.with_client_cert_resolver(identity_in(cert, self.key.as_deref(), self.key_password.as_deref())?))
     }
@@ -292,13 +316,22 @@ impl std::fmt::Debug for ServerTls {
 
 /// What binds a login to the connection with a server that has shown `certificate`: `tls-server-end-point` of RFC 5929, 4.1. Nothing if it is none.
 pub fn server_end_point(certificate: &CertificateDer<'_>) -> Option<Vec<u8>> {
-    let signed_with = der::Facts::read(certificate)?.signature.algorithm;
-    let longer = [
+    let hash = signature_hash(der::Facts::read(certificate)?.signature.algorithm);
+    Some(digest::digest(hash.unwrap_or(&digest::SHA256), certificate).as_ref().to_vec())
+}
+
+/// Whether the server is certain to compute the same [`server_end_point`]. For Ed25519, for example, none is defined.
+pub fn has_known_end_point(certificate: &CertificateDer<'_>) -> bool {
+    der::Facts::read(certificate).is_some_and(|facts| signature_hash(facts.signature.algorithm).is_some())
+}
+
+fn signature_hash(signed_with: &[u8]) -> Option<&'static digest::Algorithm> {
+    let known = [
+        (&digest::SHA256, [alg_id::RSA_PKCS1_SHA256, alg_id::RSA_PSS_SHA256, alg_id::ECDSA_SHA256]),
         (&digest::SHA384, [alg_id::RSA_PKCS1_SHA384, alg_id::RSA_PSS_SHA384, alg_id::ECDSA_SHA384]),
         (&digest::SHA512, [alg_id::RSA_PKCS1_SHA512, alg_id::RSA_PSS_SHA512, alg_id::ECDSA_SHA512]),
     ];
-    let hash = longer.into_iter().find(|(_, algorithms)| algorithms.iter().any(|algorithm| **algorithm == *signed_with));
-    Some(digest::digest(hash.map_or(&digest::SHA256, |(hash, _)| hash), certificate).as_ref().to_vec())
+    known.into_iter().find(|(_, algorithms)| algorithms.iter().any(|algorithm| **algorithm == *signed_with)).map(|(hash, _)| hash)
 }
 
 /// The own certificate and its key, which is in the same file if no other is named.

@@ -19,6 +19,7 @@ use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, 
 
 use super::Verify;
 use super::der::Facts;
+use super::libpq::Leaf;
 use super::version_one::{self, verify_tls12_signature, verify_tls13_signature};
 
 /// The certificates that are trusted as they are.
@@ -82,6 +83,8 @@ pub(super) struct ServerVerifier {
     algorithms: WebPkiSupportedAlgorithms,
     mode: Verify,
     has_revocation_lists: bool,
+    /// Whether to accept what only libpq accepts.
+    pub(super) like_libpq: bool,
 }
 
 impl ServerVerifier {
@@ -103,20 +106,39 @@ impl ServerVerifier {
             let builder = WebPkiServerVerifier::builder_with_provider(Arc::clone(&anchors.store), Arc::clone(provider));
             Some(builder.with_crls(revoked).allow_unknown_revocation_status().build()?)
         };
-        Ok(Self { anchors, chains, algorithms: provider.signature_verification_algorithms, mode, has_revocation_lists })
+        Ok(Self { anchors, chains, algorithms: provider.signature_verification_algorithms, mode, has_revocation_lists, like_libpq: false })
     }
 
     /// A certificate that needs no chain: time and name.
     fn check_alone(&self, certificate: &CertificateDer<'_>, name: &ServerName<'_>, now: UnixTime) -> Result<ServerCertVerified, Error> {
         let facts = Facts::read(certificate).ok_or(CertificateError::BadEncoding)?;
         check_time(&facts, now)?;
-        if self.mode == Verify::Full && !is_called(&facts, name) {
-            if facts.is_version_one {
+        if self.mode == Verify::Full && !self.has_name_outside_web_rules(certificate, name) {
+            if facts.is_version_one || self.like_libpq {
                 return Err(CertificateError::NotValidForName.into());
             }
             verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
         }
         Ok(ServerCertVerified::assertion())
+    }
+
+    fn has_name_outside_web_rules(&self, certificate: &CertificateDer<'_>, name: &ServerName<'_>) -> bool {
+        let by_libpq = || self.like_libpq && Leaf::read(certificate).is_some_and(|leaf| leaf.names(name));
+        Facts::read(certificate).is_some_and(|facts| is_called(&facts, name)) || by_libpq()
+    }
+
+    /// Checks the issuer of a certificate with `CA:TRUE` or critical policies. No chain is built, so it must be a trust anchor.
+    fn check_unusual(&self, certificate: &CertificateDer<'_>, leaf: &Leaf) -> Result<(), Error> {
+        let refused = |why: &str| Error::General(format!("the server certificate has CA:TRUE or critical certificatePolicies, {why}"));
+        if leaf.is_unfit {
+            return Err(refused("and an unknown critical extension or a key usage that excludes TLS servers"));
+        }
+        if self.has_revocation_lists {
+            return Err(refused("which is not supported with revocation lists: issue it without them"));
+        }
+        let facts = Facts::read(certificate).ok_or(CertificateError::BadEncoding)?;
+        version_one::check_issuer(&facts, &self.anchors.store, &self.algorithms)
+            .map_err(|_| refused("so its direct issuer must be in `sslrootcert` and have no name constraints"))
     }
 
     /// Whether no authority is limited to some names: such limits are checked for alternative names only.
@@ -128,7 +150,7 @@ impl ServerVerifier {
 
 /// An old certificate without alternative names is known by its common name, as it is to libpq.
 fn is_called(facts: &Facts<'_>, name: &ServerName<'_>) -> bool {
-    let Some(common_name) = facts.common_name.filter(|_| !facts.has_alternative_names) else { return false };
+    let Some(common_name) = facts.common_name.as_deref().filter(|_| !facts.has_alternative_names) else { return false };
     match name {
         ServerName::DnsName(name) => name.as_ref().eq_ignore_ascii_case(common_name),
         ServerName::IpAddress(address) => {
@@ -163,17 +185,21 @@ impl ServerCertVerifier for ServerVerifier {
             }
             return self.check_alone(end_entity, server_name, now);
         }
-        let has_the_common_name =
-            || self.may_sign_for_any_name(intermediates) && Facts::read(end_entity).is_some_and(|facts| is_called(&facts, server_name));
+        let has_the_name = || self.may_sign_for_any_name(intermediates) && self.has_name_outside_web_rules(end_entity, server_name);
         match chains.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now) {
             // Being an anchor does not help against a list of its issuer.
             revoked @ Err(Error::InvalidCertificate(CertificateError::Revoked)) => revoked,
             _ if self.anchors.contains(end_entity) => self.check_alone(end_entity, server_name, now),
             // The name is looked at last: everything else was in order.
             Err(Error::InvalidCertificate(CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. }))
-                if self.mode == Verify::Chain || has_the_common_name() =>
+                if self.mode == Verify::Chain || has_the_name() =>
             {
                 Ok(ServerCertVerified::assertion())
+            }
+            Err(error) if self.like_libpq => {
+                let leaf = Leaf::read(end_entity).filter(|leaf| leaf.is_unusual).ok_or(error)?;
+                self.check_unusual(end_entity, &leaf)?;
+                self.check_alone(end_entity, server_name, now)
             }
             verdict => verdict,
         }

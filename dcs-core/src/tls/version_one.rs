@@ -6,6 +6,7 @@
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::{self, WebPkiSupportedAlgorithms};
 use rustls::pki_types::{CertificateDer, SignatureVerificationAlgorithm};
+use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore};
 
 use super::der::{Bits, Facts};
@@ -30,6 +31,12 @@ fn verifies(algorithm: &dyn SignatureVerificationAlgorithm, key: &Bits<'_>, mess
     *algorithm.public_key_alg_id() == *key.algorithm && algorithm.verify_signature(key.bytes, message, signature).is_ok()
 }
 
+/// The fields of a certificate that `rustls-webpki` does not parse: one of version 1, or one with a critical extension that it does
+/// not know. Whether to trust it was decided before, and the proof needs only its key.
+fn unparsed<'a>(certificate: &'a CertificateDer<'_>) -> Option<Facts<'a>> {
+    ParsedCertificate::try_from(certificate).err().and_then(|_| Facts::read(certificate))
+}
+
 /// The proof of the key in TLS 1.2, for a certificate of any version.
 pub(super) fn verify_tls12_signature(
     message: &[u8],
@@ -37,7 +44,7 @@ pub(super) fn verify_tls12_signature(
     proof: &DigitallySignedStruct,
     algorithms: &WebPkiSupportedAlgorithms,
 ) -> Result<HandshakeSignatureValid, Error> {
-    let Some(facts) = read(certificate) else { return crypto::verify_tls12_signature(message, certificate, proof, algorithms) };
+    let Some(facts) = unparsed(certificate) else { return crypto::verify_tls12_signature(message, certificate, proof, algorithms) };
     let mut fitting = algorithms.mapping.iter().filter(|(scheme, _)| *scheme == proof.scheme).flat_map(|(_, algorithms)| *algorithms);
     let is_proved = fitting.any(|algorithm| verifies(*algorithm, &facts.key, message, proof.signature()));
     if is_proved { Ok(HandshakeSignatureValid::assertion()) } else { Err(CertificateError::BadSignature.into()) }
@@ -50,7 +57,7 @@ pub(super) fn verify_tls13_signature(
     proof: &DigitallySignedStruct,
     algorithms: &WebPkiSupportedAlgorithms,
 ) -> Result<HandshakeSignatureValid, Error> {
-    match read(certificate) {
+    match unparsed(certificate) {
         Some(facts) => crypto::verify_tls13_signature_with_raw_key(message, &facts.key_info.into(), proof, algorithms),
         None => crypto::verify_tls13_signature(message, certificate, proof, algorithms),
     }

@@ -81,7 +81,7 @@ async fn follow(group: &Group, client: &dyn KeyValueStore, prefix: &str) -> Resu
                     if changes.keys.is_empty() { PAUSE_AFTER_NOTHING } else { Duration::ZERO }
                 }
                 Err(error) => {
-                    tracing::debug!(error = error.chain(), "the shared watch failed; waiting again");
+                    tracing::debug!(error = error.chain(), "the shared watch failed; retrying");
                     PAUSE_AFTER_FAILURE
                 }
             };

@@ -105,7 +105,7 @@ pub(super) async fn run(group: &Group, client: &dyn KeyValueStore) {
         };
         for tenancy in due {
             if let Err(error) = tenancy.expire(client, Deadline::after(group.timing().retry_timeout)).await {
-                tracing::debug!(error = error.chain(), "cannot expire the keys of {}; trying again", tenancy.name);
+                tracing::debug!(error = error.chain(), "cannot expire the keys of {}; retrying", tenancy.name);
                 // Any other error may concern this prefix alone.
                 if error.kind == ErrorKind::Unavailable {
                     break;

@@ -1,4 +1,4 @@
-//! One election for each name on a store. Two would share a lease, and both would take the lock for theirs.
+//! Allows one election per name on a store. Two would share a lease, and both would consider the lock theirs.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -16,16 +16,16 @@ struct Occupant {
 }
 
 /// The right to one name.
-pub(super) struct Seat {
+pub(crate) struct Seat {
     /// Held by the `Election`. The name is refused while it exists.
-    pub(super) claim: Arc<()>,
+    pub(crate) claim: Arc<()>,
     /// Locked by the task, which outlives a dropped `Election` until it has released the lock.
-    pub(super) turn: Arc<tokio::sync::Mutex<()>>,
+    pub(crate) turn: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Seats {
     /// `None` if an `Election` with these names exists.
-    pub(super) fn take(&self, election: &str, candidate: &MemberName) -> Option<Seat> {
+    pub(crate) fn take(&self, election: &str, candidate: &MemberName) -> Option<Seat> {
         let election = election.split('/').filter(|part| !part.is_empty()).collect::<Vec<_>>().join("/");
         let mut seats = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         seats.retain(|_, occupant| occupant.turn.strong_count() > 0);

@@ -1,0 +1,48 @@
+//! Key exchange on the curve P-521, which AWS-LC implements and rustls does not offer. PostgreSQL requires it with
+//! `ssl_ecdh_curve = secp521r1`.
+
+use aws_lc_rs::agreement::{ECDH_P521, EphemeralPrivateKey, PublicKey, UnparsedPublicKey, agree_ephemeral};
+use aws_lc_rs::rand::SystemRandom;
+use rustls::crypto::{ActiveKeyExchange, SharedSecret, SupportedKxGroup};
+use rustls::{Error, NamedGroup, PeerMisbehaved};
+
+/// The first byte of an uncompressed point, the only form that TLS allows.
+const UNCOMPRESSED: u8 = 4;
+
+#[derive(Debug)]
+pub(super) struct Group;
+
+impl SupportedKxGroup for Group {
+    fn start(&self) -> Result<Box<dyn ActiveKeyExchange>, Error> {
+        let private = EphemeralPrivateKey::generate(&ECDH_P521, &SystemRandom::new()).map_err(|_| Error::FailedToGetRandomBytes)?;
+        let public = private.compute_public_key().map_err(|_| Error::FailedToGetRandomBytes)?;
+        Ok(Box::new(Exchange { private, public }))
+    }
+
+    fn name(&self) -> NamedGroup {
+        NamedGroup::secp521r1
+    }
+}
+
+struct Exchange {
+    private: EphemeralPrivateKey,
+    public: PublicKey,
+}
+
+impl ActiveKeyExchange for Exchange {
+    fn complete(self: Box<Self>, peer: &[u8]) -> Result<SharedSecret, Error> {
+        let invalid = Error::from(PeerMisbehaved::InvalidKeyShare);
+        if peer.first() != Some(&UNCOMPRESSED) {
+            return Err(invalid);
+        }
+        agree_ephemeral(self.private, UnparsedPublicKey::new(&ECDH_P521, peer), invalid, |secret| Ok(SharedSecret::from(secret)))
+    }
+
+    fn pub_key(&self) -> &[u8] {
+        self.public.as_ref()
+    }
+
+    fn group(&self) -> NamedGroup {
+        NamedGroup::secp521r1
+    }
+}
