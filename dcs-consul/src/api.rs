@@ -1,14 +1,12 @@
-//! The endpoints of Consul's HTTP API that are used, typed.
+//! Typed requests to Consul's HTTP API.
 //!
-//! Rules that this module enforces, because breaking them loses data or the lock:
+//! These rules protect the data and the lock:
 //!
-//! - An absent key is 404 *with* `X-Consul-Index`. Without it somebody else answered, and an empty cluster must not be
-//!   concluded from a proxy's error page.
-//! - A session that is gone is 404 with Consul's own words. Any other 404 is an error.
-//! - `recurse` is there or not; `recurse=false` would mean true.
-//! - A transaction that was carried out shows the result of every step, and only those prove it: a proxy's JSON with the
-//!   status 200 must not be taken for a lock that was won.
-//! - A transaction that was not carried out says why; only a condition that did not hold is an answer.
+//! - An absent key is a 404 *with* `X-Consul-Index`. Without it the response may be a proxy's error page, not an empty cluster.
+//! - An expired session is a 404 with Consul's own message. Any other 404 is an error.
+//! - `recurse` is present or absent; `recurse=false` would mean true.
+//! - Only the per-step results prove that a transaction was applied. A proxy's JSON with status 200 must not count as a won lock.
+//! - A rejected transaction states why. A failed condition is a result; anything else is an error.
 
 use std::time::Duration;
 
@@ -62,20 +60,20 @@ pub(crate) struct Listing {
 /// One step of a transaction.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Step<'a> {
-    /// Goes on only if the key does not exist.
+    /// Requires that the key does not exist.
     Absent(&'a str),
-    /// Goes on only if the key exists with this index.
+    /// Requires that the key exists with this index.
     Unchanged(&'a str, u64),
-    /// Goes on only if the key exists.
+    /// Requires that the key exists.
     Exists(&'a str),
     /// Writes a key, whatever is there.
     Set(&'a str, &'a [u8]),
-    /// Writes a key that has this index. Consul leaves the index alone when nothing changes, so the key's flags, which nobody
-    /// else uses, change in any case: a write that is made for an index is refused once another one has been made for it.
+    /// Writes a key that has this index. Consul keeps the index if nothing changes, so the write always changes the key's otherwise unused
+    /// flags. A second write for the same index is then rejected.
     Replace(&'a str, &'a [u8], u64),
     /// Deletes a key, if it is there.
     Delete(&'a str),
-    /// Writes a key bound to a session: goes on only if no other session holds it.
+    /// Writes a key bound to a session, unless another session holds it.
     Lock(&'a str, &'a [u8], &'a str),
 }
 
@@ -213,7 +211,7 @@ struct TransactionError {
     what: String,
 }
 
-/// The words for a condition that did not hold, as they are since Consul 0.7.
+/// Consul's messages for a failed condition, unchanged since 0.7.
 const CONDITIONS: &[(&str, Transacted)] = &[
     ("failed index check for key", Transacted::Differs),
     ("lock is already held", Transacted::Differs),
@@ -233,7 +231,7 @@ fn judge_transaction(answer: &Response, proofs: &[Proof]) -> Result<Transacted, 
     match answer.status {
         200 => {
             let proven = answer.json::<TransactionAnswer>()?.proven(proofs);
-            let unproven = || Failure::malformed(format!("the answer does not show what was carried out: `{}`", answer.excerpt()));
+            let unproven = || Failure::malformed(format!("the response does not list the transaction's results: `{}`", answer.excerpt()));
             proven.map(Transacted::Applied).ok_or_else(unproven)
         }
         409 => {
@@ -247,7 +245,7 @@ fn judge_transaction(answer: &Response, proofs: &[Proof]) -> Result<Transacted, 
 
 /// What the session endpoint said about a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Pulse {
+pub(crate) enum KeepaliveResult {
     Alive,
     Gone,
 }
@@ -383,14 +381,14 @@ impl Client {
     }
 
     /// Refreshes a session.
-    pub(crate) async fn renew_session(&self, id: &str, deadline: Deadline) -> Result<Pulse, Failure> {
+    pub(crate) async fn renew_session(&self, id: &str, deadline: Deadline) -> Result<KeepaliveResult, Failure> {
         let answer = self.ask(Request::put(&format!("session/renew/{}", part(id))), deadline).await?;
         match answer.status {
             200 => match answer.json::<Vec<SessionId>>()?.first() {
-                Some(session) if session.id == id => Ok(Pulse::Alive),
-                _ => Err(Failure::malformed(format!("a renewal of session {id} was answered without it"))),
+                Some(session) if session.id == id => Ok(KeepaliveResult::Alive),
+                _ => Err(Failure::malformed(format!("the renewal response does not contain session {id}"))),
             },
-            404 if answer.text().contains(&format!("Session id '{id}' not found")) => Ok(Pulse::Gone),
+            404 if answer.text().contains(&format!("Session id '{id}' not found")) => Ok(KeepaliveResult::Gone),
             _ => Err(answer.failure()),
         }
     }
@@ -521,7 +519,7 @@ mod tests {
         for body in answers {
             let failure = judge_transaction(&answer(200, Some(9), &body), &proofs).unwrap_err();
             assert_eq!((failure.class, failure.fate), (Class::Malformed, Fate::Unknown), "{body}");
-            assert!(failure.cause.to_string().contains("does not show"), "{body}: {}", failure.cause);
+            assert!(failure.cause.to_string().contains("does not list"), "{body}: {}", failure.cause);
         }
         assert!(judge(&[Step::Delete("/a/leader")], &[]).is_err(), "nothing shows that it was carried out");
     }

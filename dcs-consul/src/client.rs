@@ -1,4 +1,4 @@
-//! Requests to the one endpoint: the connection, its time limits, the token and TLS.
+//! The HTTP client for the Consul endpoint: connection, timeouts, token and TLS.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -144,7 +144,7 @@ impl Request {
         }
     }
 
-    /// Awaits a change after `index`, `wait` at most. Consul adds up to a sixteenth of that by chance.
+    /// Waits up to `wait` for a change after `index`. Consul adds up to a sixteenth as jitter.
     pub(crate) fn blocking(self, index: u64, wait: Duration) -> Self {
         let request = self.parameter("index", &index.to_string()).parameter("wait", &format!("{}ms", wait.as_millis()));
         Self { limit: Limit::Long(wait + (wait / 15).max(Duration::from_secs(1))), ..request }
@@ -189,7 +189,7 @@ impl Client {
         self.0.token_changes.load(Ordering::Relaxed)
     }
 
-    /// Goes on with another token and other certificates; those are tried first, and if they are of no use nothing changes.
+    /// Switches to a new token and certificates. If they are unusable, nothing changes.
     pub(crate) async fn set_access(&self, access: Access) -> Result<(), TlsError> {
         if access == *lock(&self.0.access) && self.is_plain() {
             return Ok(());
@@ -241,7 +241,7 @@ impl Client {
             let http = self.http().await?;
             let answer = self.send(&http, request).await;
             if answer.is_err() && !self.is_plain() {
-                // Certificates may have been exchanged on disk: the next connection reads them anew.
+                // The certificates may have been replaced on disk: the next connection rereads them.
                 lock(&self.0.http).take();
             }
             answer
@@ -291,7 +291,7 @@ impl Client {
 /// Makes the library's client. Reads files, and blocks while it does.
 fn make(tls: &ClientTls, timing: Timing) -> Result<reqwest::Client, Failure> {
     let config = tls.config().map_err(|error| Failure::settings(in_one_line(&error)))?;
-    // A connection whose other end is gone is given up before the keys expire, even if nobody uses it but a long poll.
+    // Detect a dead peer before the keys expire, even if only a blocking query uses the connection.
     let idle = timing.loop_wait + timing.retry_timeout;
     let interval = (timing.ttl.saturating_sub(idle) / 3).max(Duration::from_secs(1));
     reqwest::Client::builder()
@@ -330,6 +330,6 @@ mod tests {
         let answer = Response { status: 200, index: None, leaderless: false, body: b"<html>\n<title>Log in</title>".to_vec() };
         let failure = answer.json::<Vec<u64>>().unwrap_err();
         let text = failure.into_error("load the cluster").chain();
-        assert!(text.contains("cannot be understood") && text.contains("`<html> <title>Log in</title>`"), "{text}");
+        assert!(text.contains("invalid response") && text.contains("`<html> <title>Log in</title>`"), "{text}");
     }
 }

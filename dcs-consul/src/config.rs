@@ -22,6 +22,7 @@
 use std::fmt;
 use std::path::PathBuf;
 
+use dcs_core::host_port::{self, Bracketed};
 use dcs_core::options::{OptionError, Options};
 use dcs_core::tls::{ClientTls, Verify};
 use serde_json::{Map, Value};
@@ -165,7 +166,7 @@ impl Section<'_> {
         let path = |key| self.0.text(key).map(|text| text.map(PathBuf::from));
         let (ca, cert, key) = (path("cacert")?, path("cert")?, path("key")?);
         if key.is_some() && cert.is_none() {
-            return Err(self.0.error("cert", "it is missing, although there is a `key`"));
+            return Err(self.0.error("cert", "it is required when `key` is set"));
         }
         let checked = ca.is_some() || self.0.truth("verify")?.unwrap_or(true);
         let verify = if checked { Verify::Full } else { Verify::Nothing };
@@ -196,20 +197,12 @@ fn parse_url(text: &str) -> Result<String, String> {
 
 /// A host as it stands in a URL, and the port behind it, if any.
 fn split_port(text: &str) -> Result<(String, Option<u16>), String> {
-    let bare_v6 = text.parse::<std::net::Ipv6Addr>().is_ok();
-    let (host, port) = match text.rsplit_once(':') {
-        _ if bare_v6 => return Ok((format!("[{text}]"), None)),
-        Some((host, port)) if !port.contains(']') => (host, Some(port)),
-        _ => (text, None),
-    };
-    if host.is_empty() || host.contains(['/', '@', ' ']) || (host.contains(':') && !host.starts_with('[')) {
+    let (host, port) = host_port::split_or_ipv6(text)?;
+    let lacks_brackets = port.is_some() && host.contains(':') && !text.starts_with('[');
+    if host.is_empty() || host.contains(['/', '@', ' ']) || lacks_brackets {
         return Err(format!("`{text}` is not of the form `host:port`"));
     }
-    match port.map(str::parse::<u16>) {
-        None => Ok((host.to_owned(), None)),
-        Some(Ok(port)) if port > 0 => Ok((host.to_owned(), Some(port))),
-        Some(_) => Err(format!("`{}` is not a port (1 to 65535)", port.unwrap_or_default())),
-    }
+    Ok((Bracketed(host).to_string(), port.map(host_port::port).transpose()?))
 }
 
 #[cfg(test)]
@@ -279,12 +272,12 @@ mod tests {
             (json!({"scheme": "ftp"}), "`consul.scheme`: `ftp` is neither `http` nor `https`"),
             (json!({"host": "c:0"}), "`consul.host`: `0` is not a port (1 to 65535)"),
             (json!({"host": "a/b"}), "`consul.host`: `a/b` is not of the form `host:port`"),
-            (json!({"port": "x"}), "`consul.port`: `x` is not a whole number"),
+            (json!({"port": "x"}), "`consul.port`: `x` is not an integer"),
             (json!({"port": 70000}), "`consul.port`: it must be at most 65535"),
-            (json!({"key": "/k"}), "`consul.cert`: it is missing, although there is a `key`"),
-            (json!({"verify": "maybe"}), "`consul.verify`: `maybe` is neither true nor false"),
+            (json!({"key": "/k"}), "`consul.cert`: it is required when `key` is set"),
+            (json!({"verify": "maybe"}), "`consul.verify`: `maybe` is not a boolean; use true or false"),
             (json!({"consistency": "strong"}), "`consul.consistency`: `strong` is none of `default`, `consistent` and `stale`"),
-            (json!({"checks": 5}), "`consul.checks`: it must be a list, or text with commas, of `check id`"),
+            (json!({"checks": 5}), "`consul.checks`: it must be a list or a comma-separated string of `check id`"),
         ];
         for (section, expected) in cases {
             assert_eq!(read(section).unwrap_err().to_string(), expected);

@@ -1,8 +1,7 @@
-//! What an answer of Consul, or the lack of one, means.
+//! Classifies Consul's error responses and transport failures.
 //!
-//! One table maps HTTP status and Consul's words to a [`Class`], which says what happened, and a [`Fate`], which says what
-//! became of a write. Consul gives the status 500 to very different failures, and 409 to every transaction that it did not
-//! carry out, so that its words have to be looked at; those here have been the same from 0.7 to this day.
+//! One table maps HTTP status and message to a [`Class`] (what happened) and a [`Fate`] (whether a write was applied). Consul uses 500 for
+//! unrelated failures and 409 for every rejected transaction, so the message is matched too. These messages are unchanged since 0.7.
 
 use dcs_core::{BoxError, Error, ErrorKind, Fate, chain};
 
@@ -39,8 +38,8 @@ type Row = (Option<u16>, &'static str, Class, Fate);
 
 /// The first row that fits counts.
 const TABLE: &[Row] = &[
-    // In Consul's words, which come with 500, with 4xx since Consul 1.14, or inside a transaction's answer. They are sought
-    // with the quote behind them, so that a portal in front of Consul that talks of sessions of its own is not believed.
+    // Consul's messages, sent with 500, with 4xx since 1.14, or in a transaction response. The trailing quote is matched too, so that a
+    // proxy's message about its own sessions does not count.
     (None, "invalid session ttl '", Class::TtlRefused, Fate::NotApplied),
     (None, "invalid session \"", Class::SessionGone, Fate::NotApplied),
     (None, "acl not found", Class::Denied, Fate::NotApplied),
@@ -59,7 +58,7 @@ const TABLE: &[Row] = &[
     (Some(405), "", Class::Misconfigured, Fate::NotApplied),
     (Some(413), "", Class::Misconfigured, Fate::NotApplied),
     (Some(429), "", Class::Unavailable, Fate::NotApplied),
-    // Whatever nobody thought of: proxies, 500 in the middle of an election, 404 from something that is no Consul.
+    // Anything else: proxies, 500 during an election, 404 from a server that is not Consul.
     (None, "", Class::Unavailable, Fate::Unknown),
 ];
 
@@ -81,8 +80,8 @@ impl Failure {
         let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
         let words: String = words.chars().take(LONGEST_TEXT).collect();
         let hint = match status {
-            300..=399 => "; perhaps `consul.url` or `consul.scheme` is not right",
-            401 | 403 => "; look at `consul.token`",
+            300..=399 => "; check `consul.url` and `consul.scheme`",
+            401 | 403 => "; check `consul.token`",
             404 => "; perhaps this is not Consul",
             _ => "",
         };
@@ -93,7 +92,7 @@ impl Failure {
     /// A transaction was undone for this reason.
     pub(crate) fn undone(text: &str) -> Self {
         let (class, _) = look_up(409, text);
-        Self { class, fate: Fate::NotApplied, cause: format!("the transaction was undone: {text}").into() }
+        Self { class, fate: Fate::NotApplied, cause: format!("the transaction was rolled back: {text}").into() }
     }
 
     /// There was no answer, or only a part of one.
@@ -106,9 +105,9 @@ impl Failure {
         };
         let text = chain(&error.without_url());
         let hint = match text.as_str() {
-            text if text.contains("CertificateRequired") => "; Consul asks for a client certificate: set `consul.cert` and `consul.key`",
-            text if text.contains("fatal alert") => "; perhaps Consul does not accept our certificate",
-            text if text.contains("InvalidContentType") => "; perhaps Consul does not speak TLS there",
+            text if text.contains("CertificateRequired") => "; Consul requires a client certificate: set `consul.cert` and `consul.key`",
+            text if text.contains("fatal alert") => "; Consul may have rejected the client certificate",
+            text if text.contains("InvalidContentType") => "; Consul may not use TLS on this port",
             _ => "",
         };
         Self { class, fate, cause: format!("{text}{hint}").into() }

@@ -1,8 +1,7 @@
-//! Which answers to relaxed reads are too old to be believed.
+//! Detects stale responses to relaxed reads.
 //!
-//! A server that was leader, and with `stale` any server, may answer from a past in which our own writes have not happened
-//! yet. An answer whose index is lower than one that was seen before, or than that of an own write, is asked for again,
-//! consistently. Indexes do go down now and then (see [`crate::views`]); then that one question more is all that it costs.
+//! A former leader, or any server with `stale`, may respond without our own writes. If the index is lower than one already seen or written,
+//! the read is repeated in consistent mode. Indexes can also decrease legitimately (see [`crate::views`]), which costs one extra read.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -63,7 +62,7 @@ impl Freshness {
         }
     }
 
-    /// A relaxed answer that was believed.
+    /// Records an accepted relaxed response.
     pub(crate) fn saw(&self, prefix: &str, index: u64) {
         if let Some(mark) = self.marks().get_mut(prefix) {
             mark.index = mark.index.max(index);

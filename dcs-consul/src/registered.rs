@@ -1,7 +1,6 @@
-//! The cluster in Consul, with the member in Consul's catalogue of services.
+//! The Consul store with service registration in Consul's catalog.
 //!
-//! Registration is an extra for people's DNS and tools: it comes after the member's key was published, and whatever becomes of
-//! it, the key stays published.
+//! Registration follows the publication of the member key. A failed registration does not affect the key.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,7 +10,7 @@ use async_trait::async_trait;
 use dcs_core::adapter::KeyValueDcs;
 use dcs_core::keys::ClusterPath;
 use dcs_core::model::{
-    Announcement, ClusterView, FailoverRequest, HandleId, Leader, Lsn, MemberName, MemberRecord, Revision, Status, SyncRecord,
+    Announcement, ClusterView, FailoverRequest, HandleId, Leader, Lsn, MemberName, MemberRecord, Revision, Sites, Status, SyncRecord,
 };
 use dcs_core::{Acquisition, Clock, Dcs, Deadline, Error, InitializeWrite, Interest, KeyValueStore, Renewal, Timing, Touched, Wake, Write};
 use serde_json::{Map, Value};
@@ -82,7 +81,7 @@ struct Entry {
     service: Service,
     /// Counts tokens instead of keeping one: this is shown in logs.
     token: u64,
-    /// After the session has changed, the agent may have been started anew and know nothing.
+    /// After a session change, the Consul agent may have restarted and lost the registration.
     session: Option<HandleId>,
 }
 
@@ -115,7 +114,7 @@ impl Registered {
         match wanted {
             Wanted::Unchanged => None,
             Wanted::Unclear(what) => {
-                complain(&mut memory, format!("its record lacks {what}"));
+                complain(&mut memory, format!("its member record lacks {what}"));
                 None
             }
             Wanted::Absent => (memory.catalogue != Catalogue::Absent).then_some(Task::Deregister),
@@ -160,7 +159,7 @@ impl Registered {
                 Catalogue::Present(entry)
             }
             Task::Deregister => {
-                tracing::info!(id, "no longer registered in Consul as a service");
+                tracing::info!(id, "deregistered the service from Consul");
                 Catalogue::Absent
             }
         };
@@ -237,6 +236,18 @@ impl Dcs for Registered {
 
     async fn delete_sync(&self, expected: Option<&Revision>, deadline: Deadline) -> Result<bool, Error> {
         self.cluster.delete_sync(expected, deadline).await
+    }
+
+    fn set_site(&self, site: &str) {
+        self.cluster.set_site(site);
+    }
+
+    fn sites(&self) -> Sites {
+        self.cluster.sites()
+    }
+
+    async fn set_failover_to_site(&self, request: &FailoverRequest, site: &str, deadline: Deadline) -> Result<Write, Error> {
+        self.cluster.set_failover_to_site(request, site, deadline).await
     }
 
     fn announcement(&self) -> Option<Announcement> {

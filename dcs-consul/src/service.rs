@@ -1,4 +1,4 @@
-//! What a member's service in Consul's catalogue looks like, out of its record. Nothing here is sent.
+//! Builds a member's Consul service definition from its record. No I/O.
 
 use std::time::Duration;
 

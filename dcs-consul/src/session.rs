@@ -1,7 +1,6 @@
-//! The session: made when it is needed, renewed, and given up once Consul says that it is gone.
+//! Creates and renews the Consul session, and discards it when Consul reports it gone.
 //!
-//! Consul promises that a session outlives one time to live without a renewal, and ends it at twice that. Two whole ones are
-//! counted on, as the agents do whose keys these are: so half of the ttl is what Consul is asked for.
+//! Consul guarantees a session for one TTL and expires it after two. Like Patroni, this module relies on two and requests half of `ttl`.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -10,7 +9,7 @@ use dcs_core::model::HandleId;
 use dcs_core::{Clock, Deadline, Error, Handle, LeaderLease};
 use serde_json::Value;
 
-use crate::api::{NewSession, Pulse};
+use crate::api::{KeepaliveResult, NewSession};
 use crate::client::Client;
 use crate::error::{Class, Failure};
 
@@ -20,7 +19,7 @@ const LOCK_DELAY: &str = "0.001s";
 /// The least time to live that Consul allows by default.
 const DEFAULT_MINIMUM: Duration = Duration::from_secs(10);
 
-/// The longest time to live that Consul takes, and so the highest minimum that is believed.
+/// Consul's maximum session TTL, and so the highest minimum that is accepted.
 const LONGEST: Duration = Duration::from_secs(24 * 3600);
 
 /// Makes the session when it is needed and keeps it alive.
@@ -120,9 +119,9 @@ impl Keeper {
             const OPERATION: &str = "renew the session";
             let sent_at = self.clock.now();
             match self.client.renew_session(&held.id, deadline).await.map_err(|failure| failure.into_error(OPERATION))? {
-                Pulse::Alive => return Ok(self.renewed(held, sent_at)),
-                Pulse::Gone => {
-                    tracing::info!(session = held.id, "our session is gone from Consul");
+                KeepaliveResult::Alive => return Ok(self.renewed(held, sent_at)),
+                KeepaliveResult::Gone => {
+                    tracing::info!(session = held.id, "the Consul session expired or was destroyed");
                     self.forget(&held.id);
                 }
             }
@@ -143,7 +142,7 @@ impl Keeper {
     }
 
     async fn make(&self, deadline: Deadline) -> Result<Held, Error> {
-        const OPERATION: &str = "make a session";
+        const OPERATION: &str = "create a session";
         let fail = |failure: Failure| failure.into_error(OPERATION);
         let asked = self.client.timing().ttl;
         let before = self.held();
@@ -157,7 +156,7 @@ impl Keeper {
                     return Err(fail(failure));
                 }
                 tracing::warn!(
-                    "Consul allows no session with a time to live of {first:?}; it gets {minimum:?}, so that keys live for {:?}",
+                    "Consul rejected a session TTL of {first:?}; using its minimum of {minimum:?}, so keys expire after {:?}",
                     minimum.saturating_mul(2)
                 );
                 self.slot().minimum = Some(minimum);
@@ -170,12 +169,12 @@ impl Keeper {
         let new = Held { id, asked, lives, lease: LeaderLease::granted(sent_at, lives) };
         let mut slot = self.slot();
         match &slot.held {
-            // Somebody else in this process was faster. Keys must not hang on two sessions; ours expires unused.
+            // Another task created a session first. Keys must not use two sessions; ours expires unused.
             Some(other) if Some(other) != before.as_ref() && other.asked == asked => Ok(other.clone()),
             _ => {
                 slot.held = Some(new.clone());
                 drop(slot);
-                tracing::debug!(session = new.id, ?ttl, "Consul made a session");
+                tracing::debug!(session = new.id, ?ttl, "created a Consul session");
                 Ok(new)
             }
         }

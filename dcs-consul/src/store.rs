@@ -85,8 +85,8 @@ impl Consul {
         self.sessions.set_name(name);
     }
 
-    /// Goes on with the token, the certificates, the consistency and the service registration of `config`, without losing the
-    /// session. Endpoint, datacenter and checks stay those that the store was made with.
+    /// Applies the token, the certificates, the consistency and the service registration of `config`, without losing the session. Endpoint,
+    /// datacenter and checks stay those that the store was made with.
     ///
     /// # Errors
     ///
@@ -117,8 +117,7 @@ impl Consul {
         self.registration.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether an absent prefix is really absent. With ACLs, Consul shows whoever may not read the keys a list without them; it
-    /// says so only when asked for one.
+    /// Checks that an empty prefix is really empty. ACLs silently filter listings; only reading a single key reports the denial.
     async fn may_read_under(&self, prefix: &str, deadline: Deadline) -> Result<(), Failure> {
         self.client.key(&format!("{prefix}leader"), Mode::Default, deadline).await.map(drop)
     }
@@ -216,12 +215,12 @@ impl Consul {
         }
         let unknown = || Error::new(STORE, operation, ErrorKind::Unavailable, Fate::Unknown);
         if deadline.remaining() < LEAST_TIME_FOR_READING_BACK {
-            return Err(unknown().because("no time was left to find out the revision of what was written"));
+            return Err(unknown().because("the deadline expired before the new revision could be read"));
         }
         let there = self.look(key, deadline).await.map_err(|failure| unknown().because(failure.cause))?;
         match there.filter(|entry| entry.value == value) {
             Some(entry) => Ok(Write::Applied(entry.revision)),
-            None => Err(unknown().because("it was written, and changed again by somebody else at once")),
+            None => Err(unknown().because("another client changed the key immediately after the write")),
         }
     }
 
@@ -320,7 +319,7 @@ impl KeyValueStore for Consul {
         if value.len() > LARGEST_VALUE {
             let error = Error::new(STORE, OPERATION, ErrorKind::Misconfigured, Fate::NotApplied);
             let length = value.len();
-            return Err(error.because(format!("the value has {length} bytes, and Consul takes {LARGEST_VALUE}")));
+            return Err(error.because(format!("the value has {length} bytes; Consul's limit is {LARGEST_VALUE}")));
         }
         let (steps, expected) = match expect {
             Expect::Any => (vec![Step::Set(key, value)], None),
@@ -345,7 +344,7 @@ impl KeyValueStore for Consul {
     }
 
     async fn delete_prefix(&self, prefix: &str, deadline: Deadline) -> Result<(), Error> {
-        // Before, because nobody may be left to count afterwards; afterwards, because a read may have overlapped it.
+        // Count before, because the caller may be cancelled, and after, because a read may have overlapped.
         self.freshness.may_have_changed(prefix);
         let outcome = self.client.delete_under(prefix, deadline).await;
         self.freshness.may_have_changed(prefix);
@@ -396,7 +395,7 @@ impl KeyValueStore for Consul {
     async fn renew_lock(&self, key: &str, owner: &str, seen: &Entry, deadline: Deadline) -> Result<LockRenewal, Error> {
         let fail = |failure: Failure| failure.into_error(RENEW);
         let mut held = self.sessions.refresh(deadline).await?;
-        // What the key is believed to be. Every step proves it, in the same transaction that writes.
+        // The assumed state of the key. Each step verifies it in the transaction that writes.
         let mut basis = if seen.value == owner.as_bytes() && index_of(&seen.revision).is_some() {
             Some(seen.clone())
         } else {
@@ -427,7 +426,7 @@ impl KeyValueStore for Consul {
             basis = self.look(key, deadline).await.map_err(fail)?;
         }
         let error = Error::new(STORE, RENEW, ErrorKind::Unavailable, Fate::Unknown);
-        Err(error.because("the key changes all the time"))
+        Err(error.because("the key was modified concurrently on every attempt"))
     }
 
     async fn release_lock(&self, key: &str, held: &Entry, deadline: Deadline) -> Result<Deletion, Error> {
@@ -439,7 +438,7 @@ impl KeyValueStore for Consul {
         if !self.own_writes.settle(&changes, self.client.share(deadline)).await {
             return Ok(changes);
         }
-        // Whoever wrote has the answer by now, and had it before we were woken.
+        // Own writes have received their responses by now, before the caller is woken.
         self.watcher.wait(prefix, after, deadline).await
     }
 }

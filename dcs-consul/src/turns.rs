@@ -1,9 +1,7 @@
-//! Writes of this client to one key, one after another, whatever becomes of their callers.
+//! Serializes this client's writes to each key, even if their callers are cancelled.
 //!
-//! A caller that is gone does not take back what it has sent: Consul may carry it out a moment later, behind something that
-//! was asked for since. So a write goes on without its caller until its answer is there or its time is over, and whoever
-//! writes or reads the same key next waits for that. Between machines nothing of the kind can be promised, but a client does
-//! not overtake itself.
+//! Consul may apply a cancelled write after a later request. So a write continues without its caller until it completes or times out, and
+//! the next read or write of that key waits for it. This orders the requests of one client only.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -34,7 +32,7 @@ impl Turns {
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future before its turn has come means that nothing is written; later, that it goes on by itself.
+    /// Dropping the future before its turn cancels the write; after that, the write continues in the background.
     pub(crate) async fn write<T, F>(&self, key: &str, deadline: Deadline, write: F) -> Result<T, Failure>
     where
         F: Future<Output = Result<T, Failure>> + Send + 'static,

@@ -1,8 +1,7 @@
-//! What answers about a prefix have shown, so that two of them can be compared.
+//! Recorded views of a prefix, for detecting changes.
 //!
-//! A [`Cursor`] names one such view. It is a number of our own and not Consul's index, because that goes down: when Consul
-//! forgets deletions (after 15 minutes), and when it is restored from a backup. So whether something changed is found out by
-//! comparing what is there, and the index only says where a long poll goes on.
+//! A [`Cursor`] is a local number for one view. Consul's index is unsuitable: it decreases when tombstones are collected (after 15 minutes)
+//! and after a restore. Changes are detected by comparing contents; the index only positions the blocking query.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -31,15 +30,15 @@ struct Inner {
 #[derive(Clone, Debug)]
 struct View {
     cursor: Cursor,
-    /// Where a long poll for changes of this view goes on.
+    /// The index at which a blocking query for this view resumes.
     index: u64,
     content: Arc<Content>,
 }
 
-/// What there is to say to somebody who knows one view.
+/// The changes since a given view.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Since {
-    /// Nothing has changed as far as is known; a poll for a change goes on at this index.
+    /// No known change; the blocking query resumes at this index.
     Nothing(u64),
     /// These keys differ in the newest view.
     Changed(Vec<Change>, Cursor),

@@ -1,15 +1,14 @@
-//! Waiting for changes: one long poll on the prefix, shared by all waits.
+//! Waits for changes with one blocking query on the prefix, shared by all waits.
 //!
 //! ```text
-//!   wait ──► is the newest view another than the caller's? ──yes──► what differs
-//!              │ no
-//!              ▼
-//!            the poll that runs from that view, or a new one ──► records a view, and the question is asked again
+//! wait ──► is there a newer view than the caller's? ──yes──► the differences
+//!            │ no
+//!            ▼
+//!          the running query for that view, or a new one ──► record a view, check again
 //! ```
 //!
-//! The poll goes on between waits: a wait that ends without a change costs no request, and a change between two waits is
-//! there for the next. It belongs to one view. If a load meanwhile has shown another one, the poll should have ended and has
-//! not, perhaps because its connection is dead; it is given up, and a new one starts from what was loaded.
+//! The query keeps running between waits, so a timed-out wait costs no request and no change is missed. If a load finds a newer view while
+//! the query is still pending, its connection may be dead: the query is cancelled and restarted from the loaded view.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -102,7 +101,7 @@ impl Watcher {
                     self.slot().running = None;
                     let why = match ended {
                         Some(Outcome::Failed(why)) => why,
-                        _ => "the poll was given up".to_owned(),
+                        _ => "the blocking query was cancelled".to_owned(),
                     };
                     return Err(Error::new(STORE, OPERATION, ErrorKind::Unavailable, Fate::Unknown).because(why));
                 }
@@ -147,7 +146,7 @@ impl Poll {
     async fn run(mut self) -> Outcome {
         loop {
             let begun = Instant::now();
-            // Whoever is woken reads again; a leader need not prove itself for that.
+            // A woken caller reads again, so this query need not be consistent.
             let mode = if self.client.mode() == Mode::Stale { Mode::Stale } else { Mode::Default };
             let limit = Deadline::after(LONGEST_WAIT * 2);
             let listing = match self.client.list_after(&self.prefix, mode, self.index, LONGEST_WAIT, limit).await {
@@ -158,7 +157,7 @@ impl Poll {
                 return Outcome::Changed;
             }
             if listing.index == 0 {
-                return Outcome::Failed("the answer has no `X-Consul-Index`, so that changes cannot be waited for".to_owned());
+                return Outcome::Failed("the response has no `X-Consul-Index` header, which blocking queries require".to_owned());
             }
             // The same index again: the time is over, or Consul is being restored from a backup, and this answer is still that of
             // before. Indexes may be lower now, and a poll from here would sleep through all that comes: the next asks what is

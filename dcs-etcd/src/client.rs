@@ -1,4 +1,4 @@
-//! Several servers as one: which to ask, for how long, and what to do when it does not answer.
+//! Server selection, per-attempt timeouts and failover between etcd servers.
 //!
 //! ```text
 //!   run(request) ─► the connection in use ──ok──► note the header ─► answer
@@ -7,10 +7,10 @@
 //!                   next server in order, within this attempt's share of the deadline
 //! ```
 //!
-//! One client per server, one server at a time, kept while it works (`servers.rs` has the order). A connection that missed
-//! its deadline is thrown away: the server may still be busy with the old question, and the next one would queue behind it.
+//! The client uses one server at a time and keeps it while it works (`servers.rs` defines the order). A connection that missed its deadline
+//! is discarded, because the next request would queue behind the pending one.
 //!
-//! The same for both protocols; what differs between them is the [`Wire`].
+//! Both protocols share this code; [`Wire`] abstracts their differences.
 
 use std::future::Future;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -24,10 +24,10 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use crate::config::{Access, Config};
-use crate::connect::Target;
 use crate::failure::{Class, Failure};
 use crate::history::{Header, Memory, Proof, Standing};
 use crate::servers::{Occasion, Servers};
+use crate::target::Target;
 use crate::tries::Tries;
 use crate::wire::{Headed, Wire};
 
@@ -265,7 +265,7 @@ impl<W: Wire> Client<W> {
                     tries.note(target.as_ref(), failure.fate, &failure.cause);
                     (None, failure)
                 }
-                Ok(connection) => match attempt.bound("no answer in time", request(Arc::clone(&connection))).await {
+                Ok(connection) => match attempt.bound("etcd request", request(Arc::clone(&connection))).await {
                     Ok(Ok(value)) => {
                         connection.has_answered();
                         let header = value.header().unwrap_or_default();
@@ -280,7 +280,7 @@ impl<W: Wire> Client<W> {
                     outcome => {
                         let failure = match outcome {
                             Ok(Err(error)) => connection.explain(error.into()),
-                            _ => Failure::lost("it did not answer in time"),
+                            _ => Failure::lost("the server timed out"),
                         };
                         tries.note(Some(connection.target()), failure.fate, &failure.cause);
                         (Some(connection), failure)
@@ -347,7 +347,7 @@ impl<W: Wire> Client<W> {
         let opening = W::open(target.clone(), serial, access.clone(), timing);
         let opened = match deadline.at_most(patience).bound("connect", opening).await {
             Ok(opened) => opened,
-            Err(_) => Err(Failure::unreachable("no connection in time")),
+            Err(_) => Err(Failure::unreachable("connect to etcd")),
         };
         match opened {
             Ok(connection) => Ok(self.put_to_use(connection, &access)),
@@ -359,7 +359,7 @@ impl<W: Wire> Client<W> {
         }
     }
 
-    /// Makes `connection` the one in use, unless somebody else was faster.
+    /// Makes `connection` the one in use, unless another task was faster.
     fn put_to_use(&self, connection: W, access: &Access) -> Arc<W> {
         let connection = {
             let mut state = self.shared.lock();
@@ -380,14 +380,14 @@ impl<W: Wire> Client<W> {
         connection
     }
 
-    /// Gives `connection` up for good and turns to the next server.
+    /// Discards `connection` and moves to the next server.
     pub(crate) fn set_aside(&self, connection: &W, failure: &Failure) {
         let mut state = self.shared.lock();
         if state.connection.as_ref().is_some_and(|current| current.serial() == connection.serial()) {
             state.connection = None;
             state.servers.skip(connection.target());
             self.shared.in_use.send_replace(0);
-            tracing::info!(server = %connection.target(), cause = %failure.cause, "lost etcd, trying the next server");
+            tracing::info!(server = %connection.target(), cause = %failure.cause, "lost the connection to etcd; trying the next server");
         }
     }
 
@@ -426,8 +426,8 @@ async fn find_members<W: Wire>(shared: Weak<Shared<W>>, connection: Arc<W>) {
     let deadline = Deadline::after(timing.retry_timeout);
     let members = match deadline.bound("ask for members", connection.members()).await {
         Ok(Ok(members)) => members,
-        Ok(Err(cause)) => return tracing::debug!(%cause, "etcd's members are unknown"),
-        Err(cause) => return tracing::debug!(%cause, "etcd's members are unknown"),
+        Ok(Err(cause)) => return tracing::debug!(%cause, "cannot list the etcd members"),
+        Err(cause) => return tracing::debug!(%cause, "cannot list the etcd members"),
     };
     if let Some(shared) = shared.upgrade() {
         // Members whose names cannot be resolved are left out; the configured servers are known already.

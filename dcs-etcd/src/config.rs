@@ -3,20 +3,20 @@
 //! | option | meaning |
 //! | --- | --- |
 //! | `host` | `host[:port]`, port 2379 unless `port` says otherwise |
-//! | `hosts` | a list, or text with commas, of the same |
+//! | `hosts` | a list, or a comma-separated string, of the same |
 //! | `port` | the port of hosts that have none |
 //! | `protocol` | `http` (default) or `https` |
 //! | `url` | `http(s)://[user:password@]host[:port]` |
 //! | `proxy` | like `url`; implies `use_proxies` |
 //! | `use_proxies` | use the servers as they are written, without asking them for others |
 //! | `username`, `password` | authentication of etcd |
-//! | `cacert` | whom to trust; without it, the system's authorities |
+//! | `cacert` | the CA file; by default the system trust store |
 //! | `cert`, `key` | the client's certificate; the key may be in the file of the certificate |
-//! | `srv`, `srv_suffix` | the domain whose DNS service records name the servers, and what is added to their names |
+//! | `srv`, `srv_suffix` | the domain whose DNS SRV records name the servers, and a suffix for the record names |
 //! | `discovery_srv`, `srv_domain` | older names of `srv` |
 //!
-//! Of several ways to name servers the first of `proxy`, `srv`, `hosts`, `url`, `host` counts; if DNS names none, the others
-//! are used. Values from the environment are text: numbers and truth values are read from text too.
+//! The first of `proxy`, `srv`, `hosts`, `url`, `host` takes precedence; if DNS returns no server, the others are used. Numbers and
+//! booleans are also parsed from strings, for environment variables.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -63,7 +63,7 @@ pub(crate) struct Credentials {
 }
 
 impl Config {
-    /// Reads the section. Unknown options are left to whoever reads the file; nothing is looked up or opened.
+    /// Reads the section. Ignores unknown options and does no I/O.
     ///
     /// # Errors
     ///
@@ -157,11 +157,11 @@ impl Section<'_> {
         let (key, texts) = match (self.0.value("hosts"), self.0.value("host")) {
             (Some(_), _) => ("hosts", self.0.texts("hosts", "host:port")?),
             (None, Some(Value::String(text))) => ("host", vec![text.trim()]),
-            (None, Some(_)) => return Err(self.0.error("host", "it must be text of the form `host:port`")),
+            (None, Some(_)) => return Err(self.0.error("host", "it must be a string of the form `host:port`")),
             (None, None) => ("", Vec::new()),
         };
         if texts.is_empty() && needed {
-            let problem = "no server is named; set `hosts` to a list of `host:port`";
+            let problem = "no server is configured; set `hosts` to a list of `host:port`";
             return Err(self.0.error(key, problem));
         }
         let mut endpoints = Vec::with_capacity(texts.len());
@@ -178,13 +178,13 @@ impl Section<'_> {
         for key in ["srv", "discovery_srv", "srv_domain"] {
             let Some(domain) = self.0.text(key)? else { continue };
             if cfg!(not(feature = "srv")) {
-                return Err(self.0.error(key, "this program was built without DNS service records; list the servers in `hosts`"));
+                return Err(self.0.error(key, "this program was built without DNS SRV support; list the servers in `hosts`"));
             }
             let domain = domain.trim().trim_end_matches('.').to_owned();
             let suffix = self.0.text("srv_suffix")?.map(|suffix| suffix.trim().to_owned());
             for (key, part) in [(key, Some(&domain)), ("srv_suffix", suffix.as_ref())] {
                 if part.is_some_and(|part| !is_part_of_a_name(part)) {
-                    return Err(self.0.error(key, "it cannot be part of a name in DNS"));
+                    return Err(self.0.error(key, "it is not valid in a DNS name"));
                 }
             }
             return Ok(Some(Srv {
@@ -200,8 +200,8 @@ impl Section<'_> {
     fn credentials(&self) -> Result<Option<Credentials>, OptionError> {
         match (self.0.text("username")?, self.0.text("password")?) {
             (Some(username), Some(password)) => Ok(Some(Credentials { username, password })),
-            (Some(_), None) => Err(self.0.error("password", "it is missing, although there is a `username`")),
-            (None, Some(_)) => Err(self.0.error("username", "it is missing, although there is a `password`")),
+            (Some(_), None) => Err(self.0.error("password", "it is required when `username` is set")),
+            (None, Some(_)) => Err(self.0.error("username", "it is required when `password` is set")),
             (None, None) => Ok(None),
         }
     }
@@ -210,7 +210,7 @@ impl Section<'_> {
         let path = |key| self.0.text(key).map(|text| text.map(PathBuf::from));
         let (ca, cert, key) = (path("cacert")?, path("cert")?, path("key")?);
         if key.is_some() && cert.is_none() {
-            return Err(self.0.error("cert", "it is missing, although there is a `key`"));
+            return Err(self.0.error("cert", "it is required when `key` is set"));
         }
         Ok(ClientTls { ca, cert, key, verify: Verify::Full, ..ClientTls::default() })
     }
@@ -302,26 +302,26 @@ mod tests {
     #[test]
     fn every_complaint_names_its_key() {
         let cases = [
-            (serde_json::json!({}), "`etcd3`: no server is named; set `hosts` to a list of `host:port`"),
-            (serde_json::json!({"hosts": []}), "`etcd3.hosts`: no server is named; set `hosts` to a list of `host:port`"),
-            (serde_json::json!({"hosts": 5}), "`etcd3.hosts`: it must be a list, or text with commas, of `host:port`"),
-            (serde_json::json!({"hosts": [5]}), "`etcd3.hosts`: every element must be text of the form `host:port`"),
+            (serde_json::json!({}), "`etcd3`: no server is configured; set `hosts` to a list of `host:port`"),
+            (serde_json::json!({"hosts": []}), "`etcd3.hosts`: no server is configured; set `hosts` to a list of `host:port`"),
+            (serde_json::json!({"hosts": 5}), "`etcd3.hosts`: it must be a list or a comma-separated string of `host:port`"),
+            (serde_json::json!({"hosts": [5]}), "`etcd3.hosts`: every element must be a string of the form `host:port`"),
             (serde_json::json!({"host": "a:x"}), "`etcd3.host`: `a:x`: `x` is not a port (1 to 65535)"),
             (serde_json::json!({"host": "a", "protocol": "ftp"}), "`etcd3.protocol`: `ftp` is neither `http` nor `https`"),
             (serde_json::json!({"host": "a", "port": 70000}), "`etcd3.port`: `70000` is not a port (1 to 65535)"),
             (serde_json::json!({"url": "a:2379"}), "`etcd3.url`: it must begin with `http://` or `https://`"),
-            (serde_json::json!({"host": "a", "use_proxies": "maybe"}), "`etcd3.use_proxies`: `maybe` is neither true nor false"),
-            (serde_json::json!({"host": "a", "username": "u"}), "`etcd3.password`: it is missing, although there is a `username`"),
-            (serde_json::json!({"host": "a", "key": "/k"}), "`etcd3.cert`: it is missing, although there is a `key`"),
-            (serde_json::json!({"srv_suffix": "a"}), "`etcd3`: no server is named; set `hosts` to a list of `host:port`"),
+            (serde_json::json!({"host": "a", "use_proxies": "maybe"}), "`etcd3.use_proxies`: `maybe` is not a boolean; use true or false"),
+            (serde_json::json!({"host": "a", "username": "u"}), "`etcd3.password`: it is required when `username` is set"),
+            (serde_json::json!({"host": "a", "key": "/k"}), "`etcd3.cert`: it is required when `key` is set"),
+            (serde_json::json!({"srv_suffix": "a"}), "`etcd3`: no server is configured; set `hosts` to a list of `host:port`"),
             #[cfg(feature = "srv")]
-            (serde_json::json!({"srv": "a b"}), "`etcd3.srv`: it cannot be part of a name in DNS"),
+            (serde_json::json!({"srv": "a b"}), "`etcd3.srv`: it is not valid in a DNS name"),
             #[cfg(feature = "srv")]
-            (serde_json::json!({"srv": "a", "srv_suffix": "x/y"}), "`etcd3.srv_suffix`: it cannot be part of a name in DNS"),
+            (serde_json::json!({"srv": "a", "srv_suffix": "x/y"}), "`etcd3.srv_suffix`: it is not valid in a DNS name"),
             #[cfg(not(feature = "srv"))]
             (
                 serde_json::json!({"host": "a", "srv": "example.com"}),
-                "`etcd3.srv`: this program was built without DNS service records; list the servers in `hosts`",
+                "`etcd3.srv`: this program was built without DNS SRV support; list the servers in `hosts`",
             ),
         ];
         for (section, expected) in cases {

@@ -1,16 +1,13 @@
 //! One connection to one server.
 //!
-//! The client library would connect by itself, balance over several servers and reconnect behind our back. None of that
-//! is wanted here: a request must go where the rotation says, a failure to connect must be told from a lost answer, and
-//! TLS must accept what [`dcs_core::tls`] accepts. So TCP and TLS are done here, and the library gets a connection that
-//! works until it breaks, and never another.
+//! This module opens TCP and TLS itself and gives the client library a single connection that is never re-established. The library's own
+//! balancing and reconnecting would bypass the rotation, hide the difference between a failed connect and a lost response, and not apply
+//! the rules of [`dcs_core::tls`].
 
-use std::fmt;
-use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use std::{fmt, io};
 
 use async_trait::async_trait;
 use dcs_core::tls::ClientTls;
@@ -28,6 +25,7 @@ use crate::endpoint::{Endpoint, Scheme};
 use crate::error::STORE;
 use crate::failure::{Class, Failure};
 use crate::members;
+use crate::target::Target;
 use crate::wire::Wire;
 
 /// A whole cluster has to fit into one answer, and gRPC's default of 4 MiB is less than two large values.
@@ -36,12 +34,8 @@ const LARGEST_ANSWER: usize = 64 << 20;
 /// How often an idle watch asks whether the server is still there. etcd counts pings closer than 5 s as an attack.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A server at one address.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Target {
-    pub(crate) endpoint: Endpoint,
-    pub(crate) address: SocketAddr,
-}
+/// Patroni uses etcd's HTTP gateway, so its configuration may name a port that serves nothing else.
+const HTTP_ONLY: &str = "a port of etcd's `--listen-client-http-urls` serves no gRPC: use the port of `--listen-client-urls`";
 
 /// The clients of one live connection.
 pub(crate) struct Connection {
@@ -63,22 +57,12 @@ enum Problem {
     Tcp(Target, #[source] io::Error),
     #[error("cannot establish TLS with {0}")]
     Tls(Target, #[source] io::Error),
-    #[error("`{0}` cannot be the name of a TLS server")]
+    #[error("`{0}` is not a valid TLS server name")]
     Name(String),
-    #[error("the connection to {0} has broken")]
+    #[error("the connection to {0} was lost")]
     Broken(Target),
-    #[error(
-        "{0} did not agree to speak HTTP/2, which etcd's protocol needs\n\nhint: a proxy in front of etcd must pass \
-         HTTP/2 (gRPC) on"
-    )]
+    #[error("{0} did not negotiate HTTP/2, which gRPC requires\n\nhint: a proxy in front of etcd must forward HTTP/2 (gRPC); {HTTP_ONLY}")]
     NotHttp2(Target),
-}
-
-impl fmt::Display for Target {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { endpoint, address } = self;
-        if endpoint.address().is_some() { write!(f, "{endpoint}") } else { write!(f, "{endpoint} ({})", address.ip()) }
-    }
 }
 
 impl fmt::Debug for Connection {
@@ -159,13 +143,16 @@ impl Connection {
 
 fn usual_reason(failure: Failure, scheme: Scheme, certified: bool) -> Failure {
     if failure.class != Class::Broken {
-        return failure;
+        // With TLS, etcd's HTTP port negotiates HTTP/2 and then does not know the gRPC path.
+        let is_plain_http = ["status: 404", "status code 404"].iter().any(|words| failure.cause.to_string().contains(words));
+        return if is_plain_http { failure.perhaps(HTTP_ONLY) } else { failure };
     }
-    failure.perhaps(match (scheme, certified) {
-        (Scheme::Http, _) => "perhaps it speaks TLS, or does not speak HTTP/2, which etcd's protocol (gRPC) needs",
-        (Scheme::Https, true) => "perhaps the server does not accept our client certificate",
-        (Scheme::Https, false) => "perhaps the server asks for a client certificate (`cert` and `key`)",
-    })
+    let reason = match (scheme, certified) {
+        (Scheme::Http, _) => "the server may require TLS, or may not support HTTP/2, which gRPC requires",
+        (Scheme::Https, true) => "the server may have rejected the client certificate",
+        (Scheme::Https, false) => "the server may require a client certificate (`cert` and `key`)",
+    };
+    failure.perhaps(&format!("{reason}; {HTTP_ONLY}"))
 }
 
 async fn authenticate(
@@ -182,7 +169,7 @@ async fn authenticate(
         Ok(client) => Ok(client),
         Err(error) => match Failure::from(error) {
             Failure { class: Class::AuthOff, .. } => {
-                tracing::debug!(server = %target, "etcd does not ask for a user: going on without");
+                tracing::debug!(server = %target, "etcd authentication is disabled; continuing without credentials");
                 Ok(without_user(channel).await?)
             }
             // Nothing but the question for a token was sent.
@@ -191,7 +178,7 @@ async fn authenticate(
     }
 }
 
-/// A dead peer is noticed within the ttl, as the specification asks. Not being able to set that is no reason to fail.
+/// Detects a dead peer within the ttl. A failure to set this is not fatal.
 fn tune(stream: &TcpStream, timing: Timing) {
     let idle = timing.loop_wait + timing.retry_timeout;
     let interval = (timing.ttl.saturating_sub(idle) / 3).max(Duration::from_secs(1));
@@ -207,7 +194,7 @@ fn tune(stream: &TcpStream, timing: Timing) {
 }
 
 async fn encrypt(target: &Target, stream: TcpStream, settings: ClientTls) -> Result<tokio_rustls::client::TlsStream<TcpStream>, Failure> {
-    // Read anew for every connection, so that renewed certificates are used without a restart. Small local files.
+    // Reread these small local files for every connection, so that renewed certificates apply without a restart.
     let mut tls = match tokio::task::spawn_blocking(move || settings.config()).await {
         Ok(Ok(tls)) => tls,
         Ok(Err(error)) => {

@@ -1,4 +1,4 @@
-//! Names of servers as addresses, remembered so that an outage of DNS is not one of the database.
+//! Resolves server names and caches the addresses, so that a DNS outage does not become a database outage.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;

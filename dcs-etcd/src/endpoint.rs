@@ -1,7 +1,10 @@
-//! Where an etcd server listens, as people write it.
+//! Addresses and URLs of etcd servers.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
+
+pub(crate) use dcs_core::host_port::port as parse_port;
+use dcs_core::host_port::{self, Bracketed};
 
 /// The port if none is given.
 pub(crate) const DEFAULT_PORT: u16 = 2379;
@@ -58,7 +61,7 @@ impl Endpoint {
                 Some(_) => Err("user and password cannot be part of a host; use `username` and `password`".to_owned()),
             };
         }
-        let (host, port) = split_host_port(text)?;
+        let (host, port) = host_port::split_or_ipv6(text)?;
         let port = port.map_or(Ok(default_port), parse_port)?;
         Ok(Self { scheme, host: checked_host(host)?, port })
     }
@@ -70,13 +73,13 @@ impl Endpoint {
         let scheme = Scheme::parse(scheme).ok_or_else(|| format!("the scheme is `{scheme}`, not `http` or `https`"))?;
         let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
         if rest[authority.len()..].contains('@') {
-            return Err("a password with `/`, `?` or `#` cannot stand in a URL; set `username` and `password`".to_owned());
+            return Err("a password with `/`, `?` or `#` cannot be part of a URL; set `username` and `password`".to_owned());
         }
         let (user, host) = match authority.rsplit_once('@') {
             Some((user, host)) => (Some(user), host),
             None => (None, authority),
         };
-        let (host, port) = split_host_port(host)?;
+        let (host, port) = host_port::split_or_ipv6(host)?;
         let port = port.map_or(Ok(DEFAULT_PORT), parse_port)?;
         let user = user.map(|user| match user.split_once(':') {
             Some((name, password)) => UserInfo { username: name.to_owned(), password: Some(password.to_owned()) },
@@ -98,8 +101,7 @@ impl Endpoint {
 
 impl fmt::Display for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { scheme: _, host, port } = self;
-        if host.contains(':') { write!(f, "[{host}]:{port}") } else { write!(f, "{host}:{port}") }
+        write!(f, "{}:{}", Bracketed(&self.host), self.port)
     }
 }
 
@@ -112,31 +114,6 @@ impl fmt::Debug for Endpoint {
 impl fmt::Debug for UserInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("UserInfo").field("username", &self.username).finish_non_exhaustive()
-    }
-}
-
-fn split_host_port(text: &str) -> Result<(&str, Option<&str>), String> {
-    if let Some(rest) = text.strip_prefix('[') {
-        let (host, rest) = rest.split_once(']').ok_or("the closing `]` is missing")?;
-        return match rest.strip_prefix(':') {
-            Some(port) => Ok((host, Some(port))),
-            None if rest.is_empty() => Ok((host, None)),
-            None => Err(format!("`{rest}` after `]` is not a port")),
-        };
-    }
-    if text.parse::<Ipv6Addr>().is_ok() {
-        return Ok((text, None));
-    }
-    Ok(match text.rsplit_once(':') {
-        Some((host, port)) => (host, Some(port)),
-        None => (text, None),
-    })
-}
-
-pub(crate) fn parse_port(text: &str) -> Result<u16, String> {
-    match text.parse() {
-        Ok(port) if port > 0 => Ok(port),
-        _ => Err(format!("`{text}` is not a port (1 to 65535)")),
     }
 }
 

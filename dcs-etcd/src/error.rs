@@ -1,8 +1,8 @@
-//! What an answer of etcd's gRPC API, or the lack of one, means.
+//! Classifies gRPC errors and transport failures.
 //!
-//! One table maps gRPC codes and etcd's messages to a [`Class`], which says what to do next, and a [`Fate`], which says
-//! what became of a write. etcd gives the same code to very different failures, so that its messages have to be looked
-//! at; they are part of etcd's API (`rpctypes`) and have not changed from 3.4 to 3.6.
+//! One table maps gRPC code and message to a [`Class`] (what to do next) and a [`Fate`] (whether a write was applied). etcd uses one code
+//! for unrelated failures, so the message is matched too. The messages are part of etcd's API (`rpctypes`) and are the same from 3.4 to
+//! 3.6.
 
 use std::error::Error as _;
 
@@ -14,7 +14,7 @@ use crate::failure::{Chain, Class, Failure};
 /// The store's name in the configuration, in errors and in logs.
 pub(crate) const STORE: &str = "etcd3";
 
-/// A server said no, in its own words.
+/// An error response of the server.
 #[derive(Debug, thiserror::Error)]
 #[error("{code}: {message}")]
 struct Answer {
@@ -39,7 +39,7 @@ const TABLE: &[Row] = &[
     // Leases
     (None, "requested lease not found", Class::LeaseGone, Fate::NotApplied),
     (None, "not a primary lessor", Class::NextServer, Fate::Unknown),
-    // Limits. The last two are gRPC's own words, the server's and the client library's.
+    // Limits. The last two messages come from gRPC: the server and the client library.
     (None, "request is too large", Class::TooLarge, Fate::NotApplied),
     (None, "message larger than max", Class::TooLarge, Fate::NotApplied),
     (None, "message length too large", Class::TooLarge, Fate::Unknown),
@@ -60,7 +60,7 @@ const TABLE: &[Row] = &[
     (Some(Code::NotFound), "", Class::Refused, Fate::NotApplied),
     (Some(Code::AlreadyExists), "", Class::Refused, Fate::NotApplied),
     (Some(Code::OutOfRange), "", Class::Refused, Fate::NotApplied),
-    // Broken connections, and whatever nobody thought of.
+    // Broken connections and anything unexpected.
     (None, "", Class::NextServer, Fate::Unknown),
 ];
 
@@ -240,7 +240,7 @@ mod tests {
                 NotApplied,
                 ErrorKind::Unavailable,
             ),
-            // Connections, and what nobody thought of
+            // Connection failures and unexpected errors
             (Code::Unknown, "transport error", Class::NextServer, Unknown, ErrorKind::Unavailable),
             (Code::Cancelled, "operation was canceled", Class::NextServer, Unknown, ErrorKind::Unavailable),
             (Code::Internal, "h2 protocol error: broken pipe", Class::NextServer, Unknown, ErrorKind::Unavailable),

@@ -1,5 +1,4 @@
-//! A request that failed: what to do next, and what became of it. What the servers' answers mean stands in the table of
-//! each protocol (`error.rs`).
+//! A failed request: what to do next, and whether it was applied. Each protocol's `error.rs` classifies its responses.
 
 use std::fmt;
 
@@ -16,11 +15,11 @@ pub(crate) enum Class {
     Busy,
     /// Our token is not (or no longer) valid: get a new one, ask again.
     Token,
-    /// The server does not know users: go on without a token.
+    /// Authentication is disabled: continue without a token.
     AuthOff,
     /// The lease does not exist.
     LeaseGone,
-    /// The server refuses for good.
+    /// A permanent rejection.
     Denied,
     /// Too large for etcd.
     TooLarge,

@@ -1,7 +1,7 @@
-//! What the answers so far prove about the cluster behind them, and whether another one fits.
+//! Checks each response against what earlier responses proved about the etcd cluster.
 //!
-//! Every answer of etcd carries the cluster's id, the raft term and the store's revision. A server that answers with an
-//! older term, or shows less than we have seen, has lost touch with its cluster; what it says alone counts for nothing.
+//! Every response carries the cluster id, the Raft term and the revision. A server with an older term or revision than already seen has
+//! lost contact with its cluster, and its response alone is not trusted.
 
 use dcs_core::Cursor;
 
@@ -91,7 +91,7 @@ impl Memory {
                 tracing::debug!(?header, newest = ?self.newest, "an etcd server is behind");
                 Standing::Behind
             }
-            // A majority may also lower the term: the higher one was seen on a server that had been cut off.
+            // A quorum may also lower the term: the higher one came from a partitioned server.
             Proof::Majority { .. } | Proof::OneServer { .. } => {
                 if header.term != 0 {
                     self.newest.term = header.term;

@@ -1,4 +1,4 @@
-//! HTTP as this crate asks for it.
+//! The HTTP requests that this crate sends.
 
 use dcs_core::tls::{ClientTls, TlsError};
 use dcs_core::{Fate, answer};

@@ -1,16 +1,15 @@
-//! The one lease of this process, which the member key and the leader key hang on.
+//! The lease to which the member key and the leader key are attached.
 //!
 //! ```text
 //!            grant                    keepalive: ttl > 0
-//!   none ───────────► held ─────────────────────────────► held, counted from before the question was sent
+//!   none ───────────► held ─────────────────────────────► held, counted from before the request was sent
 //!    ▲                 │ keepalive: ttl 0, or "lease not found"
 //!    └─────────────────┘ (a changed ttl replaces the lease; the old one expires by itself)
 //! ```
 //!
-//! A keepalive is answered by the member that believes itself to be the leader of etcd. Before its issue 15247 was fixed
-//! in late 2023 it did not ask the others first, so that one which was deposed while it was stopped could still say yes.
-//! Its answer carries its old raft term, which is why a [`Held`] remembers the term of its proof: whoever confirms a lock
-//! compares it with the term of the transaction, see `store.rs`.
+//! The member that considers itself etcd's leader answers keepalives. Until etcd issue 15247 was fixed in late 2023 it did so without a
+//! quorum, so a leader deposed while paused could still confirm a lease. That response carries the old Raft term. [`Held`] therefore
+//! records the term, and `store.rs` compares it with the term of the lock transaction.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -39,7 +38,7 @@ pub(crate) struct Keeper {
 #[derive(Debug, Default)]
 struct Slot {
     held: Option<Held>,
-    /// Nobody is waiting for an answer on it.
+    /// No response is pending on it.
     stream: Option<Stream>,
 }
 
@@ -67,7 +66,7 @@ struct Stream {
 }
 
 /// What a keepalive found.
-enum Pulse {
+enum KeepaliveResult {
     Alive(LeaseKeepAliveResponse, Moment),
     /// It lives; but opening the stream is all that was done, and the library looked at the answer itself.
     Opened(Moment),
@@ -77,7 +76,7 @@ enum Pulse {
 /// A grant, and when it was asked for.
 struct Grant(LeaseGrantResponse, Moment);
 
-impl Headed for Pulse {
+impl Headed for KeepaliveResult {
     fn header(&self) -> Option<Header> {
         match self {
             Self::Alive(response, _) => response.header().map(Header::from),
@@ -156,7 +155,7 @@ impl Keeper {
             if let Some(held) = self.keep_alive(held, deadline).await? {
                 return Ok(held);
             }
-            tracing::info!(lease = held.id, "our lease is gone from etcd");
+            tracing::info!(lease = held.id, "the etcd lease expired or was revoked");
             self.forget(held.id);
         }
         self.grant(deadline).await
@@ -197,9 +196,9 @@ impl Keeper {
                 continue;
             }
             let (sent_at, granted, term) = match answer.value {
-                Pulse::Gone => return Ok(None),
-                Pulse::Opened(sent_at) => (sent_at, held.granted, None),
-                Pulse::Alive(response, sent_at) => match lifetime(response.ttl()) {
+                KeepaliveResult::Gone => return Ok(None),
+                KeepaliveResult::Opened(sent_at) => (sent_at, held.granted, None),
+                KeepaliveResult::Alive(response, sent_at) => match lifetime(response.ttl()) {
                     Some(granted) => (sent_at, granted, Some(answer.header.term)),
                     None => return Ok(None),
                 },
@@ -218,38 +217,38 @@ impl Keeper {
 
     /// Learns from a majority of the servers what term and revision they are at.
     async fn ask_majority(&self, deadline: Deadline) -> Result<(), Error> {
-        let call = Call { operation: "ask a majority", repeat: Repeat::Freely, backing: Backing::Majority };
+        let call = Call { operation: "confirm with a quorum", repeat: Repeat::Freely, backing: Backing::Majority };
         let ask = |connection: Arc<Connection>| async move { connection.kv().get("/", Some(GetOptions::new().with_count_only())).await };
         self.client.run(call, deadline, ask).await.map(drop)
     }
 
     /// One question and its answer, on the stream of `connection`.
-    async fn pulse(&self, connection: Arc<Connection>, id: i64) -> Result<Pulse, Failure> {
+    async fn pulse(&self, connection: Arc<Connection>, id: i64) -> Result<KeepaliveResult, Failure> {
         let kept = self.slot().stream.take();
         let sent_at = self.clock.now();
         let Some(mut stream) = kept.filter(|s| s.connection == connection.serial() && s.keeper.id() == id) else {
             return match connection.lease().keep_alive(id).await {
                 Ok((keeper, answers)) => {
                     self.slot().stream = Some(Stream { connection: connection.serial(), keeper, answers });
-                    Ok(Pulse::Opened(sent_at))
+                    Ok(KeepaliveResult::Opened(sent_at))
                 }
-                // Here the library's word for an answer with ttl 0.
-                Err(etcd_client::Error::LeaseKeepAliveError(_)) => Ok(Pulse::Gone),
+                // The library reports a response with ttl 0 this way.
+                Err(etcd_client::Error::LeaseKeepAliveError(_)) => Ok(KeepaliveResult::Gone),
                 Err(error) => Err(error.into()),
             };
         };
-        stream.keeper.keep_alive().await.map_err(|_| Failure::lost("the stream of keepalives has ended"))?;
+        stream.keeper.keep_alive().await.map_err(|_| Failure::lost("the keepalive stream was closed"))?;
         let Some(response) = stream.answers.message().await? else {
-            return Err(Failure::lost("the stream of keepalives has ended"));
+            return Err(Failure::lost("the keepalive stream was closed"));
         };
         if response.id() != id {
-            return Err(Failure::lost("a keepalive was answered for another lease"));
+            return Err(Failure::lost("the keepalive response is for another lease"));
         }
         if lifetime(response.ttl()).is_none() {
-            return Ok(Pulse::Gone);
+            return Ok(KeepaliveResult::Gone);
         }
         self.slot().stream = Some(stream);
-        Ok(Pulse::Alive(response, sent_at))
+        Ok(KeepaliveResult::Alive(response, sent_at))
     }
 }
 

@@ -18,6 +18,7 @@ mod servers;
 #[cfg(feature = "srv")]
 mod srv;
 mod store;
+mod target;
 mod tries;
 pub mod v2;
 mod watch;

@@ -1,11 +1,10 @@
-//! Which servers etcd itself names.
+//! Server discovery from etcd's member list.
 
 use crate::endpoint::{Endpoint, Scheme};
 
 /// The client addresses in a list of members that a server reached by `scheme` gave.
 ///
-/// Addresses that cannot be meant for others (the wildcard, sockets in the file system) are left out. Somebody who
-/// configured TLS is never led to an address without.
+/// Wildcard addresses and Unix sockets are skipped. A client configured for TLS never gets a plaintext address.
 pub(crate) fn usable<'a>(urls: impl Iterator<Item = &'a str>, scheme: Scheme) -> Vec<Endpoint> {
     urls.filter_map(|url| Endpoint::parse_url(url).ok())
         .map(|(endpoint, _)| endpoint)

@@ -1,4 +1,4 @@
-//! The keys under the watched prefix, kept current by the watch, so that a relaxed read need not ask.
+//! A cache of the watched prefix, updated by the watch, that serves relaxed reads.
 //!
 //! ```text
 //!   a read at revision R ──► all entries, as of R
@@ -6,8 +6,8 @@
 //!   a new stream, a gap in the watch, a refused write ──► forgotten until the next read
 //! ```
 //!
-//! What it shows is always a state that the store had: a read as a whole, or all events up to one revision. A write of our
-//! own is not put in by hand; until the watch has brought it, the mirror shows nothing at all, and the store is asked.
+//! The cache always shows a state that the store had: a complete read, or all events up to one revision. Own writes are not inserted; until
+//! the watch delivers them, reads go to the store.
 
 use std::collections::BTreeMap;
 
@@ -65,7 +65,7 @@ impl Mirror {
         self.read_at = None;
     }
 
-    /// Something changed at `at`: whoever reads from now on must be shown that.
+    /// Records a change at `at` that later reads must include.
     pub(crate) fn must_show(&mut self, at: Cursor) {
         self.known = self.known.max(at);
     }
@@ -173,7 +173,7 @@ mod tests {
                         let snapshot = Snapshot { entries: states[at].values().cloned().collect(), cursor: Cursor(at as u64) };
                         mirror.replace(&snapshot, Cursor(seen as u64));
                     }
-                    // The watch begins anew, with a gap.
+                    // The watch restarts with a gap.
                     1 if number % 4 == 0 => {
                         seen = (seen + number % 3).min(newest);
                         mirror.missed(Cursor(seen as u64));

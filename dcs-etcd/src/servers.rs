@@ -6,16 +6,15 @@
 //!   members that etcd names ─────┘   (remembered: dns.rs)
 //! ```
 //!
-//! What is configured stays in front, so that a member that lies about its address costs nobody their connection, and
-//! the configuration is always there to start from.
+//! Configured servers stay first, so that a member that advertises a wrong address cannot disconnect the client.
 
 use dcs_core::Deadline;
 
 use crate::config::{Config, Srv};
-use crate::connect::Target;
 use crate::dns::{self, Answer, Freshness, Names};
 use crate::endpoint::Endpoint;
 use crate::failure::Failure;
+use crate::target::Target;
 
 /// What is known of the servers.
 #[derive(Clone, Debug)]
@@ -157,7 +156,7 @@ async fn by_srv(srv: &Srv, config: &Config, deadline: Deadline) -> Result<Vec<En
 /// The section was refused already.
 #[cfg(not(feature = "srv"))]
 async fn by_srv(_: &Srv, _: &Config, _: Deadline) -> Result<Vec<Endpoint>, String> {
-    Err("this program was built without DNS service records".to_owned())
+    Err("this program was built without DNS SRV support".to_owned())
 }
 
 #[cfg(test)]
@@ -194,7 +193,7 @@ mod tests {
         servers = looked_up(servers, &config, Occasion::Members(members)).await;
         assert_eq!(order(&servers), ["10.0.0.1:2379", "10.0.0.2:2379", "10.0.0.3:2379", "10.0.0.4:2379"]);
         assert_eq!(servers.count(), 3);
-        // When all have failed nobody is forgotten.
+        // No server is dropped when all have failed.
         servers = looked_up(servers, &config, Occasion::AllFailed).await;
         assert_eq!(servers.targets(), 4);
         servers = looked_up(servers, &config, Occasion::Members(vec![endpoint("10.0.0.2")])).await;

@@ -1,4 +1,4 @@
-//! Servers named by DNS service records.
+//! Server discovery from DNS SRV records.
 //!
 //! | asked for | scheme | what the records name |
 //! | --- | --- | --- |
@@ -7,7 +7,7 @@
 //! | `_etcd-server-ssl` | https | peers, whose `/members` names the servers |
 //! | `_etcd-server` | http | the same |
 //!
-//! The first name that gives any server counts. The order is that of the specification, which is Patroni's.
+//! The first name that yields a server is used. The order is Patroni's.
 
 use std::time::Duration;
 
@@ -53,7 +53,7 @@ pub(crate) async fn find(srv: &Srv, tls: &ClientTls, deadline: Deadline) -> Resu
             Ok(Ok(answer)) => targets(answer.answers().iter().map(|record| &record.data)),
             Ok(Err(error)) => {
                 // "No such name" is the usual answer to all but one of them.
-                tracing::debug!(name, error = chain(&error), "no service records");
+                tracing::debug!(name, error = chain(&error), "no SRV records");
                 problems.push(format!("`{name}`: {}", chain(&error)));
                 continue;
             }
@@ -103,8 +103,7 @@ async fn resolver(srv: &Srv) -> Result<TokioResolver, String> {
 
 /// The servers that the first peer to answer names.
 async fn of_peers(peers: &[Endpoint], scheme: Scheme, tls: &ClientTls, deadline: Deadline) -> Vec<Endpoint> {
-    // Peers have certificates of their own kind. What they name are addresses, and whoever listens there has to prove
-    // itself by what is configured.
+    // Peers use separate certificates. They only supply addresses; the servers there are verified with the configured settings.
     let tls = ClientTls { verify: Verify::Nothing, ..tls.clone() };
     let client = tokio::task::spawn_blocking(move || http::builder(&tls)).await;
     let client = match client {

@@ -71,8 +71,8 @@ impl Etcd {
         Self { client, leases, watcher, own_writes: OwnWrites::default(), clock, forks }
     }
 
-    /// Goes on with the user, the password and the certificates of `config`, without losing the lease. The servers stay those
-    /// that the store was made with.
+    /// Applies the user, the password and the certificates of `config`, without losing the lease. The servers stay those that the store was
+    /// made with.
     ///
     /// # Errors
     ///
@@ -218,7 +218,7 @@ impl Etcd {
         }
         let error = Error::new(STORE, OPERATION, ErrorKind::Unavailable, Fate::Unknown);
         Err(error.because(match proof.term {
-            Some(_) => "the only proof is that of a former leader of etcd",
+            Some(_) => "the lease was confirmed only by a former etcd leader",
             None => {
                 "only the first keepalive of a stream is answered in time; if this is `etcd grpc-proxy`, use `etcd gateway` or the servers"
             }
@@ -423,7 +423,7 @@ impl KeyValueStore for Etcd {
             match self.grip(held, term, deadline).await? {
                 Some(lease) => return Ok(LockRenewal::Kept(Grip { lease, written })),
                 None => {
-                    // The lease ended between the two, and the key with it. Both are made anew.
+                    // The lease expired in between, and the key with it. Recreate both.
                     held = self.leases.held().ok_or_else(|| gone_after_all(RENEW))?;
                     step = Step::Create;
                 }
@@ -441,7 +441,7 @@ impl KeyValueStore for Etcd {
         if !self.own_writes.settle(&changes, patience).await {
             return Ok(changes);
         }
-        // Whoever wrote has the answer by now, and had it before we were woken.
+        // Own writes have received their responses by now, before the caller is woken.
         Ok(self.watcher.wait(prefix, after, deadline).await)
     }
 }
@@ -454,7 +454,7 @@ enum Step {
     Confirm,
     /// Bind the key to our lease, if it is still what was seen.
     Rebind,
-    /// Create the key, if nobody has it.
+    /// Create the key if it is absent.
     Create,
 }
 
@@ -548,7 +548,7 @@ fn directory(key: &str) -> &str {
     key.trim_end_matches(|character| character != '/')
 }
 
-/// A key that is not valid UTF-8 is somebody else's.
+/// A key that is not valid UTF-8 is foreign.
 pub(crate) fn entry(kv: &KeyValue) -> Option<Entry> {
     Some(Entry {
         key: kv.key_str().ok()?.to_owned(),
@@ -562,7 +562,7 @@ pub(crate) fn entry(kv: &KeyValue) -> Option<Entry> {
 fn found(response: &TxnResponse, operation: &'static str) -> Result<Option<Entry>, Error> {
     match response.op_responses().first() {
         Some(TxnOpResponse::Get(get)) => Ok(get.kvs().first().and_then(entry)),
-        _ => Err(malformed(operation, "the transaction's answer lacks what was asked for")),
+        _ => Err(malformed(operation, "the transaction response lacks the requested result")),
     }
 }
 
@@ -572,5 +572,5 @@ fn unknown(error: Error) -> Error {
 }
 
 fn gone_after_all(operation: &'static str) -> Error {
-    Error::new(STORE, operation, ErrorKind::HandleGone, Fate::Unknown).because("the lease ended while the key was written")
+    Error::new(STORE, operation, ErrorKind::HandleGone, Fate::Unknown).because("the lease expired while the key was being written")
 }

@@ -1,17 +1,12 @@
-//! What one operation has tried so far: when to pause, when to give up, and what to say then.
+//! The failed attempts of one operation on several servers, and the error that reports them.
 
 use std::fmt;
 use std::time::Duration;
 
+use dcs_core::tries::{Backoff, Jitter};
 use dcs_core::{BoxError, Error, ErrorKind, Fate, chain};
 
-use crate::connect::Target;
-
-/// The first pause; it doubles up to [`LONGEST_PAUSE`].
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
-/// So that agents which lost the same server do not come back together.
-const JITTER: Duration = Duration::from_millis(800);
+use crate::target::Target;
 
 /// Another token is asked for this often.
 const TOKENS: u32 = 1;
@@ -26,7 +21,7 @@ pub(crate) struct Tries {
     causes: Vec<(String, String)>,
     /// Since the last pause.
     in_round: usize,
-    pause: Duration,
+    backoff: Backoff,
     tokens: u32,
 }
 
@@ -52,7 +47,7 @@ impl std::error::Error for Causes {}
 
 impl Tries {
     pub(crate) fn new(store: &'static str, operation: &'static str) -> Self {
-        Self { store, operation, fate: Fate::NotApplied, causes: Vec::new(), in_round: 0, pause: FIRST_PAUSE, tokens: 0 }
+        Self { store, operation, fate: Fate::NotApplied, causes: Vec::new(), in_round: 0, backoff: Backoff::new(4), tokens: 0 }
     }
 
     /// An attempt failed.
@@ -72,9 +67,7 @@ impl Tries {
     /// The pause before the next attempt on the same server.
     pub(crate) fn pause(&mut self) -> Duration {
         self.in_round = 0;
-        let pause = self.pause;
-        self.pause = (pause * 2).min(LONGEST_PAUSE);
-        pause + JITTER.mul_f64(fastrand::f64()).min(pause * 4)
+        self.backoff.next(&Jitter::default())
     }
 
     /// The pause that is due once all of `servers` have failed.
@@ -92,7 +85,7 @@ impl Tries {
     pub(crate) fn into_error(self) -> Error {
         let Self { store, operation, fate, causes, .. } = self;
         let error = Error::new(store, operation, ErrorKind::Unavailable, fate);
-        if causes.is_empty() { error.because("the deadline had passed before") } else { error.because(Causes(causes)) }
+        if causes.is_empty() { error.because("the deadline passed before the first attempt") } else { error.because(Causes(causes)) }
     }
 }
 
@@ -108,9 +101,9 @@ mod tests {
         assert_eq!(tries.pause_after_round(2), None);
         tries.note(None, Fate::NotApplied, &refused);
         let pause = tries.pause_after_round(2).unwrap();
-        assert!(pause >= FIRST_PAUSE && pause <= FIRST_PAUSE * 5, "{pause:?}");
+        assert!((100..=500).contains(&pause.as_millis()), "{pause:?}");
         for _ in 0..10 {
-            assert!(tries.pause() <= LONGEST_PAUSE + JITTER);
+            assert!(tries.pause() <= Duration::from_millis(1800));
         }
     }
 

@@ -84,7 +84,7 @@ fn take_in(
     if response.canceled() {
         if response.compact_revision() > 0 {
             let oldest = u64::try_from(response.compact_revision()).unwrap_or_default();
-            tracing::debug!(oldest, "what the watch missed was compacted away");
+            tracing::debug!(oldest, "the events that the watch missed were compacted");
             log.skip_to(memory.cursor(oldest.saturating_sub(1)));
             return Some(Ended::Again);
         }
@@ -100,7 +100,7 @@ fn take_in(
             EventType::Put if kv.create_revision() == kv.mod_revision() => ChangeKind::Created,
             EventType::Put => ChangeKind::Changed,
         };
-        // A key that is not valid UTF-8 is somebody else's; that something happened is told all the same.
+        // A key that is not valid UTF-8 is foreign, but the event is still reported.
         let key = String::from_utf8_lossy(kv.key()).into_owned();
         let at = memory.cursor(u64::try_from(kv.mod_revision()).unwrap_or_default());
         let entry = if kind == ChangeKind::Deleted { None } else { entry(kv) };

@@ -1,18 +1,17 @@
-//! Wake-ups: one watch on the prefix, running in the background, and a log of what it saw.
+//! A background watch on the prefix, and a log of its events for waiters.
 //!
 //! ```text
-//!   task:  connection in use ─► watch from the next unseen revision ─► log ─► whoever waits
+//!   task:  connection in use ─► watch from the next unseen revision ─► log ─► waiters
 //!             ▲                          │ switched, cancelled, compacted, broken
 //!             └──────────────────────────┘
 //! ```
 //!
-//! Nothing is lost when a watch ends: the next one begins at the revision after the last one that was seen, and etcd
-//! plays back what happened in between. Only if that is not there any more, or if the cluster's history went back, the log
-//! says that something unnamed may have changed. How one watch is done is the protocol's: [`Watches`].
+//! A new watch resumes after the last seen revision, and etcd replays the missed events. If they were compacted or the store was rolled
+//! back, the log records an unnamed change. Each protocol implements [`Watches`].
 //!
-//! A watch that tells values keeps a [`Mirror`] of the prefix besides, which relaxed reads are served from. The mirror is
-//! served for at most 1.5 `loop_wait` after a direct read. If a direct read shows a change that the watch still has not delivered
-//! a `loop_wait` later, the watch is silent and is reopened.
+//! A watch that delivers values also maintains a [`Mirror`] of the prefix for relaxed reads. The mirror is served for at most 1.5
+//! `loop_wait` after a direct read. If a direct read shows a change that the watch still has not delivered a `loop_wait` later, the watch
+//! is silent and is reopened.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -32,7 +31,7 @@ use crate::wire::Wire;
 /// A watch that breaks at once is not begun again before this.
 const LEAST_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Names kept in the log. Clusters have a few dozen keys; the limit is against a prefix that is somebody's dump.
+/// The maximum number of key names in the log. Clusters have a few dozen keys; this guards against foreign data under the prefix.
 const LONGEST_LOG: usize = 4096;
 
 /// Why a watch ended.
@@ -82,7 +81,7 @@ impl<W: Watches> Watcher<W> {
     ///
     /// # Cancel safety
     ///
-    /// The watch goes on without whoever waited; the caller keeps the position.
+    /// The watch keeps running, and the caller keeps its position.
     pub(crate) async fn wait(&self, prefix: &str, after: Cursor, deadline: Deadline) -> Changes {
         let log = self.log(prefix, after);
         let mut changed = log.changed.subscribe();
@@ -108,8 +107,7 @@ impl<W: Watches> Watcher<W> {
         match entries.stream {
             Some(stream) if stream.serial == serial && stream.term >= term => {}
             Some(stream) if stream.serial == serial => {
-                // Another answer came from a newer leader of etcd. If the watch is served by the same server, beginning
-                // it anew shows that.
+                // Another response came from a newer etcd leader. If the same server serves the watch, reopening it shows that.
                 log.renew.notify_one();
                 return None;
             }
@@ -184,7 +182,7 @@ pub(crate) struct Log {
     entries: Mutex<Entries>,
     /// Counts the additions.
     changed: watch::Sender<u64>,
-    /// Tells the stream to begin anew.
+    /// Signals the stream to reopen.
     renew: Notify,
 }
 
@@ -248,8 +246,7 @@ impl Log {
         Changes { cursor: self.entries().seen.max(after), ..Changes::default() }
     }
 
-    /// The changes of one message were seen. They are added together: etcd never spreads one revision over two messages,
-    /// and whoever is told of a part of one must not take it for all of it.
+    /// Adds the changes of one message atomically. etcd never splits a revision across messages, and a waiter must not see part of one.
     pub(crate) fn add(&self, changes: Vec<(Cursor, Change)>) {
         let mut entries = self.entries();
         let before = entries.seen;
@@ -299,7 +296,7 @@ impl Log {
         self.entries().stream = None;
     }
 
-    /// Completes when the stream has to begin anew.
+    /// Completes when the stream must be reopened.
     pub(crate) async fn has_to_renew(&self) {
         self.renew.notified().await;
     }
@@ -324,7 +321,7 @@ async fn follow<W: Watches>(client: Client<W>, prefix: String, log: Arc<Log>) {
             Ended::Broken => {}
             Ended::Denied(cause) if told.as_ref() == Some(cause) => {}
             Ended::Denied(cause) => {
-                tracing::warn!(cause, "etcd does not let us watch");
+                tracing::warn!(cause, "etcd denied the watch request");
                 told = Some(cause.clone());
             }
         }
@@ -343,7 +340,7 @@ pub(crate) fn give_up<W: Watches>(client: &Client<W>, connection: &W, failure: F
     match failure.class {
         Class::NextServer | Class::Broken => client.set_aside(connection, &failure),
         Class::Token | Class::Denied => return Ended::Denied(failure.cause.to_string()),
-        _ => tracing::debug!(cause = %failure.cause, "the watch on etcd broke"),
+        _ => tracing::debug!(cause = %failure.cause, "the etcd watch failed"),
     }
     Ended::Broken
 }

@@ -1,4 +1,4 @@
-//! What the rotation needs of a connection, in whichever protocol.
+//! The protocol-independent connection interface that server rotation uses.
 
 use std::fmt;
 
@@ -6,10 +6,10 @@ use async_trait::async_trait;
 use dcs_core::{BoxError, Timing};
 
 use crate::config::Access;
-use crate::connect::Target;
 use crate::endpoint::Endpoint;
 use crate::failure::Failure;
 use crate::history::Header;
+use crate::target::Target;
 
 /// One connection to one server.
 #[async_trait]

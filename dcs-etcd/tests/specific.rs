@@ -2,6 +2,8 @@
 
 #[path = "specific/access.rs"]
 mod access;
+#[path = "specific/fault_proxy.rs"]
+mod fault_proxy;
 #[path = "specific/injection.rs"]
 mod injection;
 #[path = "specific/leases.rs"]
@@ -10,8 +12,6 @@ mod leases;
 mod mirror;
 #[path = "specific/responses.rs"]
 mod responses;
-#[path = "specific/saboteur.rs"]
-mod saboteur;
 #[path = "specific/servers.rs"]
 mod servers;
 #[path = "specific/support.rs"]

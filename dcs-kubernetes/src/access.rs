@@ -1,7 +1,7 @@
-//! Where the API is and who we are there: from the pod we run in, or from a kubeconfig.
+//! The API server's address and our credentials, from the pod or from a kubeconfig.
 //!
-//! Reading a kubeconfig, with everything that may stand in it, is the `kube` crate's, and so are credential plugins. Tokens in
-//! files are read here: whenever they are a minute old, and at once when the server does not know them any more.
+//! The `kube` crate parses the kubeconfig and runs credential plugins. This module reads token files: again after a minute, and at once
+//! when the server rejects the token.
 
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
@@ -52,7 +52,7 @@ enum Auth {
     },
 }
 
-/// A token in a file that somebody else exchanges.
+/// A token file that is rotated externally.
 struct TokenFile {
     path: PathBuf,
     read: Mutex<Option<(HeaderValue, Moment)>>,
@@ -79,28 +79,28 @@ pub(crate) enum AccessError {
     Tls(#[from] dcs_core::tls::TlsError),
 }
 
-/// The `kube` crate's errors quote lines of the kubeconfig, and what a credential program was given and has printed: tokens
-/// and passwords. So what is passed on is said in words of our own.
+/// The `kube` crate's errors quote kubeconfig lines and a credential plugin's input and output, which contain secrets. They are replaced
+/// with our own messages.
 impl AccessError {
     fn of_kubeconfig(error: KubeconfigError) -> Self {
         Self::Kubeconfig(match error {
             KubeconfigError::ReadConfig(source, path) => return Self::Unreadable { path, source },
             KubeconfigError::Parse(error) => match error.location() {
-                Some(at) => format!("it has a mistake at line {}, column {}", at.line(), at.column()),
-                None => "it has a mistake".to_owned(),
+                Some(at) => format!("it is invalid at line {}, column {}", at.line(), at.column()),
+                None => "it is invalid".to_owned(),
             },
-            KubeconfigError::FindPath => "there is none where one is looked for".to_owned(),
-            KubeconfigError::CurrentContextNotSet => "it says no current context".to_owned(),
-            KubeconfigError::LoadContext(name) => format!("there is no context `{name}` in it"),
-            KubeconfigError::LoadClusterOfContext(name) => format!("there is no cluster `{name}` in it"),
+            KubeconfigError::FindPath => "no kubeconfig file was found".to_owned(),
+            KubeconfigError::CurrentContextNotSet => "it has no `current-context`".to_owned(),
+            KubeconfigError::LoadContext(name) => format!("it has no context `{name}`"),
+            KubeconfigError::LoadClusterOfContext(name) => format!("it has no cluster `{name}`"),
             KubeconfigError::MissingClusterUrl => "its cluster has no `server`".to_owned(),
-            KubeconfigError::ParseClusterUrl(_) => "the `server` of its cluster is no URL".to_owned(),
+            KubeconfigError::ParseClusterUrl(_) => "the `server` of its cluster is not a URL".to_owned(),
             KubeconfigError::LoadCertificateAuthority(error) => return Self::of_data("certificate-authority", error),
             KubeconfigError::LoadClientCertificate(error) => return Self::of_data("client-certificate", error),
             KubeconfigError::LoadClientKey(error) => return Self::of_data("client-key", error),
             KubeconfigError::ParseCertificates(_) => "there is no certificate in `certificate-authority`".to_owned(),
             KubeconfigError::KindMismatch | KubeconfigError::ApiVersionMismatch => {
-                "the files that make it up are of different kinds".to_owned()
+                "its files have different `kind` or `apiVersion` values".to_owned()
             }
             _ => "it names a proxy that cannot be used".to_owned(),
         })
@@ -110,7 +110,7 @@ impl AccessError {
         let problem = match error {
             LoadDataError::ReadFile(source, path) => return Self::Unreadable { path, source },
             LoadDataError::DecodeBase64(_) => "it is not base64",
-            LoadDataError::NoBase64DataOrFile => "there is none",
+            LoadDataError::NoBase64DataOrFile => "neither data nor a file is given",
         };
         Self::Damaged { what: what.to_owned(), problem: problem.to_owned() }
     }
@@ -122,22 +122,27 @@ impl AccessError {
             AuthError::AuthExecStart(error) => format!("{program} cannot be run ({error})"),
             AuthError::AuthExecRun { out, .. } => format!("{program} failed ({})", out.status),
             AuthError::AuthExecParse(error) => match error.location() {
-                Some(at) => format!("what {program} prints has a mistake at line {}, column {}", at.line(), at.column()),
-                None => format!("what {program} prints has a mistake"),
+                Some(at) => format!("the output of {program} is invalid at line {}, column {}", at.line(), at.column()),
+                None => format!("the output of {program} is invalid"),
             },
             AuthError::ExecPluginFailed => format!("{program} prints no `status`"),
-            AuthError::MissingCommand => "no program is named to get them".to_owned(),
-            AuthError::ExecMissingClusterInfo => format!("{program} wants to be told of a cluster that is not described"),
-            AuthError::MalformedTokenExpirationDate(_) => format!("{program} says no valid date of expiry"),
-            AuthError::InvalidBasicAuth(_) | AuthError::InvalidBearerToken(_) => "they have characters that cannot be sent".to_owned(),
-            AuthError::UnrefreshableTokenResponse => format!("{program} gave a token before, and gives none any more"),
-            _ => format!("{program} gives none"),
+            AuthError::MissingCommand => "`exec` has no `command`".to_owned(),
+            AuthError::ExecMissingClusterInfo => format!("{program} requires cluster information, which is missing"),
+            AuthError::MalformedTokenExpirationDate(_) => format!("{program} returned an invalid expiry time"),
+            AuthError::InvalidBasicAuth(_) | AuthError::InvalidBearerToken(_) => {
+                "they contain characters that are invalid in an HTTP header".to_owned()
+            }
+            AuthError::UnrefreshableTokenResponse => format!("{program} returned no token on refresh"),
+            _ => format!("{program} returned no credentials"),
         })
     }
 }
 
+/// A placeholder for "no proxy". Nothing connects to it.
+const DIRECT: &str = "http://direct.invalid/";
+
 impl Entrance {
-    /// Reads everything anew. Blocks.
+    /// Reads the configuration and credentials. Blocks.
     pub(crate) fn open(access: &Access) -> Result<Self, AccessError> {
         let from_pod = access.in_pod.clone().or_else(|| {
             let variable = |name| std::env::var(name).ok().filter(|text: &String| !text.is_empty());
@@ -152,7 +157,7 @@ impl Entrance {
     }
 
     fn of_pod(access: &Access, host: &str, port: u16) -> Result<Self, AccessError> {
-        let host = if host.contains(':') && !host.starts_with('[') { format!("[{host}]") } else { host.to_owned() };
+        let host = dcs_core::host_port::Bracketed(host);
         let ca = access.cacert.clone().unwrap_or_else(|| access.service_account.join("ca.crt"));
         let anchors = certificates(&ca.display().to_string(), &read(&ca)?)?;
         let server = uri(&format!("https://{host}:{port}"))?;
@@ -165,11 +170,17 @@ impl Entrance {
             Some(path) => Kubeconfig::read_from(path),
             None => Kubeconfig::read(),
         };
-        let kubeconfig = kubeconfig.map_err(AccessError::of_kubeconfig)?;
+        let mut kubeconfig = kubeconfig.map_err(AccessError::of_kubeconfig)?;
+        // The library reads `HTTPS_PROXY` for a cluster without a proxy, and fails if it cannot parse it. Like Patroni, ignore the variable.
+        for cluster in kubeconfig.clusters.iter_mut().filter_map(|named| named.cluster.as_mut()) {
+            if cluster.proxy_url.as_deref().is_none_or(str::is_empty) {
+                cluster.proxy_url = Some(DIRECT.to_owned());
+            }
+        }
         let options = KubeConfigOptions { context: Some(access.context.clone()), ..KubeConfigOptions::default() };
         let config = blocking(kube::Config::from_custom_kubeconfig(kubeconfig, &options));
         let config = config.map_err(AccessError::of_kubeconfig)?;
-        if config.proxy_url.is_some() {
+        if config.proxy_url.as_ref().is_some_and(|proxy| proxy != DIRECT) {
             return Err(AccessError::Proxy);
         }
         let anchors = match &access.cacert {
@@ -215,7 +226,7 @@ impl Entrance {
         }
     }
 
-    /// The server does not know who we are: whatever was remembered is to be had anew. Whether that can help.
+    /// Discards cached credentials after the server rejected them. Returns whether rereading them can help.
     pub(crate) fn forget_credentials(&self) -> bool {
         match &self.auth {
             Auth::File(file) => file.read.lock().unwrap_or_else(PoisonError::into_inner).take().is_some(),
@@ -238,10 +249,10 @@ impl Auth {
             }
         }
         let program = user.exec.as_ref().and_then(|exec| exec.command.as_ref());
-        let program = program.map_or_else(|| "the provider of credentials".to_owned(), |program| format!("`{program}`"));
+        let program = program.map_or_else(|| "the credential provider".to_owned(), |program| format!("`{program}`"));
         let layer = config.auth_layer().map_err(|error| match error {
             kube::Error::Auth(error) => AccessError::of_credentials(error, &program),
-            _ => AccessError::Plugin("they are of a kind that is not known".to_owned()),
+            _ => AccessError::Plugin("their type is not supported".to_owned()),
         })?;
         let Some(layer) = layer else { return Ok(Self::Silent) };
         if user.exec.is_some() || user.auth_provider.is_some() {
@@ -262,7 +273,7 @@ fn from_plugin(
     Box::pin(async move {
         let answer = asked.await.map_err(|error: BoxError| match error.downcast::<AuthError>() {
             Ok(error) => AccessError::of_credentials(*error, &program),
-            Err(_) => AccessError::Plugin(format!("{program} gives none")),
+            Err(_) => AccessError::Plugin(format!("{program} returned no credentials")),
         })?;
         Ok(answer.headers().get(AUTHORIZATION).cloned())
     })
@@ -314,7 +325,7 @@ fn bearer(what: &str, token: &str) -> Result<HeaderValue, AccessError> {
         return Err(damaged("it is empty"));
     }
     let header = HeaderValue::try_from(format!("Bearer {token}"));
-    let mut header = header.map_err(|_| damaged("there are characters in it that cannot be sent"))?;
+    let mut header = header.map_err(|_| damaged("it contains characters that are invalid in an HTTP header"))?;
     header.set_sensitive(true);
     Ok(header)
 }

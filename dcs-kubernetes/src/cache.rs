@@ -1,10 +1,9 @@
-//! What is known of the cluster's objects, and since when the lock has not changed.
+//! The cache of the cluster's objects, and the time of the lock's last change.
 //!
-//! Fed by two watches, by the answers to our own writes, and by the loads that list or read. Whatever comes in counts
-//! only if its resource version is newer than what is here, so that it does not matter in which order these arrive.
+//! Two watches, write responses and loads feed it. An update applies only if its resource version is newer, so their order is irrelevant.
 //!
-//! No object lives as long as somebody refreshes it: a leader that stopped renewing is one whose annotations have not changed
-//! for longer than its ttl, by our own clock. Clocks of different nodes are never compared.
+//! Kubernetes objects have no TTL. The lock has expired when its annotations have not changed for its ttl, by the local clock. Clocks of
+//! different nodes are never compared.
 
 use std::collections::BTreeMap;
 use std::mem::take;
@@ -70,18 +69,17 @@ impl Drop for Following<'_> {
 #[derive(Default)]
 struct State {
     own_ttl: Duration,
-    objects: Shelf,
-    pods: Shelf,
+    objects: ObjectCache,
+    pods: ObjectCache,
     observed: Observed,
 }
 
 #[derive(Default)]
-struct Shelf {
+struct ObjectCache {
     items: BTreeMap<String, Arc<Object>>,
     /// What was deleted, and at which version, so that an older answer does not bring it back.
     deleted: BTreeMap<String, u64>,
-    /// When each of them came in, so that a list that was asked for later replaces it whatever its version: a store that was
-    /// restored from a backup counts anew from there.
+    /// When each arrived. A list requested later replaces it whatever its version, because versions go back after a restore.
     came: BTreeMap<String, Moment>,
     /// How many lists have arrived.
     listed: u64,
@@ -117,7 +115,7 @@ impl Record {
         Self(names.map(|name| object.annotation(name).map(str::to_owned)))
     }
 
-    /// The ttl of whoever leads; ours if it cannot be read.
+    /// The leader's ttl; ours if it cannot be read.
     fn ttl(&self, own: Duration) -> Duration {
         let seconds = self.0[1].as_deref().and_then(|text| text.trim().parse().ok()).filter(|seconds| *seconds > 0);
         seconds.map_or(own, Duration::from_secs)
@@ -216,8 +214,8 @@ impl Cache {
         });
     }
 
-    /// One object does not exist, as a server said that was asked when `known` was here. Should it be there after all, whoever
-    /// says so is believed: a server can be wrong, or another one.
+    /// Records that an object is absent, according to a request sent while `known` was cached. A later report that it exists wins, because
+    /// the server may have been wrong.
     pub(crate) fn is_absent(&self, kind: Kind, name: &str, known: Option<&Object>) {
         self.update(|state, names, now| {
             let shelf = state.shelf(kind);
@@ -234,7 +232,7 @@ impl Cache {
         let now = self.clock.now();
         let mut state = self.state();
         let shelf = state.shelf(kind);
-        // A server that repeats itself may have nobody to ask.
+        // A server that repeats itself may have lost its backend.
         if version > shelf.reported {
             shelf.reported = version;
             shelf.reported_at = Some(now);
@@ -250,7 +248,7 @@ impl Cache {
     /// What the watches have told up to now.
     pub(crate) fn told(&self) -> Told {
         let state = self.state();
-        let Shelf { reported, reported_at, followed, .. } = state.objects;
+        let ObjectCache { reported, reported_at, followed, .. } = state.objects;
         Told { follows: followed && state.pods.followed, version: reported, at: reported_at }
     }
 
@@ -314,7 +312,7 @@ impl Cache {
 }
 
 impl State {
-    fn shelf(&mut self, kind: Kind) -> &mut Shelf {
+    fn shelf(&mut self, kind: Kind) -> &mut ObjectCache {
         match kind {
             Kind::Objects => &mut self.objects,
             Kind::Pods => &mut self.pods,
@@ -341,7 +339,7 @@ impl State {
     }
 }
 
-impl Shelf {
+impl ObjectCache {
     /// Replaces the objects with those of `list`, unless a list that was requested later has arrived first.
     fn replace(&mut self, list: List, asked: Moment, now: Moment) {
         if self.listed_at > Some(asked) {

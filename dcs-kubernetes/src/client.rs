@@ -1,9 +1,8 @@
-//! Requests: which server, how long, with which credentials, and what came back.
+//! The HTTP client for the API servers: server selection, timeouts and credentials.
 //!
-//! One server is used as long as it works. One call is one attempt for a write, because only the caller knows what repeating
-//! it would mean; reads, and what certainly reached no server, go on to the next server inside the call. A request that misses
-//! its time takes its connection along, and all that are idle: HTTP/1 has no other way to say that an answer is not wanted any
-//! more, and where one connection hangs the others do too.
+//! One server is used while it works. A write gets one attempt per call, because only the caller knows whether a retry is safe. Reads, and
+//! requests that certainly reached no server, move to the next server within the call. A timeout closes the request's connection, since
+//! HTTP/1 cannot cancel otherwise, and all idle connections, since they hang too.
 
 use std::collections::HashSet;
 use std::future::poll_fn;
@@ -31,7 +30,7 @@ use crate::object::Object;
 
 /// The least time worth giving to an attempt.
 const SHORTEST_ATTEMPT: Duration = Duration::from_secs(1);
-/// Credentials and certificates are not read anew more often than this, whatever fails.
+/// The minimum interval between rereads of credentials and certificates.
 const READ_AGAIN_AFTER: Duration = Duration::from_secs(5);
 /// More than any list of pods has. Whatever answers so much is no API server.
 const LARGEST_ANSWER: usize = 256 << 20;
@@ -86,11 +85,11 @@ enum Got {
 pub(crate) struct Client {
     clock: Arc<dyn Clock>,
     state: Mutex<State>,
-    /// Changes whenever another server is used, so that whoever listens to the former one can follow.
+    /// Changes when the client switches servers, so that watches can follow.
     switched: watch::Sender<u64>,
     /// One at a time: a credential program that hangs is waited for, not run again with every attempt.
     opening: tokio::sync::Mutex<Option<Opening>>,
-    /// Held by whoever reads the first list of API servers.
+    /// Held while the first list of API servers is read.
     reading: tokio::sync::Mutex<()>,
     /// Warnings of servers that were passed on already.
     warned: Mutex<HashSet<String>>,
@@ -117,7 +116,7 @@ struct Opened {
     by_address: Pool<Connector, Body>,
 }
 
-/// Access is being read, by somebody who may never come to an end.
+/// The credentials are being read, which may block indefinitely.
 struct Opening {
     access: Access,
     task: JoinHandle<Result<Entrance, AccessError>>,
@@ -205,7 +204,7 @@ impl Client {
     pub(crate) async fn call<T: DeserializeOwned>(&self, ask: &Ask, deadline: Deadline) -> Result<T, Failure> {
         match self.ask(ask, deadline, Want::Everything).await? {
             Got::Everything(body) => serde_json::from_slice(&body).map_err(Failure::strange),
-            Got::Beginning(_) => Err(Failure::strange("the answer has only begun")),
+            Got::Beginning(_) => Err(Failure::strange("expected a complete response, got a stream")),
         }
     }
 
@@ -217,7 +216,7 @@ impl Client {
     pub(crate) async fn open(&self, ask: &Ask, deadline: Deadline) -> Result<Incoming, Failure> {
         match self.ask(ask, deadline, Want::Beginning).await? {
             Got::Beginning(body) => Ok(body),
-            Got::Everything(_) => Err(Failure::strange("the answer has ended")),
+            Got::Everything(_) => Err(Failure::strange("expected a stream, got a complete response")),
         }
     }
 
@@ -264,7 +263,7 @@ impl Client {
         let header = deadline.bound("read the credentials", header).await.map_err(Failure::not_sent)?;
         // It may be being exchanged just now, so that there is nothing for a moment.
         let request = request(ask, &target.uri, header.map_err(Failure::not_sent)?)?;
-        let response = match deadline.bound("an answer of the API server", target.pool.request(request)).await {
+        let response = match deadline.bound("wait for the API server's response", target.pool.request(request)).await {
             Ok(Ok(response)) => response,
             Ok(Err(error)) if error.is_connect() => return Err(Failure::not_sent(error)),
             Ok(Err(error)) => return Err(Failure::no_answer(error)),
@@ -280,7 +279,7 @@ impl Client {
             };
         }
         let retry_after = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok()).map(str::to_owned);
-        // The code says enough, if the words get lost.
+        // The status code is enough if the body is lost.
         let body = collect(response.into_body(), deadline).await.unwrap_or_default();
         let mut failure = Failure::from_answer(code, retry_after.as_deref(), &body);
         // What the answer means for the caller comes first: no code of these can be made one to wait for.
@@ -305,7 +304,7 @@ impl Client {
             let access = self.state().access.clone();
             opening.take_if(|opening| opening.access != access);
             let begun = opening.get_or_insert_with(|| Opening::begin(&access));
-            // Should the time be over, the next attempt goes on waiting for it.
+            // After a timeout, the next attempt keeps waiting for it.
             let entrance = deadline.bound(WHAT, &mut begun.task).await.map_err(Failure::not_sent)?;
             *opening = None;
             let entrance = entrance.map_err(Failure::misconfigured)?;
@@ -352,7 +351,7 @@ impl Client {
         }
     }
 
-    /// Credentials and certificates are read anew for the next attempt.
+    /// Makes the next attempt reread credentials and certificates.
     fn read_again(&self) {
         let mut state = self.state();
         let read_at = state.opened.as_ref().map(|opened| opened.read_at);
@@ -384,7 +383,7 @@ impl Client {
             state.bypass && !state.direct.is_empty() && age.is_none_or(|age| age > state.timing.loop_wait)
         };
         if due && let Err(failure) = self.read_servers(deadline).await {
-            tracing::debug!(error = %failure.cause, "the list of API servers could not be read; those that are known stay in use");
+            tracing::debug!(error = %failure.cause, "cannot list the API servers; keeping the known ones");
         }
     }
 
@@ -394,7 +393,7 @@ impl Client {
         let bounds = deadline.at_most(self.share());
         let object = match self.attempt(&ask, &target, bounds, Want::Everything).await {
             Ok(Got::Everything(body)) => serde_json::from_slice::<Object>(&body).map_err(Failure::strange),
-            Ok(Got::Beginning(_)) => Err(Failure::strange("the answer has only begun")),
+            Ok(Got::Beginning(_)) => Err(Failure::strange("expected a complete response, got a stream")),
             Err(failure) => Err(failure),
         };
         match object {
@@ -408,7 +407,7 @@ impl Client {
                 if found != known && !found.is_empty() {
                     let in_use = state.direct.get(state.current).cloned();
                     fastrand::shuffle(&mut found);
-                    tracing::info!(servers = ?found, "talking to the API servers themselves");
+                    tracing::info!(servers = ?found, "connecting to the API servers directly");
                     state.current = found.iter().position(|address| Some(address) == in_use.as_ref()).unwrap_or(0);
                     state.direct = found;
                 } else if state.current >= state.direct.len() {
@@ -420,7 +419,8 @@ impl Client {
             Err(failure) if matches!(failure.class, Class::Denied) => {
                 tracing::warn!(
                     error = %failure.cause,
-                    "`kubernetes.bypass_api_service` is on, but reading the endpoints `kubernetes` in the namespace `default` is forbidden; going on without it"
+                    "`kubernetes.bypass_api_service` is on, but reading the endpoints `kubernetes` in the namespace `default` is \
+                     forbidden; using the API service instead"
                 );
                 let mut state = self.state();
                 state.bypass = false;
@@ -439,13 +439,13 @@ impl Client {
 
     /// Servers warn of what will stop working. Once is enough.
     fn pass_warnings_on(&self, response: &Response<Incoming>) {
-        /// Nobody has more to say.
+        /// The maximum number of distinct warnings that are logged.
         const MOST: usize = 100;
         for warning in response.headers().get_all(WARNING) {
             let text = String::from_utf8_lossy(warning.as_bytes()).into_owned();
             let mut warned = self.warned.lock().unwrap_or_else(PoisonError::into_inner);
             if warned.len() < MOST && warned.insert(text.clone()) {
-                tracing::info!(warning = text, "the API server warns");
+                tracing::info!(warning = text, "warning from the API server");
             }
         }
     }
@@ -512,7 +512,7 @@ async fn collect(body: Incoming, deadline: Deadline) -> Result<Vec<u8>, Failure>
     let mut body = body;
     let mut collected = Vec::new();
     loop {
-        let chunk = deadline.bound("the rest of an answer", next_chunk(&mut body)).await.map_err(Failure::no_answer)?;
+        let chunk = deadline.bound("read the response body", next_chunk(&mut body)).await.map_err(Failure::no_answer)?;
         match chunk {
             Some(Ok(chunk)) => answer::extend(&mut collected, &chunk, LARGEST_ANSWER).map_err(Failure::strange)?,
             Some(Err(error)) => return Err(Failure::no_answer(error)),

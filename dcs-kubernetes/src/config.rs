@@ -2,7 +2,7 @@
 //!
 //! | option | default | meaning |
 //! | --- | --- | --- |
-//! | `labels` | none; needed | what selects the objects of this cluster; put on every object that is created |
+//! | `labels` | required | what selects the objects of this cluster; put on every object that is created |
 //! | `scope_label` | `cluster-name` | the label that holds the scope |
 //! | `namespace` | `default` | the namespace of objects and pods |
 //! | `use_endpoints` | `false` | Endpoints instead of ConfigMaps |
@@ -14,12 +14,12 @@
 //! | `bootstrap_labels` | none | labels of a pod while it initializes or copies a data directory |
 //! | `pod_ip` | the pod's own | the leader's address in the Endpoints |
 //! | `ports` | `[{port: 5432}]` | the ports in the Endpoints |
-//! | `bypass_api_service` | `false` | agents talk to the API servers themselves |
-//! | `cacert` | that of the pod, or of the kubeconfig | whom to trust |
-//! | `retriable_http_codes` | none | answers that are worth another try, beside those that always are |
+//! | `bypass_api_service` | `false` | agents talk to the API servers directly |
+//! | `cacert` | that of the pod, or of the kubeconfig | the CA file |
+//! | `retriable_http_codes` | none | additional status codes to retry |
 //! | `context` | `kind-kind` | which context of the kubeconfig |
 //!
-//! Values from the environment are text: numbers and truth values are read from text too.
+//! Numbers and booleans are also parsed from strings, for environment variables.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -84,7 +84,7 @@ pub(crate) struct Port {
 }
 
 impl Config {
-    /// Reads the section. Unknown options are left to whoever reads the file; nothing is looked up or opened.
+    /// Reads the section. Ignores unknown options and does no I/O.
     ///
     /// # Errors
     ///
@@ -101,7 +101,7 @@ impl Config {
         let section = Section(Options::new(STORE, section));
         let labels = section.texts_by_name("labels")?;
         if labels.is_empty() {
-            return Err(section.0.error("labels", "there are none; name those that all objects of this cluster have, as `name: value`"));
+            return Err(section.0.error("labels", "no labels are set; list the labels of this cluster's objects as `name: value`"));
         }
         let or = |key, default: &str| Ok(section.0.text(key)?.unwrap_or_else(|| default.to_owned()));
         Ok(Self {
@@ -160,7 +160,7 @@ struct Section<'a>(Options<'a>);
 impl Section<'_> {
     /// A mapping of texts. Numbers and truth values are labels too, as they are written.
     fn texts_by_name(&self, key: &'static str) -> Result<BTreeMap<String, String>, OptionError> {
-        let wrong = || self.0.error(key, "it must be a mapping of names to texts");
+        let wrong = || self.0.error(key, "it must be a mapping of names to strings");
         let mapping = match self.0.value(key) {
             None => return Ok(BTreeMap::new()),
             Some(Value::Object(mapping)) => mapping.clone(),
@@ -184,20 +184,20 @@ impl Section<'_> {
             None => return Ok(vec![Port { port: 5432, ..Port::default() }]),
             Some(Value::Array(list)) => list,
             Some(Value::String(text)) => {
-                parsed = serde_json::from_str::<Vec<Value>>(text).map_err(|_| wrong("it is no list"))?;
+                parsed = serde_json::from_str::<Vec<Value>>(text).map_err(|_| wrong("it is not a list"))?;
                 &parsed
             }
-            Some(_) => return Err(wrong("it is no list")),
+            Some(_) => return Err(wrong("it is not a list")),
         };
         let one = |port: &Value| {
-            let port = port.as_object().ok_or_else(|| wrong("an element is no mapping"))?;
+            let port = port.as_object().ok_or_else(|| wrong("an element is not a mapping"))?;
             let text = |key| port.get(key).and_then(Value::as_str).filter(|text| !text.is_empty()).map(str::to_owned);
             let number = match port.get("port") {
                 None | Some(Value::Null) => Some(5432),
                 Some(Value::String(text)) => text.trim().parse().ok(),
                 Some(number) => number.as_u64().and_then(|number| u16::try_from(number).ok()),
             };
-            let number = number.filter(|number| *number > 0).ok_or_else(|| wrong("a port is no number from 1 to 65535"))?;
+            let number = number.filter(|number| *number > 0).ok_or_else(|| wrong("a port is not a number from 1 to 65535"))?;
             Ok(Port { name: text("name"), port: number, protocol: text("protocol") })
         };
         list.iter().map(one).collect()
@@ -293,21 +293,21 @@ mod tests {
 
     #[test]
     fn every_complaint_names_its_key() {
-        let none = "`kubernetes.labels`: there are none; name those that all objects of this cluster have, as `name: value`";
+        let none = "`kubernetes.labels`: no labels are set; list the labels of this cluster's objects as `name: value`";
         assert_eq!(read(json!({})).unwrap_err().to_string(), none);
         assert_eq!(read(json!({"labels": {}})).unwrap_err().to_string(), none);
         let cases = [
-            ("labels", json!([1]), "`kubernetes.labels`: it must be a mapping of names to texts"),
-            ("labels", json!({"a": []}), "`kubernetes.labels`: it must be a mapping of names to texts"),
-            ("bootstrap_labels", json!("x"), "`kubernetes.bootstrap_labels`: it must be a mapping of names to texts"),
-            ("use_endpoints", json!("maybe"), "`kubernetes.use_endpoints`: `maybe` is neither true nor false"),
+            ("labels", json!([1]), "`kubernetes.labels`: it must be a mapping of names to strings"),
+            ("labels", json!({"a": []}), "`kubernetes.labels`: it must be a mapping of names to strings"),
+            ("bootstrap_labels", json!("x"), "`kubernetes.bootstrap_labels`: it must be a mapping of names to strings"),
+            ("use_endpoints", json!("maybe"), "`kubernetes.use_endpoints`: `maybe` is not a boolean; use true or false"),
             ("retriable_http_codes", json!("x"), "`kubernetes.retriable_http_codes`: `x` is not an HTTP status code"),
             ("retriable_http_codes", json!(7), "`kubernetes.retriable_http_codes`: `7` is not an HTTP status code"),
-            ("ports", json!(5432), "`kubernetes.ports`: it is no list; write a list of `{name: postgresql, port: 5432}`"),
+            ("ports", json!(5432), "`kubernetes.ports`: it is not a list; write a list of `{name: postgresql, port: 5432}`"),
             (
                 "ports",
                 json!([{"port": 0}]),
-                "`kubernetes.ports`: a port is no number from 1 to 65535; write a list of `{name: postgresql, port: 5432}`",
+                "`kubernetes.ports`: a port is not a number from 1 to 65535; write a list of `{name: postgresql, port: 5432}`",
             ),
         ];
         for (key, value, expected) in cases {

@@ -64,7 +64,7 @@ impl Connector {
             None => ServerName::try_from(host.to_owned())?,
         };
         let handshake = TlsConnector::from(Arc::clone(&self.tls)).connect(name, stream);
-        Ok(Wire(Box::new(deadline.bound("agree on TLS", handshake).await??)))
+        Ok(Wire(Box::new(deadline.bound("TLS handshake", handshake).await??)))
     }
 
     /// The first of the name's addresses that answers, each with its share of the time.
@@ -84,7 +84,7 @@ impl Connector {
         Err(last)
     }
 
-    /// A server that vanished without a word must be noticed within the ttl, also by whoever only listens.
+    /// Detects a dead server within the ttl, also on a connection that only receives.
     fn keep_alive(&self, stream: &TcpStream) -> io::Result<()> {
         const PROBES: u32 = 3;
         let Timing { ttl, loop_wait, retry_timeout } = self.timing;

@@ -1,9 +1,8 @@
-//! What an answer of the API server, or the lack of one, means.
+//! Classifies API server errors and transport failures.
 //!
-//! One table maps HTTP status codes to a [`Class`], which says what to do next, and a [`Fate`], which says what became of a
-//! write. Codes are enough for most of it, and proxies answer with nothing else. Two of them prove something, that an object is
-//! absent or is not what was expected, and on that a leader steps down. So they count only with the reason that Kubernetes gives
-//! in its own words: an ingress that knows no such path says 404 as well, and so does an API server that has just started.
+//! One table maps HTTP status codes to a [`Class`] (what to do next) and a [`Fate`] (whether a write was applied). Two codes prove that an
+//! object is absent or has changed, which makes a leader step down. They count only with Kubernetes' own `reason`: an ingress or a starting
+//! API server also returns 404.
 
 use std::fmt;
 use std::time::Duration;
@@ -25,7 +24,7 @@ pub(crate) enum Class {
     Conflict,
     /// The object does not exist.
     Absent,
-    /// The resource version is too old to go on from.
+    /// The resource version is too old to resume from.
     Expired,
     /// The server does not know us (any more): read the credentials again.
     Unknown,
@@ -57,12 +56,12 @@ const TABLE: &[Row] = &[
     (400, 400, Class::Refused, Fate::NotApplied),
     (401, 401, Class::Unknown, Fate::NotApplied),
     (403, 403, Class::Denied, Fate::NotApplied),
-    // Without Kubernetes' reason: whoever says so has no such path, and may have it later.
+    // No Kubernetes reason: the server lacks this path, possibly only for now.
     (404, 404, Class::Busy, Fate::NotApplied),
     (405, 406, Class::Refused, Fate::NotApplied),
     // A proxy gave up waiting for our request, or says so.
     (408, 408, Class::Busy, Fate::Unknown),
-    // Nobody else has a reason to say so, and so nothing is known.
+    // Without Kubernetes' reason this status is unexpected, so the outcome is unknown.
     (409, 409, Class::Busy, Fate::Unknown),
     (410, 410, Class::Expired, Fate::NotApplied),
     (413, 413, Class::Refused, Fate::NotApplied),
@@ -103,7 +102,7 @@ pub(crate) struct Status {
     pub(crate) code: u16,
 }
 
-/// A server said no, in its own words.
+/// An error response of the server.
 #[derive(Debug)]
 struct Answer {
     code: u16,

@@ -1,7 +1,7 @@
-//! When a load may go by what the watches told alone, and when it has to ask the server.
+//! Decides whether a load can use the watch cache or must query the server.
 //!
-//! A leader renews in every cycle, and the watch tells everybody. So whoever has heard something new within a cycle knows that
-//! the server lives, that the watch follows, and how the lock is, without asking:
+//! The leader renews in every cycle, and the watch reports it. An event within the last cycle therefore shows that the server is up, the
+//! watch is current, and who holds the lock:
 //!
 //! ```text
 //!   leader   ── renews ──────────────── renews ──────────────── (dead, or the server is)
@@ -9,9 +9,9 @@
 //!   follower ───────► loads ─────────────────► loads ─────────────────── asks
 //! ```
 //!
-//! That is as old as one and a half cycles at most, so that a renewal may come late: a server that says nothing any more is
-//! asked. Everybody asks as soon as nobody seems to hold the lock: what may lead to a promotion is read and not remembered.
-//! Whoever holds the lock hears of its own renewals like everybody else, and proves by the next one that nothing has changed.
+//! The cache is used for at most 1.5 cycles after an event, which allows for a late renewal. A node always queries the server when the lock
+//! appears free, so a promotion never relies on the cache. The leader sees its own renewals like any other node, and its next renewal
+//! proves that nothing has changed.
 //!
 //! This concerns the lock alone. [`crate::verify`] bounds the age of everything else.
 
@@ -43,8 +43,8 @@ pub(crate) struct Freshness {
 }
 
 impl Freshness {
-    /// Whether what the watches told is as good as asking. A process that was stopped finds what its connections kept for it:
-    /// that is news to nobody else, so a load that comes late asks.
+    /// Whether the watch cache is fresh enough. A process that was paused receives buffered, stale events, so a late load queries the
+    /// server.
     pub(crate) fn suffices(&self, told: Told, loop_wait: Duration, now: Moment) -> bool {
         let within = |at: Option<Moment>, bound: Duration| at.is_some_and(|at| now - at <= bound);
         let has_caught_up = self.behind.is_none_or(|(far, _)| told.version >= far);

@@ -1,7 +1,7 @@
-//! What the last load told, so that a wait can end when something else is there.
+//! The result of the last load, so that a wait can detect a change.
 //!
-//! A watch reports objects, several of which hold more than one thing, and the leader's changes with every renewal. So what
-//! is compared is what they say, not their versions. Own writes count as known as soon as they are confirmed.
+//! One object can hold several values, and the leader object changes on every renewal, so contents are compared instead of versions. Own
+//! writes count as known once they are confirmed.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ const STATUS: [&str; 3] = [annotation::OPTIME, annotation::SLOTS, annotation::RE
 const FAILOVER: [&str; 3] = [annotation::LEADER, annotation::MEMBER, annotation::SCHEDULED_AT];
 const SYNC: [&str; 3] = [annotation::LEADER, annotation::SYNC_STANDBY, annotation::QUORUM];
 
-/// What a load told, as far as anybody waits for it.
+/// The parts of a load that can end a wait.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Known {
     /// Who leads, and since when.
@@ -85,7 +85,7 @@ impl Known {
         news.extend(objects.into_iter().filter(|(changed, _)| *changed).map(|(_, name)| name.as_str()));
         let others = now.members.iter().filter(|(name, _)| *name != me);
         news.extend(others.filter(|(name, says)| self.tells(name, says.as_deref(), interest.members)).map(|(name, _)| name.as_str()));
-        // Who is gone is named by whoever is left to be named: the lock's object stands for it.
+        // A removed member has no object left, so the leader object stands for it.
         let gone = self.members.keys().any(|name| name != me && !now.members.contains_key(name));
         if gone && interest.members == MemberInterest::Any {
             news.push(&names.leader);
@@ -151,7 +151,7 @@ mod tests {
 
     #[test]
     fn only_what_was_written_is_known_and_not_what_somebody_else_wrote_before_or_after_it() {
-        // Ours of the history is answered with a configuration that somebody wrote before it, and which no load has shown.
+        // The response to our history write contains another client's configuration, which no load has shown.
         let mut known = Known::default();
         let answered = object("s-config", &[("config", "{}"), ("history", "[]")]);
         known.learn(&answered, &vec![("history", Some("[]".to_owned()))], &names());

@@ -14,6 +14,7 @@ mod object;
 mod paths;
 mod pods;
 mod rollback;
+mod shared;
 mod store;
 mod subsets;
 mod values;

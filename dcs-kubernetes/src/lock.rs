@@ -1,8 +1,8 @@
 //! The leader lock: annotations of one object, and in Endpoints mode the address behind the leader's Service with them.
 //!
-//! Whoever writes says which version of the object it has seen, and the server refuses if there is a newer one. So of all who
-//! think that the lock is free one gets it, and a leader whose lock was taken finds out. What has to be told apart is a
-//! refusal because somebody else wrote, and one because an earlier attempt of the same call was written and its answer lost.
+//! Every write carries the resource version that the writer saw, and the server rejects it if the object is newer. So only one candidate
+//! acquires a free lock, and a leader notices a takeover. A conflict can also come from an earlier attempt of the same call whose response
+//! was lost; this module distinguishes the two.
 
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -67,7 +67,7 @@ impl Kubernetes {
             match failure.class {
                 Class::Conflict => {
                     if version.is_some() {
-                        // What the watches told was not so, or somebody was faster.
+                        // The cache was stale, or another member was faster.
                         self.distrust_watches();
                     }
                     let may_be_ours = tries.may_have_been_applied();
@@ -92,8 +92,8 @@ impl Kubernetes {
         }
     }
 
-    /// Somebody holds it. Usually somebody else, or an earlier process of our name. But it is ours if an earlier call of this
-    /// process wrote it and its answer got lost: then it says exactly what we said then.
+    /// The lock is held, usually by another member or an earlier process with our name. It is ours if it exactly matches an earlier write
+    /// of this process whose response was lost.
     fn judge_held(&self) -> Acquisition {
         let Lock { object, holder, .. } = self.shared.cache.lock();
         let claimed = self.claimed().clone();
@@ -111,7 +111,7 @@ impl Kubernetes {
         self.claimed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The lock's object, if nobody holds it; looks again before it says that somebody does.
+    /// The leader object if the lock is free. Rereads it before reporting it held.
     async fn free_lock(&self, deadline: Deadline) -> Result<Option<Lock>, Error> {
         let mut tries = self.tries(ACQUIRE, deadline);
         loop {
@@ -224,11 +224,11 @@ impl Kubernetes {
                     continue;
                 }
             }
-            tracing::info!(object = self.shared.names.leader, "somebody else wrote the leader's object as well");
+            tracing::info!(object = self.shared.names.leader, "another client modified the leader object concurrently");
             if deadline.remaining() < TO_LOOK {
                 return Err(undecided(
                     RENEW,
-                    "the leader's object was written by somebody else, and there is no time left to look by whom",
+                    "another client modified the leader object, and the deadline expired before it could be read again",
                 ));
             }
             let now = self.read_lock_object(deadline, RENEW).await?;
@@ -255,13 +255,16 @@ impl Kubernetes {
                 try_again(&mut tries, failure, RENEW).await?;
             }
             if deadline.remaining() < TO_WRITE {
-                return Err(undecided(RENEW, "the leader's object was written by somebody else, and there is no time left to renew it"));
+                return Err(undecided(
+                    RENEW,
+                    "another client modified the leader object, and the deadline expired before the lock could be renewed",
+                ));
             }
             there = now;
         }
     }
 
-    /// The annotations with which we go on.
+    /// The annotations of a renewal.
     fn renewal(&self, there: Option<&Object>, ttl: Duration) -> Annotations {
         let now = time_text(self.shared.clock.wall());
         let kept = |name: &str| there.and_then(|object| object.annotation(name)).filter(|text| !text.is_empty()).map(str::to_owned);
@@ -279,7 +282,7 @@ impl Kubernetes {
         loop {
             // A node that does not hold the lock must not touch anything.
             let there = match self.read_lock_object(deadline, RELEASE).await {
-                // Whoever may not look goes by what is known. The version says whether it is still so.
+                // Without read permission, use the cache. The write's resource version verifies it.
                 Err(error) if error.kind == ErrorKind::Denied => self.shared.cache.get(Kind::Objects, &self.shared.names.leader),
                 there => there?,
             };
@@ -348,7 +351,7 @@ impl Kubernetes {
         }
     }
 
-    /// Whether the lock is not ours any more, after a release that got no answer. Nobody else takes our name away.
+    /// Whether an unanswered release took effect. No other member removes our name.
     async fn is_given_up(&self, deadline: Deadline) -> Result<bool, Error> {
         let there = self.read_lock_object(deadline, RELEASE).await?;
         Ok(there.is_none_or(|object| !self.is_ours(&object)))

@@ -1,4 +1,4 @@
-//! What the API says about an object, as far as it matters here, and how a cluster's objects are called.
+//! The relevant fields of API objects, and the names of a cluster's objects.
 
 use std::collections::BTreeMap;
 
@@ -122,7 +122,7 @@ impl Object {
             let Some(port) = port.map(|port| port.port) else { continue };
             for address in subset.addresses.iter().flatten() {
                 let ip = &address.ip;
-                found.push(if ip.contains(':') { format!("[{ip}]:{port}") } else { format!("{ip}:{port}") });
+                found.push(format!("{}:{port}", dcs_core::host_port::Bracketed(ip)));
             }
         }
         found
@@ -149,6 +149,8 @@ pub(crate) mod annotation {
     pub(crate) const OPTIME: &str = "optime";
     pub(crate) const SLOTS: &str = "slots";
     pub(crate) const RETAIN_SLOTS: &str = "retain_slots";
+    pub(crate) const CURRENT_SITE: &str = "current_site";
+    pub(crate) const SITE: &str = "site";
     pub(crate) const FAILSAFE: &str = "failsafe";
     pub(crate) const CONFIG: &str = "config";
     pub(crate) const HISTORY: &str = "history";
@@ -156,7 +158,7 @@ pub(crate) mod annotation {
     pub(crate) const MEMBER: &str = "member";
     pub(crate) const SCHEDULED_AT: &str = "scheduled_at";
     pub(crate) const SYNC_STANDBY: &str = "sync_standby";
-    /// In the object of the synchronous state: the version that the last write was made for. Nobody reads it.
+    /// In the sync object: the resource version that the last write replaced. Never read.
     pub(crate) const REPLACES: &str = "replaces";
     pub(crate) const QUORUM: &str = "quorum";
     pub(crate) const STATUS: &str = "status";

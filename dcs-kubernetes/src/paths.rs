@@ -1,4 +1,4 @@
-//! Paths of the API, and bodies for them.
+//! API paths and request bodies.
 
 use std::collections::BTreeMap;
 
@@ -83,7 +83,7 @@ impl Paths {
         Bytes::from(body.to_string())
     }
 
-    /// A Service without addresses of its own, nor a selector: nobody but the agents touches its Endpoints.
+    /// A Service without addresses or a selector, so that only the agents change its Endpoints.
     pub(crate) fn service(&self, name: &str) -> Bytes {
         let metadata = json!({"namespace": self.namespace, "name": name, "labels": self.labels});
         Bytes::from(json!({"metadata": metadata, "spec": {"clusterIP": "None"}}).to_string())

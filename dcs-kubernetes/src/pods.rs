@@ -1,4 +1,4 @@
-//! Our own pod: what it says about us, in labels for Services to select by and in one annotation for the other members.
+//! Publishes this member on its pod: labels for Service selectors, and an annotation for the other members.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ pub(crate) fn labels(config: &PodLabels, record: &MemberRecord, leads: bool) -> 
         let standby = said == Some(Role::StandbyLeader.as_str());
         (Some(if standby { config.standby_leader.as_str() } else { config.leader.as_str() }), Some(Role::Primary.as_str()))
     } else if is(ServerState::Running) && said != Some(Role::Primary.as_str()) {
-        // A primary without the lock is nobody that a Service should find.
+        // A Service must not select a primary that lacks the lock.
         let replica = said == Some(Role::Replica.as_str());
         (if replica { Some(config.follower.as_str()) } else { said }, said)
     } else {
@@ -51,7 +51,7 @@ pub(crate) fn says(pod: &Object, labels: &Labels, status: &str) -> bool {
     same && labels.iter().all(|(name, value)| pod.label(name) == value.as_deref())
 }
 
-/// The patch that makes it so, in one request: nobody sees the one without the other. Only labels that are there are removed.
+/// The patch that applies both atomically. It removes only labels that exist.
 pub(crate) fn patch(pod: Option<&Object>, labels: &Labels, status: &str) -> Value {
     let is_there = |name: &str| pod.is_some_and(|pod| pod.label(name).is_some());
     let changes: Labels =

@@ -7,7 +7,7 @@ use dcs_core::rollback::Baseline;
 
 use crate::cache::Kind;
 use crate::object::{List, Object};
-use crate::store::Shared;
+use crate::shared::Shared;
 
 impl Shared {
     /// The baseline for a list or read that has not been sent yet.

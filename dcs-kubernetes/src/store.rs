@@ -7,15 +7,16 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use dcs_core::codec;
 use dcs_core::keys::parse_group;
-use dcs_core::model::{Announcement, ClusterView, FailoverRequest, Leader, Lsn, MemberName, MemberRecord, Revision, Status, SyncRecord};
+use dcs_core::model::{
+    Announcement, ClusterView, FailoverRequest, Leader, Lsn, MemberName, MemberRecord, Revision, Sites, Status, SyncRecord,
+};
 use dcs_core::own_writes::OwnWrites;
 use dcs_core::rollback::Detector;
 use dcs_core::tries::{Jitter, Tries};
 use dcs_core::{
     Acquisition, Clock, Dcs, Deadline, Error, ErrorKind, Fate, InitializeWrite, Interest, LeaderLease, Renewal, Timing, Touched, Wake,
-    Write,
+    Write, codec,
 };
 use http::Method;
 use serde_json::{Map, Value};
@@ -28,8 +29,9 @@ use crate::config::Config;
 use crate::error::{Class, Failure, STORE};
 use crate::freshness::Freshness;
 use crate::known::Known;
-use crate::object::{Annotations, List, Names, Object};
+use crate::object::{Annotations, List, Names, Object, annotation};
 use crate::paths::{GROUP_LABEL, Paths};
+use crate::shared::{Once, Shared};
 use crate::view::view_of;
 use crate::watch::{both_listed, list, run};
 
@@ -55,46 +57,11 @@ pub struct Kubernetes {
     pub(crate) wake: Notify,
     pub(crate) known: Mutex<Option<Known>>,
     pub(crate) claimed: Mutex<Option<(Annotations, LeaderLease)>>,
+    pub(crate) site: Mutex<Option<String>>,
     /// Damaged values that were reported already, so that each is reported once.
     reported: Mutex<HashSet<String>>,
     /// The Service that keeps Endpoints from being collected is still to be made.
     service_is_due: Mutex<bool>,
-}
-
-/// What the watches need as well.
-pub(crate) struct Shared {
-    pub(crate) config: Mutex<Config>,
-    pub(crate) names: Names,
-    pub(crate) paths: Paths,
-    pub(crate) name: MemberName,
-    pub(crate) client: Client,
-    pub(crate) cache: Cache,
-    pub(crate) clock: Arc<dyn Clock>,
-    pub(crate) jitter: Jitter,
-    timing: Mutex<Timing>,
-    /// Changes when the watches shall list again, because what they told turned out to be wrong.
-    pub(crate) distrust: watch::Sender<u64>,
-    pub(crate) detector: Detector,
-    pub(crate) own_writes: OwnWrites,
-    pub(crate) once: Once,
-}
-
-/// Says each thing once.
-#[derive(Default)]
-pub(crate) struct Once(Mutex<HashSet<&'static str>>);
-
-impl Once {
-    pub(crate) fn say(&self, what: &'static str, say: impl FnOnce()) {
-        if self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(what) {
-            say();
-        }
-    }
-}
-
-impl Shared {
-    pub(crate) fn timing(&self) -> Timing {
-        *self.timing.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Kubernetes {
@@ -129,14 +96,14 @@ impl Kubernetes {
             wake: Notify::new(),
             known: Mutex::default(),
             claimed: Mutex::default(),
+            site: Mutex::default(),
             reported: Mutex::default(),
             service_is_due: Mutex::new(service_is_due),
         }
     }
 
-    /// Takes over what a reload may change: credentials, certificates, `bypass_api_service`, `retriable_http_codes` and what the
-    /// Endpoints shall point to. Names and labels stay as they were: a role label that nobody updates any more would lead a Service to a
-    /// former primary.
+    /// Applies what a reload may change: credentials, certificates, `bypass_api_service`, `retriable_http_codes` and what the Endpoints
+    /// shall point to. Names and labels stay as they were: a role label that is no longer updated would lead a Service to a former primary.
     ///
     /// # Errors
     ///
@@ -170,7 +137,7 @@ impl Kubernetes {
         }
     }
 
-    /// The watches have told something that is not so: they begin anew, and the next load asks.
+    /// Restarts the watches after they were found stale. The next load queries the server.
     pub(crate) fn distrust_watches(&self) {
         self.freshness().failed();
         self.shared.distrust.send_modify(|times| *times += 1);
@@ -248,8 +215,8 @@ impl Kubernetes {
         Ok(())
     }
 
-    /// What we wrote ourselves is no news: these annotations, as they are in the object that was answered. The cache may have
-    /// something newer by now, and whatever else is in the object somebody else may have written.
+    /// Marks these annotations of a write response as known, so that they wake no waiter. The cache may be newer by now, and other clients
+    /// may have written the rest of the object.
     pub(crate) fn know_own_write(&self, written: &Object, annotations: &Annotations) {
         if let Some(known) = self.known().as_mut() {
             known.learn(written, annotations, &self.shared.names);
@@ -287,9 +254,8 @@ impl Kubernetes {
         Ok(view_of(&content))
     }
 
-    /// What the watches told, if that is as good as asking, and somebody holds the lock. Both are judged of the same look: the lock
-    /// may expire at any moment. It may be this member: its renewal, which comes next, is a request with the version that is
-    /// known here, and proves more than reading that version before.
+    /// The cached view, if it is fresh enough and the lock is held. Both are checked on one snapshot, because the lock may expire at any
+    /// moment. The holder may be this member: its next renewal is conditional on the cached version, which proves more than a read.
     fn remember(&self) -> Option<Content> {
         let now = self.shared.clock.now();
         let mut freshness = self.freshness();
@@ -311,7 +277,7 @@ impl Kubernetes {
             Ok(object) => object.map_or(0, |object| object.version()),
             Err(failure) if failure.class == Class::Denied && !failure.may_pass() => {
                 self.shared.once.say("get", || {
-                    tracing::warn!(error = %failure.cause, "reading the leader's object is forbidden; going by what the watch tells");
+                    tracing::warn!(error = %failure.cause, "reading the leader object is forbidden; relying on the watch");
                 });
                 return Ok(self.shared.cache.content());
             }
@@ -325,7 +291,7 @@ impl Kubernetes {
             freshness.has_lost_track(version, told, self.shared.timing().loop_wait, now)
         };
         if has_lost_track {
-            tracing::info!("the watch does not tell what the API server says; listing again");
+            tracing::info!("the watch cache differs from the API server; listing again");
             self.distrust_watches();
         }
         Ok(self.shared.cache.content())
@@ -371,7 +337,7 @@ impl Kubernetes {
                 true
             }
             Err(failure) => {
-                tracing::info!(error = %failure.cause, service = self.shared.names.config, "the Service could not be created; trying again in the next cycle");
+                tracing::info!(error = %failure.cause, service = self.shared.names.config, "the Service could not be created; retrying in the next cycle");
                 false
             }
         };
@@ -380,7 +346,7 @@ impl Kubernetes {
         }
     }
 
-    /// The objects are created anew, so the Service may be needed anew.
+    /// The objects are being recreated, so the Service may be missing too.
     pub(crate) fn service_may_be_due(&self) {
         if self.shared.paths.use_endpoints {
             *self.service_is_due.lock().unwrap_or_else(PoisonError::into_inner) = true;
@@ -389,9 +355,8 @@ impl Kubernetes {
 
     /// A patch of annotations, and of whatever else is in `more`, for the object `name`, which looks like `there`.
     ///
-    /// Only what is there is removed: servers before 1.26 or so take the removal of an annotation from an object that has none
-    /// at all for an annotation with an empty text, and an empty `initialize` says that somebody bootstraps. So whoever removes
-    /// something gives the version that was seen.
+    /// Only existing annotations are removed. Servers before about 1.26 turn a removal on an object without annotations into an empty
+    /// annotation, and an empty `initialize` means a bootstrap is running. A removal therefore carries the resource version that was seen.
     pub(crate) fn patch(
         &self,
         name: &str,
@@ -460,7 +425,7 @@ impl Dcs for Kubernetes {
         self.renew(deadline).await
     }
 
-    /// The same as acquiring it: there is no safe form of taking it from somebody.
+    /// The same as acquiring: there is no safe way to take a held lock.
     async fn take_leader(&self, deadline: Deadline) -> Result<Acquisition, Error> {
         self.acquire(deadline).await
     }
@@ -475,6 +440,22 @@ impl Dcs for Kubernetes {
 
     async fn evict_leader(&self, seen: &Leader, deadline: Deadline) -> Result<bool, Error> {
         self.evict(seen, deadline).await
+    }
+
+    fn set_site(&self, site: &str) {
+        *self.site.lock().unwrap_or_else(PoisonError::into_inner) = Some(site.to_owned());
+    }
+
+    fn sites(&self) -> Sites {
+        let names = &self.shared.names;
+        let read = |object: &str, name| {
+            self.shared.cache.get(Kind::Objects, object)?.annotation(name).filter(|site| !site.is_empty()).map(str::to_owned)
+        };
+        Sites { current: read(&names.leader, annotation::CURRENT_SITE), requested: read(&names.failover, annotation::SITE) }
+    }
+
+    async fn set_failover_to_site(&self, request: &FailoverRequest, site: &str, deadline: Deadline) -> Result<Write, Error> {
+        self.write_failover(request, Some(site), None, deadline).await
     }
 
     fn announcement(&self) -> Option<Announcement> {
@@ -498,7 +479,7 @@ impl Dcs for Kubernetes {
     }
 
     async fn set_failover(&self, request: &FailoverRequest, expected: Option<&Revision>, deadline: Deadline) -> Result<Write, Error> {
-        self.write_failover(request, expected, deadline).await
+        self.write_failover(request, None, expected, deadline).await
     }
 
     async fn set_config(&self, config: &Map<String, Value>, expected: Option<&Revision>, deadline: Deadline) -> Result<Write, Error> {
@@ -537,7 +518,7 @@ impl Dcs for Kubernetes {
         }
     }
 
-    /// Removes the objects. Pods, and what they say, belong to somebody else.
+    /// Deletes the objects. Pods and their annotations are left alone.
     async fn delete_cluster(&self, deadline: Deadline) -> Result<(), Error> {
         self.delete_objects(deadline).await
     }

@@ -30,7 +30,7 @@ pub(crate) fn pointing_to_us(there: Option<&Object>, wanted: &Wanted<'_>) -> Opt
     Some(vec![Subset { addresses: Some(vec![address]), ports: Some(wanted.ports.to_vec()) }])
 }
 
-/// The subsets to write so that they point to nobody; nothing if they do already.
+/// The subsets without addresses; `None` if they have none already.
 pub(crate) fn pointing_to_nobody(there: &Object) -> Option<Vec<Subset>> {
     there.subsets.as_ref().is_some_and(|subsets| !subsets.is_empty()).then(Vec::new)
 }

@@ -1,4 +1,4 @@
-//! Everything that is written beside the lock: permanent annotations, our own pod, and the end of it all.
+//! All writes other than the lock: permanent annotations, this member's pod, and deleting the cluster.
 
 use std::sync::{Arc, PoisonError};
 
@@ -78,8 +78,8 @@ impl Kubernetes {
                 (Expect::Any, Some(object)) if only_removes && object.has(annotations) => {
                     return Ok(there.map_or(Outcome::Nothing, Outcome::Applied));
                 }
-                // What shall go can be removed only from an object that is seen: if it is another one by now, it is looked at. That
-                // holds for what is not in it, too: somebody may have added it since.
+                // A removal needs the current object, so reread it if it has changed. This also holds for absent annotations, which another
+                // client may have added since.
                 (Expect::Any, Some(object)) => {
                     let version = removes.then_some(object.metadata.resource_version.as_str());
                     self.patch(name, Some(object), annotations, version, None)
@@ -153,6 +153,7 @@ impl Kubernetes {
     pub(crate) async fn write_failover(
         &self,
         request: &FailoverRequest,
+        site: Option<&str>,
         expected: Option<&Revision>,
         deadline: Deadline,
     ) -> Result<Write, Error> {
@@ -160,6 +161,7 @@ impl Kubernetes {
             (annotation::LEADER, request.leader.as_ref().map(ToString::to_string)),
             (annotation::MEMBER, request.candidate.as_ref().map(ToString::to_string)),
             (annotation::SCHEDULED_AT, request.scheduled_at.map(|time| time.to_string())),
+            (annotation::SITE, site.map(str::to_owned)),
         ];
         let operation = "write the failover request";
         match self.put(&self.shared.names.failover, &annotations, Expect::of(expected), operation, deadline).await? {
@@ -169,7 +171,7 @@ impl Kubernetes {
         }
     }
 
-    /// Without an expected version it only creates: somebody else's state that appeared since is not to be overwritten.
+    /// Without an expected version this only creates, so that it cannot overwrite another member's newer state.
     pub(crate) async fn write_sync(&self, sync: &SyncRecord, expected: Option<&Revision>, deadline: Deadline) -> Result<Write, Error> {
         let expect = expected.map_or(Expect::Absent, |revision| Expect::Version(revision.as_str()));
         let mut annotations = sync_annotations(sync);
@@ -209,7 +211,7 @@ impl Kubernetes {
             let value = there.as_deref().and_then(|object| object.annotation(annotation::INITIALIZE));
             match value {
                 Some(_) if !tries.may_have_been_applied() => return Ok(Write::Refused),
-                // Everybody who bootstraps writes the same empty text: whose it is cannot be told.
+                // Every bootstrapping member writes the same empty value, so the writer is unknown.
                 Some("") => return Err(tries.undecided()),
                 Some(value) if value == system_id => {
                     return Ok(there.map_or(Write::Refused, |object| Write::Applied(object.revision())));
@@ -251,7 +253,9 @@ impl Kubernetes {
     }
 
     pub(crate) async fn write_changed_status(&self, status: &Status, deadline: Deadline) -> Result<bool, Error> {
-        self.put_changed(&status_annotations(status), "write the status", deadline).await
+        let mut annotations = status_annotations(status);
+        annotations.push((annotation::CURRENT_SITE, self.site.lock().unwrap_or_else(PoisonError::into_inner).clone()));
+        self.put_changed(&annotations, "write the status", deadline).await
     }
 
     pub(crate) async fn write_changed_failsafe(&self, members: &Map<String, Value>, deadline: Deadline) -> Result<bool, Error> {
@@ -325,7 +329,7 @@ impl Kubernetes {
                 Err(failure) => try_again(&mut tries, failure, operation).await?,
             }
         }
-        // What was deleted is not to be believed until the watch has said so.
+        // Do not trust cached objects until the watch reports their deletion.
         let listed = crate::watch::list(&self.shared, Kind::Objects, deadline).await;
         self.service_may_be_due();
         listed.map(drop).map_err(|failure| failure.into_error(operation))

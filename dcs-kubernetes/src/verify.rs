@@ -36,7 +36,7 @@ impl Kubernetes {
         match fetch(&self.shared, kind, deadline).await {
             Ok((list, asked)) => {
                 if self.shared.cache.verify(kind, list, asked) {
-                    tracing::info!(?kind, "the watch does not tell what the API server says; listing again");
+                    tracing::info!(?kind, "the watch cache differs from the API server; listing again");
                     self.distrust_watches();
                 }
                 Ok(())

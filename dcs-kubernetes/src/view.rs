@@ -1,4 +1,4 @@
-//! Objects as the keys that every other store has, for the codec that all share.
+//! Converts objects to the keys of the other stores, for the shared codec.
 
 use dcs_core::codec::{self, RawValue};
 use dcs_core::keys::Key;

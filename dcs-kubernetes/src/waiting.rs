@@ -1,4 +1,4 @@
-//! Sleeping until something of interest changes.
+//! Waits for relevant changes.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use tokio::time::sleep_until;
 use crate::known::Known;
 use crate::store::Kubernetes;
 
-/// How much longer than asked everybody but the leader waits, so that they run just after it and see what it wrote.
+/// The extra time that followers wait, so that they run just after the leader and see its writes.
 const FOLLOWER_DELAY: Duration = Duration::from_millis(500);
 
 /// A moment after the leader's time is over, it is.
@@ -27,7 +27,7 @@ impl Kubernetes {
     }
 
     async fn changed(&self, interest: Interest, deadline: Deadline) -> Wake {
-        // Whoever has loaded nothing cannot be told what changed since.
+        // Without a load there is no baseline to compare with.
         if self.known().is_none() {
             sleep_until(deadline.instant()).await;
             return Wake::TimedOut;
@@ -44,7 +44,7 @@ impl Kubernetes {
             if deadline.has_passed() {
                 return Wake::TimedOut;
             }
-            // An expiry is no event of anybody's. It is as far away as the annotation `ttl` says, which may be anything.
+            // An expiry produces no event. Its time comes from the annotation `ttl`, which can have any value.
             let expires = self.shared.cache.lock().expires_at.map(|at| (at + AFTER_EXPIRY).saturating_since(self.shared.clock.now()));
             let until = expires.map_or(deadline, |left| deadline.at_most(left));
             tokio::select! {

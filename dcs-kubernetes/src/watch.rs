@@ -6,9 +6,8 @@
 //!    └──────── 410, any other error ◄─────────┘
 //! ```
 //!
-//! A watch that says nothing for longer than servers send bookmarks is given up, and goes on where it was: whoever froze
-//! keeps its connections alive. No event is lost that way, and if the server does not remember that far back, the list has
-//! what is left of it.
+//! A frozen server keeps its connections open, so a watch that is silent for longer than the bookmark interval is reopened at its last
+//! version. No event is lost; if that version is too old, the task lists again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +20,7 @@ use crate::cache::Kind;
 use crate::client::{Ask, next_chunk};
 use crate::error::{Class, Failure, Status, classify};
 use crate::object::{List, Metadata, Object, version_number};
-use crate::store::Shared;
+use crate::shared::Shared;
 
 /// Servers send a bookmark every minute.
 const LONGEST_SILENCE: Duration = Duration::from_secs(90);
@@ -51,9 +50,9 @@ struct Bookmark {
 
 /// How a watch ended.
 enum End {
-    /// Go on from this version.
+    /// Resume from this version.
     At { version: String, said_something: bool },
-    /// The version is too old, or somebody does not trust what the cache has: list again.
+    /// The version is too old, or the cache was found stale: list again.
     ListAgain,
 }
 
@@ -71,10 +70,10 @@ pub(crate) async fn run(shared: Arc<Shared>, kind: Kind) {
             let now = shared.clock.now();
             let (since, said) = *failing.get_or_insert((now, false));
             if !said && now - since > shared.timing().ttl {
-                tracing::warn!(error = %failure.cause, ?kind, "the cluster cannot be watched any more; what is known of it may be old");
+                tracing::warn!(error = %failure.cause, ?kind, "cannot watch the cluster; the cached state may be stale");
                 failing = Some((since, true));
             }
-            // Whoever asks for more than a cycle is asked once in each: what is here decides over the lock.
+            // Cap the requested delay at one cycle: lock decisions depend on this cache.
             let pause = failure.pause.unwrap_or_default().min(shared.timing().loop_wait).max(PAUSE + shared.jitter.upto(PAUSE));
             let denied = failure.class == Class::Denied;
             let error = failure.into_error("watch the cluster");
@@ -88,7 +87,7 @@ pub(crate) async fn run(shared: Arc<Shared>, kind: Kind) {
     }
 }
 
-/// Sleeps, until somebody finds out that what the cache has is not so.
+/// Sleeps, but wakes early if the cache is found stale.
 async fn rest(shared: &Shared, pause: Duration) {
     let mut distrust = shared.distrust.subscribe();
     tokio::select! {
@@ -111,16 +110,16 @@ async fn list_and_watch(shared: &Shared, kind: Kind) -> Result<(), Failure> {
             }
             Ok(End::ListAgain) => return Ok(()),
             Err(failure) if failure.class == Class::Denied => {
-                // Whoever may list but not watch looks again once in a cycle.
+                // With permission to list but not to watch, poll once per cycle.
                 shared.once.say("watch", || {
-                    tracing::warn!(error = %failure.cause, ?kind, "watching is forbidden; listing again and again instead, which costs the API server more");
+                    tracing::warn!(error = %failure.cause, ?kind, "watching is forbidden; polling with list requests instead, which increases the API server's load");
                 });
                 rest(shared, shared.timing().loop_wait).await;
                 return Ok(());
             }
-            // Nothing was lost if the connection was: go on at another server.
+            // A lost connection loses no events: resume at another server.
             Err(failure) if failure.class == Class::NextServer => {
-                tracing::debug!(error = %failure.cause, ?kind, "the watch could not be begun; trying again");
+                tracing::debug!(error = %failure.cause, ?kind, "cannot start the watch; retrying");
                 tokio::time::sleep(SHORT_PAUSE + shared.jitter.upto(PAUSE)).await;
             }
             Err(failure) => return Err(failure),
@@ -211,7 +210,7 @@ impl Reader<'_> {
             }
         }
         if self.line.len() > LONGEST_LINE {
-            return Err(Failure::strange("a line of the watch is too long"));
+            return Err(Failure::strange("a watch event is too long"));
         }
         Ok(None)
     }
@@ -284,7 +283,7 @@ pub(crate) async fn both_listed(shared: &Shared, deadline: Deadline) -> Result<(
         let problem = match shared.cache.is_listed() {
             Ok(true) => return Ok(()),
             Ok(false) => None,
-            // Refused for good; anything else may pass.
+            // A permanent rejection; anything else may be transient.
             Err((ErrorKind::Denied, words)) => return Err(denied(words)),
             Err((ErrorKind::Misconfigured, words)) => return Err(Failure::misconfigured(words)),
             Err((_, words)) => Some(words),

@@ -31,7 +31,7 @@ use libtest_mimic::{Arguments, Trial};
 use serde_json::{Map, Value, json};
 use store_servers::apiserver::{ADMIN, Api, Options, missing};
 use store_servers::{Servers, eventually, report_not_run};
-use support::middle::Middle;
+use support::fault_proxy::FaultProxy;
 use support::{PATIENCE, TIMING, admin, as_admin, labels, plural, section, with_kubeconfig};
 
 const SCOPE: &str = "demo";
@@ -178,12 +178,12 @@ impl Place {
     }
 
     /// A member that reaches the server through `middle`.
-    async fn member_behind(&self, name: &str, middle: &Middle) -> Result<Member, BoxError> {
-        self.member_with(name, "10.0.0.9", self.config_through(middle, &json!({"token": ADMIN}), &self.section())?).await
+    async fn member_behind(&self, name: &str, proxy: &FaultProxy) -> Result<Member, BoxError> {
+        self.member_with(name, "10.0.0.9", self.config_through(proxy, &json!({"token": ADMIN}), &self.section())?).await
     }
 
-    fn config_through(&self, middle: &Middle, user: &Value, section: &Map<String, Value>) -> Result<Config, BoxError> {
-        let config = support::kubeconfig_by_http(&self.servers, middle.address(), user)?;
+    fn config_through(&self, proxy: &FaultProxy, user: &Value, section: &Map<String, Value>) -> Result<Config, BoxError> {
+        let config = support::kubeconfig_by_http(&self.servers, proxy.address(), user)?;
         Ok(Config::from_section(section)?.with_kubeconfig(config))
     }
 

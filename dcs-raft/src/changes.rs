@@ -1,11 +1,11 @@
-//! Which keys changed lately, for those who wait.
+//! A log of recently changed keys, for waiters.
 //!
 //! ```text
 //!   the thread that applies ── append, reset ──► ChangeLog ◄── since, wait ── any number of readers
 //! ```
 //!
-//! A reader keeps its own position, the index of the last entry that it knows of, and asks what came after it. So nothing
-//! is lost when it comes late, goes away in between, or moves on to another node.
+//! Each reader keeps the index of the last entry that it saw and asks for later changes. It misses nothing if it is late, disconnects or
+//! switches nodes.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -79,8 +79,8 @@ impl ChangeLog {
         ChangedKeys { keys, incomplete: after < log.forgotten, index: log.applied.max(after) }
     }
 
-    /// Sleeps until a key under `prefix` has changed after entry `after`, or more may have than can be named, or the
-    /// deadline passes. Then nothing is named, and the next wait goes on from the index in the answer.
+    /// Waits until a key under `prefix` changes after entry `after`, an unnamed change may have happened, or the deadline passes. After a
+    /// timeout no key is named, and the next wait resumes from the returned index.
     ///
     /// # Cancel safety
     ///

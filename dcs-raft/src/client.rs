@@ -1,5 +1,4 @@
-//! Asking the cluster: again and again under the same name until there is an answer, so that a lost answer costs time and
-//! nothing else.
+//! Retries a request under the same proposal id until the cluster responds, so that a lost response only costs time.
 
 mod numbers;
 
@@ -16,7 +15,7 @@ use crate::command::{Reply, Transaction};
 use crate::identity::ProposalId;
 use crate::message::{ChangedKeys, Request, Response};
 
-/// How long one attempt may take, at most. Asking again, elsewhere, does not start anything anew.
+/// The timeout of one attempt. A retry at another node does not restart the work.
 const ATTEMPT: Duration = Duration::from_millis(1_200);
 
 /// The pause before asking again.
@@ -25,7 +24,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// Proposals that are under way at once. Fewer than nodes remember: so a slow one seldom holds up those that come after it.
 const AT_ONCE: usize = ProposalId::WINDOW / 2;
 
-/// Somebody who can be asked: the node in this process, or one somewhere else.
+/// A request target: the embedded node or a remote one.
 #[async_trait]
 pub(crate) trait Ask: Send + Sync + fmt::Debug {
     /// Asks once.
@@ -35,11 +34,11 @@ pub(crate) trait Ask: Send + Sync + fmt::Debug {
 /// There is no answer.
 #[derive(Debug)]
 pub(crate) enum AskError {
-    /// Nobody was asked.
+    /// The request was not sent.
     NotSent(BoxError),
-    /// Nobody may be asked: passwords or certificates do not fit.
+    /// Authentication failed: the password or certificates do not match.
     Denied(BoxError),
-    /// Somebody may have been asked.
+    /// The request may have been sent.
     Unanswered(BoxError),
 }
 
@@ -62,7 +61,7 @@ impl<A: Ask> Client<A> {
         &self.ask
     }
 
-    /// Asks until somebody answers. Fate: whether any attempt may have been taken.
+    /// Retries until a node responds. The fate says whether any attempt may have been accepted.
     pub(crate) async fn ask_until_answered(&self, request: &Request, deadline: Deadline) -> Result<Response, ClusterError> {
         let mut may_be_taken = false;
         loop {
@@ -70,7 +69,7 @@ impl<A: Ask> Client<A> {
             let problem = match self.ask.ask(request, attempt).await {
                 Ok(Response::Unknown(problem)) => {
                     may_be_taken = true;
-                    tracing::debug!("not known what became of a request, it is sent again: {problem}");
+                    tracing::debug!("the outcome of a Raft request is unknown; retrying: {problem}");
                     problem.into()
                 }
                 Ok(Response::Refused(problem)) => {
@@ -93,8 +92,7 @@ impl<A: Ask> Client<A> {
     }
 }
 
-/// Whether asking somebody else, while the first one may still be at it, comes to the same. A change of the members that
-/// was carried out is refused when it is asked for again.
+/// Whether the request is safe to retry while the first attempt may still run. A membership change that was applied is rejected on retry.
 fn may_be_repeated(request: &Request) -> bool {
     match request {
         Request::Propose { .. } | Request::Read { .. } | Request::Discover | Request::Status | Request::Wait { .. } => true,

@@ -12,7 +12,7 @@ use crate::message::ChangedKeys;
 ///
 /// # Cancel safety
 ///
-/// Dropping a future leaves the client usable. What became of a proposal is unknown then, and nobody repeats it any more.
+/// Dropping a future leaves the client usable. The proposal's outcome is then unknown, and it is not retried.
 #[async_trait]
 pub trait Cluster: Send + Sync + fmt::Debug {
     /// Lets the cluster apply a transaction, once, and returns what came of it.
@@ -25,11 +25,11 @@ pub trait Cluster: Send + Sync + fmt::Debug {
     /// [`ClusterError::NoAnswer`] as soon as any attempt may have been taken.
     async fn propose(&self, transaction: Transaction, deadline: Deadline) -> Result<Reply, ClusterError>;
 
-    /// Reads every key that begins with `prefix`, with every write in it that was acknowledged to anybody before.
+    /// Reads every key that begins with `prefix`, linearizably.
     ///
     /// # Errors
     ///
-    /// Nobody that a majority trusts could be asked.
+    /// No node confirmed by a majority was reachable.
     async fn read(&self, prefix: &str, deadline: Deadline) -> Result<Keys, ClusterError>;
 
     /// Sleeps until a key under `prefix` has changed after entry `after`, or the deadline passes: then no key is named. The
@@ -37,7 +37,7 @@ pub trait Cluster: Send + Sync + fmt::Debug {
     ///
     /// # Errors
     ///
-    /// Nobody can say what changes.
+    /// No node could report changes.
     async fn wait(&self, prefix: &str, after: u64, deadline: Deadline) -> Result<ChangedKeys, ClusterError>;
 
     /// Describes a lost majority, with the unreachable nodes. Nothing if there is a majority, or no node says.
@@ -58,16 +58,16 @@ pub struct Keys {
 /// The cluster did not do what it was asked, or cannot tell whether it did.
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterError {
-    /// Nobody took it: it did not happen and will not.
-    #[error("no node took the request")]
+    /// No node accepted the request: it was not and will not be applied.
+    #[error("no Raft node accepted the request")]
     NotTaken(#[source] BoxError),
     /// It may have happened, or may still happen.
-    #[error("no answer came in time")]
+    #[error("the request timed out")]
     NoAnswer(#[source] BoxError),
     /// The nodes do not talk to this client: another password, another cluster.
-    #[error("the nodes refuse this client")]
+    #[error("the Raft nodes rejected this client")]
     Denied(#[source] BoxError),
     /// The answer is not one to this question.
-    #[error("a node gave an answer to another question")]
+    #[error("a Raft node sent a response of the wrong type")]
     Nonsense,
 }

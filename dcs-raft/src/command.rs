@@ -1,8 +1,7 @@
-//! What can be asked of the replicated state, and what it answers. These forms are in the log, in snapshots and on the
-//! wire, so they carry a version and are only ever extended.
+//! Commands and results of the replicated state machine. They appear in the log, in snapshots and on the wire, so they are versioned and
+//! only ever extended.
 //!
-//! One kind of command is enough: a transaction, which looks at some keys and handles and then does one of two lists of
-//! operations, at once and on every node alike.
+//! The only command is a transaction: it checks conditions on keys and handles, then atomically runs one of two lists of operations.
 
 use serde::{Deserialize, Serialize};
 
@@ -174,7 +173,7 @@ pub struct Member {
     pub id: NodeId,
     /// Where it is reached: `host:port`.
     pub address: String,
-    /// It was counted in when the cluster was founded, and has not come yet. Nobody answers under its id.
+    /// A placeholder: the node was counted when the cluster was founded and has not joined yet.
     pub absent: bool,
 }
 
@@ -190,7 +189,7 @@ pub enum MembershipChange {
         /// The one with the same address that it replaces.
         instead_of: Option<NodeId>,
     },
-    /// A node goes for good.
+    /// Removes a node permanently.
     Remove(NodeId),
     /// A node is reached somewhere else.
     Move {

@@ -4,15 +4,16 @@
 //! | --- | --- |
 //! | `self_addr` | `host:port` under which the others reach this node; without it the agent is a client that neither votes nor stores |
 //! | `bind_addr` | `host:port` to listen on instead |
-//! | `partner_addrs` | a list, or text with commas, of the other nodes' `self_addr` |
-//! | `data_dir` | where the node keeps what it must not forget; the current directory by default |
-//! | `password` | what all nodes and clients must know; encrypts what they say to each other |
+//! | `partner_addrs` | a list, or a comma-separated string, of the other nodes' `self_addr` |
+//! | `data_dir` | the directory for the node's persistent state; the current directory by default |
+//! | `password` | the shared secret of all nodes and clients; also enables encryption |
 //! | `tls` | `cert`, `key`, `ca`: certificates for all connections, in both directions |
-//! | `heartbeat_ms` | how often the leader shows that it is there; 100 by default |
-//! | `election_ms` | how long the others wait for it, at least; 1000 by default |
-//! | `snapshot_entries` | after how many entries of the log a snapshot takes their place; 10000 by default |
+//! | `heartbeat_ms` | the leader's heartbeat interval; 100 by default |
+//! | `election_ms` | the minimum election timeout; 1000 by default |
+//! | `snapshot_entries` | the number of log entries between snapshots; 10000 by default |
 //!
-//! The first five are those of Patroni. Values from the environment are text: numbers are read from text too.
+//! The first five are Patroni's. So are `append_entries_period` and `min_timeout`, in seconds, which apply if the two options in
+//! milliseconds are absent. Patroni's other timeouts are validated and have no effect. Numbers are also parsed from strings, for environment variables.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -57,11 +58,11 @@ pub struct Config {
 }
 
 impl Config {
-    /// Reads the section. Unknown options are left to whoever reads the file; nothing is looked up or opened.
+    /// Reads the section. Ignores unknown options and does no I/O.
     ///
     /// # Errors
     ///
-    /// An option has a wrong form, or no node is named.
+    /// An option has a wrong form, or no node is configured.
     ///
     /// # Example
     ///
@@ -79,12 +80,13 @@ impl Config {
         let partners: Vec<Address> =
             section.addresses("partner_addrs")?.into_iter().filter(|partner| Some(partner) != self_addr.as_ref()).collect();
         if self_addr.is_none() && partners.is_empty() {
-            let problem =
-                "no node is named; set `self_addr` to where the others reach this node, and `partner_addrs` to a list of the others";
+            let problem = "no node is configured; set `self_addr` to this node's address and `partner_addrs` to a list of the other nodes' \
+                 addresses";
             return Err(section.0.error("", problem));
         }
-        let heartbeat = section.milliseconds("heartbeat_ms", 10)?.unwrap_or(HEARTBEAT);
-        let election = section.milliseconds("election_ms", 50)?.unwrap_or(ELECTION);
+        let (period, min_timeout) = section.patroni_timeouts()?;
+        let heartbeat = section.milliseconds("heartbeat_ms", 10)?.or(period).unwrap_or(HEARTBEAT);
+        let election = section.milliseconds("election_ms", 50)?.or(min_timeout).unwrap_or(ELECTION);
         if election < heartbeat * 3 {
             let problem = format!("it must be at least three times `heartbeat_ms`, which is {}", heartbeat.as_millis());
             return Err(section.0.error("election_ms", problem));
@@ -122,6 +124,33 @@ impl Section<'_> {
         Ok(self.0.number(key, least)?.map(Duration::from_millis))
     }
 
+    /// `append_entries_period` and `min_timeout`, after checking all six timeouts by Patroni's rules.
+    fn patroni_timeouts(&self) -> Result<(Option<Duration>, Option<Duration>), OptionError> {
+        let (period, min) = (self.seconds("append_entries_period", 0.01)?, self.seconds("min_timeout", 0.05)?);
+        let max = self.seconds("max_timeout", 0.05)?.unwrap_or(1.4);
+        let connection = self.seconds("connection_timeout", 0.05)?.unwrap_or(3.5);
+        let fallback = self.seconds("leader_fallback_timeout", 0.01)?.unwrap_or(30.0);
+        self.seconds("connection_retry_time", 0.0)?;
+        let (period_used, min_used) = (period.unwrap_or(0.1), min.unwrap_or(0.4));
+        for (key, holds, rule) in [
+            ("min_timeout", min_used > period_used * 3.0, format!("more than three times `append_entries_period` ({period_used})")),
+            ("max_timeout", max > min_used, format!("more than `min_timeout` ({min_used})")),
+            ("connection_timeout", connection >= max, format!("at least `max_timeout` ({max})")),
+            ("leader_fallback_timeout", fallback > period_used, format!("more than `append_entries_period` ({period_used})")),
+        ] {
+            if !holds {
+                return Err(self.0.error(key, format!("it must be {rule}")));
+            }
+        }
+        Ok((period.map(Duration::from_secs_f64), min.map(Duration::from_secs_f64)))
+    }
+
+    fn seconds(&self, key: &'static str, least: f64) -> Result<Option<f64>, OptionError> {
+        let Some(value) = self.0.value(key) else { return Ok(None) };
+        let seconds = value.as_f64().or_else(|| value.as_str()?.trim().parse().ok()).filter(|seconds| (least..=3600.0).contains(seconds));
+        seconds.map(Some).ok_or_else(|| self.0.error(key, format!("it must be a number of seconds between {least} and 3600")))
+    }
+
     fn parse(&self, key: &'static str, text: &str) -> Result<Address, OptionError> {
         text.trim().parse().map_err(|error: TransportError| self.0.error(key, error.to_string()))
     }
@@ -150,9 +179,9 @@ impl Section<'_> {
             None => Err(files.error(key, format!("{what} is missing"))),
         };
         Ok(Some(TlsFiles {
-            cert: file("cert", "the file of the certificate")?,
+            cert: file("cert", "the certificate file")?,
             key: files.text("key")?.map(PathBuf::from),
-            ca: file("ca", "the file of the authority that signed all nodes' certificates")?,
+            ca: file("ca", "the file of the CA that signed all node certificates")?,
         }))
     }
 }
@@ -177,10 +206,20 @@ mod tests {
     }
 
     #[test]
+    fn patronis_timeouts_apply_unless_ours_are_set() {
+        let mut section = json!({"self_addr": "a:1", "append_entries_period": "0.25", "min_timeout": 2, "max_timeout": 3});
+        let timing =
+            |section: &Value| read(section.clone()).map(|config| (config.heartbeat.as_millis(), config.election.as_millis())).unwrap();
+        assert_eq!(timing(&section), (250, 2000));
+        section["election_ms"] = json!(900);
+        assert_eq!(timing(&section), (250, 900));
+    }
+
+    #[test]
     fn a_mere_client_needs_partners() {
         assert!(read(json!({"partner_addrs": "a:1"})).unwrap().self_addr.is_none());
         let error = read(json!({"data_dir": "/tmp"})).unwrap_err().to_string();
-        assert!(error.starts_with("`raft`: no node is named"), "{error}");
+        assert!(error.starts_with("`raft`: no node is configured"), "{error}");
     }
 
     #[test]
@@ -192,6 +231,11 @@ mod tests {
             (json!({"self_addr": "a:1", "partner_addrs": {"b": 1}}), "raft.partner_addrs"),
             (json!({"self_addr": "a:1", "heartbeat_ms": "soon"}), "raft.heartbeat_ms"),
             (json!({"self_addr": "a:1", "heartbeat_ms": 500}), "raft.election_ms"),
+            (json!({"self_addr": "a:1", "append_entries_period": 0.2}), "raft.min_timeout"),
+            (json!({"self_addr": "a:1", "min_timeout": 2}), "raft.max_timeout"),
+            (json!({"self_addr": "a:1", "max_timeout": 4}), "raft.connection_timeout"),
+            (json!({"self_addr": "a:1", "leader_fallback_timeout": 0.1}), "raft.leader_fallback_timeout"),
+            (json!({"self_addr": "a:1", "connection_retry_time": "NaN"}), "raft.connection_retry_time"),
             (json!({"self_addr": "a:1", "snapshot_entries": 1}), "raft.snapshot_entries"),
             (json!({"self_addr": "a:1", "password": ["x"]}), "raft.password"),
             (json!({"self_addr": "a:1", "tls": {"cert": "x"}}), "raft.tls.ca"),

@@ -1,5 +1,4 @@
-//! The thread that owns a replica. Writing to stable storage blocks, so it happens here and not in the runtime; and as
-//! one thread owns everything, nothing is shared.
+//! The thread that owns a replica. Disk writes block, so they run here instead of in the async runtime. No state is shared.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync_channel};
@@ -63,7 +62,7 @@ impl Driver {
                 Ok(()) => "it was stopped".to_owned(),
                 Err(error) => {
                     let problem = chain(&error);
-                    tracing::error!("the Raft node of this agent has ended: {problem}");
+                    tracing::error!("the Raft node of this agent stopped: {problem}");
                     problem
                 }
             };
@@ -75,7 +74,7 @@ impl Driver {
     /// Hands in a frame of another node.
     pub(crate) fn frame(&self, from: NodeId, frame: PeerFrame) {
         if let Err(TrySendError::Full(_)) = self.inputs.try_send(Input::Frame(from, Box::new(frame))) {
-            tracing::debug!("too much to do: a frame of node {from} was dropped");
+            tracing::debug!("the Raft node is overloaded; dropped a frame from node {from}");
         }
     }
 
@@ -84,14 +83,14 @@ impl Driver {
         let (answer, answered) = oneshot::channel();
         match self.inputs.try_send(Input::Request(request, answer)) {
             Ok(()) => answered.await.unwrap_or_else(|_| self.unknown()),
-            Err(TrySendError::Full(_)) => Response::Unknown("this node has too much to do".to_owned()),
+            Err(TrySendError::Full(_)) => Response::Unknown("this Raft node is overloaded".to_owned()),
             Err(TrySendError::Disconnected(_)) => self.unknown(),
         }
     }
 
     fn unknown(&self) -> Response {
         let why = self.ended.borrow().clone();
-        Response::Unknown(format!("the Raft node has ended: {}", why.as_deref().unwrap_or("its thread is gone")))
+        Response::Unknown(format!("the Raft node stopped: {}", why.as_deref().unwrap_or("its thread exited")))
     }
 
     /// Which keys changed lately.
@@ -109,7 +108,7 @@ impl Driver {
         let mut ended = self.ended.clone();
         match ended.wait_for(Option::is_some).await {
             Ok(why) => why.clone().unwrap_or_default(),
-            Err(_) => "its thread is gone".to_owned(),
+            Err(_) => "its thread exited".to_owned(),
         }
     }
 
@@ -124,7 +123,7 @@ impl Driver {
             thread.map(JoinHandle::join)
         });
         if deadline.bound("stop the Raft node", ended).await.is_err() {
-            tracing::warn!("the Raft node has not ended in time: its disk does not answer");
+            tracing::warn!("the Raft node did not stop in time: its disk is not responding");
         }
     }
 }
@@ -158,8 +157,8 @@ fn run<S: Storage>(
             }
         }
         if now >= next_tick {
-            // After a long sleep of the machine or of the process one tick is due, not hundreds: whoever leads is to be
-            // heard before anybody else is elected.
+            // After a long pause, deliver one tick instead of hundreds, so that the leader's heartbeat can arrive before an election
+            // starts.
             next_tick = now + heartbeat;
             replica.tick(now, post);
             for (node, report) in post.links.take_reports() {
@@ -206,7 +205,7 @@ impl Outlet for Post {
             }
         }
         if let Some(answer) = self.asked.remove(&token) {
-            // Whoever asked may have gone away.
+            // The caller may be gone.
             let _ = answer.send(response);
         }
     }

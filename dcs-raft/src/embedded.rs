@@ -1,4 +1,4 @@
-//! The node in this process: its storage, its connections, its thread, and the task that sees to it that it has a cluster.
+//! The embedded node: its storage, connections, thread, and the task that founds or joins a cluster.
 
 mod aliases;
 mod assemble;
@@ -23,7 +23,7 @@ use crate::identity::{ClusterId, NodeId};
 use crate::membership;
 use crate::message::{Identity, PeerFrame, Request, Response, Welcome};
 use crate::status::{NodeRole, Status};
-use crate::storage::{OpenError, RedbStorage};
+use crate::storage::OpenError;
 use crate::transport::{
     Accept, Address, Introduction, Limits, Listener, PeerLinks, Security, SecurityError, SecuritySettings, TransportError,
 };
@@ -41,7 +41,7 @@ const STOP: Duration = Duration::from_secs(5);
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// A node needs `self_addr`.
-    #[error("`raft.self_addr` is missing: a node needs an address under which the others reach it")]
+    #[error("`raft.self_addr` is missing; set it to the address at which the other nodes reach this one")]
     NoAddress,
     /// Its storage cannot be opened.
     #[error(transparent)]
@@ -101,16 +101,17 @@ impl Membership {
 }
 
 impl Node {
-    /// Opens the storage, listens, and goes on in the background: finds the others, founds a cluster with them or joins
-    /// the one they have. Until then requests are answered that nothing is known, and wait.
+    /// Opens the storage and starts listening. A background task then finds the peers and founds or joins a cluster. Until then requests
+    /// get an unknown outcome, and callers wait.
     ///
     /// # Errors
     ///
     /// The node cannot open its storage, use its certificates, or listen.
     pub async fn start(config: Config, clock: Arc<dyn Clock>) -> Result<Self, StartError> {
         let address = config.self_addr.clone().ok_or(StartError::NoAddress)?;
-        let directory = config.data_dir.clone();
-        let (storage, remembered) = blocking(move || RedbStorage::open(&directory)).await?;
+        let (configured, own) = (config.clone(), address.clone());
+        let (data_dir, storage, remembered) = blocking(move || crate::home::open(&configured, &own)).await?;
+        let config = Config { data_dir, ..config };
         let security = Arc::new(Security::new(config.security.clone()).await?);
         let bind = config.bind_addr.clone().unwrap_or_else(|| address.clone());
         let usable = remembered.foundation.as_ref().filter(|foundation| membership::defect(foundation).is_none());
@@ -122,7 +123,7 @@ impl Node {
             clock,
             cluster: watch::Sender::new(usable.map(|foundation| foundation.cluster)),
             member: watch::Sender::new(None),
-            waiting_for: watch::Sender::new("the other nodes have not been asked yet".to_owned()),
+            waiting_for: watch::Sender::new("peer discovery has not run yet".to_owned()),
             ended: watch::Sender::new(None),
         });
         let door = Arc::new(Door(Arc::clone(&shared)));
@@ -180,10 +181,10 @@ impl Node {
     pub async fn stop(mut self) {
         self.hand_over().await;
         self.assembling.0.abort();
-        // As long as there is no cluster, this task has the files. It was cut off: how it ended says nothing.
+        // This task owns the files until there is a cluster. It was aborted, so its result is irrelevant.
         let _ended = (&mut self.assembling.0).await;
         self.listener.stop().await;
-        // The others hold no driver of their own: whoever still asks is answered that the node has ended.
+        // Handles have no driver of their own: later requests fail because the node has stopped.
         if let Some(member) = self.shared.member() {
             member.driver.stop(Deadline::after(STOP)).await;
         }
@@ -204,7 +205,7 @@ impl Node {
             }
         };
         if deadline.bound("hand over", handed_over).await.is_err() {
-            tracing::info!("nobody took over the leadership of the Raft cluster in time; the others elect somebody");
+            tracing::info!("the Raft leadership transfer timed out; the remaining nodes will elect a leader");
         }
     }
 }
@@ -218,12 +219,12 @@ impl NodeHandle {
     ///
     /// # Errors
     ///
-    /// It has no cluster yet, has ended, or does not answer in time; in words.
+    /// The node has no cluster yet, has stopped, or timed out.
     pub async fn status(&self, deadline: Deadline) -> Result<Status, String> {
         match deadline.bound("ask the Raft node", self.0.answer(Request::Status)).await {
             Ok(Response::Status(status)) => Ok(*status),
             Ok(Response::Unknown(problem) | Response::Refused(problem)) => Err(problem),
-            Ok(_) => Err("its answer makes no sense".to_owned()),
+            Ok(_) => Err("unexpected response type".to_owned()),
             Err(expired) => Err(expired.to_string()),
         }
     }
@@ -288,7 +289,7 @@ async fn blocking<T: Send + 'static>(action: impl FnOnce() -> T + Send + 'static
     match tokio::task::spawn_blocking(action).await {
         Ok(value) => value,
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-        // The runtime is going down, and with it whoever waits here.
+        // The runtime is shutting down, and this task with it.
         Err(_) => std::future::pending().await,
     }
 }
@@ -300,17 +301,20 @@ struct Door(Arc<Shared>);
 impl Accept for Door {
     async fn welcome(&self, introduction: &Introduction) -> Welcome {
         let Some(member) = self.0.member() else {
-            return Welcome::Refused(format!("this node takes part in no cluster: {}", *self.0.waiting_for.borrow()));
+            return Welcome::Refused(format!("this node is not a member of a cluster: {}", *self.0.waiting_for.borrow()));
         };
         if introduction.cluster != member.foundation.cluster {
             return Welcome::Refused(format!(
-                "this node belongs to another cluster, {}; if that one was formed anew after a majority was lost, \
-                 stop the agent that is refused and move its `raft.data_dir` away: then it joins",
+                "this node belongs to another cluster, {}; if that cluster was recovered after a quorum loss, stop the rejected \
+                 agent, move its `raft.data_dir` away and start it again to rejoin",
                 member.foundation.cluster
             ));
         }
         if introduction.to != self.0.id {
-            return Welcome::Refused(format!("this is node {}: the one that was here has lost its files or has moved", self.0.id));
+            return Welcome::Refused(format!(
+                "this is node {}: the node previously at this address has lost its files or has moved",
+                self.0.id
+            ));
         }
         member.welcomed.write().unwrap_or_else(PoisonError::into_inner).insert(introduction.from);
         member.links.introduce(introduction.from, &introduction.address);

@@ -1,4 +1,4 @@
-//! What an error of the cluster means to the caller of the store.
+//! Converts cluster errors to store errors.
 
 use dcs_core::{Error, ErrorKind, Fate};
 
@@ -40,7 +40,7 @@ mod tests {
         let error = failed("write a key", ClusterError::NoAnswer("the leader went away".into()));
         assert_eq!(
             error.chain(),
-            "write a key in raft: the store is not available: no answer came in time: the leader went away",
+            "write a key in raft: the store is not available: the request timed out: the leader went away",
             "the cause is said once"
         );
     }

@@ -1,4 +1,4 @@
-//! Who is who: nodes, clusters of nodes, proposals.
+//! Identifiers of nodes, clusters and proposals.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! The one handle of this client, which its member key and the leader key hang on.
+//! The handle (lease) to which this client's member key and leader key are bound.
 //!
 //! ```text
 //!            granted                refreshed, alone or in one transaction with the lock
@@ -7,7 +7,7 @@
 //!    └─────────────────────┘ (a changed ttl replaces the handle; the old one ends by itself)
 //! ```
 //!
-//! This only remembers; what is asked of the cluster is in `store.rs`.
+//! This module only holds the state; `store.rs` sends the requests.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -113,7 +113,7 @@ impl Keeper {
             Some(other) if Some(other.id) != before.map(|held| held.id) && other.ttl == ttl => other,
             _ => {
                 slot.held = Some(new);
-                tracing::debug!(handle = id, ?ttl, "the cluster made a handle");
+                tracing::debug!(handle = id, ?ttl, "the Raft cluster granted a lease");
                 new
             }
         }
@@ -137,7 +137,7 @@ impl Keeper {
     pub(crate) fn forget(&self, id: u64) {
         let mut slot = self.slot();
         if slot.held.is_some_and(|held| held.id == id) {
-            tracing::info!(handle = id, "our handle is gone");
+            tracing::info!(handle = id, "the Raft lease expired or was revoked");
             slot.held = None;
         }
     }

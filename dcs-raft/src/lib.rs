@@ -12,6 +12,7 @@ mod driver;
 pub mod embedded;
 mod error;
 mod factory;
+mod home;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod identity;
 mod lease;
@@ -37,6 +38,7 @@ pub mod transport;
 pub use config::Config;
 pub use embedded::{Node, NodeHandle, StartError};
 pub use factory::{RaftBackend, RaftFactory};
+pub use home::find as node_directory;
 pub use remote::RemoteCluster;
 pub use store::RaftStore;
 

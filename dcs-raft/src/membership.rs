@@ -126,7 +126,7 @@ impl Roster {
             return Step::Wait(format!("there is no cluster yet, and none is founded: {conflict}"));
         }
         let wait_for = |founder: &str, state: &str| {
-            Step::Wait(format!("there is no cluster yet; {founder} founds it, because its address is the first, and {state}"))
+            Step::Wait(format!("there is no cluster yet; {founder} has the lowest address and must found it, but {state}"))
         };
         if let Some(founder) = &self.missing_founder {
             return wait_for(founder, "does not answer");
@@ -139,8 +139,8 @@ impl Roster {
         let missing: Vec<String> = self.missing.iter().map(Endpoint::to_string).collect();
         if !self.has_majority() || (patient && !missing.is_empty()) {
             return Step::Wait(format!(
-                "there is no cluster yet; this node founds it when its partners are there, or a majority for some seconds: \
-                 {} of {} are, missing are {}",
+                "there is no cluster yet; this node founds it once all nodes are reachable, or a majority for a few seconds: {} \
+                 of {} are reachable, missing: {}",
                 nodes.len(),
                 nodes.len() + missing.len(),
                 missing.join(", ")

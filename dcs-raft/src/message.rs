@@ -1,5 +1,5 @@
-//! What nodes and clients say to each other. Encoded with postcard behind a protocol version that is exchanged when a
-//! connection is made; protobuf, which the Raft library uses inside, never reaches the network.
+//! The messages between nodes and clients, encoded with postcard. The protocol version is exchanged on connect. The Raft library's protobuf
+//! encoding never reaches the network.
 
 use serde::{Deserialize, Serialize};
 
@@ -114,9 +114,9 @@ pub enum Hello {
 /// The answer to a [`Hello`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Welcome {
-    /// Go on.
+    /// The connection is accepted.
     Accepted,
-    /// This node is somebody else, or belongs to another cluster, or the other one was removed. In words.
+    /// The reason for the rejection: wrong node id, another cluster, or a removed peer.
     Refused(String),
 }
 
@@ -160,9 +160,9 @@ pub enum Request {
         /// Where it was reached.
         address: String,
     },
-    /// The leader hands over to somebody, or to this node.
+    /// Transfers Raft leadership.
     Transfer {
-        /// To whom; to whoever is up to date if nothing is said.
+        /// The target; by default an up-to-date voter.
         to: Option<NodeId>,
     },
 }
@@ -189,9 +189,9 @@ pub enum Response {
     Joined(Foundation),
     /// It was done.
     Done,
-    /// It was not done and will not be, and why, in words, with what to do about it.
+    /// The request was not and will not be applied. The text gives the reason and a hint.
     Refused(String),
-    /// It may have been done or not: the leader went away, or nobody answered. Ask again, under the same name.
+    /// The outcome is unknown: the leader changed, or no response came. Retry with the same id.
     Unknown(String),
 }
 

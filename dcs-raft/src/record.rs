@@ -1,5 +1,4 @@
-//! The bytes of a log entry: a version, then postcard. Entries of earlier versions are read for ever, because they may be
-//! in somebody's log.
+//! The encoding of a log entry: a version, then postcard. Earlier versions must stay readable, because existing logs may contain them.
 
 use crate::command::Record;
 
@@ -10,7 +9,7 @@ const VERSION: u8 = 1;
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
     /// It has a version that this program does not know.
-    #[error("it has version {found}, and this program knows version {VERSION}")]
+    #[error("it has version {found}; this program supports version {VERSION}")]
     Version {
         /// The version of the entry.
         found: u8,

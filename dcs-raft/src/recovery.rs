@@ -1,9 +1,8 @@
-//! A new cluster from what one node has, when the majority is lost for good.
+//! Forms a new cluster from one node's files after a permanent loss of quorum.
 //!
-//! Raft goes on only with a majority, because only a majority knows everything that was ever acknowledged. Who forms a new
-//! cluster without one gives that up, knowingly: what this node had not received is lost, and what it had received counts
-//! even if nobody ever acknowledged it. So it is never done by the program itself; an operator does it, on one stopped node,
-//! after looking at the [`Report`].
+//! Only a majority knows every acknowledged write. Recovery loses the entries that this node did not receive, and commits those it did,
+//! even if they were never acknowledged. It is therefore never automatic: an operator runs it on one stopped node after reading the
+//! [`Report`].
 //!
 //! ```text
 //!   old log   1 ─────── commit ─────── last              what others may have had: lost
@@ -11,15 +10,15 @@
 //!   new log      └───────────────────────┴──── gap ───► one snapshot, another cluster, one member
 //! ```
 //!
-//! Three things keep the old and the new apart:
+//! Three measures separate the new cluster from the old:
 //!
-//! - The new cluster has another id. A node with files of the old one is refused until they are moved away.
-//! - Its log begins far behind the old one's end. Revisions of keys and names of handles are indices of the log, and those
-//!   that were lost must not be given to something else: who still holds one would take it for his own.
-//! - Every handle lives its whole time anew, and the term is higher than any that this node knows.
+//! - The new cluster has another id. A node with the old files is rejected until they are moved away.
+//! - Its log starts far past the end of the old one. Revisions and handle ids are log indexes, and a client may still hold a lost one, so
+//!   they must not be reused.
+//! - Every handle restarts with its full ttl, and the term is higher than any that this node knows.
 //!
-//! What no program can do is to keep the others away: if a majority of the old cluster comes back with its files, it goes on
-//! as the old cluster, beside the new one. Their files have to be moved away before they are started again.
+//! Recovery cannot fence the other nodes: if a majority of them restarts with its files, the old cluster runs beside the new one. Move
+//! their files away before starting them.
 
 use std::path::Path;
 
@@ -53,8 +52,7 @@ pub struct Report {
     pub term: u64,
     /// The last entry of its log: whatever came after it may be lost.
     pub last_index: u64,
-    /// The last entry that it knew a majority to have. Entries behind it were received, and may have been acknowledged, or
-    /// given up by everybody else.
+    /// The last entry known to be committed. Later entries may have been acknowledged, or discarded by the other nodes.
     pub commit: u64,
     /// The last entry that is in its snapshot.
     pub snapshot_index: u64,
@@ -67,22 +65,22 @@ pub struct Report {
 }
 
 impl Report {
-    /// What forming a new cluster from this node gives up, for whoever decides it.
+    /// What a recovery from this node may lose, for the operator.
     pub fn what_may_be_lost(&self) -> Vec<String> {
         let others = self.members.iter().filter(|member| member.id != self.node).map(|member| member.address.as_str());
         let others: Vec<&str> = others.collect();
         let mut text = vec![format!("everything after entry {} of the log, if other members had more", self.last_index)];
         if self.commit < self.last_index {
             text.push(format!(
-                "entries {} to {} are not known to be committed: they count from now on, even if nobody acknowledged them",
+                "entries {} to {} are not known to be committed: recovery commits them, even if they were never acknowledged",
                 self.commit + 1,
                 self.last_index
             ));
         }
         if !others.is_empty() {
             text.push(format!(
-                "the members {} are no longer members; if they come back with their files they may go on as the old cluster, \
-                 beside the new one: move their files away first",
+                "the members {} are no longer members; if they restart with their files, the old cluster may run beside the new \
+                 one (split brain): move their files away first",
                 others.join(", ")
             ));
         }
@@ -94,7 +92,7 @@ impl Report {
 #[derive(Debug, thiserror::Error)]
 pub enum RecoveryError {
     /// There is nothing to recover.
-    #[error("there is no Raft storage `{place}`\n\nhint: `raft.data_dir` names the directory that it is in")]
+    #[error("there is no Raft storage `{place}`\n\nhint: check `raft.data_dir`")]
     NoStorage {
         /// Where it should be.
         place: String,

@@ -1,4 +1,4 @@
-//! Asking nodes on other machines: one connection at a time, and the next node when one does not answer.
+//! A client of remote nodes: one connection at a time, with failover to the next node.
 
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
@@ -188,7 +188,7 @@ impl Ask for Remote {
         match connection.request(request, deadline).await {
             Ok(response) => {
                 if matches!(response, Response::Unknown(_)) {
-                    // A node that is cut off from the others goes on answering like that.
+                    // A partitioned node keeps responding this way.
                     self.leave(&connection);
                 }
                 Ok(response)

@@ -1,4 +1,4 @@
-//! What all nodes agree on: keys, handles, members, and which proposals were applied already.
+//! The replicated state machine: keys, handles, members and applied proposals.
 //!
 //! ```text
 //!   entries of the log, one after the other          the same on every node
@@ -7,16 +7,17 @@
 //!                                            └──────► the answer, and which keys changed
 //! ```
 //!
-//! No clock, no chance, no I/O: the time is that of the entries, and nothing depends on the order of a hash map. So the
-//! same entries lead to the same bytes, on every node and in every version that reads them.
+//! It is deterministic: time comes from the entries, and there is no randomness, I/O or hash map order. The same entries produce the same
+//! bytes on every node and in every version that reads them.
 //!
-//! A handle is what keys live and die with. It is counted on the *log clock*, the latest time of any entry so far, and
-//! ends when an entry with its time or a later one is applied: before that entry does anything else.
+//! Bound keys expire with their handle. Handles are timed by the *log clock*, the latest time of any entry so far. A handle expires when an
+//! entry at or after its expiry time is applied, before that entry's own operations.
 
 mod recent;
 mod snapshot;
 
 #[cfg(test)]
+#[path = "../tests/unit/state_properties.rs"]
 mod properties;
 #[cfg(test)]
 mod tests;
@@ -70,8 +71,8 @@ struct Life {
 /// What an entry did.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Applied {
-    /// The answer to its command. None for a mere tick, and for a repeated proposal whose first answer is forgotten: it
-    /// was not applied again, and nobody can say what came of it.
+    /// The command's result. `None` for a tick, and for a duplicate proposal whose first result was evicted: it was not applied again, and
+    /// its outcome is unknown.
     pub reply: Option<Reply>,
     /// The keys that changed, in the order in which they did. Those of handles that ended come first.
     pub changes: Vec<ChangedKey>,
@@ -92,9 +93,8 @@ impl State {
         }
     }
 
-    /// This state as the beginning of another cluster, as of entry `index`. Keys, handles and answers stay; the members are
-    /// those of the foundation. Every handle lives its whole time from here on: whoever refreshed it last, and was told so,
-    /// may count on it until then, even if that refreshment is not in this state.
+    /// This state as the start of another cluster, as of entry `index`. Keys, handles and results are kept; the members are the
+    /// foundation's. Every handle restarts with its full ttl, because its holder may rely on an acknowledged refresh that this state lacks.
     pub fn founded_anew(self, foundation: &Foundation, index: u64) -> Self {
         let clock_ms = self.clock_ms;
         let handles = self.handles.into_iter().map(|(handle, life)| (handle, Life::new(life.ttl_ms, clock_ms))).collect();

@@ -1,4 +1,4 @@
-//! How a node is, for operators and scripts.
+//! A node's status report, for operators and scripts.
 
 use serde::{Deserialize, Serialize};
 
@@ -46,7 +46,7 @@ pub struct Status {
     pub last_index: u64,
     /// The last entry that is in its snapshot, and no longer in the log.
     pub snapshot_index: u64,
-    /// Whether it hears from a majority: the leader of its followers, everybody else of a leader.
+    /// Whether the node has quorum: a leader hears from a majority, a follower from a leader.
     pub has_quorum: bool,
     /// Whether a change of the members is under way: until it is over the majority of those before it is needed as well.
     pub changing: bool,

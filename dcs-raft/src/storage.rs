@@ -1,14 +1,14 @@
-//! What a node must not forget: who it is, its term and vote, the log, and the snapshot in place of its beginning.
+//! A node's persistent state: identity, term, vote, log and snapshot.
 //!
 //! | module | what it is about |
 //! |---|---|
 //! | [`RedbStorage`] (`redb`) | the storage of a real node: one file, one transaction per batch |
-//! | `outline` | what a batch may do to what is there, and what is left of the log after it |
-//! | `record` | how values lie in the database: each with its checksum and its place |
+//! | `outline` | validates a batch and computes the resulting log bounds |
+//! | `record` | the record encoding, with a checksum over key and value |
 //! | `container` | the file around the database: format version, and the seal that shows a rollback |
-//! | [`medium`] | where the file lies: a directory, or the disk of a simulation |
-//! | `error` | why a file is not opened, and what to do about it |
-//! | `memory`, `sim` | for tests and the simulation: a storage that forgets nothing, and a disk that does |
+//! | [`medium`] | the file's location: a directory, or the disk of a simulation |
+//! | `error` | errors on opening, with hints |
+//! | `memory`, `sim` | for tests and the simulation: an in-memory storage, and a disk that loses writes |
 
 mod container;
 mod error;
@@ -36,7 +36,7 @@ use crate::message::{LogEntry, SnapshotData};
 pub struct HardState {
     /// The term.
     pub term: u64,
-    /// For whom the node voted in that term; 0 for nobody.
+    /// The node voted for in that term; 0 for none.
     pub vote: u64,
     /// The last entry that is known to be committed.
     pub commit: u64,
@@ -97,7 +97,7 @@ pub struct WriteError {
 
 /// Where a node keeps what it must not forget. Calls block until the medium has answered.
 pub trait Storage: Send + std::fmt::Debug {
-    /// Makes the cluster that the node belongs to known for ever. Once only.
+    /// Permanently records the node's cluster. Allowed once.
     ///
     /// # Errors
     ///

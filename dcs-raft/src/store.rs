@@ -1,8 +1,7 @@
 //! The Raft cluster as a [`KeyValueStore`]: one transaction, or one read, for each operation.
 //!
-//! The handle is made before anything is bound to it, in a transaction of its own, and not together with the first key.
-//! Otherwise a lost answer would leave the lock bound to a handle that its owner has never heard of. From then on the
-//! refresh goes along with what is done: an acquisition is one transaction, and so is a renewal.
+//! The handle is created in its own transaction before anything is bound to it. Otherwise a lost response could leave the lock bound to a
+//! handle that its owner does not know. An acquisition or renewal then includes the refresh and is one transaction.
 
 mod lock;
 mod rollback;
@@ -112,7 +111,7 @@ impl RaftStore {
 
     /// A new handle.
     async fn grant(&self, deadline: Deadline) -> Result<Held, Error> {
-        const OPERATION: &str = "make a handle";
+        const OPERATION: &str = "create a lease";
         let (before, ttl, sent_at) = (self.keeper.held(), self.keeper.timing().ttl, self.keeper.now());
         let transaction = Transaction { then: vec![lease::grant(ttl)], ..Transaction::default() };
         let reply = self.propose(OPERATION, transaction, deadline).await?;
@@ -124,7 +123,7 @@ impl RaftStore {
 
     /// The handle, refreshed now; nothing if it is gone.
     async fn refresh(&self, held: Held, deadline: Deadline) -> Result<Option<Held>, Error> {
-        const OPERATION: &str = "refresh the handle";
+        const OPERATION: &str = "refresh the lease";
         let sent_at = self.keeper.now();
         let transaction = Transaction { then: vec![Operation::Refresh { handle: held.id }], ..Transaction::default() };
         let reply = self.propose(OPERATION, transaction, deadline).await?;
@@ -206,7 +205,7 @@ impl KeyValueStore for RaftStore {
         self.read(prefix, Consistency::Linearizable, deadline).await.map(drop)
     }
 
-    /// Always linearizable: a node that is cut off must not show what it knows, because it cannot know how old that is.
+    /// Always linearizable: a partitioned node cannot know how stale its state is.
     async fn read(&self, prefix: &str, _: Consistency, deadline: Deadline) -> Result<Snapshot, Error> {
         let (sent, baseline) = (self.history.position(), self.history.detector.baseline(prefix));
         let snapshot = self.read_keys("load the cluster", prefix, deadline).await?;
@@ -271,7 +270,7 @@ impl KeyValueStore for RaftStore {
     }
 
     async fn put_bound(&self, key: &str, value: &[u8], deadline: Deadline) -> Result<Revision, Error> {
-        const OPERATION: &str = "write a key with our handle";
+        const OPERATION: &str = "write a key with our lease";
         check_size(OPERATION, key, value)?;
         let held = self.keeper.held().ok_or_else(|| handle_gone(OPERATION))?;
         let then = vec![put(key, value, Some(held.id))];
@@ -313,7 +312,7 @@ impl KeyValueStore for RaftStore {
         if !self.own_writes.settle(&changes, deadline.at_most(PATIENCE)).await {
             return Ok(changes);
         }
-        // Whoever wrote has the answer by now, and had it before we were woken.
+        // Own writes have received their responses by now, before the caller is woken.
         wait().await
     }
 }

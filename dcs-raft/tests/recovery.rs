@@ -162,7 +162,7 @@ async fn one_of_three_goes_on_alone_takes_in_new_nodes_and_refuses_old_ones() {
 
     // An old node with its old files.
     let old = site.start(0).await;
-    let refusal = format!("this node belongs to another cluster, {}; if that one was formed anew", alone.cluster);
+    let refusal = format!("this node belongs to another cluster, {}; if that cluster was recovered", alone.cluster);
     eventually("the old node is refused", PATIENCE, || async {
         if log.contains(&refusal) { Ok(()) } else { Err("it does not say so".to_owned()) }
     })

@@ -1,13 +1,13 @@
-//! The connection in use, and the way to another one.
+//! The current connection, and reconnecting.
 //!
 //! ```text
-//!   whoever asks ──► connection in use ── lost, silent, other credentials ──► dial: the next server, the same session
+//!   any request  ──► connection in use ── lost, silent, other credentials ──► dial: the next server, the same session
 //!                          │                                                        │ "session expired"
 //!                          └── another ttl ──► sync, then dial ◄────────────────────┘ a new session
 //! ```
 //!
-//! One connection at a time. Dialing goes through the servers once, beginning after the one that failed, and goes on when
-//! nobody waits for it any more, so that cancelled callers do not leave half-made sessions behind.
+//! There is one connection at a time. Dialing tries each server once, starting after the one that failed. It continues if the caller is
+//! cancelled, so that no half-open session is left behind.
 
 mod dialing;
 
@@ -73,7 +73,7 @@ struct Slot {
     serial: u64,
     /// The server that is dialed first; set when the first one is.
     first: Option<usize>,
-    /// Sessions that we have left because the lock's node, although ours by name, may have replaced somebody else's.
+    /// Sessions abandoned because our lock node may have replaced another member's.
     disowned: Vec<i64>,
 }
 
@@ -162,13 +162,13 @@ impl Client {
         let id = connection.session.id;
         tracing::warn!(
             session = format!("{id:#x}"),
-            "the leader key was replaced without an answer that tells whose it was; leaving the session until it expires"
+            "the leader key was replaced, but its previous owner is unknown; abandoning the session until it expires"
         );
         slot.disowned.push(id);
         if slot.session.as_ref().is_some_and(|session| session.id == id) {
             slot.session = None;
         }
-        connection.give_up(&"its session is left");
+        connection.give_up(&"its session was abandoned");
     }
 
     pub(crate) fn is_disowned(&self, session: i64) -> bool {
@@ -198,7 +198,7 @@ impl Client {
         Use(self.clone())
     }
 
-    /// Comes back when somebody uses the client, or a connection after `serial` is in use.
+    /// Completes when the client is used, or a connection after `serial` is in use.
     pub(crate) async fn is_wanted(&self, serial: u64) {
         let (mut users, mut in_use) = (self.0.users.subscribe(), self.0.in_use.subscribe());
         // Errors would mean that the client is gone; this function holds it.
@@ -234,7 +234,7 @@ impl Client {
                 Ok((answer, _)) => return Ok((answer, connection)),
                 Err(failure) if failure.is_answer() || deadline.has_passed() => return Err(failure),
                 Err(failure) if connection.lost().is_none() => return Err(failure),
-                Err(failure) => tracing::debug!("asking the next server of ZooKeeper: {failure}"),
+                Err(failure) => tracing::debug!("trying the next ZooKeeper server: {failure}"),
             }
         }
     }
@@ -243,7 +243,7 @@ impl Client {
     ///
     /// # Cancel safety
     ///
-    /// A dial that was begun goes on.
+    /// A dial in progress continues.
     pub(crate) async fn connection(&self, need: Need, deadline: Deadline) -> Result<Arc<Connection>, Failure> {
         loop {
             let Settings { timing, version, .. } = self.settings().clone();
@@ -258,7 +258,7 @@ impl Client {
             let Ok(dialed) = deadline.bound("connect to ZooKeeper", dialing).await else {
                 // Nothing was sent. What is known of the servers is from an earlier dial.
                 let problem = self.slot().problem.clone();
-                return Err(Failure::Unreachable(problem.unwrap_or_else(|| "they do not answer in time".to_owned())));
+                return Err(Failure::Unreachable(problem.unwrap_or_else(|| "the servers timed out".to_owned())));
             };
             dialed?;
         }
@@ -268,7 +268,7 @@ impl Client {
     /// its keys are bound to the next one.
     async fn leave(&self, connection: &Connection, deadline: Deadline) -> Result<(), Failure> {
         self.ask_on(connection, deadline, |client| async move { Ok(client.sync(ROOT).await?) }).await?;
-        tracing::info!(was = ?connection.session.asked, now = ?self.timing().ttl, "the ttl has changed: a new session of ZooKeeper");
+        tracing::info!(was = ?connection.session.asked, now = ?self.timing().ttl, "the ttl has changed; opening a new ZooKeeper session");
         let mut slot = self.slot();
         if slot.session.as_ref().is_some_and(|session| session.id == connection.session.id) {
             slot.session = None;
@@ -324,7 +324,7 @@ impl Slot {
             None => connection.give_up(&"the credentials have changed"),
             Some(Loss::Connection) => tracing::debug!(server = connection.server, "the connection to ZooKeeper was lost"),
             Some(Loss::Session) => {
-                tracing::info!(session = format!("{:#x}", connection.session.id), "our session is gone from ZooKeeper");
+                tracing::info!(session = format!("{:#x}", connection.session.id), "the ZooKeeper session expired");
                 if self.session.as_ref().is_some_and(|session| session.id == connection.session.id) {
                     self.session = None;
                 }
@@ -344,8 +344,8 @@ impl Drop for Use {
     }
 }
 
-/// Gives the connection up once nobody has used the store for a cycle. Its pings would keep the session, and with it the lock,
-/// of an agent that does nothing any more.
+/// Closes the connection once the store has been idle for a cycle. Otherwise its pings would keep the session and the lock of a hung agent
+/// alive.
 async fn end_when_idle(client: Weak<Inner>, connection: Weak<Connection>) {
     let mut users = match client.upgrade() {
         Some(client) => client.users.subscribe(),
@@ -365,7 +365,7 @@ async fn end_when_idle(client: Weak<Inner>, connection: Weak<Connection>) {
             *inner.used.lock().unwrap_or_else(PoisonError::into_inner) + limit
         };
         if end <= Instant::now() {
-            current.give_up(&"nobody has used it for a cycle");
+            current.give_up(&"it was idle for a cycle");
             return;
         }
         drop((inner, current));

@@ -2,18 +2,17 @@
 //!
 //! | option | meaning |
 //! | --- | --- |
-//! | `hosts` | a list, or text with commas, of `host:port`; `/path` after the last one is put in front of every key |
+//! | `hosts` | a list, or a comma-separated string, of `host:port`; `/path` after the last one is put in front of every key |
 //! | `use_ssl` | TLS; without it the next five are ignored |
-//! | `cacert` | whom to trust; the certificates of the operating system if absent |
+//! | `cacert` | the CA file; by default the system trust store |
 //! | `cert`, `key` | the client's certificate; the key may be in the file of the certificate |
 //! | `key_password` | the password of `key`, if that is encrypted |
-//! | `verify` | `false`: the name in the server's certificate does not matter; who signed it always does |
-//! | `set_acls` | principal (`x509`) → list of `CREATE READ WRITE DELETE ADMIN ALL`, for every node that is created |
-//! | `auth_data` | scheme → credential, told to every server on connecting |
+//! | `verify` | `false`: skip the host name check; the issuer is always verified |
+//! | `set_acls` | `scheme:identity`, or an `x509` principal, → list of `CREATE READ WRITE DELETE ADMIN ALL`, for every node that is created |
+//! | `auth_data` | scheme → credential, sent to every server on connecting |
 //!
-//! In the `exhibitor:` section `hosts` are those of Exhibitor, without ports, `port` is theirs, and `poll_interval` says
-//! how often they are asked; everything else is the same. Values from the environment are text: numbers and truth values
-//! are read from text too.
+//! In the `exhibitor:` section, `hosts` (without ports) and `port` locate Exhibitor, and `poll_interval` sets how often it is polled. The
+//! other options are the same. Numbers and booleans are also parsed from strings, for environment variables.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -69,10 +68,10 @@ pub(crate) struct Access {
     pub(crate) acls: Vec<Grant>,
 }
 
-/// What somebody may do with a node.
+/// A permission on a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Grant {
-    /// The principal, as the scheme `x509` names it.
+    /// `scheme:identity`, or a principal of the scheme `x509`.
     pub(crate) principal: String,
     pub(crate) permissions: Vec<Permission>,
 }
@@ -89,7 +88,7 @@ pub(crate) enum Permission {
 }
 
 impl Config {
-    /// Reads the `zookeeper:` section. Unknown options are left to whoever reads the file; nothing is looked up or opened.
+    /// Reads the `zookeeper:` section. Ignores unknown options and does no I/O.
     ///
     /// # Errors
     ///
@@ -125,7 +124,7 @@ impl Config {
         shared && self.access.tls.is_some() == other.access.tls.is_some()
     }
 
-    /// Reads the `exhibitor:` section. Unknown options are left to whoever reads the file; nothing is looked up or opened.
+    /// Reads the `exhibitor:` section. Ignores unknown options and does no I/O.
     ///
     /// # Errors
     ///
@@ -138,7 +137,7 @@ impl Config {
             hosts.push(host.map_err(|problem| options.error("hosts", format!("`{text}`: {problem}")))?.name);
         }
         if hosts.is_empty() {
-            return Err(options.error("hosts", "no host is named; set it to the list of hosts that run Exhibitor"));
+            return Err(options.error("hosts", "no host is configured; set it to the list of hosts that run Exhibitor"));
         }
         let Some(port) = options.text("port")? else {
             return Err(options.error("port", "it is missing; set it to the port of Exhibitor, usually 8181"));
@@ -170,7 +169,7 @@ fn hosts(options: &Options<'_>) -> Result<(Vec<Host>, String), OptionError> {
         }
     }
     if hosts.is_empty() {
-        return Err(options.error("hosts", "no server is named; set it to a list of `host:port`"));
+        return Err(options.error("hosts", "no server is configured; set it to a list of `host:port`"));
     }
     Ok((hosts, root))
 }
@@ -190,7 +189,7 @@ fn checked_root(path: &str) -> Result<String, String> {
 fn check_name(options: &Options<'_>, name: &str) -> Result<(), OptionError> {
     match rustls_pki_types::ServerName::try_from(name) {
         Ok(_) => Ok(()),
-        Err(_) => Err(options.error("hosts", format!("`{name}`: no certificate can be for this name, and `use_ssl` is set"))),
+        Err(_) => Err(options.error("hosts", format!("`{name}` is not a valid TLS server name, and `use_ssl` is set"))),
     }
 }
 
@@ -203,11 +202,11 @@ fn tls(options: &Options<'_>) -> Result<ClientTls, OptionError> {
     let path = |key| options.text(key).map(|text| text.map(PathBuf::from));
     let (ca, cert, key) = (path("cacert")?, path("cert")?, path("key")?);
     if key.is_some() && cert.is_none() {
-        return Err(options.error("cert", "it is missing, although there is a `key`"));
+        return Err(options.error("cert", "it is required when `key` is set"));
     }
     let verify = if options.truth("verify")?.unwrap_or(true) { Verify::Full } else { Verify::Chain };
     if verify == Verify::Chain && ca.is_none() {
-        let problem = "who signed the server's certificate is verified in any case: set `cacert` to a file with the authority";
+        let problem = "the issuer of the server's certificate is always verified: set `cacert` to the CA file";
         return Err(options.error("verify", problem));
     }
     Ok(ClientTls { ca, cert, key, key_password: options.text("key_password")?, verify, ..ClientTls::default() })
@@ -234,7 +233,7 @@ fn auth(options: &Options<'_>) -> Result<Vec<(String, String)>, OptionError> {
     mapping(options, "auth_data", "scheme to credential", |scheme, credential| match credential {
         _ if scheme == "sasl" => Err("SASL is not supported; use the scheme `digest`, or a client certificate".to_owned()),
         Value::String(credential) => Ok((scheme.to_owned(), credential.clone())),
-        _ => Err(format!("the credential of `{scheme}` must be text")),
+        _ => Err(format!("the credential of `{scheme}` must be a string")),
     })
 }
 
@@ -245,7 +244,7 @@ fn acls(options: &Options<'_>) -> Result<Vec<Grant>, OptionError> {
             Value::Array(list) => list.iter().map(Value::as_str).collect(),
             _ => None,
         };
-        let words = words.ok_or_else(|| format!("the permissions of `{principal}` must be a list of words"))?;
+        let words = words.ok_or_else(|| format!("the permissions of `{principal}` must be a list of strings"))?;
         let permissions = words.into_iter().map(Permission::parse).collect::<Result<Vec<_>, _>>()?;
         if permissions.is_empty() {
             return Err(format!("the permissions of `{principal}` are missing"));
@@ -263,7 +262,7 @@ impl Permission {
             "DELETE" => Ok(Self::Delete),
             "ADMIN" => Ok(Self::Admin),
             "ALL" => Ok(Self::All),
-            _ => Err(format!("`{word}` is none of CREATE, READ, WRITE, DELETE, ADMIN and ALL")),
+            _ => Err(format!("`{word}` is not one of CREATE, READ, WRITE, DELETE, ADMIN and ALL")),
         }
     }
 }
@@ -368,27 +367,24 @@ mod tests {
     #[test]
     fn every_complaint_names_its_key() {
         let cases = [
-            (json!({}), "`zookeeper.hosts`: no server is named; set it to a list of `host:port`"),
-            (json!({"hosts": [5]}), "`zookeeper.hosts`: every element must be text of the form `host:port`"),
+            (json!({}), "`zookeeper.hosts`: no server is configured; set it to a list of `host:port`"),
+            (json!({"hosts": [5]}), "`zookeeper.hosts`: every element must be a string of the form `host:port`"),
             (json!({"hosts": "a:x"}), "`zookeeper.hosts`: `a:x`: `x` is not a port (1 to 65535)"),
             (json!({"hosts": "a/x,b"}), "`zookeeper.hosts`: `/x`: a path may only follow the last host"),
             (json!({"hosts": "a/x//y"}), "`zookeeper.hosts`: `/x//y`: `` cannot be part of a path"),
-            (json!({"hosts": "a", "use_ssl": 7}), "`zookeeper.use_ssl`: `7` is neither true nor false"),
+            (json!({"hosts": "a", "use_ssl": 7}), "`zookeeper.use_ssl`: `7` is not a boolean; use true or false"),
             (
                 json!({"hosts": "zk_1,b", "use_ssl": true, "cacert": "/ca"}),
                 "", // an underscore is fine
             ),
-            (
-                json!({"hosts": "zk!1", "use_ssl": true}),
-                "`zookeeper.hosts`: `zk!1`: no certificate can be for this name, and `use_ssl` is set",
-            ),
-            (json!({"hosts": "a", "use_ssl": true, "key": "/k"}), "`zookeeper.cert`: it is missing, although there is a `key`"),
+            (json!({"hosts": "zk!1", "use_ssl": true}), "`zookeeper.hosts`: `zk!1` is not a valid TLS server name, and `use_ssl` is set"),
+            (json!({"hosts": "a", "use_ssl": true, "key": "/k"}), "`zookeeper.cert`: it is required when `key` is set"),
             (
                 json!({"hosts": "a", "use_ssl": true, "verify": false}),
-                "`zookeeper.verify`: who signed the server's certificate is verified in any case: set `cacert` to a file with the authority",
+                "`zookeeper.verify`: the issuer of the server's certificate is always verified: set `cacert` to the CA file",
             ),
             (json!({"hosts": "a", "auth_data": "x"}), "`zookeeper.auth_data`: it must be a mapping of scheme to credential"),
-            (json!({"hosts": "a", "auth_data": {"digest": 1}}), "`zookeeper.auth_data`: the credential of `digest` must be text"),
+            (json!({"hosts": "a", "auth_data": {"digest": 1}}), "`zookeeper.auth_data`: the credential of `digest` must be a string"),
             (
                 json!({"hosts": "a", "auth_data": {"sasl": "u:p"}}),
                 "`zookeeper.auth_data`: SASL is not supported; use the scheme `digest`, or a client certificate",
@@ -396,7 +392,7 @@ mod tests {
             (json!({"hosts": "a", "set_acls": []}), "`zookeeper.set_acls`: it must be a mapping of principal to a list of permissions"),
             (
                 json!({"hosts": "a", "set_acls": {"CN=x": ["RULE"]}}),
-                "`zookeeper.set_acls`: `RULE` is none of CREATE, READ, WRITE, DELETE, ADMIN and ALL",
+                "`zookeeper.set_acls`: `RULE` is not one of CREATE, READ, WRITE, DELETE, ADMIN and ALL",
             ),
             (json!({"hosts": "a", "set_acls": {"CN=x": []}}), "`zookeeper.set_acls`: the permissions of `CN=x` are missing"),
         ];
@@ -405,7 +401,7 @@ mod tests {
             assert_eq!(said, expected);
         }
         let cases = [
-            (json!({"port": 1}), "`exhibitor.hosts`: no host is named; set it to the list of hosts that run Exhibitor"),
+            (json!({"port": 1}), "`exhibitor.hosts`: no host is configured; set it to the list of hosts that run Exhibitor"),
             (json!({"hosts": "a"}), "`exhibitor.port`: it is missing; set it to the port of Exhibitor, usually 8181"),
             (json!({"hosts": "a", "port": 70000}), "`exhibitor.port`: `70000` is not a port (1 to 65535)"),
             (json!({"hosts": "a", "port": 1, "poll_interval": 0}), "`exhibitor.poll_interval`: it must be at least 1"),

@@ -1,10 +1,9 @@
-//! One connection to one server, made by the client library and ended by us.
+//! One connection to one server, opened by the client library and closed by this module.
 //!
-//! The library would go on by itself after a lost connection: to a server of its choice, sending whatever was still queued,
-//! whoever has given up on it meanwhile, and without restoring the watch (as of 0.11.2 it restores one-shot watches
-//! only). So it is given one server at a time, and its task is aborted as soon as that connection is lost or silent: what
-//! was not sent then never is, and the session is resumed at the next server by a new connection. A server that still holds
-//! a request of an old connection refuses it once the session has moved.
+//! After a lost connection the library would pick a server itself, resend queued requests even if they were cancelled, and not restore the
+//! watch (0.11.2 restores only one-shot watches). So it gets one server at a time, and its task is aborted when the connection is lost or
+//! silent. Unsent requests are dropped, and a new connection resumes the session. A server rejects requests of an old connection once the
+//! session has moved.
 
 use std::fmt;
 use std::future::{Future, poll_fn};
@@ -159,7 +158,7 @@ impl Connection {
     /// Gives it up.
     pub(crate) fn give_up(&self, why: &dyn fmt::Display) {
         if self.loss.note(Loss::Connection) {
-            tracing::debug!(server = self.server, "giving up the connection to ZooKeeper: {why}");
+            tracing::debug!(server = self.server, "closing the connection to ZooKeeper: {why}");
         }
         self.task.abort();
     }
@@ -185,7 +184,7 @@ impl Connection {
         }
         let sent_at = clock.now();
         let limit = deadline.at_most(share);
-        let answer = limit.bound("an answer of ZooKeeper", async {
+        let answer = limit.bound("wait for ZooKeeper's response", async {
             tokio::select! {
                 biased;
                 answer = request(self.client.clone()) => answer,

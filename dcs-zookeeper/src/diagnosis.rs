@@ -1,4 +1,4 @@
-//! Why a server does not let us in. The client library keeps that to itself, so the way there is gone once more, without it.
+//! Diagnoses a failed connection. The client library hides the cause, so this module connects again without it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::host::Host;
 /// How long looking may take.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// What stands in the way to `host`, in words.
+/// Describes why `host` cannot be used.
 ///
 /// # Cancel safety
 ///
@@ -29,7 +29,7 @@ async fn look(host: &Host, tls: Option<&ClientTls>) -> String {
         Ok(stream) => stream,
         Err(error) => return error.to_string(),
     };
-    let Some(tls) = tls else { return "it accepts connections, and does not serve".to_owned() };
+    let Some(tls) = tls else { return "it accepts connections but does not serve requests".to_owned() };
     let settings = tls.clone();
     let config = match tokio::task::spawn_blocking(move || settings.config()).await {
         Ok(Ok(config)) => config,
@@ -42,7 +42,8 @@ async fn look(host: &Host, tls: Option<&ClientTls>) -> String {
     };
     match TlsConnector::from(Arc::new(config)).connect(name, stream).await {
         Ok(_) => {
-            "it speaks TLS, and does not serve; perhaps it wants another client certificate, or its own is that of an authority".to_owned()
+            "it accepts TLS but does not serve requests; it may require another client certificate, or its own may be a CA certificate"
+                .to_owned()
         }
         Err(error) => error.to_string(),
     }

@@ -1,4 +1,4 @@
-//! One table from what the client library says to what our callers may conclude.
+//! Maps the client library's errors to store errors.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +28,7 @@ pub(crate) enum Failure {
     /// Nothing was sent: no server can be reached.
     #[error("no server can be reached: {0}")]
     Unreachable(String),
-    /// Nothing was sent: nobody tells where the servers are.
+    /// Nothing was sent: the server list is unavailable.
     #[error("{0}")]
     NoHosts(String),
     /// Nothing was sent: the certificates cannot be used.
@@ -94,7 +94,7 @@ impl Failure {
         let error = Error::new(STORE, operation, kind, fate);
         match self {
             Self::Client(zk::Error::Unimplemented) => {
-                error.because("the server does not know this request; ZooKeeper 3.6 or newer is needed")
+                error.because("the server does not support this request; ZooKeeper 3.6 or newer is required")
             }
             Self::Client(zk::Error::NoAuth) => error.because("the server denies access; see `auth_data`, `cert` and the ACLs of the nodes"),
             failure => error.because(failure),

@@ -1,4 +1,4 @@
-//! Exhibitor, which knows the servers of ZooKeeper and changes them.
+//! Discovers the ZooKeeper servers through Exhibitor.
 //!
 //! `GET http://HOST:PORT/exhibitor/v1/cluster/list` of any of its hosts answers `{"servers": ["a", "b"], "port": 2181}`. The
 //! hosts that it names are asked next time, and those of the configuration if none of them answers.
@@ -34,7 +34,7 @@ struct Known {
     servers: Vec<Host>,
     /// When it is asked again.
     due: Option<Instant>,
-    /// Somebody is asking.
+    /// A request is in flight.
     asking: bool,
 }
 
@@ -54,7 +54,7 @@ impl Exhibitor {
         self.0.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The servers as last named; asks if nobody has named any yet.
+    /// The last known servers; queries Exhibitor if there are none yet.
     ///
     /// # Cancel safety
     ///
@@ -67,7 +67,7 @@ impl Exhibitor {
         self.ask().await
     }
 
-    /// Asks in the background if it is time to, and nobody does.
+    /// Queries Exhibitor in the background, if a poll is due and none is running.
     pub(crate) fn refresh(&self) {
         {
             let mut known = self.known();
@@ -80,7 +80,7 @@ impl Exhibitor {
         let exhibitor = self.clone();
         tokio::spawn(async move {
             if let Err(failure) = exhibitor.ask().await {
-                tracing::info!("{failure}; the servers that it named before stay in use");
+                tracing::info!("{failure}; keeping the previous server list");
             }
             let mut known = exhibitor.known();
             known.asking = false;
@@ -122,7 +122,7 @@ impl Exhibitor {
         let mut known = self.known();
         known.due = Some(Instant::now() + interval);
         if known.servers != servers {
-            tracing::info!(?servers, before = ?known.servers, "Exhibitor names the servers of ZooKeeper");
+            tracing::info!(?servers, before = ?known.servers, "received the ZooKeeper server list from Exhibitor");
             known.servers = servers.to_vec();
         }
     }
@@ -136,7 +136,8 @@ async fn list(client: &reqwest::Client, host: &Host) -> Result<Vec<Host>, String
     while let Some(piece) = response.chunk().await.map_err(chain)? {
         answer::extend(&mut body, &piece, LARGEST_ANSWER).map_err(|error| error.to_string())?;
     }
-    let List { mut servers, port } = serde_json::from_slice(&body).map_err(|error| format!("its answer is no list of servers: {error}"))?;
+    let List { mut servers, port } =
+        serde_json::from_slice(&body).map_err(|error| format!("its response is not a server list: {error}"))?;
     servers.sort();
     servers.dedup();
     if servers.is_empty() || port == 0 {

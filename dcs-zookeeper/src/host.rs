@@ -1,7 +1,8 @@
-//! Where a ZooKeeper server listens, as people write it.
+//! Addresses of ZooKeeper servers.
 
 use std::fmt;
-use std::net::IpAddr;
+
+use dcs_core::host_port::{self, Bracketed};
 
 /// The port if none is given.
 pub(crate) const DEFAULT_PORT: u16 = 2181;
@@ -17,7 +18,10 @@ pub(crate) struct Host {
 impl Host {
     /// Reads `host`, `host:port`, `[::1]`, `[::1]:port` or a bare IPv6 address.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
-        let (name, port) = split(text.trim())?;
+        let (name, port) = host_port::split_or_ipv6(text.trim())?;
+        if port.is_some() && name.contains(':') && !text.trim().starts_with('[') {
+            return Err("an IPv6 address with a port needs brackets".to_owned());
+        }
         let port = port.map_or(Ok(DEFAULT_PORT), parse_port)?;
         Self::new(name, port)
     }
@@ -36,8 +40,7 @@ impl Host {
 
 impl fmt::Display for Host {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { name, port } = self;
-        if name.contains(':') { write!(f, "[{name}]:{port}") } else { write!(f, "{name}:{port}") }
+        write!(f, "{}:{}", Bracketed(&self.name), self.port)
     }
 }
 
@@ -47,28 +50,9 @@ impl fmt::Debug for Host {
     }
 }
 
-fn split(text: &str) -> Result<(&str, Option<&str>), String> {
-    if let Some(rest) = text.strip_prefix('[') {
-        let (name, rest) = rest.split_once(']').ok_or("the closing `]` is missing")?;
-        return match rest.strip_prefix(':') {
-            Some(port) => Ok((name, Some(port))),
-            None if rest.is_empty() => Ok((name, None)),
-            None => Err(format!("`{rest}` after the `]` is not a port")),
-        };
-    }
-    if text.parse::<IpAddr>().is_ok() {
-        return Ok((text, None));
-    }
-    match text.rsplit_once(':') {
-        Some((name, _)) if name.contains(':') => Err("an IPv6 address with a port needs brackets".to_owned()),
-        Some((name, port)) => Ok((name, Some(port))),
-        None => Ok((text, None)),
-    }
-}
-
 /// Reads a port.
 pub(crate) fn parse_port(text: &str) -> Result<u16, String> {
-    text.trim().parse().ok().filter(|port| *port > 0).ok_or_else(|| format!("`{text}` is not a port (1 to 65535)"))
+    host_port::port(text.trim())
 }
 
 #[cfg(test)]
@@ -98,7 +82,7 @@ mod tests {
             ("zk1:x", "`x` is not a port (1 to 65535)"),
             ("zk1:0", "`0` is not a port (1 to 65535)"),
             ("[::1", "the closing `]` is missing"),
-            ("[::1]x", "`x` after the `]` is not a port"),
+            ("[::1]x", "only `:` and a port can follow `]`"),
             ("fd00::7::1:2", "an IPv6 address with a port needs brackets"),
             ("zk 1", "` ` cannot be part of a host's name"),
         ];

@@ -1,19 +1,17 @@
 //! The leader lock: an ephemeral node of our session with our name in it.
 //!
-//! # One question proves everything
+//! # Acquiring and renewing
 //!
-//! Taking and renewing the lock send the same two requests at once: create the node, and read it. Creating goes through
-//! ZooKeeper's leader and a majority even if it fails because the node exists, and is refused if the session is gone; the
-//! read behind it, in the same session, shows whose the node is as of then. A read alone would prove little: a server that
-//! was cut off from the others answers reads for some time, while they let its sessions expire.
+//! Both pipeline two requests: create the node, and read it. The create goes through ZooKeeper's leader and a quorum even if the node
+//! exists, and fails if the session has expired. The read then shows the owner as of that point. A read alone is no proof: a partitioned
+//! server still serves reads for a while, while the others expire its sessions.
 //!
 //! # Replacing a node of our own
 //!
-//! A node with our name and another session (of an earlier process, or of another ttl) is replaced in one transaction: set,
-//! delete, create. Its condition is the version, which starts at zero again in every new node; so the answer to the
-//! `set` is what tells which node it really was. Should it have been another one, made by somebody who took the lock
-//! between our look and the transaction, or should no answer come at all, then our new node is left alone, with its session,
-//! until it expires: nobody can take the lock meanwhile, and whoever had it has noticed before that.
+//! A node with our name and another session (an earlier process or ttl) is replaced in one transaction: set, delete, create. The condition
+//! is the version, which restarts at zero in every new node, so only the result of the `set` shows which node was replaced. If it was
+//! another member's new lock, or if no response arrives, our node and its session are abandoned until they expire. No member can take the
+//! lock meanwhile, and the previous holder notices before then.
 //!
 //! # Releasing
 //!
@@ -39,8 +37,8 @@ const LEAST_TIME_FOR_A_NEW_SESSION: Duration = Duration::from_secs(1);
 const MOST_LOOKS: usize = 4;
 
 /// Why nothing is done about a node with our name.
-const LEFT_TO_EXPIRE: &str = "the leader key belongs to a session that was left, and expires with it";
-const NOT_KNOWN_WHOSE: &str = "it is not known whose node the leader key's node replaced";
+const LEFT_TO_EXPIRE: &str = "the leader key belongs to an abandoned session and expires with it";
+const NOT_KNOWN_WHOSE: &str = "the previous owner of the replaced leader key is unknown";
 
 /// What became of the attempt to create the lock's node.
 enum Claim {
@@ -105,7 +103,7 @@ impl ZooKeeper {
                     self.client.disown(&connection);
                     return Err(Failure::Unproved(NOT_KNOWN_WHOSE));
                 }
-                // Nobody writes into another's node; a name that is not ours there is no lock of ours.
+                // Members never write to each other's nodes, so a node with another name is not our lock.
                 return Ok(if ours {
                     LockRenewal::Kept(Grip { lease: session.is_proved(sent_at), written: None })
                 } else {
@@ -130,7 +128,9 @@ impl ZooKeeper {
                     return Ok(LockRenewal::Kept(Grip { lease, written }));
                 }
                 Ok((Replacement::Changed, _)) if looks < MOST_LOOKS => {}
-                Ok((Replacement::Changed, _)) => return Err(Failure::Unproved("the leader key changes all the time")),
+                Ok((Replacement::Changed, _)) => {
+                    return Err(Failure::Unproved("the leader key was modified concurrently on every attempt"));
+                }
                 Err(failure) if gone(&failure) && looks < MOST_LOOKS => {}
                 Err(failure) => return Err(failure),
             }
@@ -175,7 +175,7 @@ impl ZooKeeper {
                 Err(None) => return Err(zk::Error::NoNode.into()),
             }
         }
-        Err(Failure::Unproved("the leader key changes all the time"))
+        Err(Failure::Unproved("the leader key was modified concurrently on every attempt"))
     }
 
     /// Puts a node of the connection's session in the place of `node`.
@@ -210,7 +210,7 @@ impl ZooKeeper {
                 [zk::MultiWriteResult::SetData { stat }, _, zk::MultiWriteResult::Create { stat: created, .. }] => {
                     if stat.czxid != node.stat.czxid {
                         self.client.disown(connection);
-                        return Err(Failure::Unproved("somebody had taken the lock just before its node was replaced"));
+                        return Err(Failure::Unproved("another member took the lock just before its node was replaced"));
                     }
                     session.has_replaced(key);
                     let written = written(created);
@@ -222,7 +222,7 @@ impl ZooKeeper {
                     );
                     Ok((Replacement::Done(written), sent_at))
                 }
-                _ => Err(Failure::Malformed("the transaction's answer lacks what was asked for")),
+                _ => Err(Failure::Malformed("the transaction response lacks the requested result")),
             },
             Err(Failure::Client(zk::Error::BadVersion | zk::Error::NoNode | zk::Error::NodeExists)) => {
                 session.has_replaced(key);
@@ -237,8 +237,8 @@ impl ZooKeeper {
         }
     }
 
-    /// Deletes the lock's node in the session that owns it: the version alone would also fit the new node of somebody who
-    /// took the lock after that session had expired, but then the server refuses whatever comes in its name.
+    /// Deletes the lock node in the session that owns it. The version alone would also match a successor's new node, but then our session
+    /// has expired and the server rejects the request.
     pub(crate) async fn release(&self, key: &str, held: &Entry, deadline: Deadline) -> Result<Deletion, Failure> {
         let (node, connection) = self.look_at(key, deadline).await?;
         let Some(node) = node else { return Ok(Deletion::Absent) };
@@ -253,7 +253,7 @@ impl ZooKeeper {
             }
             node.stat.version
         } else {
-            // An earlier process of ours has made it, or somebody's hand.
+            // An earlier process with our name or an operator created it.
             if self.client.is_disowned(node.stat.ephemeral_owner) {
                 return Err(Failure::Unproved(LEFT_TO_EXPIRE));
             }

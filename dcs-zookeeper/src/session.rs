@@ -1,15 +1,15 @@
-//! The one session of this process, which the member key and the leader key hang on.
+//! The session that owns the member key and the leader key.
 //!
 //! ```text
-//!            connect                 every answer: alive; every answer of a majority: lease counted anew
+//!            connect                 any response: alive; a quorum response: the lease is renewed
 //!   none ───────────────► session ──────────────────────────────────────────────────────────────────►
 //!    ▲                     │    ▲
 //!    │   "session expired" │    │ resumed at the next server, with its keys
 //!    └─────────────────────┘    └──── connection lost or silent
 //! ```
 //!
-//! A session outlives its connections. Only a server's word ends it: a lost connection never does. A changed ttl is
-//! another session; the old one is left alone and expires by itself, after its keys have moved.
+//! A session outlives its connections and ends only when a server reports it expired. A changed ttl opens a new session; the old one
+//! expires after its keys have moved.
 
 use std::collections::HashSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -138,9 +138,8 @@ pub(crate) fn handle_id(session: i64) -> HandleId {
 
 /// What a proof of a session is worth: `granted`, less the age that the last news of it may have at ZooKeeper's leader.
 ///
-/// A session is kept alive by what its server tells the leader every half a tick, not by the requests that the leader
-/// executes for it. If the server is cut off right after a request, the leader's last news is from before it: at worst
-/// of the client's last ping, and half a tick old by then.
+/// A session is kept alive by its server's report to the leader every half tick, not by the requests that the leader executes. If the
+/// server is partitioned right after a request, the leader's last report can be as old as the client's last ping plus half a tick.
 fn lifetime(granted: Duration, idle: Duration) -> Duration {
     granted.saturating_sub(idle).saturating_sub(RELAY.min(granted / 4))
 }

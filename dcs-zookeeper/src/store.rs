@@ -66,8 +66,8 @@ impl ZooKeeper {
         }
     }
 
-    /// Goes on with the credentials, the certificates and the ACLs of `config`, without losing the session. The servers stay
-    /// those that the store was made with.
+    /// Applies the credentials, the certificates and the ACLs of `config`, without losing the session. The servers stay those that the
+    /// store was made with.
     ///
     /// # Errors
     ///
@@ -263,7 +263,7 @@ impl ZooKeeper {
                 Err(failure) => return Err(failure),
             }
         }
-        Err(Failure::Unproved("the key appears and vanishes all the time"))
+        Err(Failure::Unproved("the key was created or deleted concurrently on every attempt"))
     }
 
     /// The version of the node with `expected`, if that is still there.
@@ -301,7 +301,7 @@ impl ZooKeeper {
                 let connection = self.client.connection(Need::Any, deadline).await?;
                 match self.set(&connection, &self.path(key), value, Some(there.version), deadline).await {
                     Ok(stat) if stat.czxid == there.czxid => Ok(Write::Applied(revision_of(&stat))),
-                    Ok(_) => Err(Failure::Unproved("the key was deleted and made again while it was written")),
+                    Ok(_) => Err(Failure::Unproved("the key was deleted and recreated during the write")),
                     Err(Failure::Client(zk::Error::BadVersion | zk::Error::NoNode)) => Ok(Write::Refused),
                     Err(failure) => Err(failure),
                 }
@@ -355,7 +355,7 @@ impl ZooKeeper {
                 for deleted in futures::future::join_all(requests).await {
                     match deleted {
                         Ok(()) | Err(zk::Error::NoNode) => {}
-                        // Somebody has made another one below it.
+                        // Another client created a child node.
                         Err(zk::Error::NotEmpty) => all = false,
                         Err(error) => return Err(error.into()),
                     }
@@ -449,7 +449,7 @@ impl KeyValueStore for ZooKeeper {
             }
             match self.client.ask_on(&connection, deadline, |client| async move { Ok(client.sync("/").await?) }).await {
                 Ok(_) => return Ok(session.handle()),
-                // It is resumed, or made anew.
+                // The session is resumed or recreated.
                 Err(_) if connection.lost().is_some() && !deadline.has_passed() => {}
                 Err(failure) => return Err(failure.during(OPERATION)),
             }
@@ -512,5 +512,6 @@ fn acl(grant: &Grant) -> zk::Acl {
         Permission::Admin => zk::Permission::ADMIN,
         Permission::All => zk::Permission::ALL,
     });
-    zk::Acl::new(permission.fold(zk::Permission::NONE, |all, one| all | one), zk::AuthId::new("x509", &grant.principal))
+    let (scheme, identity) = grant.principal.split_once(':').unwrap_or(("x509", &grant.principal));
+    zk::Acl::new(permission.fold(zk::Permission::NONE, |all, one| all | one), zk::AuthId::new(scheme, identity))
 }

@@ -1,4 +1,4 @@
-//! TLS as the client library wants to be told of it.
+//! Builds the client library's TLS options.
 
 use std::path::Path;
 
@@ -14,9 +14,9 @@ pub(crate) fn options(tls: &ClientTls, host: &Host) -> Result<TlsOptions, TlsErr
     // The library would end in the middle of a connection over such a name. Those of the configuration were checked when it
     // was read; these are Exhibitor's.
     ServerName::try_from(host.name.as_str()).map_err(setup)?;
-    // Everything that can be wrong with the files is found here, in the words of all other stores.
+    // Validate the files here, with the same errors as the other stores.
     tls.config()?;
-    // The library takes the process's provider, and there is only one in this tree. Whoever embeds us may have set another.
+    // The library uses the process-wide provider. This workspace has only one, but an embedding program may have set another.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     let mut certs = TlsCerts::builder();
     let ca = match &tls.ca {
@@ -42,7 +42,7 @@ pub(crate) fn options(tls: &ClientTls, host: &Host) -> Result<TlsOptions, TlsErr
     }
 }
 
-/// The authorities that the operating system trusts.
+/// The CAs of the system trust store.
 fn system() -> Result<String, TlsError> {
     let all: String = rustls_native_certs::load_native_certs().certs.iter().map(|cert| pem("CERTIFICATE", cert)).collect();
     if all.is_empty() {
@@ -57,7 +57,7 @@ fn pem(label: &str, der: &[u8]) -> String {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("no `cacert` is set, and the operating system trusts nobody")]
+#[error("no `cacert` is set, and the system trust store is empty")]
 struct NoAuthority;
 
 fn read(path: &Path) -> Result<String, TlsError> {

@@ -1,7 +1,7 @@
-//! Everything under a path, in as few questions as possible.
+//! Reads a subtree in as few requests as possible.
 //!
-//! A load asks for what was there last time, all in one request, which the server answers as of one moment. Only what is new
-//! costs another one. A node that vanishes meanwhile is not there.
+//! A load requests all previously known nodes in one request, which the server answers atomically. Only new nodes cost another request. A
+//! node that is deleted meanwhile counts as absent.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Mutex, PoisonError};
@@ -10,7 +10,7 @@ use zookeeper_client as zk;
 
 use crate::error::Failure;
 
-/// Questions in one request. Clusters have a few dozen keys; the limit is against a prefix that is somebody's dump.
+/// The maximum reads per request. Clusters have a few dozen keys; this guards against foreign data under the prefix.
 const MOST_AT_ONCE: usize = 2000;
 
 /// Prefixes whose shape is remembered. A coordinator reads two.
@@ -102,7 +102,7 @@ impl Reading {
                 // It has vanished, or was never there.
                 (_, zk::MultiReadResult::Error { err: zk::Error::NoNode }) => {}
                 (_, zk::MultiReadResult::Error { err }) => return Err(err.into()),
-                _ => return Err(Failure::Malformed("the server answered another question")),
+                _ => return Err(Failure::Malformed("the server sent a response of the wrong type")),
             }
         }
         self.asked.extend(questions);
@@ -126,7 +126,7 @@ pub(crate) async fn node(client: &zk::Client, path: &str) -> Result<Option<Node>
         Some(zk::MultiReadResult::Data { data, stat }) => Ok(Some(Node { path: path.to_owned(), data, stat })),
         Some(zk::MultiReadResult::Error { err: zk::Error::NoNode }) => Ok(None),
         Some(zk::MultiReadResult::Error { err }) => Err(err.into()),
-        _ => Err(Failure::Malformed("the server answered another question")),
+        _ => Err(Failure::Malformed("the server sent a response of the wrong type")),
     }
 }
 
@@ -147,7 +147,7 @@ pub(crate) async fn ask(client: &zk::Client, questions: &[Question]) -> Result<V
     for (chunk, request) in requests {
         let answers = request.await?;
         if answers.len() != chunk.len() {
-            return Err(Failure::Malformed("the server left questions unanswered"));
+            return Err(Failure::Malformed("the server's response is incomplete"));
         }
         found.extend(answers);
     }

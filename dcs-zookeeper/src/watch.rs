@@ -1,18 +1,17 @@
-//! Wake-ups: one persistent recursive watch on the prefix, running in the background, and a log of what it saw.
+//! A persistent recursive watch on the prefix, and a log of its events for waiters.
 //!
 //! ```text
-//!   task:  connection in use ─► addWatch ─► "something may have happened" ─► events ─► log ─► whoever waits
+//!   task:  connection in use ─► addWatch ─► "something may have happened" ─► events ─► log ─► waiters
 //!             ▲                                                                │ another connection
 //!             └────────────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! One request sets the watch, and then nothing is sent until the connection ends. ZooKeeper does not play back what such
-//! a watch missed, so every new one begins with "something unnamed may have changed", and whoever waits reads and compares.
-//! An event says which node, and neither who nor what. Our own writes are told apart by counting: as many events of a node
-//! as writes of ours that were answered, since the watch was set, are ours, whatever their order.
+//! One request sets the watch for the life of the connection. ZooKeeper does not replay missed events, so each new watch starts with an
+//! unnamed change, and waiters read and compare. An event names only the node. Own writes are recognized by counting: each acknowledged
+//! write since the watch was set accounts for one event of that node.
 //!
-//! Positions are counted here: ZooKeeper before 3.9 does not tell at which transaction an event happened. They are good
-//! for reads because the server tells of a change before it answers a read that shows a later state.
+//! Positions are local counters, because ZooKeeper before 3.9 does not report an event's zxid. They are valid for reads because the server
+//! sends an event before any read response that shows a later state.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -33,7 +32,7 @@ use crate::error::Failure;
 /// A watch that breaks at once is not begun again before this.
 const LEAST_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Names kept in the log. Clusters have a few dozen keys; the limit is against a prefix that is somebody's dump.
+/// The maximum number of key names in the log. Clusters have a few dozen keys; this guards against foreign data under the prefix.
 const LONGEST_LOG: usize = 4096;
 
 /// The watch of one store.
@@ -103,7 +102,7 @@ impl Watcher {
     ///
     /// # Cancel safety
     ///
-    /// The watch goes on without whoever waited; the caller keeps the position.
+    /// The watch keeps running, and the caller keeps its position.
     pub(crate) async fn wait(&self, prefix: &str, after: Cursor, deadline: Deadline) -> Changes {
         let log = self.log(prefix, after);
         let mut changed = log.changed.subscribe();
@@ -235,7 +234,7 @@ impl Log {
 }
 
 impl Entries {
-    /// The revision that our own last write of `key` left, if nobody else has written it since the watch was set.
+    /// The revision that our own last write of `key` left, if no other client has written it since the watch was set.
     fn own_revision(&self, key: &str) -> Option<Revision> {
         let tally = self.tallies.get(key)?;
         if tally.events <= tally.own { tally.revision.clone() } else { None }
@@ -245,7 +244,7 @@ impl Entries {
 async fn follow(client: Client, path: String, root: String, log: Arc<Log>) {
     let mut serial = 0;
     loop {
-        // A connection that nobody uses was ended, and is not to be made again for its own sake.
+        // An idle connection was closed; do not reopen it just for the watch.
         client.is_wanted(serial).await;
         let begun = Instant::now();
         let deadline = Deadline::after(client.share());
@@ -256,9 +255,9 @@ async fn follow(client: Client, path: String, root: String, log: Arc<Log>) {
         };
         if let Err(failure) = stream.await {
             if failure.judge().0 == dcs_core::ErrorKind::Unavailable {
-                tracing::debug!("the watch on ZooKeeper broke: {failure}");
+                tracing::debug!("the ZooKeeper watch failed: {failure}");
             } else {
-                tracing::warn!("ZooKeeper does not let us watch: {failure}");
+                tracing::warn!("ZooKeeper denied the watch request: {failure}");
             }
         }
         tokio::time::sleep(LEAST_INTERVAL.saturating_sub(begun.elapsed())).await;

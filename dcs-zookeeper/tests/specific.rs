@@ -6,8 +6,8 @@ mod access;
 mod errors;
 #[path = "specific/exhibitor.rs"]
 mod exhibitor;
-#[path = "specific/meddler.rs"]
-mod meddler;
+#[path = "specific/fault_proxy.rs"]
+mod fault_proxy;
 #[path = "specific/nodes.rs"]
 mod nodes;
 #[path = "specific/sessions.rs"]

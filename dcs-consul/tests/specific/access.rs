@@ -99,7 +99,7 @@ async fn keys_that_may_not_be_read_are_no_empty_cluster() {
         for consistency in [Consistency::Relaxed, Consistency::Linearizable] {
             let error = a.read(PREFIX, consistency, soon()).await.expect_err("it may not be read");
             assert_eq!(error.kind, ErrorKind::Denied, "{}", error.chain());
-            assert!(error.chain().contains("Permission denied; look at `consul.token`"), "{}", error.chain());
+            assert!(error.chain().contains("Permission denied; check `consul.token`"), "{}", error.chain());
         }
         let error = a.ensure_handle(soon()).await.expect_err("it may not have a session");
         assert_eq!((error.kind, error.fate), (ErrorKind::Denied, Fate::NotApplied), "{}", error.chain());
@@ -202,10 +202,10 @@ async fn tls_with_client_certificates() {
     loads(&b).await.unwrap_or_else(|error| panic!("{}", error.chain()));
 
     let none = refusal(&over_tls(&servers, json!({"cacert": ca.cert}))).await;
-    assert!(none.contains("client certificate") || none.contains("does not accept our certificate"), "{none}");
+    assert!(none.contains("client certificate"), "{none}");
     let stranger = workshop.self_signed("stranger", "DNS:stranger");
     let unknown = refusal(&over_tls(&servers, json!({"cacert": ca.cert, "cert": stranger.cert, "key": stranger.key}))).await;
-    assert!(unknown.contains("does not accept our certificate"), "{unknown}");
+    assert!(unknown.contains("may have rejected the client certificate"), "{unknown}");
 
     let missing = over_tls(&servers, json!({"cacert": "/nonexistent/ca.crt"}));
     let error = loads(&missing).await.expect_err("there is no such file");

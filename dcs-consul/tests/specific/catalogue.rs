@@ -14,7 +14,7 @@ use store_servers::{Servers, eventually};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, UdpSocket};
 
-use crate::support::gate::{Gate, Mishap};
+use crate::support::fault_proxy::{FaultProxy, Mishap};
 use crate::support::{Hand, can_run};
 use crate::{PATIENCE, TIMING, section, soon};
 
@@ -90,14 +90,14 @@ async fn a_registration_is_sent_again_only_when_something_changed() {
         return;
     }
     let servers = Options::default().start().await.expect("Consul starts");
-    let (gate, hand) = (Gate::before(servers.plan(0).address).await, Hand::at(&servers, 0));
+    let (proxy, hand) = (FaultProxy::before(servers.plan(0).address).await, Hand::at(&servers, 0));
     let section = |more: Value| {
         let mut section = registering(&servers, more);
-        section.insert("host".to_owned(), gate.address().to_string().into());
+        section.insert("host".to_owned(), proxy.address().to_string().into());
         section
     };
     let (store, cluster) = opens(&section(json!({})));
-    let sent = || gate.seen().into_iter().filter(|line| line.contains("/agent/service/")).count();
+    let sent = || proxy.seen().into_iter().filter(|line| line.contains("/agent/service/")).count();
     let running = record("replica", "running", NOWHERE);
     for _ in 0..3 {
         touch(&cluster, &running).await;
@@ -125,7 +125,7 @@ async fn a_registration_is_sent_again_only_when_something_changed() {
     assert_eq!(sent(), 4);
 
     // Switched off, and on again.
-    let off = json!({"host": gate.address().to_string(), "token": "t"});
+    let off = json!({"host": proxy.address().to_string(), "token": "t"});
     let config = Config::from_section(off.as_object().expect("it is one")).expect("a good section");
     store.set_access(&config).await.unwrap_or_else(|error| panic!("{error}"));
     for _ in 0..3 {
@@ -143,8 +143,8 @@ async fn a_failed_registration_fails_nothing_else_and_is_tried_again() {
         return;
     }
     let servers = Options { acl: true, ..Options::default() }.start().await.expect("Consul starts");
-    let (gate, hand) = (Gate::before(servers.plan(0).address).await, Hand::at(&servers, 0));
-    let options = json!({"host": gate.address().to_string(), "token": MASTER_TOKEN, "register_service": true});
+    let (proxy, hand) = (FaultProxy::before(servers.plan(0).address).await, Hand::at(&servers, 0));
+    let options = json!({"host": proxy.address().to_string(), "token": MASTER_TOKEN, "register_service": true});
     let (_, cluster) = opens(options.as_object().expect("it is one"));
     let running = record("replica", "running", NOWHERE);
     let mishaps = [
@@ -157,11 +157,11 @@ async fn a_failed_registration_fails_nothing_else_and_is_tried_again() {
     touch(&cluster, &record("replica", "starting", NOWHERE)).await;
     for (number, mishap) in mishaps.into_iter().enumerate() {
         // The key, then the service.
-        gate.plan(Some((1, mishap)));
+        proxy.plan(Some((1, mishap)));
         let other = MemberRecord { xlog_location: Some(dcs_core::model::Lsn(number as u64)), ..running.clone() };
         let touched = cluster.touch_member(&other, soon()).await.unwrap_or_else(|error| panic!("{mishap:?}: {}", error.chain()));
         assert_eq!(touched, Touched::Written, "{mishap:?}");
-        assert!(gate.seen().iter().any(|line| line.contains("/agent/service/register")), "{mishap:?}: {:?}", gate.seen());
+        assert!(proxy.seen().iter().any(|line| line.contains("/agent/service/register")), "{mishap:?}: {:?}", proxy.seen());
         if !mishap.gets_through() {
             assert_eq!(service(&hand).await, Value::Null, "{mishap:?}");
         }
@@ -177,13 +177,13 @@ async fn removing_what_consul_does_not_know_is_no_failure() {
     }
     for acl in [false, true] {
         let servers = Options { acl, ..Options::default() }.start().await.expect("Consul starts");
-        let gate = Gate::before(servers.plan(0).address).await;
-        let options = json!({"host": gate.address().to_string(), "token": MASTER_TOKEN, "register_service": true});
+        let proxy = FaultProxy::before(servers.plan(0).address).await;
+        let options = json!({"host": proxy.address().to_string(), "token": MASTER_TOKEN, "register_service": true});
         let (_, cluster) = opens(options.as_object().expect("it is one"));
         for _ in 0..3 {
             touch(&cluster, &record("replica", "stopped", NOWHERE)).await;
         }
-        let sent: Vec<_> = gate.seen().into_iter().filter(|line| line.contains("/agent/service/")).collect();
+        let sent: Vec<_> = proxy.seen().into_iter().filter(|line| line.contains("/agent/service/")).collect();
         assert_eq!(sent, ["PUT /v1/agent/service/deregister/My_Cluster.1%2Fn1"]);
     }
 }

@@ -21,7 +21,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use crate::support::can_run;
-use crate::support::gate::{Gate, Mishap};
+use crate::support::fault_proxy::{FaultProxy, Mishap};
 use crate::{config, soon};
 
 const HTML: &str = "<html><head><title>Error</title></head><body>Invalid session. Please log in. Key exists.</body></html>";
@@ -109,9 +109,9 @@ const OPERATIONS: &[Operation] = &[
     Release,
 ];
 
-/// One cluster, a client of it behind a gate, and one that sees the truth.
+/// One cluster, a client of it behind a proxy, and one that sees the truth.
 struct Case {
-    gate: Gate,
+    proxy: FaultProxy,
     a: Consul,
     truth: Consul,
     prefix: String,
@@ -126,9 +126,9 @@ fn client(address: SocketAddr) -> Consul {
 
 impl Case {
     async fn prepare(server: SocketAddr, scope: &str, operation: Operation) -> Self {
-        let gate = Gate::before(server).await;
-        let (a, truth) = (client(gate.address()), client(server));
-        let mut case = Self { gate, a, truth, prefix: format!("/service/{scope}/"), seen: None };
+        let proxy = FaultProxy::before(server).await;
+        let (a, truth) = (client(proxy.address()), client(server));
+        let mut case = Self { proxy, a, truth, prefix: format!("/service/{scope}/"), seen: None };
         let key = |name| case.key(name);
         match operation {
             LoadEmpty | Create | PutLarge | Session => {}
@@ -158,7 +158,7 @@ impl Case {
         if case.seen.is_none() {
             case.seen = case.lock().await;
         }
-        case.gate.plan(None);
+        case.proxy.plan(None);
         case
     }
 
@@ -222,14 +222,14 @@ impl Case {
 async fn check(server: SocketAddr, scope: String, operation: Operation, number: usize, mishap: Mishap, good: &str) {
     let case = Case::prepare(server, &scope, operation).await;
     let (before, session) = (case.content().await, case.a.handle().map(|handle| handle.id));
-    case.gate.plan(Some((number, mishap)));
+    case.proxy.plan(Some((number, mishap)));
     let outcome = case.run(operation).await;
-    let what = format!("{operation:?}, request {number} of {:?}, {mishap:?}", case.gate.seen());
+    let what = format!("{operation:?}, request {number} of {:?}, {mishap:?}", case.proxy.seen());
     match &outcome {
         // The client may have found another way, but not another outcome, and not without an answer of Consul's.
         Ok(outcome) => {
             assert_eq!(outcome, good, "{what}");
-            assert!(mishap.gets_through() || case.gate.seen().len() > number + 1, "{what}: nothing proves that it was done");
+            assert!(mishap.gets_through() || case.proxy.seen().len() > number + 1, "{what}: nothing proves that it was done");
         }
         Err(error) => {
             assert_ne!(error.kind, ErrorKind::HandleGone, "{what}: {}", error.chain());
@@ -269,8 +269,8 @@ async fn no_mishap_to_any_request_becomes_a_wrong_answer() {
     for &operation in OPERATIONS {
         let case = Case::prepare(server, &format!("good-{operation:?}"), operation).await;
         let good = case.run(operation).await.unwrap_or_else(|error| panic!("{operation:?}: {}", error.chain()));
-        let requests = case.gate.seen().len();
-        assert!((1..=4).contains(&requests), "{operation:?}: {:?}", case.gate.seen());
+        let requests = case.proxy.seen().len();
+        assert!((1..=4).contains(&requests), "{operation:?}: {:?}", case.proxy.seen());
         let mut running = JoinSet::new();
         for number in 0..requests {
             for (index, &mishap) in MISHAPS.iter().enumerate() {
@@ -302,17 +302,17 @@ async fn a_leader_survives_every_mishap() {
         let turns = Arc::clone(&turns);
         running.spawn(async move {
             let _turn = turns.acquire().await;
-            let gate = Gate::before(server).await;
+            let proxy = FaultProxy::before(server).await;
             let (clock, scope) = (Arc::new(BootClock), format!("leader-{index}"));
-            let store = Arc::new(client(gate.address()));
+            let store = Arc::new(client(proxy.address()));
             let a = KeyValueDcs::new(store, clock, ClusterPath::new(None, &scope), "a".into(), TIMING);
             let deadline = || Deadline::after(TIMING.retry_timeout * 2);
             let won = a.attempt_to_acquire_leader(deadline()).await.expect("Consul answers");
             assert!(matches!(won, Acquisition::Won(_)), "{won:?}");
             for number in 0..2 {
-                gate.plan(None);
+                proxy.plan(None);
                 let seen = a.load(deadline()).await.expect("Consul answers").leader.expect("a leads");
-                gate.plan(Some((number, mishap)));
+                proxy.plan(Some((number, mishap)));
                 match a.renew_leader(&seen, deadline()).await {
                     Ok(Renewal::Renewed(_)) => {}
                     Ok(Renewal::Lost) => panic!("request {number}, {mishap:?}: the lock was never lost"),
@@ -321,7 +321,7 @@ async fn a_leader_survives_every_mishap() {
                         assert!(given_up, "request {number}, {mishap:?}: {}", error.chain());
                     }
                 }
-                gate.plan(None);
+                proxy.plan(None);
                 let renewal = a.renew_leader(&seen, deadline()).await.unwrap_or_else(|error| panic!("{mishap:?}: {}", error.chain()));
                 assert!(matches!(renewal, Renewal::Renewed(_)), "{mishap:?}");
             }

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use store_servers::consul::Options;
 use store_servers::eventually;
 
-use crate::support::gate::{Gate, Mishap};
+use crate::support::fault_proxy::{FaultProxy, Mishap};
 use crate::support::{Hand, can_run};
 use crate::{LEADER, MEMBER, PATIENCE, TIMING, existing, keeps, renews, section, soon, store, store_with, wins};
 
@@ -63,13 +63,13 @@ async fn a_refusal_that_does_not_tell_the_limit_is_followed_by_a_question_for_it
         return;
     }
     let servers = Options { session_ttl_min: "30s", ..Options::default() }.start().await.expect("Consul starts");
-    let gate = Gate::before(servers.plan(0).address).await;
-    gate.plan(Some((0, Mishap::Answer(400, "Invalid Session TTL '10s', it is too short"))));
-    let options = json!({"host": gate.address().to_string()});
+    let proxy = FaultProxy::before(servers.plan(0).address).await;
+    proxy.plan(Some((0, Mishap::Answer(400, "Invalid Session TTL '10s', it is too short"))));
+    let options = json!({"host": proxy.address().to_string()});
     let a = store_with(options.as_object().expect("it is one"), with_ttl(20));
     let handle = a.ensure_handle(soon()).await.unwrap_or_else(|error| panic!("{}", error.chain()));
     assert_eq!(handle.lease.valid_until() - handle.lease.sent_at(), Duration::from_secs(60));
-    assert_eq!(gate.seen(), ["PUT /v1/session/create", "GET /v1/agent/self", "PUT /v1/session/create"]);
+    assert_eq!(proxy.seen(), ["PUT /v1/session/create", "GET /v1/agent/self", "PUT /v1/session/create"]);
 
     // Longer than Consul allows: no minimum helps.
     let days = store_with(&section(&servers, 0, json!({})), with_ttl(3 * 86_400));
@@ -85,13 +85,13 @@ async fn a_limit_that_nobody_can_calculate_with_is_taken_for_the_longest_that_co
         return;
     }
     let servers = Options::default().start().await.expect("Consul starts");
-    let gate = Gate::before(servers.plan(0).address).await;
-    gate.plan(Some((0, Mishap::Answer(500, "Invalid Session TTL '10s', must be between [10000000000000000000s=24h0m0s]"))));
-    let options = json!({"host": gate.address().to_string()});
+    let proxy = FaultProxy::before(servers.plan(0).address).await;
+    proxy.plan(Some((0, Mishap::Answer(500, "Invalid Session TTL '10s', must be between [10000000000000000000s=24h0m0s]"))));
+    let options = json!({"host": proxy.address().to_string()});
     let a = store_with(options.as_object().expect("it is one"), with_ttl(20));
     let handle = a.ensure_handle(soon()).await.unwrap_or_else(|error| panic!("{}", error.chain()));
     assert_eq!(handle.lease.valid_until() - handle.lease.sent_at(), Duration::from_secs(2 * 86_400));
-    assert_eq!(gate.seen(), ["PUT /v1/session/create", "PUT /v1/session/create"]);
+    assert_eq!(proxy.seen(), ["PUT /v1/session/create", "PUT /v1/session/create"]);
 }
 
 /// Must hold: case 9
@@ -323,5 +323,5 @@ async fn values_larger_than_a_transaction_are_written_under_the_same_conditions(
     }
     let error = a.put(key, &vec![b'x'; (512 << 10) + 1], Expect::Any, soon()).await.expect_err("Consul does not take it");
     assert_eq!((error.kind, error.fate), (dcs_core::ErrorKind::Misconfigured, dcs_core::Fate::NotApplied));
-    assert!(error.chain().contains("the value has 524289 bytes, and Consul takes 524288"), "{}", error.chain());
+    assert!(error.chain().contains("the value has 524289 bytes; Consul's limit is 524288"), "{}", error.chain());
 }

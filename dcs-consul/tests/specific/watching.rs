@@ -10,12 +10,12 @@ use dcs_core::{BootClock, Changes, Consistency, Cursor, Dcs, Deadline, Expect, I
 use serde_json::json;
 use store_servers::consul::Options;
 
-use crate::support::gate::{Gate, Mishap};
+use crate::support::fault_proxy::{FaultProxy, Mishap};
 use crate::support::{Hand, can_run};
 use crate::{LEADER, MEMBER, PREFIX, TIMING, existing, keeps, soon, store, store_with, wins};
 
-fn gated(gate: &Gate) -> dcs_consul::Consul {
-    let section = json!({"host": gate.address().to_string()});
+fn gated(proxy: &FaultProxy) -> dcs_consul::Consul {
+    let section = json!({"host": proxy.address().to_string()});
     store_with(section.as_object().expect("it is one"), TIMING)
 }
 
@@ -37,8 +37,8 @@ async fn one_poll_serves_all_waits_until_something_changes() {
         return;
     }
     let servers = Options::default().start().await.expect("Consul starts");
-    let gate = Gate::before(servers.plan(0).address).await;
-    let (a, hand) = (gated(&gate), Hand::at(&servers, 0));
+    let proxy = FaultProxy::before(servers.plan(0).address).await;
+    let (a, hand) = (gated(&proxy), Hand::at(&servers, 0));
     hand.put("kv/service/demo/config", "{}").await;
     for _ in 0..5 {
         // A cycle loads and waits; what it loads is what the poll waits for a change of.
@@ -46,7 +46,7 @@ async fn one_poll_serves_all_waits_until_something_changes() {
         let quiet = changes(&a, cursor, Deadline::after(Duration::from_millis(200))).await;
         assert_eq!(quiet, Changes { cursor, ..Changes::default() });
     }
-    assert_eq!(gate.polls().len(), 1, "{:?}", gate.polls());
+    assert_eq!(proxy.polls().len(), 1, "{:?}", proxy.polls());
 
     // A change between two waits is there for the next, at once.
     let cursor = cursor_of(&a).await;
@@ -54,7 +54,7 @@ async fn one_poll_serves_all_waits_until_something_changes() {
     hand.put("kv/service/other/config", "{}").await;
     let told = changes(&a, cursor, soon()).await;
     assert_eq!(names(&told), ["/service/demo/config"]);
-    assert_eq!(gate.polls().len(), 1, "{:?}", gate.polls());
+    assert_eq!(proxy.polls().len(), 1, "{:?}", proxy.polls());
     // Nobody has to load to be told of the next.
     hand.delete("kv/service/demo/config").await;
     let told = changes(&a, told.cursor, soon()).await;
@@ -130,23 +130,23 @@ async fn answers_without_an_index_are_an_error_and_do_not_make_the_watch_spin() 
         return;
     }
     let servers = Options::default().start().await.expect("Consul starts");
-    let gate = Gate::before(servers.plan(0).address).await;
-    let (a, hand) = (gated(&gate), Hand::at(&servers, 0));
+    let proxy = FaultProxy::before(servers.plan(0).address).await;
+    let (a, hand) = (gated(&proxy), Hand::at(&servers, 0));
     hand.put("kv/service/demo/config", "{}").await;
-    gate.plan(Some((0, Mishap::HeadersLost)));
+    proxy.plan(Some((0, Mishap::HeadersLost)));
     let cursor = cursor_of(&a).await;
     // From index zero Consul answers at once; that answer tells the index, and the watch goes on from there.
     let quiet = changes(&a, cursor, Deadline::after(Duration::from_secs(1))).await;
     assert_eq!(quiet.keys, []);
-    assert!(gate.polls().len() <= 2, "{:?}", gate.polls());
+    assert!(proxy.polls().len() <= 2, "{:?}", proxy.polls());
 
     // A proxy that never tells it would have us ask all the time.
     let nothing = "/service/nothing/";
     let cursor = a.read(nothing, Consistency::Relaxed, soon()).await.unwrap_or_else(|error| panic!("{}", error.chain())).cursor;
-    gate.plan(Some((0, Mishap::Answer(200, "[]"))));
+    proxy.plan(Some((0, Mishap::Answer(200, "[]"))));
     let error = a.wait_for_changes(nothing, cursor, soon()).await.expect_err("nothing can be waited for");
     assert!(error.chain().contains("no `X-Consul-Index`"), "{}", error.chain());
-    assert_eq!(gate.polls().len(), 1, "{:?}", gate.polls());
+    assert_eq!(proxy.polls().len(), 1, "{:?}", proxy.polls());
 }
 
 #[tokio::test]
@@ -155,13 +155,13 @@ async fn a_broken_poll_is_an_error_and_the_next_wait_loses_nothing() {
         return;
     }
     let servers = Options::default().start().await.expect("Consul starts");
-    let gate = Gate::before(servers.plan(0).address).await;
-    let (a, hand) = (gated(&gate), Hand::at(&servers, 0));
+    let proxy = FaultProxy::before(servers.plan(0).address).await;
+    let (a, hand) = (gated(&proxy), Hand::at(&servers, 0));
     hand.put("kv/service/demo/config", "1").await;
     let mishaps = [Mishap::Answer(500, "No cluster leader"), Mishap::Answer(502, "<html>"), Mishap::Truncated, Mishap::Reset];
     for (number, mishap) in (2..).zip(mishaps) {
         let cursor = cursor_of(&a).await;
-        gate.plan(Some((0, mishap)));
+        proxy.plan(Some((0, mishap)));
         let error = a.wait_for_changes(PREFIX, cursor, soon()).await.expect_err("the poll broke");
         assert_eq!(error.kind, dcs_core::ErrorKind::Unavailable, "{}", error.chain());
         hand.put("kv/service/demo/config", number.to_string()).await;
@@ -176,11 +176,11 @@ async fn a_poll_whose_connection_is_dead_is_given_up_once_a_load_shows_more() {
         return;
     }
     let servers = Options::default().start().await.expect("Consul starts");
-    let gate = Gate::before(servers.plan(0).address).await;
-    let (a, hand) = (gated(&gate), Hand::at(&servers, 0));
+    let proxy = FaultProxy::before(servers.plan(0).address).await;
+    let (a, hand) = (gated(&proxy), Hand::at(&servers, 0));
     hand.put("kv/service/demo/config", "1").await;
     let cursor = cursor_of(&a).await;
-    gate.plan(Some((0, Mishap::Silence)));
+    proxy.plan(Some((0, Mishap::Silence)));
     let quiet = changes(&a, cursor, Deadline::after(Duration::from_millis(300))).await;
     assert_eq!(quiet.keys, []);
     // Missed by the poll, seen by the load.
@@ -193,7 +193,7 @@ async fn a_poll_whose_connection_is_dead_is_given_up_once_a_load_shows_more() {
     };
     let (told, ()) = tokio::join!(waits, writes);
     assert_eq!(names(&told), ["/service/demo/config"]);
-    assert_eq!(gate.polls().len(), 2, "{:?}", gate.polls());
+    assert_eq!(proxy.polls().len(), 2, "{:?}", proxy.polls());
 }
 
 #[tokio::test]
@@ -202,23 +202,23 @@ async fn a_position_that_a_member_publishes_costs_the_others_no_request_and_its_
         return;
     }
     let servers = Options::default().start().await.expect("Consul starts");
-    let gate = Gate::before(servers.plan(0).address).await;
+    let proxy = FaultProxy::before(servers.plan(0).address).await;
     let agent = |store: dcs_consul::Consul, name: &str| {
         KeyValueDcs::new(Arc::new(store), Arc::new(BootClock), ClusterPath::new(None, "demo"), name.into(), TIMING)
     };
-    let (a, b) = (agent(store(&servers), "a"), agent(gated(&gate), "b"));
+    let (a, b) = (agent(store(&servers), "a"), agent(gated(&proxy), "b"));
     let publish = async |state: &str, lsn: u64| {
         let record = MemberRecord { state: Some(state.to_owned()), xlog_location: Some(Lsn(lsn)), ..MemberRecord::default() };
         a.touch_member(&record, soon()).await.unwrap_or_else(|error| panic!("{}", error.chain()));
     };
     publish("running", 1).await;
     b.load(soon()).await.unwrap_or_else(|error| panic!("{}", error.chain()));
-    gate.plan(None);
+    proxy.plan(None);
     for lsn in 2..=4 {
         let (wake, ()) = tokio::join!(b.wait(Interest::LEADER, Duration::from_millis(500)), publish("running", lsn));
         assert_eq!(wake, Wake::TimedOut, "a position is no news");
     }
-    assert_eq!(gate.seen(), Vec::<String>::new(), "the long poll has told it");
+    assert_eq!(proxy.seen(), Vec::<String>::new(), "the long poll has told it");
     let (wake, ()) = tokio::join!(b.wait(Interest::LEADER, TIMING.ttl), publish("stopping", 4));
     assert_eq!(wake, Wake::Changed);
 }

@@ -1,6 +1,6 @@
 //! What the tests on real Consul share.
 
-pub(crate) mod gate;
+pub(crate) mod fault_proxy;
 
 use std::net::SocketAddr;
 

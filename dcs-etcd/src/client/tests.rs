@@ -1,4 +1,4 @@
-//! The rotation, over servers that are made up, in virtual time.
+//! Tests server rotation with mock servers in virtual time.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;

@@ -187,7 +187,7 @@ async fn what_dns_names_comes_before_what_is_configured_and_is_remembered() {
     assert_eq!(server.asked().len(), 2);
     let (servers, first) = look_up(servers, &config, Occasion::Members(Vec::new())).await;
     assert_eq!((first.as_deref(), server.asked().len()), (Some("http://localhost:4001"), 0));
-    // When all have failed DNS is asked anew, and what it said before is good enough when it says nothing.
+    // When all servers have failed, DNS is queried again; if it is silent, the previous result is kept.
     let (servers, _) = look_up(servers, &config, Occasion::AllFailed).await;
     assert_eq!(server.asked().len(), 2);
     let nowhere = NameServer::with(&[]).await;

@@ -1,4 +1,4 @@
-//! What the servers answer, in their own form.
+//! The response bodies of the v2 API.
 
 use dcs_core::Entry;
 use dcs_core::model::{HandleId, Revision};
@@ -42,7 +42,7 @@ pub(super) struct Event {
     pub(super) prev_node: Option<Node>,
 }
 
-/// A no, in etcd's words.
+/// An error response of etcd.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, thiserror::Error)]
 #[serde(rename_all = "camelCase")]
 #[error("{message} (code {error_code}){}{cause}", if cause.is_empty() { "" } else { ": " })]

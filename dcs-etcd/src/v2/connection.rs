@@ -10,17 +10,15 @@ use reqwest::header::HeaderMap;
 use reqwest::{Method, Url};
 use tokio::net::TcpStream;
 
-use super::STORE;
 use super::answer::Reply;
-use super::error;
+use super::{STORE, error};
 use crate::config::{Access, Credentials};
-use crate::connect::Target;
 use crate::endpoint::Scheme;
 use crate::failure::{Chain, Class, Failure};
 use crate::history::Header;
-use crate::http;
-use crate::members;
+use crate::target::Target;
 use crate::wire::Wire;
+use crate::{http, members};
 
 /// What stands for itself in a path or a form.
 const LITERAL: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
@@ -84,7 +82,7 @@ impl Wire for Connection {
     async fn open(target: Target, serial: u64, access: Access, timing: Timing) -> Result<Self, Failure> {
         let Access { credentials, tls } = access;
         let certified = tls.cert.is_some();
-        // Read anew for every connection, so that renewed certificates are used without a restart. Small local files.
+        // Reread these small local files for every connection, so that renewed certificates apply without a restart.
         let builder = match tokio::task::spawn_blocking(move || http::builder(&tls)).await {
             Ok(Ok(builder)) => builder,
             Ok(Err(error)) => {
@@ -92,7 +90,7 @@ impl Wire for Connection {
             }
             Err(error) => return Err(Failure::unreachable(error)),
         };
-        // The client connects when it is first asked for something. Whether anybody listens is seen before.
+        // The client connects lazily, so check first that the server is listening.
         let reached = TcpStream::connect(target.address).await;
         reached.map_err(|error| Failure::unreachable(Chain(format!("cannot connect to {target}: {error}"))))?;
         // A dead peer is noticed within the ttl, as for the other protocol.
@@ -123,9 +121,9 @@ impl Wire for Connection {
             return failure;
         }
         failure.perhaps(match (self.target.endpoint.scheme, self.certified) {
-            (Scheme::Http, _) => "perhaps it speaks TLS",
-            (Scheme::Https, true) => "perhaps the server does not accept our client certificate",
-            (Scheme::Https, false) => "perhaps the server asks for a client certificate (`cert` and `key`)",
+            (Scheme::Http, _) => "the server may require TLS",
+            (Scheme::Https, true) => "the server may have rejected the client certificate",
+            (Scheme::Https, false) => "the server may require a client certificate (`cert` and `key`)",
         })
     }
 
@@ -138,13 +136,13 @@ impl Wire for Connection {
 }
 
 impl Connection {
-    /// Does `request` and makes sense of the answer. One about another key is none, whoever gave it.
+    /// Sends `request` and parses the response. A response about another key is rejected.
     pub(super) async fn send(&self, request: &Request<'_>) -> Result<Reply, Failure> {
         let response = self.begin(request).await?;
         let reply = self.finish(response).await?;
         match &reply.outcome {
             Ok(event) if event.node.key != request.key.trim_end_matches('/') || event.node.modified_index == 0 => {
-                let cause = format!("the answer is about `{}`, not `{}`", event.node.key, request.key);
+                let cause = format!("the response is for key `{}`, not `{}`", event.node.key, request.key);
                 Err(Failure { class: Class::Malformed, fate: Fate::Unknown, cause: cause.into() })
             }
             _ => Ok(reply),

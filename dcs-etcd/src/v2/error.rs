@@ -1,4 +1,4 @@
-//! What an answer of the v2 API, or the lack of one, means: one table for its codes, one for answers that are not its own.
+//! Classifies v2 API failures: one table for etcd's error codes, one for other responses.
 
 use dcs_core::{BoxError, Fate, chain};
 
@@ -22,7 +22,7 @@ const CODES: &[(u32, u32, Class, Fate)] = &[
 /// Answers that are not in etcd's form: status from, to, what to do, what became of a write.
 const STATUSES: &[(u16, u16, Class, Fate)] = &[
     (200, 299, Class::Malformed, Fate::Unknown),
-    // Nobody redirects these requests but a proxy that is none for etcd.
+    // Only an unrelated proxy would redirect these requests.
     (300, 399, Class::Misconfigured, Fate::NotApplied),
     (401, 401, Class::Denied, Fate::NotApplied),
     (403, 403, Class::Denied, Fate::NotApplied),
@@ -46,8 +46,8 @@ struct Foreign {
 }
 
 /// What is said about an answer that only servers without the API give.
-const WITHOUT_V2: &str = "\n\nhint: etcd serves its API version 2 only with `--enable-v2`, and from version 3.6 on not at all; \
-                          the section for version 3 is `etcd3`";
+const WITHOUT_V2: &str =
+    "\n\nhint: etcd serves the v2 API only with `--enable-v2`, and etcd 3.6 removed it; use the section `etcd3` for the v3 API";
 
 /// Makes sense of a whole answer.
 pub(super) fn read(status: u16, header: Header, body: &[u8]) -> Result<Reply, Failure> {

@@ -1,8 +1,7 @@
 //! The API of etcd version 2: the `etcd:` section.
 //!
-//! etcd 3.4 and 3.5 serve it with `--enable-v2` only, and 3.6 not at all. What is written through it cannot be seen through
-//! version 3, so all members of a cluster have to use the same section. It is here for clusters that have it, and so that
-//! they can move.
+//! etcd 3.4 and 3.5 serve it only with `--enable-v2`; 3.6 removed it. Its keys are invisible to v3, so all members of a cluster must use
+//! the same section. It is supported so that existing clusters can run and migrate.
 //!
 //! | contract | request on `/v2/keys/<key>` |
 //! | --- | --- |
@@ -18,9 +17,8 @@
 //! | release the lock | DELETE with `prevIndex` |
 //! | wait for changes | one long poll on the lock in the background (`wait=true&waitIndex=...`) |
 //!
-//! The ttl of a key ends at a time of day, which the server that took the request counted from its own wall clock, and is
-//! carried out by the leader of etcd by its own. Their clocks have to agree to well within
-//! `ttl - loop_wait - 2 * retry_timeout`: a leader of etcd whose clock is ahead by *d* ends every lock *d* too early.
+//! A key's expiry is a wall-clock time, computed by the server that took the request and enforced by etcd's leader. Their clocks must agree
+//! to well within `ttl - loop_wait - 2 * retry_timeout`: a leader whose clock is ahead by *d* expires every lock *d* too early.
 
 mod answer;
 mod connection;
@@ -41,7 +39,7 @@ const STORE: &str = "etcd";
 pub struct Config(crate::Config);
 
 impl Config {
-    /// Reads the section. Unknown options are left to whoever reads the file; nothing is looked up or opened.
+    /// Reads the section. Ignores unknown options and does no I/O.
     ///
     /// # Errors
     ///

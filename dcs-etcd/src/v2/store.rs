@@ -62,8 +62,7 @@ impl EtcdV2 {
         Self { client, clock, watcher, own_writes: OwnWrites::default(), advised: AtomicBool::new(false), forks }
     }
 
-    /// Goes on with the user, the password and the certificates of `config`. The servers stay those that the store was made
-    /// with.
+    /// Applies the user, the password and the certificates of `config`. The servers stay those that the store was made with.
     ///
     /// # Errors
     ///
@@ -135,7 +134,7 @@ impl EtcdV2 {
         })
     }
 
-    /// Creates the lock if nobody has it.
+    /// Creates the lock if it is absent.
     async fn create_lock(&self, operation: &'static str, key: &str, owner: &str, deadline: Deadline) -> Result<Option<Grip>, Error> {
         let request = Request::put(key, owner.as_bytes()).with("prevExist", false);
         match self.write_with_ttl(write(operation), key, request, deadline).await? {
@@ -149,9 +148,8 @@ impl EtcdV2 {
     fn advise(&self) {
         if !self.advised.swap(true, Ordering::Relaxed) {
             tracing::warn!(
-                "the `etcd` section uses etcd's API version 2, which etcd 3.6 has no more; to move to version 3: pause the \
-                 cluster, stop all agents, rename the section to `etcd3` everywhere, start that of the primary and then the \
-                 others, resume"
+                "the `etcd` section uses the v2 API, which etcd 3.6 removed; to migrate to v3: pause the cluster, stop all \
+                 agents, rename the section to `etcd3` everywhere, start the primary's agent and then the others, and resume"
             );
         }
     }
@@ -268,7 +266,7 @@ impl KeyValueStore for EtcdV2 {
         const OPERATION: &str = "write a key with a ttl";
         match self.write_with_ttl(write(OPERATION), key, Request::put(key, value), deadline).await? {
             Ok(Grip { written: Some(revision), .. }) => Ok(revision),
-            Ok(_) => Err(malformed(OPERATION, "the answer has no index")),
+            Ok(_) => Err(malformed(OPERATION, "the response has no index")),
             Err(problem) => Err(unexpected(OPERATION, problem)),
         }
     }
@@ -305,7 +303,7 @@ impl KeyValueStore for EtcdV2 {
                     if let Some(grip) = self.create_lock(OPERATION, key, owner, deadline).await? {
                         return Ok(LockRenewal::Kept(grip));
                     }
-                    // Somebody was faster. Another look says who: we ourselves, if an answer of ours got lost.
+                    // The key exists. Read its owner: it is ours if one of our responses was lost.
                 }
                 _ => return Err(unexpected(OPERATION, problem)),
             }
@@ -322,7 +320,7 @@ impl KeyValueStore for EtcdV2 {
         if !self.own_writes.settle(&changes, patience).await {
             return Ok(changes);
         }
-        // Whoever wrote has the answer by now, and had it before we were woken.
+        // Own writes have received their responses by now, before the caller is woken.
         Ok(self.watcher.wait(prefix, after, deadline).await)
     }
 }

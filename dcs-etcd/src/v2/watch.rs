@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use dcs_core::model::Revision;
 use dcs_core::{Change, ChangeKind, Deadline};
 
-use super::answer::{Event, code};
+use super::answer::{Event, Reply, code};
 use super::connection::{Connection, Request, header_of};
 use crate::client::Client;
 use crate::failure::Failure;
@@ -15,7 +15,7 @@ use crate::history::{Proof, Standing};
 use crate::watcher::{Ended, Log, Watches, give_up, switched};
 use crate::wire::Wire;
 
-/// After a renewal by the leader, which writes its status next: whoever is woken by it shall see that, too.
+/// The delay after a renewal, so that woken members also see the status that the leader writes next.
 const AFTER_A_RENEWAL: Duration = Duration::from_millis(10);
 
 #[async_trait]
@@ -75,8 +75,14 @@ async fn poll(client: &Client<Connection>, connection: &Connection, key: &str, l
             Ended::Again
         }
         Err(problem) if problem.error_code == code::INDEX_CLEARED => {
-            tracing::debug!(now = problem.index, "what the watch missed is forgotten");
-            log.skip_to(memory.cursor(problem.index));
+            tracing::debug!(now = problem.index, "the events that the watch missed are no longer in etcd's history");
+            // etcd keeps 1,000 events for all keys together, so other clusters can push ours out while the lock has not changed.
+            match Deadline::after(client.share()).bound("a read", connection.send(&Request::get(key))).await {
+                Ok(Ok(Reply { outcome: Ok(lock), .. })) if Some(lock.node.modified_index) <= from => {
+                    log.advance(memory.cursor(problem.index))
+                }
+                _ => log.skip_to(memory.cursor(problem.index)),
+            }
             Ended::Again
         }
         Err(problem) => give_up(client, connection, super::error::failure(problem)),

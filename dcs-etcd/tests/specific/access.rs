@@ -171,9 +171,9 @@ async fn tls_with_client_certificates() {
     let b = store_with(&cluster.section(json!({"cacert": ca.cert, "cert": both})), PATIENT);
     loads(&b).await.unwrap_or_else(|error| panic!("{}", error.chain()));
 
-    is_refused(&cluster, trusting(&ca.cert), &["perhaps the server asks for a client certificate"]).await;
+    is_refused(&cluster, trusting(&ca.cert), &["the server may require a client certificate"]).await;
     let unknown = workshop.self_signed("stranger", "DNS:stranger");
-    is_refused(&cluster, presenting(&ca.cert, &unknown), &["perhaps the server does not accept our client certificate"]).await;
+    is_refused(&cluster, presenting(&ca.cert, &unknown), &["the server may have rejected the client certificate"]).await;
 
     let missing = store_with(&cluster.section(json!({"cacert": "/nonexistent/ca.crt"})), PATIENT);
     let error = loads(&missing).await.expect_err("there is no such file");
@@ -232,7 +232,7 @@ async fn certificates_that_prove_nothing_are_refused_with_the_reason() {
     // Without `cacert` the system's authorities are trusted, and ours is none of them.
     is_refused(&cluster, json!({}), &["UnknownIssuer"]).await;
     // TLS is not tried where it was not asked for.
-    is_refused(&cluster, json!({"protocol": "http"}), &["perhaps it speaks TLS"]).await;
+    is_refused(&cluster, json!({"protocol": "http"}), &["the server may require TLS"]).await;
     drop(cluster);
 
     let expired = workshop.signed_by(&ca, "expired", "DNS:localhost,IP:127.0.0.1", "0");

@@ -12,7 +12,7 @@ use futures::future::join_all;
 use serde_json::{Value, json};
 use store_servers::etcd::Options;
 
-use crate::saboteur::{Answer, Asked, Saboteur};
+use crate::fault_proxy::{Answer, Asked, FaultProxy};
 use crate::support::{Cluster, can_run};
 use crate::{PATIENCE, store_with};
 
@@ -60,9 +60,9 @@ fn ends_the_lease(message: &str) -> bool {
     message.contains("lease not found")
 }
 
-/// A member behind a saboteur, as a leader.
+/// A member behind a proxy, as a leader.
 struct Member {
-    saboteur: Saboteur,
+    proxy: FaultProxy,
     store: Arc<Etcd>,
     dcs: KeyValueDcs,
     what: String,
@@ -78,12 +78,12 @@ impl Member {
     }
 
     async fn with(cluster: &Cluster, scope: &str, mut section: Value) -> Self {
-        let saboteur = Saboteur::start(cluster.addresses()[0]).await;
-        section["host"] = saboteur.host().into();
+        let proxy = FaultProxy::start(cluster.addresses()[0]).await;
+        section["host"] = proxy.host().into();
         let store = Arc::new(store_with(section.as_object().expect("it is one"), TIMING));
         let path = ClusterPath::new(None, scope);
         let dcs = KeyValueDcs::new(store.clone(), Arc::new(BootClock), path, "a".into(), TIMING);
-        Self { saboteur, store, dcs, what: String::new() }
+        Self { proxy, store, dcs, what: String::new() }
     }
 
     fn must<T>(&self, outcome: Result<T, Error>) -> T {
@@ -135,13 +135,13 @@ async fn survives(cluster: &Cluster, number: usize, code: i32, message: &str) {
             step += 1;
             a.what = format!("{code} `{message}` from {method}, the request {asked:?}");
             let (handle, before) = (a.store.handle().expect("it has one").id, a.leader().await.expect("a leads"));
-            a.saboteur.answer_next(method, asked, &Answer::grpc(code, message));
+            a.proxy.answer_next(method, asked, &Answer::grpc(code, message));
             if is_stream {
-                a.saboteur.break_connections();
+                a.proxy.break_connections();
             }
             let cycle = Deadline::after(TIMING.retry_timeout * 5).bound("a cycle", a.leads_a_cycle(&before, step)).await;
             assert!(cycle.is_ok(), "{}: a cycle has not ended in time", a.what);
-            assert!(a.saboteur.stop(), "{}: it was not called", a.what);
+            assert!(a.proxy.stop(), "{}: it was not called", a.what);
 
             let renewal = a.must(a.dcs.renew_leader(&before, soon()).await);
             assert!(matches!(renewal, Renewal::Renewed(_)), "{}: {renewal:?}", a.what);
@@ -151,7 +151,7 @@ async fn survives(cluster: &Cluster, number: usize, code: i32, message: &str) {
             }
         }
     }
-    assert_eq!(a.saboteur.done(), OF_A_CYCLE.len() * 2 - 1);
+    assert_eq!(a.proxy.done(), OF_A_CYCLE.len() * 2 - 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -172,15 +172,15 @@ async fn connects_and_removes(cluster: &Cluster, number: usize, code: i32, messa
     for method in ["Auth/Authenticate", "Cluster/MemberList"] {
         let mut a = Member::with(cluster, &scope, json!({"username": "quorate", "password": "secret"})).await;
         a.what = format!("{code} `{message}` from {method}");
-        a.saboteur.answer_next(method, Asked::Dropped, &Answer::grpc(code, message));
+        a.proxy.answer_next(method, Asked::Dropped, &Answer::grpc(code, message));
         a.leads_a_cycle(&first.leader().await.expect("a leads"), 1).await;
         let renewal = a.must(a.dcs.renew_leader(&a.leader().await.expect("a leads"), soon()).await);
         assert!(matches!(renewal, Renewal::Renewed(_)), "{}: {renewal:?}", a.what);
-        assert!(a.saboteur.stop(), "{}: it was not called", a.what);
+        assert!(a.proxy.stop(), "{}: it was not called", a.what);
     }
-    first.saboteur.answer_next("KV/DeleteRange", Asked::Dropped, &Answer::grpc(code, message));
+    first.proxy.answer_next("KV/DeleteRange", Asked::Dropped, &Answer::grpc(code, message));
     let removed = first.dcs.delete_cluster(soon()).await;
-    assert!(first.saboteur.stop(), "it was not called");
+    assert!(first.proxy.stop(), "it was not called");
     assert_eq!(removed.is_ok(), first.leader().await.is_none(), "{code} `{message}`: {removed:?}");
 }
 
@@ -205,9 +205,9 @@ async fn takes_and_gives(cluster: &Cluster, number: usize, code: i32, message: &
             let mut a = Member::new(cluster, &format!("taking-{number}-{index}-{asked:?}")).await;
             a.what = format!("{code} `{message}` from {method}, the request {asked:?}");
             a.leader().await;
-            a.saboteur.answer_next(method, asked, &Answer::grpc(code, message));
+            a.proxy.answer_next(method, asked, &Answer::grpc(code, message));
             let outcome = a.dcs.attempt_to_acquire_leader(soon()).await;
-            a.saboteur.stop();
+            a.proxy.stop();
             let leader = a.leader().await.map(|leader| leader.name);
             match outcome {
                 Ok(Acquisition::Won(lease)) => assert!(leader.is_some() && lease.is_valid(BootClock.now()), "{}", a.what),
@@ -218,9 +218,9 @@ async fn takes_and_gives(cluster: &Cluster, number: usize, code: i32, message: &
             let attempt = a.must(a.dcs.attempt_to_acquire_leader(soon()).await);
             assert!(matches!(attempt, Acquisition::Won(_)), "{}: {attempt:?}", a.what);
 
-            a.saboteur.answer_next(method, asked, &Answer::grpc(code, message));
+            a.proxy.answer_next(method, asked, &Answer::grpc(code, message));
             let released = a.dcs.release_leader(None, soon()).await;
-            a.saboteur.stop();
+            a.proxy.stop();
             match (released, a.leader().await) {
                 (Ok(true), None) => {}
                 (Err(_), Some(_)) => assert!(a.must(a.dcs.release_leader(None, soon()).await), "{}", a.what),
@@ -255,7 +255,7 @@ async fn a_watch_that_is_refused_is_begun_again() {
         async move {
             let a = Member::new(cluster, &format!("watching-{number}")).await;
             a.leader().await;
-            a.saboteur.answer_next("Watch/Watch", Asked::Dropped, &Answer::grpc(code, message));
+            a.proxy.answer_next("Watch/Watch", Asked::Dropped, &Answer::grpc(code, message));
             let interest = dcs_core::Interest::FOLLOWER;
             let release = async {
                 // Waiting begins first.
@@ -265,7 +265,7 @@ async fn a_watch_that_is_refused_is_begun_again() {
             };
             let (wake, ()) = tokio::join!(a.dcs.wait(interest, PATIENCE), release);
             assert_eq!(wake, dcs_core::Wake::Changed, "{code} `{message}`");
-            assert_eq!(a.saboteur.done(), 1);
+            assert_eq!(a.proxy.done(), 1);
         }
     }))
     .await;

@@ -30,9 +30,10 @@ async fn silent() -> (SocketAddr, TcpListener) {
     (listener.local_addr().expect("an address"), listener)
 }
 
-/// An address where nobody listens.
+/// An address where nobody listens, on a loopback address that no other test uses.
 fn nobody() -> String {
-    let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a free port");
+    let own = Ipv4Addr::new(127, fastrand::u8(1..=254), fastrand::u8(..), fastrand::u8(1..=254));
+    let listener = std::net::TcpListener::bind((own, 0)).expect("a free port");
     listener.local_addr().expect("an address").to_string()
 }
 
@@ -64,7 +65,7 @@ async fn when_nobody_answers_the_error_names_everybody_and_why() {
     assert_eq!(error.kind, ErrorKind::Unavailable);
     let text = error.chain();
     assert!(text.contains(&format!("cannot connect to {dead}: Connection refused")), "{text}");
-    assert!(text.contains(&format!("{mute}: it did not answer in time")), "{text}");
+    assert!(text.contains(&format!("{mute}: the server timed out")), "{text}");
 }
 
 #[tokio::test]
@@ -87,7 +88,25 @@ async fn something_that_does_not_speak_http2_is_named_as_such() {
     let a = store_with(&section(json!({"proxy": format!("http://{address}")})), TIMING);
     let error = loads_by(&a, briefly()).await.expect_err("it is no etcd");
     let text = error.chain();
-    assert!(text.contains(&address) && text.contains("HTTP/2"), "{text}");
+    assert!(text.contains(&address) && text.contains("HTTP/2") && text.contains("--listen-client-urls"), "{text}");
+    server.abort();
+}
+
+/// As etcd's HTTP-only port answers with TLS.
+#[tokio::test]
+async fn a_port_that_does_not_know_the_grpc_paths_is_named_with_the_remedy() {
+    let (address, listener) = silent().await;
+    let server = tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            let not_found =
+                hyper::service::service_fn(async |_| hyper::Response::builder().status(404).body("404 page not found".to_owned()));
+            let http2 = hyper::server::conn::http2::Builder::new(hyper_util::rt::TokioExecutor::new());
+            tokio::spawn(http2.serve_connection(hyper_util::rt::TokioIo::new(stream), not_found));
+        }
+    });
+    let a = store_with(&section(json!({"proxy": format!("http://{address}")})), TIMING);
+    let text = loads_by(&a, soon()).await.expect_err("it serves no gRPC").chain();
+    assert!(text.contains("--listen-client-urls"), "{text}");
     server.abort();
 }
 

@@ -19,7 +19,7 @@ use store_servers::conformance::TIMING;
 use store_servers::etcd::Options;
 use store_servers::eventually;
 
-use crate::saboteur::{Answer, Asked, Saboteur};
+use crate::fault_proxy::{Answer, Asked, FaultProxy};
 use crate::support::{Cluster, can_run};
 use crate::{LEADER, MEMBER, PATIENCE, PREFIX, soon};
 
@@ -215,6 +215,32 @@ async fn tls_with_client_certificates() {
     assert!(matches!(must(a.renew_lock(LEADER, "a", &seen, soon()).await), LockRenewal::Kept(_)));
 }
 
+/// etcd remembers a thousand changes.
+async fn overflow_the_history(store: &EtcdV2) {
+    for _ in 0..11 {
+        for outcome in join_all((0..100).map(|_| store.put("/elsewhere", b"x", Expect::Any, soon()))).await {
+            must(outcome);
+        }
+    }
+}
+
+#[tokio::test]
+async fn writes_of_other_clusters_do_not_wake_a_follower() {
+    if !can_run("writes_of_other_clusters_do_not_wake_a_follower") {
+        return;
+    }
+    let cluster = Cluster::start(&with_v2(Options::default())).await;
+    let (a, b) = (store(&cluster), store_with(json!({"hosts": cluster.hosts()}), PATIENT));
+    wins(&b, "b").await;
+    let after = must(a.read(PREFIX, Consistency::Relaxed, soon()).await).cursor;
+    overflow_the_history(&b).await;
+    let changes = must(a.wait_for_changes(PREFIX, after, Deadline::after(Duration::from_secs(2))).await);
+    assert!(!changes.unnamed && changes.keys.is_empty(), "{changes:?}");
+    must(b.delete(LEADER, Expect::Any, soon()).await);
+    let changes = must(a.wait_for_changes(PREFIX, changes.cursor, soon()).await);
+    assert_eq!(changes.keys.first().map(|change| change.kind), Some(dcs_core::ChangeKind::Deleted), "{changes:?}");
+}
+
 #[tokio::test]
 async fn what_the_watch_missed_for_good_is_told_as_unnamed() {
     if !can_run("what_the_watch_missed_for_good_is_told_as_unnamed") {
@@ -224,13 +250,7 @@ async fn what_the_watch_missed_for_good_is_told_as_unnamed() {
     let (a, b) = (store(&cluster), store_with(json!({"hosts": cluster.hosts()}), PATIENT));
     let after = must(a.read(PREFIX, Consistency::Relaxed, soon()).await).cursor;
     wins(&b, "b").await;
-    // etcd remembers a thousand changes.
-    for _ in 0..11 {
-        join_all((0..100).map(|_| b.put("/elsewhere", b"x", Expect::Any, soon())))
-            .await
-            .into_iter()
-            .for_each(|outcome| drop(must(outcome)));
-    }
+    overflow_the_history(&b).await;
     let changes = must(a.wait_for_changes(PREFIX, after, soon()).await);
     assert!(changes.unnamed && changes.cursor > after, "{changes:?}");
     // And it goes on from there.
@@ -268,8 +288,8 @@ fn answers() -> Vec<(Answer, bool)> {
 }
 
 async fn survives(cluster: &Cluster, number: usize, answer: &Answer, may_be_done: bool) {
-    let saboteur = Saboteur::start(cluster.addresses()[0]).await;
-    let store = Arc::new(store_with(json!({"host": saboteur.host(), "use_proxies": true}), PATIENT));
+    let proxy = FaultProxy::start(cluster.addresses()[0]).await;
+    let store = Arc::new(store_with(json!({"host": proxy.host(), "use_proxies": true}), PATIENT));
     let scope = format!("injection-{number}");
     let dcs = KeyValueDcs::new(store.clone(), Arc::new(BootClock), ClusterPath::new(None, &scope), "a".into(), PATIENT);
     let patient = || Deadline::after(PATIENT.retry_timeout);
@@ -280,9 +300,9 @@ async fn survives(cluster: &Cluster, number: usize, answer: &Answer, may_be_done
             continue;
         }
         let what = format!("acquiring, {answer:?}, the request {asked:?}");
-        saboteur.answer_next("PUT", asked, answer);
+        proxy.answer_next("PUT", asked, answer);
         let outcome = dcs.attempt_to_acquire_leader(patient()).await;
-        saboteur.stop();
+        proxy.stop();
         match (outcome, leader().await) {
             (Ok(Acquisition::Won(lease)), Some(_)) => assert!(lease.is_valid(BootClock.now()), "{what}"),
             (Err(_), None) => assert!(matches!(must(dcs.attempt_to_acquire_leader(patient()).await), Acquisition::Won(_)), "{what}"),
@@ -292,21 +312,21 @@ async fn survives(cluster: &Cluster, number: usize, answer: &Answer, may_be_done
         for part in ["GET /v2/keys", "PUT /v2/keys"] {
             let seen = leader().await.unwrap_or_else(|| panic!("{what}: nobody leads"));
             let what = format!("leading, {answer:?} to {part}, the request {asked:?}");
-            saboteur.answer_next(part, asked, answer);
+            proxy.answer_next(part, asked, answer);
             let _ = dcs.load(patient()).await;
             match dcs.renew_leader(&seen, patient()).await {
                 Ok(Renewal::Lost) => panic!("{what}: an error was taken for a lost lock"),
                 Ok(Renewal::Renewed(lease)) => assert!(lease.is_valid(BootClock.now()), "{what}"),
                 Err(error) => assert_ne!(error.kind, ErrorKind::HandleGone, "{what}: {}", error.chain()),
             }
-            assert!(saboteur.stop(), "{what}: it was not called");
+            assert!(proxy.stop(), "{what}: it was not called");
             assert!(matches!(must(dcs.renew_leader(&seen, patient()).await), Renewal::Renewed(_)), "{what}");
             assert_eq!(leader().await.map(|leader| leader.handle), Some(seen.handle), "{what}: the lock was made anew");
         }
         let what = format!("releasing, {answer:?}, the request {asked:?}");
-        saboteur.answer_next("DELETE", asked, answer);
+        proxy.answer_next("DELETE", asked, answer);
         let released = dcs.release_leader(None, patient()).await;
-        saboteur.stop();
+        proxy.stop();
         match (released, leader().await) {
             (Ok(true), None) => {}
             (Err(_), Some(_)) => assert!(must(dcs.release_leader(None, patient()).await), "{what}"),

@@ -12,7 +12,7 @@ use store_servers::Servers;
 use store_servers::apiserver::{ADMIN, authority, kubeconfig_for};
 use store_servers::certificates::Workshop;
 
-use crate::support::middle::{Fault, Middle, Request};
+use crate::support::fault_proxy::{Fault, FaultProxy, Request};
 use crate::support::new_file;
 use crate::{Outcome, Place};
 
@@ -34,26 +34,26 @@ pub(super) async fn a_token_that_was_exchanged_is_read_again_at_once(servers: Ar
     allow(&place, json!({"kind": "ServiceAccount", "name": "quorate", "namespace": place.namespace})).await?;
     let file = new_file(&servers, "token");
     std::fs::write(&file, &first)?;
-    let middle = Middle::before(&servers).await?;
-    let config = place.config_through(&middle, &json!({"tokenFile": file}), &place.section())?;
+    let proxy = FaultProxy::before(&servers).await?;
+    let config = place.config_through(&proxy, &json!({"tokenFile": file}), &place.section())?;
     let a = place.member_with("a", "10.0.0.1", config).await?;
     a.wins().await?;
     // The next one is in the file, and the first one is worth nothing from now on.
     let second = place.api.account_token(&place.namespace, "quorate").await?;
     assert_ne!(first, second);
     for kind in [Request::Get, Request::Patch, Request::PatchPod, Request::Watch, Request::List] {
-        middle.meet(kind, Fault::Unknown(first.clone()), usize::MAX);
+        proxy.meet(kind, Fault::Unknown(first.clone()), usize::MAX);
     }
     std::fs::write(&file, &second)?;
     a.keeps().await?;
     a.dcs.load(a.soon()).await?;
     a.touches("running", "primary").await?;
-    assert_eq!(middle.answered(401).len(), 1, "one question was enough to notice");
+    assert_eq!(proxy.answered(401).len(), 1, "one question was enough to notice");
 
     // For a while there is nothing good in the file: no lock is lost by that, and it ends with the good token.
     std::fs::write(&file, "garbage")?;
     for kind in [Request::Get, Request::Patch] {
-        middle.meet(kind, Fault::Unknown(second.clone()), usize::MAX);
+        proxy.meet(kind, Fault::Unknown(second.clone()), usize::MAX);
     }
     let third = place.api.account_token(&place.namespace, "quorate").await?;
     let write = async {
@@ -178,17 +178,17 @@ impl std::io::Write for Log {
 
 pub(super) async fn a_warning_of_the_server_is_passed_on_once(servers: Arc<Servers>) -> Outcome {
     let place = Place::with_endpoints(Arc::clone(&servers)).await?;
-    let middle = Middle::before(&servers).await?;
+    let proxy = FaultProxy::before(&servers).await?;
     let log = Log::default();
     let writer = log.clone();
     let subscriber = tracing_subscriber::fmt().with_writer(move || writer.clone()).with_ansi(false).finish();
     // Of this thread, on which requests are answered; the watches run on others.
     let _guard = tracing::subscriber::set_default(subscriber);
-    let a = place.member_behind("a", &middle).await?;
+    let a = place.member_behind("a", &proxy).await?;
     // As servers from 1.33 on say of every Endpoints.
     let warning = ("warning", "299 - \"v1 Endpoints is deprecated in v1.33+\"");
     for kind in [Request::Get, Request::Patch] {
-        middle.meet(kind, Fault::Beside(warning.0, warning.1), usize::MAX);
+        proxy.meet(kind, Fault::Beside(warning.0, warning.1), usize::MAX);
     }
     a.wins().await?;
     for _ in 0..3 {
@@ -225,7 +225,7 @@ pub(super) async fn no_error_tells_what_is_secret(servers: Arc<Servers>) -> Outc
         assert!(chain.contains("line "), "{text}: {chain}");
     }
     let chain = error_with(kubeconfig(json!({"token": "s3cr3t\u{7}"}))).await?;
-    assert!(chain.contains("characters in it that cannot be sent"), "{chain}");
+    assert!(chain.contains("it contains characters that are invalid in an HTTP header"), "{chain}");
     error_with(kubeconfig(json!({"client-key-data": "s3cr3t!", "client-certificate-data": "s3cr3t!"}))).await?;
     let program = |command: &str, script: &str| {
         kubeconfig(json!({"exec": {"apiVersion": "client.authentication.k8s.io/v1", "command": command, "interactiveMode": "Never",
@@ -234,7 +234,7 @@ pub(super) async fn no_error_tells_what_is_secret(servers: Arc<Servers>) -> Outc
     let chain = error_with(program("sh", "echo s3cr3t; echo s3cr3t >&2; exit 1")).await?;
     assert!(chain.contains("`sh` failed (exit status: 1)"), "{chain}");
     let chain = error_with(program("sh", "echo 'token: [s3cr3t'")).await?;
-    assert!(chain.contains("what `sh` prints has a mistake at line "), "{chain}");
+    assert!(chain.contains("the output of `sh` is invalid at line "), "{chain}");
     let chain = error_with(program("no-such-program", "")).await?;
     assert!(chain.contains("`no-such-program` cannot be run"), "{chain}");
     Ok(())

@@ -9,7 +9,7 @@ use serde_json::{Map, json};
 use store_servers::apiserver::ALICE;
 use store_servers::{Servers, eventually};
 
-use crate::support::middle::{Fault, Middle, Request};
+use crate::support::fault_proxy::{Fault, FaultProxy, Request};
 use crate::{ADMIN, Member, Outcome, PATIENCE, Place, TIMING};
 
 /// What servers and proxies say. None of it is a definite no: 404 and 409 are one only in Kubernetes' own words.
@@ -41,8 +41,8 @@ async fn still_leads(place: &Place, a: &Member, what: &str) -> Outcome {
 /// Must hold: case 5, case 6
 pub(super) async fn no_answer_to_any_request_is_taken_for_a_lost_lock(servers: Arc<Servers>) -> Outcome {
     let place = Place::with_endpoints(Arc::clone(&servers)).await?;
-    let middle = Middle::before(&servers).await?;
-    let a = place.member_behind("a", &middle).await?;
+    let proxy = FaultProxy::before(&servers).await?;
+    let a = place.member_behind("a", &proxy).await?;
     asks_with_every_load(&a);
     let everything = [
         Request::Get,
@@ -59,18 +59,18 @@ pub(super) async fn no_answer_to_any_request_is_taken_for_a_lost_lock(servers: A
     for code in CODES {
         for body in ["", r#"{"kind":"Status","status":"Failure","message":"injected","reason":"Injected"}"#] {
             for kind in everything {
-                middle.meet(kind, Fault::Answer(code, body), usize::MAX);
+                proxy.meet(kind, Fault::Answer(code, body), usize::MAX);
             }
             let what = format!("{code} to everything");
             meets_only_errors(&a, &what).await?;
-            middle.heal();
+            proxy.heal();
             still_leads(&place, &a, &what).await?;
         }
     }
     // Once, to each kind of request alone, in the middle of a cycle that then goes on.
     for code in CODES {
         for kind in everything {
-            middle.meet(kind, Fault::Answer(code, "{}"), 1);
+            proxy.meet(kind, Fault::Answer(code, "{}"), 1);
             let what = format!("{code} once to {kind:?}");
             prompts(&place, &a, kind).await?;
             let _ = a.dcs.load(short()).await;
@@ -80,20 +80,20 @@ pub(super) async fn no_answer_to_any_request_is_taken_for_a_lost_lock(servers: A
             }
             let _ = a.touches("running", &fastrand::u64(..).to_string()).await;
             eventually(&format!("{what}: it is met"), PATIENCE, || async {
-                if middle.left().is_empty() { Ok(()) } else { Err("it is not asked".to_owned()) }
+                if proxy.left().is_empty() { Ok(()) } else { Err("it is not asked".to_owned()) }
             })
             .await;
-            middle.heal();
+            proxy.heal();
             still_leads(&place, &a, &what).await?;
         }
     }
     // What answers nonsense with success is not believed either.
     for kind in [Request::Get, Request::Patch] {
         for nonsense in ["", "<html>", "[]", "7"] {
-            middle.meet(kind, Fault::Answer(200, nonsense), usize::MAX);
+            proxy.meet(kind, Fault::Answer(200, nonsense), usize::MAX);
             let renewal = a.dcs.renew_leader(&a.seen(), with_a_look()).await;
             assert!(!matches!(renewal, Ok(Renewal::Lost)), "{kind:?} {nonsense:?}");
-            middle.heal();
+            proxy.heal();
             still_leads(&place, &a, "nonsense").await?;
         }
     }
@@ -152,73 +152,73 @@ async fn meets_only_errors(a: &Member, what: &str) -> Outcome {
 /// What an ingress says that knows no such path, or an API server that has not learnt its paths yet.
 pub(super) async fn a_no_that_is_not_kubernetes_own_proves_nothing(servers: Arc<Servers>) -> Outcome {
     let place = Place::with_endpoints(Arc::clone(&servers)).await?;
-    let middle = Middle::before(&servers).await?;
-    let a = place.member_behind("a", &middle).await?;
+    let proxy = FaultProxy::before(&servers).await?;
+    let a = place.member_behind("a", &proxy).await?;
     asks_with_every_load(&a);
     a.wins().await?;
     for (code, body) in [(404, "404 page not found"), (404, "default backend - 404"), (409, ""), (409, r#"{"reason":"Conflict"}"#)] {
         let what = format!("{code} {body}");
         // The lock can be looked at, and is as it was.
-        middle.meet(Request::Patch, Fault::Answer(code, body), usize::MAX);
+        proxy.meet(Request::Patch, Fault::Answer(code, body), usize::MAX);
         let error = a.dcs.renew_leader(&a.seen(), with_a_look()).await.err().ok_or_else(|| format!("{what}: a renewal"))?;
         assert_eq!(error.kind, ErrorKind::Unavailable, "{what}");
-        middle.heal();
+        proxy.heal();
         still_leads(&place, &a, &what).await?;
         // It cannot be looked at.
-        middle.meet(Request::Get, Fault::Answer(code, body), usize::MAX);
+        proxy.meet(Request::Get, Fault::Answer(code, body), usize::MAX);
         assert!(a.dcs.load(short()).await.is_err(), "{what}");
         assert!(a.dcs.release_leader(None, short()).await.is_err(), "{what}");
-        middle.heal();
+        proxy.heal();
         still_leads(&place, &a, &what).await?;
         // Once, and then the truth.
-        middle.meet(Request::Patch, Fault::Answer(code, body), 1);
+        proxy.meet(Request::Patch, Fault::Answer(code, body), 1);
         a.keeps().await.map_err(|error| format!("{what}: {error}"))?;
     }
     // In its own words, but not true: whoever reads sees the lock as it was.
     let absent = r#"{"kind":"Status","status":"Failure","reason":"NotFound","message":"endpoints \"demo\" not found","code":404}"#;
-    middle.meet(Request::Patch, Fault::Answer(404, absent), 1);
+    proxy.meet(Request::Patch, Fault::Answer(404, absent), 1);
     a.keeps().await?;
-    middle.meet(Request::Patch, Fault::Answer(404, absent), usize::MAX);
+    proxy.meet(Request::Patch, Fault::Answer(404, absent), usize::MAX);
     assert!(a.dcs.renew_leader(&a.seen(), with_a_look()).await.is_err());
-    middle.heal();
+    proxy.heal();
     still_leads(&place, &a, "said to be absent").await
 }
 
 pub(super) async fn a_server_that_asks_to_wait_is_given_the_time(servers: Arc<Servers>) -> Outcome {
     let place = Place::with_config_maps(Arc::clone(&servers)).await?;
-    let middle = Middle::before(&servers).await?;
-    let a = place.member_behind("a", &middle).await?;
+    let proxy = FaultProxy::before(&servers).await?;
+    let a = place.member_behind("a", &proxy).await?;
     a.wins().await?;
     let clock = BootClock;
     // Whatever the code: whoever says when to come again means that.
     for code in [429, 503, 403] {
-        middle.meet(Request::Patch, Fault::Headers(code, &[("retry-after", "1")]), 1);
+        proxy.meet(Request::Patch, Fault::Headers(code, &[("retry-after", "1")]), 1);
         let before = clock.now();
         a.keeps().await?;
         let took = clock.now() - before;
         assert!(took >= Duration::from_secs(1), "{code}: {took:?}");
     }
     // More time than there is: nothing is tried any more.
-    middle.meet(Request::Patch, Fault::Headers(503, &[("retry-after", "60")]), 1);
-    let (sent, before) = (middle.count(Request::Patch), clock.now());
+    proxy.meet(Request::Patch, Fault::Headers(503, &[("retry-after", "60")]), 1);
+    let (sent, before) = (proxy.count(Request::Patch), clock.now());
     let error = a.renews().await.err().ok_or("there is no time for that")?;
     assert!(clock.now() - before < TIMING.retry_timeout, "nobody waits for the end of a time that does not suffice");
-    assert_eq!(middle.count(Request::Patch), sent + 1);
+    assert_eq!(proxy.count(Request::Patch), sent + 1);
     assert_eq!(error.fate, Fate::Unknown);
     Ok(())
 }
 
 pub(super) async fn configured_codes_are_tried_again(servers: Arc<Servers>) -> Outcome {
     let place = Place::with_config_maps(Arc::clone(&servers)).await?;
-    let middle = Middle::before(&servers).await?;
+    let proxy = FaultProxy::before(&servers).await?;
     let tries = async |codes: serde_json::Value| -> Result<bool, BoxError> {
         let mut section = place.section();
         section.insert("retriable_http_codes".to_owned(), codes);
-        let config = place.config_through(&middle, &json!({"token": ADMIN}), &section)?;
+        let config = place.config_through(&proxy, &json!({"token": ADMIN}), &section)?;
         let a = place.member_with("a", "10.0.0.1", config).await?;
-        middle.meet(Request::PatchPod, Fault::Answer(403, "{}"), 1);
+        proxy.meet(Request::PatchPod, Fault::Answer(403, "{}"), 1);
         let touched = a.touches("running", &fastrand::u64(..).to_string()).await;
-        middle.heal();
+        proxy.heal();
         Ok(touched.is_ok())
     };
     assert!(!tries(json!([])).await?);

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use store_servers::apiserver::ADMIN;
 use store_servers::{Servers, eventually};
 
-use crate::support::middle::{Fault, Middle, Request};
+use crate::support::fault_proxy::{Fault, FaultProxy, Request};
 use crate::support::{TIMING, as_admin, with_kubeconfig};
 use crate::{Outcome, PATIENCE, Place, annotation};
 
@@ -116,17 +116,17 @@ pub(super) async fn a_newcomer_waits_a_whole_ttl_before_it_takes_a_lock_that_nob
 /// Must hold: case 7
 pub(super) async fn a_renewal_whose_answer_was_lost_is_a_renewal(servers: Arc<Servers>) -> Outcome {
     let place = Place::with_endpoints(Arc::clone(&servers)).await?;
-    let middle = Middle::before(&servers).await?;
-    let a = place.member_behind("a", &middle).await?;
+    let proxy = FaultProxy::before(&servers).await?;
+    let a = place.member_behind("a", &proxy).await?;
     a.wins().await?;
     let clock = BootClock;
     for code in [500, 502, 503, 504] {
         // It is done, and we are told that it was not; the next attempt meets its own trace.
-        middle.meet(Request::Patch, Fault::Instead(code), 1);
+        proxy.meet(Request::Patch, Fault::Instead(code), 1);
         let before = clock.now();
         match a.renews().await? {
             Renewal::Renewed(lease) => {
-                let first = middle.last_met(Request::Patch).ok_or("the first attempt met with it")?;
+                let first = proxy.last_met(Request::Patch).ok_or("the first attempt met with it")?;
                 let sent = lease.sent_at();
                 assert!(before <= sent && sent <= first, "{code}: sent at {sent:?}, and the first attempt came at {first:?}");
             }
@@ -152,27 +152,27 @@ pub(super) async fn a_renewal_whose_answer_was_lost_is_a_renewal(servers: Arc<Se
 /// Must hold: case 8
 pub(super) async fn an_acquisition_whose_answer_was_lost_is_won(servers: Arc<Servers>) -> Outcome {
     let place = Place::with_config_maps(Arc::clone(&servers)).await?;
-    let middle = Middle::before(&servers).await?;
-    let (a, b) = (place.member_behind("a", &middle).await?, place.member("b", "10.0.0.2").await?);
+    let proxy = FaultProxy::before(&servers).await?;
+    let (a, b) = (place.member_behind("a", &proxy).await?, place.member("b", "10.0.0.2").await?);
     // There is no object yet: it is created, and the second attempt is told that it exists.
-    middle.meet(Request::Create, Fault::Instead(503), 1);
+    proxy.meet(Request::Create, Fault::Instead(503), 1);
     a.wins().await?;
     a.keeps().await?;
     assert!(a.dcs.release_leader(None, a.soon()).await?);
-    middle.meet(Request::Patch, Fault::Instead(500), 1);
+    proxy.meet(Request::Patch, Fault::Instead(500), 1);
     a.wins().await?;
     assert_eq!(b.leader().await?.as_deref(), Some("a"));
     // The same when it comes out only later: what was given up for lost is found, and worth what it was worth then.
     assert!(a.dcs.release_leader(None, a.soon()).await?);
-    middle.meet(Request::Patch, Fault::Instead(500), 1);
-    middle.meet(Request::Patch, Fault::Answer(500, "{}"), usize::MAX);
+    proxy.meet(Request::Patch, Fault::Instead(500), 1);
+    proxy.meet(Request::Patch, Fault::Answer(500, "{}"), usize::MAX);
     let clock = BootClock;
     let before = clock.now();
     // Enough for the first attempt, which is done; what is left of the ttl is enough to find that out.
     let short = Deadline::after(TIMING.retry_timeout / 2);
     assert!(a.dcs.attempt_to_acquire_leader(short).await.is_err_and(|error| error.fate == dcs_core::Fate::Unknown));
     let gave_up = clock.now();
-    middle.heal();
+    proxy.heal();
     let lease = a.wins().await?;
     assert!(lease.sent_at() >= before && lease.sent_at() < gave_up);
     a.keeps().await?;
@@ -183,15 +183,15 @@ pub(super) async fn an_acquisition_whose_answer_was_lost_is_won(servers: Arc<Ser
     assert!(a.dcs.release_leader(None, a.soon()).await?);
     a.dcs.load(a.soon()).await?;
     b.wins().await?;
-    middle.meet(Request::Patch, Fault::Answer(500, "{}"), 1);
+    proxy.meet(Request::Patch, Fault::Answer(500, "{}"), 1);
     assert!(matches!(a.dcs.attempt_to_acquire_leader(a.soon()).await?, Acquisition::Lost(_)));
     Ok(())
 }
 
 pub(super) async fn a_renewal_that_somebody_else_overtook_looks_and_goes_on(servers: Arc<Servers>) -> Outcome {
     let place = Place::with_endpoints(Arc::clone(&servers)).await?;
-    let middle = Middle::before(&servers).await?;
-    let a = place.member_behind("a", &middle).await?;
+    let proxy = FaultProxy::before(&servers).await?;
+    let a = place.member_behind("a", &proxy).await?;
     a.wins().await?;
     let status = Status { last_lsn: Lsn(7), ..Status::default() };
     for round in 0..10 {
@@ -204,7 +204,7 @@ pub(super) async fn a_renewal_that_somebody_else_overtook_looks_and_goes_on(serv
         a.dcs.write_status(&status, false, a.soon()).await?;
     }
     // The watches hear nothing of it, and the version that is known is an old one: looked at, it is still ours.
-    middle.meet(Request::Watch, Fault::Answer(500, "{}"), usize::MAX);
+    proxy.meet(Request::Watch, Fault::Answer(500, "{}"), usize::MAX);
     place.api.patch(&place.leader_path(), &json!({"metadata": {"annotations": {"somebody": "else"}}})).await?;
     a.keeps().await?;
     // And somebody else's is somebody else's.
@@ -231,12 +231,12 @@ pub(super) async fn a_deleted_lock_is_made_anew_by_its_holder(servers: Arc<Serve
 
 pub(super) async fn a_leader_cycle_needs_three_requests_at_most(servers: Arc<Servers>) -> Outcome {
     let place = Place::with_endpoints(Arc::clone(&servers)).await?;
-    let middle = Middle::before(&servers).await?;
-    let a = place.member_behind("a", &middle).await?;
+    let proxy = FaultProxy::before(&servers).await?;
+    let a = place.member_behind("a", &proxy).await?;
     a.dcs.set_timing(crate::support::CALM);
     a.wins().await?;
     a.touches("running", "primary").await?;
-    let count = || [Request::Get, Request::List, Request::Patch, Request::PatchPod, Request::Create].map(|kind| middle.count(kind));
+    let count = || [Request::Get, Request::List, Request::Patch, Request::PatchPod, Request::Create].map(|kind| proxy.count(kind));
     for lsn in 1..=5 {
         let before = count();
         a.dcs.load(a.soon()).await?;

@@ -8,21 +8,21 @@ use serde_json::json;
 use store_servers::Servers;
 
 use crate::support::as_admin;
-use crate::support::middle::{Middle, Request};
+use crate::support::fault_proxy::{FaultProxy, Request};
 use crate::{ADMIN, Outcome, Place, annotation};
 
 pub(super) async fn labels_and_status_change_in_one_request_and_only_when_they_must(servers: Arc<Servers>) -> Outcome {
     let place = Place::with_endpoints(Arc::clone(&servers)).await?;
-    let middle = Middle::before(&servers).await?;
+    let proxy = FaultProxy::before(&servers).await?;
     let mut section = place.section();
     section.insert("leader_label_value".to_owned(), "master".into());
     section.insert("tmp_role_label".to_owned(), "tmp_role".into());
     section.insert("bootstrap_labels".to_owned(), json!({"boots": "yes"}));
-    let config = place.config_through(&middle, &json!({"token": ADMIN}), &section)?;
+    let config = place.config_through(&proxy, &json!({"token": ADMIN}), &section)?;
     let a = place.member_with("a", "10.0.0.1", config).await?;
     // Labels keep their names through a reload.
     section.insert("role_label".to_owned(), "another".into());
-    a.dcs.set_access(&place.config_through(&middle, &json!({"token": ADMIN}), &section)?).await?;
+    a.dcs.set_access(&place.config_through(&proxy, &json!({"token": ADMIN}), &section)?).await?;
     let steps = [
         ("initializing new cluster", "uninitialized", false, None, None, Some("yes")),
         ("running", "replica", false, Some("replica"), Some("replica"), None),
@@ -39,10 +39,10 @@ pub(super) async fn labels_and_status_change_in_one_request_and_only_when_they_m
             assert!(a.dcs.release_leader(None, a.soon()).await?);
         }
         leads = leading;
-        let before = middle.count(Request::PatchPod);
+        let before = proxy.count(Request::PatchPod);
         let touched = a.touches(state, role).await?;
         assert_eq!(a.touches(state, role).await?, Touched::Unchanged, "{state} {role}");
-        let patches = middle.count(Request::PatchPod) - before;
+        let patches = proxy.count(Request::PatchPod) - before;
         assert_eq!(patches, usize::from(touched == Touched::Written), "{state} {role}");
         let pod = place.pod("a").await?;
         let labels = &pod["metadata"]["labels"];

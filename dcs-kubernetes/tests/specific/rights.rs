@@ -7,16 +7,16 @@ use dcs_core::{Acquisition, BoxError, Dcs, ErrorKind, InitializeWrite, Renewal};
 use serde_json::{Map, json};
 use store_servers::{Servers, manifest};
 
-use crate::support::middle::Middle;
+use crate::support::fault_proxy::FaultProxy;
 use crate::support::{labels, plural};
 use crate::{Member, Outcome, Place, SCOPE};
 
 /// A member that runs as the service account of the manifest.
-async fn as_account(place: &Place, middle: &Middle, name: &str, bypass: bool) -> Result<Member, BoxError> {
+async fn as_account(place: &Place, proxy: &FaultProxy, name: &str, bypass: bool) -> Result<Member, BoxError> {
     let token = place.api.account_token(&place.namespace, manifest::ACCOUNT).await?;
     let mut section = place.section();
     section.insert("bypass_api_service".to_owned(), bypass.into());
-    let config = place.config_through(middle, &json!({"token": token}), &section)?;
+    let config = place.config_through(proxy, &json!({"token": token}), &section)?;
     place.api.make_pod(&place.namespace, name, &labels(SCOPE), "10.0.0.1").await?;
     Ok(place.without_pod(name, config))
 }
@@ -52,10 +52,10 @@ pub(super) async fn the_manifests_are_accepted_and_their_rights_are_enough(serve
         for object in manifest::objects(use_endpoints, &place.namespace)? {
             manifest::apply(&place.api, &place.namespace, &object).await.map_err(|error| format!("{name}: {error}"))?;
         }
-        let middle = Middle::before(&servers).await?;
-        let a = as_account(&place, &middle, "demo-0", false).await?;
+        let proxy = FaultProxy::before(&servers).await?;
+        let a = as_account(&place, &proxy, "demo-0", false).await?;
         lives(&a).await.map_err(|error| format!("{name}: {error}"))?;
-        assert_eq!(middle.answered(403), [], "{name}");
+        assert_eq!(proxy.answered(403), [], "{name}");
     }
     Ok(())
 }
@@ -96,8 +96,8 @@ pub(super) async fn every_right_that_is_missing_is_told_and_never_costs_the_lock
 async fn is_told_and_never_costs_the_lock(place: Place, resource: &str, verb: &str) -> Outcome {
     let state = plural(place.use_endpoints);
     without(&place, resource, verb).await?;
-    let middle = Middle::before(&place.servers).await?;
-    let a = as_account(&place, &middle, "demo-0", false).await?;
+    let proxy = FaultProxy::before(&place.servers).await?;
+    let a = as_account(&place, &proxy, "demo-0", false).await?;
     let what = format!("{}, without {verb} on {resource}", manifest::name(place.use_endpoints));
     let denied =
         |error: dcs_core::Error| (error.kind == ErrorKind::Denied).then_some(()).ok_or_else(|| format!("{what}: {}", error.chain()));
@@ -148,7 +148,7 @@ async fn is_told_and_never_costs_the_lock(place: Place, resource: &str, verb: &s
     }
     let deleted = a.dcs.delete_cluster(a.soon()).await;
     assert_eq!(deleted.is_err(), verb == "deletecollection", "{what}");
-    assert!(!middle.answered(403).is_empty(), "{what}: it was used");
+    assert!(!proxy.answered(403).is_empty(), "{what}: it was used");
     Ok(())
 }
 
@@ -156,10 +156,10 @@ pub(super) async fn without_the_right_to_see_the_api_servers_the_service_is_used
     let place = Place::with_endpoints(Arc::clone(&servers)).await?;
     // Only the rights in the cluster's own namespace.
     without(&place, "nothing", "nothing").await?;
-    let middle = Middle::before(&servers).await?;
-    let a = as_account(&place, &middle, "demo-0", true).await?;
+    let proxy = FaultProxy::before(&servers).await?;
+    let a = as_account(&place, &proxy, "demo-0", true).await?;
     lives(&a).await?;
-    assert_eq!(a.dcs.server(), Some(middle.address().to_string()));
-    assert_eq!(middle.answered(403).len(), 1, "asked for once");
+    assert_eq!(a.dcs.server(), Some(proxy.address().to_string()));
+    assert_eq!(proxy.answered(403).len(), 1, "asked for once");
     Ok(())
 }

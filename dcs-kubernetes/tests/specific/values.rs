@@ -8,7 +8,7 @@ use dcs_kubernetes::{Kubernetes, Who};
 use serde_json::{Map, json};
 use store_servers::Servers;
 
-use crate::support::middle::{Middle, Request};
+use crate::support::fault_proxy::{FaultProxy, Request};
 use crate::support::{as_admin, labels};
 use crate::{Outcome, Place, SCOPE, annotation};
 
@@ -87,20 +87,20 @@ pub(super) async fn groups_have_objects_of_their_own(servers: Arc<Servers>) -> O
 
 pub(super) async fn the_service_that_keeps_endpoints_is_made_once(servers: Arc<Servers>) -> Outcome {
     let place = Place::with_endpoints(Arc::clone(&servers)).await?;
-    let middle = Middle::before(&servers).await?;
-    let a = place.member_behind("a", &middle).await?;
+    let proxy = FaultProxy::before(&servers).await?;
+    let a = place.member_behind("a", &proxy).await?;
     for _ in 0..3 {
         a.touches("running", "replica").await?;
     }
-    assert_eq!(middle.count(Request::CreateService), 1);
+    assert_eq!(proxy.count(Request::CreateService), 1);
     let service = place.object(&format!("/api/v1/namespaces/{}/services/demo-config", place.namespace)).await?;
     assert_eq!((&service["spec"]["clusterIP"], &service["spec"]["selector"]), (&json!("None"), &json!(null)));
     assert_eq!(service["metadata"]["labels"], labels("demo"));
     // Asked for again when its Endpoints are made, and it exists.
     a.dcs.set_config(&Map::new(), None, a.soon()).await?;
     a.touches("running", "primary").await?;
-    assert_eq!(middle.count(Request::CreateService), 2);
-    assert_eq!(middle.answered(409), [Request::CreateService]);
+    assert_eq!(proxy.count(Request::CreateService), 2);
+    assert_eq!(proxy.answered(409), [Request::CreateService]);
     Ok(())
 }
 

@@ -11,26 +11,26 @@ use store_servers::silencer::{Silencer, Watch};
 use store_servers::{Servers, eventually};
 use tokio::time::Instant;
 
-use crate::support::middle::{Fault, Middle, Request};
+use crate::support::fault_proxy::{Fault, FaultProxy, Request};
 use crate::support::{CALM, kubeconfig_by_http};
 use crate::{Outcome, PATIENCE, Place, TIMING};
 
 /// What a server says of a version that it does not remember.
 const EXPIRED: &str = "{\"type\":\"ERROR\",\"object\":{\"kind\":\"Status\",\"apiVersion\":\"v1\",\"metadata\":{},\"status\":\"Failure\",\"message\":\"too old resource version: 1 (99)\",\"reason\":\"Expired\",\"code\":410}}\n";
 
-async fn a_change_wakes_whoever_waits(servers: Arc<Servers>, fault: Option<Fault>) -> Result<Middle, dcs_core::BoxError> {
+async fn a_change_wakes_whoever_waits(servers: Arc<Servers>, fault: Option<Fault>) -> Result<FaultProxy, dcs_core::BoxError> {
     let place = Place::with_config_maps(Arc::clone(&servers)).await?;
-    let middle = Middle::before(&servers).await?;
+    let proxy = FaultProxy::before(&servers).await?;
     if let Some(fault) = fault {
-        middle.meet(Request::Watch, fault, 4);
+        proxy.meet(Request::Watch, fault, 4);
     }
     let a = place.member("a", "10.0.0.1").await?;
-    let b = place.without_pod("b", place.config_through(&middle, &json!({"token": crate::ADMIN}), &place.section())?);
+    let b = place.without_pod("b", place.config_through(&proxy, &json!({"token": crate::ADMIN}), &place.section())?);
     b.dcs.set_timing(CALM);
     b.dcs.load(b.soon()).await?;
     a.dcs.set_config(&Map::new(), None, a.soon()).await?;
     eventually("the first watches are over", PATIENCE, || async {
-        if middle.count(Request::Watch) >= 4 { Ok(()) } else { Err(format!("{} watches", middle.count(Request::Watch))) }
+        if proxy.count(Request::Watch) >= 4 { Ok(()) } else { Err(format!("{} watches", proxy.count(Request::Watch))) }
     })
     .await;
     b.dcs.load(b.soon()).await?;
@@ -46,20 +46,20 @@ async fn a_change_wakes_whoever_waits(servers: Arc<Servers>, fault: Option<Fault
         if leader.as_deref() == Some("a") { Ok(()) } else { Err(format!("{leader:?}")) }
     })
     .await;
-    Ok(middle)
+    Ok(proxy)
 }
 
 pub(super) async fn an_expired_watch_is_listed_again_and_loses_nothing(servers: Arc<Servers>) -> Outcome {
-    let middle = a_change_wakes_whoever_waits(servers, Some(Fault::Answer(200, EXPIRED))).await?;
-    let lists = middle.count(Request::List);
+    let proxy = a_change_wakes_whoever_waits(servers, Some(Fault::Answer(200, EXPIRED))).await?;
+    let lists = proxy.count(Request::List);
     assert!(lists >= 4, "{lists} lists");
     Ok(())
 }
 
 pub(super) async fn a_watch_that_ends_goes_on(servers: Arc<Servers>) -> Outcome {
     // It ends at once, and nothing was said.
-    let middle = a_change_wakes_whoever_waits(servers, Some(Fault::Answer(200, ""))).await?;
-    assert_eq!(middle.count(Request::List), 2, "where it was is known");
+    let proxy = a_change_wakes_whoever_waits(servers, Some(Fault::Answer(200, ""))).await?;
+    assert_eq!(proxy.count(Request::List), 2, "where it was is known");
     Ok(())
 }
 
@@ -93,11 +93,11 @@ pub(super) async fn a_watch_that_tells_nothing_any_more_is_found_out(servers: Ar
 
 pub(super) async fn a_cycle_asks_nothing_but_the_renewal_while_there_is_one_and_something_otherwise(servers: Arc<Servers>) -> Outcome {
     let place = Place::with_endpoints(Arc::clone(&servers)).await?;
-    let middle = Middle::before(&servers).await?;
-    let (a, b) = (place.member("a", "10.0.0.1").await?, place.member_behind("b", &middle).await?);
+    let proxy = FaultProxy::before(&servers).await?;
+    let (a, b) = (place.member("a", "10.0.0.1").await?, place.member_behind("b", &proxy).await?);
     // Longer than the machine may need to pass an event on.
     b.dcs.set_timing(CALM);
-    let count = || [Request::Get, Request::List, Request::Patch, Request::PatchPod, Request::Create].map(|kind| middle.count(kind));
+    let count = || [Request::Get, Request::List, Request::Patch, Request::PatchPod, Request::Create].map(|kind| proxy.count(kind));
     a.wins().await?;
     b.touches("running", "replica").await?;
     // A load asks until the watch has told as much as the one before was answered.
@@ -120,7 +120,7 @@ pub(super) async fn a_cycle_asks_nothing_but_the_renewal_while_there_is_one_and_
 
     // Nobody renews any more.
     // With a short `loop_wait` the periodic lists come on top.
-    let asked = |before: [usize; 5]| [before[0] + 1, middle.count(Request::List), before[2], before[3], before[4]];
+    let asked = |before: [usize; 5]| [before[0] + 1, proxy.count(Request::List), before[2], before[3], before[4]];
     b.dcs.set_timing(TIMING);
     eventually("the server is asked", TIMING.loop_wait * 5, || async {
         let leader = b.leader().await.map_err(|error| error.to_string())?;
@@ -153,27 +153,27 @@ pub(super) async fn a_cycle_asks_nothing_but_the_renewal_while_there_is_one_and_
 /// Whoever may hold the lock cannot look away for an hour.
 pub(super) async fn a_list_is_asked_for_again_in_the_next_cycle_whatever_pause_was_asked_for(servers: Arc<Servers>) -> Outcome {
     let place = Place::with_config_maps(Arc::clone(&servers)).await?;
-    let middle = Middle::before(&servers).await?;
-    middle.meet(Request::List, Fault::Headers(503, &[("retry-after", "3600")]), 1);
-    place.member_behind("a", &middle).await?;
-    assert_eq!(middle.answered(503), [Request::List]);
+    let proxy = FaultProxy::before(&servers).await?;
+    proxy.meet(Request::List, Fault::Headers(503, &[("retry-after", "3600")]), 1);
+    place.member_behind("a", &proxy).await?;
+    assert_eq!(proxy.answered(503), [Request::List]);
     Ok(())
 }
 
 pub(super) async fn silent_watches_do_not_freeze_the_view_and_are_replaced(servers: Arc<Servers>) -> Outcome {
     let place = Place::with_config_maps(Arc::clone(&servers)).await?;
-    let middle = Middle::before(&servers).await?;
-    let silencer = Silencer::start(middle.address(), Watch::Http("watch=true")).await?;
+    let proxy = FaultProxy::before(&servers).await?;
+    let silencer = Silencer::start(proxy.address(), Watch::Http("watch=true")).await?;
     let kubeconfig = kubeconfig_by_http(&servers, silencer.address(), &json!({"token": crate::ADMIN}))?;
     let config = Config::from_section(&place.section())?.with_kubeconfig(kubeconfig);
     let (a, b) = (place.member("a", "10.0.0.1").await?, place.member_with("b", "10.0.0.2", config).await?);
     eventually("both watches are open", PATIENCE, || async {
-        let open = middle.count(Request::Watch);
+        let open = proxy.count(Request::Watch);
         if open >= 2 { Ok(()) } else { Err(format!("{open} watches")) }
     })
     .await;
     assert_eq!(silencer.silence(), 2);
-    let watches = middle.count(Request::Watch);
+    let watches = proxy.count(Request::Watch);
 
     a.dcs.set_config(&Map::from_iter([("ttl".to_owned(), 30.into())]), None, a.soon()).await?;
     a.touches("starting", "replica").await?;
@@ -190,7 +190,7 @@ pub(super) async fn silent_watches_do_not_freeze_the_view_and_are_replaced(serve
     }
     eventually("new watches", PATIENCE, || async {
         b.dcs.load(b.soon()).await.map_err(|error| error.chain())?;
-        let opened = middle.count(Request::Watch) - watches;
+        let opened = proxy.count(Request::Watch) - watches;
         if opened >= 2 { Ok(()) } else { Err(format!("{opened} new watches")) }
     })
     .await;
@@ -200,17 +200,17 @@ pub(super) async fn silent_watches_do_not_freeze_the_view_and_are_replaced(serve
 
 pub(super) async fn failing_lists_do_not_stop_a_leader_and_show_a_follower_no_old_view(servers: Arc<Servers>) -> Outcome {
     let place = Place::with_config_maps(Arc::clone(&servers)).await?;
-    let middle = Middle::before(&servers).await?;
-    let (a, b) = (place.member_behind("a", &middle).await?, place.member_behind("b", &middle).await?);
+    let proxy = FaultProxy::before(&servers).await?;
+    let (a, b) = (place.member_behind("a", &proxy).await?, place.member_behind("b", &proxy).await?);
     a.wins().await?;
-    middle.meet(Request::List, Fault::Headers(429, &[("retry-after", "3600")]), usize::MAX);
+    proxy.meet(Request::List, Fault::Headers(429, &[("retry-after", "3600")]), usize::MAX);
     let failing = Instant::now();
     while failing.elapsed() <= TIMING.loop_wait * 3 / 2 {
         a.dcs.wait(Interest::LEADER, TIMING.loop_wait).await;
         a.keeps().await?;
     }
     assert_eq!(a.leader().await?.as_deref(), Some("a"));
-    assert!(middle.answered(429).contains(&Request::List), "the leader tried to list");
+    assert!(proxy.answered(429).contains(&Request::List), "the leader tried to list");
     assert!(b.dcs.load(b.soon()).await.is_err());
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 #![allow(dead_code, unreachable_pub, reason = "each test program uses its own part")]
 
-pub mod middle;
+pub mod fault_proxy;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

@@ -1,7 +1,7 @@
 //! The numbers of one client's proposals.
 //!
-//! Nodes remember the latest of them. What is [`ProposalId::WINDOW`] behind the latest they take for given up, and never apply it. So
-//! as long as a proposal is repeated, no number is given out that would leave it there.
+//! Nodes treat a number that is [`ProposalId::WINDOW`] behind the latest as abandoned and never apply it. So while a proposal is being
+//! retried, no number is allocated that would push it out of the window.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -53,7 +53,7 @@ impl Shared {
             let Some(voter) = self.voter_behind(placeholder, status).await else { continue };
             match member.driver.request(Request::Remove { address: placeholder.address.clone() }).await {
                 Response::Done => tracing::info!("removed the placeholder {}: that node votes as {voter}", placeholder.address),
-                response => tracing::debug!("the placeholder {} is not removed yet: {response:?}", placeholder.address),
+                response => tracing::debug!("cannot remove the placeholder {} yet: {response:?}", placeholder.address),
             }
         }
     }
@@ -65,8 +65,8 @@ impl Shared {
             if let Some(voter) = self.voter_behind(peer, status).await {
                 let (id, address) = (peer.id, &peer.address);
                 tracing::warn!(
-                    "the address {address} of Raft member {id} leads to the member {voter}; \
-                     if node {id} no longer exists, run `quoratectl raft remove {address}`"
+                    "the address {address} of Raft member {id} reaches the member {voter}; if node {id} no longer exists, run \
+                     `quoratectl raft remove {address}`"
                 );
             }
         }

@@ -45,9 +45,8 @@ enum AssembleError {
     #[error("cannot start a thread")]
     Thread(#[from] io::Error),
     #[error(
-        "its files are those of another cluster, {ours}: {partner} belongs to {theirs}\n\n\
-         hint: stop the agent, move what is in `raft.data_dir` away and start it again: the node then joins the cluster of \
-         its partners; or correct `raft.partner_addrs`"
+        "its files belong to another cluster, {ours}: {partner} belongs to {theirs}\n\nhint: to join the partners' cluster, stop \
+         the agent, move the contents of `raft.data_dir` away and start it again; or correct `raft.partner_addrs`"
     )]
     OtherCluster { ours: ClusterId, partner: String, theirs: ClusterId },
 }
@@ -63,7 +62,7 @@ impl Shared {
     pub(super) async fn assemble(self: Arc<Self>, storage: RedbStorage, remembered: Remembered) {
         let why = self.take_part(storage, remembered).await.unwrap_or_else(|error| {
             let problem = chain(&error);
-            tracing::error!("this node cannot take part in the Raft cluster: {problem}");
+            tracing::error!("this node cannot participate in the Raft cluster: {problem}");
             self.waiting_for.send_replace(problem.clone());
             problem
         });
@@ -169,13 +168,13 @@ impl Shared {
 
     async fn join(&self, member: &str, roster: &Roster) -> Result<Foundation, String> {
         let joined = self.join_through(member).await;
-        let foundation = joined.map_err(|problem| format!("{member} has a cluster and does not let this node in: {problem}"))?;
+        let foundation = joined.map_err(|problem| format!("cannot join the Raft cluster of {member}: {problem}"))?;
         if let Some(objection) = roster.objection(&foundation) {
             return Err(format!(
                 "this node does not join the cluster of {member}: {objection}; if that node runs an earlier version, upgrade it"
             ));
         }
-        tracing::info!("this node joins the Raft cluster of {member}");
+        tracing::info!("joining the Raft cluster of {member}");
         Ok(foundation)
     }
 
@@ -223,7 +222,7 @@ impl Shared {
         match status.role {
             NodeRole::Removed => {
                 return tracing::warn!(
-                    "this node was removed from the Raft cluster; to let it join again, stop the agent and move `raft.data_dir` away"
+                    "this node was removed from the Raft cluster; to rejoin, stop the agent and move `raft.data_dir` away"
                 );
             }
             NodeRole::Leader => self.report_superseded_members(status).await,
@@ -241,11 +240,11 @@ impl Shared {
                 return;
             }
             if known_here {
-                tracing::warn!("{} does not count this node as a member: it may have been removed", partner.address);
+                tracing::warn!("{} does not list this node as a Raft member: it may have been removed", partner.address);
             }
             match self.join_through(&partner.address).await {
                 Ok(_) => return,
-                Err(problem) => tracing::warn!("{} does not take note of {address}: {problem}", partner.address),
+                Err(problem) => tracing::warn!("{} did not record this node's address {address}: {problem}", partner.address),
             }
         }
     }

@@ -40,7 +40,7 @@ impl Shared {
             match &answer {
                 Ok(_) => {}
                 Err(Unanswered { problem, needs_a_person: true }) => refusals.push(format!("{endpoint}: {problem}")),
-                Err(Unanswered { problem, .. }) => tracing::debug!("{endpoint} does not say who it is: {problem}"),
+                Err(Unanswered { problem, .. }) => tracing::debug!("cannot identify the Raft node at {endpoint}: {problem}"),
             }
             probes.push(Probe { endpoint, answer: answer.ok() });
         }
@@ -69,7 +69,7 @@ impl Shared {
         match connection.request(&request, deadline).await.map_err(|error| chain(&error))? {
             Response::Joined(foundation) => Ok(foundation),
             Response::Refused(problem) | Response::Unknown(problem) => Err(problem),
-            _ => Err("its answer makes no sense".to_owned()),
+            _ => Err("unexpected response type".to_owned()),
         }
     }
 
@@ -82,7 +82,7 @@ impl Shared {
 async fn identify(connection: &ClientConnection, deadline: Deadline) -> Result<Identity, Unanswered> {
     let problem = match connection.request(&Request::Discover, deadline).await {
         Ok(Response::Identity(identity)) => return Ok(identity),
-        Ok(_) => "its answer makes no sense".to_owned(),
+        Ok(_) => "unexpected response type".to_owned(),
         Err(error) => chain(&error),
     };
     Err(Unanswered { problem, needs_a_person: false })

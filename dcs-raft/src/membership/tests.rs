@@ -59,16 +59,16 @@ fn a_node_alone_founds_at_once() {
 
 #[test]
 fn the_first_address_founds_when_a_majority_is_there() {
-    assert_waits(roster(1, "a:1", [silent("b:1", &[]), silent("c:1", &[])]).next_step(false), "1 of 3 are, missing are b:1, c:1");
+    assert_waits(roster(1, "a:1", [silent("b:1", &[]), silent("c:1", &[])]).next_step(false), "1 of 3 are reachable, missing: b:1, c:1");
     let two_of_three = roster(1, "a:1", [node(2, "b:1"), silent("c:1", &[])]);
-    assert_waits(two_of_three.next_step(true), "missing are c:1");
+    assert_waits(two_of_three.next_step(true), "missing: c:1");
     assert_eq!(two_of_three.next_step(false), Step::Found(nodes(&[("a:1", 1), ("b:1", 2), ("c:1", 0)])));
 }
 
 #[test]
 fn nobody_else_founds() {
     let step = roster(2, "b:1", [silent("a:1", &[]), node(3, "c:1")]).next_step(false);
-    assert_waits(step, "a:1 founds it, because its address is the first, and does not answer");
+    assert_waits(step, "a:1 has the lowest address and must found it, but does not answer");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Between the forms of the `raft` crate and ours.
+//! Conversions between the `raft` crate's types and ours.
 
 use protobuf::{Message as _, ProtobufEnum as _};
 use raft::eraftpb::{ConfChangeV2, ConfState, Entry, EntryType, HardState, Message, MessageType, Snapshot};
@@ -127,5 +127,5 @@ pub(super) fn change_from_entry(entry: &Entry) -> Option<ConfChangeV2> {
     // Changes of the first version are never proposed. The bytes were made by the same crate on the leader and carry the
     // storage's checksum: nothing else is known to get here.
     let parsed = ConfChangeV2::parse_from_bytes(&entry.data);
-    parsed.inspect_err(|error| tracing::error!("entry {} changes the voters in a form that is not understood: {error}", entry.index)).ok()
+    parsed.inspect_err(|error| tracing::error!("cannot decode the membership change in entry {}: {error}", entry.index)).ok()
 }

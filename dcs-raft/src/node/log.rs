@@ -1,5 +1,4 @@
-//! The log as the Raft protocol reads it: what has been written, in memory. It is short, because snapshots take the place
-//! of its beginning.
+//! The in-memory copy of the persisted log that the `raft` crate reads. Snapshots keep it short.
 
 use std::collections::VecDeque;
 

@@ -1,11 +1,10 @@
-//! What the `raft` crate logs with slog, in our log.
+//! Forwards the `raft` crate's slog records to our log.
 
 use std::fmt::{self, Write as _};
 
 use slog::{Drain, KV, Key, Level, Logger, OwnedKVList, Record, Serializer, o};
 
-/// A logger whose lines come out through tracing, one level lower than they were meant: what matters to operators is
-/// logged by ourselves, in their words.
+/// A logger that forwards to tracing, one level lower. This crate logs the events that matter to operators itself.
 pub(super) fn into_tracing() -> Logger {
     Logger::root(IntoTracing, o!())
 }

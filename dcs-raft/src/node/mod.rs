@@ -1,9 +1,8 @@
 //! The Raft protocol of one node: the only module that knows the `raft` crate.
 //!
-//! It computes and does nothing: what has to be written and sent comes out as [`Work`], and goes on when [`Node::written`]
-//! says that it was written. Version 0.7.0 of the crate asks for some care, which is taken here: proposals of followers
-//! are never forwarded by it, reads are confirmed by a majority, and chance in election timeouts is replaced by a
-//! function of seed and term, so that a simulated history can be told again.
+//! It does no I/O: writes and messages are returned as [`Work`], and [`Node::written`] reports a completed write. Version 0.7.0 of the
+//! crate needs three precautions: it never forwards followers' proposals, reads are confirmed by a majority, and election timeouts are
+//! derived from seed and term so that simulations are reproducible.
 
 mod convert;
 mod log;
@@ -44,7 +43,7 @@ pub(crate) struct Pace {
     pub(crate) seed: u64,
 }
 
-/// What the protocol cannot go on from.
+/// A fatal error of the Raft protocol.
 #[derive(Debug, thiserror::Error)]
 #[error("the Raft log cannot be used: {0}")]
 pub struct NodeError(String);
@@ -141,8 +140,8 @@ impl Node {
         self.set_timeout();
     }
 
-    /// The protocol sends nothing to a node that is to receive a snapshot, until it hears what became of it. One that has
-    /// not arrived in an election's time is taken for lost, and what the node has is found out anew.
+    /// Raft sends nothing to a node while its snapshot is pending. A snapshot not delivered within an election timeout counts as lost, and
+    /// the node is probed again.
     fn notice_lost_snapshots(&mut self) {
         let leads = self.role() == Role::Leader;
         let receive = |state: ProgressState| leads && state == ProgressState::Snapshot;
@@ -161,7 +160,7 @@ impl Node {
     /// Takes a message of another node.
     pub(crate) fn step(&mut self, message: RaftMessage) {
         let Some(message) = convert::to_raft(message) else {
-            tracing::debug!("a Raft message of an unknown kind was dropped");
+            tracing::debug!("dropped a Raft message of an unknown type");
             return;
         };
         // Proposals are forwarded by `replica`, which knows whether they were done. What only a node may tell itself is
@@ -171,10 +170,10 @@ impl Node {
         }
         if !plausible::is_plausible(&message, &self.raw.raft) {
             self.refused += 1;
-            // Whoever sends one sends many.
+            // Invalid messages come in bursts, so log them at exponentially growing intervals.
             if self.refused.is_power_of_two() {
                 tracing::warn!(
-                    "dropped a Raft message that no node of this cluster would send; {} so far, the last as node {}",
+                    "dropped an invalid Raft message; {} so far, the last claiming to be from node {}",
                     self.refused,
                     message.from
                 );
@@ -182,7 +181,7 @@ impl Node {
             return;
         }
         if let Err(error) = self.raw.step(message) {
-            tracing::trace!("a Raft message was not taken: {error}");
+            tracing::trace!("rejected a Raft message: {error}");
         }
         self.set_timeout();
     }
@@ -215,10 +214,10 @@ impl Node {
         self.raw.transfer_leader(node.0);
     }
 
-    /// Asks for votes now, for instance because there is nobody else.
+    /// Starts an election now, for example as the only voter.
     pub(crate) fn campaign(&mut self) {
         if let Err(error) = self.raw.campaign() {
-            tracing::debug!("no election: {error}");
+            tracing::debug!("cannot start a Raft election: {error}");
         }
         self.set_timeout();
     }
@@ -254,7 +253,7 @@ impl Node {
         Some(Work { at_once: convert::messages(ready.take_messages()), batch, snapshot, reads, ready })
     }
 
-    /// Goes on after the work was written.
+    /// Continues after the work was persisted.
     pub(crate) fn written(&mut self, work: Work) -> Written {
         let mut ready = work.ready;
         self.raw.mut_store().take(&ready);
@@ -359,7 +358,7 @@ impl Node {
         convert::hard_state_from_raft(&self.raw.raft.hard_state())
     }
 
-    /// Chance is a function of seed and term here, so that a history can be told again.
+    /// Derives the election timeout from seed and term, so that simulations are reproducible.
     fn set_timeout(&mut self) {
         let raft = &mut self.raw.raft;
         let spread = self.pace.election_ticks as u64;
@@ -395,7 +394,7 @@ fn configuration_change(change: &MembershipChange) -> Option<ConfChangeV2> {
 
 /// What an entry of the log holds; an error if it is of a kind that this version does not know.
 pub(crate) fn record_of(entry: &LogEntry) -> Result<Option<Vec<u8>>, NodeError> {
-    let unknown = || NodeError(format!("entry {} is of an unknown kind, {}", entry.index, entry.kind));
+    let unknown = || NodeError(format!("entry {} has the unknown type {}", entry.index, entry.kind));
     convert::entry_to_raft(entry.clone()).map(|entry| read_entry(entry).record).ok_or_else(unknown)
 }
 

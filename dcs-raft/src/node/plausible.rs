@@ -1,7 +1,7 @@
-//! Which messages another node can have sent at all.
+//! Validates incoming Raft messages.
 //!
-//! The `raft` crate relies on what others say: a message that no node would send makes it panic, and with it the agent. Nobody
-//! sends one by mistake, because a checksum or TLS is around every frame. But where there is no password, anybody may be a node.
+//! The `raft` crate trusts its peers and panics on some invalid messages, which would stop the agent. A checksum or TLS rules out
+//! corruption, but without a password any host can pose as a node.
 
 use std::collections::BTreeSet;
 
@@ -26,7 +26,7 @@ pub(super) fn is_plausible(message: &Message, raft: &Raft<Log>) -> bool {
         MessageType::MsgAppend => is_plausible_append(message),
         MessageType::MsgHeartbeat => term < raft.term || commit <= raft.raft_log.last_index(),
         MessageType::MsgSnapshot => is_plausible_snapshot(message.get_snapshot(), term),
-        // Nobody has more of a leader's log than the leader.
+        // No follower has more of a leader's log than the leader.
         MessageType::MsgAppendResponse => raft.state != StateRole::Leader || term != raft.term || index <= raft.raft_log.last_index(),
         // Only a leader is asked to hand over.
         MessageType::MsgTransferLeader => raft.state == StateRole::Leader,
@@ -47,7 +47,7 @@ fn is_plausible_snapshot(snapshot: &Snapshot, term: u64) -> bool {
     (1..END).contains(&metadata.index) && (1..=term).contains(&metadata.term) && is_plausible_configuration(metadata.get_conf_state())
 }
 
-/// Nobody stands in it twice, and somebody votes.
+/// Whether no node is listed twice and there is a voter.
 fn is_plausible_configuration(state: &ConfState) -> bool {
     let distinct =
         |ids: &[u64]| Some(ids.iter().copied().collect::<BTreeSet<u64>>()).filter(|set| set.len() == ids.len() && !set.contains(&0));

@@ -1,4 +1,4 @@
-//! What strangers may say to a node.
+//! Tests for invalid messages from untrusted peers.
 
 use proptest::collection::vec;
 use proptest::prelude::*;

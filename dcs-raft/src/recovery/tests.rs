@@ -1,4 +1,4 @@
-//! Forming a new cluster: what is in it, what is refused, and power failures in the middle.
+//! Tests for recovery: resulting state, rejections, and power failures.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! What a majority has agreed on becomes the state.
+//! Applies committed entries to the state.
 
 use super::{Outlet, Replica, ReplicaError};
 use crate::command::Command;

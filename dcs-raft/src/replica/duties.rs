@@ -1,5 +1,4 @@
-//! What a leader does without being asked: lets leases expire, lets new nodes vote. And what it does about members when
-//! it is asked.
+//! The leader's tasks: expiring leases, promoting learners and changing the membership.
 
 use dcs_core::Moment;
 
@@ -44,7 +43,7 @@ impl<S: Storage> Replica<S> {
         let Some(member) = ready.and_then(|id| self.state.members().get(&id)) else { return };
         let instead_of = self.others_at(member).next();
         let change = MembershipChange::Promote { id: member.id, instead_of };
-        tracing::info!("{} has caught up and votes from now on", member.address);
+        tracing::info!("{} has caught up and is now a voter", member.address);
         self.propose(now, None, Command::Membership(change));
     }
 
@@ -60,7 +59,7 @@ impl<S: Storage> Replica<S> {
             return Ok(true);
         }
         if self.state.was_removed(id) {
-            let text = format!("{address} was removed from the cluster; to let it join again, stop it and move its data directory away");
+            let text = format!("{address} was removed from the cluster; to rejoin, stop it and move its data directory away");
             return Err(Response::Refused(text));
         }
         let taken = self
@@ -69,7 +68,7 @@ impl<S: Storage> Replica<S> {
             .values()
             .find(|member| member.address == address && !member.absent && (member.id == self.id || self.is_active(member.id)));
         if taken.is_some() {
-            return Err(Response::Refused(format!("{address} is the address of a member that is alive")));
+            return Err(Response::Refused(format!("{address} is the address of an active member")));
         }
         self.change_members(now, MembershipChange::Add(Member { id, address: address.clone(), absent: false }))?;
         tracing::info!("{address} joins the Raft cluster");
@@ -86,12 +85,12 @@ impl<S: Storage> Replica<S> {
         let left: Vec<NodeId> = configuration.voters.iter().copied().map(NodeId).filter(|id| *id != member.id).collect();
         let active = left.iter().filter(|id| **id == self.id || self.is_active(**id)).count();
         if active <= left.len() / 2 {
-            let text = format!("without {address} only {active} of {} voters would be there, which is no majority", left.len());
+            let text = format!("without {address} only {active} of {} voters would be active, which is not a majority", left.len());
             return Err(Response::Refused(text));
         }
         if member.id == self.id {
             self.hand_over(None);
-            return Err(Response::Unknown("the leader hands over before it goes".to_owned()));
+            return Err(Response::Unknown("the leader is transferring leadership before its removal".to_owned()));
         }
         self.change_members(now, MembershipChange::Remove(member.id))?;
         Ok(member.id)
@@ -99,16 +98,16 @@ impl<S: Storage> Replica<S> {
 
     fn change_members(&mut self, now: Moment, change: MembershipChange) -> Result<(), Response> {
         if self.node.is_changing() {
-            return Err(Response::Unknown("another change of the members is under way".to_owned()));
+            return Err(Response::Unknown("another membership change is in progress".to_owned()));
         }
         if self.propose(now, None, Command::Membership(change)) {
             Ok(())
         } else {
-            Err(Response::Unknown("the leader did not take the change".to_owned()))
+            Err(Response::Unknown("the leader rejected the membership change".to_owned()))
         }
     }
 
-    /// Hands over to `to`, or to whoever has most of the log.
+    /// Transfers leadership to `to`, or to the voter with the longest log.
     pub(super) fn hand_over(&mut self, to: Option<NodeId>) -> Response {
         let voters = self.node.configuration().voters;
         let best = voters
@@ -121,7 +120,7 @@ impl<S: Storage> Replica<S> {
                 self.node.transfer_to(node);
                 Response::Done
             }
-            None => Response::Refused("there is no other voter to hand over to".to_owned()),
+            None => Response::Refused("there is no other voter to transfer leadership to".to_owned()),
         }
     }
 

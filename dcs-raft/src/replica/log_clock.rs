@@ -1,5 +1,4 @@
-//! The clock of the log: what leases are counted in. It goes while there is a leader, never goes back, and has nothing to
-//! do with any wall clock.
+//! The log clock, on which leases are measured. It advances while there is a leader, never goes back, and is independent of wall clocks.
 
 use dcs_core::Moment;
 

@@ -1,12 +1,12 @@
-//! One node of the replicated store, without threads, sockets and clocks: what happens to it goes in, what it wants done
-//! comes out through an [`Outlet`], and what it must not forget goes to a [`Storage`].
+//! One node of the replicated store, without threads, sockets or clocks. It takes events as input, emits output through an [`Outlet`], and
+//! persists to a [`Storage`].
 //!
 //! ```text
 //!   tick, frame, request ──► Node (Raft) ──► settle: write ──► apply ──► answers, frames, changed keys
 //! ```
 //!
-//! Inputs only queue. [`Replica::settle`] does the work, so that whoever owns the replica can hand in many inputs and
-//! pay for one write. A simulation drives it exactly as [`driver`](crate::driver) does.
+//! Inputs are only queued. [`Replica::settle`] processes them, so that many inputs share one write. The simulation drives it exactly as
+//! [`driver`](crate::driver) does.
 
 mod apply;
 mod duties;
@@ -36,13 +36,12 @@ pub struct Options {
     pub election_ticks: u32,
     /// After how many entries a snapshot takes the place of the log.
     pub snapshot_entries: u64,
-    /// Chance: another one for each node, and for each time that a node starts. Makes the election timeouts of nodes differ
-    /// from each other, and the questions of a node from those that it asked before it was started anew: answers to them
-    /// may still come.
+    /// A random seed, different for each node and each start. It varies the election timeouts, and keeps request ids distinct from those
+    /// before a restart, whose responses may still arrive.
     pub seed: u64,
 }
 
-/// Why a node cannot go on.
+/// A fatal error of the node.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplicaError {
     /// The node has no cluster yet.
@@ -61,7 +60,7 @@ pub enum ReplicaError {
         source: DecodeError,
     },
     /// An entry of the log cannot be read: it was written by a newer version.
-    #[error("entry {index} of the log cannot be read: {problem}\n\nhint: all nodes must run a version that knows it")]
+    #[error("entry {index} of the log cannot be read: {problem}\n\nhint: upgrade this node to the version that the other nodes run")]
     Record {
         /// The entry.
         index: u64,
@@ -138,7 +137,7 @@ impl<S: Storage> Replica<S> {
         };
         let pace = Pace { election_ticks: options.election_ticks.max(2) as usize, seed: options.seed ^ remembered.id.0 };
         let mut node = Node::new(&remembered, &configuration, pace)?;
-        // Nobody else's vote is needed: the election need not wait.
+        // No other vote is needed, so the election can start now.
         if configuration.voters == [remembered.id.0] && configuration.voters_outgoing.is_empty() {
             node.campaign();
         }
@@ -210,7 +209,7 @@ impl<S: Storage> Replica<S> {
         }
     }
 
-    /// Somebody on this node asks. The answer comes through the outlet, with the same token.
+    /// Submits a local request. The response comes through the outlet, with the same token.
     pub fn request(&mut self, now: Moment, token: u64, request: Request, outlet: &mut impl Outlet) {
         self.serve(now, questions::Asker::Here(token), request, outlet);
     }
@@ -233,7 +232,7 @@ impl<S: Storage> Replica<S> {
     ///
     /// # Errors
     ///
-    /// The node cannot go on. (A write that fails is not such an error: it is tried again after the next tick.)
+    /// A fatal error. A failed write is not fatal: it is retried after the next tick.
     pub fn settle(&mut self, now: Moment, outlet: &mut impl Outlet) -> Result<(), ReplicaError> {
         let ticks = self.ticks;
         if let Some(stuck) = self.stuck.take_if(|stuck| stuck.tick != ticks) {
@@ -256,8 +255,7 @@ impl<S: Storage> Replica<S> {
         Ok(())
     }
 
-    /// Writes, and goes on with what may happen only then. What cannot be written stays; `before` is why it could not be
-    /// the last time.
+    /// Persists the work and continues with what depends on it. Unwritten work is kept; `before` is the previous failure.
     fn write(&mut self, unwritten: Unwritten, before: Option<String>, outlet: &mut impl Outlet) -> Result<(), ReplicaError> {
         let written = match &unwritten {
             Unwritten::Work(work) => work.batch.as_ref().map_or(Ok(()), |batch| self.storage.write(batch)),
@@ -273,26 +271,26 @@ impl<S: Storage> Replica<S> {
                 .because(error)
                 .chain();
             if before.as_ref() != Some(&problem) {
-                tracing::error!("{problem}; this node takes no part until it can write again");
+                tracing::error!("{problem}; this node is suspended until it can write again");
             }
             self.questions.give_up_all("the Raft storage of this node cannot be written to", outlet);
             self.stuck = Some(Stuck { unwritten, problem, tick: self.ticks });
             return Ok(());
         }
         if before.is_some() {
-            tracing::info!("this node can write to its Raft storage again, and takes part again");
+            tracing::info!("the Raft storage is writable again; this node has resumed");
         }
         match unwritten {
             Unwritten::Work(work) => self.go_on(*work, outlet),
             Unwritten::Compaction(snapshot) => {
-                tracing::debug!("the log up to entry {} is in a snapshot now", snapshot.index);
+                tracing::debug!("compacted the Raft log up to entry {} into a snapshot", snapshot.index);
                 self.node.compacted(&snapshot);
                 Ok(())
             }
         }
     }
 
-    /// Goes on after a write.
+    /// Continues after a write.
     fn go_on(&mut self, mut work: Work, outlet: &mut impl Outlet) -> Result<(), ReplicaError> {
         let (snapshot, reads) = (work.snapshot.take(), std::mem::take(&mut work.reads));
         let written = self.node.written(work);
@@ -317,7 +315,7 @@ impl<S: Storage> Replica<S> {
         let leads = self.node.role() == Role::Leader;
         if !leads {
             self.clock.stop();
-            self.questions.give_up_proposals("the node that took it does not lead any more", outlet);
+            self.questions.give_up_proposals("the node that accepted the proposal is no longer the leader", outlet);
         } else if !self.clock.runs_in(self.node.term()) {
             let last = self.node.records_after(self.state.applied()).iter().filter_map(|bytes| crate::record::time_of(bytes)).max();
             self.clock.start(self.node.term(), last.unwrap_or_default().max(self.state.clock_ms()), now);
@@ -339,8 +337,7 @@ impl<S: Storage> Replica<S> {
         self.ask_parked(now, outlet);
     }
 
-    /// A snapshot of the own state, if the log has become long, or somebody was added after the last one: a node takes no
-    /// snapshot that does not name it.
+    /// A snapshot, if the log has grown long or a member was added since the last one: a node rejects a snapshot that does not list it.
     fn due_snapshot(&self) -> Option<SnapshotData> {
         let applied = self.state.applied();
         let since = applied.saturating_sub(self.node.snapshot_index());

@@ -1,4 +1,4 @@
-//! Who asked for what and waits for the answer.
+//! Pending requests and the clients that wait for them.
 
 use std::collections::BTreeMap;
 
@@ -19,9 +19,9 @@ const READ_AGAIN: u64 = 3;
 /// Who asked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Asker {
-    /// Somebody on this node.
+    /// A client on this node.
     Here(u64),
-    /// Somebody on a node that does not lead.
+    /// A client on a follower.
     Node { node: NodeId, token: u64 },
 }
 
@@ -70,7 +70,7 @@ pub(super) struct Questions {
 }
 
 impl Questions {
-    /// Nobody has asked yet. Questions to other nodes are numbered from somewhere.
+    /// No pending requests. Forwarded requests are numbered from the given value.
     pub(super) fn numbered_from(start: u64) -> Self {
         Self { last_token: start, ..Self::default() }
     }
@@ -80,7 +80,7 @@ impl Questions {
         self.last_token
     }
 
-    /// Answers everybody who has waited for more than `patience` ticks that nothing is known.
+    /// Answers requests older than `patience` ticks with an unknown outcome.
     pub(super) fn expire(&mut self, tick: u64, patience: u64, outlet: &mut impl Outlet) {
         let over = |since: u64| tick.saturating_sub(since) > patience;
         let late = |text: &str| Response::Unknown(text.to_owned());
@@ -99,7 +99,7 @@ impl Questions {
         untaken.extend(take_if(&mut self.joins, |(_, since)| over(*since)));
         untaken.extend(take_if(&mut self.removals, |(_, since)| over(*since)));
         for (askers, _) in untaken {
-            answer_all(askers, &late("no majority has taken it"), outlet);
+            answer_all(askers, &late("no majority has committed the request"), outlet);
         }
     }
 
@@ -199,7 +199,7 @@ impl<S: Storage> Replica<S> {
             }
             (Role::Leader, ..) => self.lead(now, asker, request, outlet),
             // It was sent on once, by a node that was wrong about who leads. It asks again.
-            (_, _, Asker::Node { .. }) => asker.answer(Response::Unknown("this node does not lead".to_owned()), outlet),
+            (_, _, Asker::Node { .. }) => asker.answer(Response::Unknown("this node is not the leader".to_owned()), outlet),
             (_, Some(leader), Asker::Here(_)) => {
                 let token = self.questions.token();
                 self.questions.forwarded.insert(token, (asker, self.ticks));
@@ -214,7 +214,7 @@ impl<S: Storage> Replica<S> {
         match request {
             Request::Discover => Some(Response::Identity(self.identity())),
             Request::Status => Some(Response::Status(Box::new(self.status(now)))),
-            Request::Wait { .. } => Some(Response::Refused("waiting is served by the connection".to_owned())),
+            Request::Wait { .. } => Some(Response::Refused("wait requests are handled by the connection, not the replica".to_owned())),
             // Who was counted in needs no leader to be told so: without it there may be none.
             Request::Join { id, address } if self.state.members().get(id).is_some_and(|member| member.address == *address) => {
                 Some(Response::Joined(self.foundation.clone()))
@@ -244,9 +244,12 @@ impl<S: Storage> Replica<S> {
                 Ok(false) => add(&mut self.questions.joins, id, asker, self.ticks),
                 Err(response) => asker.answer(response, outlet),
             },
-            // Once it is removed, no answer reaches it any more. Whoever asked it asks another one.
+            // No response reaches a node once it is removed, so its client must use another node.
             Request::Remove { address } if self.is_at(asker, &address) => {
-                asker.answer(Response::Unknown("the node that is to be removed cannot be told about it".to_owned()), outlet);
+                asker.answer(
+                    Response::Unknown("a node cannot process its own removal; send the request to another node".to_owned()),
+                    outlet,
+                );
             }
             Request::Remove { address } => match self.take_removal(now, &address) {
                 Ok(node) => add(&mut self.questions.removals, node, asker, self.ticks),
@@ -276,7 +279,7 @@ impl<S: Storage> Replica<S> {
         if self.propose(now, Some(id), Command::Transaction(transaction)) {
             self.questions.proposals.insert(id, (vec![asker], self.ticks));
         } else {
-            asker.answer(Response::Refused("the leader has more proposals than it can take".to_owned()), outlet);
+            asker.answer(Response::Refused("the leader has too many pending proposals".to_owned()), outlet);
         }
     }
 

@@ -1,4 +1,4 @@
-//! How a node is, for operators.
+//! Builds the node's status report.
 
 use dcs_core::Moment;
 

@@ -1,11 +1,9 @@
-//! Which proposals were applied, so that none is applied twice.
+//! Deduplicates proposals.
 //!
-//! A client that got no answer sends its proposal again, by another way or to another node, and both may arrive. The
-//! first is applied; the others get its answer.
+//! A client retries an unanswered proposal, and both copies may arrive. The first is applied; later ones get its result.
 //!
-//! What is remembered is bounded, and the bounds err on one side: a proposal that may have been applied is never applied
-//! again, only its answer may be lost. Except for a client that was forgotten altogether, after a silence longer than any
-//! frame stays on its way.
+//! The record is bounded. A proposal that may have been applied is never applied again, though its result may be lost. The exception is a
+//! client that was evicted after a silence longer than any frame stays in transit.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The bytes of a state, in which a node keeps it and sends it to others: a version, then postcard.
+//! The encoding of a snapshot, on disk and on the wire: a version, then postcard.
 
 use super::State;
 
@@ -9,7 +9,7 @@ const VERSION: u8 = 1;
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// They have a version that this program does not know.
-    #[error("it has version {found}, and this program knows version {known}")]
+    #[error("it has version {found}; this program supports version {known}")]
     UnknownVersion {
         /// The version of the bytes.
         found: u8,
@@ -43,7 +43,7 @@ impl State {
         };
         let (mut state, behind) = postcard::take_from_bytes::<Self>(rest).map_err(DecodeError::Unreadable)?;
         if !behind.is_empty() {
-            return Err(DecodeError::Damaged("something follows its end"));
+            return Err(DecodeError::Damaged("it has trailing bytes"));
         }
         // Such a key would never expire.
         if state.keys.values().filter_map(|stored| stored.handle).any(|handle| !state.handles.contains_key(&handle)) {

@@ -1,4 +1,4 @@
-//! What each condition and each operation means, one table each, and what time does.
+//! Table tests for conditions, operations and expiry.
 
 use super::recent::{FORGET_AFTER_MS, MOST_BYTES, MOST_CLIENTS};
 use super::*;
@@ -303,7 +303,7 @@ fn members_come_are_promoted_move_and_go() {
     assert_eq!(promoted, [first.clone(), entry(3, "two:1", false)]);
     let moved = change(MembershipChange::Move { id: NodeId(3), address: "two:2".to_owned() });
     assert_eq!(moved, [first.clone(), entry(3, "two:2", false)]);
-    // Somebody who is not there.
+    // An unknown member.
     assert_eq!(change(MembershipChange::Promote { id: NodeId(9), instead_of: Some(NodeId(1)) }), moved);
     assert_eq!(change(MembershipChange::Move { id: NodeId(9), address: "x:1".to_owned() }), moved);
     assert_eq!(change(MembershipChange::Remove(NodeId(9))), moved);
@@ -426,11 +426,11 @@ fn bytes_that_are_no_state_are_refused_with_a_reason() {
     let mut newer = good.clone();
     newer[0] = 2;
     assert_eq!(State::decode(&newer), Err(DecodeError::UnknownVersion { found: 2, known: 1 }));
-    assert_eq!(State::decode(&newer).unwrap_err().to_string(), "it has version 2, and this program knows version 1");
+    assert_eq!(State::decode(&newer).unwrap_err().to_string(), "it has version 2; this program supports version 1");
     assert_eq!(State::decode(&[]), Err(DecodeError::Damaged("it is empty")));
     let mut longer = good.clone();
     longer.push(0);
-    assert_eq!(State::decode(&longer), Err(DecodeError::Damaged("something follows its end")));
+    assert_eq!(State::decode(&longer), Err(DecodeError::Damaged("it has trailing bytes")));
     for end in 1..good.len() {
         assert!(matches!(State::decode(&good[..end]), Err(DecodeError::Unreadable(_))), "cut off at {end}");
     }

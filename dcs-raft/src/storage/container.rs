@@ -7,14 +7,13 @@
 //! +-------+-------+-------+---------------------
 //! ```
 //!
-//! A database that finds its newest commit damaged takes the one before: after a crash that is right, because the newest
-//! may have been written in part. But damage to a commit that was finished, and acknowledged, looks the same, and a node
-//! that goes back in time without knowing it votes twice. So every commit has a number, and once it is on stable storage
-//! the number is written to a *seal*, and synced, before anything is acknowledged. When a file is opened, the database must
-//! be where the seal says, or one commit ahead of it, and never behind.
+//! If its newest commit is damaged, the database falls back to the previous one. That is right after a torn write, but damage to an
+//! acknowledged commit looks the same, and a node that silently rolls back can vote twice. So each commit's number is written to a *seal*
+//! and synced after the commit and before the acknowledgement. On opening, the database must be at the sealed commit or one ahead, never
+//! behind.
 //!
-//! The seals take turns, so that a crash while one is written leaves the other. A seal that cannot be read may have been
-//! the newest one: then the database must be where that would have said. Both stand in blocks of their own.
+//! The two seals alternate and occupy separate blocks, so a crash during a write leaves one intact. An unreadable seal may have been the
+//! newest, so the database must then be at the commit that it would have recorded.
 
 use std::io;
 use std::ops::Bound;
@@ -117,13 +116,13 @@ impl Container {
     pub(crate) fn read_format(&self) -> io::Result<Format> {
         // A database of no length would be taken for a new one.
         if self.file.len()? <= DATABASE {
-            return Ok(Format::Unreadable("it is cut short"));
+            return Ok(Format::Unreadable("it is truncated"));
         }
         let mut block = [0; FORMAT_LENGTH];
         self.file.read(0, &mut block)?;
         let (text, sum) = block.split_at(FORMAT_LENGTH - 4);
         if text[..MAGIC.len()] != MAGIC {
-            return Ok(Format::Unreadable("it does not begin like a Raft storage"));
+            return Ok(Format::Unreadable("it does not have a Raft storage header"));
         }
         if *sum != crc32fast::hash(text).to_be_bytes() {
             return Ok(Format::Unreadable("its first block does not match its checksum"));
@@ -183,7 +182,7 @@ impl Container {
     pub(crate) fn lock(&self) -> io::Result<bool> {
         match self.file.try_lock_range(Bound::Unbounded, Bound::Unbounded) {
             Ok(locked) => Ok(locked),
-            // So does the database library: then there is nobody to lock it against.
+            // Like redb, proceed if the file system does not support locks.
             Err(BackendError::Unsupported) => Ok(true),
             Err(error) => Err(error.into()),
         }

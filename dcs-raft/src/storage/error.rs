@@ -1,4 +1,4 @@
-//! Why a storage is not opened, and what to do about it.
+//! Errors on opening a storage, with hints for the operator.
 
 use dcs_core::BoxError;
 
@@ -16,8 +16,8 @@ pub enum OpenError {
     },
     /// Another process has it open.
     #[error(
-        "the Raft storage `{place}` is in use by another process\n\n\
-         hint: stop that process; if it is another node, give each of them a `raft.data_dir` of its own"
+        "the Raft storage `{place}` is in use by another process\n\nhint: stop that process; if it is another node, give each \
+         node its own `raft.self_addr`, or its own `raft.data_dir`"
     )]
     InUse {
         /// The file.
@@ -25,9 +25,9 @@ pub enum OpenError {
     },
     /// A newer program wrote it.
     #[error(
-        "the Raft storage `{place}` has format version {found}; this program knows versions up to {known}\n\n\
-         hint: run the newer program that wrote it; or, to go back for good, move `{place}` away: the node then comes \
-         back as a new member and receives everything from the others"
+        "the Raft storage `{place}` has format version {found}; this program supports versions up to {known}\n\nhint: run the \
+         newer program that wrote it; or, to downgrade, move `{place}` away: the node then rejoins as a new member and copies the \
+         state from the others"
     )]
     NewerFormat {
         /// The file.
@@ -39,10 +39,9 @@ pub enum OpenError {
     },
     /// It does not hold what was written to it.
     #[error(
-        "the Raft storage `{place}` is damaged: {damage}\n\n\
-         hint: move `{place}` away and start again: the node then comes back as a new member and receives everything \
-         from the others. That needs a majority of the members without this node; if there is none, bring back one of \
-         the others first"
+        "the Raft storage `{place}` is damaged: {damage}\n\nhint: move `{place}` away and start again: the node then rejoins as a \
+         new member and copies the state from the others. That needs a majority of the members without this node; if there is \
+         none, bring back one of the others first"
     )]
     Damaged {
         /// The file.

@@ -1,4 +1,4 @@
-//! Where the file of a storage lies.
+//! The location of a storage file: a directory or a simulated disk.
 
 use std::fmt::Debug;
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -13,7 +13,7 @@ use ::redb::backends::FileBackend;
 /// The name of the file in its directory.
 pub const FILE_NAME: &str = "raft.db";
 
-/// What the file is called, before a number, when another one took its place for good.
+/// The name, before a number, under which a replaced file is kept.
 const KEPT_NAME: &str = "raft.db.before-recovery-";
 
 /// A place for one file, which is made whole or not at all.
@@ -82,15 +82,15 @@ impl Directory {
         self.path.join(FILE_NAME)
     }
 
-    /// Removes a file that nobody needs: if it stays, it only takes room.
+    /// Removes an unneeded file. A failure only wastes space.
     fn remove(&self, name: &str) {
         if let Err(error) = fs::remove_file(self.path.join(name)) {
-            tracing::debug!("`{name}`, left over from a file that was not finished, was not removed: {error}");
+            tracing::debug!("cannot remove the leftover temporary file `{name}`: {error}");
         }
     }
 
     /// Makes the directory, and makes it last: a directory is as durable as its entry in the one above.
-    fn ensure(&self) -> io::Result<()> {
+    pub(crate) fn ensure(&self) -> io::Result<()> {
         if self.path.is_dir() {
             return Ok(());
         }
@@ -127,7 +127,7 @@ impl Medium for Directory {
     fn open(&self) -> io::Result<Option<Arc<dyn StorageBackend>>> {
         match OpenOptions::new().read(true).write(true).open(self.file()) {
             Ok(file) => {
-                // Whoever put it there may have been killed before that was durable.
+                // The process that created it may have been killed before it was durable.
                 sync_directory(&self.path)?;
                 sync_above(&self.path)?;
                 backend(file).map(Some)

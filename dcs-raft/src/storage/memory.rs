@@ -1,5 +1,4 @@
-//! A storage in memory for simulations, which write tens of thousands of histories. It accepts and refuses the same
-//! batches as the storage on a disk, and fails when it is told to.
+//! An in-memory storage for simulations. It accepts the same batches as the disk storage, and fails on request.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -17,8 +16,7 @@ pub enum Fault {
     Unsure,
     /// The node loses power before anything is there. Every write fails until the storage is opened again.
     CrashBefore,
-    /// The node loses power when all of it is there, and nobody was told. Every write fails until the storage is opened
-    /// again.
+    /// Power fails after the whole write but before its acknowledgement. Every write fails until the storage is reopened.
     CrashAfter,
 }
 

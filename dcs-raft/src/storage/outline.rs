@@ -1,5 +1,5 @@
-//! What a batch may do to what is there. Every storage asks here, so that what the simulation writes to memory is
-//! refused or accepted as on a disk, and nothing is written that could not be opened again.
+//! Validates a batch against the stored state. All storages use it, so that the simulation accepts the same batches as a disk and nothing
+//! is written that cannot be reopened.
 
 use crate::storage::{Batch, HardState};
 
@@ -41,7 +41,7 @@ pub enum BatchError {
         found: u64,
     },
     /// The log would begin behind the entry after the snapshot.
-    #[error("entries up to {through} cannot be forgotten: the snapshot ends at {snapshot}")]
+    #[error("entries up to {through} cannot be compacted: the snapshot ends at {snapshot}")]
     Needed {
         /// What was to be forgotten.
         through: u64,
@@ -49,7 +49,7 @@ pub enum BatchError {
         snapshot: u64,
     },
     /// Another term, or another vote in the same term, than was promised.
-    #[error("{found:?} takes back the promise {promised:?}")]
+    #[error("{found:?} contradicts the stored term and vote {promised:?}")]
     PromiseBroken {
         /// What is there.
         promised: HardState,
@@ -110,7 +110,7 @@ impl Outline {
             next.snapshot_index = snapshot.index;
             next.snapshot_term = snapshot.term;
             forget_through = snapshot.index;
-            // A log that does not have the snapshot's last entry, or another one in its place, does not go on from it.
+            // A log that lacks the snapshot's last entry, or has a different one there, does not continue the snapshot.
             if self.term_at(snapshot.index, &mut term_of)? != Some(snapshot.term) {
                 replace_from = snapshot.index + 1;
             }

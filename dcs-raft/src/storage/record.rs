@@ -1,5 +1,4 @@
-//! How values lie in the database: a checksum over the place and the bytes, then the bytes. A record that was damaged, or
-//! that lies where another one belongs, is not read as something else.
+//! The record encoding: a checksum over key and value, then the value. It detects damaged and misplaced records.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -66,8 +65,8 @@ pub(crate) fn decode<T: DeserializeOwned>(place: Place, bytes: &[u8]) -> Result<
     }
     match postcard::take_from_bytes(rest) {
         Ok((value, [])) => Ok(value),
-        Ok(_) => Err(error("is longer than what it holds")),
-        Err(_) => Err(error("is not what it was said to be")),
+        Ok(_) => Err(error("has trailing bytes")),
+        Err(_) => Err(error("cannot be decoded")),
     }
 }
 

@@ -1,7 +1,6 @@
 //! The storage of a real node: one file, one database transaction per batch.
 //!
-//! A batch is acknowledged when it is committed *and* the seal that says so is on stable storage: two syncs. Why the
-//! second one is worth its time is told in [`container`](super::container).
+//! A batch is acknowledged once its commit *and* its seal are synced. [`container`](super::container) explains the second sync.
 
 use std::fmt::Debug;
 use std::path::Path;
@@ -170,7 +169,7 @@ impl RedbStorage {
             }
             let container = Container::new(file);
             let loaded = load(container.clone());
-            // Opening failed half way, and let go of the lock; if somebody else has it now, the file is theirs.
+            // A failed reopen released the lock; if another process holds it now, the file is theirs.
             if loaded.is_err() && container.sync_failed() && container.lock()? {
                 self.state = State::Unsynced(Unsynced { container, _opened: None });
             }
@@ -179,7 +178,7 @@ impl RedbStorage {
                 return Err(Failure::Damaged("it is now the storage of another node".to_owned()));
             }
             self.medium.sweep();
-            tracing::debug!("the Raft storage `{}` was opened again after a failed write", self.medium.place());
+            tracing::debug!("reopened the Raft storage `{}` after a failed write", self.medium.place());
             self.state = State::Open(opened);
         }
         match &mut self.state {
@@ -311,7 +310,7 @@ fn load(container: Container) -> Result<(Opened, Remembered), Failure> {
     let database = builder().create_with_backend(container.database())?;
     let (head, remembered) = read(&database)?;
     judge(container.seals()?, head.sequence)?;
-    // A commit that nobody was told of may be in the file. From now on it counts.
+    // The file may contain an unacknowledged commit. From now on it counts.
     container.settle(head.sequence)?;
     Ok((Opened { database, container, head }, remembered))
 }
@@ -337,7 +336,7 @@ fn read(database: &Database) -> Result<(Head, Remembered), Failure> {
         let (key, bytes) = pair?;
         let entry: LogEntry = record::decode(Place::Entry(key.value()), bytes.value())?;
         if entry.index != key.value() {
-            return Err(Failure::Damaged(format!("entry {} lies in the place of entry {}", entry.index, key.value())));
+            return Err(Failure::Damaged(format!("found entry {} in place of entry {}", entry.index, key.value())));
         }
         entries.push(entry);
     }
@@ -357,11 +356,11 @@ fn get<T: serde::de::DeserializeOwned>(
     Ok(singles.get(name)?.map(|bytes| record::decode(Place::Single(name), bytes.value())).transpose()?)
 }
 
-/// A node that nobody has met.
+/// A new random node id.
 fn random_id() -> Result<NodeId, BoxError> {
     let mut bytes = [0; 8];
     loop {
-        aws_lc_rs::rand::fill(&mut bytes).map_err(|_| "the operating system has no random numbers")?;
+        aws_lc_rs::rand::fill(&mut bytes).map_err(|_| "the operating system's random number generator failed")?;
         match u64::from_ne_bytes(bytes) {
             0 => continue,
             id => return Ok(NodeId(id)),

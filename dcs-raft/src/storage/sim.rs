@@ -1,7 +1,6 @@
 //! A disk that loses power, fills up and fails, for tests and simulations.
 //!
-//! What is written is there for whoever reads it, but lasts only once it was synced. When the power goes, each 512-byte
-//! sector that was written since the last sync is on the disk or is not, as chance has it.
+//! Writes are visible at once but durable only after a sync. On power loss, each unsynced 512-byte sector is kept or lost at random.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -24,7 +23,7 @@ pub struct SimDisk {
 #[derive(Debug)]
 struct Disk {
     chance: fastrand::Rng,
-    /// By name. A file that was replaced lives on without a name, with whoever has it open.
+    /// By name. A replaced file stays readable through its open handles.
     names: BTreeMap<String, usize>,
     files: Vec<File>,
     /// How many times the power came back: what was open before is not any more.

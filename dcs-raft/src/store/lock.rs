@@ -1,4 +1,4 @@
-//! The leader lock: one transaction that looks, writes and refreshes the handle, all at once.
+//! The leader lock: one transaction checks the key, writes it and refreshes the handle.
 //!
 //! | step | if | then | otherwise |
 //! | --- | --- | --- | --- |
@@ -28,7 +28,7 @@ pub(super) enum Step {
     Confirm,
     /// Bind the key to our handle, if it still has this revision.
     Rebind(u64),
-    /// Create the key, if nobody has it.
+    /// Create the key if it is absent.
     Create,
     /// Write the key, whatever is there.
     Take,
@@ -123,7 +123,7 @@ impl RaftStore {
         }
         // Each step was answered, and none of them wrote.
         let error = Error::new(STORE, RENEW, ErrorKind::Unavailable, Fate::NotApplied);
-        Err(error.because("the lock or our handle changed between any two looks"))
+        Err(error.because("the lock or the lease changed concurrently on every attempt"))
     }
 
     async fn step(&self, step: Step, key: &str, owner: &str, held: Held, deadline: Deadline) -> Result<Outcome, Error> {

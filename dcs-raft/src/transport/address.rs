@@ -5,10 +5,11 @@ use std::net::{Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 
 use dcs_core::Deadline;
+use dcs_core::host_port::{self, Bracketed};
 
 use super::error::TransportError;
 
-/// `host:port`, where the host is a name or an IP address; an IPv6 address stands in brackets.
+/// `host:port`, where the host is a name or an IP address; an IPv6 address is in brackets.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Address {
     host: String,
@@ -26,7 +27,7 @@ impl Address {
         self.port
     }
 
-    /// What the name means just now; there is at least one. Asked anew each time: names move.
+    /// At least one socket address. Never cached, because DNS records change.
     pub(super) async fn resolve(&self, deadline: Deadline) -> Result<Vec<SocketAddr>, TransportError> {
         let resolve = |source| TransportError::Resolve { host: self.host.clone(), source };
         let looked_up = tokio::net::lookup_host((self.host.as_str(), self.port));
@@ -42,19 +43,16 @@ impl FromStr for Address {
 
     fn from_str(text: &str) -> Result<Self, TransportError> {
         let wrong = |problem| TransportError::Address { address: text.to_owned(), problem };
-        let (host, port) = match text.strip_prefix('[') {
-            Some(rest) => {
-                let (host, port) = rest.split_once("]:").ok_or_else(|| wrong("`]:` and a port are missing"))?;
-                host.parse::<Ipv6Addr>().map_err(|_| wrong("what stands in brackets is not an IPv6 address"))?;
-                (host, port)
-            }
-            None => text.rsplit_once(':').ok_or_else(|| wrong("the port is missing"))?,
-        };
+        let (host, port) = host_port::split(text).map_err(wrong)?;
+        let port = port.ok_or_else(|| wrong("the port is missing"))?;
+        if text.starts_with('[') && host.parse::<Ipv6Addr>().is_err() {
+            return Err(wrong("the text in brackets is not an IPv6 address"));
+        }
         if host.is_empty() {
             return Err(wrong("the host is missing"));
         }
         if host.contains(':') && !text.starts_with('[') {
-            return Err(wrong("an IPv6 address must stand in brackets, as in `[::1]:2222`"));
+            return Err(wrong("an IPv6 address must be in brackets, as in `[::1]:2222`"));
         }
         let port = port.parse().map_err(|_| wrong("the port must be a number up to 65535"))?;
         Ok(Self { host: host.to_owned(), port })
@@ -69,7 +67,7 @@ impl From<SocketAddr> for Address {
 
 impl fmt::Display for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.host.contains(':') { write!(f, "[{}]:{}", self.host, self.port) } else { write!(f, "{}:{}", self.host, self.port) }
+        write!(f, "{}:{}", Bracketed(&self.host), self.port)
     }
 }
 
@@ -92,8 +90,8 @@ mod tests {
             (":2222", "the host is missing"),
             ("db1:", "must be a number"),
             ("db1:65536", "must be a number"),
-            ("::1:2222", "must stand in brackets"),
-            ("[::1]", "`]:` and a port"),
+            ("::1:2222", "must be in brackets"),
+            ("[::1]", "the port is missing"),
             ("[db1]:2222", "not an IPv6 address"),
         ] {
             let error = text.parse::<Address>().unwrap_err().to_string();

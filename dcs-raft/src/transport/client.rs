@@ -1,4 +1,4 @@
-//! A connection on which requests are asked and answered.
+//! A client's request-response connection to one node.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -89,7 +89,7 @@ impl ClientConnection {
     ///
     /// # Cancel safety
     ///
-    /// The request may be carried out or not. The connection goes on.
+    /// The request may or may not be applied. The connection stays usable.
     pub async fn request(&self, request: &Request, deadline: Deadline) -> Result<Response, RequestError> {
         let asked = self.waiting.ask();
         let mut bytes = Vec::new();
@@ -123,7 +123,7 @@ impl Waiting {
     fn answer(&self, number: u64, response: Response) {
         let asked = lock(&self.0).by_number.remove(&number);
         if let Some(asked) = asked {
-            // Nobody waits any more if it fails, which is as good.
+            // This fails only if the caller is gone.
             let _unwanted = asked.send(response);
         }
     }
@@ -138,7 +138,7 @@ struct Asked<'a> {
 
 impl Asked<'_> {
     async fn answered(mut self, deadline: Deadline) -> Result<Response, TransportError> {
-        deadline.bound("hear the answer to a request", &mut self.answer).await?.map_err(|_gone| TransportError::Closed)
+        deadline.bound("wait for the response", &mut self.answer).await?.map_err(|_gone| TransportError::Closed)
     }
 }
 
@@ -152,7 +152,7 @@ impl Drop for Asked<'_> {
 async fn run(mut reader: Reader, mut writer: Writer, mut queue: mpsc::Receiver<(u64, Vec<u8>)>, waiting: Arc<Waiting>) {
     let send = async {
         while let Some((number, bytes)) = queue.recv().await {
-            // What nobody waits for any more need not be done either.
+            // Skip requests whose caller is gone.
             if waiting.is_waited_for(number) {
                 writer.send_encoded(&bytes, Deadline::after(SEND)).await?;
             }
@@ -170,9 +170,9 @@ async fn run(mut reader: Reader, mut writer: Writer, mut queue: mpsc::Receiver<(
         ended = receive => ended,
     };
     if let Err(error) = ended {
-        tracing::debug!("a connection to a node of the embedded store ended: {}", error.chain());
+        tracing::debug!("a connection to a Raft node closed: {}", error.chain());
     }
-    // Whoever still waits learns now that there will be no answer.
+    // Fail all pending requests.
     queue.close();
     lock(&waiting.0).by_number.clear();
 }

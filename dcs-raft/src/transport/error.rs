@@ -1,8 +1,8 @@
-//! What goes wrong with a connection, in words for the log of either side.
+//! Transport errors.
 
 use dcs_core::DeadlineExpired;
 
-use super::preamble::Kind;
+use super::kind::Kind;
 
 /// A connection was not made, or is over.
 #[derive(Debug, thiserror::Error)]
@@ -16,7 +16,7 @@ pub enum TransportError {
         problem: &'static str,
     },
     /// A name means nothing.
-    #[error("cannot find the address of `{host}`")]
+    #[error("cannot resolve `{host}`")]
     Resolve {
         /// The name.
         host: String,
@@ -43,10 +43,10 @@ pub enum TransportError {
         source: std::io::Error,
     },
     /// The other side is something else.
-    #[error("the other side does not speak the protocol of the embedded store")]
+    #[error("the peer does not use Quorate's Raft protocol")]
     Foreign,
     /// The other side is older or newer.
-    #[error("the other side speaks version {theirs} of the protocol, this side version {ours}")]
+    #[error("the peer uses protocol version {theirs}; this side uses version {ours}")]
     Version {
         /// Our version.
         ours: u16,
@@ -55,7 +55,8 @@ pub enum TransportError {
     },
     /// One side is protected in another way than the other.
     #[error(
-        "this side is set up with {ours}, the other side with {theirs}; `password` and `tls` in the section `raft` must be the same on all nodes"
+        "this side is configured with {ours}, the peer with {theirs}; `raft.password` and `raft.tls` must be set consistently on \
+         all nodes"
     )]
     Security {
         /// What protects our side.
@@ -66,14 +67,14 @@ pub enum TransportError {
     /// TLS does not accept the other side, or what it says.
     #[error("TLS failed")]
     Tls(#[source] std::io::Error),
-    /// The other side does not know the password, or somebody is in between.
-    #[error("the other side has another password, or somebody is between the two")]
+    /// The peer has another password, or the connection is intercepted.
+    #[error("peer authentication failed: `raft.password` differs, or the connection is intercepted")]
     Password,
     /// The other side does not want this one.
-    #[error("the other side refused: {0}")]
+    #[error("the peer refused: {0}")]
     Refused(String),
     /// More was said at once than is allowed.
-    #[error("a frame of {size} bytes, where {limit} are allowed")]
+    #[error("a frame of {size} bytes exceeds the limit of {limit}")]
     TooLarge {
         /// How much it was.
         size: usize,
@@ -81,16 +82,16 @@ pub enum TransportError {
         limit: usize,
     },
     /// Bytes changed on their way.
-    #[error("a frame arrived damaged: its checksum is wrong")]
+    #[error("received a frame with a wrong checksum")]
     Damaged,
     /// What was said has no meaning.
-    #[error("a frame cannot be understood")]
+    #[error("cannot decode a frame")]
     Malformed(#[source] postcard::Error),
     /// The other side ended the connection.
-    #[error("the other side closed the connection")]
+    #[error("the peer closed the connection")]
     Closed,
     /// The connection ended by itself.
-    #[error("the connection broke")]
+    #[error("the connection was lost")]
     Broken(#[source] std::io::Error),
     /// Nothing happened for too long.
     #[error(transparent)]
@@ -98,7 +99,7 @@ pub enum TransportError {
 }
 
 impl TransportError {
-    /// A word for errors of the same kind, of which the log shows only some.
+    /// The key by which the log rate-limits errors of this kind.
     pub(super) const fn kind(&self) -> &'static str {
         match self {
             Self::Address { .. } => "address",
@@ -120,7 +121,7 @@ impl TransportError {
         }
     }
 
-    /// Whether trying again soon is of no use: somebody has to change a setting first.
+    /// Whether retrying is useless until an operator changes a setting.
     pub(crate) const fn needs_a_person(&self) -> bool {
         matches!(
             self,

@@ -1,4 +1,4 @@
-//! Messages as bytes: a length, a checksum where nothing else would notice damage, and the message in postcard's form.
+//! Framing: a length, a checksum if there is no TLS, and the postcard-encoded message.
 
 use bytes::{Buf as _, BytesMut};
 use dcs_core::Deadline;
@@ -8,7 +8,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 use super::error::TransportError;
 
-/// The largest frame while nobody knows yet who the other side is.
+/// The frame size limit before the peer is identified.
 pub(super) const STRANGER_LIMIT: usize = 64 << 10;
 /// The largest frame afterwards.
 pub(super) const LIMIT: usize = 64 << 20;
@@ -136,7 +136,7 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
             self.io.write_all(bytes).await?;
             self.io.flush().await
         };
-        deadline.bound("send to the other side", write).await?.map_err(TransportError::from_io)
+        deadline.bound("send to the peer", write).await?.map_err(TransportError::from_io)
     }
 }
 

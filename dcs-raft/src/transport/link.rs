@@ -86,8 +86,7 @@ impl PeerLinks {
         Self { local: Arc::new(local), security, runtime, links: Mutex::default() }
     }
 
-    /// Makes the links be those to these nodes, reached at these addresses. Links that stay the same go on undisturbed.
-    /// This node itself may be among them, and has no link.
+    /// Sets the peers and their addresses. Unchanged links stay connected. This node may be listed, and gets no link.
     pub fn set_peers(&self, peers: &BTreeMap<NodeId, String>) {
         let mut links = lock(&self.links);
         links.retain(|node, link| peers.contains_key(node) || link.stranger);
@@ -189,10 +188,10 @@ impl Run {
                 Ok((reader, writer)) => {
                     let (peer, address) = (self.peer, &self.address);
                     self.set_connected(true);
-                    tracing::info!(%peer, address, "connected to another node of the embedded store");
+                    tracing::info!(%peer, address, "connected to a Raft peer");
                     let error = self.keep(reader, writer).await;
                     self.set_connected(false);
-                    tracing::info!(%peer, address, "the connection to another node of the embedded store ended: {}", error.chain());
+                    tracing::info!(%peer, address, "the connection to a Raft peer closed: {}", error.chain());
                     // What fails from now on is news.
                     self.quiet = Quiet::new(LOG_EVERY);
                     // A node that takes a connection and drops it again is not asked more often than one that takes none.
@@ -232,9 +231,9 @@ impl Run {
         let Some(suppressed) = self.quiet.admit(error.kind()) else { return };
         let (peer, address) = (self.peer, &self.address);
         if error.needs_a_person() {
-            tracing::warn!(%peer, address, suppressed, "no connection to another node of the embedded store: {error_chain}");
+            tracing::warn!(%peer, address, suppressed, "cannot connect to a Raft peer: {error_chain}");
         } else {
-            tracing::info!(%peer, address, suppressed, "no connection to another node of the embedded store: {error_chain}");
+            tracing::info!(%peer, address, suppressed, "cannot connect to a Raft peer: {error_chain}");
         }
     }
 
@@ -286,7 +285,7 @@ impl Run {
                 let mut alone = Batch::new(Arc::clone(&self.queue));
                 alone.add(next);
                 if let Some(suppressed) = self.quiet.admit("unsent") {
-                    tracing::warn!(peer = %self.peer, suppressed, "a frame cannot be sent to another node: {}", error.chain());
+                    tracing::warn!(peer = %self.peer, suppressed, "cannot send a frame to a Raft peer: {}", error.chain());
                 }
             }
         }
@@ -295,7 +294,7 @@ impl Run {
 
 /// Waits for the answer to a hello.
 pub(super) async fn welcomed(reader: &mut Reader, deadline: Deadline) -> Result<(), TransportError> {
-    match deadline.bound("hear whether this side is welcome", reader.next()).await?? {
+    match deadline.bound("wait for the peer to accept the connection", reader.next()).await?? {
         Welcome::Accepted => {
             reader.allow_large();
             Ok(())

@@ -1,4 +1,6 @@
-//! Connections that others make.
+//! Accepts incoming connections.
+
+pub(super) mod serve;
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -15,7 +17,7 @@ use super::address::Address;
 use super::error::TransportError;
 use super::quiet::Quiet;
 use super::secure::Security;
-use super::{Task, lock, serve};
+use super::{Task, lock};
 use crate::identity::{ClusterId, NodeId};
 use crate::message::{PeerFrame, Request, Response, Welcome};
 
@@ -28,7 +30,7 @@ pub struct Introduction {
     pub address: String,
     /// Whom it wants to talk to.
     pub to: NodeId,
-    /// The cluster that it believes both belong to.
+    /// The cluster that the peer expects both to belong to.
     pub cluster: ClusterId,
 }
 
@@ -96,7 +98,7 @@ impl Listener {
         let address = listener.local_addr().map_err(cannot)?;
         let shared = Arc::new(Shared { security, accept, limits, quiet: Quiet::new(LOG_EVERY), places: Mutex::default() });
         let (stop, stopped) = oneshot::channel();
-        tracing::info!(%address, "listening for the other nodes of the embedded store");
+        tracing::info!(%address, "listening for Raft connections");
         let task = Task(tokio::spawn(accept_all(listener, Arc::clone(&shared), stopped)));
         Ok(Self {
             address,
@@ -120,7 +122,7 @@ impl Listener {
     /// Ends all connections, and returns when the port is free.
     pub async fn stop(mut self) {
         drop(self.stop.take());
-        // It ends by itself, at once: nothing in it waits for anybody.
+        // It ends at once by itself: nothing in it blocks.
         let _ended = (&mut self.task.0).await;
     }
 }
@@ -187,14 +189,14 @@ impl Shared {
     /// Says what was wrong with a connection, unless the same was said just now.
     pub(super) fn complain(&self, from: SocketAddr, error: &TransportError) {
         if let Some(suppressed) = self.quiet.admit(error.kind()) {
-            tracing::warn!(%from, suppressed, "a connection to the embedded store was refused: {}", error.chain());
+            tracing::warn!(%from, suppressed, "rejected a Raft connection: {}", error.chain());
         }
     }
 
     /// Says why a node was not welcome, unless another one was not just now.
     pub(super) fn was_unwelcome(&self, from: SocketAddr, why: &str) {
         if let Some(suppressed) = self.quiet.admit("unwelcome") {
-            tracing::warn!(%from, suppressed, "a node of the embedded store was refused: {why}");
+            tracing::warn!(%from, suppressed, "rejected a Raft peer: {why}");
         }
     }
 
@@ -228,13 +230,13 @@ impl Shared {
             Some((_, oldest)) => {
                 oldest.abort();
                 if let Some(suppressed) = self.quiet.admit("strangers") {
-                    tracing::warn!(suppressed, "there are too many connections to the embedded store that do not say who they are");
+                    tracing::warn!(suppressed, "too many unidentified Raft connections; closed the oldest");
                 }
                 Some(number)
             }
             None => {
                 if let Some(suppressed) = self.quiet.admit("full") {
-                    tracing::warn!(%from, suppressed, "a connection to the embedded store was closed: there are too many");
+                    tracing::warn!(%from, suppressed, "closed a Raft connection: too many connections");
                 }
                 None
             }
@@ -252,7 +254,7 @@ async fn accept_all(listener: TcpListener, shared: Arc<Shared>, mut stopped: one
                 Ok((tcp, from)) => shared.take_in(tcp, from, &mut connections),
                 Err(error) => {
                     if let Some(suppressed) = shared.quiet.admit("accept") {
-                        tracing::warn!(suppressed, "cannot accept connections to the embedded store: {error}");
+                        tracing::warn!(suppressed, "cannot accept Raft connections: {error}");
                     }
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }

@@ -15,7 +15,7 @@ use rustls::sign::CertifiedKey;
 use rustls::version::TLS13;
 use rustls::{ClientConfig, DigitallySignedStruct, PeerIncompatible, ServerConfig, SignatureScheme};
 
-use super::preamble::Kind;
+use super::kind::Kind;
 use super::proof::ProofKey;
 
 /// What TLS is told that it carries, so that a session cannot be led to another service with the same certificate.
@@ -46,13 +46,13 @@ pub struct TlsFiles {
 #[derive(Debug, thiserror::Error)]
 pub enum SecurityError {
     /// There is a password, and it is empty.
-    #[error("the password of the embedded store is empty")]
+    #[error("`raft.password` is empty")]
     EmptyPassword,
     /// The certificates cannot be used.
-    #[error("cannot use the TLS files of the embedded store")]
+    #[error("cannot use the files in `raft.tls`")]
     Files(#[from] TlsError),
     /// No key could be made.
-    #[error("cannot make a key for the connections of the embedded store")]
+    #[error("cannot generate a TLS key for Raft connections")]
     Key(#[source] BoxError),
 }
 
@@ -97,7 +97,7 @@ fn from_files(files: &TlsFiles) -> Result<Tls, TlsError> {
     Ok(finished(client.config()?, server.config()?, true))
 }
 
-/// TLS with a key that is made now and that nobody knows: who the other side is shows only in its proof.
+/// TLS with a freshly generated key. Only the password proof authenticates the peer.
 fn made_now() -> Result<Tls, BoxError> {
     let provider = Arc::new(aws_lc_rs::default_provider());
     let key = {
@@ -106,7 +106,7 @@ fn made_now() -> Result<Tls, BoxError> {
         let key = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, &SystemRandom::new())?;
         provider.key_provider.load_private_key(PrivatePkcs8KeyDer::from(key.as_ref().to_vec()).into())?
     };
-    let public = key.public_key().ok_or("the provider has no form for the public key")?;
+    let public = key.public_key().ok_or("the TLS provider cannot export the public key")?;
     let shown = CertifiedKey::new(vec![CertificateDer::from(public.as_ref().to_vec())], key);
     let server = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&[&TLS13])?
@@ -121,7 +121,7 @@ fn made_now() -> Result<Tls, BoxError> {
     Ok(finished(client, server, false))
 }
 
-/// Every connection stands for itself: no session is resumed, so that what was read anew counts for the next one.
+/// Disables session resumption, so that reloaded settings apply to the next connection.
 fn finished(mut client: ClientConfig, mut server: ServerConfig, named: bool) -> Tls {
     client.resumption = Resumption::disabled();
     client.alpn_protocols = vec![APPLICATION.to_vec()];

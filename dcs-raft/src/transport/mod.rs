@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!   connecting side                                    accepting side
-//!      PREAMBLE  magic, version, kind of security  ──►    anything else: closed without a word
-//!                                                  ◄──  PREAMBLE; both compare, both say what does not fit
+//!      PREAMBLE  magic, version, kind of security  ──►    anything else: closed silently
+//!                                                  ◄──  PREAMBLE; both compare, both report a mismatch
 //!      ═══════════════════ TLS 1.3, if there is a password or `tls` ════════════════════
 //!                                                  ◄──  ready
 //!      proof of the password, for this connection  ──►
@@ -16,10 +16,10 @@
 //!
 //! | settings | who may connect | what protects the bytes |
 //! | --- | --- | --- |
-//! | neither | everybody | nothing; a checksum against damage |
-//! | `password` | who knows the password | TLS 1.3 with a key made at start |
-//! | `tls` | who has a certificate of the CA | TLS 1.3 with the certificates |
-//! | both | who has both | TLS 1.3 with the certificates |
+//! | neither | any host | nothing; a checksum against damage |
+//! | `password` | holders of the password | TLS 1.3 with a key generated at start |
+//! | `tls` | holders of a certificate from the CA | TLS 1.3 with the certificates |
+//! | both | holders of both | TLS 1.3 with the certificates |
 //!
 //! A node sends to every other one over a connection that it made itself ([`PeerLinks`]), and receives over those that
 //! the others made ([`Listener`]). Clients, and nodes that have no cluster yet, use a [`ClientConnection`].
@@ -29,6 +29,7 @@ mod client;
 mod endpoint;
 mod error;
 mod frame;
+mod kind;
 mod link;
 mod listener;
 mod material;
@@ -37,7 +38,6 @@ mod proof;
 mod queue;
 mod quiet;
 mod secure;
-mod serve;
 mod socket;
 #[cfg(test)]
 mod tests;

@@ -1,48 +1,20 @@
-//! The first bytes of a connection, in clear: what this is, in which version, and how it goes on.
+//! The cleartext preamble of a connection: magic, protocol version and security mode.
 //!
-//! These eleven bytes never change their form, whatever the version: each side can always name the version of the other.
-
-use std::fmt;
+//! The format of these eleven bytes is fixed, so that each side can always report the other's version.
 
 use dcs_core::Deadline;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use super::error::TransportError;
+use super::kind::Kind;
 
 /// The version of everything behind these bytes, the types in `message` and `command` included.
 pub(super) const VERSION: u16 = 1;
-/// Not text, so that nobody types it; a line end each way, so that nothing that converts them can be in between.
+/// Not text, so it cannot be typed by accident. It contains both line endings to detect their conversion.
 pub(super) const MAGIC: [u8; 8] = *b"\xd5QRFT\r\n\x1a";
 /// How many bytes there are.
 pub(super) const LENGTH: usize = 11;
-
-/// What protects a connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Kind(u8);
-
-impl Kind {
-    const PASSWORD: u8 = 1;
-    const TLS: u8 = 2;
-
-    /// The kind for these settings.
-    pub(super) const fn of(password: bool, tls: bool) -> Self {
-        Self((if password { Self::PASSWORD } else { 0 }) | (if tls { Self::TLS } else { 0 }))
-    }
-}
-
-impl fmt::Display for Kind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        const BOTH: u8 = Kind::PASSWORD | Kind::TLS;
-        f.write_str(match self.0 {
-            0 => "neither password nor TLS",
-            Self::PASSWORD => "a password and without TLS certificates",
-            Self::TLS => "TLS certificates and without a password",
-            BOTH => "a password and TLS certificates",
-            _ => "something unknown",
-        })
-    }
-}
 
 /// The bytes of one side.
 pub(super) fn bytes(version: u16, kind: Kind) -> [u8; LENGTH] {
@@ -65,7 +37,7 @@ pub(super) async fn connect(tcp: &mut TcpStream, kind: Kind, deadline: Deadline)
     Ok(joined(ours, theirs))
 }
 
-/// Says it after the other side has, and not to somebody who speaks something else.
+/// Sends the preamble after receiving the peer's, and never to a peer of another protocol.
 pub(super) async fn accept(tcp: &mut TcpStream, kind: Kind, deadline: Deadline) -> Result<Exchanged, TransportError> {
     let theirs = read(tcp, deadline).await?;
     let ours = bytes(VERSION, kind);
@@ -75,12 +47,12 @@ pub(super) async fn accept(tcp: &mut TcpStream, kind: Kind, deadline: Deadline) 
 }
 
 async fn write(tcp: &mut TcpStream, bytes: &[u8; LENGTH], deadline: Deadline) -> Result<(), TransportError> {
-    deadline.bound("say the version of the protocol", tcp.write_all(bytes)).await?.map_err(TransportError::from_io)
+    deadline.bound("send the protocol version", tcp.write_all(bytes)).await?.map_err(TransportError::from_io)
 }
 
 async fn read(tcp: &mut TcpStream, deadline: Deadline) -> Result<[u8; LENGTH], TransportError> {
     let mut bytes = [0; LENGTH];
-    deadline.bound("learn the version of the protocol", tcp.read_exact(&mut bytes)).await?.map_err(TransportError::from_io)?;
+    deadline.bound("receive the protocol version", tcp.read_exact(&mut bytes)).await?.map_err(TransportError::from_io)?;
     if bytes.starts_with(&MAGIC) { Ok(bytes) } else { Err(TransportError::Foreign) }
 }
 

@@ -1,9 +1,7 @@
-//! Both sides show that they know the password, and show it for this one connection.
+//! Mutual proof of the password, bound to one connection.
 //!
-//! What is proved is bound to the TLS session by a value that only its two ends can compute (RFC 8446, 7.5), and to the
-//! bytes that were exchanged before it. Somebody in between has two sessions with two values, and cannot use what one
-//! side says to convince the other; nor can a recording be used again. Nobody learns the password from a proof except by
-//! guessing, and each guess costs what the key costs to derive.
+//! The proof covers the TLS session's exported keying material (RFC 8446, 7.5) and the bytes exchanged before it. A man in the middle has
+//! two sessions and cannot relay or replay a proof. A proof reveals the password only to guessing, and each guess costs one key derivation.
 
 use std::fmt;
 use std::num::NonZeroU32;
@@ -13,7 +11,7 @@ use aws_lc_rs::{hmac, pbkdf2};
 /// How many bytes a proof has.
 pub(super) const LENGTH: usize = 32;
 
-/// What the two ends of a TLS session can compute, and nobody else.
+/// A value that only the two ends of a TLS session can compute.
 pub(super) type Binding = [u8; 32];
 
 /// The label under which TLS makes a [`Binding`].
@@ -46,7 +44,7 @@ impl Side {
 pub(super) struct ProofKey(hmac::Key);
 
 impl ProofKey {
-    /// Takes long, on purpose: whoever guesses has to do the same for each guess.
+    /// Deliberately slow, to make guessing the password expensive.
     pub(super) fn derive(password: &str) -> Self {
         let mut key = [0; LENGTH];
         pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, ITERATIONS, SALT, password.as_bytes(), &mut key);

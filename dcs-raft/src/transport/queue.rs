@@ -1,4 +1,4 @@
-//! What waits to be sent to another node, and what became of it.
+//! The send queue for one peer, and its delivery reports.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -15,7 +15,7 @@ use crate::message::{PeerFrame, Request, Response};
 pub(super) const FRAMES: usize = 1024;
 /// How many bytes wait at most, unless a single frame has more.
 const BYTES: usize = 64 << 20;
-/// How long a frame waits at most. The protocol says everything again, and whoever asked has gone by then.
+/// The maximum age of a queued frame. Raft retransmits, and the client has timed out by then.
 const AGE: Duration = Duration::from_secs(5);
 
 /// Something that the Raft protocol wants to know about what it sent.
@@ -29,7 +29,7 @@ pub enum LinkReport {
     SnapshotLost,
 }
 
-/// Frames for one node, oldest first. Whoever puts one in never waits: when it is full, the oldest is lost.
+/// Frames for one node, oldest first. Pushing never blocks: a full queue drops its oldest frame.
 #[derive(Debug, Default)]
 pub(super) struct Queue {
     inner: Mutex<Inner>,

@@ -1,4 +1,4 @@
-//! What happens again and again is logged now and then.
+//! Rate limiting for repeated log messages.
 
 use std::collections::HashMap;
 use std::sync::Mutex;

@@ -1,4 +1,4 @@
-//! From a TCP connection to one whose other side is known to belong here.
+//! The handshake that turns a TCP connection into an authenticated one.
 
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -39,7 +39,7 @@ impl Security {
         Ok(Self { current: RwLock::new(prepared(settings).await?) })
     }
 
-    /// Reads everything again, for the connections that are made from now on. Those that exist go on.
+    /// Rereads the settings for new connections. Existing connections stay open.
     ///
     /// # Errors
     ///
@@ -65,7 +65,7 @@ impl Security {
         let Some(tls) = &material.tls else { return Ok(Channel::plain(tcp)) };
         let name = if tls.named { server_name(host)? } else { material::no_name() };
         let handshake = TlsConnector::from(Arc::clone(&tls.client)).connect(name, tcp);
-        let mut stream = deadline.bound("agree on TLS", handshake).await?.map_err(tls_error)?;
+        let mut stream = deadline.bound("TLS handshake", handshake).await?.map_err(tls_error)?;
         let binding = bind(stream.get_ref().1, &exchanged)?;
         if bounded_u8(&mut stream, deadline).await? != READY {
             return Err(TransportError::Foreign);
@@ -82,7 +82,7 @@ impl Security {
         let exchanged = preamble::accept(&mut tcp, material.kind, deadline).await?;
         let Some(tls) = &material.tls else { return Ok(Channel::plain(tcp)) };
         let handshake = TlsAcceptor::from(Arc::clone(&tls.server)).accept(tcp);
-        let mut stream = deadline.bound("agree on TLS", handshake).await?.map_err(tls_error)?;
+        let mut stream = deadline.bound("TLS handshake", handshake).await?.map_err(tls_error)?;
         let binding = bind(stream.get_ref().1, &exchanged)?;
         say(&mut stream, &[READY], deadline).await?;
         if let Some(key) = &material.proof {
@@ -126,12 +126,12 @@ where
 async fn hear_proof<S: AsyncRead + Unpin>(stream: &mut S, deadline: Deadline) -> Result<[u8; proof::LENGTH], TransportError> {
     let mut proof = [0; proof::LENGTH];
     let read = stream.read_exact(&mut proof);
-    deadline.bound("hear the proof of the password", read).await?.map_err(TransportError::from_io)?;
+    deadline.bound("receive the password proof", read).await?.map_err(TransportError::from_io)?;
     Ok(proof)
 }
 
 async fn bounded_u8<S: AsyncRead + Unpin>(stream: &mut S, deadline: Deadline) -> Result<u8, TransportError> {
-    deadline.bound("hear that the other side goes on", stream.read_u8()).await?.map_err(TransportError::from_io)
+    deadline.bound("wait for the peer to continue the handshake", stream.read_u8()).await?.map_err(TransportError::from_io)
 }
 
 async fn say<S: AsyncWrite + Unpin>(stream: &mut S, bytes: &[u8], deadline: Deadline) -> Result<(), TransportError> {
@@ -139,7 +139,7 @@ async fn say<S: AsyncWrite + Unpin>(stream: &mut S, bytes: &[u8], deadline: Dead
         stream.write_all(bytes).await?;
         stream.flush().await
     };
-    deadline.bound("go on with the handshake", write).await?.map_err(TransportError::from_io)
+    deadline.bound("continue the handshake", write).await?.map_err(TransportError::from_io)
 }
 
 fn tls_error(error: std::io::Error) -> TransportError {
@@ -151,7 +151,7 @@ fn tls_error(error: std::io::Error) -> TransportError {
 
 fn server_name(host: &str) -> Result<ServerName<'static>, TransportError> {
     ServerName::try_from(host.to_owned())
-        .map_err(|_| TransportError::Address { address: host.to_owned(), problem: "no certificate can be for such a host" })
+        .map_err(|_| TransportError::Address { address: host.to_owned(), problem: "the host is not a valid TLS server name" })
 }
 
 /// What stands for this session alone, after checking that it is one that can be stood for.

@@ -1,4 +1,4 @@
-//! TCP as this protocol wants it: nothing waits for more bytes, and a dead host is noticed in seconds.
+//! TCP options: no Nagle delay, and detection of a dead host within seconds.
 
 use std::time::Duration;
 

@@ -36,7 +36,7 @@ pub(crate) async fn a_node_without_room_comes_back() {
         .await;
     let problem = statuses[full].as_ref().and_then(|status| status.storage_problem.clone()).unwrap_or_default();
     assert!(problem.contains("raft.db") && problem.contains("File too large"), "{problem}");
-    nodes.says(full, "this node takes no part until it can write again").await;
+    nodes.says(full, "this node is suspended until it can write again").await;
     put(&nodes, "/a", b"3").await;
     for node in &others {
         assert_eq!(read_from(&nodes, *node, "/a").await.as_deref(), Some(&b"3"[..]));
@@ -110,7 +110,7 @@ pub(crate) async fn a_node_with_the_files_of_another_cluster_is_refused() {
     std::fs::rename(others.data(0), nodes.data(2)).expect("its files");
     nodes.start_node(2);
     // It says so, and so do those who connect to it.
-    let why = format!("its files are those of another cluster, {theirs}");
+    let why = format!("its files belong to another cluster, {theirs}");
     nodes.says(2, &why).await;
     for node in 0..2 {
         nodes.says(node, &why).await;
@@ -136,11 +136,12 @@ pub(crate) async fn a_second_node_on_the_same_files_does_not_start() {
     let second = Nodes::prepare(Options::quick(1));
     let data_dir = Value::from(nodes.data(0).display().to_string());
     let section: Map<String, Value> = second.section(0).into_iter().chain([("data_dir".to_owned(), data_dir)]).collect();
-    second.start_node_with(0, &section);
+    // Nodes may share a directory. The address selects the files in it.
+    second.start_node_with(0, &nodes.section(0));
     let status = second.ended(0).await;
     assert_eq!(status.code(), Some(1));
     second.says(0, "is in use by another process").await;
-    second.says(0, "give each of them a `raft.data_dir` of its own").await;
+    second.says(0, "give each node its own `raft.self_addr`, or its own `raft.data_dir`").await;
     put(&nodes, "/a", b"1").await;
     // When the first one is gone, so is its claim.
     nodes.kill(0);

@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 use crate::support::load::{put, read_from};
 use crate::support::nodes::{Nodes, Options, takes_part};
 
-const WRONG: &str = "the other side has another password";
+const WRONG: &str = "peer authentication failed: `raft.password` differs";
 
 fn protected() -> Options {
     Options { password: Some("secret"), ..Options::quick(3) }

@@ -36,7 +36,7 @@ impl Client {
                         continue;
                     }
                     Err(Failure::Unreachable(said)) => {
-                        tracing::debug!("cannot use a server of ZooKeeper: {said}");
+                        tracing::debug!("cannot use a ZooKeeper server: {said}");
                         unreachable.get_or_insert(index);
                     }
                     Err(failure) => lasting = Some(failure),
@@ -56,7 +56,7 @@ impl Client {
     fn use_from_now_on(&self, connection: Connection, index: usize) -> bool {
         let mut slot = self.slot();
         if slot.disowned.contains(&connection.session.id) {
-            connection.give_up(&"its session is left");
+            connection.give_up(&"its session was abandoned");
             return false;
         }
         // After this one fails, the next one is tried first.
@@ -99,7 +99,7 @@ impl Client {
         if let Some(session) = session {
             match self.establish(target, host, settings, Some(&session)).await {
                 Err(failure) if failure.is_expiry() => {
-                    tracing::info!(session = format!("{:#x}", session.id), "our session is gone from ZooKeeper");
+                    tracing::info!(session = format!("{:#x}", session.id), "the ZooKeeper session expired");
                     self.forget(&session);
                 }
                 outcome => return outcome,
@@ -155,7 +155,8 @@ impl Client {
                 server = %host,
                 ?asked,
                 ?granted,
-                "ZooKeeper grants a shorter session than the ttl, and the leader lock is believed in only as long as that; see `maxSessionTimeout` and `tickTime`"
+                "ZooKeeper granted a session timeout shorter than the ttl, which shortens the leader lease; check \
+                 `maxSessionTimeout` and `tickTime`"
             );
         }
         let connection = Connection::new(self.next_serial(), host.to_string(), session, settings.version, connected);
@@ -199,7 +200,7 @@ mod tests {
     use super::super::*;
     use super::*;
 
-    /// A connection to a server that grants everybody the same session, and then is gone.
+    /// A connection to a server that always grants the same session and then disappears.
     async fn connection(serial: u64) -> Connection {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let target = format!("tcp://{}", listener.local_addr().unwrap());

@@ -129,7 +129,7 @@ async fn new_nodes_allow_what_set_acls_says_and_nothing_else() {
     let ca = &authority.files.cert;
     let (ours, other) = (authority.signs("ours", "DNS:ours"), authority.signs("other", "DNS:other"));
     let mut all = with(&ours);
-    all["set_acls"] = json!({"CN=ours": ["all"], "CN=other": ["READ", "create"]});
+    all["set_acls"] = json!({"CN=ours": ["all"], "CN=other": ["READ", "create"], "ip:192.0.2.0/24": ["READ"]});
     let a = lets_in(&section(&servers, ca, all)).await;
     wins(&a, "a").await;
     a.put_bound(MEMBER, b"{}", soon()).await.expect("written");
@@ -154,6 +154,7 @@ async fn new_nodes_allow_what_set_acls_says_and_nothing_else() {
     let expected = [
         Acl::new(Permission::ALL, AuthId::new("x509", "CN=ours")),
         Acl::new(Permission::READ | Permission::CREATE, AuthId::new("x509", "CN=other")),
+        Acl::new(Permission::READ, AuthId::new("ip", "192.0.2.0/24")),
     ];
     for path in ["/service", "/service/demo", LEADER, MEMBER, "/service/demo/config"] {
         assert_eq!(client.get_acl(path).await.expect("it may look").0, expected, "{path}");

@@ -10,7 +10,7 @@ use serde_json::json;
 use store_servers::eventually;
 use store_servers::zookeeper::Options;
 
-use crate::meddler::{Meddler, Trick, op};
+use crate::fault_proxy::{FaultProxy, Trick, op};
 use crate::{LEADER, MEMBER, PREFIX, TIMING, can_run, existing, is_kept, loads, renews, session, soon, store, store_with, wins};
 
 const CONFIG: &str = "/service/demo/config";
@@ -32,31 +32,31 @@ fn keeps_session(trick: &Trick) -> bool {
     !matches!(trick, Trick::Refuse(EXPIRED) | Trick::Misreport(EXPIRED))
 }
 
-/// Of the leader behind a meddler.
+/// Of the leader behind a proxy.
 const LEADS: Timing = Timing { retry_timeout: Duration::from_secs(6), ..TIMING };
 const SHORT_CYCLES: Timing = Timing { loop_wait: Duration::from_millis(200), ..LEADS };
 
 /// Asks whether the session lives, at the end of cycles in which nothing else was asked, until somebody plays a trick on it.
-async fn proves_its_session(a: &dcs_zookeeper::ZooKeeper, meddler: &Meddler, mut cursor: Cursor) -> Result<(), Error> {
+async fn proves_its_session(a: &dcs_zookeeper::ZooKeeper, proxy: &FaultProxy, mut cursor: Cursor) -> Result<(), Error> {
     for _ in 0..20 {
         // Something may have happened, and the first wait on a connection asks for the watch.
         cursor = a.wait_for_changes(PREFIX, cursor, Deadline::after(SHORT_CYCLES.loop_wait * 3 / 2)).await?.cursor;
         a.ensure_handle(soon()).await?;
-        if meddler.is_idle() {
+        if proxy.is_idle() {
             break;
         }
     }
     Ok(())
 }
 
-/// A leader behind a meddler, with the configuration and its member key written.
-async fn leader(servers: &store_servers::Servers) -> (Meddler, dcs_zookeeper::ZooKeeper) {
-    let meddler = Meddler::start(servers.addresses()[0]).await;
-    let a = store_with(&json!({"hosts": meddler.host()}), LEADS);
+/// A leader behind a proxy, with the configuration and its member key written.
+async fn leader(servers: &store_servers::Servers) -> (FaultProxy, dcs_zookeeper::ZooKeeper) {
+    let proxy = FaultProxy::start(servers.addresses()[0]).await;
+    let a = store_with(&json!({"hosts": proxy.host()}), LEADS);
     wins(&a, "a").await;
     a.put_bound(MEMBER, b"{}", soon()).await.expect("a member key");
     a.put(CONFIG, b"{}", Expect::Any, soon()).await.expect("a configuration");
-    (meddler, a)
+    (proxy, a)
 }
 
 /// After a fault: the lock is held, as soon as the connection is back.
@@ -79,7 +79,7 @@ async fn no_error_at_any_call_costs_a_lock_that_is_held() {
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
     let b = store(&servers);
-    let (meddler, a) = leader(&servers).await;
+    let (proxy, a) = leader(&servers).await;
     let calls: [(&str, &[i32]); 8] = [
         ("renew", &[op::CREATE, op::MULTI_READ]),
         ("load", &[op::SYNC, op::MULTI_READ]),
@@ -101,7 +101,7 @@ async fn no_error_at_any_call_costs_a_lock_that_is_held() {
                 let revision = existing(&a, CONFIG).await.revision;
                 let seen = existing(&a, LEADER).await;
                 let cursor = a.read(PREFIX, Consistency::Relaxed, soon()).await.expect("a read").cursor;
-                meddler.play(op, trick.clone());
+                proxy.play(op, trick.clone());
                 let error = match call {
                     "renew" => match a.renew_lock(LEADER, "a", &seen, soon()).await {
                         Ok(renewal) => {
@@ -141,9 +141,9 @@ async fn no_error_at_any_call_costs_a_lock_that_is_held() {
                         }
                         Err(error) => Some(error),
                     },
-                    _ => proves_its_session(&a, &meddler, cursor).await.err(),
+                    _ => proves_its_session(&a, &proxy, cursor).await.err(),
                 };
-                assert!(!meddler.forget(), "{context}: the server was not asked");
+                assert!(!proxy.forget(), "{context}: the server was not asked");
                 if let Some(error) = error {
                     assert!(error.kind != ErrorKind::HandleGone || !keeps_session(&trick), "{context}: {}", error.chain());
                 }
@@ -179,7 +179,7 @@ async fn codes_of_the_server_are_told_in_the_words_of_all_stores() {
     use ErrorKind::{Denied, Malformed, Misconfigured, Unavailable};
     use Fate::{NotApplied, Unknown};
     let servers = Options::default().start().await.expect("ZooKeeper starts");
-    let (meddler, a) = leader(&servers).await;
+    let (proxy, a) = leader(&servers).await;
     let rows = [
         (-1, Unavailable, Unknown),
         (-4, Unavailable, Unknown),
@@ -203,10 +203,10 @@ async fn codes_of_the_server_are_told_in_the_words_of_all_stores() {
     ];
     for (code, kind, fate) in rows {
         loads(&a).await.expect("it recovers");
-        meddler.play(op::SET, Trick::Refuse(code));
+        proxy.play(op::SET, Trick::Refuse(code));
         let error = a.put_bound(MEMBER, b"{}", soon()).await.expect_err("the server refuses");
         assert_eq!((error.kind, error.fate), (kind, fate), "{code}: {}", error.chain());
-        assert!(!meddler.forget(), "{code}: the server was not asked");
+        assert!(!proxy.forget(), "{code}: the server was not asked");
     }
 }
 
@@ -216,16 +216,16 @@ async fn a_value_that_no_request_can_hold_is_not_sent() {
         return;
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
-    let (meddler, a) = leader(&servers).await;
+    let (proxy, a) = leader(&servers).await;
     let before = (session(&a), a.server());
     let large = vec![b'x'; 1 << 20];
-    meddler.requests();
+    proxy.requests();
     for outcome in [a.put(CONFIG, &large, Expect::Any, soon()).await.map(drop), a.put_bound(MEMBER, &large, soon()).await.map(drop)] {
         let error = outcome.expect_err("it is too large");
         assert_eq!((error.kind, error.fate), (ErrorKind::Misconfigured, Fate::NotApplied));
         assert!(error.chain().contains("jute.maxbuffer"), "{}", error.chain());
     }
-    assert_eq!(meddler.requests(), Vec::<i32>::new());
+    assert_eq!(proxy.requests(), Vec::<i32>::new());
     let largest = vec![b'x'; a.capabilities().max_value.expect("a limit")];
     assert!(a.put(CONFIG, &largest, Expect::Any, soon()).await.expect("it is not too large").is_applied());
     assert_eq!(existing(&a, CONFIG).await.value.len(), largest.len());
@@ -238,14 +238,14 @@ async fn a_steady_cycle_asks_little_and_waiting_asks_nothing() {
         return;
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
-    let (meddler, a) = leader(&servers).await;
+    let (proxy, a) = leader(&servers).await;
     for name in 0..50 {
         a.put(&format!("{PREFIX}members/m{name}"), b"{}", Expect::Any, soon()).await.expect("a member");
     }
     let mut cursor = a.read(PREFIX, Consistency::Relaxed, soon()).await.expect("a read").cursor;
     // The first wait sets the watch, and says that something may have happened before.
     cursor = a.wait_for_changes(PREFIX, cursor, soon()).await.expect("a wait").cursor;
-    meddler.requests();
+    proxy.requests();
     for _ in 0..3 {
         assert_eq!(loads(&a).await.expect("a load"), 53);
         let seen = existing_quietly(&a).await;
@@ -254,7 +254,7 @@ async fn a_steady_cycle_asks_little_and_waiting_asks_nothing() {
         let waited = a.wait_for_changes(PREFIX, cursor, Deadline::after(TIMING.loop_wait / 4)).await.expect("a wait");
         assert!(waited.keys.is_empty() && !waited.unnamed, "{waited:?}");
     }
-    assert_eq!(meddler.requests(), [op::SYNC, op::MULTI_READ, op::SYNC, op::MULTI_READ, op::CREATE, op::MULTI_READ].repeat(3));
+    assert_eq!(proxy.requests(), [op::SYNC, op::MULTI_READ, op::SYNC, op::MULTI_READ, op::CREATE, op::MULTI_READ].repeat(3));
 }
 
 /// The lock as a load shows it.
@@ -269,15 +269,15 @@ async fn a_server_too_old_for_the_watch_is_named() {
         return;
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
-    let (meddler, a) = leader(&servers).await;
-    meddler.play(op::MULTI_READ, Trick::Refuse(-6));
+    let (proxy, a) = leader(&servers).await;
+    proxy.play(op::MULTI_READ, Trick::Refuse(-6));
     let error = loads(&a).await.expect_err("the server does not know it");
     assert!(error.chain().contains("ZooKeeper 3.6 or newer"), "{}", error.chain());
-    meddler.play(op::ADD_WATCH, Trick::Refuse(-6));
+    proxy.play(op::ADD_WATCH, Trick::Refuse(-6));
     let cursor = a.read(PREFIX, Consistency::Relaxed, soon()).await.expect("a read").cursor;
     let changes = a.wait_for_changes(PREFIX, cursor, soon()).await.expect("it is set a second time");
     assert!(changes.unnamed);
-    assert!(!meddler.forget(), "the server was not asked");
+    assert!(!proxy.forget(), "the server was not asked");
 }
 
 #[tokio::test]
@@ -287,14 +287,14 @@ async fn releasing_survives_every_fault() {
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
     let b = store(&servers);
-    let (meddler, a) = leader(&servers).await;
+    let (proxy, a) = leader(&servers).await;
     for op in [op::SYNC, op::MULTI_READ, op::DELETE] {
         for trick in tricks() {
             let context = format!("{trick:?} at request {op}");
             let held = existing(&a, LEADER).await;
-            meddler.play(op, trick.clone());
+            proxy.play(op, trick.clone());
             let outcome = a.release_lock(LEADER, &held, soon()).await;
-            assert!(!meddler.forget(), "{context}: the server was not asked");
+            assert!(!proxy.forget(), "{context}: the server was not asked");
             let gone = crate::entry(&b, LEADER).await.is_none();
             match outcome {
                 Ok(Deletion::Deleted(_)) => assert!(gone, "{context}"),

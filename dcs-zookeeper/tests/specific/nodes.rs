@@ -6,7 +6,7 @@ use dcs_core::{Deletion, Entry, Expect, KeyValueStore, LockAttempt, LockRenewal,
 use serde_json::json;
 use store_servers::zookeeper::Options;
 
-use crate::meddler::{Hold, Meddler, Trick, op};
+use crate::fault_proxy::{FaultProxy, Hold, Trick, op};
 use crate::{LEADER, MEMBER, TIMING, can_run, direct, entry, existing, is_kept, renews, session, soon, store, store_with, wins};
 
 const CONFIG: &str = "/service/demo/config";
@@ -96,14 +96,14 @@ async fn a_lock_taken_from_somebody_by_mistake_is_never_believed_in() {
         return;
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
-    let meddler = Meddler::start(servers.addresses()[0]).await;
+    let proxy = FaultProxy::start(servers.addresses()[0]).await;
     // The transaction is held up for as long as the others need.
     let patient = Timing { retry_timeout: TIMING.retry_timeout * 5, ..TIMING };
-    let (before, after, b) = (store(&servers), store_with(&json!({"hosts": meddler.host()}), patient), store(&servers));
+    let (before, after, b) = (store(&servers), store_with(&json!({"hosts": proxy.host()}), patient), store(&servers));
     wins(&before, "a").await;
     let seen = existing(&after, LEADER).await;
     let hold = Arc::new(Hold::default());
-    meddler.play(op::MULTI, Trick::Hold(Arc::clone(&hold)));
+    proxy.play(op::MULTI, Trick::Hold(Arc::clone(&hold)));
     let interfering = async {
         hold.arrived.notified().await;
         before.release_lock(LEADER, &seen, soon()).await.expect("released");
@@ -112,7 +112,7 @@ async fn a_lock_taken_from_somebody_by_mistake_is_never_believed_in() {
     };
     let (renewal, ()) = tokio::join!(after.renew_lock(LEADER, "a", &seen, soon()), interfering);
     let error = renewal.expect_err("it is not known to be ours");
-    assert!(error.chain().contains("somebody had taken the lock"), "{}", error.chain());
+    assert!(error.chain().contains("another member took the lock"), "{}", error.chain());
     // The other one has lost it, and is told so. Nobody gets it as long as it may still believe in it.
     let theirs = Entry { value: b"b".to_vec(), ..existing(&b, LEADER).await };
     assert!(matches!(b.renew_lock(LEADER, "b", &theirs, soon()).await, Ok(LockRenewal::Lost)));
@@ -152,16 +152,16 @@ async fn a_restarted_process_frees_no_lock_that_somebody_took_just_before_its_re
         return;
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
-    let meddler = Meddler::start(servers.addresses()[0]).await;
+    let proxy = FaultProxy::start(servers.addresses()[0]).await;
     // The request is held up for as long as the others need.
     let patient = Timing { retry_timeout: TIMING.retry_timeout * 5, ..TIMING };
-    let (before, after) = (store(&servers), store_with(&json!({"hosts": meddler.host()}), patient));
+    let (before, after) = (store(&servers), store_with(&json!({"hosts": proxy.host()}), patient));
     let (b, c) = (store(&servers), store(&servers));
     wins(&before, "a").await;
     let held = existing(&after, LEADER).await;
     let hold = Arc::new(Hold::default());
     for op in [op::MULTI, op::DELETE] {
-        meddler.play(op, Trick::Hold(Arc::clone(&hold)));
+        proxy.play(op, Trick::Hold(Arc::clone(&hold)));
     }
     let interfering = async {
         hold.arrived.notified().await;
@@ -171,7 +171,7 @@ async fn a_restarted_process_frees_no_lock_that_somebody_took_just_before_its_re
     };
     let (release, ()) = tokio::join!(after.release_lock(LEADER, &held, soon()), interfering);
     let error = release.expect_err("it was not ours any more");
-    assert!(error.chain().contains("somebody had taken the lock"), "{}", error.chain());
+    assert!(error.chain().contains("another member took the lock"), "{}", error.chain());
     // It is nobody's until the session is gone, so that nobody leads beside the other one.
     assert!(matches!(c.acquire_lock(LEADER, "c", soon()).await, Ok(LockAttempt::Held(_))));
     let error = after.release_lock(LEADER, &existing(&c, LEADER).await, soon()).await.expect_err("it is left to expire");
@@ -186,12 +186,12 @@ async fn a_release_that_arrives_after_its_session_has_expired_deletes_nothing() 
         return;
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
-    let meddler = Meddler::start(servers.addresses()[0]).await;
-    let (a, b) = (store_with(&json!({"hosts": meddler.host()}), TIMING), store(&servers));
+    let proxy = FaultProxy::start(servers.addresses()[0]).await;
+    let (a, b) = (store_with(&json!({"hosts": proxy.host()}), TIMING), store(&servers));
     wins(&a, "a").await;
     let held = existing(&a, LEADER).await;
     let hold = Arc::new(Hold::default());
-    meddler.play(op::DELETE, Trick::Hold(Arc::clone(&hold)));
+    proxy.play(op::DELETE, Trick::Hold(Arc::clone(&hold)));
     assert!(a.release_lock(LEADER, &held, soon()).await.is_err());
     hold.arrived.notified().await;
     store_servers::eventually("b has the lock", TIMING.ttl * 4, || async {
@@ -240,12 +240,12 @@ async fn a_takeover_without_answer_is_not_believed_in_before_its_session_has_exp
         return;
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
-    let meddler = Meddler::start(servers.addresses()[0]).await;
-    let (before, after) = (store(&servers), store_with(&json!({"hosts": meddler.host()}), TIMING));
+    let proxy = FaultProxy::start(servers.addresses()[0]).await;
+    let (before, after) = (store(&servers), store_with(&json!({"hosts": proxy.host()}), TIMING));
     wins(&before, "a").await;
     let seen = existing(&after, LEADER).await;
     let first = session(&after);
-    meddler.play(op::MULTI, Trick::CutAnswer);
+    proxy.play(op::MULTI, Trick::CutAnswer);
     assert!(after.renew_lock(LEADER, "a", &seen, soon()).await.is_err());
     assert_eq!(existing(&before, LEADER).await.handle.map(|handle| handle.to_string()), Some(first.clone()));
     assert!(renews(&after, "a").await.is_err());
@@ -262,11 +262,11 @@ async fn a_takeover_that_never_arrived_is_done_again() {
         return;
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
-    let meddler = Meddler::start(servers.addresses()[0]).await;
-    let (before, after) = (store(&servers), store_with(&json!({"hosts": meddler.host()}), TIMING));
+    let proxy = FaultProxy::start(servers.addresses()[0]).await;
+    let (before, after) = (store(&servers), store_with(&json!({"hosts": proxy.host()}), TIMING));
     wins(&before, "a").await;
     let seen = existing(&after, LEADER).await;
-    meddler.play(op::MULTI, Trick::Cut);
+    proxy.play(op::MULTI, Trick::Cut);
     assert!(after.renew_lock(LEADER, "a", &seen, soon()).await.is_err());
     assert!(is_kept(&after.renew_lock(LEADER, "a", &seen, soon()).await));
     assert_eq!(entry(&before, LEADER).await.and_then(|entry| entry.handle).map(|handle| handle.to_string()), Some(session(&after)));

@@ -7,18 +7,18 @@ use serde_json::json;
 use store_servers::eventually;
 use store_servers::zookeeper::Options;
 
-use crate::meddler::{Meddler, Trick, op};
+use crate::fault_proxy::{FaultProxy, Trick, op};
 use crate::{
     GRAIN, LEADER, MEMBER, PREFIX, TIMING, can_run, direct, entry, existing, is_kept, loads, renews, session, soon, store, store_with, wins,
 };
 
 #[tokio::test]
 async fn making_a_store_sends_nothing() {
-    let meddler = Meddler::start("127.0.0.1:9".parse().expect("an address")).await;
-    let store = store_with(&json!({"hosts": meddler.host()}), TIMING);
+    let proxy = FaultProxy::start("127.0.0.1:9".parse().expect("an address")).await;
+    let store = store_with(&json!({"hosts": proxy.host()}), TIMING);
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert!(store.handle().is_none() && store.server().is_none());
-    assert_eq!(meddler.requests(), Vec::<i32>::new());
+    assert_eq!(proxy.requests(), Vec::<i32>::new());
 }
 
 #[tokio::test]
@@ -107,16 +107,16 @@ async fn a_resumed_session_is_believed_in_as_long_as_its_last_connection_was_gra
         return;
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
-    let meddler = Meddler::start(servers.addresses()[0]).await;
+    let proxy = FaultProxy::start(servers.addresses()[0]).await;
     let timing = Timing { ttl: Duration::from_secs(20), retry_timeout: Duration::from_secs(6), ..TIMING };
-    let a = store_with(&json!({"hosts": meddler.host()}), timing);
+    let a = store_with(&json!({"hosts": proxy.host()}), timing);
     wins(&a, "a").await;
     let (before, first) = (session(&a), a.handle().expect("a session").lease);
     let worth = |lease: LeaderLease| lease.valid_until() - lease.sent_at();
     let renewed = async || match eventually("the lock is renewed", Duration::from_secs(30), || async {
-        meddler.play(op::CREATE, Trick::Cut);
+        proxy.play(op::CREATE, Trick::Cut);
         let _ = renews(&a, "a").await;
-        meddler.forget();
+        proxy.forget();
         renews(&a, "a").await.map_err(|error| error.chain())
     })
     .await
@@ -131,7 +131,7 @@ async fn a_resumed_session_is_believed_in_as_long_as_its_last_connection_was_gra
     let lazier = renewed().await;
     assert!(worth(lazier) < worth(first), "{lazier:?}");
     let granted = Duration::from_secs(5);
-    meddler.grant(granted);
+    proxy.grant(granted);
     let shorter = renewed().await;
     assert!(worth(shorter) < granted, "{shorter:?}");
     assert!(shorter.valid_until() < lazier.valid_until(), "the test took too long to show anything");
@@ -237,22 +237,22 @@ async fn an_expired_session_is_made_anew_at_every_call() {
         return;
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
-    let meddler = Meddler::start(servers.addresses()[0]).await;
-    let a = store_with(&json!({"hosts": meddler.host()}), TIMING);
+    let proxy = FaultProxy::start(servers.addresses()[0]).await;
+    let a = store_with(&json!({"hosts": proxy.host()}), TIMING);
     wins(&a, "a").await;
     for op in [op::CREATE, op::MULTI_READ] {
         let (before, seen) = (session(&a), existing(&a, LEADER).await);
-        meddler.play(op, Trick::Refuse(-112));
+        proxy.play(op, Trick::Refuse(-112));
         let renewal = a.renew_lock(LEADER, "a", &seen, soon()).await;
         assert!(is_kept(&renewal), "{op}: {renewal:?}");
         assert_ne!(session(&a), before, "{op}");
         assert_eq!(existing(&a, LEADER).await.handle.map(|handle| handle.to_string()), Some(session(&a)), "{op}");
     }
-    meddler.play(op::SET, Trick::Refuse(-112));
+    proxy.play(op::SET, Trick::Refuse(-112));
     let error = a.put_bound(MEMBER, b"{}", soon()).await.expect_err("the session is gone");
     assert_eq!((error.kind, error.fate), (ErrorKind::HandleGone, dcs_core::Fate::NotApplied));
     assert!(a.ensure_handle(soon()).await.is_ok() && a.put_bound(MEMBER, b"{}", soon()).await.is_ok());
-    meddler.play(op::MULTI_READ, Trick::Refuse(-112));
+    proxy.play(op::MULTI_READ, Trick::Refuse(-112));
     loads(&a).await.expect("a load goes on with another session");
 }
 

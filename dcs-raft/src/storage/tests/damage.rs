@@ -1,4 +1,4 @@
-//! Files that are not what was written: whatever happened to them, they hold everything or are refused.
+//! Damaged files either open with all their data or are rejected.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 

@@ -1,4 +1,4 @@
-//! Files of every version of the format that there was.
+//! Files of every released format version.
 
 use std::path::{Path, PathBuf};
 

@@ -1,4 +1,4 @@
-//! Disks that are full or do not answer, and how much of them is used.
+//! Full and unresponsive disks, and disk usage.
 
 use super::*;
 

@@ -60,7 +60,7 @@ async fn a_request_that_was_given_up_leaves_the_connection_usable() {
             () = arrived => {}
         }
     }
-    // The late answers are nobody's.
+    // The late responses have no receiver.
     house.door.open.add_permits(100);
     assert_eq!(client.request(&echo("mine"), in_time()).await.unwrap(), echoed("mine"));
     assert!(client.nothing_is_waited_for());

@@ -109,12 +109,12 @@ async fn a_node_that_is_not_welcome_logs_the_words_of_the_other_and_asks_again()
     let house = House::open(&plain).await;
     *lock(&house.door.refuse) = Some("this is another cluster");
     let links = links_to(&house.address(), &plain);
-    logs.shows("no connection to another node of the embedded store: the other side refused: this is another cluster").await;
-    logs.shows("a node of the embedded store was refused: this is another cluster").await;
+    logs.shows("cannot connect to a Raft peer: the peer refused: this is another cluster").await;
+    logs.shows("rejected a Raft peer: this is another cluster").await;
     assert!(!is_connected(&links));
     *lock(&house.door.refuse) = None;
     eventually("a welcome", || is_connected(&links)).await;
-    assert_eq!(logs.count("the other side refused"), 1, "{}", logs.text());
+    assert_eq!(logs.count("the peer refused"), 1, "{}", logs.text());
 }
 
 #[tokio::test]
@@ -159,7 +159,10 @@ async fn a_newer_connection_of_a_node_ends_its_older_one() {
 async fn the_status_says_when_a_node_was_last_heard_of() {
     let plain = plain().await;
     let house = House::open(&plain).await;
-    let unused = TcpListener::bind(("127.0.0.1", 0)).await.unwrap().local_addr().unwrap();
+    // Bound but not listening, so that no other test takes the port.
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let unused = socket.local_addr().unwrap();
     let links = links_to(&unused.into(), &plain);
     assert_eq!(links.status()[&NodeId(2)], LinkStatus { connected: false, last_contact: None });
     // It cannot be reached, but it reaches this one.
@@ -196,7 +199,7 @@ async fn a_name_or_an_address_that_is_none_is_said_in_the_log() {
     let plain = plain().await;
     let links = links(1, &plain);
     links.set_peers(&BTreeMap::from([(NodeId(2), "nowhere.invalid:1".to_owned()), (NodeId(3), "db3".to_owned())]));
-    logs.shows("cannot find the address of `nowhere.invalid`").await;
+    logs.shows("cannot resolve `nowhere.invalid`").await;
     logs.shows("`db3` is not an address: the port is missing").await;
 }
 

@@ -26,7 +26,7 @@ fn in_time() -> Deadline {
     Deadline::after(Duration::from_secs(30))
 }
 
-/// Waits for something that nobody tells about.
+/// Polls until a condition holds.
 async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = in_time();
     while !condition() {
@@ -136,7 +136,7 @@ impl House {
         in_time().bound("a frame", self.frames.recv()).await.unwrap().unwrap()
     }
 
-    /// Shows that it goes on, whatever happened.
+    /// Asserts that the listener still serves.
     async fn serves(&self, security: &Security) {
         let client = self.client(security).await;
         assert_eq!(client.request(&echo("hello"), in_time()).await.unwrap(), echoed("hello"));

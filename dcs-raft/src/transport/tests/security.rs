@@ -1,4 +1,4 @@
-//! Who is let in, and what somebody in between can do.
+//! Tests for authentication and man-in-the-middle attacks.
 
 use dcs_core::tls::ClientTls;
 use rustls::pki_types::pem::PemObject as _;
@@ -7,10 +7,11 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, copy_bidirecti
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use super::super::material::{APPLICATION, Material, Tls, no_name};
-use super::super::preamble::{self, Kind};
 use super::certificates::Authority;
 use super::*;
+use crate::transport::kind::Kind;
+use crate::transport::material::{APPLICATION, Material, Tls, no_name};
+use crate::transport::preamble;
 
 const HOST: &str = "127.0.0.1";
 
@@ -22,7 +23,7 @@ fn only_tls(tls: TlsFiles) -> SecuritySettings {
     SecuritySettings { password: None, tls: Some(tls) }
 }
 
-/// TLS with a key of its own, as somebody has it who does not know the password.
+/// TLS with the key of an attacker who does not know the password.
 async fn keys_of_a_stranger() -> Tls {
     let material = tokio::task::spawn_blocking(|| Material::prepare(&password("a guess"))).await.unwrap();
     material.unwrap().tls.unwrap()
@@ -51,10 +52,10 @@ async fn another_password_is_refused_by_both_sides_and_both_say_so() {
     let house = House::open(&ours).await;
     let error = house.client_refused(&theirs).await;
     assert!(matches!(error, TransportError::Password), "{error}");
-    logs.shows("a connection to the embedded store was refused: the other side has another password").await;
+    logs.shows("rejected a Raft connection: peer authentication failed: `raft.password` differs").await;
 
     let links = links_to(&house.address(), &theirs);
-    logs.shows("no connection to another node of the embedded store: the other side has another password").await;
+    logs.shows("cannot connect to a Raft peer: peer authentication failed: `raft.password` differs").await;
     assert!(!is_connected(&links));
     house.serves(&ours).await;
     assert!(!logs.text().to_lowercase().contains("secret"), "{}", logs.text());
@@ -65,8 +66,8 @@ async fn sides_that_are_set_up_differently_refuse_each_other_and_say_what_differ
     let authority = Authority::new("ca");
     let kinds = [
         (plain().await, "neither password nor TLS"),
-        (security(Some("secret"), None).await, "a password and without TLS certificates"),
-        (security(None, Some(authority.signs(HOST))).await, "TLS certificates and without a password"),
+        (security(Some("secret"), None).await, "a password and no TLS certificates"),
+        (security(None, Some(authority.signs(HOST))).await, "TLS certificates and no password"),
         (security(Some("secret"), Some(authority.signs(HOST))).await, "a password and TLS certificates"),
     ];
     for (accepting, accepting_words) in &kinds {
@@ -79,10 +80,10 @@ async fn sides_that_are_set_up_differently_refuse_each_other_and_say_what_differ
             }
             let error = house.client_refused(connecting).await.to_string();
             assert!(
-                error.contains(&format!("this side is set up with {connecting_words}, the other side with {accepting_words}")),
+                error.contains(&format!("this side is configured with {connecting_words}, the peer with {accepting_words}")),
                 "{error}"
             );
-            logs.shows(&format!("this side is set up with {accepting_words}, the other side with {connecting_words}")).await;
+            logs.shows(&format!("this side is configured with {accepting_words}, the peer with {connecting_words}")).await;
         }
     }
 }
@@ -193,14 +194,14 @@ async fn somebody_in_between_with_keys_of_their_own_is_refused_by_both_sides() {
         far.write_all(&said).await.unwrap();
         far.read_exact(&mut said).await.unwrap();
         near.write_all(&said).await.unwrap();
-        // Both handshakes succeed: nobody knows anybody's key. Then every byte is passed on as it is.
+        // Both handshakes succeed, because keys are not verified. Then every byte is relayed unchanged.
         let mut near = TlsAcceptor::from(keys.server).accept(near).await.unwrap();
         let mut far = TlsConnector::from(keys.client).connect(no_name(), far).await.unwrap();
         let _ended = copy_bidirectional(&mut near, &mut far).await;
     }));
     let error = ClientConnection::open(&address, &secured, in_time()).await.unwrap_err();
     assert!(matches!(error, TransportError::Password), "{error}");
-    logs.shows("a connection to the embedded store was refused: the other side has another password").await;
+    logs.shows("rejected a Raft connection: peer authentication failed: `raft.password` differs").await;
     drop(relay);
     house.serves(&secured).await;
 }
@@ -267,7 +268,7 @@ async fn what_was_recorded_is_of_no_use_later() {
         let mut again = TcpStream::connect(house.listener.local_address()).await.unwrap();
         again.write_all(&recorded).await.unwrap();
         until_closed(&mut again).await;
-        logs.shows("a connection to the embedded store was refused: TLS failed").await;
+        logs.shows("rejected a Raft connection: TLS failed").await;
         house.serves(&secured).await;
         assert!(house.frames.try_recv().is_err(), "a recorded frame was taken");
     }

@@ -1,12 +1,13 @@
-//! Those who come by and do not belong here.
+//! Tests for connections from foreign and misbehaving clients.
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::super::preamble::{self, Kind};
-use super::super::{frame, preamble::VERSION};
 use super::*;
 use crate::message::Hello;
+use crate::transport::frame;
+use crate::transport::kind::Kind;
+use crate::transport::preamble::{self, VERSION};
 
 const NOTHING: &[u8] = &[];
 
@@ -56,10 +57,10 @@ async fn garbage_costs_its_connection_and_one_line_in_the_log() {
         tcp.write_all(garbage).await.unwrap();
         assert_eq!(rest(&mut tcp).await, NOTHING, "nothing is said to strangers");
     }
-    // Whoever only looks whether somebody listens is no stranger.
+    // A port probe is not logged as a foreign client.
     drop(knock(&house).await);
     house.serves(&plain).await;
-    assert_eq!(logs.count("does not speak the protocol"), 1, "{}", logs.text());
+    assert_eq!(logs.count("does not use Quorate's Raft protocol"), 1, "{}", logs.text());
     assert_eq!(logs.count("WARN"), 1, "{}", logs.text());
 }
 
@@ -90,7 +91,7 @@ async fn who_says_nothing_or_only_half_of_it_is_sent_away_when_the_time_is_over(
     for tcp in [&mut silent, &mut half, &mut nameless] {
         assert_eq!(rest(tcp).await, NOTHING);
     }
-    logs.shows("no answer in time").await;
+    logs.shows("timed out").await;
     house.serves(&plain).await;
 }
 
@@ -116,7 +117,7 @@ async fn another_version_is_refused_by_the_accepting_side_which_names_both() {
     let mut tcp = knock(&house).await;
     tcp.write_all(&preamble::bytes(99, Kind::of(false, false))).await.unwrap();
     assert_eq!(rest(&mut tcp).await, preamble::bytes(VERSION, Kind::of(false, false)), "the other side can name both as well");
-    logs.shows(&format!("the other side speaks version 99 of the protocol, this side version {VERSION}")).await;
+    logs.shows(&format!("the peer uses protocol version 99; this side uses version {VERSION}")).await;
     house.serves(&plain).await;
 }
 
@@ -130,7 +131,7 @@ async fn another_version_is_refused_by_the_connecting_side_which_names_both() {
         rest(&mut tcp).await;
     }));
     let error = ClientConnection::open(&address, &*plain().await, in_time()).await.unwrap_err();
-    assert_eq!(error.to_string(), format!("the other side speaks version 99 of the protocol, this side version {VERSION}"));
+    assert_eq!(error.to_string(), format!("the peer uses protocol version 99; this side uses version {VERSION}"));
 }
 
 #[tokio::test]
@@ -154,7 +155,7 @@ async fn a_stranger_is_not_read_beyond_a_small_frame() {
     let mut tcp = speak(&house).await;
     tcp.write_all(&u32::try_from(frame::STRANGER_LIMIT + 1).unwrap().to_be_bytes()).await.unwrap();
     assert_eq!(rest(&mut tcp).await, NOTHING);
-    logs.shows("a frame of 65537 bytes, where 65536 are allowed").await;
+    logs.shows("a frame of 65537 bytes exceeds the limit of 65536").await;
     house.serves(&plain).await;
 }
 
@@ -166,7 +167,7 @@ async fn a_client_is_not_read_beyond_the_largest_frame() {
     let mut tcp = enter(&house).await;
     tcp.write_all(&u32::try_from(frame::LIMIT + 1).unwrap().to_be_bytes()).await.unwrap();
     assert_eq!(rest(&mut tcp).await, NOTHING);
-    logs.shows("a frame of 67108865 bytes, where 67108864 are allowed").await;
+    logs.shows("a frame of 67108865 bytes exceeds the limit of 67108864").await;
     house.serves(&plain).await;
 }
 
@@ -180,7 +181,7 @@ async fn a_request_that_was_damaged_on_its_way_is_not_carried_out() {
     let mut tcp = enter(&house).await;
     tcp.write_all(&request).await.unwrap();
     assert_eq!(rest(&mut tcp).await, NOTHING);
-    logs.shows("a frame arrived damaged").await;
+    logs.shows("a frame with a wrong checksum").await;
 }
 
 #[tokio::test]
@@ -191,6 +192,6 @@ async fn a_frame_without_meaning_ends_the_connection_only() {
     let mut tcp = enter(&house).await;
     tcp.write_all(&encoded(&[0xff_u8; 20])).await.unwrap();
     assert_eq!(rest(&mut tcp).await, NOTHING);
-    logs.shows("a frame cannot be understood").await;
+    logs.shows("cannot decode a frame").await;
     house.serves(&plain).await;
 }

@@ -1,4 +1,4 @@
-//! One connection that somebody made to this node.
+//! Serves one incoming connection.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -9,12 +9,12 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio::net::TcpStream;
 
-use super::error::TransportError;
-use super::listener::{Introduction, Place, Shared};
-use super::secure::{Reader, Writer};
-use super::socket;
+use super::{Introduction, Place, Shared};
 use crate::identity::NodeId;
 use crate::message::{Hello, Request, Response, Welcome};
+use crate::transport::error::TransportError;
+use crate::transport::secure::{Reader, Writer};
+use crate::transport::socket;
 
 /// How long the other side may take to receive an answer.
 const SEND: Duration = Duration::from_secs(10);
@@ -28,25 +28,25 @@ enum Guest {
 }
 
 /// Serves a connection until it ends.
-pub(super) async fn connection(tcp: TcpStream, from: SocketAddr, mut place: Place, shared: Arc<Shared>) {
+pub(crate) async fn connection(tcp: TcpStream, from: SocketAddr, mut place: Place, shared: Arc<Shared>) {
     let deadline = Deadline::after(shared.limits.handshake);
     let ended = match admit(tcp, from, &mut place, &shared, deadline).await {
         Ok(Some((Guest::Peer(node), mut reader, _writer))) => receive(node, &mut reader, &shared).await,
         Ok(Some((Guest::Client, mut reader, mut writer))) => answer(&mut reader, &mut writer, &shared).await,
         Ok(None) => return,
-        // Whoever only looks whether the port is open has done nothing wrong.
+        // A port probe is not an error.
         Err(error @ (TransportError::Closed | TransportError::Broken(_))) => error,
         Err(error) => return shared.complain(from, &error),
     };
     match ended {
         TransportError::Closed | TransportError::Broken(_) | TransportError::Deadline(_) => {
-            tracing::debug!(%from, "a connection to the embedded store ended: {}", ended.chain());
+            tracing::debug!(%from, "a Raft connection closed: {}", ended.chain());
         }
         error => shared.complain(from, &error),
     }
 }
 
-/// Learns who the other side is; nobody if it is not welcome.
+/// Identifies the peer; `None` if it is rejected.
 async fn admit(
     tcp: TcpStream,
     from: SocketAddr,
@@ -56,12 +56,12 @@ async fn admit(
 ) -> Result<Option<(Guest, Reader, Writer)>, TransportError> {
     socket::prepare(&tcp).map_err(TransportError::Broken)?;
     let (mut reader, mut writer) = shared.security.accept(tcp, deadline).await?.split();
-    let hello = deadline.bound("hear who the other side is", reader.next()).await??;
+    let hello = deadline.bound("wait for the peer's hello", reader.next()).await??;
     let (guest, welcome) = match hello {
         Hello::Client => (Guest::Client, Welcome::Accepted),
         Hello::Peer { from, address, to, cluster } => {
             let introduction = Introduction { from, address, to, cluster };
-            let welcome = deadline.bound("decide whether a node is welcome", shared.accept.welcome(&introduction)).await?;
+            let welcome = deadline.bound("check the peer's membership", shared.accept.welcome(&introduction)).await?;
             (Guest::Peer(from), welcome)
         }
     };
@@ -114,7 +114,7 @@ async fn answer(reader: &mut Reader, writer: &mut Writer, shared: &Shared) -> Tr
 async fn send(writer: &mut Writer, done: &(u64, Response)) -> Result<(), TransportError> {
     match writer.send(done, Deadline::after(SEND)).await {
         Err(error @ TransportError::TooLarge { .. }) => {
-            let instead = (done.0, Response::Refused(format!("the answer is too large: {error}")));
+            let instead = (done.0, Response::Refused(format!("the response is too large: {error}")));
             writer.send(&instead, Deadline::after(SEND)).await
         }
         sent => sent,

@@ -1,16 +1,16 @@
-//! A link that understands ZooKeeper's protocol: it answers single requests with errors, loses their answers, holds them up.
+//! A proxy for ZooKeeper's protocol that fails, drops or delays single requests.
 
 use std::collections::HashMap;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use dcs_core::conformance::proxy::Listener;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
-use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, mpsc};
-use tokio::task::AbortHandle;
 
 /// Requests by their code in the protocol.
 pub(crate) mod op {
@@ -59,43 +59,25 @@ struct Shared {
 }
 
 #[derive(Debug)]
-pub(crate) struct Meddler {
-    address: SocketAddr,
+pub(crate) struct FaultProxy {
+    listener: Listener,
     shared: Arc<Shared>,
-    task: AbortHandle,
-}
-
-impl Drop for Meddler {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Meddler {
+impl FaultProxy {
     pub(crate) async fn start(server: SocketAddr) -> Self {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
-        let address = listener.local_addr().expect("an address");
         let shared = Arc::new(Shared::default());
-        let meddling = Arc::clone(&shared);
-        let task = tokio::spawn(async move {
-            let mut connections = tokio::task::JoinSet::new();
-            while let Ok((client, _)) = listener.accept().await {
-                let Ok(server) = TcpStream::connect(server).await else { continue };
-                for stream in [&client, &server] {
-                    stream.set_nodelay(true).expect("a socket");
-                }
-                connections.spawn(meddle(client, server, Arc::clone(&meddling)));
-            }
-        });
-        Self { address, shared, task: task.abort_handle() }
+        let serving = Arc::clone(&shared);
+        let listener = Listener::start(move |client| serve(client, server, Arc::clone(&serving))).await.expect("a port");
+        Self { listener, shared }
     }
 
     pub(crate) fn host(&self) -> String {
-        self.address.to_string()
+        self.listener.address().to_string()
     }
 
     /// Plays `trick` on the next request with this code.
@@ -143,7 +125,9 @@ fn error(xid: i32, code: i32) -> Vec<u8> {
 }
 
 /// One connection, until either side or a trick ends it.
-async fn meddle(client: TcpStream, server: TcpStream, shared: Arc<Shared>) {
+async fn serve(client: TcpStream, server: SocketAddr, shared: Arc<Shared>) {
+    let Ok(server) = TcpStream::connect(server).await else { return };
+    server.set_nodelay(true).expect("a socket");
     let ((mut from_client, to_client), (mut from_server, mut to_server)) = (client.into_split(), server.into_split());
     let pending: Arc<Mutex<HashMap<i32, Trick>>> = Arc::default();
     let (answers, outgoing) = mpsc::unbounded_channel::<Vec<u8>>();

@@ -1,5 +1,4 @@
-//! Something between a client and the API server that understands what they say: it counts, and can be told to answer by itself,
-//! to let a request through and keep its answer back, or to break off.
+//! A proxy for the Kubernetes API that counts requests and injects faults into them.
 //!
 //! Clients reach it by plain HTTP, at the address of a kubeconfig like any other.
 
@@ -11,10 +10,12 @@ use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::extract::State;
 use axum::http::{HeaderMap, Method, Response, StatusCode, Uri};
+use dcs_core::conformance::proxy::Listener;
 use dcs_core::{BootClock, BoxError, Clock, Moment};
+use hyper::server::conn::http1;
+use hyper_util::rt::TokioIo;
+use hyper_util::service::TowerToHyperService;
 use store_servers::Servers;
-use tokio::net::TcpListener;
-use tokio::task::AbortHandle;
 
 /// Which requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,19 +73,12 @@ struct Shared {
 
 /// It works until it is dropped.
 #[derive(Debug)]
-pub struct Middle {
-    address: SocketAddr,
+pub struct FaultProxy {
+    listener: Listener,
     shared: Arc<Shared>,
-    task: AbortHandle,
 }
 
-impl Drop for Middle {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
-}
-
-impl Middle {
+impl FaultProxy {
     pub async fn before(servers: &Servers) -> Result<Self, BoxError> {
         let plan = servers.plan(0);
         let authority = plan.files.iter().find(|(name, _)| *name == "ca.crt").ok_or("it is no API server")?;
@@ -92,15 +86,13 @@ impl Middle {
         let client = reqwest::Client::builder().tls_certs_only([authority]).no_proxy().build()?;
         let shared =
             Arc::new(Shared { server: format!("https://{}", plan.address), client, rules: Mutex::default(), seen: Mutex::default() });
-        let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let address = listener.local_addr()?;
-        let app = Router::new().fallback(pass_on).with_state(Arc::clone(&shared));
-        let task = tokio::spawn(async move { drop(axum::serve(listener, app).await) }).abort_handle();
-        Ok(Self { address, shared, task })
+        let app = TowerToHyperService::new(Router::new().fallback(pass_on).with_state(Arc::clone(&shared)));
+        let listener = Listener::start(move |client| http1::Builder::new().serve_connection(TokioIo::new(client), app.clone())).await?;
+        Ok(Self { listener, shared })
     }
 
     pub fn address(&self) -> SocketAddr {
-        self.address
+        self.listener.address()
     }
 
     /// The next `times` requests of this kind meet with this.

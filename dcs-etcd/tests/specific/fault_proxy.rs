@@ -1,18 +1,18 @@
-//! Stands between a client and a server, passes everything on, and answers chosen requests in the server's place.
+//! A proxy for etcd's gRPC and HTTP APIs that answers chosen requests in place of the server.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 
 use dcs_core::BoxError;
+use dcs_core::conformance::proxy::Listener;
 use hyper::body::{Body, Bytes, Frame, Incoming};
 use hyper::service::service_fn;
 use hyper::{HeaderMap, Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::sync::watch;
-use tokio::task::AbortHandle;
 
 /// What is said instead of the server.
 #[derive(Clone, Debug)]
@@ -56,10 +56,9 @@ struct Order {
 
 /// Works until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Saboteur {
-    address: SocketAddr,
+pub(crate) struct FaultProxy {
+    listener: Listener,
     shared: Arc<Shared>,
-    task: AbortHandle,
 }
 
 #[derive(Debug)]
@@ -72,26 +71,18 @@ struct Shared {
     generation: watch::Sender<u64>,
 }
 
-impl Drop for Saboteur {
-    fn drop(&mut self) {
-        self.task.abort();
-        self.shared.generation.send_modify(|generation| *generation += 1);
-    }
-}
-
-impl Saboteur {
+impl FaultProxy {
     pub(crate) async fn start(server: SocketAddr) -> Self {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a free port");
-        let address = listener.local_addr().expect("an address");
         let shared = Shared { server, order: Mutex::new(None), done: Mutex::new(0), generation: watch::Sender::new(0) };
         let shared = Arc::new(shared);
-        let task = tokio::spawn(accept(listener, Arc::clone(&shared))).abort_handle();
-        Self { address, shared, task }
+        let serving = Arc::clone(&shared);
+        let listener = Listener::start(move |client| serve(client, Arc::clone(&serving))).await.expect("a free port");
+        Self { listener, shared }
     }
 
     /// Where clients connect.
     pub(crate) fn host(&self) -> String {
-        self.address.to_string()
+        self.listener.address().to_string()
     }
 
     /// Answers the next request whose method and path contain `part`.
@@ -128,12 +119,6 @@ impl Shared {
             *lock(&self.done) += 1;
         }
         found
-    }
-}
-
-async fn accept(listener: TcpListener, shared: Arc<Shared>) {
-    while let Ok((stream, _)) = listener.accept().await {
-        tokio::spawn(serve(stream, Arc::clone(&shared)));
     }
 }
 

@@ -1,12 +1,12 @@
-//! A gate in front of Consul that sees every request, and can do something bad to one of them.
+//! A proxy for Consul's HTTP API that records every request and injects a fault into one.
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use dcs_core::conformance::proxy::Listener;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::net::TcpStream;
 
 /// What happens to a request instead of the usual.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,38 +39,21 @@ struct State {
 }
 
 #[derive(Debug)]
-pub(crate) struct Gate {
-    address: SocketAddr,
+pub(crate) struct FaultProxy {
+    listener: Listener,
     state: Arc<Mutex<State>>,
-    task: AbortHandle,
 }
 
-impl Drop for Gate {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
-}
-
-impl Gate {
+impl FaultProxy {
     pub(crate) async fn before(server: SocketAddr) -> Self {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
-        let address = listener.local_addr().expect("it has one");
         let state = Arc::new(Mutex::new(State::default()));
         let shared = Arc::clone(&state);
-        let task = tokio::spawn(async move {
-            let mut connections = JoinSet::new();
-            while let Ok((client, _)) = listener.accept().await {
-                let shared = Arc::clone(&shared);
-                connections.spawn(async move {
-                    let _ = serve(client, server, &shared).await;
-                });
-            }
-        });
-        Self { address, state, task: task.abort_handle() }
+        let listener = Listener::start(move |client| serve(client, server, Arc::clone(&shared))).await.expect("a port");
+        Self { listener, state }
     }
 
     pub(crate) fn address(&self) -> SocketAddr {
-        self.address
+        self.listener.address()
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -97,12 +80,12 @@ fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-async fn serve(mut client: TcpStream, server: SocketAddr, state: &Mutex<State>) -> io::Result<()> {
+async fn serve(mut client: TcpStream, server: SocketAddr, state: Arc<Mutex<State>>) -> io::Result<()> {
     loop {
         let request = read_message(&mut client).await?;
         let line = request.head.lines().next().unwrap_or_default().replace(" HTTP/1.1", "");
         let mishap = {
-            let mut state = lock(state);
+            let mut state = lock(&state);
             let number = state.seen.len();
             state.seen.push(line);
             state.mishap.filter(|(wanted, _)| *wanted == number).map(|(_, mishap)| mishap)
