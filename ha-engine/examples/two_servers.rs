@@ -1,12 +1,11 @@
-//! The engine in a program of its own, without an agent: two PostgreSQL servers, an engine for each, and between them the
-//! store in memory and a port of the program's own. When the engine that leads is ended the other one takes over.
+//! Embeds the engine without the agent: two PostgreSQL servers, one engine each, an in-memory store and a custom `Peers` port. When the
+//! leader's engine shuts down, the other takes over.
 //!
 //! ```sh
 //! cargo run -p ha-engine --example two_servers -- /usr/lib/postgresql/15/bin
 //! ```
 //!
-//! PostgreSQL refuses to run as root. Two machines need a store that both reach (`dcs-etcd`, `dcs-raft` and the others in
-//! the place of `dcs_core::memory`), and peers that ask each other over the network.
+//! PostgreSQL refuses to run as root. Separate machines need a shared store (such as `dcs-etcd` or `dcs-raft`) and a networked `Peers`.
 
 use std::collections::BTreeMap;
 use std::net::TcpListener;
@@ -29,17 +28,17 @@ use ha_engine::watchdog::MachineWatchdog;
 use ha_engine::{Command, EngineHandle};
 use serde_json::json;
 
-/// Everything that can go wrong here ends the program.
+/// Any error ends the program.
 type Outcome<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 #[tokio::main]
 async fn main() -> Outcome<()> {
-    let bin_dir = std::env::args().nth(1).map(PathBuf::from).ok_or("usage: two_servers DIRECTORY_OF_POSTGRESQL'S_PROGRAMS")?;
+    let bin_dir = std::env::args().nth(1).map(PathBuf::from).ok_or("usage: two_servers POSTGRESQL_BIN_DIR")?;
     let directory = tempfile::tempdir()?;
     run(&bin_dir, directory.path()).await
 }
 
-/// Makes a cluster of two, lets the leader go, and finds its data at the other one.
+/// Creates a two-node cluster, shuts the leader down and reads its data from the other node.
 pub(crate) async fn run(bin_dir: &Path, directory: &Path) -> Outcome<()> {
     let (store, peers) = (Server::new(Arc::new(BootClock)), Arc::new(InThisProgram::default()));
     let alice = start("alice", bin_dir, directory, &store, &peers).await?;
@@ -49,7 +48,7 @@ pub(crate) async fn run(bin_dir: &Path, directory: &Path) -> Outcome<()> {
     println!("alice is the primary, and bob follows");
 
     sql(&alice, "CREATE TABLE notes AS SELECT 'written at alice' AS note").await?;
-    // Stops PostgreSQL, and lets go of the lock once bob has everything.
+    // Stops PostgreSQL and releases the lock once bob has all WAL.
     alice.send(Command::Shutdown).await?;
     until("bob is the primary", || bob.primary_lease().is_some()).await?;
     println!("bob is the primary; his note: {}", sql(&bob, "SELECT note FROM notes").await?);
@@ -58,7 +57,7 @@ pub(crate) async fn run(bin_dir: &Path, directory: &Path) -> Outcome<()> {
     until("the engines have ended", || alice.subscribe().has_changed().is_err() && bob.subscribe().has_changed().is_err()).await
 }
 
-/// Starts the engine of one node. It makes the database if there is none yet, and copies the leader's if there is one.
+/// Starts the engine of one node, which bootstraps the cluster or clones the leader.
 async fn start(name: &str, bin_dir: &Path, directory: &Path, store: &Arc<Server>, peers: &Arc<InThisProgram>) -> Outcome<EngineHandle> {
     let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
     let listen = ServerAddress { hosts: vec!["127.0.0.1".to_owned()], port };
@@ -80,7 +79,7 @@ async fn start(name: &str, bin_dir: &Path, directory: &Path, store: &Arc<Server>
         dcs: store.dcs(ClusterPath::new(None, "demo"), name.into(), settings.global.timing()),
         postgres: LocalPostgres::new(Arc::clone(&settings), Arc::clone(&clock)),
         peers: Arc::clone(peers) as _,
-        // This program has no way to be started as a guard.
+        // This program cannot be started as a lease guard.
         lease_guard: Arc::new(NoLeaseGuard),
         watchdog: Arc::new(MachineWatchdog::new(Arc::clone(&clock))),
         clock,
@@ -89,12 +88,12 @@ async fn start(name: &str, bin_dir: &Path, directory: &Path, store: &Arc<Server>
     });
     engine.start().await?;
     peers.0.lock().unwrap_or_else(PoisonError::into_inner).push(handle.clone());
-    // The engine owns everything from here on. Its end is seen at the handle, too.
+    // The engine owns everything from here on. The handle reports when it exits.
     drop(tokio::spawn(engine.run()));
     Ok(handle)
 }
 
-/// How nodes ask each other for their state before one of them takes over: here by a call.
+/// Implements [`Peers`] with direct calls.
 #[derive(Debug, Default)]
 struct InThisProgram(Mutex<Vec<EngineHandle>>);
 
@@ -124,7 +123,7 @@ impl Peers for InThisProgram {
     }
 
     async fn is_alive(&self, _: &str, _: Deadline) -> bool {
-        // Names are given out once in this program.
+        // Member names are unique in this program.
         false
     }
 }
@@ -154,12 +153,12 @@ async fn sql(node: &EngineHandle, statement: &str) -> Outcome<String> {
         .to_owned())
 }
 
-/// Waits for what takes a few seconds.
+/// Waits for a condition that takes a few seconds.
 async fn until(what: &str, condition: impl Fn() -> bool) -> Outcome<()> {
     let deadline = Deadline::after(Duration::from_secs(120));
     while !condition() {
         if deadline.has_passed() {
-            return Err(format!("in vain: {what}").into());
+            return Err(format!("timed out waiting until {what}").into());
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }

@@ -1,4 +1,4 @@
-//! A flag that ends long work.
+//! Cancellation of long-running work.
 
 use std::fmt;
 use std::panic::AssertUnwindSafe;
@@ -6,20 +6,20 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-/// What is wanted of the work.
+/// The requested level of cancellation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Wish {
     GoOn,
-    /// It ends, unless half of what it is doing would be worse than nothing.
+    /// Stop, unless an interruption would do damage.
     WindDown,
     End,
 }
 
-/// Tells long work to end. Clones share the flag.
+/// A cancellation token. Clones share the flag.
 #[derive(Clone, Debug)]
 pub struct Cancel {
     wish: watch::Receiver<Wish>,
-    /// The least that ends the work.
+    /// The lowest level that cancels the work.
     heeds: Wish,
     also: Option<Condition>,
 }
@@ -44,7 +44,7 @@ impl CancelSource {
         Self(watch::Sender::new(Wish::GoOn))
     }
 
-    /// The side that looks at it.
+    /// A token that observes this source.
     pub fn token(&self) -> Cancel {
         Cancel { wish: self.0.subscribe(), heeds: Wish::WindDown, also: None }
     }
@@ -54,7 +54,7 @@ impl CancelSource {
         self.0.send_replace(Wish::End);
     }
 
-    /// Cancels all but what must not be left half done: that heeds only [`CancelSource::cancel`], which may follow.
+    /// Cancels all work except what must not be interrupted, which stops only for [`CancelSource::cancel`].
     pub fn wind_down(&self) {
         self.0.send_modify(|wish| *wish = Wish::WindDown.max(*wish));
     }
@@ -67,12 +67,12 @@ impl Default for CancelSource {
 }
 
 impl Cancel {
-    /// A flag that nobody can set.
+    /// A token that is never cancelled.
     pub fn never() -> Self {
         CancelSource::new().token()
     }
 
-    /// The same flag for a piece of work that must not be left half done.
+    /// The same token for work that must not be interrupted by a wind-down.
     pub fn outright(&self) -> Self {
         Self { heeds: Wish::End, ..self.clone() }
     }
@@ -89,7 +89,7 @@ impl Cancel {
         wished || self.also.as_ref().is_some_and(|Condition(holds)| (holds.0)())
     }
 
-    /// Waits for the cancellation; for ever if it never comes. Safe to drop.
+    /// Waits for the cancellation. Cancel safe.
     pub async fn cancelled(&self) {
         let (mut wish, heeds) = (self.wish.clone(), self.heeds);
         if wish.wait_for(|wish| *wish >= heeds).await.is_err() {

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use dcs_core::host_port::{self, Bracketed};
+
 /// A `postgres://HOST:PORT/DATABASE` URL, as published in member keys. No credentials.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConnUrl {
@@ -23,16 +25,7 @@ impl ConnUrl {
             None => (rest, None),
         };
         let address = authority.rsplit_once('@').map_or(authority, |(_, address)| address);
-        let (host, port) = match address.strip_prefix('[') {
-            Some(rest) => {
-                let (host, tail) = rest.split_once(']')?;
-                (host, tail.strip_prefix(':'))
-            }
-            None => match address.rsplit_once(':') {
-                Some((host, port)) => (host, Some(port)),
-                None => (address, None),
-            },
-        };
+        let (host, port) = host_port::split(address).ok()?;
         let port = match port.filter(|port| !port.is_empty()) {
             Some(port) => port.parse().ok()?,
             None => 5432,
@@ -43,12 +36,7 @@ impl ConnUrl {
 
 impl fmt::Display for ConnUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { host, port, .. } = self;
-        if host.contains(':') {
-            write!(f, "postgres://[{host}]:{port}/")?;
-        } else {
-            write!(f, "postgres://{host}:{port}/")?;
-        }
+        write!(f, "postgres://{}:{}/", Bracketed(&self.host), self.port)?;
         f.write_str(self.dbname.as_deref().unwrap_or("postgres"))
     }
 }

@@ -1,11 +1,11 @@
-//! Whether the local PostgreSQL can serve.
+//! Health checks of the local PostgreSQL.
 //!
 //! ```text
 //!   Postgres::probe ─► Probes ─► Evidence ─► Health ─► hand-over, REST API, metrics
 //! ```
 //!
-//! A slow server is *degraded*. It has *failed* only when a probe has had no answer for `quorate.hang_timeout` and nothing
-//! independent of that probe has shown progress in that time.
+//! A slow server is *degraded*. It has *failed* only when a probe has had no answer for `quorate.hang_timeout` and nothing independent of
+//! that probe has shown progress in that time.
 
 mod evidence;
 #[cfg(test)]
@@ -30,7 +30,7 @@ pub enum Probe {
     Silent,
 }
 
-/// What the postmaster says it is doing.
+/// The status that the postmaster reports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Stage {
@@ -103,7 +103,7 @@ impl Level {
 pub struct Health {
     pub(crate) level: Level,
     pub(crate) evidence: Vec<String>,
-    /// The postmaster that was probed, and its stage; nothing if none runs.
+    /// The postmaster that was probed and its stage, or `None` if none is running.
     pub(crate) server: Option<(i32, Stage)>,
     /// The primary has reached `quorate.max_crashes`. Unlike other evidence, this outlives a postmaster.
     pub(crate) crash_loop: bool,

@@ -1,7 +1,6 @@
-//! The decision journal: what this node changed, refused or found out, and why. The newest few hundred records, in memory.
+//! The decision journal: what this node changed, refused or detected, and why. It keeps the newest few hundred records in memory.
 //!
-//! A cycle that comes to the same as the one before is not recorded again: the record is counted, and tells when that was
-//! the case for the last time.
+//! A cycle that repeats the previous result adds no entry. It updates the existing entry's count and last time.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,23 +12,23 @@ use crate::decide::journal::Record;
 
 /// How many entries are kept.
 pub const CAPACITY: usize = 512;
-/// How many entries back a repetition is looked for: something that is tried again and again leaves a few records each time.
+/// How many entries are searched for a repetition. A retried operation leaves several records per attempt.
 const LOOK_BACK: usize = 8;
-/// How long ago the last one may be.
+/// The maximum age of an entry that counts as repeated.
 const REPEATED_WITHIN: Duration = Duration::from_secs(60);
 
-/// A record with its place in time.
+/// A record with its timestamps.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Its number: one more than that of the entry before.
+    /// The sequence number.
     pub number: u64,
-    /// When it was first the case.
+    /// The first occurrence.
     pub first: Timestamp,
-    /// When it was last the case.
+    /// The last occurrence.
     pub last: Timestamp,
-    /// How often it was the case.
+    /// The number of occurrences.
     pub count: u64,
-    /// The record, with the facts of the last time.
+    /// The record, with the facts of the last occurrence.
     pub record: Record,
 }
 
@@ -48,12 +47,12 @@ impl Journal {
         self.entries.iter().map(AsRef::as_ref)
     }
 
-    /// How many older entries are not there any more.
+    /// How many older entries have been dropped.
     pub fn forgotten(&self) -> u64 {
         self.next - u64::try_from(self.entries.len()).unwrap_or_default()
     }
 
-    /// Takes what one cycle, or one event between cycles, has left.
+    /// Adds the records of one cycle, or of one event between cycles.
     pub(crate) fn take(&mut self, records: Vec<Record>, at: Timestamp) {
         if records.is_empty() {
             return;

@@ -6,17 +6,19 @@ pub mod decide;
 pub mod driver;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod endpoint;
-mod handle;
 pub mod health;
 pub mod journal;
 pub mod ports;
 pub mod postgres;
-mod primary_work;
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
+pub mod routers;
 pub mod settings;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod timings;
+mod types;
 pub mod watchdog;
 
 pub use crate::cancel::{Cancel, CancelSource};
-pub use crate::handle::{Command, EngineGone, EngineHandle, NoWord, RestartAnswer, RestartRequest, Snapshot};
-pub use crate::primary_work::NotPrimary;
+pub use crate::driver::handle::primary_work::NotPrimary;
+pub use crate::driver::handle::{Command, EngineGone, EngineHandle, NoWord, RestartAnswer, Snapshot};
+pub use crate::types::restart::RestartRequest;

@@ -1,9 +1,7 @@
-//! Every effect the engine can have on the world, as traits. The real ones are small and dumb; simulated ones live in
-//! the tests.
+//! Traits for the engine's side effects. Implementations make no decisions; the tests use fakes.
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,356 +11,48 @@ use dcs_core::{Deadline, Moment};
 use tokio::sync::{mpsc, watch};
 
 use crate::cancel::Cancel;
-use crate::decide::failsafe::exclusion::FailsafeCall;
-use crate::decide::observation::{Monitor, PeerAnswer, PeerTarget, PendingRestarts, ServerObservation, SlotObservation, Upstream};
-use crate::decide::slots::{LogicalReport, LogicalSlot, LogicalWork, SlotPlan};
-use crate::decide::sync::sample::SyncSample;
 use crate::health::Probes;
-use crate::settings::{BootstrapSettings, EffectiveSettings, ReplicaMethod, WatchdogSettings};
+use crate::settings::{BootstrapSettings, EffectiveSettings, WatchdogSettings};
+use crate::types::exclusion::FailsafeCall;
+use crate::types::observation::{LogicalReport, PeerAnswer, PeerTarget, ServerObservation, SlotObservation, Upstream};
+pub use crate::types::server::{
+    CallbackEvent, CloneSource, ControlData, DivergenceFacts, FollowPlan, Inconclusive, KeptWal, LocalState, Namesake, OperationFailed,
+    PromoteOutcome, RecoveryDiff, ReplicationConnection, RewindOutcome, ServerStatus, ShutdownPosition, SlotState, StartOutcome,
+    StatusReport, StopEvent, StopHook, StopMode, StopOutcome, StopRequest, WalToKeep,
+};
+use crate::types::slots::{LogicalSlot, LogicalWork, SlotPlan};
+use crate::types::sync_sample::SyncSample;
 
-/// What this node's PostgreSQL is, as far as the agent knows without asking it. Changes are published at once.
-#[derive(Clone, Debug, PartialEq)]
-pub struct LocalState {
-    /// What it is doing.
-    pub state: ServerState,
-    /// What it is in the cluster.
-    pub role: Role,
-    /// When `state` was entered.
-    pub since: Moment,
-    /// Parameters that wait for a restart.
-    pub pending_restart: PendingRestarts,
-    /// How others reach the server, as published: `postgres://HOST:PORT/DATABASE`.
-    pub conn_url: String,
-    /// How others reach the pooler, as published.
-    pub proxy_url: Option<String>,
-}
-
-/// How a server is stopped.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StopMode {
-    /// Clients are disconnected, a shutdown checkpoint is written.
-    Fast,
-    /// Everything ends at once; the next start recovers from the log.
-    Immediate,
-}
-
-/// A stop in detail.
-#[derive(Clone, Debug)]
-pub struct StopRequest {
-    /// The signal.
-    pub mode: StopMode,
-    /// Whether a CHECKPOINT is run before the signal, to make the shutdown checkpoint short.
-    pub checkpoint_first: bool,
-    /// Whether `before_stop` runs; bounded by this deadline if there is one.
-    pub hook: StopHook,
-    /// After this time a stop turns into an immediate one, and after the same time again into SIGKILL. None: wait for ever.
-    pub timeout: Option<Duration>,
-    /// Whether `on_stop` is called (not within a restart) and state `stopping`/`stopped` is shown.
-    pub part_of_restart: bool,
-}
-
-impl StopRequest {
-    /// An immediate shutdown without checkpoint or hook.
-    pub(crate) const fn immediate(timeout: Duration) -> Self {
-        Self { mode: StopMode::Immediate, checkpoint_first: false, hook: StopHook::Skip, timeout: Some(timeout), part_of_restart: false }
-    }
-
-    /// A fast shutdown after a checkpoint and `before_stop`.
-    pub(crate) const fn graceful(timeout: Option<Duration>) -> Self {
-        Self { mode: StopMode::Fast, checkpoint_first: true, hook: StopHook::Run, timeout, part_of_restart: false }
-    }
-}
-
-/// Whether the operator's `before_stop` command runs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StopHook {
-    /// It runs, however long it takes.
-    Run,
-    /// It runs, but is killed at this deadline.
-    RunUntil(Deadline),
-    /// It does not run: nothing may precede the stop signal of an immediate stop.
-    Skip,
-}
-
-/// What happens while a server stops, in this order. Sent to whoever has to act on it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StopEvent {
-    /// All client backends are gone: nothing can be acknowledged any more.
-    BackendsGone,
-    /// The control file says `shut down`; the postmaster may still be shipping WAL.
-    ShutDown(ShutdownPosition),
-}
-
-/// Where a cleanly stopped primary ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ShutdownPosition {
-    /// Location of the shutdown checkpoint.
-    pub checkpoint: Lsn,
-    /// End of the shutdown checkpoint record: what a candidate must have flushed. The checkpoint's location if the end
-    /// could not be read.
-    pub checkpoint_end: Lsn,
-    /// What goes to `/status`: the position of the WAL switch right before the checkpoint, if there is one, otherwise the
-    /// checkpoint's location.
-    pub final_lsn: Lsn,
-}
-
-/// How a stop ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StopOutcome {
-    /// The postmaster and all its backends are gone; where it ended, if it was a primary that stopped cleanly.
-    Stopped(Option<ShutdownPosition>),
-    /// The postmaster or a backend is still there.
-    Failed,
-}
-
-/// How a start ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StartOutcome {
-    /// The server accepts connections.
-    Running,
-    /// The time is over and the server is still starting.
-    StillStarting,
-    /// The postmaster ended, or could not be launched.
-    Failed,
-}
-
-/// What a standby (or read-only start) should look like.
-#[derive(Clone, Debug, PartialEq)]
-pub struct FollowPlan {
-    /// The node to stream from; none: recovery from local WAL and `restore_command` only.
-    pub upstream: Option<Upstream>,
-    /// The slot on the upstream; none: no slot.
-    pub slot: Option<String>,
-    /// `replica` or `standby_leader`.
-    pub role: Role,
-    /// Recovery settings that win over the configured ones (standby clusters).
-    pub overrides: Vec<(String, String)>,
-}
-
-/// How much must be done so that the server follows a plan.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RecoveryDiff {
-    /// It does already.
-    None,
-    /// The settings must be rewritten and reloaded.
-    Reload,
-    /// The server must be restarted.
-    Restart,
-}
-
-/// Where a copy of the data comes from.
-#[derive(Clone, Debug, PartialEq)]
-pub struct CloneSource {
-    /// The node; none: only methods that need no node.
-    pub node: Option<Upstream>,
-    /// The methods to try, in order.
-    pub methods: Vec<ReplicaMethod>,
-    /// Whether the node is a brand new primary made by this product, so that a fast checkpoint disturbs nobody.
-    pub fast_checkpoint: bool,
-}
-
-/// What two servers' histories look like, for the divergence check.
-#[derive(Clone, Debug, PartialEq)]
-pub struct DivergenceFacts {
-    /// The local timeline.
-    pub local_timeline: Timeline,
-    /// The local position: replay position or minimum recovery end of a standby, latest checkpoint of a former primary.
-    pub local_lsn: Lsn,
-    /// Whether the local server is (or was stopped) in recovery.
-    pub local_in_recovery: bool,
-    /// End of the local shutdown checkpoint record, for a former primary; none if it could not be read.
-    pub checkpoint_end: Option<Lsn>,
-    /// The leader's timeline.
-    pub leader_timeline: Timeline,
-    /// The leader's history; none if the server has none for its timeline.
-    pub leader_history: Option<Vec<HistoryLine>>,
-    /// The leader is or was on a different timeline that has the number of the local one, or of an ancestor of the local one.
-    pub namesake: Option<Namesake>,
-}
-
-/// How two timelines of one number differ: their nodes were promoted without knowing of each other.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Namesake {
-    /// They begin at different places, as their history files say.
-    BeganElsewhere,
-    /// They begin at one place, with different records.
-    BeganOtherwise,
-}
-
-/// Why two servers could not be compared now.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct Inconclusive(pub String);
-
-/// WAL that is about to be given up, and where a copy of it goes.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct WalToKeep {
-    /// The operator's directory; the copy gets one of its own in it.
-    pub directory: PathBuf,
-    /// The timeline, and where it parted from the one that is followed next; nothing: all WAL that there is.
-    pub since: Option<(Timeline, Lsn)>,
-    /// What it is, for people who find it.
-    pub note: String,
-}
-
-/// A copy of WAL.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KeptWal {
-    /// Where it is.
-    pub directory: PathBuf,
-    /// How many segments it has.
-    pub segments: usize,
-}
-
-/// How a rewind ended.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RewindOutcome {
-    /// The data directory is a copy that can follow the source.
-    Done,
-    /// Not started or not possible now; may be tried again. The reason, in the operator's words.
-    NotYet(String),
-    /// The source of this name was healthy, and `pg_rewind` failed before it changed anything. Somebody may put right what it lacks.
-    Refused(String),
-    /// The source was healthy and the rewind failed, or the local control file is damaged: it will not work.
-    Failed,
-}
-
-/// How a promotion ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PromoteOutcome {
-    /// The server is in production.
-    Promoted,
-    /// The request was accepted and the server was still in recovery when the time was over.
-    Requested,
-    /// The request was not accepted.
-    Failed,
-    /// Cancelled before the request.
-    Cancelled,
-}
-
-/// What `pg_controldata` says, as far as it is used.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ControlData {
-    /// All lines, label and value, in order.
-    pub lines: Vec<(String, String)>,
-    /// `Database cluster state`.
-    pub cluster_state: String,
-    /// `Latest checkpoint location`.
-    pub checkpoint: Lsn,
-    /// `Latest checkpoint's TimeLineID`.
-    pub checkpoint_timeline: Option<Timeline>,
-    /// `Minimum recovery ending location`.
-    pub minimum_recovery_end: Lsn,
-    /// `Min recovery ending loc's timeline`.
-    pub minimum_recovery_timeline: Option<Timeline>,
-    /// Whether `pg_rewind` could work on this data: `wal_log_hints` or checksums.
-    pub rewindable: bool,
-}
-
-/// Something PostgreSQL-related did not work. Already logged where the details are known.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct OperationFailed(pub String);
-
-/// A logical slot as it is on disk.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SlotState {
-    /// Its name.
-    pub name: String,
-    /// Its state file.
-    pub content: Vec<u8>,
-}
-
-/// A streaming WAL sender, with the details that tell a member from another receiver that uses its name.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct ReplicationConnection {
-    /// The WAL sender's process.
-    pub pid: i32,
-    /// The name that the receiver has given.
-    pub application_name: String,
-    /// The client's address; nothing for a Unix socket.
-    pub address: Option<String>,
-    /// The replication slot in use.
-    pub slot: Option<String>,
-    /// The position that the receiver has acknowledged as flushed.
-    pub flushed: Option<Lsn>,
-}
-
-/// Events that operators' commands are called for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CallbackEvent {
-    /// `on_start`
-    Start,
-    /// `on_stop`
-    Stop,
-    /// `on_restart`
-    Restart,
-    /// `on_reload`
-    Reload,
-    /// `on_role_change`
-    RoleChange,
-}
-
-/// What `GET /patroni` and the health checks tell about the server; at most a second old.
-#[derive(Clone, Debug, PartialEq)]
-pub struct StatusReport {
-    /// When it was read.
-    pub read_at: Moment,
-    /// What the server said; nothing if it could not be queried.
-    pub server: Option<ServerStatus>,
-}
-
-/// The answer of a server to the status query.
-#[derive(Clone, Debug, PartialEq)]
-pub struct ServerStatus {
-    /// `YYYY-MM-DD HH:MM:SS.ffffff+HH:MM`.
-    pub postmaster_start_time: String,
-    /// The same, seconds since the epoch.
-    pub postmaster_start_epoch: f64,
-    /// e.g. 150020.
-    pub server_version: u32,
-    /// Recovery or not, positions, timeline.
-    pub monitor: Monitor,
-    /// Timestamp of the last replayed transaction, as text and seconds since the epoch; a standby's.
-    pub replayed_timestamp: Option<(String, f64)>,
-    /// Latest end LSN that the WAL receiver was told of.
-    pub latest_end_lsn: Option<Lsn>,
-    /// Who streams from here.
-    pub replication: Vec<serde_json::Value>,
-}
-
-/// The local PostgreSQL: one owner of the data directory and the postmaster.
+/// The local PostgreSQL: the sole owner of the data directory and the postmaster.
 ///
-/// Nothing here judges: which operation is right is decided elsewhere. Operations that take a [`Cancel`] end soon after it
-/// is cancelled, with their child processes gone.
+/// The caller decides which operation to run. An operation that takes a [`Cancel`] returns soon after cancellation, with its child
+/// processes gone.
 #[async_trait]
 pub trait Postgres: Send + Sync + fmt::Debug {
-    // ---- looking -------------------------------------------------------------------------------------------------
+    // ---- observation ---------------------------------------------------------------------------------------------
 
-    /// State and role, without asking the server.
+    /// The cached state and role.
     fn local(&self) -> LocalState;
 
-    /// The same, with changes.
+    /// Subscribes to changes of state and role.
     fn subscribe(&self) -> watch::Receiver<LocalState>;
 
-    /// Completes when the postmaster that runs now has ended; at once if none runs. Never a poll of long period: this is
-    /// how a crash wakes the loop.
+    /// Completes when the current postmaster exits, or immediately if none is running. It must be prompt, because this is how a crash wakes
+    /// the loop.
     async fn postmaster_ended(&self);
 
-    /// At agent start: looks for a running postmaster and adopts it, and sets state and role from what is found. `false`: the
-    /// server does not tell what it has in force, and the settings are still to be applied.
+    /// At agent start: adopts a running postmaster, if any, and sets state and role accordingly. Returns `false` if the server's current
+    /// parameters could not be read; the settings then still have to be applied.
     async fn adopt(&self, deadline: Deadline) -> bool;
 
-    /// Everything a decision may want to know about the server. `with_slots` asks for replication slots too. Never fails:
-    /// what could not be read is said in the observation. While the state is starting it looks whether the start has
-    /// finished, and takes over `running` (then calls the pending callback).
+    /// Observes the server for a decision, including replication slots if `with_slots` is set. Never fails: the observation records what
+    /// could not be read. In the starting state it also detects a finished start, enters `running` and runs the pending callback.
     async fn observe(&self, with_slots: bool, deadline: Deadline) -> ServerObservation;
 
-    /// The status for REST answers, at most `max_age` old; askers share one query.
+    /// The status for REST responses, at most `max_age` old. Concurrent callers share one query.
     async fn report(&self, max_age: Duration, deadline: Deadline) -> Arc<StatusReport>;
 
-    /// One round of health probes; nothing if no postmaster runs. A probe that has not ended by the deadline is reported as
+    /// One round of health probes; `None` if no postmaster runs. A probe that has not ended by the deadline is reported as
     /// silent, and must not be started a second time while it runs. The default finds no fault in a running server.
     async fn probe(&self, _deadline: Deadline) -> Option<Probes> {
         (self.local().state == ServerState::Running && self.local().role != Role::Promoted).then(Probes::default)
@@ -374,11 +64,11 @@ pub trait Postgres: Send + Sync + fmt::Debug {
     /// The local history file of `timeline`, and when it was written.
     async fn history_file(&self, timeline: Timeline) -> Option<(Vec<HistoryLine>, jiff::Zoned)>;
 
-    /// The local timeline by the replication protocol.
+    /// The local timeline, read over the replication protocol.
     async fn own_timeline(&self, deadline: Deadline) -> Option<Timeline>;
 
-    /// Whether `pg_rewind` could work here: the program is there, and the control file has `wal_log_hints` or checksums.
-    /// Cached by file identity; does not look at `use_pg_rewind`.
+    /// Whether `pg_rewind` can work here: the program exists, and the control file shows `wal_log_hints` or checksums. Cached by file
+    /// identity. Ignores `use_pg_rewind`.
     async fn can_rewind(&self) -> bool;
 
     /// Compares histories with `leader`.
@@ -387,26 +77,25 @@ pub trait Postgres: Send + Sync + fmt::Debug {
     /// What would have to change so that the server follows `plan`.
     async fn recovery_diff(&self, plan: &FollowPlan, deadline: Deadline) -> RecoveryDiff;
 
-    /// How far `leader` is, and on which timeline; nothing if it does not answer, or takes no writes.
+    /// The WAL position and timeline of `leader`, or `None` if it does not respond or accepts no writes.
     async fn position_of(&self, leader: &Upstream, deadline: Deadline) -> Option<(Timeline, Lsn)>;
 
-    /// Whether the slot of this member exists on `upstream` (asked there), so that a standby need not start too early.
+    /// Whether this member's slot exists on `upstream`, so that a standby does not start too early.
     async fn slot_exists_on(&self, upstream: &Upstream, slot: &str, deadline: Deadline) -> Option<bool>;
 
     // ---- bookkeeping -----------------------------------------------------------------------------------------------
 
-    /// Takes over a role that was decided, without touching the server.
+    /// Records the role without touching the server.
     fn set_role(&self, role: Role);
 
-    /// Takes over a state that was decided, without touching the server.
+    /// Records the state without touching the server.
     fn set_state(&self, state: ServerState);
 
-    /// Calls the operator's command for `event`, beside everything else.
+    /// Runs the callback for `event` in the background.
     fn call(&self, event: CallbackEvent);
 
-    /// Takes new settings into use: rewrites files, reloads the server, finds out what waits for a restart.
-    /// `force_reload` reloads even if nothing changed (SIGHUP). `false`: as for [`Postgres::adopt`]; nothing was written, and the
-    /// next attempt must be forced.
+    /// Applies new settings: rewrites files, reloads the server and determines which changes need a restart. `force_reload` reloads even if
+    /// nothing changed (SIGHUP). Returns `false` as [`Postgres::adopt`] does; nothing was written, and the next attempt must be forced.
     async fn apply_settings(&self, settings: Arc<EffectiveSettings>, force_reload: bool) -> bool;
 
     // ---- running ---------------------------------------------------------------------------------------------------
@@ -417,7 +106,7 @@ pub trait Postgres: Send + Sync + fmt::Debug {
     /// Starts the server as primary (no recovery settings), after a crash.
     async fn start_as_primary(&self, timeout: Option<Duration>, cancel: &Cancel) -> StartOutcome;
 
-    /// Stops the server. `events` hears what happens meanwhile.
+    /// Stops the server and reports progress to `events`.
     async fn stop(&self, request: StopRequest, events: Option<mpsc::Sender<StopEvent>>) -> StopOutcome;
 
     /// Kills a server that may be hung. Returns `true` once none of its processes can acknowledge a commit. A process that is
@@ -448,7 +137,7 @@ pub trait Postgres: Send + Sync + fmt::Debug {
     /// Runs `pre_promote`. True if there is none or it succeeded.
     async fn run_pre_promote(&self, cancel: &Cancel) -> bool;
 
-    /// Sees to it that the promotion which follows begins a timeline with a number above `taken`. A failure is logged, and no reason not to promote.
+    /// Makes the next promotion choose a timeline ID above `taken`. A failure is logged and does not prevent the promotion.
     async fn skip_timelines(&self, taken: Timeline, deadline: Deadline);
 
     /// Requests the promotion and waits for it, at most `limit`.
@@ -460,8 +149,14 @@ pub trait Postgres: Send + Sync + fmt::Debug {
     /// Runs CHECKPOINT; true if the control file shows the current timeline afterwards.
     async fn checkpoint(&self, cancel: &Cancel) -> bool;
 
-    /// Writes a small WAL record that standbys get soon: one that waits for its minimum recovery point then accepts
-    /// connections. A failure is logged; it is tried again if somebody still waits.
+    /// Runs the checkpoint that precedes a planned stop, for at most `limit`, and logs a failure. The default returns `false`, which leaves
+    /// the checkpoint to [`Postgres::stop`].
+    async fn flush_buffers(&self, _limit: Option<Duration>) -> bool {
+        false
+    }
+
+    /// Writes a small WAL record, so that a standby that waits for its minimum recovery point can accept connections. A failure is logged,
+    /// and retried while a standby still waits.
     async fn write_wal_record(&self, deadline: Deadline);
 
     /// Writes a WAL record on a primary, and returns a position that a standby reaches only by receiving new WAL.
@@ -470,9 +165,14 @@ pub trait Postgres: Send + Sync + fmt::Debug {
         self.observe(false, deadline).await.monitor.lsn()
     }
 
-    /// The streaming replication connections of this primary; nothing if they cannot be read.
+    /// The streaming replication connections of this primary, or `None` if they cannot be read.
     async fn replication_connections(&self, _deadline: Deadline) -> Option<Vec<ReplicationConnection>> {
         None
+    }
+
+    /// The slots of this standby that have `failover` but are not synchronized from the primary (PostgreSQL 17 and later).
+    async fn leftover_failover_slots(&self, _deadline: Deadline) -> Vec<String> {
+        Vec::new()
     }
 
     /// What [`Postgres::write_store_marker`] last wrote for this data directory.
@@ -485,14 +185,14 @@ pub trait Postgres: Send + Sync + fmt::Debug {
         Ok(())
     }
 
-    /// What this primary shows of its standbys and of synchronous replication; nothing if it does not answer.
+    /// The state of this primary's standbys and synchronous replication, or `None` if it does not respond.
     async fn synchronous_replication(&self, deadline: Deadline) -> Option<SyncSample>;
 
-    /// Decides about `synchronous_standby_names`: this text, or from now on again what is configured. Returns when the server
-    /// has it, on a primary with what it shows once every process has had the time to read it.
+    /// Sets `synchronous_standby_names` to this text, or back to the configured value. Returns once the server has reloaded it. A primary
+    /// also returns its state from after every process has had time to reload.
     async fn set_synchronous_names(&self, text: Option<&str>, deadline: Deadline) -> Result<Option<SyncSample>, OperationFailed>;
 
-    /// Makes standbys' start-up processes look again at once (SIGHUP to the postmaster, no `on_reload`).
+    /// Wakes the startup process of a standby (SIGHUP to the postmaster, without `on_reload`).
     async fn nudge(&self);
 
     /// Ends the WAL receiver of a standby, if there is one. PostgreSQL starts another when it needs WAL.
@@ -500,28 +200,28 @@ pub trait Postgres: Send + Sync + fmt::Debug {
 
     // ---- building --------------------------------------------------------------------------------------------------
 
-    /// Notes for the next agent whether this one is about to make a new cluster. If it is killed then, the next one is told by
+    /// Records whether this agent is about to bootstrap a cluster. If it is killed meanwhile, the next agent sees
     /// [`ServerObservation::unfinished`]. A failure is logged.
     async fn note_bootstrap(&self, begins: bool);
 
-    /// Makes a new data directory (initdb or the custom method) and starts it for the first time.
+    /// Creates a data directory (initdb or the custom method) and starts the server for the first time.
     async fn bootstrap(&self, how: &BootstrapSettings, cancel: &Cancel) -> Result<(), OperationFailed>;
 
-    /// What follows once the new server is a primary: users, `post_bootstrap`, final configuration.
+    /// Finishes the bootstrap once the server is a primary: users, `post_bootstrap`, final configuration.
     async fn post_bootstrap(&self, how: &BootstrapSettings, cancel: &Cancel) -> Result<(), OperationFailed>;
 
-    /// Makes the data directory a copy of `source`. An existing one is removed first, unless a method keeps it or the node to copy does not
-    /// answer; and after a failure. Does not start the server. The data count as [copied](ServerObservation::copied) from now on.
+    /// Clones `source` without starting the server. An existing data directory is removed first, unless a method keeps it or the source
+    /// does not respond. It is also removed after a failure. The data then counts as [copied](ServerObservation::copied).
     async fn clone_from(&self, source: &CloneSource, cancel: &Cancel) -> Result<(), OperationFailed>;
 
-    /// Notes that the data are more than a copy by now: [`ServerObservation::copied`] was true, and is false from now on.
+    /// Clears [`ServerObservation::copied`]: the data is no longer just a fresh clone.
     async fn claim_data(&self) -> Result<(), OperationFailed>;
 
-    /// Stops the server if it runs and rewinds it to `source`. Once data are being changed, only an [outright](Cancel::outright)
-    /// cancellation ends it: half of a rewind is worse than none.
+    /// Stops the server if it is running and rewinds it to `source`. Once data is being changed, only an [outright](Cancel::outright)
+    /// cancellation stops it, because an interrupted rewind leaves unusable data.
     async fn rewind(&self, source: &Upstream, source_checkpointed: bool, cancel: &Cancel) -> RewindOutcome;
 
-    /// Copies WAL that the next operation gives up out of the data directory; complete and on disk when this returns.
+    /// Saves the WAL that the next operation discards outside the data directory. The copy is complete and durable on return.
     async fn keep_wal(&self, wal: &WalToKeep, cancel: &Cancel) -> Result<KeptWal, OperationFailed>;
 
     /// Crash recovery in single-user mode.
@@ -530,11 +230,10 @@ pub trait Postgres: Send + Sync + fmt::Debug {
     /// Whether WAL is archived: `archive_mode` is on and there is an `archive_command`.
     async fn archives_wal(&self) -> bool;
 
-    /// Gives the WAL file with the shutdown checkpoint of a server that is down to `archive_command`: the archiver never gets a
-    /// file that is not full.
+    /// Runs `archive_command` for the WAL file with the shutdown checkpoint of a stopped server. The archiver skips incomplete files.
     async fn archive_shutdown_checkpoint(&self, cancel: &Cancel) -> Result<(), OperationFailed>;
 
-    /// Removes the data directory. Only for reinitialize, clone, and where a setting says so.
+    /// Removes the data directory. Used only to reinitialize or clone, or when a setting asks for it.
     async fn remove_data_directory(&self) -> Result<(), OperationFailed>;
 
     /// Renames the data directory to `….failed`.
@@ -542,14 +241,13 @@ pub trait Postgres: Send + Sync + fmt::Debug {
 
     // ---- slots -----------------------------------------------------------------------------------------------------
 
-    /// Carries out a plan; what could not be done is logged and planned again next cycle.
+    /// Applies a slot plan. Failures are logged and planned again in the next cycle.
     async fn apply_slots(&self, plan: &SlotPlan, deadline: Deadline) -> Vec<SlotObservation>;
 
-    /// Works on logical slots for as long as it takes. Ends between two of them when it is cancelled; what could not be done
-    /// is logged.
+    /// Works on logical slots without a time limit. Cancellation takes effect between two slots. Failures are logged.
     async fn tend_logical_slots(&self, work: &LogicalWork, cancel: &Cancel) -> LogicalReport;
 
-    /// Reads the state of logical slots on `leader`; those that are not there, or are something else, are left out.
+    /// Reads the state of logical slots on `leader`. Missing and mismatched slots are omitted.
     async fn read_logical_slots(
         &self,
         leader: &Upstream,
@@ -557,35 +255,35 @@ pub trait Postgres: Send + Sync + fmt::Debug {
         deadline: Deadline,
     ) -> Result<Vec<SlotState>, OperationFailed>;
 
-    /// Puts slots with this state into the data directory of a stopped server, in the place of any that have their names.
+    /// Writes slots into the data directory of a stopped server, replacing those with the same names.
     async fn write_logical_slots(&self, slots: Vec<SlotState>) -> Result<(), OperationFailed>;
 
-    /// Forces `hot_standby_feedback` on, or leaves it to the configuration again; a server that runs is told at once.
+    /// Forces `hot_standby_feedback` on, or restores the configured value. A running server is reloaded.
     async fn enforce_feedback(&self, on: bool) -> Result<(), OperationFailed>;
 }
 
-/// What a watchdog device says about itself.
+/// The identity and capabilities of a watchdog device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchdogInfo {
-    /// What it calls itself.
+    /// The name that the driver reports.
     pub identity: String,
     /// The version of its firmware; 0 if it has none.
     pub firmware: u32,
     /// Whether its timeout can be set.
     pub can_set_timeout: bool,
-    /// Whether it stops when it is closed in order.
+    /// Whether a clean close stops it.
     pub can_be_disabled: bool,
 }
 
-/// A watchdog device did not do what it was asked for.
+/// A watchdog operation failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct WatchdogError(pub String);
 
 /// A device that resets the machine unless it is fed. At most one is open.
 ///
-/// Nothing here judges: what the timeout must be, and when it is fed, is decided elsewhere. An open device that is not
-/// closed by [`Watchdog::close`] goes on: it fires after the process has died.
+/// The caller decides the timeout and when to feed it. A device that is not closed by [`Watchdog::close`] stays armed and fires after the
+/// process dies.
 #[async_trait]
 pub trait Watchdog: Send + Sync + fmt::Debug {
     /// Opens the device that `settings` name; from now on it must be fed.
@@ -597,36 +295,36 @@ pub trait Watchdog: Send + Sync + fmt::Debug {
     /// The timeout that the device has, in seconds.
     async fn timeout(&self) -> Result<i64, WatchdogError>;
 
-    /// Feeds the device, unless it is later than `not_after` by the time it could be done. Whether it was fed.
+    /// Feeds the device, unless `not_after` has passed by then. Returns whether it was fed.
     async fn keepalive(&self, not_after: Moment) -> Result<bool, WatchdogError>;
 
-    /// Stops the device, as far as it lets itself be stopped, and closes it.
+    /// Disarms the device, if it supports that, and closes it.
     async fn close(&self) -> Result<(), WatchdogError>;
 
-    /// Whether the device that `settings` name is there and may be opened.
+    /// Whether the device that `settings` name exists and may be opened.
     async fn is_usable(&self, settings: &WatchdogSettings) -> bool;
 }
 
-/// What the lease guard holds.
+/// The deadline that the lease guard enforces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hold {
-    /// When PostgreSQL must be stopped, unless something else is said before.
+    /// When PostgreSQL must be stopped, unless the hold is replaced first.
     pub until: Moment,
     /// The postmaster, if it is known: its pid, and its start time in seconds since the epoch.
     pub postmaster: Option<(i32, i64)>,
 }
 
-/// The lease guard: it stops PostgreSQL when a moment passes, also when this process cannot do anything any more.
+/// Stops PostgreSQL at a deadline, even if this process hangs or dies.
 pub trait LeaseGuard: Send + Sync + fmt::Debug {
-    /// What is held from now on instead of what was held before; nothing: PostgreSQL is left alone. Called with every renewal,
-    /// and never waits. What does not work is logged, and tried again with the next call.
+    /// Replaces the current hold; `None` disarms the guard. Called with every renewal, and never blocks. A failure is logged and retried
+    /// with the next call.
     fn hold(&self, hold: Option<Hold>);
 
-    /// When a former agent on this machine wanted PostgreSQL stopped, if it held something when it ended.
+    /// The stop deadline that a previous agent on this machine left armed, if any.
     fn left_by_former_agent(&self) -> Option<Moment>;
 }
 
-/// No guard beside this process. When it is stopped or killed nothing stops its server.
+/// Disables the lease guard. Nothing stops the server if this process is frozen or killed.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NoLeaseGuard;
 
@@ -638,16 +336,15 @@ impl LeaseGuard for NoLeaseGuard {
     }
 }
 
-/// Asking other agents.
+/// Requests to other agents.
 #[async_trait]
 pub trait Peers: Send + Sync + fmt::Debug {
-    /// `GET <api_url>` of every target at once; 2 s each, no retry. The answers in order of arrival; every target is in
-    /// the result.
+    /// Sends `GET <api_url>` to all targets concurrently, with a 2 s timeout and no retry. Returns one result per target, in order of
+    /// arrival.
     async fn poll(&self, targets: &[PeerTarget], deadline: Deadline) -> Vec<(MemberName, PeerAnswer)>;
 
-    /// `POST <api_url>/failsafe` to every target at once: this leader has lost the store, may it go on? Only if every one of
-    /// them says so there is a result: the positions of those that told one. Whoever cannot be reached is tried once more,
-    /// within the deadline; a "no" ends it at once.
+    /// Sends `POST <api_url>/failsafe` to all targets concurrently. Succeeds only if all of them acknowledge, and returns the WAL positions
+    /// that they reported. An unreachable target is retried once within the deadline. A rejection ends the call immediately.
     async fn ask_for_word(&self, targets: &[PeerTarget], call: &FailsafeCall, deadline: Deadline) -> Option<BTreeMap<MemberName, Lsn>>;
 
     /// Whether anything answers `GET /liveness` at `api_url`, with any status (the duplicate name check).

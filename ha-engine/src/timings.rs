@@ -1,7 +1,7 @@
-//! How long things take on this node: cycles, renewals of the lock, and the phases of a takeover.
+//! Durations of cycles, lock renewals and takeover phases on this node.
 //!
-//! Written by the engine, shown by whoever has a snapshot (the agent's `/metrics`). They say how much of `ttl` is used up, and where
-//! the seconds of a failover went.
+//! The engine records them, and the agent exposes them in `/metrics`. They show how much of `ttl` is used and where a failover spent its
+//! time.
 
 use std::time::Duration;
 
@@ -11,23 +11,23 @@ use dcs_core::model::Role;
 /// The upper bounds of the buckets, in milliseconds: from an idle cycle to a lock that has expired.
 const BOUNDS: [u64; 13] = [5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 30_000, 60_000];
 
-/// How often something took how long, since the agent began.
+/// A histogram of durations since the agent started.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Histogram {
-    /// One for each bound, and one for what took longer.
+    /// One count per bound, plus one for longer durations.
     counts: [u64; BOUNDS.len() + 1],
     sum: Duration,
 }
 
 impl Histogram {
-    /// One more.
+    /// Records a duration.
     pub(crate) fn add(&mut self, took: Duration) {
         let bucket = BOUNDS.partition_point(|bound| Duration::from_millis(*bound) < took);
         self.counts[bucket] += 1;
         self.sum += took;
     }
 
-    /// How many took at most that long, for each bound.
+    /// The cumulative count for each bound.
     pub fn buckets(&self) -> impl Iterator<Item = (Duration, u64)> {
         BOUNDS.iter().zip(self.counts).scan(0, |up_to_here, (bound, count)| {
             *up_to_here += count;
@@ -35,47 +35,47 @@ impl Histogram {
         })
     }
 
-    /// How many there were.
+    /// The number of recorded durations.
     pub fn count(&self) -> u64 {
         self.counts.iter().sum()
     }
 
-    /// How long all of them took.
+    /// The sum of all durations.
     pub fn sum(&self) -> Duration {
         self.sum
     }
 }
 
-/// What is measured.
+/// The engine's timing measurements.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Timings {
     /// Whole cycles of the loop.
     pub cycles: Histogram,
     /// Renewals of the leader lock, from the request to the answer that confirms it.
     pub renewals: Histogram,
-    /// Takeovers, first phase: from seeing that nobody holds the leader lock to having it.
+    /// Takeovers, first phase: from seeing the leader lock free to acquiring it.
     pub locks_taken: Histogram,
-    /// Takeovers, second phase: from having the lock to leading with PostgreSQL.
+    /// Takeovers, second phase: from acquiring the lock to running as the leader.
     pub promotions: Histogram,
     takeover: Takeover,
     /// The last and the lowest lease margin.
     margins: Option<(Duration, Duration)>,
 }
 
-/// How far this node is with taking over.
+/// The phase of this node's takeover.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Takeover {
-    /// Somebody leads, perhaps this node.
+    /// The cluster has a leader, possibly this node.
     #[default]
     None,
-    /// Nobody has held the lock since.
+    /// The lock has been free since this time.
     LockFree(Moment),
-    /// This node has held it since, and is being promoted.
+    /// This node has held the lock since this time, and is being promoted.
     Promoting(Moment),
 }
 
 impl Timings {
-    /// How long the primary could still have run when the last renewal was confirmed; nothing before the first one.
+    /// How long the primary could still have run when the last renewal was confirmed; `None` before the first one.
     pub fn lease_margin(&self) -> Option<Duration> {
         self.margins.map(|(last, _)| last)
     }
@@ -89,7 +89,7 @@ impl Timings {
         self.margins = Some((margin, self.lowest_lease_margin().map_or(margin, |lowest| lowest.min(margin))));
     }
 
-    /// What is the case at `now`: whether nobody holds the lock, whether this node may believe to hold it, and what it is.
+    /// Updates the takeover phase from the state of the lock and this node's role at `now`.
     pub(crate) fn see(&mut self, now: Moment, unlocked: bool, leads: bool, role: Role) {
         let is_promoted = matches!(role, Role::Primary | Role::StandbyLeader);
         self.takeover = match self.takeover {

@@ -1,4 +1,4 @@
-//! Watchdog devices: Linux's, and one for tests that says on a named pipe what it would do.
+//! Watchdog devices: the Linux driver, and a test driver that writes its actions to a named pipe.
 
 use std::fs::{File, OpenOptions};
 use std::io::Write;
@@ -23,9 +23,9 @@ const CLOSES_BY_MAGIC: u32 = 0x100;
 /// The byte that feeds a device, and the one that, written before it is closed, stops it.
 const FEED: &[u8] = b"1";
 const STOP: &[u8] = b"V";
-/// The timeout of the pretended device until it is set.
+/// The initial timeout of the test device.
 const TESTING_TIMEOUT: i64 = 60;
-/// How long a named pipe may be without a reader: who reads it opens it again after every close.
+/// How long a named pipe may be without a reader, which reopens it after every close.
 const READER: Duration = Duration::from_secs(2);
 const LOOK_FOR_READER: Duration = Duration::from_millis(20);
 
@@ -52,7 +52,7 @@ pub struct MachineWatchdog {
     open: Arc<Mutex<Option<Device>>>,
 }
 
-/// An open device. Dropped without [`Device::stop`] it goes on, and fires.
+/// An open device. If it is dropped without [`Device::stop`], it stays armed and fires.
 #[derive(Debug)]
 struct Device {
     file: File,
@@ -77,7 +77,7 @@ impl Device {
             WatchdogDriver::Testing => Kind::Testing(TESTING_TIMEOUT),
             WatchdogDriver::Unknown => return Err(std::io::ErrorKind::Unsupported.into()),
         };
-        // A pipe that nobody reads must not hold us up; a device knows no waiting.
+        // A pipe without a reader must not block. A real device never does.
         let file = OpenOptions::new().write(true).custom_flags(OFlag::O_NONBLOCK.bits()).open(path)?;
         Ok(Self { file, kind })
     }
@@ -152,12 +152,12 @@ impl Device {
 }
 
 impl MachineWatchdog {
-    /// The watchdog, not open. `clock` is the one that judges leases.
+    /// Creates the watchdog without opening the device. `clock` must be the clock that measures leases.
     pub fn new(clock: Arc<dyn Clock>) -> Self {
         Self { clock, open: Arc::default() }
     }
 
-    /// Runs `work` on the open device, outside the runtime: a device may take its time.
+    /// Runs `work` on the open device on a blocking thread, because a device may be slow.
     async fn with<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Device, &dyn Clock) -> Result<T, WatchdogError> + Send + 'static,
@@ -200,7 +200,7 @@ impl Watchdog for MachineWatchdog {
                 Ok(None) => tokio::time::sleep(LOOK_FOR_READER).await,
                 Ok(Some(info)) => return Ok(info),
                 Err(error) => {
-                    // A device that does not tell what it is must not be left running: it is not going to be fed.
+                    // Disarm a device that cannot be identified: it will not be fed.
                     if lock(&self.open).is_some() {
                         self.close().await?;
                     }

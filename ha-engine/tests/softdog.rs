@@ -1,7 +1,7 @@
-//! The watchdog on a real device: Linux's `softdog`, which resets the machine when nobody feeds it.
+//! The watchdog on a real device: Linux's `softdog`, which resets the machine unless it is fed.
 //!
-//! Each test runs itself again in a small virtual machine of its own (`scripts/watchdog-vm`), and looks at how that ended. Where there is no such
-//! machine it says so and passes; `make test-watchdog` installs one first.
+//! Each test reruns itself in a small virtual machine (`scripts/watchdog-vm`) and checks how that machine ended. Without one, the test
+//! reports that and passes; `make test-watchdog` installs one first.
 
 use std::future::Future;
 use std::path::Path;
@@ -68,7 +68,7 @@ fn a_device_that_is_fed_and_let_go_does_nothing() {
         watchdog.set_timeout(TIMEOUT * 2).await.expect("it can be set while it runs");
         assert_eq!(watchdog.timeout().await, Ok(TIMEOUT * 2));
         watchdog.close().await.expect("closed");
-        // Longer than any of its timeouts: who reads this is still there.
+        // Longer than any of its timeouts, so reaching this point proves that the machine was not reset.
         tokio::time::sleep(SECOND * 8).await;
         watchdog.open(&WatchdogSettings::default()).await.expect("it opens again");
         watchdog.close().await.expect("closed");
@@ -85,7 +85,7 @@ fn a_device_whose_agent_is_gone_resets_the_machine() {
     });
 }
 
-/// The administrator's `nowayout` is stronger than an agent that ends in order.
+/// The administrator's `nowayout` overrides a graceful shutdown of the agent.
 #[test]
 fn a_device_without_a_way_out_resets_the_machine_although_it_was_let_go() {
     in_a_machine("a_device_without_a_way_out_resets_the_machine_although_it_was_let_go", "nowayout=1", RESET, async {

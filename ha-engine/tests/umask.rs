@@ -1,4 +1,4 @@
-//! The umask of the process, which is why this test has a process of its own.
+//! Tests the process-wide umask, and therefore runs in its own process.
 
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::PermissionsExt as _;

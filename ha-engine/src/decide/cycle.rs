@@ -1,75 +1,74 @@
-//! One run of the judgement: what it was given, what it has found out so far, what it wants.
+//! One run of the decision function: its inputs, the answers so far, and the effects it has collected.
 //!
-//! A decision that needs something it was not given interrupts itself with `?`; the driver answers and the run begins
-//! again from the top with the answers added. Because nothing here has effects, running again costs nothing and finds the
-//! same way.
+//! A rule that lacks an input interrupts the run with `?`. The driver fetches the answer and restarts the run from the top. Rules
+//! have no side effects, so the rerun takes the same path.
+
+pub(crate) mod failsafe_view;
+pub(crate) mod record;
 
 use std::sync::Arc;
 
 use dcs_core::model::{ClusterView, FailoverKey, FailoverRequest, MemberName, Role, Timeline};
 use dcs_core::{Acquisition, Moment, Renewal};
 
-use super::action::{Answer, Answers, Ask, Effect, Reload, Severity, Task};
-use super::context::Context;
-use super::failsafe;
-use super::failsafe::exclusion::Promise;
-use super::journal::{self, Candidate, Record, Rule};
-use super::memory::{Memory, RewindState};
-use super::observation::{Observation, PeerAnswer, PeerTarget, StandbyMonitor};
-use super::sync::watch::SyncWatch;
+use super::journal::{Candidate, Record, Rule};
+use super::state::action::{Answer, Answers, Ask, Effect, Reload, Task};
+use super::state::context::Context;
+use super::state::memory::{Memory, RewindState};
+use super::state::sync_watch::SyncWatch;
 use crate::settings::GlobalConfig;
+use crate::types::exclusion::Promise;
+use crate::types::observation::{Observation, PeerAnswer, PeerTarget, StandbyMonitor};
+use crate::types::severity::Severity;
 
-/// The time, as an argument.
+/// The current time, passed in to keep decisions pure.
 #[derive(Clone, Copy, Debug)]
 pub struct Now {
-    /// On the clock that judges leases and timeouts.
+    /// Monotonic time, for leases and timeouts.
     pub moment: Moment,
-    /// On the wall clock. For schedules and published times only.
+    /// Wall-clock time, for schedules and published times only.
     pub wall: jiff::Timestamp,
 }
 
-/// Why a run cannot go on.
+/// Why a run was interrupted.
 #[derive(Debug)]
-pub(super) enum Interrupt {
-    /// These questions come first.
+pub(crate) enum Interrupt {
+    /// The driver must answer these requests first.
     Ask(Vec<Ask>),
-    /// The store failed in the middle of the cycle: the rest of it are the rows for a lost store.
+    /// The store failed during the cycle. The rules for a lost store take over.
     StoreFailed,
 }
 
-/// What a row returns: the line of the cycle, or an interruption.
+/// What a rule returns: the cycle's status line, or an interruption.
 pub(super) type Outcome<T = String> = Result<T, Interrupt>;
 
-/// A run of the judgement.
-pub(super) struct Cycle<'a> {
-    /// What was seen.
+/// The state of one run.
+pub(crate) struct Cycle<'a> {
     pub(super) obs: &'a Observation,
-    /// The cluster-wide settings.
     pub(super) cfg: &'a GlobalConfig,
-    /// The time.
     pub(super) now: Now,
     pub(super) answers: &'a Answers,
-    /// The view that rows work with: as observed, or as loaded again.
+    /// The cluster view, as observed or as reloaded.
     pub(super) view: Arc<ClusterView>,
-    /// The word that binds this node not to race.
+    /// The failsafe promise that keeps this node out of elections.
     pub(super) promise: Option<Promise>,
     /// The next memory.
     pub(super) memory: Memory,
     /// The next context.
     pub(super) context: Context,
-    /// What is wanted so far.
+    /// The effects collected so far.
     pub(super) effects: Vec<Effect>,
     /// The long task to start.
     pub(super) task: Option<Task>,
-    /// When the loop should look again before its period is over.
+    /// When to run the next cycle, if earlier than `loop_wait`.
     pub(super) wake_at: Option<Moment>,
-    /// Whether changes of members' keys should end the sleep.
+    /// Whether a change of a member key wakes the loop.
     pub(super) watch_members: bool,
-    /// What to look out for among the standbys until the next cycle.
+    /// What to monitor among the standbys until the next cycle.
     pub(super) sync_watch: Option<SyncWatch>,
-    /// What rules say about themselves.
+    /// The journal records of this run.
     pub(super) journal: Vec<Record>,
-    /// Who could take over if this node stepped down, as last asked; the next record tells it.
+    /// The members last polled. The next record includes them.
     pub(super) asked: Vec<Candidate>,
 }
 
@@ -102,7 +101,7 @@ impl<'a> Cycle<'a> {
         }
     }
 
-    // ---- what is the case ----------------------------------------------------------------------------------------
+    // ---- state ---------------------------------------------------------------------------------------------------
 
     pub(super) fn me(&self) -> &'a MemberName {
         &self.obs.me
@@ -112,7 +111,7 @@ impl<'a> Cycle<'a> {
         self.cfg.pause
     }
 
-    /// Whether the view says that the lock is mine.
+    /// Whether the view names this node as the lock holder.
     pub(super) fn lock_is_mine(&self) -> bool {
         self.view.leader_name() == Some(self.me())
     }
@@ -122,7 +121,7 @@ impl<'a> Cycle<'a> {
     }
 
     pub(super) fn role(&self) -> Role {
-        // A role set earlier in this run counts for the rows after it.
+        // A role set earlier in this run applies to the later rules.
         let decided = self.effects.iter().rev().find_map(|effect| match effect {
             Effect::SetRole(role) => Some(*role),
             _ => None,
@@ -135,7 +134,7 @@ impl<'a> Cycle<'a> {
         self.view.failover.as_ref().filter(|key| !key.request.is_empty())
     }
 
-    // ---- wanting something ---------------------------------------------------------------------------------------
+    // ---- effects -------------------------------------------------------------------------------------------------
 
     pub(super) fn push(&mut self, effect: Effect) {
         self.effects.push(effect);
@@ -153,18 +152,18 @@ impl<'a> Cycle<'a> {
         self.push(Effect::Log(Severity::Error, text.into()));
     }
 
-    /// Leaves a record in the journal, with the candidates that were asked since the last one.
+    /// Adds a journal record, with the candidates polled since the previous one.
     pub(super) fn note(&mut self, record: Record) {
         let asked = std::mem::take(&mut self.asked);
         let record = if asked.is_empty() { record } else { record.with_candidates(asked) };
-        // The same question may come up at two places of a cycle.
+        // Two rules of one cycle may reach the same result.
         if !self.journal.iter().any(|known| known.says_the_same_as(&record)) {
-            let record = journal::with_surroundings(self, record);
+            let record = record::with_surroundings(self, record);
             self.journal.push(record);
         }
     }
 
-    /// Leaves a record that says what the line of the cycle says, and returns that line.
+    /// Records the status line in the journal and returns it.
     pub(super) fn noted(&mut self, rule: Rule, line: impl Into<String>) -> String {
         let line = line.into();
         self.note(Record::new(rule, line.clone()));
@@ -177,64 +176,64 @@ impl<'a> Cycle<'a> {
         }
     }
 
-    /// Starts `task` and returns its name as the line of the cycle.
+    /// Starts `task` and returns its name as the status line.
     pub(super) fn start(&mut self, task: Task) -> String {
         let name = task.name();
         self.task = Some(task);
         name
     }
 
-    /// Asks the loop to look again at `moment`, or earlier if something else asked for that.
+    /// Schedules the next cycle for `moment`, unless an earlier one is scheduled.
     pub(super) fn wake_at(&mut self, moment: Moment) {
         self.wake_at = Some(self.wake_at.map_or(moment, |earlier| earlier.min(moment)));
     }
 
-    /// With a promise in force the leader is whoever was promised; a lock that came to this node all the same (a request
-    /// that arrived late) is let go, unless there is still something to stop first.
+    /// Treats the holder of a failsafe promise as the leader. If a late request has given this node the lock anyway, releases it
+    /// once no primary is running here.
     pub(super) fn stand_back(&mut self) {
-        let view = failsafe::complete(&self.view, self.obs, self.promise.as_ref());
+        let view = failsafe_view::complete(&self.view, self.obs, self.promise.as_ref());
         let unwanted = self.lock_is_mine() && view.leader_name() != Some(self.me());
         self.view = view;
         let released = self.effects.iter().any(|effect| matches!(effect, Effect::ReleaseLock(_)));
         if unwanted && !released && !self.obs.server.is_or_becomes_primary() {
-            let line = "releasing the leader lock: another node was promised to stay the leader without the store";
+            let line = "releasing the leader lock: this node has acknowledged another leader's failsafe request";
             self.warn(line);
             self.note(Record::new(Rule::ReleasePromised, line));
             self.release_lock();
         }
     }
 
-    /// Lets go of the lock: gives up the belief, then orders the release.
+    /// Drops the local lease, then orders the release of the lock.
     pub(super) fn release_lock(&mut self) {
         self.memory.lease = None;
         self.push(Effect::ReleaseLock(None));
     }
 
-    /// Arms the divergence check, if knowing about a divergence would change anything.
+    /// Schedules a divergence check, if the settings allow acting on the result.
     pub(super) fn arm_rewind_check(&mut self) {
         if self.obs.rewind_policy.can_act() && self.memory.rewind != RewindState::Need {
             self.memory.rewind = RewindState::Check;
         }
     }
 
-    // ---- asking --------------------------------------------------------------------------------------------------
+    // ---- requests ------------------------------------------------------------------------------------------------
 
     pub(super) fn answer(&self, ask: &Ask) -> Option<&'a Answer> {
         self.answers.get(ask)
     }
 
-    /// Makes sure that all of `asks` are answered, asking for what is missing at once.
+    /// Requests all unanswered `asks` at once.
     pub(super) fn need_all(&self, asks: &[Ask]) -> Outcome<()> {
         let missing: Vec<Ask> = asks.iter().filter(|ask| self.answer(ask).is_none()).cloned().collect();
         if missing.is_empty() { Ok(()) } else { Err(Interrupt::Ask(missing)) }
     }
 
-    /// The answer to `ask`, or the interruption that brings it.
+    /// The answer to `ask`, or the interruption that requests it.
     pub(super) fn need(&self, ask: Ask) -> Outcome<&'a Answer> {
         self.answer(&ask).ok_or_else(|| Interrupt::Ask(vec![ask]))
     }
 
-    /// The timeline of a standby: what its WAL receiver says, otherwise what it says itself.
+    /// The timeline of a standby: from its WAL receiver, or else from the replication protocol.
     pub(super) fn timeline_of(&self, standby: &StandbyMonitor) -> Outcome<Option<Timeline>> {
         if standby.received_timeline.is_some() {
             return Ok(standby.received_timeline);
@@ -245,17 +244,17 @@ impl<'a> Cycle<'a> {
         }
     }
 
-    /// Whether `ask` may be asked: it is early enough, or it has been answered already.
+    /// Whether the deadline for `ask` has not passed, or it is answered already.
     pub(super) fn has_time_for(&self, ask: &Ask, until: Moment) -> bool {
         self.now.moment < until || self.answer(ask).is_some()
     }
 
-    /// Renews the lock that is mine. `false`: it is definitely lost.
+    /// Renews this node's lock. Returns `false` if the lock is definitely lost.
     pub(super) fn renew(&mut self) -> Outcome<bool> {
         match self.need(Ask::RenewLock)? {
             Answer::Renewal(Ok(Renewal::Renewed(lease))) => {
                 self.memory.lease = Some(self.memory.lease.map_or(*lease, |known| known.latest(*lease)));
-                failsafe::publish(self);
+                failsafe_view::publish(self);
                 Ok(true)
             }
             Answer::Renewal(Ok(Renewal::Lost)) => {
@@ -266,12 +265,12 @@ impl<'a> Cycle<'a> {
         }
     }
 
-    /// Takes the lock by `ask`. `false`: somebody else holds it.
+    /// Takes the lock with `ask`. Returns `false` if another node holds it.
     pub(super) fn acquire(&mut self, ask: Ask) -> Outcome<bool> {
         match self.need(ask)? {
             Answer::Acquisition(Ok(Acquisition::Won(lease))) => {
                 self.memory.lease = Some(*lease);
-                // Every retained slot starts afresh: the former leader may have known of members that we do not.
+                // Restart every retention timer: the former leader may have seen members that this node has not.
                 let names: Vec<String> = self.view.status.retain_slots.clone();
                 for name in names {
                     self.memory.retain_slots_seen.insert(name, self.now.moment);
@@ -281,7 +280,7 @@ impl<'a> Cycle<'a> {
             Answer::Acquisition(Ok(Acquisition::Lost(_))) => Ok(false),
             Answer::Promised(promise) => {
                 self.promise = Some(promise.clone());
-                let what = "this node does not take the free leader lock: it was promised to a leader without the store";
+                let what = "this node does not take the free leader lock: it has acknowledged a leader's failsafe request";
                 self.note(Record::new(Rule::RacePromised, what));
                 self.stand_back();
                 Ok(false)
@@ -290,7 +289,7 @@ impl<'a> Cycle<'a> {
         }
     }
 
-    /// Loads the view again; the rows after this work with it.
+    /// Reloads the view for the later rules.
     pub(super) fn reload(&mut self, which: Reload) -> Outcome<()> {
         match self.need(Ask::Load(which))? {
             Answer::View(Ok(view)) => {
@@ -302,12 +301,12 @@ impl<'a> Cycle<'a> {
         }
     }
 
-    /// Whether a write that was asked for was applied.
+    /// Requests a write and returns whether it was applied.
     pub(super) fn written(&mut self, ask: Ask) -> Outcome<bool> {
         Ok(matches!(self.need(ask)?, Answer::Written(true)))
     }
 
-    /// Asks members for their state; answers in order of arrival.
+    /// Polls members for their state. Answers are in order of arrival.
     pub(super) fn poll(&self, targets: &[PeerTarget]) -> Outcome<&'a [(MemberName, PeerAnswer)]> {
         if targets.is_empty() {
             return Ok(&[]);

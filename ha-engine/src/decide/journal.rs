@@ -1,37 +1,32 @@
-//! What a decision says about itself: which rule, what it looked at, what came of it. So that an operator can ask
-//! afterwards why a failover happened, and why nobody took over.
+//! Journal records: the rule behind a decision, its inputs and its result. `quoratectl why` shows them.
 //!
-//! Rules leave their record with [`Cycle::note`](super::cycle::Cycle::note). What a cycle changes without saying why is
-//! recorded all the same, by [`complete`]: nothing is ever changed without a trace.
+//! Rules add records with `Cycle::note`. A change for which no rule left a record gets a generic one at the end of the cycle.
 
 mod rule;
 
 use dcs_core::model::{Lsn, MemberName, Timeline};
 
 pub use self::rule::{Outcome, Rule};
-use super::action::Effect;
-use super::cycle::Cycle;
-use super::observation::Monitor;
 
-/// More candidates than a person reads; the record tells how many there were.
+/// The most candidates kept in a record. A fact gives the full count.
 const MOST_CANDIDATES: usize = 64;
-/// The longest text that is kept of anything. Names and error messages come from outside.
+/// The limit for any text in a record, because names and error messages come from outside.
 const LONGEST_TEXT: usize = 400;
 
-/// What a rule looked at or decided.
+/// The inputs and the result of one rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
     /// The rule.
     pub rule: Rule,
-    /// What came of it, in a sentence. The same words as long as the same is the case: numbers that move are facts.
+    /// The result as a sentence. It must not change while the situation lasts, so changing numbers belong in `facts`.
     pub what: String,
-    /// What the rule looked at, by name.
+    /// The rule's inputs.
     pub facts: Vec<Fact>,
     /// The members that were asked, sorted by name.
     pub candidates: Vec<Candidate>,
 }
 
-/// Something that a rule looked at.
+/// A named input of a rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fact {
     /// Its name.
@@ -40,16 +35,16 @@ pub struct Fact {
     pub value: String,
 }
 
-/// What a member that was asked is worth to the one that asked.
+/// A polled member, as evaluated by this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidate {
     /// The member.
     pub member: MemberName,
-    /// Why it counts, or why it does not. The same words as long as the same is the case.
+    /// Why it is or is not eligible. It must not change while the situation lasts.
     pub reason: String,
-    /// Where it is, if it said so.
+    /// Its WAL position, if reported.
     pub position: Option<Lsn>,
-    /// Its timeline, if it said so.
+    /// Its timeline, if reported.
     pub timeline: Option<Timeline>,
 }
 
@@ -59,14 +54,14 @@ impl Record {
         Self { rule, what: what.into(), facts: Vec::new(), candidates: Vec::new() }
     }
 
-    /// The same with one more fact.
+    /// Adds a fact.
     #[must_use]
     pub fn fact(mut self, name: &'static str, value: impl ToString) -> Self {
         self.facts.push(Fact { name, value: value.to_string() });
         self
     }
 
-    /// The same with one more fact, if it is known.
+    /// Adds a fact, if its value is known.
     #[must_use]
     pub fn fact_if(self, name: &'static str, value: Option<impl ToString>) -> Self {
         match value {
@@ -75,7 +70,7 @@ impl Record {
         }
     }
 
-    /// The same with the members that were asked.
+    /// Sets the polled members.
     #[must_use]
     pub fn with_candidates(mut self, mut candidates: Vec<Candidate>) -> Self {
         candidates.sort_by(|one, other| one.member.cmp(&other.member));
@@ -83,7 +78,7 @@ impl Record {
         self
     }
 
-    /// Whether it says the same as `other`; positions and other facts may have moved.
+    /// Whether it repeats `other`, ignoring facts and positions.
     pub fn says_the_same_as(&self, other: &Self) -> bool {
         let reasons = |record: &Self| -> Vec<(MemberName, String)> {
             record.candidates.iter().map(|candidate| (candidate.member.clone(), candidate.reason.clone())).collect()
@@ -91,7 +86,7 @@ impl Record {
         self.rule == other.rule && self.what == other.what && reasons(self) == reasons(other)
     }
 
-    /// The same, cut to what is worth keeping.
+    /// Truncates long texts and candidate lists.
     #[must_use]
     pub fn bounded(mut self) -> Self {
         let all = self.candidates.len();
@@ -111,60 +106,6 @@ fn cut(text: &mut String) {
         text.truncate(end);
         text.push('…');
     }
-}
-
-/// A last look at a decision: what it changes and no rule has accounted for.
-pub(super) fn complete(c: &mut Cycle<'_>, line: &str) {
-    let unaccounted = !c.journal.iter().any(|record| record.rule.outcome() == Outcome::Changed);
-    if unaccounted {
-        if let Some(task) = &c.task {
-            let record = Record::new(Rule::Task, line).fact("task", task.name());
-            c.note(record);
-        } else if let Some(deed) = c.effects.iter().find_map(deed) {
-            let record = Record::new(Rule::Effect, line).fact("done", deed);
-            c.note(record);
-        }
-    }
-}
-
-/// The same record with what every one of them tells: how things stand at this point of the decision.
-pub(super) fn with_surroundings(c: &Cycle<'_>, record: Record) -> Record {
-    let monitor = &c.obs.server.monitor;
-    let timeline = match monitor {
-        Monitor::Primary(primary) => Some(primary.timeline),
-        Monitor::Standby(standby) => standby.received_timeline.or(c.memory.own_last_timeline),
-        Monitor::NotAsked | Monitor::Failed => None,
-    };
-    let told = |name: &str| record.facts.iter().any(|fact| fact.name == name);
-    let (position, timeline) = (monitor.lsn().filter(|_| !told("my_position")), timeline.filter(|_| !told("my_timeline")));
-    record
-        .fact("lock", c.view.leader_name().map_or("free", MemberName::as_str))
-        .fact("my_role", c.role())
-        .fact_if("my_position", position)
-        .fact_if("my_timeline", timeline)
-        .fact_if("paused", c.paused().then_some("yes"))
-}
-
-/// What an effect changes, in words; nothing if it is a part of every day.
-fn deed(effect: &Effect) -> Option<String> {
-    Some(match effect {
-        Effect::Demote(kind) => format!("PostgreSQL is stopped and becomes a standby ({})", kind.as_str()),
-        Effect::StopImmediately => "PostgreSQL is stopped".to_owned(),
-        Effect::CancelTask => "the running task is cancelled".to_owned(),
-        Effect::ReleaseLock(_) => "the leader lock is released".to_owned(),
-        Effect::WriteInitialize(_, system_id) => format!("the initialize key is written: {system_id}"),
-        Effect::CancelInitialize => "the initialize key is removed".to_owned(),
-        Effect::WriteConfig => "the config key is written".to_owned(),
-        Effect::WriteHistory(_) => "the history key is written".to_owned(),
-        Effect::ResumeReplay => "WAL replay is resumed".to_owned(),
-        Effect::FollowByReload(plan) => match &plan.upstream {
-            Some(upstream) => format!("PostgreSQL follows {}", upstream.name),
-            None => "PostgreSQL follows nobody".to_owned(),
-        },
-        Effect::MoveDataDirectoryAside => "the data directory is moved aside".to_owned(),
-        Effect::Exit(_) => "the agent ends".to_owned(),
-        _ => return None,
-    })
 }
 
 #[cfg(test)]

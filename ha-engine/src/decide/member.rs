@@ -1,16 +1,16 @@
-//! What this node publishes about itself (section 15).
+//! Builds the member key that this node publishes.
 
 use dcs_core::model::{MemberRecord, Role, ServerState, Tags};
 use serde_json::{Map, Value};
 
-use super::memory::{Memory, RewindState};
-use super::observation::{Monitor, ServerObservation, TaskKind};
-use super::restart::ScheduledRestart;
+use super::state::memory::{Memory, RewindState};
+use crate::types::observation::{Monitor, ServerObservation, TaskKind};
+use crate::types::restart::ScheduledRestart;
 
-/// The version of the reference that this product is compatible with. Other agents compare it.
+/// The Patroni version that this agent reports. Other agents compare it.
 pub const COMPATIBLE_VERSION: &str = "4.1.4";
 
-/// What goes into the member key beside the observation.
+/// The inputs of the member key besides the server observation.
 #[derive(Clone, Debug)]
 pub struct Publication<'a> {
     /// The REST URL of this node.
@@ -90,9 +90,9 @@ mod tests {
     use dcs_core::model::{Lsn, Tags};
 
     use super::{Publication, record};
-    use crate::decide::memory::Memory;
-    use crate::decide::observation::Monitor;
+    use crate::decide::state::memory::Memory;
     use crate::decide::tests::Situation;
+    use crate::types::observation::Monitor;
 
     /// Must hold: P5-2
     #[test]

@@ -1,90 +1,101 @@
-//! The judgement. Pure functions over values: no I/O, no clock, no randomness.
+//! The HA decision rules. They are pure functions with no I/O, clock or randomness.
 //!
-//! [`decide`] is one HA decision. Its rules stand in one file each, named after what they are about; rows are named as in
-//! the specification (`C10`, `U5`, …), so that a test, a log line and a rule find each other.
+//! [`decide`] makes one decision. It returns either requests for the driver to answer or the effects to carry out.
+//!
+//! # Layers
+//!
+//! A module imports only from modules above it in this table.
+//!
+//! | Module | Contents |
+//! | --- | --- |
+//! | `state` | Requests, answers, effects, and the memory kept between cycles |
+//! | `cycle` | `Cycle`, the state of one run, which every rule receives |
+//! | `upstream` | The server to follow or clone from |
+//! | `slots` | Replication slots |
+//! | `failsafe` | Failsafe mode |
+//! | `peers` | The members to poll |
+//! | `sync` | Synchronous replication: `/sync` and `synchronous_standby_names` |
+//! | `fencing` | Store outage, watchdog and lease guard |
+//! | `election` | The leader race, timeline IDs and store rollbacks |
+//! | `operator` | Switchover, failover and restart requests |
+//! | `divergence` | Rewind and reinitialization |
+//! | `role` | A running server: leader, replica or standby leader |
+//! | `lifecycle` | A server that is empty, stopped, starting or busy |
+//!
+//! `journal` defines the records that rules leave, `limits` has shared retry intervals, and `member` builds the member key.
+//!
+//! # Order of the rules
+//!
+//! A cycle tries the rules from the top. The first one that returns a status line ends it.
 //!
 //! ```text
-//!   view lost ───────────────► store_lost (D)
-//!   I lead and cannot serve ─► handover
-//!   a task runs ─────────────► busy (A)
-//!   starting ────────────────► starting (S)
-//!   bootstrap in progress ───► bootstrap (B)
-//!   an attempt to judge ─────► recovery (P)
-//!   no data ─────────────────► bootstrap (N)
-//!   not running ─────────────► recovery (R), rewind (W)
-//!   nobody leads ────────────► unlocked (U), race (Q, K), candidates (G)
-//!   I lead ──────────────────► leader (H, E), requests (M), sync, history
-//!   somebody else leads ─────► replica (F), rewind (W), reconnect
-//!   a standby cluster ───────► standby (H4, H9, U6, F3), then rows F
-//!   then, if all is calm ────► slots, consistency
-//!   whoever leads is armed ──► watchdog
-//!
-//!   (failsafe has a word in what is the view, who may race, and what a primary does without the store)
+//!   store unreachable               fencing::store_lost (also if it fails during the cycle)
+//!   lock holder cannot serve        role::handover
+//!   task running                    lifecycle::busy
+//!   server starting                 lifecycle::starting
+//!   bootstrap in progress           lifecycle::bootstrap
+//!   last start failed               lifecycle::recovery
+//!   data directory in use           wait for the other process
+//!   no data, or unfinished cluster  lifecycle::bootstrap
+//!   system identifier is wrong      check_identity
+//!   server stopped                  lifecycle::recovery, divergence
+//!   lock free                       role::unlocked, election
+//!   this node holds the lock        role::leader, operator::requests, sync, election::history
+//!   another node holds the lock     role::replica or role::standby, divergence
 //! ```
+//!
+//! After the last three, the cycle maintains slots and helps replicas reach consistency, unless it stops the server or starts a
+//! task other than a promotion. After the last two, it first checks for a scheduled restart.
 
-pub(crate) mod abandoned;
-pub mod action;
-mod ballot;
-mod bootstrap;
-mod busy;
-mod candidates;
-mod consistency;
-pub(crate) mod context;
 mod cycle;
+pub(crate) mod divergence;
+pub(crate) mod election;
 pub mod failsafe;
-pub(crate) mod handover;
-mod history;
+pub(crate) mod fencing;
 pub mod journal;
-mod leader;
-pub(crate) mod lease_guard;
+mod lifecycle;
+mod limits;
 pub mod member;
-pub mod memory;
-pub mod observation;
-mod position;
-mod race;
-mod reconnect;
-mod recovery;
-mod repeat;
-mod replica;
-mod requests;
-pub mod restart;
-mod rewind;
-pub(crate) mod rollback;
-mod schedule;
-pub(crate) mod shared_timeline;
+pub(crate) mod operator;
+mod peers;
+pub(crate) mod role;
 pub mod slots;
-mod standby;
-mod starting;
-mod store_lost;
+pub(crate) mod state;
 pub mod sync;
 #[cfg(test)]
 mod tests;
-mod unlocked;
-pub mod watchdog;
+pub(crate) mod upstream;
 
 use dcs_core::InitializeWrite;
 use dcs_core::model::Role;
 
-pub(crate) use self::bootstrap::reinitialize_source;
-pub(crate) use self::candidates::{Bar, Successors, disqualification, target};
 pub use self::cycle::Now;
-pub(crate) use self::replica::{Follower, plan_nobody, upstream};
-pub(crate) use self::rewind::{DIVERGED, Verdict, parted_at, thrown_away, verdict};
-
-use self::action::{Answer, Answers, Ask, AtExit, Decision, Effect, ExitReason, Step, Task};
-use self::context::Context;
-use self::cycle::{Cycle, Interrupt, Outcome};
+use self::cycle::{Cycle, Interrupt, Outcome, record};
+pub(crate) use self::divergence::rewind::{DIVERGED, Verdict, parted_at, thrown_away, verdict};
+use self::divergence::shared_timeline;
+pub(crate) use self::election::candidates::{CandidateRequirements, Successors, disqualification};
+use self::election::{candidates, history, rollback};
+use self::fencing::store_lost;
+pub use self::fencing::watchdog;
 use self::journal::{Record, Rule};
-use self::memory::{Memory, RewindState};
-use self::observation::{DataDir, Monitor, Observation, Postmaster, TaskKind};
-use self::sync::SyncMemory;
-use crate::ports::CallbackEvent;
+use self::lifecycle::{bootstrap, busy, recovery, starting};
+pub use self::operator::restart;
+pub(crate) use self::peers::target;
+use self::role::{consistency, handover, leader, replica, standby, unlocked};
+use self::state::action::{Answer, Answers, Ask, AtExit, Decision, Effect, ExitReason, Step, Task};
+use self::state::context::Context;
+use self::state::memory::{Memory, RewindState};
+use self::state::sync::SyncMemory;
+pub use self::state::{action, memory};
+pub(crate) use self::upstream::{Follower, plan_nobody, reinitialize_source};
 use crate::settings::GlobalConfig;
+pub use crate::types::observation;
+use crate::types::observation::{DataDir, Monitor, Observation, Postmaster, TaskKind};
+use crate::types::server::CallbackEvent;
 
-/// One HA decision: what to do now, or what must be known first.
+/// Makes one HA decision, or returns the requests that must be answered first.
 ///
-/// Called with the same arguments and more answers until it is [`Step::Done`]. Deterministic: the same arguments give the
-/// same step.
+/// Call it again with the same arguments and more answers until it returns [`Step::Done`]. It is deterministic.
 pub fn decide(obs: &Observation, cfg: &GlobalConfig, memory: &Memory, now: Now, answers: &Answers) -> Step {
     match decide_in(&Context::trusting(), obs, cfg, memory, now, answers) {
         Ok((decision, _)) => Step::Done(Box::new(decision)),
@@ -92,7 +103,7 @@ pub fn decide(obs: &Observation, cfg: &GlobalConfig, memory: &Memory, now: Now, 
     }
 }
 
-/// A decision with the next context, or the questions that must be answered first.
+/// A decision with the next context, or the requests that must be answered first.
 pub(crate) type Decided = Result<(Decision, Context), Vec<Ask>>;
 
 /// [`decide`] with the engine's [`Context`].
@@ -103,18 +114,17 @@ pub(crate) fn decide_in(context: &Context, obs: &Observation, cfg: &GlobalConfig
     let mut c = Cycle::new(context, obs, cfg, memory, now, answers, view.clone());
     match run(&mut c) {
         Ok(message) => {
-            // C24
             if c.memory.lease.is_some_and(|lease| lease.is_valid(now.moment)) {
                 c.memory.failsafe.extension = None;
             }
-            // C4, and not before what is urgent: files are written for it.
+            // This writes configuration files, so it comes after the urgent effects.
             slots::enforce_feedback(&mut c);
-            watchdog::let_go_without_duty(&mut c);
+            watchdog::disarm_unless_leading(&mut c);
             if !c.effects.iter().any(|effect| matches!(effect, Effect::Exit(_))) {
                 c.push(Effect::TouchMember);
             }
             c.context.highest_seen = history::highest_seen(&c);
-            journal::complete(&mut c, &message);
+            record::complete(&mut c, &message);
             let decision = Decision {
                 memory: c.memory,
                 effects: c.effects,
@@ -133,7 +143,7 @@ pub(crate) fn decide_in(context: &Context, obs: &Observation, cfg: &GlobalConfig
 }
 
 fn without_store(context: &Context, obs: &Observation, cfg: &GlobalConfig, memory: &Memory, now: Now, answers: &Answers) -> Decided {
-    // The last view that is known of: for what goes on without the store.
+    // Without the store, the rules use the last known view.
     let view = memory.last_locked_view.clone().unwrap_or_default();
     let mut c = Cycle::new(context, obs, cfg, memory, now, answers, view);
     let message = store_lost::decide(&mut c)?;
@@ -141,26 +151,23 @@ fn without_store(context: &Context, obs: &Observation, cfg: &GlobalConfig, memor
     Ok((Decision { memory, effects, task: None, message, wake_at: None, watch_members: false, sync_watch: None, journal }, context))
 }
 
-/// Rows C, in order.
+/// Tries the rules in order.
 fn run(c: &mut Cycle<'_>) -> Outcome {
     remember_view(c);
-    // C5, C6
     if c.paused() {
-        watchdog::let_go(c);
+        watchdog::disarm(c);
         c.memory.was_paused = true;
     } else if c.memory.was_paused {
         c.memory.was_paused = false;
-        // A question that is still open stays open.
+        // Keep a pending divergence check.
         if c.memory.rewind != RewindState::Check {
             c.memory.rewind = RewindState::Initial;
         }
-        c.memory.slots.judge_anew();
+        c.memory.slots.reevaluate();
     }
-    // C7
     if c.view.member(c.me()).is_none() {
         c.push(Effect::TouchMember);
     }
-    // C8, C9
     if c.lock_is_mine() {
         bootstrap::repair_store(c);
     }
@@ -170,43 +177,38 @@ fn run(c: &mut Cycle<'_>) -> Outcome {
     if let Some(line) = handover::decide(c)? {
         return Ok(line);
     }
-    // C10
     if let Some(task) = c.obs.task.clone() {
         if c.memory.bootstrapping && c.memory.critical != memory::Critical::Pending {
             return bootstrap::in_progress(c);
         }
         let line = busy::decide(c, &task)?;
         if matches!(task.kind, TaskKind::Promote { .. }) && is_calm(c) {
-            // Whoever follows the new primary finds its slot there.
+            // Create the slots before replicas connect to the new primary.
             slots::maintain(c);
         }
         return Ok(line);
     }
-    // C11
     if let Some(line) = starting::decide(c)? {
         return Ok(line);
     }
-    // C12
     if c.memory.bootstrapping {
         return bootstrap::in_progress(c);
     }
-    // C13
     if c.memory.recovering
         && let Some(line) = recovery::judge_attempt(c)?
     {
         return Ok(line);
     }
-    // Whoever works on the data directory without our doing goes first.
+    // Wait for another process that uses the data directory.
     if let Postmaster::SingleUser { pid } = c.obs.server.postmaster
         && !c.paused()
     {
         if c.lock_is_mine() {
-            // A lost one changes nothing: there is no primary here.
+            // A lost lock needs no action, because no primary is running here.
             c.renew()?;
         }
         return Ok(format!("waiting for process {pid}, which works on the data directory"));
     }
-    // C14
     if !matches!(c.obs.server.data_dir, DataDir::Present { .. }) {
         return bootstrap::without_data(c);
     }
@@ -216,27 +218,31 @@ fn run(c: &mut Cycle<'_>) -> Outcome {
     if let Some(line) = check_identity(c)? {
         return Ok(line);
     }
-    // C20
     if !c.obs.server.postmaster.is_running() {
         let line = recovery::decide(c)?;
         c.memory.managed = true;
         return Ok(line);
     }
-    // What is known of an earlier attempt was about data on which nothing has run since.
+    // The server has run since the last rewind attempt, so its results are stale.
     c.memory.refused_rewind = None;
     c.memory.wal_accounted_for = None;
     sync::copies::settle(c)?;
-    // C21, C22
     let line = if c.view.is_unlocked() {
         unlocked::decide(c)?
     } else {
-        let line = if c.lock_is_mine() { leader::keep(c)? } else { replica::follow_leader(c)? };
+        let line = if c.lock_is_mine() {
+            leader::keep(c)?
+        } else if c.cfg.standby_cluster.is_some() {
+            standby::follow_leader(c)?
+        } else {
+            replica::follow_leader(c)?
+        };
         restart::scheduled(c)?.unwrap_or(line)
     };
     Ok(look_after(c)?.unwrap_or(line))
 }
 
-/// C2: what a loaded view changes in memory.
+/// Updates the memory from a freshly loaded view.
 fn remember_view(c: &mut Cycle<'_>) {
     note_change_of_leader(c);
     history::note_pending_promotion(c);
@@ -245,6 +251,8 @@ fn remember_view(c: &mut Cycle<'_>) {
     }
     history::note_pause(c);
     history::note_stray_timeline(c);
+    c.context.sites.see(&c.view);
+    election::backoff::note_advance(c);
     c.stand_back();
     c.context.unlocked_since = c.view.is_unlocked().then(|| c.context.unlocked_since.unwrap_or(c.now.moment));
     if !c.view.is_unlocked() {
@@ -252,14 +260,14 @@ fn remember_view(c: &mut Cycle<'_>) {
     }
     if !c.lock_is_mine() {
         c.memory.lease = None;
-        // The verdict of a script that ran for a lock that is gone says nothing about the next one.
+        // A `pre_promote` failure under an earlier lock does not apply to the next one.
         if c.memory.critical == memory::Critical::Done(false) && !c.memory.bootstrapping {
             c.memory.critical = memory::Critical::Idle;
         }
     }
     if !c.obs.server.is_primary() {
         (c.context.pending_names, c.context.stalls) = Default::default();
-        // What was proven was about the primary that this server was.
+        // Proofs are valid only while this server is the primary.
         let SyncMemory { decides_names, appointed, .. } = c.memory.sync;
         c.memory.sync = SyncMemory { decides_names, appointed: appointed && c.lock_is_mine(), ..SyncMemory::default() };
     }
@@ -267,7 +275,7 @@ fn remember_view(c: &mut Cycle<'_>) {
     shared_timeline::observe(c);
 }
 
-/// What has become of the leader lock since the last view that had a leader.
+/// Records a change of the lock holder in the journal.
 fn note_change_of_leader(c: &mut Cycle<'_>) {
     let former = c.memory.last_locked_view.as_ref().and_then(|view| view.leader_name().cloned());
     match (c.view.leader_name().cloned(), former) {
@@ -275,7 +283,7 @@ fn note_change_of_leader(c: &mut Cycle<'_>) {
             let request = c.failover().map(|key| candidates::action_word(Some(&key.request)));
             let why = match request {
                 Some(action) => format!("a {action} was requested"),
-                None => "it gave the lock back or did not renew it in time".to_owned(),
+                None => "it released the lock or did not renew it in time".to_owned(),
             };
             let known = c.memory.last_locked_view.as_ref().and_then(|view| view.leader_member());
             let published = c.view.member(&former).or(known).map(|member| member.record.clone());
@@ -301,16 +309,14 @@ fn note_change_of_leader(c: &mut Cycle<'_>) {
     }
 }
 
-/// C15 to C19: whose data this is. A line if the cycle ends here.
+/// Checks that the data directory belongs to this cluster. Returns a status line if the cycle ends here.
 fn check_identity(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
-    // C15
     let Some(own) = c.obs.server.system_id.clone() else {
         let line = "data dir for the cluster is not empty, but system ID is invalid; consider doing reinitialize";
         return Ok(Some(c.noted(Rule::UnreadableIdentity, line)));
     };
     match c.view.system_id() {
         Some(stored) if stored != own && c.paused() => {
-            // C16
             c.warn(format!(
                 "system ID has changed while in paused mode. Patroni will exit when resuming unless system ID is reset: \
                  {stored} != {own}"
@@ -322,45 +328,42 @@ fn check_identity(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
             Ok(None)
         }
         Some(stored) if stored != own => {
-            // C17
             let message = format!("system ID mismatch, node {} belongs to a different cluster: {stored} != {own}", c.me());
             c.push(Effect::Exit(ExitReason { message: message.clone(), postgres: AtExit::IsShutDown }));
             Ok(Some(c.noted(Rule::ForeignData, message)))
         }
         None if c.view.is_unlocked() && !c.paused() && !c.memory.managed => {
             if c.obs.server.postmaster.is_running() && matches!(c.obs.server.monitor, Monitor::Standby(_)) {
-                // C18
                 c.error("No initialize key in DCS and PostgreSQL is running as replica, aborting start");
                 let message = "Please first start Patroni on the node running as primary".to_owned();
                 c.push(Effect::Exit(ExitReason { message: message.clone(), postgres: AtExit::GoesOn }));
                 return Ok(Some(c.noted(Rule::UnknownCluster, message)));
             }
-            // C19
             let how = match c.view.initialize {
                 None => InitializeWrite::CreateOnly,
                 Some(_) => InitializeWrite::Overwrite,
             };
             c.push(Effect::WriteInitialize(how, own));
-            c.note(Record::new(Rule::StoreRepaired, "this node is taken over: its system identifier is written to the store"));
+            c.note(Record::new(Rule::StoreRepaired, "adopting the existing data directory: writing its system identifier to the store"));
             Ok(None)
         }
         _ => Ok(None),
     }
 }
 
-/// Whether the server runs, goes on running, and has nothing else to do than to be promoted.
+/// Whether the server is running and this cycle plans no stop and no task other than a promotion.
 fn is_calm(c: &Cycle<'_>) -> bool {
     let demoting = c.effects.iter().any(|effect| matches!(effect, Effect::Demote(_) | Effect::StopImmediately | Effect::CancelTask));
     matches!(c.task, None | Some(Task::Promote { .. })) && !c.obs.server.state.is_starting() && !demoting
 }
 
-/// C23: what is looked after once the main decision is made and all is calm. The line of the cycle, if that is the news.
+/// Routine maintenance after the main decision. Returns a status line if it starts a task.
 fn look_after(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     if !is_calm(c) {
         return Ok(None);
     }
     if !c.memory.managed {
-        // A server that was found running: nobody has called `on_start` for it yet.
+        // The server was found running, so `on_start` has not been called.
         c.memory.managed = true;
         c.push(Effect::Call(CallbackEvent::Start));
         if matches!(c.obs.server.monitor, Monitor::Standby(_)) && c.task.is_none() {
@@ -374,7 +377,7 @@ fn look_after(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     Ok(slots::copy(c, missing))
 }
 
-/// The timeline of a standby: that of its WAL receiver, or else asked in every cycle, because a standby that restores from an
+/// Records a standby's timeline. Without a WAL receiver it is queried in every cycle, because a standby that restores from an
 /// archive can switch timelines at any time.
 fn note_own_timeline(c: &mut Cycle<'_>) -> Outcome<()> {
     let Monitor::Standby(standby) = &c.obs.server.monitor else {

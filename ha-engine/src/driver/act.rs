@@ -1,4 +1,4 @@
-//! Carrying out a decision.
+//! Executes a decision.
 
 use std::sync::Arc;
 
@@ -7,11 +7,12 @@ use dcs_core::model::{Lsn, Role};
 use super::Engine;
 use super::fenced::Fenced;
 use crate::cancel::Cancel;
-use crate::decide::action::{Decision, DemoteKind, Effect, Severity, Task};
-use crate::decide::memory::RewindState;
-use crate::decide::observation::Observation;
+use crate::decide::state::action::{Decision, DemoteKind, Effect, Task};
+use crate::decide::state::memory::RewindState;
 use crate::decide::{Follower, plan_nobody};
-use crate::ports::{StopHook, StopMode, StopOutcome, StopRequest};
+use crate::types::observation::Observation;
+use crate::types::server::{StopHook, StopMode, StopOutcome, StopRequest};
+use crate::types::severity::Severity;
 
 impl Engine {
     pub(super) async fn act(&mut self, decision: Decision, obs: &Observation) {
@@ -21,17 +22,16 @@ impl Engine {
         self.settle_fence(&obs.server).await;
         self.time_takeover();
         if !journal.is_empty() {
-            // Before anything is carried out: a stop may take long, and somebody may ask why meanwhile.
+            // Record the decision first: a stop may take long, and an operator may ask why meanwhile.
             self.journal.take(journal, self.clock.wall());
             self.publish();
         }
         self.wake_at = wake_at;
         self.watch_members = watch_members;
-        self.lookout.watch_for(sync_watch);
+        self.sync_monitor.watch_for(sync_watch);
         let owner = self.view.as_ref().and_then(|view| view.leader_name().map(ToString::to_string));
         tracing::info!("Lock owner: {}; I am {}", owner.as_deref().unwrap_or("None"), self.me);
-        // The long task starts before the member key is published, so that the key tells of it; effects before it stay
-        // before it.
+        // Start the task before publishing the member key, so that the key reports it. Earlier effects still run first.
         let (first, last): (Vec<Effect>, Vec<Effect>) = effects.into_iter().partition(|effect| !matches!(effect, Effect::TouchMember));
         let demotes = first.iter().any(|effect| matches!(effect, Effect::Demote(_)));
         let cancels_promotion = self.is_promoting() && first.contains(&Effect::CancelTask);
@@ -94,7 +94,7 @@ impl Engine {
                 report("write the system identifier to the store", outcome);
             }
             Effect::CancelInitialize => {
-                // Left behind, it would keep every node from ever bootstrapping this cluster.
+                // A leftover initialize key would prevent every node from bootstrapping this cluster.
                 let deadline = self.store_deadline();
                 report("remove the initialize key", self.dcs.cancel_initialization(deadline).await);
             }
@@ -115,7 +115,7 @@ impl Engine {
             Effect::Call(event) => self.postgres.call(event),
             Effect::ResumeReplay => self.postgres.resume_replay(self.short_write()).await,
             Effect::FollowByReload(plan) => {
-                // Given up when it takes long: the next cycle compares again with what the server has.
+                // Abandon a slow attempt: the next cycle compares the settings again.
                 let patience = self.deadline_before_renewal(self.clock.now());
                 if let Err(late) = patience.bound("follow another node", self.postgres.follow(&plan, true, None, &Cancel::never())).await {
                     tracing::warn!("{late}; trying again in the next cycle");
@@ -174,7 +174,7 @@ impl Engine {
             }
             Ok(false) => {
                 self.exclusion.let_go();
-                tracing::info!("the leader key was not ours to release");
+                tracing::info!("not releasing the leader key: this node does not hold it");
             }
             Err(error) => tracing::error!("could not release the leader key: {}", error.chain()),
         }
@@ -222,7 +222,7 @@ impl Engine {
         if kind == DemoteKind::Immediate {
             self.release_lock(None, fenced).await;
         }
-        // Whoever leads now may not be in the view that this was decided by; and without the store nobody knows.
+        // The view behind this decision may not show the current leader, and without the store the leader is unknown.
         let view = match kind {
             DemoteKind::Offline => None,
             _ => self.dcs.load(self.store_deadline_without_lease()).await.ok(),
@@ -234,7 +234,7 @@ impl Engine {
             return;
         }
         let plan = view.map_or_else(plan_nobody, |view| Follower::of(&self.settings).plan(&view));
-        // If a cancelled task still lingers, the rows for a stopped server start it later.
+        // If a cancelled task is still running, a later cycle finds the server stopped and starts it.
         if self.start_task(Task::Follow { name: "starting after demotion", plan }, None) {
             let mut memory = self.memory.clone();
             memory.recovering = true;
@@ -242,7 +242,7 @@ impl Engine {
         }
     }
 
-    /// A CHECKPOINT beside the loop; others may rewind from here once it has ended.
+    /// Runs CHECKPOINT in the background. Other members can rewind from this node afterwards.
     fn checkpoint_after_promotion(&mut self) {
         if self.checkpoint.is_some() {
             return;
@@ -251,7 +251,7 @@ impl Engine {
         self.checkpoint = Some(tokio::spawn(async move { postgres.checkpoint(&Cancel::never()).await }));
     }
 
-    /// A WAL record beside the loop; it ends by its deadline, and at most one is under way.
+    /// Writes a WAL record in the background, with a deadline and at most one at a time.
     fn write_wal_record(&mut self) {
         if self.wal_record.as_ref().is_some_and(|record| !record.is_finished()) {
             return;
@@ -278,7 +278,7 @@ fn log(severity: Severity, text: &str) {
     }
 }
 
-/// A write whose failure is repaired by the next cycle.
+/// Logs a failed write, which the next cycle retries.
 fn report<T, E: std::error::Error>(what: &str, outcome: Result<T, E>) {
     if let Err(error) = outcome {
         tracing::error!("could not {what}: {}", dcs_core::chain(&error));

@@ -1,30 +1,30 @@
-//! Answering what a decision asks.
+//! Serves the requests that a decision makes.
 
 use std::sync::Arc;
 
-use futures::future::join_all;
-
 use dcs_core::model::Role;
 use dcs_core::{Acquisition, Dcs, Deadline, Fate, InitializeWrite, Interest, MemberInterest, Renewal, Wake, Write};
+use futures::future::join_all;
 
 use super::Engine;
 use super::failsafe::settled_by_acquisition;
-use crate::decide::action::{Answer, Ask, SyncWrite};
-use crate::decide::failsafe::exclusion::Wanted;
-use crate::decide::observation::{StoreFailed, Upstream};
-use crate::decide::shared_timeline::Compared;
-use crate::ports::{DivergenceFacts, Peers, Postgres};
+use crate::decide::state::action::{Answer, Ask, SyncWrite};
+use crate::decide::state::shared_timeline::Compared;
+use crate::ports::{Peers, Postgres};
+use crate::types::exclusion::Wanted;
+use crate::types::observation::{StoreFailed, Upstream};
+use crate::types::server::DivergenceFacts;
 
-/// A peer has this long to answer.
+/// Timeout for a peer's response.
 pub(super) const PEER: std::time::Duration = std::time::Duration::from_secs(2);
-/// Reading the control file, a history file, or comparing histories.
+/// Timeout for reading the control file or a history file, or for comparing histories.
 const LOOK: std::time::Duration = std::time::Duration::from_secs(10);
 
-/// Writing `synchronous_standby_names`, and waiting until the server has read it.
+/// Timeout for writing `synchronous_standby_names` and waiting until the server has reloaded it.
 const SET_NAMES: std::time::Duration = std::time::Duration::from_secs(2);
 
 impl Engine {
-    /// Answers all questions of one step. Those that only look run at once; those that write run one after another.
+    /// Serves all requests of one step: reads concurrently, writes sequentially.
     pub(super) async fn answer(&mut self, asks: Vec<Ask>) -> Vec<(Ask, Answer)> {
         let (looking, writing): (Vec<Ask>, Vec<Ask>) = asks.into_iter().partition(only_looks);
         let mut answers = Vec::with_capacity(looking.len() + writing.len());
@@ -38,7 +38,7 @@ impl Engine {
         answers
     }
 
-    /// A standby leader compares with another cluster, which may be far away; its lock must not be lost over that.
+    /// A standby leader compares with another cluster, which may be slow to reach. That must not cost it the lock.
     fn for_a_look_elsewhere(&self, deadline: Deadline) -> Deadline {
         match self.stop_at() {
             Some(_) => deadline.at_most(self.deadline_before_renewal(self.clock.now()).remaining()),
@@ -95,12 +95,13 @@ impl Engine {
                 Err(error) => Err(self.store_failed(&error)),
             }),
             Ask::ClaimBootstrap => {
-                // Before the claim: whoever is killed after it has to know it for its own, because nobody else gives it back.
+                // Write the marker before the claim: an agent that is killed afterwards must recognize the claim, because no other node
+                // releases it.
                 self.postgres.note_bootstrap(true).await;
                 let outcome = self.dcs.initialize(InitializeWrite::CreateOnly, "", self.store_deadline()).await;
                 let answer = self.written("claim the bootstrap", outcome);
                 if !matches!(answer, Answer::Written(true)) {
-                    // Also if nobody knows whose it is: two nodes that both believe it to be theirs make two clusters.
+                    // Also when the owner is unknown: two nodes that both assume ownership would create two clusters.
                     self.postgres.note_bootstrap(false).await;
                 }
                 answer
@@ -137,7 +138,7 @@ impl Engine {
                     Err(late) => Err(late.to_string()),
                 };
                 if let Err(problem) = &claimed {
-                    tracing::error!("the data still count as a copy: {problem}");
+                    tracing::error!("could not remove the clone marker; the data directory still counts as a fresh copy: {problem}");
                 }
                 Answer::Written(claimed.is_ok())
             }
@@ -146,7 +147,7 @@ impl Engine {
                 match self.renewing(postgres.set_synchronous_names(None, deadline)).await {
                     Ok(sample) => Answer::NamesSet { done: true, sample },
                     Err(error) => {
-                        tracing::warn!("the configured synchronous_standby_names are not in force yet: {error}");
+                        tracing::warn!("the configured synchronous_standby_names has not taken effect yet: {error}");
                         Answer::NamesSet { done: false, sample: None }
                     }
                 }
@@ -162,7 +163,7 @@ impl Engine {
                 }
             }
             Ask::ActivateWatchdog => Answer::WatchdogActivated(self.arm_watchdog().await),
-            // The others only look.
+            // The remaining requests are read-only.
             _ => Answer::Waited,
         }
     }

@@ -1,23 +1,24 @@
-//! What others want from the engine, and settings that change.
+//! Handles commands and configuration changes.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use dcs_core::Deadline;
-use dcs_core::model::{ClusterView, DynamicConfig, Role};
+use dcs_core::model::{ClusterView, DynamicConfig, Role, ServerState};
 use serde_json::{Map, Value};
 
+use super::handle::{Command, RestartAnswer};
 use super::{Engine, Next};
-use crate::decide::action::Task;
 use crate::decide::journal::{Record, Rule};
-use crate::decide::memory::RewindState;
-use crate::decide::observation::Postmaster;
-use crate::decide::restart::{ScheduledRestart, refusal};
+use crate::decide::operator::restart::refusal;
+use crate::decide::state::action::Task;
+use crate::decide::state::memory::RewindState;
 use crate::decide::{Follower, reinitialize_source};
-use crate::handle::{Command, RestartAnswer};
-use crate::settings::{EffectiveSettings, GlobalConfig, SettingsError};
+use crate::settings::{EffectiveSettings, GlobalConfig, SettingsError, by_role};
+use crate::types::observation::Postmaster;
+use crate::types::restart::ScheduledRestart;
 
-/// How long the loop waits for the local files, which on a disk that works are there in a moment.
+/// How long the loop waits for the local configuration files to be read.
 const READING: Duration = Duration::from_secs(1);
 
 impl Engine {
@@ -39,12 +40,12 @@ impl Engine {
             Command::Restart(request, reply) => {
                 let answer = self.refuse_restart(&request).await.or_else(|| self.refuse_to_start_leftovers());
                 if let Some(answer) = answer {
-                    // Who asked may have gone.
+                    // The requester may be gone.
                     let _ = reply.send(answer);
                     return Next::SleepOn;
                 }
                 let timeout = request.timeout.unwrap_or(self.settings.global.primary_start_timeout);
-                self.note(Record::new(Rule::RestartAsked, "a restart was asked for and begins"));
+                self.note(Record::new(Rule::RestartAsked, "a requested restart is starting"));
                 let mut memory = self.memory.clone();
                 memory.recovering = true;
                 memory.start_timeout = Some(timeout);
@@ -55,11 +56,13 @@ impl Engine {
             Command::ScheduleRestart { at, filters, reply } => {
                 let free = self.memory.scheduled_restart.is_none();
                 if !free {
-                    self.note(Record::new(Rule::RestartRefused, "another restart is scheduled already").fact("asked_for", at));
+                    self.note(Record::new(Rule::RestartRefused, "another restart is already scheduled").fact("asked_for", at));
                 }
                 if free {
                     self.note(Record::new(Rule::RestartScheduled, format!("a restart is scheduled at {at}")));
-                    let postmaster_started_at = self.server.as_ref().and_then(|server| match server.postmaster {
+                    // A restart that began before the request does not replace it, so the postmaster on its way out is not recorded.
+                    let current = self.server.as_ref().filter(|server| self.job.is_none() && server.since == self.postgres.local().since);
+                    let postmaster_started_at = current.and_then(|server| match server.postmaster {
                         Postmaster::Running { started_at, .. } => Some(started_at),
                         _ => None,
                     });
@@ -86,10 +89,8 @@ impl Engine {
                 let refusal = self.reinitialize(force, from_leader).await;
                 let started = refusal.is_none();
                 self.note(match &refusal {
-                    Some(reason) => {
-                        Record::new(Rule::ReinitializeRefused, format!("building this node anew was asked for and refused: {reason}"))
-                    }
-                    None => Record::new(Rule::Reinitialize, "this node is built anew on request; its data directory is removed"),
+                    Some(reason) => Record::new(Rule::ReinitializeRefused, format!("a reinitialize request was refused: {reason}")),
+                    None => Record::new(Rule::Reinitialize, "reinitializing this node on request; its data directory is removed"),
                 });
                 let _ = reply.send(refusal);
                 if started { Next::Run } else { Next::SleepOn }
@@ -97,8 +98,8 @@ impl Engine {
         }
     }
 
-    async fn refuse_restart(&mut self, request: &crate::handle::RestartRequest) -> Option<RestartAnswer> {
-        // The conditions come first: who wants to restart others than this node need not hear that it is busy.
+    async fn refuse_restart(&mut self, request: &crate::types::restart::RestartRequest) -> Option<RestartAnswer> {
+        // Check the filters first: a request that does not match this node need not be refused as busy.
         let unmet = self.unmet_condition(request).await;
         if let (None, Some(job)) = (unmet, &self.job) {
             let task = job.name().to_owned();
@@ -112,11 +113,11 @@ impl Engine {
     }
 
     fn note_refused_restart(&mut self, reason: &str) {
-        self.note(Record::new(Rule::RestartRefused, format!("a restart was asked for and refused: {reason}")));
+        self.note(Record::new(Rule::RestartRefused, format!("a restart request was refused: {reason}")));
     }
 
-    async fn unmet_condition(&self, request: &crate::handle::RestartRequest) -> Option<&'static str> {
-        // Judged by what was published: settings are applied after a cycle has looked at the server.
+    async fn unmet_condition(&self, request: &crate::types::restart::RestartRequest) -> Option<&'static str> {
+        // Use the published state: settings are applied after a cycle has observed the server.
         let server = self.current_server()?;
         let version = match request.postgres_version {
             Some(_) => self.server_version().await,
@@ -125,13 +126,13 @@ impl Engine {
         refusal(request, &server, version.or(server.major_version))
     }
 
-    /// The version of the running server, e.g. 150018; nothing if it does not answer.
+    /// The version of the running server, e.g. 150018, or `None` if it does not respond.
     pub(super) async fn server_version(&self) -> Option<u32> {
         let report = self.postgres.report(Duration::from_secs(1), self.short_write()).await;
         report.server.as_ref().map(|server| server.server_version)
     }
 
-    /// Starts building this node anew; the refusal, if it is refused.
+    /// Starts a reinitialization. Returns the reason if it is refused.
     async fn reinitialize(&mut self, force: bool, from_leader: bool) -> Option<String> {
         let view = match self.dcs.load(Deadline::after(self.settings.global.retry_timeout)).await {
             Ok(view) => self.take_view(view),
@@ -153,13 +154,13 @@ impl Engine {
             return Some(format!("{} already in progress", job.name()));
         }
         let methods = &self.settings.postgresql.create_replica_methods;
-        let source = reinitialize_source(&view, &self.me, from_leader, methods, fastrand::usize(..));
+        let source = reinitialize_source(&view, &self.me, self.context.sites.own.as_deref(), from_leader, methods, fastrand::usize(..));
         let follow = Follower::of(&self.settings).plan(&view);
         self.start_task(Task::Reinitialize { name: "reinitialize".to_owned(), source, follow }, None);
         None
     }
 
-    /// What no cycle starts is not started by a restart either.
+    /// A restart must not start a data directory that the loop would refuse to start.
     fn refuse_to_start_leftovers(&mut self) -> Option<RestartAnswer> {
         let half_rewound = self.server.as_ref().is_some_and(|server| server.is_half_rewound());
         let reason = match self.memory.rewind {
@@ -168,7 +169,7 @@ impl Engine {
             _ if self.postgres.local().role == Role::Promoted => {
                 "a promotion has not finished: outside maintenance mode the agent restarts PostgreSQL as a standby"
             }
-            // Nobody has looked since.
+            // The server has not been observed since.
             RewindState::Success => return None,
             _ if half_rewound => "a rewind was interrupted: this node stays out until it is rewound to a leader or reinitialized",
             _ => return None,
@@ -178,7 +179,7 @@ impl Engine {
         Some(RestartAnswer::StaysOut(reason))
     }
 
-    /// Takes the configuration of a loaded view into force: global settings at once, the others after the cycle.
+    /// Applies the configuration of a loaded view: global settings immediately, the others after the cycle.
     pub(super) fn take_config(&mut self, view: &ClusterView) {
         let Some(DynamicConfig { revision, data: Some(document) }) = &view.config else {
             return;
@@ -186,8 +187,9 @@ impl Engine {
         if self.config_revision.as_ref() == Some(revision) || document.is_empty() {
             return;
         }
-        self.config_revision = Some(revision.clone());
-        // After an unusable document, whose modes are in force, even the former one is news.
+        let is_first = self.config_revision.replace(revision.clone()).is_none();
+        self.report_mistakes(document, is_first);
+        // After an unusable document, whose modes were applied, even the previous document is a change.
         if *document == self.dynamic && *document == self.settings.global.document {
             return;
         }
@@ -205,7 +207,7 @@ impl Engine {
     }
 
     fn take_settings(&mut self, settings: Arc<EffectiveSettings>) {
-        // The next renewal may bind the lock to a handle that lives shorter, without its answer arriving.
+        // The next renewal may bind the lock to a shorter-lived handle, and its response may be lost.
         if let Some(lease) = self.memory.lease {
             let mut memory = self.memory.clone();
             memory.lease = Some(lease.shortened_to(settings.global.ttl));
@@ -217,32 +219,49 @@ impl Engine {
         self.watchdog.configure(&settings);
         self.settings = settings;
         self.unapplied_settings = true;
+        self.settled.send_replace(false);
     }
 
-    /// After a cycle: reads the local files again if somebody wants that, tells the server about new settings, and keeps the
-    /// dynamic document in its cache file.
+    /// Logs and journals the mistakes that `document` adds to the dynamic configuration.
+    fn report_mistakes(&mut self, document: &Map<String, Value>, is_first: bool) {
+        let known = if is_first { Vec::new() } else { self.source.review(&self.settings.global.document) };
+        for mistake in self.source.review(document).into_iter().filter(|mistake| !known.contains(mistake)) {
+            let what = format!("dynamic configuration: {mistake}");
+            tracing::warn!("{what}");
+            self.note(Record::new(Rule::RequestRefused, what));
+        }
+    }
+
+    /// After a cycle: reloads the local files if requested, applies new settings to the server and caches the dynamic configuration.
     pub(super) async fn apply_changed_settings(&mut self) {
         self.reload_local().await;
+        let local = self.postgres.local();
+        if local.state == ServerState::Running {
+            let role = by_role::suffix(local.role);
+            self.unapplied_settings |=
+                std::mem::replace(&mut self.role_applied, role) != role && by_role::is_used(&self.settings.postgresql);
+        }
         if (self.unapplied_settings || self.forced_reload) && self.apply_settings_in_time(self.forced_reload).await {
             (self.unapplied_settings, self.forced_reload) = (false, false);
         }
+        self.settled.send_replace(self.applying.is_none() && self.reading.is_none());
         self.save_dynamic().await;
         if self.reading.is_none() {
             for asked in self.reloading.drain(..) {
-                // Who asked need not wait.
+                // The requester need not wait.
                 let _ = asked.send(());
             }
         }
     }
 
-    /// Reads the local files again if somebody has asked for that. They may be on a file system that hangs: what is not there in a
-    /// moment is read beside the loop, and taken by a later cycle.
+    /// Reloads the local files if requested. The file system may hang, so a slow read continues in the background and a later cycle takes
+    /// its result.
     async fn reload_local(&mut self) {
         if self.reading.as_ref().is_some_and(|former| !former.is_finished()) {
             return;
         }
         let mut reading = match self.reading.take() {
-            // What the files said before is of no use to who asks now.
+            // A read that began before this request may be stale.
             _ if !self.reloads.is_empty() => {
                 self.reloading.append(&mut self.reloads);
                 let source = Arc::clone(&self.source);
@@ -253,14 +272,14 @@ impl Engine {
         };
         let patience = self.deadline_before_renewal(self.clock.now()).at_most(READING);
         let Ok(read) = patience.bound("the local configuration", &mut reading).await else {
-            tracing::warn!("reading the local configuration takes long; going on without waiting for it");
+            tracing::warn!("reading the local configuration is slow; continuing in the background");
             self.reading = Some(reading);
             return;
         };
         let read =
             read.unwrap_or_else(|error| Err(SettingsError { message: format!("the configuration reader ended unexpectedly: {error}") }));
         if let Err(error) = read.and_then(|changed| self.take_local(changed)) {
-            tracing::error!("Exception when reloading local configuration, the former one stays in force: {error}");
+            tracing::error!("Exception when reloading local configuration, the previous one stays in effect: {error}");
         }
         self.forced_reload = true;
     }
@@ -277,8 +296,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Keeps the document in its cache file. A busy disk may take long to say that it is there: the loop waits for that only as
-    /// long as leaves time for the next renewal.
+    /// Writes the document to the cache file. The loop waits for a slow disk only as long as the next renewal allows.
     pub(super) async fn save_dynamic(&mut self) {
         if self.saving.as_ref().is_some_and(|former| !former.is_finished()) {
             return;
@@ -287,7 +305,7 @@ impl Engine {
             Some(finished) => finished,
             None if !self.unsaved_dynamic || self.postgres.local().role == Role::Uninitialized => return,
             None => {
-                // A newer one sets it again.
+                // A newer document sets it again.
                 self.unsaved_dynamic = false;
                 let (source, document) = (Arc::clone(&self.source), self.dynamic.clone());
                 tokio::task::spawn_blocking(move || source.store_dynamic_cache(&document))
@@ -307,10 +325,10 @@ impl Engine {
     }
 }
 
-/// `settings` with what can be read of a document that cannot be used as a whole: a pause, above all.
+/// `settings` with the readable modes of an otherwise unusable document, most importantly `pause`.
 fn with_modes_of(settings: &EffectiveSettings, document: &Map<String, Value>) -> Arc<EffectiveSettings> {
     let former = &settings.global;
-    // About these the node's own file may have decided.
+    // The local file may have overridden these.
     let (lease_guard, keep_divergent_wal) = (former.lease_guard, former.keep_divergent_wal.clone());
     let global = GlobalConfig { lease_guard, keep_divergent_wal, ..former.with_modes_of(document) };
     Arc::new(EffectiveSettings { global, ..settings.clone() })

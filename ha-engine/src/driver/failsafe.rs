@@ -1,4 +1,4 @@
-//! Failsafe mode on the side of effects: the word that is given and asked for.
+//! The effects of failsafe mode: sending and acknowledging failsafe requests.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -8,26 +8,24 @@ use serde_json::{Map, Value};
 
 use super::Engine;
 use super::fence::Fence;
-use crate::decide::action::Answer;
-use crate::decide::failsafe::exclusion::{Claimed, Exclusion, FailsafeCall, Promise, Request, Settled, Wanted};
-use crate::decide::failsafe::{Appeal, Extension};
+use crate::decide::state::action::Answer;
+use crate::decide::state::failsafe::{Appeal, Extension};
+use crate::types::exclusion::{Claimed, Exclusion, FailsafeCall, Promise, Request, Settled, Wanted};
 
-/// The time before the end of a lease that is kept for asking all others, should the store fail: two requests of two
-/// seconds each.
+/// Time reserved at the end of a lease for the failsafe check if the store fails: two requests of two seconds each.
 const FOR_THE_OTHERS: Duration = Duration::from_secs(4);
 
-/// What is kept of that time for stopping in order.
+/// The part of that time reserved for a clean shutdown.
 const FOR_THE_STOP: Duration = Duration::from_secs(2);
 
-/// The one place where this node's word is given, and where it is looked for before the lock is asked for. The loop and
-/// whoever answers requests share it: a request must be answered while the loop waits for a store that does not. Nobody
-/// waits here for more than a few instructions of the other.
+/// Makes acknowledging a failsafe request and acquiring the leader lock mutually exclusive. The loop shares it with the request handlers,
+/// which must respond while the loop waits for the store. The mutex is held only briefly.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SharedExclusion(Arc<Mutex<Exclusion>>);
 
 impl SharedExclusion {
     fn hold(&self) -> MutexGuard<'_, Exclusion> {
-        // Every operation leaves a whole value behind.
+        // Every operation leaves the value consistent.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -62,7 +60,7 @@ impl SharedExclusion {
     }
 }
 
-/// What an acquisition that has ended means for others who ask for this node's word.
+/// How a finished lock acquisition affects failsafe requests.
 pub(super) fn settled_by_acquisition(outcome: &Result<Acquisition, Error>) -> Settled {
     match outcome {
         Ok(Acquisition::Won(lease)) => Settled::Ours(*lease),
@@ -72,34 +70,34 @@ pub(super) fn settled_by_acquisition(outcome: &Result<Acquisition, Error>) -> Se
 }
 
 impl Engine {
-    /// The word that binds this node now.
+    /// The failsafe acknowledgement that currently binds this node.
     pub(super) fn promise(&self) -> Option<Promise> {
         self.exclusion.promise(self.settings.global.ttl, self.clock.now())
     }
 
-    /// Leave to ask the store for the lock.
+    /// Permission to request the lock from the store.
     pub(super) fn begin(&self, wanted: Wanted) -> Result<Request, Promise> {
         self.exclusion.begin(wanted, self.settings.global.ttl, self.clock.now())
     }
 
-    /// When a leader must be done with the store: in failsafe mode early enough to ask everybody else before it must stop.
+    /// The leader's deadline for store calls. In failsafe mode it leaves time to contact all other members.
     pub(super) fn store_must_answer_by(&self) -> Option<Moment> {
         let stop_at = self.stop_at()?;
         if !self.settings.global.failsafe_mode || !self.memory.failsafe.names_others(&self.me) {
             return Some(stop_at);
         }
-        // With very short leases both get a half.
+        // With a very short lease each gets half.
         let left = stop_at.saturating_since(self.cycle_started);
         Some(stop_at.saturating_sub(FOR_THE_OTHERS.min(left / 2)))
     }
 
-    /// Asks all other members for their word, at most until this server must be stopped (hardening rule X7).
+    /// Sends a failsafe request to all other members, waiting at most until this server must be stopped (hardening rule X7).
     pub(super) async fn ask_for_word(&self, appeal: &Appeal) -> Answer {
         let known = self.memory.lease;
         let started = self.clock.now();
         let budget = known.map_or(self.settings.global.retry_timeout, |lease| {
             let left = Fence::stop_at(lease).saturating_since(started);
-            // After a "no" there should be time for a stop that lets the standbys have everything.
+            // After a rejection, leave time for a clean shutdown that ships all WAL to the standbys.
             left.saturating_sub(FOR_THE_STOP.min(left / 4))
         });
         let call = FailsafeCall {
@@ -109,20 +107,20 @@ impl Engine {
             slots: appeal.slots.clone(),
         };
         let deadline = Deadline::after(budget);
-        let asked = deadline.bound("the word of all other members", self.peers.ask_for_word(&appeal.targets, &call, deadline)).await;
+        let asked = deadline.bound("the failsafe check", self.peers.ask_for_word(&appeal.targets, &call, deadline)).await;
         let Ok(Some(positions)) = asked else { return Answer::Word(None) };
-        // The fence may have been faster: what it has stopped does not lead any more.
+        // The fence may have stopped the server meanwhile, and then this node no longer leads.
         if known.is_some_and(|lease| self.clock.now() >= Fence::stop_at(lease)) {
             return Answer::Word(None);
         }
         Answer::Word(Some(Extension { lease: LeaderLease::granted(started, self.settings.global.ttl), positions }))
     }
 
-    /// Writes the map of members that are asked.
+    /// Writes the map of members that receive failsafe requests.
     pub(super) async fn write_failsafe(&mut self, map: Map<String, Value>) {
         let outcome = self.dcs.write_failsafe(&map, self.short_write()).await;
         if let Err(error) = &outcome {
-            tracing::error!("could not write the members of failsafe mode to the store: {}", error.chain());
+            tracing::error!("could not write the failsafe member list to the store: {}", error.chain());
         }
         let mut memory = self.memory.clone();
         memory.failsafe = memory.failsafe.after_write(map, outcome.is_ok());

@@ -1,8 +1,8 @@
-//! The lock deadline: a primary is stopped before its lease can end, whatever else is stuck.
+//! Stops a primary before its lease can expire, even if the loop is stuck.
 //!
-//! The fence is a task of its own with its own deadline. Only a success (renewal, acquisition) moves the deadline; pause,
-//! release and the stop of PostgreSQL disarm it. It looks at the clock ten times a second, so that a machine that was
-//! asleep finds out at once that its lease has ended.
+//! The fence is a separate task with its own deadline. Only a successful renewal or acquisition moves the deadline. Pause, lock release and
+//! a PostgreSQL stop disarm it. It reads the clock ten times a second, so a machine that resumes from suspend notices an expired lease
+//! immediately.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,24 +13,25 @@ use dcs_core::{Clock, LeaderLease, Moment};
 use tokio::sync::watch;
 
 use super::fenced::Fenced;
-use crate::decide::watchdog::drift_allowance;
-use crate::ports::{Hold, LeaseGuard, Postgres, StopOutcome, StopRequest};
+use crate::decide::fencing::watchdog::drift_allowance;
+use crate::ports::{Hold, LeaseGuard, Postgres};
+use crate::types::server::{StopOutcome, StopRequest};
 
-/// Time reserved to cut clients off.
+/// Time reserved for disconnecting clients.
 pub(super) const GUARD: Duration = Duration::from_secs(1);
-/// The lease guard is the second to act: this long before the end of the lease. It needs about half of it.
+/// The lease guard is the backstop and acts this long before the lease expires. It needs about half of that time.
 const LAST_MOMENT: Duration = Duration::from_millis(700);
-/// How often the fence looks whether there is a primary, once its deadline has passed.
+/// How often the fence checks for a primary after its deadline has passed.
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
-/// The longest the fence sleeps without looking at the clock that counts suspend: timers stand still while the machine sleeps,
-/// and what is left of the guard when it wakes up must be enough for the stop.
+/// The longest sleep between reads of a clock that has no alarm. Timers do not advance during suspend, and enough of the margin must remain
+/// after a resume to stop the server.
 const LOOK: Duration = Duration::from_millis(100);
 
 /// Holds the deadline. The task ends when this is dropped.
 #[derive(Debug)]
 pub(crate) struct Fence {
     deadline: watch::Sender<Option<Moment>>,
-    /// Holds the same, should this process be unable to do anything.
+    /// Enforces the deadline if this process hangs or dies.
     guard: Arc<dyn LeaseGuard>,
     fired: Arc<AtomicBool>,
     /// True at the start as well: a former agent may have left its lease guard armed.
@@ -53,7 +54,7 @@ impl Fence {
         Self { deadline, guard: lease_guard, fired, may_be_armed: AtomicBool::new(true) }
     }
 
-    /// The moment by which a primary with this lease must be stopped.
+    /// The time by which a primary with this lease must be stopped.
     pub(crate) fn stop_at(lease: LeaderLease) -> Moment {
         earliest_expiry(lease).saturating_sub(GUARD)
     }
@@ -66,12 +67,12 @@ impl Fence {
         self.guard.hold(guard.then_some(Hold { until, postmaster }));
     }
 
-    /// When a former agent wanted the server stopped, if it has left word of that.
+    /// The stop deadline that a previous agent recorded, if any.
     pub(super) fn left_by_former_agent(&self) -> Option<Moment> {
         self.guard.left_by_former_agent()
     }
 
-    /// Whether it has stopped PostgreSQL since this was last asked.
+    /// Whether the fence has stopped PostgreSQL since the last call.
     pub(super) fn has_fired(&self) -> bool {
         self.fired.swap(false, Ordering::Relaxed)
     }
@@ -99,10 +100,11 @@ async fn guard(clock: Arc<dyn Clock>, postgres: Arc<dyn Postgres>, mut deadline:
         };
         let left = stop_at.saturating_since(clock.now());
         if !left.is_zero() {
+            let due = clock.alarm(stop_at).unwrap_or_else(|| Box::pin(tokio::time::sleep(left.min(LOOK))));
             tokio::select! {
                 biased;
                 changed = deadline.changed() => if changed.is_err() { return },
-                () = tokio::time::sleep(left.min(LOOK)) => {}
+                () = due => {}
             }
             continue;
         }
@@ -110,14 +112,14 @@ async fn guard(clock: Arc<dyn Clock>, postgres: Arc<dyn Postgres>, mut deadline:
             tracing::error!("the leader lock could not be renewed in time: stopping PostgreSQL before another node can be promoted");
             let request = StopRequest::immediate(GUARD);
             if postgres.stop(request, None).await == StopOutcome::Failed {
-                // Try again: nothing matters more.
+                // Retry: stopping the server has priority.
                 tokio::time::sleep(LOOK_AGAIN).await;
                 continue;
             }
             postgres.set_role(Role::Demoted);
             fired.store(true, Ordering::Relaxed);
         }
-        // Go on looking: a promotion or a start that was under way may make it a primary yet.
+        // Keep checking: a promotion or start in progress may still produce a primary.
         tokio::select! {
             biased;
             changed = deadline.changed() => if changed.is_err() { return },

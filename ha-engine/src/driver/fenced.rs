@@ -9,9 +9,9 @@ use dcs_core::Deadline;
 use dcs_core::model::Role;
 
 use super::Engine;
-use crate::decide::observation::{DataDir, Monitor, Postmaster, ServerObservation};
-use crate::ports::{StopEvent, StopOutcome};
 use crate::settings::GlobalConfig;
+use crate::types::observation::{DataDir, Monitor, Postmaster, ServerObservation};
+use crate::types::server::{StopEvent, StopOutcome};
 
 /// How long killed backends may take to exit.
 const KILL_ORPHANS: Duration = Duration::from_secs(2);
@@ -96,8 +96,7 @@ impl Engine {
         killed
     }
 
-    /// Before a decision takes effect: kills what a dead postmaster has left, and disarms the fence of a node that has no lease
-    /// and cannot commit.
+    /// Before a decision takes effect: kills orphaned backends, and disarms the fence of a node that has no lease and cannot commit.
     pub(super) async fn settle_fence(&self, server: &ServerObservation) {
         let primary = matches!(self.postgres.local().role, Role::Primary | Role::Promoted);
         let disarm = self.fence.may_be_armed() && self.memory.lease.is_none() && !primary;

@@ -1,7 +1,7 @@
-//! Long work beside the loop: one task at a time, cancellable, telling the loop what it achieves.
+//! Runs long tasks in the background: one at a time, cancellable, reporting events to the loop.
 //!
-//! A task works on PostgreSQL and asks others; it never writes the lock. What only the loop may do (release the lock) it
-//! asks of the loop, so that a release and a renewal can never cross.
+//! A task operates on PostgreSQL and contacts peers, but never writes the lock. It asks the loop to release the lock, so a release can
+//! never race with a renewal.
 
 mod confirm;
 mod demote;
@@ -10,8 +10,6 @@ mod slots;
 mod switchover;
 mod tasks;
 
-pub(super) use self::demote::ask_whether_somebody_has_everything;
-
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,20 +17,23 @@ use dcs_core::model::{FailoverRequest, Lsn, Role};
 use dcs_core::{Clock, Dcs, LeaderLease, Moment};
 use tokio::sync::{mpsc, oneshot, watch};
 
+pub(super) use self::demote::ask_whether_somebody_has_everything;
 use super::fenced::Fenced;
+use super::handle::{Command, RestartAnswer};
 use super::watchdog::Keeper;
 use super::{Engine, Next};
 use crate::cancel::{Cancel, CancelSource};
-use crate::decide::action::Task;
 use crate::decide::journal::{Record, Rule};
-use crate::decide::memory::{Critical, Memory, RefusedRewind, RewindState};
-use crate::decide::observation::{RunningTask, TaskKind};
-use crate::decide::rollback::Witness;
-use crate::handle::{Command, RestartAnswer};
-use crate::ports::{Peers, Postgres, PromoteOutcome, RewindOutcome, StartOutcome};
+use crate::decide::state::action::Task;
+use crate::decide::state::memory::{Critical, Memory, RefusedRewind, RewindState};
+use crate::decide::state::rollback::Witness;
+use crate::ports::{Peers, Postgres};
+use crate::routers::Routers;
 use crate::settings::EffectiveSettings;
+use crate::types::observation::{RunningTask, TaskKind};
+use crate::types::server::{PromoteOutcome, RewindOutcome, StartOutcome};
 
-/// How long an agent that ends waits for the end of a rewind.
+/// How long an exiting agent waits for a rewind to finish.
 const FINISH_REWIND: Duration = Duration::from_secs(60);
 
 /// The task that is running.
@@ -44,8 +45,10 @@ pub(super) struct RunningJob {
     since: Moment,
     cancel: CancelSource,
     ended: watch::Receiver<bool>,
-    /// Who waits for the result of a restart.
+    /// The reply channel of a restart request.
     reply: Option<oneshot::Sender<RestartAnswer>>,
+    /// Why the task failed, for the journal.
+    cause: Option<String>,
 }
 
 impl RunningJob {
@@ -58,21 +61,23 @@ impl RunningJob {
     }
 }
 
-/// What a task tells the loop.
+/// An event that a task sends to the loop.
 #[derive(Debug)]
 pub(super) enum TaskEvent {
     /// `pre_promote` has ended; whether it succeeded.
     PrePromote(bool),
-    /// A stopped primary has nothing left to give: release the lock, with its final position if that is known.
+    /// The stopped primary has shipped all WAL: release the lock, and record the final position if known.
     Release(Option<Lsn>, Fenced, oneshot::Sender<()>),
-    /// A switchover is called off for this reason. The reply says whether this node may run as the primary.
+    /// A switchover is aborted for this reason. The reply is whether this node may run as the primary.
     AbortSwitchover(FailoverRequest, String, oneshot::Sender<bool>),
-    /// This node is about to go away: it must not be a synchronous standby. Whether that was published.
+    /// This node is about to stop and must leave the synchronous set. The reply is whether that was published.
     LeaveDuty(oneshot::Sender<bool>),
-    /// For the journal.
+    /// A journal record.
     Note(Record),
-    /// It is told, and kept where that is wanted, which WAL a rewind to this node gives up.
+    /// The WAL that a rewind to this node discards has been reported, and saved if configured.
     WalAccountedFor(String),
+    /// The task is failing for this reason.
+    Failing(String),
     /// The task has ended.
     Ended(TaskResult),
 }
@@ -80,13 +85,13 @@ pub(super) enum TaskEvent {
 /// How a task ended.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum TaskResult {
-    /// A bootstrap: whether the data directory was made and started.
+    /// A bootstrap: whether the data directory was created and the server started.
     Bootstrap(bool),
-    /// What follows a bootstrap.
+    /// The post-bootstrap steps.
     PostBootstrap(bool),
     /// The first node of a standby cluster: whether it was copied and started.
     StandbyBootstrap(bool),
-    /// A copy.
+    /// A clone.
     Clone(bool),
     /// A start, a restart or a follow.
     Start(StartOutcome),
@@ -98,16 +103,16 @@ pub(super) enum TaskResult {
     Promote(PromoteOutcome),
     /// A graceful demotion: whether PostgreSQL stopped.
     Demote(bool),
-    /// A switchover was called off.
+    /// A switchover was aborted.
     SwitchoverAborted,
-    /// A rewind or reinitialization was called off, because the stopped server did not show the divergence.
+    /// A rewind or reinitialization was cancelled, because the stopped server did not show the divergence.
     Unconfirmed,
     /// Logical slots were copied, and the server was restarted for it; the names, none if nothing was done.
     CopySlots(Vec<String>),
 }
 
 impl TaskResult {
-    /// For the journal.
+    /// The result as journal text.
     fn in_words(&self) -> String {
         let done = |done: &bool| if *done { "done" } else { "failed" };
         match self {
@@ -118,7 +123,7 @@ impl TaskResult {
             | Self::CrashRecovery(ok)
             | Self::Demote(ok) => done(ok).to_owned(),
             Self::SwitchoverAborted => "called off".to_owned(),
-            Self::Unconfirmed => "called off: the divergence was not confirmed".to_owned(),
+            Self::Unconfirmed => "cancelled: the divergence was not confirmed".to_owned(),
             Self::CopySlots(slots) if slots.is_empty() => "nothing was copied".to_owned(),
             Self::CopySlots(slots) => format!("copied {}", slots.join(", ")),
             Self::Start(StartOutcome::Running) => "PostgreSQL runs".to_owned(),
@@ -129,12 +134,12 @@ impl TaskResult {
             Self::Rewind(RewindOutcome::Refused(_)) => "failed, and nothing was changed".to_owned(),
             Self::Rewind(RewindOutcome::Failed) | Self::Promote(PromoteOutcome::Failed) => "failed".to_owned(),
             Self::Promote(PromoteOutcome::Requested) => "requested, and not finished yet".to_owned(),
-            Self::Promote(PromoteOutcome::Cancelled) => "given up before it began".to_owned(),
+            Self::Promote(PromoteOutcome::Cancelled) => "cancelled before it began".to_owned(),
         }
     }
 }
 
-/// What a task may use.
+/// The resources that a task may use.
 #[derive(Clone, Debug)]
 pub(super) struct Tools {
     pub(super) me: dcs_core::model::MemberName,
@@ -145,7 +150,9 @@ pub(super) struct Tools {
     pub(super) clock: Arc<dyn Clock>,
     pub(super) settings: Arc<EffectiveSettings>,
     pub(super) lease: watch::Receiver<Option<LeaderLease>>,
+    routers: Routers,
     witness: Witness,
+    settled: watch::Receiver<bool>,
     events: mpsc::Sender<(u64, TaskEvent)>,
     number: u64,
     pub(super) cancel: Cancel,
@@ -166,7 +173,7 @@ impl Engine {
             self.remember(memory);
         }
         if matches!(task, Task::Clone { .. } | Task::Reinitialize { .. }) {
-            // Its server will answer before the next cycle has looked at it.
+            // Its server will accept connections before the next cycle observes it.
             let mut memory = self.memory.clone();
             memory.sync_applies = false;
             self.remember(memory);
@@ -185,39 +192,49 @@ impl Engine {
             clock: Arc::clone(&self.clock),
             settings: Arc::clone(&self.settings),
             lease: self.lease.subscribe(),
+            routers: self.routers.clone(),
             witness: self.context.rollback.witness,
+            settled: self.settled.subscribe(),
             events: self.job_sender.clone(),
             number,
             cancel: cancel.token(),
         };
-        self.job = Some(RunningJob { number, name: task.name(), kind: kind_of(&task), since: self.clock.now(), cancel, ended, reply });
-        // The handle is not kept: the task tells its end through `done` and an event, also when it panics (by the sender
-        // being dropped).
+        self.job = Some(RunningJob {
+            number,
+            name: task.name(),
+            kind: kind_of(&task),
+            since: self.clock.now(),
+            cancel,
+            ended,
+            reply,
+            cause: None,
+        });
+        // The handle is dropped: the task signals its end through `done` and an event. A panic signals it by dropping the sender.
         drop(tokio::spawn(async move {
             let result = tools.run(task).await;
-            // The result is in the queue before the end is known, so that nobody starts something else in between.
+            // Queue the result before signalling the end, so that no other task starts in between.
             tools.tell(TaskEvent::Ended(result)).await;
             done.send_replace(true);
         }));
         true
     }
 
-    /// Tells the running task to end, without waiting for it. Returns whether there is one.
+    /// Cancels the running task without waiting for it. Returns whether there is one.
     pub(super) fn interrupt_task(&self) -> bool {
         self.job.as_ref().inspect(|job| job.cancel.cancel()).is_some()
     }
 
-    /// Cancels the running task and waits for its end, for a leader at most until its server must be stopped. `false` if it
-    /// has not ended by then: it then still counts as running, because two tasks on one data directory would ruin it.
+    /// Cancels the running task and waits for it, on a leader at most until the server must be stopped. Returns `false` on timeout. The
+    /// task then still counts as running, because two tasks would corrupt the data directory.
     ///
-    /// A rewind that was interrupted leaves data of no use. An agent that ends gives it some time, and then leaves it running: the next
-    /// agent waits for it.
+    /// An interrupted rewind leaves unusable data. An exiting agent therefore waits for a while, then leaves the rewind running for the
+    /// next agent.
     pub(super) async fn cancel_task(&mut self) -> bool {
         let Some(job) = &self.job else { return true };
         let number = job.number;
         let patient = self.shutting_down && job.kind == TaskKind::Rewind;
         if patient {
-            tracing::info!("waiting at most {} seconds for the end of this task: {}", FINISH_REWIND.as_secs(), job.name);
+            tracing::info!("waiting up to {} seconds for this task to finish: {}", FINISH_REWIND.as_secs(), job.name);
             job.cancel.wind_down();
         } else {
             tracing::warn!("Cancelling long running task {}", job.name);
@@ -233,15 +250,15 @@ impl Engine {
         let has_ended = loop {
             tokio::select! {
                 biased;
-                // The task may be waiting for us to take its events; what it asks for is not given any more.
+                // The task may be blocked on sending events. Drain them without granting its requests.
                 Some((teller, event)) = self.job_events.recv() => {
                     if teller == number && matches!(event, TaskEvent::Ended(_)) {
                         break true;
                     }
                 }
-                // A closed channel is an end too: the task has panicked.
+                // A closed channel means that the task has panicked.
                 _ = ended.wait_for(|ended| *ended) => break true,
-                // Asked to end once more, it waits no longer.
+                // A second shutdown request ends the wait.
                 Some(command) = self.mailbox.recv(), if patient => {
                     if matches!(command, Command::Shutdown) {
                         break false;
@@ -254,9 +271,9 @@ impl Engine {
             self.finish_job(RestartAnswer::Failed);
         } else if let Some(job) = &self.job {
             let what = if patient {
-                "goes on without this agent; the next one waits for its end"
+                "continues without this agent; the next agent waits for it to finish"
             } else {
-                "was told to end and has not ended yet"
+                "was cancelled and has not stopped yet"
             };
             tracing::warn!("{} {what}", job.name);
         }
@@ -266,7 +283,7 @@ impl Engine {
     fn finish_job(&mut self, answer: RestartAnswer) {
         self.off_duty = false;
         if let Some(reply) = self.job.take().and_then(|job| job.reply) {
-            // Who asked may have gone.
+            // The requester may be gone.
             let _ = reply.send(answer);
         }
     }
@@ -278,7 +295,7 @@ impl Engine {
 
     pub(super) async fn on_task_event(&mut self, teller: u64, event: TaskEvent) -> Next {
         if self.job.as_ref().is_none_or(|job| job.number != teller) {
-            tracing::debug!(?event, "a task that counts as ended has said something");
+            tracing::debug!(?event, "ignoring an event from a finished task");
             return Next::SleepOn;
         }
         match event {
@@ -293,6 +310,12 @@ impl Engine {
             }
             TaskEvent::Note(record) => {
                 self.note(record);
+                Next::SleepOn
+            }
+            TaskEvent::Failing(cause) => {
+                if let Some(job) = &mut self.job {
+                    job.cause = Some(cause);
+                }
                 Next::SleepOn
             }
             TaskEvent::WalAccountedFor(source) => {
@@ -329,8 +352,9 @@ impl Engine {
                     _ => RestartAnswer::Failed,
                 };
                 let name = self.job.as_ref().map(|job| job.name.clone()).unwrap_or_default();
+                let cause = self.job.as_mut().and_then(|job| job.cause.take()).map(|cause| format!(": {cause}")).unwrap_or_default();
                 self.finish_job(answer);
-                self.note(Record::new(Rule::TaskEnded, format!("{name}: {}", result.in_words())));
+                self.note(Record::new(Rule::TaskEnded, format!("{name}: {}{cause}", result.in_words())));
                 let memory = self.after_task(&result);
                 self.remember(memory);
                 if matches!(result, TaskResult::Clone(true) | TaskResult::Rewind(RewindOutcome::Done)) {
@@ -344,8 +368,8 @@ impl Engine {
         }
     }
 
-    /// Whether the next cycle should run at once. What failed, and would only be tried again, waits for the period; but a
-    /// leader that cannot start its server must give the lock back at once.
+    /// Whether the next cycle should run immediately. A failure that would only be retried waits for `loop_wait`, but a leader that cannot
+    /// start its server must release the lock immediately.
     fn is_worth_a_cycle(&self, result: &TaskResult) -> bool {
         let failed = matches!(
             result,
@@ -354,20 +378,20 @@ impl Engine {
                 | TaskResult::Unconfirmed
                 | TaskResult::Rewind(RewindOutcome::NotYet(_) | RewindOutcome::Refused(_) | RewindOutcome::Failed)
         );
-        // Trying these again at once would only fail again, lock or not.
+        // An immediate retry of these would fail again, with or without the lock.
         let hopeless = matches!(result, TaskResult::Promote(PromoteOutcome::Failed) | TaskResult::Demote(false));
         let nothing_done = matches!(result, TaskResult::CopySlots(names) if names.is_empty());
         !nothing_done && !hopeless && (!failed || self.lock_is_mine())
     }
 
-    /// What the end of a task means for the next decisions.
+    /// Records the result of a task for later decisions.
     fn after_task(&self, result: &TaskResult) -> Memory {
         let mut memory = self.memory.clone();
         match result {
             TaskResult::Bootstrap(true) | TaskResult::CrashRecovery(_) => {}
             TaskResult::Bootstrap(false) => memory.critical = Critical::Done(false),
             TaskResult::PostBootstrap(ok) => memory.critical = Critical::Done(*ok),
-            // There is nothing left to be done in a copy.
+            // A fresh clone has nothing left to repair.
             TaskResult::StandbyBootstrap(ok) => {
                 memory.critical = Critical::Done(*ok);
                 memory.rewind = RewindState::Initial;
@@ -391,7 +415,7 @@ impl Engine {
         memory
     }
 
-    /// After a failed rewind a setting may say that the node is built anew.
+    /// After a failed rewind, reinitializes the node if a setting asks for that.
     async fn settle_rewind_failure(&mut self, result: &TaskResult) {
         if !matches!(result, TaskResult::Rewind(RewindOutcome::Refused(_) | RewindOutcome::Failed)) {
             return;

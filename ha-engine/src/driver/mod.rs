@@ -1,26 +1,25 @@
-//! The run loop: the one task that owns the engine's state.
+//! The HA loop: the one task that owns the engine's state.
 //!
 //! ```text
-//!   startup ─► ┌─ load the view, renew the lock if it is mine (nothing slow in between)
+//!   startup ─► ┌─ load the view; renew the lock if this node holds it (nothing slow in between)
 //!              │  observe the server
-//!              │  decide ◄─► answer asks
-//!              │  effects, in order; start the long task
-//!              │  publish member key and snapshot
-//!              └─ sleep until the period is over, or something happens ─► shutdown
+//!              │  decide ◄─► serve the decision's requests
+//!              │  apply the effects in order; start the background task
+//!              │  publish the member key and the snapshot
+//!              └─ sleep until loop_wait is over or an event arrives ─► shutdown
 //! ```
 //!
-//! What can end the sleep: a change in the store, the end of the postmaster, a finished task, a command, a timer, a change
-//! of the local state, a synchronous standby that came or went. There is no fixed sleep in the path of a switchover or failover.
+//! These events wake the loop: a store change, a postmaster exit, a finished task, a command, a timer, a local state change, and a
+//! synchronous standby that connects or disconnects. Switchover and failover contain no fixed sleep.
 
 mod act;
 mod answers;
 mod commands;
-mod duty;
 mod failsafe;
 mod fence;
 mod fenced;
+pub(crate) mod handle;
 mod jobs;
-mod lookout;
 mod observe;
 mod prober;
 mod publish;
@@ -30,6 +29,8 @@ mod rollback;
 mod shutdown;
 mod slot_work;
 mod startup;
+mod sync_handoff;
+mod sync_monitor;
 #[cfg(test)]
 mod tests;
 mod watchdog;
@@ -44,33 +45,36 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 pub(crate) use self::failsafe::SharedExclusion;
 pub(crate) use self::fence::Fence;
+use self::handle::primary_work::PrimaryWork;
+use self::handle::{Command, EngineHandle, Snapshot};
 use self::jobs::{RunningJob, TaskEvent};
-use self::lookout::Lookout;
 use self::prober::Prober;
 use self::slot_work::SlotWork;
+use self::sync_monitor::SyncMonitor;
 use self::watchdog::Keeper;
-use crate::decide::action::ExitReason;
-use crate::decide::context::Context;
-use crate::decide::failsafe::FailsafeMemory;
 use crate::decide::journal::{Record, Rule};
-use crate::decide::memory::Memory;
-use crate::decide::observation::{PeerTarget, ServerObservation};
-use crate::decide::rollback::Witness;
-use crate::handle::{Command, EngineHandle, Snapshot};
+use crate::decide::state::action::ExitReason;
+use crate::decide::state::context::Context;
+use crate::decide::state::failsafe::FailsafeMemory;
+use crate::decide::state::memory::Memory;
+use crate::decide::state::rollback::Witness;
+use crate::decide::state::sites::SiteState;
 use crate::journal::Journal;
-use crate::ports::{LeaseGuard, LocalState, Peers, Postgres, Watchdog};
-use crate::primary_work::PrimaryWork;
+use crate::ports::{LeaseGuard, Peers, Postgres, Watchdog};
+use crate::routers::Routers;
 use crate::settings::{EffectiveSettings, SettingsError, SettingsSource};
 use crate::timings::Timings;
+use crate::types::observation::{PeerTarget, ServerObservation};
+use crate::types::server::LocalState;
 
-/// Commands that may wait for the engine. More than a human and a few tools ever send at once.
+/// Capacity of the command mailbox: more than an operator and a few tools send at once.
 const MAILBOX: usize = 64;
-/// Events of the one running task; it waits for the engine when there are more.
+/// Capacity of the task event queue. The task blocks when it is full.
 const TASK_EVENTS: usize = 16;
-/// Bound of one write that is tried again next cycle.
+/// Timeout for a write that the next cycle retries.
 const SHORT_WRITE: Duration = Duration::from_secs(2);
 
-/// What an engine is made of.
+/// The dependencies of an engine.
 #[derive(Debug)]
 pub struct Parts {
     /// The store.
@@ -81,22 +85,22 @@ pub struct Parts {
     pub peers: Arc<dyn Peers>,
     /// The watchdog device.
     pub watchdog: Arc<dyn Watchdog>,
-    /// What stops the server when this program cannot.
+    /// Stops the server when this process cannot.
     pub lease_guard: Arc<dyn LeaseGuard>,
     /// The clocks.
     pub clock: Arc<dyn Clock>,
     /// Where settings come from.
     pub source: Arc<dyn SettingsSource>,
-    /// The settings to begin with.
+    /// The initial settings.
     pub settings: Arc<EffectiveSettings>,
 }
 
 /// Why the engine ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ended {
-    /// It was asked to, and ended in order.
+    /// It shut down gracefully on request.
     Shutdown,
-    /// It cannot go on; what is said to the operator.
+    /// It cannot continue. Holds the message for the operator.
     Fatal(String),
 }
 
@@ -110,61 +114,66 @@ pub struct Engine {
     clock: Arc<dyn Clock>,
     source: Arc<dyn SettingsSource>,
     settings: Arc<EffectiveSettings>,
-    /// The dynamic document that `settings` were made of, and its revision.
+    /// The dynamic configuration behind `settings`, and its revision.
     dynamic: Map<String, Value>,
     config_revision: Option<Revision>,
-    /// Settings changed and the server has not been told yet.
+    /// Settings have changed and are not yet applied to the server.
     unapplied_settings: bool,
     /// The dynamic document changed and the cache file has not been written yet.
     unsaved_dynamic: bool,
-    /// The cache file while it is being written.
+    /// The cache file write in progress.
     saving: Option<tokio::task::JoinHandle<Result<(), SettingsError>>>,
     /// The server must reload even if nothing changed.
     forced_reload: bool,
-    /// Who asked for the local files to be read again.
+    /// Pending reload requests.
     reloads: Vec<oneshot::Sender<()>>,
-    /// The local files while they are read again.
+    /// The read of the local files in progress.
     reading: Option<tokio::task::JoinHandle<Result<bool, SettingsError>>>,
-    /// Who waits for that.
+    /// The requests that wait for that read.
     reloading: Vec<oneshot::Sender<()>>,
     memory: Memory,
     context: Context,
     /// The store's rollback count at the last load.
     rollbacks: u64,
-    /// What the store marker in the data directory says; nothing if that is unknown.
+    /// The content of the store marker in the data directory, if known.
     saved_witness: Option<Witness>,
     view: Option<Arc<ClusterView>>,
     view_loaded_at: Option<Moment>,
     dcs_last_seen: i64,
-    /// The store has answered in this cycle, and refused.
+    /// The store refused a request in this cycle.
     refused: bool,
     /// A renewal in the middle of this cycle has failed.
     renewal_failed: bool,
     server: Option<Arc<ServerObservation>>,
     job: Option<RunningJob>,
-    /// The number of the next job: events of former ones are told apart by it.
+    /// The next job ID, which identifies stale events of earlier jobs.
     next_job: u64,
     job_events: mpsc::Receiver<(u64, TaskEvent)>,
     job_sender: mpsc::Sender<(u64, TaskEvent)>,
     /// Changes of the server's state that have not been published yet.
     changes: watch::Receiver<LocalState>,
-    /// The CHECKPOINT after a promotion, beside the loop.
+    /// The background CHECKPOINT after a promotion.
     checkpoint: Option<tokio::task::JoinHandle<bool>>,
-    /// Settings that take longer to be taken into use than the loop can wait.
+    /// Settings that are being applied in the background.
     applying: Option<tokio::task::JoinHandle<bool>>,
-    /// Work on logical slots, beside the loop.
+    /// Whether no new settings are on their way to the server. A restart waits for this.
+    settled: watch::Sender<bool>,
+    /// The role whose own settings were last applied.
+    role_applied: Option<&'static str>,
+    /// Background work on logical slots.
     slot_work: SlotWork,
-    /// The WAL record for waiting members, beside the loop.
+    /// The background write of a WAL record for waiting members.
     wal_record: Option<tokio::task::JoinHandle<()>>,
     fence: Fence,
     exclusion: SharedExclusion,
     started_at: Moment,
     watchdog: Keeper,
-    lookout: Lookout,
+    sync_monitor: SyncMonitor,
     prober: Prober,
     /// The members of the last view that could be loaded.
     known_members: watch::Sender<Vec<PeerTarget>>,
     lease: watch::Sender<Option<LeaderLease>>,
+    routers: Routers,
     work: PrimaryWork,
     /// The end of the last lease, after which `work` is not waited for.
     work_until: Moment,
@@ -175,20 +184,20 @@ pub struct Engine {
     wake_at: Option<Moment>,
     watch_members: bool,
     last_message: String,
-    /// What was changed, refused or found out, and why.
+    /// The decision journal.
     journal: Journal,
-    /// How long things took.
+    /// Durations of cycles, renewals and takeovers.
     timings: Timings,
     exit: Option<ExitReason>,
     shutting_down: bool,
     /// A watchdog is required and cannot be used.
     watchdog_failed: bool,
-    /// This node is about to go away and must not be a synchronous standby meanwhile.
+    /// This node is about to stop and must not be a synchronous standby.
     off_duty: bool,
 }
 
 impl Engine {
-    /// An engine, and the handle to talk to it. Nothing happens before [`Engine::run`].
+    /// Creates an engine and its handle. Call [`Engine::start`], then [`Engine::run`].
     pub fn new(parts: Parts) -> (Self, EngineHandle) {
         let Parts { dcs, postgres, peers, watchdog, lease_guard, clock, source, settings } = parts;
         let (commands, mailbox) = mpsc::channel(MAILBOX);
@@ -220,9 +229,11 @@ impl Engine {
         let known_members = watch::Sender::default();
         let work = PrimaryWork::default();
         let handle = EngineHandle {
+            routers: Routers::default(),
             work: work.clone(),
             health: prober.subscribe(),
             known_members: known_members.subscribe(),
+            site: source.site(),
             me: settings.name.clone(),
             mailbox: commands,
             snapshot: snapshot.subscribe(),
@@ -231,15 +242,18 @@ impl Engine {
             clock: Arc::clone(&clock),
             exclusion: exclusion.clone(),
         };
+        let site = source.site();
+        site.iter().for_each(|site| dcs.set_site(site));
         let engine = Self {
             me: settings.name.clone(),
             fence: Fence::start(Arc::clone(&clock), Arc::clone(&postgres), lease_guard),
             exclusion,
             started_at: now,
-            lookout: Lookout::start(Arc::clone(&clock), Arc::clone(&postgres)),
+            sync_monitor: SyncMonitor::start(Arc::clone(&clock), Arc::clone(&postgres)),
             watchdog: Keeper::start(Arc::clone(&clock), watchdog, &settings),
             watchdog_failed: false,
             prober,
+            routers: handle.routers.clone(),
             work,
             work_until: now,
             known_members,
@@ -258,7 +272,7 @@ impl Engine {
             reading: None,
             reloading: Vec::new(),
             memory: Memory::default(),
-            context: Context::default(),
+            context: Context { sites: SiteState::of(site), ..Context::default() },
             rollbacks: 0,
             saved_witness: None,
             view: None,
@@ -275,6 +289,8 @@ impl Engine {
             job_sender,
             checkpoint: None,
             applying: None,
+            settled: watch::Sender::new(true),
+            role_applied: None,
             slot_work: SlotWork::default(),
             wal_record: None,
             lease: watch::Sender::new(None),
@@ -294,25 +310,24 @@ impl Engine {
         (engine, handle)
     }
 
-    /// Everything that comes before the first decision: waits for the store, makes sure that nobody else has this node's
-    /// name, takes over a PostgreSQL that runs already. The REST API comes up after this: it would answer for the
-    /// namesake otherwise.
+    /// Waits for the store, checks that no running member has this node's name, and adopts a running PostgreSQL. Start the REST API
+    /// afterwards, or it would answer the duplicate name check itself.
     ///
     /// # Errors
     ///
-    /// The agent must not run; what to tell the operator.
+    /// The agent must not run. The error is the message for the operator.
     pub async fn start(&mut self) -> Result<(), String> {
         match self.start_up().await {
             Some(fatal) => Err(fatal),
             None => {
                 let state = self.postgres.local().state;
-                self.note(Record::new(Rule::AgentStarted, "the agent began").fact("postgresql", state));
+                self.note(Record::new(Rule::AgentStarted, "the agent started").fact("postgresql", state));
                 Ok(())
             }
         }
     }
 
-    /// Decides until somebody asks for the end, or until this node cannot go on. [`Engine::start`] comes first.
+    /// Runs the HA loop until a shutdown request or a fatal error. Call [`Engine::start`] first.
     pub async fn run(mut self) -> Ended {
         while !self.shutting_down {
             self.cycle().await;
@@ -333,12 +348,12 @@ impl Engine {
         self.settings.global.pause
     }
 
-    /// Whether the last view says that the lock is mine.
+    /// Whether this node holds the lock according to the last view.
     fn lock_is_mine(&self) -> bool {
         self.view.as_ref().is_some_and(|view| view.leader_name() == Some(&self.me))
     }
 
-    /// Leaves a record in the journal between cycles.
+    /// Adds a journal record between cycles.
     fn note(&mut self, record: Record) {
         self.journal.take(vec![record], self.clock.wall());
         self.publish();
@@ -348,7 +363,7 @@ impl Engine {
         Deadline::after(SHORT_WRITE.min(self.settings.global.retry_timeout))
     }
 
-    /// Takes a new memory into force: what a lease is worth is told to the fence and to running work at once.
+    /// Stores the new memory, and passes a changed lease to the fence and to running work immediately.
     fn remember(&mut self, memory: Memory) {
         self.memory = memory;
         // A cycle can win the lock and then load a shorter ttl.
@@ -360,7 +375,7 @@ impl Engine {
         }
     }
 
-    /// Publishes what the cycle has come to and when the next one is due, and sleeps until then or until something happens.
+    /// Publishes the cycle's result, then sleeps until the next cycle is due or an event arrives.
     async fn sleep(&mut self) {
         let period = self.settings.global.loop_wait;
         let now = self.clock.now();
@@ -370,7 +385,7 @@ impl Engine {
         self.publish();
         if is_late {
             tracing::warn!("Loop time exceeded, rescheduling immediately.");
-            // Nobody who waits for the loop may starve because its cycles take long.
+            // Slow cycles must not starve queued commands and events.
             self.hear_what_waits().await;
             return;
         }
@@ -389,7 +404,7 @@ impl Engine {
         self.changes = changes;
     }
 
-    /// Takes what is in the queues already, without waiting for more.
+    /// Handles everything that is already queued, without waiting.
     async fn hear_what_waits(&mut self) {
         while let Ok((job, event)) = self.job_events.try_recv() {
             self.on_task_event(job, event).await;
@@ -423,13 +438,13 @@ impl Engine {
             interest.members = MemberInterest::Any;
         }
         let server_runs = self.server.as_ref().is_some_and(|server| server.postmaster.is_running());
-        // After a refusal of the store nobody has looked at the server: its end would be news again and again.
+        // After a store refusal the server was not observed, so its exit would wake the loop repeatedly.
         let watch_postmaster = server_runs && self.job.is_none() && !self.refused;
         let dcs = Arc::clone(&self.dcs);
         let postgres = Arc::clone(&self.postgres);
         tokio::select! {
             biased;
-            // What a task has achieved comes first: a decision on what was before it would be about another world.
+            // Task events come first: a decision made without them would rest on stale state.
             Some((job, event)) = self.job_events.recv() => self.on_task_event(job, event).await,
             command = self.mailbox.recv() => match command {
                 Some(command) => self.obey(command).await,
@@ -438,18 +453,18 @@ impl Engine {
             finished = finished(&mut self.checkpoint) => {
                 self.checkpoint = None;
                 self.on_checkpoint(finished);
-                // A failed one is ordered again by the next cycle.
+                // The next cycle retries after a failure.
                 if finished { Next::Run } else { Next::SleepOn }
             }
             ended = reloads::ended(&mut self.applying) => {
                 self.applying = None;
                 self.settings_are_applied(ended);
-                // Newer ones may have been waiting.
+                // Newer settings may be waiting.
                 Next::Run
             }
             report = self.slot_work.ended() => if self.slot_work.keep(report) { Next::Run } else { Next::SleepOn },
             () = postgres.postmaster_ended(), if watch_postmaster => Next::Run,
-            () = self.lookout.has_seen_something() => Next::Run,
+            () = self.sync_monitor.has_seen_something() => Next::Run,
             () = self.prober.has_failed(), if !self.refused => Next::Run,
             Ok(()) = changes.changed() => {
                 self.publish_change().await;
@@ -468,13 +483,13 @@ impl Engine {
 enum Next {
     /// Run a cycle now.
     Run,
-    /// The period is over: run a cycle, in step with the former ones.
+    /// `loop_wait` is over: run a cycle on the regular schedule.
     PeriodOver,
-    /// Nothing that needs a cycle.
+    /// Keep sleeping.
     SleepOn,
 }
 
-/// Waits for work beside the loop, if there is any; `false` if it did not end well.
+/// Waits for background work, if any. Returns `false` if it failed.
 async fn finished(work: &mut Option<tokio::task::JoinHandle<bool>>) -> bool {
     match work {
         Some(work) => work.await.unwrap_or(false),

@@ -1,4 +1,4 @@
-//! The cycle: looking, deciding, acting, within a budget.
+//! One cycle of the loop: observe, decide and act within a time budget.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,29 +9,29 @@ use dcs_core::{Deadline, Error, ErrorKind, Moment, Renewal};
 use super::Engine;
 use super::fence::Fence;
 use super::fenced::Fenced;
-use crate::decide::action::{Answer, Answers, Ask};
 use crate::decide::journal::{Record, Rule};
-use crate::decide::observation::{Monitor, Observation, Postmaster, RewindPolicy, StoreFailed};
+use crate::decide::state::action::{Answer, Answers, Ask};
 use crate::decide::{self, Now};
 use crate::settings::{EffectiveSettings, ReplicaMethod, SyncMode};
+use crate::types::observation::{Monitor, Observation, Postmaster, RewindPolicy, StoreFailed};
 
-/// How long looking at the server may take: its statement timeout, twice, and a little.
+/// Timeout for observing the server: twice its statement timeout, plus a margin.
 const OBSERVE_SERVER: Duration = Duration::from_secs(6);
-/// And how long it may take at least, however late it is: a server that is well answers in milliseconds.
+/// The minimum for that timeout, however late the cycle is. A healthy server responds in milliseconds.
 const OBSERVE_AT_LEAST: Duration = Duration::from_secs(1);
-/// The pause after a refusal of the store.
+/// The delay after the store refuses a request.
 const AFTER_A_REFUSAL: Duration = Duration::from_secs(1);
-/// More rounds of questions than any cycle asks; past it something is wrong with a rule.
+/// More rounds of requests than any cycle needs. Exceeding it indicates a bug in a rule.
 const MOST_ROUNDS: usize = 32;
 
 impl Engine {
-    /// One HA decision, carried out.
+    /// Makes and executes one HA decision.
     pub(super) async fn cycle(&mut self) {
         let started = self.clock.now();
         self.cycle_started = started;
         (self.refused, self.renewal_failed) = (false, false);
         if self.fence.has_fired() {
-            let what = "PostgreSQL was stopped: the leader lock could not be renewed before the lease on it was about to end";
+            let what = "PostgreSQL was stopped: the leader lock could not be renewed before its lease was about to expire";
             self.note(Record::new(Rule::DemoteLeaseEnded, what));
         }
         let mut answers = Answers::default();
@@ -71,7 +71,7 @@ impl Engine {
         self.act(decision, &obs).await;
     }
 
-    /// Loads the view and renews the lock if the view names this node. Nothing slow stands between the two.
+    /// Loads the view and renews the lock if the view names this node. Nothing slow may run between the two.
     async fn load_and_renew(&mut self, started: Moment, answers: &mut Answers) -> Result<Arc<ClusterView>, StoreFailed> {
         let view = self.load_view(started).await;
         self.time_takeover();
@@ -79,16 +79,16 @@ impl Engine {
         if view.leader_name() == Some(&self.me) && self.promise().is_none() {
             let renewal = self.renew(&view).await;
             answers.add(Ask::RenewLock, Answer::Renewal(renewal));
-            // A store that cannot renew is a store that is lost, whatever it could tell a moment ago.
+            // A store that cannot renew the lock counts as lost, even if the load has just succeeded.
             renewal?;
         }
         Ok(view)
     }
 
-    /// The moment by which a primary that holds the lock must be stopped; nothing without a lease.
+    /// The time by which a primary that holds the lock must be stopped, or `None` without a lease.
     pub(super) fn stop_at(&self) -> Option<Moment> {
         let now = self.clock.now();
-        // A lease that has ended bounds nothing any more: the fence has done its work, and the store must be asked anew.
+        // An expired lease sets no limit: the fence has acted, and the store must be queried again.
         self.memory.lease.filter(|lease| now < Fence::stop_at(*lease)).map(Fence::stop_at)
     }
 
@@ -102,8 +102,7 @@ impl Engine {
         Deadline::after(budget)
     }
 
-    /// `deadline`, and for a leader no later than its server must be stopped: a loop that is busy with something else can
-    /// neither renew the lock nor step down in order.
+    /// `deadline`, capped for a leader at the time its server must be stopped. A busy loop can neither renew the lock nor demote cleanly.
     pub(super) fn within_lease(&self, deadline: Deadline) -> Deadline {
         match self.stop_at() {
             Some(stop_at) => deadline.at_most(stop_at.saturating_since(self.clock.now())),
@@ -111,7 +110,7 @@ impl Engine {
         }
     }
 
-    /// What a leader does before a renewal leaves time for it: it ends by `min(start + R, limit − min(R, (limit − start)/2))`.
+    /// The deadline for a leader's work before a renewal: `min(start + R, limit − min(R, (limit − start)/2))`.
     pub(super) fn deadline_before_renewal(&self, started: Moment) -> Deadline {
         let retry_timeout = self.settings.global.retry_timeout;
         let budget = match self.store_must_answer_by() {
@@ -131,23 +130,22 @@ impl Engine {
         }
     }
 
-    /// Whether to leave everything as it is and to ask the store again soon, because it has refused something and our lock is proved for
-    /// long enough to do so.
+    /// Whether to change nothing and retry soon: the store has refused a request, and the lease is valid for long enough.
     ///
-    /// A store repeats by itself what repeating usually helps with, as long as it may. A refusal comes at once; but it may be the word of a
-    /// proxy, or of a server that is starting, or there may be a new password, which a reload tells between two cycles.
+    /// Store clients retry transient errors themselves, but return a refusal immediately. A refusal can be temporary too: it may come from
+    /// a proxy or a starting server, or a reload between two cycles may bring a new password.
     fn asks_again_soon(&mut self) -> bool {
         let now = self.clock.now();
         let left = self.store_must_answer_by().map(|limit| limit.saturating_since(now)).unwrap_or_default();
         let again = self.refused && left > self.settings.global.retry_timeout;
         if again {
-            tracing::info!("asking the store again, because the leader lock is still ours");
+            tracing::info!("retrying the store request: the lease on the leader lock is still valid");
             self.wake_at = Some(now + AFTER_A_REFUSAL);
         }
         again
     }
 
-    /// Takes a freshly loaded view into use; its configuration counts from this cycle on.
+    /// Adopts a freshly loaded view. Its configuration applies from this cycle on.
     pub(super) fn take_view(&mut self, view: ClusterView) -> Arc<ClusterView> {
         let view = Arc::new(view);
         self.report_damages(&view);
@@ -155,6 +153,7 @@ impl Engine {
         self.dcs_last_seen = self.clock.wall().as_second();
         self.view = Some(Arc::clone(&view));
         self.known_members.send_replace(view.members.iter().filter_map(decide::target).collect());
+        self.context.sites.named = self.dcs.sites();
         let reported = self.take_reported_rollback();
         self.take_config(&view);
         self.check_for_rollback(&view, reported);
@@ -182,15 +181,15 @@ impl Engine {
         StoreFailed
     }
 
-    /// Renews the lock that the view says is mine, and takes the lease into force at once.
+    /// Renews the lock that this node holds according to the view, and applies the new lease immediately.
     pub(super) async fn renew(&mut self, view: &ClusterView) -> Result<Renewal, StoreFailed> {
         let Some(leader) = &view.leader else {
             return Ok(Renewal::Lost);
         };
         match self.send_renewal(leader, self.store_deadline()).await {
             Ok(Renewal::Renewed(lease)) if !lease.is_valid(self.clock.now()) => {
-                // An answer that comes after its own end proves nothing.
-                tracing::error!("the renewal of the leader lock took longer than the lock lives");
+                // A response that arrives after its lease has expired proves nothing.
+                tracing::error!("renewing the leader lock took longer than its ttl");
                 Err(StoreFailed)
             }
             Ok(renewal) => Ok(renewal),
@@ -207,7 +206,7 @@ impl Engine {
             // Whatever the role is now: a promotion or a start may make it a primary while the loop is busy.
             Some(lease) if !self.is_paused() => {
                 let view = self.view.as_deref().or(self.memory.last_locked_view.as_deref());
-                let guard = decide::lease_guard::is_wanted(&self.settings.global, view, &self.me, primary);
+                let guard = decide::fencing::lease_guard::is_wanted(&self.settings.global, view, &self.me, primary);
                 let postmaster = match self.server.as_ref().map(|server| server.postmaster) {
                     Some(Postmaster::Running { pid, started_at }) => Some((pid, started_at)),
                     _ => None,
@@ -221,11 +220,11 @@ impl Engine {
     }
 
     async fn observe(&mut self, view: Result<Arc<ClusterView>, StoreFailed>) -> Observation {
-        // Nothing is done about slots while the store is lost, unless the primary may go on.
+        // Slots are not managed while the store is lost, unless the primary may continue.
         let with_slots = view.is_ok() || self.settings.global.failsafe_mode;
         let mut deadline = self.within_lease(Deadline::after(OBSERVE_SERVER));
         if let Some(limit) = self.store_must_answer_by() {
-            // A server that is sick must not take the time in which the others can be asked.
+            // An unhealthy server must not use up the time for the failsafe check.
             deadline = deadline.at_most(limit.saturating_since(self.clock.now()).max(OBSERVE_AT_LEAST));
         }
         if self.prober.health().stuck >= OBSERVE_AT_LEAST * 2 {
@@ -236,7 +235,7 @@ impl Engine {
         let server = self.renewing(postgres.observe(with_slots, deadline)).await;
         self.server = Some(Arc::new(server.clone()));
         self.take_health(&server);
-        if let Some(waits) = self.lookout.take_waits() {
+        if let Some(waits) = self.sync_monitor.take_waits() {
             self.context.stalls.waits = waits;
         }
         let synchronous = match (self.settings.global.synchronous_mode, &server.monitor) {
@@ -249,6 +248,11 @@ impl Engine {
         {
             self.context.receivers.connections = connections;
         }
+        self.context.settings_pending = !*self.settled.borrow();
+        self.context.leftover_slots = match &server.monitor {
+            Monitor::Standby(_) if with_slots => self.renewing(postgres.leftover_failover_slots(deadline)).await,
+            _ => Vec::new(),
+        };
         let watchdog = self.watchdog.observe().await;
         self.watchdog_failed = !watchdog.usable;
         let settings = Arc::clone(&self.settings);

@@ -1,4 +1,4 @@
-//! Runs the health probes in a task of its own, so that the verdict is current whatever the loop is waiting for.
+//! Runs the health probes in a separate task, so that the verdict stays current while the loop waits.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,11 +8,11 @@ use dcs_core::{Clock, Deadline};
 use tokio::sync::{mpsc, watch};
 
 use super::Engine;
+use super::handle::Snapshot;
 use crate::decide::journal::{Record, Rule};
-use crate::decide::observation::{Postmaster, ServerObservation};
-use crate::handle::Snapshot;
 use crate::health::{Evidence, Health, Level, PERIOD, Stage};
 use crate::ports::Postgres;
+use crate::types::observation::{Postmaster, ServerObservation};
 
 /// How long one round waits for its probes.
 const ROUND: Duration = Duration::from_secs(1);
@@ -30,7 +30,7 @@ impl Prober {
     pub(super) fn start(clock: Arc<dyn Clock>, postgres: Arc<dyn Postgres>, snapshot: watch::Receiver<Arc<Snapshot>>) -> Self {
         let (verdicts, health) = watch::channel(Health::default());
         let (crashes, crashed) = mpsc::channel(8);
-        // Detached on purpose: it ends with the sender of the crashes.
+        // Detached: the task ends when the crash sender is dropped.
         drop(tokio::spawn(probe(clock, postgres, snapshot, crashed, verdicts)));
         Self { health, crashes, reported: Level::Healthy }
     }

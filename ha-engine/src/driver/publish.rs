@@ -1,25 +1,26 @@
-//! Telling others: the member key in the store, the snapshot for the REST API.
+//! Publishes the member key to the store and the snapshot to the REST API.
 
 use std::sync::Arc;
 
 use dcs_core::model::Tags;
 
 use super::Engine;
+use super::handle::Snapshot;
 use crate::decide::member::{self, Publication};
-use crate::decide::observation::{Monitor, ServerObservation};
-use crate::decide::sync::duty;
-use crate::decide::{handover, rollback};
-use crate::handle::Snapshot;
+use crate::decide::role::handover;
+use crate::decide::state::rollback::TAG;
+use crate::decide::sync::handoff;
+use crate::types::observation::{Monitor, ServerObservation};
 
 impl Engine {
-    /// Publishes the member key. A failure is logged; the next cycle tries again. Whether it was published.
+    /// Publishes the member key and returns whether that succeeded. A failure is logged and retried in the next cycle.
     pub(super) async fn touch_member(&mut self) -> bool {
         let Some(server) = self.current_server() else {
             return false;
         };
         let local = self.postgres.local();
         let now = self.clock.now();
-        let record = member::record(
+        let mut record = member::record(
             &server,
             &self.memory,
             &Publication {
@@ -32,6 +33,7 @@ impl Engine {
                 paused: self.is_paused(),
             },
         );
+        record.other.extend(self.context.sites.own.clone().map(|site| ("site".to_owned(), site.into())));
         if let Err(error) = self.dcs.touch_member(&record, self.short_write()).await {
             tracing::warn!("could not publish the member key: {}", error.chain());
             return false;
@@ -39,11 +41,11 @@ impl Engine {
         true
     }
 
-    /// The configured tags, and those that announce a leave from synchronous duty or a store rollback.
+    /// The configured tags, plus those that announce leaving the synchronous set or a store rollback.
     fn tags_in_force(&self) -> Tags {
-        let mut tags = if self.off_duty { duty::off_duty(&self.settings.tags) } else { self.settings.tags.clone() };
+        let mut tags = if self.off_duty { handoff::off_duty(&self.settings.tags) } else { self.settings.tags.clone() };
         if self.context.rollback.is_open() {
-            tags.0.insert(rollback::TAG.to_owned(), true.into());
+            tags.0.insert(TAG.to_owned(), true.into());
         }
         tags
     }
@@ -59,8 +61,8 @@ impl Engine {
         Some(server)
     }
 
-    /// What `GET /patroni` says. While this node's position misleads, Patroni's agents must skip it; the member key does not
-    /// say so, because for agents that compare timelines nothing is wrong with it. A node that has withdrawn says the same.
+    /// The tags in `GET /patroni`. Patroni members must skip this node while its position is misleading or it has withdrawn. The member key
+    /// does not report a misleading position, because members that compare timelines handle it correctly.
     fn tags_to_tell(&self) -> Tags {
         let mut tags = self.tags_in_force();
         let withdrawn = handover::is_withdrawn(&self.context.fitness.health, &self.memory, &self.settings.global, self.clock.now());
@@ -108,7 +110,7 @@ impl Engine {
         self.touch_member().await;
     }
 
-    /// Looks how far a takeover by this node is.
+    /// Updates the timings of a takeover by this node.
     pub(super) fn time_takeover(&mut self) {
         let now = self.clock.now();
         let unlocked = self.view.as_ref().is_some_and(|view| view.is_unlocked());

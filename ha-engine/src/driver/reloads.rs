@@ -1,5 +1,4 @@
-//! Taking new settings into use: usually over in a moment, but a stuck disk or a server that does not answer may make it
-//! take long. A leader that waited for it would lose its lock.
+//! Applies new settings without blocking the loop. A stuck disk or server can make that slow, and a leader that waited would lose its lock.
 
 use std::sync::Arc;
 
@@ -8,12 +7,14 @@ use tokio::task::{JoinError, JoinHandle};
 use super::Engine;
 
 impl Engine {
-    /// Tells the server about new settings and waits for it, for a leader only as long as leaves time for the next renewal.
-    /// What takes longer goes on beside the loop. It is not cancelled: the port would take what it has half done for done.
-    /// `false`: a former one still goes on, and nothing was begun (the loop wakes at its end); or the server could not take them yet.
+    /// Applies new settings to the server. A leader waits only as long as the next renewal allows, and the rest continues in the
+    /// background. It is never cancelled, because the port would treat half-applied settings as applied.
+    ///
+    /// Returns `false` if an earlier attempt is still running (the loop wakes when it ends), or if the server could not take the settings
+    /// yet.
     pub(super) async fn apply_settings_in_time(&mut self, force_reload: bool) -> bool {
         if self.applying.as_ref().is_some_and(|former| !former.is_finished()) {
-            tracing::info!("new settings have to wait until the former ones are in use");
+            tracing::info!("deferring new settings until the previous ones are applied");
             return false;
         }
         let (postgres, settings) = (Arc::clone(&self.postgres), Arc::clone(&self.settings));
@@ -22,17 +23,17 @@ impl Engine {
         match self.renewing(patience.bound("new settings", &mut applying)).await {
             Ok(ended) => self.settings_are_applied(ended),
             Err(_) => {
-                tracing::warn!("taking new settings into use takes long; going on without waiting for it");
+                tracing::warn!("applying new settings is slow; continuing in the background");
                 self.applying = Some(applying);
                 true
             }
         }
     }
 
-    /// Takes note of how applying settings has ended. `false`: it has to be tried again.
+    /// Records the result of applying settings. Returns `false` if it must be retried.
     pub(super) fn settings_are_applied(&mut self, ended: Result<bool, JoinError>) -> bool {
         let applied = ended.unwrap_or_else(|error| {
-            tracing::error!("taking new settings into use ended unexpectedly: {error}");
+            tracing::error!("the task that applies new settings ended unexpectedly: {error}");
             true
         });
         self.forced_reload |= !applied;
@@ -40,7 +41,7 @@ impl Engine {
     }
 }
 
-/// Waits for settings that are being taken into use beside the loop, if there are any.
+/// Waits for settings that are being applied in the background, if any.
 pub(super) async fn ended(applying: &mut Option<JoinHandle<bool>>) -> Result<bool, JoinError> {
     match applying {
         Some(running) => running.await,

@@ -1,7 +1,7 @@
-//! When the leader lock is renewed, also in the middle of a slow cycle.
+//! Schedules renewals of the leader lock, including during a slow cycle.
 //!
-//! The loop renews beside whatever it is waiting for, so one task still owns the lease and a renewal can never cross a release.
-//! The schedule follows the lease that the store granted, which can be shorter than `ttl`.
+//! The loop renews concurrently with whatever it awaits, so one task owns the lease and a renewal can never race with a release. The
+//! schedule follows the lease that the store granted, which can be shorter than `ttl`.
 
 use std::time::Duration;
 
@@ -10,10 +10,10 @@ use dcs_core::{Deadline, Error, LeaderLease, Moment, Renewal};
 
 use super::Engine;
 use super::fence::Fence;
-use crate::decide::failsafe::exclusion::{Settled, Wanted};
+use crate::types::exclusion::{Settled, Wanted};
 
-/// A loop that is stuck for good loses a short lease no later than it would lose this one, the lowest `ttl` outside the fast
-/// profile. A longer lease needs no renewal within a cycle: the deadlines of a cycle's steps fit into it.
+/// A permanently stuck loop loses a short lease no later than it would lose this one, the lowest `ttl` outside the fast profile. A longer
+/// lease needs no renewal within a cycle: the deadlines of a cycle's steps fit into it.
 const STUCK_LOOP: Duration = Duration::from_secs(20);
 
 /// The time from the proof of `lease` until the primary must be stopped.
@@ -27,12 +27,12 @@ impl Engine {
         self.settings.global.retry_timeout.min(usable(lease) / 2)
     }
 
-    /// The latest moment at which the next renewal should begin; nothing without a lease.
+    /// The latest moment at which the next renewal should begin; `None` without a lease.
     pub(super) fn renewal_due(&self) -> Option<Moment> {
         Some(self.stop_at()?.saturating_sub(self.reserve(self.memory.lease?)))
     }
 
-    /// Asks the store to renew `leader`, and takes the new lease into force at once. A late answer has a lease that is not valid.
+    /// Renews `leader` in the store and applies the new lease immediately. A late response carries an invalid lease.
     pub(super) async fn send_renewal(&mut self, leader: &Leader, deadline: Deadline) -> Result<Renewal, Error> {
         let Ok(request) = self.begin(Wanted::Again) else { return Ok(Renewal::Lost) };
         let asked = self.clock.now();
@@ -71,7 +71,7 @@ impl Engine {
         }
     }
 
-    /// When a cycle that is still running must renew again. Nothing if it must not; see [`STUCK_LOOP`].
+    /// When a cycle that is still running must renew again. `None` if it must not; see [`STUCK_LOOP`].
     fn next_renewal_in_cycle(&self) -> Option<Moment> {
         let (global, lease) = (&self.settings.global, self.memory.lease?);
         let due = self.renewal_due()?.min(lease.sent_at() + global.loop_wait + global.loop_wait / 4);

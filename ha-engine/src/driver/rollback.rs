@@ -1,6 +1,6 @@
-//! Detects a store rollback, keeps the store marker up to date, and takes the lock back for a healthy primary.
+//! Detects a store rollback, maintains the store marker, and reclaims the lock for a healthy primary.
 //!
-//! The rules are in [`decide::rollback`](crate::decide::rollback).
+//! The rules are in [`decide::rollback`](crate::decide::election::rollback).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,13 +10,14 @@ use dcs_core::{Acquisition, Deadline};
 
 use super::Engine;
 use super::answers::PEER;
-use crate::decide::action::{Answer, Ask};
+use crate::decide::election::rollback;
 use crate::decide::journal::{Record, Rule};
-use crate::decide::memory::RewindState;
-use crate::decide::observation::{DataDir, ServerObservation, StoreFailed};
-use crate::decide::rollback::{self, Witness};
-use crate::decide::sync::SyncMemory;
+use crate::decide::state::action::{Answer, Ask};
+use crate::decide::state::memory::RewindState;
+use crate::decide::state::rollback::Witness;
+use crate::decide::state::sync::SyncMemory;
 use crate::decide::target;
+use crate::types::observation::{DataDir, ServerObservation, StoreFailed};
 
 /// How long reading the store marker may take at startup.
 const READ_MARKER: Duration = Duration::from_secs(10);
@@ -27,7 +28,7 @@ impl Engine {
         let count = self.dcs.rollbacks();
         let reported = std::mem::replace(&mut self.rollbacks, count) != count;
         if reported {
-            // The same revision may now stand for another configuration.
+            // The same revision may now denote another configuration.
             self.config_revision = None;
         }
         reported

@@ -1,4 +1,4 @@
-//! The end of the agent, in order (sections 14.2 and 14.3).
+//! Graceful shutdown of the agent.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,18 +9,18 @@ use tokio::sync::mpsc;
 
 use super::Engine;
 use super::fenced::Fenced;
+use super::handle::Command;
 use super::jobs::ask_whether_somebody_has_everything;
 use crate::decide::Successors;
-use crate::decide::action::{AtExit, ExitReason};
-use crate::handle::Command;
+use crate::decide::state::action::{AtExit, ExitReason};
 use crate::health::Health;
-use crate::ports::{ShutdownPosition, StopEvent, StopHook, StopMode, StopOutcome, StopRequest};
+use crate::types::server::{ShutdownPosition, StopEvent, StopHook, StopMode, StopOutcome, StopRequest};
 
-/// How often candidates are asked while the server stops.
+/// How often candidates are polled while the server stops.
 const ASK_CANDIDATES: Duration = Duration::from_millis(50);
 
 impl Engine {
-    /// Ends without touching PostgreSQL, or after stopping it, as the reason says.
+    /// Exits, and first stops PostgreSQL if the reason requires it.
     pub(super) async fn leave(&mut self, exit: &ExitReason) {
         let fenced = match exit.postgres {
             AtExit::GoesOn => match self.server.clone() {
@@ -37,7 +37,7 @@ impl Engine {
         }
     }
 
-    /// Ends in order: long work, PostgreSQL, the lock, the member key.
+    /// Shuts down in this order: background work, PostgreSQL, the lock, the member key.
     pub(super) async fn shut_down(&mut self) {
         self.cancel_task().await;
         if let Some(paused) = Fenced::by_pause(&self.settings.global) {
@@ -51,7 +51,7 @@ impl Engine {
             return;
         }
         let view = self.view.clone();
-        // After a failed load there is no view, and the lock may be ours all the same.
+        // After a failed load there is no view, but this node may still hold the lock.
         let leads = self.lock_is_mine() || self.memory.lease.is_some();
         if !leads {
             self.leave_sync_duty().await;
@@ -71,14 +71,14 @@ impl Engine {
         let mut listening = true;
         let mut renewing = true;
         let mut asks = tokio::time::interval(ASK_CANDIDATES);
-        // Nobody is asked before the server has written its last checkpoint; what is missed until then is not made up for.
+        // Candidates are polled only after the shutdown checkpoint. Ticks missed until then are skipped.
         asks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let granted = self.memory.lease.map_or(Duration::MAX, |lease| lease.valid_until().saturating_since(lease.sent_at()));
         let mut renewals = tokio::time::interval(self.settings.global.loop_wait.min(granted / 3).max(ASK_CANDIDATES));
         let (mut health, mut stalled) = (self.prober.subscribe(), false);
         let outcome = loop {
             tokio::select! {
-                // Renewals and requests come before questions, which may take longer than the pause between them.
+                // Renewals and commands take priority over polls, which may take longer than their interval.
                 biased;
                 outcome = &mut stop => break outcome.unwrap_or(StopOutcome::Failed),
                 event = heard.recv(), if listening => match event {
@@ -86,10 +86,10 @@ impl Engine {
                     Some(event @ StopEvent::BackendsGone) => self.watchdog.disable(Fenced::by_event(event)).await,
                     None => listening = false,
                 },
-                // Hardening rule X13: a stop that takes longer than the lock lives must not lose it half way.
+                // Hardening rule X13: keep the lock during a stop that takes longer than `ttl`.
                 _ = renewals.tick(), if leads && !released && renewing => {
                     if let Some(view) = &view && self.renew(view).await == Ok(Renewal::Lost) {
-                        // Somebody else may lead now: nothing more may be acknowledged here.
+                        // Another member may lead now, so this server must acknowledge no more commits.
                         released = true;
                         self.stop_immediately().await;
                     }
@@ -98,10 +98,10 @@ impl Engine {
                     stalled = true;
                     released = self.stop_waiting(leads, shut_down_at).await;
                 }
-                // Everybody else finds that the engine is gone.
+                // Other requesters get `EngineGone`.
                 Some(command) = self.mailbox.recv() => {
                     if matches!(command, Command::Shutdown) && renewing {
-                        tracing::warn!("asked to end once more: the leader lock is not renewed any longer");
+                        tracing::warn!("received a second shutdown request: no longer renewing the leader lock");
                         renewing = false;
                     }
                 }
@@ -156,7 +156,7 @@ impl Engine {
         }
     }
 
-    /// Undoes a bootstrap that is not finished, so that another node can make the cluster.
+    /// Undoes an unfinished bootstrap, so that another node can create the cluster.
     async fn abandon_bootstrap(&mut self) {
         tracing::info!("removing initialize key after failed attempt to bootstrap the cluster");
         self.stop_immediately().await;

@@ -1,5 +1,5 @@
-//! Work on logical slots beside the loop: decoding what a slot skips may take long, and so may waiting for the transactions
-//! that run while a slot is created.
+//! Runs logical slot work in the background. Advancing a slot decodes WAL, and creating one waits for running transactions; both can be
+//! slow.
 
 use std::sync::Arc;
 
@@ -7,10 +7,11 @@ use tokio::task::{JoinError, JoinHandle};
 
 use super::Engine;
 use crate::cancel::CancelSource;
-use crate::decide::slots::{LogicalReport, LogicalWork};
 use crate::ports::Postgres;
+use crate::types::observation::LogicalReport;
+use crate::types::slots::LogicalWork;
 
-/// The work that is under way, and what came of the last.
+/// The work in progress and the last report.
 #[derive(Debug, Default)]
 pub(super) struct SlotWork {
     running: Option<(JoinHandle<LogicalReport>, CancelSource)>,
@@ -18,7 +19,7 @@ pub(super) struct SlotWork {
 }
 
 impl SlotWork {
-    /// Begins `work`, unless something is under way: the cycle after its end orders what is still to be done.
+    /// Starts `work` unless other work is in progress. The cycle after that work ends requests what remains.
     pub(super) fn begin(&mut self, postgres: &Arc<dyn Postgres>, work: LogicalWork) {
         if self.running.is_some() {
             return;
@@ -28,14 +29,14 @@ impl SlotWork {
         self.running = Some((tokio::spawn(async move { postgres.tend_logical_slots(&work, &cancel).await }), source));
     }
 
-    /// No further slot is begun with.
+    /// Stops before the next slot.
     pub(super) fn stop(&self) {
         if let Some((_, cancel)) = &self.running {
             cancel.cancel();
         }
     }
 
-    /// Waits for the end of what is under way, if there is something.
+    /// Waits for the work in progress, if any.
     ///
     /// # Cancel safety
     ///
@@ -47,8 +48,7 @@ impl SlotWork {
         }
     }
 
-    /// Keeps the report of what has ended. Whether it is worth a cycle at once: a slot that was created is told to the others,
-    /// one that is broken is copied.
+    /// Stores the report of finished work. Returns whether a cycle should run immediately, to publish a new slot or to copy a broken one.
     pub(super) fn keep(&mut self, report: Result<LogicalReport, JoinError>) -> bool {
         self.running = None;
         match report {
@@ -64,14 +64,14 @@ impl SlotWork {
         }
     }
 
-    /// What came of the last work; told once.
+    /// Takes the last report.
     pub(super) fn take_report(&mut self) -> Option<LogicalReport> {
         self.report.take()
     }
 }
 
 impl Engine {
-    /// Forces `hot_standby_feedback` on, or not any more; ordered again by the next cycle if that fails.
+    /// Starts or stops forcing `hot_standby_feedback` on. The next cycle retries after a failure.
     pub(super) async fn enforce_feedback(&mut self, on: bool) {
         let patience = self.deadline_before_renewal(self.clock.now());
         let outcome = match patience.bound("a new hot_standby_feedback", self.postgres.enforce_feedback(on)).await {

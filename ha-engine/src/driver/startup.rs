@@ -1,4 +1,4 @@
-//! Start-up, in the order of section 14.1.
+//! Startup: waits for the store, checks for a duplicate member name and adopts a running server.
 
 use std::time::Duration;
 
@@ -7,26 +7,27 @@ use dcs_core::model::Role;
 
 use super::Engine;
 use crate::cancel::Cancel;
-use crate::decide::memory::RewindState;
-use crate::decide::sync::names::PLACEHOLDER;
-use crate::decide::{abandoned, plan_nobody};
-use crate::ports::{StopHook, StopMode, StopOutcome, StopRequest};
+use crate::decide::fencing::abandoned;
+use crate::decide::plan_nobody;
+use crate::decide::state::memory::RewindState;
+use crate::types::server::{StopHook, StopMode, StopOutcome, StopRequest};
+use crate::types::sync_names::PLACEHOLDER;
 
-/// Between two attempts to read the store: from here …
+/// The initial backoff between attempts to read the store.
 const FIRST_RETRY: Duration = Duration::from_millis(200);
-/// … doubling up to here.
+/// The maximum of that backoff, which doubles after each attempt.
 const LAST_RETRY: Duration = Duration::from_secs(5);
-/// How long a namesake has to answer.
+/// Timeout for the duplicate name check.
 const NAMESAKE: Duration = Duration::from_secs(3);
-/// How long looking for a running postmaster may take.
+/// Timeout for finding a running postmaster.
 const ADOPT: Duration = Duration::from_secs(10);
-/// How long a server that is found running has to say whether it is a primary.
+/// Timeout for reading the role of a server that is already running.
 const LOOK: Duration = Duration::from_secs(2);
-/// How long an abandoned primary may take for its last checkpoint; its clients are cut off at once.
+/// Timeout for the shutdown checkpoint of an abandoned primary. Its clients are disconnected immediately.
 const STOP: Duration = Duration::from_secs(10);
 
 impl Engine {
-    /// Waits for the store, makes sure that nobody else has this name, takes over what runs already. What is fatal.
+    /// Waits for the store, checks for a duplicate member name and adopts a running server. Returns the fatal error, if any.
     pub(super) async fn start_up(&mut self) -> Option<String> {
         if self.me == PLACEHOLDER {
             return Some(format!("the name '{PLACEHOLDER}' is reserved for strict synchronous mode: set another `name`"));
@@ -73,20 +74,20 @@ impl Engine {
         }
         self.postgres.apply_settings(std::sync::Arc::clone(&self.settings), false).await;
         self.unapplied_settings = false;
-        // What could not be applied then is left to the loop.
+        // The loop applies any remaining settings.
         self.forced_reload = !self.postgres.adopt(Deadline::after(ADOPT)).await;
         self.next_run = self.clock.now();
         None
     }
 
-    /// Waits; `true` if somebody asked for the end meanwhile.
+    /// Waits, and returns `true` if a shutdown was requested meanwhile.
     async fn stopped_while_waiting(&mut self, pause: Duration) -> bool {
         let until = tokio::time::Instant::now() + pause;
         loop {
             tokio::select! {
                 biased;
                 command = self.mailbox.recv() => {
-                    if matches!(command, None | Some(crate::handle::Command::Shutdown)) {
+                    if matches!(command, None | Some(super::handle::Command::Shutdown)) {
                         return true;
                     }
                 }
@@ -95,21 +96,21 @@ impl Engine {
         }
     }
 
-    /// Stops a primary that runs although nobody can tell whether another node leads by now; it goes on as a standby of nobody,
-    /// which can be read from. `false`: it could not be stopped.
+    /// Stops a running primary whose leader lock cannot be confirmed. It continues as a readable standby without an upstream. Returns
+    /// `false` if it could not be stopped.
     async fn stop_abandoned_primary(&mut self) -> bool {
         let look = async {
             self.postgres.adopt(Deadline::after(LOOK)).await;
             self.postgres.observe(false, Deadline::after(LOOK)).await
         };
         let (server, namesake) = tokio::join!(look, self.peers.is_alive(&self.settings.api_url, Deadline::after(NAMESAKE)));
-        // One that does not answer has the role that its files show.
+        // For an unresponsive server, the data directory determines the role.
         if !server.is_or_becomes_primary() {
             // A dead postmaster may have left backends.
             return namesake || server.postmaster.is_running() || self.confirm_fenced(&server).await.is_some();
         }
         if namesake {
-            tracing::error!("another agent of this node is running, and sees to PostgreSQL: this one waits for the store");
+            tracing::error!("another agent with this node's name is running and manages PostgreSQL: this agent waits for the store");
             return true;
         }
         tracing::error!(

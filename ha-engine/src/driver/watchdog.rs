@@ -1,7 +1,7 @@
-//! The watchdog beside the loop: opened, fed and closed by one task, in the order in which that was asked for.
+//! Opens, feeds and closes the watchdog device in a separate task, in request order.
 //!
-//! A device may hang, and the loop must not hang with it: the loop only leaves orders here. What a feed is worth is judged at
-//! the last moment, by the lease that it stands for: a device that was fed for a lease is never alive longer than that lease.
+//! A device may hang, so the loop only queues requests. Each keepalive is checked against its lease just before it is sent, so the device
+//! fires no later than that lease expires.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,15 +11,16 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::Engine;
 use super::fenced::Fenced;
-use crate::decide::action::Severity;
-use crate::decide::observation::WatchdogObservation;
-use crate::decide::watchdog::{Attempt, Verdict, WatchdogPlan, description, judge};
-use crate::ports::{StopEvent, StopOutcome, StopRequest, Watchdog, WatchdogInfo};
+use crate::decide::fencing::watchdog::{Attempt, Verdict, WatchdogPlan, description, judge};
+use crate::ports::{Watchdog, WatchdogInfo};
 use crate::settings::{EffectiveSettings, WatchdogDriver, WatchdogMode};
+use crate::types::observation::WatchdogObservation;
+use crate::types::server::{StopEvent, StopOutcome, StopRequest};
+use crate::types::severity::Severity;
 
-/// Orders that may wait for a slow device. Feeds that do not fit are left out: nothing is fed by a device that hangs.
+/// Capacity of the request queue. Keepalives that do not fit are dropped, because the device is hanging anyway.
 const ORDERS: usize = 16;
-/// How long the loop waits to hear that the device is closed, or whether it is usable.
+/// How long the loop waits for a close or a usability check.
 const ANSWER: Duration = Duration::from_secs(2);
 
 enum Order {
@@ -29,13 +30,13 @@ enum Order {
     Look(oneshot::Sender<bool>),
 }
 
-/// The loop's end. The task ends with the last of these, and leaves an open device open.
+/// The loop's handle. The task ends with the last handle, and leaves an open device open.
 #[derive(Clone, Debug)]
 pub(super) struct Keeper {
     orders: mpsc::Sender<Order>,
     plan: Arc<watch::Sender<WatchdogPlan>>,
     running: watch::Receiver<bool>,
-    /// When the renewal was sent that the device was fed for last.
+    /// When the renewal behind the last keepalive was sent.
     fed_for: Moment,
 }
 
@@ -48,12 +49,12 @@ impl Keeper {
         let keeper = Self { orders, plan: Arc::new(plan), running: running.subscribe(), fed_for: Moment::ZERO };
         let wanted = plan_of(settings);
         let task = Task { clock, device, wanted, active: None, given_up: None, running, said: Vec::new() };
-        // Detached on purpose: it ends with the senders of its orders.
+        // Detached: the task ends when its senders are dropped.
         drop(tokio::spawn(task.run(received, plans)));
         keeper
     }
 
-    /// Takes settings into use: at once what ends the use of a device, everything else with the next feed.
+    /// Applies settings: immediately if they disable the device, otherwise with the next keepalive.
     pub(super) fn configure(&self, settings: &EffectiveSettings) {
         let plan = plan_of(settings);
         self.plan.send_if_modified(|current| {
@@ -68,7 +69,7 @@ impl Keeper {
         *self.running.borrow()
     }
 
-    /// Arms the device. Whether it is armed, or this node may lead without.
+    /// Arms the device. Returns whether it is armed or this node may lead without it.
     pub(super) async fn activate(&self, deadline: Deadline) -> bool {
         let (reply, answer) = oneshot::channel();
         let required = self.plan.borrow().settings.mode == WatchdogMode::Required;
@@ -94,7 +95,7 @@ impl Keeper {
         }
         self.fed_for = lease.sent_at();
         if self.orders.try_send(Order::Feed(lease)).is_err() {
-            tracing::warn!("the watchdog does not react: it cannot be fed");
+            tracing::warn!("the watchdog device is not responding: cannot send a keepalive");
         }
     }
 
@@ -116,10 +117,10 @@ impl Keeper {
         }
         let (reply, answer) = oneshot::channel();
         let asked = async { self.orders.send(Order::Look(reply)).await.is_ok() && answer.await.unwrap_or(false) };
-        Deadline::after(ANSWER).bound("look at the watchdog", asked).await.unwrap_or(false)
+        Deadline::after(ANSWER).bound("check the watchdog", asked).await.unwrap_or(false)
     }
 
-    /// One look, for a decision.
+    /// The watchdog's state, for a decision.
     pub(super) async fn observe(&self) -> WatchdogObservation {
         let wanted = self.plan.borrow().settings.mode != WatchdogMode::Off;
         WatchdogObservation { wanted, running: self.is_running(), usable: self.is_usable().await }
@@ -148,10 +149,10 @@ struct Task {
     device: Arc<dyn Watchdog>,
     wanted: WatchdogPlan,
     active: Option<Active>,
-    /// The plan that could not be carried out. It is tried again when the device changes, or after a `ttl` if it is required.
+    /// The plan that failed. It is retried when the device changes, or after `ttl` if the watchdog is required.
     given_up: Option<(WatchdogPlan, Moment)>,
     running: watch::Sender<bool>,
-    /// What was said about the last attempt, so that it is said once.
+    /// What was logged about the last attempt, to avoid repeating it.
     said: Vec<(Severity, String)>,
 }
 
@@ -169,7 +170,7 @@ impl Task {
                 }
                 order = orders.recv() => order,
             };
-            // Who asked may have stopped waiting.
+            // The requester may have stopped waiting.
             match order {
                 Some(Order::Activate(reply)) => drop(reply.send(self.activate().await)),
                 Some(Order::Feed(lease)) => self.feed(lease).await,
@@ -188,7 +189,7 @@ impl Task {
         self.active = active;
     }
 
-    /// Whether an attempt would end as the last one did.
+    /// Whether another attempt would fail like the last one.
     fn is_hopeless(&self) -> bool {
         let settings = &self.wanted.settings;
         let is_due = |at: Moment| settings.mode == WatchdogMode::Required && self.clock.now() >= at + self.wanted.ttl;
@@ -259,14 +260,14 @@ impl Task {
     /// Hardening rule X1: fed only if the device then fires before the lease ends.
     async fn feed(&mut self, lease: LeaderLease) {
         let Some(active) = &self.active else { return };
-        // By the plan that comes into force with this feed.
+        // Use the plan that takes effect with this keepalive.
         let patience = if self.wanted.settings.mode == WatchdogMode::Off { active.plan.patience() } else { self.wanted.patience() };
         match self.device.keepalive(lease.sent_at() + patience).await {
             Ok(true) => {}
             Ok(false) => {
                 let took = self.clock.now().saturating_since(lease.sent_at()).as_millis();
                 tracing::warn!(
-                    "not feeding the watchdog: the renewal of the leader lock is {took} ms old, more than its safety margin of {} ms",
+                    "skipping the watchdog keepalive: the leader lock was renewed {took} ms ago, more than the safety margin of {} ms",
                     patience.as_millis()
                 );
                 return;
@@ -278,7 +279,7 @@ impl Task {
         }
     }
 
-    /// What has changed about the plan comes into force.
+    /// Applies a changed plan.
     async fn follow_plan(&mut self) {
         let wanted = self.wanted.clone();
         let Some(active) = &mut self.active else { return };
@@ -308,7 +309,7 @@ impl Task {
     async fn disable(&mut self) {
         let Some(active) = &self.active else { return };
         if !active.info.can_be_disabled {
-            // Some more time for whoever has to clean up.
+            // Leave more time for cleanup.
             let fed = self.device.keepalive(self.clock.now() + ANSWER).await;
             let timeout = self.device.timeout().await.unwrap_or_else(|_| active.plan.timeout());
             tracing::warn!(
@@ -326,7 +327,7 @@ impl Task {
     }
 }
 
-/// Says it here, so that it bears the name of this part in the log.
+/// Logs here, so that the line carries this module's logger name.
 fn say(severity: Severity, text: &str) {
     match severity {
         Severity::Debug => tracing::debug!("{text}"),
@@ -337,8 +338,7 @@ fn say(severity: Severity, text: &str) {
 }
 
 impl Engine {
-    /// Stops the server. Once no client is left the watchdog is let go, not earlier: until then the machine must not outlive
-    /// the lock.
+    /// Stops the server. The watchdog is disarmed only once no client is left: until then the machine must not outlive the lock.
     pub(super) async fn stop_and_disarm(&self, request: StopRequest) -> StopOutcome {
         let (events, mut heard) = mpsc::channel(4);
         let listen = async {

@@ -1,4 +1,4 @@
-//! Turns rounds of probes into a verdict. Pure: time is an argument.
+//! Derives a health verdict from rounds of probes. Pure: time is an argument.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ const CRASH_WINDOW: Duration = Duration::from_secs(600);
 /// How long a probe has failed to complete.
 #[derive(Clone, Copy, Debug, Default)]
 struct Stall {
-    /// Nothing if the last round completed.
+    /// `None` if the last round completed.
     waiting: Option<Duration>,
     /// The part of that time since the last sign of progress.
     stuck: Duration,
@@ -70,7 +70,7 @@ impl Evidence {
         self.crashes.push(now);
     }
 
-    /// Takes a round of probes into account; nothing if no postmaster runs.
+    /// Adds a round of probes; `None` means that no postmaster is running.
     pub(crate) fn add(&mut self, probes: Option<Probes>, role: Role, now: Moment) {
         self.crashes.retain(|at| role != Role::Replica && now.saturating_since(*at) < CRASH_WINDOW);
         self.probed_at = now;

@@ -1,80 +1,36 @@
-//! The real PostgreSQL port: one type owns the data directory and the postmaster.
+//! The real PostgreSQL port. [`LocalPostgres`] owns the data directory and the postmaster.
 //!
-//! ```text
-//!   driver ──► LocalPostgres ──► observe      one statement per look, answers shared
-//!                  │       ├───► start stop   the postmaster as nobody's child, awaited by process handle
-//!                  │       ├───► follow promote rewind clone_from bootstrap
-//!                  │       └───► callbacks, slots, settings
-//!                  └ watch ────► every change of state and role, at once
-//! ```
+//! | Module | Responsibility |
+//! | --- | --- |
+//! | `process` | the postmaster, its children, callbacks and external programs |
+//! | `client` | SQL and replication connections, connection strings, TLS |
+//! | `datadir` | the data directory and the control file |
+//! | `config` | parameters, recovery settings and configuration files |
+//! | `state` | cached state of the server |
+//! | `timeline` | timeline histories, divergence and `pg_rewind` |
+//! | `monitor` | the monitoring query, status reports and health probes |
+//! | `server` | start, stop, crash recovery and applying settings |
+//! | `replication` | following, promotion, synchronous replication and slots |
+//! | `provision` | bootstrap, cloning and roles |
+//! | [`lease_guard`] | the separate process that stops a primary when its lease expires |
 //!
-//! Nothing here judges what should be done, and nothing here keeps a lock while it waits: a second stop can overtake the
-//! first one.
+//! The port makes no HA decisions, and publishes every change of state and role immediately. It holds no lock while it waits for the
+//! server, so a second stop can overtake the first.
 
-mod book;
-mod bootstrap;
-mod callbacks;
-mod clone;
-mod configuration;
-mod connection;
-mod control;
-mod copied;
-mod divergence;
-mod external;
-mod follow;
-mod handover;
-pub mod inquiry;
 pub mod lease_guard;
-mod namesake;
-mod observe;
-mod orphans;
-mod postmaster;
-mod probes;
-mod processes;
-mod promote;
-mod query;
-mod rewind;
-mod rewind_mark;
-mod roles;
-mod runner;
-mod server_processes;
-mod settings;
-mod single_user;
-mod skipped_timelines;
-mod slots;
-mod start;
-mod status;
-mod stop;
-mod store_marker;
-mod synchronous;
-mod tls;
-mod wal_record;
-mod walsender;
 
-pub mod cluster_wide;
-mod conf;
-mod conninfo;
-mod control_data;
-mod data_dir;
-mod files;
-mod gucs;
-mod hba;
-mod history;
-mod keep_wal;
-mod local_address;
-mod logical_slots;
-mod options;
-mod parameters;
-mod recovery;
-mod reload;
-mod report;
-pub mod survey;
+mod client;
+mod config;
+mod datadir;
+mod monitor;
+mod process;
+mod provision;
+mod replication;
+mod server;
+mod state;
 #[cfg(test)]
 mod testing;
-pub mod umask;
-pub mod value;
-mod waldump;
-pub mod words;
+mod timeline;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -86,34 +42,48 @@ use dcs_core::model::{HistoryLine, Lsn, Role, ServerState, Timeline};
 use dcs_core::{Clock, Deadline};
 use tokio::sync::{mpsc, watch};
 
-use self::book::{Addresses, Book};
-use self::callbacks::Callbacks;
-use self::connection::{Session, Target};
-use self::postmaster::Process;
+use self::client::connection::{Session, Target};
+pub use self::client::user_query as inquiry;
+use self::client::walsender;
+pub use self::config::catalog;
+use self::config::files;
+use self::datadir::{control, data_dir, volumes};
+pub use self::monitor::inspect as survey;
+use self::monitor::{probes, status};
+use self::process::callbacks::Callbacks;
+use self::process::postmaster::Process;
+pub use self::process::umask;
+use self::server::start;
+use self::state::{Addresses, CachedState};
 use crate::cancel::Cancel;
-use crate::decide::observation::{ServerObservation, SlotObservation, Upstream};
-use crate::decide::slots::{LogicalReport, LogicalSlot, LogicalWork, SlotPlan};
-use crate::decide::sync::sample::SyncSample;
 use crate::health::Probes;
-use crate::ports::{
-    CallbackEvent, CloneSource, ControlData, DivergenceFacts, FollowPlan, Inconclusive, KeptWal, LocalState, OperationFailed, Postgres,
+use crate::ports::Postgres;
+use crate::settings::{BootstrapSettings, EffectiveSettings};
+pub use crate::settings::{cluster_wide, shell_words as words, value};
+use crate::types::observation::{LogicalReport, ServerObservation, SlotObservation, Upstream};
+use crate::types::server::{
+    CallbackEvent, CloneSource, ControlData, DivergenceFacts, FollowPlan, Inconclusive, KeptWal, LocalState, OperationFailed,
     PromoteOutcome, RecoveryDiff, ReplicationConnection, RewindOutcome, SlotState, StartOutcome, StatusReport, StopEvent, StopOutcome,
     StopRequest, WalToKeep,
 };
-use crate::settings::{BootstrapSettings, EffectiveSettings};
+use crate::types::slots::{LogicalSlot, LogicalWork, SlotPlan};
+use crate::types::sync_sample::SyncSample;
 
-/// Bound of a call of a small program that only reads, where the caller has no deadline.
+/// Timeout for a short read-only program when the caller has no deadline.
 const PROGRAM: Duration = Duration::from_secs(10);
 
-/// The programs that make or change a data directory.
+/// The programs that create or change a data directory.
 const BUILDERS: [&str; 3] = ["initdb", "pg_basebackup", "pg_rewind"];
 
 /// The local PostgreSQL.
 pub struct LocalPostgres {
     clock: Arc<dyn Clock>,
     state: watch::Sender<LocalState>,
+    /// The settings as given, for all roles.
+    configured: Mutex<Arc<EffectiveSettings>>,
+    /// The settings in effect for the node's role.
     settings: Mutex<Arc<EffectiveSettings>>,
-    book: Mutex<Book>,
+    cached: Mutex<CachedState>,
     heartbeat: Arc<Session>,
     restapi: Session,
     callbacks: Callbacks,
@@ -121,14 +91,14 @@ pub struct LocalPostgres {
     reports: status::Cache,
     probes: probes::InFlight,
     modes: files::Modes,
-    /// Held while `postgresql.conf` is written, so that what was decided last is what stays in it.
+    /// Held while `postgresql.conf` is written, so that the latest settings are written last.
     writing: tokio::sync::Mutex<()>,
 }
 
 impl LocalPostgres {
-    /// The server that `settings` describe. Touches neither it nor its files; [`Postgres::adopt`] looks at them.
+    /// Creates the port without touching the server or its files; [`Postgres::adopt`] inspects them.
     ///
-    /// The permissions of configuration files outside the data directory follow the umask that the process was started with.
+    /// Configuration files outside the data directory get their permissions from the umask that the process started with.
     pub fn new(settings: Arc<EffectiveSettings>, clock: Arc<dyn Clock>) -> Arc<Self> {
         let state = LocalState {
             state: ServerState::Stopped,
@@ -141,8 +111,9 @@ impl LocalPostgres {
         let postgres = Arc::new(Self {
             clock,
             state: watch::Sender::new(state),
+            configured: Mutex::new(Arc::clone(&settings)),
             settings: Mutex::new(settings),
-            book: Mutex::default(),
+            cached: Mutex::default(),
             heartbeat: Arc::new(Session::new("heartbeat")),
             restapi: Session::new("restapi"),
             callbacks: Callbacks::default(),
@@ -159,17 +130,17 @@ impl LocalPostgres {
 
     /// Whether a start, stop or role callback has been due.
     pub fn callback_called(&self) -> bool {
-        self.book().callback_called
+        self.cached().callback_called
     }
 
-    /// The settings in force.
+    /// The settings in effect.
     fn settings(&self) -> Arc<EffectiveSettings> {
         Arc::clone(&locked(&self.settings))
     }
 
-    /// What is known; for short looks only.
-    fn book(&self) -> MutexGuard<'_, Book> {
-        locked(&self.book)
+    /// The cached state. Hold the guard only briefly.
+    fn cached(&self) -> MutexGuard<'_, CachedState> {
+        locked(&self.cached)
     }
 
     /// The data directory.
@@ -177,7 +148,7 @@ impl LocalPostgres {
         self.settings().postgresql.data_dir.clone()
     }
 
-    /// Where things are.
+    /// The paths of the server's files.
     fn paths(&self) -> files::Paths {
         files::Paths::new(&self.settings().postgresql)
     }
@@ -193,23 +164,23 @@ impl LocalPostgres {
     /// The local server, as the superuser.
     fn target(&self) -> Target {
         let settings = self.settings();
-        let Addresses { sql, port, .. } = self.book().addresses.clone();
+        let Addresses { sql, port, .. } = self.cached().addresses.clone();
         Target::new(&sql, port, &settings.postgresql.authentication.superuser, &settings.postgresql.database)
     }
 
     /// The local server, for the replication protocol.
     fn replication_target(&self) -> Target {
         let settings = self.settings();
-        let Addresses { replication, port, .. } = self.book().addresses.clone();
+        let Addresses { replication, port, .. } = self.cached().addresses.clone();
         Target::new(&replication, port, &settings.postgresql.authentication.replication, "replication")
     }
 
-    /// The role without asking.
+    /// The cached role.
     fn role(&self) -> Role {
         self.state.borrow().role
     }
 
-    /// The state without asking.
+    /// The cached server state.
     fn server_state(&self) -> ServerState {
         self.state.borrow().state
     }
@@ -220,7 +191,7 @@ impl LocalPostgres {
         self.state.send_modify(|local| (local.state, local.since) = (state, now));
     }
 
-    /// Leaves a starting state for `state`; false if it was left already, by somebody else who looked at the same time.
+    /// Moves from a starting state to `state`. Returns `false` if a concurrent caller has already done so.
     fn leave_starting(&self, state: ServerState) -> bool {
         let now = self.clock.now();
         self.state.send_if_modified(|local| {
@@ -232,9 +203,9 @@ impl LocalPostgres {
         })
     }
 
-    /// The postmaster of the data directory, if one runs, or what else has the directory for itself.
+    /// The postmaster or other process that owns the data directory, if any.
     async fn postmaster(&self) -> Option<Process> {
-        let known = self.book().postmaster.clone();
+        let known = self.cached().postmaster.clone();
         if let Some(process) = known
             && process.is_alive()
         {
@@ -242,19 +213,19 @@ impl LocalPostgres {
         }
         let (data_dir, builders) = (self.data_dir(), BUILDERS.map(|name| self.program(name)));
         let found = blocking(move || Process::owner_of(&data_dir).or_else(|| Process::left_on(&data_dir, &builders))).await;
-        let mut book = self.book();
+        let mut cached = self.cached();
         // One that was launched meanwhile has no pid file yet.
-        if book.postmaster.as_ref().is_none_or(|process| !process.is_alive()) {
-            book.postmaster.clone_from(&found);
-            book.running_version = None;
+        if cached.postmaster.as_ref().is_none_or(|process| !process.is_alive()) {
+            cached.postmaster.clone_from(&found);
+            cached.running_version = None;
             return found;
         }
-        book.postmaster.clone()
+        cached.postmaster.clone()
     }
 
     /// The major version, read from the data directory if it is not known.
     async fn major(&self) -> Option<u32> {
-        let known = self.book().major;
+        let known = self.cached().major;
         if known.is_some() {
             return known;
         }
@@ -262,17 +233,32 @@ impl LocalPostgres {
         let data_dir = self.data_dir();
         let major = blocking(move || data_dir::major_version(&data_dir)).await;
         if major.is_some() {
-            self.book().major = major;
+            self.cached().major = major;
             self.assemble_parameters();
         }
         major
     }
 
-    /// The data directory was made or replaced: nothing that was read from it holds any more.
+    /// Clears what was cached about a data directory that has been created or replaced.
     fn forget_version(&self) {
-        let mut book = self.book();
-        (book.major, book.running_version) = (None, None);
-        (book.system_id, book.data_dir, book.current_recovery) = (None, None, None);
+        let mut cached = self.cached();
+        (cached.major, cached.running_version) = (None, None);
+        (cached.system_id, cached.data_dir, cached.current_recovery) = (None, None, None);
+    }
+
+    /// Runs `work` while the data directory, its volumes and `others` have no empty `lost+found`.
+    async fn without_lost_and_found<T>(&self, others: Vec<PathBuf>, work: impl Future<Output = T>) -> T {
+        let data_dir = self.data_dir();
+        let removed = blocking(move || volumes::remove_empty_lost_and_found(&[volumes::directories(&data_dir), others].concat())).await;
+        let done = work.await;
+        blocking(move || volumes::restore_lost_and_found(&removed)).await;
+        done
+    }
+
+    /// Lists the cluster's volumes beside the data directory.
+    async fn record_volumes(&self) {
+        let data_dir = self.data_dir();
+        blocking(move || volumes::record(&data_dir)).await;
     }
 
     /// Closes the agent's connections to the server.
@@ -283,21 +269,23 @@ impl LocalPostgres {
         }
     }
 
-    /// Calls the operator's command for `event`, unless a new cluster is being made. Keeps the account of calls.
+    /// Runs the callback for `event`, except during a bootstrap, and records that it was due.
     fn notify(&self, event: CallbackEvent) {
+        self.notify_as(event, self.role());
+    }
+
+    /// Like [`Self::notify`], for an event that began in `role`.
+    fn notify_as(&self, event: CallbackEvent, role: Role) {
         {
-            let mut book = self.book();
-            if book.stage.is_bootstrap() {
+            let mut cached = self.cached();
+            if cached.stage.is_bootstrap() {
                 return;
             }
-            book.callback_called |= event != CallbackEvent::Reload;
+            cached.callback_called |= event != CallbackEvent::Reload;
         }
         let settings = self.settings();
         let Some(command) = settings.postgresql.callbacks.get(event.as_str()) else { return };
-        let role = match self.role() {
-            Role::Promoted => Role::Primary,
-            role => role,
-        };
+        let role = if role == Role::Promoted { Role::Primary } else { role };
         self.callbacks.call(command, event, role.as_str(), &settings.scope);
     }
 }
@@ -318,7 +306,7 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
     match tokio::task::spawn_blocking(work).await {
         Ok(value) => value,
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-        // The runtime is going down, and with it whoever waits here.
+        // The runtime is shutting down, and so is the caller.
         Err(_) => std::future::pending().await,
     }
 }
@@ -385,7 +373,7 @@ impl Postgres for LocalPostgres {
     }
 
     async fn accepts_connections(&self, upstream: &Upstream, deadline: Deadline) -> bool {
-        walsender::knock(&self.leader_target(upstream), deadline).await == walsender::Readiness::Accepting
+        walsender::probe(&self.leader_target(upstream), deadline).await == walsender::Readiness::Accepting
     }
 
     async fn slot_exists_on(&self, upstream: &Upstream, slot: &str, deadline: Deadline) -> Option<bool> {
@@ -435,7 +423,7 @@ impl Postgres for LocalPostgres {
     }
 
     async fn restart(&self, timeout: Duration, cancel: &Cancel) -> StartOutcome {
-        // A server that does not run is what its data directory says, not what it was when it stopped.
+        // For a stopped server, the data directory determines the role, not the state before the stop.
         let role = Some(self.role()).filter(|role| !matches!(role, Role::Demoted | Role::Uninitialized));
         self.restart_server(start::Start { role, timeout: Some(timeout), callback: start::Callback::OnRestart }, cancel).await
     }
@@ -464,6 +452,11 @@ impl Postgres for LocalPostgres {
         self.checkpoint_after_promotion(cancel).await
     }
 
+    async fn flush_buffers(&self, limit: Option<Duration>) -> bool {
+        self.checkpoint_before_stop(limit).await;
+        true
+    }
+
     async fn write_wal_record(&self, deadline: Deadline) {
         self.write_small_record(deadline).await;
     }
@@ -478,6 +471,10 @@ impl Postgres for LocalPostgres {
 
     async fn replication_connections(&self, deadline: Deadline) -> Option<Vec<ReplicationConnection>> {
         self.list_replication_connections(deadline).await
+    }
+
+    async fn leftover_failover_slots(&self, deadline: Deadline) -> Vec<String> {
+        self.find_leftover_failover_slots(deadline).await
     }
 
     async fn read_store_marker(&self) -> Option<String> {
@@ -504,8 +501,8 @@ impl Postgres for LocalPostgres {
 
     async fn note_bootstrap(&self, begins: bool) {
         if begins {
-            self.leave_word().await;
-        } else if let Err(error) = self.take_word_back().await {
+            self.mark_unfinished().await;
+        } else if let Err(error) = self.unmark_unfinished().await {
             tracing::warn!("{error}");
         }
     }

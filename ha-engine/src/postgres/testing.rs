@@ -1,10 +1,10 @@
-//! Values that several tests of this module need.
+//! Shared test fixtures.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use crate::decide::observation::Upstream;
 use crate::settings::{Authentication, Credentials, PostgresSettings, ServerAddress};
+use crate::types::observation::Upstream;
 
 /// Settings of a node `pg1`, as a minimal configuration file gives them.
 pub(crate) fn settings() -> PostgresSettings {

@@ -1,9 +1,9 @@
-//! Who connects to PostgreSQL, and with what.
+//! Database users and their credentials.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// A text that must not be shown. There is no `Display`, and `Debug` hides it.
+/// A secret string. It has no `Display`, and `Debug` hides it.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct Secret(String);
 
@@ -13,7 +13,7 @@ impl Secret {
         Self(text.into())
     }
 
-    /// The text itself. Every call is a place to look at in a review.
+    /// The secret itself. Review every call for leaks.
     pub fn expose(&self) -> &str {
         &self.0
     }
@@ -44,7 +44,7 @@ impl Credentials {
     }
 }
 
-/// The users that the agent works with.
+/// The agent's database users.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Authentication {
     /// Local administration.

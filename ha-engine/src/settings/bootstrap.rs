@@ -1,4 +1,4 @@
-//! How a brand new cluster is made.
+//! Settings for bootstrapping a new cluster.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ pub enum CommandOption {
 pub struct BootstrapSettings {
     /// The dynamic configuration of a new cluster, before the timeout rule.
     pub dcs: Map<String, Value>,
-    /// How the data directory is made.
+    /// How the data directory is created.
     pub method: BootstrapMethod,
     /// Raw `initdb` options as configured (list or mapping); checked when they are used.
     pub initdb: Value,
@@ -28,7 +28,7 @@ pub struct BootstrapSettings {
     pub pg_hba: Vec<String>,
     /// The command run in the new cluster (`post_bootstrap`, or `post_init`).
     pub post_bootstrap: Option<CommandLine>,
-    /// Users made in the new cluster besides those that the agent works with.
+    /// Users to create in addition to the agent's own.
     pub users: Vec<BootstrapUser>,
 }
 
@@ -37,11 +37,11 @@ pub struct BootstrapSettings {
 pub struct BootstrapUser {
     /// Name and password.
     pub credentials: Credentials,
-    /// What the role may do, in SQL's words: `CREATEDB`, `NOLOGIN`, …
+    /// Role attributes in SQL syntax: `CREATEDB`, `NOLOGIN`, …
     pub attributes: Vec<String>,
 }
 
-/// How the data directory of a new cluster is made.
+/// How the data directory of a new cluster is created.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub enum BootstrapMethod {
     /// `initdb`.

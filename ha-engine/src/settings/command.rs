@@ -1,6 +1,6 @@
 //! Commands as configured: split like a shell splits words, and run without one.
 
-use crate::postgres::words::{self, Unbalanced};
+use super::shell_words::{self, Unbalanced};
 
 /// A program with its arguments.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -11,7 +11,7 @@ pub struct CommandLine {
     pub arguments: Vec<String>,
 }
 
-/// A text is not a command.
+/// Why a string is not a valid command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotACommand {
     /// There is no word in it.
@@ -23,13 +23,13 @@ pub enum NotACommand {
 }
 
 impl CommandLine {
-    /// Splits `text` into a program and its arguments, by the rules of [`words::split`].
+    /// Splits `text` into a program and its arguments, by the rules of [`shell_words::split`].
     ///
     /// # Errors
     ///
     /// There is no word, a quotation is not closed, or nothing follows the last backslash.
     pub fn split(text: &str) -> Result<Self, NotACommand> {
-        let mut words = words::split(text)?.into_iter();
+        let mut words = shell_words::split(text)?.into_iter();
         let program = words.next().filter(|program| !program.is_empty()).ok_or(NotACommand::Empty)?;
         Ok(Self { program, arguments: words.collect() })
     }

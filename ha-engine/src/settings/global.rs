@@ -1,4 +1,4 @@
-//! The cluster-wide settings: what the dynamic configuration says, with defaults.
+//! The cluster-wide settings from the dynamic configuration, with defaults.
 
 mod parse;
 
@@ -9,6 +9,9 @@ use dcs_core::Timing;
 use serde_json::{Map, Value};
 
 pub use self::parse::UnusableDocument;
+use super::drain::DrainPolicy;
+use super::health::HealthPolicy;
+use super::values;
 
 /// Whether and how commits wait for standbys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -62,7 +65,7 @@ pub struct GlobalConfig {
     pub ttl: Duration,
     /// The period of the engine's cycle. 1 s or more.
     pub loop_wait: Duration,
-    /// The bound of store operations. 3 s or more; 1 s or more with `quorate.low_ttl`.
+    /// The timeout for store operations. 3 s or more; 1 s or more with `quorate.low_ttl`.
     pub retry_timeout: Duration,
     /// Replicas lagging more, in bytes, may not be elected.
     pub maximum_lag_on_failover: i64,
@@ -72,7 +75,7 @@ pub struct GlobalConfig {
     pub check_timeline: bool,
     /// How long a crashed primary may take to start; zero means failing over at once.
     pub primary_start_timeout: Duration,
-    /// Bound of a stop in synchronous mode; zero means none.
+    /// Timeout for a stop in synchronous mode; zero means none.
     pub primary_stop_timeout: Duration,
     /// Whether commits wait for standbys.
     pub synchronous_mode: SyncMode,
@@ -82,7 +85,7 @@ pub struct GlobalConfig {
     pub synchronous_node_count: u32,
     /// Standbys lagging more, in bytes, are not eligible; 0 or less means no test.
     pub maximum_lag_on_syncnode: i64,
-    /// Whether the primary may go on when only the store is lost.
+    /// Whether the primary may continue when only the store is lost.
     pub failsafe_mode: bool,
     /// Maintenance mode.
     pub pause: bool,
@@ -96,13 +99,13 @@ pub struct GlobalConfig {
     pub standby_cluster: Option<StandbyCluster>,
     /// When the lease guard is armed.
     pub lease_guard: LeaseGuardMode,
-    /// Where WAL is copied to that a rewind or a new copy of another node would give up; nothing: it is given up.
+    /// Where to save the WAL that a rewind or reinitialization would discard. `None` discards it.
     pub keep_divergent_wal: Option<PathBuf>,
 }
 
 impl GlobalConfig {
-    /// How long an orderly stop of a primary may take before it turns into an immediate one; nothing: as long as it takes.
-    /// Only where nothing is lost by that: standbys have every acknowledged commit.
+    /// How long a clean stop of a primary may take before it becomes an immediate one; `None` means no limit. A limit applies only when
+    /// standbys have every acknowledged commit.
     pub fn stop_timeout(&self) -> Option<Duration> {
         Some(self.primary_stop_timeout).filter(|limit| self.synchronous_mode != SyncMode::Off && !limit.is_zero())
     }
@@ -110,5 +113,24 @@ impl GlobalConfig {
     /// The timings, as the store needs them.
     pub fn timing(&self) -> Timing {
         Timing { ttl: self.ttl, loop_wait: self.loop_wait, retry_timeout: self.retry_timeout }
+    }
+
+    /// How long a standby that still receives WAL delays an election.
+    pub(crate) fn primary_race_backoff(&self) -> Duration {
+        let seconds = self.document.get("primary_race_backoff").and_then(|value| values::int(value, None));
+        Duration::from_secs(seconds.and_then(|seconds| u64::try_from(seconds).ok()).unwrap_or_default())
+    }
+
+    /// Whether only members of another site may be synchronous standbys (`quorate.sync_second_site`).
+    pub(crate) fn needs_second_site(&self) -> bool {
+        self.document.get("quorate").and_then(|section| values::bool_word(section.get("sync_second_site")?)) == Some(true)
+    }
+
+    pub(crate) fn drain(&self) -> DrainPolicy {
+        DrainPolicy::read(&self.document).0
+    }
+
+    pub(crate) fn health(&self) -> HealthPolicy {
+        HealthPolicy::read(&self.document, self.ttl).0
     }
 }

@@ -1,10 +1,10 @@
-//! The `quorate:` settings of the dynamic configuration that say when a server has failed.
+//! The `quorate:` settings of the dynamic configuration that define when a server has failed.
 
 use std::time::Duration;
 
 use serde_json::{Map, Value};
 
-use super::{GlobalConfig, values};
+use super::values;
 
 /// The default is half of `ttl`, but no less than this: a saturated disk can stall for seconds whatever the `ttl` is.
 const LEAST_DEFAULT: Duration = Duration::from_secs(10);
@@ -19,7 +19,7 @@ pub(crate) struct HealthPolicy {
     pub(crate) detects_hangs: bool,
     /// How long something may make no progress. If hang detection is off, the default still bounds an operator's failover.
     pub(crate) hang_timeout: Duration,
-    /// So many crashes in ten minutes fail a primary.
+    /// This many crashes in ten minutes mark a primary as failed.
     pub(crate) max_crashes: Option<usize>,
     pub(crate) failover_on_full_disk: bool,
 }
@@ -27,7 +27,7 @@ pub(crate) struct HealthPolicy {
 impl HealthPolicy {
     /// Reads the policy. An invalid value has its default and a warning.
     pub(crate) fn read(document: &Map<String, Value>, ttl: Duration) -> (Self, Vec<String>) {
-        let mut reader = Reader { section: document.get("quorate"), warnings: Vec::new() };
+        let mut reader = Reader::new(document);
         let seconds = reader.get("hang_timeout", "0 (off), or between 4 and 86400 seconds", |value| {
             let valid = |seconds: &i64| *seconds == 0 || (LEAST_SECONDS..=MOST_SECONDS).contains(seconds);
             values::int(value, Some("s")).filter(valid).map(i64::unsigned_abs)
@@ -44,25 +44,24 @@ impl HealthPolicy {
     }
 }
 
-struct Reader<'a> {
+/// Reads keys of the `quorate:` section, and collects a warning for each invalid value.
+pub(super) struct Reader<'a> {
     section: Option<&'a Value>,
-    warnings: Vec<String>,
+    pub(super) warnings: Vec<String>,
 }
 
-impl Reader<'_> {
-    fn get<T>(&mut self, key: &str, wanted: &str, parse: impl FnOnce(&Value) -> Option<T>) -> Option<T> {
+impl<'a> Reader<'a> {
+    pub(super) fn new(document: &'a Map<String, Value>) -> Self {
+        Self { section: document.get("quorate"), warnings: Vec::new() }
+    }
+
+    pub(super) fn get<T>(&mut self, key: &str, wanted: &str, parse: impl FnOnce(&Value) -> Option<T>) -> Option<T> {
         let value = self.section?.get(key).filter(|value| !value.is_null())?;
         let parsed = parse(value);
         if parsed.is_none() {
             self.warnings.push(format!("quorate.{key}={} must be {wanted}; using the default", values::text(value)));
         }
         parsed
-    }
-}
-
-impl GlobalConfig {
-    pub(crate) fn health(&self) -> HealthPolicy {
-        HealthPolicy::read(&self.document, self.ttl).0
     }
 }
 

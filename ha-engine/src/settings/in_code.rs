@@ -1,4 +1,4 @@
-//! Settings that a program has in its code.
+//! Settings defined in code.
 
 use std::sync::Arc;
 
@@ -7,16 +7,15 @@ use serde_json::{Map, Value};
 
 use super::{BootstrapSettings, EffectiveSettings, GlobalConfig, PostgresSettings, SettingsError, SettingsSource, WatchdogSettings};
 
-/// A [`SettingsSource`] without files, for programs that run an engine and have no configuration of an agent.
+/// A [`SettingsSource`] without files, for programs that embed the engine.
 ///
-/// Of the dynamic configuration in the store only the cluster-wide settings ([`GlobalConfig`]) count; how the server is run
-/// is up to the code. A new cluster begins with `bootstrap.dcs`.
+/// Only the cluster-wide settings ([`GlobalConfig`]) of the dynamic configuration apply; the code determines how the server runs. A new
+/// cluster starts with `bootstrap.dcs`.
 #[derive(Debug)]
-pub struct InCode(EffectiveSettings);
+pub struct InCode(EffectiveSettings, Option<String>);
 
 impl InCode {
-    /// Settings of the node `name` of the cluster `scope`. Its peers are told to ask it at `api_url`, in whatever way they ask
-    /// each other.
+    /// Settings for the node `name` of the cluster `scope`. `api_url` is published as the address at which peers reach it.
     ///
     /// # Errors
     ///
@@ -28,7 +27,7 @@ impl InCode {
         bootstrap: BootstrapSettings,
         postgresql: PostgresSettings,
     ) -> Result<Self, SettingsError> {
-        Ok(Self(EffectiveSettings {
+        let settings = EffectiveSettings {
             global: global(&bootstrap.dcs)?,
             name,
             scope: scope.to_owned(),
@@ -37,24 +36,31 @@ impl InCode {
             bootstrap: Some(bootstrap),
             postgresql,
             watchdog: WatchdogSettings::off(),
-        }))
+        };
+        Ok(Self(settings, None))
     }
 
-    /// The same with a watchdog. Without this an engine uses none.
+    /// Adds a watchdog. The default is none.
     #[must_use]
     pub fn with_watchdog(mut self, watchdog: WatchdogSettings) -> Self {
         self.0.watchdog = watchdog;
         self
     }
 
-    /// The same with these tags. Without this a node has none.
+    /// Sets the tags. The default is none.
     #[must_use]
     pub fn with_tags(mut self, tags: Tags) -> Self {
         self.0.tags = tags;
         self
     }
 
-    /// The settings to begin with.
+    /// Sets the site. The default is none.
+    #[must_use]
+    pub fn with_site(self, site: impl Into<String>) -> Self {
+        Self(self.0, Some(site.into()))
+    }
+
+    /// The initial settings.
     pub fn settings(&self) -> Arc<EffectiveSettings> {
         Arc::new(self.0.clone())
     }
@@ -67,6 +73,10 @@ impl SettingsSource for InCode {
 
     fn reload_local(&self) -> Result<bool, SettingsError> {
         Ok(false)
+    }
+
+    fn site(&self) -> Option<String> {
+        self.1.clone()
     }
 
     fn initial_dynamic(&self) -> Map<String, Value> {

@@ -1,16 +1,20 @@
-//! What people configured, as typed values.
+//! The configuration as typed values.
 //!
-//! The agent merges defaults, the dynamic document in the store and the local file (see `spec/configuration.md` 1.6 of
-//! the reference behaviour, told in `docs/configuration.md`) and hands the result to the engine as one immutable
-//! [`EffectiveSettings`]. A changed document or file makes a new value; nothing is changed in place.
+//! The agent merges the defaults, the dynamic configuration and the local file (see `docs/configuration.md`) into one immutable
+//! [`EffectiveSettings`]. Every change produces a new value.
 
 mod authentication;
 mod bootstrap;
+pub(crate) mod by_role;
+pub mod cluster_wide;
 mod command;
+mod drain;
 mod global;
 mod health;
 mod in_code;
 mod postgresql;
+pub mod shell_words;
+pub mod value;
 pub mod values;
 mod watchdog;
 
@@ -23,6 +27,7 @@ use serde_json::{Map, Value};
 pub use self::authentication::{Authentication, Credentials, Secret};
 pub use self::bootstrap::{BootstrapMethod, BootstrapSettings, BootstrapUser, CommandOption};
 pub use self::command::{CommandLine, NotACommand};
+pub(crate) use self::drain::DrainPolicy;
 pub use self::global::{GlobalConfig, LeaseGuardMode, StandbyCluster, SyncMode, UnusableDocument};
 pub(crate) use self::health::HealthPolicy;
 pub use self::in_code::InCode;
@@ -42,7 +47,7 @@ pub struct EffectiveSettings {
     pub tags: Tags,
     /// How others reach the REST API of this node: `http(s)://HOST:PORT/patroni`.
     pub api_url: String,
-    /// How a new cluster is made; nothing without a `bootstrap` section: such a node never initialises a cluster.
+    /// The `bootstrap` section. A node without one never initializes a cluster.
     pub bootstrap: Option<BootstrapSettings>,
     /// How the local PostgreSQL is run.
     pub postgresql: PostgresSettings,
@@ -50,7 +55,20 @@ pub struct EffectiveSettings {
     pub watchdog: WatchdogSettings,
 }
 
-/// Settings could not be applied; the former ones stay in force.
+impl EffectiveSettings {
+    /// Whether `synchronized_standby_slots` follows `synchronous_standby_names`.
+    pub(crate) fn manages_standby_slots(&self) -> bool {
+        let wanted = self.global.document.get("manage_synchronized_standby_slots").and_then(values::bool_word) == Some(true);
+        wanted && self.global.synchronous_mode != SyncMode::Off && self.postgresql.use_slots
+    }
+}
+
+/// Whether PostgreSQL keeps the member name `name` unchanged as an `application_name`. Otherwise the member cannot be a synchronous standby.
+pub fn fits_application_name(name: &str) -> bool {
+    name.len() <= 63 && name.bytes().all(|byte| (b' '..=b'~').contains(&byte))
+}
+
+/// Settings could not be applied; the former ones stay in effect.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct SettingsError {
@@ -67,28 +85,37 @@ pub trait SettingsSource: Send + Sync + fmt::Debug {
     /// The document cannot be used, e.g. `postgresql.parameters` is not an object.
     fn effective(&self, dynamic: &Map<String, Value>) -> Result<Arc<EffectiveSettings>, SettingsError>;
 
-    /// Reads and checks the local files again (blocking; called on a blocking thread). `true` if they say something new, which
-    /// counts from [`SettingsSource::take_local`] on.
+    /// Rereads and validates the local files (called on a blocking thread). Returns `true` if they changed. The change takes effect with
+    /// [`SettingsSource::take_local`].
     ///
     /// # Errors
     ///
-    /// The files cannot be read or parsed; the former local configuration stays in force.
+    /// The files cannot be read or parsed; the former local configuration stays in effect.
     fn reload_local(&self) -> Result<bool, SettingsError>;
 
-    /// Puts into force what the files said when they were last read again. The effective settings with it, and with `dynamic`
-    /// as the dynamic configuration.
+    /// Applies the files as last reread, and returns the effective settings with `dynamic` as the dynamic configuration.
     ///
     /// # Errors
     ///
-    /// The two do not go together; the former local configuration stays in force.
+    /// The two are incompatible; the previous local configuration stays in effect.
     fn take_local(&self, dynamic: &Map<String, Value>) -> Result<Arc<EffectiveSettings>, SettingsError> {
         self.effective(dynamic)
     }
 
-    /// The dynamic document to begin with when the store has none: the cached one, else `bootstrap.dcs`.
+    /// This node's site. It is read once, at the start.
+    fn site(&self) -> Option<String> {
+        None
+    }
+
+    /// Describes the invalid values and the probable typos in `dynamic`. The engine logs and journals new ones.
+    fn review(&self, _dynamic: &Map<String, Value>) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// The initial dynamic configuration when the store has none: the cached one, else `bootstrap.dcs`.
     fn initial_dynamic(&self) -> Map<String, Value>;
 
-    /// Whether the dynamic configuration of a cluster was ever kept here: this node is a member of one.
+    /// Whether a dynamic configuration was ever cached here, which means that this node belongs to a cluster.
     fn has_dynamic_cache(&self) -> bool;
 
     /// Keeps `dynamic` in the cache file beside the data directory (blocking; called on a blocking thread).

@@ -1,4 +1,4 @@
-//! How the local PostgreSQL is run.
+//! Settings of the local PostgreSQL.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 
+use super::cluster_wide::CLUSTER_WIDE;
 use super::{Authentication, CommandLine};
-use crate::postgres::cluster_wide::CLUSTER_WIDE;
 
 /// A host list and a port.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -96,11 +96,11 @@ pub struct PostgresSettings {
     pub remove_data_directory_on_diverged_timelines: bool,
     /// Whether replication slots are used.
     pub use_slots: bool,
-    /// Bound of a start.
+    /// Timeout for a start.
     pub pg_ctl_timeout: Duration,
     /// How replicas are made, in order; never empty.
     pub create_replica_methods: Vec<ReplicaMethod>,
-    /// Every configured replica method section by name, for standby clusters that name other methods.
+    /// The other lists and mappings under `postgresql`, by key: replica methods, `rewind`, and settings by role such as `parameters_primary`.
     pub replica_method_sections: BTreeMap<String, Value>,
     /// Commands for events: `on_start`, `on_stop`, `on_restart`, `on_reload`, `on_role_change`.
     pub callbacks: BTreeMap<String, CommandLine>,
@@ -111,8 +111,7 @@ pub struct PostgresSettings {
 }
 
 impl PostgresSettings {
-    /// A server in `data_dir` that listens at `listen`, with the users of `authentication`. Everything else is as in a
-    /// configuration that says no more than that: for programs that make their settings themselves.
+    /// Settings for a server in `data_dir` that listens at `listen`, with the users of `authentication`. Everything else has its default.
     pub fn new(scope: &str, data_dir: impl Into<PathBuf>, listen: ServerAddress, authentication: Authentication) -> Self {
         let data_dir = data_dir.into();
         let listen_addresses = listen.hosts.join(",");

@@ -1,13 +1,11 @@
-//! How configured values are read: the readers of `postgres::value`, for JSON values.
+//! The parsers of [`value`], for JSON values.
 //!
-//! Configuration comes from YAML, JSON and the environment, and the same setting may be `30`, `"30"` or `"30s"`. What
-//! counts is the text form.
-
-use serde_json::Value;
+//! Configuration comes from YAML, JSON and the environment, so one setting may be `30`, `"30"` or `"30s"`. The text form is parsed.
 
 pub use dcs_core::codec::python::text;
+use serde_json::Value;
 
-use crate::postgres::value;
+use super::value;
 
 /// Whether a value counts as set: anything but null, false, zero and the empty string, list or mapping.
 pub fn is_set(value: &Value) -> bool {
@@ -26,7 +24,7 @@ pub fn bool_word(value: &Value) -> Option<bool> {
     value::bool_word(&text(value))
 }
 
-/// Reads a switch that the operator wrote: a boolean word counts as its meaning, and anything else that is set as true.
+/// Reads a switch: a boolean word has its usual meaning, and any other value that is set counts as true.
 pub fn switch(value: &Value) -> bool {
     bool_word(value).unwrap_or_else(|| is_set(value))
 }

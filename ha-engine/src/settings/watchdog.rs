@@ -11,15 +11,15 @@ use super::values;
 pub enum WatchdogMode {
     /// Never.
     Off,
-    /// If there is one that works.
+    /// If a working device exists.
     #[default]
     Automatic,
-    /// This node only leads with one.
+    /// This node cannot lead without one.
     Required,
 }
 
 impl WatchdogMode {
-    /// Reads a mode by any of its words, also as the boolean that YAML makes of `off`. Nothing: it is none of them.
+    /// Parses a mode or one of its aliases, including the boolean that YAML makes of `off`. Returns `None` if it is invalid.
     pub fn parse(value: &Value) -> Option<Self> {
         if *value == Value::Bool(false) {
             return Some(Self::Off);
@@ -33,7 +33,7 @@ impl WatchdogMode {
     }
 }
 
-/// How the device is spoken to.
+/// The interface to the device.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum WatchdogDriver {
     /// Linux's watchdog interface.
@@ -41,18 +41,18 @@ pub enum WatchdogDriver {
     Linux,
     /// Everything is written to the device's path, so that a test can read it from a named pipe.
     Testing,
-    /// A name that nothing is known of.
+    /// An unknown driver name.
     Unknown,
 }
 
 /// How this node uses a watchdog.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchdogSettings {
-    /// Whether it does.
+    /// Whether a watchdog is used.
     pub mode: WatchdogMode,
     /// The device.
     pub device: PathBuf,
-    /// How it is spoken to.
+    /// The interface to the device.
     pub driver: WatchdogDriver,
     /// Seconds by which the device is to fire before the leader lock can expire; -1: half of the `ttl`.
     pub safety_margin: i64,
@@ -67,7 +67,7 @@ impl WatchdogSettings {
         Self { mode: WatchdogMode::Off, ..Self::default() }
     }
 
-    /// Whether both speak to the same device in the same way.
+    /// Whether both use the same device and driver.
     pub fn is_same_device_as(&self, other: &Self) -> bool {
         self.driver == other.driver && self.device == other.device
     }

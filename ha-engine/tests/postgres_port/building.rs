@@ -1,4 +1,4 @@
-//! New clusters and new copies, by our programs and by the operator's.
+//! Bootstrap and cloning, with built-in and custom methods.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -223,7 +223,7 @@ async fn base_backups_with_options(lab: Lab) {
     assert_eq!(node.observe().await.data_dir, DataDir::HalfCopy);
     std::fs::rename(&away, &control).expect("it goes back");
     assert_eq!(node.observe().await.data_dir, DataDir::Present { recovery_file: false, backup_label: true, half_rewound: false });
-    // From nobody: what is there may be the last copy, and stays.
+    // Without a source, the existing data may be the last copy and is kept.
     primary.postgres.stop(stop_request(StopMode::Fast), None).await;
     assert!(node.postgres.as_ref().clone_from(&plain, &Cancel::never()).await.is_err());
     assert!(node.data_dir().join("backup_label").exists());
@@ -234,7 +234,7 @@ async fn base_backups_with_options(lab: Lab) {
     assert_eq!(node.postgres.local().role, Role::Uninitialized);
 }
 
-/// In maintenance mode somebody may ask for a restart of what no agent has started yet. It used to come up as a second primary.
+/// In maintenance mode an operator may restart a clone that no agent has started yet. It must not come up as a second primary.
 async fn a_copy_that_was_never_started(lab: Lab) {
     let primary = lab.primary("pg1").await;
     let copy = lab.node("pg2");

@@ -1,4 +1,4 @@
-//! Settings that change, and operators' commands.
+//! Configuration changes and callbacks.
 
 use std::path::Path;
 use std::time::Duration;
@@ -147,7 +147,7 @@ async fn events_are_called_in_order(lab: Lab) {
         std::fs::write(&released, "").expect("a file");
     };
     tokio::join!(first.postgres.stop(stop_request(StopMode::Fast), None), release);
-    assert_eq!(recorded(&logs[0], 2).await[1], "on_stop demoted batman");
+    assert_eq!(recorded(&logs[0], 2).await[1], "on_stop primary batman");
     assert_eq!(second.postgres.promote(PATIENCE, &Cancel::never()).await, PromoteOutcome::Promoted);
     assert_eq!(recorded(&logs[1], 2).await[1], "on_role_change primary batman");
     first.follow(&second).await;
@@ -176,8 +176,8 @@ async fn a_socket_instead_of_an_address(lab: Lab) {
     assert_eq!(node.postgres.own_timeline(soon()).await, Some(dcs_core::model::Timeline(1)));
 }
 
-/// Certificates made the plain way: one that is authority and server certificate at once. Before 15 PostgreSQL's own programs look for an address
-/// among the names only.
+/// Simple certificates: one serves as both CA and server certificate. Before 15, PostgreSQL's programs match an address only against DNS
+/// names.
 async fn encrypted_connections(lab: Lab) {
     let certificate = lab.path().join("server.crt");
     let key = lab.path().join("server.key");

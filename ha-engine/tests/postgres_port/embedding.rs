@@ -1,4 +1,4 @@
-//! The engine in another program: its example, as it is.
+//! Runs the embedding example unchanged.
 
 #[path = "../../examples/two_servers.rs"]
 #[expect(dead_code, reason = "a test has no use for `main`")]

@@ -1,4 +1,4 @@
-//! Real servers in temporary directories, gone when the test ends, however it ends.
+//! Real servers in temporary directories, removed however the test ends.
 
 use std::fs::Permissions;
 use std::future::Future;
@@ -26,7 +26,7 @@ use tokio_postgres::NoTls;
 /// The longest that any single wait of a test takes. Generous: two cores may be busy with something else.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Where PostgreSQL's programs are; nothing if they are not installed.
+/// Where PostgreSQL's programs are; `None` if they are not installed.
 fn bin_dir() -> Option<PathBuf> {
     if let Some(directory) = std::env::var_os("QUORATE_TEST_PG_BIN") {
         return Some(directory.into());
@@ -214,7 +214,7 @@ pub(crate) fn shell(script: &str) -> CommandLine {
     CommandLine { program: "/bin/sh".to_owned(), arguments: vec!["-c".to_owned(), script.to_owned(), "sh".to_owned()] }
 }
 
-/// A stop that disturbs nobody longer than necessary.
+/// A stop request with the shortest disruption.
 pub(crate) fn stop_request(mode: StopMode) -> StopRequest {
     StopRequest { mode, checkpoint_first: false, hook: StopHook::Run, timeout: None, part_of_restart: false }
 }

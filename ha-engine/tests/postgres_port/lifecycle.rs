@@ -1,4 +1,4 @@
-//! From nothing to a cluster of two, and the roles changed.
+//! Bootstraps a two-node cluster and swaps the roles.
 
 use dcs_core::model::{Role, ServerState, Timeline};
 use ha_engine::Cancel;
@@ -31,7 +31,7 @@ async fn a_whole_life(lab: Lab) {
     assert_eq!(second.primary_timeline().await, Timeline(2));
     assert!(second.postgres.checkpoint(&Cancel::never()).await, "the control file has the new timeline");
 
-    // What the former primary writes now, nobody else has.
+    // No other node receives what the former primary writes now.
     std::fs::remove_file(first.data_dir().join("standby.signal")).ok();
     first.postgres.start_as_primary(None, &Cancel::never()).await;
     first.must("INSERT INTO t VALUES (2)").await;

@@ -1,4 +1,4 @@
-//! Logical slots: made on a primary, copied to a standby, moved there, and of use after its promotion.
+//! Logical slots: created on a primary, copied to a standby, advanced there and used after its promotion.
 
 use dcs_core::model::{Lsn, Role};
 use ha_engine::Cancel;

@@ -6,6 +6,7 @@ mod embedding;
 mod lab;
 mod lifecycle;
 mod logical_slots;
+mod logins;
 mod replication;
 mod running;
 mod surroundings;

@@ -10,10 +10,11 @@ use ha_engine::decide::action::Severity;
 use ha_engine::decide::observation::Monitor;
 use ha_engine::decide::slots::{SlotDrop, SlotPlan};
 use ha_engine::ports::{
-    FollowPlan, Namesake, Postgres, PromoteOutcome, RecoveryDiff, RewindOutcome, StartOutcome, StopHook, StopMode, StopOutcome, StopRequest,
+    CloneSource, FollowPlan, Namesake, Postgres, PromoteOutcome, RecoveryDiff, RewindOutcome, StartOutcome, StopHook, StopMode,
+    StopOutcome, StopRequest,
 };
 use ha_engine::postgres::LocalPostgres;
-use ha_engine::settings::Credentials;
+use ha_engine::settings::{Credentials, ReplicaMethod};
 
 use crate::lab::{Lab, Node, PATIENCE, eventually, shell, soon, stop_request};
 
@@ -21,14 +22,15 @@ async fn promote(node: &Node) {
     assert_eq!(node.postgres.promote(PATIENCE, &Cancel::never()).await, PromoteOutcome::Promoted);
 }
 
-/// Trap 1 of postgresql.md 22a: a request that comes while the WAL receiver ends may be slept over. Without nudges about two of
-/// three promotions meet it, so two standbys are promoted at once.
+/// PostgreSQL can sleep through a promotion request that arrives while the WAL receiver exits. Without SIGHUP that affects about two of
+/// three promotions, so two standbys are promoted at once.
+///
 /// Must hold: P22a-1
 async fn a_promotion_right_after_the_primarys_death(lab: Lab) {
     let primary = lab.primary("pg1").await;
     let standby = async |name: &str| {
         let mut settings = lab.settings(name);
-        // So long it would sleep: whoever meets the trap is not promoted in time.
+        // The retry interval is so long that a missed request delays the promotion past the test's limit.
         settings.postgresql.parameters.insert("wal_retrieve_retry_interval".to_owned(), "1h".to_owned());
         let node = lab.node_with(settings);
         node.clone_from(&primary).await;
@@ -99,7 +101,7 @@ async fn another_upstream_needs_a_reload_only(lab: Lab) {
     assert_eq!(third.postgres.own_timeline(soon()).await, Some(Timeline(2)));
     assert_eq!(third.standby_monitor().await.received_timeline, Some(Timeline(2)));
 
-    // P4-6: what somebody wrote by hand is corrected.
+    // P4-6: a manual edit is corrected.
     let conf = third.data_dir().join("postgresql.conf");
     let text = std::fs::read_to_string(&conf).expect("it is there").replace("application_name=pg3", "application_name=other");
     std::fs::write(&conf, text).expect("it can be written");
@@ -229,7 +231,7 @@ async fn histories_that_cannot_be_compared(lab: Lab) {
     let first = lab.primary("pg1").await;
     let second = lab.standby("pg2", &first).await;
     let third = lab.standby("pg3", &first).await;
-    // A standby is nobody to be compared with.
+    // A standby cannot be the target of a comparison.
     assert!(third.postgres.observe_divergence(&second.upstream(), soon()).await.is_err());
     let facts = third.postgres.observe_divergence(&first.upstream(), soon()).await.expect("both can be asked");
     assert!(facts.local_in_recovery && facts.leader_history.is_none(), "{facts:?}");
@@ -371,7 +373,7 @@ async fn a_rewind_without_its_source(lab: Lab) {
     assert!(first.postgres.can_rewind().await, "nothing was damaged");
 }
 
-/// The machine went down in the middle of a rewind: all that tells of it is the mark beside the data.
+/// The machine crashed during a rewind. The only evidence is the marker next to the data directory.
 async fn data_of_an_interrupted_rewind(lab: Lab) {
     let first = lab.primary("pg1").await;
     let second = lab.standby("pg2", &first).await;
@@ -399,6 +401,34 @@ async fn data_of_an_interrupted_rewind(lab: Lab) {
     assert!(!mark.exists());
     first.follow(&second).await;
     first.eventually_streams().await;
+}
+
+/// `third` was being rewound to timeline 1 when the cluster moved on to a timeline with the ID of its own.
+///
+/// Must hold: SAF12
+async fn an_interrupted_rewind_and_a_reused_timeline(lab: Lab) {
+    let first = lab.primary("pg1").await;
+    let (second, third) = (lab.standby("pg2", &first).await, lab.standby("pg3", &first).await);
+    promote(&third).await;
+    third.must("CREATE TABLE diverged AS SELECT 1").await;
+    third.postgres.stop(stop_request(StopMode::Fast), None).await;
+    let mark = third.data_dir().with_extension("rewinding");
+    std::fs::write(&mark, "another time\n1 0/0\n").expect("it can be written");
+    promote_after_stop(&first, &second).await;
+    assert!(second.postgres.checkpoint(&Cancel::never()).await);
+
+    assert_eq!(third.postgres.rewind(&second.upstream(), true, &Cancel::never()).await, RewindOutcome::Failed);
+    assert!(third.observe().await.is_half_rewound());
+}
+
+async fn a_clone_with_a_wrong_password(lab: Lab) {
+    let primary = lab.primary("pg1").await;
+    let replication = &primary.settings.postgresql.authentication.replication;
+    primary.must(&format!("ALTER ROLE {} PASSWORD 'changed'", replication.username.as_deref().expect("a user"))).await;
+    let methods = vec![ReplicaMethod::BaseBackup(serde_json::Value::Null)];
+    let source = CloneSource { node: Some(primary.upstream()), methods, fast_checkpoint: true };
+    let error = lab.node("pg2").postgres.as_ref().clone_from(&source, &Cancel::never()).await.expect_err("a wrong password");
+    assert!(error.0.starts_with("basebackup: ") && error.0.contains("password authentication failed"), "{error}");
 }
 
 async fn slots_come_move_and_go(lab: Lab) {
@@ -456,7 +486,7 @@ async fn a_standby_restarts_as_what_it_was(lab: Lab) {
     std::fs::remove_file(standby.data_dir().join("standby.signal")).expect("it is a standby");
     assert_eq!(standby.postgres.restart(Duration::from_secs(30), &Cancel::never()).await, StartOutcome::Running);
     standby.eventually_streams().await;
-    // A read-only start: recovery from local WAL, nobody to stream from, and later a promotion.
+    // A read-only start: recovery from local WAL without an upstream, and later a promotion.
     standby.postgres.stop(stop_request(StopMode::Fast), None).await;
     let nobody = FollowPlan { upstream: None, slot: None, role: Role::Replica, overrides: Vec::new() };
     assert_eq!(standby.postgres.follow(&nobody, false, None, &Cancel::never()).await, StartOutcome::Running);
@@ -498,6 +528,8 @@ crate::lab_tests! {
     a_rewind_gets_the_wal_that_it_misses_from_the_archive => a_rewind_that_misses_wal;
     a_rewind_from_a_dead_source_is_tried_again_later => a_rewind_without_its_source;
     hard_case_54_what_an_interrupted_rewind_has_left_is_rewound_before_it_is_started => data_of_an_interrupted_rewind;
+    an_interrupted_rewind_is_not_resumed_on_a_timeline_with_the_same_id => an_interrupted_rewind_and_a_reused_timeline;
+    a_failed_clone_reports_its_cause => a_clone_with_a_wrong_password;
     slots_are_created_advanced_and_dropped => slots_come_move_and_go;
     a_standby_keeps_role_and_recovery_settings_over_a_restart => a_standby_restarts_as_what_it_was;
     a_standby_is_started_with_what_its_primary_had => a_standby_keeps_the_larger_value;

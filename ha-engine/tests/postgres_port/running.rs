@@ -1,4 +1,4 @@
-//! Starting, stopping, and noticing.
+//! Starting and stopping the server, and detecting its exit.
 
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
@@ -174,7 +174,7 @@ async fn a_hanging_server_is_killed_in_the_end(lab: Lab) {
 async fn a_crash_wakes_whoever_waits(lab: Lab) {
     let node = lab.primary("pg1").await;
     let mut took: Vec<Duration> = Vec::new();
-    // A busy machine is late now and then; whoever only looks from time to time is so again and again.
+    // A busy machine is late occasionally; a polling implementation is late repeatedly.
     while took.last().is_none_or(|last| *last > Duration::from_millis(500)) {
         assert!(took.len() < 3, "it woke only after {took:?}");
         let postgres = Arc::clone(&node.postgres);

@@ -1,13 +1,15 @@
-//! What a cluster has outside its data directory, and what operators put into its configuration by themselves.
+//! Files outside the data directory, and configuration that operators add themselves.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use dcs_core::Deadline;
 use dcs_core::model::Timeline;
 use ha_engine::Cancel;
-use ha_engine::ports::{Postgres, StartOutcome, StopMode};
+use ha_engine::decide::slots::SlotPlan;
+use ha_engine::ports::{CloneSource, Postgres, RewindOutcome, StartOutcome, StopMode};
 use ha_engine::settings::ReplicaMethod;
 use serde_json::json;
 
@@ -22,6 +24,11 @@ fn tablespace(node: &Node) -> PathBuf {
     let mut links = fs::read_dir(node.data_dir().join("pg_tblspc")).expect("a directory of links");
     let link = links.next().expect("a tablespace").expect("a link");
     fs::read_link(link.path()).expect("a link")
+}
+
+fn version_directory(tablespace: &Path) -> PathBuf {
+    let mut entries = fs::read_dir(tablespace).expect("a tablespace").map(|entry| entry.expect("an entry").path());
+    entries.find(|path| path.to_string_lossy().contains("/PG_")).expect("the cluster's directory")
 }
 
 fn is_empty(directory: &Path) -> bool {
@@ -48,17 +55,110 @@ async fn tablespaces_and_wal_elsewhere(lab: Lab) {
     for _copy in 0..2 {
         standby.clone_from(&primary).await;
         assert_eq!((tablespace(&standby), fs::read_link(standby.data_dir().join("pg_wal")).expect("a link")), (space.clone(), wal.clone()));
-        assert!(!space.join("of the former copy").exists());
+        assert!(!version_directory(&space).join("of the former copy").exists());
         standby.follow(&primary).await;
         standby.eventually_streams().await;
         standby.eventually_has("SELECT count(*) FROM t", "1").await;
         standby.postgres.stop(stop_request(StopMode::Fast), None).await;
-        fs::write(space.join("of the former copy"), "").expect("a file");
+        fs::write(version_directory(&space).join("of the former copy"), "").expect("a file");
     }
     standby.postgres.remove_data_directory().await.expect("everything can be removed");
-    assert!(!standby.data_dir().exists() && !space.exists() && is_empty(&wal));
+    assert!(!standby.data_dir().exists() && is_empty(&space) && is_empty(&wal));
     assert!(original.exists(), "that of another node");
     fs::set_permissions(&mount, Permissions::from_mode(0o755)).expect("it is ours");
+}
+
+/// The root of a file system, with a `lost+found` that cannot be read.
+fn mount_point(lab: &Lab, name: &str) -> PathBuf {
+    let path = lab.path().join(name);
+    fs::create_dir_all(&path).expect("a directory");
+    fs::set_permissions(&path, Permissions::from_mode(0o700)).expect("it is ours");
+    lock_lost_and_found(&path);
+    path
+}
+
+fn lock_lost_and_found(volume: &Path) {
+    fs::create_dir_all(volume.join("lost+found")).expect("a directory");
+    fs::set_permissions(volume.join("lost+found"), Permissions::from_mode(0o000)).expect("it is ours");
+}
+
+async fn every_directory_on_its_own_volume(lab: Lab) {
+    let primary = lab.primary("pg1").await;
+    let original = lab.path().join("pg1/space");
+    fs::create_dir(&original).expect("a directory");
+    primary.must(&format!("CREATE TABLESPACE fast LOCATION '{}'", original.display())).await;
+    primary.must("CREATE TABLE t TABLESPACE fast AS SELECT 1").await;
+    let volumes = ["data-volume", "wal-volume", "space-volume"].map(|name| mount_point(&lab, name));
+    let [data, wal, space] = &volumes;
+    let mapping = json!({"tablespace-mapping": format!("{}={}", original.display(), space.display())});
+    let mut settings = lab.settings("pg2");
+    settings.postgresql.create_replica_methods = vec![ReplicaMethod::BaseBackup(json!([mapping, {"waldir": wal}]))];
+    std::os::unix::fs::symlink(data, &settings.postgresql.data_dir).expect("a link");
+    let mut standby = lab.node_with(settings);
+    let check = async |standby: &Node, what: &str| {
+        standby.follow(&primary).await;
+        standby.eventually_streams().await;
+        standby.eventually_has("SELECT count(*) FROM t", "1").await;
+        assert!(standby.data_dir().is_symlink() && standby.data_dir().join("pg_wal").is_symlink(), "{what}");
+        assert!(volumes.iter().all(|volume| volume.join("lost+found").is_dir() || what == "rewind"), "{what}");
+    };
+    for what in ["clone", "reinit", "lost data volume"] {
+        standby.clone_from(&primary).await;
+        check(&standby, what).await;
+        standby.postgres.stop(stop_request(StopMode::Fast), None).await;
+        if what == "reinit" {
+            fs::remove_dir_all(data).expect("removed");
+            mount_point(&lab, "data-volume");
+        }
+        // From now on only the link says where the WAL belongs.
+        standby.reconfigure(|node| node.postgresql.create_replica_methods = vec![ReplicaMethod::BaseBackup(json!([mapping]))]).await;
+    }
+
+    fs::write(space.join("notes"), "").expect("a file");
+    let source = CloneSource {
+        node: Some(primary.upstream()),
+        methods: standby.settings.postgresql.create_replica_methods.clone(),
+        fast_checkpoint: true,
+    };
+    let refused = Postgres::clone_from(&*standby.postgres, &source, &Cancel::never()).await.expect_err("the file is in the way");
+    assert!(refused.to_string().contains("space-volume/notes"), "{refused}");
+    fs::remove_file(space.join("notes")).expect("it was kept");
+    check(&standby, "nothing was deleted").await;
+
+    standby.postgres.promote(Duration::from_secs(60), &Cancel::never()).await;
+    standby.must("INSERT INTO t VALUES (2)").await;
+    standby.postgres.stop(stop_request(StopMode::Fast), None).await;
+    volumes.iter().for_each(|volume| lock_lost_and_found(volume));
+    let options = json!(["progress", "dry", {"source-pgdata": "/nowhere"}]);
+    standby.reconfigure(|node| drop(node.postgresql.replica_method_sections.insert("rewind".to_owned(), options))).await;
+    assert_eq!(standby.postgres.rewind(&primary.upstream(), true, &Cancel::never()).await, RewindOutcome::Done);
+    primary.must("CHECKPOINT").await;
+    check(&standby, "rewind").await;
+}
+
+async fn a_rewind_user_without_grants(lab: Lab) {
+    let first = lab.primary("pg1").await;
+    let second = lab.standby("pg2", &first).await;
+    second.postgres.promote(Duration::from_secs(60), &Cancel::never()).await;
+    second.must("CREATE TABLE only_here ()").await;
+    second.postgres.stop(stop_request(StopMode::Fast), None).await;
+    let functions = ["pg_read_binary_file(text, bigint, bigint, boolean)", "pg_ls_dir(text, boolean, boolean)"];
+    let all = format!("{}, pg_read_binary_file(text), pg_stat_file(text, boolean)", functions.join(", "));
+    for function in functions {
+        first.must(&format!("REVOKE EXECUTE ON FUNCTION {all} FROM rewinder; GRANT EXECUTE ON FUNCTION {all} TO rewinder")).await;
+        first.must(&format!("REVOKE EXECUTE ON FUNCTION {function} FROM rewinder")).await;
+        let outcome = second.postgres.rewind(&first.upstream(), true, &Cancel::never()).await;
+        assert_eq!(outcome, RewindOutcome::Refused("pg1".to_owned()), "{function}");
+    }
+    first.must(&format!("GRANT EXECUTE ON FUNCTION {all} TO rewinder")).await;
+    assert_eq!(second.postgres.rewind(&first.upstream(), true, &Cancel::never()).await, RewindOutcome::Done);
+}
+
+async fn more_slots_than_fit_into_a_cycle(lab: Lab) {
+    let primary = lab.primary("pg1").await;
+    let plan = SlotPlan { create: vec!["kept".to_owned(); 1_000_000], ..SlotPlan::default() };
+    let slots = primary.postgres.apply_slots(&plan, Deadline::after(Duration::from_secs(6))).await;
+    assert_eq!(slots.len(), 1, "there was time left to read them");
 }
 
 /// An included file instead of what `initdb` made, and settings for recovery.
@@ -116,6 +216,9 @@ async fn a_leftover_signal(lab: Lab) {
 
 crate::lab_tests! {
     tablespaces_and_wal_elsewhere_are_copied_to_their_places_and_removed_with_the_rest => tablespaces_and_wal_elsewhere;
+    clone_reinit_and_rewind_keep_every_volume_in_use => every_directory_on_its_own_volume;
+    a_rewind_that_lacks_a_grant_changes_nothing_and_succeeds_later => a_rewind_user_without_grants;
+    slot_changes_stop_before_the_deadline => more_slots_than_fit_into_a_cycle;
     the_operators_files_and_recovery_settings_are_in_force => the_operators_files;
     before_stop_is_called_before_every_stop_of_a_running_server => before_every_stop;
     a_restarted_primary_does_not_recover_again => a_leftover_signal;

@@ -1,4 +1,4 @@
-//! Synchronous replication on real servers: what a primary shows, and who decides about `synchronous_standby_names`.
+//! Synchronous replication on real servers: what a primary reports, and who controls `synchronous_standby_names`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -65,7 +65,7 @@ async fn a_decision_and_what_becomes_of_it(lab: Lab) {
     let quorum = primary.postgres.set_synchronous_names(Some("ANY 1 (pg2,pg3)"), soon()).await.expect("set").expect("a primary");
     assert_eq!(standby(&quorum, "pg2").map(|(word, _)| word), Some(SyncWord::Quorum));
 
-    // A role that is not up to date yet keeps nobody from seeing what the server shows.
+    // An outdated cached role does not hide what the server reports.
     primary.postgres.set_role(Role::Replica);
     let shown = primary.postgres.set_synchronous_names(Some("ANY 1 (pg2)"), soon()).await.expect("set");
     primary.postgres.set_role(Role::Primary);
@@ -117,7 +117,7 @@ async fn an_agent_that_is_started_later(lab: Lab) {
     assert_eq!(shown.names, "pg2");
 }
 
-/// The checkpointer of a node, stopped in the middle of a checkpoint; it goes on when this is dropped.
+/// The checkpointer of a node, suspended in the middle of a checkpoint. It resumes when this is dropped.
 struct HeldCheckpoint(Pid);
 
 impl HeldCheckpoint {
@@ -137,7 +137,7 @@ impl HeldCheckpoint {
                 let position = primary.must("SELECT pg_current_wal_flush_lsn()").await;
                 node.eventually_has(&format!("SELECT pg_last_wal_replay_lsn() >= '{position}'"), "t").await;
             }
-            // It goes on in small steps, and is looked at after each.
+            // It runs in small steps and is checked after each.
             let caught = async {
                 loop {
                     kill(held.0, Signal::SIGCONT).expect("it is ours");
@@ -183,8 +183,8 @@ async fn a_checkpoint_that_goes_on(lab: Lab) {
     let held = HeldCheckpoint::catch(&primary, &primary).await;
     let outcome = primary.postgres.set_synchronous_names(Some("nobody"), brief()).await;
     assert_eq!(primary.names().await, "nobody");
-    // Nobody has that name: only a commit that does not wait comes back.
-    // The commit changes no page, because the stopped checkpointer may hold the lock of one.
+    // No standby has that name, so only a commit that does not wait returns. The commit changes no page, because the stopped checkpointer
+    // may hold a page lock.
     primary.must("SELECT pg_logical_emit_message(true, 'unprotected', 'commit')").await;
     assert!(!primary.sample().await.settled);
     let refused = outcome.expect_err("commits do not wait");
@@ -195,7 +195,7 @@ async fn a_checkpoint_that_goes_on(lab: Lab) {
     assert_eq!((shown.settled, shown.names.as_str()), (true, "pg2"));
 }
 
-/// Without a synchronous mode. Commits do not wait here for the name that nobody has.
+/// Without a synchronous mode. Commits here do not wait for the name, which no standby has.
 async fn the_operators_own_names(lab: Lab) {
     let node = |name: &str| {
         let mut settings = lab.settings(name);
@@ -238,7 +238,7 @@ async fn a_copy_and_its_leader(lab: Lab) {
     let (timeline, position) = standby.postgres.position_of(&primary.upstream(), soon()).await.expect("a primary tells");
     assert!(timeline == Timeline(1) && !position.is_zero() && position <= primary.sample().await.flushed, "{position}");
 
-    // A new agent finds it in the data directory, whoever has made the copy.
+    // A new agent finds it in the data directory, however the clone was made.
     let restarted = LocalPostgres::new(Arc::new(standby.settings.clone()), Arc::new(BootClock));
     assert!(restarted.observe(false, soon()).await.copied);
     restarted.claim_data().await.expect("it was marked");

@@ -1,4 +1,4 @@
-//! Standbys that wait for something, and what ends it (section 22a of the specification of PostgreSQL).
+//! Standbys that wait for WAL or an upstream, and what ends the wait.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,13 +31,14 @@ impl Node {
     }
 }
 
-/// Stops the background writer: nothing is written any more unless somebody asks for it. It goes on when the node is dropped.
+/// Suspends the background writer, so that no WAL is written unless requested. It resumes when the node is dropped.
 async fn idle_for_good(node: &Node) {
     let pid = node.must("SELECT pid FROM pg_stat_activity WHERE backend_type = 'background writer'").await;
     kill(Pid::from_raw(pid.parse().expect("a pid")), Signal::SIGSTOP).expect("it is ours");
 }
 
-/// Trap 5 of postgresql.md 22a.
+/// A rewound primary waits for WAL that an idle leader does not write.
+///
 /// Must hold: P22a-5, P6-4
 async fn a_rewound_primary_waits_for_an_idle_one(lab: Lab) {
     let first = lab.quiet_node("pg1");
@@ -49,7 +50,7 @@ async fn a_rewound_primary_waits_for_an_idle_one(lab: Lab) {
     first.postgres.stop(stop_request(StopMode::Immediate), None).await;
     assert_eq!(second.postgres.promote(PATIENCE, &Cancel::never()).await, PromoteOutcome::Promoted);
     second.must("CREATE TABLE t AS SELECT 1 AS n").await;
-    // Whoever reads a row first may leave a hint on its page, and the first one after a checkpoint is logged: here nobody is left to do so.
+    // The first read of a row may set a hint bit, and the first one after a checkpoint is WAL-logged. Set them all now.
     second.must("VACUUM").await;
     assert!(second.postgres.checkpoint(&Cancel::never()).await);
     idle_for_good(&second).await;
@@ -60,10 +61,17 @@ async fn a_rewound_primary_waits_for_an_idle_one(lab: Lab) {
     assert_eq!(first.postgres.rewind(&second.upstream(), true, &Cancel::never()).await, RewindOutcome::Done);
     let needed = first.postgres.control_data(soon()).await.expect("a control file").minimum_recovery_end;
     let plan = first.follow_plan(&second);
+    if second.must("SELECT current_setting('server_version_num')::int < 140000").await == "t" {
+        // Before 14, `pg_rewind` creates a temporary table on its source, so the WAL that the node needs has always been written.
+        first.follow(&second).await;
+        first.eventually_streams().await;
+        assert_eq!(first.must("SELECT n FROM t").await, "1");
+        return;
+    }
     let outcome = first.postgres.follow(&plan, false, Some(Duration::from_secs(1)), &Cancel::never()).await;
     assert_eq!(outcome, StartOutcome::StillStarting, "it has everything that there is, and that is not enough");
     assert_eq!((first.observe().await.monitor, needed), (Monitor::NotAsked, second.insert_position().await));
-    // Should its leader be lost now, it would wait for ever unless it could be told of the next one.
+    // If its leader were lost now, it would wait forever unless it could be pointed at the next one.
     assert_eq!(first.postgres.recovery_diff(&plan, soon()).await, RecoveryDiff::None);
     let elsewhere = FollowPlan { upstream: Some(Upstream { port: Some(1), ..second.upstream() }), ..plan.clone() };
     assert_eq!(first.postgres.recovery_diff(&elsewhere, soon()).await, RecoveryDiff::Reload);
@@ -90,7 +98,9 @@ async fn a_rewound_primary_waits_for_an_idle_one(lab: Lab) {
     assert_eq!(first.must("SELECT n FROM t").await, "1");
 }
 
-/// Trap 4 of postgresql.md 22a. The interval is so long that nothing but the nudge can end the wait within the test.
+/// A standby waits for its retry interval after the upstream restarts. The interval is so long that only SIGHUP can end the wait within the
+/// test.
+///
 /// Must hold: P22a-4
 async fn an_upstream_that_was_restarted(lab: Lab) {
     let primary = lab.primary("pg1").await;

@@ -1,15 +1,15 @@
-//! Which replication slots should exist on a node (section 12.1).
+//! Computes the replication slots that should exist on a node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use dcs_core::keys::slot_name_from_member;
 use dcs_core::model::{ClusterView, Lsn, Member, MemberName, Tags};
 
-use super::super::observation::SlotObservation;
 use super::permanent::{Kind, is_valid_name, permanent};
 use crate::settings::GlobalConfig;
+use crate::types::observation::SlotObservation;
 
-/// A node, as far as its slots depend on it.
+/// The properties of a node that determine its slots.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Site<'a> {
     /// Its name.
@@ -27,9 +27,9 @@ pub(super) struct Site<'a> {
 pub(super) struct Desired {
     /// What it is.
     pub(super) kind: Kind,
-    /// Whether somebody is expected to use it; unknown for slots of absent members.
+    /// Whether a consumer is expected. `None` for slots of absent members.
     pub(super) active: Option<bool>,
-    /// How far its consumer is known to be.
+    /// The consumer's last known position.
     pub(super) feedback: Option<Lsn>,
 }
 
@@ -45,12 +45,12 @@ impl Desired {
     }
 }
 
-/// What should exist, and what is wrong with what is configured.
+/// The desired slots, and configuration errors.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Wanted {
     /// By name.
     pub(super) slots: BTreeMap<String, Desired>,
-    /// What to tell the operator.
+    /// Errors to log.
     pub(super) errors: Vec<String>,
 }
 
@@ -61,7 +61,7 @@ pub(super) fn wanted(site: Site<'_>, cfg: &GlobalConfig, view: &ClusterView) -> 
         return wanted;
     }
     add_members(&mut wanted, site, cfg, view);
-    // Neither the slots of absent members nor permanent ones: a node that never leads has nothing to hand over.
+    // A node that never leads needs neither retained nor permanent slots.
     if !site.tags.nofailover() {
         add_retained(&mut wanted, site, view);
         add_permanent(&mut wanted, site, cfg, view);
@@ -81,7 +81,7 @@ fn streams_from(site: Site<'_>, member: &Member, view: &ClusterView) -> bool {
 
 fn add_members(wanted: &mut Wanted, site: Site<'_>, cfg: &GlobalConfig, view: &ClusterView) {
     let keep_all = !cfg.member_slots_ttl.is_zero();
-    // Its agent tells nothing of the slots of members.
+    // Patroni before 4.0 does not publish the positions of member slots.
     let leader_is_old = view
         .leader_member()
         .and_then(|leader| leader.record.version_parts())
@@ -90,21 +90,21 @@ fn add_members(wanted: &mut Wanted, site: Site<'_>, cfg: &GlobalConfig, view: &C
     for member in view.members.iter().filter(|member| member.name != *site.me && !member.record.tags.nostream()) {
         let active = streams_from(site, member, view);
         let upstream = member.record.tags.replicatefrom();
-        // Somebody may have made a node lead that is not to do so by itself.
+        // A `nofailover` node can still lead after a manual failover.
         let here = active || (keep_all && (!site.tags.nofailover() || upstream == Some(site.me.as_str())));
         if !here {
             continue;
         }
         let name = slot_name_from_member(member.name.as_str());
         owners.entry(name.clone()).or_default().push(member.name.as_str());
-        // The slot on the leader does not move when its consumer streams from somebody else.
+        // The slot on the leader does not advance while its consumer streams from another node.
         let own_word = member.record.xlog_location.filter(|_| upstream.is_some() || leader_is_old);
         let desired = Desired { kind: Kind::Physical, active: Some(active), feedback: told(view, &name).max(own_word) };
         wanted
             .slots
             .entry(name)
             .and_modify(|known| {
-                // What one of them has not read yet is needed.
+                // Members that share a slot name need the oldest position.
                 (known.active, known.feedback) = (known.active.max(desired.active), known.feedback.min(desired.feedback));
             })
             .or_insert(desired);
@@ -119,7 +119,7 @@ fn add_members(wanted: &mut Wanted, site: Site<'_>, cfg: &GlobalConfig, view: &C
     }
 }
 
-/// What the leader has told about the slot `name`.
+/// The position of slot `name` that the leader has published.
 fn told(view: &ClusterView, name: &str) -> Option<Lsn> {
     view.status.slots.as_ref()?.get(name).copied()
 }
@@ -167,8 +167,8 @@ fn add_permanent(wanted: &mut Wanted, site: Site<'_>, cfg: &GlobalConfig, view: 
     }
 }
 
-/// The slot on the primary that stands for `me`: its own, or that of the member through which it gets its WAL. None if one
-/// on the way does not stream, or if they stream in a circle.
+/// The slot on the primary that carries the feedback of `me`: its own, or that of the top of its cascade. `None` if a node in the
+/// cascade does not stream, or the cascade is a cycle.
 pub(super) fn slot_on_primary(me: &MemberName, tags: &Tags, view: &ClusterView) -> Option<String> {
     let (mut name, mut tags) = (me, tags);
     let mut seen = BTreeSet::new();

@@ -1,7 +1,7 @@
-//! Who must tell its upstream which rows it still needs (postgresql.md 14.7).
+//! Decides where `hot_standby_feedback` must be on.
 //!
-//! A logical slot on a standby is of use after a promotion only if the primary has kept the catalog rows that decoding from
-//! it needs. The primary knows of them by `hot_standby_feedback`, from the standby itself and from every one on the way.
+//! A logical slot on a standby is usable after a promotion only if the primary has kept the catalog rows that it needs. That
+//! requires `hot_standby_feedback` on the standby and on every standby between it and the primary.
 
 use std::collections::BTreeSet;
 
@@ -11,8 +11,7 @@ use super::desired::{Site, slot_on_primary, wanted};
 use super::permanent::Kind;
 use crate::settings::GlobalConfig;
 
-/// Whether `hot_standby_feedback` must be on for the node `me`, whatever is configured: it has logical slots, or would have
-/// them as a replica, or feeds somebody who has.
+/// Whether `me` needs `hot_standby_feedback`: it would have logical slots as a replica, or a node downstream of it does.
 pub(super) fn is_needed(me: &MemberName, tags: &Tags, use_slots: bool, cfg: &GlobalConfig, view: &ClusterView) -> bool {
     use_slots && cfg.standby_cluster.is_none() && is_needed_by(me, tags, cfg, view, &mut BTreeSet::new())
 }
@@ -24,7 +23,7 @@ fn is_needed_by<'v>(
     view: &'v ClusterView,
     seen: &mut BTreeSet<&'v MemberName>,
 ) -> bool {
-    // Streaming in a circle brings feedback to nobody.
+    // A replication cycle never reaches the primary.
     if !seen.insert(me) || slot_on_primary(me, tags, view).is_none() {
         return false;
     }

@@ -1,14 +1,13 @@
-//! Replication slots: which should exist on a node, what is done about those that differ, and what the leader tells about
-//! its own (section 12).
+//! Replication slots: computes the desired slots, reconciles the existing ones, and publishes the leader's positions.
 //!
 //! ```text
 //!   members, retain_slots, permanent slots ──► desired ──┬─► plan      drop, create, advance physical ones: at once
-//!                                        slots seen ─────┼─► logical   create, advance, prove, copy: beside the loop
+//!                                        slots seen ─────┼─► logical   create, advance, prove, copy: in the background
 //!                                                        └─► status    their positions, for the others
 //!   permanent logical slots, cascade ──► feedback        hot_standby_feedback
 //! ```
 //!
-//! Slots with `failover` (17 and later) are PostgreSQL's own business: they are not even seen.
+//! Slots with `failover` (PostgreSQL 17 and later) are managed by PostgreSQL. Only those that a former primary has left are dropped here.
 
 mod desired;
 mod feedback;
@@ -17,15 +16,16 @@ mod permanent;
 mod plan;
 mod status;
 
-pub use self::logical::{LeaderLook, LeaderSlots, LogicalReport, LogicalSlot, LogicalWork, SlotMemory};
-pub use self::plan::{SlotDrop, SlotPlan};
-
 use dcs_core::model::Role;
 
-use super::action::{Effect, Task};
 use super::cycle::Cycle;
-use super::observation::Monitor;
-use super::replica;
+use super::state::action::{Effect, Task};
+pub use super::state::memory::SlotMemory;
+use super::upstream;
+use crate::types::observation::Monitor;
+pub use crate::types::observation::{LeaderSlots, LogicalReport};
+use crate::types::severity::Severity;
+pub use crate::types::slots::{LeaderLook, LogicalSlot, LogicalWork, SlotDrop, SlotPlan};
 
 /// Orders the status write that follows a renewal.
 pub(super) fn publish_status(c: &mut Cycle<'_>) {
@@ -44,7 +44,7 @@ pub(super) fn publish_status(c: &mut Cycle<'_>) {
     c.push(Effect::WriteStatus(status));
 }
 
-/// C4: whether `hot_standby_feedback` must be on here. What was found out last stays while the store has no configuration.
+/// Forces `hot_standby_feedback` on where needed. Keeps the last result while the store has no configuration.
 pub(super) fn enforce_feedback(c: &mut Cycle<'_>) {
     if c.view.config.is_none() {
         return;
@@ -56,7 +56,7 @@ pub(super) fn enforce_feedback(c: &mut Cycle<'_>) {
     }
 }
 
-/// C23: looks after the slots of this node. The logical ones that should be copied from the leader, which takes a restart.
+/// Reconciles this node's slots. Returns the logical slots to copy from the leader, which requires a restart.
 pub(super) fn maintain(c: &mut Cycle<'_>) -> Vec<LogicalSlot> {
     let Some(seen) = &c.obs.server.slots else {
         return Vec::new();
@@ -66,7 +66,14 @@ pub(super) fn maintain(c: &mut Cycle<'_>) -> Vec<LogicalSlot> {
         return Vec::new();
     }
     let wanted = desired::wanted(plan::site(c.obs), c.cfg, &c.view);
-    let plan = plan::plan(c.obs, c.cfg, &c.view, seen, &wanted);
+    let mut plan = plan::plan(c.obs, c.cfg, &c.view, seen, &wanted);
+    // Until another member has taken over, this node may be promoted again and need them.
+    let leader_role = c.view.leader_member().and_then(|leader| leader.record.role());
+    let is_replaced = !c.lock_is_mine() && matches!(leader_role, Some(Role::Primary | Role::StandbyLeader));
+    for name in c.context.leftover_slots.iter().filter(|_| is_replaced && !c.paused()) {
+        let reason = format!("Dropping the leftover failover slot '{name}', so that PostgreSQL can synchronize it from the primary");
+        plan.drop.push(SlotDrop { name: name.clone(), severity: Severity::Info, reason });
+    }
     let wishes = logical::look_after(c.obs, &c.view, &mut c.memory.slots, seen, &wanted, c.now.moment);
     for error in wanted.errors {
         c.error(error);
@@ -81,19 +88,19 @@ pub(super) fn maintain(c: &mut Cycle<'_>) -> Vec<LogicalSlot> {
     wishes.copy
 }
 
-/// C23: copies `slots` from the leader; the line of the cycle if that is begun.
+/// Starts copying `slots` from the leader. Returns a status line if it does.
 pub(super) fn copy(c: &mut Cycle<'_>, slots: Vec<LogicalSlot>) -> Option<String> {
-    // A copy restarts the server, which nobody has asked for in pause. In failsafe mode every member is needed.
+    // A copy restarts the server. Maintenance mode forbids that, and failsafe mode needs every member.
     if slots.is_empty() || c.task.is_some() || c.paused() || c.lock_is_mine() || c.promise.is_some() {
         return None;
     }
-    let leader = c.view.leader_member().and_then(replica::upstream)?;
+    let leader = c.view.leader_member().and_then(upstream::of_member)?;
     let names: Vec<String> = slots.iter().map(|slot| format!("'{}'", slot.name)).collect();
     c.task = Some(Task::CopyLogicalSlots { leader, slots });
     Some(format!("Copying logical slots [{}] from the primary", names.join(", ")))
 }
 
-/// At a promotion: tells which logical slots might not be safe.
+/// Logs the logical slots that might be unsafe after the promotion.
 pub(super) fn warn_before_promotion(c: &mut Cycle<'_>) {
     let names: Vec<String> = c.memory.slots.unproven.keys().map(|name| format!("'{name}'")).collect();
     if !names.is_empty() {

@@ -1,21 +1,21 @@
-//! Permanent slots, as the dynamic configuration has them.
+//! Parses the permanent slots in the dynamic configuration.
 
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
 
-use super::super::observation::SlotObservation;
 use crate::settings::{GlobalConfig, values};
+use crate::types::observation::SlotObservation;
 
 /// The longest name of a slot.
 const LONGEST_NAME: usize = 63;
 
-/// What a slot is.
+/// The type of a slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// For servers, which read WAL.
+    /// Streams WAL.
     Physical,
-    /// For whoever reads decoded changes of one database.
+    /// Streams decoded changes of one database.
     Logical {
         /// The database.
         database: String,
@@ -34,21 +34,21 @@ impl Kind {
     }
 }
 
-/// The configured permanent slots of this kind of cluster, and what is wrong with the others.
+/// The permanent slots for this kind of cluster, and configuration errors.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Permanent {
     /// By name.
     pub(super) slots: BTreeMap<String, Kind>,
-    /// What to tell the operator.
+    /// Errors to log.
     pub(super) errors: Vec<String>,
 }
 
-/// Whether PostgreSQL would take `name`.
+/// Whether PostgreSQL accepts `name`.
 pub(super) fn is_valid_name(name: &str) -> bool {
     (1..=LONGEST_NAME).contains(&name.len()) && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_'))
 }
 
-/// Reads what is configured. Both words of `cluster_type` are honoured.
+/// Parses the configured slots. Honours both values of `cluster_type`.
 pub(super) fn permanent(cfg: &GlobalConfig) -> Permanent {
     let mut permanent = Permanent::default();
     let standby_cluster = cfg.standby_cluster.is_some();
@@ -69,12 +69,12 @@ pub(super) fn permanent(cfg: &GlobalConfig) -> Permanent {
     permanent
 }
 
-/// Whether a slot that is for the other kind of cluster is not for this one.
+/// Whether `cluster_type` names the other kind of cluster.
 fn excludes(cluster_type: &Value, standby_cluster: bool) -> bool {
     cluster_type.as_str() == Some(if standby_cluster { "primary" } else { "standby" })
 }
 
-/// What the attributes describe; nothing if that is no slot.
+/// The slot type that the attributes describe. `None` if they are invalid.
 fn kind(value: &Value) -> Option<Kind> {
     if !values::is_set(value) {
         return Some(Kind::Physical);

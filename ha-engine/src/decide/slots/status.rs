@@ -1,4 +1,4 @@
-//! What the leader tells about its slots, and which slots of absent members are kept (section 12.3).
+//! Builds the leader's `/status`, and expires the slots of absent members.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,12 +6,12 @@ use dcs_core::Moment;
 use dcs_core::keys::slot_name_from_member;
 use dcs_core::model::{ClusterView, Lsn, Status};
 
-use super::super::memory::Memory;
-use super::super::observation::Observation;
 use super::desired::wanted;
 use super::permanent::{Kind, permanent};
 use super::plan::{matching, site};
+use crate::decide::state::memory::Memory;
 use crate::settings::GlobalConfig;
+use crate::types::observation::Observation;
 
 /// The status that a leader publishes, and what to log: its position, the positions of the slots that it manages, and the
 /// slots that are kept for absent members.
@@ -19,7 +19,7 @@ pub(super) fn status(obs: &Observation, cfg: &GlobalConfig, view: &ClusterView, 
     let lsn = obs.server.monitor.lsn().unwrap_or(Lsn::ZERO);
     let mut status = Status { last_lsn: lsn, ..Status::default() };
     let Some(seen) = &obs.server.slots else {
-        // What cannot be seen now is what it was.
+        // The slots could not be read, so keep the published values.
         status.slots = view.status.slots.clone();
         status.retain_slots = view.status.retain_slots.clone();
         return (status, Vec::new());
@@ -47,7 +47,7 @@ pub(super) fn status(obs: &Observation, cfg: &GlobalConfig, view: &ClusterView, 
             None => false,
         });
     }
-    // Hardening rule X18: slots that the former leader kept start their time now instead of being lost.
+    // Rule X18: slots that the former leader retained start a new retention period.
     for name in &view.status.retain_slots {
         memory.retain_slots_seen.entry(name.clone()).or_insert(now);
     }

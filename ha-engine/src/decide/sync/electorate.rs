@@ -1,29 +1,28 @@
-//! Who may win when nobody leads, as far as `/sync` decides (sections 2.2, 2.3, 2.7 and 5.10).
+//! The nodes that `/sync` allows to win an election.
 
 use dcs_core::model::{ClusterView, MemberName, SyncState};
 
 use crate::settings::{GlobalConfig, SyncMode};
 
-/// The synchronous state that a race goes by.
+/// The synchronous state that an election uses.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Electorate {
     sync: SyncState,
     quorum: bool,
-    /// Whom it is not about, although the key has the name.
+    /// A listed node to treat as unlisted.
     without: Option<MemberName>,
 }
 
 impl Electorate {
-    /// The electorate; nothing if `/sync` restricts nobody: it is not in use, or not in force yet.
+    /// The electorate. `None` if synchronous mode is off or `/sync` is empty.
     pub(crate) fn of(view: &ClusterView, cfg: &GlobalConfig) -> Option<Self> {
         let active = cfg.synchronous_mode != SyncMode::Off && !view.sync.is_empty();
-        // A quorum in the key counts whatever the mode is by now: until a leader has rewritten the key, not everybody in it has
-        // every acknowledged commit.
+        // A stored quorum applies in any mode: until a leader rewrites the key, not every listed node has every acknowledged commit.
         let quorum = cfg.synchronous_mode == SyncMode::Quorum || view.sync.record.quorum > 0;
         active.then(|| Self { sync: view.sync.clone(), quorum, without: None })
     }
 
-    /// The same as if `name` were neither the leader that wrote the key nor one of its standbys.
+    /// Treats `name` as neither the key's leader nor one of its standbys.
     pub(crate) fn without(self, name: &MemberName) -> Self {
         Self { without: Some(name.clone()), ..self }
     }
@@ -42,7 +41,7 @@ impl Electorate {
         self.is_about(name) && self.sync.lists_or_leads(name)
     }
 
-    /// Q13: whether `name` may race at all; where votes are counted, they decide.
+    /// Whether `name` may be a candidate. In quorum mode any node may, and the votes decide.
     pub(crate) fn lets_race(&self, name: &MemberName) -> bool {
         self.counts_votes() || self.includes(name)
     }

@@ -1,14 +1,14 @@
-//! Which standbys could be synchronous now, and which of them should be (section 5.3).
+//! Chooses the synchronous standbys.
 
 use std::collections::BTreeSet;
 
 use dcs_core::model::{Lsn, Member, MemberName};
 
-use super::names::{EVERYBODY, Names};
-use super::sample::{SyncSample, SyncWord};
 use crate::settings::SyncMode;
+use crate::types::sync_names::{EVERYBODY, Names};
+use crate::types::sync_sample::{SyncSample, SyncWord};
 
-/// What the choice depends on, beside what the server shows.
+/// The inputs of the choice besides the server sample.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Choice<'a> {
     /// The members of the cluster.
@@ -19,7 +19,7 @@ pub(crate) struct Choice<'a> {
     pub(crate) mode: SyncMode,
     /// The wanted number.
     pub(crate) count: usize,
-    /// Who lags more, in bytes, is not eligible; 0 or less: no test.
+    /// The lag limit in bytes. 0 or less disables it.
     pub(crate) maximum_lag: i64,
 }
 
@@ -33,7 +33,7 @@ struct Candidate<'a> {
     nofailover: bool,
 }
 
-/// Members that may have sync duty: running, not `nosync`, not me.
+/// The other members that are running and not tagged `nosync`.
 pub(crate) fn may_have_duty<'a>(members: &'a [Member], me: &MemberName) -> impl Iterator<Item = &'a Member> {
     let me = me.clone();
     // PostgreSQL reads the name `*` as any standby, quoted or not.
@@ -43,8 +43,7 @@ pub(crate) fn may_have_duty<'a>(members: &'a [Member], me: &MemberName) -> impl 
         .filter(move |member| member.record.is_running() && !member.record.tags.nosync() && !me.same_as_standby(member.name.as_str()))
 }
 
-/// Whether `member` is supposed to stream from another standby whose chain begins here. Chains that bite their own tail
-/// begin nowhere.
+/// Whether `member` should stream from a cascade that starts at this primary. A cycle starts nowhere.
 fn should_cascade(able: &[&Member], sample: &SyncSample, member: &Member) -> bool {
     let find = |name: &str| able.iter().copied().find(|member| member.name.same_as_standby(name));
     let mut seen = BTreeSet::new();
@@ -110,9 +109,9 @@ pub(crate) fn active(sample: &SyncSample, choice: &Choice<'_>) -> Names {
 mod tests {
     use serde_json::{Value, json};
 
-    use super::super::sample::CommitLevel;
     use super::super::testing::{member, names, sender};
     use super::*;
+    use crate::types::sync_sample::CommitLevel;
 
     fn tagged(name: &str, tags: Value) -> Member {
         let mut member = member(name);

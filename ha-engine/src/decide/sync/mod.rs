@@ -1,79 +1,62 @@
-//! Synchronous modes (section 5): commits wait for standbys, and only nodes that have every acknowledged commit may be
-//! promoted.
+//! Synchronous modes: commits wait for standbys, and only a node with every acknowledged commit may be promoted.
 //!
-//! Two places must agree: `synchronous_standby_names` in the server says whom commits wait for, `/sync` in the store says
-//! who may win. The primary that holds the lock changes one of them at a time, in an order that keeps every winner a holder
-//! of every acknowledged commit, whenever the agent dies in between:
+//! `synchronous_standby_names` sets the standbys that commits wait for. `/sync` sets the nodes that may win an election. The leader
+//! changes one at a time, in an order that keeps every possible winner complete even if the agent dies between two steps:
 //!
 //! ```text
 //!   sample ─► proven ─► eligible ─► on_mode | quorum ─► one move ─► sample …
 //!     ▲                                                   │
-//!     └─────────── watch: looks between the cycles ◄──────┘ until nothing is left to do, or a proof is awaited
+//!     └─────────── watch: polls between the cycles ◄──────┘ until nothing is left to do, or a proof is awaited
 //! ```
 
 pub mod copies;
-pub(crate) mod duty;
 pub(crate) mod electorate;
 mod eligible;
+pub(crate) mod handoff;
 #[cfg(test)]
+#[path = "../../../tests/unit/sync_model/mod.rs"]
 mod model;
-pub mod names;
 mod on_mode;
 pub(crate) mod promotion;
-pub mod proven;
 mod quorum;
 pub(crate) mod receivers;
-pub mod sample;
+mod second_site;
 pub(crate) mod stalls;
 mod strict;
 #[cfg(test)]
-mod testing;
-pub mod watch;
+pub(crate) mod testing;
 
 use std::collections::BTreeMap;
 
 use dcs_core::Moment;
 use dcs_core::model::{Member, MemberName, Revision, SyncRecord};
 
-use self::names::{Kind, Names, StandbyNames};
-use self::proven::{Evidence, Proof, Retention};
-use self::sample::{SyncSample, SyncWord};
-use self::watch::SyncWatch;
-use super::action::{Answer, Ask, Effect, Severity, SyncWrite};
 use super::cycle::{Cycle, Outcome};
 use super::journal::{Record, Rule};
+use super::state::action::{Answer, Ask, Effect, SyncWrite};
+pub use super::state::sync::SyncMemory;
+use super::state::sync_proof::{Evidence, Proof, Retention};
+use super::state::sync_watch::SyncWatch;
+pub use super::state::{sync_proof as proven, sync_watch as watch};
 use crate::settings::{GlobalConfig, SyncMode};
+use crate::types::severity::Severity;
+use crate::types::sync_names::{self, Kind, Names, StandbyNames};
+use crate::types::sync_sample::{SyncSample, SyncWord};
+pub use crate::types::{sync_names as names, sync_sample as sample};
 
-/// More changes than any pass makes: three lead to the goal, and a few may precede them when the mode changes. What is left is
-/// done by the next cycle.
+/// The limit of changes in one pass. Three reach the goal, and a mode change needs a few more. The next cycle does any rest.
 const MOST_CHANGES: u32 = 12;
 
-/// What a primary remembers about synchronous replication.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct SyncMemory {
-    /// Which standbys hold every acknowledged commit.
-    pub proof: Proof,
-    /// When this node was first seen to be the primary.
-    pub primary_since: Option<Moment>,
-    /// Whether the agent has decided about `synchronous_standby_names`; otherwise the configured value is in force.
-    pub decides_names: bool,
-    /// Whether every write of `/sync` that this node has sent has come to an end. Otherwise one may still arrive, and nothing
-    /// that is read before the next write of its own can be built on.
-    pub confirmed: bool,
-    /// Whether an operator named this node as the leader: then it leads whatever `/sync` says.
-    pub appointed: bool,
-}
-
-/// What the operator wants.
+/// The configured synchronous replication settings.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Wanted {
     /// Named standbys or a quorum.
     pub(crate) mode: SyncMode,
-    /// Whether commits wait even if there is nobody to wait for.
+    /// Whether commits wait even if no standby is available.
     pub(crate) strict: bool,
     /// The number of synchronous standbys.
     pub(crate) count: usize,
-    /// Who lags more, in bytes, is not eligible; 0 or less: no test.
+    /// The lag limit in bytes. 0 or less disables it.
     pub(crate) maximum_lag: i64,
 }
 
@@ -88,14 +71,14 @@ impl Wanted {
     }
 }
 
-/// Both places, and what is known about the standbys.
+/// `/sync`, the server sample, and what is known about the standbys.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Scene<'a> {
     /// This node, the primary.
     pub(crate) me: &'a MemberName,
     /// The members of the cluster.
     pub(crate) members: &'a [Member],
-    /// What the operator wants.
+    /// The configured settings.
     pub(crate) wanted: Wanted,
     /// What `/sync` says.
     pub(crate) record: &'a SyncRecord,
@@ -108,15 +91,15 @@ pub(crate) struct Scene<'a> {
 /// What comes next in a pass.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Next {
-    /// Nothing; the proof of these is awaited.
+    /// No change. The proof of these standbys is pending.
     Stop(Names),
-    /// Write `/sync`, saying something before and after.
+    /// Write `/sync`, with log lines for before and after.
     Write(SyncRecord, Option<(Severity, String)>, Option<String>),
     /// Set `synchronous_standby_names`.
     Set(String, Vec<(Severity, String)>),
 }
 
-/// What one look at the scene comes to.
+/// The result of evaluating a scene.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Move {
     /// What is proven now.
@@ -166,7 +149,7 @@ fn quorum_step(scene: &Scene<'_>, names: &StandbyNames, active: &Names, proof: &
     let transition = if let Some(transition) = quorum::take_over(me, record, number, &named) {
         transition
     } else if names.kind == Kind::Priority && !named.is_empty() {
-        // What named mode, or the operator, left: the same promise in the other form, so that it can be proven.
+        // Convert a value left by mode `on` or by the operator to the equivalent `ANY` form, so that it can be proven.
         quorum::Transition::Sync { number, names: named }
     } else {
         quorum::next(&quorum::State {
@@ -181,7 +164,7 @@ fn quorum_step(scene: &Scene<'_>, names: &StandbyNames, active: &Names, proof: &
     };
     match transition {
         quorum::Transition::Goal => {
-            // With nobody to name, the text may still be that of another setting of strict mode.
+            // With no standbys, the value may still reflect an earlier setting of strict mode.
             let nobody = promotion::names_of_nobody(SyncMode::Quorum, wanted.strict);
             let differs = active.is_empty() && StandbyNames::parse(&nobody).as_ref() != Ok(names);
             if differs { set_quorum_names(wanted, 0, active) } else { Next::Stop(Names::default()) }
@@ -203,13 +186,13 @@ fn set_quorum_names(wanted: Wanted, number: usize, names: &Names) -> Next {
             format!("Replication factor {} requested, but {number} synchronous standbys available. Commits will be delayed.", least + 1);
         said.push((Severity::Warning, line));
     }
-    Next::Set(names::any_of(number.max(least), names), said)
+    Next::Set(sync_names::any_of(number.max(least), names), said)
 }
 
-/// What the journal says about a change of `/sync`.
+/// Records a change of `/sync` in the journal.
 fn note_record(c: &mut Cycle<'_>, before: &SyncRecord, after: &SyncRecord) {
-    let who = if after.standbys.is_empty() { "nobody".to_owned() } else { after.standbys.join(", ") };
-    let what = format!("if this primary fails, those who may take over by themselves are: {who}");
+    let who = if after.standbys.is_empty() { "none".to_owned() } else { after.standbys.join(", ") };
+    let what = format!("standbys eligible for automatic failover: {who}");
     c.note(Record::new(Rule::SyncKey, what).fact("quorum", after.quorum).fact("before", before.standbys.join(",")));
 }
 
@@ -224,13 +207,14 @@ struct Pass {
     sample: SyncSample,
 }
 
-/// E4: the primary that holds the lock looks after both places.
+/// Maintains `/sync` and `synchronous_standby_names` on the primary that holds the lock.
 pub(super) fn maintain(c: &mut Cycle<'_>) -> Outcome<()> {
+    second_site::report(c);
     if c.cfg.synchronous_mode == SyncMode::Off {
         return turn_off(c).map(drop);
     }
     let Some(sample) = c.obs.synchronous.clone() else {
-        // A server that does not answer changes nothing, and nothing is known about it.
+        // Change nothing while the server does not answer.
         return Ok(());
     };
     receivers::check(c, &sample)?;
@@ -238,7 +222,7 @@ pub(super) fn maintain(c: &mut Cycle<'_>) -> Outcome<()> {
     let since = *c.memory.sync.primary_since.get_or_insert(c.now.moment);
     let mut pass = Pass { record: c.view.sync.record.clone(), revision: c.view.sync.revision.clone(), sample };
     if !c.memory.sync.decides_names {
-        // What is in force stays in force until something else is decided, and not longer than that.
+        // Take over the current value unchanged until the first change.
         let text = pass.sample.names.clone();
         c.memory.sync.decides_names = matches!(c.need(Ask::SetSynchronousNames { step: 0, text })?, Answer::NamesSet { done: true, .. });
     }
@@ -248,8 +232,7 @@ pub(super) fn maintain(c: &mut Cycle<'_>) -> Outcome<()> {
     Ok(())
 }
 
-/// Hardening rule X22: the same is written again, so that a write that is still under way, made for the revision before this
-/// one, is refused. False if that did not work.
+/// Rule X22: rewrites `/sync` unchanged, so that a delayed write for the previous revision is refused. Returns whether it succeeded.
 ///
 /// After a store rollback the listed standbys may lack commits, so the key is written without them.
 fn confirm_key(c: &mut Cycle<'_>, pass: &mut Pass) -> Outcome<bool> {
@@ -268,7 +251,7 @@ fn confirm_key(c: &mut Cycle<'_>, pass: &mut Pass) -> Outcome<bool> {
     Ok(true)
 }
 
-/// Writes `/sync`. Nothing if it was not written, or nobody knows.
+/// Writes `/sync`. `None` if the write was refused or its outcome is unknown.
 fn write_key(c: &mut Cycle<'_>, record: &SyncRecord, expected: Option<&Revision>) -> Outcome<Option<Revision>> {
     match c.need(Ask::WriteSync(record.clone(), expected.cloned()))? {
         Answer::SyncWritten(SyncWrite::Applied(revision)) => {
@@ -283,7 +266,7 @@ fn write_key(c: &mut Cycle<'_>, record: &SyncRecord, expected: Option<&Revision>
     }
 }
 
-/// Synchronous mode is off: nobody may go by `/sync` any more. False if the key could not be cleared.
+/// Clears `/sync`, so that no election uses it. Returns whether it succeeded.
 pub(super) fn clear_key(c: &mut Cycle<'_>) -> Outcome<bool> {
     if c.view.sync.is_empty() {
         return Ok(true);
@@ -293,12 +276,11 @@ pub(super) fn clear_key(c: &mut Cycle<'_>) -> Outcome<bool> {
         return Ok(false);
     }
     c.info("Disabled synchronous replication");
-    c.note(Record::new(Rule::SyncKey, "synchronous mode is off: the /sync key is emptied"));
+    c.note(Record::new(Rule::SyncKey, "synchronous mode is off: cleared the /sync key"));
     Ok(true)
 }
 
-/// Synchronous mode is off: the key is cleared, then the operator's value comes into force. False if the key could not be cleared, or the
-/// value is not in force yet.
+/// Clears `/sync`, then restores the configured `synchronous_standby_names`. Returns whether both are done.
 pub(super) fn turn_off(c: &mut Cycle<'_>) -> Outcome<bool> {
     (c.memory.sync.proof, c.memory.sync.confirmed, c.context.pending_names) = (Proof::default(), false, None);
     if !clear_key(c)? {
@@ -307,18 +289,18 @@ pub(super) fn turn_off(c: &mut Cycle<'_>) -> Outcome<bool> {
     if c.memory.sync.decides_names {
         c.memory.sync.decides_names = !matches!(c.need(Ask::UseConfiguredNames)?, Answer::NamesSet { done: true, .. });
         if !c.memory.sync.decides_names {
-            c.note(Record::new(Rule::SyncNames, "the configured synchronous_standby_names come into force"));
+            c.note(Record::new(Rule::SyncNames, "restored the configured synchronous_standby_names"));
         }
     }
     Ok(!c.memory.sync.decides_names)
 }
 
-/// What came of the preparation of a promotion.
+/// The result of preparing a promotion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Prepared {
     /// Everything is in place.
     Done,
-    /// `/sync` is not what this node was elected by, or is not known to be: somebody else may be the one by now.
+    /// `/sync` may have changed since the election, so another node may be the right winner.
     Outdated,
     /// Something is not in place yet.
     NotYet,
@@ -334,10 +316,9 @@ pub(super) fn put_back(c: &mut Cycle<'_>, record: &SyncRecord) -> Outcome<bool> 
     Ok(written)
 }
 
-/// 5.8: what must be in place before a promotion. `overdue`: the names of earlier attempts never came into force.
+/// Writes `/sync` and `synchronous_standby_names` before a promotion. `overdue`: earlier attempts to set the latter never took effect.
 pub(super) fn prepare_promotion(c: &mut Cycle<'_>, overdue: bool) -> Outcome<Prepared> {
-    // Hardening rule X27: whoever has won has everything, and whom an operator has named need not. It comes before the key says that this node
-    // may win alone.
+    // Rule X27: a winner has every commit, and a named candidate need not. Record that before `/sync` lets this node win alone.
     if !c.memory.sync_applies && c.obs.server.copied {
         c.memory.sync_applies = c.written(Ask::ClaimData)?;
         if !c.memory.sync_applies {
@@ -352,6 +333,7 @@ pub(super) fn prepare_promotion(c: &mut Cycle<'_>, overdue: bool) -> Outcome<Pre
     // A stuck checkpointer never makes commits wait. Outside strict mode the node then starts without voters, as in mode `on`.
     let mode = if overdue && !c.cfg.synchronous_mode_strict { SyncMode::On } else { mode };
     let promotion::Preparation { record, names } = promotion::prepare(c.me(), &c.view.sync.record, mode, c.cfg.synchronous_mode_strict);
+    let names = second_site::for_promotion(c, names);
     // Also what is there already is written: so it is known to be what this node was elected by.
     let expected = c.view.sync.revision.clone();
     if write_key(c, &record, expected.as_ref())?.is_none() {
@@ -364,7 +346,7 @@ pub(super) fn prepare_promotion(c: &mut Cycle<'_>, overdue: bool) -> Outcome<Pre
     Ok(prepared(done))
 }
 
-/// B4: a new cluster begins without synchronous standbys; in strict mode nothing is acknowledged before there is one.
+/// Starts a new cluster without synchronous standbys. In strict mode commits wait for the first one.
 pub(super) fn begin(c: &mut Cycle<'_>) -> Outcome<()> {
     let mode = c.cfg.synchronous_mode;
     if mode != SyncMode::Off {
@@ -374,14 +356,14 @@ pub(super) fn begin(c: &mut Cycle<'_>) -> Outcome<()> {
     Ok(())
 }
 
-/// Whether there are voters and none of them has come yet. `mine`: the key says that I lead.
+/// Whether there are voters and none has connected yet. `mine`: `/sync` names this node as the leader.
 fn awaits_voters(mode: SyncMode, mine: bool, names: &StandbyNames, sample: &SyncSample) -> bool {
     let named = names.named();
     let nobody_streams = named.iter().all(|name| sample.walsender(name.as_str()).is_none());
     mode == SyncMode::Quorum && mine && !named.is_empty() && nobody_streams
 }
 
-/// After a promotion voters need a moment to connect to the new primary; a pass before that would strike them all off.
+/// Voters need time to connect after a promotion. An earlier pass would remove them all.
 fn waits_for_reconnection(c: &mut Cycle<'_>, pass: &Pass, since: Moment) -> bool {
     let Ok(names) = StandbyNames::parse(&pass.sample.names) else { return false };
     let until = since + c.cfg.loop_wait;
@@ -393,8 +375,8 @@ fn waits_for_reconnection(c: &mut Cycle<'_>, pass: &Pass, since: Moment) -> bool
     waits
 }
 
-/// Changes one thing after the other until nothing is left to do, or the cycle has lasted for a period: the lock comes first,
-/// and the next cycle goes on. The standbys whose proof is awaited.
+/// Applies changes one at a time until none is left, or until `loop_wait` has passed and the lock must be renewed. Returns the
+/// standbys whose proof is pending.
 fn run(c: &mut Cycle<'_>, pass: &mut Pass) -> Outcome<Names> {
     let wanted = Wanted::of(c.cfg);
     let until = c.obs.cycle_started + c.cfg.loop_wait;
@@ -416,7 +398,7 @@ fn run(c: &mut Cycle<'_>, pass: &mut Pass) -> Outcome<Names> {
         if record_needed && !c.effects.contains(&Effect::WriteWalRecord) {
             c.push(Effect::WriteWalRecord);
         }
-        // Nothing is built on the value in force while the server may still load another.
+        // Do not rely on the current value while the server may still load another.
         c.context.pending_names.take_if(|pending| *pending == pass.sample.names);
         match c.context.pending_names.clone().map_or(next, |text| Next::Set(text, Vec::new())) {
             Next::Stop(awaited) => return Ok(awaited),
@@ -429,7 +411,7 @@ fn run(c: &mut Cycle<'_>, pass: &mut Pass) -> Outcome<Names> {
                     c.warn("Updating sync state failed");
                     c.note(Record::new(
                         Rule::SyncRefused,
-                        "the /sync key was not changed: somebody else has changed it, or the store did not answer",
+                        "the /sync key was not changed: another writer changed it first, or the store did not answer",
                     ));
                     return Ok(Names::default());
                 };
@@ -459,7 +441,7 @@ fn run(c: &mut Cycle<'_>, pass: &mut Pass) -> Outcome<Names> {
     Ok(Names::default())
 }
 
-/// Says what would make another pass worth while before the period is over.
+/// Sets the conditions that trigger an early cycle.
 fn look_out(c: &mut Cycle<'_>, pass: Pass, awaited: Names) {
     let able = stalls::able(c);
     let streaming = able.iter().filter(|name| pass.sample.walsender(name.as_str()).is_some()).cloned().collect();

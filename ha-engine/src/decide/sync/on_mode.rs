@@ -1,6 +1,6 @@
-//! Named synchronous standbys: the order in which `/sync` and `synchronous_standby_names` change (section 5.5).
+//! Mode `on`: the order in which `/sync` and `synchronous_standby_names` change.
 //!
-//! Whoever is listed in `/sync` may be promoted, so it must hold every acknowledged commit:
+//! A node listed in `/sync` may be promoted, so it must have every acknowledged commit:
 //!
 //! ```text
 //!   adding:   synchronous_standby_names ─► proven ─► /sync
@@ -9,10 +9,10 @@
 
 use dcs_core::model::{MemberName, SyncRecord};
 
-use super::names::{self, Kind, Names, PLACEHOLDER, StandbyNames};
-use crate::decide::action::Severity;
+use crate::types::severity::Severity;
+use crate::types::sync_names::{self, Kind, Names, PLACEHOLDER, StandbyNames};
 
-/// Where things are.
+/// The current state.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct State<'a> {
     /// This node.
@@ -25,14 +25,14 @@ pub(crate) struct State<'a> {
     pub(crate) active: &'a Names,
     /// Those of them that are, and hold every acknowledged commit.
     pub(crate) confirmed: &'a Names,
-    /// Whether commits wait even if there is nobody to wait for.
+    /// Whether commits wait even if no standby is available.
     pub(crate) strict: bool,
 }
 
-/// What to do next; afterwards everything is looked at again.
+/// The next step. The state is evaluated again after it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// All is as it should be.
+    /// No change is needed.
     Done,
     /// These have to be proven first.
     Wait(Names),
@@ -40,16 +40,16 @@ pub(crate) enum Step {
     Write {
         /// The standbys.
         standbys: Names,
-        /// What to say before.
+        /// The line to log before the write.
         before: Option<(Severity, String)>,
-        /// What to say when it is written.
+        /// The line to log after the write.
         after: Option<String>,
     },
     /// Set `synchronous_standby_names` to this text.
     SetNames {
         /// The text.
         text: String,
-        /// What to say before.
+        /// The lines to log before the change.
         before: Vec<(Severity, String)>,
     },
 }
@@ -58,7 +58,6 @@ pub(crate) enum Step {
 pub(crate) fn next(state: &State<'_>) -> Step {
     let State { me, record, names, active, confirmed, strict } = *state;
     let none = Names::default();
-    // 1, 2
     match &record.leader {
         None => return Step::Write { standbys: none, before: None, after: Some("Enabled synchronous replication".to_owned()) },
         Some(leader) if !leader.same_as_standby(me.as_str()) => {
@@ -70,7 +69,6 @@ pub(crate) fn next(state: &State<'_>) -> Step {
         Some(_) => {}
     }
     let listed: Names = record.standbys.iter().cloned().collect();
-    // 3
     if *active == listed && listed != *confirmed {
         let said = format!(
             "Inconsistent state between synchronous_standby_names = {} and /sync = {} key detected, updating synchronous replication key...",
@@ -79,13 +77,12 @@ pub(crate) fn next(state: &State<'_>) -> Step {
         );
         return Step::Write { standbys: confirmed.clone(), before: Some((Severity::Warning, said)), after: None };
     }
-    // 5, and what quorum mode left behind
+    // Remove unconfirmed standbys, and a quorum left by quorum mode.
     if !listed.is_subset(confirmed) || record.quorum != 0 {
         let standbys = listed.intersection(confirmed);
         let said = format!("Updating synchronous privilege temporarily from {} to {}", listed.as_list(), standbys.as_list());
         return Step::Write { standbys, before: Some((Severity::Info, said)), after: None };
     }
-    // 6, 7
     let waits_for_nobody = active.is_empty() && strict;
     let (wanted, text) = if waits_for_nobody {
         (StandbyNames { kind: Kind::Priority, number: 1, names: none.with(&PLACEHOLDER.into()), everybody: false }, PLACEHOLDER.to_owned())
@@ -93,7 +90,7 @@ pub(crate) fn next(state: &State<'_>) -> Step {
         (StandbyNames::default(), String::new())
     } else {
         let wanted = StandbyNames { kind: Kind::Priority, number: active.len(), names: active.clone(), everybody: false };
-        (wanted, names::all_of(active))
+        (wanted, sync_names::all_of(active))
     };
     if *names != wanted {
         let mut before = Vec::new();
@@ -104,12 +101,10 @@ pub(crate) fn next(state: &State<'_>) -> Step {
         before.push((Severity::Info, format!("Assigning synchronous standby status to {shown}")));
         return Step::SetNames { text, before };
     }
-    // 9
     if !confirmed.is_empty() && *confirmed != listed {
         let said = format!("Synchronous standby status assigned to {}", confirmed.as_list());
         return Step::Write { standbys: confirmed.clone(), before: None, after: Some(said) };
     }
-    // 4, 8
     if active == confirmed { Step::Done } else { Step::Wait(active.difference(confirmed)) }
 }
 
@@ -118,7 +113,7 @@ mod tests {
     use super::super::testing::letters;
     use super::*;
 
-    /// `/sync` as `leader/standbys`, the text, P, K and strict; the step in short.
+    /// Formats the next step. `sync` is `/sync` as `leader/standbys`.
     fn step(sync: &str, text: &str, active: &str, confirmed: &str, strict: bool) -> String {
         let (leader, standbys) = sync.split_once('/').expect("leader/standbys");
         let record =

@@ -1,26 +1,25 @@
-//! What must be in place before a node is promoted (section 5.8, hardening rule X5).
+//! The synchronous state to write before a promotion (rule X5).
 
 use dcs_core::model::{MemberName, SyncRecord};
 
-use super::names::{self, Names, PLACEHOLDER};
 use super::quorum::{quorum_of, voters_with};
 use crate::settings::SyncMode;
+use crate::types::sync_names::{self, Names, PLACEHOLDER};
 
 /// What is written, in this order, before PostgreSQL is asked to promote.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Preparation {
-    /// `/sync`. Refused: no promotion now. It is written also if it stays as it is, as a
-    /// check of what the node was elected by.
+    /// `/sync`. It is written even if unchanged, to verify that the election is still valid. A refusal stops the promotion.
     pub(crate) record: SyncRecord,
     /// `synchronous_standby_names`.
     pub(crate) names: String,
 }
 
-/// The text while nobody is synchronous yet.
+/// `synchronous_standby_names` while there is no synchronous standby.
 pub(crate) fn names_of_nobody(mode: SyncMode, strict: bool) -> String {
     match mode {
         SyncMode::On if strict => PLACEHOLDER.to_owned(),
-        SyncMode::Quorum if strict => names::any_of(1, &Names::default()),
+        SyncMode::Quorum if strict => sync_names::any_of(1, &Names::default()),
         _ => String::new(),
     }
 }
@@ -33,19 +32,19 @@ pub(crate) fn prepare(me: &MemberName, stored: &SyncRecord, mode: SyncMode, stri
     let was_listed = former.len() <= stored.standbys.len() && stored.quorum == 0;
     if mode == SyncMode::On && strict && was_listed && !former.is_empty() {
         let record = SyncRecord { leader: Some(me.clone()), standbys: former.sorted(), quorum: 0 };
-        return Preparation { record, names: names::all_of(&former) };
+        return Preparation { record, names: sync_names::all_of(&former) };
     }
     let (SyncMode::Quorum, Some(leader)) = (mode, &stored.leader) else {
         // Standbys become synchronous as they connect.
         return Preparation { record: SyncRecord { leader: Some(me.clone()), ..SyncRecord::default() }, names: nobody };
     };
-    // Whoever could win before can win after, and every commit from now on reaches one of them.
+    // The winning sets stay the same, and every new commit reaches each of them.
     let all = stored.standbys.iter().cloned().collect::<Names>().with(leader);
     let others = all.without(me.as_str());
     let number = others.len().saturating_sub(quorum_of(stored));
     let text = match number {
-        0 if strict => names::any_of(1, &others),
-        number => names::any_of(number, &others),
+        0 if strict => sync_names::any_of(1, &others),
+        number => sync_names::any_of(number, &others),
     };
     let record = if leader.same_as_standby(me.as_str()) {
         stored.clone()
@@ -57,10 +56,10 @@ pub(crate) fn prepare(me: &MemberName, stored: &SyncRecord, mode: SyncMode, stri
 
 #[cfg(test)]
 mod tests {
-    use super::super::names::StandbyNames;
     use super::super::quorum::is_safe;
     use super::super::testing::letters;
     use super::*;
+    use crate::types::sync_names::StandbyNames;
 
     fn stored(leader: &str, quorum: u64, standbys: &str) -> SyncRecord {
         SyncRecord { leader: (leader != "-").then(|| MemberName::from(leader)), standbys: letters(standbys).sorted(), quorum }

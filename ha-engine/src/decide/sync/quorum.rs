@@ -1,8 +1,8 @@
-//! Quorum commit: which change comes next (section 5.7, hardening rule X4).
+//! Quorum mode: the order in which `/sync` and `synchronous_standby_names` change (rule X4).
 //!
-//! `synchronous_standby_names` says `ANY n (S)`: a commit is acknowledged when n of S have it. `/sync` says leader, voters V
-//! and quorum q: whoever wants to be promoted must see q other nodes of V and the leader that are not ahead of it, one more
-//! if it is no voter itself. Such a winning set must always contain a node that has every acknowledged commit.
+//! With `ANY n (S)`, a commit is acknowledged when n standbys of S have it. `/sync` holds the leader, the voters V and the quorum
+//! q. A candidate must see q other nodes, among V and the leader, that are not ahead of it. A non-voter needs one more. Every such
+//! winning set must contain a node that has every acknowledged commit.
 //!
 //! ```text
 //!   q or n is raised before the other one is lowered; V shrinks and q falls only when enough of V are proven
@@ -10,9 +10,9 @@
 
 use dcs_core::model::{MemberName, SyncRecord};
 
-use super::names::Names;
+use crate::types::sync_names::Names;
 
-/// Where things are.
+/// The current state.
 #[derive(Clone, Debug)]
 pub(crate) struct State<'a> {
     /// How many others a winner must have seen (`/sync`).
@@ -34,7 +34,7 @@ pub(crate) struct State<'a> {
 /// The next change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Transition {
-    /// All is as it should be.
+    /// No change is needed.
     Goal,
     /// More standbys must be proven first; these would do.
     Wait(Names),
@@ -45,7 +45,7 @@ pub(crate) enum Transition {
         /// Of whom.
         names: Names,
     },
-    /// Write `/sync`, with me as leader.
+    /// Write `/sync`, with this node as the leader.
     Quorum {
         /// The quorum.
         quorum: usize,
@@ -65,8 +65,7 @@ pub(crate) fn is_safe(quorum: usize, voters: &Names, number: usize, names: &Name
     number > 0 && voting + acknowledging > common
 }
 
-/// Row 0: `/sync` is led by somebody else, because this node could not write it before its promotion or an agent without
-/// rule X5 led before.
+/// Takes over a `/sync` that names another leader, because the write before the promotion failed or an agent without rule X5 led.
 pub(crate) fn take_over(me: &MemberName, record: &SyncRecord, number: usize, names: &Names) -> Option<Transition> {
     let leader = record.leader.as_ref().filter(|leader| !leader.same_as_standby(me.as_str()))?;
     let (quorum, voters) = (quorum_of(record), voters_with(me, leader, record));
@@ -77,7 +76,7 @@ pub(crate) fn take_over(me: &MemberName, record: &SyncRecord, number: usize, nam
     })
 }
 
-/// The quorum in `/sync`. Past any number of nodes one value is like the other: nobody can win.
+/// The quorum in `/sync`, capped at a value that no cluster can reach.
 pub(crate) fn quorum_of(record: &SyncRecord) -> usize {
     const BEYOND_REACH: u64 = 1_000_000;
     usize::try_from(record.quorum.min(BEYOND_REACH)).unwrap_or_default()
@@ -88,7 +87,7 @@ pub(crate) fn voters_with(me: &MemberName, leader: &MemberName, record: &SyncRec
     record.standbys.iter().cloned().collect::<Names>().without(me.as_str()).with(leader)
 }
 
-/// The next change on the way to: everybody who is active is waited for and votes.
+/// The next change towards the goal: every active standby is in `synchronous_standby_names` and votes.
 pub(crate) fn next(state: &State<'_>) -> Transition {
     let State { quorum, voters, names, active, count, proven, .. } = *state;
     let number = state.number.min(names.len());
@@ -96,15 +95,13 @@ pub(crate) fn next(state: &State<'_>) -> Transition {
     let wanted_quorum = active.len() - wanted_number;
     let none = || Transition::Quorum { quorum: 0, voters: Names::default() };
     if number != wanted_number || names != active {
-        // 1
         if is_safe(quorum, voters, wanted_number, active) {
             return Transition::Sync { number: wanted_number, names: active.clone() };
         }
-        // 2
         if active.is_empty() {
             return none();
         }
-        // 3: raising what a winner needs makes no new winner, so it needs no proof.
+        // Raising the quorum creates no new winner, so it needs no proof.
         let all = voters.union(names).union(active);
         let raised = (all.len() - number.min(wanted_number)).max(quorum + all.difference(voters).len());
         return Transition::Quorum { quorum: raised, voters: all };
@@ -112,16 +109,13 @@ pub(crate) fn next(state: &State<'_>) -> Transition {
     if quorum == wanted_quorum && voters == active {
         return Transition::Goal;
     }
-    // 4
     if active.is_empty() {
         return none();
     }
-    // 5
     let unproven = active.difference(proven);
     if unproven.len() <= wanted_quorum {
         return Transition::Quorum { quorum: wanted_quorum, voters: active.clone() };
     }
-    // 6
     Transition::Wait(unproven)
 }
 
@@ -132,7 +126,7 @@ mod tests {
     use super::super::testing::letters;
     use super::*;
 
-    /// The short form of appendix C.
+    /// Formats a transition for the test table.
     fn short(transition: &Transition) -> String {
         let set = |names: &Names| if names.is_empty() { "-".to_owned() } else { names.to_string().replace(", ", "") };
         match transition {
@@ -149,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn the_vectors_of_the_specification() {
+    fn each_state_in_the_table_has_its_next_transition() {
         // q,V | n,S | A | w | F | next
         let cases = [
             ("0,-", "0,-", "b", 1, "-", "Y(1,b)"),

@@ -4,46 +4,26 @@
 //! another cluster with the same name acknowledges commits in the member's place. While such a connection exists, the name is
 //! removed from `/sync` and from `synchronous_standby_names`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use dcs_core::keys::slot_name_from_member;
 use dcs_core::model::{Member, MemberName, MemberRecord, Revision};
 
-use super::duty;
-use super::names::Names;
-use super::sample::SyncSample;
-use crate::decide::candidates::{is_ours, target};
+use super::{handoff, second_site};
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::journal::{Record, Rule};
-use crate::decide::observation::{PeerAnswer, STREAMING};
-use crate::ports::ReplicationConnection;
-
-/// What the primary knows about its replication connections.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Receivers {
-    /// The connections as last read.
-    pub(crate) connections: Vec<ReplicationConnection>,
-    /// Why each of these WAL senders is not the member that it names. A verdict lasts as long as the connection.
-    foreign: BTreeMap<i32, &'static str>,
-    /// The names that are not trusted now.
-    pub(super) distrusted: Names,
-    /// Whether the last pass of strict mode found no eligible standby.
-    pub(super) none_eligible: bool,
-}
-
-/// Why `name` cannot be trusted, judging by `sample` alone.
-pub(super) fn doubt(sample: &SyncSample, name: &str) -> Option<&'static str> {
-    let mut senders = sample.walsenders.iter().filter(|sender| sender.application_name.to_lowercase() == name.to_lowercase());
-    let first = senders.next()?;
-    if senders.next().is_some() {
-        return Some("several replication connections use this name");
-    }
-    (first.flushed.is_some() && first.replayed.is_none()).then_some("the connection does not replay WAL, so it is not a standby")
-}
+use crate::decide::peers::{is_ours, target};
+use crate::decide::state::walsenders::{Receivers, doubt};
+use crate::settings::fits_application_name;
+use crate::types::observation::{PeerAnswer, STREAMING};
+use crate::types::server::ReplicationConnection;
+use crate::types::sync_names::Names;
+use crate::types::sync_sample::SyncSample;
 
 /// Finds the names that an outside receiver uses, and reports each once.
 pub(super) fn check(c: &mut Cycle<'_>, sample: &SyncSample) -> Outcome<()> {
     judge_connections(c)?;
+    report_unusable_names(c);
     let known = c.view.members.iter().map(|member| &member.name).chain(&c.view.sync.record.standbys);
     let names: BTreeSet<MemberName> = known.filter(|name| *name != c.me()).cloned().collect();
     let before = std::mem::take(&mut c.context.receivers.distrusted);
@@ -102,10 +82,27 @@ fn judge_connections(c: &mut Cycle<'_>) -> Outcome<()> {
     Ok(())
 }
 
-/// The members, with every distrusted name as a member that is tagged `nosync`.
+/// Reports each member once whose name PostgreSQL shortens or escapes in `application_name`, so that it never matches.
+fn report_unusable_names(c: &mut Cycle<'_>) {
+    let unusable: Names = c
+        .view
+        .members
+        .iter()
+        .map(|member| member.name.clone())
+        .filter(|name| !fits_application_name(name.as_str()) && name != c.me())
+        .collect();
+    for name in unusable.difference(&c.context.receivers.unusable).iter() {
+        let what = format!("{name} cannot be a synchronous standby: PostgreSQL needs a `name` of at most 63 printable ASCII characters");
+        c.warn(what.clone());
+        c.note(Record::new(Rule::SyncRefused, what));
+    }
+    c.context.receivers.unusable = unusable;
+}
+
+/// The members, with every name that is distrusted or barred for its site as a member that is tagged `nosync`.
 pub(super) fn members(c: &Cycle<'_>) -> Vec<Member> {
-    let distrusted = &c.context.receivers.distrusted;
-    let tags = duty::off_duty(&Default::default());
+    let distrusted = c.context.receivers.distrusted.union(&second_site::barred(c));
+    let tags = handoff::off_duty(&Default::default());
     let barred = |name: &MemberName| Member {
         name: name.clone(),
         revision: Revision::from(0_i64),

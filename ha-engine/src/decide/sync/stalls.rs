@@ -3,66 +3,15 @@
 //! PostgreSQL itself waits for `wal_sender_timeout`. A stalled standby is treated as disconnected, so the usual order of changes
 //! to `/sync` and `synchronous_standby_names` replaces it.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dcs_core::Moment;
 use dcs_core::model::Lsn;
 
 use super::eligible;
-use super::names::Names;
-use super::sample::SyncSample;
 use crate::decide::cycle::Cycle;
 use crate::decide::journal::{Record, Rule};
-
-/// How long commits wait for a standby that makes no progress while another one does.
-const WITH_REPLACEMENT: Duration = Duration::from_secs(2);
-
-/// For each standby that is behind while commits wait: its position, and since when it has been there. Names are in lower case.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Waits(BTreeMap<String, (Lsn, Moment)>);
-
-impl Waits {
-    pub(super) fn see(&mut self, sample: &SyncSample, now: Moment) {
-        let before = std::mem::take(&mut self.0);
-        for sender in sample.walsenders.iter().filter(|_| sample.commits_wait) {
-            let Some(position) = sender.position(sample.level).filter(|position| *position < sample.flushed) else { continue };
-            let name = sender.application_name.to_lowercase();
-            let since = before.get(&name).filter(|(known, _)| *known == position).map_or(now, |(_, since)| *since);
-            self.0.insert(name, (position, since));
-        }
-    }
-
-    /// Those of the `able` standbys that have stalled. `alone` is the limit if none of the others is further.
-    pub(super) fn stalled(&self, sample: &SyncSample, able: &Names, alone: Option<Duration>, now: Moment) -> Names {
-        let waited = |name: &str| self.0.get(&name.to_lowercase()).map(|(position, since)| (*position, now.saturating_since(*since)));
-        let is_ahead = |name: &str, position: Lsn| {
-            let moves = waited(name).is_none_or(|(_, waited)| waited < WITH_REPLACEMENT);
-            moves && sample.walsender(name).is_some_and(|sender| sender.position(sample.level) > Some(position))
-        };
-        let has_stalled = |name: &str| {
-            waited(name).is_some_and(|(position, waited)| {
-                let limit = if able.iter().any(|other| is_ahead(other.as_str(), position)) { Some(WITH_REPLACEMENT) } else { alone };
-                limit.is_some_and(|limit| waited >= limit)
-            })
-        };
-        able.iter().filter(|name| has_stalled(name.as_str())).cloned().collect()
-    }
-}
-
-/// What the primary knows about stalled standbys.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Stalls {
-    pub(crate) waits: Waits,
-    /// The stalled standbys, each with the position that it must reach before it is eligible again.
-    barred: BTreeMap<String, Lsn>,
-}
-
-impl Stalls {
-    pub(super) fn bars(&self, name: &str) -> bool {
-        self.barred.contains_key(&name.to_lowercase())
-    }
-}
+use crate::types::sync_names::Names;
+use crate::types::sync_sample::SyncSample;
 
 /// The members that may be synchronous and have not stalled.
 pub(super) fn able(c: &Cycle<'_>) -> Names {
@@ -96,9 +45,11 @@ pub(super) fn check(c: &mut Cycle<'_>, sample: &SyncSample) {
 
 #[cfg(test)]
 mod tests {
-    use super::super::sample::{SyncWord, Walsender};
     use super::super::testing::letters;
     use super::*;
+    use crate::decide::state::walsenders::Waits;
+    use crate::types::sync_sample::{SyncWord, Walsender};
+    use dcs_core::Moment;
 
     #[test]
     fn a_standby_stalls_only_if_commits_wait_and_it_makes_no_progress() {

@@ -3,12 +3,12 @@
 //! `/sync` stays as it is, and commits keep waiting for the standbys that it lists. No commit can be acknowledged without
 //! them, so they may still be promoted if the primary fails before they reconnect.
 
-use super::names::{self, Names, PLACEHOLDER, StandbyNames};
-use super::proven::waits_for_each;
 use super::quorum::quorum_of;
 use super::{Next, Scene};
-use crate::decide::action::Severity;
+use crate::decide::state::sync_proof::waits_for_each;
 use crate::settings::SyncMode;
+use crate::types::severity::Severity;
+use crate::types::sync_names::{self, Names, PLACEHOLDER, StandbyNames};
 
 /// The next step if the listed standbys are kept. Nothing if the usual transitions apply.
 pub(super) fn keep_listed(scene: &Scene<'_>, names: &StandbyNames, active: &Names) -> Option<Next> {
@@ -21,10 +21,10 @@ pub(super) fn keep_listed(scene: &Scene<'_>, names: &StandbyNames, active: &Name
         return None;
     }
     let text = match wanted.mode {
-        SyncMode::Quorum => names::any_of(listed.len().saturating_sub(quorum_of(record)).max(1), &listed),
+        SyncMode::Quorum => sync_names::any_of(listed.len().saturating_sub(quorum_of(record)).max(1), &listed),
         SyncMode::On | SyncMode::Off => {
             let were_waited_for = names.names.contains(PLACEHOLDER) || (waits_for_each(names) && listed.is_subset(&names.named()));
-            (record.quorum == 0 && were_waited_for).then(|| names::all_of(&listed))?
+            (record.quorum == 0 && were_waited_for).then(|| sync_names::all_of(&listed))?
         }
     };
     if StandbyNames::parse(&text).as_ref() == Ok(names) {

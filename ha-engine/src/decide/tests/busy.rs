@@ -1,17 +1,17 @@
-//! Rows A: a long task is running.
+//! Decisions while a long task is running.
 
 use std::time::Duration;
 
 use dcs_core::Renewal;
 use dcs_core::model::Role;
 
-use super::super::action::{DemoteKind, Effect};
-use super::super::observation::TaskKind;
 use super::{Situation, deeds, standby_answer};
+use crate::decide::state::action::{DemoteKind, Effect};
+use crate::types::observation::TaskKind;
 
 /// Must hold: case 31
 #[test]
-fn a2_the_lock_is_renewed_during_a_task() {
+fn the_lock_is_renewed_during_a_task() {
     let mut situation = Situation::primary().led_by("a").busy(TaskKind::Restart);
     assert_eq!(situation.line(), "updated leader lock during a task");
 }
@@ -35,7 +35,7 @@ fn hard_case_30_a3_losing_the_lock_during_pre_promote_cancels_the_promotion() {
 }
 
 #[test]
-fn a4_losing_the_lock_during_a_restart_stops_the_primary() {
+fn losing_the_lock_during_a_restart_stops_the_primary() {
     let mut situation = Situation::primary().led_by("a").busy(TaskKind::Restart);
     situation.renewal = Ok(Renewal::Lost);
     let decision = situation.decide();
@@ -52,7 +52,7 @@ fn hard_case_32_x10_losing_the_lock_during_a_promotion_stops_it_too() {
 }
 
 #[test]
-fn a5_a_task_of_a_replica_just_goes_on() {
+fn a_task_of_a_replica_just_goes_on() {
     let mut situation = Situation::replica().led_by("b").busy(TaskKind::Other);
     assert_eq!(situation.line(), "a task in progress");
 }

@@ -1,4 +1,4 @@
-//! The leader helps members that wait for consistency, and disturbs nobody otherwise.
+//! The leader writes WAL records only for members that wait for consistency.
 
 use std::time::Duration;
 
@@ -6,9 +6,9 @@ use dcs_core::model::{Member, Role, Timeline};
 use dcs_core::{Moment, Renewal};
 use serde_json::json;
 
-use super::super::action::Effect;
-use super::super::memory::RewindState;
 use super::Situation;
+use crate::decide::state::action::Effect;
+use crate::decide::state::memory::RewindState;
 
 /// The leader `a`, with `b` as `change` makes it.
 fn leader_with(change: impl FnOnce(&mut Member)) -> Situation {

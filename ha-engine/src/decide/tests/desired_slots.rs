@@ -1,13 +1,14 @@
-//! Section 12.1 and 12.2: which slots should exist on a node, and what is done about those that differ.
+//! The desired slots of a node, and the plan that reconciles them.
 
 use dcs_core::model::{Lsn, Member, Tags};
 use serde_json::{Value, json};
 
-use super::super::action::{Decision, Effect, Severity};
-use super::super::observation::{Monitor, SlotObservation, TransactionId};
-use super::super::slots::{LogicalWork, SlotPlan};
 use super::{Situation, global, says};
+use crate::decide::state::action::{Decision, Effect};
 use crate::settings::StandbyCluster;
+use crate::types::observation::{Monitor, SlotObservation, TransactionId};
+use crate::types::severity::Severity;
+use crate::types::slots::{LogicalWork, SlotPlan};
 
 pub(super) fn slot(name: &str) -> SlotObservation {
     SlotObservation {
@@ -100,7 +101,7 @@ fn every_node_has_slots_for_all_others_and_moves_those_that_nobody_uses() {
     let told = |position: u64| Some([("b".to_owned(), Lsn(position)), ("c".to_owned(), Lsn(position))].into());
     for (mut situation, position, moved) in [
         (replica(), 700, vec![("b".to_owned(), Lsn(700)), ("c".to_owned(), Lsn(700))]),
-        // Hard case 103: nobody moves to where the standby has not been.
+        // Hard case 103: a slot never advances beyond the standby's own WAL.
         (replica(), 2000, vec![("b".to_owned(), Lsn(1000)), ("c".to_owned(), Lsn(1000))]),
         (replica(), 500, Vec::new()),
         // Their owners move them.
@@ -144,13 +145,13 @@ fn the_slot_of_a_cascading_member_is_its_upstreams_and_a_reserve_of_the_leader()
         situation.view.status.slots = Some([("c".to_owned(), Lsn(600))].into());
         situation
     };
-    // On the leader it moves with what the member says of itself: its own slot there stands still.
+    // On the leader the slot advances to the position in the member key, because no consumer advances it.
     assert_eq!(plan(&cascade(leader()).decide()).advance, [("c".to_owned(), Lsn(800))]);
     // `a` is what `c` follows: the slot is in use, or will be.
     let mut upstream = cascade(replica());
     tag(&mut upstream, "c", json!({"replicatefrom": "a"}));
     assert_eq!(plan(&upstream.decide()), SlotPlan::default());
-    // Whoever names a member that does not exist streams from the leader.
+    // A member that names an unknown upstream streams from the leader.
     let mut stray = cascade(leader());
     tag(&mut stray, "c", json!({"replicatefrom": "gone"}));
     assert_eq!(plan(&stray.decide()), SlotPlan::default());
@@ -206,11 +207,11 @@ fn hard_case_102_the_slot_of_a_former_leader_is_retained_and_no_slot_with_xmin_i
     situation.view.status.retain_slots = ["a", "b", "c"].map(str::to_owned).to_vec();
     let with_xmin = SlotObservation { xmin: Some(TransactionId(7)), ..slot("c") };
     situation.obs.server.slots = Some(vec![slot("b"), with_xmin.clone()]);
-    // Nobody leads yet, then this node does and is still a standby.
+    // The lock is free, then this node holds it but is still a standby.
     assert_eq!(plan(&situation.decide()), SlotPlan::default());
     let mut situation = situation.led_by("a");
     assert_eq!(plan(&situation.decide()), SlotPlan::default());
-    // Somebody else has been promoted: the slot that nobody uses here would hold vacuum back for ever.
+    // Another node was promoted. The unused slot would hold back vacuum indefinitely.
     let mut situation = situation.led_by("c");
     situation.memory.lease = None;
     let decision = situation.decide();
@@ -301,8 +302,7 @@ fn ls() -> Value {
     json!({"type": "logical", "database": "postgres", "plugin": "pgoutput"})
 }
 
-/// Section 12.1 of configuration.md: attributes of a permanent slot, and what they make on a primary: physical, logical,
-/// nothing, or nothing and an error.
+/// The attributes of a permanent slot, and the result on a primary: physical, logical, no slot, or an error.
 #[test]
 fn a_permanent_slot_is_what_its_attributes_say() {
     for (attributes, physical, logical, error) in [
@@ -377,7 +377,7 @@ fn a_permanent_physical_slot_is_moved_on_replicas_and_on_the_leader_only_for_a_c
     };
     assert_eq!(plan(&ready(replica()).decide()).advance, [("ps".to_owned(), Lsn(800))]);
     assert_eq!(plan(&ready(leader()).decide()).advance, []);
-    // The member that the slot is for streams from somebody else, and says itself how far it is.
+    // The slot's member streams from another node and publishes its own position.
     let mut cascade = ready(leader().tagged("nofailover", json!(false)));
     cascade.view.members[2].name = "ps".into();
     cascade.obs.server.slots = Some(["b", "ps"].map(slot).to_vec());
@@ -433,7 +433,7 @@ fn hard_case_28_slots_are_computed_without_a_leader_in_the_view() {
 
 #[test]
 fn slots_are_made_while_this_node_is_being_promoted_and_not_during_any_other_task() {
-    use super::super::observation::TaskKind;
+    use crate::types::observation::TaskKind;
     let promoting = TaskKind::Promote { pre_promote_pending: false };
     assert_eq!(created(&Situation::replica().led_by("a").busy(promoting).decide()), ["b", "c"]);
     assert_eq!(created(&replica().busy(TaskKind::Other).decide()), Vec::<String>::new());

@@ -1,4 +1,4 @@
-//! Failsafe mode: what goes on without the store, and who stands back (section 6; rows C2, C24, D2, D3, E7, Q12).
+//! Failsafe mode: which primary continues without the store, and which nodes stay out of elections.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,12 +8,12 @@ use dcs_core::{Acquisition, LeaderLease};
 use proptest::prelude::*;
 use serde_json::{Map, Value, json};
 
-use super::super::action::{Ask, DemoteKind, Effect, Severity, Task};
-use super::super::failsafe::exclusion::{Exclusion, FailsafeCall, Promise};
-use super::super::failsafe::{Appeal, Extension};
-use super::super::observation::{PeerAnswer, PeerStatus, PeerTarget, SlotObservation, TaskKind};
-use super::properties;
-use super::{Situation, deeds, says, standby_answer};
+use super::{Situation, deeds, properties, says, standby_answer};
+use crate::decide::state::action::{Ask, DemoteKind, Effect, Task};
+use crate::decide::state::failsafe::{Appeal, Extension};
+use crate::types::exclusion::{Exclusion, FailsafeCall, Promise};
+use crate::types::observation::{PeerAnswer, PeerStatus, PeerTarget, SlotObservation, TaskKind};
+use crate::types::severity::Severity;
 
 const GOES_ON: &str = "continue to run as a leader because failsafe mode is enabled and all members are accessible";
 const STOPS: &str = "demoted self because DCS is not accessible and I was a leader";
@@ -60,7 +60,7 @@ fn promised_to(situation: &Situation, name: &str, slots: &[(&str, u64)]) -> Opti
 }
 
 #[test]
-fn d3_a_primary_goes_on_when_everybody_gives_their_word() {
+fn a_primary_goes_on_when_everybody_gives_their_word() {
     let mut situation = lost(Some(map(&["a", "b", "c"])));
     let extension = extension(&situation);
     situation.word = Some(extension.clone());
@@ -75,7 +75,7 @@ fn d3_a_primary_goes_on_when_everybody_gives_their_word() {
 }
 
 #[test]
-fn d4_a_primary_stops_when_somebody_does_not() {
+fn a_primary_stops_when_somebody_does_not() {
     let mut situation = lost(Some(map(&["a", "b", "c"])));
     situation.memory.failsafe.extension = Some(extension(&situation));
     let decision = situation.decide();
@@ -85,7 +85,7 @@ fn d4_a_primary_stops_when_somebody_does_not() {
 }
 
 #[test]
-fn d4_without_the_mode_or_a_usable_map_nobody_is_asked() {
+fn without_the_mode_or_a_usable_map_nobody_is_asked() {
     for map in [None, Some(json!("text")), Some(json!([])), Some(map(&["b", "c"])), Some(json!({"a": url("a"), "b": 5}))] {
         let mut situation = lost(map.clone());
         situation.word = Some(extension(&situation));
@@ -98,7 +98,7 @@ fn d4_without_the_mode_or_a_usable_map_nobody_is_asked() {
 }
 
 #[test]
-fn d3_who_is_alone_in_the_map_asks_nobody() {
+fn who_is_alone_in_the_map_asks_nobody() {
     let mut situation = lost(Some(map(&["a"])));
     situation.word = Some(extension(&situation));
     assert_eq!(situation.line(), GOES_ON);
@@ -109,7 +109,7 @@ fn hard_case_3_a_renewal_that_fails_asks_the_others() {
     let mut situation = failsafe(Situation::primary().led_by("a"));
     situation.memory.failsafe.map = Some(map(&["a", "b", "c"]));
     situation.word = Some(extension(&situation));
-    situation.renewal = Err(super::StoreFailed);
+    situation.renewal = Err(crate::types::observation::StoreFailed);
     assert_eq!(situation.line(), GOES_ON);
 }
 
@@ -124,7 +124,7 @@ fn hard_case_2_a_renewal_that_is_refused_stops_the_primary_at_once_and_asks_nobo
     assert!(!situation.asked.iter().any(|ask| matches!(ask, Ask::Word(_))));
 }
 
-/// Hardening rule X10 in row D3.
+/// A promotion in progress counts as a primary in failsafe mode too.
 /// Must hold: X10
 #[test]
 fn x10_a_promotion_under_way_is_kept_by_the_word_of_all() {
@@ -176,7 +176,7 @@ fn a_leader_writes_everybody_with_a_url_into_the_map() {
 }
 
 #[test]
-fn c24_a_lease_from_the_store_ends_failsafe_mode() {
+fn a_lease_from_the_store_ends_failsafe_mode() {
     let mut situation = failsafe(Situation::primary().led_by("a"));
     situation.memory.failsafe.extension = Some(extension(&situation));
     assert_eq!(situation.decide().memory.failsafe.extension, None);
@@ -192,7 +192,7 @@ fn hard_case_95_a_promotion_ends_what_was_remembered_of_failsafe_mode() {
 
 /// Must hold: SAF4
 #[test]
-fn q12_who_is_not_in_the_map_never_races() {
+fn who_is_not_in_the_map_never_races() {
     let race = |map: Option<Value>| {
         let mut situation = failsafe(Situation::replica()).peer("b", standby_answer(900)).peer("c", standby_answer(900));
         situation.view.failsafe = map;
@@ -210,7 +210,7 @@ fn q12_who_is_not_in_the_map_never_races() {
 }
 
 #[test]
-fn q14_whoever_is_in_the_map_is_asked_in_the_race_even_without_a_member_key() {
+fn whoever_is_in_the_map_is_asked_in_the_race_even_without_a_member_key() {
     let mut situation = failsafe(Situation::replica()).peer("c", standby_answer(2000));
     situation.view.failsafe = Some(map(&["a", "b", "c"]));
     situation.view.members.truncate(1);
@@ -260,15 +260,14 @@ fn a_named_candidate_whose_agent_was_just_restarted_does_not_lead_beside_whom_it
 /// Must hold: X20
 #[test]
 fn in_a_switchover_without_a_candidate_the_former_leader_is_asked_by_whoever_may_have_promised_it_something() {
-    let takes_the_lock = |just_started: bool, answer: Option<PeerAnswer>| {
+    let races = |just_started: bool, (role, state): (&str, &str), answer: Option<PeerAnswer>| {
         let mut situation = failsafe(Situation::replica()).requested(Some("c"), None).peer("b", standby_answer(900));
         situation.view.failsafe = Some(map(&["a", "b", "c"]));
         if just_started {
             situation.obs.started_at = situation.now;
         }
-        if matches!(&answer, Some(PeerAnswer::Status(status)) if !status.in_recovery) {
-            let former = situation.view.members.iter_mut().filter(|member| member.name == "c");
-            former.for_each(|member| member.record.role = Some("primary".to_owned()));
+        for member in situation.view.members.iter_mut().filter(|member| member.name == "c") {
+            (member.record.role, member.record.state) = (Some(role.to_owned()), Some(state.to_owned()));
         }
         situation.peers.extend(answer.map(|answer| ("c".to_owned(), answer)));
         situation.decide();
@@ -276,11 +275,14 @@ fn in_a_switchover_without_a_candidate_the_former_leader_is_asked_by_whoever_may
     };
     let PeerAnswer::Status(status) = standby_answer(0) else { unreachable!("a status") };
     let primary = PeerAnswer::Status(PeerStatus { in_recovery: false, ..status });
-    assert!(!takes_the_lock(true, Some(primary.clone())), "c was cut off from the store before it heard of the switchover");
-    assert!(takes_the_lock(true, Some(standby_answer(1000))), "c has stepped down, and is not ahead");
-    assert!(takes_the_lock(true, None), "c has stepped down, and is gone");
-    assert!(!takes_the_lock(false, Some(primary)), "c is listed as a primary and answers as one");
-    assert!(takes_the_lock(false, Some(standby_answer(1000))), "this agent knows that it has promised nothing");
+    let (leads, follows, stopped) = (("primary", "running"), ("replica", "running"), ("primary", "stopped"));
+    assert!(!races(true, leads, Some(primary.clone())), "c was cut off from the store before it heard of the switchover");
+    assert!(races(true, follows, Some(standby_answer(1000))), "c has stepped down, and is not ahead");
+    assert!(races(true, follows, None), "c has stepped down, and is gone");
+    assert!(!races(false, leads, Some(primary.clone())), "c is listed as a primary and answers as one");
+    assert!(races(false, follows, Some(standby_answer(1000))), "c has stepped down");
+    assert!(!races(true, stopped, Some(primary.clone())), "a restarted agent asks c although it is listed as stopped");
+    assert!(races(false, stopped, Some(primary)), "this agent knows that it has promised nothing");
 }
 
 #[test]
@@ -309,7 +311,7 @@ fn a_leader_without_a_member_key_is_followed_by_what_it_told() {
     assert_eq!(situation.line(), "no action. I am (a), a secondary, and following a leader (b)");
 }
 
-/// Hardening rule X20: the promise came while the race was being judged.
+/// The promise was made during the election.
 /// Must hold: X20
 #[test]
 fn x20_an_acquisition_that_was_not_sent_is_no_acquisition() {
@@ -325,7 +327,7 @@ fn x20_an_acquisition_that_was_not_sent_is_no_acquisition() {
     assert_eq!(followed.map(|upstream| upstream.name).as_deref(), Some("b"));
 }
 
-/// Hardening rule X20: a request for the lock that was given up arrived at the store after all.
+/// An abandoned lock request reached the store after all.
 /// Must hold: X20
 #[test]
 fn x20_a_lock_that_comes_after_the_promise_is_given_back() {
@@ -433,7 +435,7 @@ proptest! {
     }
 }
 
-/// The leader goes on without the store and never heard of the request. It has not asked this node for a promise.
+/// The leader runs in failsafe mode and never saw the request. It has not asked this node for a promise.
 /// Must hold: SAF1, X20
 #[test]
 fn a_request_does_not_let_a_node_outside_the_failsafe_key_promote_beside_the_leader() {

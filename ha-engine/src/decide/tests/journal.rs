@@ -1,15 +1,15 @@
-//! What decisions say about themselves.
+//! The journal records of decisions.
 
 use dcs_core::model::{HistoryLine, Lsn, Role, SyncRecord, Timeline};
 use dcs_core::{Acquisition, Renewal};
 use serde_json::json;
 
-use super::super::action::Decision;
-use super::super::journal::{Record, Rule};
-use super::super::memory::RewindState;
-use super::super::observation::{PeerAnswer, PeerStatus, StoreFailed, TaskKind};
 use super::{Situation, global, standby_answer};
-use crate::ports::DivergenceFacts;
+use crate::decide::journal::{Record, Rule};
+use crate::decide::state::action::Decision;
+use crate::decide::state::memory::RewindState;
+use crate::types::observation::{PeerAnswer, PeerStatus, StoreFailed, TaskKind};
+use crate::types::server::DivergenceFacts;
 
 fn record(decision: &Decision, rule: Rule) -> &Record {
     let found = decision.journal.iter().find(|record| record.rule == rule);
@@ -30,7 +30,7 @@ fn alive() -> PeerAnswer {
     PeerAnswer::Status(PeerStatus { in_recovery: false, ..status })
 }
 
-/// Every way to be kept from the lock, and the rule that says so.
+/// Every reason for not taking the lock, and its rule.
 #[test]
 fn every_reason_to_stay_out_of_the_race_has_a_rule_of_its_own() {
     let lagging = |mut situation: Situation| {
@@ -105,7 +105,7 @@ fn the_loser_tells_who_was_ahead_and_by_what() {
     let decision = Situation::replica().peer("b", standby_answer(1001)).peer("c", standby_answer(1000)).decide();
     let behind = record(&decision, Rule::RaceBehind);
     assert_eq!(behind.what, "this node does not take the free leader lock: b has more WAL");
-    assert_eq!(reasons(behind), [("b", "is ahead of this node"), ("c", "is as far as this node")]);
+    assert_eq!(reasons(behind), [("b", "is ahead of this node"), ("c", "is level with this node")]);
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn the_loss_of_a_leader_is_told_by_those_who_stay() {
     situation.view.leader = None;
     let free = situation.decide();
     let free = record(&free, Rule::LockFree);
-    assert_eq!(free.what, "the leader lock is free; b held it before: it gave the lock back or did not renew it in time");
+    assert_eq!(free.what, "the leader lock is free; b held it before: it released the lock or did not renew it in time");
     assert_eq!((fact(free, "former_leader"), fact(free, "its_role")), ("b", "primary"));
 
     let mut later = Situation { memory: situation.memory.clone(), ..Situation::replica() }.led_by("c");

@@ -1,17 +1,18 @@
-//! Rows H, E and M: the lock is mine.
+//! Decisions while this node holds the lock, including switchover and failover requests.
 
 use dcs_core::model::{FailoverRequest, Role, ScheduledTime, Timeline};
 use dcs_core::{InitializeWrite, Renewal};
 use jiff::tz::Offset;
 use serde_json::json;
 
-use super::super::action::{Ask, DemoteKind, Effect, Severity, Task};
-use super::super::memory::{Critical, RewindState};
-use super::super::observation::{Monitor, PeerAnswer, PeerStatus, PrimaryMonitor, StoreFailed};
 use super::{Situation, deeds, says, standby_answer};
+use crate::decide::state::action::{Ask, DemoteKind, Effect, Task};
+use crate::decide::state::memory::{Critical, RewindState};
+use crate::types::observation::{Monitor, PeerAnswer, PeerStatus, PrimaryMonitor, StoreFailed};
+use crate::types::severity::Severity;
 
 #[test]
-fn h5_a_leader_with_nothing_to_do_says_so_and_publishes_its_status() {
+fn a_leader_with_nothing_to_do_says_so_and_publishes_its_status() {
     let mut situation = Situation::primary().led_by("a");
     situation.memory.rewind = RewindState::Checkpoint;
     let decision = situation.decide();
@@ -31,7 +32,7 @@ fn the_slots_of_all_members_are_made_by_the_leader() {
 }
 
 #[test]
-fn h7_a_primary_whose_renewal_is_refused_stops_at_once() {
+fn a_primary_whose_renewal_is_refused_stops_at_once() {
     let mut situation = Situation::primary().led_by("a");
     situation.renewal = Ok(Renewal::Lost);
     let decision = situation.decide();
@@ -41,7 +42,7 @@ fn h7_a_primary_whose_renewal_is_refused_stops_at_once() {
 }
 
 #[test]
-fn h8_a_standby_whose_renewal_is_refused_does_not_promote() {
+fn a_standby_whose_renewal_is_refused_does_not_promote() {
     let mut situation = Situation::replica().led_by("a");
     situation.renewal = Ok(Renewal::Lost);
     let decision = situation.decide();
@@ -70,7 +71,7 @@ fn hard_case_36_a_primary_that_is_too_busy_to_answer_goes_by_its_lock() {
 
 /// Must hold: case 53
 #[test]
-fn e7_a_standby_that_holds_the_lock_is_promoted() {
+fn a_standby_that_holds_the_lock_is_promoted() {
     let mut situation = Situation::replica().led_by("a");
     // It has led before, and finished the checkpoint of that promotion.
     situation.memory.rewind = RewindState::Checkpoint;
@@ -82,7 +83,7 @@ fn e7_a_standby_that_holds_the_lock_is_promoted() {
 }
 
 #[test]
-fn e5_a_promotion_that_was_accepted_is_not_asked_for_again() {
+fn a_promotion_that_was_accepted_is_not_asked_for_again() {
     let mut situation = Situation::replica().led_by("a");
     situation.obs.server.role = Role::Promoted;
     assert_eq!(situation.decide().task, None);
@@ -90,7 +91,7 @@ fn e5_a_promotion_that_was_accepted_is_not_asked_for_again() {
 
 /// Must hold: case 29, P8-1
 #[test]
-fn e3_a_failed_pre_promote_script_gives_the_lock_back() {
+fn a_failed_pre_promote_script_gives_the_lock_back() {
     let mut situation = Situation::replica().led_by("a");
     situation.memory.critical = Critical::Done(false);
     let decision = situation.decide();
@@ -110,7 +111,7 @@ fn a_store_error_during_renewal_demotes_like_a_store_error_during_load() {
 
 /// Must hold: case 11
 #[test]
-fn c8_a_leader_writes_the_system_identifier_that_the_store_has_lost() {
+fn a_leader_writes_the_system_identifier_that_the_store_has_lost() {
     let mut situation = Situation::primary().led_by("a");
     situation.view.initialize = None;
     let decision = situation.decide();
@@ -122,7 +123,7 @@ fn c8_a_leader_writes_the_system_identifier_that_the_store_has_lost() {
 
 /// Must hold: case 12
 #[test]
-fn c9_a_leader_writes_the_configuration_that_the_store_has_lost() {
+fn a_leader_writes_the_configuration_that_the_store_has_lost() {
     let mut situation = Situation::primary().led_by("a");
     situation.view.config = None;
     let decision = situation.decide();
@@ -151,7 +152,7 @@ fn the_history_is_asked_for_when_the_store_does_not_have_the_timeline() {
 fn the_history_of_an_abandoned_cluster_is_emptied_on_the_first_timeline() {
     let mut fresh = Situation::primary().led_by("a").history(&[(1, 800)]);
     fresh.cfg.check_timeline = false;
-    let written = |decision: &super::super::action::Decision| {
+    let written = |decision: &crate::decide::state::action::Decision| {
         decision.effects.iter().find_map(|effect| match effect {
             Effect::WriteHistory(value) => Some(value.clone()),
             _ => None,
@@ -165,7 +166,7 @@ fn the_history_of_an_abandoned_cluster_is_emptied_on_the_first_timeline() {
 }
 
 #[test]
-fn m6_a_leader_steps_down_for_a_healthy_candidate() {
+fn a_leader_steps_down_for_a_healthy_candidate() {
     let mut situation = Situation::primary().led_by("a").requested(Some("a"), Some("b")).peer("b", standby_answer(1000));
     let decision = situation.decide();
     assert_eq!(decision.message, "switchover: demoting myself");
@@ -173,7 +174,7 @@ fn m6_a_leader_steps_down_for_a_healthy_candidate() {
 }
 
 #[test]
-fn m7_it_stays_if_the_candidate_is_not_healthy_and_clears_the_request() {
+fn it_stays_if_the_candidate_is_not_healthy_and_clears_the_request() {
     let mut situation = Situation::primary().led_by("a").requested(Some("a"), Some("b"));
     let decision = situation.decide();
     assert_eq!(decision.message, "no action. I am (a), the leader with the lock");
@@ -182,7 +183,7 @@ fn m7_it_stays_if_the_candidate_is_not_healthy_and_clears_the_request() {
 }
 
 #[test]
-fn m7_a_candidate_that_lags_too_much_is_not_healthy() {
+fn a_candidate_that_lags_too_much_is_not_healthy() {
     let mut situation = Situation::primary().led_by("a").requested(None, Some("b")).peer("b", standby_answer(10));
     situation.cfg.maximum_lag_on_failover = 100;
     let decision = situation.decide();
@@ -207,7 +208,7 @@ fn x2_a_candidate_on_an_abandoned_timeline_counts_only_up_to_the_switch() {
 }
 
 #[test]
-fn m3_a_request_for_another_leader_is_refused() {
+fn a_request_for_another_leader_is_refused() {
     let decision = Situation::primary().led_by("a").requested(Some("c"), None).decide();
     assert!(says(&decision, Severity::Warning, "switchover: leader name does not match: c != a"));
     assert_eq!(decision.task, None);
@@ -231,7 +232,7 @@ fn scheduled(seconds: i64) -> Situation {
 
 /// Must hold: X15
 #[test]
-fn m2_a_scheduled_switchover_waits_by_a_timer_and_not_by_sleeping() {
+fn a_scheduled_switchover_waits_by_a_timer_and_not_by_sleeping() {
     let decision = scheduled(100).decide();
     assert!(says(&decision, Severity::Info, "Awaiting switchover at"));
     assert_eq!(decision.wake_at, None);

@@ -1,16 +1,18 @@
-//! Section 12.2, step 4 and 5: permanent logical slots on the primary and on standbys, and the feedback that they need.
+//! Permanent logical slots on the primary and on standbys, and the feedback that they need.
 
 use std::time::Duration;
 
 use dcs_core::model::{Lsn, Role};
 use serde_json::{Value, json};
 
-use super::super::action::{Decision, Effect, Severity, Task};
-use super::super::observation::{Monitor, Postmaster, SlotObservation, TransactionId};
-use super::super::slots::{LeaderSlots, LogicalReport, LogicalSlot, LogicalWork, SlotMemory};
 use super::desired_slots::{logical, plan, slot, work};
 use super::{Situation, global, member, says};
+use crate::decide::state::action::{Decision, Effect, Task};
+use crate::decide::state::memory::SlotMemory;
 use crate::settings::StandbyCluster;
+use crate::types::observation::{LeaderSlots, LogicalReport, Monitor, Postmaster, SlotObservation, TransactionId};
+use crate::types::severity::Severity;
+use crate::types::slots::{LogicalSlot, LogicalWork};
 
 const SAFE: &str = "Logical slot ls is safe to be used after a failover";
 
@@ -19,7 +21,7 @@ fn with_slots(mut situation: Situation) -> Situation {
     situation
 }
 
-/// The replica `a` of `b`, which has the slot and has told that its consumer is at 800.
+/// The replica `a` of `b`. `b` has the slot and has published position 800.
 fn replica(mine: Option<SlotObservation>) -> Situation {
     let mut situation = with_slots(Situation::replica().led_by("b"));
     situation.view.status.slots = Some([("ls".to_owned(), Lsn(800))].into());
@@ -172,7 +174,7 @@ fn a_copied_slot_is_proven_when_the_leader_keeps_what_it_needs_and_has_since_bef
         (Some(695), 700, 700, false),
         (Some(701), 700, 700, false),
         (None, 700, 700, false),
-        // Transaction numbers go round.
+        // Transaction IDs wrap around.
         (Some(2), u32::MAX, 5, true),
         (Some(u32::MAX), 2, 5, false),
     ] {
@@ -267,7 +269,7 @@ fn replicates_from(situation: &mut Situation, name: &str, upstream: &str) {
     }
 }
 
-/// Section 9: no logical slots on a member that does not stream, or below one.
+/// A member that does not stream gets no logical slots, nor does one downstream of it.
 #[test]
 fn a_standby_without_a_way_to_the_primary_has_no_logical_slots() {
     let mut silent = replica(None).tagged("nostream", json!(true));
@@ -279,7 +281,7 @@ fn a_standby_without_a_way_to_the_primary_has_no_logical_slots() {
     let mut circle = replica(None).tagged("replicatefrom", json!("c"));
     replicates_from(&mut circle, "c", "a");
     assert_eq!(circle.decide().task, None);
-    // One that leads needs no way to anybody.
+    // The leader needs no upstream.
     let mut leads = with_slots(Situation::primary().led_by("a")).tagged("nostream", json!(true));
     assert_eq!(work(&leads.decide()).create, [configured_slot()]);
 }
@@ -292,7 +294,6 @@ fn feedback(situation: &mut Situation) -> Option<bool> {
     (needed != withdrawn).then_some(needed)
 }
 
-/// Section 14.7 of postgresql.md.
 #[test]
 fn feedback_is_forced_on_who_decodes_or_feeds_somebody_who_does() {
     let tagged = |name: &str, value: Value| replica(None).tagged(name, value);

@@ -1,4 +1,4 @@
-//! Situations, and what is decided in them. One test per row of the specification, in the file of its letter.
+//! Tests of the decision rules, and the `Situation` builder that they share.
 
 mod busy;
 mod consistency;
@@ -13,6 +13,7 @@ mod race;
 mod reconnect;
 mod replica;
 mod restart;
+mod sites;
 mod slots;
 mod standby;
 mod stopped;
@@ -31,24 +32,25 @@ use dcs_core::model::{
 use dcs_core::{Acquisition, LeaderLease, Moment, Renewal};
 use serde_json::{Map, Value, json};
 
-use super::action::{Answer, Answers, Ask, Decision, Effect, Severity, SyncWrite};
-use super::context::Context;
-use super::failsafe::Extension;
-use super::failsafe::exclusion::Promise;
-use super::memory::Memory;
-use super::observation::{
+use super::state::action::{Answer, Answers, Ask, Decision, Effect, SyncWrite};
+use super::state::context::Context;
+use super::state::failsafe::Extension;
+use super::state::memory::Memory;
+use super::{Now, decide_in};
+use crate::settings::GlobalConfig;
+use crate::types::exclusion::Promise;
+use crate::types::observation::{
     DataDir, Monitor, Observation, PeerAnswer, PeerStatus, PeerTarget, Postmaster, PrimaryMonitor, RewindPolicy, RunningTask,
     ServerObservation, StandbyMonitor, StoreFailed, TaskKind, WatchdogObservation,
 };
-use super::sync::names::{Kind, StandbyNames};
-use super::sync::sample::{SyncSample, SyncWord};
-use super::{Now, decide_in};
-use crate::ports::{ControlData, DivergenceFacts, RecoveryDiff};
-use crate::settings::GlobalConfig;
+use crate::types::server::{ControlData, DivergenceFacts, RecoveryDiff};
+use crate::types::severity::Severity;
+use crate::types::sync_names::{Kind, StandbyNames};
+use crate::types::sync_sample::{SyncSample, SyncWord};
 
 const SYSTEM_ID: &str = "7000000000000000001";
 
-/// A whole world around one decision: what is seen, and what the answers to questions would be.
+/// The inputs of one decision: the observation, and the answers to its requests.
 pub(super) struct Situation {
     pub(super) obs: Observation,
     pub(super) view: ClusterView,
@@ -64,10 +66,10 @@ pub(super) struct Situation {
     pub(super) control: Option<ControlData>,
     /// What this node has promised by the time it asks for the lock.
     pub(super) promised: Option<Promise>,
-    /// What asking everybody for their word brings.
+    /// The result of a failsafe request.
     pub(super) word: Option<Extension>,
     pub(super) divergence: Option<DivergenceFacts>,
-    /// How far the leader is, if it tells.
+    /// The leader's position, if it answers.
     pub(super) leader_position: Option<(Timeline, Lsn)>,
     pub(super) recovery_diff: RecoveryDiff,
     pub(super) own_timeline: Option<Timeline>,
@@ -95,7 +97,7 @@ pub(in crate::decide) fn global(document: Value) -> GlobalConfig {
     GlobalConfig::from_document(&document).expect("a usable document").0
 }
 
-pub(in crate::decide) fn member(name: &str) -> Member {
+pub(crate) fn member(name: &str) -> Member {
     Member {
         name: MemberName::from(name),
         revision: Revision::from(1_i64),
@@ -124,7 +126,7 @@ pub(super) fn standby_answer(position: u64) -> PeerAnswer {
 }
 
 impl Situation {
-    /// Node `a` of `a`, `b` and `c`, PostgreSQL up as `monitor` says; nobody leads.
+    /// Node `a` of `a`, `b` and `c`, PostgreSQL up as `monitor` says. The lock is free.
     fn with(role: Role, monitor: Monitor) -> Self {
         let server = ServerObservation {
             state: ServerState::Running,
@@ -293,7 +295,7 @@ impl Situation {
         self
     }
 
-    /// What the server shows once it has `text`: whoever is named takes part.
+    /// The sample once `text` is in effect: every named standby is synchronous.
     fn sample_with(&self, text: &str) -> Option<SyncSample> {
         let names = StandbyNames::parse(text).expect("usable");
         let word = if names.kind == Kind::Quorum { SyncWord::Quorum } else { SyncWord::Sync };
@@ -381,7 +383,7 @@ impl Situation {
         self.decide()
     }
 
-    /// Decides, and returns the line of the cycle.
+    /// Decides, and returns the status line.
     pub(super) fn line(&mut self) -> String {
         self.decide().message
     }

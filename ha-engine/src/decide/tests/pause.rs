@@ -1,16 +1,16 @@
-//! Maintenance mode (section 7).
+//! Decisions in maintenance mode.
 
 use dcs_core::Renewal;
 use dcs_core::model::{HistoryLine, Lsn, Role, ServerState, SystemId, Timeline};
 
-use super::super::action::{Ask, Effect, Task};
-use super::super::memory::RewindState;
 use super::{Situation, deeds, standby_answer};
-use crate::ports::DivergenceFacts;
+use crate::decide::state::action::{Ask, Effect, Task};
+use crate::decide::state::memory::RewindState;
+use crate::types::server::DivergenceFacts;
 
 /// Must hold: SAF18
 #[test]
-fn h6_a_paused_primary_goes_on_when_its_renewal_is_refused() {
+fn a_paused_primary_goes_on_when_its_renewal_is_refused() {
     let mut situation = Situation::primary().led_by("a").paused();
     situation.renewal = Ok(Renewal::Lost);
     let decision = situation.decide();
@@ -19,34 +19,34 @@ fn h6_a_paused_primary_goes_on_when_its_renewal_is_refused() {
 }
 
 #[test]
-fn h2_a_holder_that_is_not_primary_gives_the_lock_back() {
+fn a_holder_that_is_not_primary_gives_the_lock_back() {
     let decision = Situation::replica().led_by("a").paused().decide();
     assert_eq!(decision.message, "removed leader lock because postgres is not running as primary");
 }
 
 #[test]
-fn f1_a_paused_primary_without_the_lock_goes_on() {
+fn a_paused_primary_without_the_lock_goes_on() {
     let mut situation = Situation::primary().led_by("b").paused();
     assert_eq!(situation.line(), "continue to run as primary without lock");
 }
 
 /// Must hold: SAF18
 #[test]
-fn q7_no_replica_promotes_itself() {
+fn no_replica_promotes_itself() {
     let mut situation = Situation::replica().paused();
     assert_eq!(situation.line(), "no action. I am (a)");
     assert!(!situation.asked.contains(&Ask::AcquireLock));
 }
 
 #[test]
-fn q2_except_the_candidate_of_a_request() {
+fn in_pause_the_candidate_of_a_request_is_promoted() {
     let mut situation = Situation::replica().paused().requested(None, Some("a")).peer("b", standby_answer(9000));
     assert!(matches!(situation.decide().task, Some(Task::Promote { .. })));
 }
 
 /// Must hold: case 49
 #[test]
-fn q4_a_primary_with_the_right_identity_takes_the_free_lock() {
+fn a_primary_with_the_right_identity_takes_the_free_lock() {
     assert_eq!(Situation::primary().paused().line(), "acquired session lock as a leader");
     let mut foreign = Situation::primary().paused();
     foreign.obs.server.system_id = SystemId::parse("7999999999999999999");
@@ -55,7 +55,7 @@ fn q4_a_primary_with_the_right_identity_takes_the_free_lock() {
 
 /// Must hold: SAF18
 #[test]
-fn r1_and_r2_a_stopped_server_is_not_started() {
+fn a_stopped_server_is_not_started() {
     let decision = Situation::stopped(Role::Primary).led_by("a").paused().decide();
     assert_eq!(decision.message, "removed leader lock because postgres is not running");
     let decision = Situation::stopped(Role::Replica).led_by("b").paused().decide();
@@ -85,7 +85,7 @@ fn hard_case_87_who_was_promoted_by_hand_leads_and_the_former_primary_is_rewound
     assert_eq!(decision.message, "acquired session lock as a leader");
     // The pause ends. What it believed about a checkpoint of its own may be of an earlier time.
     let mut leader = Situation::primary().led_by("a");
-    leader.memory = super::super::memory::Memory { rewind: RewindState::Checkpoint, ..decision.memory };
+    leader.memory = crate::decide::state::memory::Memory { rewind: RewindState::Checkpoint, ..decision.memory };
     assert!(deeds(&leader.decide()).contains(&&Effect::CheckpointAfterPromotion), "others need it to rewind from here");
 
     let mut former = Situation::stopped(Role::Primary).led_by("b").control_state("shut down");
@@ -105,7 +105,7 @@ fn hard_case_87_who_was_promoted_by_hand_leads_and_the_former_primary_is_rewound
 
 /// Must hold: case 49, SAF16
 #[test]
-fn c16_foreign_data_does_not_end_the_agent_in_pause() {
+fn foreign_data_does_not_end_the_agent_in_pause() {
     let mut situation = Situation::primary().led_by("a").paused();
     situation.obs.server.system_id = SystemId::parse("7999999999999999999");
     let decision = situation.decide();
@@ -114,7 +114,7 @@ fn c16_foreign_data_does_not_end_the_agent_in_pause() {
 }
 
 #[test]
-fn c6_leaving_pause_forgets_what_was_known_about_divergence() {
+fn leaving_pause_forgets_what_was_known_about_divergence() {
     let mut situation = Situation::primary().led_by("a");
     situation.memory.was_paused = true;
     situation.memory.rewind = RewindState::Checkpoint;
@@ -126,48 +126,48 @@ fn c6_leaving_pause_forgets_what_was_known_about_divergence() {
 #[test]
 fn an_empty_data_directory_is_left_empty() {
     let mut situation = Situation::stopped(Role::Uninitialized).led_by("b").paused();
-    situation.obs.server.data_dir = super::super::observation::DataDir::Empty;
+    situation.obs.server.data_dir = crate::types::observation::DataDir::Empty;
     assert_eq!(situation.line(), "running with empty data directory");
 }
 
 #[test]
-fn k3_in_pause_only_the_named_candidate_moves() {
+fn in_pause_only_the_named_candidate_moves() {
     let mut situation = Situation::replica().paused().requested(None, Some("b")).peer("b", standby_answer(10));
     assert_eq!(situation.line(), "no action. I am (a)");
 }
 
 #[test]
-fn k2_in_pause_a_request_for_a_candidate_that_is_gone_is_cleared_by_a_primary() {
+fn in_pause_a_request_for_a_candidate_that_is_gone_is_cleared_by_a_primary() {
     let mut situation = Situation::primary().paused().requested(None, Some("gone"));
-    assert_eq!(situation.line(), "acquired session lock as a leader", "and then Q4 decides");
+    assert_eq!(situation.line(), "acquired session lock as a leader", "the primary then takes the free lock");
     assert!(situation.asked.iter().any(|ask| matches!(ask, Ask::WriteFailover(request, Some(_)) if request.is_empty())));
 }
 
 #[test]
-fn k7_in_pause_a_switchover_without_candidate_moves_nobody() {
+fn in_pause_a_switchover_without_candidate_moves_nobody() {
     let mut situation = Situation::replica().paused().requested(Some("b"), None);
     assert_eq!(situation.line(), "no action. I am (a)");
 }
 
 #[test]
-fn m5_in_pause_a_leader_refuses_a_switchover_without_candidate() {
+fn in_pause_a_leader_refuses_a_switchover_without_candidate() {
     let decision = Situation::primary().led_by("a").paused().requested(Some("a"), None).decide();
     assert!(super::says(
         &decision,
-        super::super::action::Severity::Warning,
+        crate::types::severity::Severity::Warning,
         "Switchover is possible only to a specific candidate in a paused state"
     ));
     assert_eq!(decision.task, None);
 }
 
 #[test]
-fn m1_in_pause_a_holder_that_is_not_primary_looks_at_no_request() {
+fn in_pause_a_holder_that_is_not_primary_looks_at_no_request() {
     let mut situation = Situation::replica().led_by("a").paused().requested(None, Some("a"));
-    assert_eq!(situation.line(), "waiting to become primary after promote...", "H1");
+    assert_eq!(situation.line(), "waiting to become primary after promote...");
 }
 
 #[test]
-fn s0_in_pause_a_starting_server_is_what_its_process_says() {
+fn in_pause_a_starting_server_is_what_its_process_says() {
     let mut situation = Situation::primary().led_by("a").paused();
     situation.obs.server.state = ServerState::Starting;
     let decision = situation.decide();

@@ -1,15 +1,15 @@
-//! Whatever the situation: what must never be decided.
+//! Safety properties that hold for every generated situation.
 
 use dcs_core::model::{MemberName, Role, ServerState};
 use dcs_core::{Acquisition, Renewal};
 use proptest::prelude::*;
 use serde_json::json;
 
-use super::super::action::{Ask, DemoteKind, Effect, Task};
-use super::super::journal::{Outcome, Rule};
-use super::super::memory::{Critical, RewindState};
-use super::super::observation::{DataDir, Monitor, PeerAnswer, PeerStatus, Postmaster, StoreFailed, TaskKind};
 use super::{Situation, lease, standby_answer};
+use crate::decide::journal::{Outcome, Rule};
+use crate::decide::state::action::{Ask, DemoteKind, Effect, Task};
+use crate::decide::state::memory::{Critical, RewindState};
+use crate::types::observation::{DataDir, Monitor, PeerAnswer, PeerStatus, Postmaster, StoreFailed, TaskKind};
 
 /// What happens to be the case, as small numbers.
 #[derive(Clone, Debug)]
@@ -149,7 +149,7 @@ proptest! {
         }
     }
 
-    /// The line in the log that asks for a report of a bug is for questions without end.
+    /// A decision that never stops asking would log a request for a bug report.
     ///
     /// Must hold: SAF22, LIV10
     #[test]

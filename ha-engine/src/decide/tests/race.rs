@@ -1,12 +1,13 @@
-//! Rows Q, K and U: nobody leads.
+//! Elections while the lock is free.
 
 use dcs_core::Acquisition;
 use dcs_core::model::{History, HistoryLine, Lsn, MemberName, Role, Timeline};
 use serde_json::json;
 
-use super::super::action::{Ask, Effect, Severity, Task};
-use super::super::observation::{Monitor, PeerAnswer, PeerStatus, PrimaryMonitor};
 use super::{SYSTEM_ID, Situation, deeds, says, standby_answer};
+use crate::decide::state::action::{Ask, Effect, Task};
+use crate::types::observation::{Monitor, PeerAnswer, PeerStatus, PrimaryMonitor};
+use crate::types::severity::Severity;
 
 const PROMOTED: &str = "promoted self to leader by acquiring session lock";
 const NOT_HEALTHIEST: &str = "following a different leader because i am not the healthiest node";
@@ -27,7 +28,7 @@ fn on_timeline(answer: PeerAnswer, timeline: u32) -> PeerAnswer {
 }
 
 #[test]
-fn u7_the_most_advanced_replica_takes_the_lock_and_is_promoted() {
+fn the_most_advanced_replica_takes_the_lock_and_is_promoted() {
     let mut situation = Situation::replica().peer("b", standby_answer(900)).peer("c", standby_answer(1000));
     let decision = situation.decide();
     assert_eq!(decision.message, PROMOTED);
@@ -37,7 +38,7 @@ fn u7_the_most_advanced_replica_takes_the_lock_and_is_promoted() {
 
 /// Must hold: SAF6
 #[test]
-fn g5_a_replica_that_is_behind_does_not_take_the_lock() {
+fn a_replica_that_is_behind_does_not_take_the_lock() {
     let mut situation = Situation::replica().peer("b", standby_answer(1001));
     let decision = situation.decide();
     assert_eq!(decision.message, NOT_HEALTHIEST);
@@ -188,7 +189,10 @@ fn x2_a_node_that_stays_out_for_its_timeline_or_its_lag_misleads_all_the_same() 
     lagging.cfg.maximum_lag_on_failover = 10;
     lagging.view.status.last_lsn = Lsn(820);
     let decision = lagging.decide();
-    assert!(says(&decision, Severity::Info, "My wal position exceeds maximum replication lag"), "G1 counts what my position is worth");
+    assert!(
+        says(&decision, Severity::Info, "My wal position exceeds maximum replication lag"),
+        "the lag check uses the projected position"
+    );
     assert!(decision.memory.misleads_by_position);
 }
 
@@ -210,7 +214,7 @@ fn x2_it_ends_when_somebody_leads_and_when_it_is_over() {
 /// Must hold: X2
 #[test]
 fn x2_the_tag_of_a_node_behind_the_newest_timeline_costs_it_nothing_among_ourselves() {
-    // I am on timeline 2 at 1000. Nobody reached more of timeline 1 than 800, so who is there at 5000 is worth 800.
+    // This node is on timeline 2 at 1000. Timeline 1 ended at 800, so a node at 5000 on it counts as 800.
     let mut newest = Situation::replica().history(&[(1, 800)]).peer("b", saying_nofailover(on_timeline(standby_answer(5000), 1)));
     newest.own_timeline = Some(Timeline(2));
     assert_eq!(newest.line(), PROMOTED);
@@ -257,7 +261,7 @@ fn hard_case_25_g8_with_equal_positions_and_only_then_the_higher_priority_wins()
     };
     assert_eq!(against(1000).line(), NOT_HEALTHIEST);
     assert_eq!(against(999).line(), PROMOTED, "a higher position wins over a higher priority");
-    assert_eq!(remembered_leader(against(1000), "b").line(), PROMOTED, "G7: except that of the former leader");
+    assert_eq!(remembered_leader(against(1000), "b").line(), PROMOTED, "the former leader's priority is ignored");
 }
 
 /// Must hold: case 28
@@ -278,10 +282,9 @@ fn hard_case_29_q1_after_a_failed_pre_promote_script_the_node_stays_out_for_a_tt
     assert_eq!(situation.line(), PROMOTED);
 }
 
-/// Found by the simulation: a leader that was stopped for longer than its lock lived came back after its successor had lost the
-/// store before it could write the history.
+/// A leader was suspended beyond its lease. It returns after its successor lost the store before writing `/history`.
 #[test]
-fn q5_in_synchronous_mode_a_primary_that_does_not_lead_the_sync_key_does_not_take_the_lock_back() {
+fn in_synchronous_mode_a_primary_that_does_not_lead_the_sync_key_does_not_take_the_lock_back() {
     let mut situation = Situation::primary();
     situation.cfg = super::global(json!({"synchronous_mode": true}));
     situation.view.sync.record.leader = Some(MemberName::from("b"));
@@ -309,10 +312,10 @@ fn hard_case_19_q6_a_primary_takes_the_free_lock_without_asking_anybody() {
 
 /// Must hold: case 27, SAF4
 #[test]
-fn q8_a_nofailover_node_follows() {
+fn a_nofailover_node_follows() {
     let mut situation = Situation::replica().tagged("nofailover", json!(true));
     assert_eq!(situation.line(), "following a different leader because I am not allowed to promote");
-    assert!(situation.asked.iter().any(|ask| matches!(ask, Ask::WaitForLock(_))), "U1 gives others time to take the lock");
+    assert!(situation.asked.iter().any(|ask| matches!(ask, Ask::WaitForLock(_))), "it gives others time to take the lock");
     let contradiction = |nofailover: bool, priority: u64| {
         Situation::replica().tagged("nofailover", json!(nofailover)).tagged("failover_priority", json!(priority)).line()
     };
@@ -321,7 +324,7 @@ fn q8_a_nofailover_node_follows() {
 }
 
 #[test]
-fn u4_losing_the_race_means_following() {
+fn losing_the_race_means_following() {
     let mut situation = Situation::replica();
     situation.acquisition = Ok(Acquisition::Lost(Some(MemberName::from("b"))));
     let decision = situation.decide();
@@ -331,15 +334,18 @@ fn u4_losing_the_race_means_following() {
 }
 
 #[test]
-fn k1_the_candidate_of_a_request_takes_the_lock_whatever_its_lag() {
+fn the_candidate_of_a_request_takes_the_lock_whatever_its_lag() {
     let mut situation = Situation::replica().requested(Some("b"), Some("a")).peer("c", standby_answer(5000));
     let decision = situation.decide();
     assert_eq!(decision.message, PROMOTED);
-    assert!(situation.asked.iter().any(|ask| matches!(ask, Ask::WriteFailover(request, None) if request.is_empty())), "U5 clears the key");
+    assert!(
+        situation.asked.iter().any(|ask| matches!(ask, Ask::WriteFailover(request, None) if request.is_empty())),
+        "the winner clears the key"
+    );
 }
 
 #[test]
-fn k5_everybody_else_leaves_it_to_a_candidate_that_is_able() {
+fn everybody_else_leaves_it_to_a_candidate_that_is_able() {
     let mut situation = Situation::replica().requested(Some("b"), Some("c")).peer("c", standby_answer(10));
     let decision = situation.decide();
     assert_eq!(decision.message, NOT_HEALTHIEST);
@@ -354,20 +360,20 @@ fn hard_case_84_k6_a_candidate_that_does_not_answer_is_passed_over() {
 
 /// Must hold: case 84
 #[test]
-fn k8_the_leader_that_stepped_down_leaves_it_to_the_others() {
+fn the_leader_that_stepped_down_leaves_it_to_the_others() {
     let mut situation = Situation::replica().requested(Some("a"), None).peer("b", standby_answer(1000));
     assert_eq!(situation.line(), NOT_HEALTHIEST);
 }
 
 /// Must hold: case 84
 #[test]
-fn k9_it_takes_the_lock_back_if_nobody_else_is_able() {
+fn it_takes_the_lock_back_if_nobody_else_is_able() {
     let mut situation = Situation::replica().requested(Some("a"), None);
     assert_eq!(situation.line(), PROMOTED);
 }
 
 #[test]
-fn k10_a_switchover_race_is_won_by_a_node_with_all_of_the_old_leaders_wal() {
+fn a_switchover_race_is_won_by_a_node_with_all_of_the_old_leaders_wal() {
     let mut situation = Situation::replica().requested(Some("b"), None).peer("b", standby_answer(1000)).peer("c", standby_answer(900));
     situation.view.status.last_lsn = Lsn(1000);
     assert_eq!(situation.line(), PROMOTED);
@@ -462,7 +468,7 @@ fn taking_the_lock_over_a_stale_synchronous_state_deletes_it_first() {
     situation.view.sync.record.leader = Some(MemberName::from("b"));
     situation.written = false;
     let decision = situation.decide();
-    assert_eq!(decision.message, "Postponing promotion because synchronous replication state was updated by somebody else", "E6");
+    assert_eq!(decision.message, "Postponing promotion because synchronous replication state was updated by somebody else");
     assert_eq!(decision.task, None);
     assert!(deeds(&decision).iter().all(|effect| !matches!(effect, Effect::SetRole(Role::Promoted))));
 }
@@ -476,7 +482,7 @@ fn hard_case_24_q3_a_server_that_is_starting_takes_no_lock() {
 }
 
 #[test]
-fn g2_and_g3_with_check_timeline_an_old_or_unknown_timeline_stays_out() {
+fn with_check_timeline_an_old_or_unknown_timeline_stays_out() {
     let mut situation = Situation::replica().history(&[(1, 5000)]);
     situation.cfg = super::global(json!({"check_timeline": true}));
     let decision = situation.decide();

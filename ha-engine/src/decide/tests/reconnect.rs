@@ -5,10 +5,10 @@ use std::time::Duration;
 use dcs_core::model::{Leader, MemberName, Revision};
 use serde_json::json;
 
-use super::super::action::Effect;
-use super::super::observation::Monitor;
 use super::Situation;
-use crate::ports::RecoveryDiff;
+use crate::decide::state::action::Effect;
+use crate::types::observation::Monitor;
+use crate::types::server::RecoveryDiff;
 
 /// The replica `a` of `b`; how its WAL receiver is doing and what `b` says.
 fn replica(streams: bool, upstream: &str) -> Situation {

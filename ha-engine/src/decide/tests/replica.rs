@@ -1,14 +1,14 @@
-//! Rows F and W: somebody else leads.
+//! Following the leader, and rewinding to it.
 
 use dcs_core::model::{HistoryLine, Lsn, Role, ServerState, Timeline};
 use serde_json::json;
 
-use super::super::action::{Ask, Decision, DemoteKind, Effect, Task};
-use super::super::memory::RewindState;
-use super::super::observation::{Monitor, TaskKind};
-use super::super::replica::plan_nobody;
 use super::{Situation, deeds};
-use crate::ports::{DivergenceFacts, Namesake, RecoveryDiff};
+use crate::decide::state::action::{Ask, Decision, DemoteKind, Effect, Task};
+use crate::decide::state::memory::RewindState;
+use crate::decide::upstream::plan_nobody;
+use crate::types::observation::{Monitor, TaskKind};
+use crate::types::server::{DivergenceFacts, Namesake, RecoveryDiff};
 
 /// The leader has left our timeline before our end.
 pub(super) fn diverged() -> Option<DivergenceFacts> {
@@ -24,14 +24,14 @@ pub(super) fn diverged() -> Option<DivergenceFacts> {
 }
 
 #[test]
-fn h10_a_replica_follows_the_leader() {
+fn a_replica_follows_the_leader() {
     let decision = Situation::replica().led_by("b").decide();
     assert_eq!(decision.message, "no action. I am (a), a secondary, and following a leader (b)");
     assert_eq!(decision.task, None);
 }
 
 #[test]
-fn f4_a_primary_that_sees_another_leader_stops_at_once() {
+fn a_primary_that_sees_another_leader_stops_at_once() {
     let decision = Situation::primary().led_by("b").decide();
     assert_eq!(decision.message, "demoting self because I do not have the lock and I was a leader");
     assert!(deeds(&decision).contains(&&Effect::Demote(DemoteKind::ImmediateNoLock)));
@@ -39,7 +39,7 @@ fn f4_a_primary_that_sees_another_leader_stops_at_once() {
 }
 
 #[test]
-fn f10_a_new_upstream_is_followed_by_a_reload_where_that_suffices() {
+fn a_new_upstream_is_followed_by_a_reload_where_that_suffices() {
     let mut situation = Situation::replica().led_by("b");
     situation.recovery_diff = RecoveryDiff::Reload;
     let decision = situation.decide();
@@ -48,7 +48,7 @@ fn f10_a_new_upstream_is_followed_by_a_reload_where_that_suffices() {
 }
 
 #[test]
-fn f9_and_by_a_restart_where_it_does_not() {
+fn a_new_upstream_is_followed_by_a_restart_where_a_reload_does_not_suffice() {
     let mut situation = Situation::replica().led_by("b");
     situation.recovery_diff = RecoveryDiff::Restart;
     assert!(matches!(situation.decide().task, Some(Task::Follow { name: "changing primary_conninfo and restarting", .. })));
@@ -90,7 +90,7 @@ fn nostream_follows_nobody() {
 }
 
 #[test]
-fn w2_a_diverged_replica_is_rewound() {
+fn a_diverged_replica_is_rewound() {
     let mut situation = Situation::replica().led_by("b");
     situation.memory.rewind = RewindState::Check;
     situation.divergence = diverged();
@@ -117,11 +117,11 @@ fn hard_case_53_w2_not_before_the_leader_has_finished_its_checkpoint() {
 
 /// Must hold: P13-4
 #[test]
-fn w3_what_cannot_be_rewound_is_rebuilt_if_a_setting_says_so() {
+fn what_cannot_be_rewound_is_rebuilt_if_a_setting_says_so() {
     let mut situation = Situation::replica().led_by("b");
     situation.memory.rewind = RewindState::Need;
     situation.obs.rewind_policy.can_rewind = false;
-    assert_eq!(situation.line(), "no action. I am (a), a secondary, and following a leader (b)", "W4");
+    assert_eq!(situation.line(), "no action. I am (a), a secondary, and following a leader (b)");
     situation.obs.rewind_policy.rebuild_diverged = true;
     assert_eq!(situation.line(), "reinitializing due to diverged timelines");
 }
@@ -196,7 +196,7 @@ fn x25_a_leader_whose_timeline_is_not_newer_is_compared_with_before_it_is_follow
     let waiting = led_on(1, "replica").decide();
     assert!(!follows(&waiting) && waiting.watch_members && waiting.memory.rewind == RewindState::Check);
     assert!(deeds(&waiting).contains(&&Effect::FollowByReload(plan_nobody())), "it disconnects from its former upstream");
-    assert_eq!(waiting.message, "not following b yet: it is on an older timeline, and cannot be compared with now");
+    assert_eq!(waiting.message, "not following b yet: it is on an older timeline, and the timelines cannot be compared now");
     // An agent that has just begun asks its server for the timeline first.
     let mut begun = led_on(1, "replica");
     (begun.memory.own_last_timeline, begun.own_timeline) = (None, Some(Timeline(2)));
@@ -216,7 +216,7 @@ fn x25_a_leader_whose_timeline_is_not_newer_is_compared_with_before_it_is_follow
 }
 
 #[test]
-fn f7_paused_replay_is_resumed() {
+fn paused_replay_is_resumed() {
     let mut situation = Situation::replica().led_by("b");
     if let Monitor::Standby(standby) = &mut situation.obs.server.monitor {
         standby.replay_paused = true;
@@ -254,7 +254,7 @@ fn hard_case_59_a_diverged_standby_that_cannot_start_is_rewound() {
     assert_eq!(situation.line(), "running pg_rewind from b");
 }
 
-/// An agent that has found it so never saw its timeline, and the leader may have been promoted anew meanwhile.
+/// The agent never saw this server's timeline, and the leader may have been promoted again meanwhile.
 #[test]
 fn a_standby_that_goes_on_starting_is_compared_with_the_leader_now_and_then() {
     let is_compared = |periods: u32, paused: bool| {
@@ -279,7 +279,7 @@ fn the_first_cycle_on_an_adopted_standby_compares_histories_and_calls_on_start()
     let decision = situation.decide();
     assert_eq!(decision.memory.rewind, RewindState::Check);
     assert!(decision.memory.managed);
-    assert!(deeds(&decision).contains(&&Effect::Call(crate::ports::CallbackEvent::Start)));
+    assert!(deeds(&decision).contains(&&Effect::Call(crate::types::server::CallbackEvent::Start)));
     assert_eq!(situation.obs.server.role, Role::Replica);
 }
 

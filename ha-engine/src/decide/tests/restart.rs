@@ -1,4 +1,4 @@
-//! Restarts on schedule and on condition (section 11), and schedules in general (section 4.4).
+//! Scheduled and conditional restarts, and scheduled switchovers.
 
 use std::time::Duration;
 
@@ -6,12 +6,13 @@ use dcs_core::model::{PendingRestart, ScheduledTime};
 use jiff::tz::Offset;
 use serde_json::{Map, Value, json};
 
-use super::super::action::{Severity, Task};
-use super::super::journal::Rule;
-use super::super::observation::{Postmaster, TaskKind};
-use super::super::restart::{ScheduledRestart, refusal};
 use super::{Situation, says};
-use crate::handle::RestartRequest;
+use crate::decide::journal::Rule;
+use crate::decide::operator::restart::refusal;
+use crate::decide::state::action::Task;
+use crate::types::observation::{Postmaster, TaskKind};
+use crate::types::restart::{RestartRequest, ScheduledRestart};
+use crate::types::severity::Severity;
 
 /// A restart planned so many seconds from now, when the postmaster of the situation was running.
 fn planned(mut situation: Situation, seconds: i64, filters: Value) -> Situation {
@@ -130,4 +131,24 @@ fn hard_case_85_a_scheduled_switchover_of_a_former_leader_is_cleared_when_it_is_
     let decision = situation.decide();
     assert!(says(&decision, Severity::Warning, "switchover: leader name does not match: b != a"));
     assert!(says(&decision, Severity::Info, "Cleaning up failover key") && decision.task.is_none());
+}
+
+#[test]
+fn a_restart_that_came_due_during_another_restart_is_carried_out() {
+    for (running_for, expected) in [(1, true), (600, false)] {
+        let mut situation = planned(leader(), -700, json!({}));
+        situation.memory.scheduled_restart.as_mut().expect("planned").postmaster_started_at = None;
+        situation.obs.server.since = situation.now;
+        situation.now = situation.now + Duration::from_secs(running_for);
+        situation.renewal = Ok(dcs_core::Renewal::Renewed(dcs_core::LeaderLease::granted(situation.now, situation.cfg.ttl)));
+        assert_eq!(matches!(situation.decide().task, Some(Task::Restart { .. })), expected, "{running_for}");
+    }
+}
+
+#[test]
+fn a_restart_for_pending_settings_waits_until_they_are_applied() {
+    let mut situation = planned(leader(), 0, json!({"restart_pending": true}));
+    situation.context.settings_pending = true;
+    let decision = situation.decide();
+    assert!(decision.task.is_none() && decision.memory.scheduled_restart.is_some());
 }

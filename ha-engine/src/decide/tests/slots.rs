@@ -1,4 +1,4 @@
-//! Section 12: the slots of absent members, over the restart of an agent and the change of a leader.
+//! Retention of absent members' slots across agent restarts and leader changes.
 
 use std::time::Duration;
 
@@ -6,12 +6,13 @@ use dcs_core::Acquisition;
 use dcs_core::model::{Lsn, Role, Status};
 use serde_json::json;
 
-use super::super::action::{Decision, Effect, Severity};
-use super::super::memory::{Memory, RewindState};
-use super::super::observation::SlotObservation;
-use super::super::slots::SlotPlan;
 use super::desired_slots::{logical, slot};
 use super::{Situation, deeds, global, lease, says};
+use crate::decide::state::action::{Decision, Effect};
+use crate::decide::state::memory::{Memory, RewindState};
+use crate::types::observation::SlotObservation;
+use crate::types::severity::Severity;
+use crate::types::slots::SlotPlan;
 
 /// The leader `a` with the slots of `b`, `c` and of `gone`, which is a member no more and is retained.
 fn leader_with_a_retained_slot() -> Situation {
@@ -133,7 +134,7 @@ fn names(status: &Status) -> Vec<(&str, u64)> {
     status.slots.iter().flatten().map(|(name, lsn)| (name.as_str(), lsn.0)).collect()
 }
 
-/// Section 12.3: what is told, of which slots.
+/// The slots that the leader publishes.
 #[test]
 fn the_leader_tells_of_the_slots_that_it_manages_and_of_its_own() {
     let mut situation = leader_with_a_retained_slot();

@@ -1,15 +1,15 @@
-//! Standby clusters (section 8), and who follows whom.
+//! Standby clusters, and the choice of upstream.
 
 use dcs_core::Renewal;
 use dcs_core::model::{Lsn, Role, Tags, Timeline};
 use serde_json::{Value, json};
 
-use super::super::action::{Answer, Ask, Decision, DemoteKind, Effect, Task};
-use super::super::memory::{Critical, RewindState};
-use super::super::observation::{DataDir, Monitor, PeerAnswer, PeerStatus};
 use super::replica::diverged;
 use super::{Situation, global, standby_answer};
-use crate::ports::{CallbackEvent, FollowPlan, RecoveryDiff};
+use crate::decide::state::action::{Answer, Ask, Decision, DemoteKind, Effect, Task};
+use crate::decide::state::memory::{Critical, RewindState};
+use crate::types::observation::{DataDir, Monitor, PeerAnswer, PeerStatus};
+use crate::types::server::{CallbackEvent, FollowPlan, RecoveryDiff};
 
 const LEADING: &str = "no action. I am (a), the standby leader with the lock";
 const FOLLOWING: &str = "no action. I am (a), a secondary, and following a standby leader (b)";
@@ -80,7 +80,7 @@ fn whom_a_member_of_a_standby_cluster_follows() {
     assert_eq!(followed(from_c), expected("c", Some("a"), Role::Replica, 2));
     let nostream = Situation::replica().led_by("b").standby_cluster().tagged("nostream", json!(true));
     assert_eq!(followed(nostream), expected("nobody", None, Role::Replica, 2));
-    // While nobody leads, everybody follows the remote member; the others may be ahead.
+    // While the lock is free, every node follows the remote member. The others may be ahead.
     let alone = Situation::replica().standby_cluster().peer("b", standby_answer(2000));
     assert_eq!(followed(alone), expected(REMOTE, Some("dr_1"), Role::Replica, 3));
     let mut without_slots = standby_leader();
@@ -120,12 +120,12 @@ fn hard_case_90_members_of_a_paused_standby_cluster_keep_their_upstream_and_its_
 }
 
 #[test]
-fn h4_the_holder_of_the_lock_leads_without_being_promoted() {
+fn the_holder_of_the_lock_leads_without_being_promoted() {
     let mut new = Situation::replica().led_by("a").standby_cluster();
     let decision = new.decide();
     assert_eq!(decision.message, "promoted self to a standby leader because i had the session lock");
     assert_eq!(decision.task, None);
-    assert_eq!(deeds(&decision), [&Effect::SetRole(Role::StandbyLeader), &Effect::Call(CallbackEvent::RoleChange)], "F11");
+    assert_eq!(deeds(&decision), [&Effect::SetRole(Role::StandbyLeader), &Effect::Call(CallbackEvent::RoleChange)]);
 
     let decision = standby_leader().decide();
     assert_eq!(decision.message, LEADING);
@@ -134,7 +134,7 @@ fn h4_the_holder_of_the_lock_leads_without_being_promoted() {
 }
 
 #[test]
-fn u6_who_wins_the_race_becomes_the_standby_leader() {
+fn who_wins_the_race_becomes_the_standby_leader() {
     let mut situation = Situation::replica().standby_cluster().peer("b", standby_answer(1000));
     situation.recovery_diff = RecoveryDiff::Reload;
     // The view that is loaded after the acquisition.
@@ -157,7 +157,7 @@ fn a_standby_leader_that_lost_the_lock_is_a_replica_again() {
 }
 
 #[test]
-fn h8_a_standby_leader_whose_renewal_is_refused_goes_on_as_a_standby() {
+fn a_standby_leader_whose_renewal_is_refused_goes_on_as_a_standby() {
     let mut situation = standby_leader();
     situation.renewal = Ok(Renewal::Lost);
     let decision = situation.decide();
@@ -166,7 +166,7 @@ fn h8_a_standby_leader_whose_renewal_is_refused_goes_on_as_a_standby() {
 }
 
 #[test]
-fn h9_and_h10_the_line_of_a_member_names_the_standby_leader() {
+fn the_line_of_a_member_names_the_standby_leader() {
     assert_eq!(Situation::replica().led_by("b").standby_cluster().line(), FOLLOWING);
 }
 #[test]
@@ -191,7 +191,7 @@ fn hard_case_91_a_primary_with_the_lock_is_demoted_when_the_cluster_becomes_a_st
     assert!(matches!(promoting.decide().task, Some(Task::DemoteCluster { .. })), "a promotion that was requested counts");
 
     let paused = Situation::primary().led_by("a").standby_cluster().paused().decide();
-    assert_eq!((paused.message.as_str(), paused.task), ("continue to run as primary without lock", None), "F1");
+    assert_eq!((paused.message.as_str(), paused.task), ("continue to run as primary without lock", None));
 }
 #[test]
 fn hard_case_91_the_standby_leader_is_promoted_when_the_cluster_stands_alone() {
@@ -241,7 +241,7 @@ fn the_race_compares_bare_positions_whatever_the_timelines() {
         situation.cfg.check_timeline = true;
         situation
     };
-    assert!(races(situation().peer("b", ahead_on_old(9, 900))), "G2, G3: timelines do not matter");
+    assert!(races(situation().peer("b", ahead_on_old(9, 900))), "timelines do not matter");
     assert!(!races(situation().peer("b", ahead_on_old(1, 1001))), "who is ahead wins");
     let mut normal = situation().peer("b", ahead_on_old(1, 900));
     normal.cfg.standby_cluster = None;
@@ -249,7 +249,7 @@ fn the_race_compares_bare_positions_whatever_the_timelines() {
 }
 
 #[test]
-fn f8_without_the_leaders_member_key_nothing_changes() {
+fn without_the_leaders_member_key_nothing_changes() {
     let mut situation = Situation::replica().led_by("b").standby_cluster();
     situation.view.members.retain(|member| member.name != "b");
     assert_eq!(situation.line(), "continue following the old known standby leader");
@@ -270,7 +270,7 @@ fn every_member_is_compared_with_the_remote_member_and_rewound_from_it() {
 }
 
 #[test]
-fn w3_nothing_is_rebuilt_because_of_diverged_timelines() {
+fn nothing_is_rebuilt_because_of_diverged_timelines() {
     let mut situation = standby_leader();
     situation.obs.rewind_policy.can_rewind = false;
     situation.obs.rewind_policy.rebuild_diverged = true;
@@ -281,7 +281,7 @@ fn w3_nothing_is_rebuilt_because_of_diverged_timelines() {
 }
 
 #[test]
-fn f5_a_newer_history_file_is_a_reason_to_compare() {
+fn a_newer_history_file_is_a_reason_to_compare() {
     let ask = Ask::HistoryFile(Timeline(2));
     let file = Answer::HistoryFile(Some((Vec::new(), "then".to_owned())));
     for (file, compares) in [(file, true), (Answer::HistoryFile(None), false)] {
@@ -296,7 +296,7 @@ fn f5_a_newer_history_file_is_a_reason_to_compare() {
 }
 
 #[test]
-fn r13_to_r15_a_stopped_standby_is_started_as_what_it_is() {
+fn a_stopped_standby_is_started_as_what_it_is() {
     let stopped = || Situation::stopped(Role::Replica).control_state("shut down in recovery");
     let follow = |mut situation: Situation| {
         let decision = situation.decide();
@@ -316,7 +316,7 @@ fn r13_to_r15_a_stopped_standby_is_started_as_what_it_is() {
 }
 
 #[test]
-fn p1_a_standby_leader_that_cannot_be_started_gives_the_lock_back() {
+fn a_standby_leader_that_cannot_be_started_gives_the_lock_back() {
     let mut situation = Situation::stopped(Role::StandbyLeader).led_by("a").standby_cluster();
     situation.memory.recovering = true;
     let decision = situation.decide();
@@ -335,7 +335,7 @@ fn empty() -> Situation {
 }
 
 #[test]
-fn n1_the_first_node_copies_the_remote_member() {
+fn the_first_node_copies_the_remote_member() {
     let mut situation = empty();
     let decision = situation.decide();
     assert_eq!(decision.message, "trying to bootstrap a new standby leader");
@@ -345,19 +345,19 @@ fn n1_the_first_node_copies_the_remote_member() {
     assert!(decision.memory.bootstrapping && decision.memory.critical == Critical::Pending);
 
     situation.view.initialize = Some(String::new());
-    assert_eq!(situation.line(), "waiting for standby_leader to bootstrap", "N6");
+    assert_eq!(situation.line(), "waiting for standby_leader to bootstrap");
     situation.obs.server.data_dir = DataDir::HalfCopy;
     assert_eq!(situation.line(), "trying to bootstrap a new standby leader", "it was this node whose machine went down");
     situation.obs.server.data_dir = DataDir::Empty;
     situation.view.initialize = Some("7000000000000000001".to_owned());
     situation.obs.has_leaderless_method = true;
     let decision = situation.decide();
-    assert_eq!(decision.message, "trying to bootstrap (without leader)", "N5");
+    assert_eq!(decision.message, "trying to bootstrap (without leader)");
     assert!(matches!(decision.task, Some(Task::Clone { source, .. }) if source.node.as_ref().is_some_and(|node| node.remote)));
 }
 
 #[test]
-fn b4_the_copy_takes_the_lock_and_announces_the_cluster() {
+fn the_copy_takes_the_lock_and_announces_the_cluster() {
     let mut situation = standby_leader();
     situation.view = dcs_core::model::ClusterView { initialize: Some(String::new()), ..Default::default() };
     situation.memory.bootstrapping = true;
@@ -385,7 +385,7 @@ fn slots_of_cascading_members_are_on_the_standby_leader() {
 }
 
 #[test]
-fn d2_a_standby_leader_goes_on_without_the_store() {
+fn a_standby_leader_goes_on_without_the_store() {
     let mut situation = standby_leader();
     situation.store_lost = true;
     let decision = situation.decide();
@@ -393,7 +393,7 @@ fn d2_a_standby_leader_goes_on_without_the_store() {
     assert!(deeds(&decision).is_empty());
 }
 
-/// Section 9: whoever names whom, each walk ends.
+/// Following `replicatefrom` terminates for any topology.
 #[test]
 fn members_that_replicate_from_each_other_are_decided_about_like_others() {
     for (role, leader) in [(Role::Replica, "c"), (Role::Primary, "a")] {

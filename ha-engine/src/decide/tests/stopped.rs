@@ -1,14 +1,14 @@
-//! Rows C14 to C19, N, P and R: no data, foreign data, PostgreSQL down.
+//! Decisions with no data, another cluster's data, or a stopped server.
 
 use std::time::Duration;
 
 use dcs_core::model::{Role, ServerState, SystemId};
 
-use super::super::action::{Ask, AtExit, DemoteKind, Effect, Task};
-use super::super::memory::{Critical, RefusedRewind, RewindState};
-use super::super::observation::{DataDir, Postmaster, RewindPolicy};
 use super::{SYSTEM_ID, Situation, deeds, member, standby_answer};
-use crate::ports::CallbackEvent;
+use crate::decide::state::action::{Ask, AtExit, DemoteKind, Effect, Task};
+use crate::decide::state::memory::{Critical, RefusedRewind, RewindState};
+use crate::types::observation::{DataDir, Postmaster, RewindPolicy};
+use crate::types::server::CallbackEvent;
 
 fn empty() -> Situation {
     let mut situation = Situation::stopped(Role::Uninitialized);
@@ -25,7 +25,7 @@ fn brand_new() -> Situation {
 }
 
 #[test]
-fn n2_the_first_node_bootstraps_a_new_cluster() {
+fn the_first_node_bootstraps_a_new_cluster() {
     let mut situation = brand_new();
     let decision = situation.decide();
     assert_eq!(decision.message, "trying to bootstrap a new cluster");
@@ -35,7 +35,7 @@ fn n2_the_first_node_bootstraps_a_new_cluster() {
 
 /// Must hold: P9-1
 #[test]
-fn n3_only_one_node_bootstraps() {
+fn only_one_node_bootstraps() {
     let mut situation = brand_new();
     situation.written = false;
     let decision = situation.decide();
@@ -45,7 +45,7 @@ fn n3_only_one_node_bootstraps() {
 
 /// Must hold: P9-8, C4-1
 #[test]
-fn n6_the_others_wait() {
+fn the_others_wait() {
     let mut situation = brand_new();
     situation.view.initialize = Some(String::new());
     assert_eq!(situation.line(), "waiting for leader to bootstrap");
@@ -57,7 +57,7 @@ fn n6_the_others_wait() {
 }
 
 #[test]
-fn n4_a_new_node_copies_the_leader() {
+fn a_new_node_copies_the_leader() {
     let decision = empty().led_by("b").decide();
     assert_eq!(decision.message, "trying to bootstrap from leader 'b'");
     assert!(matches!(decision.task, Some(Task::Clone { ref name, .. }) if name == "bootstrap from leader 'b'"));
@@ -65,7 +65,7 @@ fn n4_a_new_node_copies_the_leader() {
 
 /// Must hold: P22a-3
 #[test]
-fn n4_the_first_copies_of_a_new_cluster_do_not_wait_for_a_spread_checkpoint() {
+fn the_first_copies_of_a_new_cluster_do_not_wait_for_a_spread_checkpoint() {
     let fast = |mut situation: Situation| match situation.decide().task {
         Some(Task::Clone { source, .. }) => source.fast_checkpoint,
         other => panic!("{other:?}"),
@@ -81,7 +81,7 @@ fn n4_the_first_copies_of_a_new_cluster_do_not_wait_for_a_spread_checkpoint() {
 
 /// Must hold: P10-7, G4
 #[test]
-fn n4_it_prefers_a_member_that_offers_itself() {
+fn it_prefers_a_member_that_offers_itself() {
     let mut situation = empty().led_by("b");
     for member in &mut situation.view.members {
         if member.name == "c" {
@@ -133,7 +133,7 @@ fn hard_case_48_c18_a_running_standby_without_a_cluster_is_not_taken_over() {
 
 /// Must hold: P11-1
 #[test]
-fn c19_a_running_primary_without_a_cluster_becomes_its_leader() {
+fn a_running_primary_without_a_cluster_becomes_its_leader() {
     let mut situation = Situation::primary();
     situation.view = dcs_core::model::ClusterView::default();
     situation.memory.managed = false;
@@ -174,7 +174,7 @@ fn hard_case_41_x11_with_nobody_to_fail_over_to_it_is_started_instead() {
 
 /// Must hold: P12-3
 #[test]
-fn r9_a_crashed_node_without_the_lock_recovers_before_it_is_compared() {
+fn a_crashed_node_without_the_lock_recovers_before_it_is_compared() {
     let mut situation = Situation::stopped(Role::Primary).led_by("b").control_state("in production");
     let decision = situation.decide();
     assert_eq!(decision.task, Some(Task::CrashRecovery));
@@ -192,7 +192,7 @@ fn hard_case_44_r8_a_backup_label_is_left_to_postgresql() {
 }
 
 #[test]
-fn r11_a_stopped_leader_starts_read_only_and_is_promoted_later() {
+fn a_stopped_leader_starts_read_only_and_is_promoted_later() {
     let mut situation = Situation::stopped(Role::Demoted).led_by("a").control_state("shut down");
     situation.obs.server.state = ServerState::Stopped;
     let decision = situation.decide();
@@ -201,14 +201,14 @@ fn r11_a_stopped_leader_starts_read_only_and_is_promoted_later() {
 }
 
 #[test]
-fn r15_a_stopped_replica_is_started() {
+fn a_stopped_replica_is_started() {
     let mut situation = Situation::stopped(Role::Replica).led_by("b").control_state("shut down in recovery");
     assert_eq!(situation.line(), "starting as a secondary");
-    assert!(situation.asked.iter().any(|ask| matches!(ask, Ask::Divergence(_))), "R12 compares first");
+    assert!(situation.asked.iter().any(|ask| matches!(ask, Ask::Divergence(_))), "it compares first");
 }
 
 #[test]
-fn r12_not_again_after_a_rewind() {
+fn a_rewound_node_is_not_compared_again_before_its_start() {
     let mut situation = Situation::stopped(Role::Replica).led_by("b").control_state("in archive recovery");
     situation.memory.rewind = RewindState::Success;
     assert_eq!(situation.line(), "starting as a secondary");
@@ -227,7 +227,7 @@ fn hard_case_54_what_a_failed_rewind_has_left_is_not_started() {
     }
 }
 
-/// For want of a right on the leader, say, the node used to stay out until somebody restarted its agent.
+/// The cause may be a missing privilege on the leader. The retry must not need an agent restart.
 #[test]
 fn a_rewind_that_has_changed_nothing_is_tried_again_after_growing_pauses() {
     let mut situation = Situation::stopped(Role::Replica).led_by("b").control_state("shut down in recovery");
@@ -295,7 +295,7 @@ fn hard_case_39_p1_a_leader_that_cannot_be_started_gives_the_lock_back() {
 }
 
 #[test]
-fn p2_others_say_that_it_failed_and_try_again() {
+fn others_say_that_it_failed_and_try_again() {
     let mut situation = Situation::stopped(Role::Replica).led_by("b");
     situation.memory.recovering = true;
     let decision = situation.decide();
@@ -305,7 +305,7 @@ fn p2_others_say_that_it_failed_and_try_again() {
 
 /// The leader to which it was rewound has died, and its successor is on a timeline that began earlier.
 #[test]
-fn p2_a_rewound_node_that_does_not_start_is_compared_again() {
+fn a_rewound_node_that_does_not_start_is_compared_again() {
     let mut situation = Situation::stopped(Role::Replica).led_by("b").control_state("in archive recovery");
     situation.memory.recovering = true;
     situation.memory.rewind = RewindState::Success;
@@ -328,7 +328,7 @@ fn hard_case_101_b1_a_failed_bootstrap_is_undone_and_ends_the_agent() {
     assert!(!deeds(&situation.decide()).contains(&&Effect::CancelInitialize), "the identifier of somebody who was faster stays");
 }
 
-/// It used to be taken over as it was, without the users that others join by.
+/// It lacks the users that replicas connect with, so it must not be adopted.
 ///
 /// Must hold: P9-4
 #[test]
@@ -346,7 +346,7 @@ fn hard_case_101_half_a_cluster_whose_agent_was_killed_is_undone() {
         (undone, deeds(&decision).contains(&&Effect::CancelInitialize))
     };
     assert_eq!(undone(&mut half(Some(""), Vec::new())), (true, true));
-    // Somebody else may be making the cluster by now, or has made one.
+    // Another node may be bootstrapping by now, or have finished.
     assert_eq!(undone(&mut half(Some(""), vec![member("b")])), (true, false));
     assert_eq!(undone(&mut half(None, Vec::new())), (true, false));
     assert_eq!(undone(&mut half(Some("7000000000000000002"), vec![member("b")]).led_by("b")), (true, false));
@@ -356,7 +356,7 @@ fn hard_case_101_half_a_cluster_whose_agent_was_killed_is_undone() {
     assert_eq!(undone(&mut half(Some(""), Vec::new()).paused()), (false, false));
 }
 
-/// Everybody used to wait for it for ever.
+/// Otherwise all nodes would wait for that bootstrap for ever.
 #[test]
 fn hard_case_101_a_bootstrap_whose_agent_was_killed_is_begun_anew() {
     let mut situation = brand_new();
@@ -373,7 +373,7 @@ fn hard_case_101_a_bootstrap_whose_agent_was_killed_is_begun_anew() {
 }
 
 #[test]
-fn b3_and_b4_a_new_cluster_is_finished_and_then_announced() {
+fn a_new_cluster_is_finished_and_then_announced() {
     let mut situation = Situation::primary();
     situation.view = dcs_core::model::ClusterView { initialize: Some(String::new()), ..Default::default() };
     situation.memory.bootstrapping = true;
@@ -386,11 +386,11 @@ fn b3_and_b4_a_new_cluster_is_finished_and_then_announced() {
     assert!(decision.memory.lease.is_some() && !decision.memory.bootstrapping);
 }
 
-/// The store was wiped during the bootstrap. The lock used to be taken from whoever led by then.
+/// The store was wiped during the bootstrap. This node must not take the lock from the new leader.
 ///
 /// Must hold: SAF16
 #[test]
-fn b4_a_new_cluster_is_given_up_when_another_node_leads_one_by_then() {
+fn a_new_cluster_is_given_up_when_another_node_leads_one_by_then() {
     let finished = |initialize: &str| {
         let mut situation = Situation::primary();
         situation.view.initialize = Some(initialize.to_owned());
@@ -411,16 +411,16 @@ fn b4_a_new_cluster_is_given_up_when_another_node_leads_one_by_then() {
 fn hard_case_42_s2_a_leader_that_starts_for_too_long_makes_room() {
     let mut situation = Situation::primary().led_by("a").peer("b", standby_answer(1000));
     situation.obs.server.state = ServerState::Starting;
-    situation.obs.server.monitor = super::super::observation::Monitor::NotAsked;
+    situation.obs.server.monitor = crate::types::observation::Monitor::NotAsked;
     situation.obs.server.since = situation.now;
-    assert_eq!(situation.line(), "PostgreSQL is still starting up, 300 seconds until timeout", "S4");
+    assert_eq!(situation.line(), "PostgreSQL is still starting up, 300 seconds until timeout");
     situation.now = situation.now + Duration::from_secs(300);
     assert_eq!(situation.line(), "stopped PostgreSQL because of startup timeout");
     situation.peers.clear();
-    assert_eq!(situation.line(), "primary start has timed out, but continuing to wait because failover is not possible", "S3");
+    assert_eq!(situation.line(), "primary start has timed out, but continuing to wait because failover is not possible");
 }
 
-/// An agent that is killed leaves `pg_rewind` behind, for one: a second one beside it would ruin the data.
+/// A killed agent can leave `pg_rewind` running. A second one would corrupt the data.
 #[test]
 fn whoever_works_on_the_data_directory_is_waited_for() {
     for leader in ["a", "b"] {
@@ -433,7 +433,7 @@ fn whoever_works_on_the_data_directory_is_waited_for() {
 }
 
 #[test]
-fn c15_data_without_identity_is_reported_and_left_alone() {
+fn data_without_identity_is_reported_and_left_alone() {
     let mut situation = Situation::stopped(Role::Replica).led_by("b");
     situation.obs.server.system_id = None;
     let decision = situation.decide();
@@ -441,9 +441,9 @@ fn c15_data_without_identity_is_reported_and_left_alone() {
     assert!(deeds(&decision).is_empty() && decision.task.is_none());
 }
 
-/// The machine went down during a base backup: the node used to stay out until somebody reinitialized it.
+/// The machine crashed during a base backup. The node must recover without a manual reinitialization.
 #[test]
-fn n4_half_a_copy_is_made_anew_once_there_is_a_leader() {
+fn half_a_copy_is_made_anew_once_there_is_a_leader() {
     let mut situation = empty().led_by("b");
     situation.obs.server.data_dir = DataDir::HalfCopy;
     let decision = situation.decide();
@@ -467,7 +467,7 @@ fn hard_case_100_n5_a_method_that_needs_no_leader_is_used_without_one() {
 }
 
 #[test]
-fn b2_a_bootstrap_waits_for_the_end_of_recovery() {
+fn a_bootstrap_waits_for_the_end_of_recovery() {
     let mut situation = Situation::replica();
     situation.memory.bootstrapping = true;
     situation.memory.critical = Critical::Pending;
@@ -475,7 +475,7 @@ fn b2_a_bootstrap_waits_for_the_end_of_recovery() {
 }
 
 #[test]
-fn p3_a_good_start_forgets_the_recovery_and_the_rewind_before_it() {
+fn a_good_start_forgets_the_recovery_and_the_rewind_before_it() {
     let mut situation = Situation::replica().led_by("b");
     situation.memory.recovering = true;
     situation.memory.crash_recovery_started = Some(situation.now);
@@ -486,7 +486,7 @@ fn p3_a_good_start_forgets_the_recovery_and_the_rewind_before_it() {
 }
 
 #[test]
-fn s1_a_lock_lost_while_starting_stops_the_server() {
+fn a_lock_lost_while_starting_stops_the_server() {
     let mut situation = Situation::primary().led_by("a");
     situation.obs.server.state = ServerState::Starting;
     situation.renewal = Ok(dcs_core::Renewal::Lost);
@@ -497,14 +497,14 @@ fn s1_a_lock_lost_while_starting_stops_the_server() {
 
 /// Must hold: P6-4
 #[test]
-fn s5_a_standby_that_is_starting_goes_on_as_usual() {
+fn a_standby_that_is_starting_goes_on_as_usual() {
     let mut situation = Situation::replica().led_by("b");
     situation.obs.server.state = ServerState::Starting;
     assert_eq!(situation.line(), "no action. I am (a), a secondary, and following a leader (b)");
 }
 
 #[test]
-fn w1_a_standby_stopped_in_the_middle_of_recovery_recovers_before_it_is_rewound() {
+fn a_standby_stopped_in_the_middle_of_recovery_recovers_before_it_is_rewound() {
     let mut situation = Situation::stopped(Role::Replica).led_by("b").control_state("in archive recovery");
     (situation.memory.rewind, situation.divergence) = (RewindState::Need, super::replica::diverged());
     assert_eq!(situation.decide().task, Some(Task::CrashRecovery));

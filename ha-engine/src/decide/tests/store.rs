@@ -1,10 +1,10 @@
-//! Rows D: the store is lost.
+//! Decisions during a store outage.
 
 use dcs_core::model::Role;
 
-use super::super::action::{DemoteKind, Effect};
-use super::super::observation::TaskKind;
 use super::{Situation, deeds};
+use crate::decide::state::action::{DemoteKind, Effect};
+use crate::types::observation::TaskKind;
 
 fn lost(mut situation: Situation) -> Situation {
     situation.store_lost = true;
@@ -13,7 +13,7 @@ fn lost(mut situation: Situation) -> Situation {
 
 /// Must hold: case 1
 #[test]
-fn d4_a_primary_stops_before_its_lock_can_expire() {
+fn a_primary_stops_before_its_lock_can_expire() {
     let decision = lost(Situation::primary()).decide();
     assert_eq!(decision.message, "demoted self because DCS is not accessible and I was a leader");
     assert!(deeds(&decision).contains(&&Effect::Demote(DemoteKind::Offline)));
@@ -21,14 +21,14 @@ fn d4_a_primary_stops_before_its_lock_can_expire() {
 }
 
 #[test]
-fn d2_a_standby_goes_on() {
+fn a_standby_goes_on() {
     let decision = lost(Situation::replica()).decide();
     assert_eq!(decision.message, "DCS is not accessible");
     assert!(deeds(&decision).is_empty());
 }
 
 #[test]
-fn d1_in_pause_nothing_happens() {
+fn in_pause_nothing_happens() {
     assert!(deeds(&lost(Situation::primary().paused()).decide()).is_empty());
     assert!(deeds(&lost(Situation::stopped(Role::Primary)).decide()).is_empty());
 }

@@ -2,12 +2,14 @@
 
 mod elections;
 
+use SyncWord::{Async, Sync};
 use dcs_core::model::{Lsn, MemberName, Revision, Role, ServerState, SyncRecord, SyncState};
 use serde_json::{Value, json};
 
-use super::super::action::{Ask, Decision, Effect, Severity};
-use super::super::sync::sample::{SyncSample, SyncWord, Walsender};
 use super::{Situation, global, member, says};
+use crate::decide::state::action::{Ask, Decision, Effect};
+use crate::types::severity::Severity;
+use crate::types::sync_sample::{SyncSample, SyncWord, Walsender};
 
 const PROMOTED: &str = "promoted self to leader by acquiring session lock";
 const POSTPONED: &str = "Postponing promotion because synchronous replication state was updated by somebody else";
@@ -68,8 +70,6 @@ fn decided(situation: &mut Situation) -> Decision {
     (situation.memory.sync.decides_names, situation.memory.sync.confirmed) = (true, true);
     situation.decide()
 }
-
-use SyncWord::{Async, Sync};
 
 #[test]
 fn switching_on_ends_with_a_proven_standby_in_the_key() {
@@ -295,7 +295,7 @@ fn text_that_could_not_be_given_back_is_given_back_by_the_next_pass_and_before_a
     standby.memory.sync.decides_names = true;
     standby.names_settable = false;
     let decision = standby.decide();
-    assert_eq!((decision.message.as_str(), decision.task), (POSTPONED, None), "E6");
+    assert_eq!((decision.message.as_str(), decision.task), (POSTPONED, None));
     assert!(decision.wake_at.is_some_and(|at| at < standby.now + standby.cfg.loop_wait));
 }
 
@@ -315,9 +315,9 @@ fn a_pass_ends_with_its_period_and_the_next_one_goes_on() {
     assert_eq!(promotion.line(), PROMOTED, "what a promotion waits for is no pass");
 }
 
-/// The crashed primary's agent was started anew: nobody has decided yet whom commits wait for, and `/sync` lists `b`.
+/// The crashed primary's agent has restarted and not set `synchronous_standby_names` yet. `/sync` lists `b`.
 #[test]
-fn r6_a_crashed_primary_is_started_as_one_only_by_an_agent_that_knows_whom_commits_wait_for() {
+fn a_crashed_primary_is_started_as_one_only_by_an_agent_that_knows_whom_commits_wait_for() {
     let crashed = || {
         let mut situation = key(in_mode(Situation::stopped(Role::Primary), json!(true), false), "a", 0, &["b"]).led_by("a");
         situation.obs.server.state = ServerState::Running;

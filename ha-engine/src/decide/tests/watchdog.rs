@@ -1,11 +1,12 @@
-//! The watchdog in the rows: E1, E2, Q11, and everywhere it is let go.
+//! When decisions arm and disarm the watchdog.
 
 use dcs_core::model::{Role, Timeline};
 
-use super::super::action::{Ask, DemoteKind, Effect, Severity, Task};
-use super::super::memory::Critical;
-use super::super::observation::{DataDir, Monitor, PrimaryMonitor, TaskKind, WatchdogObservation};
 use super::{Situation, deeds, says, standby_answer};
+use crate::decide::state::action::{Ask, DemoteKind, Effect, Task};
+use crate::decide::state::memory::Critical;
+use crate::types::observation::{DataDir, Monitor, PrimaryMonitor, TaskKind, WatchdogObservation};
+use crate::types::severity::Severity;
 
 const ARMED: WatchdogObservation = WatchdogObservation { wanted: true, running: true, usable: true };
 const AT_REST: WatchdogObservation = WatchdogObservation { wanted: true, running: false, usable: true };
@@ -24,7 +25,7 @@ impl Situation {
 }
 
 #[test]
-fn e1_a_primary_whose_required_watchdog_cannot_be_armed_steps_down() {
+fn a_primary_whose_required_watchdog_cannot_be_armed_steps_down() {
     let mut situation = Situation::primary().led_by("a").broken();
     let decision = situation.decide();
     assert_eq!(decision.message, "Demoting self because watchdog could not be activated");
@@ -74,14 +75,14 @@ fn hard_case_33_q11_a_node_whose_required_watchdog_is_unusable_does_not_race() {
     assert!(says(&decision, Severity::Warning, "Watchdog device is not usable"));
     assert!(!situation.asked.contains(&Ask::AcquireLock));
     assert!(!situation.asked.iter().any(|ask| matches!(ask, Ask::Poll(_))));
-    // Somebody who asks for this very node gets it: E2 then judges.
+    // A named candidate takes the lock, and the watchdog is checked before its promotion.
     let mut named = Situation::replica().watched(UNUSABLE).requested(None, Some("a"));
     named.decide();
     assert!(named.asked.contains(&Ask::AcquireLock));
 }
 
 #[test]
-fn b4_a_new_cluster_whose_required_watchdog_cannot_be_armed_is_given_up() {
+fn a_new_cluster_whose_required_watchdog_cannot_be_armed_is_given_up() {
     let mut situation = Situation::primary().broken();
     situation.memory.bootstrapping = true;
     situation.memory.critical = Critical::Done(true);
@@ -97,21 +98,18 @@ fn lets_go(situation: Situation) -> bool {
 
 /// Must hold: P20-3
 #[test]
-fn c5_a_pause_lets_the_watchdog_go() {
+fn a_pause_lets_the_watchdog_go() {
     assert!(lets_go(Situation::primary().led_by("a").paused()));
 }
 
 #[test]
 fn a_server_that_does_not_run_as_a_primary_lets_the_watchdog_go() {
-    // P1, P2
     for leader in ["a", "b"] {
         let mut failed = Situation::stopped(Role::Primary).led_by(leader);
         failed.memory.recovering = true;
         assert!(lets_go(failed), "{leader}");
     }
-    // R7
     assert!(lets_go(Situation::stopped(Role::Replica).led_by("a").control_state("shut down in recovery")));
-    // C14
     let mut empty = Situation::stopped(Role::Primary).led_by("a");
     empty.obs.server.data_dir = DataDir::Empty;
     assert!(lets_go(empty));
@@ -125,9 +123,9 @@ fn a_server_that_does_not_run_as_a_primary_lets_the_watchdog_go() {
 #[test]
 fn a_primary_that_leads_or_still_runs_keeps_its_watchdog() {
     assert!(!lets_go(Situation::primary().led_by("a")));
-    // R6: it is started as a primary again.
+    // It is restarted as a primary.
     assert!(!lets_go(Situation::stopped(Role::Primary).led_by("a").control_state("in production").crashed()));
-    // F4: it is let go once its clients are gone, by the stop.
+    // The stop disarms the watchdog once the clients are gone.
     assert!(!lets_go(Situation::primary().led_by("b")));
     assert!(!lets_go(Situation::replica().led_by("a")), "about to be promoted");
     let mut lost = Situation::primary().led_by("a");

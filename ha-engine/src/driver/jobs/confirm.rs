@@ -1,18 +1,18 @@
 //! The last check before a task discards data.
 //!
-//! A decision rests on observations of a running server, made at different moments and possibly against an earlier leader.
-//! So the task looks again, with the server stopped.
+//! A decision rests on observations of a running server, made at different times and possibly against an earlier leader. The task therefore
+//! checks again with the server stopped.
 
 use std::time::Duration;
 
 use dcs_core::Deadline;
 
 use super::{TaskResult, Tools};
-use crate::decide::observation::{DataDir, Upstream};
 use crate::decide::{Verdict, plan_nobody, verdict};
-use crate::ports::RewindOutcome;
+use crate::types::observation::{DataDir, Upstream};
+use crate::types::server::RewindOutcome;
 
-/// How long looking at the data directory may take.
+/// Timeout for inspecting the data directory.
 const OBSERVE: Duration = Duration::from_secs(10);
 
 impl Tools {

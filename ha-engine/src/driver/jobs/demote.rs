@@ -1,4 +1,4 @@
-//! Stepping down for a manual failover or in a standby cluster. A primary's switchover is in [`switchover`](super::switchover).
+//! Graceful demotion for a manual failover or in a standby cluster. A primary's switchover is in [`switchover`](super::switchover).
 
 use std::time::Duration;
 
@@ -7,36 +7,39 @@ use dcs_core::{Deadline, Interest};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{TaskEvent, Tools};
-use crate::decide::{Bar, Follower, Successors, Verdict, disqualification, plan_nobody, verdict};
+use crate::decide::journal::{Record, Rule};
+use crate::decide::{CandidateRequirements, Follower, Successors, Verdict, disqualification, plan_nobody, verdict};
 use crate::driver::fenced::Fenced;
-use crate::ports::{FollowPlan, Peers, ShutdownPosition, StopEvent, StopHook, StopMode, StopOutcome, StopRequest};
+use crate::ports::Peers;
+use crate::routers::Drained;
+use crate::types::server::{FollowPlan, ShutdownPosition, StopEvent, StopHook, StopMode, StopOutcome, StopRequest};
 
-/// How often candidates are asked whether they have everything.
+/// How often candidates are polled for their WAL position.
 pub(super) const ASK_CANDIDATES: Duration = Duration::from_millis(50);
 /// How long one candidate may take to answer.
 pub(super) const PEER: Duration = Duration::from_secs(2);
-/// How long the old primary waits for the new one before it starts as a standby of nobody.
+/// How long the old primary waits for a new leader before it starts as a standby without an upstream.
 const WAIT_FOR_LEADER: Duration = Duration::from_secs(5);
 
-/// To whom the lock may go while the server stops.
-struct Heirs<'a> {
-    /// The cluster; nothing: to nobody.
+/// The members that may take the lock while the server stops.
+struct SwitchoverCandidates<'a> {
+    /// The cluster view. `None` means no candidates.
     view: Option<&'a ClusterView>,
-    /// What was asked for.
+    /// The request.
     request: Option<&'a FailoverRequest>,
-    /// The position that is left behind in the store.
+    /// The position to record in the store.
     told: fn(ShutdownPosition) -> Lsn,
 }
 
 impl Tools {
-    /// Stops with a checkpoint, lets go of the lock as soon as a candidate has flushed the end of the shutdown checkpoint
-    /// record, and follows whoever leads next. Whether PostgreSQL stopped.
+    /// Stops with a checkpoint, releases the lock as soon as a candidate has flushed the shutdown checkpoint record, and follows the next
+    /// leader. Returns whether PostgreSQL stopped.
     pub(super) async fn demote_gracefully(&self, request: &FailoverRequest) -> bool {
         tracing::info!("Demoting self (graceful)");
-        let stop = StopRequest::graceful(self.settings.global.stop_timeout());
+        let (stop, _held) = self.prepare_graceful_stop().await;
         let (events, heard) = mpsc::channel(4);
         let view = self.dcs.load(self.budget()).await.ok();
-        let whom = Heirs { view: view.as_ref(), request: Some(request), told: |position| position.final_lsn };
+        let whom = SwitchoverCandidates { view: view.as_ref(), request: Some(request), told: |position| position.final_lsn };
         let (outcome, released) = tokio::join!(self.postgres.stop(stop, Some(events)), self.release_when_caught_up(heard, whom));
         let (StopOutcome::Stopped(position), Some(fenced)) = (outcome, Fenced::by_stop(outcome)) else {
             tracing::error!("PostgreSQL could not be stopped; keeping the leader key");
@@ -45,18 +48,36 @@ impl Tools {
         self.watchdog.disable(fenced).await;
         self.postgres.set_role(Role::Demoted);
         if !released {
-            // Nobody was seen to have everything while the server stopped: what is left to give is on disk now.
+            // No candidate was seen to catch up during the stop. All remaining WAL is on disk now.
             self.release(position.map(|position| position.final_lsn), fenced).await;
         }
         self.follow_next_leader().await;
         true
     }
 
-    /// Stops a primary whose cluster follows another one from now on, and goes on as a standby. Whether PostgreSQL stopped.
+    /// Has the routers drain before a planned stop. They hold their clients until the result is dropped and a primary accepts writes.
+    pub(super) async fn drain_routers(&self) -> Option<Drained> {
+        let config = &self.settings.global;
+        let drained = tokio::select! {
+            biased;
+            drained = self.routers.drain(&*self.postgres, config, config.stop_timeout()) => drained?,
+            () = self.cancel.cancelled() => return None,
+        };
+        self.tell(TaskEvent::Note(Record::new(Rule::Effect, drained.to_string()))).await;
+        Some(drained)
+    }
+
+    /// Drains the routers, and returns the stop request with their hold.
+    pub(super) async fn prepare_graceful_stop(&self) -> (StopRequest, Option<Drained>) {
+        let drained = self.drain_routers().await;
+        let checkpoint_first = !drained.as_ref().is_some_and(|drained| drained.checkpointed);
+        (StopRequest { checkpoint_first, ..StopRequest::graceful(self.settings.global.stop_timeout()) }, drained)
+    }
+
+    /// Stops the primary of a cluster that becomes a standby cluster, and restarts it as a standby. Returns whether PostgreSQL stopped.
     ///
-    /// Where WAL is archived, the remote cluster may have nothing but the archive: then everything goes there, the end of the
-    /// shutdown checkpoint included, however long that takes, and the lock stays here. Otherwise a member that has everything
-    /// gets it.
+    /// With WAL archiving, the remote cluster may depend on the archive alone. All WAL, including the shutdown checkpoint, is then archived
+    /// without a time limit, and this node keeps the lock. Otherwise the lock goes to a member that has all WAL.
     pub(super) async fn demote_cluster(&self, remote: &FollowPlan, leads: bool) -> bool {
         tracing::info!("Demoting self (demote-cluster)");
         let archives = self.postgres.archives_wal().await;
@@ -72,8 +93,8 @@ impl Tools {
             true => self.dcs.load(self.budget()).await.ok(),
             false => None,
         };
-        let heirs = Heirs { view: view.as_ref(), request: None, told: |position| position.checkpoint };
-        let (outcome, released) = tokio::join!(self.postgres.stop(stop, Some(events)), self.release_when_caught_up(heard, heirs));
+        let candidates = SwitchoverCandidates { view: view.as_ref(), request: None, told: |position| position.checkpoint };
+        let (outcome, released) = tokio::join!(self.postgres.stop(stop, Some(events)), self.release_when_caught_up(heard, candidates));
         if !matches!(outcome, StopOutcome::Stopped(_)) {
             tracing::error!("PostgreSQL could not be stopped; keeping the leader key");
             return false;
@@ -85,7 +106,7 @@ impl Tools {
             tracing::error!("Failed to archive WAL file with the shutdown checkpoint: {error}");
         }
         if self.has_left(remote).await {
-            // Nothing is started on a history that the remote cluster does not share: the next cycle rewinds it.
+            // Do not start on a history that the remote cluster does not share: the next cycle rewinds it.
             return true;
         }
         if released || !leads {
@@ -96,7 +117,7 @@ impl Tools {
         true
     }
 
-    /// Whether the data here is known to have left the history of the remote member, and can be rewound.
+    /// Whether the local data is known to have diverged from the remote member, and can be rewound.
     async fn has_left(&self, remote: &FollowPlan) -> bool {
         let Some(upstream) = remote.upstream.as_ref().filter(|_| self.settings.postgresql.use_pg_rewind) else { return false };
         if !self.postgres.can_rewind().await {
@@ -111,20 +132,25 @@ impl Tools {
         }
     }
 
+    /// The site that `request` asks for. A candidate overrides it.
+    pub(super) fn requested_site(&self, request: &FailoverRequest) -> Option<String> {
+        self.dcs.sites().requested.filter(|_| request.candidate.is_none())
+    }
+
     pub(super) fn budget(&self) -> Deadline {
         Deadline::after(self.settings.global.retry_timeout)
     }
 
-    /// Follows the events of a stop; once the server has written its shutdown checkpoint, asks the candidates until one of
-    /// them has it. Whether the lock was released.
-    async fn release_when_caught_up(&self, mut heard: mpsc::Receiver<StopEvent>, heirs: Heirs<'_>) -> bool {
+    /// Waits for the shutdown checkpoint, then polls the candidates until one has it. Returns whether the lock was released.
+    async fn release_when_caught_up(&self, mut heard: mpsc::Receiver<StopEvent>, candidates: SwitchoverCandidates<'_>) -> bool {
         let Some((position, fenced)) = self.await_shutdown_checkpoint(&mut heard).await else { return false };
-        let Some(view) = heirs.view else { return false };
-        let successors = Successors::of(view, &self.settings.global, &self.me, heirs.request, false);
+        let Some(view) = candidates.view else { return false };
+        let site = candidates.request.and_then(|request| self.requested_site(request));
+        let successors = Successors::of(view, &self.settings.global, &self.me, candidates.request, false).in_site(view, site.as_deref());
         loop {
             if ask_whether_somebody_has_everything(&*self.peers, &successors, &position).await {
                 self.postgres.set_role(Role::Demoted);
-                self.release(Some((heirs.told)(position)), fenced).await;
+                self.release(Some((candidates.told)(position)), fenced).await;
                 return true;
             }
             tokio::select! {
@@ -136,7 +162,7 @@ impl Tools {
         }
     }
 
-    /// Follows the events of a stop up to the shutdown checkpoint. Nothing if the stop ends without reporting one.
+    /// Waits for the shutdown checkpoint event. Returns `None` if the stop ends without one.
     pub(super) async fn await_shutdown_checkpoint(&self, heard: &mut mpsc::Receiver<StopEvent>) -> Option<(ShutdownPosition, Fenced)> {
         loop {
             match heard.recv().await? {
@@ -149,19 +175,19 @@ impl Tools {
     pub(super) async fn release(&self, final_lsn: Option<Lsn>, fenced: Fenced) {
         let (reply, done) = oneshot::channel();
         if self.tell(TaskEvent::Release(final_lsn, fenced, reply)).await {
-            // Dropped without an answer: the engine is cancelling this task, and sees to the lock itself.
+            // No reply means that the engine is cancelling this task and handles the lock itself.
             let _ = done.await;
         }
     }
 
-    /// Starts as a standby of the new leader; of nobody, if there is none for a while.
+    /// Starts as a standby of the new leader, or without an upstream if no leader appears in time.
     pub(super) async fn follow_next_leader(&self) {
         let deadline = Deadline::after(WAIT_FOR_LEADER);
         let mut plan = plan_nobody();
         while !self.cancel.is_cancelled() {
             if let Ok(view) = self.dcs.load(self.budget()).await {
                 plan = Follower::of(&self.settings).plan(&view);
-                // While nobody leads, members of a standby cluster would follow the remote one.
+                // Without a leader, members of a standby cluster would follow the remote cluster.
                 if plan.upstream.as_ref().is_some_and(|upstream| !upstream.remote || !view.is_unlocked()) {
                     break;
                 }
@@ -192,7 +218,7 @@ pub(super) async fn have_reached(peers: &dyn Peers, successors: &Successors, lsn
     if successors.targets.is_empty() {
         return false;
     }
-    let bar = Bar { at_least: Some(lsn), last_lsn: lsn, ..Bar::default() };
+    let bar = CandidateRequirements { at_least: Some(lsn), last_lsn: lsn, ..CandidateRequirements::default() };
     let answers = peers.poll(&successors.targets, Deadline::after(PEER)).await;
     let comparable = answers.iter().filter(|(_, answer)| !successors.is_on_another_timeline(answer));
     successors.are_enough(comparable.filter(|(name, answer)| disqualification(name, answer, &bar).is_none()).count())

@@ -1,4 +1,4 @@
-//! What a rewind or a new copy throws away: told before it is gone, and kept where an operator wants that.
+//! Reports, and optionally saves, the WAL that a rewind or reinitialization discards.
 
 use std::time::Duration;
 
@@ -6,16 +6,16 @@ use dcs_core::Deadline;
 
 use super::{TaskEvent, Tools};
 use crate::decide::journal::{Record, Rule};
-use crate::decide::observation::Upstream;
 use crate::decide::{Verdict, parted_at, thrown_away, upstream, verdict};
-use crate::ports::{DivergenceFacts, Inconclusive, StopHook, StopMode, StopOutcome, StopRequest, WalToKeep};
+use crate::types::observation::Upstream;
+use crate::types::server::{DivergenceFacts, Inconclusive, StopHook, StopMode, StopOutcome, StopRequest, WalToKeep};
 
 /// How long comparing with the leader may take.
 const COMPARE: Duration = Duration::from_secs(10);
 
 impl Tools {
-    /// Tells how much WAL `deed` gives up, and copies it aside if that is configured. `false`: it should be kept and could
-    /// not be, so it must not be given up.
+    /// Reports how much WAL `deed` discards, and saves it if configured. Returns `false` if saving failed: the WAL must then not be
+    /// discarded.
     pub(super) async fn account_for_wal(&self, deed: &str, source: Option<&Upstream>) -> bool {
         let keep = self.settings.global.keep_divergent_wal.clone();
         if keep.is_some() && !self.stop_cleanly().await {
@@ -25,11 +25,11 @@ impl Tools {
             Some(source) => self.compare_with(source).await,
             None => match self.leader().await {
                 Some(leader) => self.compare_with(&leader).await,
-                None => Err(Inconclusive("nobody leads whom it could be compared with".to_owned())),
+                None => Err(Inconclusive("there is no leader to compare with".to_owned())),
             },
         };
         let since = match &compared {
-            // All it has is somewhere else too.
+            // All local WAL also exists elsewhere.
             Ok(facts) if verdict(facts) == Verdict::NotNeed => return true,
             Ok(facts) => parted_at(facts).map(|lsn| (facts.local_timeline, lsn)),
             Err(_) => None,
@@ -56,7 +56,7 @@ impl Tools {
                 true
             }
             Err(error) => {
-                let what = format!("{what}; it should be kept and could not be, so nothing is done");
+                let what = format!("{what}; the operation is skipped because that WAL could not be saved to quorate.keep_divergent_wal");
                 tracing::error!("{what}: {error}");
                 self.tell(TaskEvent::Note(Record::new(Rule::WalNotKept, what).fact("error", error))).await;
                 false
@@ -70,7 +70,7 @@ impl Tools {
 
     pub(super) async fn leader(&self) -> Option<Upstream> {
         let view = self.dcs.load(Deadline::after(self.settings.global.retry_timeout)).await.ok()?;
-        view.leader_member().filter(|leader| leader.name != self.me).and_then(upstream)
+        view.leader_member().filter(|leader| leader.name != self.me).and_then(upstream::of_member)
     }
 
     /// A fast shutdown, after which the control file is current and no WAL is recycled. Returns whether the server has stopped.
@@ -93,12 +93,12 @@ fn end(facts: &DivergenceFacts) -> dcs_core::model::Lsn {
 fn in_words(deed: &str, compared: &Result<DivergenceFacts, Inconclusive>) -> String {
     let facts = match compared {
         Ok(facts) => facts,
-        Err(reason) => return format!("{deed} may give up WAL that no other node has; how much is not known ({reason})"),
+        Err(reason) => return format!("{deed} may discard WAL that no other node has; the amount is unknown ({reason})"),
     };
     let (timeline, end) = (facts.local_timeline, end(facts));
     match (parted_at(facts), thrown_away(facts)) {
-        (Some(from), Some(bytes)) => format!("{deed} gives up {bytes} bytes of WAL on timeline {timeline}: from {from} up to {end}"),
-        _ => format!("{deed} gives up the WAL of timeline {timeline}, which the leader never had, up to {end}"),
+        (Some(from), Some(bytes)) => format!("{deed} discards {bytes} bytes of WAL on timeline {timeline}: from {from} up to {end}"),
+        _ => format!("{deed} discards the WAL of timeline {timeline}, which the leader never had, up to {end}"),
     }
 }
 
@@ -121,11 +121,11 @@ mod tests {
             namesake: None,
         };
         let told = in_words("rewinding to b", &Ok(facts.clone()));
-        assert_eq!(told, "rewinding to b gives up 300 bytes of WAL on timeline 1: from 0/384 up to 0/4B0");
+        assert_eq!(told, "rewinding to b discards 300 bytes of WAL on timeline 1: from 0/384 up to 0/4B0");
         let unknown = DivergenceFacts { local_timeline: Timeline(3), ..facts };
         assert_eq!(
             in_words("rewinding to b", &Ok(unknown)),
-            "rewinding to b gives up the WAL of timeline 3, which the leader never had, up to 0/4B0"
+            "rewinding to b discards the WAL of timeline 3, which the leader never had, up to 0/4B0"
         );
     }
 }

@@ -1,21 +1,20 @@
-//! Copying logical slots from the leader. PostgreSQL reads slots only when it starts, so this takes a restart: one for all
-//! that are missing.
+//! Copies logical slots from the leader. PostgreSQL reads slots only at startup, so all missing slots are copied in one restart.
 
 use std::time::Duration;
 
 use dcs_core::Deadline;
 
 use super::Tools;
-use crate::decide::observation::Upstream;
-use crate::decide::slots::LogicalSlot;
-use crate::ports::{StopHook, StopMode, StopOutcome, StopRequest};
+use crate::types::observation::Upstream;
+use crate::types::server::{StopHook, StopMode, StopOutcome, StopRequest};
+use crate::types::slots::LogicalSlot;
 
-/// Bound of reading the slots of the leader.
+/// Timeout for reading the leader's slots.
 const READ: Duration = Duration::from_secs(10);
 
 impl Tools {
-    /// Copies `slots`; the names of those for which the server was restarted. Nothing is stopped before the leader has told
-    /// what there is to copy.
+    /// Copies `slots` and returns the names of those for which the server was restarted. The server is stopped only after the leader's
+    /// slots have been read.
     pub(super) async fn copy_logical_slots(&self, leader: &Upstream, slots: &[LogicalSlot]) -> Vec<String> {
         let states = match self.postgres.read_logical_slots(leader, slots, Deadline::after(READ)).await {
             Ok(states) => states,

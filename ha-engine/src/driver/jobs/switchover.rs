@@ -18,7 +18,7 @@ use crate::decide::Successors;
 use crate::decide::journal::{Record, Rule};
 use crate::driver::Engine;
 use crate::driver::fenced::Fenced;
-use crate::ports::{ShutdownPosition, StopOutcome, StopRequest};
+use crate::types::server::{ShutdownPosition, StopOutcome, StopRequest};
 
 /// The least time that a candidate gets to receive WAL. A standby retries its upstream and the archive every 5 s by default.
 const CATCH_UP: Duration = Duration::from_secs(12);
@@ -30,7 +30,11 @@ impl Tools {
         let Ok(view) = self.dcs.load(self.budget()).await else {
             return self.call_off(request, "the store cannot be reached".to_owned()).await;
         };
-        let successors = Successors::of(&view, &self.settings.global, &self.me, Some(request), false);
+        let site = self.requested_site(request);
+        let successors = Successors::of(&view, &self.settings.global, &self.me, Some(request), false).in_site(&view, site.as_deref());
+        if let Some(site) = site.filter(|_| successors.targets.is_empty()) {
+            return self.call_off(request, format!("no member of site {site} may take over")).await;
+        }
         let who = request.candidate.as_ref().map_or_else(|| "no candidate has".to_owned(), |name| format!("{name} has not"));
         let seconds = self.catch_up_limit().as_secs();
         if let Err(reason) = self.probe(&successors).await {
@@ -38,7 +42,8 @@ impl Tools {
             return self.call_off(request, reason).await;
         }
         tracing::info!("Demoting self (graceful)");
-        match self.stop_and_hand_over(&successors).await {
+        let (stop, _held) = self.prepare_graceful_stop().await;
+        match self.stop_and_hand_over(stop, &successors).await {
             None => {
                 tracing::error!("PostgreSQL could not be stopped; keeping the leader key");
                 TaskResult::Demote(false)
@@ -102,9 +107,8 @@ impl Tools {
         indirect.into_iter().filter_map(|name| view.member(name)).any(|member| keeps_up(&member.record))
     }
 
-    /// Stops the server and releases the lock if a candidate receives everything. Nothing if the server could not be stopped.
-    async fn stop_and_hand_over(&self, successors: &Successors) -> Option<HandOver> {
-        let stop = StopRequest::graceful(self.settings.global.stop_timeout());
+    /// Stops the server and releases the lock if a candidate receives all WAL. Returns `None` if the server could not be stopped.
+    async fn stop_and_hand_over(&self, stop: StopRequest, successors: &Successors) -> Option<HandOver> {
         let (events, mut heard) = mpsc::channel(4);
         let while_stopping = async {
             let (position, fenced) = self.await_shutdown_checkpoint(&mut heard).await?;
@@ -143,7 +147,7 @@ impl Tools {
         }
     }
 
-    /// Tells the loop that the switchover is off. Returns whether this node may run as the primary.
+    /// Reports the aborted switchover to the loop. Returns whether this node may run as the primary.
     async fn abort(&self, request: &FailoverRequest, reason: String) -> bool {
         let (reply, answer) = oneshot::channel();
         self.tell(TaskEvent::AbortSwitchover(request.clone(), reason, reply)).await && answer.await == Ok(true)
@@ -177,7 +181,7 @@ enum HandOver {
 }
 
 impl Engine {
-    /// Reports why a switchover is off and clears its request. Returns whether the lock is renewed and the watchdog is armed.
+    /// Reports why a switchover was aborted and clears its request. Returns whether the lock is renewed and the watchdog is armed.
     pub(super) async fn abort_switchover(&mut self, request: &FailoverRequest, reason: &str) -> bool {
         let what = format!("switchover is not possible: {reason}");
         tracing::warn!("{what}");

@@ -1,4 +1,4 @@
-//! What each task does while it runs beside the loop.
+//! The bodies of the background tasks.
 
 use std::time::Duration;
 
@@ -7,21 +7,27 @@ use dcs_core::model::{Role, Timeline};
 
 use super::{TaskEvent, TaskResult, Tools};
 use crate::cancel::Cancel;
-use crate::decide::action::Task;
+use crate::decide::state::action::Task;
 use crate::decide::{DIVERGED, Verdict};
 use crate::driver::fence::Fence;
-use crate::ports::{CloneSource, FollowPlan, PromoteOutcome, RewindOutcome, StartOutcome, StopOutcome, StopRequest};
 use crate::settings::BootstrapSettings;
+use crate::types::server::{
+    CloneSource, FollowPlan, OperationFailed, PromoteOutcome, RewindOutcome, StartOutcome, StopOutcome, StopRequest,
+};
 
 /// How long a new standby waits for its slot on the upstream before it starts anyway.
 const WAIT_FOR_SLOT: Duration = Duration::from_secs(5);
-/// How often it looks.
+/// How often it checks for the slot.
 const LOOK_FOR_SLOT: Duration = Duration::from_millis(100);
+/// How long a restart waits for a slow reload.
+const WAIT_FOR_SETTINGS: Duration = Duration::from_secs(60);
 
 impl Tools {
     pub(super) async fn run(&self, task: Task) -> TaskResult {
         match task {
-            Task::Bootstrap => TaskResult::Bootstrap(self.bootstrap().await),
+            Task::Bootstrap => {
+                TaskResult::Bootstrap(self.succeeded(self.postgres.bootstrap(&self.how_to_bootstrap(), &self.cancel).await).await)
+            }
             Task::BootstrapStandbyLeader { source, follow } => {
                 let name = match &source.node {
                     Some(remote) => format!("bootstrap clone from remote member {}", remote.name),
@@ -29,7 +35,11 @@ impl Tools {
                 };
                 TaskResult::StandbyBootstrap(self.clone_node(&name, source, &follow).await)
             }
-            Task::PostBootstrap => TaskResult::PostBootstrap(self.post_bootstrap().await),
+            Task::PostBootstrap => {
+                let outcome = self.postgres.post_bootstrap(&self.how_to_bootstrap(), &self.cancel).await;
+                // The error quotes the arguments of `post_init`, which may be secrets, so it stays out of the journal.
+                TaskResult::PostBootstrap(outcome.inspect_err(|error| tracing::error!("{error}")).is_ok())
+            }
             Task::Clone { name, source, follow } => {
                 TaskResult::Clone(self.is_still_empty().await && self.clone_node(&name, source, &follow).await)
             }
@@ -41,9 +51,9 @@ impl Tools {
                 }
                 // Hardening rule X16.
                 self.leave_sync_duty().await;
-                // A leader that does not release it may be lost, and then nobody but this node can take over without a loss.
+                // A leader that does not release this standby may be down. Then only this node can take over without data loss.
                 if self.may_be_needed().await {
-                    let reason = "this node is not built anew: by the /sync key it may have commits that no other node has but the leader";
+                    let reason = "not reinitializing: by the /sync key, only this node and the leader may have some commits";
                     tracing::error!("{reason}");
                     return TaskResult::Rewind(RewindOutcome::NotYet(reason.to_owned()));
                 }
@@ -52,7 +62,7 @@ impl Tools {
                     tracing::error!("PostgreSQL could not be stopped; its data directory is left as it is");
                     return TaskResult::Clone(false);
                 }
-                if !self.account_for_wal("building this node anew", None).await {
+                if !self.account_for_wal("reinitializing this node", None).await {
                     return TaskResult::Clone(false);
                 }
                 let from = source
@@ -68,20 +78,14 @@ impl Tools {
             Task::StartPrimaryAfterFailure { timeout } => {
                 TaskResult::Start(self.postgres.start_as_primary(timeout, &self.while_leading()).await)
             }
-            Task::CrashRecovery => {
-                let outcome = self.postgres.single_user_recovery(&self.cancel).await;
-                if let Err(error) = &outcome {
-                    tracing::error!("{error}");
-                }
-                TaskResult::CrashRecovery(outcome.is_ok())
-            }
+            Task::CrashRecovery => TaskResult::CrashRecovery(self.succeeded(self.postgres.single_user_recovery(&self.cancel).await).await),
             Task::Rewind { source, checkpointed, accounted_for } => {
                 if let Err(result) = self.confirm_divergence(Some(&source), &[Verdict::Need]).await {
                     return result;
                 }
                 if !accounted_for {
                     if !self.account_for_wal(&format!("rewinding to {}", source.name), Some(&source)).await {
-                        return TaskResult::Rewind(RewindOutcome::NotYet("the WAL that it gives up could not be kept".to_owned()));
+                        return TaskResult::Rewind(RewindOutcome::NotYet("the divergent WAL could not be saved".to_owned()));
                     }
                     self.tell(TaskEvent::WalAccountedFor(source.name.clone())).await;
                 }
@@ -98,6 +102,11 @@ impl Tools {
                 TaskResult::Start(StartOutcome::Failed)
             }
             Task::Restart { timeout } => {
+                self.wait_for_settings().await;
+                let _held = self.drain_routers().await;
+                if self.cancel.is_cancelled() {
+                    return TaskResult::Start(StartOutcome::Failed);
+                }
                 self.leave_sync_duty().await;
                 let tools = self.clone();
                 let cancel = self.cancel.or_when(move || tools.would_start_without_the_lock());
@@ -112,12 +121,12 @@ impl Tools {
         }
     }
 
-    /// Tells the loop something; `false` if the loop has gone.
+    /// Sends an event to the loop. Returns `false` if the loop has exited.
     pub(in crate::driver) async fn tell(&self, event: TaskEvent) -> bool {
         self.events.send((self.number, event)).await.is_ok()
     }
 
-    /// Whether there is proof, for long enough to act on it, that the lock is still ours; in pause none is needed.
+    /// Whether the lease on the lock is valid for long enough to act on it. In pause no lease is needed.
     pub(super) fn may_be_primary(&self) -> bool {
         let lease = *self.lease.borrow();
         self.settings.global.pause || lease.is_some_and(|lease| self.clock.now() < Fence::stop_at(lease))
@@ -129,34 +138,32 @@ impl Tools {
         self.cancel.or_when(move || !tools.may_be_primary())
     }
 
-    /// Whether a start of the server as it is would make a primary of it that has no right to be one: it was one until
-    /// somebody, the fence above all, stopped it.
+    /// Whether starting the server would bring up a primary without the lock, typically after the fence has stopped it.
     fn would_start_without_the_lock(&self) -> bool {
         matches!(self.postgres.local().role, Role::Primary | Role::Promoted | Role::Demoted) && !self.may_be_primary()
+    }
+
+    /// Waits for settings that were changed before a restart, which is usually requested for their sake.
+    async fn wait_for_settings(&self) {
+        let mut settled = self.settled.clone();
+        tokio::select! {
+            biased;
+            _ = settled.wait_for(|settled| *settled) => {}
+            () = self.cancel.cancelled() => {}
+            () = tokio::time::sleep(WAIT_FOR_SETTINGS) => tracing::warn!("restarting although new settings are still being applied"),
+        }
     }
 
     fn how_to_bootstrap(&self) -> BootstrapSettings {
         self.settings.bootstrap.clone().unwrap_or_default()
     }
 
-    async fn bootstrap(&self) -> bool {
-        match self.postgres.bootstrap(&self.how_to_bootstrap(), &self.cancel).await {
-            Ok(()) => true,
-            Err(error) => {
-                tracing::error!("{error}");
-                false
-            }
-        }
-    }
-
-    async fn post_bootstrap(&self) -> bool {
-        match self.postgres.post_bootstrap(&self.how_to_bootstrap(), &self.cancel).await {
-            Ok(()) => true,
-            Err(error) => {
-                tracing::error!("{error}");
-                false
-            }
-        }
+    /// Reports a failure to the log and the journal.
+    async fn succeeded(&self, outcome: Result<(), OperationFailed>) -> bool {
+        let Err(error) = outcome else { return true };
+        tracing::error!("{error}");
+        self.tell(TaskEvent::Failing(error.to_string())).await;
+        false
     }
 
     async fn clone_node(&self, name: &str, mut source: CloneSource, follow: &FollowPlan) -> bool {
@@ -166,6 +173,7 @@ impl Tools {
         let from = name.strip_prefix("bootstrap ").unwrap_or(name);
         if let Err(error) = self.postgres.as_ref().clone_from(&source, &self.cancel).await {
             tracing::error!("failed to bootstrap {from}: {error}");
+            self.tell(TaskEvent::Failing(error.to_string())).await;
             return false;
         }
         tracing::info!("bootstrapped {from}");

@@ -1,4 +1,4 @@
-//! An agent that is started beside a primary that a former one has left, while the store is away.
+//! An agent starts next to a primary that a previous agent left running, while the store is down.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use dcs_core::fault::Connection;
 use serde_json::{Map, Value, json};
 
 use super::{Agent, Cluster, settings};
-use crate::handle::Command;
+use crate::driver::handle::Command;
 use crate::settings::{EffectiveSettings, InCode, SettingsError, SettingsSource};
 
 const SECOND: Duration = Duration::from_secs(1);

@@ -1,4 +1,4 @@
-//! The store is lost, and the agents reach each other.
+//! Failsafe mode: the store is lost, but the agents reach each other.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ async fn of_three(mode: bool) -> (Cluster, [Node; 3]) {
     let document = json!({"ttl": 30, "loop_wait": 10, "retry_timeout": 10, "failsafe_mode": mode});
     let document = document.as_object().cloned().expect("an object");
     nodes[0].handle.dcs().set_config(&document, None, Deadline::after(Duration::from_secs(5))).await.expect("written");
-    // Everybody knows of it, and the map is written.
+    // Every member has seen it, and the map is written.
     tokio::time::sleep(Duration::from_secs(21)).await;
     (cluster, nodes)
 }
@@ -71,7 +71,7 @@ async fn hard_case_93_one_replica_that_does_not_answer_ends_it() {
     assert!(!is_active(&nodes[0]));
 }
 
-/// Only the leader is cut off from the store, whose lock expires.
+/// Only the leader is partitioned from the store, whose lock expires.
 #[tokio::test(start_paused = true)]
 async fn hard_case_94_replicas_that_see_the_store_do_not_race_while_the_leader_asks_them() {
     let (cluster, nodes) = of_three(true).await;
@@ -94,7 +94,7 @@ async fn hard_case_94_replicas_that_see_the_store_do_not_race_while_the_leader_a
     assert!(!is_active(b) && !is_active(c));
 }
 
-/// The leader and its answers are gone for good: the promise ends with the leader's lease, and somebody takes over.
+/// The leader is permanently gone: the acknowledgement expires with its lease, and another member takes over.
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_dies_during_failsafe_is_replaced_once_the_promises_have_ended() {
     let (cluster, nodes) = of_three(true).await;
@@ -119,7 +119,7 @@ async fn an_agent_that_is_restarted_after_its_promise_does_not_take_over_from_a_
     let [a, b, _c] = nodes;
     a.plan.set_connection(Connection::Silent);
     tokio::time::sleep(Duration::from_secs(60)).await;
-    // Nobody reaches `a`, and `a` reaches everybody.
+    // No member reaches `a`, but `a` reaches all of them.
     cluster.world.set_reachable("a", false);
     b.task.abort();
     let b = cluster.node("b").await;
@@ -140,7 +140,7 @@ async fn hard_case_95_a_switchover_after_failsafe_mode_and_the_new_leader_outliv
     let request = FailoverRequest { leader: Some(MemberName::from("a")), candidate: Some(MemberName::from("b")), scheduled_at: None };
     a.handle.dcs().set_failover(&request, None, Deadline::after(Duration::from_secs(5))).await.expect("written");
     a.handle.wake();
-    // The word that was given to `a` has to end first.
+    // The failsafe acknowledgement to `a` has to expire first.
     cluster.until(Duration::from_secs(60), "b leads", || cluster.world.writable() == ["b"] && is_leader(b)).await;
 
     cut(&nodes, Connection::Silent);
@@ -157,7 +157,7 @@ async fn hard_case_95_a_switchover_after_failsafe_mode_and_the_new_leader_outliv
 async fn hard_case_106_a_new_leader_that_is_still_promoting_refuses_the_old_one() {
     let (cluster, nodes) = of_three(true).await;
     let [a, b, _c] = &nodes;
-    // The old leader is cut off from everybody, and its requests come too late.
+    // The old leader is partitioned from all members, and its requests arrive too late.
     for name in ["b", "c"] {
         cluster.world.set_reachable(name, false);
     }
@@ -167,13 +167,13 @@ async fn hard_case_106_a_new_leader_that_is_still_promoting_refuses_the_old_one(
     for name in ["b", "c"] {
         cluster.world.set_reachable(name, true);
     }
-    let call = crate::decide::failsafe::exclusion::FailsafeCall {
+    let call = crate::types::exclusion::FailsafeCall {
         name: MemberName::from("a"),
         conn_url: "postgres://a:5432/postgres".to_owned(),
         api_url: "http://a:8008/patroni".to_owned(),
         slots: None,
     };
-    assert_eq!(winner.handle.give_word(call), Err(crate::handle::NoWord::RunningAsLeader));
+    assert_eq!(winner.handle.give_word(call), Err(crate::driver::handle::NoWord::RunningAsLeader));
 }
 #[tokio::test(start_paused = true)]
 async fn hard_case_3_a_renewal_that_times_out_is_a_lost_store_and_the_others_are_asked() {
@@ -202,9 +202,9 @@ async fn a_word_is_given_while_the_loop_waits_for_the_store() {
     let b = &nodes[1];
     b.plan.set_connection(Connection::Silent);
     b.handle.wake();
-    // In the middle of a load that nobody answers.
+    // In the middle of a load that gets no response.
     tokio::time::sleep(Duration::from_secs(2)).await;
-    let call = crate::decide::failsafe::exclusion::FailsafeCall {
+    let call = crate::types::exclusion::FailsafeCall {
         name: MemberName::from("a"),
         conn_url: "postgres://a:5432/postgres".to_owned(),
         api_url: "http://a:8008/patroni".to_owned(),

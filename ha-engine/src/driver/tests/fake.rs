@@ -1,5 +1,4 @@
-//! A PostgreSQL that only pretends: enough of one for the loop to start, stop, promote, copy and follow. It refuses what a real
-//! server would refuse.
+//! A fake PostgreSQL that the loop can start, stop, promote, clone and point at an upstream. It refuses what a real server would refuse.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,18 +11,20 @@ use tokio::sync::{mpsc, watch};
 
 use super::world::{PrePromote, Server, World};
 use crate::cancel::Cancel;
-use crate::decide::observation::{
-    DataDir, Monitor, Postmaster, PrimaryMonitor, ServerObservation, SlotObservation, StandbyMonitor, TransactionId, Upstream,
+use crate::ports::Postgres;
+use crate::settings::{BootstrapSettings, EffectiveSettings};
+use crate::types::observation::{
+    DataDir, LeaderSlots, LogicalReport, Monitor, Postmaster, PrimaryMonitor, ServerObservation, SlotObservation, StandbyMonitor,
+    TransactionId, Upstream,
 };
-use crate::decide::slots::{LeaderSlots, LogicalReport, LogicalSlot, LogicalWork, SlotPlan};
-use crate::decide::sync::names::{Kind, StandbyNames};
-use crate::decide::sync::sample::{SyncSample, SyncWord, Walsender};
-use crate::ports::{
-    CallbackEvent, CloneSource, ControlData, DivergenceFacts, FollowPlan, Inconclusive, KeptWal, LocalState, OperationFailed, Postgres,
+use crate::types::server::{
+    CallbackEvent, CloneSource, ControlData, DivergenceFacts, FollowPlan, Inconclusive, KeptWal, LocalState, OperationFailed,
     PromoteOutcome, RecoveryDiff, ReplicationConnection, RewindOutcome, ShutdownPosition, SlotState, StartOutcome, StatusReport, StopEvent,
     StopHook, StopMode, StopOutcome, StopRequest, WalToKeep,
 };
-use crate::settings::{BootstrapSettings, EffectiveSettings};
+use crate::types::slots::{LogicalSlot, LogicalWork, SlotPlan};
+use crate::types::sync_names::{Kind, StandbyNames};
+use crate::types::sync_sample::{SyncSample, SyncWord, Walsender};
 
 /// How long a start, a stop or a promotion takes.
 const A_MOMENT: Duration = Duration::from_millis(50);
@@ -484,6 +485,9 @@ impl Postgres for FakePostgres {
     async fn clone_from(&self, source: &CloneSource, cancel: &Cancel) -> Result<(), OperationFailed> {
         let from = source.node.as_ref().map(|node| self.world.server(&node.name)).filter(|server| server.running);
         let Some(from) = from else { return Err(OperationFailed("the source is down".to_owned())) };
+        if let Some(cause) = self.server().copy_fails {
+            return Err(OperationFailed(cause.to_owned()));
+        }
         tokio::select! {
             biased;
             () = cancel.cancelled() => return Err(OperationFailed("cancelled".to_owned())),

@@ -1,4 +1,4 @@
-//! What the lease guard is told.
+//! The deadlines that the engine passes to the lease guard.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use dcs_core::fault::Connection;
 use serde_json::json;
 
 use super::{Cluster, Node, is_leader};
-use crate::handle::Command;
+use crate::driver::handle::Command;
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -1,4 +1,4 @@
-//! What a lease is worth when something takes long: the rules that hold although everybody is alive.
+//! Lease rules when operations are slow but every node is alive.
 
 use std::time::Duration;
 
@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 
 use super::world::PrePromote;
 use super::{Cluster, Node, is_leader, settings};
-use crate::decide::action::{Answer, Task};
-use crate::decide::failsafe::Appeal;
+use crate::decide::state::action::{Answer, Task};
+use crate::decide::state::failsafe::Appeal;
 use crate::settings::{WatchdogMode, WatchdogSettings};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -38,7 +38,7 @@ async fn x1_a_leader_renews_its_lock_before_it_looks_at_a_server_that_does_not_a
     assert!(lease.sent_at() >= woken, "{lease:?}");
 }
 
-/// Hardening rule X1: the store counts from when it applied the renewal, which nobody here knows.
+/// Hardening rule X1: the store counts from when it applied the renewal, which the agent cannot know.
 #[tokio::test(start_paused = true)]
 async fn x1_a_lease_is_counted_from_before_the_request_and_not_from_the_answer() {
     let cluster = Cluster::new();
@@ -154,7 +154,8 @@ async fn hard_case_97_the_others_have_until_the_end_of_the_lease_to_give_their_w
     }
 }
 
-/// Hardening rule X7. With nobody to ask the word is there at once, as it is for an agent that stood still while the answers came.
+/// Hardening rule X7. With no other members the failsafe check passes immediately, as it does for an agent that was frozen while the
+/// responses arrived.
 #[tokio::test(start_paused = true)]
 async fn x7_a_word_after_the_end_of_the_lease_extends_nothing() {
     let cluster = Cluster::new();

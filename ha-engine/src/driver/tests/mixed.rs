@@ -1,4 +1,4 @@
-//! Patroni's agents in the same cluster: what they are told, so that they elect whom we would elect.
+//! Mixed clusters: what is reported to Patroni members, so that they elect the same leader as Quorate.
 
 use std::time::Duration;
 

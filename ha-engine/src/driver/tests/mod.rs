@@ -1,4 +1,4 @@
-//! The loop, on a store in memory, with pretended servers and virtual time: deadlines, cancellation, order.
+//! Tests of the loop with an in-memory store, fake servers and virtual time: deadlines, cancellation and ordering.
 
 mod abandoned;
 mod failsafe;
@@ -31,16 +31,15 @@ use std::time::Duration;
 use dcs_core::adapter::KeyValueDcs;
 use dcs_core::fault::{Call, Connection, Fault, FaultyStore, Odds, Plan};
 use dcs_core::keys::ClusterPath;
-use dcs_core::memory;
 use dcs_core::model::{FailoverRequest, MemberName};
-use dcs_core::{Clock, Deadline, TokioClock};
+use dcs_core::{Clock, Deadline, TokioClock, memory};
 use serde_json::json;
 
 use self::fake::FakePostgres;
 use self::surroundings::{FakeGuard, FakePeers, FakeWatchdog};
 use self::world::World;
+use super::handle::{Command, EngineHandle};
 use super::{Ended, Engine, Parts};
-use crate::handle::{Command, EngineHandle};
 use crate::settings::{Authentication, BootstrapSettings, EffectiveSettings, InCode, PostgresSettings, ServerAddress, SettingsSource};
 
 /// Settings of the node `name`.
@@ -142,7 +141,7 @@ impl Cluster {
         let c = self.node("c").await;
         let follows = |name: &str| self.world.server(name).running && self.world.server(name).following.as_deref() == Some("a");
         self.until(Duration::from_secs(60), "both follow", || follows("b") && follows("c")).await;
-        // Everybody has published what it is.
+        // Every member has published its state.
         tokio::time::sleep(Duration::from_secs(11)).await;
         [a, b, c]
     }
@@ -168,7 +167,7 @@ async fn a_cluster_whose_agent_was_killed_before_it_had_users_is_made_anew() {
     let killed = cluster.node("a").await;
     cluster.until(Duration::from_secs(30), "initdb has ended", || cluster.world.server("a").data).await;
     killed.task.abort();
-    // What it has begun goes on.
+    // The work that it started continues.
     cluster.until(Duration::from_secs(30), "the server runs", || cluster.world.writable() == ["a"]).await;
 
     let next = cluster.node("a").await;
@@ -179,7 +178,7 @@ async fn a_cluster_whose_agent_was_killed_before_it_had_users_is_made_anew() {
     assert!(!cluster.world.server("a").unfinished);
 }
 
-/// Nothing in the data directory told of the claim yet, and everybody used to wait for it for ever.
+/// The data directory does not show the claim yet. The other nodes must not wait for it forever.
 #[tokio::test(start_paused = true)]
 async fn a_bootstrap_whose_agent_was_killed_right_after_its_claim_is_begun_anew() {
     let cluster = Cluster::new();
@@ -366,12 +365,12 @@ async fn hard_case_40_a_crashed_primary_makes_room_at_once_where_that_is_configu
 async fn a_restart_does_not_bring_up_a_primary_that_has_lost_its_lease() {
     let cluster = Cluster::new();
     let [a, _b, _c] = cluster.of_three().await;
-    // It crashes while the store is away, so nobody starts it; and its lease ends.
+    // It crashes while the store is down, so it is not restarted and its lease expires.
     a.plan.set_connection(Connection::Silent);
     cluster.world.change("a", |server| server.running = false);
     cluster.until(Duration::from_secs(40), "its lease is over", || !is_leader(&a)).await;
-    let answer = a.handle.restart(crate::handle::RestartRequest::default()).await.expect("it runs");
-    assert_eq!(answer, crate::handle::RestartAnswer::Failed);
+    let answer = a.handle.restart(crate::types::restart::RestartRequest::default()).await.expect("it runs");
+    assert_eq!(answer, super::handle::RestartAnswer::Failed);
     assert!(!cluster.world.writable().contains(&"a".to_owned()));
 }
 
@@ -421,17 +420,18 @@ async fn a_paused_agent_leaves_everything_as_it_is_when_it_ends() {
 async fn a_restart_on_request_keeps_the_lock_and_answers() {
     let cluster = Cluster::new();
     let [a, _b, _c] = cluster.of_three().await;
-    let answer = a.handle.restart(crate::handle::RestartRequest::default()).await.expect("it runs");
-    assert_eq!(answer, crate::handle::RestartAnswer::Restarted);
+    let answer = a.handle.restart(crate::types::restart::RestartRequest::default()).await.expect("it runs");
+    assert_eq!(answer, super::handle::RestartAnswer::Restarted);
     assert_eq!(cluster.world.writable(), ["a"]);
-    let refused = crate::handle::RestartRequest { role: Some("replica".to_owned()), ..Default::default() };
-    assert_eq!(a.handle.restart(refused).await.expect("it runs"), crate::handle::RestartAnswer::ConditionsNotMet);
+    let refused = crate::types::restart::RestartRequest { role: Some("replica".to_owned()), ..Default::default() };
+    assert_eq!(a.handle.restart(refused).await.expect("it runs"), super::handle::RestartAnswer::ConditionsNotMet);
 }
 
 /// The control tool asks all members and lets them find out whom it means.
 #[tokio::test(start_paused = true)]
 async fn a_busy_node_that_a_restart_is_not_meant_for_says_that_and_not_that_it_is_busy() {
-    use crate::handle::{RestartAnswer, RestartRequest};
+    use super::handle::RestartAnswer;
+    use crate::types::restart::RestartRequest;
     let cluster = Cluster::new();
     let [_a, b, _c] = cluster.of_three().await;
     cluster.world.change("b", |server| server.copy_takes = Duration::from_secs(600));

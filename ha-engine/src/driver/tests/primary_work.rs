@@ -1,4 +1,4 @@
-//! Work that a host runs where the primary is.
+//! A host's work that runs only on the primary.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -8,8 +8,8 @@ use serde_json::json;
 use super::Node;
 use super::synchronous::{cluster_in, configure, until_key};
 use crate::decide::journal::Rule;
-use crate::decide::sync::names::PLACEHOLDER;
-use crate::ports::ReplicationConnection;
+use crate::types::server::ReplicationConnection;
+use crate::types::sync_names::PLACEHOLDER;
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -1,4 +1,4 @@
-//! How a node comes back, and what it throws away on the way; how an agent ends.
+//! How a node rejoins and what it discards, and how an agent shuts down.
 
 use std::time::Duration;
 
@@ -8,9 +8,10 @@ use serde_json::json;
 
 use super::{Cluster, Node, is_leader, settings};
 use crate::decide::journal::Rule;
-use crate::handle::{Command, RestartAnswer, RestartRequest};
+use crate::driver::handle::{Command, RestartAnswer};
 use crate::journal::Entry;
-use crate::ports::DivergenceFacts;
+use crate::types::restart::RestartRequest;
+use crate::types::server::DivergenceFacts;
 
 async fn keep_wal(node: &Node) {
     let config = json!({"ttl": 30, "loop_wait": 10, "retry_timeout": 10, "quorate": {"keep_divergent_wal": "/kept"}});
@@ -197,4 +198,16 @@ async fn a_divergence_that_the_stopped_server_does_not_confirm_discards_nothing(
     let follows = || cluster.world.server("b").running && cluster.world.server("b").following.as_deref() == Some("a");
     cluster.until(Duration::from_secs(60), "b follows again", follows).await;
     assert!(cluster.world.server("b").rebuilt == rebuilt && is_leader(&a));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_journal_gives_the_cause_of_a_failed_clone() {
+    let cluster = Cluster::new();
+    let [_a, b, _c] = cluster.of_three().await;
+    cluster.world.change("b", |server| {
+        (server.running, server.data, server.copy_fails) = (false, false, Some("password authentication failed"));
+    });
+    let explained =
+        || entries(&b, Rule::TaskEnded).iter().any(|entry| entry.record.what.ends_with("failed: password authentication failed"));
+    cluster.until(Duration::from_secs(60), "the cause is in the journal", explained).await;
 }

@@ -1,4 +1,4 @@
-//! Files that cannot be read or written keep nobody's loop from turning.
+//! Files that cannot be read or written must not block the loop.
 
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 use super::{Cluster, Node, is_leader, settings};
 use crate::settings::{EffectiveSettings, InCode, SettingsError, SettingsSource};
 
-/// Files that somebody has changed whenever they are read again. Reading them hangs as long as somebody holds the other end.
+/// Files that have changed on every reload. Reading them blocks while the test holds the other end.
 #[derive(Debug)]
 struct Edited(InCode, Mutex<mpsc::Receiver<()>>);
 
@@ -44,7 +44,7 @@ impl SettingsSource for Edited {
     }
 }
 
-/// Writes a configuration that is told apart by `number`.
+/// Writes a configuration that `number` identifies.
 async fn configure(node: &Node, number: i64) {
     let document = json!({"ttl": 30, "loop_wait": 10, "retry_timeout": 10, "maximum_lag_on_failover": number});
     let document = document.as_object().cloned().expect("an object");
@@ -96,7 +96,7 @@ async fn a_leader_keeps_its_lock_while_its_configuration_is_on_a_file_system_tha
     reload.await.expect("no panic").expect("it runs");
 }
 
-/// Nobody tried again before they were changed once more.
+/// Regression: the settings were not retried until they changed again.
 #[tokio::test(start_paused = true)]
 async fn settings_that_a_server_just_found_could_not_take_yet_are_not_forgotten() {
     let cluster = Cluster::new();
@@ -160,7 +160,7 @@ async fn timings_that_are_no_numbers_keep_the_former_ones_and_low_ones_are_raise
     for (document, expected) in [
         (json!({"ttl": 10, "loop_wait": 0, "retry_timeout": 1, "maximum_lag_on_failover": 1}), (20, 1, 3, 1)),
         (json!({"ttl": "abc", "maximum_lag_on_failover": 2}), (20, 1, 3, 2)),
-        // Who takes the mistake back writes what was there before.
+        // Reverting the mistake writes the previous document again.
         (json!({"ttl": 10, "loop_wait": 0, "retry_timeout": 1, "maximum_lag_on_failover": 1}), (20, 1, 3, 1)),
     ] {
         let document = document.as_object().cloned().expect("an object");
@@ -187,4 +187,25 @@ async fn maintenance_mode_outlives_a_reload_while_the_timings_are_no_numbers() {
     node.handle.reload().await.expect("it runs");
     tokio::time::sleep(Duration::from_secs(11)).await;
     assert!(node.handle.snapshot().is_paused());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restart_waits_for_the_settings_that_were_changed_before_it() {
+    let cluster = Cluster::new();
+    let [a, _b, _c] = cluster.of_three().await;
+    cluster.world.change("a", |server| server.frozen = true);
+    for number in [1, 2] {
+        configure(&a, number).await;
+        tokio::time::sleep(Duration::from_secs(12)).await;
+    }
+    let restart = async {
+        a.handle.restart(Default::default()).await.expect("it runs");
+        cluster.world.server("a").applied
+    };
+    let thaw = async {
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        cluster.world.change("a", |server| server.frozen = false);
+    };
+    let (applied, ()) = tokio::join!(restart, thaw);
+    assert!(applied.ends_with(&[1, 2]), "{applied:?}");
 }

@@ -11,8 +11,8 @@ use super::stops::{ask_for_switchover, owner};
 use super::synchronous::{cluster_in, until_key};
 use super::{Cluster, Node, is_leader};
 use crate::decide::journal::Rule;
-use crate::handle::Command;
-use crate::ports::DivergenceFacts;
+use crate::driver::handle::Command;
+use crate::types::server::DivergenceFacts;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -151,7 +151,7 @@ async fn a_node_is_not_rewound_to_a_leader_that_a_restored_store_has_elected() {
             checkpoint_end: None,
             leader_timeline: Timeline(2),
             leader_history: Some(vec![switch]),
-            namesake: Some(crate::ports::Namesake::BeganOtherwise),
+            namesake: Some(crate::types::server::Namesake::BeganOtherwise),
         });
         server.rebuilt
     });

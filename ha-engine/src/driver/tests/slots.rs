@@ -71,7 +71,7 @@ async fn hard_case_103_a_slot_that_cannot_be_moved_is_copied_again_at_once_and_t
     cluster
         .until(PATIENCE, "it is copied again", || starts(&cluster)[1] > before[1] && position(&cluster, "b") == position(&cluster, "a"))
         .await;
-    // Its consumer goes on, and it is as broken as before.
+    // Its consumer advances, and it stays broken.
     for _ in 0..360 {
         cluster.world.change("b", |server| server.logical_slots.insert("ls".to_owned(), 1));
         tokio::time::sleep(Duration::from_secs(10)).await;
@@ -86,7 +86,7 @@ async fn a_slot_that_vanished_everywhere_is_made_again_and_copied_with_one_resta
     let copied = |name| cluster.world.server(name).running && position(&cluster, name).is_some();
     cluster.until(PATIENCE, "the replicas have it", || copied("b") && copied("c")).await;
     let before = starts(&cluster);
-    // What the leader told of it stands in the store until it tells again: there is nothing to copy before that.
+    // The store keeps the leader's last report until the next one. There is nothing to copy before that.
     cluster.world.change("b", |server| server.logical_slots.clear());
     cluster.world.change("a", |server| server.logical_slots.clear());
     cluster.until(PATIENCE, "the leader has made it again", || position(&cluster, "a").is_some()).await;

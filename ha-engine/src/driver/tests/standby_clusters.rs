@@ -1,4 +1,4 @@
-//! A cluster that becomes a standby of another one, and stands alone again.
+//! Converting a cluster to a standby cluster and back.
 
 use std::time::Duration;
 

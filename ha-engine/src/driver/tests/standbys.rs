@@ -1,4 +1,4 @@
-//! What is done for standbys by event: nobody waits for a period to be over.
+//! Standby handling is event-driven and does not wait for `loop_wait`.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! How a primary stops: who it waits for, and what happens when it does not.
+//! How a primary stops: what it waits for, and what happens when it does not stop.
 
 use std::time::Duration;
 
@@ -95,7 +95,7 @@ pub(super) async fn watched() -> (Cluster, [Node; 2]) {
     (cluster, [a, b])
 }
 
-/// As in Patroni. It used to go on as a primary without an agent and a lock.
+/// As in Patroni. The server must not keep running as a primary without an agent and a lock.
 ///
 /// Must hold: case 49
 #[tokio::test(start_paused = true)]

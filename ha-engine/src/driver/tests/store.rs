@@ -1,4 +1,4 @@
-//! Keys that vanish or are changed by hand, and a store that goes away at the worst moment.
+//! Keys that vanish or are edited manually, and a store that fails at the worst moment.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use dcs_core::{Deadline, Expect, KeyValueStore};
 use serde_json::json;
 
 use super::{Cluster, is_leader, settings};
-use crate::ports::DivergenceFacts;
+use crate::types::server::DivergenceFacts;
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -1,4 +1,4 @@
-//! What a store may say to a leader without costing it its server.
+//! Store errors that must not demote the leader.
 
 use std::time::Duration;
 

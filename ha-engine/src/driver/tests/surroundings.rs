@@ -1,4 +1,4 @@
-//! What else is around a pretended server: a network on which agents ask each other, a watchdog, a lease guard.
+//! Fakes for the network between agents, the watchdog and the lease guard.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -8,10 +8,10 @@ use dcs_core::model::{Lsn, MemberName, Tags, Timeline};
 use dcs_core::{Clock, Deadline};
 
 use super::world::World;
-use crate::decide::failsafe::exclusion::FailsafeCall;
-use crate::decide::observation::{PeerAnswer, PeerStatus, PeerTarget};
 use crate::ports::{Hold, LeaseGuard, Peers, Watchdog, WatchdogError, WatchdogInfo};
 use crate::settings::WatchdogSettings;
+use crate::types::exclusion::FailsafeCall;
+use crate::types::observation::{PeerAnswer, PeerStatus, PeerTarget};
 
 /// The network between agents.
 #[derive(Debug)]

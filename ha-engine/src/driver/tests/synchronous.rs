@@ -1,4 +1,4 @@
-//! Synchronous modes in the loop: events instead of periods, and both places in the right order.
+//! Synchronous modes in the loop: event-driven updates of `/sync` and the server, in the right order.
 
 use std::time::Duration;
 
@@ -7,9 +7,10 @@ use dcs_core::model::{ClusterView, FailoverRequest, MemberName, Role};
 use serde_json::{Value, json};
 
 use super::{Cluster, Node, is_leader};
-use crate::decide::observation::StandbyMonitor;
-use crate::decide::sync::names::PLACEHOLDER;
-use crate::handle::{Command, RestartAnswer, RestartRequest};
+use crate::driver::handle::{Command, RestartAnswer};
+use crate::types::observation::StandbyMonitor;
+use crate::types::restart::RestartRequest;
+use crate::types::sync_names::PLACEHOLDER;
 
 pub(super) async fn configure(node: &Node, changes: Value) {
     let mut document = json!({"ttl": 30, "loop_wait": 10, "retry_timeout": 10}).as_object().cloned().expect("an object");
@@ -137,7 +138,7 @@ async fn x16_a_synchronous_standby_that_is_built_anew_hands_its_duty_over_first(
     cluster.until(Duration::from_secs(15), "b was built anew", || cluster.world.server("b").rebuilt == before + 1).await;
 }
 
-/// What was acknowledged last is on `b` alone, and nobody knows yet that the leader is lost.
+/// Only `b` has the last acknowledged commit, and the loss of the leader is not yet detected.
 #[tokio::test(start_paused = true)]
 async fn a_synchronous_standby_that_nobody_releases_is_not_built_anew_but_takes_over() {
     let (cluster, [a, b, _c]) = cluster_in(json!(true)).await;
@@ -215,7 +216,7 @@ async fn a_restarted_agent_of_the_primary_leaves_both_places_alone() {
 #[tokio::test(start_paused = true)]
 async fn when_the_primary_dies_only_its_synchronous_standby_takes_over() {
     let (cluster, [a, _b, c]) = cluster_in(json!(true)).await;
-    // `c` claims to be further, and nobody waited for it.
+    // `c` reports a later position, but was not a synchronous standby.
     cluster.world.change("c", |server| server.lsn = 9000);
     a.task.abort();
     cluster.world.change("a", |server| server.running = false);

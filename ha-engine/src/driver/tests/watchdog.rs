@@ -1,4 +1,4 @@
-//! The watchdog of a node that leads, and of one that does not.
+//! The watchdog on a leader and on other nodes.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use dcs_core::{Deadline, InitializeWrite};
 use serde_json::json;
 
 use super::{Cluster, Node, is_leader, settings};
-use crate::handle::Command;
+use crate::driver::handle::Command;
 use crate::settings::{WatchdogMode, WatchdogSettings};
 
 const SECOND: Duration = Duration::from_secs(1);

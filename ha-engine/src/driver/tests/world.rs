@@ -1,4 +1,4 @@
-//! The pretended servers of one cluster, and who can be asked about them.
+//! The fake servers of one cluster and their reachability.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard};
@@ -7,8 +7,8 @@ use std::time::Duration;
 use dcs_core::model::{HistoryLine, Lsn, Timeline};
 use tokio::sync::watch;
 
-use crate::handle::EngineHandle;
-use crate::ports::{DivergenceFacts, ReplicationConnection};
+use crate::driver::handle::EngineHandle;
+use crate::types::server::{DivergenceFacts, ReplicationConnection};
 
 /// One server.
 #[derive(Clone, Debug, Default)]
@@ -21,15 +21,15 @@ pub(super) struct Server {
     pub(super) timeline: u32,
     pub(super) lsn: u64,
     pub(super) following: Option<String>,
-    /// Clients are cut off already; only the archiver is still busy.
+    /// Clients are already disconnected; only the archiver is still busy.
     pub(super) stopping: bool,
     /// The monitoring query never returns.
     pub(super) stuck: bool,
-    /// It does not tell an agent that has found it what it has in force.
+    /// It does not report its parameters to an agent that adopts it.
     pub(super) is_secretive: bool,
     /// Its files cannot be written for now.
     pub(super) frozen: bool,
-    /// The settings that were taken into use, told apart by one number.
+    /// The settings that were applied, each identified by a number.
     pub(super) applied: Vec<i64>,
     /// Its replication slots.
     pub(super) slots: BTreeSet<String>,
@@ -45,7 +45,7 @@ pub(super) struct Server {
     pub(super) records: u32,
     /// Its WAL receiver gets nothing from whom it follows.
     pub(super) disconnected: bool,
-    /// How often it was made to look again.
+    /// How often its startup process was woken.
     pub(super) nudges: u32,
     /// Its `synchronous_standby_names`.
     pub(super) names: String,
@@ -65,11 +65,11 @@ pub(super) struct Server {
     pub(super) has_namesake: bool,
     /// Its postmaster does not end, whatever is tried.
     pub(super) unstoppable: bool,
-    /// Its clients go on writing until they are cut off: a clean stop waits for them.
+    /// Its clients keep writing until they are disconnected: a clean stop waits for them.
     pub(super) clients_stay: bool,
     /// How long the archiver keeps the postmaster from ending after a clean stop.
     pub(super) archiver_takes: Duration,
-    /// Whoever looks at its data directory waits for ever.
+    /// Inspecting its data directory blocks forever.
     pub(super) hangs: bool,
     /// What its `pre_promote` script does.
     pub(super) pre_promote: PrePromote,
@@ -79,11 +79,13 @@ pub(super) struct Server {
     pub(super) promotion_crashes: bool,
     /// How long copying another server to here takes.
     pub(super) copy_takes: Duration,
+    /// Why cloning to this server fails.
+    pub(super) copy_fails: Option<&'static str>,
     /// How long a rewind takes.
     pub(super) rewind_takes: Duration,
-    /// How long its agent takes to give its word.
+    /// How long its agent takes to acknowledge a failsafe request.
     pub(super) hesitates: Duration,
-    /// How often its clients were cut off while it was a primary.
+    /// How often its clients were disconnected while it was a primary.
     pub(super) aborted: u32,
     /// Nothing can be copied aside.
     pub(super) disk_full: bool,
@@ -91,7 +93,7 @@ pub(super) struct Server {
     pub(super) kept: Vec<Option<(Timeline, Lsn)>>,
     /// How often it was rewound, or a copy of another one was made over it.
     pub(super) rebuilt: u32,
-    /// Its data are a copy that nobody has claimed yet.
+    /// Its data directory is a clone that has not been claimed yet.
     pub(super) copied: bool,
     /// A backend has outlived the postmaster and can still commit.
     pub(super) orphan: bool,

@@ -20,6 +20,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
 use dcs_core::BootClock;
+use nix::errno::Errno;
 use nix::sys::mman::{MlockAllFlags, mlockall};
 use nix::sys::signal::SigSet;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -46,9 +47,11 @@ pub fn run(generation: u64, data_dir: PathBuf) -> std::io::Result<()> {
     let mut agent = UnixStream::from(std::io::stdout().as_fd().try_clone_to_owned()?);
     let locked = match lock_memory() {
         Ok(()) => LOCKED.to_owned(),
-        Err(error) => error.to_string(),
+        // How `mlockall` reports a process that is larger than its limit.
+        Err(Errno::ENOMEM | Errno::EPERM) => "the locked-memory limit (`ulimit -l`) is too low".to_owned(),
+        Err(error) => format!("mlockall failed: {error}"),
     };
-    // An agent that is gone already is noticed by the watch.
+    // The watch detects an agent that has already exited.
     let _ = writeln!(agent, "{locked}");
     static CLOCK: BootClock = BootClock;
     Guard { clock: &CLOCK, record, agent, generation, data_dir, mercy: MERCY, say }.watch();
@@ -67,16 +70,15 @@ pub fn remove_record(data_dir: &Path) -> std::io::Result<()> {
     }
 }
 
-/// Keeps what the guard needs in memory: a system that swaps or a disk that hangs must not hold it up.
+/// Locks the guard in memory, so that swapping or a hung disk cannot delay it.
 fn lock_memory() -> nix::Result<()> {
     let limit = getrlimit(Resource::Memlock);
-    // As far as we may; a refusal shows below.
+    // If this fails, `mlockall` reports it.
     let _ = setrlimit(Resource::Memlock, Rlimit { current: limit.maximum, maximum: limit.maximum });
     mlockall(MlockAllFlags::MCL_CURRENT | MlockAllFlags::MCL_FUTURE)
 }
 
-/// Beside the log of the agent, which may be unable to write it.
+/// Writes to stderr, because the agent may be unable to log.
 fn say(text: &str) {
-    // Nobody may be there to read it.
     let _ = writeln!(std::io::stderr(), "{} ERROR: lease guard: {text}", jiff::Timestamp::now());
 }

@@ -14,8 +14,9 @@ use dcs_core::{Clock, Moment};
 use super::LOCKED;
 use super::record::{self, Named, Record};
 use crate::ports::{Hold, LeaseGuard};
-use crate::postgres::postmaster::Process;
-use crate::postgres::{locked, server_processes};
+use crate::postgres::locked;
+use crate::postgres::process::postmaster::Process;
+use crate::postgres::process::server_processes;
 
 /// The first argument of the program that is a guard.
 pub const ROLE: &str = "lease-guard";
@@ -87,9 +88,11 @@ impl GuardProcess {
         BufReader::new(&ours).read_line(&mut said)?;
         *slot = Some(Running { child, _link: ours });
         match said.trim() {
-            "" => return Err(io::Error::other("it ended at once")),
+            "" => return Err(io::Error::other("it exited immediately")),
             LOCKED => tracing::info!("lease guard started, locked in memory (pid {pid})"),
-            why => tracing::info!("lease guard started (pid {pid}), not locked in memory: {why}; `LimitMEMLOCK=infinity` would let it"),
+            why => tracing::info!(
+                "lease guard started (pid {pid}), not locked in memory: {why}; set `LimitMEMLOCK=infinity` so that swapping cannot delay it"
+            ),
         }
         Ok(())
     }
@@ -185,7 +188,7 @@ impl LeaseGuard for GuardProcess {
             // A few bytes in memory.
             match record.write(&self.record) {
                 Ok(()) => *said = Some(record),
-                Err(error) => tracing::error!("the lease guard cannot be told of the lease: {error}"),
+                Err(error) => tracing::error!("cannot pass the lease deadline to the lease guard: {error}"),
             }
         }
         drop(said);

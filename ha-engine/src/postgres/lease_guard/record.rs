@@ -1,7 +1,7 @@
-//! What the agent tells the guard: one small record in a file in memory.
+//! The record that the agent passes to the lease guard, in a small file on a memory file system.
 //!
-//! Not a message: it is there when nobody listens, it outlives the agent, and the next agent of the same data directory
-//! finds it. Both sides only touch memory, so that neither a full pipe nor a disk that hangs can hold them up.
+//! Unlike a message, it needs no listener and outlives the agent, so the next agent of the data directory finds it. Neither a full pipe nor
+//! a hung disk can block either side.
 
 use std::ffi::OsStr;
 use std::fs::{File, OpenOptions};
@@ -24,7 +24,7 @@ const IN_MEMORY: &str = "/dev/shm";
 /// How the name of a record file begins.
 const PREFIX: &str = "quorate-lease-guard.";
 
-/// A process that is named for ever: the pid may be used again, the pid with its start time not.
+/// A unique process identity: a pid can be reused, but not with the same start time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Named {
     pub(super) pid: i32,
@@ -32,12 +32,12 @@ pub(super) struct Named {
     pub(super) start_ticks: u64,
 }
 
-/// What is in force.
+/// The current order to the guard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Record {
-    /// Which agent says so: the later one counts.
+    /// The generation of the agent that wrote it. The later one takes precedence.
     pub(super) generation: u64,
-    /// When PostgreSQL must be stopped, on the clock that counts suspend; nothing: it need not.
+    /// When PostgreSQL must be stopped, on the boot clock. `None` disarms the guard.
     pub(super) until: Option<Moment>,
     /// The postmaster, if it is known.
     pub(super) postmaster: Option<Named>,
@@ -57,7 +57,7 @@ impl Record {
         bytes
     }
 
-    /// Nothing if it is not whole: it is being written, or was never written.
+    /// Returns `None` for an incomplete record, which is being written or was never written.
     pub(super) fn from_bytes(bytes: &[u8; LENGTH]) -> Option<Self> {
         let mut fields = bytes.chunks_exact(8).map(|field| field.try_into().map(u64::from_le_bytes).unwrap_or_default());
         let mut next = || fields.next().unwrap_or_default();
@@ -100,7 +100,7 @@ pub(super) fn data_directories() -> Vec<PathBuf> {
 
 /// Where the record of the agent of `data_dir` is, for this user.
 pub(super) fn path_of(data_dir: &Path) -> PathBuf {
-    // FNV-1a: a name must be the same whoever computes it, which the standard library does not promise of its hashes.
+    // FNV-1a: the name must be stable across builds, which the standard library's hashes do not guarantee.
     let hash = data_dir
         .as_os_str()
         .as_encoded_bytes()
@@ -109,7 +109,7 @@ pub(super) fn path_of(data_dir: &Path) -> PathBuf {
     directory().join(format!("{PREFIX}{}.{hash:016x}", Uid::effective()))
 }
 
-/// Opens the record of `data_dir`, and makes it if there is none. Behind the record stands the directory that it is about.
+/// Opens or creates the record of `data_dir`. The file stores the directory's path after the record.
 pub(super) fn open(data_dir: &Path) -> io::Result<File> {
     let path = path_of(data_dir);
     let file = OpenOptions::new()
@@ -121,9 +121,9 @@ pub(super) fn open(data_dir: &Path) -> io::Result<File> {
         .custom_flags(OFlag::O_NOFOLLOW.bits())
         .open(&path)?;
     let found = file.metadata()?;
-    // The directory is everybody's: what somebody else has put there says nothing to us.
+    // The directory is world-writable, so do not trust another user's file.
     if !found.is_file() || found.uid() != Uid::effective().as_raw() || found.nlink() != 1 {
-        return Err(io::Error::other(format!("{} is not a file of ours", path.display())));
+        return Err(io::Error::other(format!("{} must be a regular file with one link, owned by this user", path.display())));
     }
     if found.len() < LENGTH as u64 {
         file.write_all_at(&[0; LENGTH], 0)?;

@@ -1,15 +1,14 @@
-//! The guard's whole life, in a process of its own.
+//! The main loop of the lease guard process.
 //!
 //! ```text
-//!   ┌─► read the record ─► a later agent's: end
+//!   ┌─► read the record ─► written by a later agent: exit
 //!   │        │
-//!   │        ├─ its moment has passed: SIGQUIT, a little later SIGKILL for the postmaster and all its children
-//!   │        ├─ the agent is gone and there is nothing to hold, or nothing left to stop: end
-//!   └────────┴─ wait: for the moment, for the agent's end, at most a second
+//!   │        ├─ deadline passed: SIGQUIT, then SIGKILL for the postmaster and all its children
+//!   │        ├─ agent gone, and no deadline or nothing left to stop: exit
+//!   └────────┴─ wait for the deadline or the agent's exit, at most a second
 //! ```
 //!
-//! One thread, no runtime, no lock, no allocation that matters, and nothing on the way that waits for a disk before the
-//! postmaster that is known has been stopped.
+//! It uses one thread, with no runtime, locks or significant allocation. It does not wait for a disk until the known postmaster is stopped.
 
 use std::fs::File;
 use std::os::fd::AsFd;
@@ -21,12 +20,12 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::Signal;
 
 use super::record::{Named, Record};
-use crate::postgres::postmaster::Process;
-use crate::postgres::{processes, server_processes};
+use crate::postgres::process::postmaster::Process;
+use crate::postgres::process::{processes, server_processes};
 
-/// The longest wait without looking at the clock that counts suspend, and at the record.
+/// The longest wait between reads of the boot clock and the record.
 const LOOK: Duration = Duration::from_secs(1);
-/// How long a postmaster has to end after SIGQUIT, which its children obey at once.
+/// How long a postmaster has to exit after SIGQUIT. Its children exit immediately.
 pub(super) const MERCY: Duration = Duration::from_millis(350);
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
 
@@ -37,16 +36,16 @@ pub(super) struct Guard<A> {
     pub(super) record: File,
     /// Ends with the agent.
     pub(super) agent: A,
-    /// Which agent's.
+    /// The generation of the agent that started this guard.
     pub(super) generation: u64,
     pub(super) data_dir: PathBuf,
-    /// How long a postmaster has to end when it is asked to.
+    /// How long a postmaster has to exit after the signal.
     pub(super) mercy: Duration,
-    /// Where deeds are told.
+    /// Logs the guard's actions.
     pub(super) say: fn(&str),
 }
 
-/// Waits `span`, at most until `agent` ends. Whether it has.
+/// Waits for `span` or until `agent` exits. Returns whether it has exited.
 fn wait(agent: Option<&impl AsFd>, span: Duration) -> bool {
     let millis = u16::try_from(span.as_millis() + 1).unwrap_or(u16::MAX);
     let mut watched: Vec<PollFd<'_>> = agent.iter().map(|agent| PollFd::new(agent.as_fd(), PollFlags::empty())).collect();
@@ -57,13 +56,13 @@ fn wait(agent: Option<&impl AsFd>, span: Duration) -> bool {
 }
 
 impl<A: AsFd> Guard<A> {
-    /// Watches until there is nothing more to watch.
+    /// Runs until there is nothing left to guard.
     pub(super) fn watch(self) {
         let mut agent = Some(&self.agent);
         let mut known: Option<(Named, Process)> = None;
         let mut current = Record { generation: self.generation, until: None, postmaster: None };
         loop {
-            // One that is not whole is being written: the former one counts until then.
+            // An incomplete record is being written. The previous one applies meanwhile.
             match Record::read(&self.record) {
                 Some(said) if said.generation == self.generation => current = said,
                 Some(said) if said.generation > self.generation => return,
@@ -72,7 +71,7 @@ impl<A: AsFd> Guard<A> {
             if let Some(named) = current.postmaster
                 && known.as_ref().is_none_or(|(known, _)| *known != named)
             {
-                // Held from now on: the pid cannot come to mean another process unnoticed.
+                // Hold the process from now on, so that pid reuse cannot go unnoticed.
                 known = Process::of(named.pid).filter(|process| process.start_ticks() == named.start_ticks).map(|process| (named, process));
             }
             let now = self.clock.now();
@@ -94,8 +93,7 @@ impl<A: AsFd> Guard<A> {
         }
     }
 
-    /// Stops what was started on the data directory before `until`: whoever starts a server later knows what it does. Whether
-    /// there was anything.
+    /// Stops servers that were started on the data directory before `until`; a later start is deliberate. Returns whether there were any.
     fn stop(&self, known: Option<&Process>, until: Moment) -> bool {
         let known = known.filter(|process| process.is_alive());
         if let Some(process) = known {
@@ -132,7 +130,7 @@ impl<A: AsFd> Guard<A> {
             }
             wait(None::<&A>, LOOK_AGAIN);
         }
-        // Only now: it may be written to a disk that hangs, or into a pipe that nobody reads.
+        // Log last: the write may block on a hung disk or a full pipe.
         (self.say)(&format!(
             "the leader lock could not be renewed in time, and the agent does not react: PostgreSQL (postmaster {pid}) was {how} before \
              another node can be promoted"

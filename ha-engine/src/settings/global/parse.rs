@@ -1,4 +1,4 @@
-//! From the stored document to [`GlobalConfig`]: aliases, defaults, minimums, and the rule that binds the three timings.
+//! Parses the stored document into [`GlobalConfig`]: aliases, defaults, minimums and the rule `loop_wait + 2 * retry_timeout <= ttl`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -6,9 +6,9 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 
 use super::{GlobalConfig, LeaseGuardMode, StandbyCluster, SyncMode};
-use crate::settings::{HealthPolicy, values};
+use crate::settings::{DrainPolicy, HealthPolicy, values};
 
-/// The document cannot be used; the former configuration stays in force.
+/// The document cannot be used; the former configuration stays in effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("`{key}` in the dynamic configuration is {found}, and must be {wanted}")]
 pub struct UnusableDocument {
@@ -29,8 +29,7 @@ struct Timings {
 }
 
 impl GlobalConfig {
-    /// Reads the dynamic configuration. Values that do not parse have their defaults; the warnings say what was adjusted,
-    /// in the words that operators know.
+    /// Parses the dynamic configuration. Invalid values get their defaults, and the warnings describe each adjustment.
     ///
     /// # Errors
     ///
@@ -66,10 +65,11 @@ impl GlobalConfig {
             warnings.push(format!("quorate.lease_guard={unknown} is not one of automatic, off, on; using automatic"));
         }
         warnings.extend(HealthPolicy::read(document, config.ttl).1);
+        warnings.extend(DrainPolicy::read(document).1);
         Ok((config, warnings))
     }
 
-    /// What is in force after [`GlobalConfig::from_document`] refused `document`: timings as before, everything else as
+    /// What is in effect after [`GlobalConfig::from_document`] refused `document`: timings as before, everything else as
     /// the document says.
     #[must_use]
     pub fn with_modes_of(&self, document: &Map<String, Value>) -> Self {
@@ -209,7 +209,7 @@ fn timings(document: &Map<String, Value>, warnings: &mut Vec<String>) -> Result<
     Ok(Timings { ttl, loop_wait, retry_timeout })
 }
 
-/// A number of seconds without unit. A fraction is cut off; more than ten years are ten years.
+/// A number of seconds without a unit. Fractions are truncated, and the value is capped at ten years.
 fn whole_seconds(document: &Map<String, Value>, key: &'static str, default: i64) -> Result<i64, UnusableDocument> {
     const TEN_YEARS: i64 = 315_360_000;
     let seconds = match document.get(key) {

@@ -3,10 +3,11 @@
 use dcs_core::model::{Lsn, MemberName, Revision, SyncState, Timeline};
 use serde_json::{Value, json};
 
-use super::super::super::action::{Ask, DemoteKind, Effect, Severity, Task};
-use super::super::super::observation::{Monitor, PeerAnswer, Postmaster, PrimaryMonitor};
-use super::super::{Situation, global, says, standby_answer};
 use super::{POSTPONED, PROMOTED, changes, in_mode, key, leader};
+use crate::decide::state::action::{Ask, DemoteKind, Effect, Task};
+use crate::decide::tests::{Situation, global, says, standby_answer};
+use crate::types::observation::{Monitor, PeerAnswer, Postmaster, PrimaryMonitor};
+use crate::types::severity::Severity;
 
 const NOT_HEALTHIEST: &str = "following a different leader because i am not the healthiest node";
 
@@ -34,7 +35,7 @@ fn x21_a_verdict_is_worth_what_the_key_was() {
     assert_eq!(off.line(), PROMOTED, "the key means nothing then");
 }
 
-/// The agent stood still between its verdict and the lock, and `c` led meanwhile.
+/// The agent hung between the election and the acquisition, and `c` led meanwhile.
 /// Must hold: X21
 #[test]
 fn x21_a_request_is_not_for_the_time_after_another_promotion() {
@@ -74,7 +75,7 @@ fn x21_a_refused_or_unknown_write_before_the_promotion_gives_the_lock_back() {
             }
             (situation.written, situation.unknown) = (false, unknown);
             let decision = situation.decide();
-            assert_eq!((decision.message.as_str(), decision.task), (POSTPONED, None), "E6");
+            assert_eq!((decision.message.as_str(), decision.task), (POSTPONED, None));
             assert!(decision.effects.contains(&Effect::ReleaseLock(None)), "unknown: {unknown}, held: {held}");
         }
     }
@@ -113,13 +114,13 @@ fn x24_nobody_takes_the_lock_before_what_it_has_received_is_on_disk() {
     let mut off = received(json!(true));
     off.cfg = global(json!({}));
     assert_eq!(off.line(), PROMOTED, "nobody was promised anything");
-    // It looked again five times in a second for as long as the primary was busy.
+    // The node must not poll five times a second while the primary is busy.
     assert_eq!(received(json!(true)).paused().line(), "no action. I am (a)", "nobody is promoted by itself");
     let mut named = received(json!(true)).paused().requested(None, Some("a"));
-    assert_eq!(named.line(), "not taking part in the leader race yet: not everything that was received is on disk");
+    assert_eq!(named.line(), "not taking part in the leader race yet: received WAL is not flushed to disk");
 }
 
-/// Hardening rule X21: only the history told so far, and it is written last.
+/// `/history` alone is not enough, because it is written last.
 /// Must hold: X21
 #[test]
 fn x21_a_primary_does_not_take_a_free_lock_that_the_key_gives_to_another() {
@@ -127,7 +128,7 @@ fn x21_a_primary_does_not_take_a_free_lock_that_the_key_gives_to_another() {
     let decision = primary("b").decide();
     assert_eq!(decision.message, "demoting self because i am not the healthiest node");
     assert!(decision.effects.contains(&Effect::Demote(DemoteKind::ImmediateNoLock)));
-    assert!(says(&decision, Severity::Warning, "by the /sync key b was to be promoted after me"));
+    assert!(says(&decision, Severity::Warning, "the /sync key names b as a later leader"));
     assert_eq!(primary("A").line(), "acquired session lock as a leader");
     assert_eq!(in_mode(Situation::primary(), json!("quorum"), false).line(), "acquired session lock as a leader", "never in use");
     let mut promoted = primary("b").paused();
@@ -161,7 +162,7 @@ fn a_promotion_prepares_both_places_and_waits_if_it_cannot() {
     let mut refused = key(in_mode(Situation::replica(), json!(true), false), "b", 0, &["a"]);
     refused.written = false;
     let decision = refused.decide();
-    assert_eq!((decision.message.as_str(), decision.task), (POSTPONED, None), "E6");
+    assert_eq!((decision.message.as_str(), decision.task), (POSTPONED, None));
     assert_eq!(changes(&refused), ["a/0/"]);
 
     let mut again = key(in_mode(Situation::replica(), json!("quorum"), false), "a", 1, &["b", "c"]);
@@ -176,7 +177,7 @@ fn a_promotion_prepares_both_places_and_waits_if_it_cannot() {
 
 /// Must hold: case 70
 #[test]
-fn q13_only_who_is_listed_races() {
+fn only_who_is_listed_races() {
     let mut listed = key(in_mode(Situation::replica(), json!(true), false), "b", 0, &["a"]);
     assert_eq!(listed.line(), PROMOTED);
     let mut outsider = key(in_mode(Situation::replica(), json!(true), false), "b", 0, &["c"]);
@@ -187,7 +188,7 @@ fn q13_only_who_is_listed_races() {
     assert_eq!(not_in_use.line(), PROMOTED, "the key has never been written: as without synchronous mode");
 }
 
-/// The data of `a` were lost and copied anew; `b` died before it could strike `a` off.
+/// `a` lost its data and was re-cloned. `b` failed before it could remove `a` from `/sync`.
 /// Must hold: X27
 #[test]
 fn x27_a_node_does_not_lead_by_a_listing_that_is_about_data_which_it_has_lost() {
@@ -199,7 +200,7 @@ fn x27_a_node_does_not_lead_by_a_listing_that_is_about_data_which_it_has_lost() 
     for leader in ["b", "a"] {
         let decision = copy(json!(true), leader, 0).decide();
         assert_eq!(decision.message, NOT_HEALTHIEST);
-        assert!(says(&decision, Severity::Info, "lists this node for data that it does not have any more"));
+        assert!(says(&decision, Severity::Info, "this node was re-cloned after the /sync key listed it"));
         assert_eq!(copy(json!(true), leader, 0).requested(Some("b"), Some("a")).line(), NOT_HEALTHIEST);
         let mut appointed = copy(json!(true), leader, 0).requested(None, Some("a"));
         assert_eq!(appointed.line(), PROMOTED, "an operator accepts a loss");
@@ -248,18 +249,18 @@ fn x27_a_copy_is_what_the_key_says_when_it_has_what_the_leader_had_after_it_was_
 }
 
 #[test]
-fn q14_who_is_not_listed_does_not_matter_unless_it_is_a_primary() {
+fn who_is_not_listed_does_not_matter_unless_it_is_a_primary() {
     let listed = || key(in_mode(Situation::replica(), json!(true), false), "b", 0, &["a"]);
     assert_eq!(listed().peer("c", standby_answer(9999)).line(), PROMOTED);
     let mut alive = listed().peer("c", standby_answer(1));
     if let Some(PeerAnswer::Status(status)) = alive.peers.get_mut("c") {
         status.in_recovery = false;
     }
-    assert_eq!(alive.line(), NOT_HEALTHIEST, "hardening rule X3");
+    assert_eq!(alive.line(), NOT_HEALTHIEST, "rule X3");
 }
 
 #[test]
-fn g5_only_the_former_leader_may_be_ahead() {
+fn only_the_former_leader_may_be_ahead() {
     let mut leader_ahead = key(in_mode(Situation::replica(), json!(true), false), "b", 0, &["a"]).peer("b", standby_answer(2000));
     let decision = leader_ahead.decide();
     assert_eq!(decision.message, PROMOTED);
@@ -282,7 +283,7 @@ fn hard_case_26_the_former_leaders_priority_counts_for_nothing_and_that_of_a_sta
 }
 
 #[test]
-fn g9_a_quorum_needs_its_votes() {
+fn a_quorum_needs_its_votes() {
     let voter = |quorum| key(in_mode(Situation::replica(), json!("quorum"), false), "b", quorum, &["a", "c"]);
     let mut elected = voter(1).peer("c", standby_answer(900));
     let decision = elected.decide();
@@ -338,16 +339,16 @@ fn hard_case_79_q9_and_k4_a_switchover_is_for_listed_nodes() {
     let outsider = |leader: Option<&str>, candidate: Option<&str>| {
         key(in_mode(Situation::replica(), json!(true), false), "b", 0, &["c"]).requested(leader, candidate)
     };
-    assert_eq!(outsider(Some("b"), None).line(), NOT_HEALTHIEST, "Q9");
-    assert_eq!(outsider(Some("b"), Some("a")).line(), NOT_HEALTHIEST, "Q9 for the candidate too");
+    assert_eq!(outsider(Some("b"), None).line(), NOT_HEALTHIEST, "an unlisted node stays out of a switchover");
+    assert_eq!(outsider(Some("b"), Some("a")).line(), NOT_HEALTHIEST, "so does an unlisted candidate");
     assert_eq!(outsider(None, Some("a")).line(), PROMOTED, "an operator accepts a loss");
-    assert_eq!(outsider(None, Some("c")).line(), NOT_HEALTHIEST, "K4");
+    assert_eq!(outsider(None, Some("c")).line(), NOT_HEALTHIEST, "and out of a failover to another node");
     let mut listed = key(in_mode(Situation::replica(), json!(true), false), "b", 0, &["a"]).requested(Some("b"), None);
     listed.peers.insert("c".to_owned(), standby_answer(9999));
-    assert_eq!(listed.line(), PROMOTED, "K10: c is not listed");
+    assert_eq!(listed.line(), PROMOTED, "c is not listed");
 }
 
-/// Commits were acknowledged by `c` alone while `a` was cut off.
+/// Only `c` acknowledged commits while `a` was partitioned.
 #[test]
 fn in_quorum_mode_the_candidate_of_a_switchover_needs_votes_if_the_leader_is_gone() {
     let voter = |end: u64, candidate: &str| {

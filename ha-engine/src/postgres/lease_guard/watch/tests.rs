@@ -1,4 +1,4 @@
-//! A guard on a thread, and programs that pretend to be a postmaster.
+//! Runs a guard on a thread against fake postmasters.
 
 use std::fs::OpenOptions;
 use std::io::{BufRead, BufReader};
@@ -17,7 +17,7 @@ use super::*;
 static CLOCK: BootClock = BootClock;
 const GENERATION: u64 = 7;
 const PATIENCE: Duration = Duration::from_secs(60);
-/// A guard that does nothing else has looked at its record after this.
+/// An otherwise idle guard has read its record after this time.
 const A_LOOK: Duration = LOOK.saturating_add(Duration::from_millis(200));
 
 /// The real clock, ahead of it by as many seconds as a test says.
@@ -50,7 +50,7 @@ struct Scene {
 }
 
 impl Scene {
-    /// Whoever obeys has all the time that a busy machine needs for it.
+    /// A process that obeys the signal gets enough time even on a busy machine.
     fn new() -> Self {
         Self::with(PATIENCE, |_| ())
     }

@@ -1,4 +1,4 @@
-//! The document's rules, each under its own name.
+//! Tests of the rules for the dynamic configuration.
 
 use std::time::Duration;
 

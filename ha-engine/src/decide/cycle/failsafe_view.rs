@@ -1,0 +1,55 @@
+//! Failsafe steps that every lock operation and every view go through.
+
+use std::sync::Arc;
+
+use dcs_core::keys::slot_name_from_member;
+use dcs_core::model::{ClusterView, Leader, Member, MemberRecord, Revision};
+use serde_json::{Map, Value};
+
+use super::Cycle;
+use crate::decide::state::action::Effect;
+use crate::types::exclusion::Promise;
+use crate::types::observation::Observation;
+
+/// Orders the `/failsafe` write that follows a renewal.
+pub(crate) fn publish(c: &mut Cycle<'_>) {
+    if !c.cfg.failsafe_mode || c.effects.iter().any(|effect| matches!(effect, Effect::WriteFailsafe(_))) {
+        return;
+    }
+    let published = c.view.members.iter().filter_map(|member| Some((member.name.to_string(), member.record.api_url.clone()?)));
+    let mut map: Map<String, Value> = published.filter(|(_, url)| !url.is_empty()).map(|(name, url)| (name, Value::String(url))).collect();
+    map.entry(c.me().to_string()).or_insert_with(|| c.obs.api_url.clone().into());
+    c.push(Effect::WriteFailsafe(map));
+}
+
+/// Substitutes the holder of `promise` as the leader, if the lock is free or has come to this node despite the promise.
+pub(crate) fn complete(view: &Arc<ClusterView>, obs: &Observation, promise: Option<&Promise>) -> Arc<ClusterView> {
+    match promise {
+        Some(promise) if view.is_unlocked() || view.leader_name() == Some(&obs.me) => Arc::new(led_by(view, promise)),
+        _ => Arc::clone(view),
+    }
+}
+
+/// `view` with the holder of `promise` as the leader, and the slot positions that it sent.
+pub(crate) fn led_by(view: &ClusterView, promise: &Promise) -> ClusterView {
+    let call = &promise.to;
+    let mut view = view.clone();
+    view.leader = Some(Leader { name: call.name.clone(), revision: Revision::from(0_i64), handle: None });
+    let (conn_url, api_url) = (Some(call.conn_url.clone()), Some(call.api_url.clone()));
+    match view.members.iter_mut().find(|member| member.name == call.name) {
+        Some(member) => (member.record.conn_url, member.record.api_url) = (conn_url, api_url),
+        None => {
+            let record = MemberRecord { conn_url, api_url, ..MemberRecord::default() };
+            view.members.push(Member { name: call.name.clone(), revision: Revision::from(0_i64), handle: None, record });
+            view.members.sort_by(|one, other| one.name.cmp(&other.name));
+        }
+    }
+    if let Some(slots) = &call.slots {
+        for member in view.members.iter_mut().filter(|member| member.record.tags.replicatefrom().is_some()) {
+            let told = slots.get(&slot_name_from_member(member.name.as_str())).copied();
+            member.record.xlog_location = told.or(member.record.xlog_location);
+        }
+        view.status.slots = Some(slots.clone());
+    }
+    view
+}

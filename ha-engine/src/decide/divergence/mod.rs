@@ -1,0 +1,4 @@
+//! Rules for a standby whose WAL may differ from the leader's.
+
+pub(super) mod rewind;
+pub(crate) mod shared_timeline;

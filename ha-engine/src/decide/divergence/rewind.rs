@@ -1,0 +1,400 @@
+//! Detects divergence from the leader's history, and chooses between rewind, reinitialization and staying stopped.
+
+use std::cmp::Ordering;
+
+use dcs_core::model::{Lsn, Role};
+
+use crate::decide::cycle::{Cycle, Outcome};
+use crate::decide::journal::{Record, Rule};
+use crate::decide::state::action::{Answer, Ask, Effect, Reload, Task};
+use crate::decide::state::memory::RewindState;
+use crate::decide::upstream;
+use crate::types::observation::Upstream;
+use crate::types::server::{DivergenceFacts, Namesake, RecoveryDiff};
+
+/// The name of the task that replaces a diverged data directory.
+pub(crate) const DIVERGED: &str = "reinitializing due to diverged timelines";
+
+/// The result of comparing two timeline histories.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    /// The local history has diverged and must be rewound.
+    Need,
+    /// The local history is a prefix of the leader's.
+    NotNeed,
+    /// The histories have diverged with a timeline ID collision. `pg_rewind` would change nothing, so the node must be reinitialized.
+    Rebuild,
+    /// The comparison is not possible now.
+    Inconclusive,
+}
+
+/// Compares two histories.
+pub(crate) fn verdict(facts: &DivergenceFacts) -> Verdict {
+    // `pg_rewind` compares only timeline IDs and switch points.
+    match (facts.namesake, facts.local_timeline.cmp(&facts.leader_timeline)) {
+        (Some(Namesake::BeganOtherwise), _) | (Some(Namesake::BeganElsewhere), Ordering::Equal) => return Verdict::Rebuild,
+        (Some(Namesake::BeganElsewhere), _) | (None, Ordering::Greater) => return Verdict::Need,
+        (None, Ordering::Equal) => return Verdict::NotNeed,
+        (None, Ordering::Less) => {}
+    }
+    // Rule X14: without the leader's history the result is unknown.
+    let Some(history) = &facts.leader_history else {
+        return Verdict::Inconclusive;
+    };
+    let Some(left) = history.iter().find(|line| line.timeline >= facts.local_timeline.0) else {
+        return Verdict::Need;
+    };
+    if left.timeline != facts.local_timeline.0 {
+        return Verdict::Need;
+    }
+    let need = if facts.local_in_recovery {
+        facts.local_lsn > left.lsn
+    } else {
+        // A primary that stopped cleanly may end exactly where its successor began.
+        facts.local_lsn >= left.lsn || facts.checkpoint_end != Some(left.lsn)
+    };
+    if need { Verdict::Need } else { Verdict::NotNeed }
+}
+
+/// Whether a former primary counts as diverged only because the end of its shutdown checkpoint could not be read.
+fn end_is_unknown(facts: &DivergenceFacts) -> bool {
+    let switch = facts.leader_history.iter().flatten().find(|line| line.timeline == facts.local_timeline.0);
+    !facts.local_in_recovery && facts.checkpoint_end.is_none() && switch.is_some_and(|switch| facts.local_lsn < switch.lsn)
+}
+
+/// Whether the leader is or was on a timeline with the number of the local one.
+fn leader_used_local_number(facts: &DivergenceFacts) -> bool {
+    let local = facts.local_timeline;
+    local == facts.leader_timeline || facts.leader_history.iter().flatten().any(|line| line.timeline == local.0)
+}
+
+/// The divergence point, if it can be determined.
+pub(crate) fn parted_at(facts: &DivergenceFacts) -> Option<Lsn> {
+    let history = facts.leader_history.as_deref().unwrap_or_default();
+    let left = match facts.namesake {
+        Some(_) if leader_used_local_number(facts) => history.iter().rfind(|line| line.timeline < facts.local_timeline.0),
+        _ => history.iter().find(|line| line.timeline == facts.local_timeline.0),
+    };
+    Some(left?.lsn.min(facts.local_lsn))
+}
+
+/// Bytes of WAL between the divergence point and the last known local position.
+pub(crate) fn thrown_away(facts: &DivergenceFacts) -> Option<u64> {
+    let end = facts.checkpoint_end.unwrap_or(facts.local_lsn).max(facts.local_lsn);
+    Some(end.saturating_sub(parted_at(facts)?))
+}
+
+fn with_facts(record: Record, facts: &DivergenceFacts) -> Record {
+    record
+        .fact("my_timeline", facts.local_timeline)
+        .fact("my_position", facts.local_lsn)
+        .fact("leader_timeline", facts.leader_timeline)
+        .fact_if("histories_parted_at", parted_at(facts))
+        .fact_if("bytes_not_in_the_leaders_history", thrown_away(facts))
+}
+
+/// The server to compare with: another member that leads and reports the primary role, or the remote member of a standby cluster.
+fn comparable_leader(c: &Cycle<'_>) -> Option<Upstream> {
+    if let Some(section) = &c.cfg.standby_cluster {
+        return upstream::remote_member(section);
+    }
+    let leader = c.view.leader_member().filter(|leader| leader.name != *c.me())?;
+    (leader.record.role() == Some(Role::Primary)).then(|| upstream::of_member(leader))?
+}
+
+/// The rewind source, and whether it has finished its checkpoint. For a remote member that is checked when the rewind starts.
+fn rewind_source(c: &Cycle<'_>) -> Option<(Upstream, bool)> {
+    if let Some(section) = &c.cfg.standby_cluster {
+        return upstream::remote_member(section).map(|remote| (remote, false));
+    }
+    let leader = c.view.leader_member().filter(|leader| leader.name != *c.me())?;
+    let checkpointed = leader.record.role() == Some(Role::Primary) && leader.record.checkpoint_after_promote != Some(false);
+    Some((upstream::of_member(leader)?, checkpointed))
+}
+
+/// Completes a scheduled divergence check, if possible, and returns the verdict.
+fn settle_check(c: &mut Cycle<'_>) -> Outcome<Option<Verdict>> {
+    if c.memory.rewind != RewindState::Check || !c.obs.rewind_policy.can_act() {
+        return Ok(None);
+    }
+    let Some(leader) = comparable_leader(c) else {
+        // The leader may be about to publish that it is a primary.
+        c.watch_members = true;
+        return Ok(None);
+    };
+    let against = leader.name.clone();
+    let Answer::Divergence(Some(facts)) = c.need(Ask::Divergence(leader))? else {
+        return Ok(None);
+    };
+    let verdict = match verdict(facts) {
+        // `pg_rewind` compares the histories itself. Nothing is deleted merely because the end of the WAL could not be read.
+        Verdict::Need if !c.obs.rewind_policy.can_rewind && end_is_unknown(facts) => Verdict::Inconclusive,
+        verdict => verdict,
+    };
+    c.memory.uncompared &= verdict == Verdict::Inconclusive;
+    match verdict {
+        Verdict::Need => {
+            c.memory.rewind = RewindState::Need;
+            let what = match thrown_away(facts) {
+                Some(bytes) => {
+                    format!("this node has diverged from {against}: {bytes} bytes of its WAL are not in the leader's history")
+                }
+                None => format!("this node has diverged from {against}"),
+            };
+            c.note(with_facts(Record::new(Rule::Diverged, what), facts));
+        }
+        Verdict::NotNeed => {
+            c.memory.rewind = RewindState::NotNeed;
+            c.note(with_facts(Record::new(Rule::SameHistory, format!("this node has not diverged from {against}")), facts));
+        }
+        Verdict::Rebuild => {
+            c.memory.rewind = RewindState::Failed;
+            let timeline = facts.local_timeline;
+            let differs = match leader_used_local_number(facts) {
+                true => format!("timeline {timeline} of this node is not timeline {timeline} of {against}"),
+                false => format!("an ancestor of timeline {timeline} of this node is not the timeline with that number on {against}"),
+            };
+            let what = format!("{differs}: timeline ID collision after independent promotions");
+            c.warn(what.clone());
+            c.note(with_facts(Record::new(Rule::Diverged, what), facts));
+        }
+        Verdict::Inconclusive => {}
+    }
+    Ok(Some(verdict))
+}
+
+/// The status line of a node that must be reinitialized.
+const STAYS_OUT: &str = "this node stays out until it is reinitialized: it can neither be rewound nor follow the leader";
+
+/// Handles a data directory left by an interrupted rewind. It is rewound again or replaced, and never recovered or started.
+pub(crate) fn finish_interrupted(c: &mut Cycle<'_>) -> Outcome {
+    c.reload(Reload::BeforeStarting)?;
+    if c.memory.rewind == RewindState::Failed {
+        return Ok(stay_out(c));
+    }
+    if let Some(line) = rewind_or_reinitialize(c)? {
+        return Ok(line);
+    }
+    if c.lock_is_mine() {
+        c.release_lock();
+    }
+    let line = "a rewind was interrupted: this node stays out until it is rewound to a leader or reinitialized";
+    Ok(c.noted(Rule::RewindInterrupted, line))
+}
+
+/// Returns a status line if the cycle ends here with a rewind, a crash recovery before it, or a reinitialization.
+pub(crate) fn rewind_or_reinitialize(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
+    let half_rewound = c.obs.server.is_half_rewound();
+    // A half-rewound directory cannot be compared.
+    if half_rewound && !c.paused() && c.memory.rewind != RewindState::Failed {
+        c.memory.rewind = RewindState::Need;
+    }
+    // Rule X32: single-user recovery writes WAL and makes the standby diverge for certain, so repeat the check first.
+    if c.memory.rewind == RewindState::Need && !half_rewound && needs_single_user_recovery(c)? {
+        c.memory.rewind = RewindState::Check;
+    }
+    if let Some(line) = protect_from_stale_leader(c)? {
+        return Ok(Some(line));
+    }
+    if settle_check(c)? == Some(Verdict::Rebuild) {
+        // Change nothing in maintenance mode, and repeat the check afterwards.
+        if c.paused() {
+            c.memory.rewind = RewindState::Check;
+            return Ok(Some(c.noted(Rule::RewindFailed, STAYS_OUT)));
+        }
+        let Some(line) = rebuild(c) else { return Ok(Some(stay_out(c))) };
+        // The task stops the server first, and may then postpone the base backup.
+        c.memory.rewind = RewindState::Check;
+        return Ok(Some(line));
+    }
+    if c.memory.rewind != RewindState::Need {
+        return Ok(None);
+    }
+    let Some((source, checkpointed)) = rewind_source(c) else {
+        return Ok(None);
+    };
+    if c.obs.rewind_policy.can_rewind {
+        if !half_rewound && needs_single_user_recovery(c)? {
+            return Ok(Some(single_user_recovery(c)));
+        }
+        if !checkpointed && !source.remote {
+            let line = format!("Waiting for checkpoint on {} before rewind", source.name);
+            c.watch_members = true;
+            return Ok(Some(c.noted(Rule::RewindWaits, line)));
+        }
+        let refused = c.memory.refused_rewind.as_ref().filter(|refused| refused.source == source.name);
+        let again_at = refused.map(|refused| refused.again_at);
+        if let Some(again_at) = again_at.filter(|again_at| c.now.moment < *again_at) {
+            c.wake_at(again_at);
+            let line = format!("pg_rewind from {} has failed and changed nothing: retrying with backoff", source.name);
+            return Ok(Some(c.noted(Rule::RewindWaits, line)));
+        }
+        let accounted_for = half_rewound || c.memory.wal_accounted_for.as_deref() == Some(source.name.as_str());
+        let line = c.start(Task::Rewind { source, checkpointed, accounted_for });
+        return Ok(Some(c.noted(Rule::Rewind, line)));
+    }
+    if let Some(line) = rebuild(c) {
+        return Ok(Some(line));
+    }
+    let what = "this node has diverged, and the settings allow neither pg_rewind nor automatic reinitialization: run `quoratectl reinit`";
+    c.note(Record::new(Rule::RewindForbidden, what));
+    Ok(None)
+}
+
+/// Whether the data are those of a crashed standby, which `pg_rewind` refuses.
+fn needs_single_user_recovery(c: &mut Cycle<'_>) -> Outcome<bool> {
+    let is_down = !c.obs.server.postmaster.is_running() && c.memory.crash_recovery_started.is_none();
+    Ok(is_down && c.obs.rewind_policy.can_rewind && cluster_state(c)?.as_deref() == Some("in archive recovery"))
+}
+
+/// Keeps diverged data if the leader may be the product of a store rollback. The server then runs as a standby without an upstream,
+/// so that the operator can inspect it or fail over to it. Returns the status line in that case.
+fn protect_from_stale_leader(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
+    let compares = c.memory.rewind == RewindState::Check && c.obs.rewind_policy.can_act();
+    let facts = match comparable_leader(c).filter(|_| compares).map(|leader| c.need(Ask::Divergence(leader))).transpose()? {
+        Some(Answer::Divergence(Some(facts))) if verdict(facts) != Verdict::Inconclusive => Some(facts),
+        _ => None,
+    };
+    let rollback = &mut c.context.rollback;
+    rollback.keeps_wal = match facts {
+        Some(facts) => verdict(facts) != Verdict::NotNeed && rollback.witness.distrusts(facts),
+        None => rollback.keeps_wal && compares,
+    };
+    if !rollback.keeps_wal {
+        return Ok(None);
+    }
+    let plan = upstream::plan_nobody();
+    let diff = match c.obs.server.postmaster.is_running() {
+        true => upstream::recovery_diff(c, &plan)?,
+        false => RecoveryDiff::Restart,
+    };
+    match diff {
+        RecoveryDiff::Restart if !c.paused() => c.task = Some(Task::Follow { name: "starting without an upstream", plan }),
+        RecoveryDiff::Reload => c.push(Effect::FollowByReload(plan)),
+        RecoveryDiff::Restart | RecoveryDiff::None => {}
+    }
+    let (Some(facts), Some(name)) = (facts, c.view.leader_name()) else {
+        return Ok(Some("not following: this node keeps diverged WAL until it can be compared with a leader".to_owned()));
+    };
+    let line =
+        format!("not rewinding to {name}: it may have been elected by a store that was rolled back, and this node has WAL that it lacks");
+    c.error(format!("{line}. Fail over to this node, or discard its WAL with `quoratectl reinit`"));
+    c.note(with_facts(Record::new(Rule::RewindForbidden, line.clone()), facts));
+    Ok(Some(line))
+}
+
+/// Reinitializes the node, if a setting allows it.
+fn rebuild(c: &mut Cycle<'_>) -> Option<String> {
+    if !c.obs.rewind_policy.rebuild_diverged || c.cfg.standby_cluster.is_some() {
+        return None;
+    }
+    let task = Task::Reinitialize { name: DIVERGED.to_owned(), source: upstream::clone_source(c), follow: upstream::plan(c) };
+    let line = c.start(task);
+    Some(c.noted(Rule::Rebuild, line))
+}
+
+/// Stops a server that must be reinitialized. The leader's WAL does not fit its data.
+pub(crate) fn stay_out(c: &mut Cycle<'_>) -> String {
+    if c.obs.server.postmaster.is_running() {
+        c.push(Effect::StopImmediately);
+    }
+    // Let another node lead a standby cluster.
+    if c.lock_is_mine() {
+        c.release_lock();
+    }
+    c.noted(Rule::RewindFailed, STAYS_OUT)
+}
+
+/// `Database cluster state` of the control file.
+pub(crate) fn cluster_state(c: &Cycle<'_>) -> Outcome<Option<String>> {
+    match c.need(Ask::ControlData)? {
+        Answer::ControlData(Some(data)) => Ok(Some(data.cluster_state.clone())),
+        _ => Ok(None),
+    }
+}
+
+/// Starts crash recovery in single-user mode.
+pub(crate) fn single_user_recovery(c: &mut Cycle<'_>) -> String {
+    c.memory.crash_recovery_started = Some(c.now.moment);
+    let line = c.start(Task::CrashRecovery);
+    c.noted(Rule::CrashRecovery, line)
+}
+
+#[cfg(test)]
+mod tests {
+    use dcs_core::model::{HistoryLine, Lsn, Timeline};
+
+    use super::*;
+
+    fn facts(local: u32, lsn: u64, in_recovery: bool, leader: u32) -> DivergenceFacts {
+        let line = |timeline, lsn| HistoryLine { timeline, lsn: Lsn(lsn), reason: String::new(), timestamp: None, new_leader: None };
+        DivergenceFacts {
+            local_timeline: Timeline(local),
+            local_lsn: Lsn(lsn),
+            local_in_recovery: in_recovery,
+            checkpoint_end: None,
+            leader_timeline: Timeline(leader),
+            leader_history: Some(vec![line(1, 100), line(2, 200)]),
+            namesake: None,
+        }
+    }
+
+    #[test]
+    fn a_node_on_a_newer_timeline_than_the_leader_has_diverged() {
+        assert_eq!(verdict(&facts(4, 1, true, 3)), Verdict::Need);
+    }
+
+    #[test]
+    fn the_same_timeline_needs_nothing() {
+        assert_eq!(verdict(&facts(3, 999, true, 3)), Verdict::NotNeed);
+    }
+
+    #[test]
+    fn hard_case_58_another_timeline_of_the_same_number_can_only_be_replaced() {
+        let namesake = DivergenceFacts { namesake: Some(Namesake::BeganOtherwise), ..facts(3, 999, true, 3) };
+        assert_eq!(verdict(&namesake), Verdict::Rebuild);
+        assert_eq!((parted_at(&namesake), thrown_away(&namesake)), (Some(Lsn(200)), Some(799)));
+        let ancestor = DivergenceFacts { local_timeline: Timeline(4), ..namesake };
+        assert_eq!((verdict(&ancestor), parted_at(&ancestor)), (Verdict::Rebuild, None));
+    }
+
+    #[test]
+    fn hard_case_58_a_number_that_the_leader_has_left_behind_may_be_of_another_timeline_too() {
+        let with = |namesake| verdict(&DivergenceFacts { namesake, ..facts(2, 150, true, 3) });
+        assert_eq!(
+            [None, Some(Namesake::BeganElsewhere), Some(Namesake::BeganOtherwise)].map(with),
+            [Verdict::NotNeed, Verdict::Need, Verdict::Rebuild]
+        );
+    }
+
+    /// Must hold: P13-3
+    #[test]
+    fn a_standby_has_diverged_when_it_replayed_past_the_switch() {
+        assert_eq!(verdict(&facts(2, 201, true, 3)), Verdict::Need);
+        assert_eq!(verdict(&facts(2, 200, true, 3)), Verdict::NotNeed);
+    }
+
+    /// Must hold: P13-2
+    #[test]
+    fn a_former_primary_is_fine_only_if_its_last_record_ends_at_the_switch() {
+        assert_eq!(verdict(&facts(2, 200, false, 3)), Verdict::Need);
+        assert_eq!(verdict(&facts(2, 150, false, 3)), Verdict::Need, "the end could not be read");
+        let clean = DivergenceFacts { checkpoint_end: Some(Lsn(200)), ..facts(2, 150, false, 3) };
+        assert_eq!(verdict(&clean), Verdict::NotNeed);
+    }
+
+    #[test]
+    fn hard_case_52_a_timeline_that_the_leader_never_had_has_diverged() {
+        let mut unknown = facts(1, 50, true, 3);
+        unknown.leader_history =
+            Some(vec![HistoryLine { timeline: 2, lsn: Lsn(200), reason: String::new(), timestamp: None, new_leader: None }]);
+        assert_eq!(verdict(&unknown), Verdict::Need);
+    }
+
+    /// Must hold: X14
+    #[test]
+    fn without_the_leaders_history_nothing_is_known() {
+        let unreadable = DivergenceFacts { leader_history: None, ..facts(2, 150, true, 3) };
+        assert_eq!(verdict(&unreadable), Verdict::Inconclusive);
+    }
+}

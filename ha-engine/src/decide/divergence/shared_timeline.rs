@@ -1,0 +1,68 @@
+//! Which members are known to be on this standby's timeline (rule X25).
+//!
+//! Two nodes that are promoted independently choose the same timeline ID. PostgreSQL then streams one timeline into the other and
+//! corrupts the standby. A standby therefore follows a new leader at once only if both have streamed the same timeline. Otherwise
+//! it compares the histories first, and waits while the leader is not a reachable primary.
+
+use dcs_core::model::{Member, MemberName, Role, Timeline};
+
+use crate::decide::cycle::{Cycle, Outcome};
+use crate::decide::peers::target;
+use crate::decide::state::shared_timeline::Compared;
+use crate::types::observation::{Monitor, PeerAnswer};
+use crate::types::server::FollowPlan;
+
+/// Records the members that stream the same timeline as this node.
+pub(crate) fn observe(c: &mut Cycle<'_>) {
+    let Monitor::Standby(standby) = &c.obs.server.monitor else { return };
+    let Some(leader) = c.view.leader_member().filter(|leader| leader.record.role() == Some(Role::Primary)) else { return };
+    let timeline = standby.received_timeline;
+    if !standby.is_streaming() || timeline.is_none() || leader.record.timeline != timeline {
+        return;
+    }
+    // The WAL may come from another primary whose timeline has the same number.
+    let primaries = c.view.members.iter().filter(|member| member.record.role() == Some(Role::Primary)).count();
+    if c.memory.rewind.is_open() || primaries > 1 {
+        return;
+    }
+    let shared = &mut c.context.shared_timeline;
+    if std::mem::replace(&mut shared.timeline, timeline) != timeline {
+        shared.members.clear();
+    }
+    let streams = |member: &&Member| member.record.timeline == timeline && member.record.replication_state.as_deref() == Some("streaming");
+    shared.members.extend(c.view.members.iter().filter(streams).chain([leader]).map(|member| member.name.clone()));
+}
+
+/// Whether the history of `leader` may contain another timeline with the number `own`.
+pub(crate) fn is_in_doubt(c: &Cycle<'_>, leader: &MemberName, own: Option<Timeline>) -> bool {
+    let shared = &c.context.shared_timeline;
+    let streamed_together = own.is_some() && own == shared.timeline && shared.members.contains(leader);
+    !shared.assumed && own != Some(Timeline(1)) && !streamed_together
+}
+
+/// Whether the standby waits after an inconclusive comparison instead of following `plan`. It does not wait if a result may never
+/// come: the leader is a running primary that refuses the comparison, or this node streams from another standby.
+pub(crate) fn awaits_comparison(c: &Cycle<'_>, leader: &Member, plan: &FollowPlan) -> Outcome<bool> {
+    if leader.record.role() != Some(Role::Primary) {
+        return Ok(true);
+    }
+    if !streams_from(plan, &leader.name) {
+        return Ok(false);
+    }
+    if c.context.shared_timeline.last_comparison == Compared::Unreachable {
+        return Ok(true);
+    }
+    // Its member key may be out of date.
+    let answers = c.poll(target(leader).as_slice())?;
+    Ok(answers.iter().any(|(_, answer)| matches!(answer, PeerAnswer::Status(status) if status.in_recovery)))
+}
+
+/// Whether stopped data that could not be compared must start without the upstream of `plan`.
+pub(crate) fn starts_without_upstream(c: &Cycle<'_>, plan: &FollowPlan) -> bool {
+    let from_leader = c.view.leader_name().is_some_and(|leader| streams_from(plan, leader));
+    c.memory.uncompared && from_leader && c.cfg.standby_cluster.is_none() && !c.context.shared_timeline.assumed
+}
+
+fn streams_from(plan: &FollowPlan, member: &MemberName) -> bool {
+    plan.upstream.as_ref().is_some_and(|upstream| upstream.name == member.as_str())
+}

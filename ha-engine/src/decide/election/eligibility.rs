@@ -1,0 +1,28 @@
+//! Steps that the election rules share.
+
+use std::collections::BTreeMap;
+
+use dcs_core::model::MemberName;
+
+use crate::decide::cycle::{Cycle, Outcome};
+use crate::decide::journal::{Record, Rule};
+
+/// Records why this node does not take the lock, and returns `false`.
+pub(crate) fn stay_out(c: &mut Cycle<'_>, rule: Rule, why: &str) -> Outcome<bool> {
+    let candidate = c.failover().and_then(|key| key.request.candidate.clone());
+    c.note(Record::new(rule, format!("this node does not take the free leader lock: {why}")).fact_if("requested_candidate", candidate));
+    Ok(false)
+}
+
+/// Whether the lock has been free for less than one `ttl`.
+pub(crate) fn is_in_first_ttl(c: &Cycle<'_>) -> bool {
+    c.context.unlocked_since.is_none_or(|since| c.now.moment < since + c.cfg.ttl)
+}
+
+/// How much each member is preferred for its site. The preference ends after one `ttl`, so that it cannot keep the cluster without a leader.
+pub(crate) fn site_ranks(c: &Cycle<'_>) -> BTreeMap<MemberName, u8> {
+    let request = c.failover().map(|key| &key.request).filter(|request| request.candidate.is_none());
+    let asked = request.is_some_and(|request| request.scheduled_at.is_none_or(|at| at.instant() <= c.now.wall));
+    let sites = c.view.members.iter().map(|member| (&member.name, member.record.site())).chain([(c.me(), c.context.sites.own.as_deref())]);
+    sites.filter(|_| is_in_first_ttl(c)).map(|(name, site)| (name.clone(), c.context.sites.rank(site, asked))).collect()
+}

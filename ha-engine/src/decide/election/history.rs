@@ -1,0 +1,289 @@
+//! Maintains `/history`, and chooses a timeline ID that no other node has used.
+
+use dcs_core::model::{History, HistoryLine, MemberName, Role, Timeline};
+use serde_json::{Value, json};
+
+use super::rollback;
+use crate::decide::cycle::{Cycle, Outcome};
+use crate::decide::journal::{Record, Rule};
+use crate::decide::peers::{is_ours, target};
+use crate::decide::state::action::{Answer, Ask, Effect};
+use crate::decide::state::memory::RewindState;
+use crate::types::observation::{Monitor, PeerAnswer};
+
+/// A line of the history names the timeline that ended, and readers take the next number for the new one. After skipped numbers the
+/// reason ends with this text and the real number.
+const CONTINUES: &str = "; continues on timeline ";
+
+/// A reservation is a first line for timeline 0, with a reason such as `timeline 5 is reserved by node1`.
+const RESERVED: &str = " is reserved by ";
+
+/// Whether the stored history is complete for a primary on `timeline`.
+fn is_complete(stored: Option<&History>, timeline: Timeline) -> bool {
+    let Some(stored) = stored else {
+        return timeline.0 == 1;
+    };
+    if timeline.0 == 1 {
+        return matches!(&stored.raw, Value::Array(entries) if entries.is_empty());
+    }
+    stored.lines.last().is_some_and(|last| successor(last) == timeline && last.timestamp.is_some() && last.new_leader.is_some())
+}
+
+/// The timeline that began where `line` ends.
+fn successor(line: &HistoryLine) -> Timeline {
+    let stated = line.reason.rsplit_once(CONTINUES).and_then(|(_, number)| number.parse().ok());
+    stated.map_or(next(Timeline(line.timeline)), Timeline)
+}
+
+/// Builds `/history` from the local history file. Older lines keep their stored time and leader. The newest gets the file's time and `me`.
+pub(crate) fn rebuild(
+    file: &[HistoryLine],
+    written_at: &str,
+    stored: Option<&History>,
+    timeline: Timeline,
+    me: &str,
+    keep: usize,
+) -> Value {
+    let known = |line: &HistoryLine| stored?.lines.iter().find(|known| known.timeline == line.timeline && known.lsn == line.lsn);
+    // The parent timeline. A promotion may have skipped numbers after it.
+    let newest = file.iter().map(|line| line.timeline).filter(|parent| *parent < timeline.0).max().unwrap_or_default();
+    let entries: Vec<Value> = file
+        .iter()
+        .map(|line| {
+            let skipped = line.timeline == newest && successor(line) != timeline;
+            let reason = if skipped { format!("{}{CONTINUES}{timeline}", line.reason) } else { line.reason.clone() };
+            let mut entry = vec![json!(line.timeline), json!(line.lsn.0), json!(reason)];
+            let (timestamp, leader) = match known(line) {
+                Some(known) => (known.timestamp.clone(), known.new_leader.clone()),
+                None if line.timeline == newest => (Some(written_at.to_owned()), Some(me.to_owned())),
+                None => (None, None),
+            };
+            let (timestamp, leader) = match (timestamp, leader) {
+                (Some(timestamp), Some(leader)) => (Some(timestamp), Some(leader)),
+                (timestamp, None) if line.timeline == newest => (timestamp.or_else(|| Some(written_at.to_owned())), Some(me.to_owned())),
+                partial => partial,
+            };
+            entry.extend(timestamp.map(Value::from));
+            entry.extend(leader.map(Value::from));
+            Value::Array(entry)
+        })
+        .collect();
+    let skip = if keep == 0 { 0 } else { entries.len().saturating_sub(keep) };
+    Value::Array(entries.into_iter().skip(skip).collect())
+}
+
+/// Rule X28: the highest timeline in the store. A node that has never received it would reuse its ID, and neither a standby nor
+/// `pg_rewind` could distinguish the two.
+pub(crate) fn highest_timeline(c: &Cycle<'_>) -> Option<Timeline> {
+    let views = c.memory.last_locked_view.iter().chain([&c.view]);
+    let of_members = views.flat_map(|view| &view.members).filter_map(|member| member.record.timeline);
+    of_members.chain(c.view.history.as_ref().and_then(History::cluster_timeline)).chain(c.context.rollback.witness.timeline).max()
+}
+
+/// The highest timeline that this agent has ever seen in the store or in an answer. A member stops reporting its timeline when its
+/// server stops, and `/history` can be damaged or rolled back.
+pub(crate) fn highest_seen(c: &Cycle<'_>) -> Option<Timeline> {
+    let in_history = c.view.history.as_ref().and_then(|history| history.lines.last()).map(successor);
+    let reserved = reservation(c.view.history.as_ref()).filter(|(_, node)| *c.me() != *node).map(|(timeline, _)| timeline);
+    let answered = answered_timelines(c).map(|(_, timeline)| timeline).max();
+    answered.max(in_history).max(reserved).max(highest_timeline(c)).max(c.context.highest_seen)
+}
+
+fn answered_timelines<'a>(c: &'a Cycle<'_>) -> impl Iterator<Item = (&'a MemberName, Timeline)> {
+    c.answers.polled().filter_map(|(name, answer)| match answer {
+        PeerAnswer::Status(status) if is_ours(c, status) => Some((name, status.timeline?)),
+        _ => None,
+    })
+}
+
+/// Remembers the timeline number that another node takes if it is promoted with the lock that it holds. It may fail before it
+/// can publish that number.
+pub(crate) fn note_pending_promotion(c: &mut Cycle<'_>) {
+    let Some(leader) = c.view.leader_member().filter(|leader| leader.name != *c.me() && c.cfg.standby_cluster.is_none()) else { return };
+    let pending = c.context.pending_promotion.as_ref();
+    match leader.record.role() {
+        Some(Role::Replica | Role::Promoted) if pending.is_none_or(|(name, _)| *name != leader.name) => {
+            let highest = highest_seen(c).max(pending.map(|(_, timeline)| *timeline));
+            c.context.pending_promotion = highest.map(|highest| (leader.name.clone(), next(highest)));
+        }
+        Some(Role::Primary) if pending.is_some_and(|(name, _)| *name == leader.name) => c.context.pending_promotion = None,
+        _ => {}
+    }
+}
+
+/// The timeline that `/history` says a node is about to begin, and that node.
+fn reservation(history: Option<&History>) -> Option<(Timeline, &str)> {
+    let first = history?.raw.get(0).filter(|entry| entry[0] == 0)?;
+    let (timeline, node) = first[2].as_str()?.strip_prefix("timeline ")?.split_once(RESERVED)?;
+    Some((Timeline(timeline.parse().ok()?), node))
+}
+
+/// What a promotion must skip.
+pub(crate) enum Skip {
+    /// All numbers up to this one.
+    Upto(Option<Timeline>),
+    /// The store does not show the reservation yet.
+    Unpublished,
+}
+
+/// Rule X28. Other nodes cannot guess a number that was reached by skipping. Their next timeline could be the same or a lower one, and
+/// this node would then look newer than its successor. So it reserves such a number in `/history` before it promotes.
+pub(crate) fn reserve(c: &mut Cycle<'_>) -> Skip {
+    let history = c.view.history.as_ref();
+    let own = c.view.member(c.me()).and_then(|me| me.record.timeline).max(c.memory.own_last_timeline).unwrap_or(Timeline(1));
+    if let Some((reserved, node)) = reservation(history)
+        && *c.me() == node
+        && highest_seen(c).max(Some(own)) < Some(reserved)
+    {
+        return Skip::Upto(Some(Timeline(reserved.0.saturating_sub(1))));
+    }
+    let taken = taken_timeline(c);
+    let expected = history.and_then(|history| history.lines.last()).map_or(own, |last| successor(last).max(own));
+    let mut entries = history.and_then(|history| history.raw.as_array()).cloned().unwrap_or_default();
+    let Some(skipped) = taken.filter(|taken| *taken > expected) else { return Skip::Upto(taken) };
+    entries.retain(|entry| entry[0] != 0);
+    entries.insert(0, json!([0, 0, format!("timeline {}{RESERVED}{}", next(skipped), c.me())]));
+    c.push(Effect::WriteHistory(Value::Array(entries)));
+    // In maintenance mode a later cycle would not promote.
+    if c.paused() { Skip::Upto(taken) } else { Skip::Unpublished }
+}
+
+/// Remembers the standbys that an operator may have promoted in maintenance mode, until they report their role again.
+pub(crate) fn note_pause(c: &mut Cycle<'_>) {
+    let (now, leader) = (c.now.moment, c.memory.last_locked_view.as_ref().and_then(|view| view.leader_name()));
+    if c.paused() {
+        let known = c.view.members.iter().map(|member| &member.name).chain(&c.view.sync.record.standbys);
+        c.context.seen_in_pause.extend(known.filter(|name| Some(*name) != leader).map(|name| (name.clone(), now)));
+    } else {
+        // A member key may be up to one `ttl` old.
+        c.context.seen_in_pause.retain(|name, seen| c.view.member(name).is_none() || now < *seen + c.cfg.ttl);
+    }
+}
+
+/// The timeline that `elected`, the leader in `/sync`, may have begun without publishing it, if `/history` still ends with this node.
+pub(crate) fn unpublished_timeline(c: &Cycle<'_>, elected: &MemberName) -> Outcome<Option<Timeline>> {
+    let published = match c.view.history.as_ref().and_then(|history| history.lines.last()) {
+        Some(last) if last.new_leader.as_deref() != Some(c.me().as_str()) => return Ok(None),
+        last => last.map_or(Timeline(1), successor),
+    };
+    let targets: Vec<_> = c.view.member(elected).and_then(target).into_iter().collect();
+    let answered = c.poll(&targets)?.iter().find_map(|(_, answer)| match answer {
+        PeerAnswer::Status(status) if is_ours(c, status) => status.timeline,
+        _ => None,
+    });
+    Ok(answered.or(Some(next(published))))
+}
+
+/// Tracks the timeline of a manual promotion beside the lock holder. It is the newest, but lacks the commits that the leader has
+/// acknowledged since, so this node must neither win nor vote with it.
+pub(crate) fn note_stray_timeline(c: &mut Cycle<'_>) {
+    let leader = c.view.leader_member().filter(|leader| leader.name != *c.me() && leader.record.role() == Some(Role::Primary));
+    let is_stray = match (&c.obs.server.monitor, leader.and_then(|leader| leader.record.timeline)) {
+        (Monitor::Primary(own), Some(leaders)) if c.paused() => leaders < own.timeline,
+        (Monitor::Standby(own), _) if own.replication_state.as_deref() == Some("streaming") => false,
+        _ => c.context.is_stray && c.memory.rewind != RewindState::Success,
+    };
+    // After a rollback the lock may name a leader of the past.
+    c.context.is_stray = is_stray && !c.lock_is_mine() && !rollback::is_suspected(c);
+}
+
+/// Rule X28: the highest timeline number that another node has used, or may have used without publishing it.
+fn taken_timeline(c: &Cycle<'_>) -> Option<Timeline> {
+    let is_silent = |member: &MemberName| member != c.me() && answered_timelines(c).all(|(name, _)| name != member);
+    let pending = c.context.pending_promotion.as_ref().filter(|(name, _)| is_silent(name)).map(|(_, timeline)| *timeline);
+    // `/sync` is written before a promotion, the history after it.
+    let last = c
+        .view
+        .history
+        .as_ref()
+        .and_then(|history| history.lines.last())
+        .and_then(|line| Some((line.new_leader.as_ref()?, successor(line))));
+    let elected = c.view.sync.record.leader.as_ref().filter(|elected| is_silent(elected));
+    let unpublished =
+        last.zip(elected).filter(|((promoted, _), elected)| !elected.same_as_standby(promoted)).map(|((_, timeline), _)| next(timeline));
+    let by_hand = highest_seen(c).filter(|_| c.context.seen_in_pause.keys().any(is_silent)).map(next);
+    highest_seen(c).max(pending).max(unpublished).max(by_hand)
+}
+
+const fn next(timeline: Timeline) -> Timeline {
+    Timeline(timeline.0.saturating_add(1))
+}
+
+/// Updates `/history` on the primary that holds the lock.
+pub(crate) fn maintain(c: &mut Cycle<'_>) -> Outcome<()> {
+    let Monitor::Primary(primary) = &c.obs.server.monitor else {
+        return Ok(());
+    };
+    let timeline = primary.timeline;
+    if is_complete(c.view.history.as_ref(), timeline) {
+        return Ok(());
+    }
+    if timeline.0 == 1 {
+        c.push(Effect::WriteHistory(json!([])));
+        c.note(Record::new(Rule::HistoryKey, "cleared the /history key: the primary is on its first timeline"));
+        return Ok(());
+    }
+    if let Answer::HistoryFile(Some((file, written_at))) = c.need(Ask::HistoryFile(timeline))? {
+        let value = rebuild(file, written_at, c.view.history.as_ref(), timeline, c.me().as_str(), c.cfg.max_timelines_history);
+        // A history file without lines never gives a complete history.
+        if c.view.history.as_ref().is_some_and(|stored| stored.raw == value) {
+            return Ok(());
+        }
+        c.push(Effect::WriteHistory(value));
+        c.note(Record::new(Rule::HistoryKey, format!("updated the /history key to timeline {timeline}")));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use dcs_core::model::{Lsn, Revision};
+
+    use super::*;
+
+    fn line(timeline: u32, lsn: u64, told: Option<(&str, &str)>) -> HistoryLine {
+        HistoryLine {
+            timeline,
+            lsn: Lsn(lsn),
+            reason: "no recovery target specified".to_owned(),
+            timestamp: told.map(|(time, _)| time.to_owned()),
+            new_leader: told.map(|(_, leader)| leader.to_owned()),
+        }
+    }
+
+    fn stored(lines: Vec<HistoryLine>) -> History {
+        History { revision: Revision::from(1_i64), raw: json!([1]), lines }
+    }
+
+    /// Must hold: P18-1
+    #[test]
+    fn the_newest_line_gets_time_and_leader_and_older_ones_keep_theirs() {
+        let before = stored(vec![line(1, 10, Some(("then", "a")))]);
+        let value = rebuild(&[line(1, 10, None), line(2, 20, None)], "now", Some(&before), Timeline(3), "b", 0);
+        assert_eq!(
+            value,
+            json!([[1, 10, "no recovery target specified", "then", "a"], [2, 20, "no recovery target specified", "now", "b"]])
+        );
+    }
+
+    /// Must hold: P18-2
+    #[test]
+    fn only_as_many_lines_as_configured_are_kept() {
+        let after_a_skip = rebuild(&[line(1, 10, None)], "now", None, Timeline(3), "b", 0);
+        assert_eq!(after_a_skip, json!([[1, 10, "no recovery target specified; continues on timeline 3", "now", "b"]]));
+        let value = rebuild(&[line(1, 10, None), line(2, 20, None)], "now", None, Timeline(3), "b", 1);
+        assert_eq!(value.as_array().map(Vec::len), Some(1));
+    }
+
+    #[test]
+    fn a_history_is_complete_when_its_last_line_is_for_the_timeline_before() {
+        let complete = stored(vec![line(1, 10, Some(("then", "a")))]);
+        assert!(is_complete(Some(&complete), Timeline(2)));
+        assert!(!is_complete(Some(&complete), Timeline(3)));
+        let skipped = HistoryLine { reason: "any; continues on timeline 3".to_owned(), ..line(1, 10, Some(("then", "a"))) };
+        assert!(is_complete(Some(&stored(vec![skipped])), Timeline(3)));
+        assert!(!is_complete(Some(&stored(vec![line(1, 10, None)])), Timeline(2)), "old agents wrote less");
+        assert!(is_complete(None, Timeline(1)), "a missing key stays missing on the first timeline");
+        assert!(!is_complete(None, Timeline(2)));
+    }
+}

@@ -1,0 +1,225 @@
+//! Rules for a store that was rolled back: restored from a backup, wiped or rebuilt.
+//!
+//! Such a store can name a former leader, list former synchronous standbys and lack the latest timelines. A node learns of it
+//! from the store client, or because `/history` is older than what the node has seen before. Until a primary has confirmed
+//! its lock:
+//!
+//! - no standby takes a free lock while the former leader's lease may still run;
+//! - in the synchronous modes, an election ignores `/sync` and needs an answer from every known member;
+//! - no node is rewound or reinitialized automatically.
+
+use dcs_core::model::{ClusterView, Member, MemberName, Timeline};
+use serde_json::Value;
+
+use super::eligibility;
+use crate::decide::cycle::{Cycle, Outcome};
+use crate::decide::journal::{Record, Rule};
+use crate::decide::limits::PREPARE_AGAIN;
+use crate::decide::peers::{self, is_ours, target};
+use crate::decide::state::action::{DemoteKind, Effect};
+use crate::decide::state::rollback::{Rollback, TAG, cluster_timeline, stored_timeline};
+use crate::settings::SyncMode;
+use crate::types::observation::{Monitor, PeerAnswer, PeerStatus};
+
+pub(crate) fn primary_timeline(monitor: &Monitor) -> Option<Timeline> {
+    match monitor {
+        Monitor::Primary(primary) => Some(primary.timeline),
+        _ => None,
+    }
+}
+
+/// Whether a primary on timeline `own`, whose lease is unexpired, may take the lock in a rolled-back `view`. `holder` is the
+/// answer of the member that the lock names. The primary yields if there is any sign of a later promotion.
+pub(crate) fn may_reclaim(own: Option<Timeline>, view: &ClusterView, holder: &[(MemberName, PeerAnswer)]) -> bool {
+    let Some(own) = own else { return false };
+    let has_succeeded = |(_, answer): &(MemberName, PeerAnswer)| matches!(answer, PeerAnswer::Status(status) if !status.in_recovery && status.timeline.is_none_or(|theirs| theirs >= own));
+    cluster_timeline(view).is_none_or(|stored| stored <= own) && !holder.iter().any(has_succeeded)
+}
+
+/// Whether this node or any member has seen a rollback that no leader has resolved.
+pub(crate) fn is_suspected(c: &Cycle<'_>) -> bool {
+    let announces = |member: &Member| member.name != *c.me() && member.record.tags.0.get(TAG) == Some(&Value::Bool(true));
+    c.cfg.standby_cluster.is_none() && (c.context.rollback.is_open() || c.view.members.iter().any(announces))
+}
+
+/// Whether the leader from before a rollback may still accept writes.
+fn former_lease_may_run(c: &Cycle<'_>) -> bool {
+    let Rollback { lease_until, former_leader, .. } = &c.context.rollback;
+    lease_until.is_some_and(|until| c.now.moment < until) && former_leader.as_ref() != Some(c.me())
+}
+
+/// Whether a standby must leave the free lock alone because the former leader may still accept writes.
+pub(crate) fn waits_for_former_lease(c: &mut Cycle<'_>) -> bool {
+    let waits = former_lease_may_run(c);
+    if waits {
+        let what = "this node does not take the free leader lock yet: the lease from before the store rollback may still be running";
+        c.note(Record::new(Rule::RacePromised, what));
+    }
+    waits
+}
+
+/// The answers of all known members. An answer for another cluster counts as none.
+fn ask_members<'a>(c: &Cycle<'a>) -> Outcome<Vec<(MemberName, Option<&'a PeerStatus>)>> {
+    let targets: Vec<_> = peers::known_members(c).iter().filter_map(target).collect();
+    let status = |answer: &'a PeerAnswer| match answer {
+        PeerAnswer::Status(status) if is_ours(c, status) => Some(status),
+        _ => None,
+    };
+    Ok(c.poll(&targets)?.iter().map(|(name, answer)| (name.clone(), status(answer))).collect())
+}
+
+/// Why this standby must not be promoted: a member is a primary, or has WAL that this node lacks.
+fn superseded(c: &Cycle<'_>, members: &[(MemberName, Option<&PeerStatus>)]) -> Outcome<Option<(Rule, String)>> {
+    let Monitor::Standby(standby) = &c.obs.server.monitor else {
+        return Ok(Some((Rule::RaceNoPosition, "it does not know its own WAL position".to_owned())));
+    };
+    let (own, lsn) = (c.timeline_of(standby)?, standby.received.max(standby.replayed));
+    Ok(members.iter().find_map(|(name, status)| {
+        let status = (*status)?;
+        let timelines = status.timeline.zip(own);
+        if !status.in_recovery {
+            Some((Rule::RacePrimaryAlive, format!("{name} answers that it is a primary")))
+        } else if timelines.is_some_and(|(theirs, own)| theirs > own) {
+            Some((Rule::RaceOldTimeline, format!("{name} is on a newer timeline")))
+        } else {
+            let ahead = timelines.is_none_or(|(theirs, own)| theirs == own) && status.position > lsn;
+            ahead.then(|| (Rule::RaceBehind, format!("{name} has more WAL")))
+        }
+    }))
+}
+
+/// The election in a synchronous mode while `/sync` cannot be trusted. Any member may have been the synchronous standby, so
+/// the winner must be level with all of them. That includes the former leader, which may have had no synchronous standby.
+pub(crate) fn is_most_advanced(c: &mut Cycle<'_>) -> Outcome<bool> {
+    let mut members = ask_members(c)?;
+    let in_doubt = |status: &Option<&PeerStatus>| status.is_none_or(|status| status.in_recovery && status.position.is_zero());
+    members.sort_by(|one, other| one.0.cmp(&other.0));
+    let silent = members.iter().find(|(_, status)| in_doubt(status)).map(|(name, _)| format!("{name} does not report its WAL position"));
+    let Some((rule, why)) = superseded(c, &members)?.or(silent.map(|why| (Rule::RaceNoQuorum, why))) else { return Ok(true) };
+    c.warn(format!("not taking the leader lock after a store rollback: {why}. A manual failover overrides this"));
+    eligibility::stay_out(c, rule, &format!("the store was rolled back, and {why}"))
+}
+
+/// Checks a lock that names this node but that this process did not win: a former agent left it, or a rollback restored it. Returns
+/// a status line if the lock is released or the check has to wait.
+pub(crate) fn check_inherited_lock(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
+    if c.context.owns_lock || c.paused() {
+        return Ok(None);
+    }
+    let suspected = is_suspected(c);
+    let refusal = match &c.obs.server.monitor {
+        Monitor::Primary(_) if !suspected => None,
+        Monitor::Primary(own) => {
+            let newer = |status: &PeerStatus| status.timeline.is_some_and(|theirs| theirs > own.timeline);
+            if let Some((name, _)) = ask_members(c)?.into_iter().find(|(_, status)| status.is_some_and(newer)) {
+                c.arm_rewind_check();
+                c.push(Effect::Demote(DemoteKind::Immediate));
+                return Ok(Some(
+                    c.noted(Rule::DemoteNoLock, format!("demoting self: the store was rolled back, and {name} is on a newer timeline")),
+                ));
+            }
+            None
+        }
+        _ if c.obs.server.is_or_becomes_primary() => return Ok(None),
+        _ if former_lease_may_run(c) => Some("the lease from before the store rollback may still be running".to_owned()),
+        Monitor::Standby(standby) if !standby.replays_own_log => match suspected && c.cfg.synchronous_mode != SyncMode::Off {
+            true => Some("the store was rolled back".to_owned()),
+            false => superseded(c, &ask_members(c)?)?.map(|(_, why)| why),
+        },
+        _ => {
+            c.wake_at(c.now.moment + PREPARE_AGAIN);
+            return Ok(Some(c.noted(Rule::PromotePostponed, "postponing the promotion until this node knows its WAL position")));
+        }
+    };
+    let Some(why) = refusal else {
+        c.context.owns_lock = true;
+        return Ok(None);
+    };
+    let line = format!("releasing a leader lock that this agent did not win: {why}");
+    c.warn(line.clone());
+    c.release_lock();
+    c.wake_at(c.now.moment);
+    Ok(Some(c.noted(Rule::PromotePostponed, line)))
+}
+
+/// Whether a standby that has seen a rollback may follow a switchover request, which a backup may have preserved.
+pub(crate) fn may_trust_switchover(c: &mut Cycle<'_>) -> Outcome<bool> {
+    if !c.context.rollback.is_open() {
+        return Ok(true);
+    }
+    let Some((rule, why)) = superseded(c, &ask_members(c)?)? else { return Ok(true) };
+    eligibility::stay_out(c, rule, &format!("the store was rolled back, and {why}"))
+}
+
+/// The primary holds a checked lock. It resolves a rollback once it has replaced the restored `/sync` and `/history`.
+pub(crate) fn witness_as_leader(c: &mut Cycle<'_>) {
+    let Some(own) = primary_timeline(&c.obs.server.monitor) else { return };
+    let (rollback, stored) = (&mut c.context.rollback, stored_timeline(&c.view));
+    rollback.keeps_wal = false;
+    let sync_is_current = !rollback.sync_is_stale || c.cfg.synchronous_mode == SyncMode::Off;
+    let rewrites_history = c.effects.iter().any(|effect| matches!(effect, Effect::WriteHistory(_)));
+    if !rewrites_history && sync_is_current && stored <= Some(own) {
+        rollback.resolve(stored);
+    } else if rollback.is_open() {
+        // The next view shows what was written.
+        c.wake_at(c.now.moment + PREPARE_AGAIN);
+    }
+}
+
+/// A standby notes the timeline that it streams on. After a reported rollback, it first needs a lock holder that is a live
+/// primary, has repaired the store, and is either the leader from before or on this node's timeline.
+pub(crate) fn witness_as_follower(c: &mut Cycle<'_>) -> Outcome<()> {
+    let Some(leader) = c.view.leader_member().filter(|_| c.cfg.standby_cluster.is_none()) else { return Ok(()) };
+    let (rollback, stored) = (&c.context.rollback, stored_timeline(&c.view));
+    let streams_on = match &c.obs.server.monitor {
+        Monitor::Standby(standby) if standby.replication_state.is_some() && !c.memory.rewind.is_open() => {
+            standby.received_timeline.or(c.memory.cached_own_timeline)
+        }
+        _ => None,
+    };
+    let (Some(detected_at), true) = (rollback.detected_at, rollback.witness.rolled_back) else {
+        let is_current = streams_on.is_some() && streams_on >= stored && streams_on == leader.record.timeline;
+        // The operator has replaced the data with those of a leader on an older timeline.
+        let has_older_leader = is_current && streams_on < rollback.witness.timeline;
+        if rollback.lost_timeline(&c.view).is_none() || has_older_leader {
+            let timeline = if has_older_leader || (is_current && stored.is_some()) { stored } else { rollback.witness.timeline };
+            c.context.rollback.resolve(timeline);
+        }
+        return Ok(());
+    };
+    // The leader announces a rollback until it has repaired the store. A restored member key predates that.
+    let has_written = c.view.sync.revision != rollback.restored_sync && c.view.sync.record.leader.as_ref() == Some(&leader.name);
+    let had_time = c.now.moment >= detected_at + c.cfg.loop_wait + c.cfg.retry_timeout;
+    let repaired = !leader.record.tags.0.contains_key(TAG) && (has_written || had_time);
+    let was_leader = rollback.former_leader.as_ref() == Some(&leader.name) && rollback.lost_timeline(&c.view).is_none();
+    if !repaired || !(was_leader || streams_on.is_some()) {
+        return Ok(());
+    }
+    let confirms = |(_, answer): &(MemberName, PeerAnswer)| matches!(answer, PeerAnswer::Status(status) if !status.in_recovery && (was_leader || status.timeline == streams_on));
+    if c.poll(target(leader).as_slice())?.iter().any(confirms) {
+        c.context.rollback.resolve(if was_leader { rollback.witness.timeline } else { stored });
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::decide::state::rollback::Witness;
+
+    #[test]
+    fn a_store_marker_is_read_back_and_a_damaged_one_is_refused() {
+        let witness = Witness { timeline: Some(Timeline(7)), rolled_back: true };
+        for (text, expected) in [
+            (witness.to_text(), Some(witness)),
+            (Witness::default().to_text(), Some(Witness::default())),
+            ("\u{feff}{\"timeline\": 7, \"rolled_back\": true, \"later\": 1}\r\n".to_owned(), Some(witness)),
+            (String::new(), None),
+            ("{\"timeline\": 7".to_owned(), None),
+            ("{\"timeline\": -1, \"rolled_back\": false}".to_owned(), None),
+            ("{\"timeline\": 4294967296, \"rolled_back\": false}".to_owned(), None),
+        ] {
+            assert_eq!(Witness::parse(&text), expected, "{text}");
+        }
+    }
+}

@@ -1,0 +1,211 @@
+//! Rules for an empty data directory and for a bootstrap in progress.
+
+use dcs_core::InitializeWrite;
+use dcs_core::model::{ClusterView, Member, Role, ServerState, Timeline};
+
+use crate::decide::cycle::{Cycle, Outcome};
+use crate::decide::fencing::watchdog;
+use crate::decide::journal::Rule;
+use crate::decide::state::action::{Ask, AtExit, Effect, ExitReason, Task};
+use crate::decide::state::memory::Critical;
+use crate::decide::sync;
+use crate::decide::upstream::{self, clone_node, random_index};
+use crate::types::observation::{DataDir, Postmaster};
+use crate::types::server::{CallbackEvent, CloneSource};
+
+/// Handles a missing or incomplete data directory. Releases the lock if this node holds it.
+pub(crate) fn without_data(c: &mut Cycle<'_>) -> Outcome {
+    c.set_role(Role::Uninitialized);
+    if matches!(c.obs.server.postmaster, Postmaster::Running { .. }) {
+        c.push(Effect::StopImmediately);
+    }
+    watchdog::disarm(c);
+    let mine = c.lock_is_mine();
+    if let DataDir::Inaccessible(error) = &c.obs.server.data_dir {
+        if mine {
+            c.release_lock();
+            return Ok(c.noted(Rule::ReleaseNoData, "released leader key voluntarily as data dir not accessible and currently leader"));
+        }
+        return Ok(format!("data directory is not accessible: {error}"));
+    }
+    if mine {
+        c.release_lock();
+        return Ok(c.noted(Rule::ReleaseNoData, "released leader key voluntarily as data dir empty and currently leader"));
+    }
+    if c.paused() {
+        return Ok("running with empty data directory".to_owned());
+    }
+    fill(c)
+}
+
+/// Fills the data directory by bootstrapping or cloning.
+fn fill(c: &mut Cycle<'_>) -> Outcome {
+    // An incomplete base backup proves that a cluster exists, except in a standby cluster, which bootstraps from one.
+    let may_found = c.obs.may_bootstrap && (c.obs.server.data_dir == DataDir::Empty || c.cfg.standby_cluster.is_some());
+    let claimed = has_claimed(c);
+    if c.view.is_unlocked() && (c.view.initialize.is_none() || claimed) && !c.obs.tags.nofailover() && may_found {
+        if claimed {
+            c.info("the previous agent was killed during bootstrap: bootstrapping again");
+        } else if !c.written(Ask::ClaimBootstrap)? {
+            return Ok(c.noted(Rule::BootstrapElsewhere, "failed to acquire initialize lock"));
+        }
+        c.memory.bootstrapping = true;
+        c.memory.critical = Critical::Pending;
+        if let Some(section) = &c.cfg.standby_cluster {
+            let follow = upstream::plan_of_remote(section, Role::StandbyLeader, c.obs.use_slots);
+            let source = CloneSource { node: follow.upstream.clone(), methods: Vec::new(), fast_checkpoint: false };
+            c.task = Some(Task::BootstrapStandbyLeader { source, follow });
+            return Ok("trying to bootstrap a new standby leader".to_owned());
+        }
+        c.task = Some(Task::Bootstrap);
+        return Ok(c.noted(Rule::Bootstrap, "trying to bootstrap a new cluster"));
+    }
+    if let Some((source, from)) = clone_member(c) {
+        let name = format!("bootstrap {from}");
+        let task = Task::Clone { name, source, follow: upstream::plan(c) };
+        c.task = Some(task);
+        return Ok(c.noted(Rule::Clone, format!("trying to bootstrap {from}")));
+    }
+    let bootstrap_elsewhere = c.view.initialize.as_deref() == Some("");
+    if c.obs.has_leaderless_method && !bootstrap_elsewhere {
+        let task = Task::Clone {
+            name: "bootstrap (without leader)".to_owned(),
+            // The remote member of a standby cluster is there without a leader.
+            source: CloneSource {
+                node: c.cfg.standby_cluster.as_ref().and_then(upstream::remote_member),
+                methods: Vec::new(),
+                fast_checkpoint: false,
+            },
+            follow: upstream::plan(c),
+        };
+        c.task = Some(task);
+        return Ok(c.noted(Rule::Clone, "trying to bootstrap (without leader)"));
+    }
+    let whom = if c.cfg.standby_cluster.is_some() { "standby_leader" } else { "leader" };
+    Ok(c.noted(Rule::CloneWaits, format!("waiting for {whom} to bootstrap")))
+}
+
+/// Whether the bootstrap claim in the store belongs to a killed agent of this node.
+fn has_claimed(c: &Cycle<'_>) -> bool {
+    let has_begun = c.obs.server.unfinished || c.obs.server.data_dir == DataDir::HalfCopy;
+    has_begun && c.view.initialize.as_deref() == Some("") && !somebody_else_works(c)
+}
+
+/// Whether another member is not stopped, and so may be the one that bootstraps.
+fn somebody_else_works(c: &Cycle<'_>) -> bool {
+    let waits = |member: &Member| member.record.state.as_deref() == Some(ServerState::Stopped.as_str());
+    c.view.members.iter().any(|member| member.name != *c.me() && !waits(member))
+}
+
+/// Undoes a bootstrap whose agent was killed: without its users no replica could join. Returns a status line if the cycle ends here.
+pub(crate) fn undo_unfinished(c: &mut Cycle<'_>) -> Option<String> {
+    // Patroni adopts such a cluster as it is. The store then has its system identifier.
+    let in_use = c.lock_is_mine() || c.view.system_id().is_some_and(|stored| c.obs.server.system_id.as_ref() == Some(&stored));
+    if !c.obs.server.unfinished || in_use || c.paused() {
+        return None;
+    }
+    c.error("the previous agent was killed during bootstrap: moving the incomplete data directory aside");
+    // The next start uses the configuration file again, not the settings saved with the data.
+    Some(give_up(c))
+}
+
+/// The clone source and its description for the log.
+fn clone_member(c: &Cycle<'_>) -> Option<(CloneSource, String)> {
+    let (node, is_leader) = clone_node(&c.view, c.me(), c.context.sites.own.as_deref(), random_index(c))?;
+    let from = format!("from {} '{}'", if is_leader { "leader" } else { "replica" }, node.name);
+    let source = CloneSource { node: Some(node), methods: Vec::new(), fast_checkpoint: is_brand_new(&c.view) };
+    Some((source, from))
+}
+
+/// Whether the cluster is on timeline 1 without streaming replicas, so that a fast checkpoint is harmless.
+fn is_brand_new(view: &ClusterView) -> bool {
+    let first_timeline = view.leader_member().and_then(|leader| leader.record.timeline) == Some(Timeline(1));
+    first_timeline && view.members.iter().all(|member| member.record.replication_state.is_none())
+}
+
+/// Continues a bootstrap in progress on this node.
+pub(crate) fn in_progress(c: &mut Cycle<'_>) -> Outcome {
+    if !c.obs.server.postmaster.is_running() || c.memory.critical == Critical::Done(false) {
+        return Ok(give_up(c));
+    }
+    match c.memory.critical {
+        Critical::Done(true) => {}
+        _ if c.is_primary() => {
+            c.set_role(Role::Primary);
+            return Ok(match c.obs.task {
+                Some(_) => "running post_bootstrap".to_owned(),
+                None => {
+                    c.task = Some(Task::PostBootstrap);
+                    c.noted(Rule::Bootstrap, "running post_bootstrap")
+                }
+            });
+        }
+        _ => return Ok("waiting for end of recovery after bootstrap".to_owned()),
+    }
+    let Some(system_id) = c.obs.server.system_id.clone() else {
+        c.error("the new cluster's system identifier cannot be read");
+        return Ok(give_up(c));
+    };
+    // The store was wiped and another node bootstrapped first. Taking its lock would lose its clients' writes.
+    if leads_elsewhere(c) || c.view.system_id().is_some_and(|stored| stored != system_id) {
+        c.error("cancelling bootstrap: another node has initialized the cluster in the meantime");
+        return Ok(give_up(c));
+    }
+    if !watchdog::is_armed(c)? {
+        c.error("Cancelling bootstrap because watchdog activation failed");
+        return Ok(give_up(c));
+    }
+    if !c.acquire(Ask::TakeLock)? {
+        c.error("cancelling bootstrap: another node has taken the leader lock");
+        return Ok(give_up(c));
+    }
+    sync::begin(c)?;
+    c.memory.bootstrapping = false;
+    c.memory.critical = Critical::Idle;
+    c.memory.managed = true;
+    c.push(Effect::WriteInitialize(InitializeWrite::Overwrite, system_id));
+    c.push(Effect::WriteConfig);
+    if c.role() != Role::StandbyLeader {
+        // A standby leader has had its `on_start` callback already.
+        c.push(Effect::Call(CallbackEvent::Start));
+        c.push(Effect::CheckpointAfterPromotion);
+    }
+    c.push(Effect::TouchMember);
+    Ok(c.noted(Rule::BootstrapDone, "initialized a new cluster"))
+}
+
+fn leads_elsewhere(c: &Cycle<'_>) -> bool {
+    c.view.leader_name().is_some_and(|leader| leader != c.me())
+}
+
+fn give_up(c: &mut Cycle<'_>) -> String {
+    // With a valid identifier or a leader, the key belongs to a node that bootstrapped first.
+    let taken = c.view.system_id().is_some() || leads_elsewhere(c);
+    if !taken && (c.memory.bootstrapping || has_claimed(c)) {
+        c.info("removing initialize key after failed attempt to bootstrap the cluster");
+        c.push(Effect::CancelInitialize);
+    }
+    c.push(Effect::StopImmediately);
+    c.push(Effect::MoveDataDirectoryAside);
+    let message = "Failed to bootstrap cluster".to_owned();
+    c.push(Effect::Exit(ExitReason { message: message.clone(), postgres: AtExit::IsStopped }));
+    c.noted(Rule::BootstrapFailed, message)
+}
+
+/// Restores `/initialize` and `/config` if the store has lost them. Runs on the leader.
+pub(crate) fn repair_store(c: &mut Cycle<'_>) {
+    if c.view.system_id().is_none()
+        && let Some(system_id) = c.obs.server.system_id.clone()
+    {
+        let how = match c.view.initialize {
+            None => InitializeWrite::CreateOnly,
+            Some(_) => InitializeWrite::Overwrite,
+        };
+        c.push(Effect::WriteInitialize(how, system_id));
+        c.noted(Rule::StoreRepaired, "restoring the cluster's system identifier, which the store had lost");
+    }
+    if !c.view.config.as_ref().is_some_and(dcs_core::model::DynamicConfig::is_usable) {
+        c.push(Effect::WriteConfig);
+        c.noted(Rule::StoreRepaired, "restoring the dynamic configuration, which the store had lost");
+    }
+}

@@ -1,0 +1,55 @@
+//! Rules for a cycle in which a long task is running.
+
+use dcs_core::model::Role;
+
+use crate::decide::cycle::{Cycle, Outcome};
+use crate::decide::election::candidates::failover_is_possible;
+use crate::decide::journal::Rule;
+use crate::decide::role::replica;
+use crate::decide::state::action::{DemoteKind, Effect};
+use crate::types::observation::{RunningTask, TaskKind};
+
+pub(crate) fn decide(c: &mut Cycle<'_>, task: &RunningTask) -> Outcome {
+    let name = &task.name;
+    if c.lock_is_mine() && c.renew()? {
+        if task.kind == TaskKind::CrashRecovery
+            && c.now.moment.saturating_since(task.since) >= c.cfg.primary_start_timeout
+            && failover_is_possible(c, None, false)?
+        {
+            c.info("Demoting self because crash recovery is taking too long");
+            c.arm_rewind_check();
+            c.push(Effect::CancelTask);
+            c.push(Effect::Demote(DemoteKind::Immediate));
+            return Ok(c.noted(Rule::DemoteTooSlow, "terminated crash recovery because of startup timeout"));
+        }
+        return Ok(format!("updated leader lock during {name}"));
+    }
+    if !c.memory.bootstrapping && !c.paused() {
+        // A rewind runs with the server stopped, and cancelling it would leave the data unusable.
+        let primary = matches!(c.obs.server.role, Role::Primary | Role::Promoted) && task.kind != TaskKind::Rewind;
+        if !primary && (task.kind == TaskKind::Promote { pre_promote_pending: true }) {
+            c.push(Effect::CancelTask);
+            return Ok(c.noted(Rule::PromoteCancelled, "lost leader before promote"));
+        }
+        // Rule X10: a requested promotion counts as done.
+        if primary && task.kind == TaskKind::Demote {
+            // The lock is lost, and the shutdown in progress may be waiting for a checkpoint or a hook.
+            c.info(format!("Demoting primary during {name}"));
+            c.push(Effect::StopImmediately);
+            return Ok(c.noted(Rule::DemoteLockLost, format!("lost leader lock during {name}")));
+        }
+        if primary {
+            c.info(format!("Demoting primary during {name}"));
+            c.arm_rewind_check();
+            // Disconnect clients first: a task may be slow to cancel, and cannot restart the server after this stop.
+            c.push(Effect::Demote(DemoteKind::ImmediateNoLock));
+            c.push(Effect::CancelTask);
+            return Ok(c.noted(Rule::DemoteLockLost, format!("lost leader lock during {name}")));
+        }
+    }
+    replica::while_task_waits_for_start(c, task)?;
+    if c.view.is_unlocked() {
+        c.info("not healthy enough for leader race");
+    }
+    Ok(format!("{name} in progress"))
+}

@@ -1,0 +1,13 @@
+//! Retry intervals and limits that several rules share.
+
+use std::time::Duration;
+
+/// How soon a promotion that could not be prepared is tried again.
+pub(crate) const PREPARE_AGAIN: Duration = Duration::from_secs(1);
+
+/// How soon a node that lost an election retries. The obstacle, such as a stopping primary or a dead candidate, may disappear
+/// without any change in the store.
+pub(crate) const RACE_AGAIN: Duration = Duration::from_secs(1);
+
+/// A node releases the lock after this many consecutive crashes during promotion.
+pub(crate) const PROMOTION_ATTEMPTS: u32 = 2;

@@ -1,0 +1,81 @@
+//! Handles switchover and failover requests on the leader.
+
+use super::schedule::{Due, due};
+use crate::decide::cycle::{Cycle, Outcome};
+use crate::decide::election::candidates::{action_word, capitalized, failover_is_possible, kind_word};
+use crate::decide::journal::{Record, Rule};
+use crate::decide::state::action::Task;
+
+/// Processes `/failover`. Returns a status line if this node steps down.
+pub(crate) fn process(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
+    let Some(request) = c.failover().map(|key| key.request.clone()) else {
+        return Ok(None);
+    };
+    if c.paused() && !c.is_primary() {
+        return Ok(None);
+    }
+    let action = action_word(Some(&request));
+    let kind = kind_word(&request);
+    if let Some(at) = request.scheduled_at {
+        if c.paused() {
+            return Ok(None);
+        }
+        match due(at, c.now.wall, c.cfg.loop_wait) {
+            Due::Waiting { seconds } => {
+                c.info(format!("Awaiting {kind} at {at} (in {seconds} seconds)"));
+                return Ok(None);
+            }
+            Due::Soon(wait) => {
+                c.wake_at(c.now.moment + wait);
+                return Ok(None);
+            }
+            Due::Stale => {
+                c.warn(format!("Found a stale {kind} value, cleaning up: {at}"));
+                return refuse(c, Rule::RequestStale, format!("dropping the {kind} scheduled for {at}: it is long overdue"));
+            }
+            Due::Now => c.info(format!("Manual scheduled {kind} at {at}")),
+        }
+    }
+    if request.scheduled_at.is_none() && c.context.rollback.witness.rolled_back && !c.paused() {
+        let line = format!("{action}: dropping a request that may predate the store rollback");
+        c.warn(line.clone());
+        return refuse(c, Rule::RequestStale, line);
+    }
+    if let Some(leader) = request.leader.as_ref().filter(|leader| *leader != c.me()) {
+        let line = format!("{action}: leader name does not match: {leader} != {}", c.me());
+        c.warn(line.clone());
+        return refuse(c, Rule::RequestWrongLeader, line);
+    }
+    if request.candidate.as_ref() == Some(c.me()) {
+        let line = format!("{action}: I am already the leader, no need to {kind}");
+        c.warn(line.clone());
+        return refuse(c, Rule::RequestAlreadyLeader, line);
+    }
+    if c.paused() && request.candidate.is_none() {
+        let line = format!("{} is possible only to a specific candidate in a paused state", capitalized(action));
+        c.warn(line.clone());
+        return refuse(c, Rule::RequestPaused, line);
+    }
+    let is_running_primary = c.is_primary() && !c.obs.server.state.is_starting();
+    if request.leader.is_some() && !is_running_primary && c.cfg.standby_cluster.is_none() {
+        let line = format!("{action}: the leader is not running as a primary, so it cannot hand over its WAL; use failover instead");
+        c.warn(line.clone());
+        return refuse(c, Rule::RequestImpossible, line);
+    }
+    if failover_is_possible(c, Some(&request), false)? {
+        c.arm_rewind_check();
+        c.task = Some(Task::Demote { name: format!("{action}: demote"), request });
+        return Ok(Some(c.noted(Rule::RequestAccepted, format!("{action}: demoting myself"))));
+    }
+    let line = format!("{action}: no healthy members found, {kind} is not possible");
+    c.warn(line.clone());
+    refuse(c, Rule::RequestImpossible, line)
+}
+
+fn refuse(c: &mut Cycle<'_>, rule: Rule, why: String) -> Outcome<Option<String>> {
+    let candidate = c.failover().and_then(|key| key.request.candidate.clone());
+    c.note(Record::new(rule, why).fact_if("candidate", candidate));
+    c.info("Cleaning up failover key");
+    c.clean_failover(true)?;
+    Ok(None)
+}

@@ -1,0 +1,108 @@
+//! Conditional and scheduled restarts.
+
+use super::schedule::{Due, due};
+use crate::decide::cycle::{Cycle, Outcome};
+use crate::decide::journal::{Record, Rule};
+use crate::decide::state::action::Task;
+use crate::types::observation::{Postmaster, ServerObservation};
+use crate::types::restart::RestartRequest;
+pub use crate::types::restart::{ScheduledRestart, version_number};
+
+/// The condition of `request` that is not met, if any.
+pub(crate) fn refusal(request: &RestartRequest, server: &ServerObservation, server_version: Option<u32>) -> Option<&'static str> {
+    if request.role.as_deref().is_some_and(|role| role != server.role.as_str()) {
+        return Some("host role mismatch");
+    }
+    if let (Some(wanted), Some(running)) = (request.postgres_version, server_version)
+        && running >= wanted
+    {
+        return Some("postgres version mismatch");
+    }
+    if request.restart_pending && server.pending_restart.is_empty() {
+        return Some("pending restart flag is not set");
+    }
+    None
+}
+
+/// Starts a scheduled restart that is due. Returns a status line in that case.
+pub(crate) fn scheduled(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
+    let Some(scheduled) = c.memory.scheduled_restart.clone() else {
+        return Ok(None);
+    };
+    if c.paused() || c.task.is_some() {
+        return Ok(None);
+    }
+    let started_at = match c.obs.server.postmaster {
+        Postmaster::Running { started_at, .. } => Some(started_at),
+        _ => None,
+    };
+    if let (Some(then), Some(now)) = (scheduled.postmaster_started_at, started_at)
+        && then != now
+    {
+        let line = format!("Cancelling scheduled restart: postgres restart has already happened at {now}");
+        c.info(line.clone());
+        c.note(Record::new(Rule::RestartDropped, line));
+        c.memory.scheduled_restart = None;
+        return Ok(None);
+    }
+    // One that was accepted during a restart may have come due before that restart ended.
+    let was_held_up = scheduled.postmaster_started_at.is_none() && c.now.moment <= c.obs.server.since + c.cfg.loop_wait * 2;
+    let was_held_up = std::mem::take(&mut c.context.restart_deferred) || was_held_up;
+    match due(scheduled.at, c.now.wall, c.cfg.loop_wait) {
+        Due::Waiting { seconds } => {
+            c.info(format!("Awaiting restart at {} (in {seconds} seconds)", scheduled.at));
+            Ok(None)
+        }
+        Due::Soon(wait) => {
+            c.wake_at(c.now.moment + wait);
+            Ok(None)
+        }
+        Due::Stale if !was_held_up => {
+            c.warn(format!("Found a stale restart value, cleaning up: {}", scheduled.at));
+            let what = format!("dropping the restart scheduled for {}: it is long overdue", scheduled.at);
+            c.note(Record::new(Rule::RestartDropped, what));
+            c.memory.scheduled_restart = None;
+            Ok(None)
+        }
+        // Whether a restart is pending shows only when the reload has ended.
+        Due::Now | Due::Stale if c.context.settings_pending && scheduled.request().restart_pending => {
+            c.context.restart_deferred = true;
+            Ok(None)
+        }
+        Due::Now | Due::Stale => {
+            c.info(format!("Manual scheduled restart at {}", scheduled.at));
+            c.memory.scheduled_restart = None;
+            let request = scheduled.request();
+            if let Some(reason) = refusal(&request, &c.obs.server, c.obs.server_version.or(c.obs.server.major_version)) {
+                c.info(format!("not proceeding with the restart: {reason}"));
+                c.note(Record::new(Rule::RestartRefused, format!("not proceeding with the scheduled restart: {reason}")));
+                return Ok(None);
+            }
+            let timeout = request.timeout.unwrap_or(c.cfg.primary_start_timeout);
+            c.memory.recovering = true;
+            c.memory.start_timeout = Some(timeout);
+            c.task = Some(Task::Restart { timeout });
+            Ok(Some(c.noted(Rule::RestartDue, "restart initiated")))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::types::restart::version_number;
+
+    #[test]
+    fn version_texts_become_numbers() {
+        for (text, number) in [
+            ("15.2", Some(150_002)),
+            ("15.0.2", Some(150_002)),
+            (" 15. 2", Some(150_002)),
+            ("9.5.3", Some(90_503)),
+            ("9.6", Some(90_600)),
+            ("15", None),
+            ("x.y", None),
+        ] {
+            assert_eq!(version_number(text), number, "{text}");
+        }
+    }
+}

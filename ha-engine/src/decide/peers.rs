@@ -1,0 +1,44 @@
+//! Which members the rules ask, and which answers count.
+
+use dcs_core::model::Member;
+
+use super::cycle::Cycle;
+use super::failsafe;
+use crate::types::observation::{PeerStatus, PeerTarget};
+
+/// The poll target for `member`, if it publishes a REST URL.
+pub(crate) fn target(member: &Member) -> Option<PeerTarget> {
+    let api_url = member.record.api_url.clone().filter(|url| !url.is_empty())?;
+    Some(PeerTarget { name: member.name.clone(), api_url })
+}
+
+/// The other members, from the current view, `/failsafe`, the last view with a leader, and the view before a store rollback. For
+/// each name the earliest of these sources wins.
+pub(crate) fn known_members(c: &Cycle<'_>) -> Vec<Member> {
+    let mut members: Vec<Member> = c.view.members.clone();
+    if c.cfg.failsafe_mode {
+        for member in failsafe::bare_members(&c.view) {
+            if members.iter().all(|known| known.name != member.name) {
+                members.push(member);
+            }
+        }
+    }
+    let remembered = c.memory.last_locked_view.iter().flat_map(|view| &view.members);
+    for member in remembered.chain(c.context.rollback.former_members()) {
+        if members.iter().all(|known| known.name != member.name) {
+            members.push(member.clone());
+        }
+    }
+    members.retain(|member| member.name != *c.me());
+    members
+}
+
+/// Whether `status` comes from this cluster: a reused address may answer for another one. A standby cluster shares the system
+/// identifier of its source but has another scope.
+pub(crate) fn is_ours(c: &Cycle<'_>, status: &PeerStatus) -> bool {
+    let has_our_data = match (&status.system_id, &c.obs.server.system_id) {
+        (Some(theirs), Some(ours)) => theirs == ours.as_str(),
+        _ => true,
+    };
+    has_our_data && status.scope.as_ref().is_none_or(|theirs| *theirs == c.obs.scope)
+}

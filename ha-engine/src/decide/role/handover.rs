@@ -1,0 +1,241 @@
+//! Hands the lock to another node when its holder cannot serve writes.
+//!
+//! Every state in which the holder serves no writes needs evidence of progress or has a deadline. `lifecycle::starting` and
+//! `lifecycle::busy` cover starts and crash recovery, and this module covers the rest. `docs/availability.md` lists them.
+//!
+//! Deadlines are compared with the start of the cycle. A decision runs again after each answer, and must not switch to a
+//! hand-over once the same cycle has written `/sync` for a promotion.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use dcs_core::Moment;
+use dcs_core::model::{ClusterView, FailoverRequest, Role, ServerState, SyncRecord};
+
+use crate::decide::cycle::{Cycle, Outcome};
+use crate::decide::election::candidates::failover_is_possible;
+use crate::decide::election::rollback;
+use crate::decide::journal::Rule;
+use crate::decide::state::action::{DemoteKind, Effect};
+use crate::decide::state::fitness::Promotion;
+use crate::decide::state::memory::{Critical, Memory};
+use crate::decide::sync;
+use crate::health::{Health, Stage};
+use crate::settings::{GlobalConfig, SyncMode};
+use crate::types::observation::{Monitor, Postmaster, TaskKind};
+
+/// How long the winner of an election has to get its promotion request accepted, and how long an operator's failover waits
+/// for a leader that does not serve.
+const PROMPTLY: Duration = Duration::from_secs(4);
+/// How soon a rejected promotion is tried again within that time.
+const RETRY: Duration = Duration::from_secs(2);
+/// Each hand-over within this time doubles the wait before the node's next one, up to [`MOST_DOUBLINGS`] times.
+const FLAPPING: Duration = Duration::from_secs(30 * 60);
+const MOST_DOUBLINGS: usize = 4;
+
+/// Whether this node stays out of elections and asks the others not to wait for it.
+pub(crate) fn is_withdrawn(health: &Health, memory: &Memory, cfg: &GlobalConfig, now: Moment) -> bool {
+    !cfg.pause && (health.is_failed() || memory.released_lock_at.is_some_and(|at| now < at + cfg.ttl))
+}
+
+/// Runs before the other rules. Returns a status line if the cycle ends here.
+pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
+    track(c);
+    if !c.lock_is_mine() || c.memory.bootstrapping {
+        return Ok(None);
+    }
+    if let Some(request) = blocked_failover(c)
+        && failover_is_possible(c, Some(&request), false)?
+        && c.renew()?
+    {
+        step_down(c);
+        return Ok(Some(
+            c.noted(Rule::RequestAccepted, "manual failover: PostgreSQL cannot shut down gracefully, stopping it immediately"),
+        ));
+    }
+    if c.paused() {
+        return Ok(None);
+    }
+    let health = c.context.fitness.health.clone();
+    if health.stage() == Some(Stage::Stopping) && !health.crash_loop {
+        return Ok(abort_stalled_shutdown(c, &health));
+    }
+    let Some((why, patience)) = trouble(c, &health) else {
+        c.context.fitness.due_since = None;
+        return Ok(None);
+    };
+    let fitness = &mut c.context.fitness;
+    let due = *fitness.due_since.get_or_insert(c.obs.cycle_started) + patience * ((1 << fitness.handovers.len().min(MOST_DOUBLINGS)) - 1);
+    if c.obs.cycle_started < due {
+        c.wake_at(due);
+        c.noted(Rule::DemoteNobodyElse, format!("delaying the hand-over because this node has handed over recently: {why}"));
+        return Ok(None);
+    }
+    if !has_successor(c)? {
+        c.wake_at(c.now.moment + RETRY);
+        c.noted(Rule::DemoteNobodyElse, format!("keeping the leader lock because no other node can take over: {why}"));
+        return Ok(None);
+    }
+    if !c.renew()? || !restore_sync_key(c)? {
+        return Ok(None);
+    }
+    if c.context.fitness.promotion.is_some() {
+        c.memory.released_lock_at = Some(c.now.moment);
+    }
+    c.context.fitness.handovers.push(c.now.moment);
+    step_down(c);
+    let line = format!("handing over the leader lock: {why}");
+    c.error(line.clone());
+    Ok(Some(c.noted(if health.crash_loop { Rule::DemoteCrashed } else { Rule::DemoteTooSlow }, line)))
+}
+
+/// Updates the clocks of `Fitness`.
+fn track(c: &mut Cycle<'_>) {
+    let (now, server) = (c.obs.cycle_started, &c.obs.server);
+    let serves = match c.cfg.standby_cluster {
+        // Its tasks, a reinitialization for example, hold up no writes.
+        Some(_) => server.state == ServerState::Running || c.obs.task.is_some(),
+        None => server.state == ServerState::Running && c.is_primary(),
+    };
+    let (unserved, paused) = (c.lock_is_mine() && !serves && !c.memory.bootstrapping, c.paused());
+    let kind = c.obs.task.as_ref().map(|task| task.kind);
+    let fitness = &mut c.context.fitness;
+    let position = server.monitor.lsn();
+    let works = fitness.health.server.is_some() && fitness.health.idle < PROMPTLY;
+    let stops_or_promotes = server.role == Role::Promoted || matches!(kind, Some(TaskKind::Restart | TaskKind::Demote));
+    let has_own_deadline = server.state.is_starting() || matches!(kind, Some(TaskKind::CrashRecovery | TaskKind::Rewind));
+    let progress = paused || has_own_deadline || (works && stops_or_promotes) || position > fitness.position;
+    fitness.position = position.or(fitness.position);
+    fitness.unserved = unserved.then(|| fitness.unserved.map_or((now, now), |(since, last)| (since, if progress { now } else { last })));
+    fitness.promotion.take_if(|promotion| !unserved || paused || promotion.postmaster != server.postmaster);
+    fitness.due_since.take_if(|_| c.view.leader_name() != Some(&c.obs.me) || paused);
+    fitness.handovers.retain(|at| now < *at + FLAPPING);
+}
+
+/// Why the lock should go to another node, and how long detection took.
+fn trouble(c: &mut Cycle<'_>, health: &Health) -> Option<(String, Duration)> {
+    let hang_timeout = c.cfg.health().hang_timeout;
+    if health.is_failed() {
+        // A crash loop needs new crashes for each hand-over, which limits flapping already.
+        let patience = if health.crash_loop { Duration::ZERO } else { hang_timeout };
+        return Some((format!("PostgreSQL has failed ({})", health.summary()), patience));
+    }
+    if is_promotion_overdue(c) && c.memory.critical != Critical::Done(false) {
+        return Some(("PostgreSQL cannot be promoted".to_owned(), PROMPTLY));
+    }
+    let (_, last_progress) = c.context.fitness.unserved?;
+    let limit = c.cfg.primary_start_timeout.max(c.memory.start_timeout.unwrap_or_default()).max(c.cfg.ttl);
+    let what = c.obs.task.as_ref().map_or_else(|| "this node".to_owned(), |task| format!("the task `{}`", task.name));
+    (c.obs.cycle_started >= last_progress + limit).then(|| (format!("{what} has made no progress for {} s", limit.as_secs()), hang_timeout))
+}
+
+/// Escalates a stalled shutdown to an immediate one. The restart or switchover that requested it then continues without data loss.
+fn abort_stalled_shutdown(c: &mut Cycle<'_>, health: &Health) -> Option<String> {
+    // The remote cluster of a standby cluster may need everything that the archiver has left.
+    if !health.is_hung() || c.cfg.standby_cluster.is_some() {
+        return None;
+    }
+    c.push(Effect::StopImmediately);
+    let line = "the shutdown of PostgreSQL makes no progress: stopping it immediately";
+    c.warn(line);
+    Some(c.noted(Rule::DemoteTooSlow, line))
+}
+
+/// A manual failover that a graceful demotion would not complete.
+fn blocked_failover(c: &mut Cycle<'_>) -> Option<FailoverRequest> {
+    let request = c.failover()?.request.clone();
+    let names_another = request.candidate.as_ref().is_some_and(|candidate| candidate != c.me());
+    if request.leader.is_some() || request.scheduled_at.is_some() || !names_another || c.context.rollback.witness.rolled_back {
+        return None;
+    }
+    c.wake_at(c.now.moment + RETRY);
+    let (fitness, now) = (&c.context.fitness, c.obs.cycle_started);
+    let stalled = |since: Moment| now.saturating_since(since).min(fitness.health.idle) >= c.cfg.health().hang_timeout;
+    let is_starting = fitness.health.stage() == Some(Stage::Starting);
+    let blocked = match &c.obs.task {
+        Some(task) if task.kind == TaskKind::Rewind => return None,
+        Some(task) if task.kind == TaskKind::Demote || (task.kind == TaskKind::Restart && !is_starting) => stalled(task.since),
+        _ => fitness.unserved.is_some_and(|(since, _)| now >= since + PROMPTLY),
+    };
+    (blocked || fitness.health.is_failed() || fitness.health.stuck >= PROMPTLY).then_some(request)
+}
+
+/// Releases the lock, after killing PostgreSQL unless it is known to accept no writes.
+fn step_down(c: &mut Cycle<'_>) {
+    c.memory.critical = Critical::Idle;
+    if is_idle_standby(c) || (matches!(c.obs.server.postmaster, Postmaster::SingleUser { .. }) && c.obs.task.is_none()) {
+        return c.release_lock();
+    }
+    // Without a lease no task can bring the primary up again.
+    (c.memory.lease, c.context.fitness.kill) = (None, true);
+    c.arm_rewind_check();
+    c.push(Effect::Demote(DemoteKind::Immediate));
+}
+
+/// Whether the server is in recovery and no promotion is requested or about to be.
+fn is_idle_standby(c: &Cycle<'_>) -> bool {
+    matches!(c.obs.server.monitor, Monitor::Standby(_)) && c.role() == Role::Replica && c.obs.task.is_none()
+}
+
+/// Counts an attempt to be promoted. Must come before `/sync` is written for it.
+pub(crate) fn count_attempt(c: &mut Cycle<'_>) {
+    let trusted = c.cfg.synchronous_mode != SyncMode::Off && !c.view.sync.damaged && !rollback::is_suspected(c);
+    let elected_by = trusted.then(|| c.view.sync.record.clone());
+    let first =
+        Promotion { since: c.obs.cycle_started, attempts: 0, names_pending: false, postmaster: c.obs.server.postmaster, elected_by };
+    let promotion = c.context.fitness.promotion.get_or_insert(first);
+    promotion.attempts = promotion.attempts.saturating_add(1);
+    if c.obs.cycle_started < promotion.since + PROMPTLY || promotion.attempts <= 2 {
+        c.wake_at(c.obs.cycle_started + RETRY);
+    }
+}
+
+/// Records whether the preparation of this attempt is waiting for the server.
+pub(crate) fn note_preparation(c: &mut Cycle<'_>, names_pending: bool) {
+    c.context.fitness.promotion.iter_mut().for_each(|promotion| promotion.names_pending = names_pending);
+}
+
+/// Whether the server has not taken its `synchronous_standby_names` in time, and the lock is still here.
+pub(crate) fn are_names_overdue(c: &Cycle<'_>) -> bool {
+    is_promotion_overdue(c) && c.context.fitness.promotion.as_ref().is_some_and(|promotion| promotion.names_pending)
+}
+
+/// Whether repeated attempts have not even led to a promotion request.
+fn is_promotion_overdue(c: &Cycle<'_>) -> bool {
+    let overdue = |promotion: &Promotion| promotion.attempts >= 2 && c.obs.cycle_started >= promotion.since + PROMPTLY;
+    is_idle_standby(c) && c.context.fitness.promotion.as_ref().is_some_and(overdue)
+}
+
+/// The `/sync` that this node was elected by, if it still holds: the server has been in recovery ever since, so it has
+/// acknowledged no commit.
+fn restorable_key(c: &Cycle<'_>) -> Option<SyncRecord> {
+    let applies = is_idle_standby(c) && c.cfg.synchronous_mode != SyncMode::Off && !rollback::is_suspected(c);
+    c.context.fitness.promotion.as_ref().filter(|_| applies)?.elected_by.clone()
+}
+
+/// Undoes what the preparation of a promotion wrote to `/sync`, which may let no other node win. Returns whether the lock may go.
+pub(crate) fn restore_sync_key(c: &mut Cycle<'_>) -> Outcome<bool> {
+    match restorable_key(c) {
+        Some(record) if record != c.view.sync.record => sync::put_back(c, &record),
+        _ => Ok(true),
+    }
+}
+
+/// Whether another node could win the election that follows a hand-over.
+fn has_successor(c: &mut Cycle<'_>) -> Outcome<bool> {
+    if c.context.fitness.promotion.is_none() {
+        return failover_is_possible(c, None, false);
+    }
+    // A node that was never promoted votes in that election, and the leader before it may win.
+    let mut record = restorable_key(c).unwrap_or_else(|| c.view.sync.record.clone());
+    record.standbys.extend(record.leader.clone());
+    if record.standbys.iter().any(|name| name.same_as_standby(c.me().as_str())) {
+        record.quorum = record.quorum.saturating_sub(1);
+    }
+    let mut view = ClusterView::clone(&c.view);
+    view.sync.record = record;
+    let loaded = std::mem::replace(&mut c.view, Arc::new(view));
+    let possible = failover_is_possible(c, None, false);
+    c.view = loaded;
+    possible
+}

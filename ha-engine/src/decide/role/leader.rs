@@ -1,0 +1,154 @@
+//! Rules for the node that holds the leader lock: renew, promote or demote. [`standby`] covers a standby leader.
+
+use std::time::Duration;
+
+use dcs_core::model::Role;
+
+use super::{handover, standby};
+use crate::decide::cycle::{Cycle, Outcome};
+use crate::decide::election::{history, rollback};
+use crate::decide::fencing::watchdog;
+use crate::decide::journal::Rule;
+use crate::decide::limits::PREPARE_AGAIN;
+use crate::decide::operator::requests;
+use crate::decide::slots;
+use crate::decide::state::action::{DemoteKind, Effect, Task};
+use crate::decide::state::memory::{Critical, RewindState};
+use crate::decide::sync::electorate::Electorate;
+use crate::decide::sync::{self, Prepared};
+
+/// How soon a node checks whether its timeline ID is reserved.
+const RESERVE_AGAIN: Duration = Duration::from_millis(100);
+const POSTPONED: &str = "Postponing promotion because synchronous replication state was updated by somebody else";
+
+/// Releases the lock that a standby has just taken, and starts a new election at once.
+pub(crate) fn race_again(c: &mut Cycle<'_>) -> String {
+    c.warn("releasing the leader lock: the /sync key may have changed since this node was elected");
+    c.release_lock();
+    c.wake_at(c.now.moment);
+    c.noted(Rule::PromotePostponed, POSTPONED)
+}
+
+/// Rule X21: whether a former agent of this node took the lock but did not write `/sync`. Another leader may have acknowledged
+/// commits between that agent's election and its acquisition.
+fn is_elected_by_another_key(c: &Cycle<'_>) -> bool {
+    let is_promoted = c.is_primary() || matches!(c.role(), Role::Primary | Role::Promoted);
+    let is_anothers = |electorate: Electorate| !(c.memory.sync_applies && electorate.is_led_by(c.me()));
+    !is_promoted && !c.memory.sync.appointed && Electorate::of(&c.view, c.cfg).is_some_and(is_anothers)
+}
+
+/// Runs while the view names this node as the leader.
+pub(crate) fn keep(c: &mut Cycle<'_>) -> Outcome {
+    let primary = c.is_primary();
+    let standby_cluster = c.cfg.standby_cluster.is_some();
+    if c.paused() && !primary && !standby_cluster {
+        let candidate_is_me = c.failover().and_then(|key| key.request.candidate.as_ref()).is_some_and(|candidate| candidate == c.me());
+        if candidate_is_me {
+            return Ok("waiting to become primary after promote...".to_owned());
+        }
+        c.release_lock();
+        return Ok(c.noted(Rule::ReleaseNotPrimary, "removed leader lock because postgres is not running as primary"));
+    }
+    if c.renew()? {
+        if !standby_cluster && let Some(line) = rollback::check_inherited_lock(c)? {
+            return Ok(line);
+        }
+        slots::publish_status(c);
+        if let Some(line) = requests::process(c)? {
+            return Ok(line);
+        }
+        if standby_cluster {
+            return standby::lead(c);
+        }
+        if is_elected_by_another_key(c) {
+            return Ok(race_again(c));
+        }
+        let line = format!("no action. I am ({}), the leader with the lock", c.me());
+        let line = enforce_primary(c, &line, "promoted self to leader because I had the session lock")?;
+        if primary {
+            check_checkpoint_after_promotion(c);
+        }
+        return Ok(line);
+    }
+    c.error("failed to update leader lock");
+    // Rule X10: a requested promotion counts as done.
+    if !c.obs.server.is_or_becomes_primary() {
+        return Ok(c.noted(Rule::PromoteWithoutLock, "not promoting because failed to update leader lock in DCS"));
+    }
+    if c.paused() {
+        return Ok(c.noted(Rule::DemotePaused, "continue to run as primary after failing to update leader lock in DCS"));
+    }
+    c.arm_rewind_check();
+    c.push(Effect::Demote(DemoteKind::ImmediateNoLock));
+    Ok(c.noted(Rule::DemoteLockLost, "demoted self because failed to update leader lock in DCS"))
+}
+
+/// Promotes the lock holder, or maintains `/sync` and `/history` if it is a primary already.
+pub(crate) fn enforce_primary(c: &mut Cycle<'_>, as_primary: &str, promoting: &str) -> Outcome {
+    if !c.paused() && !watchdog::is_armed(c)? {
+        if c.is_primary() {
+            c.arm_rewind_check();
+            c.push(Effect::Demote(DemoteKind::Immediate));
+            return Ok("Demoting self because watchdog could not be activated".to_owned());
+        }
+        c.release_lock();
+        return Ok("Not promoting self because watchdog could not be activated".to_owned());
+    }
+    if !c.paused() && c.memory.critical == Critical::Done(false) {
+        // Release the lock even if `/sync` cannot be restored.
+        handover::restore_sync_key(c)?;
+        c.warn("Releasing the leader key voluntarily because the pre-promote script failed");
+        c.memory.released_lock_at = Some(c.now.moment);
+        c.memory.critical = Critical::Idle;
+        c.release_lock();
+        return Ok(c.noted(Rule::PrePromoteFailed, "Promotion cancelled because the pre-promote script failed"));
+    }
+    if c.is_primary() {
+        c.set_role(Role::Primary);
+        c.memory.sync.appointed = false;
+        c.context.crashed_promotions = 0;
+        sync::maintain(c)?;
+        history::maintain(c)?;
+        rollback::witness_as_leader(c);
+        return Ok(as_primary.to_owned());
+    }
+    if matches!(c.role(), Role::Primary | Role::Promoted) {
+        // The promotion was accepted, and the monitoring query does not show it yet.
+        return Ok(as_primary.to_owned());
+    }
+    let overdue = handover::are_names_overdue(c);
+    handover::count_attempt(c);
+    // `/sync` must describe this node's standbys before it accepts writes.
+    let prepared = sync::prepare_promotion(c, overdue)?;
+    handover::note_preparation(c, prepared == Prepared::NotYet);
+    match prepared {
+        Prepared::Done => {}
+        // `/sync` changed after the election. Release the lock and hold a new election.
+        Prepared::Outdated if !c.memory.sync.appointed => return Ok(race_again(c)),
+        Prepared::Outdated | Prepared::NotYet => {
+            c.wake_at(c.now.moment + PREPARE_AGAIN);
+            return Ok(c.noted(Rule::PromotePostponed, POSTPONED));
+        }
+    }
+    let history::Skip::Upto(taken) = history::reserve(c) else {
+        c.wake_at(c.now.moment + RESERVE_AGAIN);
+        return Ok(c.noted(Rule::PromotePostponed, "postponing promotion until the store shows the timeline number that it reserves"));
+    };
+    c.memory.failsafe.extension = None;
+    slots::warn_before_promotion(c);
+    c.memory.own_last_timeline = None;
+    c.memory.critical = Critical::Pending;
+    // This promotion needs its own checkpoint.
+    c.memory.rewind = RewindState::Initial;
+    // `taken` covers these members. One that never returns must not cost a timeline ID in every promotion.
+    c.context.seen_in_pause.clear();
+    c.task = Some(Task::Promote { taken });
+    Ok(c.noted(Rule::Promote, promoting))
+}
+
+/// Other nodes can rewind from this one only once its control file shows the new timeline.
+fn check_checkpoint_after_promotion(c: &mut Cycle<'_>) {
+    if c.memory.rewind != RewindState::Checkpoint && c.task.is_none() {
+        c.push(Effect::CheckpointAfterPromotion);
+    }
+}

@@ -1,0 +1,9 @@
+//! Rules for a running server, by its role: leader, replica or standby leader.
+
+pub(super) mod consistency;
+pub(crate) mod handover;
+pub(super) mod leader;
+pub(super) mod reconnect;
+pub(super) mod replica;
+pub(super) mod standby;
+pub(super) mod unlocked;

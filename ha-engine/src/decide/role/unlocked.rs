@@ -1,0 +1,123 @@
+//! Rules for a cycle in which the leader lock is free.
+
+use std::time::Duration;
+
+use dcs_core::model::FailoverRequest;
+
+use super::{leader, replica, standby};
+use crate::decide::cycle::{Cycle, Outcome};
+use crate::decide::election::race;
+use crate::decide::journal::{Record, Rule};
+use crate::decide::limits::RACE_AGAIN;
+use crate::decide::state::action::{Ask, DemoteKind, Effect, Reload};
+use crate::settings::SyncMode;
+use crate::types::observation::Monitor;
+
+/// How long an ineligible node waits for another node to take the lock.
+const WAIT_FOR_LOCK: Duration = Duration::from_secs(2);
+/// How soon a node checks again whether its received WAL is flushed.
+const FLUSH: Duration = Duration::from_millis(200);
+
+pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome {
+    // Rule X24: the winner writes itself into `/sync` and may then win alone, so its received WAL must survive a power loss.
+    let appointed = c.failover().is_some_and(|key| key.request.candidate.as_ref() == Some(c.me()));
+    let in_memory = matches!(&c.obs.server.monitor, Monitor::Standby(standby) if !standby.is_on_disk());
+    // In maintenance mode no other standby takes the lock, which may be free for hours while a primary goes on writing.
+    let may_take_it = appointed || !c.paused();
+    if c.cfg.synchronous_mode != SyncMode::Off && in_memory && may_take_it {
+        c.wake_at(c.now.moment + FLUSH);
+        let line = "not taking part in the leader race yet: received WAL is not flushed to disk";
+        return Ok(c.noted(Rule::RaceNotOnDisk, line));
+    }
+    if race::should_i_lead(c)? {
+        if !c.acquire(race::ACQUIRE)? {
+            c.info("Could not take out TTL lock");
+            let promised = c.journal.iter().any(|record| record.rule == Rule::RacePromised);
+            if !promised {
+                c.note(Record::new(Rule::RaceLost, "another node took the free leader lock first"));
+            }
+            return replica::follow(
+                c,
+                "demoted self after trying and failing to obtain lock",
+                "following new leader after trying and failing to obtain lock",
+                true,
+            );
+        }
+        return acquired(c, appointed);
+    }
+    if !c.paused() {
+        c.wake_at(c.now.moment + RACE_AGAIN);
+    }
+    let nofailover = c.obs.tags.nofailover();
+    let names_a_candidate = c.failover().is_some_and(|key| key.request.candidate.is_some());
+    if names_a_candidate || (nofailover && !c.paused()) {
+        c.arm_rewind_check();
+        c.need(Ask::WaitForLock(WAIT_FOR_LOCK))?;
+    }
+    if nofailover {
+        replica::follow(
+            c,
+            "demoting self because I am not allowed to become primary",
+            "following a different leader because I am not allowed to promote",
+            true,
+        )
+    } else {
+        replica::follow(
+            c,
+            "demoting self because i am not the healthiest node",
+            "following a different leader because i am not the healthiest node",
+            true,
+        )
+    }
+}
+
+/// Runs after this node has taken the lock.
+fn acquired(c: &mut Cycle<'_>, appointed: bool) -> Outcome {
+    if let Some(key) = c.view.failover.clone() {
+        let request = &key.request;
+        if c.paused() && request.leader.is_some() && request.candidate.is_some() {
+            c.info("Updating failover key after acquiring leader lock...");
+            let remaining = FailoverRequest { leader: None, ..request.clone() };
+            c.written(Ask::WriteFailover(remaining, Some(key.revision.clone())))?;
+        } else if !request.is_empty() {
+            c.info("Cleaning up failover key after acquiring leader lock...");
+            c.clean_failover(false)?;
+        }
+    }
+    let what = if c.is_primary() { "this primary took the free leader lock" } else { "this node took the free leader lock to be promoted" };
+    c.note(Record::new(Rule::RaceWon, what));
+    let (elected_by, led_by) = (c.view.sync.revision.clone(), c.view.sync.record.leader.clone());
+    c.reload(Reload::AfterAcquisition)?;
+    let has_lease = c.memory.lease.is_some_and(|lease| lease.is_valid(c.now.moment));
+    if !(c.lock_is_mine() || c.view.is_unlocked() && has_lease) {
+        c.warn("the leader lock expired or was deleted right after this node took it");
+        c.memory.lease = None;
+        let (demoted, following) = ("demoted self because the leader lock is lost", "not promoting because the leader lock is lost");
+        return replica::follow(c, demoted, following, false);
+    }
+    // A named candidate overrides `/sync`, unless another node was promoted in the meantime.
+    let appointed = appointed && c.view.sync.record.leader == led_by;
+    c.memory.sync.appointed = appointed;
+    if c.cfg.standby_cluster.is_some() {
+        return standby::begin_to_lead(c);
+    }
+    // Rule X21: an election result is valid only while `/sync` is unchanged.
+    if c.cfg.synchronous_mode != SyncMode::Off && !appointed && c.view.sync.revision != elected_by {
+        if !c.is_primary() {
+            return Ok(leader::race_again(c));
+        }
+        if !race::may_primary_lead(c)? {
+            c.arm_rewind_check();
+            c.push(Effect::Demote(DemoteKind::Immediate));
+            return Ok("demoting self because i am not the healthiest node".to_owned());
+        }
+    }
+    let line = leader::enforce_primary(c, "acquired session lock as a leader", "promoted self to leader by acquiring session lock")?;
+    if c.is_primary() && c.cfg.synchronous_mode != SyncMode::Off {
+        // `/sync` may describe another primary until this leader has sampled its standbys.
+        c.wake_at(c.now.moment);
+    }
+    // Publish the new state at once.
+    c.push(Effect::TouchMember);
+    Ok(line)
+}

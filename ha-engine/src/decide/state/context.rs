@@ -1,0 +1,58 @@
+//! Engine state that decisions use beside [`Memory`](super::memory::Memory), whose fields are public API and cannot grow.
+
+use std::collections::BTreeMap;
+
+use dcs_core::Moment;
+use dcs_core::model::{Lsn, MemberName, Timeline};
+
+use super::fitness::Fitness;
+use super::rollback::Rollback;
+use super::shared_timeline::SharedTimeline;
+use super::sites::SiteState;
+use super::walsenders::{Receivers, Stalls};
+
+/// Like the memory, a decision receives the current one and returns the next.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Context {
+    /// Whether this process won the lock that names this node, or has checked the members since it found that lock.
+    pub(crate) owns_lock: bool,
+    /// Since when the lock has been free.
+    pub(crate) unlocked_since: Option<Moment>,
+    /// How many promotions in a row PostgreSQL has not survived.
+    pub(crate) crashed_promotions: u32,
+    /// When the store first answered this agent.
+    pub(crate) store_reached_at: Option<Moment>,
+    /// Whether this node was promoted manually beside the leader, and has neither led nor been rewound since.
+    pub(crate) is_stray: bool,
+    /// The last node seen to hold the lock as a standby, and the timeline that its promotion would begin.
+    pub(crate) pending_promotion: Option<(MemberName, Timeline)>,
+    /// When each standby was last seen in maintenance mode, if it has not been heard of since.
+    pub(crate) seen_in_pause: BTreeMap<MemberName, Moment>,
+    /// The highest timeline that any member or `/history` has shown.
+    pub(crate) highest_seen: Option<Timeline>,
+    /// A value of `synchronous_standby_names` that was written and not seen in force. The server may still load it.
+    pub(crate) pending_names: Option<String>,
+    /// This standby's WAL position and when it last changed, if it has seen a leader since it became a standby.
+    pub(crate) last_advance: Option<(Lsn, Moment)>,
+    /// Whether new settings are still on their way to the server.
+    pub(crate) settings_pending: bool,
+    /// Whether a scheduled restart that was due in the last cycle waits for them.
+    pub(crate) restart_deferred: bool,
+    /// The failover slots that this standby has from its time as a primary.
+    pub(crate) leftover_slots: Vec<String>,
+    pub(crate) sites: SiteState,
+    pub(crate) shared_timeline: SharedTimeline,
+    pub(crate) rollback: Rollback,
+    pub(crate) receivers: Receivers,
+    pub(crate) stalls: Stalls,
+    pub(crate) fitness: Fitness,
+    /// Why the last request to the store failed.
+    pub(crate) store_error: Option<String>,
+}
+
+impl Context {
+    /// For callers that keep no context: the lock and timeline numbers are taken at face value.
+    pub(crate) fn trusting() -> Self {
+        Self { owns_lock: true, shared_timeline: SharedTimeline::assumed(), ..Self::default() }
+    }
+}

@@ -1,0 +1,145 @@
+//! Evidence that the store was rolled back.
+
+use dcs_core::Moment;
+use dcs_core::model::{ClusterView, Member, MemberName, Revision, Timeline};
+use serde_json::{Value, json};
+
+use crate::settings::GlobalConfig;
+use crate::types::server::DivergenceFacts;
+
+/// The member tag by which a node tells the others that it has seen a rollback.
+pub(crate) const TAG: &str = "store_rollback";
+
+/// What a node knows about the store's past. It is kept in the data directory.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Witness {
+    /// The timeline that `/history` showed when this node last led or streamed on it; nothing for the first.
+    pub(crate) timeline: Option<Timeline>,
+    /// The store client has reported a rollback, and no leader has been confirmed since.
+    pub(crate) rolled_back: bool,
+}
+
+impl Witness {
+    pub(crate) fn to_text(self) -> String {
+        format!("{}\n", json!({"timeline": self.timeline.map_or(1, |timeline| timeline.0), "rolled_back": self.rolled_back}))
+    }
+
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let value: Value = serde_json::from_str(text.trim_start_matches('\u{feff}')).ok()?;
+        let timeline = u32::try_from(value.get("timeline")?.as_u64()?).ok()?;
+        Some(Self { timeline: after_first(Timeline(timeline)), rolled_back: value.get("rolled_back")?.as_bool()? })
+    }
+
+    /// Whether the leader in `facts` may have been put in place by a rolled-back store, so that no WAL may be discarded for it.
+    ///
+    /// A promotion always chooses a timeline above those in `/history`. A leader below a timeline that this node has seen there,
+    /// or on another timeline of the same number, was therefore elected by a store that had lost it.
+    pub(crate) fn distrusts(self, facts: &DivergenceFacts) -> bool {
+        let collides = |seen| facts.namesake.is_some() && facts.local_timeline <= seen;
+        self.rolled_back || self.timeline.is_some_and(|seen| facts.leader_timeline < seen || collides(seen))
+    }
+}
+
+pub(crate) fn after_first(timeline: Timeline) -> Option<Timeline> {
+    (timeline.0 > 1).then_some(timeline)
+}
+
+/// What this process knows about rollbacks.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Rollback {
+    pub(crate) witness: Witness,
+    /// Set by a detection, until the driver has tried to take the lock back.
+    pub(crate) just_detected: bool,
+    /// The primary has not yet replaced the restored `/sync`.
+    pub(crate) sync_is_stale: bool,
+    /// This node keeps diverged WAL for the operator, and must not stream until a comparison allows it.
+    pub(crate) keeps_wal: bool,
+    /// When this process learned of the rollback. Nothing if there is none, or it is resolved.
+    pub(crate) detected_at: Option<Moment>,
+    /// The revision of `/sync` at that moment.
+    pub(crate) restored_sync: Option<Revision>,
+    /// The leader and the members from before the rollback, if this process saw them.
+    pub(crate) former_leader: Option<MemberName>,
+    former_members: Vec<Member>,
+    /// Until when the former leader may accept writes without a lock in the store.
+    pub(crate) lease_until: Option<Moment>,
+}
+
+impl Rollback {
+    /// Whether a rollback was detected and is not resolved.
+    pub(crate) fn is_open(&self) -> bool {
+        self.detected_at.is_some()
+    }
+
+    /// Takes a loaded view into account. `before` is the last view that had a leader, and `reported` says that the store client
+    /// has detected a rollback. Returns the evidence of a new rollback.
+    pub(crate) fn see(
+        &mut self,
+        view: &ClusterView,
+        before: Option<&ClusterView>,
+        reported: bool,
+        cfg: &GlobalConfig,
+        now: Moment,
+    ) -> Option<String> {
+        // The timelines of a standby cluster are another cluster's, and none of its nodes accepts writes.
+        if cfg.standby_cluster.is_some() {
+            *self = Self::default();
+            return None;
+        }
+        let lost = self.lost_timeline(view);
+        if cfg.pause && lost.is_some() && !reported && !self.is_open() {
+            // In maintenance mode the operator may move the cluster to another store, or go back to an older timeline.
+            self.witness.timeline = stored_timeline(view);
+            return None;
+        }
+        let evidence = match lost {
+            _ if reported => Some("its client has seen it lose confirmed writes".to_owned()),
+            _ if self.is_open() => None,
+            Some(timeline) => Some(format!("/history no longer shows timeline {timeline}")),
+            None => self.witness.rolled_back.then(|| "the previous agent of this node detected it".to_owned()),
+        };
+        if evidence.is_some() {
+            if !self.is_open() {
+                self.former_leader = before.and_then(ClusterView::leader_name).cloned();
+                self.former_members = before.map(|view| view.members.clone()).unwrap_or_default();
+            }
+            self.witness.rolled_back |= reported;
+            self.lease_until = self.former_leader.as_ref().map(|_| now + cfg.ttl);
+            (self.just_detected, self.sync_is_stale, self.detected_at) = (true, true, Some(now));
+            self.restored_sync.clone_from(&view.sync.revision);
+        }
+        // The lock outlives the lease of its holder.
+        if view.leader_name().is_some() && view.leader_name() == self.former_leader.as_ref() {
+            self.lease_until = None;
+        }
+        evidence
+    }
+
+    /// The members from before the rollback.
+    pub(crate) fn former_members(&self) -> &[Member] {
+        &self.former_members
+    }
+
+    /// The witnessed timeline, if `view` has lost it.
+    pub(crate) fn lost_timeline(&self, view: &ClusterView) -> Option<Timeline> {
+        let seen = self.witness.timeline?;
+        let is_damaged = view.history.is_some() && cluster_timeline(view).is_none();
+        // A leader that has skipped timeline numbers writes a history that ends below them.
+        let is_superseded = view.members.iter().any(|member| member.record.timeline > Some(seen));
+        (stored_timeline(view) < Some(seen) && !is_damaged && !is_superseded).then_some(seen)
+    }
+
+    pub(crate) fn resolve(&mut self, timeline: Option<Timeline>) {
+        *self = Self { witness: Witness { timeline, rolled_back: false }, keeps_wal: self.keeps_wal, ..Self::default() };
+    }
+}
+
+/// The timeline that the cluster should be on, by its history.
+pub(crate) fn cluster_timeline(view: &ClusterView) -> Option<Timeline> {
+    view.history.as_ref().and_then(|history| history.cluster_timeline())
+}
+
+/// The timeline that `/history` shows; nothing for the first.
+pub(crate) fn stored_timeline(view: &ClusterView) -> Option<Timeline> {
+    cluster_timeline(view).and_then(after_first)
+}

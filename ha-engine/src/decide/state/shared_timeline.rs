@@ -1,0 +1,34 @@
+//! Results of timeline comparisons with other members.
+
+use std::collections::BTreeSet;
+
+use dcs_core::model::{MemberName, Timeline};
+
+/// What a standby has learned while it was streaming, and from its last comparison.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct SharedTimeline {
+    /// The timeline that this node last streamed from a primary.
+    pub(crate) timeline: Option<Timeline>,
+    /// That primary and its other streaming standbys.
+    pub(crate) members: BTreeSet<MemberName>,
+    /// Every timeline number is taken to be unique.
+    pub(crate) assumed: bool,
+    pub(crate) last_comparison: Compared,
+}
+
+/// How a comparison with the leader ended.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Compared {
+    /// The leader did not accept connections.
+    #[default]
+    Unreachable,
+    /// It failed although the leader accepts connections, for example because of a wrong rewind password.
+    Refused,
+    Answered,
+}
+
+impl SharedTimeline {
+    pub(crate) fn assumed() -> Self {
+        Self { assumed: true, ..Self::default() }
+    }
+}

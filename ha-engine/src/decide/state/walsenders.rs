@@ -1,0 +1,85 @@
+//! What the primary knows about its replication connections.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use dcs_core::Moment;
+use dcs_core::model::Lsn;
+
+use crate::types::server::ReplicationConnection;
+use crate::types::sync_names::Names;
+use crate::types::sync_sample::SyncSample;
+
+/// What the primary knows about its replication connections.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Receivers {
+    /// The connections as last read.
+    pub(crate) connections: Vec<ReplicationConnection>,
+    /// Why each of these WAL senders is not the member that it names. A verdict lasts as long as the connection.
+    pub(crate) foreign: BTreeMap<i32, &'static str>,
+    /// The names that are not trusted now.
+    pub(crate) distrusted: Names,
+    /// The members whose names cannot be an `application_name`.
+    pub(crate) unusable: Names,
+    /// Whether the last pass of strict mode found no eligible standby.
+    pub(crate) none_eligible: bool,
+}
+
+/// Why `name` cannot be trusted, judging by `sample` alone.
+pub(crate) fn doubt(sample: &SyncSample, name: &str) -> Option<&'static str> {
+    let mut senders = sample.walsenders.iter().filter(|sender| sender.application_name.to_lowercase() == name.to_lowercase());
+    let first = senders.next()?;
+    if senders.next().is_some() {
+        return Some("several replication connections use this name");
+    }
+    (first.flushed.is_some() && first.replayed.is_none()).then_some("the connection does not replay WAL, so it is not a standby")
+}
+
+/// For each standby that is behind while commits wait: its position, and since when it has been there. Names are in lower case.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Waits(BTreeMap<String, (Lsn, Moment)>);
+
+impl Waits {
+    pub(crate) fn see(&mut self, sample: &SyncSample, now: Moment) {
+        let before = std::mem::take(&mut self.0);
+        for sender in sample.walsenders.iter().filter(|_| sample.commits_wait) {
+            let Some(position) = sender.position(sample.level).filter(|position| *position < sample.flushed) else { continue };
+            let name = sender.application_name.to_lowercase();
+            let since = before.get(&name).filter(|(known, _)| *known == position).map_or(now, |(_, since)| *since);
+            self.0.insert(name, (position, since));
+        }
+    }
+
+    /// Those of the `able` standbys that have stalled. `alone` is the limit if none of the others is further.
+    pub(crate) fn stalled(&self, sample: &SyncSample, able: &Names, alone: Option<Duration>, now: Moment) -> Names {
+        let waited = |name: &str| self.0.get(&name.to_lowercase()).map(|(position, since)| (*position, now.saturating_since(*since)));
+        let is_ahead = |name: &str, position: Lsn| {
+            let moves = waited(name).is_none_or(|(_, waited)| waited < WITH_REPLACEMENT);
+            moves && sample.walsender(name).is_some_and(|sender| sender.position(sample.level) > Some(position))
+        };
+        let has_stalled = |name: &str| {
+            waited(name).is_some_and(|(position, waited)| {
+                let limit = if able.iter().any(|other| is_ahead(other.as_str(), position)) { Some(WITH_REPLACEMENT) } else { alone };
+                limit.is_some_and(|limit| waited >= limit)
+            })
+        };
+        able.iter().filter(|name| has_stalled(name.as_str())).cloned().collect()
+    }
+}
+
+/// What the primary knows about stalled standbys.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Stalls {
+    pub(crate) waits: Waits,
+    /// The stalled standbys, each with the position that it must reach before it is eligible again.
+    pub(crate) barred: BTreeMap<String, Lsn>,
+}
+
+impl Stalls {
+    pub(crate) fn bars(&self, name: &str) -> bool {
+        self.barred.contains_key(&name.to_lowercase())
+    }
+}
+
+/// How long commits wait for a standby that makes no progress while another one does.
+const WITH_REPLACEMENT: Duration = Duration::from_secs(2);

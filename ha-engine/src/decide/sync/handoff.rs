@@ -1,0 +1,93 @@
+//! Leaves the synchronous set before a planned stop (rule X16).
+//!
+//! A synchronous standby tags itself `nosync`, and stops once `/sync` no longer lists it:
+//!
+//! ```text
+//!   member key: nosync ─► the leader removes it from /sync ─► restart, reinitialize or exit
+//! ```
+
+use dcs_core::model::{ClusterView, MemberName, Tags};
+
+use crate::settings::{GlobalConfig, SyncMode};
+
+/// Whether a node with these tags should announce a planned stop.
+pub(crate) fn should_announce(cfg: &GlobalConfig, tags: &Tags, view: Option<&ClusterView>, me: &MemberName) -> bool {
+    let leads = view.is_some_and(|view| view.leader_name() == Some(me));
+    cfg.synchronous_mode != SyncMode::Off && !tags.nosync() && !leads
+}
+
+/// Whether commits still wait for `me`: the current leader lists it.
+pub(crate) fn has_duty(view: &ClusterView, me: &MemberName) -> bool {
+    let of_this_leader = match (view.leader_name(), &view.sync.record.leader) {
+        (Some(leader), Some(listed)) => listed.same_as_standby(leader.as_str()),
+        _ => false,
+    };
+    of_this_leader && view.sync.lists(me)
+}
+
+/// Whether `me` may have commits that only a leader also has. A failed leader does not release its standbys.
+pub(crate) fn may_be_needed(view: &ClusterView, me: &MemberName) -> bool {
+    view.sync.damaged || view.sync.lists_or_leads(me)
+}
+
+/// The tags of a node that is leaving the synchronous set.
+pub(crate) fn off_duty(tags: &Tags) -> Tags {
+    let mut tags = tags.clone();
+    tags.0.insert("nosync".to_owned(), true.into());
+    tags.0.insert("sync_priority".to_owned(), 0.into());
+    tags
+}
+
+#[cfg(test)]
+mod tests {
+    use dcs_core::model::{Leader, Revision, SyncRecord, SyncState};
+    use serde_json::json;
+
+    use super::*;
+    use crate::decide::tests::global;
+
+    fn view(leader: Option<&str>, sync_leader: Option<&str>, standbys: &[&str]) -> ClusterView {
+        let record = SyncRecord {
+            leader: sync_leader.map(MemberName::from),
+            standbys: standbys.iter().map(|name| MemberName::from(*name)).collect(),
+            quorum: 0,
+        };
+        ClusterView {
+            leader: leader.map(|name| Leader { name: MemberName::from(name), revision: Revision::from(1_i64), handle: None }),
+            sync: SyncState { record, ..SyncState::default() },
+            ..ClusterView::default()
+        }
+    }
+
+    #[test]
+    fn only_the_standby_of_the_present_leader_waits_and_whoever_is_listed_may_be_needed() {
+        let me = MemberName::from("b");
+        let mut damaged = view(Some("a"), None, &[]);
+        damaged.sync.damaged = true;
+        for (what, view, waits, needed) in [
+            ("listed", view(Some("a"), Some("a"), &["B"]), true, true),
+            ("not listed", view(Some("a"), Some("a"), &["c"]), false, false),
+            ("listed by a former leader", view(Some("c"), Some("a"), &["b"]), false, true),
+            ("nobody leads", view(None, Some("a"), &["b"]), false, true),
+            ("the former leader", view(Some("c"), Some("b"), &["c"]), false, true),
+            ("not in use", view(Some("a"), None, &["b"]), false, false),
+            ("damaged", damaged, false, true),
+        ] {
+            assert_eq!((has_duty(&view, &me), may_be_needed(&view, &me)), (waits, needed), "{what}");
+        }
+    }
+
+    /// Must hold: G4
+    #[test]
+    fn only_standbys_that_could_be_synchronous_announce_it() {
+        let (on, off) = (global(json!({"synchronous_mode": true})), global(json!({})));
+        let (me, led) = (MemberName::from("b"), view(Some("a"), None, &[]));
+        let nosync = Tags(json!({"nosync": true}).as_object().cloned().unwrap_or_default());
+        assert!(should_announce(&on, &Tags::default(), Some(&led), &me));
+        assert!(!should_announce(&off, &Tags::default(), Some(&led), &me));
+        assert!(!should_announce(&on, &nosync, Some(&led), &me));
+        assert!(!should_announce(&on, &Tags::default(), Some(&view(Some("b"), None, &[])), &me));
+        let announced = off_duty(&Tags::default());
+        assert!(announced.nosync() && announced.sync_priority() == 0);
+    }
+}

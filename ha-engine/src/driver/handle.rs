@@ -1,0 +1,406 @@
+//! The engine's interface to its host: commands go in through a mailbox, immutable snapshots come out.
+
+pub(crate) mod primary_work;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use dcs_core::model::{ClusterView, Lsn, MemberName, Role, ScheduledTime, ServerState, Tags};
+use dcs_core::{Clock, Dcs, Deadline, LeaderLease, Moment};
+use serde_json::{Map, Value};
+use tokio::sync::{mpsc, oneshot, watch};
+
+use self::primary_work::PrimaryWork;
+use super::SharedExclusion;
+use crate::decide::journal::Record;
+use crate::decide::state::failsafe::FailsafeMemory;
+use crate::health::Health;
+use crate::journal::Journal;
+use crate::ports::Postgres;
+use crate::routers::Routers;
+use crate::settings::{EffectiveSettings, SyncMode};
+use crate::timings::Timings;
+use crate::types::exclusion::FailsafeCall;
+use crate::types::observation::{Monitor, PeerAnswer, PeerStatus, PeerTarget, ServerObservation, StandbyMonitor};
+use crate::types::restart::{RestartRequest, ScheduledRestart};
+use crate::types::server::LocalState;
+
+/// The engine's state at one point in time. Only the engine writes it.
+#[derive(Clone, Debug)]
+pub struct Snapshot {
+    /// The cluster as last loaded, or `None` after a failed load.
+    pub view: Option<Arc<ClusterView>>,
+    /// When that view was loaded. It is valid for `ttl`.
+    pub view_loaded_at: Option<Moment>,
+    /// Unix time of the last successful load; 0 if there was none.
+    pub dcs_last_seen: i64,
+    /// The settings in effect.
+    pub settings: Arc<EffectiveSettings>,
+    /// The lease during which this node may act as the leader.
+    pub lease: Option<LeaderLease>,
+    /// Failsafe mode: the map as last known, and whether this node leads without the store.
+    pub failsafe: FailsafeMemory,
+    /// The last known local WAL position.
+    pub last_wal_lsn: Option<Lsn>,
+    /// The tags to report: the effective ones, plus `nofailover` while this node's position would prevent Patroni members on a newer
+    /// timeline from promoting.
+    pub tags: Tags,
+    /// The last observation of the server.
+    pub server: Option<Arc<ServerObservation>>,
+    /// The running task.
+    pub task: Option<String>,
+    /// The scheduled restart.
+    pub scheduled_restart: Option<ScheduledRestart>,
+    /// When the next cycle is due.
+    pub next_run: Moment,
+    /// The log message of the last cycle.
+    pub message: String,
+    /// The last known local timeline.
+    pub timeline: Option<dcs_core::model::Timeline>,
+    /// A watchdog is required and cannot be used: this node must not be promoted.
+    pub watchdog_failed: bool,
+    /// Whether this node's entry in `/sync` refers to the data that it has now.
+    pub sync_applies: bool,
+    /// The decision journal.
+    pub journal: Journal,
+    /// Durations of cycles, renewals and takeovers.
+    pub timings: Timings,
+}
+
+impl Snapshot {
+    /// The view, if it is still valid at `now`.
+    pub fn fresh_view(&self, now: Moment) -> Option<&Arc<ClusterView>> {
+        let loaded = self.view_loaded_at?;
+        self.view.as_ref().filter(|_| now < loaded + self.settings.global.ttl)
+    }
+
+    /// Whether this node may act as the leader at `now`.
+    pub fn is_leader(&self, now: Moment) -> bool {
+        self.lease.is_some_and(|lease| lease.is_valid(now))
+    }
+
+    /// Whether the cluster is in maintenance mode.
+    pub fn is_paused(&self) -> bool {
+        self.settings.global.pause
+    }
+
+    /// Whether this standby may report its position. In a synchronous mode other members count it as a vote that nothing later was
+    /// acknowledged here. It is withheld while the server may have more WAL than it has replayed (hardening rule X26), or less than this
+    /// node has acknowledged (X27).
+    pub fn may_vote(&self, standby: &StandbyMonitor) -> bool {
+        self.settings.global.synchronous_mode == SyncMode::Off || (self.sync_applies && !standby.replays_own_log)
+    }
+}
+
+/// Why this node rejects a failsafe request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NoWord {
+    /// Failsafe mode is off.
+    #[error("failsafe mode is off")]
+    Off,
+    /// This node is a primary, holds the leader lock, or may be about to acquire it.
+    #[error("Running as a leader")]
+    RunningAsLeader,
+}
+
+/// The result of a restart request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RestartAnswer {
+    /// `restarted successfully`
+    Restarted,
+    /// `restart conditions are not satisfied`
+    ConditionsNotMet,
+    /// `<task> already in progress`
+    Busy(String),
+    /// PostgreSQL must not be started on this data directory. Holds the reason and the remedy.
+    StaysOut(&'static str),
+    /// `postgres is still starting`
+    StillStarting,
+    /// `restart failed`
+    Failed,
+}
+
+/// A request to the engine.
+#[derive(Debug)]
+pub enum Command {
+    /// Run the next cycle now.
+    Wake,
+    /// Reload the local configuration (SIGHUP, `POST /reload`) and reply when done.
+    Reload(oneshot::Sender<()>),
+    /// Restart PostgreSQL now.
+    Restart(RestartRequest, oneshot::Sender<RestartAnswer>),
+    /// Schedule a restart. Replies `false` if one is already scheduled.
+    ScheduleRestart {
+        /// When to restart.
+        at: ScheduledTime,
+        /// The conditions, as requested.
+        filters: Map<String, Value>,
+        /// Whether it was accepted.
+        reply: oneshot::Sender<bool>,
+    },
+    /// Cancel the scheduled restart. Replies `false` if there was none.
+    DeleteScheduledRestart(oneshot::Sender<bool>),
+    /// Reinitialize this node.
+    Reinitialize {
+        /// Cancel the running task first.
+        force: bool,
+        /// Copy the leader with `pg_basebackup`.
+        from_leader: bool,
+        /// `None` if it was started, otherwise the reason for the refusal.
+        reply: oneshot::Sender<Option<String>>,
+    },
+    /// Add a journal record, for example for a request that the host has refused.
+    Note(Record),
+    /// Shut down gracefully: stop PostgreSQL and release the lock, unless paused. A second `Shutdown` stops renewing the lock during a slow
+    /// stop.
+    Shutdown,
+}
+
+/// The engine has exited.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the agent is shutting down")]
+pub struct EngineGone;
+
+/// A cheap handle to the engine.
+#[derive(Clone, Debug)]
+pub struct EngineHandle {
+    /// The name of this node.
+    pub me: MemberName,
+    pub(crate) mailbox: mpsc::Sender<Command>,
+    pub(crate) snapshot: watch::Receiver<Arc<Snapshot>>,
+    pub(crate) dcs: Arc<dyn Dcs>,
+    pub(crate) postgres: Arc<dyn Postgres>,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) exclusion: SharedExclusion,
+    pub(crate) health: watch::Receiver<Health>,
+    pub(crate) known_members: watch::Receiver<Vec<PeerTarget>>,
+    pub(crate) work: PrimaryWork,
+    pub(crate) site: Option<String>,
+    pub(crate) routers: Routers,
+}
+
+impl EngineHandle {
+    /// Builds a handle without an engine, for tests of higher layers and for programs that make their own decisions. The holder of the
+    /// other ends of `mailbox` and `snapshot` acts as the engine.
+    pub fn assemble(
+        me: MemberName,
+        mailbox: mpsc::Sender<Command>,
+        snapshot: watch::Receiver<Arc<Snapshot>>,
+        dcs: Arc<dyn Dcs>,
+        postgres: Arc<dyn Postgres>,
+        clock: Arc<dyn Clock>,
+    ) -> Self {
+        let (health, known_members) = (watch::Sender::default().subscribe(), watch::Sender::default().subscribe());
+        Self {
+            me,
+            mailbox,
+            snapshot,
+            dcs,
+            postgres,
+            clock,
+            exclusion: SharedExclusion::default(),
+            health,
+            known_members,
+            work: PrimaryWork::default(),
+            site: None,
+            routers: Routers::default(),
+        }
+    }
+
+    /// The routers that hold clients during a planned stop of this primary.
+    #[doc(hidden)]
+    pub fn routers(&self) -> &Routers {
+        &self.routers
+    }
+
+    /// This node's site, if it has one.
+    pub fn site(&self) -> Option<&str> {
+        self.site.as_deref()
+    }
+
+    /// The current verdict on the local PostgreSQL. It does not depend on the loop or on the store.
+    pub fn health(&self) -> Health {
+        self.health.borrow().clone()
+    }
+
+    /// The members as last loaded, also while the store is down.
+    pub fn known_members(&self) -> Vec<PeerTarget> {
+        self.known_members.borrow().clone()
+    }
+
+    /// The current snapshot.
+    pub fn snapshot(&self) -> Arc<Snapshot> {
+        Arc::clone(&self.snapshot.borrow())
+    }
+
+    /// A receiver that is notified when the snapshot changes.
+    pub fn subscribe(&self) -> watch::Receiver<Arc<Snapshot>> {
+        self.snapshot.clone()
+    }
+
+    /// The store, for requests that need a fresh view or write a key.
+    pub fn dcs(&self) -> &Arc<dyn Dcs> {
+        &self.dcs
+    }
+
+    /// The local PostgreSQL, for its live state and status reports. Requests that change it go through commands.
+    pub fn postgres(&self) -> &Arc<dyn Postgres> {
+        &self.postgres
+    }
+
+    /// The clock against which leases are measured.
+    pub fn clock(&self) -> &Arc<dyn Clock> {
+        &self.clock
+    }
+
+    /// The lease, if the local PostgreSQL is the primary at this moment. Its end is an upper bound only: a switchover or a crash
+    /// releases the lock earlier, and another node can then be the primary while this lease is still valid. Run work that must not
+    /// overlap through [`EngineHandle::while_primary`].
+    ///
+    /// `None` on every other node, while a promotion is under way, and for a primary that maintenance mode keeps going
+    /// without the lock.
+    pub fn primary_lease(&self) -> Option<LeaderLease> {
+        let local = self.postgres.local();
+        let lease = self.snapshot().lease.filter(|lease| lease.is_valid(self.clock.now()))?;
+        (local.role == Role::Primary && local.state == ServerState::Running).then_some(lease)
+    }
+
+    /// This node's response to a peer's state request (see [`Peers::poll`](crate::ports::Peers::poll)). The agent serves it as `GET
+    /// /patroni`.
+    pub async fn answer_peer(&self, deadline: Deadline) -> PeerAnswer {
+        let report = self.postgres.report(Duration::ZERO, deadline).await;
+        let snapshot = self.snapshot();
+        let (in_recovery, position, timeline) = match report.server.as_ref().map(|server| &server.monitor) {
+            Some(Monitor::Primary(primary)) => (false, Lsn::ZERO, Some(primary.timeline)),
+            Some(Monitor::Standby(standby)) => {
+                let timeline = match standby.received_timeline {
+                    Some(timeline) => Some(timeline),
+                    None => self.postgres.own_timeline(deadline).await,
+                };
+                let position = if snapshot.may_vote(standby) { standby.received.max(standby.replayed) } else { Lsn::ZERO };
+                (true, position, timeline)
+            }
+            _ => return PeerAnswer::Unreachable,
+        };
+        PeerAnswer::Status(PeerStatus {
+            in_recovery,
+            position,
+            timeline,
+            tags: snapshot.tags.clone(),
+            watchdog_failed: snapshot.watchdog_failed,
+            scope: Some(snapshot.settings.scope.clone()),
+            system_id: snapshot.view.as_ref().and_then(|view| view.system_id()).map(|id| id.to_string()),
+        })
+    }
+
+    /// Acknowledges a failsafe request from a leader that has lost the store. This node then stays out of the leader race for `ttl`.
+    /// Returns its WAL position, if known. Never waits for the loop.
+    ///
+    /// # Errors
+    ///
+    /// This node rejects the request.
+    pub fn give_word(&self, call: FailsafeCall) -> Result<Option<Lsn>, NoWord> {
+        let snapshot = self.snapshot();
+        let global = &snapshot.settings.global;
+        if !global.failsafe_mode {
+            return Err(NoWord::Off);
+        }
+        let local = self.postgres.local();
+        // A caller with this node's name cannot be its leader.
+        if may_write(&local) || call.name == self.me {
+            return Err(NoWord::RunningAsLeader);
+        }
+        self.exclusion.answer(call, global.ttl, self.clock.now()).map_err(|_| NoWord::RunningAsLeader)?;
+        Ok(snapshot.last_wal_lsn)
+    }
+
+    /// Whether failsafe mode is active: this node leads without the store, or has acknowledged a leader that does.
+    pub fn failsafe_is_active(&self) -> bool {
+        let (snapshot, now) = (self.snapshot(), self.clock.now());
+        let ttl = snapshot.settings.global.ttl;
+        snapshot.failsafe.is_active(ttl, now) || self.exclusion.promise(ttl, now).is_some()
+    }
+
+    /// Sends a command.
+    ///
+    /// # Errors
+    ///
+    /// The engine has exited.
+    pub async fn send(&self, command: Command) -> Result<(), EngineGone> {
+        self.mailbox.send(command).await.map_err(|_| EngineGone)
+    }
+
+    /// Runs the next cycle now. Never waits; a full mailbox means that a cycle is due anyway.
+    pub fn wake(&self) {
+        self.dcs.wake();
+        // A full mailbox already wakes the loop, and a closed one has nothing to wake.
+        let _ = self.mailbox.try_send(Command::Wake);
+    }
+
+    /// Adds a journal record. Never waits: the record is dropped if the mailbox is full.
+    pub fn note(&self, record: Record) {
+        let _ = self.mailbox.try_send(Command::Note(record));
+    }
+
+    /// Restarts PostgreSQL and waits for the result.
+    ///
+    /// # Errors
+    ///
+    /// The engine has exited.
+    pub async fn restart(&self, request: RestartRequest) -> Result<RestartAnswer, EngineGone> {
+        let (reply, answer) = oneshot::channel();
+        self.send(Command::Restart(request, reply)).await?;
+        answer.await.map_err(|_| EngineGone)
+    }
+
+    /// Schedules a restart; `false` if there is one already.
+    ///
+    /// # Errors
+    ///
+    /// The engine has exited.
+    pub async fn schedule_restart(&self, at: ScheduledTime, filters: Map<String, Value>) -> Result<bool, EngineGone> {
+        let (reply, answer) = oneshot::channel();
+        self.send(Command::ScheduleRestart { at, filters, reply }).await?;
+        answer.await.map_err(|_| EngineGone)
+    }
+
+    /// Cancels the scheduled restart; `false` if there was none.
+    ///
+    /// # Errors
+    ///
+    /// The engine has exited.
+    pub async fn delete_scheduled_restart(&self) -> Result<bool, EngineGone> {
+        let (reply, answer) = oneshot::channel();
+        self.send(Command::DeleteScheduledRestart(reply)).await?;
+        answer.await.map_err(|_| EngineGone)
+    }
+
+    /// Reloads the local configuration. Returns when the reload has finished or failed.
+    ///
+    /// # Errors
+    ///
+    /// The engine has exited.
+    pub async fn reload(&self) -> Result<(), EngineGone> {
+        let (reply, answer) = oneshot::channel();
+        self.send(Command::Reload(reply)).await?;
+        answer.await.map_err(|_| EngineGone)
+    }
+
+    /// Reinitializes this node. Returns the reason if the request is refused.
+    ///
+    /// # Errors
+    ///
+    /// The engine has exited.
+    pub async fn reinitialize(&self, force: bool, from_leader: bool) -> Result<Option<String>, EngineGone> {
+        let (reply, answer) = oneshot::channel();
+        self.send(Command::Reinitialize { force, from_leader, reply }).await?;
+        answer.await.map_err(|_| EngineGone)
+    }
+}
+
+/// Whether the server accepts writes, or may be about to.
+fn may_write(local: &LocalState) -> bool {
+    let is_down =
+        matches!(local.state, ServerState::Stopped | ServerState::Crashed | ServerState::StartFailed | ServerState::RestartFailed);
+    matches!(local.role, Role::Primary | Role::Promoted) && !is_down
+}

@@ -1,0 +1,89 @@
+//! Runs a host's work only while this node is the primary.
+
+use std::time::Duration;
+
+use dcs_core::Deadline;
+use tokio::sync::watch;
+
+use super::{EngineGone, EngineHandle};
+use crate::driver::Fence;
+
+/// How often the server's state and the clock are checked. Timers do not advance while the machine is suspended.
+const CHECK: Duration = Duration::from_millis(50);
+
+/// This node is not, or is no longer, the primary.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, thiserror::Error)]
+#[error("this node is not the primary")]
+#[non_exhaustive]
+pub struct NotPrimary;
+
+/// Links the engine with the work that [`EngineHandle::while_primary`] runs. Each piece of work holds one receiver.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct PrimaryWork(watch::Sender<()>);
+
+impl PrimaryWork {
+    /// Cancels all current work.
+    pub(crate) fn cancel(&self) {
+        self.0.send_replace(());
+    }
+
+    pub(crate) fn is_running(&self) -> bool {
+        !self.0.is_closed()
+    }
+
+    /// Waits until all work has been dropped. Returns `false` if `deadline` comes first.
+    pub(crate) async fn ended(&self, deadline: Deadline) -> bool {
+        deadline.bound("work in `while_primary`", self.0.closed()).await.is_ok()
+    }
+}
+
+impl EngineHandle {
+    /// Runs `work` while the local PostgreSQL is the primary, and drops it as soon as that ends: when PostgreSQL stops or restarts, when
+    /// the lock is lost, or a second before the lease runs out.
+    ///
+    /// **The engine releases the lock only after `work` has been dropped**, so it does not overlap with work on the next primary, unless
+    /// the lock is deleted from the store. Work that
+    /// blocks its thread cannot be dropped; the engine then waits for the end of its lease and no longer. Tasks that `work` has spawned
+    /// are its own to end.
+    ///
+    /// # Errors
+    ///
+    /// This node is not the primary now, or ceased to be it before `work` had finished.
+    pub async fn while_primary<T>(&self, work: impl Future<Output = T>) -> Result<T, NotPrimary> {
+        // Registered before the first check, and dropped after `work`.
+        let mut cancelled = self.work.0.subscribe();
+        let demoted = async {
+            while self.may_work() {
+                tokio::time::sleep(CHECK).await;
+            }
+        };
+        let mut work = std::pin::pin!(work);
+        // The check comes before every poll, so work that was starved does not resume after the lease.
+        let checked = std::future::poll_fn(|context| {
+            if self.may_work() { work.as_mut().poll(context).map(Ok) } else { std::task::Poll::Ready(Err(NotPrimary)) }
+        });
+        tokio::select! {
+            biased;
+            _ = cancelled.changed() => Err(NotPrimary),
+            done = checked => done,
+            () = demoted => Err(NotPrimary),
+        }
+    }
+
+    /// Waits until [`EngineHandle::while_primary`] would run work.
+    ///
+    /// # Errors
+    ///
+    /// The engine has exited.
+    pub async fn until_primary(&self) -> Result<(), EngineGone> {
+        let mut snapshots = self.subscribe();
+        while !self.may_work() {
+            snapshots.changed().await.map_err(|_| EngineGone)?;
+        }
+        Ok(())
+    }
+
+    fn may_work(&self) -> bool {
+        !self.mailbox.is_closed() && self.primary_lease().is_some_and(|lease| self.clock.now() < Fence::stop_at(lease))
+    }
+}

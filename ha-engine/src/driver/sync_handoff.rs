@@ -1,0 +1,97 @@
+//! Leaves the synchronous set before this node stops. Otherwise commits would block until it returns.
+
+use std::time::Duration;
+
+use dcs_core::model::MemberName;
+use dcs_core::{Dcs, Deadline, Interest};
+use tokio::sync::oneshot;
+
+use super::Engine;
+use super::jobs::{TaskEvent, Tools};
+use crate::cancel::Cancel;
+use crate::decide::sync::handoff;
+use crate::settings::{GlobalConfig, SyncMode};
+
+/// The longest wait for one change; a watch may miss something.
+const LOOK_AGAIN: Duration = Duration::from_secs(2);
+
+/// The minimum time that a leader gets to release a standby. With a short `loop_wait` it can easily be busy for two periods.
+const SHORTEST_PATIENCE: Duration = Duration::from_secs(5);
+
+/// How long a leader has to release a standby.
+fn patience(global: &GlobalConfig) -> Duration {
+    (global.loop_wait * 2).max(SHORTEST_PATIENCE)
+}
+
+/// Waits at most `limit` until the leader no longer counts `me` as synchronous. A store error ends the wait.
+async fn wait_for_release(dcs: &dyn Dcs, me: &MemberName, limit: Duration, cancel: &Cancel) {
+    let deadline = Deadline::after(limit);
+    let mut told = false;
+    while !deadline.has_passed() && !cancel.is_cancelled() {
+        match dcs.load(deadline).await {
+            Ok(view) if handoff::has_duty(&view, me) => {}
+            _ => return,
+        }
+        if !std::mem::replace(&mut told, true) {
+            tracing::info!("Waiting for primary to release us from synchronous standby");
+        }
+        let interest = Interest { sync: true, ..Interest::FOLLOWER };
+        tokio::select! {
+            biased;
+            () = cancel.cancelled() => {}
+            _ = dcs.wait(interest, deadline.remaining().min(LOOK_AGAIN)) => {}
+        }
+    }
+}
+
+fn unpublished() {
+    tracing::warn!("Updating member state failed, skipping synchronous standby disable");
+}
+
+impl Tools {
+    /// Before a task stops a standby: asks the leader to release it, and waits.
+    pub(super) async fn leave_sync_duty(&self) {
+        let global = &self.settings.global;
+        let should_announce = |view| handoff::should_announce(global, &self.settings.tags, view, &self.me);
+        if !should_announce(None) {
+            return;
+        }
+        let view = self.dcs.load(Deadline::after(global.retry_timeout)).await.ok();
+        if !should_announce(view.as_ref()) {
+            return;
+        }
+        let (reply, published) = oneshot::channel();
+        if !self.tell(TaskEvent::LeaveDuty(reply)).await || published.await != Ok(true) {
+            return unpublished();
+        }
+        wait_for_release(&*self.dcs, &self.me, patience(global), &self.cancel).await;
+    }
+
+    /// Whether this node and the leader may hold the only copies of some commits. Also true if that is unknown.
+    pub(super) async fn may_be_needed(&self) -> bool {
+        let global = &self.settings.global;
+        if global.synchronous_mode == SyncMode::Off {
+            return false;
+        }
+        match self.dcs.load(Deadline::after(global.retry_timeout)).await {
+            Ok(view) => handoff::may_be_needed(&view, &self.me),
+            Err(_) => true,
+        }
+    }
+}
+
+impl Engine {
+    /// Leaves the synchronous set before the agent exits.
+    pub(super) async fn leave_sync_duty(&mut self) {
+        let global = &self.settings.global;
+        let limit = patience(global);
+        if !handoff::should_announce(global, &self.settings.tags, self.view.as_deref(), &self.me) {
+            return;
+        }
+        self.off_duty = true;
+        if !self.touch_member().await {
+            return unpublished();
+        }
+        wait_for_release(&*self.dcs, &self.me, limit, &Cancel::never()).await;
+    }
+}

@@ -1,0 +1,321 @@
+//! SQL connections: one persistent connection per purpose, plus short-lived ones.
+//!
+//! Statements use the simple query protocol: one round trip, text values, and nothing to prepare again after a reconnect.
+
+use dcs_core::{Deadline, chain};
+use tokio::sync::Mutex;
+use tokio::task::JoinHandle;
+use tokio_postgres::config::SslMode;
+use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage, SimpleQueryRow};
+
+use super::login::{Failures, log_in};
+use super::target::Way;
+pub(crate) use super::target::{CONNECT_TIMEOUT, Place, Target};
+use super::wire::Trouble;
+
+/// Server settings of persistent connections.
+pub(crate) const KEPT_OPTIONS: &str = "-c statement_timeout=2000 -c pg_stat_statements.track=none -c search_path=pg_catalog";
+
+/// Server settings of short-lived connections.
+pub(crate) const SHORT_OPTIONS: &str = "-c statement_timeout=2000 -c search_path=pg_catalog";
+
+/// Server settings of connections that run long statements.
+pub(crate) const PATIENT_OPTIONS: &str = "-c statement_timeout=0 -c search_path=pg_catalog";
+
+/// Overrides the defaults of the cluster, the database and the role that would change what the agent's statements do.
+pub(crate) const NEUTRAL_OPTIONS: &str = concat!(
+    r"-c default_transaction_read_only=off -c default_transaction_isolation=read\ committed -c role=none -c lock_timeout=0",
+    " -c idle_in_transaction_session_timeout=0 -c exit_on_error=off -c bytea_output=hex"
+);
+
+/// More of these, with the first version that has them. An older server would refuse the connection.
+const NEWER_TIMEOUTS: [(u32, &str); 2] = [(140_000, "SET idle_session_timeout = 0;"), (170_000, "SET transaction_timeout = 0;")];
+
+/// The statement was cancelled, e.g. by `statement_timeout`.
+const QUERY_CANCELED: &str = "57014";
+
+/// Why a statement failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SqlError {
+    /// No connection could be made.
+    #[error("cannot connect to PostgreSQL at {target}: {reason}")]
+    Connect {
+        /// The server's address.
+        target: String,
+        /// The error chain as text.
+        reason: String,
+        /// The SQLSTATE, if the server refused the connection.
+        code: Option<String>,
+    },
+    /// The connection was lost.
+    #[error("lost the connection to PostgreSQL: {0}")]
+    Lost(String),
+    /// The deadline passed.
+    #[error("PostgreSQL did not answer in time")]
+    Late,
+    /// The server refused the statement.
+    #[error("{message} ({code})")]
+    Refused {
+        /// SQLSTATE.
+        code: String,
+        /// The server's message.
+        message: String,
+    },
+}
+
+impl SqlError {
+    /// Whether the statement was cancelled, e.g. by the statement timeout.
+    pub(crate) fn is_cancelled(&self) -> bool {
+        matches!(self, Self::Refused { code, .. } if code == QUERY_CANCELED)
+    }
+
+    /// Whether trying again on a new connection may help.
+    pub(crate) fn is_connection_problem(&self) -> bool {
+        !matches!(self, Self::Refused { .. })
+    }
+
+    fn from_statement(error: &tokio_postgres::Error) -> Self {
+        match error.as_db_error() {
+            // 57P01, 57P02, 57P03, 57P05: the server is about to close the connection, whatever was asked.
+            Some(server) if !server.code().code().starts_with("57P") => {
+                Self::Refused { code: server.code().code().to_owned(), message: server.message().to_owned() }
+            }
+            _ => Self::Lost(chain(error)),
+        }
+    }
+}
+
+/// A row in text form.
+#[derive(Debug)]
+pub(crate) struct Row(SimpleQueryRow);
+
+impl Row {
+    /// A column, or `None` for NULL.
+    pub(crate) fn text(&self, column: usize) -> Option<&str> {
+        self.0.try_get(column).ok().flatten()
+    }
+
+    /// A parsed column, or `None` for NULL and for a value that does not parse.
+    pub(crate) fn value<T: std::str::FromStr>(&self, column: usize) -> Option<T> {
+        self.text(column)?.parse().ok()
+    }
+
+    /// A boolean column; NULL is false.
+    pub(crate) fn flag(&self, column: usize) -> bool {
+        self.text(column) == Some("t")
+    }
+}
+
+/// An open connection.
+#[derive(Debug)]
+pub(crate) struct Connection {
+    client: Client,
+    driver: JoinHandle<()>,
+    /// e.g. 150013.
+    pub(crate) server_version: u32,
+    /// Whether a statement is still running, or may be: the next one would queue behind it.
+    tainted: bool,
+}
+
+impl Connection {
+    /// Connects.
+    ///
+    /// # Errors
+    ///
+    /// [`SqlError::Connect`] or [`SqlError::Late`].
+    pub(crate) async fn open(target: &Target, application_name: &str, options: &str, deadline: Deadline) -> Result<Self, SqlError> {
+        let failed = |reason: String, code| SqlError::Connect { target: target.to_string(), reason, code };
+        let ways = deadline.bound("keys and passwords", target.ways()).await.map_err(|_| SqlError::Late)?;
+        let ways = ways.map_err(|error| failed(error.to_string(), None))?;
+        let mut last = failed("no host is configured".to_owned(), None);
+        let options = format!("{NEUTRAL_OPTIONS} {options}");
+        let parameters =
+            [("client_encoding", "UTF8"), ("database", &target.dbname), ("application_name", application_name), ("options", &options)];
+        let mut failures = Failures::default();
+        for way in &ways {
+            let limit = deadline.at_most(CONNECT_TIMEOUT);
+            match limit.bound("a connection to PostgreSQL", Self::attempt(target, way, &parameters)).await {
+                Ok(Ok(mut connection)) => match connection.prepare(target.writable, deadline).await {
+                    Ok(true) => return Ok(connection),
+                    Ok(false) => last = failed("the server is in recovery".to_owned(), None),
+                    Err(error) => last = error,
+                },
+                Ok(Err(trouble)) => {
+                    last = match failures.add(way, trouble) {
+                        Trouble::Refused { code, message } => failed(message, Some(code)),
+                        Trouble::Io(error) => failed(chain(&error), None),
+                    };
+                }
+                Err(_) if deadline.has_passed() => return Err(SqlError::Late),
+                Err(late) => last = failed(late.to_string(), None),
+            }
+        }
+        Err(last)
+    }
+
+    /// Turns newer timeouts off. Returns `false` if a primary is wanted and the server is in recovery.
+    async fn prepare(&mut self, primary: bool, deadline: Deadline) -> Result<bool, SqlError> {
+        let known = NEWER_TIMEOUTS.iter().filter(|(since, _)| self.server_version >= *since).map(|(_, sql)| *sql);
+        let sql: String = known.chain(primary.then_some("SELECT pg_catalog.pg_is_in_recovery()")).collect();
+        Ok(sql.is_empty() || !self.query(&sql, deadline).await?.iter().any(|row| row.flag(0)))
+    }
+
+    async fn attempt(target: &Target, way: &Way, parameters: &[(&str, &str)]) -> Result<Self, Trouble> {
+        let session = log_in(target, way, parameters).await?.into_session();
+        let mut config = Config::new();
+        // The library's startup message is discarded, and any TLS is in place.
+        config.user("").ssl_mode(SslMode::Disable);
+        let (client, connection) = config.connect_raw(session, NoTls).await.map_err(|error| match error.as_db_error() {
+            Some(server) => Trouble::Refused { code: server.code().code().to_owned(), message: server.message().to_owned() },
+            None => Trouble::Io(std::io::Error::other(error)),
+        })?;
+        let server_version = version_of(connection.parameter("server_version"));
+        let driver = tokio::spawn(async move {
+            if let Err(error) = connection.await {
+                tracing::debug!("a connection to PostgreSQL ended: {}", chain(&error));
+            }
+        });
+        Ok(Self { client, driver, server_version, tainted: false })
+    }
+
+    /// Runs a checkpoint. Since PostgreSQL 19 it flushes unlogged tables, as the shutdown checkpoint must, only on request.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::query`].
+    pub(crate) async fn checkpoint(&mut self, deadline: Deadline) -> Result<(), SqlError> {
+        let sql = if self.server_version >= 190_000 { "CHECKPOINT (FLUSH_UNLOGGED)" } else { "CHECKPOINT" };
+        self.query(sql, deadline).await.map(drop)
+    }
+
+    /// Runs one or several statements; the rows of all of them.
+    ///
+    /// # Errors
+    ///
+    /// [`SqlError`]; after anything but [`SqlError::Refused`] the connection is of no use any more.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call leaves the statement running; the connection must not be used again ([`Self::is_usable`]).
+    pub(crate) async fn query(&mut self, sql: &str, deadline: Deadline) -> Result<Vec<Row>, SqlError> {
+        self.tainted = true;
+        let answer = deadline.bound("a statement", self.client.simple_query(sql)).await.map_err(|_| SqlError::Late)?;
+        let answer = answer.map_err(|error| SqlError::from_statement(&error));
+        self.tainted = matches!(answer, Err(ref error) if error.is_connection_problem());
+        Ok(answer?
+            .into_iter()
+            .filter_map(|message| match message {
+                SimpleQueryMessage::Row(row) => Some(Row(row)),
+                _ => None,
+            })
+            .collect())
+    }
+
+    /// The underlying client, for statements without a deadline.
+    pub(crate) const fn client(&self) -> &Client {
+        &self.client
+    }
+
+    /// Whether another statement may be run here.
+    pub(crate) fn is_usable(&self) -> bool {
+        !self.tainted && !self.client.is_closed()
+    }
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        // An idle connection closes by itself. A busy one would first wait for its statement.
+        if self.tainted {
+            self.driver.abort();
+        }
+    }
+}
+
+/// `15.13 (Debian 15.13-0+deb12u1)` is 150013; 0 if it is not a version.
+pub(crate) fn version_of(text: Option<&str>) -> u32 {
+    let number: String = text.unwrap_or_default().chars().take_while(|letter| letter.is_ascii_digit() || *letter == '.').collect();
+    let mut parts = number.split('.').map(|part| part.parse::<u32>().unwrap_or(0));
+    parts.next().unwrap_or(0).saturating_mul(10_000).saturating_add(parts.next().unwrap_or(0))
+}
+
+/// A persistent connection that reconnects on demand.
+#[derive(Debug)]
+pub(crate) struct Session {
+    name: &'static str,
+    application_name: String,
+    connection: Mutex<Option<Connection>>,
+}
+
+impl Session {
+    /// A session called `name` in log lines; not connected.
+    pub(crate) fn new(name: &'static str) -> Self {
+        Self { name, application_name: format!("Patroni {name}"), connection: Mutex::new(None) }
+    }
+
+    /// Runs statements, connecting first if necessary. Also returns the server's version.
+    ///
+    /// # Errors
+    ///
+    /// [`SqlError`]. A connection that missed the deadline is thrown away: the server may still be busy with the old
+    /// statement.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call throws the connection away.
+    pub(crate) async fn query(&self, target: &Target, sql: &str, deadline: Deadline) -> Result<(Vec<Row>, u32), SqlError> {
+        let mut slot = deadline.bound("the connection", self.connection.lock()).await.map_err(|_| SqlError::Late)?;
+        // Take the connection out during the statement, so that a dropped call discards it.
+        let mut connection = match slot.take().filter(Connection::is_usable) {
+            Some(connection) => connection,
+            None => {
+                tracing::info!("establishing a new patroni {} connection to postgres", self.name);
+                Connection::open(target, &self.application_name, KEPT_OPTIONS, deadline).await?
+            }
+        };
+        let result = connection.query(sql, deadline).await;
+        let version = connection.server_version;
+        if connection.is_usable() {
+            *slot = Some(connection);
+        }
+        Ok((result?, version))
+    }
+
+    /// Closes the connection; true if there was one.
+    pub(crate) async fn close(&self) -> bool {
+        self.connection.lock().await.take().is_some()
+    }
+}
+
+/// `text` as a string literal.
+pub(crate) fn literal(text: &str) -> String {
+    postgres_protocol::escape::escape_literal(text)
+}
+
+/// `text` as a name.
+pub(crate) fn identifier(text: &str) -> String {
+    postgres_protocol::escape::escape_identifier(text)
+}
+
+/// `{'a','b'}` as a text array.
+pub(crate) fn text_array<S: AsRef<str>>(items: impl IntoIterator<Item = S>) -> String {
+    let items: Vec<String> = items.into_iter().map(|item| literal(item.as_ref())).collect();
+    format!("ARRAY[{}]::text[]", items.join(","))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{text_array, version_of};
+
+    #[test]
+    fn versions_of_packages_are_read() {
+        assert_eq!(version_of(Some("15.13 (Debian 15.13-0+deb12u1)")), 150_013);
+        assert_eq!(version_of(Some("18beta1")), 180_000);
+        assert_eq!(version_of(None), 0);
+        assert_eq!(version_of(Some("4000000000.1")), u32::MAX);
+    }
+
+    #[test]
+    fn arrays_quote_their_items() {
+        assert_eq!(text_array(["a", "it's"]), "ARRAY['a','it''s']::text[]");
+    }
+}

@@ -1,0 +1,59 @@
+//! Passes connection parameters to a libpq program. Every local user can read its arguments, so secrets go into files.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+use super::conninfo::{self, ConnInfo};
+use crate::postgres::process::runner::Program;
+use crate::postgres::{LocalPostgres, blocking};
+
+/// The one entry of our connection service file.
+const SERVICE: &str = "quorate";
+
+/// A connection for a program. By default there is none.
+#[derive(Debug, Default)]
+pub(crate) struct Handover {
+    /// The connection string, without any secret.
+    pub(crate) connstring: String,
+    environment: Vec<(&'static str, OsString)>,
+}
+
+impl Handover {
+    /// Adds libpq's environment variables to `program`.
+    pub(crate) fn give_to(&self, program: Program) -> Program {
+        self.environment.iter().fold(program, |program, (name, value)| program.env(name, value))
+    }
+}
+
+impl LocalPostgres {
+    /// Writes the secrets of `conninfo` where the libpq of `version` finds them.
+    pub(crate) async fn hand_over(&self, conninfo: ConnInfo, version: u32) -> Handover {
+        let mut environment = Vec::new();
+        // In a password file `localhost` stands for the default socket too.
+        let entry = conninfo.clone().with("host", conninfo.get("host").unwrap_or("localhost"));
+        if let Some(path) = self.write_passfile(&entry).await {
+            environment.push(("PGPASSFILE", path.into()));
+        }
+        if let Some(password) = conninfo.get("sslpassword").filter(|_| conninfo::since("sslpassword") <= version)
+            && let Some(path) = self.write_service_file(password).await
+        {
+            environment.extend([("PGSERVICEFILE", path.into()), ("PGSERVICE", SERVICE.into())]);
+        }
+        if let Some(service) = &self.settings().postgresql.krbsrvname {
+            environment.push(("PGKRBSRVNAME", service.into()));
+        }
+        Handover { connstring: conninfo.without("password").without("sslpassword").format(version), environment }
+    }
+
+    /// libpq has neither a variable for the password of a client's key, nor a place in the password file.
+    async fn write_service_file(&self, password: &str) -> Option<PathBuf> {
+        let mut path = self.settings().postgresql.pgpass.clone();
+        path.as_mut_os_string().push(".service");
+        let (target, lines) = (path.clone(), format!("[{SERVICE}]\nsslpassword={password}\n"));
+        if let Err(error) = blocking(move || conninfo::write_passfile(&target, &lines)).await {
+            tracing::error!("the file for `sslpassword`, {}, could not be written: {error}", path.display());
+            return None;
+        }
+        Some(path)
+    }
+}

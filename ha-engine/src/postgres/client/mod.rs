@@ -1,0 +1,12 @@
+//! Connections to PostgreSQL over the SQL and replication protocols.
+
+pub(super) mod connection;
+pub(super) mod conninfo;
+pub(super) mod libpq_env;
+mod login;
+mod scram;
+mod target;
+pub(super) mod tls;
+pub mod user_query;
+pub(super) mod walsender;
+mod wire;

@@ -1,0 +1,159 @@
+//! A server's addresses and credentials, resolved as libpq resolves them.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use tokio_postgres::config::ChannelBinding;
+
+use super::conninfo::password_of;
+use super::tls::{self, Attempt, TlsError};
+use crate::postgres::blocking;
+use crate::settings::{Credentials, Secret};
+
+/// Timeout for one connection attempt.
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Directories in which libpq's builds look for the socket of a local server.
+const SOCKET_DIRECTORIES: [&str; 3] = ["/var/run/postgresql", "/run/postgresql", "/tmp"];
+
+/// A server, and how to log in there.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Target {
+    /// Hosts, addresses or socket directories. Empty means the default socket.
+    pub(crate) hosts: Vec<String>,
+    /// The port.
+    pub(crate) port: u16,
+    /// The user; the operating-system user if absent.
+    pub(crate) user: Option<String>,
+    /// The password.
+    pub(crate) password: Option<Secret>,
+    /// The database.
+    pub(crate) dbname: String,
+    /// libpq's TLS keywords.
+    pub(crate) tls: BTreeMap<String, String>,
+    /// Whether the server must not be in recovery.
+    pub(crate) writable: bool,
+}
+
+impl Target {
+    /// The server at `hosts` (comma separated; empty for the default socket), as the user of `credentials`.
+    pub(crate) fn new(hosts: &str, port: u16, credentials: &Credentials, dbname: &str) -> Self {
+        Self {
+            hosts: hosts.split(',').map(str::trim).filter(|host| !host.is_empty()).map(str::to_owned).collect(),
+            port,
+            user: credentials.username.clone(),
+            password: credentials.password.clone(),
+            dbname: dbname.to_owned(),
+            tls: tls::with_environment(&credentials.options),
+            writable: false,
+        }
+    }
+
+    /// The same, accepting only a server that is not in recovery.
+    pub(crate) fn writable(mut self) -> Self {
+        self.writable = true;
+        self
+    }
+
+    /// The user name that is used.
+    pub(crate) fn user_name(&self) -> String {
+        self.user.clone().filter(|user| !user.is_empty()).or_else(|| std::env::var("PGUSER").ok()).unwrap_or_else(|| {
+            nix::unistd::User::from_uid(nix::unistd::geteuid()).ok().flatten().map_or_else(|| "postgres".to_owned(), |user| user.name)
+        })
+    }
+
+    /// The hosts to try; the default socket's directory if none is named.
+    pub(crate) fn places(&self) -> Vec<Place> {
+        if self.hosts.is_empty() {
+            let socket = |directory: &&str| PathBuf::from(directory).join(format!(".s.PGSQL.{}", self.port)).exists();
+            let directory = std::env::var("PGHOST").ok().filter(|host| host.starts_with('/')).unwrap_or_else(|| {
+                (*SOCKET_DIRECTORIES.iter().find(|directory| socket(directory)).unwrap_or(&SOCKET_DIRECTORIES[0])).to_owned()
+            });
+            return vec![Place::Socket(PathBuf::from(directory))];
+        }
+        self.hosts
+            .iter()
+            .map(|host| if host.starts_with('/') { Place::Socket(PathBuf::from(host)) } else { Place::Host(host.clone()) })
+            .collect()
+    }
+
+    /// The connection attempts in order, using the current key and password files.
+    ///
+    /// # Errors
+    ///
+    /// TLS cannot be set up as configured.
+    pub(crate) async fn ways(&self) -> Result<Vec<Way>, TlsError> {
+        let target = self.clone();
+        blocking(move || {
+            let mut ways = Vec::new();
+            for place in target.places() {
+                let (attempts, password) = match &place {
+                    Place::Host(host) => (tls::attempts(&target.tls)?, target.password_at(host)),
+                    Place::Socket(directory) => {
+                        (vec![Attempt::Plain], target.password_at(&directory.to_string_lossy()).or_else(|| target.password_at("localhost")))
+                    }
+                };
+                ways.extend(attempts.into_iter().map(|attempt| Way { place: place.clone(), attempt, password: password.clone() }));
+            }
+            Ok(ways)
+        })
+        .await
+    }
+
+    /// Finds the password as libpq does: configuration, environment, then password file. Blocks.
+    fn password_at(&self, host: &str) -> Option<Secret> {
+        let set = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
+        let in_the_file = || {
+            let file = set("PGPASSFILE").map(PathBuf::from).or_else(|| Some(PathBuf::from(set("HOME")?).join(".pgpass")))?;
+            password_of(&std::fs::read_to_string(file).ok()?, [host, &self.port.to_string(), &self.dbname, &self.user_name()])
+        };
+        let configured = self.password.clone().filter(|password| !password.expose().is_empty());
+        configured.or_else(|| set("PGPASSWORD").or_else(in_the_file).map(Secret::new))
+    }
+
+    /// libpq's `channel_binding`.
+    pub(crate) fn channel_binding(&self) -> ChannelBinding {
+        match self.tls.get("channel_binding").map(String::as_str) {
+            Some("require") => ChannelBinding::Require,
+            Some("disable") => ChannelBinding::Disable,
+            _ => ChannelBinding::Prefer,
+        }
+    }
+}
+
+/// The parameters of one connection attempt.
+#[derive(Debug)]
+pub(crate) struct Way {
+    pub(crate) place: Place,
+    pub(crate) attempt: Attempt,
+    pub(crate) password: Option<Secret>,
+}
+
+impl fmt::Display for Target {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let hosts = if self.hosts.is_empty() { "local socket".to_owned() } else { self.hosts.join(",") };
+        write!(f, "{hosts}:{}/{}", self.port, self.dbname)
+    }
+}
+
+/// One address of a server.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Place {
+    /// A TCP host.
+    Host(String),
+    /// The directory of a socket.
+    Socket(PathBuf),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn directories_are_sockets_and_names_are_hosts() {
+        let target = Target::new("10.0.0.1, /tmp", 5432, &Credentials::default(), "postgres");
+        assert_eq!(target.places(), [Place::Host("10.0.0.1".to_owned()), Place::Socket("/tmp".into())]);
+    }
+}

@@ -1,0 +1,248 @@
+//! A minimal replication protocol client for `IDENTIFY_SYSTEM` and `TIMELINE_HISTORY`, and the readiness probe.
+
+use std::io;
+
+use dcs_core::Deadline;
+use dcs_core::model::{Lsn, Timeline};
+use postgres_protocol::message::backend::Message;
+use postgres_protocol::message::frontend;
+
+use super::login::{Failures, log_in};
+use super::target::{CONNECT_TIMEOUT, Target};
+use super::tls::Attempt;
+use super::wire::{Trouble, Wire};
+
+/// The server is starting up, shutting down or recovering.
+const CANNOT_CONNECT_NOW: &str = "57P03";
+
+/// An error on a replication connection.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum WalsenderError {
+    /// An I/O error or an unexpected response.
+    #[error("replication connection to {target}")]
+    Io {
+        /// The server.
+        target: String,
+        /// The cause.
+        #[source]
+        source: io::Error,
+    },
+    /// The server refused.
+    #[error("replication connection to {target}: {message}")]
+    Refused {
+        /// The server.
+        target: String,
+        /// The server's message.
+        message: String,
+    },
+    /// The deadline passed.
+    #[error("replication connection to {0}: no answer in time")]
+    Late(String),
+}
+
+/// The result of `IDENTIFY_SYSTEM`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Identity {
+    /// The system identifier.
+    pub(crate) system_id: String,
+    /// The current timeline.
+    pub(crate) timeline: Timeline,
+    /// The flushed WAL position.
+    pub(crate) position: Lsn,
+}
+
+/// Makes a session read-only only if the server is in recovery.
+const NOT_READ_ONLY: &str = "-c default_transaction_read_only=off";
+
+/// An open replication connection.
+pub(crate) struct Walsender {
+    wire: Wire,
+    target: String,
+}
+
+impl Walsender {
+    /// Connects.
+    ///
+    /// # Errors
+    ///
+    /// [`WalsenderError`] of the last way that was tried.
+    pub(crate) async fn open(target: &Target, deadline: Deadline) -> Result<Self, WalsenderError> {
+        let name = target.to_string();
+        let io = |source| WalsenderError::Io { target: name.clone(), source };
+        // The password file uses this database name for replication connections.
+        let replication = Target { dbname: "replication".to_owned(), ..target.clone() };
+        let ways = deadline.bound("keys and passwords", replication.ways()).await.map_err(|_| WalsenderError::Late(name.clone()))?;
+        let ways = ways.map_err(|error| io(io::Error::other(error.to_string())))?;
+        let mut last = io(io::Error::other("no host is configured"));
+        let mut failures = Failures::default();
+        for way in &ways {
+            let limit = deadline.at_most(CONNECT_TIMEOUT);
+            let opening = async {
+                let parameters = [("replication", "true"), ("application_name", "Patroni"), ("options", NOT_READ_ONLY)];
+                let mut wire = log_in(target, way, &parameters).await?;
+                last_row(&mut wire).await?;
+                if target.writable && is_in_recovery(&mut wire).await? {
+                    return Err(Trouble::unexpected("the server is in recovery"));
+                }
+                Ok::<_, Trouble>(wire)
+            };
+            match limit.bound("a replication connection", opening).await {
+                Ok(Ok(wire)) => return Ok(Self { wire, target: name }),
+                Ok(Err(trouble)) => last = about(failures.add(way, trouble), &name),
+                Err(_) => last = WalsenderError::Late(name.clone()),
+            }
+        }
+        Err(last)
+    }
+
+    /// Which system this is, and on which timeline.
+    ///
+    /// # Errors
+    ///
+    /// [`WalsenderError`]
+    pub(crate) async fn identify(&mut self, deadline: Deadline) -> Result<Identity, WalsenderError> {
+        let row = self.ask("IDENTIFY_SYSTEM", deadline).await?.unwrap_or_default();
+        let text = |column: usize| row.get(column).and_then(Option::as_ref).map(|value| String::from_utf8_lossy(value));
+        let timeline = text(1).and_then(|text| text.parse().ok()).and_then(Timeline::known);
+        let position = text(2).and_then(|text| text.parse().ok());
+        match (text(0), timeline, position) {
+            (Some(system_id), Some(timeline), Some(position)) => Ok(Identity { system_id: system_id.into_owned(), timeline, position }),
+            _ => {
+                Err(WalsenderError::Io { target: self.target.clone(), source: io::Error::other("unexpected response to IDENTIFY_SYSTEM") })
+            }
+        }
+    }
+
+    /// The history file of `timeline`.
+    ///
+    /// # Errors
+    ///
+    /// [`WalsenderError`]; also if the server has no such file.
+    pub(crate) async fn history(&mut self, timeline: Timeline, deadline: Deadline) -> Result<Option<String>, WalsenderError> {
+        let row = self.ask(&format!("TIMELINE_HISTORY {timeline}"), deadline).await?;
+        Ok(row
+            .and_then(|mut row| (row.len() > 1).then(|| row.swap_remove(1))?)
+            .map(|content| String::from_utf8_lossy(&content).into_owned()))
+    }
+
+    async fn ask(&mut self, command: &str, deadline: Deadline) -> Result<Option<RowValues>, WalsenderError> {
+        match deadline.bound("a response from the WAL sender", run(&mut self.wire, command)).await {
+            Ok(answer) => answer.map_err(|trouble| about(trouble, &self.target)),
+            Err(_) => Err(WalsenderError::Late(self.target.clone())),
+        }
+    }
+}
+
+/// The result of a readiness probe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Readiness {
+    /// It accepts connections.
+    Accepting,
+    /// It is running but currently rejects all connections.
+    Rejecting,
+    /// It does not respond.
+    Silent,
+}
+
+/// Probes a server without logging in, as `pg_isready` does.
+pub(crate) async fn probe(target: &Target, deadline: Deadline) -> Readiness {
+    let mut readiness = Readiness::Silent;
+    for place in target.places() {
+        let knocking = async {
+            let mut wire = Wire::open(&place, target, &Attempt::Plain).await?;
+            let user = target.user_name();
+            wire.say(|output| frontend::startup_message([("user", &*user), ("database", &*target.dbname)], output)).await?;
+            wire.read().await
+        };
+        readiness = match deadline.at_most(CONNECT_TIMEOUT).bound("a response to the readiness probe", knocking).await {
+            Ok(Ok(_)) => Readiness::Accepting,
+            Ok(Err(Trouble::Refused { code, .. })) if code == CANNOT_CONNECT_NOW => Readiness::Rejecting,
+            // Any other error shows that the server is ready to authenticate clients.
+            Ok(Err(Trouble::Refused { .. })) => Readiness::Accepting,
+            Ok(Err(Trouble::Io(_))) | Err(_) => Readiness::Silent,
+        };
+        if readiness != Readiness::Silent {
+            break;
+        }
+    }
+    readiness
+}
+
+type RowValues = Vec<Option<Vec<u8>>>;
+
+fn about(trouble: Trouble, target: &str) -> WalsenderError {
+    let target = target.to_owned();
+    match trouble {
+        Trouble::Io(source) => WalsenderError::Io { target, source },
+        Trouble::Refused { message, .. } => WalsenderError::Refused { target, message },
+    }
+}
+
+/// A physical replication connection cannot run SQL, and `in_hot_standby` needs PostgreSQL 14. The login turns
+/// `default_transaction_read_only` off, which leaves recovery as the only cause of a read-only transaction.
+async fn is_in_recovery(wire: &mut Wire) -> Result<bool, Trouble> {
+    let row = run(wire, "SHOW transaction_read_only").await?.unwrap_or_default();
+    Ok(row.first().and_then(Option::as_deref) != Some(b"off"))
+}
+
+/// Runs a command; the values of its last row.
+async fn run(wire: &mut Wire, command: &str) -> Result<Option<RowValues>, Trouble> {
+    wire.say(|output| frontend::query(command, output)).await?;
+    last_row(wire).await
+}
+
+/// Reads until the server is ready for a command.
+async fn last_row(wire: &mut Wire) -> Result<Option<RowValues>, Trouble> {
+    let mut last = None;
+    loop {
+        match wire.read().await? {
+            Message::DataRow(body) => last = Some(values(body.buffer()).ok_or_else(|| Trouble::unexpected("malformed data row"))?),
+            Message::ReadyForQuery(_) => return Ok(last),
+            _ => {}
+        }
+    }
+}
+
+/// The values of a data row: a length and that many bytes each; length -1 is NULL.
+fn values(mut row: &[u8]) -> Option<RowValues> {
+    let mut values = Vec::new();
+    while !row.is_empty() {
+        let (length, rest) = row.split_at_checked(4)?;
+        let length = i32::from_be_bytes(length.try_into().ok()?);
+        row = rest;
+        if let Ok(length) = usize::try_from(length) {
+            let (value, rest) = row.split_at_checked(length)?;
+            values.push(Some(value.to_vec()));
+            row = rest;
+        } else {
+            values.push(None);
+        }
+    }
+    Some(values)
+}
+
+#[cfg(test)]
+mod tests {
+    use dcs_core::Deadline;
+    use std::time::Duration;
+
+    use super::{Readiness, probe, values};
+    use crate::postgres::client::target::Target;
+    use crate::settings::Credentials;
+
+    #[test]
+    fn rows_are_taken_apart() {
+        assert_eq!(values(b"\0\0\0\x02hi\xff\xff\xff\xff"), Some(vec![Some(b"hi".to_vec()), None]));
+        assert_eq!(values(b"\0\0\0\x09hi"), None);
+    }
+
+    #[tokio::test]
+    async fn nobody_answers_on_an_unused_port() {
+        // Bound but not listening, so that no other test takes the port.
+        let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
+        socket.bind(([127, 0, 0, 1], 0).into()).expect("a port");
+        let port = socket.local_addr().expect("an address").port();
+        let target = Target::new("127.0.0.1", port, &Credentials::default(), "postgres");
+        assert_eq!(probe(&target, Deadline::after(Duration::from_secs(5))).await, Readiness::Silent);
+    }
+}

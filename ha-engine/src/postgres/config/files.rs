@@ -1,0 +1,363 @@
+//! Locates, writes, backs up and restores PostgreSQL's configuration files.
+//!
+//! Each file is written under a temporary name and renamed, so a crash or a full disk leaves the previous version. Symbolic links are
+//! followed, not replaced. All functions block.
+
+use std::fs::{self, OpenOptions, Permissions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+pub(crate) use self::directories::ensure_directories;
+use super::render;
+use crate::postgres::datadir::data_dir;
+use crate::postgres::datadir::layout::sync_directory;
+use crate::settings::PostgresSettings;
+
+mod directories;
+pub(crate) mod unfinished;
+
+/// Where the files are.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Paths {
+    /// The data directory.
+    pub(crate) data_dir: PathBuf,
+    /// Where configuration files live.
+    pub(crate) config_dir: PathBuf,
+    /// `postgresql.conf`.
+    pub(crate) postgresql_conf: PathBuf,
+    /// `postgresql.base.conf`: the original configuration.
+    pub(crate) base_conf: PathBuf,
+    /// `pg_hba.conf`.
+    pub(crate) pg_hba: PathBuf,
+    /// `pg_ident.conf`.
+    pub(crate) pg_ident: PathBuf,
+    /// `postgresql.auto.conf`.
+    pub(crate) auto_conf: PathBuf,
+    /// `standby.signal`.
+    pub(crate) standby_signal: PathBuf,
+    /// `recovery.signal`.
+    pub(crate) recovery_signal: PathBuf,
+    /// `pg_wal`.
+    pub(crate) wal_dir: PathBuf,
+    /// What `postgresql.conf` includes first.
+    pub(crate) include: String,
+    /// Whether the operator names a file to include, so that the original configuration is not touched.
+    custom_conf: bool,
+}
+
+impl Paths {
+    /// The files of a node with these settings.
+    pub(crate) fn new(settings: &PostgresSettings) -> Self {
+        let PostgresSettings { data_dir, config_dir, config_base_name: name, .. } = settings;
+        let base_name = format!("{name}.base.conf");
+        let custom = settings.custom_conf.as_ref().filter(|path| !path.is_empty());
+        Self {
+            data_dir: data_dir.clone(),
+            config_dir: config_dir.clone(),
+            postgresql_conf: config_dir.join(format!("{name}.conf")),
+            base_conf: config_dir.join(&base_name),
+            pg_hba: config_dir.join("pg_hba.conf"),
+            pg_ident: config_dir.join("pg_ident.conf"),
+            auto_conf: data_dir.join("postgresql.auto.conf"),
+            standby_signal: data_dir.join("standby.signal"),
+            recovery_signal: data_dir.join("recovery.signal"),
+            wal_dir: data_dir.join("pg_wal"),
+            include: custom.cloned().unwrap_or(base_name),
+            custom_conf: custom.is_some(),
+        }
+    }
+
+    /// Whether an `hba_file` parameter points away from ours.
+    pub(crate) fn hba_redirected(&self, hba_file: Option<&str>) -> bool {
+        hba_file.is_some_and(|path| Path::new(path) != self.pg_hba)
+    }
+
+    /// Whether an `ident_file` parameter points away from ours.
+    pub(crate) fn ident_redirected(&self, ident_file: Option<&str>) -> bool {
+        ident_file.is_some_and(|path| Path::new(path) != self.pg_ident)
+    }
+
+    /// The files that are backed up, each with its backup. Redirected files are not ours.
+    fn backups(&self, hba_redirected: bool, ident_redirected: bool) -> Vec<(&Path, PathBuf)> {
+        let files = [
+            (&self.postgresql_conf, true),
+            (&self.base_conf, !self.custom_conf),
+            (&self.pg_hba, !hba_redirected),
+            (&self.pg_ident, !ident_redirected),
+        ];
+        let pair = |path: &'_ PathBuf| {
+            let mut name = path.file_name().unwrap_or_default().to_owned();
+            name.push(".backup");
+            self.data_dir.join(name)
+        };
+        files.into_iter().filter(|(_, ours)| *ours).map(|(path, _)| (path.as_path(), pair(path))).collect()
+    }
+}
+
+/// The modes of files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Modes {
+    /// The mode outside the data directory.
+    outside: u32,
+}
+
+impl Modes {
+    /// The modes for an agent that was started with this umask.
+    pub(crate) fn from_umask(umask: u32) -> Self {
+        Self { outside: 0o666 & !umask }
+    }
+
+    /// The same, closed to others if `content` sets a password: `sslpassword` in `primary_conninfo`, or that of a directory or RADIUS
+    /// server in `pg_hba.conf`.
+    fn for_content(self, content: &[u8]) -> Self {
+        let text = String::from_utf8_lossy(content).to_ascii_lowercase();
+        let has_secret = ["password=", "ldapbindpasswd=", "radiussecrets="].iter().any(|setting| text.contains(setting));
+        if has_secret { Self { outside: self.outside & !0o007 } } else { self }
+    }
+
+    /// The mode of the file at `path` (links followed).
+    fn of(self, data_dir: &Path, path: &Path) -> Permissions {
+        let real = |path: &Path| fs::canonicalize(path).unwrap_or_else(|_| path.to_path_buf());
+        let parent = path.parent().map_or_else(PathBuf::new, real);
+        if parent.starts_with(real(data_dir)) { data_dir::file_mode(data_dir) } else { Permissions::from_mode(self.outside) }
+    }
+}
+
+/// Replaces the content of `path`. A symbolic link stays, what it points to is replaced. Where a file cannot be replaced (no
+/// right to the directory, a bind mount, another owner) it is overwritten in place.
+///
+/// # Errors
+///
+/// The file could not be written; the former content is still there, unless it had to be overwritten in place.
+pub(crate) fn write(paths: &Paths, modes: Modes, path: &Path, content: &[u8]) -> io::Result<()> {
+    let target = link_target(path)?;
+    let mode = modes.for_content(content).of(&paths.data_dir, &target);
+    let written = match replace(&target, content, &mode) {
+        Err(error) if may_overwrite(&error) => overwrite(&target, content, &mode),
+        written => written,
+    };
+    written.map_err(|error| about(path, &error))
+}
+
+/// Adds the file's path to an error.
+fn about(path: &Path, error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("`{}`: {error}", path.display()))
+}
+
+/// Whether a failed replacement says nothing about writing to the file itself.
+fn may_overwrite(error: &io::Error) -> bool {
+    use io::ErrorKind::{CrossesDevices, PermissionDenied, ReadOnlyFilesystem, ResourceBusy};
+    matches!(error.kind(), PermissionDenied | ReadOnlyFilesystem | ResourceBusy | CrossesDevices)
+}
+
+fn replace(target: &Path, content: &[u8], mode: &Permissions) -> io::Result<()> {
+    let mut name = target.file_name().unwrap_or_default().to_owned();
+    name.push(".quorate.tmp");
+    let temporary = target.with_file_name(name);
+    let written = write_beside(target, &temporary, content, mode);
+    if written.is_err() {
+        // Remove the partial file on a best-effort basis.
+        let _ = fs::remove_file(&temporary);
+    }
+    written
+}
+
+fn write_beside(target: &Path, temporary: &Path, content: &[u8], mode: &Permissions) -> io::Result<()> {
+    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(temporary)?;
+    file.set_permissions(mode.clone())?;
+    let (new, old) = (file.metadata()?, fs::metadata(target).ok());
+    if old.is_some_and(|old| (old.uid(), old.gid()) != (new.uid(), new.gid())) {
+        // Replacing it would change its owner.
+        return Err(io::ErrorKind::PermissionDenied.into());
+    }
+    file.write_all(content)?;
+    file.sync_all()?;
+    fs::rename(temporary, target)?;
+    sync_directory(target)
+}
+
+fn overwrite(target: &Path, content: &[u8], mode: &Permissions) -> io::Result<()> {
+    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(mode.mode()).open(target)?;
+    // Leave the mode of another user's file alone.
+    let _ = file.set_permissions(mode.clone());
+    file.write_all(content)?;
+    file.sync_all()
+}
+
+/// The file that `path` stands for: at the end of all links, even if it does not exist yet.
+fn link_target(path: &Path) -> io::Result<PathBuf> {
+    let mut target = path.to_path_buf();
+    for _ in 0..40 {
+        match fs::read_link(&target) {
+            Ok(next) => target = target.parent().unwrap_or(Path::new("")).join(next),
+            Err(_) => return Ok(target),
+        }
+    }
+    Err(io::Error::other(format!("too many symbolic links at {}", path.display())))
+}
+
+/// Keeps the original configuration under its own name, the first time. Does nothing later, and nothing if the operator
+/// names a file to include.
+///
+/// # Errors
+///
+/// There is no configuration to keep, or it could not be renamed.
+pub(crate) fn keep_original_conf(paths: &Paths, modes: Modes) -> io::Result<()> {
+    if paths.custom_conf || paths.base_conf.exists() {
+        return Ok(());
+    }
+    if !is_generated(&paths.postgresql_conf) {
+        let renamed = fs::rename(&paths.postgresql_conf, &paths.base_conf);
+        return renamed.map_err(|error| about(&paths.postgresql_conf, &error));
+    }
+    // The file was removed. A generated file in its place would include itself recursively.
+    let backups = paths.backups(true, true);
+    let backup = backups.iter().find(|(path, _)| *path == paths.base_conf).map(|(_, backup)| backup);
+    let original = backup.and_then(|backup| fs::read(backup).ok());
+    tracing::warn!(
+        "{} is missing and {}",
+        paths.base_conf.display(),
+        if original.is_some() { "is restored from its backup" } else { "has no backup, an empty one is created" }
+    );
+    write(paths, modes, &paths.base_conf, &original.unwrap_or_default())
+}
+
+fn is_generated(path: &Path) -> bool {
+    fs::read(path).is_ok_and(|content| content.starts_with(render::HEADER_MARK.as_bytes()))
+}
+
+/// Removes recovery parameters and the agent-managed `decided` from `postgresql.auto.conf`, where they would take precedence.
+pub(crate) fn clean_auto_conf(paths: &Paths, modes: Modes, decided: Option<&str>) {
+    let content = match fs::read(&paths.auto_conf) {
+        Ok(content) => content,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return,
+        Err(error) => {
+            tracing::info!("Failed to read {}: {error}", paths.auto_conf.display());
+            return;
+        }
+    };
+    let Some(cleaned) = render::without_our_settings(&content, decided) else { return };
+    if let Err(error) = write(paths, modes, &paths.auto_conf, &cleaned) {
+        tracing::error!("Failed to remove some unwanted parameters from {error}");
+    }
+}
+
+/// Copies the configuration files into the data directory, where a base backup finds them. Failures are logged.
+pub(crate) fn save_backups(paths: &Paths, modes: Modes, hba_redirected: bool, ident_redirected: bool) {
+    for (file, backup) in paths.backups(hba_redirected, ident_redirected) {
+        let saved = match fs::read(file) {
+            // An unchanged copy is not written again: this runs at every start.
+            Ok(content) if fs::read(&backup).is_ok_and(|saved| saved == content) => Ok(()),
+            Ok(content) => write(paths, modes, &backup, &content),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            Err(error) => Err(about(file, &error)),
+        };
+        if let Err(error) = saved {
+            tracing::error!("unable to create backup copies of configuration files: {error}");
+        }
+    }
+}
+
+/// Puts missing configuration files back from their copies. `pg_ident.conf` is created empty if there is no copy. Failures
+/// are logged.
+pub(crate) fn restore_backups(paths: &Paths, modes: Modes, hba_redirected: bool, ident_redirected: bool) {
+    for (file, backup) in paths.backups(hba_redirected, ident_redirected) {
+        if file.is_file() {
+            continue;
+        }
+        let restored = match fs::read(&backup) {
+            Ok(content) => write(paths, modes, file, &content),
+            Err(error) if error.kind() == io::ErrorKind::NotFound && file == paths.pg_ident => write(paths, modes, file, b""),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            Err(error) => Err(about(&backup, &error)),
+        };
+        if let Err(error) = restored {
+            tracing::error!("unable to restore configuration files from backup: {error}");
+        }
+    }
+}
+
+/// Makes the next start a standby or a targeted recovery.
+///
+/// Only one signal file may exist. PostgreSQL removes only the one that it followed. The other, left by a backup tool, would send the
+/// promoted server into recovery at its next start, onto a new timeline.
+///
+/// # Errors
+///
+/// A signal file could not be created or removed.
+pub(crate) fn write_signal(paths: &Paths, modes: Modes, standby: bool) -> io::Result<()> {
+    if standby {
+        write(paths, modes, &paths.standby_signal, b"")?;
+        remove_recovery_signal(paths)
+    } else {
+        remove_file(&paths.standby_signal)?;
+        write(paths, modes, &paths.recovery_signal, b"")
+    }
+}
+
+/// Removes `recovery.signal`.
+///
+/// # Errors
+///
+/// The signal file could not be removed.
+pub(crate) fn remove_recovery_signal(paths: &Paths) -> io::Result<()> {
+    remove_file(&paths.recovery_signal)
+}
+
+/// Makes the next start that of a primary.
+///
+/// # Errors
+///
+/// A file could not be removed.
+pub(crate) fn remove_recovery_files(paths: &Paths) -> io::Result<()> {
+    // The first is of version 11 and older; later versions refuse to start with it.
+    let old = paths.data_dir.join("recovery.conf");
+    [&old, &paths.standby_signal, &paths.recovery_signal].into_iter().try_for_each(|path| remove_file(path))
+}
+
+/// The clone marker. Every copy of the data directory inherits it.
+const COPIED: &str = "quorate.copied";
+
+/// Marks the data as a copy.
+///
+/// # Errors
+///
+/// The mark could not be written.
+pub(crate) fn mark_copy(paths: &Paths, modes: Modes) -> io::Result<()> {
+    write(paths, modes, &paths.data_dir.join(COPIED), b"")
+}
+
+/// Whether the data are marked as a copy.
+pub(crate) fn is_marked_copy(data_dir: &Path) -> bool {
+    data_dir.join(COPIED).exists()
+}
+
+/// Removes the clone marker.
+///
+/// # Errors
+///
+/// It is there and could not be removed.
+pub(crate) fn unmark_copy(data_dir: &Path) -> io::Result<()> {
+    remove_file(&data_dir.join(COPIED))
+}
+
+/// Removes the file whose appearance promotes a standby, so that a copied one does not.
+///
+/// # Errors
+///
+/// It is there and could not be removed.
+pub(crate) fn remove_trigger_file(data_dir: &Path, configured: Option<&str>) -> io::Result<()> {
+    let name = configured.filter(|name| !name.is_empty()).unwrap_or("promote");
+    remove_file(&data_dir.join(name))
+}
+
+fn remove_file(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result.map_err(|error| about(path, &error)),
+    }
+}
+
+#[cfg(test)]
+mod tests;

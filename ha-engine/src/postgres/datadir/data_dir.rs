@@ -1,0 +1,212 @@
+//! Inspects, removes and renames the data directory. All functions block.
+
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::path::{Path, PathBuf};
+
+use super::layout::{self, LABEL, beside, without_trailing_slash};
+use super::rewind_mark;
+pub(crate) use super::version::major_version;
+use super::volumes::{self, LOST_AND_FOUND, tablespace_links, wal_link};
+use crate::postgres::process::umask::is_group_readable;
+use crate::types::observation::DataDir;
+
+/// Looks at the data directory.
+pub(crate) fn observe(data_dir: &Path) -> DataDir {
+    if let Err(error) = readable(data_dir) {
+        return DataDir::Inaccessible(error.to_string());
+    }
+    match is_empty(data_dir) {
+        Ok(true) => DataDir::Empty,
+        Ok(false) if is_half_copy(data_dir) => DataDir::HalfCopy,
+        Ok(false) => DataDir::Present {
+            recovery_file: has_recovery_file(data_dir),
+            backup_label: has_label_of_copy(data_dir),
+            half_rewound: rewind_mark::is_half_rewound(data_dir),
+        },
+        Err(error) => DataDir::Inaccessible(error.to_string()),
+    }
+}
+
+/// A directory that exists has to be readable and searchable; whether it may be written to shows at the first write.
+fn readable(data_dir: &Path) -> io::Result<()> {
+    match fs::metadata(data_dir) {
+        Ok(_) => fs::read_dir(data_dir).map(drop),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+/// Whether there is nothing to lose: the directory is missing, or has only dot-files and `lost+found`. With a control file it
+/// is never empty.
+///
+/// # Errors
+///
+/// The directory cannot be read.
+pub(crate) fn is_empty(data_dir: &Path) -> io::Result<bool> {
+    if data_dir.join("global/pg_control").is_file() {
+        return Ok(false);
+    }
+    let entries = match fs::read_dir(data_dir) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(true),
+        Err(error) => return Err(error),
+    };
+    for entry in entries {
+        let name = entry?.file_name();
+        if !(name.as_encoded_bytes().starts_with(b".") || name == LOST_AND_FOUND) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Whether the next start is a recovery: a signal file exists.
+pub(crate) fn has_recovery_file(data_dir: &Path) -> bool {
+    ["standby.signal", "recovery.signal"].iter().any(|name| data_dir.join(name).exists())
+}
+
+/// Whether the cluster is a copy that was never started: it has the label of its backup. Before PostgreSQL 15 a primary may have one too,
+/// of a backup that is made of itself; that one names its method.
+fn has_label_of_copy(data_dir: &Path) -> bool {
+    fs::read(data_dir.join("backup_label")).is_ok_and(|label| !String::from_utf8_lossy(&label).contains("BACKUP METHOD: pg_start_backup"))
+}
+
+/// Whether the directory holds an agent's interrupted base backup, for example after a crash. Other tools' backups have another label.
+///
+/// `pg_basebackup` writes the label first and the control file last. It then syncs everything and, since PostgreSQL 13, renames the
+/// manifest. Until then a power loss can empty any file.
+fn is_half_copy(data_dir: &Path) -> bool {
+    has_our_label(data_dir) && (lacks_control_file(data_dir) || data_dir.join("backup_manifest.tmp").exists())
+}
+
+fn has_our_label(data_dir: &Path) -> bool {
+    let label = fs::read(data_dir.join("backup_label")).unwrap_or_default();
+    String::from_utf8_lossy(&label).lines().any(|line| line.strip_prefix("LABEL: ") == Some(LABEL))
+}
+
+/// Syncs the label of a running base backup, so that an incomplete backup is recognized after a power loss. Returns `false` if the label
+/// does not exist yet.
+///
+/// # Errors
+///
+/// The sync failed.
+pub(crate) fn secure_label(data_dir: &Path) -> io::Result<bool> {
+    if !has_our_label(data_dir) {
+        return Ok(false);
+    }
+    let label = data_dir.join("backup_label");
+    File::open(&label)?.sync_all()?;
+    layout::sync_directory(&label)?;
+    layout::sync_directory(data_dir)?;
+    Ok(true)
+}
+
+/// Whether the control file is missing or empty, as after a power loss. An inaccessible file counts as present.
+pub(crate) fn lacks_control_file(data_dir: &Path) -> bool {
+    match fs::metadata(data_dir.join("global/pg_control")) {
+        Ok(found) => found.len() == 0,
+        Err(error) => error.kind() == io::ErrorKind::NotFound,
+    }
+}
+
+/// Removes the cluster: the contents of the data directory, and its files on other volumes. A symbolic link, a mount point and `lost+found`
+/// stay, so that the next cluster is made in the same place. If the removal fails, the directory is renamed.
+///
+/// # Errors
+///
+/// It could neither be removed nor moved.
+pub(crate) fn remove(data_dir: &Path) -> io::Result<()> {
+    let data_dir = without_trailing_slash(data_dir);
+    tracing::info!("Removing data directory: {}", data_dir.display());
+    volumes::record(&data_dir);
+    volumes::clear(&data_dir, major_version(&data_dir))?;
+    empty(&data_dir).or_else(|error| {
+        tracing::error!("Could not remove data directory {}: {error}", data_dir.display());
+        rename_directory(&data_dir)
+    })
+}
+
+fn empty(data_dir: &Path) -> io::Result<()> {
+    let entries = match fs::read_dir(data_dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        entries => entries?,
+    };
+    for entry in entries {
+        let entry = entry?;
+        if entry.file_name() != LOST_AND_FOUND {
+            layout::remove(&entry.path())?;
+        }
+    }
+    // This fails for a link, a mount point, and a directory in another user's.
+    let _ = fs::remove_dir(data_dir);
+    Ok(())
+}
+
+/// Renames the data directory and what its links point to: to the same names with `.failed`, which replace earlier ones.
+///
+/// # Errors
+///
+/// Something could not be renamed; what was renamed before that stays renamed, with its link adjusted.
+pub(crate) fn move_aside(data_dir: &Path) -> io::Result<()> {
+    let data_dir = without_trailing_slash(data_dir);
+    if !data_dir.is_dir() {
+        return Ok(());
+    }
+    let moved = move_all(&data_dir);
+    if let Err(error) = &moved {
+        tracing::error!("Could not rename data directory {}: {error}", data_dir.display());
+    }
+    moved
+}
+
+fn move_all(data_dir: &Path) -> io::Result<()> {
+    // A directory that holds other files too stays where it is, and so does the link to it.
+    let is_own = |(_, target): &(PathBuf, PathBuf)| !volumes::is_shared(data_dir, target);
+    if let Some((link, target)) = wal_link(data_dir).filter(is_own) {
+        tracing::info!("renaming WAL directory and updating symlink: {}", target.display());
+        rename_target(&link, &target)?;
+    }
+    for (link, target) in tablespace_links(data_dir).into_iter().filter(is_own) {
+        tracing::info!("renaming user defined tablespace directory and updating symlink: {}", target.display());
+        rename_target(&link, &target)?;
+    }
+    volumes::forget(data_dir)?;
+    rename_directory(data_dir)
+}
+
+/// A symbolic link stays, and points to a new empty directory afterwards.
+fn rename_directory(data_dir: &Path) -> io::Result<()> {
+    let is_link = data_dir.is_symlink();
+    let directory = if is_link { fs::canonicalize(data_dir)? } else { data_dir.to_owned() };
+    let failed = failed_name(&directory);
+    tracing::info!("renaming data directory to {}", failed.display());
+    layout::remove(&failed)?;
+    fs::rename(&directory, &failed)?;
+    if is_link {
+        fs::create_dir(&directory)?;
+        fs::set_permissions(&directory, fs::metadata(&failed)?.permissions())?;
+    }
+    Ok(())
+}
+
+fn rename_target(link: &Path, target: &Path) -> io::Result<()> {
+    let failed = failed_name(target);
+    layout::remove(&failed)?;
+    fs::rename(target, &failed)?;
+    fs::remove_file(link)?;
+    symlink(failed, link)
+}
+
+fn failed_name(path: &Path) -> PathBuf {
+    beside(path, "failed")
+}
+
+/// The mode of files in the data directory.
+pub(crate) fn file_mode(data_dir: &Path) -> Permissions {
+    Permissions::from_mode(if is_group_readable(data_dir) { 0o640 } else { 0o600 })
+}
+
+#[cfg(test)]
+mod tests;

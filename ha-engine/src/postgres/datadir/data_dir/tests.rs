@@ -1,0 +1,236 @@
+use proptest::prelude::*;
+use tempfile::TempDir;
+
+use super::*;
+use crate::postgres::datadir::version::parse_major;
+use crate::postgres::datadir::volumes::Kind;
+
+fn cluster() -> (TempDir, PathBuf) {
+    let directory = tempfile::tempdir().expect("a directory");
+    let data_dir = directory.path().join("data");
+    fs::create_dir_all(data_dir.join("global")).expect("a directory");
+    fs::create_dir_all(data_dir.join("pg_tblspc")).expect("a directory");
+    fs::write(data_dir.join("PG_VERSION"), "15\n").expect("a file");
+    fs::write(data_dir.join("global/pg_control"), "x").expect("a file");
+    (directory, data_dir)
+}
+
+fn present(recovery_file: bool, backup_label: bool) -> DataDir {
+    DataDir::Present { recovery_file, backup_label, half_rewound: false }
+}
+
+/// A directory beside the cluster, linked from inside it.
+fn linked(root: &Path, data_dir: &Path, link: &str, name: &str) -> PathBuf {
+    let target = root.join(name);
+    fs::create_dir(&target).expect("a directory");
+    fs::write(target.join("file"), "x").expect("a file");
+    symlink(&target, data_dir.join(link)).expect("a link");
+    target
+}
+
+#[test]
+fn only_dot_files_and_lost_and_found_count_as_empty() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let path = directory.path();
+    assert_eq!(observe(&path.join("missing")), DataDir::Empty);
+    assert_eq!(observe(path), DataDir::Empty);
+    fs::write(path.join(".hidden"), "").expect("a file");
+    fs::create_dir(path.join("lost+found")).expect("a directory");
+    assert_eq!(observe(path), DataDir::Empty);
+    fs::write(path.join("file"), "").expect("a file");
+    assert_eq!(observe(path), present(false, false));
+}
+
+#[test]
+fn signal_files_and_a_backup_label_are_seen() {
+    let (_root, data_dir) = cluster();
+    assert_eq!(observe(&data_dir), present(false, false));
+    fs::write(data_dir.join("recovery.signal"), "").expect("a file");
+    fs::write(data_dir.join("backup_label"), "").expect("a file");
+    assert_eq!(observe(&data_dir), present(true, true));
+    fs::write(data_dir.join("backup_label"), "BACKUP METHOD: pg_start_backup\nBACKUP FROM: primary\n").expect("a file");
+    assert_eq!(observe(&data_dir), present(true, false), "a backup of this very server");
+    fs::rename(data_dir.join("recovery.signal"), data_dir.join("standby.signal")).expect("renamed");
+    assert!(has_recovery_file(&data_dir));
+}
+
+/// An incomplete base backup must neither be started nor keep its node out until an operator reinitializes it.
+///
+/// Must hold: SAF14
+#[test]
+fn half_a_copy_is_told_from_a_whole_one_and_from_what_others_restore() {
+    let (_root, data_dir) = cluster();
+    let label = |text: &str| fs::write(data_dir.join("backup_label"), format!("START TIMELINE: 1\nLABEL: {text}\n")).expect("a file");
+    let (control, manifest) = (data_dir.join("global/pg_control"), data_dir.join("backup_manifest.tmp"));
+    let whole = DataDir::Present { recovery_file: false, backup_label: true, half_rewound: false };
+    assert!(!secure_label(&data_dir).expect("nothing to do"));
+    label(LABEL);
+    assert!(secure_label(&data_dir).expect("on disk"));
+    assert_eq!(observe(&data_dir), whole);
+    fs::write(&manifest, "").expect("a file");
+    assert_eq!(observe(&data_dir), DataDir::HalfCopy, "not everything is on disk");
+    fs::remove_file(&manifest).expect("removed");
+    fs::write(&control, "").expect("a file");
+    assert_eq!(observe(&data_dir), DataDir::HalfCopy, "the control file has lost its content");
+    fs::remove_file(&control).expect("removed");
+    assert_eq!(observe(&data_dir), DataDir::HalfCopy);
+    label("pg_basebackup base backup");
+    assert_eq!(observe(&data_dir), whole, "somebody else is at work");
+}
+
+#[test]
+fn what_is_not_a_directory_is_not_accessible() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let path = directory.path().join("file");
+    fs::write(&path, "").expect("a file");
+    assert!(matches!(observe(&path), DataDir::Inaccessible(_)));
+    assert!(matches!(observe(&path.join("below")), DataDir::Inaccessible(_)));
+}
+
+#[test]
+fn the_major_version_is_read() {
+    let (_root, data_dir) = cluster();
+    assert_eq!(major_version(&data_dir), Some(150_000));
+    fs::remove_file(data_dir.join("PG_VERSION")).expect("removed");
+    assert_eq!(major_version(&data_dir), None);
+    for (text, expected) in [("18", Some(180_000)), ("9.6", Some(90_600)), ("", None), ("x", None), ("15.x", None)] {
+        assert_eq!(parse_major(text), expected, "{text}");
+    }
+}
+
+fn names(directory: &Path) -> String {
+    let mut names: Vec<_> = fs::read_dir(directory).expect("a directory").map(|entry| entry.expect("an entry").file_name()).collect();
+    names.sort();
+    names.join(" ".as_ref()).into_string().expect("text")
+}
+
+/// A WAL directory and a tablespace with the cluster's files, and with a foreign file.
+fn volumes(root: &Path, data_dir: &Path) -> (PathBuf, PathBuf) {
+    let (wal, space) = (linked(root, data_dir, "pg_wal", "wal"), linked(root, data_dir, "pg_tblspc/16384", "space"));
+    for directory in [wal.join("archive_status"), space.join("PG_15_202209061/5")] {
+        fs::create_dir_all(directory).expect("a directory");
+    }
+    for name in ["000000010000000000000003", "000000010000000000000002.partial", "00000002.history"] {
+        fs::write(wal.join(name), "").expect("a file");
+    }
+    (wal, space)
+}
+
+/// Must hold: P10-6
+#[test]
+fn removing_takes_the_clusters_wal_and_tablespace_files_along_and_nothing_else() {
+    let (root, data_dir) = cluster();
+    let (wal, space) = volumes(root.path(), &data_dir);
+    let other = linked(root.path(), &data_dir, "pg_tblspc/other", "other");
+    for directory in [space.join("PG_14_202107181"), space.join("lost+found"), other.join("PG_15_202209061")] {
+        fs::create_dir(directory).expect("a directory");
+    }
+    remove(&data_dir).expect("removed");
+    assert!(!data_dir.exists());
+    assert_eq!((names(&wal), names(&space)), ("file".into(), "PG_14_202107181 file lost+found".into()));
+    assert_eq!(names(&other), "PG_15_202209061 file", "only numeric links are tablespaces");
+    assert_eq!(volumes::wal_directory(&data_dir), Some(wal));
+    remove(&data_dir).expect("nothing to do");
+}
+
+#[test]
+fn a_linked_data_directory_stays_on_its_volume() {
+    for aside in [false, true] {
+        let (root, data_dir) = cluster();
+        let link = root.path().join("link");
+        symlink(&data_dir, &link).expect("a link");
+        fs::create_dir(data_dir.join("lost+found")).expect("a directory");
+        if aside { move_aside(&link) } else { remove(&link) }.expect("done");
+        assert!(link.is_symlink());
+        assert_eq!(names(&link), if aside { "" } else { "lost+found" });
+        assert_eq!(root.path().join("data.failed/PG_VERSION").exists(), aside);
+    }
+}
+
+#[test]
+fn leftovers_of_a_lost_data_directory_are_removed_unless_another_cluster_has_replaced_them() {
+    let (root, data_dir) = cluster();
+    let (wal, space) = volumes(root.path(), &data_dir);
+    volumes::record(&data_dir);
+    fs::remove_dir_all(&data_dir).expect("removed");
+    let recorded = fs::metadata(space.join("PG_15_202209061")).and_then(|found| found.created()).expect("a birth time");
+    // File times have the resolution of a clock tick.
+    while fs::metadata(space.join("PG_15_202209061")).and_then(|found| found.created()).expect("a birth time") == recorded {
+        fs::remove_dir_all(space.join("PG_15_202209061")).expect("removed");
+        fs::create_dir(space.join("PG_15_202209061")).expect("another cluster's");
+    }
+    volumes::clear(&data_dir, None).expect("cleared");
+    assert_eq!((names(&wal), names(&space)), ("file".into(), "PG_15_202209061 file".into()));
+}
+
+#[test]
+fn a_failed_base_backup_is_removed_only_from_directories_that_were_empty() {
+    let (root, data_dir) = cluster();
+    let (empty, used) = (root.path().join("empty"), root.path().join("used"));
+    fs::create_dir_all(used.join("PG_15_1")).expect("another cluster's");
+    let targets = [(Kind::Tablespace, empty.clone()), (Kind::Tablespace, used.clone())];
+    assert_eq!(volumes::obstacle(&data_dir, &targets), Some(used.join("PG_15_1")));
+    for is_interrupted in [true, false] {
+        let claim = volumes::Claim::new(&data_dir, &targets);
+        fs::create_dir_all(empty.join("PG_15_1")).expect("half a backup");
+        assert_eq!(volumes::obstacle(&data_dir, &targets[..1]), None);
+        if is_interrupted { volumes::clear(&data_dir, None) } else { claim.undo(&data_dir) }.expect("cleared");
+        assert_eq!((names(&empty), names(&used)), (String::new(), "PG_15_1".into()));
+    }
+    fs::create_dir_all(empty.join("lost+found/#12")).expect("a recovered file");
+    assert_eq!(volumes::obstacle(&data_dir, &targets[..1]), Some(empty.join("lost+found")));
+}
+
+#[test]
+fn the_volumes_of_a_renamed_or_unmounted_data_directory_are_not_leftovers() {
+    let (root, data_dir) = cluster();
+    volumes(root.path(), &data_dir);
+    volumes::record(&data_dir);
+    let kept = root.path().join("data.kept");
+    fs::rename(&data_dir, &kept).expect("renamed");
+    assert_eq!(volumes::leftovers(&data_dir), Vec::<PathBuf>::new());
+    fs::remove_dir_all(&kept).expect("removed");
+    assert_eq!(volumes::leftovers(&data_dir).len(), 5);
+    symlink("/proc", &data_dir).expect("another device");
+    assert_eq!(volumes::leftovers(&data_dir), Vec::<PathBuf>::new());
+}
+
+#[test]
+fn moving_aside_keeps_everything_under_failed_names() {
+    let (root, data_dir) = cluster();
+    let (wal, space) = volumes(root.path(), &data_dir);
+    fs::remove_file(wal.join("file"))
+        .and_then(|()| fs::rename(space.join("file"), space.join("PG_15_202209061/file")))
+        .expect("only its own");
+    let shared = linked(root.path(), &data_dir, "pg_tblspc/16385", "shared");
+    fs::create_dir(root.path().join("data.failed")).expect("an earlier one");
+    fs::write(root.path().join("data.failed/old"), "").expect("an earlier one");
+
+    let with_slash = PathBuf::from(format!("{}/", data_dir.display()));
+    move_aside(&with_slash).expect("moved");
+
+    let failed = root.path().join("data.failed");
+    assert!(!data_dir.exists() && !wal.exists() && !space.exists());
+    assert!(!failed.join("old").exists(), "the earlier one is replaced");
+    assert_eq!(fs::read_link(failed.join("pg_wal")).expect("a link"), root.path().join("wal.failed"));
+    assert_eq!(fs::read_to_string(failed.join("pg_tblspc/16384/PG_15_202209061/file")).expect("a file"), "x");
+    assert_eq!(names(&shared), "file");
+    move_aside(&data_dir).expect("nothing to do");
+}
+
+#[test]
+fn modes_follow_the_data_directory() {
+    let (_root, data_dir) = cluster();
+    for (mode, file) in [(0o700, 0o600), (0o750, 0o640), (0o740, 0o600)] {
+        fs::set_permissions(&data_dir, Permissions::from_mode(mode)).expect("a mode");
+        assert_eq!(file_mode(&data_dir).mode(), file, "{mode:o}");
+    }
+}
+
+proptest! {
+    #[test]
+    fn garbage_never_panics(text in any::<String>(), number in "[0-9]{0,12}(\\.[0-9]{0,12})?") {
+        let _ = parse_major(&text);
+        let _ = parse_major(&number);
+    }
+}

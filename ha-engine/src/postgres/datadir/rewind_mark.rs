@@ -1,0 +1,125 @@
+//! The rewind marker: a file next to the data directory that exists from before `pg_rewind` changes anything until it succeeds. If the
+//! marker exists and no rewind is running, the data mixes two histories.
+//!
+//! It cannot be inside the data directory, because `pg_rewind` removes files that the source lacks. All functions block.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use super::control::ClusterState;
+use super::layout;
+
+/// The kernel's boot ID.
+const BOOT: &str = "/proc/sys/kernel/random/boot_id";
+
+/// Longer than any rewind. A control file written this long after the marker means that the data is in use: Patroni, which ignores the
+/// marker, may have rewound or replaced it.
+const IN_USE: Duration = Duration::from_secs(24 * 60 * 60);
+
+fn path(data_dir: &Path) -> PathBuf {
+    layout::beside(data_dir, "rewinding")
+}
+
+/// Durably writes the marker. `source` is the history that the data is rewound to.
+///
+/// # Errors
+///
+/// The parent of the data directory is not writable.
+pub(crate) fn put(data_dir: &Path, source: &str) -> io::Result<()> {
+    let path = path(data_dir);
+    let mut file = File::create(&path)?;
+    // Without the boot ID, a reboot cannot be ruled out later.
+    let boot = fs::read_to_string(BOOT).unwrap_or_default();
+    let data_dir = data_dir.display();
+    writeln!(file, "{}\n{source}\npg_rewind has begun to change {data_dir} and has not ended.", boot.trim())?;
+    writeln!(file, "Remove this file if you have put other data there since. Otherwise PostgreSQL must not be started on them.")?;
+    file.sync_all()?;
+    layout::sync_directory(&path)
+}
+
+/// Durably removes the marker.
+///
+/// # Errors
+///
+/// It is there and could not be removed.
+pub(crate) fn remove(data_dir: &Path) -> io::Result<()> {
+    let path = path(data_dir);
+    match fs::remove_file(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed.and_then(|()| layout::sync_directory(&path)),
+    }
+}
+
+/// The history that the data were being rewound to.
+pub(crate) fn source(data_dir: &Path) -> Option<String> {
+    fs::read_to_string(path(data_dir)).ok()?.lines().nth(1).map(str::to_owned)
+}
+
+/// Whether an interrupted rewind left this data. Valid only while no rewind is running.
+pub(crate) fn is_half_rewound(data_dir: &Path) -> bool {
+    match fs::read_to_string(path(data_dir)) {
+        Ok(text) => !has_ended_by_itself(data_dir, &text) && !layout::is_base_backup(data_dir) && !is_in_use(data_dir),
+        Err(error) => error.kind() != io::ErrorKind::NotFound,
+    }
+}
+
+/// Whether `pg_rewind` finished after the agent exited. It changes the control file last, so its other changes are present too, unless the
+/// machine crashed before they were synced.
+fn has_ended_by_itself(data_dir: &Path, mark: &str) -> bool {
+    let boot = fs::read_to_string(BOOT).unwrap_or_default();
+    let same_boot = !boot.trim().is_empty() && mark.lines().next() == Some(boot.trim());
+    same_boot && ClusterState::peek(data_dir) == Some(ClusterState::InArchiveRecovery)
+}
+
+fn is_in_use(data_dir: &Path) -> bool {
+    let modified = |path: &Path| fs::metadata(path).and_then(|found| found.modified()).ok();
+    let (mark, control_file) = (modified(&path(data_dir)), modified(&data_dir.join("global/pg_control")));
+    mark.zip(control_file).is_some_and(|(mark, control_file)| control_file > mark + IN_USE)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The beginning of a control file, with the number of a state.
+    fn write_control_file(data_dir: &Path, state: u32) {
+        let words = [0, 0, 1300, 0, state];
+        let bytes: Vec<u8> = words.into_iter().flat_map(u32::to_ne_bytes).collect();
+        fs::write(data_dir.join("global/pg_control"), bytes).expect("written");
+    }
+
+    #[test]
+    fn data_are_half_rewound_from_the_mark_on_until_it_is_removed_or_the_rewind_has_ended_by_itself() {
+        const SHUT_DOWN: u32 = 1;
+        const IN_ARCHIVE_RECOVERY: u32 = 5;
+        let root = tempfile::tempdir().expect("a directory");
+        let data_dir = root.path().join("data");
+        fs::create_dir_all(data_dir.join("global")).expect("a directory");
+        write_control_file(&data_dir, SHUT_DOWN);
+        assert!(!is_half_rewound(&data_dir));
+        remove(&data_dir).expect("nothing to do");
+
+        put(&data_dir, "2 0/3000148").expect("written");
+        assert!(root.path().join("data.rewinding").is_file() && is_half_rewound(&data_dir));
+        assert_eq!(source(&data_dir).as_deref(), Some("2 0/3000148"));
+        write_control_file(&data_dir, IN_ARCHIVE_RECOVERY);
+        assert!(!is_half_rewound(&data_dir), "the control file comes last");
+        fs::write(path(&data_dir), "another time\n").expect("written");
+        assert!(is_half_rewound(&data_dir), "the machine has gone down, and not all may have been on disk");
+
+        let label = |method: &str| fs::write(data_dir.join("backup_label"), format!("BACKUP METHOD: {method}\n")).expect("written");
+        label("streamed");
+        assert!(!is_half_rewound(&data_dir), "somebody has put a base backup there");
+        label("pg_rewind");
+        assert!(is_half_rewound(&data_dir));
+        let control = File::options().write(true).open(data_dir.join("global/pg_control")).expect("it is there");
+        control.set_modified(std::time::SystemTime::now() + IN_USE + Duration::from_secs(60)).expect("a later checkpoint");
+        assert!(!is_half_rewound(&data_dir), "somebody works with them");
+        write_control_file(&data_dir, SHUT_DOWN);
+        assert!(is_half_rewound(&data_dir));
+        remove(&data_dir).expect("removed");
+        assert!(!is_half_rewound(&data_dir));
+    }
+}

@@ -1,0 +1,305 @@
+//! The cluster's files outside the data directory: a linked WAL directory and tablespaces. All functions block.
+//!
+//! Such a directory may hold other things, so only PostgreSQL's own entries are ever deleted there. They outlive a lost data directory and an
+//! interrupted base backup, and the links to them do not. The file `<data_dir>.volumes` therefore lists them. Listed entries are left alone if
+//! they were created at another time than recorded, if the data directory's volume is not mounted, or if it was only renamed.
+
+use std::ffi::OsStr;
+use std::ops::RangeInclusive;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+use std::time::{SystemTime, UNIX_EPOCH};
+use std::{fs, io};
+
+use super::layout;
+
+/// The directory at the root of a file system that belongs to `fsck`.
+pub(super) const LOST_AND_FOUND: &str = "lost+found";
+
+/// How many seconds after its start a base backup may create a directory.
+const LONGEST_BACKUP: u64 = 24 * 60 * 60;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Wal,
+    Tablespace,
+}
+
+/// A line of the list.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Volume {
+    kind: Kind,
+    /// In nanoseconds since the epoch.
+    created: RangeInclusive<u128>,
+    /// The device of the data directory.
+    device: u64,
+    /// The cluster's major version, such as 170000, or 0 before a base backup.
+    major: u32,
+    path: PathBuf,
+}
+
+impl Volume {
+    fn line(&self) -> Option<String> {
+        let kind = if self.kind == Kind::Wal { "wal" } else { "tablespace" };
+        let path = self.path.to_str().filter(|path| !path.contains('\n'))?;
+        Some(format!("{kind} {} {} {} {} {path}\n", self.created.start(), self.created.end(), self.device, self.major))
+    }
+
+    fn parse(line: &str) -> Option<Self> {
+        let mut words = line.splitn(6, ' ');
+        let kind = match words.next()? {
+            "wal" => Kind::Wal,
+            "tablespace" => Kind::Tablespace,
+            _ => return None,
+        };
+        let (created, device) = (words.next()?.parse().ok()?..=words.next()?.parse().ok()?, words.next()?.parse().ok()?);
+        Some(Self {
+            kind,
+            created,
+            device,
+            major: words.next()?.parse().ok()?,
+            path: words.next().map(PathBuf::from).filter(|path| path.is_absolute())?,
+        })
+    }
+
+    /// The entries that this node's cluster has left here.
+    fn leftovers(&self) -> Vec<PathBuf> {
+        let is_ours = |path: &Path| created(path).is_some_and(|at| self.created.contains(&at));
+        match self.kind {
+            Kind::Wal if is_ours(&self.path.join("archive_status")) => entries(&self.path, is_wal),
+            Kind::Wal => Vec::new(),
+            Kind::Tablespace if self.major > 0 => {
+                version_directories(&self.path, Some(self.major)).into_iter().filter(|path| is_ours(path)).collect()
+            }
+            Kind::Tablespace => entries(&self.path, |name| name.starts_with("PG_")).into_iter().filter(|path| is_ours(path)).collect(),
+        }
+    }
+}
+
+fn nanoseconds(time: SystemTime) -> u128 {
+    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos()
+}
+
+/// `None` if the file system does not record it.
+fn created(path: &Path) -> Option<u128> {
+    fs::symlink_metadata(path).and_then(|metadata| metadata.created()).ok().map(nanoseconds)
+}
+
+/// The device that holds `data_dir`, or would hold it.
+fn device(data_dir: &Path) -> u64 {
+    data_dir.ancestors().find_map(|path| fs::metadata(path).ok()).map_or(0, |metadata| metadata.dev())
+}
+
+/// The volumes of other data directories beside or within this one, such as a copy that an operator has renamed to keep it.
+fn used_by_neighbours(data_dir: &Path) -> Vec<PathBuf> {
+    let real = fs::canonicalize(data_dir).unwrap_or_else(|_| data_dir.to_owned());
+    let places = [data_dir.parent(), real.parent(), Some(data_dir)].into_iter().flatten();
+    let neighbours = places.flat_map(|place| entries(place, |_| true)).filter(|path| fs::canonicalize(path).is_ok_and(|path| path != real));
+    neighbours.flat_map(|path| wal_link(&path).into_iter().chain(tablespace_links(&path))).map(|(_, target)| target).collect()
+}
+
+/// What an earlier copy has left on the listed volumes.
+pub(crate) fn leftovers(data_dir: &Path) -> Vec<PathBuf> {
+    let mut volumes = listed(data_dir);
+    if !volumes.is_empty() {
+        let (device, used) = (device(data_dir), used_by_neighbours(data_dir));
+        volumes.retain(|volume| volume.device == device && fs::canonicalize(&volume.path).is_ok_and(|path| !used.contains(&path)));
+    }
+    volumes.iter().flat_map(Volume::leftovers).collect()
+}
+
+fn entries(directory: &Path, wanted: impl Fn(&str) -> bool) -> Vec<PathBuf> {
+    let found = fs::read_dir(directory).into_iter().flatten().flatten();
+    found.filter(|entry| wanted(&entry.file_name().to_string_lossy())).map(|entry| entry.path()).collect()
+}
+
+/// Whether PostgreSQL creates an entry of this name in a WAL directory.
+fn is_wal(name: &str) -> bool {
+    let digits = name.bytes().take_while(u8::is_ascii_hexdigit).count();
+    let fixed = ["archive_status", "summaries", "RECOVERYXLOG", "RECOVERYHISTORY"];
+    digits == 24 || (digits == 8 && name.contains(".history")) || fixed.contains(&name) || name.starts_with("xlogtemp.")
+}
+
+/// The cluster's subdirectory of a tablespace. Other major versions can share the location.
+fn version_directories(tablespace: &Path, major: Option<u32>) -> Vec<PathBuf> {
+    major.map(|major| entries(tablespace, |name| name.starts_with(&format!("PG_{}_", major / 10_000)))).unwrap_or_default()
+}
+
+fn list(data_dir: &Path) -> PathBuf {
+    layout::beside(data_dir, "volumes")
+}
+
+fn listed(data_dir: &Path) -> Vec<Volume> {
+    fs::read_to_string(list(data_dir)).unwrap_or_default().lines().filter_map(Volume::parse).collect()
+}
+
+fn write_list(data_dir: &Path, volumes: &[Volume]) {
+    if listed(data_dir) == volumes {
+        return;
+    }
+    let text: String = volumes.iter().filter_map(Volume::line).collect();
+    let path = list(data_dir);
+    let written = if volumes.is_empty() { layout::remove(&path) } else { fs::write(&path, text) };
+    if let Err(error) = written {
+        tracing::warn!(
+            "cannot write {}: {error}; files that a lost data directory leaves on other volumes must be removed manually",
+            path.display()
+        );
+    }
+}
+
+/// Lists the volumes that the data directory links to.
+pub(crate) fn record(data_dir: &Path) {
+    let Some(major) = super::version::major_version(data_dir) else { return };
+    let volume = |kind, path: &Path, anchor: &Path| {
+        // Without a creation time the line only says where the WAL belongs.
+        let at = created(anchor).unwrap_or_default();
+        Volume { kind, created: at..=at, device: device(data_dir), major, path: path.to_owned() }
+    };
+    let mut volumes = Vec::from_iter(wal_link(data_dir).map(|(_, path)| volume(Kind::Wal, &path, &path.join("archive_status"))));
+    for (_, path) in tablespace_links(data_dir) {
+        volumes.extend(version_directories(&path, Some(major)).iter().map(|anchor| volume(Kind::Tablespace, &path, anchor)));
+    }
+    // The links of an incomplete base backup do not show everything that it has written.
+    if data_dir.join("global/pg_control").exists() {
+        write_list(data_dir, &volumes);
+    }
+}
+
+/// The directories that were empty when a base backup began.
+#[derive(Debug)]
+pub(crate) struct Claim(Vec<Volume>);
+
+impl Claim {
+    /// Lists those of `targets` that are empty, so that the next agent can remove what an interrupted backup has written there.
+    pub(crate) fn new(data_dir: &Path, targets: &[(Kind, PathBuf)]) -> Self {
+        // File times lag the clock by a tick.
+        let (now, second) = (nanoseconds(SystemTime::now()), 1_000_000_000);
+        let (created, device) = (now.saturating_sub(second)..=now + u128::from(LONGEST_BACKUP) * second, device(data_dir));
+        let empty = targets.iter().filter(|(_, path)| entries(path, |name| name != LOST_AND_FOUND).is_empty());
+        let claim = Self(
+            empty.map(|(kind, path)| Volume { kind: *kind, created: created.clone(), device, major: 0, path: path.clone() }).collect(),
+        );
+        claim.write(data_dir);
+        claim
+    }
+
+    fn write(&self, data_dir: &Path) {
+        let others = listed(data_dir).into_iter().filter(|volume| self.0.iter().all(|own| own.path != volume.path));
+        write_list(data_dir, &others.chain(self.0.iter().cloned()).collect::<Vec<_>>());
+    }
+
+    /// After a failed backup: gives up the directories, and removes its tablespace files, which `pg_basebackup` leaves. This needs neither the
+    /// list nor creation times.
+    pub(crate) fn undo(mut self, data_dir: &Path) -> io::Result<()> {
+        for volume in &mut self.0 {
+            volume.created = *volume.created.start()..=nanoseconds(SystemTime::now());
+        }
+        self.write(data_dir);
+        let written = |volume: &Volume| {
+            let found = entries(&volume.path, |name| name.starts_with("PG_")).into_iter();
+            found.filter(|path| created(path).is_none_or(|at| volume.created.contains(&at))).collect::<Vec<_>>()
+        };
+        self.0.iter().flat_map(written).try_for_each(|path| layout::remove(&path))
+    }
+}
+
+/// Removes the list.
+pub(super) fn forget(data_dir: &Path) -> io::Result<()> {
+    layout::remove(&list(data_dir))
+}
+
+/// The cluster's entries on its linked and its listed volumes.
+fn own_entries(data_dir: &Path, major: Option<u32>) -> Vec<PathBuf> {
+    let wal = wal_link(data_dir).into_iter().flat_map(|(_, path)| entries(&path, is_wal));
+    let tablespaces = tablespace_links(data_dir).into_iter().flat_map(|(_, path)| version_directories(&path, major));
+    wal.chain(tablespaces).chain(leftovers(data_dir)).collect()
+}
+
+/// Deletes the cluster's entries on its volumes. The directories stay.
+///
+/// # Errors
+///
+/// An entry could not be deleted.
+pub(crate) fn clear(data_dir: &Path, major: Option<u32>) -> io::Result<()> {
+    let mut own = own_entries(data_dir, major);
+    // It identifies the rest of a WAL directory after an interruption.
+    own.sort_by_key(|path| path.file_name() == Some(OsStr::new("archive_status")));
+    for directory in own.iter().filter_map(|path| path.parent()).collect::<std::collections::BTreeSet<_>>() {
+        tracing::info!("Removing this node's WAL or tablespace files from {}", directory.display());
+    }
+    own.iter().try_for_each(|path| layout::remove(path))
+}
+
+/// An entry in the data directory or in one of the `targets` of a base backup that is not this node's. `pg_basebackup` needs empty directories.
+pub(crate) fn obstacle(data_dir: &Path, targets: &[(Kind, PathBuf)]) -> Option<PathBuf> {
+    // Only removing it shows whether an unreadable directory is empty.
+    let all: Vec<PathBuf> = targets.iter().map(|(_, path)| path.clone()).chain([data_dir.to_owned()]).collect();
+    let removed = remove_empty_lost_and_found(&all);
+    let filled = all.iter().map(|path| path.join(LOST_AND_FOUND)).find(|path| path.exists());
+    restore_lost_and_found(&removed);
+    if filled.is_some() {
+        return filled;
+    }
+    let real =
+        |path: PathBuf| path.parent().and_then(|parent| Some(fs::canonicalize(parent).ok()?.join(path.file_name()?))).unwrap_or(path);
+    let own: std::collections::BTreeSet<_> = own_entries(data_dir, super::version::major_version(data_dir)).into_iter().map(real).collect();
+    let inside = fs::canonicalize(data_dir).unwrap_or_else(|_| data_dir.to_owned());
+    let found = targets.iter().flat_map(|(_, path)| entries(path, |name| name != LOST_AND_FOUND)).map(real);
+    found.into_iter().find(|path| !own.contains(path) && !path.starts_with(&inside))
+}
+
+/// Whether a linked directory holds anything that is not the cluster's.
+pub(super) fn is_shared(data_dir: &Path, directory: &Path) -> bool {
+    let own = own_entries(data_dir, super::version::major_version(data_dir));
+    entries(directory, |name| name != LOST_AND_FOUND).iter().any(|path| !own.contains(path))
+}
+
+/// The WAL directory of the present or the last cluster, if it was a separate one.
+pub(crate) fn wal_directory(data_dir: &Path) -> Option<PathBuf> {
+    let listed = || listed(data_dir).into_iter().rev().find(|volume| volume.kind == Kind::Wal).map(|volume| volume.path);
+    let inside = fs::canonicalize(data_dir).unwrap_or_else(|_| data_dir.to_owned());
+    wal_link(data_dir).map(|(_, path)| path).or_else(listed).filter(|path| path.is_dir() && !path.starts_with(&inside))
+}
+
+/// The data directory and the directories that it links to.
+pub(crate) fn directories(data_dir: &Path) -> Vec<PathBuf> {
+    wal_link(data_dir).into_iter().chain(tablespace_links(data_dir)).map(|(_, path)| path).chain([data_dir.to_owned()]).collect()
+}
+
+/// Takes `lost+found` out of `directories` if it is empty, and returns the paths for [`restore_lost_and_found`]. `initdb` and
+/// `pg_basebackup` refuse a directory that has one, and `pg_rewind` fails if it cannot read it.
+pub(crate) fn remove_empty_lost_and_found(directories: &[PathBuf]) -> Vec<PathBuf> {
+    directories.iter().map(|directory| directory.join(LOST_AND_FOUND)).filter(|path| fs::remove_dir(path).is_ok()).collect()
+}
+
+/// Creates the directories again. They are readable now, so this node can be the source of a base backup or a rewind.
+pub(crate) fn restore_lost_and_found(paths: &[PathBuf]) {
+    for path in paths {
+        // The source may have had one too, and fsck creates a missing one.
+        let _ = fs::DirBuilder::new().mode(0o700).create(path);
+    }
+}
+
+/// A linked `pg_wal` and the directory behind it.
+pub(super) fn wal_link(data_dir: &Path) -> Option<(PathBuf, PathBuf)> {
+    link_target(data_dir.join("pg_wal"))
+}
+
+/// The links of tablespaces and the directories behind them, in order.
+pub(super) fn tablespace_links(data_dir: &Path) -> Vec<(PathBuf, PathBuf)> {
+    let Ok(entries) = fs::read_dir(data_dir.join("pg_tblspc")) else { return Vec::new() };
+    let mut links: Vec<_> = entries
+        .filter_map(Result::ok)
+        .filter(|entry| entry.file_name().as_encoded_bytes().iter().all(u8::is_ascii_digit))
+        .filter_map(|entry| link_target(entry.path()))
+        .collect();
+    links.sort();
+    links
+}
+
+fn link_target(link: PathBuf) -> Option<(PathBuf, PathBuf)> {
+    let is_link = fs::symlink_metadata(&link).is_ok_and(|metadata| metadata.is_symlink());
+    let target = is_link.then(|| fs::canonicalize(&link).ok()).flatten()?;
+    Some((link, target))
+}

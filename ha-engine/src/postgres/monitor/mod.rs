@@ -1,0 +1,7 @@
+//! Observing the server: the monitoring query, status reports and health probes.
+
+pub mod inspect;
+pub(super) mod observe;
+pub(super) mod probes;
+pub(super) mod query;
+pub(super) mod status;

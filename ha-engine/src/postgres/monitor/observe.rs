@@ -1,0 +1,291 @@
+//! Observes the server for each cycle, and adopts a running server at startup.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use dcs_core::Deadline;
+use dcs_core::model::{HistoryLine, Role, ServerState, SystemId, Timeline};
+
+use super::query;
+use crate::cancel::Cancel;
+use crate::postgres::client::connection::SqlError;
+use crate::postgres::client::walsender::{Readiness, Walsender, probe};
+use crate::postgres::config::files;
+use crate::postgres::datadir::control::Identity;
+use crate::postgres::datadir::{data_dir, volumes};
+use crate::postgres::process::runner::Program;
+use crate::postgres::state::Pending;
+use crate::postgres::timeline::history;
+use crate::postgres::{LocalPostgres, PROGRAM, blocking};
+use crate::types::observation::{DataDir, Monitor, Postmaster, ServerObservation, SlotObservation};
+use crate::types::server::{ControlData, OperationFailed};
+
+/// Timeout for one monitoring query. The server itself cancels it after 2 s.
+pub(crate) const MONITOR: Duration = Duration::from_secs(3);
+
+impl LocalPostgres {
+    pub(crate) async fn observe_server(&self, with_slots: bool, deadline: Deadline) -> ServerObservation {
+        let process = self.postmaster().await;
+        if self.server_state().is_starting() {
+            self.check_startup(process.as_ref(), deadline).await;
+        }
+        let (monitor, slots) = match &process {
+            Some(process) if !process.single_user && !self.server_state().is_starting() => {
+                self.monitor_with_retry(with_slots, deadline).await
+            }
+            _ => (Monitor::NotAsked, None),
+        };
+        if matches!(monitor, Monitor::Primary(_) | Monitor::Standby(_)) {
+            self.believe_the_answer();
+        }
+        let data_dir = self.look_at_data_dir(deadline).await;
+        let major_version = self.major().await;
+        let system_id = if matches!(data_dir, DataDir::Present { .. }) { self.system_id(deadline).await } else { None };
+        let unfinished = self.has_half_a_cluster(system_id.clone(), deadline).await;
+        let local = self.state.borrow().clone();
+        ServerObservation {
+            state: local.state,
+            role: local.role,
+            since: local.since,
+            postmaster: match process {
+                None => Postmaster::None,
+                Some(process) if process.single_user => Postmaster::SingleUser { pid: process.pid() },
+                Some(process) => Postmaster::Running { pid: process.pid(), started_at: process.started_at },
+            },
+            data_dir,
+            unfinished,
+            copied: self.cached().copied,
+            system_id,
+            monitor,
+            slots,
+            major_version,
+            pending_restart: local.pending_restart,
+        }
+    }
+
+    /// Marks a responding server as running, whatever an earlier start or stop concluded. States of operations in progress are kept.
+    fn believe_the_answer(&self) {
+        let now = self.clock.now();
+        self.state.send_if_modified(|local| {
+            let wrong = matches!(
+                local.state,
+                ServerState::StartFailed
+                    | ServerState::RestartFailed
+                    | ServerState::StopFailed
+                    | ServerState::Stopped
+                    | ServerState::Crashed
+            );
+            if wrong {
+                tracing::info!("PostgreSQL accepts queries although its state was `{}`: treating it as running", local.state);
+                (local.state, local.since) = (ServerState::Running, now);
+            }
+            wrong
+        });
+    }
+
+    /// Inspects the data directory. Returns the last result if the disk does not respond in time.
+    async fn look_at_data_dir(&self, deadline: Deadline) -> DataDir {
+        let path = self.data_dir();
+        let look = blocking(move || {
+            let tablespaces = std::fs::metadata(path.join("pg_tblspc")).and_then(|found| found.modified()).ok();
+            (data_dir::observe(&path), Identity::of_control_file(&path), files::is_marked_copy(&path), tablespaces)
+        });
+        match deadline.bound("the data directory", look).await {
+            Ok((seen, control_file, copied, tablespaces)) => {
+                if self.server_state() == ServerState::Running
+                    && std::mem::replace(&mut self.cached().tablespaces_changed, tablespaces) != tablespaces
+                {
+                    // Detached: a tablespace's volume may hang.
+                    let path = self.data_dir();
+                    drop(tokio::task::spawn_blocking(move || volumes::record(&path)));
+                }
+                let known = control_file.and_then(|now| self.cached().control_file.replace(now));
+                if known.zip(control_file).is_some_and(|(known, now)| !known.is_same_file(now)) {
+                    // The directory has been replaced, for example in maintenance mode.
+                    self.forget_version();
+                    self.note_copy().await;
+                }
+                let mut cached = self.cached();
+                cached.copied |= copied;
+                if seen == DataDir::Empty {
+                    (cached.major, cached.system_id) = (None, None);
+                }
+                cached.data_dir = Some(seen.clone());
+                seen
+            }
+            Err(late) => self.cached().data_dir.clone().unwrap_or_else(|| DataDir::Inaccessible(late.to_string())),
+        }
+    }
+
+    /// Whether an agent was killed here during a bootstrap. Returns `false` if the disk does not respond in time.
+    async fn has_half_a_cluster(&self, system_id: Option<SystemId>, deadline: Deadline) -> bool {
+        let path = self.data_dir();
+        let look = blocking(move || files::unfinished::is_here(&path, system_id.as_ref()));
+        deadline.bound("the data directory", look).await.unwrap_or(false)
+    }
+
+    pub(crate) async fn system_id(&self, deadline: Deadline) -> Option<SystemId> {
+        let known = self.cached().system_id.clone();
+        if known.is_some() {
+            return known;
+        }
+        let found = self.read_control_data(deadline).await.ok()?.system_id();
+        // While a cluster is being made its identifier may still change.
+        if found.is_some() && !self.cached().stage.is_bootstrap() {
+            self.cached().system_id.clone_from(&found);
+        }
+        found
+    }
+
+    /// The monitoring query, tried twice on a server that runs.
+    async fn monitor_with_retry(&self, with_slots: bool, deadline: Deadline) -> (Monitor, Option<Vec<SlotObservation>>) {
+        let mut failure = None;
+        for _ in 0..2 {
+            match self.ask_monitor(with_slots, deadline).await {
+                Ok(answer) => return answer,
+                Err(error) => {
+                    tracing::debug!("Retry got exception: {error}");
+                    // A retry would be cancelled too, and would add load to a busy server. Silence is expected while the agent stops or
+                    // restarts it.
+                    let hopeless = error.is_cancelled() || deadline.has_passed() || self.server_state() != ServerState::Running;
+                    failure = Some(error);
+                    if hopeless {
+                        break;
+                    }
+                }
+            }
+        }
+        let Some(error) = failure else { return (Monitor::Failed, None) };
+        match self.server_state() {
+            state if state.is_starting() => return (Monitor::NotAsked, None),
+            ServerState::Running => tracing::warn!("Retry got exception: {error}"),
+            _ => return (Monitor::Failed, None),
+        }
+        if error.is_connection_problem() {
+            match probe(&self.target(), deadline).await {
+                Readiness::Rejecting if self.server_state() == ServerState::Running => {
+                    self.enter(ServerState::Starting);
+                    return (Monitor::NotAsked, None);
+                }
+                // It died during this observation. The next one reports that.
+                Readiness::Silent if self.cached().postmaster.as_ref().is_none_or(|process| !process.is_alive()) => {
+                    return (Monitor::Failed, None);
+                }
+                _ => {}
+            }
+        }
+        tracing::warn!("Failed to determine PostgreSQL state from the connection, falling back to cached role");
+        (Monitor::Failed, None)
+    }
+
+    /// The monitoring query, once.
+    pub(crate) async fn ask_monitor(
+        &self,
+        with_slots: bool,
+        deadline: Deadline,
+    ) -> Result<(Monitor, Option<Vec<SlotObservation>>), SqlError> {
+        let Some(major) = self.major().await else {
+            return Err(SqlError::Lost("the version of the data directory is unknown".to_owned()));
+        };
+        let sql = query::monitor_sql(major, self.role() == Role::StandbyLeader, with_slots);
+        let (rows, version) = self.heartbeat.query(&self.target(), &sql, deadline.at_most(MONITOR)).await?;
+        self.cached().running_version = Some(version);
+        let row = rows.first().ok_or_else(|| SqlError::Lost("the monitoring query returned no rows".to_owned()))?;
+        Ok(query::read_monitor(row, with_slots))
+    }
+
+    pub(crate) async fn read_control_data(&self, deadline: Deadline) -> Result<ControlData, OperationFailed> {
+        // During a clone the control file is not yet this node's.
+        if self.server_state() == ServerState::CreatingReplica || self.major().await.is_none() {
+            return Err(OperationFailed("there is no control file to read".to_owned()));
+        }
+        let read = self.control.read(self.program("pg_controldata"), &self.data_dir(), deadline).await;
+        read.map_err(|error| OperationFailed(error.to_string()))
+    }
+
+    pub(crate) async fn read_history_file(&self, timeline: Timeline) -> Option<(Vec<HistoryLine>, jiff::Zoned)> {
+        let path: PathBuf = self.data_dir().join("pg_wal").join(timeline.history_file());
+        let (text, written) = blocking(move || {
+            let written = std::fs::metadata(&path).ok()?.modified().ok()?;
+            Some((std::fs::read_to_string(&path).ok()?, written))
+        })
+        .await?;
+        let written = jiff::Timestamp::try_from(written).ok()?.to_zoned(jiff::tz::TimeZone::system());
+        Some((history::parse(&text), written))
+    }
+
+    pub(crate) async fn identify_own_timeline(&self, deadline: Deadline) -> Option<Timeline> {
+        let ask = async { Walsender::open(&self.replication_target(), deadline).await?.identify(deadline).await };
+        match ask.await {
+            Ok(identity) => Some(identity.timeline),
+            Err(error) => {
+                tracing::error!("Can not fetch local timeline and lsn from replication connection: {}", dcs_core::chain(&error));
+                None
+            }
+        }
+    }
+
+    pub(crate) async fn rewind_possible(&self) -> bool {
+        let known = self.cached().rewind_program;
+        let program = match known {
+            Some(works) => works,
+            None => {
+                let help = Program::new(self.program("pg_rewind")).arg("--help");
+                let works = help.run(&Cancel::never(), Some(Deadline::after(PROGRAM))).await.is_ok_and(|done| done.success());
+                self.cached().rewind_program = Some(works);
+                works
+            }
+        };
+        program && self.read_control_data(Deadline::after(PROGRAM)).await.is_ok_and(|data| data.rewindable)
+    }
+
+    /// Adopts a running postmaster, and sets state and role. Returns `false` if the settings still have to be applied.
+    pub(crate) async fn adopt_server(&self, deadline: Deadline) -> bool {
+        self.major().await;
+        let role = self.role_from_data_directory().await;
+        let process = self.postmaster().await;
+        let Some(process) = process.filter(|process| !process.single_user) else {
+            let role = if role == Role::Primary { Role::Demoted } else { role };
+            self.state.send_modify(|local| local.role = role);
+            return true;
+        };
+        self.state.send_modify(|local| local.role = role);
+        {
+            let mut cached = self.cached();
+            // Adopting a server is not a start: no callback runs or is counted.
+            cached.pending = Pending::Nothing;
+            cached.reload_after_adoption = true;
+        }
+        self.enter(ServerState::Starting);
+        self.check_startup(Some(&process), deadline).await;
+        self.server_state() != ServerState::Running || self.take_over_running_server(deadline).await
+    }
+
+    /// Adopts the parameter values of a running server. Returns `false` if they cannot be read.
+    async fn take_over_running_server(&self, deadline: Deadline) -> bool {
+        self.cached().unread = true;
+        let role = match self.ask_monitor(false, deadline).await {
+            Ok((Monitor::Primary(_), _)) => Role::Primary,
+            Ok(_) => Role::Replica,
+            Err(error) => {
+                tracing::warn!("could not query the PostgreSQL server that was already running: {error}");
+                return false;
+            }
+        };
+        self.state.send_modify(|local| local.role = role);
+        let configured = self.take_settings_of_role();
+        if let Err(error) = self.load_running_parameters(role, deadline).await {
+            // Writing the files now would lose its current values.
+            tracing::warn!("could not read the parameters of the already running server: {error}");
+            return false;
+        }
+        let written = self.write_access_files().await;
+        if role == Role::Primary {
+            return self.adopt_settings(configured, written).await;
+        }
+        if written {
+            self.reload_server(true).await;
+        }
+        true
+    }
+}

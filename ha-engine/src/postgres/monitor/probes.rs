@@ -1,0 +1,180 @@
+//! The health probes of the local server.
+//!
+//! Each probe runs by itself, and at most one of each kind is in flight. A probe that is stuck in the kernel therefore holds one
+//! thread, and later rounds report it as silent until it ends.
+
+mod activity;
+mod storage;
+
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+use std::time::Duration;
+
+use dcs_core::Deadline;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::{TcpStream, UnixStream};
+use tokio::sync::{Mutex, oneshot};
+use tokio::time::Instant;
+
+use self::activity::Activity;
+use crate::health::{Probe, Probes, Stage};
+use crate::postgres::LocalPostgres;
+use crate::postgres::client::connection::{CONNECT_TIMEOUT, Place, Row, Session, SqlError, Target};
+
+/// After this time a query or a connection is given up and tried again.
+const ATTEMPT: Duration = Duration::from_secs(6);
+
+/// The position, whether anything waits for it to advance, and the checkpointer. PostgreSQL 13 and 17 renamed wait events.
+const SAMPLE: &str = "WITH a AS (SELECT pid, backend_type, pg_catalog.lower(wait_event) AS event FROM pg_catalog.pg_stat_get_activity(NULL)) \
+    SELECT CASE WHEN pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_last_wal_replay_lsn() ELSE pg_catalog.pg_current_wal_flush_lsn() END, \
+    CASE WHEN pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_last_wal_receive_lsn() > pg_catalog.pg_last_wal_replay_lsn() \
+    AND NOT EXISTS (SELECT 1 FROM a WHERE backend_type = 'startup' \
+    AND event IN ('recoverywalstream', 'recoveryretrieveretryinterval', 'recoverywalall', 'recoveryapplydelay')) \
+    ELSE EXISTS (SELECT 1 FROM a WHERE backend_type = 'client backend' \
+    AND event IN ('walwrite', 'walwritelock', 'walsync', 'walinsert', 'wal_insert', 'walbufmapping', 'walbufmappinglock')) END, \
+    (SELECT pg_catalog.max(pid) FROM a WHERE backend_type = 'checkpointer')";
+
+/// Holds the one running probe of its kind.
+#[derive(Debug)]
+struct Slot<T>(Mutex<Option<oneshot::Receiver<T>>>);
+
+impl<T> Default for Slot<T> {
+    fn default() -> Self {
+        Self(Mutex::new(None))
+    }
+}
+
+impl<T: Send + 'static> Slot<T> {
+    /// The result of the running probe, or of one that `launch` starts; `None` if it has not ended by the deadline.
+    async fn poll(&self, deadline: Deadline, launch: impl FnOnce(oneshot::Sender<T>)) -> Option<T> {
+        let mut slot = self.0.lock().await;
+        let running = slot.get_or_insert_with(|| {
+            let (sender, receiver) = oneshot::channel();
+            launch(sender);
+            receiver
+        });
+        let ended = deadline.bound("a probe", running).await.ok()?;
+        *slot = None;
+        ended.ok()
+    }
+
+    async fn task(&self, deadline: Deadline, probe: impl Future<Output = T> + Send + 'static) -> Option<T> {
+        self.poll(deadline, |result| drop(tokio::spawn(async move { drop(result.send(probe.await)) }))).await
+    }
+
+    /// Uses a thread of its own: a runtime waits for its blocking threads when it shuts down.
+    async fn thread(&self, deadline: Deadline, probe: impl FnOnce() -> T + Send + 'static, no_thread: fn(io::Error) -> T) -> Option<T> {
+        let mut refused = None;
+        let launch = |result: oneshot::Sender<T>| {
+            refused = std::thread::Builder::new().name("probe".to_owned()).spawn(move || drop(result.send(probe()))).err();
+        };
+        self.poll(deadline, launch).await.or(refused.map(no_thread))
+    }
+}
+
+/// The probes that are running.
+#[derive(Debug, Default)]
+pub(crate) struct InFlight {
+    query: Slot<(Probe, Option<Row>)>,
+    connection: Slot<Probe>,
+    storage: Slot<io::Result<()>>,
+    activity: Slot<Option<Activity>>,
+    device: Arc<storage::Device>,
+    /// The last reading. It stands in while the pid file or `/proc` does not answer.
+    last_activity: std::sync::Mutex<Activity>,
+}
+
+impl LocalPostgres {
+    pub(crate) async fn run_probes(&self, deadline: Deadline) -> Option<Probes> {
+        let known = self.cached().postmaster.clone();
+        let postmaster = known.filter(|process| process.is_postmaster() && process.is_alive())?.pid();
+        let (probes, target, data_dir) = (&self.probes, self.target(), self.data_dir());
+        // Before the other probes, so that their own processes do not count as activity.
+        let (directory, device) = (data_dir.clone(), Arc::clone(&probes.device));
+        let read = move || Some(Activity::read(postmaster, &directory, &device));
+        if let Some(Some(activity)) = probes.activity.thread(deadline.at_most(deadline.remaining() / 2), read, |_| None).await {
+            *crate::postgres::locked(&probes.last_activity) = activity;
+        }
+        let activity = crate::postgres::locked(&probes.last_activity).clone();
+        let stage = if activity.stage == Stage::Ready && self.server_state().is_starting() { Stage::Starting } else { activity.stage };
+        let ask_server = async {
+            if stage != Stage::Ready {
+                return (Some((Probe::Passed, None)), Some(Probe::Passed));
+            }
+            let query = probes.query.task(deadline, query(Arc::clone(&self.heartbeat), target.clone()));
+            tokio::join!(query, probes.connection.task(deadline, connect(target.clone())))
+        };
+        let device = Arc::clone(&probes.device);
+        let write = probes.storage.thread(deadline, move || storage::write(&data_dir, &device), Err);
+        let ((query, connection), written) = tokio::join!(ask_server, write);
+        let (query, row) = query.unwrap_or((Probe::Silent, None));
+        Some(Probes {
+            postmaster,
+            stage,
+            query,
+            connection: connection.unwrap_or(Probe::Silent),
+            disk_full: matches!(&written, Some(Err(error)) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)),
+            storage: written
+                .map_or(Probe::Silent, |written| written.map_or_else(|error| Probe::Error(error.to_string()), |()| Probe::Passed)),
+            position: row.as_ref().and_then(|row| row.value(0)),
+            backlog: row.as_ref().is_some_and(|row| row.flag(1)),
+            checkpointer: row.as_ref().and_then(|row| row.value(2)),
+            children: activity.children,
+            work: activity.work,
+            device: activity.device,
+            busy: activity.busy,
+        })
+    }
+}
+
+async fn query(session: Arc<Session>, target: Target) -> (Probe, Option<Row>) {
+    let began = Instant::now();
+    match session.query(&target, SAMPLE, Deadline::after(ATTEMPT)).await {
+        Ok((rows, _)) => (Probe::Passed, rows.into_iter().next()),
+        Err(SqlError::Late) => (Probe::Silent, None),
+        Err(SqlError::Connect { code: None, .. }) if began.elapsed() >= CONNECT_TIMEOUT => (Probe::Silent, None),
+        Err(error) => (Probe::Error(error.to_string()), None),
+    }
+}
+
+/// Connects and sends nothing. The postmaster starts a backend, which closes the connection without a login or an error message.
+async fn connect(target: Target) -> Probe {
+    let attempt = async {
+        let port = target.port;
+        match crate::postgres::blocking(move || target.places()).await.into_iter().next() {
+            Some(Place::Host(host)) => hang_up(TcpStream::connect((host.as_str(), port)).await?).await,
+            Some(Place::Socket(directory)) => hang_up(UnixStream::connect(directory.join(format!(".s.PGSQL.{port}"))).await?).await,
+            None => Ok(()),
+        }
+    };
+    match Deadline::after(ATTEMPT).bound("a connection", attempt).await {
+        Ok(Ok(())) => Probe::Passed,
+        // A Unix socket whose backlog is full refuses at once.
+        Ok(Err(error)) if error.kind() != ErrorKind::WouldBlock => Probe::Error(error.to_string()),
+        Ok(Err(_)) | Err(_) => Probe::Silent,
+    }
+}
+
+async fn hang_up(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<()> {
+    stream.shutdown().await?;
+    stream.read(&mut [0]).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_stuck_probe_is_not_started_again_and_its_late_result_counts() {
+        let (slot, soon) = (Slot::default(), || Deadline::after(Duration::from_millis(10)));
+        let (release, stuck) = mpsc::channel();
+        assert_eq!(slot.thread(soon(), move || stuck.recv().unwrap(), |_| "no thread").await, None);
+        assert_eq!(slot.thread(soon(), || "second", |_| "no thread").await, None);
+        release.send("first").unwrap();
+        for expected in ["first", "next"] {
+            assert_eq!(slot.thread(Deadline::after(ATTEMPT), || "next", |_| "no thread").await, Some(expected));
+        }
+    }
+}

@@ -1,0 +1,230 @@
+//! Reads the process table from `/proc`, without privileges.
+
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::fs;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use dcs_core::Moment;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+/// Kernel clock ticks per second as `/proc` counts them. A constant of Linux's user-space interface on all architectures
+/// that this runs on.
+const TICKS_PER_SECOND: u64 = 100;
+
+/// What `/proc/<pid>/stat` says about a process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Stat {
+    /// The process.
+    pub(crate) pid: i32,
+    /// Its parent.
+    pub(crate) parent: i32,
+    /// Whether it has ended and only waits to be reaped.
+    pub(crate) ended: bool,
+    /// The start time in clock ticks since boot. With the pid it identifies the process uniquely.
+    pub(crate) start_ticks: u64,
+}
+
+impl Stat {
+    /// Looks a process up.
+    pub(crate) fn of(pid: i32) -> Option<Self> {
+        Self::parse(pid, &fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
+    }
+
+    /// The second field is the program's name in parentheses and may contain anything, so fields are counted from the last
+    /// closing parenthesis.
+    fn parse(pid: i32, text: &str) -> Option<Self> {
+        let fields: Vec<&str> = text.get(text.rfind(')')? + 1..)?.split_ascii_whitespace().collect();
+        Some(Self {
+            pid,
+            ended: matches!(*fields.first()?, "Z" | "X" | "x"),
+            parent: fields.get(1)?.parse().ok()?,
+            start_ticks: fields.get(19)?.parse().ok()?,
+        })
+    }
+
+    /// Start time on the clock that counts suspend.
+    pub(crate) fn started(&self) -> Moment {
+        Moment::from_origin(Duration::from_millis(self.start_ticks.saturating_mul(1000 / TICKS_PER_SECOND)))
+    }
+
+    /// Start time in seconds since the epoch.
+    pub(crate) fn started_at(&self) -> Option<f64> {
+        let boot = fs::read_to_string("/proc/stat").ok()?;
+        let boot: f64 = boot.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()?;
+        #[expect(clippy::cast_precision_loss, reason = "ticks since boot are far below 2^52")]
+        Some(boot + self.start_ticks as f64 / TICKS_PER_SECOND as f64)
+    }
+}
+
+/// The pids of all processes.
+pub(crate) fn pids() -> impl Iterator<Item = i32> {
+    fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+}
+
+/// All processes, by pid.
+pub(crate) fn all() -> BTreeMap<i32, Stat> {
+    pids().filter_map(|pid| Some((pid, Stat::of(pid)?))).collect()
+}
+
+/// The children of `pid`, oldest first, including those that it has not reaped.
+pub(crate) fn child_pids(pid: i32) -> Vec<i32> {
+    // The kernel lists children per thread; a postmaster has one thread. The file is missing on kernels built without it.
+    match fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")) {
+        Ok(list) => list.split_ascii_whitespace().filter_map(|pid| pid.parse().ok()).collect(),
+        Err(_) => {
+            let mut found: Vec<Stat> = all().into_values().filter(|stat| stat.parent == pid).collect();
+            found.sort_by_key(|stat| stat.start_ticks);
+            found.iter().map(|stat| stat.pid).collect()
+        }
+    }
+}
+
+/// The children of `pid` that have not ended.
+pub(crate) fn children(pid: i32) -> Vec<Stat> {
+    child_pids(pid).into_iter().filter_map(Stat::of).filter(|stat| !stat.ended).collect()
+}
+
+/// Those that were called as one of `programs`, for `directory`.
+pub(crate) fn working_on(directory: &Path, programs: &[PathBuf]) -> Vec<Stat> {
+    pids()
+        .filter(|pid| fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| is_call_for(&line, directory, programs)))
+        .filter_map(Stat::of)
+        .collect()
+}
+
+/// Whether a command line, as `/proc` has it, calls one of `programs` with `directory` as an argument or as the value of one.
+fn is_call_for(line: &[u8], directory: &Path, programs: &[PathBuf]) -> bool {
+    let mut words = line.split(|byte| *byte == 0);
+    let called = words.next().and_then(|word| Path::new(OsStr::from_bytes(word)).file_name());
+    let directory = directory.as_os_str().as_bytes();
+    let names_it = |word: &[u8]| word.strip_suffix(directory).is_some_and(|before| before.is_empty() || before.ends_with(b"="));
+    called.is_some() && programs.iter().any(|program| program.file_name() == called) && words.any(names_it)
+}
+
+/// All descendants of `pid`, nearest first.
+pub(crate) fn descendants(pid: i32) -> Vec<Stat> {
+    let table = all();
+    let mut found: Vec<Stat> = Vec::new();
+    let mut parents = vec![pid];
+    while let Some(parent) = parents.pop() {
+        for stat in table.values().filter(|stat| stat.parent == parent && stat.pid != pid) {
+            found.push(*stat);
+            parents.push(stat.pid);
+        }
+    }
+    found
+}
+
+/// How much `pid` has read and written so far; `None` if that cannot be seen.
+pub(crate) fn bytes_moved(pid: i32) -> Option<u64> {
+    let text = fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
+    let count = |label: &str| text.lines().find_map(|line| line.strip_prefix(label))?.trim().parse::<u64>().ok();
+    Some(count("rchar:")?.wrapping_add(count("wchar:")?))
+}
+
+/// The same for `pid` and each of its descendants.
+pub(crate) fn traffic(pid: i32) -> Option<Vec<(i32, u64)>> {
+    let of = |pid: i32| Some((pid, bytes_moved(pid)?));
+    let own = of(pid)?;
+    let mut all: Vec<(i32, u64)> = descendants(pid).iter().filter_map(|stat| of(stat.pid)).collect();
+    all.push(own);
+    all.sort_unstable();
+    Some(all)
+}
+
+/// The command line of a process, as PostgreSQL rewrites it: its first argument.
+pub(crate) fn title(pid: i32) -> Option<String> {
+    let raw = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
+    let first = raw.split(|byte| *byte == 0).next()?;
+    Some(String::from_utf8_lossy(first).trim_end().to_owned())
+}
+
+/// Stops `pid` so that it makes no more children, then kills its descendants and itself. Returns those that were killed.
+pub(crate) fn kill_tree(pid: i32) -> Vec<Stat> {
+    let _ = kill(Pid::from_raw(pid), Signal::SIGSTOP);
+    let mut killed = descendants(pid);
+    killed.extend(Stat::of(pid));
+    let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+    for stat in &killed {
+        // A pid may have been given to another process since the table was read.
+        if Stat::of(stat.pid).is_some_and(|now| now.start_ticks == stat.start_ticks) {
+            let _ = kill(Pid::from_raw(stat.pid), Signal::SIGKILL);
+        }
+    }
+    killed
+}
+
+/// Whether the process has ended or has `SIGKILL` pending. Either way it never runs its own code again.
+pub(crate) fn is_killed(stat: &Stat) -> bool {
+    const KILL: u64 = 1 << (Signal::SIGKILL as u64 - 1);
+    let status = fs::read_to_string(format!("/proc/{}/status", stat.pid)).unwrap_or_default();
+    let mut pending = status.lines().filter_map(|line| line.strip_prefix("ShdPnd:").or_else(|| line.strip_prefix("SigPnd:")));
+    pending.any(|mask| u64::from_str_radix(mask.trim(), 16).is_ok_and(|mask| mask & KILL != 0)) || !is_alive(stat)
+}
+
+/// Whether the very process of `stat` is still alive. A zombie is not.
+pub(crate) fn is_alive(stat: &Stat) -> bool {
+    Stat::of(stat.pid).is_some_and(|now| now.start_ticks == stat.start_ticks && !now.ended)
+}
+
+/// The agent's own configuration variables, passwords among them, which no program that it calls may see.
+pub(crate) fn configuration_variables() -> Vec<std::ffi::OsString> {
+    std::env::vars_os().map(|(name, _)| name).filter(|name| is_configuration(&name.to_string_lossy())).collect()
+}
+
+/// Operators use the same prefix for the variables of their own scripts.
+fn is_configuration(variable: &str) -> bool {
+    const SECTIONS: &str = "CITUS CONFIGURATION CONSUL CTL ETCD ETCD3 EXHIBITOR KUBERNETES LOG LOGFORMAT LOGLEVEL NAME NAMESPACE POSTGRESQL RAFT \
+                            REPLICATION RESTAPI REWIND SCOPE SUPERUSER THREAD ZOOKEEPER";
+    let Some(name) = variable.strip_prefix("PATRONI_") else { return false };
+    name.ends_with("PASSWORD") || SECTIONS.split(' ').any(|section| name.split('_').next() == Some(section))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::{Path, PathBuf};
+
+    use super::{Stat, is_alive, is_call_for, is_configuration, title};
+
+    #[test]
+    fn scripts_keep_the_variables_that_are_the_operators_own() {
+        assert!(["PATRONI_CONFIGURATION", "PATRONI_CONSUL_TOKEN", "PATRONI_admin_PASSWORD"].into_iter().all(is_configuration));
+        assert!(!["PATRONI_VIP", "PATRONI_LOGIN_HOST", "PGPASSWORD"].into_iter().any(is_configuration));
+    }
+
+    #[test]
+    fn names_with_blanks_and_parentheses_do_not_shift_the_fields() {
+        let text = "42 (a) b (c) Z 7 42 42 0 -1 4194560 1 2 3 4 5 6 7 8 20 0 1 0 98765 0 0 18446744073709551615";
+        assert_eq!(Stat::parse(42, text), Some(Stat { pid: 42, parent: 7, ended: true, start_ticks: 98_765 }));
+    }
+
+    #[test]
+    fn a_program_that_works_on_a_data_directory_is_known_by_its_command_line() {
+        let programs = ["/usr/lib/postgresql/15/bin/pg_rewind", "pg_basebackup"].map(PathBuf::from);
+        for (line, expected) in [
+            ("/usr/lib/postgresql/15/bin/pg_rewind -D /data --source-server x", true),
+            ("pg_basebackup --pgdata=/data -X stream", true),
+            ("pg_basebackup --pgdata=/data2", false),
+            ("pg_basebackup --pgdata=/other/data", false),
+            ("/usr/lib/postgresql/15/bin/postgres -D /data", false),
+            ("tail -f /data", false),
+            ("", false),
+        ] {
+            assert_eq!(is_call_for(line.replace(' ', "\0").as_bytes(), Path::new("/data"), &programs), expected, "{line}");
+        }
+    }
+
+    #[test]
+    fn this_process_is_alive_and_started_in_the_past() {
+        let me = Stat::of(i32::try_from(std::process::id()).expect("a pid")).expect("/proc knows us");
+        assert!(is_alive(&me));
+        let now = jiff::Timestamp::now().as_second();
+        let started = me.started_at().expect("a start time") as i64;
+        assert!((now - 3600..=now + 1).contains(&started), "{started} is not shortly before {now}");
+        assert!(title(me.pid).is_some());
+    }
+}

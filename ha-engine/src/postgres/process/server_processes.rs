@@ -1,0 +1,81 @@
+//! Finds the processes that belong to a data directory, without relying on the wall clock.
+//!
+//! A postmaster changes into its data directory before it writes `postmaster.pid`, and its children inherit that working
+//! directory. Every process that can commit also maps the server's System V shared memory segment. A program that the server
+//! runs, such as `archive_command`, has the working directory but not the segment.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use super::processes::{self, Stat};
+
+/// Whether `pid`, read from the pid file of `data_dir`, is the server that wrote the file.
+///
+/// The kernel hides the working directory of a program with file capabilities. The owner and the program name decide then.
+pub(crate) fn wrote_pid_file(pid: i32, data_dir: &Path) -> bool {
+    match fs::metadata(format!("/proc/{pid}/cwd")) {
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => has_owner_of(pid, data_dir) && is_named_postgres(pid),
+        _ => works_in(pid, data_dir) && is_server(pid),
+    }
+}
+
+/// Whether `pid` is a PostgreSQL server process of any data directory. Reads only `/proc`, so a stalled disk cannot block it.
+pub(crate) fn is_server(pid: i32) -> bool {
+    is_named_postgres(pid) || maps_shared_memory(pid)
+}
+
+/// The postmaster and all backends of `data_dir`, including those whose postmaster has died.
+pub(crate) fn of(data_dir: &Path) -> Vec<Stat> {
+    processes::pids()
+        .filter(|pid| works_in(*pid, data_dir) && maps_shared_memory(*pid))
+        .filter_map(Stat::of)
+        .filter(|stat| !stat.ended)
+        .collect()
+}
+
+/// Sends `SIGKILL` to each process that is still alive.
+pub(crate) fn kill_all(found: &[Stat]) {
+    for stat in found.iter().filter(|stat| processes::is_alive(stat)) {
+        // A process that has just exited needs no signal. The caller checks for survivors.
+        let _ = kill(Pid::from_raw(stat.pid), Signal::SIGKILL);
+    }
+}
+
+/// Compares paths first: `stat` on another process's working directory could block on an unrelated, stalled file system.
+fn works_in(pid: i32, data_dir: &Path) -> bool {
+    let link = format!("/proc/{pid}/cwd");
+    let Ok(cwd) = fs::read_link(&link) else { return false };
+    let resolved = fs::canonicalize(data_dir).or_else(|_| std::path::absolute(data_dir)).unwrap_or_default();
+    // A server keeps running for a while after its directory was deleted.
+    let mut deleted = resolved.clone().into_os_string();
+    deleted.push(" (deleted)");
+    if cwd == deleted {
+        return in_our_mount_namespace(pid);
+    }
+    // The same path can name another directory in a container, and a bind mount gives one directory two paths.
+    let identity = |path: &Path| fs::metadata(path).ok().map(|found| (found.dev(), found.ino()));
+    (cwd == resolved || is_named_postgres(pid)) && identity(data_dir).is_some_and(|ours| identity(link.as_ref()) == Some(ours))
+}
+
+fn in_our_mount_namespace(pid: i32) -> bool {
+    fs::read_link(format!("/proc/{pid}/ns/mnt")).ok() == fs::read_link("/proc/self/ns/mnt").ok()
+}
+
+fn maps_shared_memory(pid: i32) -> bool {
+    fs::read(format!("/proc/{pid}/maps")).is_ok_and(|maps| maps.windows(6).any(|window| window == b" /SYSV"))
+}
+
+fn is_named_postgres(pid: i32) -> bool {
+    fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name.contains("postgres") || name.contains("postmaster"))
+}
+
+fn has_owner_of(pid: i32, data_dir: &Path) -> bool {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let user = status.lines().find_map(|line| line.strip_prefix("Uid:")?.split_whitespace().nth(1)?.parse::<u32>().ok());
+    user.is_some() && user == fs::metadata(data_dir).ok().map(|found| found.uid())
+}

@@ -1,0 +1,81 @@
+//! Restricts the umask, so that files created by the agent and its child programs are private.
+//!
+//! A restore or clone script may create the data directory itself, and PostgreSQL refuses one that other users can access. Files outside
+//! the data directory follow the umask that the agent started with.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
+use std::process::Command;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use nix::sys::stat::Mode;
+
+/// The umask that this process was started with, before [`restrict`] changed it.
+pub fn inherited() -> u32 {
+    static INHERITED: OnceLock<u32> = OnceLock::new();
+    // The system call can read the umask only by changing it.
+    *INHERITED.get_or_init(|| {
+        let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+        let mask = status.lines().find_map(|line| line.strip_prefix("Umask:"));
+        mask.and_then(|mask| u32::from_str_radix(mask.trim(), 8).ok()).unwrap_or(0o022)
+    })
+}
+
+/// Denies other users access to what this process and its children create. The group has access only if it can read the data directory.
+pub fn restrict(data_dir: &Path) {
+    inherited();
+    nix::sys::stat::umask(mask_for(data_dir));
+}
+
+/// Like [`restrict`], but only for the programs that the engine starts. For hosts that need their own umask.
+pub fn restrict_children(data_dir: &Path) {
+    // With several engines in one process, the strictest mask applies.
+    FOR_CHILDREN.fetch_or(mask_for(data_dir).bits(), Ordering::Relaxed);
+}
+
+/// The mask of [`restrict_children`]; zero if children inherit the umask of the process.
+static FOR_CHILDREN: AtomicU32 = AtomicU32::new(0);
+
+/// Gives the program of `command` the mask of [`restrict_children`].
+pub(crate) fn apply(command: &mut Command) {
+    let mask = Mode::from_bits_truncate(FOR_CHILDREN.load(Ordering::Relaxed));
+    if mask.is_empty() {
+        return;
+    }
+    #[expect(unsafe_code, reason = "the standard library has no other way to set a child's umask")]
+    // SAFETY: `umask` is async-signal-safe, and the closure neither allocates nor locks.
+    unsafe {
+        command.pre_exec(move || {
+            nix::sys::stat::umask(mask);
+            Ok(())
+        });
+    }
+}
+
+fn mask_for(data_dir: &Path) -> Mode {
+    Mode::from_bits_truncate(if is_group_readable(data_dir) { 0o027 } else { 0o077 })
+}
+
+/// Whether the group may read the data directory: its mode has all of `u=rwx,g=rx`.
+pub(crate) fn is_group_readable(data_dir: &Path) -> bool {
+    fs::metadata(data_dir).is_ok_and(|metadata| metadata.permissions().mode() & 0o750 == 0o750)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn children_get_the_mask_and_the_process_keeps_its_own() {
+        let shown = |command: &mut Command| command.args(["-c", "umask"]).output().expect("a shell").stdout;
+        let before = shown(&mut Command::new("sh"));
+        restrict_children(Path::new("/nonexistent"));
+        let mut child = Command::new("sh");
+        apply(&mut child);
+        assert_eq!(shown(&mut child), b"0077\n");
+        assert_eq!(shown(&mut Command::new("sh")), before);
+    }
+}

@@ -1,0 +1,75 @@
+//! The clone marker. The store's records about this node may refer to data that it has lost, so a file marks a cloned data directory until
+//! it is known to have caught up.
+
+use dcs_core::model::{Lsn, Timeline};
+use dcs_core::{Deadline, chain};
+
+use crate::postgres::client::walsender::Walsender;
+use crate::postgres::config::files;
+use crate::postgres::datadir::data_dir;
+use crate::postgres::{LocalPostgres, blocking};
+use crate::types::observation::{DataDir, Upstream};
+use crate::types::server::OperationFailed;
+
+impl LocalPostgres {
+    /// Writes the clone marker, which the next agent relies on.
+    pub(crate) async fn note_copy(&self) {
+        self.cached().copied = true;
+        let (paths, modes) = (self.paths(), self.modes);
+        if let Err(error) = blocking(move || files::mark_copy(&paths, modes)).await {
+            tracing::error!("could not write the clone marker in the data directory: {error}");
+        }
+    }
+
+    /// Before a start: detects a clone made outside the agent. PostgreSQL removes the backup label that reveals it.
+    pub(crate) async fn look_for_copy(&self) -> Result<(), String> {
+        let path = self.data_dir();
+        match blocking(move || data_dir::observe(&path)).await {
+            DataDir::HalfCopy => Err("cannot start PostgreSQL: the base backup is incomplete; reinitialize this node".to_owned()),
+            DataDir::Present { backup_label: true, .. } => {
+                self.note_copy().await;
+                // The first node of a standby cluster keeps its bootstrap marker until here.
+                if let Err(error) = self.unmark_unfinished().await {
+                    tracing::warn!("{error}");
+                }
+                Ok(())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether the data is a clone that was never started. Without a signal file it would start as a second primary on its source's
+    /// timeline. Only a custom bootstrap may start like that.
+    pub(crate) async fn is_fresh_copy(&self) -> bool {
+        if self.cached().stage.is_bootstrap() {
+            return false;
+        }
+        let path = self.data_dir();
+        matches!(blocking(move || data_dir::observe(&path)).await, DataDir::Present { backup_label: true, .. })
+    }
+
+    /// Removes the clone marker once the data has caught up.
+    pub(crate) async fn forget_copy(&self) -> Result<(), OperationFailed> {
+        let path = self.data_dir();
+        let unmarked = blocking(move || files::unmark_copy(&path)).await;
+        unmarked.map_err(|error| OperationFailed(format!("could not remove the clone marker: {error}")))?;
+        self.cached().copied = false;
+        Ok(())
+    }
+
+    pub(crate) async fn ask_for_position(&self, leader: &Upstream, deadline: Deadline) -> Option<(Timeline, Lsn)> {
+        let settings = self.settings();
+        let target = self.upstream_target(leader, &settings.postgresql.authentication.replication).writable();
+        let ask = async { Walsender::open(&target, deadline).await?.identify(deadline).await };
+        let identity = match ask.await {
+            Ok(identity) => identity,
+            Err(error) => {
+                tracing::info!("could not read the WAL position of {}: {}", leader.name, chain(&error));
+                return None;
+            }
+        };
+        // A member's address may now belong to another cluster.
+        let is_ours = self.system_id(deadline).await.is_none_or(|own| own.as_str() == identity.system_id);
+        is_ours.then_some((identity.timeline, identity.position))
+    }
+}

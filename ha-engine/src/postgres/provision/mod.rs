@@ -1,0 +1,7 @@
+//! Creating a data directory with `initdb`, a base backup or a custom method.
+
+pub(super) mod bootstrap;
+pub(super) mod clone;
+pub(super) mod clone_marker;
+pub(super) mod roles;
+mod targets;

@@ -1,0 +1,56 @@
+//! Finds the directories outside the data directory that a base backup writes to.
+
+use std::path::{Path, PathBuf};
+
+use dcs_core::Deadline;
+
+use crate::postgres::client::connection::{CONNECT_TIMEOUT, Connection, SHORT_OPTIONS};
+use crate::postgres::datadir::volumes::{self, Kind};
+use crate::postgres::process::options::wal_directory;
+use crate::postgres::{LocalPostgres, blocking, shown};
+use crate::types::observation::Upstream;
+
+impl LocalPostgres {
+    /// The WAL directory and the tablespaces of a base backup with these `arguments`. WAL stays on its volume if they name none.
+    ///
+    /// Fails, before anything is deleted, if one of them holds files that are not this node's.
+    pub(super) async fn plan_volumes(&self, node: Option<&Upstream>, arguments: &mut Vec<String>) -> Result<Vec<(Kind, PathBuf)>, String> {
+        let path = self.data_dir();
+        if wal_directory(arguments).is_none()
+            && let Some(former) = blocking(move || volumes::wal_directory(&path)).await
+        {
+            arguments.push(format!("--waldir={}", shown(&former)));
+        }
+        let locations = match node {
+            Some(node) => self.tablespaces_of(node).await,
+            None => None,
+        };
+        let (path, targets) = (self.data_dir(), targets(arguments, locations));
+        blocking(move || match volumes::obstacle(&path, &targets) {
+            Some(found) => {
+                Err(format!("pg_basebackup needs empty directories, and {} is not known to be this node's: move it away", found.display()))
+            }
+            None => Ok(targets),
+        })
+        .await
+    }
+
+    /// The locations of the source's tablespaces, if it accepts an SQL connection.
+    async fn tablespaces_of(&self, node: &Upstream) -> Option<Vec<PathBuf>> {
+        let deadline = Deadline::after(CONNECT_TIMEOUT);
+        let mut connection = Connection::open(&self.leader_target(node), "Patroni", SHORT_OPTIONS, deadline).await.ok()?;
+        let rows = connection.query("SELECT pg_catalog.pg_tablespace_location(oid) FROM pg_catalog.pg_tablespace", deadline).await.ok()?;
+        Some(rows.iter().filter_map(|row| row.value::<PathBuf>(0)).filter(|path| path.is_absolute()).collect())
+    }
+}
+
+/// Without the source's `locations`, only mapped tablespaces are known.
+fn targets(arguments: &[String], locations: Option<Vec<PathBuf>>) -> Vec<(Kind, PathBuf)> {
+    let mappings = arguments.iter().filter_map(|argument| argument.strip_prefix("--tablespace-mapping=")?.split_once('='));
+    let mappings: Vec<(&Path, &Path)> = mappings.map(|(old, new)| (Path::new(old), Path::new(new))).collect();
+    let locations = locations.unwrap_or_else(|| mappings.iter().map(|(old, _)| old.to_path_buf()).collect());
+    let mapped =
+        |location: PathBuf| mappings.iter().find(|(old, _)| *old == location).map_or(location.clone(), |(_, new)| new.to_path_buf());
+    let wal = wal_directory(arguments).map(|path| (Kind::Wal, path));
+    wal.into_iter().chain(locations.into_iter().map(|location| (Kind::Tablespace, mapped(location)))).collect()
+}

@@ -1,0 +1,125 @@
+//! Physical replication slots.
+
+use dcs_core::Deadline;
+use dcs_core::model::Lsn;
+
+use crate::postgres::LocalPostgres;
+use crate::postgres::client::connection::{CONNECT_TIMEOUT, Connection, SHORT_OPTIONS, SqlError, literal};
+use crate::postgres::monitor::query;
+use crate::types::observation::{SlotObservation, Upstream};
+use crate::types::severity::Severity;
+use crate::types::slots::{SlotDrop, SlotPlan};
+
+impl LocalPostgres {
+    /// Begins changes during the first half of the time, so that only a slow server runs into the deadline. The next cycle plans the rest.
+    pub(crate) async fn maintain_slots(&self, plan: &SlotPlan, deadline: Deadline) -> Vec<SlotObservation> {
+        let begin_until = Deadline::after(deadline.remaining() / 2);
+        let in_time = || !begin_until.has_passed();
+        let mut kept = Vec::new();
+        for drop in plan.drop.iter().take_while(|_| in_time()) {
+            if !self.drop_slot(drop, deadline).await {
+                kept.push(&drop.name);
+            }
+        }
+        for name in plan.create.iter().filter(|name| !kept.contains(name)).take_while(|_| in_time()) {
+            self.create_slot(name, deadline).await;
+        }
+        for (name, position) in plan.advance.iter().take_while(|_| in_time()) {
+            self.advance_slot(name, *position, deadline).await;
+        }
+        self.read_slots(deadline).await
+    }
+
+    /// The failover slots of this standby that date from its time as a primary. None can appear in recovery, so each postmaster is queried
+    /// only until it has none.
+    pub(crate) async fn find_leftover_failover_slots(&self, deadline: Deadline) -> Vec<String> {
+        let pid = self.postmaster().await.map(|process| process.pid());
+        if self.major().await < Some(170_000) || self.cached().without_leftover_slots == pid {
+            return Vec::new();
+        }
+        let sql = "SELECT slot_name FROM pg_catalog.pg_replication_slots WHERE failover AND NOT synced AND pg_catalog.pg_is_in_recovery()";
+        let Ok(rows) = self.run(sql, deadline).await else { return Vec::new() };
+        if rows.is_empty() {
+            self.cached().without_leftover_slots = pid;
+        }
+        rows.iter().filter_map(|row| row.value(0)).collect()
+    }
+
+    async fn run(&self, sql: &str, deadline: Deadline) -> Result<Vec<crate::postgres::client::connection::Row>, SqlError> {
+        self.heartbeat.query(&self.target(), sql, deadline).await.map(|(rows, _)| rows)
+    }
+
+    /// Drops the slot unless it is active, in one statement to avoid a race with a new consumer. Returns whether the slot is gone.
+    async fn drop_slot(&self, drop: &SlotDrop, deadline: Deadline) -> bool {
+        let name = &drop.name;
+        match drop.severity {
+            Severity::Warning | Severity::Error => tracing::warn!("{}", drop.reason),
+            Severity::Info | Severity::Debug => tracing::info!("{}", drop.reason),
+        }
+        let slot = literal(name);
+        let sql = format!(
+            "WITH slots AS (SELECT slot_name, active FROM pg_catalog.pg_replication_slots WHERE slot_name = {slot}), \
+             dropped AS (SELECT pg_catalog.pg_drop_replication_slot(slot_name), true AS dropped FROM slots WHERE NOT active) \
+             SELECT active, COALESCE(dropped, false) FROM slots FULL OUTER JOIN dropped ON true"
+        );
+        match self.run(&sql, deadline).await.map(|rows| rows.first().map(|row| (row.flag(0), row.flag(1)))) {
+            Ok(None | Some((_, true))) => {
+                tracing::info!("Dropped replication slot '{name}'");
+                return true;
+            }
+            Ok(Some((true, false))) => tracing::warn!("Unable to drop replication slot '{name}', slot is active"),
+            Ok(Some((false, false))) => tracing::error!("Failed to drop replication slot '{name}'"),
+            Err(error) => tracing::error!("Failed to drop replication slot '{name}': {error}"),
+        }
+        false
+    }
+
+    async fn create_slot(&self, name: &str, deadline: Deadline) {
+        let slot = literal(name);
+        let sql = format!(
+            "SELECT pg_catalog.pg_create_physical_replication_slot({slot}, true) WHERE NOT EXISTS \
+             (SELECT 1 FROM pg_catalog.pg_replication_slots WHERE slot_type = 'physical' AND slot_name = {slot})"
+        );
+        if let Err(error) = self.run(&sql, deadline).await {
+            tracing::error!("Failed to create physical replication slot '{name}': {error}");
+        }
+    }
+
+    async fn advance_slot(&self, name: &str, position: Lsn, deadline: Deadline) {
+        let sql = format!("SELECT pg_catalog.pg_replication_slot_advance({}, '{position}')", literal(name));
+        if let Err(error) = self.run(&sql, deadline).await {
+            tracing::error!("Error while advancing replication slot {name} to position '{position}': {error}");
+        }
+    }
+
+    async fn read_slots(&self, deadline: Deadline) -> Vec<SlotObservation> {
+        let Some(major) = self.major().await else { return Vec::new() };
+        let sql = format!("SELECT pg_catalog.json_agg(s) FROM ({}) AS s", query::slots_sql(major));
+        match self.run(&sql, deadline).await {
+            Ok(rows) => rows.first().and_then(|row| row.text(0).and_then(query::read_slots)).unwrap_or_default(),
+            Err(error) => {
+                tracing::warn!("replication slots could not be read: {error}");
+                Vec::new()
+            }
+        }
+    }
+
+    pub(crate) async fn find_slot_on(&self, upstream: &Upstream, slot: &str, deadline: Deadline) -> Option<bool> {
+        let settings = self.settings();
+        // Every role that can log in can read the slot catalog.
+        let target = self.upstream_target(upstream, settings.postgresql.authentication.rewind());
+        let sql = format!("SELECT 1 FROM pg_catalog.pg_replication_slots WHERE slot_name = {}", literal(slot));
+        let ask = async {
+            let deadline = deadline.at_most(CONNECT_TIMEOUT * 2);
+            let mut connection = Connection::open(&target, "Patroni", SHORT_OPTIONS, deadline).await?;
+            connection.query(&sql, deadline).await
+        };
+        match ask.await {
+            Ok(rows) => Some(!rows.is_empty()),
+            Err(error) => {
+                tracing::debug!("slots of {} could not be read: {error}", upstream.name);
+                None
+            }
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! A small WAL record, for standbys that wait for the next one.
+
+use dcs_core::Deadline;
+use dcs_core::model::Lsn;
+
+use crate::postgres::LocalPostgres;
+use crate::postgres::client::connection::{Connection, PATIENT_OPTIONS, SHORT_OPTIONS, SqlError};
+
+/// The statement that writes the record.
+///
+/// From 16 on a function logs what a standby needs to accept connections. Before, a commit does: a transaction that has an
+/// identifier and changes nothing writes one, never waits for synchronous standbys, and is seen by no consumer of logical
+/// decoding (unlike a logical message). The WAL writer flushes either within `wal_writer_delay` (0.2 s; 0.24 s measured on
+/// 15), which is when standbys get it. A CHECKPOINT would be as quick on an idle server and long on a busy one.
+fn statement(major: u32) -> &'static str {
+    if major >= 160_000 { "SELECT pg_catalog.pg_log_standby_snapshot()" } else { "SELECT pg_catalog.txid_current()" }
+}
+
+impl LocalPostgres {
+    /// Writes the record on a separate connection, so that monitoring does not wait for it.
+    pub(crate) async fn write_small_record(&self, deadline: Deadline) {
+        if let Err(error) = self.try_write_record(deadline).await {
+            tracing::warn!("no WAL record could be written for waiting standbys: {error}");
+        }
+    }
+
+    /// Returns the first position after what was flushed before. The WAL writer flushes the record within `wal_writer_delay`.
+    pub(crate) async fn write_marker_record(&self, switch_segment: bool, deadline: Deadline) -> Option<Lsn> {
+        let write = async {
+            let mut connection = Connection::open(&self.target(), "Patroni", PATIENT_OPTIONS, deadline).await?;
+            let rows = connection.query("SELECT pg_catalog.pg_current_wal_flush_lsn()", deadline).await?;
+            connection.query(statement(connection.server_version), deadline).await?;
+            if switch_segment {
+                connection.query("SELECT pg_catalog.pg_switch_wal()", deadline).await?;
+            }
+            Ok::<_, SqlError>(rows.first().and_then(|row| row.value(0)).map(|Lsn(flushed)| Lsn(flushed.saturating_add(1))))
+        };
+        write.await.unwrap_or_else(|error| {
+            tracing::warn!("could not write a WAL record: {error}");
+            None
+        })
+    }
+
+    async fn try_write_record(&self, deadline: Deadline) -> Result<(), SqlError> {
+        let mut connection = Connection::open(&self.target(), "Patroni", SHORT_OPTIONS, deadline).await?;
+        connection.query(statement(connection.server_version), deadline).await.map(drop)
+    }
+}

@@ -1,0 +1,9 @@
+//! Operations on the local server: start, stop and reconfigure.
+
+pub(super) mod apply_settings;
+pub(super) mod orphans;
+pub(super) mod single_user;
+pub(super) mod start;
+pub(super) mod stop;
+pub(super) mod store_marker;
+pub(super) mod write_config;

@@ -1,0 +1,354 @@
+//! Starts and restarts the server.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use dcs_core::Deadline;
+use dcs_core::model::{Role, ServerState};
+use tokio::time::Instant;
+
+use crate::cancel::Cancel;
+use crate::postgres::client::walsender::{Readiness, probe};
+use crate::postgres::config::{files, parameters};
+use crate::postgres::datadir::data_dir;
+use crate::postgres::process::postmaster::{Launch, PidFile, Process};
+use crate::postgres::state::Pending;
+use crate::postgres::{LocalPostgres, PROGRAM, blocking};
+use crate::types::server::{CallbackEvent, StartOutcome, StopHook, StopMode, StopOutcome, StopRequest};
+
+/// How often the pid file of a starting server is read.
+const POLL: Duration = Duration::from_millis(25);
+
+/// How often a server is probed while its pid file does not report it ready. Every probe adds a line to its log.
+const KNOCK: Duration = Duration::from_secs(1);
+
+/// How long a postmaster that was launched during a stop request may take to exit.
+const UNWANTED: Duration = Duration::from_secs(5);
+
+/// The callback to run when the server is ready.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Callback {
+    /// `on_start`
+    OnStart,
+    /// `on_restart`
+    OnRestart,
+    /// The callback that is already pending.
+    AsDecided,
+}
+
+/// The options of a start.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Start {
+    /// The role; found out from the data directory if absent.
+    pub(crate) role: Option<Role>,
+    /// Overrides `pg_ctl_timeout`.
+    pub(crate) timeout: Option<Duration>,
+    /// The callback to run.
+    pub(crate) callback: Callback,
+}
+
+/// Detects whether a concurrent stop or a cancellation has overtaken a start.
+#[derive(Clone, Copy, Debug)]
+struct Begun {
+    stops: u64,
+}
+
+/// The result of waiting for a start.
+enum Looked {
+    /// It accepts connections.
+    Running,
+    /// It ended.
+    Failed,
+    /// Neither yet.
+    Starting,
+}
+
+/// Marks a start as under way until it is dropped, also when the start is.
+struct UnderWay<'a>(&'a LocalPostgres);
+
+impl<'a> UnderWay<'a> {
+    fn begin(server: &'a LocalPostgres) -> Self {
+        server.cached().start_under_way = true;
+        Self(server)
+    }
+}
+
+impl Drop for UnderWay<'_> {
+    fn drop(&mut self) {
+        self.0.cached().start_under_way = false;
+    }
+}
+
+impl LocalPostgres {
+    pub(crate) async fn start_server(&self, start: Start, cancel: &Cancel) -> StartOutcome {
+        let begun = Begun { stops: self.cached().stops };
+        self.start_begun(start, begun, cancel).await
+    }
+
+    /// Whether there has been neither a stop request since `begun` nor a cancellation.
+    fn is_still_wanted(&self, begun: Begun, cancel: &Cancel) -> bool {
+        !cancel.is_cancelled() && self.cached().stops == begun.stops
+    }
+
+    /// A start as of `begun`: a stop that was asked for since then wins.
+    async fn start_begun(&self, start: Start, begun: Begun, cancel: &Cancel) -> StartOutcome {
+        let _under_way = UnderWay::begin(self);
+        // After kill -9, a stale connection may hang or report outdated state.
+        self.close_connections().await;
+        let state = if self.cached().stage.is_custom() { ServerState::StartingAfterCustomBootstrap } else { ServerState::Starting };
+        if self.postmaster().await.is_some() {
+            tracing::error!("Cannot start PostgreSQL because one is already running.");
+            self.enter(state);
+            return StartOutcome::Running;
+        }
+        self.remove_unused_history_files().await;
+        match start.callback {
+            Callback::OnStart => self.cached().pending = Pending::Event(CallbackEvent::Start),
+            Callback::OnRestart => self.cached().pending = Pending::Event(CallbackEvent::Restart),
+            Callback::AsDecided => {}
+        }
+        let role = match start.role {
+            Some(role) => role,
+            None => self.role_from_data_directory().await,
+        };
+        let role = if role == Role::Primary && self.is_fresh_copy().await { Role::Replica } else { role };
+        if !self.is_still_wanted(begun, cancel) {
+            tracing::info!("PostgreSQL start cancelled.");
+            self.enter(ServerState::Stopped);
+            return StartOutcome::Failed;
+        }
+        let now = self.clock.now();
+        self.state.send_modify(|local| {
+            (local.state, local.since, local.role) = (state, now, role);
+            local.pending_restart.clear();
+        });
+        let launch = match self.prepare_start(role).await {
+            Ok(launch) => launch,
+            Err(reason) => {
+                tracing::error!("{reason}");
+                self.enter(ServerState::StartFailed);
+                return StartOutcome::Failed;
+            }
+        };
+        if !self.is_still_wanted(begun, cancel) {
+            tracing::info!("PostgreSQL start cancelled.");
+            self.enter(ServerState::Stopped);
+            return StartOutcome::Failed;
+        }
+        let process = match blocking(move || launch.spawn()).await {
+            Ok(process) => process,
+            Err(error) => {
+                tracing::error!("Failed to start PostgreSQL: {error}");
+                self.enter(ServerState::StartFailed);
+                return StartOutcome::Failed;
+            }
+        };
+        self.cached().postmaster = Some(process.clone());
+        if !self.is_still_wanted(begun, cancel) {
+            // The stop came while the postmaster was being launched and could not see it.
+            tracing::info!("PostgreSQL start cancelled.");
+            self.end_unwanted(&process).await;
+            return StartOutcome::Failed;
+        }
+        let timeout = start.timeout.unwrap_or_else(|| self.settings().postgresql.pg_ctl_timeout);
+        self.wait_for_start(&process, timeout, cancel).await
+    }
+
+    /// Stops a postmaster that was launched during a stop request.
+    async fn end_unwanted(&self, process: &Process) {
+        process.signal_stop(StopMode::Immediate);
+        if tokio::time::timeout(UNWANTED, process.ended()).await.is_err() {
+            tracing::error!("a postmaster that was launched during a stop request is still running");
+            return;
+        }
+        self.cached().postmaster = None;
+        self.enter(ServerState::Stopped);
+    }
+
+    /// Everything before the launch: values, directories, files.
+    async fn prepare_start(&self, role: Role) -> Result<Launch, String> {
+        let Some(major) = self.major().await else {
+            return Err("cannot start PostgreSQL: the version of the data directory is unknown".to_owned());
+        };
+        if self.is_half_rewound().await {
+            let what = "pg_rewind was interrupted; rewind the data directory again or replace it (`quoratectl reinit`)";
+            return Err(format!("cannot start PostgreSQL: {what}"));
+        }
+        if matches!(role, Role::Replica | Role::StandbyLeader) {
+            self.ensure_recovery_signal().await?;
+        }
+        self.look_for_copy().await?;
+        self.record_volumes().await;
+        self.take_settings_of_role();
+        let mut parameters = self.cached().parameters.clone();
+        if role != Role::Primary {
+            if let Ok(data) = self.read_control_data(Deadline::after(PROGRAM)).await {
+                let raised = parameters::raise_to_control_data(&parameters, &data);
+                raised.lines.iter().for_each(crate::postgres::config::report::Line::emit);
+                parameters = raised.parameters;
+                self.state.send_modify(|local| local.pending_restart = raised.pending);
+            }
+            self.disable_hot_standby_for_bootstrap(&mut parameters);
+        }
+        self.check_directories(&parameters).await?;
+        self.write_configuration_for_start(&parameters).await?;
+        // A standby that needs its upstream to become consistent stays in the starting state until it gets another upstream.
+        self.remember_written(major).await;
+        let paths = self.paths();
+        Ok(Launch {
+            program: self.program("postgres"),
+            data_dir: self.data_dir(),
+            config_file: paths.postgresql_conf.clone(),
+            options: parameters::command_line(&parameters),
+        })
+    }
+
+    /// Crash recovery in single-user mode and a rewind take the signal file away. Without one the server would come up as a primary.
+    async fn ensure_recovery_signal(&self) -> Result<(), String> {
+        let (path, paths, modes) = (self.data_dir(), self.paths(), self.modes);
+        let there = blocking(move || if data_dir::has_recovery_file(&path) { Ok(()) } else { files::write_signal(&paths, modes, true) });
+        there.await.map_err(|error| format!("cannot start PostgreSQL as a standby: {error}"))
+    }
+
+    async fn wait_for_start(&self, process: &Process, timeout: Duration, cancel: &Cancel) -> StartOutcome {
+        let until = Deadline::after(timeout);
+        let mut knocked = Instant::now();
+        let data_dir = self.data_dir();
+        let mut ended = std::pin::pin!(process.ended());
+        let mut port_open = false;
+        loop {
+            let open = status_of(data_dir.clone(), process.pid()).await;
+            port_open |= open.is_some();
+            // `standby` means that the server accepts no connections until it is promoted.
+            let ready = open.as_deref() == Some("ready");
+            if ready || knocked.elapsed() >= KNOCK {
+                knocked = Instant::now();
+                match self.look_at_start(process).await {
+                    Looked::Running => return StartOutcome::Running,
+                    Looked::Failed => return StartOutcome::Failed,
+                    Looked::Starting => {}
+                }
+            }
+            if until.has_passed() {
+                if !port_open {
+                    tracing::warn!("Timed out waiting for PostgreSQL to start");
+                }
+                return StartOutcome::StillStarting;
+            }
+            // The server says that it is ready a moment before it is.
+            let pause = if ready { POLL * 2 } else { POLL };
+            tokio::select! {
+                () = &mut ended => {
+                    tracing::error!("postmaster is not running");
+                    self.leave_starting(ServerState::StartFailed);
+                    self.save_backups().await;
+                    return StartOutcome::Failed;
+                }
+                () = cancel.cancelled() => return StartOutcome::StillStarting,
+                () = tokio::time::sleep(pause) => {}
+            }
+        }
+    }
+
+    async fn look_at_start(&self, process: &Process) -> Looked {
+        match probe(&self.target(), Deadline::after(Duration::from_secs(3))).await {
+            Readiness::Accepting => {
+                self.became_ready().await;
+                Looked::Running
+            }
+            Readiness::Rejecting => Looked::Starting,
+            Readiness::Silent if process.is_alive() => Looked::Starting,
+            Readiness::Silent => {
+                self.leave_starting(ServerState::StartFailed);
+                self.save_backups().await;
+                Looked::Failed
+            }
+        }
+    }
+
+    /// In the starting state: checks whether the start has finished.
+    pub(crate) async fn check_startup(&self, process: Option<&Process>, deadline: Deadline) {
+        if self.cached().start_under_way {
+            return;
+        }
+        match probe(&self.target(), deadline).await {
+            Readiness::Accepting => self.became_ready().await,
+            Readiness::Silent if process.is_none_or(|process| !process.is_alive()) => {
+                self.leave_starting(ServerState::StartFailed);
+                self.save_backups().await;
+            }
+            Readiness::Rejecting | Readiness::Silent => {}
+        }
+    }
+
+    /// Records once that the server accepts connections, and runs the pending callback.
+    pub(crate) async fn became_ready(&self) {
+        if !self.leave_starting(ServerState::Running) {
+            return;
+        }
+        let pending = std::mem::take(&mut self.cached().pending);
+        match pending {
+            Pending::Unset => self.notify(CallbackEvent::Start),
+            Pending::Event(event) => self.notify(event),
+            Pending::Nothing => {}
+        }
+        if !self.cached().stage.is_custom() {
+            self.save_backups().await;
+        }
+    }
+
+    /// Removes a leftover `recovery.signal` before a primary restarts as a primary. A backup tool's file can outlive a promotion under
+    /// another agent, and would start recovery again.
+    async fn forget_former_recovery(&self) {
+        let paths = self.paths();
+        if let Err(error) = blocking(move || files::remove_recovery_signal(&paths)).await {
+            tracing::warn!("could not remove a leftover recovery.signal: {error}");
+        }
+    }
+
+    /// The role that the data directory shows.
+    pub(crate) async fn role_from_data_directory(&self) -> Role {
+        let path = self.data_dir();
+        let (empty, recovery) = blocking(move || (data_dir::is_empty(&path).unwrap_or(true), data_dir::has_recovery_file(&path))).await;
+        if empty || self.read_control_data(Deadline::after(PROGRAM)).await.is_err() {
+            Role::Uninitialized
+        } else if recovery {
+            Role::Replica
+        } else {
+            Role::Primary
+        }
+    }
+
+    pub(crate) async fn restart_server(&self, start: Start, cancel: &Cancel) -> StartOutcome {
+        self.enter(ServerState::Restarting);
+        match start.callback {
+            Callback::OnStart => self.cached().pending = Pending::Event(CallbackEvent::Start),
+            Callback::OnRestart => self.cached().pending = Pending::Event(CallbackEvent::Restart),
+            Callback::AsDecided => {}
+        }
+        // The stop below is our own.
+        let begun = Begun { stops: self.cached().stops + 1 };
+        let stop = StopRequest { mode: StopMode::Fast, checkpoint_first: true, hook: StopHook::Run, timeout: None, part_of_restart: true };
+        let outcome = match self.stop_server(stop, None).await {
+            StopOutcome::Stopped(_) if cancel.is_cancelled() => StartOutcome::Failed,
+            StopOutcome::Stopped(ended_as_primary) => {
+                if ended_as_primary.is_some() && start.role == Some(Role::Primary) {
+                    self.forget_former_recovery().await;
+                }
+                self.start_begun(Start { callback: Callback::AsDecided, ..start }, begun, cancel).await
+            }
+            StopOutcome::Failed => StartOutcome::Failed,
+        };
+        let state = self.server_state();
+        if outcome == StartOutcome::Failed && !state.is_starting() {
+            tracing::warn!("restart failed ('{state}')");
+            self.enter(ServerState::RestartFailed);
+        }
+        outcome
+    }
+}
+
+/// What the postmaster `pid` says about itself in its pid file, once its port is open.
+async fn status_of(data_dir: PathBuf, pid: i32) -> Option<String> {
+    blocking(move || PidFile::read(&data_dir).filter(|file| file.pid == pid)?.status).await
+}

@@ -1,0 +1,321 @@
+//! Stops the server.
+//!
+//! ```text
+//!   [CHECKPOINT] ─► state `stopping` ─► before_stop ─► signal ─► clients gone ─► `shut down` ─► postmaster gone
+//!                                                                    │               │
+//!                                                               BackendsGone      ShutDown        (events, at most once each)
+//! ```
+//!
+//! No lock is held meanwhile: a second stop sends its signal immediately, whatever the first is waiting for.
+
+use std::time::Duration;
+
+use dcs_core::model::{Lsn, Role, ServerState};
+use dcs_core::{Deadline, chain};
+use tokio::sync::mpsc;
+
+use crate::cancel::Cancel;
+use crate::postgres::client::connection::{Connection, PATIENT_OPTIONS};
+use crate::postgres::datadir::control::ClusterState;
+use crate::postgres::process::postmaster::{PidFile, Process, Signalled};
+use crate::postgres::process::runner::Program;
+use crate::postgres::process::{processes, server_processes};
+use crate::postgres::timeline::waldump;
+use crate::postgres::{LocalPostgres, PROGRAM, blocking};
+use crate::types::server::{CallbackEvent, ControlData, ShutdownPosition, StopEvent, StopHook, StopMode, StopOutcome, StopRequest};
+
+/// How often a stopping server is polled.
+const POLL: Duration = Duration::from_millis(50);
+
+/// How long a server that may be hung has to obey an immediate shutdown before it is killed.
+const GRACE: Duration = Duration::from_secs(1);
+
+/// How the wait for a stopping postmaster ended.
+enum Waited {
+    Gone,
+    Late,
+}
+
+/// The events already reported for a stop.
+struct Progress<'a> {
+    events: Option<&'a mpsc::Sender<StopEvent>>,
+    backends_gone: bool,
+    /// The control file needs no further check: it shows `shut down`, or never will.
+    judged: bool,
+    position: Option<ShutdownPosition>,
+}
+
+impl Progress<'_> {
+    async fn tell(&mut self, event: StopEvent) {
+        if let Some(events) = self.events {
+            // The receiver may be gone.
+            let _ = events.send(event).await;
+        }
+    }
+
+    async fn tell_backends_gone(&mut self) {
+        if !std::mem::replace(&mut self.backends_gone, true) {
+            self.tell(StopEvent::BackendsGone).await;
+        }
+    }
+}
+
+impl LocalPostgres {
+    pub(crate) async fn stop_server(&self, request: StopRequest, events: Option<mpsc::Sender<StopEvent>>) -> StopOutcome {
+        self.cached().stops += 1;
+        // A switchover releases the lock, and changes the role, before the postmaster exits.
+        let role = self.role();
+        let mut progress = Progress { events: events.as_ref(), backends_gone: false, judged: false, position: None };
+        let Some(process) = self.postmaster().await else {
+            if !self.no_backend_survives().await {
+                self.enter(ServerState::StopFailed);
+                return StopOutcome::Failed;
+            }
+            progress.tell_backends_gone().await;
+            if !request.part_of_restart {
+                self.enter(ServerState::Stopped);
+            }
+            return StopOutcome::Stopped(None);
+        };
+        if request.checkpoint_first && !self.server_state().is_starting() {
+            self.checkpoint_before_stop(request.timeout).await;
+        }
+        if !request.part_of_restart {
+            self.enter(ServerState::Stopping);
+        }
+        match request.hook {
+            StopHook::Run => self.call_before_stop(None).await,
+            StopHook::RunUntil(deadline) => self.call_before_stop(Some(deadline)).await,
+            StopHook::Skip => {}
+        }
+        let stopped = self.end_postmaster(&process, &request, &mut progress).await;
+        if stopped {
+            self.close_connections().await;
+            self.forget_ended_postmaster(&process);
+            if !request.part_of_restart {
+                self.enter(ServerState::Stopped);
+                self.report_stop(&process, role);
+            }
+            StopOutcome::Stopped(progress.position)
+        } else {
+            tracing::warn!("pg_ctl stop failed");
+            self.enter(ServerState::StopFailed);
+            StopOutcome::Failed
+        }
+    }
+
+    /// See [`Postgres::fence`](crate::ports::Postgres::fence).
+    pub(crate) async fn kill_server(&self, deadline: Deadline) -> bool {
+        self.cached().stops += 1;
+        let role = self.role();
+        let Some(process) = self.postmaster().await else { return self.kill_orphaned_backends(deadline).await };
+        if process.signal_stop(StopMode::Immediate) == Signalled::No {
+            return false;
+        }
+        self.enter(ServerState::Stopping);
+        let survivor = tokio::time::timeout(GRACE, process.ended()).await.is_err().then(|| process.pid());
+        if survivor.is_some() {
+            tracing::warn!("Sending SIGKILL to Postmaster and its children");
+        }
+        let data_dir = self.data_dir();
+        let killed = blocking(move || {
+            let mut found = survivor.map(processes::kill_tree).unwrap_or_default();
+            // This also finds a backend that was started while the tree was read.
+            let others = server_processes::of(&data_dir);
+            server_processes::kill_all(&others);
+            found.extend(others);
+            found.iter().all(processes::is_killed)
+        });
+        let killed = killed.await;
+        if killed {
+            self.forget_ended_postmaster(&process);
+            self.report_stop(&process, role);
+        }
+        killed
+    }
+
+    /// Kills backends that a dead postmaster has left. A new postmaster proves that there are none: it would not have started.
+    async fn no_backend_survives(&self) -> bool {
+        self.kill_orphaned_backends(Deadline::after(PROGRAM)).await || self.postmaster().await.is_some()
+    }
+
+    /// Clears what was cached about `process`, unless a newer postmaster runs.
+    fn forget_ended_postmaster(&self, process: &Process) {
+        let mut cached = self.cached();
+        // An observation may have seen the exit first.
+        if cached.postmaster.as_ref().is_none_or(|known| known.pid() == process.pid()) {
+            (cached.postmaster, cached.running_version, cached.current_recovery) = (None, None, None);
+            cached.unread = false;
+        }
+    }
+
+    /// Runs `on_stop`, once for each postmaster: several stops may wait for the same one.
+    fn report_stop(&self, process: &Process, role: Role) {
+        let identity = Some((process.pid(), process.started_at));
+        let is_first = std::mem::replace(&mut self.cached().reported_stop, identity) != identity;
+        if is_first {
+            self.notify_as(CallbackEvent::Stop, role);
+        }
+    }
+
+    /// Signals and waits; false if the postmaster could not be signalled or a backend survives.
+    async fn end_postmaster(&self, process: &Process, request: &StopRequest, progress: &mut Progress<'_>) -> bool {
+        match process.signal_stop(request.mode) {
+            Signalled::Yes | Signalled::Gone => {}
+            Signalled::No => return false,
+        }
+        let limit = request.timeout.filter(|timeout| !timeout.is_zero());
+        if let Waited::Late = self.wait_for_end(process, request.mode, limit, progress).await {
+            tracing::warn!("Timeout during postmaster stop, aborting Postgres.");
+            let aborted = request.mode == StopMode::Fast && {
+                process.signal_stop(StopMode::Immediate);
+                let wait = tokio::time::timeout(limit.unwrap_or_default(), process.ended());
+                wait.await.is_ok()
+            };
+            if !aborted {
+                process.kill().await;
+            }
+        }
+        if !self.no_backend_survives().await {
+            return false;
+        }
+        if request.mode == StopMode::Fast && !progress.judged {
+            progress.position = self.shutdown_position_if_clean().await;
+        }
+        progress.tell_backends_gone().await;
+        true
+    }
+
+    /// Waits at most `limit` for the postmaster to exit, and reports progress.
+    async fn wait_for_end(&self, process: &Process, mode: StopMode, limit: Option<Duration>, progress: &mut Progress<'_>) -> Waited {
+        let deadline = limit.map(Deadline::after);
+        let data_dir = self.data_dir();
+        let mut ended = std::pin::pin!(process.ended());
+        let mut tick = tokio::time::interval(POLL);
+        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut clients = Vec::new();
+        loop {
+            tokio::select! {
+                biased;
+                () = &mut ended => return Waited::Gone,
+                _ = tick.tick() => {}
+            }
+            if !progress.backends_gone {
+                let (process, data_dir) = (process.clone(), data_dir.clone());
+                let seen = blocking(move || {
+                    // Until the postmaster has taken notice of the signal it may still fork new backends.
+                    let noticed = PidFile::read(&data_dir).and_then(|file| file.status).is_some_and(|status| status == "stopping");
+                    // The backends of a dead postmaster are no longer its children.
+                    noticed.then(|| process.client_backends()).filter(|_| process.is_alive())
+                });
+                match seen.await {
+                    Some(backends) if backends.is_empty() => progress.tell_backends_gone().await,
+                    Some(backends) => clients = backends,
+                    None => {}
+                }
+            }
+            if mode == StopMode::Fast && !progress.judged {
+                self.judge_control_file(progress).await;
+            }
+            if deadline.is_some_and(Deadline::has_passed) {
+                if !progress.backends_gone && !clients.is_empty() {
+                    let limit = limit.unwrap_or_default().as_secs();
+                    tracing::warn!("Backends still alive after {limit}: {}", clients.join(", "));
+                }
+                return Waited::Late;
+            }
+        }
+    }
+
+    /// Checks whether the shutdown checkpoint is written. The postmaster may keep shipping WAL long afterwards.
+    async fn judge_control_file(&self, progress: &mut Progress<'_>) {
+        let data_dir = self.data_dir();
+        match blocking(move || ClusterState::peek(&data_dir)).await {
+            Some(ClusterState::ShutDown) | None => {
+                let Ok(data) = self.read_control_data(Deadline::after(PROGRAM)).await else { return };
+                match ClusterState::from_words(&data.cluster_state) {
+                    ClusterState::ShutDown => {
+                        progress.judged = true;
+                        // The shutdown checkpoint follows the exit of the last backend, even if no poll has seen that exit.
+                        progress.tell_backends_gone().await;
+                        let position = self.shutdown_position(&data).await;
+                        progress.position = Some(position);
+                        progress.tell(StopEvent::ShutDown(position)).await;
+                    }
+                    ClusterState::ShutDownInRecovery => progress.judged = true,
+                    _ => {}
+                }
+            }
+            Some(ClusterState::ShutDownInRecovery) => progress.judged = true,
+            Some(_) => {}
+        }
+    }
+
+    /// Where a primary ended, if it stopped cleanly.
+    async fn shutdown_position_if_clean(&self) -> Option<ShutdownPosition> {
+        let data = self.read_control_data(Deadline::after(PROGRAM)).await.ok()?;
+        if ClusterState::from_words(&data.cluster_state) != ClusterState::ShutDown {
+            return None;
+        }
+        Some(self.shutdown_position(&data).await)
+    }
+
+    /// Where a cleanly stopped primary ended, with the help of `pg_waldump`.
+    async fn shutdown_position(&self, data: &ControlData) -> ShutdownPosition {
+        let checkpoint = data.checkpoint;
+        let Some(timeline) = data.checkpoint_timeline else {
+            return waldump::shutdown_position(checkpoint, None, None, None);
+        };
+        // Of the two requested records, the first is the checkpoint. The error about the second gives its end.
+        let (stdout, stderr) = self.dump_wal(timeline, checkpoint, 2).await.unwrap_or_default();
+        let record = waldump::parse_record(&stdout);
+        let end = waldump::checkpoint_end(&stdout, &stderr, checkpoint);
+        let previous = match record.as_ref().and_then(|record| waldump::previous_to_read(checkpoint, record)) {
+            Some(lsn) => self.wal_record(timeline, lsn).await,
+            None => None,
+        };
+        waldump::shutdown_position(checkpoint, record.as_ref(), previous.as_ref(), end)
+    }
+
+    async fn wal_record(&self, timeline: dcs_core::model::Timeline, lsn: Lsn) -> Option<waldump::Record> {
+        let (stdout, stderr) = self.dump_wal(timeline, lsn, 1).await?;
+        stderr.trim().is_empty().then(|| waldump::parse_record(&stdout))?
+    }
+
+    /// What `pg_waldump` prints for `count` records from `lsn` on.
+    pub(crate) async fn dump_wal(&self, timeline: dcs_core::model::Timeline, lsn: Lsn, count: u8) -> Option<(String, String)> {
+        let program = Program::new(self.program("pg_waldump"))
+            .args(["-t", &timeline.to_string(), "-s", &lsn.to_string(), "-n", &count.to_string()])
+            .env("PGDATA", self.data_dir())
+            .in_english();
+        match program.run(&Cancel::never(), Some(Deadline::after(PROGRAM))).await {
+            Ok(done) => Some((done.stdout, done.stderr)),
+            Err(error) => {
+                tracing::error!("Failed to execute `{program}`: {}", chain(&error));
+                None
+            }
+        }
+    }
+
+    /// Runs a checkpoint to shorten the shutdown checkpoint. A failure does not prevent the stop.
+    pub(crate) async fn checkpoint_before_stop(&self, timeout: Option<Duration>) {
+        let deadline = Deadline::after(timeout.unwrap_or(Duration::from_secs(365 * 86_400)));
+        let checkpoint = async {
+            let mut connection = Connection::open(&self.target(), "Patroni", PATIENT_OPTIONS, deadline).await?;
+            connection.checkpoint(deadline).await
+        };
+        if let Err(error) = checkpoint.await {
+            tracing::error!("Exception during CHECKPOINT: {error}");
+        }
+    }
+
+    async fn call_before_stop(&self, deadline: Option<Deadline>) {
+        let settings = self.settings();
+        let Some(command) = &settings.postgresql.before_stop else { return };
+        let program = Program::new(&command.program).args(&command.arguments).loud();
+        match program.run(&Cancel::never(), deadline).await {
+            Ok(done) => tracing::info!("before_stop script `{program}` exited with {}", done.code()),
+            Err(error) => tracing::error!("Exception when calling `{program}`: {}", chain(&error)),
+        }
+    }
+}

@@ -1,0 +1,132 @@
+//! Cached state of the server.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use dcs_core::model::SystemId;
+
+use super::config::parameters::Parameters;
+use super::config::recovery::Recovery;
+use super::datadir::control::Identity;
+use super::process::postmaster::Process;
+use crate::types::observation::DataDir;
+use crate::types::server::CallbackEvent;
+
+/// The callback to run when a start has finished.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Pending {
+    /// Nothing is known about this start: `on_start`.
+    #[default]
+    Unset,
+    /// This event.
+    Event(CallbackEvent),
+    /// Nothing: it was found running, or a role change is called instead.
+    Nothing,
+}
+
+/// The bootstrap stage.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Stage {
+    /// No bootstrap is running.
+    #[default]
+    Normal,
+    /// Bootstrap with `initdb`: callbacks are suppressed until it completes.
+    Initdb,
+    /// Custom bootstrap: in addition, access is trusted and the configuration is left alone until it completes.
+    Custom {
+        /// Whether recovery settings left by the method stay.
+        keep_existing_recovery_conf: bool,
+    },
+}
+
+impl Stage {
+    /// Whether a bootstrap is running.
+    pub(super) fn is_bootstrap(self) -> bool {
+        self != Self::Normal
+    }
+
+    /// Whether a custom bootstrap is running.
+    pub(super) fn is_custom(self) -> bool {
+        matches!(self, Self::Custom { .. })
+    }
+}
+
+/// Where the agent's own connections go.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Addresses {
+    /// SQL: host, or nothing for the default socket.
+    pub(super) sql: String,
+    /// The replication protocol.
+    pub(super) replication: String,
+    /// The port of both.
+    pub(super) port: u16,
+}
+
+/// Cached facts about a `postgres` binary, valid until the file changes.
+#[derive(Debug)]
+pub(super) struct Binary {
+    /// The file.
+    pub(super) file: Option<Identity>,
+    /// Its version, e.g. 150013.
+    pub(super) version: Option<u32>,
+    /// Names that `--describe-config` knows, in lower case.
+    pub(super) described: BTreeSet<String>,
+}
+
+/// Everything that changes without the settings changing. Guarded by one lock that is never held across an await.
+#[derive(Debug, Default)]
+pub(super) struct CachedState {
+    /// The postmaster that was seen or launched last.
+    pub(super) postmaster: Option<Process>,
+    /// A start is in progress and determines its own result. Until the postmaster is launched, an unresponsive server is not a failure.
+    pub(super) start_under_way: bool,
+    /// The number of stop requests. A start that began before the last one must not bring the server up.
+    pub(super) stops: u64,
+    /// e.g. 150000; nothing while unknown.
+    pub(super) major: Option<u32>,
+    /// The number of the running server, e.g. 150013.
+    pub(super) running_version: Option<u32>,
+    /// Cached facts about the `postgres` binary.
+    pub(super) binary: Option<Arc<Binary>>,
+    /// Server parameters in effect.
+    pub(super) parameters: Parameters,
+    /// A server was adopted, and its parameters have not been read yet.
+    pub(super) unread: bool,
+    /// `synchronous_standby_names` as last decided; nothing: the agent has not decided.
+    pub(super) synchronous_names: Option<String>,
+    /// Whether `hot_standby_feedback` is on whatever is configured.
+    pub(super) feedback_enforced: bool,
+    /// Extra recovery settings of replicas.
+    pub(super) recovery_conf: BTreeMap<String, String>,
+    /// Recovery settings as last decided; stay after a promotion, where PostgreSQL ignores them.
+    pub(super) recovery: Option<Recovery>,
+    /// Where the agent's connections go.
+    pub(super) addresses: Addresses,
+    /// The callback to run when the current start has finished.
+    pub(super) pending: Pending,
+    /// Whether a start, stop or role callback has been due.
+    pub(super) callback_called: bool,
+    /// The bootstrap stage.
+    pub(super) stage: Stage,
+    /// The last data directory that was seen, for the case that the disk does not answer.
+    pub(super) data_dir: Option<DataDir>,
+    /// The control file that was seen last.
+    pub(super) control_file: Option<Identity>,
+    /// Whether the data is a clone that has not been claimed yet.
+    pub(super) copied: bool,
+    /// The system identifier, once read.
+    pub(super) system_id: Option<SystemId>,
+    /// Set when a running standby was adopted: comparisons of recovery settings ask for a reload until `postgresql.conf` has come under
+    /// control.
+    pub(super) reload_after_adoption: bool,
+    /// Recovery settings as the server has them, and what that was read under.
+    pub(super) current_recovery: Option<super::config::recovery::CurrentRecovery>,
+    /// The pid of a standby's postmaster that has no leftover failover slots.
+    pub(super) without_leftover_slots: Option<i32>,
+    /// The modification time of `pg_tblspc` when the volumes were last listed.
+    pub(super) tablespaces_changed: Option<std::time::SystemTime>,
+    /// The pid and start time of the last postmaster for which `on_stop` was due.
+    pub(super) reported_stop: Option<(i32, i64)>,
+    /// Whether `pg_rewind` runs, once tried.
+    pub(super) rewind_program: Option<bool>,
+}

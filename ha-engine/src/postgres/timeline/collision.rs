@@ -1,0 +1,171 @@
+//! Detects two different timelines with the same number.
+//!
+//! Two nodes that are promoted without knowing of each other can choose the same timeline number at the same position. Their history
+//! files are then identical, and both streaming and `pg_rewind` would mix the two. A promotion begins its timeline with a record that
+//! contains the time, so the checksum in that record's header tells them apart.
+
+use std::io::{Read, Seek, SeekFrom};
+
+use dcs_core::Deadline;
+use dcs_core::model::{HistoryLine, Lsn, Timeline};
+
+use crate::postgres::client::connection::{CONNECT_TIMEOUT, Connection, SHORT_OPTIONS};
+use crate::postgres::datadir::control_data::LocalPosition;
+use crate::postgres::{LocalPostgres, blocking};
+use crate::types::observation::Upstream;
+use crate::types::server::Namesake;
+
+/// The size of a record's header, which ends with the checksum.
+const RECORD_HEADER: u64 = 24;
+/// The size of the header of a file's first page.
+const FIRST_PAGE_HEADER: u64 = 40;
+/// The size of the header of any other page.
+const PAGE_HEADER: u64 = 24;
+
+/// Where the header of a record lies: a file in `pg_wal`, and the offset in it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Place {
+    file: String,
+    offset: u64,
+}
+
+impl Place {
+    /// The place of the first record on `timeline`, which begins at `switch`. `None` if its header goes on on the next page, which
+    /// is rare, or if the sizes cannot be.
+    fn of_first_record(timeline: Timeline, switch: Lsn, segment: u64, page: u64) -> Option<Self> {
+        let in_segment = switch.0.checked_rem(segment)?;
+        let offset = match (in_segment, in_segment.checked_rem(page)?) {
+            (0, _) => FIRST_PAGE_HEADER,
+            (_, 0) => in_segment + PAGE_HEADER,
+            _ => in_segment,
+        };
+        let number = switch.0 / segment;
+        let per_group = (1 << 32) / segment;
+        let file = format!("{:08X}{:08X}{:08X}", timeline.0, number.checked_div(per_group)?, number.checked_rem(per_group)?);
+        (page - offset % page >= RECORD_HEADER).then_some(Self { file, offset })
+    }
+}
+
+/// One timeline of a server's history.
+#[derive(Clone, Copy, Debug)]
+struct Span {
+    timeline: Timeline,
+    begin: Lsn,
+    /// How far the server has it; `None` for the timeline that a primary writes.
+    end: Option<Lsn>,
+}
+
+impl Span {
+    /// All timelines of a server that is on `current`, oldest first.
+    fn all(history: &[HistoryLine], current: Timeline, end: Option<Lsn>) -> Vec<Self> {
+        let ends = history.iter().map(|line| (Timeline(line.timeline), Some(line.lsn))).chain([(current, end)]);
+        let begins = [Lsn(0)].into_iter().chain(history.iter().map(|line| line.lsn));
+        ends.zip(begins).map(|((timeline, end), begin)| Self { timeline, begin, end }).collect()
+    }
+
+    fn has_first_record(&self) -> bool {
+        self.end.is_none_or(|end| end.0.saturating_sub(self.begin.0) >= FIRST_PAGE_HEADER + RECORD_HEADER)
+    }
+
+    /// Where a server with `history` has the first record of this timeline. A later timeline that begins in the same segment has a
+    /// copy of it, and the original may have been renamed or removed.
+    fn place_in(&self, history: &[Self], segment: u64, page: u64) -> Option<Place> {
+        let last = history.iter().rfind(|span| span.begin.0.checked_div(segment) == self.begin.0.checked_div(segment))?;
+        Place::of_first_record(last.timeline, self.begin, segment, page)
+    }
+}
+
+impl LocalPostgres {
+    /// Detects a timeline ID collision on the local timeline, or on the ancestor from which `pg_rewind` would start. Returns `None` if
+    /// there is none or it cannot be determined.
+    pub(crate) async fn namesake(
+        &self,
+        leader: &Upstream,
+        local: LocalPosition,
+        leader_timeline: Timeline,
+        leader_history: &[HistoryLine],
+        deadline: Deadline,
+    ) -> Option<Namesake> {
+        if leader_history.is_empty() {
+            return None;
+        }
+        let own = Span::all(&self.read_history_file(local.timeline).await?.0, local.timeline, local.in_recovery.then_some(local.lsn));
+        let theirs = Span::all(leader_history, leader_timeline, None);
+        let common: Vec<(&Span, &Span)> =
+            own.iter().zip(&theirs).take_while(|(own, theirs)| (own.timeline, own.begin) == (theirs.timeline, theirs.begin)).collect();
+        // No promotion began the first timeline. If the newest common one is the same, so are its ancestors.
+        let newest = common.iter().skip(1).rfind(|(own, theirs)| own.has_first_record() && theirs.has_first_record());
+        if let Some((span, _)) = newest
+            && self.first_records_differ(span, &own, (leader, &theirs), deadline).await == Some(true)
+        {
+            return Some(Namesake::BeganOtherwise);
+        }
+        theirs.iter().skip(common.len()).any(|span| span.timeline == local.timeline).then_some(Namesake::BeganElsewhere)
+    }
+
+    async fn first_records_differ(
+        &self,
+        span: &Span,
+        own: &[Span],
+        (leader, theirs): (&Upstream, &[Span]),
+        deadline: Deadline,
+    ) -> Option<bool> {
+        let control = self.read_control_data(deadline).await.ok()?;
+        let number = |label| control.value(label).and_then(|value| value.parse().ok());
+        let (segment, page) = (number("Bytes per WAL segment")?, number("WAL block size")?);
+        let own = self.read_own_wal(&span.place_in(own, segment, page)?).await?;
+        Some(own != self.read_wal_of(leader, &span.place_in(theirs, segment, page)?, deadline).await?)
+    }
+
+    /// The header at `place`, in hexadecimal digits.
+    async fn read_own_wal(&self, place: &Place) -> Option<String> {
+        let (path, offset) = (self.data_dir().join("pg_wal").join(&place.file), place.offset);
+        blocking(move || {
+            let mut header = [0; RECORD_HEADER as usize];
+            let mut file = std::fs::File::open(path).ok()?;
+            file.seek(SeekFrom::Start(offset)).ok()?;
+            file.read_exact(&mut header).ok()?;
+            Some(header.iter().map(|byte| format!("{byte:02x}")).collect())
+        })
+        .await
+    }
+
+    /// The same on another server. The user for rewinding may read it.
+    async fn read_wal_of(&self, leader: &Upstream, place: &Place, deadline: Deadline) -> Option<String> {
+        let sql = format!(
+            "SELECT pg_catalog.encode(pg_catalog.pg_read_binary_file('pg_wal/{}', {}, {RECORD_HEADER}, true), 'hex')",
+            place.file, place.offset
+        );
+        let ask = async {
+            let deadline = deadline.at_most(CONNECT_TIMEOUT * 2);
+            let mut connection = Connection::open(&self.leader_target(leader), "Patroni", SHORT_OPTIONS, deadline).await?;
+            connection.query(&sql, deadline).await
+        };
+        match ask.await {
+            Ok(rows) => rows.first().and_then(|row| row.text(0).map(str::to_owned)),
+            Err(error) => {
+                tracing::info!("could not read WAL file {} on {} to compare timelines: {error}", place.file, leader.name);
+                None
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_is_found_behind_the_headers_of_its_page() {
+        let place = |switch: &str| {
+            let found = Place::of_first_record(Timeline(2), switch.parse().expect("a position"), 16 << 20, 8192);
+            found.map(|place| (place.file, place.offset))
+        };
+        let file = |name: &str, offset| Some((name.to_owned(), offset));
+        assert_eq!(place("0/50000A0"), file("000000020000000000000005", 0xA0));
+        assert_eq!(place("0/5000000"), file("000000020000000000000005", 40));
+        assert_eq!(place("1/FF002000"), file("0000000200000001000000FF", 0x2000 + 24));
+        assert_eq!(place("0/5001FF0"), None, "its header goes on on the next page");
+        assert_eq!(Place::of_first_record(Timeline(2), Lsn(1), 0, 0), None);
+    }
+}

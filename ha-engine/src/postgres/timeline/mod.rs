@@ -1,0 +1,9 @@
+//! Timeline histories: detecting divergence and running `pg_rewind`.
+
+pub(super) mod collision;
+pub(super) mod divergence;
+pub(super) mod history;
+pub(super) mod keep_wal;
+pub(super) mod rewind;
+pub(super) mod skipped_timelines;
+pub(super) mod waldump;

@@ -1,0 +1,401 @@
+//! Runs `pg_rewind`, so that a diverged data directory can follow its source again.
+
+use std::time::Duration;
+
+use dcs_core::Deadline;
+use dcs_core::model::{HistoryLine, Lsn, Timeline};
+
+use super::history;
+use crate::cancel::Cancel;
+use crate::postgres::client::connection::{Connection, NEUTRAL_OPTIONS, PATIENT_OPTIONS, SHORT_OPTIONS};
+use crate::postgres::client::walsender::{Walsender, WalsenderError};
+use crate::postgres::datadir::control::{ClusterState, ReadError};
+use crate::postgres::datadir::rewind_mark;
+use crate::postgres::process::archive_commands::missing_segment;
+use crate::postgres::process::runner::{Program, RunError};
+use crate::postgres::process::{options, processes};
+use crate::postgres::{LocalPostgres, PROGRAM, blocking, shown};
+use crate::types::observation::Upstream;
+use crate::types::server::{RewindOutcome, StopHook, StopMode, StopOutcome, StopRequest};
+
+/// Timeout for a short query on the source.
+const QUESTION: Duration = Duration::from_secs(6);
+
+/// How long `pg_rewind` may do no I/O. An unresponsive source must not block the node forever.
+const PATIENCE: Duration = Duration::from_secs(15 * 60);
+
+/// How running `pg_rewind` ended.
+enum Attempt {
+    Done,
+    Cancelled,
+    Failed {
+        /// It may have changed something.
+        begun: bool,
+    },
+}
+
+impl LocalPostgres {
+    pub(crate) async fn rewind_to(&self, source: &Upstream, source_checkpointed: bool, cancel: &Cancel) -> RewindOutcome {
+        let not_yet = |reason: String| RewindOutcome::NotYet(reason);
+        if !self.stop_for_rewind().await {
+            let reason = "Can not run pg_rewind because postgres is still running";
+            tracing::warn!("{reason}");
+            return not_yet(reason.to_owned());
+        }
+        let (path, programs) = (self.data_dir(), [self.program("pg_rewind")]);
+        // A former engine of this very process may have left it running.
+        if !blocking(move || processes::working_on(&path, &programs)).await.is_empty() {
+            return not_yet("another pg_rewind is running on the data directory".to_owned());
+        }
+        let half_rewound = self.is_half_rewound().await;
+        if half_rewound && self.has_new_control_file().await {
+            tracing::error!("Can not run pg_rewind again: the machine went down before what it had written was on disk");
+            return RewindOutcome::Failed;
+        }
+        // Files may be partially written now, and must not be archived.
+        if !half_rewound {
+            self.archive_ready_wal(cancel).await;
+        }
+        if cancel.is_cancelled() {
+            return not_yet("cancelled".to_owned());
+        }
+        if let Err(reason) = self.check_source(source, source_checkpointed, cancel).await {
+            return not_yet(reason);
+        }
+        let Some(timelines) = self.timelines_of(source).await else {
+            return not_yet(format!("could not read the timeline history of {}", source.name));
+        };
+        if half_rewound && !self.was_rewound_to(&timelines).await {
+            tracing::error!("Can not run pg_rewind again: the data have pages of a history that {} does not share", source.name);
+            return RewindOutcome::Failed;
+        }
+        if half_rewound {
+            let Ok(control) = self.read_control_data(Deadline::after(PROGRAM)).await else {
+                let damaged = self.control_file_is_damaged().await;
+                return if damaged { RewindOutcome::Failed } else { not_yet("cannot read the control file".to_owned()) };
+            };
+            let local = control.checkpoint_timeline.max(control.minimum_recovery_timeline).unwrap_or(Timeline(1));
+            if self.has_reused_timeline(&timelines, local).await {
+                tracing::error!(
+                    "cannot resume pg_rewind: {} has since started another timeline {local}; reinitialize this node",
+                    source.name
+                );
+                return RewindOutcome::Failed;
+            }
+        }
+        if self.may_read_files_of(source).await == Some(false) {
+            let function = "pg_catalog.pg_read_binary_file(text, bigint, bigint, boolean)";
+            tracing::error!("cannot rewind: grant the rewind user EXECUTE on function {function} on {}", source.name);
+            return RewindOutcome::Refused(source.name.clone());
+        }
+        match self.without_lost_and_found(Vec::new(), self.run_rewind(source, &timelines, half_rewound, cancel)).await {
+            Attempt::Done => RewindOutcome::Done,
+            Attempt::Cancelled => not_yet("cancelled".to_owned()),
+            Attempt::Failed { begun } if self.is_not_in_recovery(source, Deadline::after(QUESTION)).await => {
+                tracing::error!("Failed to rewind from healthy primary: {}", source.name);
+                if begun { RewindOutcome::Failed } else { RewindOutcome::Refused(source.name.clone()) }
+            }
+            Attempt::Failed { .. } => {
+                let reason = format!("Failed to rewind because primary {} become unreachable", source.name);
+                tracing::warn!("{reason}");
+                // The attempt may have damaged the control file: then no other attempt can succeed.
+                if self.control_file_is_damaged().await { RewindOutcome::Failed } else { not_yet(reason) }
+            }
+        }
+    }
+
+    /// Whether the rewind user may call the function that `pg_rewind` first needs after it has begun to write.
+    async fn may_read_files_of(&self, source: &Upstream) -> Option<bool> {
+        let sql = "SELECT pg_catalog.has_function_privilege('pg_catalog.pg_read_binary_file(text, bigint, bigint, boolean)', 'EXECUTE')";
+        let deadline = Deadline::after(QUESTION);
+        let mut connection = Connection::open(&self.leader_target(source), "Patroni", SHORT_OPTIONS, deadline).await.ok()?;
+        Some(connection.query(sql, deadline).await.ok()?.first()?.flag(0))
+    }
+
+    /// Whether the control file was read and rules out another attempt. A read timeout is no evidence of damage.
+    async fn control_file_is_damaged(&self) -> bool {
+        match self.control.read(self.program("pg_controldata"), &self.data_dir(), Deadline::after(PROGRAM)).await {
+            Ok(data) => !data.rewindable,
+            Err(error) => matches!(error, ReadError::Rejected(_)),
+        }
+    }
+
+    /// Whether an interrupted rewind left the data. Call it before changing the data: it removes the marker of a rewind that finished on
+    /// its own, which the next control file change would make look interrupted.
+    pub(crate) async fn is_half_rewound(&self) -> bool {
+        let path = self.data_dir();
+        let half_rewound = blocking(move || rewind_mark::is_half_rewound(&path)).await;
+        if !half_rewound {
+            self.remove_rewind_mark().await;
+        }
+        half_rewound
+    }
+
+    /// Removes the marker once the data is fully rewound or replaced.
+    pub(crate) async fn remove_rewind_mark(&self) {
+        let path = self.data_dir();
+        if let Err(error) = blocking(move || rewind_mark::remove(&path)).await {
+            tracing::error!("could not remove the rewind marker, which may prevent PostgreSQL from starting: {error}");
+        }
+    }
+
+    async fn put_rewind_mark(&self, timelines: &[String]) {
+        let (path, source) = (self.data_dir(), timelines.last().cloned().unwrap_or_default());
+        if let Err(error) = blocking(move || rewind_mark::put(&path, &source)).await {
+            // Without a rewind the node would never come back.
+            tracing::warn!("cannot create the rewind marker beside the data directory: {error}; an interrupted rewind will go undetected");
+        }
+    }
+
+    /// The source's timelines with their start positions, or `None` if it cannot be queried.
+    async fn timelines_of(&self, source: &Upstream) -> Option<Vec<String>> {
+        let target = self.upstream_target(source, &self.settings().postgresql.authentication.replication).writable();
+        let deadline = Deadline::after(QUESTION);
+        let ask = async {
+            let mut walsender = Walsender::open(&target, deadline).await?;
+            let timeline = walsender.identify(deadline).await?.timeline;
+            // The first one has no history.
+            let history = if timeline > Timeline(1) { walsender.history(timeline, deadline).await? } else { None };
+            Ok::<_, WalsenderError>((timeline, history.unwrap_or_default()))
+        };
+        match ask.await {
+            Ok((timeline, history)) => Some(timelines(timeline, &history::parse(&history))),
+            Err(error) => {
+                tracing::error!("Exception when working with primary via replication connection: {}", dcs_core::chain(&error));
+                None
+            }
+        }
+    }
+
+    /// Whether this history includes the one from which an interrupted rewind copied pages. Pages of another history would go undetected.
+    async fn was_rewound_to(&self, timelines: &[String]) -> bool {
+        let path = self.data_dir();
+        blocking(move || rewind_mark::source(&path)).await.is_some_and(|source| timelines.contains(&source))
+    }
+
+    /// Whether the source has started a timeline with the ID `local` since the interrupted rewind. `pg_rewind` would take it for ours,
+    /// report that there is nothing to do, and leave the mixed pages in place.
+    async fn has_reused_timeline(&self, timelines: &[String], local: Timeline) -> bool {
+        let path = self.data_dir();
+        let marked = blocking(move || rewind_mark::source(&path)).await;
+        let mut later = timelines.iter().skip_while(|timeline| Some(*timeline) != marked.as_ref()).skip(1);
+        later.any(|timeline| timeline.starts_with(&format!("{} ", local.0)))
+    }
+
+    /// Whether `pg_rewind` has written its last file. Another attempt would take the data for a part of the source's history, and leave
+    /// them as they are.
+    async fn has_new_control_file(&self) -> bool {
+        let path = self.data_dir();
+        blocking(move || ClusterState::peek(&path)).await == Some(ClusterState::InArchiveRecovery)
+    }
+
+    async fn stop_for_rewind(&self) -> bool {
+        if self.postmaster().await.is_none() {
+            return true;
+        }
+        let request =
+            StopRequest { mode: StopMode::Fast, checkpoint_first: false, hook: StopHook::Run, timeout: None, part_of_restart: false };
+        matches!(self.stop_server(request, None).await, StopOutcome::Stopped(_))
+    }
+
+    /// Checks that the source is a primary whose control file already has its timeline, because `pg_rewind` trusts the control file.
+    async fn check_source(&self, source: &Upstream, checkpointed: bool, cancel: &Cancel) -> Result<(), String> {
+        if checkpointed && !self.is_not_in_recovery(source, Deadline::after(QUESTION)).await {
+            return Err(format!("{} is not accessible or not a primary", source.name));
+        }
+        if !checkpointed && !source.remote {
+            let reason = format!("Waiting for checkpoint on {} before rewind", source.name);
+            tracing::info!("{reason}");
+            return Err(reason);
+        }
+        let settings = self.settings();
+        let authentication = &settings.postgresql.authentication;
+        // A superuser can run the checkpoint; other users can only check for one. Verify the member key's claim too: it may predate a power
+        // failure and another promotion.
+        let runs_it = !checkpointed && authentication.rewind() == &authentication.superuser;
+        let checked = if runs_it { self.checkpoint_on(source, cancel).await } else { self.has_checkpoint(source).await };
+        checked.map_err(|reason| {
+            tracing::warn!("Can not use {} for rewind: {reason}", source.name);
+            format!("Can not use {} for rewind: {reason}", source.name)
+        })
+    }
+
+    /// Runs CHECKPOINT on the source without a time limit.
+    async fn checkpoint_on(&self, source: &Upstream, cancel: &Cancel) -> Result<(), &'static str> {
+        let run = async {
+            let deadline = Deadline::after(Duration::from_secs(86_400));
+            let mut connection = Connection::open(&self.leader_target(source), "Patroni", PATIENT_OPTIONS, deadline).await?;
+            let rows = connection.query("SELECT pg_catalog.pg_is_in_recovery()", deadline).await?;
+            if rows.first().is_none_or(|row| row.flag(0)) {
+                return Ok(false);
+            }
+            connection.checkpoint(deadline).await.map(|()| true)
+        };
+        let done = tokio::select! {
+            done = run => done,
+            () = cancel.cancelled() => return Err("cancelled"),
+        };
+        match done {
+            Ok(true) => Ok(()),
+            Ok(false) => Err("is_in_recovery=true"),
+            Err(error) => {
+                tracing::error!("Exception during CHECKPOINT: {error}");
+                Err("not accessible or not healthy")
+            }
+        }
+    }
+
+    async fn has_checkpoint(&self, source: &Upstream) -> Result<(), &'static str> {
+        let sql = "SELECT NOT pg_catalog.pg_is_in_recovery() AND pg_catalog.substr(pg_catalog.pg_walfile_name(\
+             pg_catalog.pg_current_wal_lsn()), 1, 8) = pg_catalog.lpad(pg_catalog.upper(pg_catalog.to_hex(timeline_id)), 8, '0') \
+             FROM pg_catalog.pg_control_checkpoint()";
+        let deadline = Deadline::after(QUESTION);
+        let ask = async {
+            let mut connection = Connection::open(&self.leader_target(source), "Patroni", SHORT_OPTIONS, deadline).await?;
+            connection.query(sql, deadline).await
+        };
+        match ask.await {
+            Ok(rows) if rows.first().is_some_and(|row| row.flag(0)) => Ok(()),
+            Ok(_) => Err("leader has not run a checkpoint yet"),
+            Err(error) => {
+                tracing::error!("Exception when working with leader: {error}");
+                Err("not accessible or not healthy")
+            }
+        }
+    }
+
+    /// Runs `pg_rewind`, fetching WAL that it misses and cannot fetch itself. `half_rewound`: an earlier attempt has changed the data already.
+    async fn run_rewind(&self, source: &Upstream, timelines: &[String], half_rewound: bool, cancel: &Cancel) -> Attempt {
+        let settings = self.settings();
+        let settings = &settings.postgresql;
+        let major = self.major().await.unwrap_or_default();
+        let conninfo =
+            crate::postgres::client::conninfo::ConnInfo::for_upstream(source, settings.authentication.rewind(), &settings.database)
+                .with("target_session_attrs", "read-write");
+        let handover = self.hand_over(conninfo, major).await;
+        tracing::info!("running pg_rewind from {}", handover.connstring);
+
+        let restore_command = self.configured_value("restore_command").await.filter(|command| !command.is_empty());
+        // Before 15 it looked for the configuration in the data directory only.
+        let restores_itself =
+            restore_command.is_some() && (major >= 150_000 || (major >= 130_000 && settings.config_dir == settings.data_dir));
+        let mut program = Program::new(self.program("pg_rewind"));
+        if restores_itself {
+            program = program.arg("--restore-target-wal");
+            if major >= 150_000 && settings.config_dir != settings.data_dir {
+                program = program.arg(format!("--config-file={}", shown(&self.paths().postgresql_conf)));
+            }
+        }
+        let extra = options::rewind(settings.replica_method_sections.get("rewind").unwrap_or(&serde_json::Value::Null));
+        extra.errors.iter().for_each(|error| tracing::error!("{error}"));
+        let program = program
+            .args(&extra.arguments)
+            .arg("-D")
+            .arg(&settings.data_dir)
+            .args(["--source-server", &handover.connstring])
+            .in_english()
+            .patience(PATIENCE)
+            .env("PGOPTIONS", format!("{NEUTRAL_OPTIONS} -c statement_timeout=0"));
+        let program = handover.give_to(program).outliving();
+        if cancel.is_cancelled() {
+            return Attempt::Cancelled;
+        }
+        let cancel = &cancel.outright();
+        let mut begun = false;
+        let mut fetched = std::collections::BTreeSet::new();
+        loop {
+            self.put_rewind_mark(timelines).await;
+            let done = match program.run(cancel, None).await {
+                Ok(done) => done,
+                Err(error) => {
+                    tracing::info!("pg_rewind exit code=None");
+                    tracing::error!("{}", dcs_core::chain(&error));
+                    if cancel.is_cancelled() {
+                        return Attempt::Cancelled;
+                    }
+                    // A program that could not be started, for example during a package upgrade, has changed nothing.
+                    use std::io::ErrorKind::{ExecutableFileBusy, NotFound, OutOfMemory, PermissionDenied, WouldBlock};
+                    let not_started = [NotFound, PermissionDenied, ExecutableFileBusy, OutOfMemory, WouldBlock];
+                    begun |= !matches!(&error, RunError::Io { source, .. } if not_started.contains(&source.kind()));
+                    if !(half_rewound || begun) {
+                        self.remove_rewind_mark().await;
+                    }
+                    return Attempt::Failed { begun };
+                }
+            };
+            tracing::info!("pg_rewind exit code={}", done.code());
+            tracing::info!(" stdout={}", done.stdout);
+            tracing::info!(" stderr={}", done.stderr);
+            begun |= has_begun(&done.stdout, &done.stderr, done.code() == 1);
+            if done.success() || !(half_rewound || begun) {
+                self.remove_rewind_mark().await;
+            }
+            if done.success() {
+                return Attempt::Done;
+            }
+            let (Some(command), false) = (&restore_command, restores_itself) else { return Attempt::Failed { begun } };
+            let Some(missing) = missing_segment(&done.stderr).or_else(|| missing_segment(&done.stdout)) else {
+                return Attempt::Failed { begun };
+            };
+            // A segment that is still reported missing after a fetch would be fetched forever.
+            if !fetched.insert(missing.clone()) || !self.restore_segment(command, &missing, cancel).await {
+                tracing::info!("Failed to fetch WAL segment {missing} required for pg_rewind");
+                return Attempt::Failed { begun };
+            }
+        }
+    }
+}
+
+/// The timelines that lead to `current`, with their start positions. An ID alone may have been used twice.
+fn timelines(current: Timeline, history: &[HistoryLine]) -> Vec<String> {
+    let begins = std::iter::once(Lsn::ZERO).chain(history.iter().map(|line| line.lsn));
+    let numbers = history.iter().map(|line| line.timeline).chain([current.0]);
+    numbers.zip(begins).map(|(number, begin)| format!("{number} {begin}")).collect()
+}
+
+/// Whether `pg_rewind` may have changed something. It prints the common checkpoint, reads both directories and the local WAL, and then begins
+/// to write. `gave_up`: it exited by itself, so its last error is the reason.
+fn has_begun(stdout: &str, stderr: &str, gave_up: bool) -> bool {
+    const WHILE_READING: [&str; 7] = [
+        "could not fetch file list",
+        "could not open directory",
+        "could not read directory",
+        "could not read symbolic link",
+        "could not read WAL record",
+        "could not restore file",
+        "is of different type in source and target",
+    ];
+    let reason = stderr.lines().rfind(|line| line.starts_with("pg_rewind: error: ") || line.starts_with("pg_rewind: fatal: "));
+    let was_reading = gave_up && reason.is_some_and(|line| WHILE_READING.iter().any(|error| line.contains(error)));
+    !was_reading && [stdout, stderr].iter().any(|said| said.contains("rewinding from last common checkpoint"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_errors_of_the_reading_phase_show_that_nothing_was_changed() {
+        for (errors, gave_up, begun) in [
+            ("error: could not fetch file list: ERROR:  permission denied for function pg_ls_dir", true, false),
+            ("fatal: could not open directory \"d/lost+found\": Permission denied", true, false),
+            ("error: could not open file \"x\": No such file\npg_rewind: fatal: could not read WAL record at 0/1", true, false),
+            ("error: could not open directory \"x\"", false, true),
+            ("error: could not open directory \"x\"\npg_rewind: fatal: could not fsync file \"y\"", true, true),
+            ("error: could not write file \"x\": No space left on device", true, true),
+        ] {
+            let stderr = format!("pg_rewind: rewinding from last common checkpoint at 0/1 on timeline 1\npg_rewind: {errors}\n");
+            assert_eq!(has_begun("", &stderr, gave_up), begun, "{errors}");
+        }
+    }
+
+    #[test]
+    fn a_history_is_a_part_of_those_that_go_on_from_it() {
+        let line = |timeline, lsn| HistoryLine { timeline, lsn: Lsn(lsn), reason: String::new(), timestamp: None, new_leader: None };
+        let second = timelines(Timeline(2), &[line(1, 0x100)]);
+        assert_eq!(second, ["1 0/0", "2 0/100"]);
+        let third = timelines(Timeline(3), &[line(1, 0x100), line(2, 0x200)]);
+        assert!(third.contains(&second[1]) && !second.contains(&third[2]));
+        assert!(!timelines(Timeline(2), &[line(1, 0x180)]).contains(&second[1]), "another timeline of this number");
+    }
+}

@@ -1,0 +1,270 @@
+//! The routers that an agent knows, and its requests that they hold their clients during a planned stop of the primary.
+//!
+//! ```text
+//!   CHECKPOINT ─► announce a hold ─► every router has drained, or `drain_timeout` ─► stop PostgreSQL ─► withdraw the hold
+//! ```
+//!
+//! Routers call the agent, so they need no listener and no key in the store. They affect only when a primary stops, never whether.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+use dcs_core::Deadline;
+use dcs_core::model::{Role, ServerState};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::ports::Postgres;
+use crate::settings::GlobalConfig;
+
+/// The longest time between two calls of a live router.
+pub const HEARTBEAT: Duration = Duration::from_secs(5);
+/// A router that has not called for this long is forgotten.
+const SILENCE: Duration = HEARTBEAT.saturating_add(Duration::from_secs(3));
+/// Each router occupies one connection of the REST API.
+const MAX_ROUTERS: usize = 256;
+
+/// A request to hold clients.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Hold {
+    /// Identifies it within this process.
+    pub id: u64,
+    /// When the primary stops, whether the routers have drained or not.
+    pub drain_by: Instant,
+    /// When routers resume, whatever has happened.
+    pub until: Instant,
+}
+
+/// Why a router was not registered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("this agent already has {MAX_ROUTERS} routers, which is the limit")]
+#[non_exhaustive]
+pub struct TooManyRouters;
+
+#[derive(Clone, Copy, Debug)]
+struct Router {
+    called_at: Instant,
+    /// The newest hold for which it has drained; 0 if none.
+    drained: u64,
+}
+
+impl Router {
+    fn expires_at(&self) -> Instant {
+        self.called_at + SILENCE
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Notice {
+    hold: Option<Hold>,
+    last_id: u64,
+    closed: bool,
+}
+
+/// The routers of one agent. Clones share their state.
+#[derive(Clone, Debug, Default)]
+pub struct Routers {
+    known: watch::Sender<BTreeMap<String, Router>>,
+    notice: watch::Sender<Notice>,
+}
+
+impl Routers {
+    /// Records a call of the router `name`, which has drained for the hold `drained`.
+    ///
+    /// # Errors
+    ///
+    /// The router is new, and the limit is reached.
+    pub fn register(&self, name: &str, drained: Option<u64>) -> Result<(), TooManyRouters> {
+        let now = Instant::now();
+        // An ID from the previous agent process must not confirm a later hold.
+        let drained = drained.filter(|id| self.hold().is_some_and(|hold| hold.id == *id)).unwrap_or_default();
+        let (mut outcome, mut is_new) = (Ok(()), false);
+        self.known.send_modify(|known| {
+            known.retain(|_, router| now < router.expires_at());
+            let before = known.get(name).map(|router| router.drained);
+            if before.is_none() && known.len() >= MAX_ROUTERS {
+                outcome = Err(TooManyRouters);
+                return;
+            }
+            is_new = before.is_none();
+            known.insert(name.to_owned(), Router { called_at: now, drained: drained.max(before.unwrap_or_default()) });
+        });
+        if is_new {
+            tracing::info!("router {name} connected");
+        }
+        outcome
+    }
+
+    /// Forgets a router that is shutting down.
+    pub fn unregister(&self, name: &str) {
+        if self.known.send_if_modified(|known| known.remove(name).is_some()) {
+            tracing::info!("router {name} disconnected");
+        }
+    }
+
+    /// The current request, unless it has expired.
+    pub fn hold(&self) -> Option<Hold> {
+        self.notice.borrow().hold.filter(|hold| Instant::now() < hold.until)
+    }
+
+    /// Completes at the first change of [`Routers::hold`] or [`Routers::is_closed`] after this call.
+    pub fn changed(&self) -> impl Future<Output = ()> + Send + use<> {
+        let mut notice = self.notice.subscribe();
+        async move {
+            // The end of the last sender is a change too.
+            let _ = notice.changed().await;
+        }
+    }
+
+    /// Tells waiting calls that the agent is exiting.
+    pub fn close(&self) {
+        self.notice.send_modify(|notice| notice.closed = true);
+    }
+
+    /// Whether the agent is exiting.
+    pub fn is_closed(&self) -> bool {
+        self.notice.borrow().closed
+    }
+
+    /// Prepares a planned stop: runs a checkpoint of at most `checkpoint_limit`, then has all routers drain and hold. Returns `None`
+    /// immediately if `postgres` is not a running primary, there is no router, or `quorate.drain_timeout` is 0.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future withdraws the hold.
+    pub async fn drain(&self, postgres: &dyn Postgres, config: &GlobalConfig, checkpoint_limit: Option<Duration>) -> Option<Drained> {
+        let (policy, local) = (config.drain(), postgres.local());
+        let serves = matches!(local.role, Role::Primary | Role::StandbyLeader) && local.state == ServerState::Running;
+        if !serves || policy.drain_timeout.is_zero() || self.pending(u64::MAX).is_empty() {
+            return None;
+        }
+        let checkpointed = postgres.flush_buffers(checkpoint_limit).await;
+        Some(self.hold_clients(policy.drain_timeout, policy.hold_timeout, checkpointed).await)
+    }
+
+    async fn hold_clients(&self, drain_timeout: Duration, hold_timeout: Duration, checkpointed: bool) -> Drained {
+        let (began, mut id) = (Instant::now(), 0);
+        self.notice.send_modify(|notice| {
+            notice.last_id += 1;
+            id = notice.last_id;
+            notice.hold = Some(Hold { id, drain_by: began + drain_timeout, until: began + drain_timeout + hold_timeout });
+        });
+        let mut drained = Drained { routers: self.clone(), id, checkpointed, took: Duration::ZERO, late: Vec::new() };
+        let (deadline, mut calls) = (Deadline::at(began + drain_timeout), self.known.subscribe());
+        let late = loop {
+            let pending = self.pending(id);
+            match pending.iter().map(|(_, expires_at)| *expires_at).min() {
+                Some(expiry) if !deadline.has_passed() => {
+                    drop(deadline.earlier(Deadline::at(expiry)).bound("routers", calls.changed()).await)
+                }
+                _ => break pending,
+            }
+        };
+        (drained.took, drained.late) = (began.elapsed(), late.into_iter().map(|(name, _)| name).collect());
+        if drained.late.is_empty() {
+            tracing::info!("{drained}");
+        } else {
+            tracing::warn!("{drained}");
+        }
+        drained
+    }
+
+    /// The live routers that have not drained for the hold `id`, and when each would be forgotten.
+    fn pending(&self, id: u64) -> Vec<(String, Instant)> {
+        let (known, now) = (self.known.borrow(), Instant::now());
+        let pending = known.iter().filter(|(_, router)| router.drained < id && now < router.expires_at());
+        pending.map(|(name, router)| (name.clone(), router.expires_at())).collect()
+    }
+}
+
+/// The result of a drain. Dropping it withdraws the hold; routers then resume as soon as a primary accepts writes.
+#[derive(Debug)]
+#[must_use]
+pub struct Drained {
+    routers: Routers,
+    id: u64,
+    /// Whether a checkpoint was attempted before the drain.
+    pub(crate) checkpointed: bool,
+    took: Duration,
+    late: Vec<String>,
+}
+
+impl fmt::Display for Drained {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let millis = self.took.as_millis();
+        match self.late.as_slice() {
+            [] => write!(f, "all connected routers drained in {millis} ms"),
+            late => write!(f, "these routers did not drain within {millis} ms, so their open transactions will fail: {}", late.join(", ")),
+        }
+    }
+}
+
+impl Drop for Drained {
+    fn drop(&mut self) {
+        self.routers.notice.send_if_modified(|notice| notice.hold.take_if(|hold| hold.id == self.id).is_some());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DRAIN: Duration = Duration::from_secs(5);
+    const HOLD: Duration = Duration::from_secs(30);
+
+    fn with(names: &[&str]) -> Routers {
+        let routers = Routers::default();
+        names.iter().for_each(|name| routers.register(name, None).unwrap());
+        routers
+    }
+
+    /// Drains while `confirming` confirm after one second.
+    async fn drain(routers: &Routers, confirming: &[&str]) -> Drained {
+        let confirm = async {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            confirming.iter().for_each(|name| routers.register(name, routers.hold().map(|hold| hold.id)).unwrap());
+        };
+        tokio::join!(routers.hold_clients(DRAIN, HOLD, true), confirm).0
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_drain_waits_for_every_router_but_no_longer_than_its_timeout() {
+        let routers = with(&["a", "b"]);
+        let drained = drain(&routers, &["a", "b"]).await;
+        assert_eq!((drained.took, drained.late.len()), (Duration::from_secs(1), 0));
+        drop(drained);
+        assert_eq!(routers.hold(), None);
+        let drained = drain(&routers, &["a"]).await;
+        assert_eq!((drained.took, drained.late.as_slice()), (DRAIN, &["b".to_owned()][..]), "b confirmed only the previous hold");
+        tokio::time::sleep(HOLD).await;
+        assert_eq!(routers.hold(), None, "the hold expires although it was not withdrawn");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn silent_and_departed_routers_are_not_waited_for() {
+        let routers = with(&["silent"]);
+        tokio::time::sleep(SILENCE - Duration::from_secs(2)).await;
+        routers.register("departed", None).unwrap();
+        routers.unregister("departed");
+        let drained = drain(&routers, &[]).await;
+        assert_eq!((drained.took, drained.late.len()), (Duration::from_secs(2), 0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_confirmation_of_an_unknown_hold_does_not_count() {
+        let routers = Routers::default();
+        routers.register("a", Some(7)).unwrap();
+        assert_eq!(drain(&routers, &[]).await.late, ["a"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_number_of_routers_is_limited() {
+        let routers = Routers::default();
+        (0..MAX_ROUTERS).for_each(|number| routers.register(&number.to_string(), None).unwrap());
+        assert_eq!((routers.register("new", None), routers.register("0", None)), (Err(TooManyRouters), Ok(())));
+        tokio::time::sleep(SILENCE).await;
+        assert_eq!(routers.register("new", None), Ok(()));
+    }
+}

@@ -1,0 +1,158 @@
+//! Mutual exclusion between making a failsafe promise and taking the leader lock (rule X20).
+//!
+//! A leader without the store continues if every other member promises to stay out of elections for one lease. Its request can
+//! arrive at any time, even while this node waits for the store, and needs an immediate answer. One value therefore holds both
+//! states, and each operation on it is atomic. Failsafe requests are refused from before a lock request is sent until the lock is
+//! certainly not ours. No lock request is sent while a promise holds.
+//!
+//! ```text
+//!            answer ── refused while a claim stands ──► promise, for ttl
+//!             begin ── refused while a promise holds ─► request under way ── settle ─► ours until … / not ours / unknown
+//!               see ── what a view shows ends a claim, or begins one
+//! ```
+//!
+//! Failsafe mode relies on the result: while a promise holds, this node has no lease and cannot get one. A delayed lock request
+//! that succeeds at the store does not make it the leader.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use dcs_core::model::{Lsn, MemberName};
+use dcs_core::{LeaderLease, Moment};
+
+/// The body of a failsafe request from a leader that cannot reach the store.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FailsafeCall {
+    /// The leader.
+    pub name: MemberName,
+    /// How its server is reached.
+    pub conn_url: String,
+    /// How its agent is reached.
+    pub api_url: String,
+    /// The positions of its slots, and its own position under its slot name. `None` if it could not read them.
+    pub slots: Option<BTreeMap<String, Lsn>>,
+}
+
+/// A promise to a leader without the store that this node stays out of elections.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Promise {
+    /// The request that was acknowledged.
+    pub to: Arc<FailsafeCall>,
+    made_at: Moment,
+    /// The end of the promise, by the `ttl` known when it was made.
+    until: Moment,
+}
+
+impl Promise {
+    /// Whether it binds this node at `now`. A larger `ttl` extends it, because the leader may have known that value already. A
+    /// smaller one does not shorten it, because the leader may not know of the change.
+    pub fn is_in_force(&self, ttl: Duration, now: Moment) -> bool {
+        now < self.until.max(self.made_at + ttl)
+    }
+}
+
+/// The kind of a lock request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Wanted {
+    /// Acquire a free lock.
+    New,
+    /// Renew the lock that the last view showed as ours.
+    Again,
+}
+
+/// A lock request in flight, from [`Exclusion::begin`] to [`Exclusion::settle`]. If dropped, it stays in flight for ever.
+#[derive(Debug)]
+#[must_use = "as long as it is not settled, every other leader is refused"]
+pub struct Request(Wanted);
+
+/// The outcome of a lock request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Settled {
+    /// The lock is ours.
+    Ours(LeaderLease),
+    /// The lock is not ours.
+    NotOurs,
+    /// The outcome is unknown.
+    Unknown,
+}
+
+/// This node claims the lock, so it cannot make a failsafe promise.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Claimed;
+
+/// This node's claim to the lock, or its failsafe promise.
+#[derive(Clone, Debug, Default)]
+pub struct Exclusion {
+    /// A request is under way.
+    under_way: bool,
+    /// A request for a new lock may have succeeded; only a view can tell.
+    unsettled: bool,
+    /// Until then the lock counts as ours, unless a view shows that it is not.
+    ours_until: Option<Moment>,
+    promise: Option<Promise>,
+}
+
+impl Exclusion {
+    /// Whether this node has, or may be about to get, the lock.
+    pub fn claims(&self, now: Moment) -> bool {
+        self.under_way || self.unsettled || self.ours_until.is_some_and(|until| now < until)
+    }
+
+    /// The promise that binds this node at `now`.
+    pub fn promise(&self, ttl: Duration, now: Moment) -> Option<&Promise> {
+        self.promise.as_ref().filter(|promise| promise.is_in_force(ttl, now))
+    }
+
+    /// Answers a failsafe request with a promise.
+    ///
+    /// # Errors
+    ///
+    /// This node claims the lock itself. No promise was made.
+    pub fn answer(&mut self, call: FailsafeCall, ttl: Duration, now: Moment) -> Result<(), Claimed> {
+        if self.claims(now) {
+            return Err(Claimed);
+        }
+        let earlier = self.promise.take().map_or(now, |earlier| earlier.until);
+        self.promise = Some(Promise { to: Arc::new(call), made_at: now, until: earlier.max(now + ttl) });
+        Ok(())
+    }
+
+    /// Starts a lock request. Nothing may be sent to the store without the returned [`Request`].
+    ///
+    /// # Errors
+    ///
+    /// A promise is in force. Nothing has changed.
+    pub fn begin(&mut self, wanted: Wanted, ttl: Duration, now: Moment) -> Result<Request, Promise> {
+        if let Some(promise) = self.promise(ttl, now) {
+            return Err(promise.clone());
+        }
+        self.under_way = true;
+        Ok(Request(wanted))
+    }
+
+    /// Ends a lock request. A lease may be used only after it was passed here.
+    pub fn settle(&mut self, request: Request, outcome: Settled) {
+        self.under_way = false;
+        match outcome {
+            Settled::Ours(lease) => (self.unsettled, self.ours_until, self.promise) = (false, Some(lease.valid_until()), None),
+            Settled::NotOurs => (self.unsettled, self.ours_until) = (false, None),
+            // After a renewal the claim ends with the last lease. After an acquisition it ends when a view refutes it.
+            Settled::Unknown => self.unsettled |= request.0 == Wanted::New,
+        }
+    }
+
+    /// Records whether a view, loaded after all earlier requests, shows the lock as ours.
+    pub fn see(&mut self, is_ours: bool, ttl: Duration, now: Moment) {
+        self.unsettled = false;
+        self.ours_until = is_ours.then(|| self.ours_until.filter(|until| now < *until).unwrap_or(now + ttl));
+    }
+
+    /// Records that the lock was released.
+    pub fn let_go(&mut self) {
+        (self.unsettled, self.ours_until) = (false, None);
+    }
+}
+
+#[cfg(test)]
+mod tests;

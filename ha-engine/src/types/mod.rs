@@ -1,0 +1,10 @@
+//! Plain data that the ports and the decision rules share. Nothing here depends on either.
+
+pub mod exclusion;
+pub mod observation;
+pub(crate) mod restart;
+pub(crate) mod server;
+pub(crate) mod severity;
+pub(crate) mod slots;
+pub mod sync_names;
+pub mod sync_sample;

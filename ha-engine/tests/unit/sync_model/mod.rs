@@ -1,0 +1,509 @@
+//! A model of a cluster that runs the real synchronous replication rules.
+//!
+//! Standbys lag, disconnect and stay on old timelines. Agents die between any two steps, and the lock changes hands repeatedly.
+//! `synchronous_standby_names` takes effect with a delay, and `/sync` writes may arrive late. Every promoted node must have every
+//! acknowledged commit. Disabling any one rule makes some history lose a commit.
+
+mod histories;
+mod server;
+mod succession;
+
+use dcs_core::model::{ClusterView, Revision};
+use dcs_core::model::{HistoryLine, Lsn, Member, MemberName, SyncRecord, SyncState, Timeline};
+
+use super::electorate::Electorate;
+use super::promotion::prepare;
+use super::quorum::{is_safe, quorum_of};
+use super::testing::member;
+use super::{Next, Scene, Wanted, awaits_voters, next_move};
+use crate::decide::election::ballot::{Ballot, Said, judge};
+use crate::decide::election::position::{Lineage, Position};
+use crate::decide::state::sync_proof::{Proof, Retention};
+use crate::decide::tests::global;
+use crate::settings::{GlobalConfig, SyncMode};
+use crate::types::sync_names::{Kind, Names, StandbyNames};
+use crate::types::sync_sample::{SyncSample, SyncWord, Walsender};
+
+/// Which rules are in force.
+#[derive(Clone, Copy, PartialEq)]
+struct Rules {
+    /// X2: positions are projected onto the newest timeline.
+    lineage: bool,
+    /// X4: in quorum mode every change of `synchronous_standby_names` restarts the proof.
+    fresh_proof: bool,
+    /// X5: `/sync` is rewritten before a promotion.
+    key_before_promotion: bool,
+    /// X21: a node that was elected by an older `/sync` releases the lock.
+    bound_verdict: bool,
+    /// X22: after a write of unknown outcome `/sync` is written once more before anything is built on it.
+    confirmed_key: bool,
+    /// X23: no standby is proven before commits wait.
+    text_in_force: bool,
+}
+
+const ALL: Rules =
+    Rules { lineage: true, fresh_proof: true, key_before_promotion: true, bound_verdict: true, confirmed_key: true, text_in_force: true };
+
+/// A server and the agent beside it.
+#[derive(Clone)]
+struct Node {
+    name: MemberName,
+    /// What it has flushed. Every number is used once, and later ones are larger.
+    log: Vec<u32>,
+    timeline: u32,
+    /// Where the timelines before were left: its history file.
+    history: Vec<HistoryLine>,
+    up: bool,
+    /// Whether it streams from the primary, and the position that it has acknowledged.
+    streams: bool,
+    told: Option<u64>,
+}
+
+impl Node {
+    /// A standby is on the timeline that its position is on, and has the history file of that one.
+    fn take_timeline_of(&mut self, source: &Self) {
+        let position = length(&self.log);
+        let left = source.history.iter().find(|line| position <= line.lsn.0);
+        self.timeline = left.map_or(source.timeline, |line| line.timeline);
+        self.history = source.history.iter().filter(|line| line.timeline < self.timeline).cloned().collect();
+    }
+}
+
+/// What can happen.
+#[derive(Clone, Copy)]
+enum Event {
+    Write,
+    Receive,
+    Tell,
+    Move,
+    /// The text comes into force.
+    Settle,
+    /// A write of `/sync` arrives that its writer has given up.
+    Arrive,
+    Connect,
+    Disconnect,
+    /// It forgets what was proven.
+    RestartAgent,
+    /// The primary writes `/history`.
+    PublishHistory,
+    LosePrimary,
+    Down,
+    Up,
+    Configure,
+    Tag,
+    Race,
+}
+
+/// How often each happens; every history multiplies them by its own factors, so that some have lazy agents, some slow
+/// standbys, some a bad network.
+const EVENTS: [(Event, u32); 16] = [
+    (Event::Write, 20),
+    (Event::Receive, 20),
+    (Event::Tell, 16),
+    (Event::Move, 12),
+    (Event::Settle, 8),
+    (Event::Arrive, 3),
+    (Event::Connect, 12),
+    (Event::Disconnect, 2),
+    (Event::RestartAgent, 1),
+    (Event::PublishHistory, 4),
+    (Event::LosePrimary, 5),
+    (Event::Down, 3),
+    (Event::Up, 3),
+    (Event::Configure, 1),
+    (Event::Tag, 1),
+    (Event::Race, 12),
+];
+
+/// What belongs to the one primary.
+struct Primary {
+    at: usize,
+    text: String,
+    names: StandbyNames,
+    /// What commits go by; the text comes into force later.
+    in_force: StandbyNames,
+    /// Whether every write of the key has come to an end.
+    confirmed: bool,
+    /// Up to where clients have their answers.
+    answered: usize,
+    /// When it was promoted.
+    since: usize,
+    proof: Proof,
+}
+
+struct World {
+    rules: Rules,
+    dice: fastrand::Rng,
+    nodes: Vec<Node>,
+    members: Vec<Member>,
+    cfg: GlobalConfig,
+    sync: SyncRecord,
+    revision: u64,
+    /// Writes of the key that are under way, and what each expects.
+    late: Vec<(SyncRecord, u64)>,
+    /// Whether a writer may give up.
+    late_writes: bool,
+    history: Vec<HistoryLine>,
+    primary: Option<Primary>,
+    acknowledged: Vec<u32>,
+    next: u32,
+    events: usize,
+    weights: Vec<(Event, u32)>,
+    /// How many events a new primary waits for its voters.
+    patience: usize,
+    /// How often a node is reached in a race, in eighths.
+    reach: u8,
+}
+
+/// Why a history ended early.
+#[derive(Debug)]
+#[expect(dead_code, reason = "shown by a failing test")]
+enum Lost {
+    /// A node was promoted without an acknowledged commit.
+    Commit { node: MemberName, commit: u32, sync: SyncRecord },
+    /// A possible winner may lack a commit that is being acknowledged (SAF9).
+    Safety { sync: SyncRecord, in_force: StandbyNames },
+    /// All nodes are up, and none may lead.
+    Leader { sync: SyncRecord },
+}
+
+fn length(log: &[u32]) -> u64 {
+    u64::try_from(log.len()).expect("short")
+}
+
+impl World {
+    fn new(seed: u64, rules: Rules) -> Self {
+        let mut dice = fastrand::Rng::with_seed(seed);
+        let count = dice.usize(3..=5);
+        let names: Vec<String> = ('a'..).take(count).map(String::from).collect();
+        let node = |name: &String| Node {
+            name: MemberName::from(name.as_str()),
+            log: Vec::new(),
+            timeline: 1,
+            history: Vec::new(),
+            up: true,
+            streams: false,
+            told: None,
+        };
+        let mut cfg = global(serde_json::json!({}));
+        cfg.synchronous_mode = if dice.u8(0..4) == 0 { SyncMode::On } else { SyncMode::Quorum };
+        cfg.synchronous_node_count = dice.u32(1..=2);
+        cfg.synchronous_mode_strict = dice.bool();
+        let primary = Primary {
+            at: 0,
+            text: String::new(),
+            names: StandbyNames::default(),
+            in_force: StandbyNames::default(),
+            confirmed: false,
+            answered: 0,
+            since: 0,
+            proof: Proof::default(),
+        };
+        Self {
+            rules,
+            nodes: names.iter().map(node).collect(),
+            members: names.iter().map(|name| member(name)).collect(),
+            cfg,
+            sync: SyncRecord { leader: Some(MemberName::from("a")), ..SyncRecord::default() },
+            revision: 1,
+            late: Vec::new(),
+            late_writes: true,
+            history: Vec::new(),
+            primary: Some(primary),
+            acknowledged: Vec::new(),
+            next: 0,
+            events: 0,
+            weights: EVENTS.iter().map(|(event, weight)| (*event, weight * [1, 2, 4, 12][dice.usize(0..4)])).collect(),
+            patience: dice.usize(0..40),
+            reach: dice.u8(3..=8),
+            dice,
+        }
+    }
+
+    fn chance(&mut self, one_in: u32) -> bool {
+        self.dice.u32(0..one_in) == 0
+    }
+
+    fn number(&mut self) -> u32 {
+        self.next += 1;
+        self.next
+    }
+
+    // ---- the store -------------------------------------------------------------------------------------------------
+
+    /// Writes the key if it is as expected.
+    fn put(&mut self, record: SyncRecord, expected: u64) {
+        if self.revision == expected {
+            (self.sync, self.revision) = (record, self.revision + 1);
+        }
+    }
+
+    /// One of the writes that are under way arrives.
+    fn arrive(&mut self) {
+        if !self.late.is_empty() {
+            let (record, expected) = self.late.swap_remove(self.dice.usize(0..self.late.len()));
+            self.put(record, expected);
+        }
+    }
+
+    /// Checks that every possible winner has the commits that are being acknowledged.
+    fn check_safety(&self) -> Result<(), Lost> {
+        let Some(primary) = &self.primary else { return Ok(()) };
+        let voters: Names = self.sync.standbys.iter().cloned().collect();
+        let mine = self.sync.leader.as_ref() == Some(&self.nodes[primary.at].name);
+        let (number, named) = (primary.in_force.number_of_named(), primary.in_force.named());
+        if mine && is_safe(quorum_of(&self.sync), &voters, number, &named) {
+            return Ok(());
+        }
+        Err(Lost::Safety { sync: self.sync.clone(), in_force: primary.in_force.clone() })
+    }
+
+    fn write(&mut self) {
+        let number = self.number();
+        if let Some(primary) = &self.primary {
+            self.nodes[primary.at].log.push(number);
+        }
+        self.answer();
+    }
+
+    /// A standby connects; what the primary does not have is rewound.
+    fn connect(&mut self, standby: usize) {
+        let Some(primary) = &self.primary else { return };
+        let source = self.nodes[primary.at].clone();
+        let node = &mut self.nodes[standby];
+        if standby == primary.at || !node.up {
+            return;
+        }
+        let common = node.log.iter().zip(&source.log).take_while(|(own, theirs)| own == theirs).count();
+        node.log.truncate(common);
+        node.take_timeline_of(&source);
+        (node.streams, node.told) = (true, None);
+    }
+
+    fn receive(&mut self, standby: usize, most: usize) {
+        let Some(primary) = &self.primary else { return };
+        let source = self.nodes[primary.at].clone();
+        let node = &mut self.nodes[standby];
+        if node.up && node.streams {
+            let end = source.log.len().min(node.log.len() + most);
+            let begin = node.log.len();
+            node.log.extend_from_slice(&source.log[begin..end]);
+            node.take_timeline_of(&source);
+        }
+    }
+
+    fn tell(&mut self, standby: usize) {
+        let node = &mut self.nodes[standby];
+        if node.up && node.streams {
+            node.told = Some(length(&node.log));
+        }
+        self.answer();
+    }
+
+    // ---- the agent of the primary ----------------------------------------------------------------------------------
+
+    fn wanted(&self) -> Wanted {
+        Wanted::of(&self.cfg)
+    }
+
+    /// One move of the pass; false if there was nothing to do.
+    fn make_move(&mut self) -> bool {
+        if self.rules.confirmed_key && self.primary.as_ref().is_some_and(|primary| !primary.confirmed) {
+            self.revision += 1;
+        }
+        let expected = self.revision;
+        let given_up = self.late_writes && self.dice.u8(0..4) == 0;
+        let sample = self.sample();
+        let Some(primary) = &self.primary else { return false };
+        let led_by_me = self.sync.leader.as_ref() == Some(&self.nodes[primary.at].name) || !self.rules.key_before_promotion;
+        let early = self.events < primary.since + self.patience;
+        if early && awaits_voters(self.cfg.synchronous_mode, led_by_me, &primary.names, &sample) {
+            return false;
+        }
+        let scene = Scene {
+            me: &self.nodes[primary.at].name.clone(),
+            members: &self.members,
+            wanted: self.wanted(),
+            record: &self.sync,
+            sample: &sample,
+            proof: &primary.proof,
+        };
+        let retention = if self.rules.fresh_proof { Retention::of(self.cfg.synchronous_mode) } else { Retention::Careless };
+        let made = next_move(&scene, &primary.names, retention);
+        if let Some(primary) = &mut self.primary {
+            (primary.proof, primary.confirmed) = (made.proof, true);
+        }
+        if made.record_needed {
+            self.write();
+        }
+        match made.next {
+            Next::Stop(_) => return false,
+            Next::Write(record, ..) if given_up => {
+                self.late.push((record, expected));
+                if let Some(primary) = &mut self.primary {
+                    primary.confirmed = false;
+                }
+                // What keeps the store from answering may keep standbys from streaming as well.
+                if self.dice.bool() {
+                    for node in &mut self.nodes {
+                        if self.dice.bool() {
+                            (node.streams, node.told) = (false, None);
+                        }
+                    }
+                }
+            }
+            Next::Write(record, ..) => self.put(record, expected),
+            Next::Set(text, _) => self.set_names(&text),
+        }
+        true
+    }
+
+    /// The primary is fenced, crashed or partitioned. Its data is unchanged.
+    fn lose_primary(&mut self, crashed: bool) {
+        if let Some(primary) = self.primary.take() {
+            self.nodes[primary.at].up = !crashed;
+        }
+        for node in &mut self.nodes {
+            (node.streams, node.told) = (false, None);
+        }
+    }
+
+    // ---- what happens ------------------------------------------------------------------------------------------------
+
+    /// The nodes that `event` can happen to.
+    fn concerned(&self, event: Event) -> Vec<usize> {
+        let primary = self.primary.as_ref().map(|primary| primary.at);
+        let fits = |at: usize, node: &Node| match event {
+            Event::Receive | Event::Tell | Event::Disconnect => node.up && node.streams,
+            Event::Connect => primary.is_some_and(|primary| primary != at) && node.up && !node.streams,
+            Event::Write | Event::Move | Event::Settle | Event::RestartAgent | Event::PublishHistory | Event::LosePrimary => {
+                primary == Some(at)
+            }
+            Event::Down => node.up && primary != Some(at),
+            Event::Up => !node.up,
+            Event::Race => primary.is_none() && node.up,
+            Event::Arrive => !self.late.is_empty(),
+            Event::Configure | Event::Tag => true,
+        };
+        self.nodes.iter().enumerate().filter(|(at, node)| fits(*at, node)).map(|(at, _)| at).collect()
+    }
+
+    fn event(&mut self) -> Result<(), Lost> {
+        self.events += 1;
+        let possible: Vec<(Event, u32, Vec<usize>)> = self
+            .weights
+            .iter()
+            .map(|(event, weight)| (*event, *weight, self.concerned(*event)))
+            .filter(|(_, _, nodes)| !nodes.is_empty())
+            .collect();
+        let mut drawn = self.dice.u32(0..possible.iter().map(|(_, weight, _)| weight).sum());
+        let chosen = possible.iter().find(|(_, weight, _)| {
+            let hit = drawn < *weight;
+            drawn = drawn.saturating_sub(*weight);
+            hit
+        });
+        let Some((event, _, nodes)) = chosen else { return Ok(()) };
+        let node = nodes[self.dice.usize(0..nodes.len())];
+        match event {
+            Event::Write => self.write(),
+            Event::Receive => {
+                let most = self.dice.usize(1..=6);
+                self.receive(node, most);
+                if self.dice.bool() {
+                    self.tell(node);
+                }
+            }
+            Event::Tell => self.tell(node),
+            Event::Move => drop(self.make_move()),
+            Event::Settle => self.settle_text(),
+            Event::Arrive => self.arrive(),
+            Event::Connect => self.connect(node),
+            Event::Disconnect => (self.nodes[node].streams, self.nodes[node].told) = (false, None),
+            Event::RestartAgent => {
+                if let Some(primary) = &mut self.primary {
+                    (primary.proof, primary.confirmed) = (Proof::default(), false);
+                }
+            }
+            Event::PublishHistory => {
+                if let Some(primary) = &self.primary {
+                    self.history.clone_from(&self.nodes[primary.at].history);
+                }
+            }
+            Event::LosePrimary => {
+                let crashed = self.dice.bool();
+                self.lose_primary(crashed);
+            }
+            Event::Down => {
+                self.nodes[node].up = false;
+                (self.nodes[node].streams, self.nodes[node].told) = (false, None);
+            }
+            Event::Up => self.nodes[node].up = true,
+            Event::Configure => match self.dice.u8(0..8) {
+                0 => {
+                    let quorum = self.cfg.synchronous_mode == SyncMode::Quorum;
+                    self.cfg.synchronous_mode = if quorum { SyncMode::On } else { SyncMode::Quorum };
+                }
+                1..4 => self.cfg.synchronous_node_count = self.dice.u32(1..=2),
+                _ => self.cfg.synchronous_mode_strict = self.dice.bool(),
+            },
+            Event::Tag => {
+                let nosync = self.dice.bool();
+                self.members[node].record.tags.0.insert("nosync".to_owned(), nosync.into());
+            }
+            Event::Race => self.race(node, true)?,
+        }
+        Ok(())
+    }
+
+    /// Everybody connects, receives everything and says so.
+    fn flow(&mut self) {
+        for at in 0..self.nodes.len() {
+            if !self.nodes[at].streams {
+                self.connect(at);
+            }
+            self.receive(at, 10_000);
+            self.tell(at);
+        }
+    }
+
+    /// Everything is up and connected from now on: how many moves the goal takes.
+    fn settle(&mut self) -> Result<usize, Lost> {
+        for at in 0..self.nodes.len() {
+            self.nodes[at].up = true;
+            self.members[at].record.tags.0.clear();
+        }
+        self.late_writes = false;
+        while !self.late.is_empty() {
+            self.arrive();
+        }
+        for _ in 0..2 {
+            for at in 0..self.nodes.len() {
+                self.race(at, false)?;
+            }
+        }
+        if self.primary.is_none() {
+            return Err(Lost::Leader { sync: self.sync.clone() });
+        }
+        // What a change of the mode leaves behind takes one move more.
+        let primary = self.primary.as_ref();
+        let mixed = primary.is_some_and(|primary| match self.cfg.synchronous_mode {
+            SyncMode::Quorum => primary.names.kind == Kind::Priority,
+            _ => primary.names.kind == Kind::Quorum || self.sync.quorum > 0,
+        });
+        let (mut moves, mut idle) = (0_usize, 0);
+        self.settle_text();
+        self.flow();
+        while idle < 3 {
+            if self.make_move() {
+                (moves, idle) = (moves + 1, 0);
+            } else {
+                idle += 1;
+            }
+            self.settle_text();
+            self.flow();
+            assert!(moves < 20, "the goal is not reached: /sync {:?}, {:?}", self.sync, self.primary.as_ref().map(|primary| &primary.text));
+        }
+        self.late_writes = true;
+        Ok(moves.saturating_sub(usize::from(mixed)))
+    }
+}
