@@ -1,40 +1,18 @@
 #![doc = include_str!("../README.md")]
 
-mod builder;
 pub mod cli;
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub mod cluster_json;
+mod client;
 pub mod config;
+mod console;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod ctl;
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub mod first_process;
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub mod for_the_shell;
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub mod http_client;
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub mod peers;
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub mod python;
+mod format;
+mod process;
 #[cfg(feature = "raft")]
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub mod raft_controller;
-#[cfg(feature = "raft")]
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub mod raft_json;
-#[cfg(feature = "raft")]
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub mod raft_recover;
-#[cfg(feature = "raft")]
-#[cfg(test)]
-mod raft_testing;
+mod raft;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod rest;
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub mod service_manager;
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub mod stores;
+mod router;
 pub mod supervise;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod telemetry;
@@ -42,13 +20,38 @@ pub mod telemetry;
 pub use ha_engine::driver::Ended;
 pub use ha_engine::{Command, EngineHandle, NotPrimary};
 
-pub use crate::builder::AgentBuilder;
-pub use crate::config::{Environment, LocalConfig};
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
+pub use crate::client::http as http_client;
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
+pub use crate::client::peers;
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
+pub use crate::config::stores;
 #[doc(inline)]
-pub use crate::stores::builtin_stores;
+pub use crate::config::stores::builtin_stores;
+pub use crate::config::{Environment, LocalConfig};
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
+pub use crate::console::completions as for_the_shell;
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
+pub use crate::format::cluster_json;
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
+pub use crate::format::python;
+#[cfg(feature = "raft")]
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
+pub use crate::format::raft_json;
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
+pub use crate::process::pid1 as first_process;
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
+pub use crate::process::systemd as service_manager;
+#[cfg(feature = "raft")]
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
+pub use crate::raft::controller as raft_controller;
+#[cfg(feature = "raft")]
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
+pub use crate::raft::recover as raft_recover;
+pub use crate::supervise::builder::AgentBuilder;
 pub use crate::supervise::{Agent, StartError};
 
-// What the guide says is compiled, and run where it needs no server.
+// Compiles the guide's examples, and runs those that need no server.
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/embedding.md")]
 mod embedding_guide {}

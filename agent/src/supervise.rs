@@ -1,35 +1,40 @@
-//! Bringing an agent up, keeping it in touch with the operating system, and taking it down in order.
+//! Starts, reloads and shuts down an agent.
 //!
 //! ```text
 //!   configuration ─► store, PostgreSQL, peers ─► engine starts ─► REST API ─► engine runs
-//!   SIGHUP, POST /reload ─► engine reads the files again ─► store, REST API, peers, log follow
-//!   SIGTERM, SIGINT ─► REST API ends ─► engine stops PostgreSQL and lets go of the lock
+//!   SIGHUP, POST /reload ─► engine reloads the files ─► store, REST API, peers and log are updated
+//!   SIGTERM, SIGINT ─► routers drain ─► REST API stops ─► engine stops PostgreSQL and releases the lock
 //! ```
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
-use dcs_core::tls::TlsError;
-use dcs_core::{BootClock, Dcs, chain};
+use dcs_core::{Dcs, chain};
 use ha_engine::driver::{Ended, Engine, Parts};
+use ha_engine::health::Level;
 use ha_engine::ports::{LeaseGuard, NoLeaseGuard};
 use ha_engine::postgres::lease_guard::{GuardProcess, Relief};
 use ha_engine::postgres::{LocalPostgres, umask};
+use ha_engine::routers::Drained;
 use ha_engine::settings::{EffectiveSettings, LeaseGuardMode, SettingsError, SettingsSource};
 use ha_engine::watchdog::MachineWatchdog;
 use ha_engine::{Command, EngineHandle};
 use serde_json::{Map, Value};
 use tokio::sync::watch;
 
-use crate::builder::AgentBuilder;
-use crate::config::{AgentSettings, ConfigError, CtlSettings, LocalConfig};
-use crate::http_client::{HttpClientError, HttpClientSettings};
-use crate::peers::HttpPeers;
+use self::builder::AgentBuilder;
+use crate::client::http::{HttpClientError, HttpClientSettings};
+use crate::client::peers::HttpPeers;
+use crate::config::{AgentSettings, ConfigError, CtlSettings, LocalConfig, RestApiSettings, stores};
+use crate::process::clock::AlarmClock;
 use crate::rest::{self, RestError, RestServer};
-use crate::stores;
 use crate::telemetry::LogHandle;
 
-/// Why an agent could not be brought up.
+/// The limit of the checkpoint before routers are drained at shutdown.
+const SHUTDOWN_CHECKPOINT: Duration = Duration::from_secs(10);
+
+/// Why an agent could not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The configuration cannot be used.
@@ -38,21 +43,21 @@ pub enum StartError {
     /// The store cannot be used.
     #[error(transparent)]
     Store(#[from] crate::config::KeyError),
-    /// The settings that result from it cannot be used.
+    /// The effective settings are invalid.
     #[error(transparent)]
     Settings(#[from] SettingsError),
-    /// Other agents could not be asked.
-    #[error("the settings for calling other agents cannot be used")]
+    /// The HTTP client for other agents could not be built.
+    #[error("invalid HTTP client settings for requests to other members")]
     Client(#[from] HttpClientError),
     /// The REST API could not be opened.
     #[error(transparent)]
     Rest(#[from] RestError),
-    /// The agent must not run here.
+    /// The engine refused to start on this node.
     #[error("{0}")]
     Refused(String),
 }
 
-/// Settings that tell others when the local files were read again.
+/// A settings source that signals when the local files are reloaded.
 #[derive(Debug)]
 struct ReloadingSource {
     settings: Arc<AgentSettings>,
@@ -72,7 +77,7 @@ impl SettingsSource for ReloadingSource {
 
     fn reload_local(&self) -> Result<bool, SettingsError> {
         let outcome = self.settings.reload_local();
-        // Certificates may be new even if the files of the configuration are not. If those are, they count when they are taken.
+        // Certificates may have changed even if the configuration has not. A changed configuration is announced when it is applied.
         if !matches!(outcome, Ok(true)) {
             self.tell();
         }
@@ -83,6 +88,14 @@ impl SettingsSource for ReloadingSource {
         let outcome = self.settings.take_local(dynamic);
         self.tell();
         outcome
+    }
+
+    fn site(&self) -> Option<String> {
+        self.settings.site()
+    }
+
+    fn review(&self, dynamic: &Map<String, Value>) -> Vec<String> {
+        self.settings.review(dynamic)
     }
 
     fn initial_dynamic(&self) -> Map<String, Value> {
@@ -112,8 +125,8 @@ pub struct Agent {
 }
 
 impl Agent {
-    /// Brings an agent up: connects to the store (and waits for it), takes over a PostgreSQL that runs already, opens the
-    /// REST API, and starts deciding. `stop` ends the waiting. From then on the process has the umask that PostgreSQL wants.
+    /// Starts an agent: waits for the store, adopts a running PostgreSQL, opens the REST API and starts the HA loop. `stop` cancels the
+    /// wait. Sets the process umask to the one that PostgreSQL needs.
     ///
     /// There is no lease guard, whatever is configured: see [`Agent::start_guarded`].
     ///
@@ -124,9 +137,9 @@ impl Agent {
         Self::builder(local).start(stop).await
     }
 
-    /// The same with a lease guard, which is this program once more, called with `lease-guard GENERATION DATA_DIR`. Its `main`
-    /// must then do nothing but [`lease_guard::run`](ha_engine::postgres::lease_guard::run), before it starts a thread. A program
-    /// that does not would do its own work a second time.
+    /// Like [`Agent::start`], with a lease guard. The guard is this program, run with `lease-guard GENERATION DATA_DIR`. Its `main` must
+    /// then call only [`lease_guard::run`](ha_engine::postgres::lease_guard::run), before it starts a thread. Otherwise the program would
+    /// run its own work a second time.
     ///
     /// # Errors
     ///
@@ -137,16 +150,17 @@ impl Agent {
 
     /// Prepares an agent with other stores, or one that leaves the umask alone. By default it starts as with [`Agent::start`].
     pub fn builder(local: LocalConfig) -> AgentBuilder {
-        AgentBuilder { local, ready: None, lease_guard: false, keep_umask: false }
+        AgentBuilder { local, ready: None, lease_guard: false, keep_umask: false, on_waiting: || () }
     }
 
     pub(crate) async fn bring_up(
         local: LocalConfig,
         guarded: bool,
         keep_umask: bool,
+        on_waiting: fn(),
         stop: impl Future<Output = ()> + Send,
     ) -> Result<Option<Self>, StartError> {
-        let clock: Arc<dyn dcs_core::Clock> = Arc::new(BootClock);
+        let clock: Arc<dyn dcs_core::Clock> = Arc::new(AlarmClock);
         let settings = Arc::new(AgentSettings::new(local)?);
         let store = settings.local().store()?;
         let effective = settings.effective(&settings.initial_dynamic())?;
@@ -161,9 +175,9 @@ impl Agent {
         let begun = tokio::select! {
             biased;
             () = stop => Ok(None),
-            begun = Self::begin(dcs, store.raft_node(), clock, settings, effective, guarded) => begun.map(Some),
+            begun = Self::begin(dcs, store.raft_node(), clock, settings, effective, guarded, on_waiting) => begun.map(Some),
         };
-        // Whoever tries again needs what the store holds: its files and its address, if this is a node of it.
+        // Release the embedded Raft node's files and address, so that the caller can retry.
         match begun {
             Ok(Some(agent_with)) => Ok(Some(agent_with(store))),
             Ok(None) => {
@@ -177,7 +191,7 @@ impl Agent {
         }
     }
 
-    /// Everything that comes when the store is open. What it returns makes an agent with this store.
+    /// The startup steps after the store is open.
     async fn begin(
         dcs: Arc<dyn Dcs>,
         raft: Option<stores::RaftNode>,
@@ -185,6 +199,7 @@ impl Agent {
         settings: Arc<AgentSettings>,
         effective: Arc<EffectiveSettings>,
         guarded: bool,
+        on_waiting: fn(),
     ) -> Result<impl FnOnce(stores::Access) -> Self, StartError> {
         let peers = Arc::new(HttpPeers::new(client(settings.local().ctl()?).await?));
         let postgres = LocalPostgres::new(Arc::clone(&effective), Arc::clone(&clock));
@@ -199,8 +214,9 @@ impl Agent {
         let peers_of_engine = Arc::clone(&peers) as _;
         let parts = Parts { dcs, postgres, peers: peers_of_engine, watchdog, lease_guard, clock, source, settings: effective };
         let (mut engine, handle) = Engine::new(parts);
-        engine.start().await.map_err(StartError::Refused)?;
         let (rest_settings, warnings) = settings.local().rest_api()?;
+        let started = if raft.is_some() { start_with_raft(&mut engine, &rest_settings, on_waiting).await } else { engine.start().await };
+        started.map_err(StartError::Refused)?;
         for warning in warnings {
             tracing::warn!("{warning}");
         }
@@ -214,13 +230,13 @@ impl Agent {
         &self.handle
     }
 
-    /// Tells in the status of the node when the queue of `log` is long.
+    /// Adds the queue length of `log` to the status when it is high.
     pub fn show_log_queue(&self, log: LogHandle) {
         self.rest.show_log_queue(log);
     }
 
-    /// Runs until the engine ends, or `stop` completes: then ends in order. Follows reloads meanwhile, and calls `reloaded`
-    /// with the local configuration for what is outside the agent (its log).
+    /// Runs until the engine ends or `stop` completes, then shuts down gracefully. After each reload, calls `reloaded` with the local
+    /// configuration, for settings outside the agent such as logging.
     pub async fn run(mut self, stop: impl Future<Output = ()> + Send, mut reloaded: impl FnMut(&LocalConfig) + Send) -> Ended {
         let mut stop = std::pin::pin!(stop);
         loop {
@@ -233,7 +249,7 @@ impl Agent {
                 () = &mut stop => break,
                 Ok(()) = self.reloads.changed() => {
                     reloaded(&self.settings.local());
-                    // It reads files and asks name servers, which may hang: that must not hold up the end.
+                    // A reload reads files and resolves names, which may hang. That must not delay shutdown.
                     tokio::select! {
                         () = self.follow_reload() => {}
                         () = &mut stop => break,
@@ -242,9 +258,11 @@ impl Agent {
             }
         }
         let Self { handle, engine, rest, store, guard, .. } = self;
+        let _held = drain_routers(&handle).await;
+        handle.routers().close();
         // Clients get "connection refused" while PostgreSQL is being stopped.
         rest.shutdown().await;
-        // An engine that is gone already has nothing left to stop.
+        // An engine that has exited has nothing to stop.
         let _ = handle.send(Command::Shutdown).await;
         let ended = engine.await.unwrap_or_else(|error| Ended::Fatal(format!("the engine ended unexpectedly: {error}")));
         store.close().await;
@@ -254,22 +272,22 @@ impl Agent {
         ended
     }
 
-    /// The engine has read the local files again: what does not belong to it follows.
+    /// Applies a reload to the components outside the engine.
     async fn follow_reload(&mut self) {
         let local = self.settings.local();
-        // Patroni's words, which people search for, and then what it means.
+        // Patroni's text comes first, because operators search for it.
         let file = local.path().map_or_else(|| "None".into(), Path::to_string_lossy);
         let failed = |consequence: &str, error: &dyn std::error::Error| {
             tracing::error!("Failed to reload config_file={file}: {consequence}: {}", chain(error));
         };
         let store = async { self.store.follow(&local.store()?).await.map_err(StartError::from) };
         if let Err(error) = store.await {
-            failed("the former access to the store stays in force", &error);
+            failed("keeping the previous store connection settings", &error);
         }
         let client = async { Ok::<_, StartError>(client(local.ctl()?).await?) };
         match client.await {
             Ok(client) => self.peers.replace(client),
-            Err(error) => failed("the former settings for calling other agents stay in force", &error),
+            Err(error) => failed("keeping the previous HTTP client settings", &error),
         }
         match local.rest_api() {
             Ok((settings, warnings)) => {
@@ -277,20 +295,49 @@ impl Agent {
                     tracing::warn!("{warning}");
                 }
                 if let Err(error) = self.rest.reload(&settings).await {
-                    failed("the former settings of the REST API stay in force", &error);
+                    failed("keeping the previous REST API settings", &error);
                 }
             }
-            Err(error) => failed("the former settings of the REST API stay in force", &error),
+            Err(error) => failed("keeping the previous REST API settings", &error),
         }
     }
 }
 
-/// Starts the lease guard, unless it is switched off: then it is started when it is switched on. Without one the agent goes on.
+/// Has the routers drain before a shutdown stops the primary. They call the REST API, so that must still be open.
+async fn drain_routers(handle: &EngineHandle) -> Option<Drained> {
+    let snapshot = handle.snapshot();
+    // In maintenance mode PostgreSQL keeps running. A failed server would not finish its transactions.
+    if snapshot.is_paused() || handle.health().level() == Level::Failed {
+        return None;
+    }
+    handle.routers().drain(&**handle.postgres(), &snapshot.settings.global, Some(SHUTDOWN_CHECKPOINT)).await
+}
+
+/// Starts the engine of a Raft node. The first node waits for a majority, and the deployment tool may be waiting for the first. So after
+/// a moment it answers `/liveness` and calls `on_waiting`.
+async fn start_with_raft(engine: &mut Engine, rest: &RestApiSettings, on_waiting: fn()) -> Result<(), String> {
+    let mut starting = std::pin::pin!(engine.start());
+    if let Ok(started) = tokio::time::timeout(Duration::from_secs(2), &mut starting).await {
+        return started;
+    }
+    let listen = async {
+        let placeholder = rest::Placeholder::start(rest).await;
+        placeholder.inspect(|_| on_waiting()).inspect_err(|error| tracing::warn!("{}", chain(error)))
+    };
+    // The engine goes on meanwhile: it may have to stop an abandoned primary in time.
+    let (placeholder, started) = tokio::join!(listen, starting);
+    if let Ok(placeholder) = placeholder {
+        placeholder.stop().await;
+    }
+    started
+}
+
+/// Starts the lease guard, or defers that until it is enabled. The agent continues if this fails.
 async fn start_lease_guard(settings: &EffectiveSettings, clock: &dyn dcs_core::Clock) -> Option<GuardProcess> {
     let guard = match GuardProcess::new(&settings.postgresql.data_dir, clock) {
         Ok(guard) => guard,
         Err(error) => {
-            tracing::error!("there is no lease guard: {error}");
+            tracing::error!("cannot set up the lease guard, running without one: {error}");
             return None;
         }
     };
@@ -298,18 +345,18 @@ async fn start_lease_guard(settings: &EffectiveSettings, clock: &dyn dcs_core::C
         let starting = guard.clone();
         let started = tokio::task::spawn_blocking(move || starting.start()).await;
         if let Err(error) = started.unwrap_or_else(|error| Err(std::io::Error::other(error))) {
-            tracing::error!("the lease guard cannot be started: {error}");
+            tracing::error!("cannot start the lease guard: {error}");
         }
     }
     Some(guard)
 }
 
-/// What an agent has that has no lease guard: one that a former agent has left must not stop the server that it has taken over.
+/// Replaces the lease guard in an agent without one, so that a previous agent's guard does not stop the adopted server.
 fn relief(settings: &EffectiveSettings, clock: &dyn dcs_core::Clock) -> Arc<dyn LeaseGuard> {
     match Relief::new(&settings.postgresql.data_dir, clock) {
         Ok(relief) => Arc::new(relief),
         Err(error) => {
-            tracing::warn!("a lease guard that a former agent may have left cannot be relieved: {error}");
+            tracing::warn!("cannot take over from a lease guard that a previous agent may have left running: {error}");
             Arc::new(NoLeaseGuard)
         }
     }
@@ -317,12 +364,10 @@ fn relief(settings: &EffectiveSettings, clock: &dyn dcs_core::Clock) -> Arc<dyn 
 
 /// The client for calling other agents.
 async fn client(ctl: CtlSettings) -> Result<reqwest::Client, HttpClientError> {
-    let settings = HttpClientSettings::for_peers(ctl);
-    // Beside the tasks that must not wait for a disk.
-    let made = tokio::task::spawn_blocking(move || settings.client()).await;
-    made.map_err(|panic| TlsError::Setup(Box::new(panic)))?
+    HttpClientSettings::for_peers(ctl).load().await
 }
 
+pub(super) mod builder;
 #[cfg(feature = "raft")]
 #[cfg(test)]
 mod tests;

@@ -1,4 +1,4 @@
-//! `quoratectl`: looking at PostgreSQL clusters, and operating them.
+//! `quoratectl`: inspects and manages PostgreSQL clusters.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,4 @@
-//! The two command lines, for programs that bring stores of their own.
+//! Entry points of `quorate` and `quoratectl`, also for programs that add their own stores.
 
 mod demo;
 mod serve;
@@ -15,12 +15,12 @@ use ha_engine::postgres::lease_guard;
 
 use self::serve::{Service, act_as_init, serve};
 use crate::config::{Environment, ValidateOptions};
-use crate::for_the_shell::{self, ForTheShell, Section};
+use crate::console::completions::{self, ForTheShell, Section};
 
-/// The name under which the witness of Patroni is started.
+/// The program name of Patroni's witness.
 const RAFT_CONTROLLER_OF_PATRONI: &str = "patroni_raft_controller";
 
-/// PostgreSQL high availability: the agent that runs beside every PostgreSQL.
+/// PostgreSQL high availability: the agent that runs on each database node.
 #[derive(Debug, Parser)]
 #[command(
     name = "quorate",
@@ -30,33 +30,32 @@ const RAFT_CONTROLLER_OF_PATRONI: &str = "patroni_raft_controller";
     infer_long_args = true
 )]
 struct Arguments {
-    /// Check the configuration, say everything that is wrong with it, and end.
+    /// Validate the configuration, report every problem, and exit.
     #[arg(long, group = "mode")]
     validate_config: bool,
 
-    /// Write a configuration to start from, to CONFIG or on stdout, and end.
+    /// Write a sample configuration to CONFIG or standard output, and exit.
     #[arg(long, group = "mode")]
     generate_sample_config: bool,
 
-    /// Write the configuration of a PostgreSQL that runs on this machine, to CONFIG or on stdout, and end.
+    /// Write a configuration for a PostgreSQL server running on this machine to CONFIG or standard output, and exit.
     #[arg(long, group = "mode")]
     generate_config: bool,
 
-    /// With --generate-config: how to connect to it as a superuser, as `host=... user=...` or `postgres://...`.
+    /// With --generate-config: the superuser's connection string, as `host=... user=...` or `postgres://...`.
     #[arg(long, value_name = "DSN")]
     dsn: Option<String>,
 
-    /// With --validate-config: ports that something listens on already are fine.
+    /// With --validate-config: do not report listen ports that are already in use.
     #[arg(short, long)]
     ignore_listen_port: bool,
 
-    /// With --validate-config: print the configuration, environment included.
+    /// With --validate-config: print the configuration, including settings from the environment.
     #[arg(short, long)]
     print: bool,
 
-    /// The configuration: a YAML file, or a directory of them. Without it, `PATRONI_CONFIGURATION` or the `PATRONI_*`
-    /// variables alone.
-    // An empty word counts as none, so the parser must let it pass: units and entrypoints write `"$CONFIG"`.
+    /// A YAML configuration file, or a directory of them. If omitted, `PATRONI_CONFIGURATION` or the `PATRONI_*` variables are used.
+    // An empty argument counts as absent, so the parser must accept it: units and entrypoints pass `"$CONFIG"`.
     #[arg(value_name = "CONFIG", value_hint = ValueHint::AnyPath, value_parser = OsStringValueParser::new().map(PathBuf::from))]
     config: Option<PathBuf>,
 
@@ -71,31 +70,37 @@ enum Command {
     /// Clean up after the demo that started this process.
     #[command(name = demo::JANITOR, hide = true)]
     DemoJanitor,
-    /// Guard the lease of the agent that has started this.
+    /// Run the lease guard. The agent starts this command.
     #[command(name = lease_guard::ROLE, hide = true)]
     LeaseGuard {
-        /// Which agent's.
+        /// The generation of the agent that started this guard.
         generation: u64,
-        /// The data directory of its server.
+        /// The PostgreSQL data directory.
         data_dir: PathBuf,
     },
     /// Restart the lease guard of a primary whose agent and guard have both died. The systemd unit runs this when the agent exits.
     #[command(hide = true)]
     ResumeGuard,
-    /// Run a node of the embedded store (`raft`) that votes and stores, without a PostgreSQL and a REST API.
+    /// Keep a PgBouncer pointed at the primary, and hold its clients during a switchover.
+    Router {
+        /// The configuration; `scope`, `namespace`, the store, `quorate.router`, `ctl` and `log` are read.
+        #[arg(value_name = "CONFIG", value_hint = ValueHint::AnyPath)]
+        config: PathBuf,
+    },
+    /// Run a Raft witness: a node of the embedded store that votes and stores data, but runs no PostgreSQL or REST API.
     #[cfg(feature = "raft")]
     RaftController {
-        /// The configuration, of which the sections `raft` and `log` are read. Without it, the `PATRONI_RAFT_*` variables.
+        /// The configuration; only the `raft` and `log` sections are read. If omitted, the `PATRONI_RAFT_*` variables are used.
         #[arg(value_name = "CONFIG")]
         config: Option<PathBuf>,
     },
-    /// Form a new cluster of the embedded store from what this stopped node has, when its majority is lost for good.
+    /// Form a new Raft cluster from the data of this stopped node, after the majority has been lost permanently.
     #[cfg(feature = "raft")]
     RaftRecover {
-        /// The configuration, of which the section `raft` is read.
+        /// The configuration; only the `raft` section is read.
         #[arg(value_name = "CONFIG")]
         config: Option<PathBuf>,
-        /// Do not ask for the id of the cluster.
+        /// Do not ask for the cluster ID as confirmation.
         #[arg(long)]
         force: bool,
     },
@@ -103,31 +108,28 @@ enum Command {
     ForTheShell(ForTheShell),
 }
 
-/// What the manual page has besides commands and options.
+/// Extra sections of the manual page.
 const SECTIONS: [Section; 3] = [
     Section {
         heading: "SIGNALS",
         terms: &[
-            ("SIGHUP", "The configuration is read again."),
-            (
-                "SIGTERM, SIGINT",
-                "PostgreSQL is stopped, the leader lock is given up, and the agent ends; in maintenance mode PostgreSQL goes on.",
-            ),
+            ("SIGHUP", "Reload the configuration."),
+            ("SIGTERM, SIGINT", "Stop PostgreSQL, release the leader lock and exit. In maintenance mode PostgreSQL keeps running."),
         ],
     },
     Section {
         heading: "ENVIRONMENT",
         terms: &[
-            ("PATRONI_CONFIGURATION", "The whole configuration as YAML, if no file is named."),
-            ("PATRONI_*", "Single settings, which win over those of the file."),
+            ("PATRONI_CONFIGURATION", "The whole configuration as YAML, used if no file is given."),
+            ("PATRONI_*", "Individual settings, which override the file."),
         ],
     },
     Section {
         heading: "EXIT STATUS",
         terms: &[
-            ("0", "The agent was asked to stop; or the configuration is valid."),
-            ("1", "It cannot start, or cannot go on; or the configuration is not valid."),
-            ("2", "The command line has no meaning."),
+            ("0", "The agent was stopped by a signal, or the configuration is valid."),
+            ("1", "The agent failed to start or hit a fatal error, or the configuration is invalid."),
+            ("2", "Invalid command line."),
             ("5", "The last lines of the log could not be written."),
         ],
     },
@@ -135,29 +137,29 @@ const SECTIONS: [Section; 3] = [
 
 /// The command line of a program with this name.
 fn definition(name: &str) -> clap::Command {
-    Arguments::command().display_name(name).version(for_the_shell::version(name))
+    Arguments::command().display_name(name).version(completions::version(name))
 }
 
-/// Reads the command line, of which the first word is the name that the program was started under.
+/// Parses the command line, including the program name.
 fn parse(typed: impl IntoIterator<Item = OsString>) -> Result<Arguments, clap::Error> {
     let mut arguments: Vec<OsString> = typed.into_iter().collect();
-    let name = for_the_shell::called(arguments.first(), "quorate");
+    let name = completions::called(arguments.first(), "quorate");
     if name == RAFT_CONTROLLER_OF_PATRONI {
         arguments.insert(1, "raft-controller".into());
     }
-    if demo_names_a_configuration(&arguments, Path::new(".")) {
-        arguments[1] = "./demo".into();
+    if command_names_a_configuration(&arguments, Path::new(".")) {
+        arguments[1] = Path::new(".").join(&arguments[1]).into();
     }
     let mut arguments = Arguments::from_arg_matches(&definition(&name).try_get_matches_from(arguments)?)?;
     arguments.config = arguments.config.filter(|config| !config.as_os_str().is_empty());
     Ok(arguments)
 }
 
-/// Whether a first argument `demo` is a configuration in `cwd` rather than the subcommand: it is followed by options of the agent, or
-/// stands alone and names a file or a directory of YAML files.
-fn demo_names_a_configuration(arguments: &[OsString], cwd: &Path) -> bool {
+/// Whether a first argument `demo` or `router` is a configuration in `cwd` rather than the subcommand: it is followed by options of the
+/// agent, or stands alone and names a file or a directory of YAML files.
+fn command_names_a_configuration(arguments: &[OsString], cwd: &Path) -> bool {
     let [program, first, options @ ..] = arguments else { return false };
-    if first != "demo" {
+    if first != "demo" && first != "router" {
         return false;
     }
     if !options.is_empty() {
@@ -178,7 +180,7 @@ pub fn ctl_main(registry: Registry) -> ExitCode {
 ///
 /// Call it first in `main`, and outside a runtime: the lease guard is this program, started once more.
 pub fn main(registry: Registry) -> ExitCode {
-    if matches!(for_the_shell::called(std::env::args_os().next().as_ref(), "quorate").as_str(), "quoratectl" | "patronictl") {
+    if matches!(completions::called(std::env::args_os().next().as_ref(), "quorate").as_str(), "quoratectl" | "patronictl") {
         return ctl_main(registry);
     }
     let arguments = parse(std::env::args_os()).unwrap_or_else(|error| error.exit());
@@ -196,11 +198,12 @@ pub fn main(registry: Registry) -> ExitCode {
     match arguments.command {
         None => serve(Service::Agent, arguments.config.as_deref(), environment, registry),
         Some(Command::Demo(options)) => act_as_init().unwrap_or_else(|| demo::run(&options)),
+        Some(Command::Router { config }) => serve(Service::Router, Some(&config), environment, registry),
         Some(Command::DemoJanitor) => demo::janitor(),
         Some(Command::LeaseGuard { generation, data_dir }) => match lease_guard::run(generation, data_dir) {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => {
-                eprintln!("the lease guard is started by the agent: {error}");
+                eprintln!("cannot run the lease guard, which only the agent should start: {error}");
                 ExitCode::FAILURE
             }
         },
@@ -222,32 +225,32 @@ pub fn main(registry: Registry) -> ExitCode {
     }
 }
 
-/// Tells a shell or `man` about this program, under the name that it was started by.
+/// Writes a completion script or manual pages for the invoked program name.
 fn tell_the_shell(wanted: ForTheShell) -> ExitCode {
-    let name = for_the_shell::called(std::env::args_os().next().as_ref(), "quorate");
+    let name = completions::called(std::env::args_os().next().as_ref(), "quorate");
     let told = wanted.run(definition(&name), &name, &SECTIONS);
     match told.and_then(|text| std::io::stdout().write_all(text.as_bytes())) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("this cannot be written: {error}");
+            eprintln!("cannot write the completion script or manual pages: {error}");
             ExitCode::FAILURE
         }
     }
 }
 
-/// Forms a new cluster of the embedded store, in a conversation.
+/// Runs the interactive Raft recovery.
 #[cfg(feature = "raft")]
 fn recover(config: Option<&Path>, environment: Environment, force: bool) -> ExitCode {
     use dcs_core::chain;
 
     use crate::config::LocalConfig;
-    use crate::ctl::failure::Failure;
-    use crate::ctl::prompt::Console;
+    use crate::console::failure::Failure;
+    use crate::console::prompt::Console;
 
     let recovered = || {
         let local = LocalConfig::load(config, environment).map_err(|error| Failure::error(chain(&error)))?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let ended = runtime.block_on(crate::raft_recover::run(&local, force, &mut Console::standard()));
+        let ended = runtime.block_on(crate::raft::recover::run(&local, force, &mut Console::standard()));
         runtime.shutdown_background();
         ended
     };
@@ -286,7 +289,7 @@ mod tests {
 
     #[test]
     fn a_configuration_named_demo_is_still_a_configuration() {
-        for line in ["quorate demo.yml", "quorate --validate-config demo", "quorate demo --validate-config"] {
+        for line in ["quorate demo.yml", "quorate --validate-config demo", "quorate demo --validate-config", "quorate router -i"] {
             assert!(parse(line).config.is_some(), "{line}");
         }
         for (file, expected) in [("other", false), ("demo", true), ("demo/node.yml", true), ("demo/notes.txt", false)] {
@@ -295,12 +298,12 @@ mod tests {
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, "").unwrap();
             let arguments = ["quorate", "demo", "--once"].map(OsString::from);
-            assert_eq!(demo_names_a_configuration(&arguments[..2], cwd.path()), expected, "{file}");
-            assert!(!demo_names_a_configuration(&arguments, cwd.path()), "{file}");
+            assert_eq!(command_names_a_configuration(&arguments[..2], cwd.path()), expected, "{file}");
+            assert!(!command_names_a_configuration(&arguments, cwd.path()), "{file}");
         }
     }
 
-    /// As the parser of Patroni has it.
+    /// Matches Patroni's argument parser.
     #[test]
     fn an_empty_word_is_no_configuration_and_options_may_be_shortened() {
         let arguments = super::parse(["patroni", ""].map(OsString::from)).expect("a command line");

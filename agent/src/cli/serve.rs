@@ -1,4 +1,4 @@
-//! Runs the agent or a witness as a process: log, runtime and signals.
+//! Runs the agent, a router or a witness as a process: log, runtime and signals.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -11,40 +11,42 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 
 use crate::config::{Environment, LocalConfig, LogLevel};
-use crate::first_process;
+use crate::process::pid1;
+use crate::router::{self, Router};
 use crate::supervise::Agent;
 use crate::telemetry::Log;
 
-/// Exit status when the log could not be written at the end.
+/// Exit status when the log could not be flushed at shutdown.
 const LOG_STUCK: u8 = 5;
 
-/// What is run until a signal comes.
+/// The service to run.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Service {
     Agent,
+    Router,
     #[cfg(feature = "raft")]
     RaftController,
 }
 
-/// As process 1, runs this program in a child and returns its exit status. Returns nothing if the caller is to do the work itself.
+/// As PID 1, runs this program in a child and returns its exit status. Returns `None` if the caller should do the work.
 pub(super) fn act_as_init() -> Option<ExitCode> {
-    if first_process::is_this() {
-        return Some(match first_process::run_this_program_in_a_child() {
+    if pid1::is_this() {
+        return Some(match pid1::run_this_program_in_a_child() {
             Ok(status) => ExitCode::from(status),
             Err(error) => {
-                eprintln!("as process 1 the agent works in a child, which cannot be started: {error}");
+                eprintln!("running as PID 1: cannot start the agent as a child process: {error}");
                 ExitCode::FAILURE
             }
         });
     }
-    if let Err(error) = first_process::receive_signals() {
-        eprintln!("signals cannot be received: {error}");
+    if let Err(error) = pid1::receive_signals() {
+        eprintln!("cannot unblock signals: {error}");
         return Some(ExitCode::FAILURE);
     }
     None
 }
 
-/// Runs the service with log, runtime and signals around it, until it ends.
+/// Sets up logging, the runtime and signal handlers, and runs the service.
 pub(super) fn serve(service: Service, config: Option<&Path>, environment: Environment, registry: Registry) -> ExitCode {
     if let Some(code) = act_as_init() {
         return code;
@@ -52,7 +54,7 @@ pub(super) fn serve(service: Service, config: Option<&Path>, environment: Enviro
     let log = match Log::install(LogLevel::Info) {
         Ok(log) => log,
         Err(error) => {
-            eprintln!("the log cannot be started: {error}");
+            eprintln!("cannot start logging: {error}");
             return ExitCode::FAILURE;
         }
     };
@@ -66,23 +68,23 @@ pub(super) fn serve(service: Service, config: Option<&Path>, environment: Enviro
     let runtime = match tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
-            eprintln!("the asynchronous runtime cannot be started: {error}");
+            eprintln!("cannot start the async runtime: {error}");
             return ExitCode::FAILURE;
         }
     };
     let log = Arc::new(Mutex::new(log));
     let code =
         if apply_log_settings(&log, &local) { runtime.block_on(supervise(service, local, Arc::clone(&log))) } else { ExitCode::FAILURE };
-    // Blocking work that is still under way (a file system that hangs) must not hold up the end.
+    // Blocking work, such as on a hung file system, must not delay the exit.
     runtime.shutdown_background();
     match Arc::into_inner(log).and_then(|log| log.into_inner().ok()).map(Log::shutdown) {
-        // Not a word about it: what is stuck may be stderr, and would hold up the end for ever.
+        // Print nothing: stderr itself may be stuck, which would block the exit.
         Some(Err(_)) => ExitCode::from(LOG_STUCK),
         _ => code,
     }
 }
 
-/// Takes the `log` section into use; `false` if it cannot be used, which is then said.
+/// Applies the `log` section. Reports the error and returns `false` if it is unusable.
 fn apply_log_settings(log: &Mutex<Log>, local: &LocalConfig) -> bool {
     let (settings, warnings) = match local.log() {
         Ok(settings) => settings,
@@ -101,15 +103,15 @@ fn apply_log_settings(log: &Mutex<Log>, local: &LocalConfig) -> bool {
     applied.is_ok()
 }
 
-/// What the operating system asks for.
+/// Stop and reload signals.
 pub(super) struct Signals {
-    /// How often the program was asked to stop.
+    /// The number of stop signals received.
     stopped: watch::Receiver<u32>,
     pub(super) hangup: Signal,
 }
 
 impl Signals {
-    /// Listens from now on.
+    /// Installs the signal handlers.
     pub(super) fn listen() -> std::io::Result<Self> {
         let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
         let hangup = signal(SignalKind::hangup())?;
@@ -132,11 +134,11 @@ impl Signals {
         self.asked_so_often(1)
     }
 
-    /// Completes when the program was asked to stop so often.
+    /// Completes after the given number of stop signals.
     fn asked_so_often(&self, often: u32) -> impl Future<Output = ()> + Send + use<> {
         let mut stopped = self.stopped.clone();
         async move {
-            // A closed channel means that the signal task has gone; then nobody can ask any more.
+            // A closed channel means that the signal task has ended, so no more signals can arrive.
             if stopped.wait_for(|times| *times >= often).await.is_err() {
                 std::future::pending::<()>().await;
             }
@@ -144,28 +146,83 @@ impl Signals {
     }
 }
 
-/// Keeps the service up until a signal or its own end.
+/// Runs the service until a signal arrives or it exits.
 async fn supervise(service: Service, local: LocalConfig, log: Arc<Mutex<Log>>) -> ExitCode {
     if rustls::crypto::aws_lc_rs::default_provider().install_default().is_err() {
-        tracing::debug!("a cryptography provider was installed before");
+        tracing::debug!("a cryptography provider is already installed");
     }
     let signals = match Signals::listen() {
         Ok(signals) => signals,
         Err(error) => {
-            tracing::error!(critical = true, "signals cannot be handled on this system: {error}");
+            tracing::error!(critical = true, "cannot install signal handlers: {error}");
             return ExitCode::FAILURE;
         }
     };
     match service {
-        Service::Agent => run_agent(local, &log, signals).await,
+        Service::Agent => run_agent_and_router(local, &log, signals).await,
+        Service::Router => run_router(local, &log, signals).await,
         #[cfg(feature = "raft")]
         Service::RaftController => run_raft_controller(local, &log, signals).await,
     }
 }
 
-/// Brings the agent up and keeps it until a signal or its own end.
-async fn run_agent(local: LocalConfig, log: &Mutex<Log>, signals: Signals) -> ExitCode {
-    let agent = match Agent::start_guarded(local, signals.asked_to_stop()).await {
+/// Runs the agent, and beside it the router that its configuration may have. The router ends last, to finish the hold of a shutdown.
+async fn run_agent_and_router(local: LocalConfig, log: &Mutex<Log>, signals: Signals) -> ExitCode {
+    let (configs, reloads) = watch::channel(local.clone());
+    let first = local.clone();
+    let router = tokio::spawn(async move {
+        // A router's problem must not keep the agent from managing PostgreSQL.
+        let failed = |error| tracing::error!("cannot start the router; correct this and reload: {}", chain(&error));
+        router::run(Router::open(&first).await.map_err(failed).unwrap_or_default(), reloads).await;
+    });
+    let code = run_agent(local, log, signals, configs).await;
+    if router.await.is_ok() { code } else { ExitCode::FAILURE }
+}
+
+/// Runs a router until a signal arrives.
+async fn run_router(mut local: LocalConfig, log: &Mutex<Log>, mut signals: Signals) -> ExitCode {
+    local.log_warnings_about("");
+    let opened = Router::open(&local).await.map_err(|error| chain(&error));
+    let missing = || "the section `quorate.router` is missing; add it with `include` and `databases`".to_owned();
+    let router = match opened.and_then(|router| router.ok_or_else(missing)) {
+        Ok(router) => router,
+        Err(error) => {
+            tracing::error!(critical = true, "{error}");
+            return ExitCode::FAILURE;
+        }
+    };
+    let (configs, reloads) = watch::channel(local.clone());
+    let control = async move {
+        crate::process::systemd::ready();
+        let mut asked_to_stop = std::pin::pin!(signals.asked_to_stop());
+        loop {
+            tokio::select! {
+                () = &mut asked_to_stop => break,
+                Some(()) = signals.hangup.recv() => crate::process::systemd::reloading(),
+            }
+            let former = local.clone();
+            let Ok(read) = tokio::task::spawn_blocking(move || former.read_again()).await else { break };
+            match read {
+                Ok(next) => {
+                    local = next.unwrap_or(local);
+                    local.log_warnings_about("");
+                    apply_log_settings(log, &local);
+                    configs.send_replace(local.clone());
+                }
+                Err(error) => tracing::error!("reload failed, keeping the previous configuration: {}", chain(&error)),
+            }
+            crate::process::systemd::ready();
+        }
+        crate::process::systemd::stopping();
+    };
+    let (ended, ()) = tokio::join!(tokio::spawn(router::run(Some(router), reloads)), control);
+    if ended.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Runs the agent until a signal arrives or it exits. Sends each reloaded configuration to `configs`.
+async fn run_agent(local: LocalConfig, log: &Mutex<Log>, signals: Signals, configs: watch::Sender<LocalConfig>) -> ExitCode {
+    let builder = crate::AgentBuilder { on_waiting: crate::process::systemd::ready, ..Agent::builder(local).lease_guard() };
+    let agent = match builder.start(signals.asked_to_stop()).await {
         Ok(Some(agent)) => agent,
         Ok(None) => return ExitCode::SUCCESS,
         Err(error) => {
@@ -177,28 +234,29 @@ async fn run_agent(local: LocalConfig, log: &Mutex<Log>, signals: Signals) -> Ex
     let asked_to_stop = signals.asked_to_stop();
     let stopping = async move {
         asked_to_stop.await;
-        crate::service_manager::stopping();
+        crate::process::systemd::stopping();
     };
     let (handle, again) = (agent.handle().clone(), signals.asked_so_often(2));
     tokio::spawn(async move {
         again.await;
-        // An engine that is gone has nothing left to give up.
+        // An engine that has exited has nothing to release.
         let _ = handle.send(ha_engine::Command::Shutdown).await;
     });
     let handle = agent.handle().clone();
     tokio::spawn(async move {
         let mut hangup = signals.hangup;
         while hangup.recv().await.is_some() {
-            crate::service_manager::reloading();
+            crate::process::systemd::reloading();
             if handle.reload().await.is_err() {
                 return;
             }
-            crate::service_manager::ready();
+            crate::process::systemd::ready();
         }
     });
-    crate::service_manager::ready();
+    crate::process::systemd::ready();
     let reloaded = |local: &LocalConfig| {
         apply_log_settings(log, local);
+        configs.send_replace(local.clone());
     };
     match agent.run(stopping, reloaded).await {
         Ended::Shutdown => ExitCode::SUCCESS,
@@ -206,34 +264,34 @@ async fn run_agent(local: LocalConfig, log: &Mutex<Log>, signals: Signals) -> Ex
     }
 }
 
-/// Brings a witness up and keeps it until a signal or its own end.
+/// Runs a witness until a signal arrives or it exits.
 #[cfg(feature = "raft")]
 async fn run_raft_controller(local: LocalConfig, log: &Mutex<Log>, mut signals: Signals) -> ExitCode {
     for warning in local.warnings() {
         tracing::debug!("{warning}");
     }
-    let mut controller = match crate::raft_controller::RaftController::start(local).await {
+    let mut controller = match crate::raft::controller::RaftController::start(local).await {
         Ok(controller) => controller,
         Err(error) => {
             tracing::error!(critical = true, "{}", chain(&error));
             return ExitCode::FAILURE;
         }
     };
-    // Not when it has a cluster: the others may be started after it.
-    crate::service_manager::ready();
+    // Do not wait for a cluster: the other nodes may start later.
+    crate::process::systemd::ready();
     let mut asked_to_stop = std::pin::pin!(signals.asked_to_stop());
     let code = loop {
         tokio::select! {
             () = &mut asked_to_stop => break ExitCode::SUCCESS,
-            // What went wrong was said by the node. The service manager may start it anew.
+            // The node has logged the cause. The service manager may restart it.
             _ = controller.ended() => break ExitCode::FAILURE,
             Some(()) = signals.hangup.recv() => {}
         }
-        crate::service_manager::reloading();
+        crate::process::systemd::reloading();
         apply_log_settings(log, controller.reload().await);
-        crate::service_manager::ready();
+        crate::process::systemd::ready();
     };
-    crate::service_manager::stopping();
+    crate::process::systemd::stopping();
     controller.stop().await;
     code
 }

@@ -1,4 +1,4 @@
-//! `patroni.dynamic.json`: the last dynamic configuration, beside the data, in case the store is wiped.
+//! `patroni.dynamic.json`: a copy of the dynamic configuration in the data directory, used if the store is wiped.
 
 use std::fs;
 use std::io::{self, Write};
@@ -10,12 +10,12 @@ use serde_json::{Map, Value};
 /// The name of the file in the data directory.
 pub(super) const FILE_NAME: &str = "patroni.dynamic.json";
 
-/// Where the cache of the data directory `data_dir` is.
+/// The path of the cache in `data_dir`.
 pub(super) fn path(data_dir: &Path) -> PathBuf {
     data_dir.join(FILE_NAME)
 }
 
-/// Reads the cached document; nothing if there is none.
+/// Reads the cached document; `None` if there is none.
 ///
 /// # Errors
 ///
@@ -29,12 +29,11 @@ pub(super) fn load(data_dir: &Path) -> io::Result<Option<Map<String, Value>>> {
     Ok(Some(serde_json::from_slice(&bytes)?))
 }
 
-/// Writes `document`: into a temporary file of the same directory, which then takes the name. A crash leaves the old
-/// document or the new one.
+/// Writes `document` atomically, through a temporary file in the same directory.
 ///
 /// # Errors
 ///
-/// The directory does not take the file. What was there before is still there.
+/// The file cannot be written. The previous file is unchanged.
 pub(super) fn store(data_dir: &Path, document: &Map<String, Value>) -> io::Result<()> {
     // PostgreSQL's own rule: readable by the group exactly if the data directory is.
     let group = fs::metadata(data_dir)?.permissions().mode() & 0o050 == 0o050;

@@ -1,4 +1,6 @@
-//! Merging server parameters: those that must be the same on every node come only from the dynamic configuration.
+//! Merges server parameters. Those that must be equal on all nodes come only from the dynamic configuration.
+
+use std::collections::HashMap;
 
 use ha_engine::postgres::cluster_wide::{CLUSTER_WIDE, find};
 use serde_json::{Map, Value};
@@ -8,31 +10,26 @@ pub(super) fn defaults() -> Map<String, Value> {
     CLUSTER_WIDE.iter().filter_map(|parameter| Some((parameter.name.to_owned(), parameter.default?.into()))).collect()
 }
 
-/// Lays the local parameters over `merged`. Cluster-wide ones are left out without a word.
+/// Applies the local parameters to `merged`, silently skipping cluster-wide ones.
 pub(super) fn add_local(merged: &mut Map<String, Value>, local: &Map<String, Value>) {
-    for (name, value) in local {
-        if find(name).is_none() {
-            insert(merged, name, value.clone());
-        }
-    }
+    extend(merged, local.iter().filter(|(name, _)| find(name).is_none()).map(|(name, value)| (name, value.clone())));
 }
 
-/// Lays the parameters of the dynamic configuration over `merged`. A cluster-wide one that is out of bounds is refused
-/// with a warning, and its default stays.
+/// Applies the dynamic parameters to `merged`. An out-of-range cluster-wide value causes a warning and keeps its default.
 pub(super) fn add_dynamic(merged: &mut Map<String, Value>, dynamic: &Map<String, Value>, warnings: &mut Vec<String>) {
-    for (name, value) in dynamic {
-        match find(name).map(|parameter| parameter.accept(value)) {
-            None => insert(merged, name, value.clone()),
-            Some(Ok(accepted)) => insert(merged, name, accepted),
-            Some(Err(warning)) => warnings.push(warning),
-        }
-    }
+    let accepted = dynamic.iter().filter_map(|(name, value)| {
+        let accepted = find(name).map_or_else(|| Ok(value.clone()), |parameter| parameter.accept(value));
+        Some((name, accepted.map_err(|warning| warnings.push(warning)).ok()?))
+    });
+    extend(merged, accepted);
 }
 
-/// Sets a parameter; names differ only by more than their case.
-fn insert(merged: &mut Map<String, Value>, name: &str, value: Value) {
-    let known = merged.keys().find(|known| known.eq_ignore_ascii_case(name)).cloned();
-    merged.insert(known.unwrap_or_else(|| name.to_owned()), value);
+/// Sets parameters. Names are case-insensitive, and keep their first spelling.
+fn extend<'a>(merged: &mut Map<String, Value>, parameters: impl Iterator<Item = (&'a String, Value)>) {
+    let mut spellings: HashMap<String, String> = merged.keys().map(|name| (name.to_ascii_lowercase(), name.clone())).collect();
+    for (name, value) in parameters {
+        merged.insert(spellings.entry(name.to_ascii_lowercase()).or_insert_with(|| name.clone()).clone(), value);
+    }
 }
 
 #[cfg(test)]

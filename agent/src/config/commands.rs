@@ -1,4 +1,4 @@
-//! What `quorate` does with a configuration instead of running it: checking it, and writing one.
+//! The `quorate` options that validate or generate a configuration.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
@@ -13,15 +13,15 @@ use super::generate::running::{self, RunningServer};
 use super::generate::{Host, laid_over, sample, this_host};
 use super::local::LocalConfig;
 use super::validate::{self, ValidateOptions};
-use crate::ctl::prompt::{Console, StandardInput};
+use crate::console::prompt::{Console, StandardInput};
 
-/// `--validate-config`: every finding on stderr, one line each. Exit status 0 if there is none, and then, if `print` is
-/// set, the merged local configuration on stdout.
+/// `--validate-config`: prints one line per finding on stderr. If there are none, exits with status 0 and, if `print` is set, prints the
+/// merged local configuration on stdout.
 pub fn validate_config(path: Option<&Path>, environment: Environment, options: ValidateOptions, print: bool) -> ExitCode {
     validate_config_with(crate::builtin_stores(), path, environment, options, print)
 }
 
-/// The same for a program with the stores of `registry`.
+/// Like [`validate_config`], with the stores of `registry`.
 pub(crate) fn validate_config_with(
     registry: Registry,
     path: Option<&Path>,
@@ -43,14 +43,14 @@ pub(crate) fn validate_config_with(
     }
 }
 
-/// `--generate-sample-config`: into the file `output`, or on stdout.
+/// `--generate-sample-config`: writes to `output`, or to stdout.
 pub fn generate_sample_config(output: Option<&Path>, environment: &Environment) -> ExitCode {
     let environment = match laid_over(environment) {
         Ok(environment) => environment,
         Err(error) => return failed(&error.to_string()),
     };
     let host = host();
-    // The variables are laid over it, and there may be passwords among them.
+    // The environment is applied to the sample and may contain passwords.
     let mode = if environment.tree().is_empty() { 0o666 } else { 0o600 };
     match sample::installed_major(&environment) {
         Ok(major) => write(output, mode, &sample::sample(host.as_ref(), major, &environment)),
@@ -58,8 +58,8 @@ pub fn generate_sample_config(output: Option<&Path>, environment: &Environment) 
     }
 }
 
-/// `--generate-config`: the configuration of a server that runs on this machine, into the file `output`, or on stdout. `dsn` says
-/// how to connect to it as a superuser.
+/// `--generate-config`: writes a configuration for a running local server to `output`, or to stdout. `dsn` is the superuser's connection
+/// string.
 pub fn generate_config(output: Option<&Path>, dsn: Option<&str>, environment: &Environment) -> ExitCode {
     let environment = match laid_over(environment) {
         Ok(environment) => environment,
@@ -68,23 +68,23 @@ pub fn generate_config(output: Option<&Path>, dsn: Option<&str>, environment: &E
     let host = host();
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
-        Err(error) => return failed(&format!("the asynchronous runtime cannot be started: {error}")),
+        Err(error) => return failed(&format!("cannot start the async runtime: {error}")),
     };
     let variable = |name: &str| std::env::var(name).ok();
     // The configuration goes to stdout.
     let mut console = Console::new(Box::new(io::stderr()), false, Box::new(StandardInput));
     let ask = async |prompt: &str| console.unseen_answer(prompt).await.ok();
     let found = runtime.block_on(RunningServer::find(dsn, &environment, variable, ask));
-    // An answer that nobody gives must not hold up the end.
+    // An unanswered prompt must not block the exit.
     runtime.shutdown_background();
     match found {
-        // The superuser's password is in it.
+        // The file contains the superuser's password.
         Ok(server) => write(output, 0o600, &running::configuration(host.as_ref(), &environment, &server)),
         Err(error) => failed(&error),
     }
 }
 
-/// This machine; a warning if it does not know its address.
+/// This host. Warns if its address cannot be resolved.
 fn host() -> Option<Host> {
     let (host, warning) = this_host();
     if let Some(line) = warning {
@@ -93,7 +93,8 @@ fn host() -> Option<Host> {
     host
 }
 
-/// Writes to stdout, or to a file, which is made with `mode` less the umask. One that is there already is closed to others if `mode` is.
+/// Writes to stdout, or to a file created with `mode` less the umask. If `mode` denies access to others, an existing file is restricted
+/// too.
 fn write(output: Option<&Path>, mode: u32, text: &str) -> ExitCode {
     let written = match output {
         None => io::stdout().write_all(text.as_bytes()),
@@ -107,7 +108,7 @@ fn write(output: Option<&Path>, mode: u32, text: &str) -> ExitCode {
                 }
                 file.write_all(text.as_bytes())
             })
-            .map_err(|error| io::Error::new(error.kind(), format!("`{}` can't be written: {error}", path.display()))),
+            .map_err(|error| io::Error::new(error.kind(), format!("cannot write `{}`: {error}", path.display()))),
     };
     match written {
         Ok(()) => ExitCode::SUCCESS,

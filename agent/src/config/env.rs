@@ -1,7 +1,6 @@
-//! `PATRONI_*` variables: read once, at start, and kept away from every child process.
+//! Reads the `PATRONI_*` variables once, at startup.
 //!
-//! The process environment itself is never changed (that is not safe in a threaded program). Instead the engine leaves out
-//! everything with our prefix when it starts a program.
+//! Modifying the process environment is unsafe with threads, so the engine instead omits these variables when it starts a child process.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -15,12 +14,12 @@ use super::blanks::{Blanks, Lost};
 use super::tree::{Mapping, Place, Source};
 use super::yaml::{self, SyntaxError};
 
-/// What every variable of ours begins with.
+/// The prefix of all configuration variables.
 pub const PREFIX: &str = "PATRONI_";
 /// The variable that holds a whole configuration.
 pub const CONFIGURATION: &str = "PATRONI_CONFIGURATION";
 
-const TOP_LEVEL: [&str; 5] = ["name", "namespace", "scope", "thread_pool_size", "thread_stack_size"];
+const TOP_LEVEL: [&str; 6] = ["name", "namespace", "scope", "site", "thread_pool_size", "thread_stack_size"];
 const RENAMED: [(&str, &str); 3] = [("LOG_LEVEL", "LOGLEVEL"), ("LOG_FORMAT", "LOGFORMAT"), ("LOG_DATEFORMAT", "LOG_DATEFMT")];
 const SECTIONS: [(&str, &[&str]); 5] = [
     (
@@ -63,7 +62,22 @@ const SECTIONS: [(&str, &[&str]); 5] = [
             "deduplicate_heartbeat_logs",
         ],
     ),
-    ("raft", &["data_dir", "self_addr", "partner_addrs", "password", "bind_addr"]),
+    (
+        "raft",
+        &[
+            "data_dir",
+            "self_addr",
+            "partner_addrs",
+            "password",
+            "bind_addr",
+            "append_entries_period",
+            "min_timeout",
+            "max_timeout",
+            "connection_timeout",
+            "connection_retry_time",
+            "leader_fallback_timeout",
+        ],
+    ),
 ];
 const BINARIES: [&str; 7] = ["pg_ctl", "initdb", "pg_controldata", "pg_basebackup", "postgres", "pg_isready", "pg_rewind"];
 
@@ -139,7 +153,7 @@ enum Kind {
     LogFormat,
 }
 
-/// The environment as it was at start, and the configuration in it.
+/// The environment at startup, and the configuration that it holds.
 #[derive(Clone)]
 pub struct Environment {
     tree: Mapping,
@@ -164,12 +178,12 @@ impl Environment {
         Self::read(std::env::vars_os())
     }
 
-    /// No variables at all.
+    /// An empty environment.
     pub fn empty() -> Self {
         Self::read(std::iter::empty::<(OsString, OsString)>())
     }
 
-    /// Reads `variables`, of which only those with our prefix matter.
+    /// Reads `variables`, ignoring those without the `PATRONI_` prefix.
     pub fn read<K: Into<OsString>, V: Into<OsString>>(variables: impl IntoIterator<Item = (K, V)>) -> Self {
         let mut reader = Reader::default();
         for (name, value) in variables {
@@ -195,7 +209,7 @@ impl Environment {
         &self.tree
     }
 
-    /// The same environment, if its variables said `tree`.
+    /// A copy of this environment with `tree` as its configuration.
     pub(super) fn with_tree(&self, tree: Mapping) -> Self {
         Self { tree, ..self.clone() }
     }
@@ -214,7 +228,7 @@ impl Environment {
         self.unknown_tag.clone().map_or(Ok(&self.blanks), Err)
     }
 
-    /// What could not be used, and why.
+    /// Warnings about unusable variables.
     pub fn warnings(&self) -> &[String] {
         &self.warnings
     }
@@ -386,7 +400,7 @@ impl Reader {
                 None
             }
             Err(error) => {
-                // The text itself may be a credential (AUTH_DATA) and is left out of the log: it stands below the first line.
+                // The value may be a credential (AUTH_DATA), so log only the first line of the error, which does not quote it.
                 let error = error.to_string();
                 let error = error.lines().next().unwrap_or_default();
                 self.warnings.push(format!("Exception when parsing {what} in {PREFIX}{name}, which is ignored: {error}"));

@@ -13,7 +13,7 @@ pub enum ConfigError {
     #[error("invalid config path: `{0}` is neither directory nor file")]
     InvalidPath(PathBuf),
     /// A file or directory could not be read.
-    #[error("can't read `{path}`: {error}")]
+    #[error("can't read `{path}`: {error}\n\nhint: check the path of the configuration and its permissions")]
     Unreadable {
         /// Which one.
         path: PathBuf,

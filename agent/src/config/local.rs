@@ -6,20 +6,19 @@ use std::path::Path;
 use dcs_core::registry::Registry;
 use serde_json::{Map, Value};
 
-use super::ctl::CtlSettings;
 use super::env::Environment;
 use super::error::{ConfigError, KeyError, KeyPlace};
-use super::log::LogSettings;
-use super::merge;
 use super::overlay::Overlay;
-use super::rest_api::RestApiSettings;
-use super::schema;
 use super::section::Section;
-use super::security;
+use super::sections::ctl::CtlSettings;
+use super::sections::log::LogSettings;
+use super::sections::rest_api::RestApiSettings;
+use super::sections::router::RouterSettings;
+use super::sections::store::{StoreSettings, Stores};
 use super::source::{self, Origin};
-use super::store::{StoreSettings, Stores};
+use super::stores::builtin_stores;
 use super::tree::{Mapping, Places, deep_equal};
-use crate::stores::builtin_stores;
+use super::{merge, schema, security};
 
 /// The local configuration of one node: files or variables, with the environment laid over.
 #[derive(Clone)]
@@ -50,9 +49,16 @@ impl LocalConfig {
     ///
     /// It cannot be read or parsed, or nothing is configured at all.
     pub fn load(path: Option<&Path>, environment: Environment) -> Result<Self, ConfigError> {
-        let config = Self::load_unchecked(path, environment)?;
+        let mut config = Self::load_unchecked(path, environment)?;
+        let missing = path.filter(|path| !path.as_os_str().is_empty() && !matches!(config.origin, Origin::Path(_)));
         if config.tree.is_empty() {
-            return Err(ConfigError::Empty);
+            return Err(match missing.map(|path| (path.to_owned(), path.metadata())) {
+                Some((path, Err(error))) => ConfigError::Unreadable { path, error },
+                _ => ConfigError::Empty,
+            });
+        }
+        if let Some(path) = missing {
+            config.warnings.push(format!("configuration file `{}` was not found; using only the environment", path.display()));
         }
         Ok(config)
     }
@@ -218,6 +224,11 @@ impl LocalConfig {
     /// A key is unusable.
     pub fn ctl(&self) -> Result<CtlSettings, ConfigError> {
         Ok(CtlSettings::read(&self.root())?)
+    }
+
+    /// The router's settings, if one is configured.
+    pub(crate) fn router(&self) -> Result<Option<RouterSettings>, ConfigError> {
+        Ok(RouterSettings::read(&self.root())?)
     }
 
     /// How is logged, and what is doubtful about it.

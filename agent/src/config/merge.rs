@@ -1,10 +1,8 @@
-//! The effective configuration: defaults, what the dynamic document may set, and the local configuration on top.
+//! Merges defaults, the dynamic configuration and the local configuration. All functions are pure.
 //!
 //! ```text
-//!   defaults ◄── dynamic (filtered) ◄── local (key by key) ◄── old layouts brought into the present one
+//!   defaults ◄── dynamic (filtered) ◄── local (key by key) ◄── legacy layouts converted
 //! ```
-//!
-//! Everything here is a pure function of trees.
 
 use ha_engine::settings::values;
 use serde_json::{Map, Value, json};
@@ -13,15 +11,16 @@ use super::cluster_wide;
 use super::env::AUTHENTICATION_KEYS;
 use super::error::{KeyError, KeyPlace};
 
-/// Keys of `postgresql` that belong to one node. In the dynamic document they are dropped without a word.
-const LOCAL_ONLY: [&str; 7] = ["connect_address", "proxy_address", "listen", "config_dir", "data_dir", "pgpass", "authentication"];
+/// Node-specific keys of `postgresql`. They are silently dropped from the dynamic configuration.
+pub(super) const LOCAL_ONLY: [&str; 7] =
+    ["connect_address", "proxy_address", "listen", "config_dir", "data_dir", "pgpass", "authentication"];
 
 /// The effective configuration, still as a tree.
 #[derive(Debug)]
 pub(super) struct Merged {
     /// Without the dynamic document's own keys, which `GlobalConfig` reads.
     pub(super) tree: Map<String, Value>,
-    /// What was refused.
+    /// Warnings about rejected values.
     pub(super) warnings: Vec<String>,
 }
 
@@ -66,7 +65,7 @@ pub(super) fn effective(dynamic: &Map<String, Value>, local: &Map<String, Value>
                     }
                 }
             }
-            // Cluster-wide: only the document in the store has a say.
+            // Cluster-wide: only the dynamic configuration can set it.
             "ttl" | "loop_wait" | "retry_timeout" | "standby_cluster" => {}
             "citus" if !is_citus(value) => {}
             key => {
@@ -77,12 +76,13 @@ pub(super) fn effective(dynamic: &Map<String, Value>, local: &Map<String, Value>
     }
 
     modernise(&mut tree, &mut postgresql);
+    warnings.extend(super::sections::postgresql::ignored_by_role(&postgresql));
     postgresql.insert("parameters".to_owned(), Value::Object(parameters));
     tree.insert("postgresql".to_owned(), Value::Object(postgresql));
     Ok(Merged { tree, warnings })
 }
 
-/// Brings layouts of old files into the present one.
+/// Converts legacy layouts to the current one.
 fn modernise(tree: &mut Map<String, Value>, postgresql: &mut Map<String, Value>) {
     if let Some(exhibitor) = tree.get_mut("zookeeper").and_then(|section| section.as_object_mut()?.remove("exhibitor")) {
         tree.remove("zookeeper");

@@ -1,4 +1,4 @@
-//! From the local configuration and the dynamic document to [`EffectiveSettings`].
+//! Builds [`EffectiveSettings`] from the local and the dynamic configuration.
 
 use std::path::{Path, PathBuf};
 
@@ -8,17 +8,19 @@ use serde_json::{Map, Value};
 
 use super::error::{ConfigError, KeyError, KeyPlace};
 use super::local::LocalConfig;
-use super::rest_api::RestApiSettings;
+use super::merge;
 use super::section::Section;
-use super::{bootstrap, merge, postgresql, tags, watchdog};
+use super::sections::rest_api::RestApiSettings;
+use super::sections::{bootstrap, postgresql, tags, watchdog};
 
-/// The settings of this node under `dynamic`, and what was adjusted or refused on the way.
+/// The settings of this node under `dynamic`, with warnings about adjusted or rejected values.
 pub(super) fn effective(local: &LocalConfig, dynamic: &Map<String, Value>) -> Result<(EffectiveSettings, Vec<String>), ConfigError> {
     let (mut global, mut warnings) = GlobalConfig::from_document(dynamic).map_err(unusable)?;
     let merged = merge::effective(dynamic, local.tree()).map_err(|error| local.located(error))?;
     warnings.extend(merged.warnings);
     let root = Section::root(&merged.tree, local.places());
     check_citus(&root)?;
+    site(local)?;
     if let Some(guard) = lease_guard(&root)? {
         global.lease_guard = guard;
     }
@@ -43,7 +45,7 @@ pub(super) fn effective(local: &LocalConfig, dynamic: &Map<String, Value>) -> Re
     Ok((settings, warnings))
 }
 
-/// Everything that keeps an agent from starting with this configuration, as far as one problem does not hide another.
+/// All errors that prevent startup, except those that another error hides.
 pub(super) fn problems(local: &LocalConfig) -> Vec<ConfigError> {
     let merged = match merge::effective(&Map::new(), local.tree()) {
         Ok(merged) => merged,
@@ -51,13 +53,14 @@ pub(super) fn problems(local: &LocalConfig) -> Vec<ConfigError> {
     };
     let root = Section::root(&merged.tree, local.places());
     let scope = root.required_text("scope");
-    // A missing name of the cluster must not hide what is wrong with the server.
+    // A missing `scope` must not hide errors in the `postgresql` section.
     let postgresql = postgresql::read(&root, scope.as_deref().unwrap_or_default(), None);
     let passfile = postgresql.as_ref().ok().and_then(|settings| check_passfile(local, &settings.pgpass).err());
     let of_keys = [
         scope.err(),
         root.required_text("name").err(),
         check_citus(&root).err(),
+        site(local).err(),
         lease_guard(&root).err(),
         keep_divergent_wal(&root).err(),
         RestApiSettings::read(&root).err(),
@@ -67,9 +70,20 @@ pub(super) fn problems(local: &LocalConfig) -> Vec<ConfigError> {
         passfile,
         watchdog::check(&root).err(),
     ];
-    let store = local.store().and_then(|store| Ok(crate::stores::check(&store)?));
-    let others = [local.log().err(), local.ctl().err(), store.err()];
+    let store = local.store().and_then(|store| Ok(super::stores::check(&store)?));
+    let others = [local.log().err(), local.ctl().err(), local.router().err(), store.err()];
     of_keys.into_iter().flatten().map(ConfigError::from).chain(others.into_iter().flatten()).collect()
+}
+
+/// This node's site.
+pub(super) fn site(local: &LocalConfig) -> Result<Option<String>, KeyError> {
+    match local.tree().get("site") {
+        None | Some(Value::Null) => Ok(None),
+        Some(Value::String(site)) if !site.trim().is_empty() => Ok(Some(site.clone())),
+        Some(_) => {
+            Err(local.root().error("site", "`site` must be a non-empty text".to_owned(), Some("for example `site: dc1`".to_owned())))
+        }
+    }
 }
 
 fn check_citus(root: &Section<'_>) -> Result<(), KeyError> {
@@ -96,20 +110,24 @@ fn keep_divergent_wal(root: &Section<'_>) -> Result<Option<PathBuf>, KeyError> {
         None => Err(root.error(
             "quorate.keep_divergent_wal",
             "`quorate.keep_divergent_wal` must be the absolute path of a directory".to_owned(),
-            Some("choose one outside the data directory, with room for the WAL of a failover".to_owned()),
+            Some("choose a directory outside the data directory, with enough space for the divergent WAL".to_owned()),
         )),
     }
 }
 
-/// What an operator should know about the local configuration at start and after a reload: contradictions, settings
-/// without effect, parts that this version does not have.
+/// Messages to log at startup and on reload: contradictions, ineffective settings and unsupported features.
 pub(super) fn remarks(local: &LocalConfig) -> Vec<(tracing::Level, String)> {
     let mut remarks = Vec::new();
     if let Some(Value::Object(configured)) = local.tree().get("tags") {
-        remarks.extend(tags::contradictions(configured).into_iter().map(|line| (tracing::Level::WARN, line)));
+        remarks
+            .extend(tags::contradictions(configured).into_iter().chain(tags::quoted(configured)).map(|line| (tracing::Level::WARN, line)));
+    }
+    if let Some(name) = local.tree().get("name").and_then(Value::as_str).filter(|name| !ha_engine::settings::fits_application_name(name)) {
+        let limit = "PostgreSQL needs a `name` of at most 63 printable ASCII characters";
+        remarks.push((tracing::Level::WARN, format!("{name} can never be a synchronous standby: {limit}")));
     }
     if let Err(error) = bootstrap::check_users(&local.root()) {
-        remarks.push((tracing::Level::WARN, format!("no user of `bootstrap.users` is made: {error}")));
+        remarks.push((tracing::Level::WARN, format!("`bootstrap.users` is ignored: {error}")));
     }
     for key in ["ttl", "loop_wait", "retry_timeout", "standby_cluster"] {
         if let Some(place) = local.places().exact(key) {
@@ -122,12 +140,12 @@ pub(super) fn remarks(local: &LocalConfig) -> Vec<(tracing::Level, String)> {
     remarks
 }
 
-/// Refuses what this node cannot do and must not ignore.
+/// Rejects a required watchdog that this node cannot provide.
 pub(super) fn check_watchdog(local: &LocalConfig) -> Result<(), KeyError> {
     watchdog::check(&local.root())
 }
 
-/// Refuses a password file that cannot be one: it would be missed at the first login only.
+/// Rejects an unusable password file now, rather than at the first login.
 pub(super) fn check_passfile(local: &LocalConfig, path: &Path) -> Result<(), KeyError> {
     if !path.exists() || path.is_file() {
         return Ok(());

@@ -1,4 +1,4 @@
-//! Settings made in code, which are laid over the files again at every reload.
+//! Settings made in code, which are reapplied over the files on every reload.
 
 use serde_json::{Map, Value};
 
@@ -12,7 +12,7 @@ impl Overlay {
         self.0.push((path, value));
     }
 
-    /// Records how `after` differs from `before`, key by key, so that the files keep their say about the keys beside them.
+    /// Records how `after` differs from `before`, key by key, so that sibling keys still come from the files.
     pub(super) fn record(&mut self, parent: &[String], before: &Map<String, Value>, after: &Map<String, Value>) {
         let path = |key: &String| [parent, std::slice::from_ref(key)].concat();
         before.keys().filter(|key| !after.contains_key(*key)).for_each(|key| self.push(path(key), None));

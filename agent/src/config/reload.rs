@@ -1,4 +1,4 @@
-//! The settings as the engine asks for them: the local configuration of the moment, under any dynamic document.
+//! Supplies the engine with settings: the current local configuration merged with a dynamic one.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -6,51 +6,50 @@ use ha_engine::settings::{EffectiveSettings, GlobalConfig, SettingsError, Settin
 use serde_json::{Map, Value};
 use tracing::{Level, error, info, warn};
 
-use super::bootstrap;
-use super::cache;
 use super::error::{ConfigError, KeyPlace};
 use super::local::LocalConfig;
-use super::node;
+use super::sections::bootstrap;
 use super::tree::{deep_equal, join};
+use super::{cache, node};
 
-/// What an agent is bound to as long as it runs: its name and its place in the store …
-const BOUND_TO: [&str; 3] = ["scope", "namespace", "name"];
-/// … and its server, with the way to it. In another directory there is another server, or none yet.
+/// Keys that need an agent restart: the member's name and its location in the store.
+const BOUND_TO: [&str; 4] = ["site", "scope", "namespace", "name"];
+/// Keys of `postgresql` that need an agent restart: they identify the server and how to reach it.
 const BOUND_TO_IN_POSTGRESQL: [&str; 7] = ["name", "data_dir", "config_dir", "config_base_name", "bin_dir", "database", "pgpass"];
 
-/// The settings of one agent. Shared by the engine, which asks, and the agent, which reloads.
+/// The settings of one agent. The engine reads them, and the agent reloads them.
 #[derive(Debug)]
 pub struct AgentSettings {
     state: Mutex<State>,
-    /// The dynamic document to begin with, with the timings that are really used: this is what a new cluster gets.
+    /// The initial dynamic configuration of a new cluster, with the effective timings.
     initial: Map<String, Value>,
-    /// Whether the configuration of a cluster was ever kept here, usable or not.
+    /// Whether a cached dynamic configuration exists, usable or not.
     has_cache: bool,
 }
 
 #[derive(Debug)]
 struct State {
     local: Arc<LocalConfig>,
-    /// What the files said when they were read again, until it is taken into force.
+    /// The reloaded local configuration, until it is applied.
     next: Option<Arc<LocalConfig>>,
     /// The warnings that were logged last, so that they are logged once.
     warned: Vec<String>,
-    /// The dynamic document that was accepted last: new files must go with it.
+    /// The last accepted dynamic configuration. Reloaded files must be valid with it.
     dynamic: Map<String, Value>,
-    /// Whether it was said that `bootstrap.dcs` has no effect, or need not be said any more.
+    /// Whether the warning that `bootstrap.dcs` has no effect was logged or is no longer needed.
     told_of_bootstrap: bool,
     /// Whether the configuration of a cluster has been seen.
     is_member: bool,
 }
 
 impl AgentSettings {
-    /// Checks `local`, and loads the cached dynamic configuration. Logs what an operator should know.
+    /// Validates `local`, loads the cached dynamic configuration and logs warnings.
     ///
     /// # Errors
     ///
-    /// A key is missing or unusable, or asks for something that this version does not have.
+    /// A key is missing, invalid or unsupported.
     pub fn new(local: LocalConfig) -> Result<Self, ConfigError> {
-        // First what is doubtful: a misspelt key often explains the missing one that is an error.
+        // Log warnings first: a misspelled key often explains the error about a missing one.
         log_remarks(&local);
         let (settings, _) = node::effective(&local, &Map::new())?;
         local.store()?;
@@ -68,7 +67,7 @@ impl AgentSettings {
             }
         };
         let cached = cached.filter(|document| is_usable(&local, document, None));
-        // A section that is used once must not keep an old cluster from starting.
+        // An invalid `bootstrap` section must not prevent an existing cluster from starting.
         let bootstrap =
             || settings.bootstrap.map(|section| section.dcs).filter(|document| is_usable(&local, document, Some("bootstrap.dcs")));
         let initial = adjusted(cached.or_else(bootstrap).unwrap_or_default());
@@ -83,7 +82,7 @@ impl AgentSettings {
         Ok(Self { state, initial, has_cache })
     }
 
-    /// The local configuration of the moment, for the parts of the agent that the engine knows nothing about.
+    /// The current local configuration, for the components outside the engine.
     pub fn local(&self) -> Arc<LocalConfig> {
         Arc::clone(&self.lock().local)
     }
@@ -104,25 +103,26 @@ impl AgentSettings {
         state.warned = warnings;
     }
 
-    /// Says once what an operator may have changed in vain: `bootstrap.dcs` is read when a cluster is made, and never again.
+    /// Warns once if `bootstrap.dcs` differs from the cluster's configuration: it is read only at cluster creation.
     fn tell_of_bootstrap(&self, settings: &EffectiveSettings, dynamic: &Map<String, Value>) {
         let mut state = self.lock();
         let Some(section) = settings.bootstrap.as_ref().filter(|_| !state.told_of_bootstrap && !dynamic.is_empty()) else { return };
         // As it would have been stored.
         let wanted = GlobalConfig::adjusted_document(&section.dcs);
         let others = bootstrap::without_effect(wanted.as_ref().unwrap_or(&section.dcs), dynamic);
-        // What differs later was changed in the right way.
+        // Later differences come from edits of the dynamic configuration.
         state.told_of_bootstrap = state.is_member || !others.is_empty();
         if !others.is_empty() {
             info!(
-                "`bootstrap.dcs` is read when a cluster is made, and never again. This cluster has other values of {}; `quoratectl edit-config` changes them",
+                "`bootstrap.dcs` is read only when the cluster is created. The cluster has different values for {}; \
+                 change them with `quoratectl edit-config`",
                 others.join(", ")
             );
         }
     }
 }
 
-/// Whether `document` can be the dynamic configuration; if not, that is logged with where it stands.
+/// Whether `document` is a valid dynamic configuration. If not, logs the error and its source.
 fn is_usable(local: &LocalConfig, document: &Map<String, Value>, stands_at: Option<&str>) -> bool {
     let Err(mut error) = node::effective(local, document) else { return true };
     if let (ConfigError::Key(key), Some(prefix)) = (&mut error, stands_at)
@@ -134,7 +134,7 @@ fn is_usable(local: &LocalConfig, document: &Map<String, Value>, stands_at: Opti
     false
 }
 
-/// `document` with the timings that are really used; says which are not those that it had.
+/// `document` with the effective timings. Logs each adjusted value.
 fn adjusted(document: Map<String, Value>) -> Map<String, Value> {
     for line in GlobalConfig::from_document(&document).map(|(_, warnings)| warnings).unwrap_or_default() {
         warn!("{line}");
@@ -142,7 +142,7 @@ fn adjusted(document: Map<String, Value>) -> Map<String, Value> {
     GlobalConfig::adjusted_document(&document).unwrap_or(document)
 }
 
-/// Logs what is doubtful about `local`.
+/// Logs the warnings about `local`.
 fn log_remarks(local: &LocalConfig) {
     for line in local.warnings() {
         warn!("{line}");
@@ -156,7 +156,7 @@ fn log_remarks(local: &LocalConfig) {
     }
 }
 
-/// `next`, but what the agent is bound to is as in `current`. Also the paths where they differ about that.
+/// `next` with the restart-only keys of `current`, and the paths at which they differed.
 fn bound(next: LocalConfig, current: &LocalConfig) -> (LocalConfig, Vec<String>) {
     let mut waiting = Vec::new();
     let next = next.changed_until_reload(|tree| {
@@ -168,7 +168,7 @@ fn bound(next: LocalConfig, current: &LocalConfig) -> (LocalConfig, Vec<String>)
     (next, waiting)
 }
 
-/// Gives `keys` of the mapping at `path` the values that they have in `former`, and adds those that had others to `waiting`.
+/// Restores `keys` under `path` from `former`, and adds those that differed to `waiting`.
 fn keep(tree: &mut Map<String, Value>, former: &Map<String, Value>, path: &str, keys: &[&str], waiting: &mut Vec<String>) {
     for key in keys {
         let is_same = match (tree.get(*key), former.get(*key)) {
@@ -199,6 +199,14 @@ impl SettingsSource for AgentSettings {
         Ok(Arc::new(settings))
     }
 
+    fn site(&self) -> Option<String> {
+        node::site(&self.local()).ok()?
+    }
+
+    fn review(&self, dynamic: &Map<String, Value>) -> Vec<String> {
+        super::review::mistakes(dynamic).into_iter().map(|mistake| mistake.text).collect()
+    }
+
     fn reload_local(&self) -> Result<bool, SettingsError> {
         let current = self.local();
         let Some(next) = current.read_again().map_err(|error| settings_error(&error))? else { return Ok(false) };
@@ -217,7 +225,7 @@ impl SettingsSource for AgentSettings {
         check().map_err(|error| settings_error(&error))?;
         let (next, waiting) = bound(next, &current);
         if !waiting.is_empty() {
-            warn!("`{}`: what the configuration says now counts from the next start of the agent on", waiting.join("`, `"));
+            warn!("`{}`: the change takes effect when the agent is restarted", waiting.join("`, `"));
         }
         if next.says_the_same_as(&current) {
             return Ok(false);

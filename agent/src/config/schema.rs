@@ -1,10 +1,17 @@
-//! Which keys exist. Unknown ones are ignored, as the reference does, but not without a word: most are misspelt.
+//! The known keys. Unknown keys are ignored as in Patroni, but with a warning, because most are typos.
+
+use std::sync::Arc;
+
+use serde_json::{Map, Value};
+
+use Below::{Anything, Credentials, Keys, KeysAndMethods, Postgresql};
 
 use super::env::AUTHENTICATION_KEYS;
-use super::tree::{Content, Entry, Mapping, join};
-use super::{postgresql, secrets};
+use super::secrets;
+use super::sections::postgresql;
+use super::tree::{Content, Entry, Mapping, Node, Place, Source, join};
 
-/// What may stand below a key.
+/// What a key may contain.
 #[derive(Clone, Copy)]
 enum Below {
     /// A value, or something whose keys are free (parameters, tags, headers).
@@ -19,9 +26,7 @@ enum Below {
     Postgresql,
 }
 
-use Below::{Anything, Credentials, Keys, KeysAndMethods, Postgresql};
-
-/// A list of keys below which anything may stand.
+/// A list of keys with free-form values.
 macro_rules! keys {
     ($($key:literal)+ $(, $name:literal: $below:expr)* $(,)?) => {
         &[$(($key, Anything),)+ $(($name, $below),)*]
@@ -29,7 +34,7 @@ macro_rules! keys {
 }
 
 const ROOT: &[(&str, Below)] = keys![
-    "scope" "namespace" "name" "thread_pool_size" "thread_stack_size" "tags"
+    "scope" "namespace" "name" "site" "thread_pool_size" "thread_stack_size" "tags"
     "ttl" "loop_wait" "retry_timeout" "standby_cluster",
     "log": Keys(LOG),
     "restapi": Keys(REST_API),
@@ -48,7 +53,8 @@ const ROOT: &[(&str, Below)] = keys![
     "zookeeper": Keys(ZOOKEEPER),
 ];
 const RAFT: &[(&str, Below)] = keys![
-    "self_addr" "bind_addr" "partner_addrs" "data_dir" "password" "heartbeat_ms" "election_ms" "snapshot_entries",
+    "self_addr" "bind_addr" "partner_addrs" "data_dir" "password" "heartbeat_ms" "election_ms" "snapshot_entries"
+    "append_entries_period" "min_timeout" "max_timeout" "connection_timeout" "connection_retry_time" "leader_fallback_timeout",
     "tls": Keys(keys!["cert" "key" "ca"]),
 ];
 const LOG: &[(&str, Below)] = keys![
@@ -74,7 +80,7 @@ const DYNAMIC: &[(&str, Below)] = keys![
     "ttl" "loop_wait" "retry_timeout" "maximum_lag_on_failover" "maximum_lag_on_syncnode" "max_timelines_history"
     "check_timeline" "primary_start_timeout" "primary_stop_timeout" "master_start_timeout" "master_stop_timeout"
     "synchronous_mode" "synchronous_mode_strict" "synchronous_node_count" "failsafe_mode" "pause" "member_slots_ttl"
-    "slots" "permanent_slots" "permanent_replication_slots" "ignore_slots",
+    "slots" "permanent_slots" "permanent_replication_slots" "ignore_slots" "primary_race_backoff" "manage_synchronized_standby_slots",
     "postgresql": Postgresql,
     "standby_cluster": Keys(STANDBY_CLUSTER),
     "quorate": Keys(QUORATE),
@@ -83,7 +89,11 @@ const STANDBY_CLUSTER: &[(&str, Below)] = keys![
     "host" "port" "primary_slot_name" "create_replica_methods" "restore_command" "archive_cleanup_command"
     "recovery_min_apply_delay"
 ];
-const QUORATE: &[(&str, Below)] = keys!["low_ttl" "lease_guard" "keep_divergent_wal" "hang_timeout" "max_crashes" "failover_on_full_disk"];
+const QUORATE: &[(&str, Below)] = keys![
+    "low_ttl" "lease_guard" "keep_divergent_wal" "hang_timeout" "max_crashes" "failover_on_full_disk" "sync_second_site"
+    "drain_timeout" "hold_timeout",
+    "router": Keys(keys!["include" "console" "databases" "replica_databases"]),
+];
 const ETCD: &[(&str, Below)] = keys![
     "host" "hosts" "port" "url" "proxy" "use_proxies" "srv" "discovery_srv" "srv_domain" "srv_suffix" "protocol"
     "username" "password" "cacert" "cert" "key" "version_prefix"
@@ -117,6 +127,16 @@ pub(super) fn unknown_keys(tree: &Mapping) -> Vec<String> {
     warnings
 }
 
+/// A warning for every key of a dynamic configuration that resembles a known one. Other unknown keys may be the operator's own.
+pub(super) fn misspelt_dynamic_keys(document: &Map<String, Value>) -> Vec<String> {
+    let place = Place::of(&Arc::new(Source::Variable(String::new())));
+    let mut warnings = Vec::new();
+    if let Content::Mapping(tree) = Node::from_value(Value::Object(document.clone()), &place).content {
+        check("", &tree, Keys(DYNAMIC), &mut warnings);
+    }
+    warnings.iter().filter(|warning| warning.ends_with("`?")).map(|warning| warning.trim_start_matches(": ").to_owned()).collect()
+}
+
 fn check(path: &str, mapping: &Mapping, allowed: Below, warnings: &mut Vec<String>) {
     let (known, methods): (Vec<(&str, Below)>, bool) = match allowed {
         Anything => return,
@@ -134,8 +154,8 @@ fn check(path: &str, mapping: &Mapping, allowed: Below, warnings: &mut Vec<Strin
                 }
             }
             None => {
-                let near = nearest(&entry.key, &known);
-                // A section under a free name is the options of a command, unless it looks like a slip of the pen.
+                let near = nearest(&entry.key, known.iter().map(|(name, _)| *name), (entry.key.chars().count() / 3).max(1));
+                // A section with an unknown name holds the options of a command, unless the name looks like a typo.
                 let is_section = matches!(entry.node.content, Content::Mapping(_) | Content::List(_));
                 if !(methods && is_section && near.is_none()) {
                     warnings.push(warning(entry, &path, near));
@@ -152,7 +172,7 @@ fn postgresql_keys() -> Vec<(&'static str, Below)> {
         "callbacks" => Keys(CALLBACKS),
         _ => Anything,
     };
-    postgresql::KEYS.into_iter().chain(["basebackup"]).map(|key| (key, below(key))).collect()
+    postgresql::KEYS.into_iter().chain(["basebackup", "rewind"]).chain(postgresql::KEYS_BY_ROLE).map(|key| (key, below(key))).collect()
 }
 
 fn warning(entry: &Entry, path: &str, near: Option<&str>) -> String {
@@ -169,12 +189,13 @@ pub(super) fn is_about_unknown_key(warning: &str, key: &str) -> bool {
     warning.contains(&format!(": unknown key `{key}` is ignored"))
 }
 
-/// The known name that `key` is probably meant to be.
-fn nearest<'a>(key: &str, known: &[(&'a str, Below)]) -> Option<&'a str> {
-    let allowed = (key.chars().count() / 3).max(1);
+/// The known name that `key` is probably a typo of: at most `allowed` edits away.
+pub(super) fn nearest<'a>(key: &str, known: impl Iterator<Item = &'a str>, allowed: usize) -> Option<&'a str> {
+    // Each letter that only one of them has costs an edit. That rules out most names cheaply.
+    let missing = |from: &str, other: &str| from.chars().filter(|letter| !other.contains(*letter)).count();
     known
-        .iter()
-        .map(|(name, _)| (strsim::damerau_levenshtein(key, name), *name))
+        .filter(|name| name.len().abs_diff(key.chars().count()) <= allowed && missing(key, name).max(missing(name, key)) <= allowed)
+        .map(|name| (strsim::damerau_levenshtein(key, name), name))
         .filter(|(distance, _)| *distance <= allowed)
         .min()
         .map(|(_, name)| name)
@@ -182,10 +203,7 @@ fn nearest<'a>(key: &str, known: &[(&'a str, Below)]) -> Option<&'a str> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use super::*;
-    use crate::config::tree::Source;
     use crate::config::yaml;
 
     fn warnings(text: &str) -> Vec<String> {
@@ -230,6 +248,7 @@ mod tests {
             "raft" => include_str!("../../../docs/raft.md"),
             "zookeeper" | "exhibitor" => include_str!("../../../docs/stores/zookeeper.md"),
             "postgresql" if key.contains('.') => configuration,
+            "quorate" if key.starts_with("router.") => include_str!("../../../docs/around/pgbouncer.md"),
             "quorate" => return (configuration, format!("quorate: {{{key}}}")),
             _ => return (configuration, format!("`{}", path.strip_prefix("bootstrap.dcs.").unwrap_or(path))),
         };
@@ -282,7 +301,9 @@ mod tests {
         // The same keys as at the top, and what the agent puts there itself.
         let not_keys = ["bootstrap.dcs.quorate.", "postgresql.scope", "postgresql.retry_timeout", "postgresql.citus"];
         all.retain(|path| !not_keys.iter().any(|start| path.starts_with(start)));
-        all.extend(include_str!("parity/variables.env").lines().filter_map(|line| Some(line.split_once('=')?.0.to_owned())));
+        all.extend(
+            include_str!("../../tests/fixtures/config/variables.env").lines().filter_map(|line| Some(line.split_once('=')?.0.to_owned())),
+        );
         let missing: Vec<&String> = all.iter().filter(|name| !ledger.contains(&format!("\n| `{name}` | "))).collect();
         assert!(all.len() > 300 && missing.is_empty(), "{missing:?} of {}", all.len());
     }

@@ -1,25 +1,25 @@
-//! Quoting a configuration in a message without giving away its passwords.
+//! Redacts passwords from configuration text that is quoted in messages.
 //!
-//! What is quoted has a mistake in it, so its structure cannot be relied on: secrets are known by the words that stand before them.
+//! The quoted text is malformed, so secrets are recognized by the key names before them rather than by structure.
 
 pub(crate) use dcs_core::options::hide_in_urls;
 
-/// What stands in the place of a secret.
+/// Replaces a secret.
 const HIDDEN: &str = "***";
 
-/// Keys with one of these in their name have values that are for nobody but the owner of the file.
+/// A key that contains one of these words holds a secret.
 const WORDS: [&str; 5] = ["passw", "token", "auth", "digest", "secret"];
 
 /// Whether `text` has the name of a secret in it.
 fn names_one(text: &str) -> bool {
-    // What the REST API tells of itself only sounds like one.
+    // `server_tokens` is not a secret.
     let text = text.to_ascii_lowercase().replace("server_tokens", "");
     WORDS.iter().any(|word| text.contains(word))
 }
 
-/// `value`, which stands under `key`, without secrets.
+/// The `value` of `key`, with secrets redacted.
 pub(super) fn hide_under(key: &str, value: &str) -> String {
-    // In the place of that section people write `user:password`, or a list.
+    // Operators sometimes write `user:password` or a list instead of this section.
     let is_secret = if key == "authentication" { value.contains(':') } else { names_one(key) };
     if is_secret { HIDDEN.to_owned() } else { hide(value) }
 }
@@ -38,7 +38,7 @@ pub(super) fn hide(text: &str) -> String {
     }
 }
 
-/// The last of `lines`, with which a YAML text begins, without secrets. It may go on with a value that began above.
+/// The last of `lines`, the start of a YAML text, with secrets redacted. It may continue a value from an earlier line.
 pub(super) fn hide_in_last(lines: &[&str]) -> String {
     let Some((line, above)) = lines.split_last() else { return String::new() };
     let indentation = |line: &str| line.len() - line.trim_start().len();

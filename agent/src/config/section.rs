@@ -1,4 +1,4 @@
-//! Reading typed values out of a merged tree, with errors that name the key and its place.
+//! Reads typed values from a merged tree. Errors name the key and its source location.
 
 use std::path::PathBuf;
 
@@ -8,9 +8,9 @@ use serde_json::{Map, Value};
 use super::error::{KeyError, KeyPlace};
 use super::tree::{Places, join};
 
-/// One mapping of the tree, and where it stands.
+/// One mapping of the tree, and its path.
 #[derive(Clone)]
-pub(super) struct Section<'a> {
+pub(crate) struct Section<'a> {
     path: String,
     map: &'a Map<String, Value>,
     places: &'a Places,
@@ -99,7 +99,7 @@ impl<'a> Section<'a> {
             Err(error) => Err(self.error(
                 key,
                 format!("`{}` is not a command: {error}", join(&self.path, key)),
-                Some("it is split into words as a shell would, and run without one".to_owned()),
+                Some("the command is split into arguments by shell quoting rules, and runs without a shell".to_owned()),
             )),
         }
     }
@@ -132,7 +132,7 @@ impl<'a> Section<'a> {
             Some(Value::Number(_)) => "a number",
             Some(Value::Array(_)) => "a list",
             Some(Value::Object(_)) => "a mapping",
-            Some(Value::String(_)) => "another text",
+            Some(Value::String(_)) => "a different string",
             None => "something else",
         };
         self.error(key, format!("`{path}` must be {wanted}, but it is {found}"), None)
@@ -152,7 +152,7 @@ impl<'a> Section<'a> {
     }
 }
 
-/// The variable that sets `path`, for those that are asked for most.
+/// The environment variable that sets `path`, for the most common keys.
 fn variable_of(path: &str) -> Option<&'static str> {
     Some(match path {
         "scope" => "PATRONI_SCOPE",

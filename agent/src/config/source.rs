@@ -88,7 +88,7 @@ fn load_path(path: &Path, findings: &mut Findings) -> Result<Mapping, ConfigErro
     };
     let mut tree = Mapping::default();
     for file in files {
-        let bytes = fs::read(&file).map_err(unreadable(&file))?;
+        let bytes = read(&file).map_err(unreadable(&file))?;
         let text = String::from_utf8(bytes).map_err(|_| ConfigError::Unreadable {
             path: file.clone(),
             error: io::Error::new(io::ErrorKind::InvalidData, "the file is not UTF-8"),
@@ -99,6 +99,13 @@ fn load_path(path: &Path, findings: &mut Findings) -> Result<Mapping, ConfigErro
         }
     }
     Ok(tree)
+}
+
+fn read(file: &Path) -> io::Result<Vec<u8>> {
+    if fs::metadata(file)?.len() > yaml::MAX_BYTES as u64 {
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, "the file is larger than the limit of 16 MiB"));
+    }
+    fs::read(file)
 }
 
 /// Patches the document in `text` over `tree`. `false` if it is empty; anything else but a mapping is an error.

@@ -1,4 +1,4 @@
-//! A configuration tree that remembers where each part was written.
+//! A configuration tree that records the source location of each key and value.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -26,7 +26,7 @@ impl fmt::Display for Source {
     }
 }
 
-/// Where one key or value stands: a source, and line and column if the source has lines.
+/// The location of a key or value: a source, with line and column if it has lines.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Place {
     source: Arc<Source>,
@@ -88,6 +88,8 @@ pub enum Content {
 #[derive(Clone, Debug, Default)]
 pub struct Mapping {
     entries: Vec<Entry>,
+    /// The position of each key in `entries`.
+    index: BTreeMap<String, usize>,
 }
 
 /// One key with its value.
@@ -95,14 +97,14 @@ pub struct Mapping {
 pub struct Entry {
     /// The key.
     pub key: String,
-    /// Where the key stands.
+    /// The location of the key.
     pub place: Place,
     /// The value.
     pub node: Node,
 }
 
 impl Node {
-    /// A value without parts whose positions are known.
+    /// Wraps a value whose parts have no known positions.
     pub fn from_value(value: Value, place: &Place) -> Self {
         let content = match value {
             Value::Array(items) => Content::List(items.into_iter().map(|item| Self::from_value(item, place)).collect()),
@@ -145,14 +147,15 @@ impl Mapping {
 
     /// The entry under `key`.
     pub fn get(&self, key: &str) -> Option<&Entry> {
-        self.entries.iter().find(|entry| entry.key == key)
+        self.entries.get(*self.index.get(key)?)
     }
 
     /// Adds `entry`, or puts it where an entry of the same key was, and returns that one.
     pub fn insert(&mut self, entry: Entry) -> Option<Entry> {
-        match self.entries.iter_mut().find(|known| known.key == entry.key) {
-            Some(known) => Some(std::mem::replace(known, entry)),
+        match self.index.get(&entry.key) {
+            Some(position) => Some(std::mem::replace(&mut self.entries[*position], entry)),
             None => {
+                self.index.insert(entry.key.clone(), self.entries.len());
                 self.entries.push(entry);
                 None
             }
@@ -171,23 +174,19 @@ impl Mapping {
             let node = Node { content: Content::Mapping(Self::default()), place: place.clone() };
             self.insert(Entry { key: (*key).to_owned(), place: place.clone(), node });
         }
-        let found = self.entries.iter_mut().find(|entry| entry.key == *key);
+        let found = self.index.get(*key).map(|position| &mut self.entries[*position]);
         if let Some(Entry { node: Node { content: Content::Mapping(inner), .. }, .. }) = found {
             inner.insert_at(rest, value, place);
         }
     }
 
-    /// Lays `over` on top of this mapping: null removes a key, mappings are merged, anything else replaces. A value with
-    /// the same text form stays as it was.
+    /// Applies `over` to this mapping: null removes a key, mappings merge, and anything else replaces. A value with the same text form is
+    /// left unchanged.
     pub fn patch(&mut self, over: Self) {
         for entry in over.entries {
-            let position = self.entries.iter().position(|known| known.key == entry.key);
-            match (position, entry) {
-                (Some(position), entry) if entry.node.is_null() => {
-                    self.entries.remove(position);
-                }
-                (None, entry) if entry.node.is_null() => {}
-                (None, entry) => self.entries.push(entry),
+            match (self.index.get(&entry.key).copied(), entry) {
+                (_, entry) if entry.node.is_null() => drop(self.index.remove(&entry.key)),
+                (None, entry) => drop(self.insert(entry)),
                 (Some(position), entry) => {
                     let known = &mut self.entries[position];
                     match (&mut known.node.content, entry) {
@@ -203,6 +202,10 @@ impl Mapping {
                 }
             }
         }
+        if self.index.len() < self.entries.len() {
+            self.entries.retain(|entry| self.index.contains_key(&entry.key));
+            self.index = self.entries.iter().enumerate().map(|(position, entry)| (entry.key.clone(), position)).collect();
+        }
     }
 
     /// The values without places.
@@ -210,7 +213,7 @@ impl Mapping {
         self.entries.iter().map(|entry| (entry.key.clone(), entry.node.to_value())).collect()
     }
 
-    /// Where every key and list item stands, by dotted path.
+    /// The location of every key and list item, by dotted path.
     pub fn places(&self) -> Places {
         let mut places = Places::default();
         places.collect("", self);
@@ -218,7 +221,7 @@ impl Mapping {
     }
 }
 
-/// Where every key stands, by dotted path (`postgresql.pg_hba.0`).
+/// The location of every key, by dotted path (`postgresql.pg_hba.0`).
 #[derive(Clone, Debug, Default)]
 pub struct Places(BTreeMap<String, Place>);
 
@@ -245,7 +248,7 @@ impl Places {
         }
     }
 
-    /// Where `path` stands, or the nearest of its ancestors that stands somewhere.
+    /// The location of `path`, or of its nearest ancestor that has one.
     pub fn nearest(&self, path: &str) -> Option<&Place> {
         let mut path = path;
         loop {
@@ -256,12 +259,12 @@ impl Places {
         }
     }
 
-    /// Where `path` itself stands.
+    /// The location of `path` itself.
     pub fn exact(&self, path: &str) -> Option<&Place> {
         self.0.get(path)
     }
 
-    /// The source of anything at all, files first; for messages about something that is missing.
+    /// Any source, preferably a file, for messages about missing keys.
     pub fn first_source(&self) -> Option<Place> {
         let file = self.0.values().find(|place| matches!(place.source(), Source::File(_)));
         file.or_else(|| self.0.values().next()).map(|place| Place::of(&place.source))
@@ -273,7 +276,7 @@ pub(super) fn join(prefix: &str, key: &str) -> String {
     if prefix.is_empty() { key.to_owned() } else { format!("{prefix}.{key}") }
 }
 
-/// Whether two values say the same: mappings by their keys, everything else by its text form (`2` equals `"2"`).
+/// Compares mappings by key and everything else by text form (`2` equals `"2"`).
 pub fn deep_equal(left: &Value, right: &Value) -> bool {
     match (left, right) {
         (Value::Object(left), Value::Object(right)) => {

@@ -1,4 +1,4 @@
-//! Asking agents over their REST API.
+//! The interface through which commands call the agents' REST APIs.
 
 use async_trait::async_trait;
 use http::Method;
@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use dcs_core::model::Member;
 
-/// What an agent answered. A refusal is an answer too.
+/// An agent's response, including error statuses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Answer {
     /// The HTTP status.
@@ -15,7 +15,7 @@ pub struct Answer {
     pub text: String,
 }
 
-/// Nobody answered.
+/// The agent could not be reached.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Unreachable(pub String);
@@ -23,8 +23,7 @@ pub struct Unreachable(pub String);
 /// The agents of a cluster, as the tool reaches them.
 #[async_trait]
 pub trait Agents: Send + Sync {
-    /// Sends one request and waits for its answer, however long that takes: a restart or a switchover answers when it is
-    /// done.
+    /// Sends one request and waits without a timeout: a restart or a switchover responds only when it is done.
     ///
     /// # Errors
     ///
@@ -37,7 +36,7 @@ pub trait Agents: Send + Sync {
     }
 }
 
-/// The address of one of the agent's endpoints; of what it publishes itself, without endpoint.
+/// The URL of an endpoint of the member's agent, or its published URL if there is no endpoint.
 ///
 /// # Errors
 ///

@@ -1,30 +1,21 @@
-//! From what was typed to what is meant.
-//!
-//! `typed` is what clap reads. It is converted once, here, into an [`Invocation`]: a command with exactly the options
-//! that it has, defaults filled in.
+//! Parses the command line into an [`Invocation`]: a command and its options, with defaults filled in.
 
 mod manual;
-mod typed;
-#[cfg(feature = "raft")]
-mod typed_raft;
-mod usage;
 
 use std::ffi::OsString;
-use std::io;
-use std::path::{Path, PathBuf};
 
-use clap::ValueEnum;
-
-use self::typed::{Typed, definition};
 use super::commands::{
     cluster_role, dsn, edit_config, failover, flush, history, list, pause, query, reinit, reload, remove, restart, show_config, switchover,
     version, why,
 };
-use super::failure::Failure;
-use super::output::Format;
-use crate::for_the_shell::{self, ForTheShell};
+use super::render::output::Format;
+pub use super::syntax::usage::{missing_cluster, unreadable_file};
+use super::syntax::{Typed, definition, usage};
+pub use super::target::{Global, Role, Target};
+use crate::console::completions::{self, ForTheShell};
+use crate::console::failure::Failure;
 
-/// What the user wants.
+/// A parsed command line.
 #[derive(Debug)]
 pub struct Invocation {
     /// The options before the command.
@@ -33,15 +24,13 @@ pub struct Invocation {
     pub command: Command,
 }
 
-/// Options that every command has.
-#[derive(Clone, Debug, Default)]
-pub struct Global {
-    /// The configuration file or directory, if one was named.
-    pub config_file: Option<PathBuf>,
-    /// The store to use instead of the configured one.
-    pub dcs_url: Option<String>,
-    /// Whether certificates of agents are taken as they are.
-    pub insecure: bool,
+/// Options beside those of a [`Command`], whose structs are public API and cannot grow.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Extras {
+    /// `--site`
+    pub(crate) site: Option<String>,
+    /// `--dry-run`
+    pub(crate) dry_run: bool,
 }
 
 /// One command, ready to run.
@@ -99,56 +88,21 @@ impl Command {
     }
 }
 
-/// The cluster that a command works on.
-#[derive(Clone, Debug, Default)]
-pub struct Target {
-    /// Its name; the configured scope if none is given.
-    pub cluster: Option<String>,
-    /// The Citus group, if one is given.
-    pub group: Option<u32>,
-    /// Whether the configured Citus group is meant when none is given.
-    pub group_from_configuration: bool,
-}
-
-/// Which members a command is for.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub enum Role {
-    /// The one that holds the lock.
-    Leader,
-    /// The same, unless it leads a standby cluster.
-    Primary,
-    /// The same, unless it does not.
-    StandbyLeader,
-    /// All others.
-    Replica,
-    /// All others.
-    Standby,
-    /// All.
-    #[default]
-    Any,
-}
-
-impl Role {
-    /// The word on the command line.
-    pub fn word(self) -> &'static str {
-        match self {
-            Self::Leader => "leader",
-            Self::Primary => "primary",
-            Self::StandbyLeader => "standby-leader",
-            Self::Replica => "replica",
-            Self::Standby => "standby",
-            Self::Any => "any",
-        }
-    }
-}
-
 impl Invocation {
-    /// Reads the command line. `--help` and `--version` are outcomes of their own.
+    /// Parses the command line. `--help` and `--version` are separate outcomes.
     ///
     /// # Errors
     ///
-    /// [`Failure::Usage`] if it has no meaning, [`Failure::NothingAsked`] if it is empty.
+    /// [`Failure::Usage`] if it is invalid, [`Failure::NothingAsked`] if it is empty. A [`Command`] cannot hold `--site` and `--dry-run`, so
+    /// they are errors here; only the tool's own entry points take them.
     pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Parsed, Failure> {
+        match Self::parse_with_extras(arguments)? {
+            (parsed, extras) if extras == Extras::default() => Ok(parsed),
+            _ => Err(Failure::error("this program does not support --site and --dry-run: use quoratectl")),
+        }
+    }
+
+    pub(crate) fn parse_with_extras(arguments: impl IntoIterator<Item = OsString>) -> Result<(Parsed, Extras), Failure> {
         let mut arguments: Vec<OsString> = arguments.into_iter().collect();
         let program = program(arguments.first());
         match arguments.first_mut() {
@@ -160,41 +114,44 @@ impl Invocation {
             return Err(Failure::NothingAsked(definition.render_help().to_string()));
         }
         match definition.try_get_matches_from(&arguments).and_then(|matches| Typed::read(&matches)) {
-            Ok(typed) => typed.meaning(&program),
-            Err(error) if usage::is_answer(&error) => Ok(Parsed::Answer(error.to_string())),
+            Ok(typed) => {
+                let extras = typed.extras();
+                Ok((typed.meaning(&program)?, extras))
+            }
+            Err(error) if usage::is_answer(&error) => Ok((Parsed::Answer(error.to_string()), Extras::default())),
             Err(error) => Err(usage::failure(&program, &arguments, &error)),
         }
     }
 }
 
-/// What to do with a command line that has a meaning.
+/// The action for a valid command line.
 #[derive(Debug)]
 pub enum Parsed {
     /// Run this.
     Run(Box<Invocation>),
-    /// Tell a shell or `man` about the tool. This needs no configuration.
+    /// Generate completions or manual pages. This needs no configuration.
     ForTheShell(ForTheShell),
     /// Show this text.
     Answer(String),
 }
 
-/// The name that the tool was called by.
+/// The invoked program name.
 pub fn program(first: Option<&OsString>) -> String {
-    for_the_shell::called(first, "quoratectl")
+    completions::called(first, "quoratectl")
 }
 
-/// Does what a shell or `man` wants of the tool under this name, and returns what is to be printed.
+/// Generates completions or manual pages for this program name, and returns the text to print.
 ///
 /// # Errors
 ///
 /// A file cannot be written.
 pub fn tell_the_shell(wanted: ForTheShell, program: &str) -> Result<String, Failure> {
     let told = wanted.run(definition(program), program, &manual::SECTIONS);
-    told.map_err(|error| Failure::error(format!("the manual pages cannot be written: {error}")))
+    told.map_err(|error| Failure::error(format!("cannot write the manual pages: {error}")))
 }
 
-/// The answer to a shell that asks as it asks Patroni's tool. `_PATRONICTL_COMPLETE=bash_source patronictl`, which stands in profiles, gets
-/// our script. What Patroni's script asks with every Tab gets no proposals, and no help text into the line that is being typed.
+/// Handles the completion protocol of `patronictl`. `_PATRONICTL_COMPLETE=bash_source patronictl`, found in shell profiles, gets our
+/// script. The per-Tab requests of Patroni's script get empty output, which keeps help text out of the command line.
 pub fn answer_to_a_variable(program: &str, variable: impl Fn(&str) -> Option<String>) -> Option<Result<String, Failure>> {
     let name = format!("_{}_COMPLETE", program.replace(['-', '.'], "_")).to_uppercase();
     let wanted = variable(&name).filter(|wanted| !wanted.is_empty())?;
@@ -202,18 +159,8 @@ pub fn answer_to_a_variable(program: &str, variable: impl Fn(&str) -> Option<Str
     Some(shell.map_or_else(|| Ok(String::new()), |shell| tell_the_shell(ForTheShell::Completion { shell }, program)))
 }
 
-/// What to say when a command gets a file that cannot be read.
-pub fn unreadable_file(program: &str, command: &str, option: &str, file: &Path, error: &io::Error) -> Failure {
-    // Without the number that Rust adds.
-    let reason = error.to_string();
-    let reason = reason.split(" (os error").next().unwrap_or_default();
-    usage::of_command(program, command, format!("Invalid value for {option}: '{}': {reason}", file.display()))
-}
-
-/// What to say when a command that takes an optional cluster has none.
-pub fn missing_cluster(program: &str, command: &str) -> Failure {
-    usage::of_command(program, command, "Missing argument 'CLUSTER_NAME'.".to_owned())
-}
-
+pub(super) mod meaning;
+#[cfg(feature = "raft")]
+mod raft;
 #[cfg(test)]
 mod tests;

@@ -1,27 +1,27 @@
-//! Everything that a command may touch.
+//! The dependencies of a command: settings, console, clock, stores and agents.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use dcs_core::model::{ClusterView, Member};
+use dcs_core::{Dcs, Deadline, Error};
 use http::Method;
 use serde_json::Value;
 
-use dcs_core::model::{ClusterView, Member};
-use dcs_core::{Dcs, Deadline, Error};
-
 use super::agents::{self, Agents, Answer, Unreachable};
-use super::arguments::{self, Target};
 use super::databases::Databases;
 use super::editor::Programs;
-use super::failure::Failure;
 use super::groups::{self, Groups, Part};
-use super::member_table::{self, Shown};
-use super::output::Format;
-use super::prompt::Console;
+use super::render::member_table::{self, Shown};
+use super::render::output::Format;
 use super::settings::Settings;
+use super::syntax::usage;
+use super::target::Target;
 use super::time::LocalTime;
+use crate::console::failure::Failure;
+use crate::console::prompt::Console;
 
 /// Where clusters are found.
 #[async_trait]
@@ -34,15 +34,15 @@ pub trait Stores: Send + Sync {
     async fn open(&self, scope: &str, group: Option<u32>) -> Result<Arc<dyn Dcs>, Failure>;
 }
 
-/// What a command works with. Tests put their own parts in.
+/// The dependencies of a command. Tests substitute their own.
 pub struct Context {
-    /// The name that the tool was called by.
+    /// The invoked program name.
     pub program: String,
     /// The command's name, for messages about its usage.
     pub command: &'static str,
-    /// What the configuration says.
+    /// The settings from the configuration.
     pub settings: Settings,
-    /// The conversation with the user.
+    /// Output and prompts.
     pub console: Console,
     /// The user's clock.
     pub time: LocalTime,
@@ -53,7 +53,7 @@ pub struct Context {
     pub raft: Result<dcs_raft::Config, String>,
     /// The agents.
     pub agents: Box<dyn Agents>,
-    /// The servers themselves.
+    /// The PostgreSQL servers.
     pub databases: Box<dyn Databases>,
     /// Editors and pagers.
     pub programs: Programs,
@@ -80,10 +80,10 @@ impl Context {
     /// There is neither.
     pub fn cluster_name(&self, target: &Target) -> Result<String, Failure> {
         let name = target.cluster.as_ref().or(self.settings.scope.as_ref());
-        name.cloned().ok_or_else(|| arguments::missing_cluster(&self.program, self.command))
+        name.cloned().ok_or_else(|| usage::missing_cluster(&self.program, self.command))
     }
 
-    /// Opens the cluster that is meant.
+    /// Opens the target cluster.
     ///
     /// # Errors
     ///
@@ -93,7 +93,7 @@ impl Context {
         self.open_group(&name, self.group(target)).await
     }
 
-    /// Opens what has one leader: with Citus and unless a group is meant, that of the coordinator.
+    /// Opens a cluster with a single leader. With Citus, the default group is the coordinator's.
     ///
     /// # Errors
     ///
@@ -122,7 +122,7 @@ impl Context {
         })
     }
 
-    /// What the store says now of the cluster; with Citus, and unless one was named, of all its groups.
+    /// Reads the cluster from the store. With Citus, reads all groups unless one was named.
     ///
     /// # Errors
     ///
@@ -151,7 +151,7 @@ impl Context {
         self.console.write(&member_table::render(groups, shown))
     }
 
-    /// Asks the member's agent.
+    /// Sends a request to the member's agent.
     ///
     /// # Errors
     ///
@@ -162,7 +162,7 @@ impl Context {
 }
 
 impl Cluster {
-    /// What the store says now.
+    /// Reads the cluster from the store.
     ///
     /// # Errors
     ///
@@ -176,12 +176,12 @@ impl Cluster {
         Groups::one(self.group, view.clone())
     }
 
-    /// The bound of one store operation.
+    /// The deadline for one store operation.
     pub fn deadline(&self) -> Deadline {
         Deadline::after(self.patience)
     }
 
-    /// The failure for a store that could not do what was asked.
+    /// Converts a store error to a failure.
     pub fn unusable(&self, error: &Error) -> Failure {
         Failure::error(format!("cluster {}: {} ({})", self.name, error.chain(), self.servers))
     }

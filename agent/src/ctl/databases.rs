@@ -1,4 +1,4 @@
-//! Asking the servers themselves, for `query`.
+//! Connections to PostgreSQL, for `query`.
 
 use std::time::Duration;
 
@@ -11,34 +11,34 @@ use dcs_core::Deadline;
 /// How long a login may take.
 const CONNECT: Duration = Duration::from_secs(5);
 
-/// What is asked of a server.
+/// A query and its connection parameters.
 #[derive(Clone, Copy, Debug)]
 pub struct Question<'a> {
     /// Where it listens.
     pub address: &'a ConnUrl,
-    /// Who asks.
+    /// The credentials.
     pub login: &'a Login,
-    /// What it has to say first of being in recovery, if that matters.
+    /// The required recovery state, if any.
     pub in_recovery: Option<bool>,
-    /// What was typed.
+    /// The SQL text.
     pub statements: &'a str,
 }
 
-/// What became of a question that a server has heard.
+/// The result of a query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// Rows, or none of them below their headings.
+    /// A result set, possibly empty.
     Rows(Answer),
-    /// It was done, and there are no rows to have.
+    /// Success without a result set.
     Done,
-    /// The server is not what it was asked as, and the statements were not run.
+    /// The server has another role, so the statements were not run.
     AnotherRole,
 }
 
 /// The servers of a cluster, as the tool reaches them.
 #[async_trait]
 pub trait Databases: Send + Sync {
-    /// Logs in, asks, and waits for the answer, however long it takes.
+    /// Connects and runs the query, which has no timeout.
     ///
     /// # Errors
     ///
@@ -46,7 +46,7 @@ pub trait Databases: Send + Sync {
     async fn ask(&self, question: Question<'_>) -> Result<Outcome, Refusal>;
 }
 
-/// The real ones.
+/// Connects to real servers.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Servers;
 

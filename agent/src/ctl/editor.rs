@@ -1,18 +1,16 @@
-//! The programs that people edit and read with.
+//! Runs the user's editor and pager.
 
-use std::env;
 use std::ffi::OsString;
-use std::fs;
-use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::{env, fs, io};
 
 use tempfile::NamedTempFile;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
-use super::failure::Failure;
+use crate::console::failure::Failure;
 
 /// Where editors and pagers are looked for.
 #[derive(Clone, Debug, Default)]
@@ -29,7 +27,7 @@ pub struct Programs {
     pub path: Option<OsString>,
 }
 
-/// A text that a person has edited. The file vanishes with this value, unless it is kept.
+/// An edited text. Its file is deleted on drop unless it is kept.
 #[derive(Debug)]
 pub struct Edited {
     /// The text.
@@ -38,13 +36,13 @@ pub struct Edited {
 }
 
 impl Edited {
-    /// Keeps the file, so that nobody's work is lost, and says where it is.
+    /// Keeps the file, so that the user's edits are not lost, and returns its path.
     ///
     /// # Errors
     ///
     /// It cannot be kept.
     pub fn keep(self) -> Result<PathBuf, Failure> {
-        let kept = self.file.keep().map_err(|error| Failure::error(format!("the edited text is lost: {error}")))?;
+        let kept = self.file.keep().map_err(|error| Failure::error(format!("cannot keep the edited file: {error}")))?;
         Ok(kept.1)
     }
 }
@@ -62,7 +60,7 @@ impl Programs {
         }
     }
 
-    /// Has the user edit `text`. Only the user can read the file.
+    /// Opens `text` in the editor. Only the user can read the file.
     ///
     /// # Errors
     ///
@@ -75,7 +73,7 @@ impl Programs {
             .map(PathBuf::from)
             .or_else(fallback)
             .ok_or_else(|| Failure::error("EDITOR environment variable is not set. editor or vi are not available"))?;
-        let trouble = |error: io::Error| Failure::error(format!("the file to be edited: {error}"));
+        let trouble = |error: io::Error| Failure::error(format!("cannot access the temporary file for editing: {error}"));
         let file = tempfile::Builder::new().prefix(name_prefix).suffix(".yaml").tempfile().map_err(trouble)?;
         fs::write(file.path(), text).map_err(trouble)?;
 
@@ -84,13 +82,13 @@ impl Programs {
             .kill_on_drop(true)
             .status()
             .await
-            .map_err(|error| Failure::error(format!("the editor `{}` cannot be started: {error}", editor.display())))?;
+            .map_err(|error| Failure::error(format!("cannot start the editor `{}`: {error}", editor.display())))?;
         if !status.success() {
             // A signal has a negative number, as in Python.
             let code = status.code().unwrap_or_else(|| -std::os::unix::process::ExitStatusExt::signal(&status).unwrap_or(1));
             return Err(Failure::error(format!("Editor exited with return code {code}")));
         }
-        // An editor may have put a new file in the place of ours.
+        // The editor may have replaced the file.
         let text = fs::read_to_string(file.path()).map_err(trouble)?;
         Ok(Edited { text, file })
     }
@@ -114,7 +112,7 @@ impl Programs {
             command.arg("-FRSX");
         }
         let started = command.stdin(Stdio::piped()).kill_on_drop(true).spawn();
-        let mut child = started.map_err(|error| Failure::error(format!("the pager `{}` cannot be started: {error}", pager.display())))?;
+        let mut child = started.map_err(|error| Failure::error(format!("cannot start the pager `{}`: {error}", pager.display())))?;
         if let Some(mut input) = child.stdin.take() {
             // A pager that was quit early does not want the rest.
             let _ = input.write_all(text.as_bytes()).await;

@@ -1,4 +1,4 @@
-//! What the store says of a cluster: one view, or with Citus one for each of its groups.
+//! The views of a cluster: one, or with Citus one per group.
 
 use std::collections::BTreeMap;
 
@@ -16,10 +16,10 @@ pub struct Groups {
     pub views: BTreeMap<u32, ClusterView>,
 }
 
-/// Which part of a cluster is looked at.
+/// The selected part of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
-    /// All there is: there is no Citus.
+    /// A cluster without Citus.
     Whole,
     /// One group of a Citus cluster.
     Group(u32),

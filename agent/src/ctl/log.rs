@@ -1,4 +1,4 @@
-//! Log messages of the tool: `TIME - LEVEL - TEXT` on standard error.
+//! Logging for `quoratectl`: `TIME - LEVEL - TEXT` on standard error.
 
 use std::fmt;
 
@@ -14,7 +14,7 @@ use crate::config::{LogLevel, control_tool_level};
 
 use super::time::LocalTime;
 
-/// Sends log messages to standard error, from the level on that the environment names; libraries' from warnings on.
+/// Logs to standard error at the level set in the environment. Libraries log warnings and above.
 pub(super) fn start(variables: impl Fn(&str) -> Option<String>) {
     let level = match control_tool_level(variables) {
         LogLevel::Debug => LevelFilter::DEBUG,
@@ -25,7 +25,7 @@ pub(super) fn start(variables: impl Fn(&str) -> Option<String>) {
     let ours = ["agent", "dcs_consul", "dcs_core", "dcs_etcd", "dcs_kubernetes", "dcs_raft", "dcs_zookeeper", "ha_engine", "quoratectl"];
     let filter = Targets::new().with_default(level.min(LevelFilter::WARN)).with_targets(ours.map(|crate_name| (crate_name, level)));
     let lines = tracing_subscriber::fmt::layer().event_format(Lines(LocalTime::system())).with_writer(std::io::stderr);
-    // Somebody who has set up logging already keeps what they have.
+    // Keep a subscriber that the host has already installed.
     let _ = tracing_subscriber::registry().with(filter).with(lines).try_init();
 }
 

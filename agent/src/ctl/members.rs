@@ -1,13 +1,13 @@
-//! Which members a command is for.
+//! Selects the members that a command applies to.
 
 use std::collections::BTreeSet;
 
 use dcs_core::model::{ClusterView, Member, MemberRecord};
 
-use super::arguments::Role;
 use super::context::{Cluster, Context};
-use super::failure::Failure;
 use super::groups::Groups;
+use super::target::Role;
+use crate::console::failure::Failure;
 
 /// The holder of the lock; one without data if its member key is gone.
 pub fn leader(view: &ClusterView) -> Option<Member> {
@@ -40,7 +40,7 @@ pub fn of_role(view: &ClusterView, role: Role) -> Vec<Member> {
     }
 }
 
-/// The first member that fits: of a role, or of a name; the leader, if nothing else is asked for.
+/// The first member with the given role or name, by default the leader.
 ///
 /// # Errors
 ///
@@ -54,7 +54,7 @@ pub fn first(groups: &Groups, role: Option<Role>, name: Option<&str>) -> Result<
     Ok(candidates.into_iter().find(|member| name.is_none_or(|name| member.name == name)))
 }
 
-/// Those who can be asked about the cluster as a whole: members with a REST address, the leader first.
+/// The members that have a REST address, leader first.
 pub fn leader_first(view: &ClusterView) -> Vec<Member> {
     let reachable = |member: &&Member| member.record.api_url.is_some();
     let leads = |member: &Member| Some(&member.name) == view.leader_name();
@@ -69,7 +69,7 @@ pub enum Action {
     Reload,
     /// Restarting PostgreSQL.
     Restart,
-    /// Building the data directory anew. Never done to everybody just because nobody was named.
+    /// Reinitializing. An empty selection never means all members.
     Reinitialize,
     /// Dropping a scheduled restart.
     Flush,
@@ -87,24 +87,24 @@ impl Action {
     }
 }
 
-/// What was typed about members.
+/// The member selection from the command line.
 #[derive(Clone, Copy, Debug)]
 pub struct Wanted<'a> {
     /// The names; none means all.
     pub names: &'a [String],
     /// The role.
     pub role: Role,
-    /// Whether nothing may be asked.
+    /// Skip all prompts.
     pub force: bool,
     /// What it is for.
     pub action: Action,
 }
 
-/// Prints the member table and picks the members that are meant.
+/// Prints the member table and returns the selected members.
 ///
 /// # Errors
 ///
-/// There is nobody to pick from, or nobody of those who were named.
+/// No member matches.
 pub async fn select(context: &mut Context, cluster: &Cluster, groups: &Groups, wanted: Wanted<'_>) -> Result<Vec<Member>, Failure> {
     let mut members = of_role_anywhere(groups, wanted.role);
     if wanted.names.is_empty() && members.is_empty() {
@@ -139,7 +139,7 @@ pub async fn select(context: &mut Context, cluster: &Cluster, groups: &Groups, w
     Ok(members)
 }
 
-/// Asks whether to go on, unless everything is forced.
+/// Asks for confirmation, unless forced.
 ///
 /// # Errors
 ///
@@ -149,7 +149,7 @@ pub async fn confirm(context: &mut Context, members: &[Member], force: bool, act
     if force || context.console.confirm(&question).await? { Ok(()) } else { Err(Failure::error(format!("Aborted {}", action.word()))) }
 }
 
-/// The names as they stand in prompts: `a, b`.
+/// The names as shown in prompts: `a, b`.
 pub fn names(members: &[Member]) -> String {
     members.iter().map(|member| member.name.as_str()).collect::<Vec<_>>().join(", ")
 }

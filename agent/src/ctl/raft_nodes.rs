@@ -1,10 +1,7 @@
-//! The nodes of the embedded store, each asked for itself: so what is seen is also what a minority sees, or a node that
-//! hears of no leader.
+//! Queries each Raft node directly, so that a minority or a leaderless node is visible too.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
-
-use futures::future::join_all;
 
 use dcs_core::{Deadline, chain};
 use dcs_raft::cluster::ClusterError;
@@ -12,29 +9,28 @@ use dcs_raft::message::{Request, Response};
 use dcs_raft::status::{NodeRole, PeerStatus, Status};
 use dcs_raft::transport::Address;
 use dcs_raft::{Config, RemoteCluster};
+use futures::future::join_all;
 
-use crate::config::LocalConfig;
-use crate::stores;
-
-use super::failure::Failure;
+use crate::config::{LocalConfig, stores};
+use crate::console::failure::Failure;
 
 /// How long one node may take to answer.
 const ANSWER: Duration = Duration::from_secs(3);
 
-/// How often nodes that others have named are asked in their turn.
+/// The number of discovery rounds for nodes that other nodes report.
 const ROUNDS: usize = 3;
 
-/// The nodes that the section `raft` names, or why there are none.
+/// The nodes in the `raft` section.
 ///
 /// # Errors
 ///
-/// There is no such section, or it has an unusable value; in words.
+/// The section is missing or invalid.
 pub fn configured(config: &LocalConfig) -> Result<Config, String> {
     let settings = config.raft().map_err(|error| error.to_string())?;
     stores::raft_config(&settings).map_err(|error| error.to_string())
 }
 
-/// Nodes that can be asked.
+/// A client for Raft nodes.
 #[derive(Debug)]
 pub struct RaftNodes {
     cluster: RemoteCluster,
@@ -49,17 +45,17 @@ impl RaftNodes {
         Self { cluster: RemoteCluster::new(config), named, patience: ANSWER }
     }
 
-    /// Each node may take so long to answer.
+    /// Sets the timeout per node.
     #[must_use]
     pub fn with_patience(self, patience: Duration) -> Self {
         Self { patience, ..self }
     }
 
-    /// Asks one node.
+    /// Sends a request to one node.
     ///
     /// # Errors
     ///
-    /// It does not answer; in words.
+    /// The node does not respond.
     pub async fn ask(&self, node: &Address, request: &Request, deadline: Deadline) -> Result<Response, String> {
         let ask = async {
             self.cluster.prepare().await?;
@@ -71,7 +67,7 @@ impl RaftNodes {
         })
     }
 
-    /// Asks all nodes that are named by the configuration, or by one of those, how they are.
+    /// Fetches the status of the configured nodes and of the nodes that they report.
     pub async fn look(&self, deadline: Deadline) -> View {
         let mut nodes: Vec<Seen> = Vec::new();
         let mut next = self.named.clone();
@@ -104,27 +100,27 @@ impl RaftNodes {
         listed.filter(|(id, _)| *id == node.id).map(|(_, address)| address.as_str()).collect()
     }
 
-    /// Asks one node how it is.
+    /// Fetches the status of one node.
     pub async fn status_of(&self, node: &Address, deadline: Deadline) -> Seen {
         let status = match self.ask(node, &Request::Status, deadline).await {
             Ok(Response::Status(status)) => Ok(*status),
             Ok(Response::Unknown(problem) | Response::Refused(problem)) | Err(problem) => Err(problem),
-            Ok(_) => Err("its answer makes no sense".to_owned()),
+            Ok(_) => Err("unexpected response".to_owned()),
         };
         Seen { address: node.to_string(), status }
     }
 }
 
-/// What one node says of itself.
+/// The status of one node.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Seen {
-    /// Where it was asked.
+    /// The address that was queried.
     pub address: String,
-    /// How it is, or why that is not known.
+    /// The status, or the error.
     pub status: Result<Status, String>,
 }
 
-/// What all nodes say.
+/// The status of all nodes.
 #[derive(Clone, Debug, PartialEq)]
 pub struct View {
     /// One for each node.
@@ -146,17 +142,17 @@ impl View {
         Self { nodes }
     }
 
-    /// What the nodes say that answer.
+    /// The statuses of the nodes that responded.
     pub fn statuses(&self) -> impl Iterator<Item = &Status> {
         self.nodes.iter().filter_map(|seen| seen.status.as_ref().ok())
     }
 
-    /// What the leader says, if somebody leads and is followed by a majority.
+    /// The leader's status, if there is a leader with a quorum.
     pub fn leader(&self) -> Option<&Status> {
         self.statuses().filter(|status| status.role == NodeRole::Leader && status.has_quorum).max_by_key(|status| status.term)
     }
 
-    /// What whoever knows most says: the leader, or the node that is furthest.
+    /// The best-informed status: the leader's, or else that of the most advanced node.
     ///
     /// # Errors
     ///
@@ -166,11 +162,11 @@ impl View {
         self.leader().or_else(furthest).ok_or_else(|| {
             let problem = |seen: &Seen| seen.status.as_ref().err().map(|problem| format!("{}: {problem}", seen.address));
             let problems: Vec<String> = self.nodes.iter().filter_map(problem).collect();
-            Failure::error(format!("No node of the Raft cluster answers: {}", problems.join("; ")))
+            Failure::error(format!("Cannot reach any node of the Raft cluster: {}", problems.join("; ")))
         })
     }
 
-    /// What the node says that was asked at `address`.
+    /// The status of the node queried at `address`.
     pub fn at(&self, address: &str) -> Option<&Seen> {
         self.nodes.iter().find(|seen| seen.address == address)
     }
@@ -184,7 +180,7 @@ pub fn members(status: &Status) -> Vec<&str> {
     all
 }
 
-/// Whether the member at `address` votes, by what a leader says. One whose place a new node is about to take does not count.
+/// Whether the leader lists the member at `address` as a voter. A member that is about to be replaced does not count.
 pub fn votes(leader: &Status, address: &str) -> bool {
     let here: Vec<&PeerStatus> = leader.peers.iter().filter(|peer| peer.address == address).collect();
     leader.address == address || (!here.is_empty() && here.iter().all(|peer| peer.voter && !peer.absent))

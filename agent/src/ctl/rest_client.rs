@@ -1,4 +1,4 @@
-//! The agents' REST API over the network.
+//! The HTTP client for the agents' REST APIs.
 
 use std::time::Duration;
 
@@ -7,21 +7,19 @@ use dcs_core::chain;
 use http::Method;
 use serde_json::Value;
 
-use crate::config::{CtlSettings, LocalConfig};
-use crate::http_client::{BasicCredentials, HttpClientSettings, explain};
-
 use super::agents::{Agents, Answer, Unreachable};
-use super::failure::Failure;
 use super::settings;
+use crate::client::http::{BasicCredentials, HttpClientSettings, explain};
+use crate::config::{CtlSettings, LocalConfig};
+use crate::console::failure::Failure;
 
-/// How often it is tried to make a connection.
+/// The number of connection attempts.
 const ATTEMPTS: usize = 4;
 
-/// How long making a connection may take. Of a host that is down the operating system would make sure for two minutes.
+/// The connect timeout. Without it, a host that is down would take two minutes.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Calls agents as the `ctl` section says. The client is made when the first one is called, so that commands which only
-/// read the store do not need usable certificates.
+/// Calls agents with the `ctl` settings. The client is built on first use, so commands that only read the store need no valid certificates.
 #[derive(Debug)]
 pub(super) struct RestClient {
     settings: HttpClientSettings,
@@ -77,7 +75,7 @@ impl Agents for RestClient {
             }
             match request.send().await {
                 Ok(response) => break response,
-                // Only what certainly never arrived is sent again, and not to a host that keeps silent.
+                // Retry only a request that was certainly not delivered, and never after a connect timeout.
                 Err(error) if error.is_connect() && !error.is_timeout() && attempt < ATTEMPTS => attempt += 1,
                 Err(error) => return Err(Unreachable(format!("{url}: {}", explain(error)))),
             }

@@ -1,25 +1,23 @@
-//! What the tool needs of the configuration, and where that is found.
+//! Finds and loads the configuration of `quoratectl`.
 
 mod url;
 
-use std::env;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{env, fs};
 
 use dcs_core::registry::Registry;
 use serde_json::{Map, Value};
 
+use super::target::Global;
 use crate::config::secrets::hide_in_urls;
 use crate::config::{ConfigError, Environment, LocalConfig};
+use crate::console::failure::Failure;
 
-use super::arguments::Global;
-use super::failure::Failure;
-
-/// The bound of one retried store operation if none is configured.
+/// The default timeout of a retried store operation.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What commands want to know of the configuration.
+/// The settings that commands use.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// The default cluster.
@@ -41,7 +39,7 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// Reads what is needed. Anything else in the configuration may be as wrong as it likes.
+    /// Reads these settings, ignoring errors elsewhere in the configuration.
     pub fn of(config: &LocalConfig) -> Self {
         let tree = config.tree();
         let text = |value: &Value| match value {
@@ -82,16 +80,16 @@ fn servers(tree: &Map<String, Value>, sections: &[&str]) -> String {
     }
 }
 
-/// Finds and loads the configuration, with the store of `-d` in the place of the configured one.
+/// Finds and loads the configuration. The store given with `-d` replaces the configured one.
 ///
 /// # Errors
 ///
-/// A named file is not there, a file cannot be read, or the store's URL means nothing.
+/// A named file is missing, a file cannot be read, or the store URL is invalid.
 pub fn load(global: &Global, environment: Environment) -> Result<LocalConfig, Failure> {
     load_with(&crate::builtin_stores(), global, environment)
 }
 
-/// The same for a program with the stores of `registry`.
+/// Like [`load`], with the stores of `registry`.
 pub(super) fn load_with(registry: &Registry, global: &Global, environment: Environment) -> Result<LocalConfig, Failure> {
     let path = match &global.config_file {
         Some(path) if is_readable(path) => Some(path.clone()),
@@ -130,7 +128,7 @@ fn is_readable(path: &Path) -> bool {
     }
 }
 
-/// Where a configuration is looked for if none is named: ours, then that of Patroni's tool.
+/// The default configuration files: that of `quoratectl`, then that of `patronictl`.
 fn usual_files() -> Vec<PathBuf> {
     let set = |name: &str| env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let home = || set("HOME");

@@ -1,21 +1,19 @@
-//! The stores of the configuration, opened by a client that only reads and writes single keys.
+//! Opens the configured store with a client that only reads and writes single keys.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use serde_json::Value;
-
 use dcs_core::registry::Purpose;
 use dcs_core::{BootClock, Dcs, Timing};
-
-use crate::config::LocalConfig;
-use crate::stores::{self, Opened};
+use serde_json::Value;
 
 use super::context::Stores;
-use super::failure::Failure;
 use super::settings::{self, Settings};
+use crate::config::LocalConfig;
+use crate::config::stores::{self, Opened};
+use crate::console::failure::Failure;
 
 /// A cluster's name, and the Citus group in it.
 type Address = (String, Option<u32>);

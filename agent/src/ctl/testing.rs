@@ -1,4 +1,4 @@
-//! What the tests of the tool share: a whole tool over a store in memory, with scripted answers and agents.
+//! Test support: `quoratectl` over an in-memory store, with scripted answers and agents.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ffi::OsString;
@@ -22,11 +22,11 @@ use super::arguments::{Invocation, Parsed};
 use super::context::{Context, Stores};
 use super::databases::{self, Databases, Question};
 use super::editor::Programs;
-use super::failure::Failure;
-use super::prompt::{Answers, Console};
 use super::settings::Settings;
 use super::time::LocalTime;
-use super::tool::execute;
+use super::tool::execute_with;
+use crate::console::failure::Failure;
+use crate::console::prompt::{Answers, Console};
 
 /// The view of a cluster whose store holds these keys, relative to its path.
 pub(crate) fn view(keys: &[(&str, &str)]) -> ClusterView {
@@ -146,7 +146,7 @@ impl Tool {
         self
     }
 
-    /// The same with somebody else changing a key before the next answer.
+    /// Simulates a concurrent change of a key before the next answer.
     pub(crate) fn meanwhile(mut self, key: &str, value: &str) -> Self {
         self.answers.push(Step::Put(Arc::clone(&self.server), key.to_owned(), value.to_owned()));
         self
@@ -166,13 +166,13 @@ impl Tool {
         self
     }
 
-    /// The same with a server that has this to say to whoever asks it. The others cannot be reached.
+    /// Adds a server with this result. Other servers are unreachable.
     pub(crate) fn database(mut self, host: &str, answer: Result<databases::Outcome, Refusal>) -> Self {
         self.databases.answers.push((host.to_owned(), answer));
         self
     }
 
-    /// Who has asked the servers.
+    /// The logins that the servers received.
     pub(crate) fn logins(&self) -> Vec<Login> {
         self.databases.logins.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -180,13 +180,13 @@ impl Tool {
     /// Runs a command line, without the program's name.
     pub(crate) async fn run(&mut self, arguments: &[&str]) -> Outcome {
         let line = std::iter::once(&self.name).chain(arguments).map(OsString::from);
-        let (command, name) = match Invocation::parse(line) {
-            Ok(Parsed::Run(invocation)) => {
+        let (command, name, extras) = match Invocation::parse_with_extras(line) {
+            Ok((Parsed::Run(invocation), extras)) => {
                 let name = invocation.command.name();
-                (invocation.command, name)
+                (invocation.command, name, extras)
             }
-            Ok(Parsed::ForTheShell(wanted)) => panic!("{wanted:?} is no command on a cluster"),
-            Ok(Parsed::Answer(printed)) => return Outcome { printed, failure: None, requests: Vec::new() },
+            Ok((Parsed::ForTheShell(wanted), _)) => panic!("{wanted:?} is no command on a cluster"),
+            Ok((Parsed::Answer(printed), _)) => return Outcome { printed, failure: None, requests: Vec::new() },
             Err(failure) => return Outcome { printed: String::new(), failure: Some(failure), requests: Vec::new() },
         };
         let printed = Captured::default();
@@ -205,7 +205,7 @@ impl Tool {
             databases: Box::new(self.databases.clone()),
             programs: self.programs.clone(),
         };
-        let failure = execute(&mut context, command).await.err();
+        let failure = execute_with(&mut context, command, extras).await.err();
         let requests = std::mem::take(&mut self.agents.lock().seen);
         Outcome { printed: printed.text(), failure, requests }
     }
@@ -232,7 +232,7 @@ impl Tool {
         self.everything_about_the_cluster().remove(key)
     }
 
-    /// Somebody else changes a key now.
+    /// Simulates a concurrent change of a key.
     pub(crate) fn put_later(&self, key: &'static str, value: &'static str, after: Duration) {
         let server = Arc::clone(&self.server);
         tokio::spawn(async move {
@@ -285,7 +285,7 @@ impl Write for Captured {
     }
 }
 
-/// A conversation with these answers; then the input ends.
+/// A console with these answers, followed by end of input.
 #[cfg(feature = "raft")]
 pub(crate) fn console(printed: &Captured, answers: &[&str]) -> Console {
     let answers = ScriptedAnswers(answers.iter().map(|answer| Step::Say((*answer).to_owned())).collect());

@@ -1,19 +1,18 @@
-//! Times as the tool prints and reads them: local time.
+//! Parses and formats times in the local time zone.
 
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use jiff::Zoned;
-use jiff::tz::TimeZone;
-
 use dcs_core::codec::{ScheduleError, parse_schedule};
 use dcs_core::model::ScheduledTime;
 use dcs_core::{BootClock, Clock};
+use jiff::Zoned;
+use jiff::tz::TimeZone;
 
-use super::failure::Failure;
+use crate::console::failure::Failure;
 
-/// The clock and time zone of the person at the terminal.
+/// The user's clock and time zone.
 #[derive(Clone, Debug)]
 pub struct LocalTime {
     clock: Arc<dyn Clock>,
@@ -58,7 +57,7 @@ impl LocalTime {
         format!("{}.{:03}", moment.strftime("%Y-%m-%d %H:%M:%S"), moment.subsec_nanosecond() / 1_000_000)
     }
 
-    /// So long ago; nothing if there was no time then.
+    /// The time that long ago; `None` if it is out of range.
     pub fn ago(&self, span: Duration) -> Option<jiff::Timestamp> {
         self.clock.wall().checked_sub(span).ok()
     }
@@ -69,11 +68,11 @@ impl LocalTime {
         next.strftime("%Y-%m-%dT%H:%M").to_string()
     }
 
-    /// Reads the answer to "when?": nothing for `now` and for an empty answer. A time without offset is local.
+    /// Parses a scheduled time: `None` for `now` or an empty string. A time without an offset is local.
     ///
     /// # Errors
     ///
-    /// It is neither.
+    /// The text is not a valid time.
     pub fn scheduled(&self, text: &str) -> Result<Option<ScheduledTime>, Failure> {
         if text.is_empty() || text == "now" {
             return Ok(None);

@@ -1,4 +1,4 @@
-//! The tool itself: reads the command line, puts the context together, runs the command, and says how it ended.
+//! The entry point of `quoratectl`: parses arguments, builds the context, runs the command and reports the result.
 
 use std::env;
 use std::ffi::OsString;
@@ -9,9 +9,7 @@ use std::process::ExitCode;
 use dcs_core::registry::Registry;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::config::Environment;
-
-use super::arguments::{Command, Invocation, Parsed};
+use super::arguments::{self, Command, Extras, Invocation, Parsed};
 use super::commands::{
     cluster_role, dsn, edit_config, failover, flush, history, list, pause, query, reinit, reload, remove, restart, show_config, switchover,
     version, why,
@@ -19,20 +17,21 @@ use super::commands::{
 use super::context::Context;
 use super::databases::Servers;
 use super::editor::Programs;
-use super::failure::Failure;
-use super::prompt::Console;
+use super::log;
 use super::rest_client::RestClient;
 use super::settings::{self, Settings};
 use super::stores::ConfiguredStores;
 use super::time::LocalTime;
-use super::{arguments, log};
+use crate::config::Environment;
+use crate::console::failure::Failure;
+use crate::console::prompt::Console;
 
 /// Runs the tool with the arguments of this process.
 pub fn main() -> ExitCode {
     main_with(&crate::builtin_stores())
 }
 
-/// The same for a program with the stores of `registry`.
+/// Like [`main`], with the stores of `registry`.
 pub(crate) fn main_with(registry: &Registry) -> ExitCode {
     let variable = |name: &str| env::var(name).ok();
     log::start(variable);
@@ -43,42 +42,43 @@ pub(crate) fn main_with(registry: &Registry) -> ExitCode {
     };
     let Err(failure) = ended else { return ExitCode::SUCCESS };
     if let Some(report) = failure.report() {
-        // If even this cannot be written, the exit status has to do.
+        // If this write fails too, only the exit status reports the failure.
         let _ = std::io::stderr().write_all(report.as_bytes());
     }
     ExitCode::from(failure.exit_status())
 }
 
 fn do_what_was_typed(registry: &Registry, program: &str) -> Result<(), Failure> {
-    match Invocation::parse(env::args_os())? {
+    let (parsed, extras) = Invocation::parse_with_extras(env::args_os())?;
+    match parsed {
         Parsed::Answer(text) => Console::standard().write(&text),
         Parsed::ForTheShell(wanted) => Console::standard().write(&arguments::tell_the_shell(wanted, program)?),
-        Parsed::Run(invocation) => run_to_end(registry, *invocation, env::args_os().next()),
+        Parsed::Run(invocation) => run_to_end(registry, *invocation, extras, env::args_os().next()),
     }
 }
 
-fn run_to_end(registry: &Registry, invocation: Invocation, program: Option<OsString>) -> Result<(), Failure> {
+fn run_to_end(registry: &Registry, invocation: Invocation, extras: Extras, program: Option<OsString>) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .build()
-        .map_err(|error| Failure::error(format!("the tool cannot start: {error}")))?;
-    let ended = runtime.block_on(until_interrupted(run(registry, invocation, program), ignored_signals()));
-    // A thread may still wait for an answer that nobody needs any more.
+        .map_err(|error| Failure::error(format!("cannot start the async runtime: {error}")))?;
+    let ended = runtime.block_on(until_interrupted(run(registry, invocation, extras, program), ignored_signals()));
+    // A thread may still be blocked on a prompt.
     runtime.shutdown_background();
     ended
 }
 
-/// The signals that this process was started to ignore, by `nohup` for one: bit 0 for signal 1. None where the system does not tell.
+/// The mask of signals ignored at startup, as under `nohup`: bit 0 is signal 1. Empty if the system does not report it.
 fn ignored_signals() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok()).unwrap_or(0)
 }
 
-/// Gives the command up when the user interrupts it or the terminal goes away, so that it can clean up.
+/// Cancels the command on an interrupt or hangup, so that it can clean up.
 async fn until_interrupted(command: impl Future<Output = Result<(), Failure>>, ignored: u64) -> Result<(), Failure> {
     let counts = |kind: SignalKind| ignored & (1 << (kind.as_raw_value() - 1)) == 0;
-    let listen = |kind| signal(kind).map_err(|error| Failure::error(format!("signals cannot be caught: {error}")));
+    let listen = |kind| signal(kind).map_err(|error| Failure::error(format!("cannot install signal handlers: {error}")));
     let (mut interrupt, mut hangup, mut terminate) =
         (listen(SignalKind::interrupt())?, listen(SignalKind::hangup())?, listen(SignalKind::terminate())?);
     // The losing branches own nothing but the command, whose files and children go with it.
@@ -90,7 +90,7 @@ async fn until_interrupted(command: impl Future<Output = Result<(), Failure>>, i
     }
 }
 
-async fn run(registry: &Registry, invocation: Invocation, program: Option<OsString>) -> Result<(), Failure> {
+async fn run(registry: &Registry, invocation: Invocation, extras: Extras, program: Option<OsString>) -> Result<(), Failure> {
     let Invocation { global, command } = invocation;
     let config = settings::load_with(registry, &global, Environment::of_this_process())?;
     for warning in config.warnings() {
@@ -110,19 +110,23 @@ async fn run(registry: &Registry, invocation: Invocation, program: Option<OsStri
         databases: Box::new(Servers),
         programs: Programs::of_this_process(),
     };
-    execute(&mut context, command).await
+    execute_with(&mut context, command, extras).await
 }
 
 /// Runs one command.
 ///
 /// # Errors
 ///
-/// As the command says.
+/// The command fails.
 pub async fn execute(context: &mut Context, command: Command) -> Result<(), Failure> {
+    execute_with(context, command, Extras::default()).await
+}
+
+pub(super) async fn execute_with(context: &mut Context, command: Command, Extras { site, dry_run }: Extras) -> Result<(), Failure> {
     match command {
-        Command::List(options) => list::run(context, options).await,
-        Command::Switchover(options) => switchover::run(context, options).await,
-        Command::Failover(options) => failover::run(context, options).await,
+        Command::List(options) => list::run_in_site(context, options, site).await,
+        Command::Switchover(options) => switchover::run_in_site(context, options, site).await,
+        Command::Failover(options) => failover::run_in_site(context, options, site).await,
         Command::Restart(options) => restart::run(context, options).await,
         #[cfg(feature = "raft")]
         Command::Raft(options) => super::commands::raft::run(context, options).await,
@@ -132,7 +136,7 @@ pub async fn execute(context: &mut Context, command: Command) -> Result<(), Fail
         Command::Pause(options) => pause::run(context, options).await,
         Command::History(options) => history::run(context, options).await,
         Command::ShowConfig(options) => show_config::run(context, options).await,
-        Command::EditConfig(options) => edit_config::run(context, options).await,
+        Command::EditConfig(options) => edit_config::run_or_preview(context, options, dry_run).await,
         Command::Version(options) => version::run(context, options).await,
         Command::Flush(options) => flush::run(context, options).await,
         Command::Remove(options) => remove::run(context, options).await,

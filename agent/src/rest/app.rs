@@ -1,4 +1,4 @@
-//! What all requests share.
+//! State shared by all requests.
 
 use std::fmt;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -12,11 +12,11 @@ use http::StatusCode;
 use super::auth::Access;
 use super::cache::Cache;
 use super::reply::{Decoration, Reply};
-use crate::cluster_json::Modes;
 use crate::config::RestApiSettings;
-use crate::stores::RaftNode;
+use crate::config::stores::RaftNode;
+use crate::format::cluster_json::Modes;
 
-/// What the settings say, ready for use.
+/// State derived from the settings.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Live {
     pub(super) access: Access,
@@ -24,18 +24,18 @@ pub(super) struct Live {
 }
 
 impl Live {
-    /// What `settings` say. Names of hosts are resolved.
+    /// Builds the state from `settings`, resolving host names.
     pub(super) async fn new(settings: &RestApiSettings) -> Self {
         Self { access: Access::new(settings).await, decoration: Decoration::new(settings) }
     }
 }
 
-/// What all requests share. No lock of it is held while anything waits.
+/// State shared by all requests. No lock is held across an await.
 pub(super) struct App {
     pub(super) handle: EngineHandle,
     pub(super) peers: Arc<dyn Peers>,
     pub(super) cache: Cache,
-    /// The node of the embedded store that this agent is.
+    /// This agent's embedded Raft node.
     pub(super) raft: Option<RaftNode>,
     live: RwLock<Arc<Live>>,
 }
@@ -54,16 +54,16 @@ impl App {
         *self.live.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(live);
     }
 
-    /// The time that one request may spend with the store.
+    /// The deadline for one request's store operations.
     pub(super) fn store_deadline(&self) -> Deadline {
         Deadline::after(self.handle.snapshot().settings.global.retry_timeout)
     }
 
-    /// The cluster as it is now.
+    /// Reads the cluster from the store.
     ///
     /// # Errors
     ///
-    /// The answer to a request that cannot be served without the store.
+    /// The error response for an unavailable store.
     pub(super) async fn load(&self, deadline: Deadline) -> Result<Arc<ClusterView>, Reply> {
         match self.handle.dcs().load(deadline).await {
             Ok(view) => {
@@ -74,7 +74,7 @@ impl App {
         }
     }
 
-    /// What a request has read, the engine's own watch does not report any more: it is told.
+    /// Wakes the engine, because its watch does not report a change that a request has already read.
     pub(super) fn wake_if_new(&self, view: &ClusterView) {
         let snapshot = self.handle.snapshot();
         let known = snapshot.view.as_deref();
@@ -86,7 +86,7 @@ impl App {
         }
     }
 
-    /// The view that the engine works with, or the cluster as it is now if that is too old.
+    /// The engine's view, or a fresh read if that is too old.
     ///
     /// # Errors
     ///
@@ -99,22 +99,22 @@ impl App {
         }
     }
 
-    /// The modes that `view` says, or that were known last.
+    /// The modes in `view`, or the last known ones.
     pub(super) fn modes(&self, view: &ClusterView) -> Modes {
         Modes::of_view(view, Modes::from(&self.handle.snapshot().settings.global))
     }
 
-    /// The answer to a request that failed because of the store.
+    /// The response for a store error.
     pub(super) fn store_failed(&self, error: &dcs_core::Error) -> Reply {
         failed(StatusCode::SERVICE_UNAVAILABLE, error)
     }
 
-    /// The answer to a request whose only write failed, or may have.
+    /// The response for a write that failed or has an unknown outcome.
     pub(super) fn write_failed(&self, error: &dcs_core::Error) -> Reply {
         failed(StatusCode::BAD_GATEWAY, error)
     }
 
-    /// The answer to a request that comes too late.
+    /// The response after the engine has stopped.
     pub(super) fn engine_gone(&self) -> Reply {
         Reply::error_page(StatusCode::SERVICE_UNAVAILABLE, ha_engine::EngineGone.to_string())
     }

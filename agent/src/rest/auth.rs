@@ -1,30 +1,29 @@
-//! Who may change something.
+//! Access control for modifying requests.
 //!
-//! Reading is open to everybody whom TLS lets in. Every other request passes three checks, in this order: where it comes
-//! from, whether it has a client certificate, whether it knows the password. The first failure answers.
+//! Any client that completes TLS may read. Other requests are checked for source address, client certificate and password, in that order.
+//! The first failure determines the response.
 
 use std::net::IpAddr;
 use std::time::Duration;
 
 use dcs_core::model::ClusterView;
 use futures::future::join_all;
-use http::HeaderValue;
-use http::StatusCode;
+use http::{HeaderValue, StatusCode};
 use ipnet::IpNet;
 use subtle::ConstantTimeEq as _;
 
 use super::reply::Reply;
+use crate::client::http::BasicCredentials;
 use crate::config::{RestApiSettings, VerifyClient};
-use crate::http_client::BasicCredentials;
 
 /// How long the names of members may take to resolve within one request.
 const RESOLVE_LIMIT: Duration = Duration::from_secs(2);
 
-/// How long a name of the allowlist may take to resolve: time for a second name server when the first is dead. An agent that
-/// starts, and may hold the leader lock, waits for it.
+/// Timeout for resolving an allowlist name, long enough to try a second name server. It delays the startup of an agent that may hold the
+/// leader lock.
 const LIST_LIMIT: Duration = Duration::from_secs(6);
 
-/// Who sends a request.
+/// The sender of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Caller {
     /// The address.
@@ -38,23 +37,23 @@ pub struct Caller {
 pub enum Members {
     /// They do, if that is configured.
     Count,
-    /// They do not: the request comes at a time when nobody may know them.
+    /// They do not: the member list may be unavailable when this request arrives.
     DoNotCount,
 }
 
 /// The rules in force.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
-    /// Networks that may; nothing if there is no such list.
+    /// The allowed networks; `None` if there is no allowlist.
     allowlist: Option<Vec<IpNet>>,
     include_members: bool,
     certificate_needed: bool,
-    /// What must stand after `Basic `.
+    /// The expected value after `Basic `.
     credentials: Option<String>,
 }
 
 impl Access {
-    /// The rules that `settings` make. Names are resolved now; entries that mean nothing are reported and let nobody in.
+    /// Builds the rules and resolves host names. Invalid entries are logged and match no client.
     pub async fn new(settings: &RestApiSettings) -> Self {
         let resolved = join_all(settings.allowlist.iter().map(|entry| networks(entry))).await;
         Self {
@@ -65,11 +64,11 @@ impl Access {
         }
     }
 
-    /// Checks a request that would change something.
+    /// Checks a modifying request.
     ///
     /// # Errors
     ///
-    /// The answer to a request that must not.
+    /// The response that rejects the request.
     pub async fn check(
         &self,
         caller: Caller,
@@ -91,7 +90,7 @@ impl Access {
         let Some(credentials) = &self.credentials else { return Ok(()) };
         let Some(header) = authorization else { return Err(Reply::unauthorized("no auth header received")) };
         let given = header.as_bytes().strip_prefix(b"Basic ");
-        // Compared in constant time, so that nobody learns the password from how long a refusal takes.
+        // Compare in constant time, so that timing does not leak the password.
         if given.is_some_and(|given| bool::from(given.ct_eq(credentials.as_bytes()))) {
             Ok(())
         } else {

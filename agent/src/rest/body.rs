@@ -1,4 +1,4 @@
-//! Request bodies: a JSON object, or a precise refusal.
+//! Reads a request body as a JSON object.
 
 use std::time::Duration;
 
@@ -18,9 +18,9 @@ const BODY_LIMIT: Duration = Duration::from_secs(10);
 /// Whether a request may come without a body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Presence {
-    /// It must say something.
+    /// A non-empty object is required.
     Required,
-    /// Without one it says nothing.
+    /// A missing body counts as an empty object.
     Optional,
 }
 
@@ -28,7 +28,7 @@ pub enum Presence {
 ///
 /// # Errors
 ///
-/// The page that answers the request; nothing else is done then.
+/// The error page to respond with.
 pub async fn read_object(headers: &HeaderMap, body: Body, presence: Presence) -> Result<Map<String, Value>, Reply> {
     let required = presence == Presence::Required;
     let Some(length) = headers.get(CONTENT_LENGTH) else {
@@ -51,7 +51,7 @@ pub async fn read_object(headers: &HeaderMap, body: Body, presence: Presence) ->
         Err(_) => return Err(Reply::error_page(StatusCode::REQUEST_TIMEOUT, "The body did not arrive in time")),
     };
     match serde_json::from_slice(&bytes) {
-        Ok(Value::Object(object)) if required && object.is_empty() => Err(bad("The body says nothing")),
+        Ok(Value::Object(object)) if required && object.is_empty() => Err(bad("The body is an empty JSON object")),
         Ok(Value::Object(object)) => Ok(object),
         Ok(_) => Err(bad("The body is not a JSON object")),
         Err(problem) => Err(bad(&format!("The body is not JSON: {problem}"))),

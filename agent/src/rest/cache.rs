@@ -1,8 +1,7 @@
-//! The status of this node, rendered once for all who ask.
+//! Caches the rendered status of this node.
 //!
-//! A health check is answered many times a second on every node. What it needs is put together only when one of its
-//! sources has changed: the engine's snapshot, the state of PostgreSQL, or the report of the server, which is at most a
-//! second old and read with one query for all askers.
+//! Health checks arrive many times a second. The status is rebuilt only when the engine's snapshot, the PostgreSQL state or the server's
+//! report changes. A report is at most one second old, and concurrent requests share one query.
 
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
@@ -12,15 +11,16 @@ use dcs_core::model::{ServerState, Timeline};
 use dcs_core::{Deadline, Moment};
 use ha_engine::decide::observation::Monitor;
 use ha_engine::health::Health;
-use ha_engine::ports::{LocalState, ServerStatus, StatusReport};
+use ha_engine::ports::{LocalState, StatusReport};
 use ha_engine::{EngineHandle, Snapshot};
 use serde_json::Value;
 use tokio::sync::{Mutex, watch};
 
+pub use super::dto::Status;
 use super::dto::{health_json, status_json};
 use super::status::{Facts, may_be_asked};
-use crate::python;
-use crate::telemetry::{LogHandle, QueueState};
+use crate::format::python;
+use crate::telemetry::LogHandle;
 
 /// How old a report may be.
 const MAX_AGE: Duration = Duration::from_secs(1);
@@ -28,35 +28,16 @@ const MAX_AGE: Duration = Duration::from_secs(1);
 /// How long a health check waits for a report.
 const HEALTH_LIMIT: Duration = Duration::from_secs(1);
 
-/// How long everybody else waits, the second try included. Peers give up after two seconds.
+/// How long other requests wait, including the retry. Peers time out after two seconds.
 pub(super) const STATUS_LIMIT: Duration = Duration::from_millis(1800);
 
-/// The pause before a server that could not be asked is asked again.
+/// The delay before retrying a failed query.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// How many records of the log may wait to be written before that is worth telling.
+/// The log queue length above which the status reports it.
 const USUAL_QUEUE: usize = 2;
 
-/// The status of this node at one moment.
-#[derive(Debug)]
-pub struct Status {
-    /// What the engine knew.
-    pub snapshot: Arc<Snapshot>,
-    /// What PostgreSQL was doing.
-    pub local: LocalState,
-    /// What the server said, if it was asked.
-    pub report: Option<Arc<StatusReport>>,
-    /// The timeline, if it is known.
-    pub timeline: Option<Timeline>,
-    /// What follows from these.
-    pub facts: Facts,
-    /// How many records wait for the log, if they are more than usual.
-    pub log: Option<QueueState>,
-    /// All of it as JSON.
-    pub body: Bytes,
-}
-
-/// What a report must be like.
+/// The required freshness of a report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Report {
     /// None is needed.
@@ -69,25 +50,18 @@ pub enum Report {
     Fresh,
 }
 
-/// Where statuses come from.
+/// The status cache.
 #[derive(Debug)]
 pub struct Cache {
     handle: EngineHandle,
     local: watch::Receiver<LocalState>,
     /// With the verdict that its body shows.
     last: RwLock<Option<(Arc<Status>, Health)>>,
-    /// The last report that was read for somebody who wanted a fresh one; held while the next is read.
+    /// The last fresh report. Locked while the next one is read.
     turn: Mutex<Option<Arc<StatusReport>>>,
     /// The timeline of a standby, as read last.
     own_timeline: Mutex<Option<Timeline>>,
     log: OnceLock<LogHandle>,
-}
-
-impl Status {
-    /// What the server said, if it was asked and answered.
-    pub fn server(&self) -> Option<&ServerStatus> {
-        self.report.as_ref().and_then(|report| report.server.as_ref()).filter(|_| may_be_asked(self.local.state))
-    }
 }
 
 impl Cache {
@@ -97,7 +71,7 @@ impl Cache {
         Self { handle, local, last: RwLock::new(None), turn: Mutex::new(None), own_timeline: Mutex::new(None), log: OnceLock::new() }
     }
 
-    /// Tells from now on when the queue of `log` is long.
+    /// Adds the queue length of `log` to the status when it is high.
     pub fn show_log_queue(&self, log: LogHandle) {
         // A process has one log.
         let _ = self.log.set(log);
@@ -148,9 +122,9 @@ impl Cache {
         first
     }
 
-    /// A report that was begun after `asked`. Everybody who waits while one is on its way shares the next.
+    /// A report started after `asked`. Requests that wait during a query share the next one.
     async fn ask_after(&self, asked: Moment, deadline: Deadline) -> Option<Arc<StatusReport>> {
-        let mut turn = deadline.bound("another asker", self.turn.lock()).await.ok()?;
+        let mut turn = deadline.bound("a concurrent request", self.turn.lock()).await.ok()?;
         if let Some(report) = turn.as_ref().filter(|report| report.read_at > asked) {
             return Some(Arc::clone(report));
         }
@@ -159,19 +133,19 @@ impl Cache {
         Some(report)
     }
 
-    /// The timeline of a standby that receives nothing. The leader race compares positions by it, so an old value will
-    /// do only while it is the leader's.
+    /// The timeline of a standby that is not streaming. The leader race uses it, so the cached value is valid only while it equals the
+    /// leader's.
     async fn own_timeline(&self, snapshot: &Snapshot, deadline: Deadline) -> Option<Timeline> {
         let view = snapshot.fresh_view(self.handle.clock().now());
         let leaders = view.and_then(|view| view.leader_member()).and_then(|leader| leader.record.timeline);
-        let mut own = deadline.bound("another asker", self.own_timeline.lock()).await.ok()?;
+        let mut own = deadline.bound("a concurrent request", self.own_timeline.lock()).await.ok()?;
         if own.is_none() || *own != leaders {
             *own = self.handle.postgres().own_timeline(deadline).await;
         }
         *own
     }
 
-    /// The last status if it was made from the same things, otherwise a new one.
+    /// The cached status if its inputs are unchanged, otherwise a new one.
     fn render(
         &self,
         last: Option<(Arc<Status>, Health)>,
@@ -184,7 +158,7 @@ impl Cache {
         let (failsafe, health) = (self.handle.failsafe_is_active(), self.handle.health());
         let log = self.log.get().map(LogHandle::queue_state).filter(|queue| queue.waiting > USUAL_QUEUE);
         let local = {
-            // Held no longer than it takes to look: PostgreSQL's side writes here.
+            // Hold the lock briefly: the PostgreSQL adapter writes here.
             let local = self.local.borrow();
             if let Some((last, shown)) = last
                 && (shown.level(), shown.evidence()) == (health.level(), health.evidence())
@@ -204,6 +178,9 @@ impl Cache {
         let mut status = Status { snapshot, local, report, timeline, facts, log, body: Bytes::new() };
         let mut body = Value::Object(status_json(&status, me));
         body["quorate"]["health"] = health_json(&health);
+        if let Some(site) = self.handle.site() {
+            body["site"] = site.into();
+        }
         status.body = Bytes::from(python::json(&body));
         let status = Arc::new(status);
         if !any_report {

@@ -1,7 +1,7 @@
-//! From an accepted socket to requests.
+//! Serves accepted connections.
 //!
-//! Every connection is a task of its own, from the TLS handshake on: who is slow is alone with it. Their number is
-//! limited, so that nobody can take the file descriptors that the agent needs to keep its lock.
+//! Each connection has its own task from the TLS handshake on, so a slow client blocks no other. The number of connections is limited, so
+//! that clients cannot exhaust the file descriptors that the agent needs to keep its lock.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -12,9 +12,9 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use axum::response::Response;
+use axum::response::{IntoResponse as _, Response};
 use axum_server::accept::Accept;
-use http::Request;
+use http::{Request, StatusCode};
 use hyper::body::Incoming;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -25,13 +25,14 @@ use super::app::App;
 use super::auth::Caller;
 use super::room::{Room, Seat};
 use super::{routes, socket};
+use crate::client::peers::STARTING;
 
 /// How long a TLS handshake may take.
 const HANDSHAKE_LIMIT: Duration = Duration::from_secs(5);
 
 type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
-/// Makes connections out of sockets.
+/// Turns accepted sockets into connections.
 #[derive(Clone, Debug)]
 pub(super) struct Acceptor {
     tls: Arc<RwLock<Option<Arc<rustls::ServerConfig>>>>,
@@ -43,12 +44,12 @@ impl Acceptor {
         Self { tls: Arc::new(RwLock::new(tls)), room: Room::new() }
     }
 
-    /// How TLS is talked now.
+    /// The current TLS configuration.
     pub(super) fn tls(&self) -> Option<Arc<rustls::ServerConfig>> {
         self.tls.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Talks TLS like this from the next connection on; plain text if there is none.
+    /// Sets the TLS configuration for new connections; `None` means plain HTTP.
     pub(super) fn set_tls(&self, tls: Option<Arc<rustls::ServerConfig>>) {
         *self.tls.write().unwrap_or_else(PoisonError::into_inner) = tls;
     }
@@ -72,7 +73,7 @@ impl Accept<TcpStream, Connection> for Acceptor {
             let stream = match tokio::time::timeout(HANDSHAKE_LIMIT, handshake).await {
                 Ok(Ok(stream)) => stream,
                 Ok(Err(error)) => {
-                    tracing::debug!("No TLS with {}: {error}", connection.caller.address);
+                    tracing::debug!("TLS handshake with {} failed: {error}", connection.caller.address);
                     return Err(error);
                 }
                 Err(_) => return Err(io::ErrorKind::TimedOut.into()),
@@ -86,13 +87,14 @@ impl Accept<TcpStream, Connection> for Acceptor {
 /// One connection, as a service that answers its requests.
 #[derive(Clone)]
 pub(super) struct Connection {
-    app: Arc<App>,
+    /// `None` while the agent waits for a Raft majority.
+    app: Option<Arc<App>>,
     caller: Caller,
     seat: Option<Arc<Seat>>,
 }
 
 impl Connection {
-    pub(super) fn new(app: Arc<App>, address: SocketAddr) -> Self {
+    pub(super) fn new(app: Option<Arc<App>>, address: SocketAddr) -> Self {
         let caller = Caller { address: address.ip().to_canonical(), has_certificate: false };
         Self { app, caller, seat: None }
     }
@@ -108,14 +110,23 @@ impl tower::Service<Request<Incoming>> for Connection {
     }
 
     fn call(&mut self, request: Request<Incoming>) -> Self::Future {
-        let (app, caller, seat) = (Arc::clone(&self.app), self.caller, self.seat.clone());
+        let (app, caller, seat) = (self.app.clone(), self.caller, self.seat.clone());
         seat.iter().for_each(|seat| seat.set_idle(false));
         Box::pin(async move {
-            let response = routes::answer(&app, caller, request).await;
+            let response = match app {
+                Some(app) => routes::answer(&app, caller, request).await,
+                None => while_starting(request.uri().path()),
+            };
             seat.iter().for_each(|seat| seat.set_idle(true));
             Ok(response)
         })
     }
+}
+
+/// The agent is alive, and can serve nothing else yet.
+fn while_starting(path: &str) -> Response {
+    let status = if path == "/liveness" { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    (status, [(STARTING, "true"), ("connection", "close")]).into_response()
 }
 
 /// The stream below HTTP.

@@ -1,17 +1,20 @@
-//! The JSON of `GET /patroni` and of the health checks.
+//! The JSON of `GET /patroni` and the health checks.
 //!
-//! Other agents read it in the leader race, tools and dashboards read it all the time: fields are absent rather than
-//! null or false, except `timeline`.
+//! Other agents and monitoring tools parse it. Fields are omitted rather than null or false, except `timeline`.
 
-use dcs_core::model::{Lsn, MemberName, Role, ServerState};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use dcs_core::model::{Lsn, MemberName, Role, ServerState, Timeline};
+use ha_engine::Snapshot;
 use ha_engine::decide::member::COMPATIBLE_VERSION;
 use ha_engine::decide::observation::Monitor;
 use ha_engine::health::Health;
-use ha_engine::ports::ServerStatus;
+use ha_engine::ports::{LocalState, ServerStatus, StatusReport};
 use serde_json::{Map, Value, json};
 
-use super::cache::Status;
-use super::status::{SyncDuty, received};
+use super::status::{Facts, SyncDuty, may_be_asked, received};
+use crate::telemetry::QueueState;
 
 /// The status of this node.
 pub fn status_json(node: &Status, me: &MemberName) -> Map<String, Value> {
@@ -111,5 +114,31 @@ impl Fields {
         if value {
             self.put(key, true);
         }
+    }
+}
+
+/// The status of this node at one moment.
+#[derive(Debug)]
+pub struct Status {
+    /// The engine's snapshot.
+    pub snapshot: Arc<Snapshot>,
+    /// The local PostgreSQL state.
+    pub local: LocalState,
+    /// The server's report, if it was queried.
+    pub report: Option<Arc<StatusReport>>,
+    /// The timeline, if it is known.
+    pub timeline: Option<Timeline>,
+    /// Facts derived from the fields above.
+    pub facts: Facts,
+    /// How many records wait for the log, if they are more than usual.
+    pub log: Option<QueueState>,
+    /// All of it as JSON.
+    pub body: Bytes,
+}
+
+impl Status {
+    /// The server's report, if the query succeeded.
+    pub fn server(&self) -> Option<&ServerStatus> {
+        self.report.as_ref().and_then(|report| report.server.as_ref()).filter(|_| may_be_asked(self.local.state))
     }
 }

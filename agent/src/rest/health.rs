@@ -1,6 +1,4 @@
-//! The rules of the health checks, as pure functions.
-//!
-//! Load balancers depend on every cell of them: which path answers 200 on which node in which situation.
+//! The health check rules, as pure functions. Load balancers depend on exactly which path returns 200 in which state.
 
 use std::time::Duration;
 
@@ -17,7 +15,7 @@ use super::status::{Facts, SyncDuty};
 pub struct Node<'a> {
     /// What is known.
     pub facts: &'a Facts,
-    /// Whether this node may believe to be the leader, at the moment of answering.
+    /// Whether this node holds a valid lease at the time of the response.
     pub is_leader: bool,
     /// The tags as configured; those set at run time do not count.
     pub tags: &'a Tags,
@@ -67,12 +65,12 @@ fn is_lagging(leader: Lsn, replayed: Lsn, lag: Option<i64>) -> bool {
     !leader.is_zero() && i128::from(leader.0) > i128::from(replayed.0) + i128::from(lag)
 }
 
-/// A lag as people write it: bytes, or a number with a unit. What cannot be read is no limit.
+/// Parses a lag in bytes or with a unit. An invalid value means no limit.
 fn lag_of(query: &Query) -> Option<i64> {
     values::int(&Value::from(query.get("lag")?), Some("B"))
 }
 
-/// Whether the answer to `path` never depends on what PostgreSQL would say, as long as there is a view.
+/// Whether, given a view, the response for `path` needs no query to PostgreSQL.
 pub fn is_about_leadership(path: &str) -> bool {
     path == "/" || ["leader", "master", "primary", "read-write"].iter().any(|word| path.contains(word))
 }
@@ -113,10 +111,15 @@ pub fn is_healthy(path: &str, query: &Query, node: Node<'_>) -> bool {
     good && has_tags(node.tags, query)
 }
 
+/// Whether a replica check's `replication_state`, if it has one, is the node's `state`.
+pub(super) fn has_replication_state(path: &str, query: &Query, state: Option<&str>) -> bool {
+    !path.contains("replica") || query.get("replication_state").is_none_or(|wanted| wanted.is_empty() || Some(wanted) == state)
+}
+
 /// Whether `path` fails regardless of [`is_healthy`], because PostgreSQL cannot serve. The leader paths only say who holds the lock.
 pub(super) fn cannot_serve(path: &str, node: Node<'_>, failed: bool) -> bool {
     let wants_primary = is_about_leadership(path);
-    // A lock can name a node that is not promoted yet, or that a restored store takes for the leader.
+    // The lock can name a node that is not promoted yet, or a stale leader from a restored store.
     !path.contains("leader") && (failed || (wants_primary && node.facts.role != Role::Primary))
 }
 
@@ -130,8 +133,7 @@ fn has_tags(tags: &Tags, query: &Query) -> bool {
     })
 }
 
-/// Whether the loop is alive: in maintenance always, otherwise if its next cycle is not overdue by more than it can be
-/// while the lock holds.
+/// Whether the HA loop is alive: always in maintenance mode, otherwise unless its next cycle is overdue by more than the lock allows.
 pub fn is_live(paused: bool, runs_as_primary: bool, next_run: Moment, ttl: Duration, now: Moment) -> bool {
     let limit = if runs_as_primary { ttl } else { ttl * 2 };
     paused || next_run + limit > now
@@ -151,7 +153,7 @@ pub fn readiness(query: &Query, node: Node<'_>, maximum_lag: i64) -> Result<(), 
         return Err("PostgreSQL is not running".to_owned());
     }
     if !facts.streaming {
-        return Err("PostgreSQL does not stream".to_owned());
+        return Err("PostgreSQL is not streaming".to_owned());
     }
     if !facts.has_view && facts.latest_end.is_zero() {
         return if facts.failsafe { Ok(()) } else { Err("the store is not reachable".to_owned()) };
@@ -162,7 +164,7 @@ pub fn readiness(query: &Query, node: Node<'_>, maximum_lag: i64) -> Result<(), 
     let limit = lag_of(query).unwrap_or(maximum_lag);
     if lag > i128::from(limit) {
         let what = if written { "written" } else { "replayed" };
-        return Err(format!("{lag} bytes are not {what} yet, and {limit} are allowed"));
+        return Err(format!("a lag of {lag} bytes not yet {what} exceeds the limit of {limit}"));
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The metrics that Patroni has, by name, type and help text, for dashboards that exist.
+//! Patroni's metrics. Names, types and help texts match, so that existing dashboards work.
 
 use std::fmt::{self, Display, Write as _};
 
@@ -7,7 +7,7 @@ use ha_engine::decide::member::COMPATIBLE_VERSION;
 use ha_engine::decide::observation::Monitor;
 use ha_engine::ports::ServerStatus;
 
-use super::cache::Status;
+use super::dto::Status;
 use super::status::{Facts, SyncDuty, received, standby};
 
 /// What Patroni calls the states, in the order of their numbers.
@@ -35,6 +35,7 @@ pub fn metrics_text(node: &Status, me: &MemberName) -> String {
     about_server(&mut page, node.server(), &node.facts);
     about_wal(&mut page, node.server());
     about_cluster(&mut page, node);
+    about_failover(&mut page, &node.snapshot, me);
     page.text
 }
 
@@ -116,6 +117,15 @@ fn about_cluster(page: &mut Page, node: &Status) {
     );
 }
 
+fn about_failover(page: &mut Page, snapshot: &ha_engine::Snapshot, me: &MemberName) {
+    let (global, tags) = (&snapshot.settings.global, &snapshot.settings.tags);
+    page.gauge("failsafe_mode_enabled", "Value is 1 if failsafe mode is enabled, 0 otherwise.", u8::from(global.failsafe_mode));
+    let listed = snapshot.failsafe.map.as_ref().is_some_and(|map| map.get(me.as_str()).is_some());
+    page.gauge("failsafe_member", "Value is 1 if this node is listed in the /failsafe key, 0 otherwise.", u8::from(listed));
+    let priority = if tags.nofailover() { 0 } else { tags.failover_priority() };
+    page.gauge("failover_priority", "Failover priority of this node, 0 if it is tagged nofailover.", priority);
+}
+
 /// Seconds since the epoch with their fraction; 0 if there are none.
 struct Seconds(Option<f64>);
 
@@ -129,7 +139,7 @@ impl Display for Seconds {
     }
 }
 
-/// A page in the exposition format. Every sample bears scope and name of the member.
+/// A page in the Prometheus text format. Every sample has the labels `scope` and `name`.
 pub(super) struct Page {
     labels: String,
     pub(super) text: String,
@@ -154,7 +164,7 @@ impl Page {
         self.sample(&name, "", value);
     }
 
-    /// What a metric is; its samples follow.
+    /// Writes the `HELP` and `TYPE` lines of a metric.
     pub(super) fn head(&mut self, kind: &str, name: &str, help: &str) {
         // Writing to a string cannot fail.
         let _ = write!(self.text, "# HELP {name} {help}\n# TYPE {name} {kind}\n");

@@ -1,4 +1,4 @@
-//! The REST API: health checks for load balancers, the state of node and cluster, and requests of operators.
+//! The REST API: health checks, node and cluster status, and operator requests.
 //!
 //! ```text
 //!   socket ─► TLS ─► HTTP ─► routes ─┬─► health checks   ◄── cache ◄── Snapshot, LocalState, StatusReport
@@ -6,8 +6,7 @@
 //!                                    └─► access control ─► requests ──► store, engine
 //! ```
 //!
-//! It answers as Patroni does: same paths, codes, texts and JSON. Nothing here waits for the engine's loop, and the loop
-//! waits for nothing here.
+//! Paths, status codes, texts and JSON match Patroni's. The API and the HA loop never block each other.
 
 mod app;
 pub mod auth;
@@ -34,4 +33,5 @@ mod tests;
 mod timing_metrics;
 mod tls;
 
+pub(crate) use self::server::Placeholder;
 pub use self::server::{RestError, RestServer, serve};

@@ -1,22 +1,16 @@
 //! Query parameters.
 
-use std::borrow::Cow;
-
-use percent_encoding::percent_decode_str;
-
-/// The parameters of a request. Of a repeated one the first counts; those without a value do not exist.
+/// The parameters of a request. The first of a repeated parameter wins, and parameters without a value are ignored.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Query(Vec<(String, String)>);
 
 impl Query {
-    /// Reads what stands after the question mark.
+    /// Parses the query string.
     pub fn parse(text: Option<&str>) -> Self {
         let mut parameters: Vec<(String, String)> = Vec::new();
-        for pair in text.unwrap_or_default().split('&') {
-            let Some((key, value)) = pair.split_once('=').filter(|(_, value)| !value.is_empty()) else { continue };
-            let key = decode(key);
-            if parameters.iter().all(|(known, _)| *known != key) {
-                parameters.push((key.into_owned(), decode(value).into_owned()));
+        for (key, value) in form_urlencoded::parse(text.unwrap_or_default().as_bytes()).into_owned() {
+            if !value.is_empty() && parameters.iter().all(|(known, _)| *known != key) {
+                parameters.push((key, value));
             }
         }
         Self(parameters)
@@ -31,14 +25,6 @@ impl Query {
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0.iter().map(|(key, value)| (key.as_str(), value.as_str()))
     }
-}
-
-fn decode(text: &str) -> Cow<'_, str> {
-    if !text.contains(['+', '%']) {
-        return Cow::Borrowed(text);
-    }
-    let text = text.replace('+', " ");
-    Cow::Owned(percent_decode_str(&text).decode_utf8_lossy().into_owned())
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Answers, in the few shapes that there are.
+//! Builds HTTP responses.
 
 use axum::body::Body;
 use axum::response::Response;
@@ -10,9 +10,9 @@ use hyper::ext::ReasonPhrase;
 use serde_json::Value;
 
 use crate::config::{RestApiSettings, ServerTokens};
-use crate::python;
+use crate::format::python;
 
-/// What is added to answers by configuration.
+/// Configured response headers.
 #[derive(Clone, Debug, Default)]
 pub struct Decoration {
     server: Option<HeaderValue>,
@@ -20,7 +20,7 @@ pub struct Decoration {
 }
 
 impl Decoration {
-    /// What `settings` want; headers that cannot be are left out and reported.
+    /// Reads the headers from `settings`. Invalid ones are logged and skipped.
     pub fn new(settings: &RestApiSettings) -> Self {
         let mut extra = Vec::new();
         for (name, value) in &settings.extra_headers {
@@ -33,7 +33,7 @@ impl Decoration {
     }
 }
 
-/// What the header `Server` says: by default there is none, and whoever wants one gets that of Patroni.
+/// The `Server` header: none by default, Patroni's if configured.
 fn server_header(tokens: ServerTokens) -> Option<HeaderValue> {
     match tokens {
         ServerTokens::Original => None,
@@ -42,7 +42,7 @@ fn server_header(tokens: ServerTokens) -> Option<HeaderValue> {
     }
 }
 
-/// An answer.
+/// A response.
 #[derive(Debug)]
 pub struct Reply {
     status: StatusCode,
@@ -71,7 +71,7 @@ impl Reply {
         Self { status, shape: Shape::Body("text/html", Bytes::from(text.into())), headers: Vec::new() }
     }
 
-    /// JSON, with blanks where Patroni has them: people look for `"role": "primary"` in it.
+    /// JSON with Patroni's spacing, because scripts search for `"role": "primary"`.
     pub fn json(status: StatusCode, value: &Value) -> Self {
         Self::rendered_json(status, Bytes::from(python::json(value)))
     }
@@ -92,7 +92,7 @@ impl Reply {
         Self { status, shape, headers: Vec::new() }
     }
 
-    /// There is nothing here for `method`. `patronictl` looks for these words to find out what an agent can do.
+    /// The response for an unsupported `method`. `patronictl` matches this text to detect features.
     pub fn unsupported(method: &Method) -> Self {
         let phrase = Some(format!("Unsupported method ('{method}')"));
         let shape = Shape::ErrorPage { phrase, explanation: "Server does not support this operation".to_owned() };
@@ -118,7 +118,7 @@ impl Reply {
         self.status
     }
 
-    /// The answer as it is sent.
+    /// Converts to an HTTP response.
     pub fn into_response(self, decoration: &Decoration) -> Response {
         let mut response = Response::new(Body::empty());
         *response.status_mut() = self.status;
@@ -160,7 +160,7 @@ fn page(status: StatusCode, phrase: &str, explanation: &str) -> String {
     )
 }
 
-/// Text as it may stand in a page.
+/// Escapes text for HTML.
 fn escaped(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }

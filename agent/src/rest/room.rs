@@ -52,7 +52,7 @@ impl Room {
         Arc::new(Self { seats: Arc::new(Semaphore::new(MAX_CONNECTIONS)), idle: Mutex::default() })
     }
 
-    /// A seat for a new connection; nothing if every connection is in the middle of a request.
+    /// A seat for a new connection; `None` if every connection is in the middle of a request.
     pub(super) async fn enter(self: Arc<Self>) -> Option<Arc<Seat>> {
         let permit = match Arc::clone(&self.seats).try_acquire_owned() {
             Ok(permit) => permit,

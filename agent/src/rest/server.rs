@@ -1,4 +1,4 @@
-//! The server: listening, reloading, ending.
+//! Starts, reloads and stops the HTTP server.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,8 +17,8 @@ use tokio::task::JoinHandle;
 use super::app::{App, Live};
 use super::connection::{Acceptor, Connection};
 use super::{socket, tls};
+use crate::config::stores::RaftNode;
 use crate::config::{RestApiSettings, RestListen};
-use crate::stores::RaftNode;
 use crate::telemetry::LogHandle;
 
 /// How long a client may take to send the head of its request, and how long a connection may be idle.
@@ -27,10 +27,10 @@ const HEAD_LIMIT: Duration = Duration::from_secs(10);
 /// The largest head of a request.
 const MAX_HEAD: usize = 64 * 1024;
 
-/// How long running requests may go on after their listener was replaced.
+/// How long running requests may continue after their listener is replaced.
 const DRAIN_LIMIT: Duration = Duration::from_secs(30);
 
-/// How long running requests may go on when the agent ends: PostgreSQL is not stopped before they have.
+/// How long running requests may continue at shutdown. PostgreSQL is stopped only afterwards.
 const GRACE: Duration = Duration::from_millis(500);
 
 /// How long a listener that ends may keep its socket.
@@ -44,7 +44,7 @@ pub enum RestError {
     Listen {
         /// The address.
         address: RestListen,
-        /// Why.
+        /// The cause.
         #[source]
         source: std::io::Error,
     },
@@ -59,7 +59,7 @@ impl RestError {
     }
 }
 
-/// Serves the REST API of a node until it is shut down. `raft`: the node of the embedded store that it is as well.
+/// Serves the REST API until shutdown. `raft` is the agent's embedded Raft node, if any.
 ///
 /// # Errors
 ///
@@ -76,6 +76,27 @@ pub async fn serve(
     let listening = Listening::start(settings, &acceptor, &app).await?;
     let certificates = tls::watch(watched, acceptor.clone(), tls::PERIOD);
     Ok(RestServer { app, acceptor, running: Mutex::new(Running { settings: settings.clone(), listening, certificates }) })
+}
+
+/// Answers `/liveness`, and everything else with 503, until it is stopped or dropped.
+#[derive(Debug)]
+pub(crate) struct Placeholder(Listening);
+
+impl Placeholder {
+    pub(crate) async fn start(settings: &RestApiSettings) -> Result<Self, RestError> {
+        Listening::open(settings, &Acceptor::new(tls::config(settings).await?), None).await.map(Self)
+    }
+
+    /// Frees the address.
+    pub(crate) async fn stop(mut self) {
+        self.0.stop().await;
+    }
+}
+
+impl Drop for Placeholder {
+    fn drop(&mut self) {
+        self.0.handle.shutdown();
+    }
 }
 
 /// A running server. Dropping it without a shutdown leaves it running.
@@ -99,17 +120,16 @@ impl RestServer {
         self.running.lock().await.listening.address
     }
 
-    /// Tells in the status of the node when the queue of `log` is long.
+    /// Adds the queue length of `log` to the status when it is high.
     pub fn show_log_queue(&self, log: LogHandle) {
         self.app.cache.show_log_queue(log);
     }
 
-    /// Takes new settings into use, without losing a request. Certificates are read again in any case. The length of the
-    /// queue stays as it was at start, unless the address changes.
+    /// Applies new settings without dropping requests, and always rereads certificates. The listen backlog changes only with the address.
     ///
     /// # Errors
     ///
-    /// The new settings cannot be used; the former ones stay in force.
+    /// The new settings are unusable; the previous ones stay active.
     pub async fn reload(&self, settings: &RestApiSettings) -> Result<(), RestError> {
         let mut running = self.running.lock().await;
         let watched = tls::Watched::new(settings).await;
@@ -125,8 +145,7 @@ impl RestServer {
         Ok(())
     }
 
-    /// Stops listening at once, lets running requests end within half a second, and cuts those that do not. A second call
-    /// does nothing.
+    /// Stops listening, gives running requests half a second, and then aborts them. A second call does nothing.
     pub async fn shutdown(&self) {
         let mut running = self.running.lock().await;
         running.stop_watching();
@@ -141,7 +160,7 @@ impl Running {
         }
     }
 
-    /// Listens somewhere else. The new listener comes first, unless the old one is in its way.
+    /// Moves to a new address. The new listener opens first, unless the old one blocks it.
     async fn move_to(&mut self, settings: &RestApiSettings, acceptor: &Acceptor, app: &Arc<App>) -> Result<(), RestError> {
         let fresh = match Listening::start(settings, acceptor, app).await {
             Err(problem) if problem.is_in_use() => {
@@ -151,7 +170,7 @@ impl Running {
                     Err(problem) => {
                         match start_soon(&self.settings, acceptor, app).await {
                             Ok(former) => self.listening = former,
-                            Err(error) => tracing::error!("The REST API is not served any more: {}", chain(&error)),
+                            Err(error) => tracing::error!("The REST API has stopped: cannot reopen its listener: {}", chain(&error)),
                         }
                         return Err(problem);
                     }
@@ -162,7 +181,7 @@ impl Running {
         let former = std::mem::replace(&mut self.listening, fresh);
         // It ends by itself: its connections are closed as soon as they are idle.
         former.handle.graceful_shutdown(Some(DRAIN_LIMIT));
-        tracing::info!("The REST API listens at {} now", self.listening.address);
+        tracing::info!("The REST API now listens on {}", self.listening.address);
         Ok(())
     }
 }
@@ -190,11 +209,15 @@ struct Listening {
 
 impl Listening {
     async fn start(settings: &RestApiSettings, acceptor: &Acceptor, app: &Arc<App>) -> Result<Self, RestError> {
+        Self::open(settings, acceptor, Some(Arc::clone(app))).await
+    }
+
+    async fn open(settings: &RestApiSettings, acceptor: &Acceptor, app: Option<Arc<App>>) -> Result<Self, RestError> {
         let failed = |source| RestError::Listen { address: settings.listen.clone(), source };
         let listener = socket::listen(&settings.listen, settings.request_queue_size).await.map_err(failed)?;
         let address = listener.local_addr().map_err(failed)?;
         let handle = Handle::new();
-        let task = tokio::spawn(run(listener, acceptor.clone(), Arc::clone(app), handle.clone()));
+        let task = tokio::spawn(run(listener, acceptor.clone(), app, handle.clone()));
         Ok(Self { address, handle, task: Some(task) })
     }
 
@@ -207,14 +230,14 @@ impl Listening {
     }
 }
 
-async fn run(listener: TcpListener, acceptor: Acceptor, app: Arc<App>, handle: Handle<SocketAddr>) {
+async fn run(listener: TcpListener, acceptor: Acceptor, app: Option<Arc<App>>, handle: Handle<SocketAddr>) {
     let connections = tower::service_fn(move |address: SocketAddr| {
-        let connection = Connection::new(Arc::clone(&app), address);
+        let connection = Connection::new(app.clone(), address);
         async move { Ok::<_, std::convert::Infallible>(connection) }
     });
     let mut server = axum_server::Server::<SocketAddr>::from_listener(listener).acceptor(acceptor).handle(handle);
     server.http_builder().http1().timer(TokioTimer::new()).header_read_timeout(HEAD_LIMIT).max_buf_size(MAX_HEAD).half_close(true);
     if let Err(error) = server.http1_only().serve(connections).await {
-        tracing::error!("The REST API is not served any more: {error}");
+        tracing::error!("The REST API has stopped: {error}");
     }
 }

@@ -1,4 +1,4 @@
-//! Sockets, as the settings want them.
+//! Creates and configures sockets.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -9,7 +9,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use crate::config::RestListen;
 
-/// A queue shorter than this makes clients wait for a second whenever many come at once.
+/// The minimum backlog. A shorter one delays clients by a second during bursts.
 const LEAST_QUEUE: u32 = 128;
 
 /// A connection without traffic is probed after this time.
@@ -30,7 +30,7 @@ pub(super) async fn listen(address: &RestListen, queue: u32) -> io::Result<TcpLi
     for candidate in candidates {
         match listen_at(candidate, address.is_any(), queue) {
             Ok(listener) => return Ok(listener),
-            // Of several the first that is in use says more than a family that this machine does not have.
+            // "Address in use" is more informative than an unsupported address family.
             Err(error) if problem.kind() == io::ErrorKind::AddrInUse => drop(error),
             Err(error) => problem = error,
         }
@@ -48,7 +48,7 @@ fn listen_at(address: SocketAddr, dual_stack: bool, queue: u32) -> io::Result<Tc
     socket.listen(queue.max(LEAST_QUEUE))
 }
 
-/// Sets up an accepted connection: answers leave at once, and a dead client is noticed soon.
+/// Configures an accepted connection to send without delay and to detect dead clients.
 pub(super) fn prepare(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     setsockopt(stream, sockopt::KeepAlive, &true)?;

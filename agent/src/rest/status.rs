@@ -1,4 +1,4 @@
-//! What is known about this node at the moment of a request, put together from three sources.
+//! Combines three sources into the facts about this node.
 //!
 //! ```text
 //!   Snapshot      (the engine: view, lease, settings)   ─┐
@@ -6,8 +6,7 @@
 //!   StatusReport  (PostgreSQL port: what the server said)┘
 //! ```
 //!
-//! `Facts` are plain values; whether this node is the leader is no such value, because a lease ends by itself: it is
-//! judged when the answer is given.
+//! Leadership is not part of `Facts`: a lease can expire at any time, so it is evaluated when the response is sent.
 
 use dcs_core::model::{Lsn, Role, ServerState};
 use ha_engine::Snapshot;
@@ -24,12 +23,12 @@ pub enum SyncDuty {
     Quorum,
 }
 
-/// What answers are made from.
+/// The inputs of status responses.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Facts {
-    /// What PostgreSQL is doing; nothing if it should be running and cannot be asked.
+    /// The PostgreSQL state; `None` if it should be running but cannot be queried.
     pub state: Option<ServerState>,
-    /// What the node is: by what the server said, otherwise by what was known last.
+    /// The role that the server reported, or else the last known one.
     pub role: Role,
     /// Maintenance mode, by the last known configuration.
     pub paused: bool,
@@ -37,13 +36,13 @@ pub struct Facts {
     pub standby_cluster: bool,
     /// Whether the view of the cluster can still be used.
     pub has_view: bool,
-    /// Whether nobody is known to hold the leader lock.
+    /// Whether the leader lock has no known holder.
     pub unlocked: bool,
     /// Whether commits wait for this replica.
     pub duty: Option<SyncDuty>,
-    /// How far the leader is known to be; 0 if that is unknown.
+    /// The leader's last known WAL position; 0 if unknown.
     pub leader_position: Lsn,
-    /// What the WAL receiver was told last about the end of the leader's WAL.
+    /// The end of the leader's WAL, as last reported to the WAL receiver.
     pub latest_end: Lsn,
     /// What has been replayed; 0 if unknown, or not a standby.
     pub replayed: Lsn,
@@ -55,12 +54,12 @@ pub struct Facts {
     pub failsafe: bool,
 }
 
-/// Whether the server may be asked in this state at all.
+/// Whether the server can be queried in this state.
 pub fn may_be_asked(state: ServerState) -> bool {
     matches!(state, ServerState::Running | ServerState::Restarting | ServerState::Starting)
 }
 
-/// The standby's side of what a server said.
+/// The standby part of a server report.
 pub fn standby(server: &ServerStatus) -> Option<&StandbyMonitor> {
     match &server.monitor {
         Monitor::Standby(standby) => Some(standby),
@@ -120,7 +119,7 @@ impl Facts {
         }
     }
 
-    /// Whether PostgreSQL runs and could be asked.
+    /// Whether PostgreSQL is running and could be queried.
     pub fn is_running(&self) -> bool {
         self.state == Some(ServerState::Running)
     }

@@ -1,4 +1,4 @@
-//! The metrics about how long things take on this node, which Patroni does not have.
+//! Latency histograms, which Patroni does not have.
 
 use ha_engine::timings::{Histogram, Timings};
 
@@ -7,17 +7,12 @@ use super::metrics::Page;
 /// The histograms of a node.
 pub(super) fn metrics_text(timings: &Timings, scope: &str, name: &str) -> String {
     let mut page = Page::new(scope, name);
-    histogram(&mut page, "cycle_seconds", "How long the cycles of the HA loop took.", &[("", &timings.cycles)]);
-    histogram(
-        &mut page,
-        "lock_renewal_seconds",
-        "How long the store took to confirm a renewal of the leader lock.",
-        &[("", &timings.renewals)],
-    );
+    histogram(&mut page, "cycle_seconds", "Duration of the cycles of the HA loop.", &[("", &timings.cycles)]);
+    histogram(&mut page, "lock_renewal_seconds", "Duration of leader lock renewals in the store.", &[("", &timings.renewals)]);
     histogram(
         &mut page,
         "takeover_seconds",
-        "How long the phases of a takeover by this node took: from seeing the free lock to having it, and from there to leading.",
+        "Duration of the phases of a takeover by this node: from seeing the free lock to acquiring it, and from then to leading.",
         &[(",phase=\"lock\"", &timings.locks_taken), (",phase=\"promotion\"", &timings.promotions)],
     );
     page.text

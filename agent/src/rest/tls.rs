@@ -1,4 +1,4 @@
-//! Certificates of the REST API, and renewed ones while it runs.
+//! Loads the REST API's certificates, and reloads them when the files change.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,10 +10,10 @@ use tokio::task::JoinHandle;
 use super::connection::Acceptor;
 use crate::config::{RestApiSettings, VerifyClient};
 
-/// How often the files are looked at.
+/// The interval for checking the files.
 pub(super) const PERIOD: Duration = Duration::from_secs(10);
 
-/// What the settings say about TLS; nothing for plain HTTP.
+/// The TLS settings; `None` for plain HTTP.
 fn server_tls(settings: &RestApiSettings) -> Option<ServerTls> {
     let tls = settings.tls.as_ref()?;
     if tls.ciphers.is_some() {
@@ -32,7 +32,7 @@ fn server_tls(settings: &RestApiSettings) -> Option<ServerTls> {
     })
 }
 
-/// Reads the certificates; nothing for plain HTTP.
+/// Reads the certificates; `None` for plain HTTP.
 pub(super) async fn config(settings: &RestApiSettings) -> Result<Option<Arc<rustls::ServerConfig>>, TlsError> {
     match server_tls(settings) {
         Some(tls) => read(tls).await.map(Some),
@@ -41,15 +41,15 @@ pub(super) async fn config(settings: &RestApiSettings) -> Result<Option<Arc<rust
 }
 
 async fn read(tls: ServerTls) -> Result<Arc<rustls::ServerConfig>, TlsError> {
-    // Beside the tasks that must not wait for a disk.
+    // Keep disk I/O off the async workers.
     let config = tokio::task::spawn_blocking(move || tls.config()).await;
     let mut config = config.map_err(|panic| TlsError::Setup(Box::new(panic)))??;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(Arc::new(config))
 }
 
-/// Looks at the files every `period`, and serves renewed certificates as soon as they are there. `watched` is from before the
-/// served ones were read, so that no change between the two is missed.
+/// Checks the files every `period` and serves renewed certificates. `watched` must predate the loading of the served ones, so that no
+/// change is missed.
 pub(super) fn watch(watched: Option<Watched>, acceptor: Acceptor, period: Duration) -> Option<JoinHandle<()>> {
     let mut watched = watched?;
     Some(tokio::spawn(async move {
@@ -60,7 +60,7 @@ pub(super) fn watch(watched: Option<Watched>, acceptor: Acceptor, period: Durati
     }))
 }
 
-/// The files of the certificates, as they were when they were looked at last.
+/// The certificate files at the last check.
 pub(super) struct Watched {
     tls: ServerTls,
     files: Vec<PathBuf>,
@@ -68,7 +68,7 @@ pub(super) struct Watched {
 }
 
 impl Watched {
-    /// The files as they are now; nothing for plain HTTP.
+    /// The files as they are now; `None` for plain HTTP.
     pub(super) async fn new(settings: &RestApiSettings) -> Option<Self> {
         let tls = server_tls(settings)?;
         let files: Vec<PathBuf> = tls.files().into_iter().map(PathBuf::from).collect();
@@ -76,8 +76,7 @@ impl Watched {
         Some(Self { tls, files, marks })
     }
 
-    /// Serves what is in the files, if they have changed, and returns whether they have. What cannot be used leaves the former
-    /// certificates in place.
+    /// Reloads the files if they changed, and returns whether they did. If they are unusable, the previous certificates stay active.
     pub(super) async fn look(&mut self, acceptor: &Acceptor) -> bool {
         let marks = marks(&self.files).await;
         if marks == self.marks {
@@ -90,7 +89,7 @@ impl Watched {
                 acceptor.set_tls(Some(config));
             }
             Err(error) => tracing::warn!(
-                "The certificates of the REST API have changed and cannot be used, keeping the former ones: {}",
+                "The certificates of the REST API have changed and cannot be used, keeping the previous ones: {}",
                 error.chain()
             ),
         }
@@ -98,7 +97,7 @@ impl Watched {
     }
 }
 
-/// What changes when a file does; nothing if it is not there.
+/// File metadata for detecting changes; `None` if the file is missing.
 type Mark = Option<(SystemTime, u64)>;
 
 async fn marks(files: &[PathBuf]) -> Vec<Mark> {

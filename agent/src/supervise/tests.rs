@@ -1,10 +1,10 @@
-//! Starts that come to nothing.
+//! Tests of failed and cancelled starts.
 
 use super::*;
 use crate::config::Environment;
-use crate::raft_testing::Nodes;
+use crate::raft::testing::Nodes;
 
-/// Its node of the embedded store went on for a while, and kept the next one from its files and its port.
+/// A Raft node that kept running would hold the files and the port that the next agent needs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_agent_that_cannot_start_leaves_its_store_and_one_that_is_stopped_meanwhile_does_not_go_on() {
     let nodes = Nodes::prepare(2);

@@ -1,4 +1,4 @@
-//! Which records are wanted.
+//! Filters log records by level and logger name.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use tracing::Level;
 use super::names;
 use crate::config::{LogLevel, LogSettings};
 
-/// The level of everything, and of named components.
+/// The global level and the per-logger levels.
 #[derive(Debug)]
 pub(super) struct Filter {
     level: LogLevel,
@@ -19,11 +19,11 @@ impl Filter {
         Self { level: settings.level, loggers: settings.loggers.clone() }
     }
 
-    /// Whether a record of `target` at `level` is wanted. The most exact name in `log.loggers` decides. Libraries that
-    /// nobody named are heard from `WARNING` on.
+    /// Whether a record of `target` at `level` is logged. The most specific name in `log.loggers` wins. Unlisted libraries log `WARNING`
+    /// and above.
     pub(super) fn allows(&self, target: &str, level: Level) -> bool {
         let level = match level {
-            // It may be what ends the process, which only its fields tell.
+            // It may be critical, which only its fields show.
             Level::ERROR => LogLevel::Critical,
             Level::WARN => LogLevel::Warning,
             Level::INFO => LogLevel::Info,
@@ -46,7 +46,7 @@ impl Filter {
             if let Some(level) = self.loggers.get(name) {
                 return Some(*level);
             }
-            // What both APIs of etcd have in common, Patroni says under the name of the old one.
+            // Patroni logs code shared by both etcd APIs under the v2 logger.
             name = if name == "patroni.dcs.etcd3" { "patroni.dcs.etcd" } else { name.rsplit_once('.')?.0 };
         }
     }
@@ -74,8 +74,8 @@ mod tests {
         );
         assert!(!filter.allows("ha_engine::driver", Level::INFO));
         assert!(filter.allows("ha_engine::driver", Level::WARN));
-        assert!(filter.allows("ha_engine::postgres::slots", Level::DEBUG));
-        assert!(!filter.allows("ha_engine::postgres::rewind", Level::WARN));
+        assert!(filter.allows("ha_engine::postgres::replication::slots", Level::DEBUG));
+        assert!(!filter.allows("ha_engine::postgres::timeline::rewind", Level::WARN));
         assert_eq!(filter.most_talkative(), LogLevel::Debug);
     }
 

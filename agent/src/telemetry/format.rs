@@ -1,4 +1,4 @@
-//! How a record looks: a line made from `%(name)s` placeholders, or a JSON object.
+//! Formats a log record as a line with `%(name)s` placeholders, or as a JSON object.
 
 use std::fmt::Write as _;
 
@@ -116,12 +116,12 @@ impl Formatter {
         if let Some(detail) = &record.detail {
             object.insert("exc_info".to_owned(), detail.clone().into());
         }
-        // The spaces are those that people's parsers have always seen.
+        // The spacing matches Patroni's, which log parsers expect.
         let members: Vec<String> = object.iter().map(|(key, value)| format!("{}: {value}", Value::from(key.as_str()))).collect();
         format!("{{{}}}\n", members.join(", "))
     }
 
-    /// The value behind a placeholder; nothing if there is no such placeholder.
+    /// The value behind a placeholder; `None` if there is no such placeholder.
     fn value(&self, name: &str, record: &Record) -> Option<Value> {
         let file_name = || record.file.rsplit('/').next().unwrap_or_default();
         let seconds = |time: Timestamp| time.as_nanosecond() as f64 / 1e9;
@@ -166,7 +166,7 @@ fn formatted(format: &str, time: &Zoned) -> String {
     }
 }
 
-/// Takes a format with `%(name)s` placeholders and `%%` apart. What is not a placeholder is text.
+/// Parses a format with `%(name)s` placeholders and `%%`.
 fn pieces(format: &str) -> Vec<Piece> {
     let mut pieces = Vec::new();
     let mut text = String::new();

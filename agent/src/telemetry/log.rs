@@ -1,11 +1,10 @@
-//! The log: a `tracing` layer, a bounded queue, and one thread that writes.
+//! Logging: a `tracing` layer, a bounded queue and a writer thread.
 //!
 //! ```text
 //!   info!(…) ──► LogLayer ──► queue (bounded; full means lost, and counted) ──► thread ──► stderr or patroni.log
 //! ```
 //!
-//! Whoever logs never waits for the destination. Levels, formats and destinations change at run time, in the order of
-//! the records around the change.
+//! Logging never blocks on the destination. Changes of level, format and destination apply in order with the records.
 //!
 //! # Conventions
 //!
@@ -42,11 +41,9 @@ const LAST_RECORDS: Duration = Duration::from_secs(5);
 #[error("the log could not be written")]
 pub struct LogStuck;
 
-/// Where the log goes could not be opened.
+/// The log destination could not be opened.
 #[derive(Debug, thiserror::Error)]
-#[error(
-    "can't open the log file in `log.dir: {dir}`: {error}\n\nhint: the directory must exist, and this user must be able to write there"
-)]
+#[error("cannot open the log file in `log.dir: {dir}`: {error}\n\nhint: the directory must exist and be writable by this user")]
 pub struct LogUnavailable {
     dir: String,
     error: io::Error,
@@ -61,14 +58,14 @@ pub struct QueueState {
     pub lost: u64,
 }
 
-/// What the thread is told, in order.
+/// A message to the writer thread.
 enum Item {
     Record(Box<Record>),
     Settings(Box<Settings>),
     Stop,
 }
 
-/// What the thread writes with.
+/// The writer's settings.
 struct Settings {
     formatter: Formatter,
     level: LogLevel,
@@ -168,23 +165,22 @@ impl std::fmt::Debug for Log {
 }
 
 impl Log {
-    /// Starts the log and makes it that of the whole process. Until [`Log::apply`] says otherwise, everything of ours is
-    /// printed on stderr.
+    /// Installs the log as the global subscriber. Until [`Log::apply`] is called, all of the agent's records go to stderr.
     ///
     /// # Errors
     ///
-    /// The process has another log already, or no thread could be made.
+    /// A subscriber is already installed, or the thread cannot be spawned.
     pub fn install(level: LogLevel) -> anyhow::Result<Self> {
         let (log, layer) = Self::start(level)?;
         tracing::subscriber::set_global_default(tracing_subscriber::registry().with(layer))?;
         Ok(log)
     }
 
-    /// Starts the log without making it that of the process; the layer does nothing until it is used.
+    /// Starts the log without installing it globally.
     ///
     /// # Errors
     ///
-    /// No thread could be made.
+    /// The thread cannot be spawned.
     pub fn start(level: LogLevel) -> io::Result<(Self, LogLayer)> {
         let settings = LogSettings { level, ..LogSettings::default() };
         let shared = Arc::new(Shared {
@@ -288,7 +284,7 @@ impl LogHandle {
 
 #[cfg(test)]
 impl LogHandle {
-    /// The log of a process whose records nobody writes.
+    /// A handle to a log whose queue is never drained.
     pub(crate) fn of_a_stuck_log(waiting: usize, lost: u64) -> Self {
         let settings = LogSettings::default();
         let shared = Shared {
@@ -301,7 +297,7 @@ impl LogHandle {
     }
 }
 
-/// No limit is a limit that is never reached.
+/// Treats "no limit" as a limit that is never reached.
 fn capacity(settings: &LogSettings) -> usize {
     match settings.max_queue_size {
         0 => usize::MAX,
@@ -387,7 +383,7 @@ impl Sink {
         }
     }
 
-    /// A log that cannot be written has nowhere to say so but stderr.
+    /// Write errors can be reported only on stderr.
     fn write(&mut self, line: &[u8]) {
         match self {
             Self::Stderr => {
@@ -395,7 +391,7 @@ impl Sink {
             }
             Self::File(file) => {
                 if let Err(error) = file.write_line(line) {
-                    let _ = writeln!(io::stderr(), "can't write the log in `{}`: {error}", file.dir().display());
+                    let _ = writeln!(io::stderr(), "cannot write the log in `{}`: {error}", file.dir().display());
                     let _ = io::stderr().write_all(line);
                 }
             }

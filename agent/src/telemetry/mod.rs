@@ -1,4 +1,4 @@
-//! What the agent says about itself.
+//! Logging for the agent.
 
 mod filter;
 mod format;

@@ -10,20 +10,7 @@ pub(super) fn component(target: &str) -> String {
     let module = parts.next().unwrap_or_default();
     let inner = parts.next().unwrap_or_default();
     let name = match (package, module) {
-        ("ha_engine", "postgres") => match inner {
-            "bootstrap" | "clone" => "patroni.postgresql.bootstrap",
-            "callbacks" => "patroni.postgresql.callback_executor",
-            "processes" | "runner" => "patroni.postgresql.cancellable",
-            // What pure functions found out is said by `report`, in the name of `gucs` if it is about a value.
-            "configuration" | "files" | "report" | "settings" => "patroni.postgresql.config",
-            "connection" | "walsender" | "tls" => "patroni.postgresql.connection",
-            "postmaster" => "patroni.postgresql.postmaster",
-            "divergence" | "external" | "rewind" | "single_user" => "patroni.postgresql.rewind",
-            "logical_slots" | "slots" => "patroni.postgresql.slots",
-            "synchronous" => "patroni.postgresql.sync",
-            "gucs" => "patroni.postgresql.validator",
-            _ => "patroni.postgresql",
-        },
+        ("ha_engine", "postgres") => postgres_component(inner, parts.next().unwrap_or_default()),
         ("ha_engine", "watchdog") => "patroni.watchdog.base",
         ("ha_engine", "driver") if inner == "watchdog" => "patroni.watchdog.base",
         ("ha_engine", _) => "patroni.ha",
@@ -35,16 +22,35 @@ pub(super) fn component(target: &str) -> String {
         ("dcs_raft", _) => "patroni.dcs.raft",
         ("dcs_zookeeper", _) => "patroni.dcs.zookeeper",
         ("agent", "rest") => "patroni.api",
-        ("agent", "config") => "patroni.config",
+        ("agent", "config") if inner != "stores" => "patroni.config",
+        ("agent", "router") => "patroni.router",
         ("agent", "ctl") => "patroni.ctl",
         ("agent", "telemetry") => "patroni.log",
-        ("agent", "peers") => "patroni.request",
+        ("agent", "client") if inner == "peers" => "patroni.request",
         ("agent", "supervise") => "patroni.daemon",
         ("agent" | "quorate" | "quoratectl", _) => "patroni.__main__",
         ("hyper" | "hyper_util" | "reqwest", _) => "urllib3",
         _ => return target.replace("::", "."),
     };
     name.to_owned()
+}
+
+/// The component of `ha_engine::postgres::{group}::{module}`.
+fn postgres_component(group: &str, module: &str) -> &'static str {
+    match (group, module) {
+        ("provision", "bootstrap" | "clone") => "patroni.postgresql.bootstrap",
+        ("process", "callbacks") => "patroni.postgresql.callback_executor",
+        ("process", "processes" | "runner") => "patroni.postgresql.cancellable",
+        // `report` logs the findings of pure functions, under the name of `gucs` if they concern a value.
+        ("config", "files" | "report") | ("server", "write_config" | "apply_settings") => "patroni.postgresql.config",
+        ("client", "connection" | "walsender" | "tls") => "patroni.postgresql.connection",
+        ("process", "postmaster") => "patroni.postgresql.postmaster",
+        ("timeline", "divergence" | "rewind") | ("process", "archive_commands") | ("server", "single_user") => "patroni.postgresql.rewind",
+        ("replication", "logical_slots" | "slots") => "patroni.postgresql.slots",
+        ("replication", "synchronous") => "patroni.postgresql.sync",
+        ("config", "gucs") => "patroni.postgresql.validator",
+        _ => "patroni.postgresql",
+    }
 }
 
 /// Whether records of `component` come from the loop that decides, whose routine lines are thinned.
@@ -59,6 +65,9 @@ pub(super) fn is_ours(component: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+    use std::path::Path;
+
     use super::*;
 
     #[test]
@@ -66,11 +75,11 @@ mod tests {
         for (target, name) in [
             ("ha_engine::driver::act", "patroni.ha"),
             ("ha_engine::driver::watchdog", "patroni.watchdog.base"),
-            ("ha_engine::postgres::rewind", "patroni.postgresql.rewind"),
-            ("ha_engine::postgres::divergence", "patroni.postgresql.rewind"),
-            ("ha_engine::postgres::logical_slots", "patroni.postgresql.slots"),
-            ("ha_engine::postgres::report", "patroni.postgresql.config"),
-            ("ha_engine::postgres::gucs", "patroni.postgresql.validator"),
+            ("ha_engine::postgres::timeline::rewind", "patroni.postgresql.rewind"),
+            ("ha_engine::postgres::timeline::divergence", "patroni.postgresql.rewind"),
+            ("ha_engine::postgres::replication::logical_slots", "patroni.postgresql.slots"),
+            ("ha_engine::postgres::config::report", "patroni.postgresql.config"),
+            ("ha_engine::postgres::config::gucs", "patroni.postgresql.validator"),
             ("ha_engine::postgres", "patroni.postgresql"),
             ("dcs_etcd::client", "patroni.dcs.etcd3"),
             ("dcs_etcd::v2::store", "patroni.dcs.etcd"),
@@ -83,5 +92,57 @@ mod tests {
             assert_eq!(component(target), name);
         }
         assert!(is_ours("patroni.api") && !is_ours("urllib3"));
+    }
+
+    /// Module path and text of every source file of `package`.
+    fn sources(package: &str) -> Vec<(String, String)> {
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(package).join("src");
+        let (mut folders, mut found) = (vec![root.clone()], Vec::new());
+        while let Some(folder) = folders.pop() {
+            for path in fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {
+                if path.is_dir() {
+                    folders.push(path);
+                } else if let Some(module) = path.strip_prefix(&root).unwrap().to_str().unwrap().strip_suffix(".rs") {
+                    let target = format!("{}::{}", package.replace('-', "_"), module.trim_end_matches("/mod").replace('/', "::"));
+                    found.push((target, fs::read_to_string(&path).unwrap()));
+                }
+            }
+        }
+        found
+    }
+
+    /// Operators configure these names in `log.loggers`. Each function stands for the module that defines it, wherever that is moved.
+    #[test]
+    fn moving_code_does_not_change_its_logger() {
+        let sources = [sources("ha-engine"), sources("agent")].concat();
+        for (logger, functions) in [
+            ("patroni.__main__", "apply_log_settings secrets_of reloading builtin_stores"),
+            ("patroni.api", "set_live networks set_tls server_header evict is_off code_of done_title until_done move_to"),
+            ("patroni.api", "server_tls"),
+            ("patroni.config", "log_warnings_about accepted"),
+            ("patroni.ctl", "parse_object switchover choose_group find_members load_with main_with"),
+            ("patroni.daemon", "follow_reload"),
+            ("patroni.ha", "act with_watchdog"),
+            ("patroni.postgresql", "peek note_copy rename_directory current_recovery write_service_file retire close_connections"),
+            ("patroni.postgresql", "read_wal_of believe_the_answer kill_orphaned_backends call_pre_promote place_history_files"),
+            ("patroni.postgresql", "start_begun ask_status stop_server write_small_record"),
+            ("patroni.postgresql.bootstrap", "run_initdb copy_from"),
+            ("patroni.postgresql.cancellable", "terminate"),
+            ("patroni.postgresql.config", "binary keep_original_conf emit adopt_settings"),
+            ("patroni.postgresql.connection", "is_connection_problem"),
+            ("patroni.postgresql.postmaster", "left_on"),
+            ("patroni.postgresql.rewind", "running_position configured_value rewind_to recover_in_single_user_mode"),
+            ("patroni.postgresql.slots", "advance_in drop_slot"),
+            ("patroni.postgresql.sync", "show_synchronous_replication"),
+            ("patroni.request", "ask_one_for_word"),
+            ("patroni.watchdog.base", "plan_of"),
+        ] {
+            for function in functions.split_whitespace() {
+                let definition = format!("fn {function}(");
+                let modules: Vec<_> = sources.iter().filter(|(_, text)| text.contains(&definition)).map(|(module, _)| module).collect();
+                let [module] = modules[..] else { panic!("`{function}` must be defined once, and is defined in {modules:?}") };
+                assert_eq!(component(module), logger, "`{function}` in {module}");
+            }
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! One event, taken apart.
+//! Converts a `tracing` event to a log record.
 
 use std::error::Error;
 use std::fmt::{self, Write as _};
@@ -23,7 +23,7 @@ pub(super) struct Record {
     /// The component, e.g. `patroni.ha`.
     pub(super) name: String,
     pub(super) message: String,
-    /// Why, with the causes of causes on lines of their own.
+    /// The error and its causes, one per line.
     pub(super) detail: Option<String>,
     pub(super) file: &'static str,
     pub(super) module: &'static str,
@@ -32,7 +32,7 @@ pub(super) struct Record {
 }
 
 impl Record {
-    /// Takes `event` apart.
+    /// Converts `event`.
     pub(super) fn of(event: &Event<'_>) -> Self {
         let metadata = event.metadata();
         let mut fields = Fields::default();
@@ -45,7 +45,7 @@ impl Record {
             _ => LogLevel::Debug,
         };
         let mut message = fields.message;
-        // A component that is named outright is one of the lines that people search for word by word.
+        // An explicit logger name marks a line that operators search for verbatim.
         if !metadata.target().starts_with("patroni.") {
             message.push_str(&fields.tail);
         }
@@ -68,7 +68,7 @@ impl Record {
         }
     }
 
-    /// A record of the log's own.
+    /// A record about the log itself.
     pub(super) fn own(level: LogLevel, message: String) -> Self {
         Self {
             time: Timestamp::now(),

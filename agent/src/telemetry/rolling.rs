@@ -25,7 +25,7 @@ impl RollingFile {
     ///
     /// # Errors
     ///
-    /// The directory does not exist or does not take the file.
+    /// The directory is missing or not writable.
     pub fn open(settings: LogFile) -> io::Result<Self> {
         let path = settings.dir.join(FILE_NAME);
         let file = open(&path, settings.mode)?;
@@ -49,7 +49,7 @@ impl RollingFile {
     /// The line was not written, or only in part. The file stays usable.
     pub fn write_line(&mut self, line: &[u8]) -> io::Result<()> {
         let limit = self.settings.file_size;
-        // Asked each time: logrotate may have emptied the file. A pipe or a terminal in its place has no size, and is never rotated.
+        // Check each time: logrotate may have truncated the file. A pipe or terminal has no size and is never rotated.
         let size = self.file.metadata()?.len();
         let reaches_limit = limit > 0 && size.saturating_add(line.len() as u64) >= limit;
         if reaches_limit && self.settings.file_num > 0 && size > 0 {
@@ -83,7 +83,7 @@ impl RollingFile {
 fn open(path: &Path, mode: Option<u32>) -> io::Result<File> {
     let is_new = !path.exists();
     let file = OpenOptions::new().create(true).append(true).open(path)?;
-    // The umask of the moment is that of PostgreSQL's files, which is not meant for the log.
+    // The current umask is meant for PostgreSQL's files, not for the log.
     if let Some(mode) = mode.or_else(|| is_new.then(|| 0o666 & !umask::inherited())) {
         file.set_permissions(Permissions::from_mode(mode))?;
     }

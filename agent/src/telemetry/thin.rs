@@ -1,10 +1,10 @@
-//! Thinning of routine lines: a quiet cycle is one line, not two.
+//! Reduces the two log lines of an idle cycle to one.
 
 use super::names;
 use super::record::Record;
 use crate::config::LogLevel;
 
-/// Holds back what a quiet cycle would say twice.
+/// Suppresses the redundant lines of idle cycles.
 #[derive(Debug, Default)]
 pub(super) struct Thinner {
     /// `Lock owner: …`, until it is known whether the cycle was quiet.

@@ -9,7 +9,7 @@ use tokio::time::{sleep, timeout};
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, NoTls, Row};
 
-use super::cluster::{HOST, Node};
+use super::node::{HOST, Node};
 
 const INITIAL_ROWS: i32 = 1000;
 const WRITE_INTERVAL: Duration = Duration::from_millis(20);

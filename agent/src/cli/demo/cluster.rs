@@ -5,20 +5,19 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::Read;
 use std::net::TcpListener;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
-use crate::config::yaml;
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
 use tokio::process::Child;
 
 use super::client::query;
 use super::host::Programs;
+use super::node::{HOST, Node};
 use super::poll;
 use super::sandbox::{self, DATA, Sandbox};
-
-pub(super) const HOST: &str = "127.0.0.1";
+use crate::config::yaml;
 
 /// The lifetime of the leader lock in seconds: a third of the default, to keep the demo short.
 pub(super) const TTL: u32 = 10;
@@ -26,16 +25,6 @@ pub(super) const TTL: u32 = 10;
 const CONFIG: &str = "patroni.yml";
 const LOG: &str = "output.log";
 const ETCD: &str = "etcd";
-
-pub(super) struct Node {
-    pub(super) name: String,
-    pub(super) postgres_port: u16,
-    /// Random for each run, because other users of this machine can reach the ports.
-    pub(super) password: String,
-    rest_port: u16,
-    raft_port: u16,
-    directory: PathBuf,
-}
 
 pub(super) struct Cluster<'a> {
     sandbox: &'a Sandbox,

@@ -3,6 +3,7 @@
 mod client;
 mod cluster;
 mod host;
+mod node;
 mod sandbox;
 
 use std::fmt::Display;
@@ -16,8 +17,9 @@ use clap::{Args, ValueEnum, ValueHint};
 use tokio::time::{Instant, sleep, timeout};
 
 use self::client::Writer;
-use self::cluster::{Cluster, Node, TTL};
+use self::cluster::{Cluster, TTL};
 use self::host::Programs;
+use self::node::Node;
 use self::sandbox::Sandbox;
 use super::serve::Signals;
 

@@ -12,6 +12,11 @@ fn tree(variables: &[(&str, &str)]) -> Value {
 }
 
 #[test]
+fn the_site_and_the_raft_timeouts_have_variables() {
+    assert_eq!(tree(&[("SITE", "east"), ("RAFT_MIN_TIMEOUT", "0.8")]), json!({"site": "east", "raft": {"min_timeout": "0.8"}}));
+}
+
+#[test]
 fn every_group_finds_its_section() {
     assert_eq!(
         tree(&[

@@ -1,7 +1,4 @@
-//! Files to start from: `--generate-sample-config` and `--generate-config`.
-//!
-//! Both begin with the same template, with the environment laid over it, and are laid out in the same way, with the comments
-//! that people know.
+//! Code shared by `--generate-sample-config` and `--generate-config`: the template, environment overrides and file layout.
 
 pub(super) mod running;
 pub(super) mod sample;
@@ -18,7 +15,7 @@ use super::error::ConfigError;
 use super::tree::{Content, Node, Place, Source};
 use super::{cluster_wide, source, yaml};
 
-/// Stands where the operator must fill something in.
+/// Marks a value that the operator must fill in.
 const FILL_IN: &str = "#FIXME";
 const BEFORE_BOOTSTRAP: [&str; 14] = [
     "scope",
@@ -61,7 +58,7 @@ pub(super) fn this_host() -> (Option<Host>, Option<String>) {
     }
 }
 
-/// What is laid over the template. As for an agent without a file, `PATRONI_CONFIGURATION` hides the single variables.
+/// The environment's overrides. As in an agent without a file, `PATRONI_CONFIGURATION` hides the individual variables.
 ///
 /// # Errors
 ///
@@ -70,7 +67,7 @@ pub(super) fn laid_over(environment: &Environment) -> Result<Environment, Config
     Ok(environment.with_tree(source::load(None, environment)?.tree))
 }
 
-/// What every generated configuration begins with.
+/// The template of every generated configuration.
 fn template(host: Option<&Host>, environment: &Environment) -> Value {
     let (name, address) = host.map_or((FILL_IN, FILL_IN), |host| (&host.name, &host.address));
     let (rest, server) = (format!("{address}:8008"), format!("{address}:5432"));
@@ -100,7 +97,7 @@ fn template(host: Option<&Host>, environment: &Environment) -> Value {
         Content::Mapping(mut mapping) => {
             mapping.patch(environment.tree().clone());
             let mut config = Value::Object(mapping.to_map());
-            // Much is written into these two, whatever somebody has put in their places.
+            // Both must be mappings, whatever the environment put there.
             for section in ["/postgresql", "/postgresql/authentication"] {
                 if let Some(value) = config.pointer_mut(section).filter(|value| !value.is_object()) {
                     *value = json!({});
@@ -112,7 +109,7 @@ fn template(host: Option<&Host>, environment: &Environment) -> Value {
     }
 }
 
-/// The cluster-wide parameters with their defaults, as people would write them.
+/// The defaults of the cluster-wide parameters, as an operator would write them.
 fn default_parameters() -> Map<String, Value> {
     let mut parameters = cluster_wide::defaults();
     for value in parameters.values_mut() {
@@ -123,7 +120,7 @@ fn default_parameters() -> Map<String, Value> {
     parameters
 }
 
-/// `config` as a file; `postgresql` goes into `bootstrap.dcs`. No newline ends it.
+/// Renders `config` without a final newline. `postgresql` goes into `bootstrap.dcs`.
 fn written(config: &Value, postgresql: &Value) -> String {
     let mut text = String::new();
     let section = |text: &mut String, name: &str| {

@@ -1,4 +1,4 @@
-//! `--generate-config`: a configuration that takes over a server that runs already.
+//! `--generate-config`: a configuration that adopts a running server.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,10 +13,10 @@ use serde_json::{Map, Value, json};
 use super::{FILL_IN, Host, default_parameters, template, written};
 use crate::config::env::Environment;
 
-/// Bound of all questions to the server.
+/// Timeout for all queries to the server.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// The settings of a user: in libpq's words, in ours, and libpq's variable.
+/// Credential settings: libpq keyword, configuration key and libpq variable.
 const CREDENTIALS: [(&str, &str, &str); 12] = [
     ("user", "username", "PGUSER"),
     ("password", "password", "PGPASSWORD"),
@@ -31,13 +31,12 @@ const CREDENTIALS: [(&str, &str, &str); 12] = [
     ("channel_binding", "channel_binding", "PGCHANNELBINDING"),
     ("sslnegotiation", "sslnegotiation", "PGSSLNEGOTIATION"),
 ];
-/// The way to the server.
+/// The connection keywords that locate the server.
 const PLACE: [(&str, &str); 3] = [("host", "PGHOST"), ("port", "PGPORT"), ("dbname", "PGDATABASE")];
-/// What a connection string says without saying it.
+/// Implicit defaults of a connection string.
 const IMPLIED: [(&str, &str); 4] =
     [("sslmode", "prefer"), ("gssencmode", "prefer"), ("channel_binding", "prefer"), ("sslnegotiation", "postgres")];
-/// Parameters that stay with the node: commands, which not everybody who may change the cluster's configuration should be able to
-/// set, and where its files are.
+/// Parameters that stay local: file locations, and commands, which editors of the dynamic configuration should not be able to set.
 const OWN_PARAMETERS: [&str; 8] = [
     "archive_command",
     "restore_command",
@@ -52,12 +51,12 @@ const OWN_PARAMETERS: [&str; 8] = [
 const HBA_WORDS: [&str; 9] =
     ["local", "host", "hostssl", "hostnossl", "hostgssenc", "hostnogssenc", "include", "include_if_exists", "include_dir"];
 
-/// What was found out about the server.
+/// The settings read from the server.
 pub(in crate::config) struct RunningServer {
     survey: Survey,
     /// libpq's keywords of the connection that was used.
     connection: BTreeMap<String, String>,
-    /// The lines of `pg_hba.conf`, if it is where it would be looked for.
+    /// The lines of `pg_hba.conf`, if it is in the default location.
     pg_hba: Option<Vec<String>>,
     /// The lines of `pg_ident.conf`, likewise.
     pg_ident: Option<Vec<String>>,
@@ -65,12 +64,11 @@ pub(in crate::config) struct RunningServer {
 }
 
 impl RunningServer {
-    /// Finds out everything, as the superuser that `dsn`, libpq's variables or ours name; `ask` gets a password that nobody
-    /// has said.
+    /// Inspects the server as the superuser named by `dsn`, libpq's variables or `PATRONI_*`. Calls `ask` if no password is set.
     ///
     /// # Errors
     ///
-    /// It cannot be found out; the message says why.
+    /// The server cannot be inspected.
     pub(in crate::config) async fn find(
         dsn: Option<&str>,
         environment: &Environment,
@@ -82,7 +80,7 @@ impl RunningServer {
             let user = connection.get("user").cloned().unwrap_or_default();
             let password = ask(&format!("Password of `{user}`: "))
                 .await
-                .ok_or_else(|| format!("nobody has said the password of `{user}`\n\nhint: set PGPASSWORD, or write it into --dsn"))?;
+                .ok_or_else(|| format!("no password supplied for user `{user}`\n\nhint: set PGPASSWORD, or include it in --dsn"))?;
             connection.insert("password".to_owned(), password);
         }
         let survey = survey::survey(&connection, Deadline::after(PATIENCE)).await.map_err(|error| error.to_string())?;
@@ -94,7 +92,7 @@ impl RunningServer {
             if Path::new(parameter(parameter_name)) != path {
                 return Ok(None);
             }
-            let text = fs::read_to_string(&path).map_err(|error| format!("`{}` cannot be read: {error}", path.display()))?;
+            let text = fs::read_to_string(&path).map_err(|error| format!("cannot read `{}`: {error}", path.display()))?;
             Ok(Some(text.lines().map(|line| line.trim().to_owned()).collect()))
         };
         let words = if survey.version >= 160_000 { &HBA_WORDS[..] } else { &HBA_WORDS[..6] };
@@ -106,7 +104,7 @@ impl RunningServer {
     }
 }
 
-/// The connection: what `dsn` says, else libpq's variables, else our own for the superuser.
+/// Connection parameters from `dsn`, then libpq's variables, then the `PATRONI_*` superuser variables.
 fn connection(
     dsn: Option<&str>,
     environment: &Environment,
@@ -139,23 +137,24 @@ fn connection(
     Ok(connection)
 }
 
-/// Where the program of the running postmaster is.
+/// The directory of the running postmaster's executable.
 fn bin_dir(data_dir: &Path) -> Result<String, String> {
     let path = data_dir.join("postmaster.pid");
-    let text = fs::read_to_string(&path)
-        .map_err(|error| format!("`{}` cannot be read: {error}\n\nhint: run this on the server's machine, as its user", path.display()))?;
+    let text = fs::read_to_string(&path).map_err(|error| {
+        format!("cannot read `{}`: {error}\n\nhint: run this on the database host, as the server's user", path.display())
+    })?;
     let pid: u32 = text
         .lines()
         .next()
         .and_then(|line| line.trim().parse().ok())
-        .ok_or_else(|| format!("`{}` does not begin with the number of a process", path.display()))?;
+        .ok_or_else(|| format!("`{}` does not begin with a process ID", path.display()))?;
     let program = fs::read_link(format!("/proc/{pid}/exe")).map_err(|error| {
-        format!("the program of the postmaster (pid {pid}) cannot be found out: {error}\n\nhint: run this as the user of the server")
+        format!("cannot find the postmaster's executable (pid {pid}): {error}\n\nhint: run this command as the user that runs PostgreSQL")
     })?;
     Ok(program.parent().map(|directory| directory.to_string_lossy().into_owned()).unwrap_or_default())
 }
 
-/// The configuration that takes over `server`. No newline ends it.
+/// The configuration that adopts `server`, without a final newline.
 pub(in crate::config) fn configuration(host: Option<&Host>, environment: &Environment, server: &RunningServer) -> String {
     let mut config = template(host, environment);
     let parameters = &server.survey.parameters;

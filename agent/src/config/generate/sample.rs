@@ -1,4 +1,4 @@
-//! `--generate-sample-config`: a file with everything that a new cluster needs, and what must be filled in.
+//! `--generate-sample-config`: a configuration for a new cluster, with placeholders to fill in.
 
 use std::path::Path;
 
@@ -9,11 +9,11 @@ use super::{FILL_IN, Host, default_parameters, template, written};
 use crate::config::env::Environment;
 use crate::config::validate;
 
-/// The major version of PostgreSQL's programs, where the environment says that they are.
+/// The major version of the PostgreSQL programs that the environment points to.
 ///
 /// # Errors
 ///
-/// It could not be found out; the message says why.
+/// The version cannot be determined.
 pub(in crate::config) fn installed_major(environment: &Environment) -> Result<u32, String> {
     let tree = Value::Object(environment.tree().to_map());
     let text = |pointer: &str| tree.pointer(pointer).map(values::text).filter(|text| !text.is_empty());
@@ -22,7 +22,7 @@ pub(in crate::config) fn installed_major(environment: &Environment) -> Result<u3
     validate::major_version_of(&path).map_err(|error| format!("Failed to get postgres version: {error}"))
 }
 
-/// The sample for `host` and this major version, with the environment laid over it. No newline ends it.
+/// The sample for `host` and this major version, with environment overrides and without a final newline.
 pub(in crate::config) fn sample(host: Option<&Host>, major: u32, environment: &Environment) -> String {
     let mut config = template(host, environment);
     let replication = config["postgresql"]["authentication"]["replication"]["username"].clone();

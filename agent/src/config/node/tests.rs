@@ -1,4 +1,4 @@
-//! Whatever is configured, an answer comes back.
+//! Checks that any configuration yields a result rather than a panic.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -52,7 +52,7 @@ fn good() -> Value {
     })
 }
 
-/// Everything that is made of a configuration.
+/// Builds every typed view of a configuration.
 fn use_all_of(local: &LocalConfig, dynamic: &Map<String, Value>) {
     for (settings, _) in [super::effective(local, &Map::new()), super::effective(local, dynamic)].into_iter().flatten() {
         assert!(!settings.postgresql.create_replica_methods.is_empty());
@@ -65,17 +65,17 @@ fn use_all_of(local: &LocalConfig, dynamic: &Map<String, Value>) {
     }
     let _ = (local.rest_api(), local.ctl());
     if let Ok(store) = local.store() {
-        let _ = crate::stores::check(&store);
+        let _ = crate::config::stores::check(&store);
     }
 }
 
-/// Files as people have them.
+/// Realistic configuration files.
 const FILES: [&str; 5] = [
-    include_str!("../parity/distribution.yml"),
-    include_str!("../parity/guide.yml"),
-    include_str!("../parity/slides.yml"),
-    include_str!("../parity/standby.yml"),
-    include_str!("../parity/tutorial-with-everything.yml"),
+    include_str!("../../../tests/fixtures/config/distribution.yml"),
+    include_str!("../../../tests/fixtures/config/guide.yml"),
+    include_str!("../../../tests/fixtures/config/slides.yml"),
+    include_str!("../../../tests/fixtures/config/standby.yml"),
+    include_str!("../../../tests/fixtures/config/tutorial-with-everything.yml"),
 ];
 
 proptest! {
@@ -124,7 +124,7 @@ proptest! {
     ) {
         use std::os::unix::ffi::OsStringExt as _;
         // With Citus nothing is read any further.
-        let lines = include_str!("../parity/variables.env").lines().filter(|line| !line.starts_with("PATRONI_CITUS"));
+        let lines = include_str!("../../../tests/fixtures/config/variables.env").lines().filter(|line| !line.starts_with("PATRONI_CITUS"));
         let known: Vec<(&str, &str)> = lines.filter_map(|line| line.split_once('=')).collect();
         let good = known.iter().map(|(name, value)| (OsString::from(name), OsString::from(value)));
         let bad = values.into_iter().map(|(name, value)| (OsString::from(known[name.index(known.len())].0), OsString::from_vec(value)));

@@ -7,12 +7,13 @@ use std::time::Duration;
 use ha_engine::settings::{BootstrapMethod, EffectiveSettings, ReplicaMethod, SettingsSource};
 use serde_json::{Map, Value, json};
 
-use super::{AgentSettings, bootstrap};
+use super::AgentSettings;
+use crate::config::sections::bootstrap;
 use crate::config::{Environment, LocalConfig, Origin, RestApiSettings, VerifyClient};
 
-const GUIDE: &str = include_str!("../parity/guide.yml");
-const SLIDES: &str = include_str!("../parity/slides.yml");
-const MINIMAL: &str = include_str!("fixtures/minimal.yml");
+const GUIDE: &str = include_str!("../../../tests/fixtures/config/guide.yml");
+const SLIDES: &str = include_str!("../../../tests/fixtures/config/slides.yml");
+const MINIMAL: &str = include_str!("../../../tests/fixtures/reload/minimal.yml");
 
 /// A directory with configuration files, and the data directory that they name.
 struct Node {
@@ -120,7 +121,7 @@ fn the_file_of_an_old_slide_deck_is_read() {
     let local = node.load(&[]);
     let store = local.store().expect("a section of a store");
     assert_eq!(store.section, "etcd");
-    crate::stores::check(&store).expect("usable");
+    crate::config::stores::check(&store).expect("usable");
 
     let settings = AgentSettings::new(local).expect("usable");
     let effective = settings.effective(&Map::new()).expect("usable");
@@ -156,6 +157,27 @@ fn variables_alone_are_a_configuration_and_nothing_is_none() {
     assert_eq!(*local.origin(), Origin::Environment);
     let error = LocalConfig::load(None, Environment::empty()).expect_err("nothing");
     assert_eq!(error.to_string(), "Config is empty.");
+}
+
+#[test]
+fn a_mistyped_file_name_is_reported() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let path = directory.path().join("patorni.yml");
+    let error = LocalConfig::load(Some(&path), Environment::empty()).expect_err("nothing").to_string();
+    assert!(error.contains("patorni.yml`: No such file or directory") && error.contains("hint:"), "{error}");
+    let local = LocalConfig::load(Some(&path), environment(&[("SCOPE", "x")])).expect("loadable");
+    assert!(local.warnings().iter().any(|warning| warning.contains("patorni.yml` was not found")), "{:?}", local.warnings());
+}
+
+#[test]
+fn a_second_yaml_document_is_reported_with_its_remedy() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let path = directory.path().join("patroni.yml");
+    for text in ["scope: x\n---\n", "---\nscope: x\n---\nname: y\n"] {
+        fs::write(&path, text).expect("writable");
+        let error = LocalConfig::load(Some(&path), Environment::empty()).expect_err("two documents").to_string();
+        assert!(error.contains("patroni.yml is not valid YAML (line ") && error.contains("hint: remove the `---`"), "{error}");
+    }
 }
 
 /// Must hold: C1-3
@@ -448,7 +470,7 @@ fn a_bootstrap_section_that_cannot_be_used_does_not_keep_an_old_cluster_from_sta
 #[test]
 fn an_option_of_the_store_is_refused_with_its_place() {
     let local = Node::with(&MINIMAL.replace("  hosts: 127.0.0.1:2379", "  hosts: 127.0.0.1:many")).load(&[]);
-    let error = crate::stores::check(&local.store().expect("a section")).expect_err("no port").to_string();
+    let error = crate::config::stores::check(&local.store().expect("a section")).expect_err("no port").to_string();
     assert!(error.contains("quorate.yml:7:3: ") && error.contains("etcd3.hosts"), "{error}");
 }
 
@@ -457,7 +479,7 @@ fn an_option_of_the_store_is_refused_with_its_place() {
 fn hosts_may_be_a_list_or_a_text() {
     for hosts in ["'a:1, b'", "[a:1, b]"] {
         let local = Node::with(&MINIMAL.replace("127.0.0.1:2379", hosts)).load(&[]);
-        crate::stores::check(&local.store().expect("a section")).expect("usable");
+        crate::config::stores::check(&local.store().expect("a section")).expect("usable");
     }
 }
 
@@ -557,7 +579,7 @@ fn the_first_store_in_the_alphabet_is_used() {
     let local = Node::with(&minimal_with("consul: {host: h}")).load(&[]);
     let store = local.store().expect("a store");
     assert_eq!((store.section, store.ignored.as_slice()), ("consul", ["etcd3"].as_slice()));
-    crate::stores::check(&store).expect("usable");
+    crate::config::stores::check(&store).expect("usable");
 }
 
 #[test]
@@ -590,7 +612,7 @@ fn logging_is_read_with_its_old_words() {
     let (log, warnings) = Node::with(&minimal_with("log: {mode: 0o640, dir: /x}")).load(&[]).log().expect("usable, as in Patroni");
     assert_eq!((log.file.expect("a file").mode, warnings.len()), (None, 1));
     let error = Node::with(&minimal_with("log: {level: loud}")).load(&[]).log().expect_err("unknown").to_string();
-    assert!(error.contains("quorate.yml:16:7: `loud` is not a level of logging"), "{error}");
+    assert!(error.contains("quorate.yml:16:7: `loud` is not a log level"), "{error}");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Checks that look at more than the value: the network, the file system, PostgreSQL's programs.
+//! Checks that inspect the network, the file system or PostgreSQL's programs.
 
 use std::fs;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, ToSocketAddrs as _};
@@ -10,13 +10,13 @@ use ha_engine::settings::values;
 use serde_json::Value;
 
 use super::Context;
-use crate::config::address::split_host_port;
+use crate::config::sections::address::split_host_port;
 
-/// How long a server may take to answer before it counts as not reachable.
+/// Timeout after which a server counts as unreachable.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// What others can't connect to.
+/// Hosts that other nodes cannot connect to.
 const NOT_FOR_OTHERS: [&str; 5] = ["127.0.0.1", "0.0.0.0", "*", "::1", "localhost"];
-/// The programs that an agent can't do without.
+/// The programs that an agent requires.
 const PROGRAMS: [&str; 6] = ["pg_ctl", "initdb", "pg_controldata", "pg_basebackup", "postgres", "pg_isready"];
 
 pub(super) fn wrong_unless(fits: bool) -> Result<(), String> {
@@ -50,7 +50,7 @@ pub(super) fn listen_on_several(value: &Value, context: &Context) -> Result<(), 
     hosts.into_iter().try_for_each(|host| is_free(host, port, context))
 }
 
-/// Nothing listens there yet, unless that is fine.
+/// Checks that the port is free, unless that check is disabled.
 fn is_free(host: &str, port: u16, context: &Context) -> Result<(), String> {
     let host = if host == "*" || host.is_empty() { "localhost" } else { host };
     let addresses = resolve(host, port)?;
@@ -202,7 +202,7 @@ pub(super) fn data_dir(value: &Value, context: &Context) -> Result<(), String> {
     Ok(())
 }
 
-/// Nothing is in there that PostgreSQL would mind.
+/// Whether PostgreSQL would treat the directory as empty.
 fn is_empty(directory: &Path) -> bool {
     if directory.join("global/pg_control").is_file() {
         return false;

@@ -1,7 +1,7 @@
-//! `--validate-config`: every finding at once.
+//! `--validate-config`: reports all findings at once.
 //!
-//! The checks and the order of their findings are those that people's deployment scripts know; see [`rules`]. Each line
-//! begins with the place of the key. Unknown keys are not findings (the agent warns about them).
+//! The checks and their order match Patroni's, because deployment scripts depend on them; see [`rules`]. Each line begins with the location
+//! of the key. Unknown keys are not findings; the agent warns about them.
 
 mod checks;
 mod rules;
@@ -17,15 +17,23 @@ use super::local::LocalConfig;
 use super::tree::join;
 use super::{STORES, node, secrets, yaml};
 
-/// What the command line asks for besides.
+/// Options of `--validate-config`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ValidateOptions {
-    /// Ports that something listens on already are fine: the agent itself may be running.
+    /// Accept listen ports that are in use: the agent itself may be running.
     pub ignore_listen_port: bool,
 }
 
 /// Every finding, one line each. Empty means that an agent would start with this configuration.
 pub fn validate(local: &LocalConfig, options: ValidateOptions) -> Vec<String> {
+    let has = |key: &str| local.tree().contains_key(key);
+    let has_router = local.tree().get("quorate").is_some_and(|section| section.get("router").is_some());
+    if has_router && !["postgresql", "bootstrap"].into_iter().any(has) {
+        return validate_router(local);
+    }
+    if has("raft") && !["name", "restapi", "postgresql", "bootstrap"].into_iter().any(has) {
+        return validate_witness(local);
+    }
     let postgresql = local.tree().get("postgresql").and_then(Value::as_object);
     let text = |key: &str| postgresql.and_then(|section| section.get(key)?.as_str()).unwrap_or_default().to_owned();
     let bin_name = postgresql.and_then(|section| section.get("bin_name")?.as_object().cloned()).unwrap_or_default();
@@ -38,7 +46,7 @@ pub fn validate(local: &LocalConfig, options: ValidateOptions) -> Vec<String> {
     let outcomes = rules::root(low_ttl).check(&tree, &context).into_iter().filter(|outcome| !outcome.is_fine() && !is_replaced(outcome));
     let (paths, mut findings): (Vec<String>, Vec<String>) =
         outcomes.filter_map(|outcome| Some((outcome.path.clone(), line(local, outcome)?))).unzip();
-    // The keys one by one were the one thing; now as a whole, and for this version. What was found already is not told again.
+    // Now check the configuration as a whole, without repeating findings.
     for problem in node::problems(local) {
         let key = match &problem {
             ConfigError::Key(error) => error.key.as_str(),
@@ -52,7 +60,22 @@ pub fn validate(local: &LocalConfig, options: ValidateOptions) -> Vec<String> {
     findings
 }
 
-/// Whether `path` is `outer`, or stands below it.
+/// The findings for a file of `quorate raft-controller`, which needs only the section `raft`. Its partners need not be running yet.
+fn validate_witness(local: &LocalConfig) -> Vec<String> {
+    let store = local.raft().and_then(|store| Ok(super::stores::check(&store)?));
+    let address = local.root().section("raft").and_then(|raft| raft.map(|raft| raft.required_text("self_addr")).transpose());
+    let problems = [store.err().or(address.err().map(ConfigError::from)), local.log().err()];
+    problems.into_iter().flatten().map(|problem| problem.to_string()).collect()
+}
+
+/// The findings for a file of `quorate router`.
+fn validate_router(local: &LocalConfig) -> Vec<String> {
+    let store = local.store_for_control_tool().and_then(|store| Ok(super::stores::check(&store)?));
+    let problems = [local.router().err(), store.err(), local.ctl().err(), local.log().err()];
+    problems.into_iter().flatten().map(|problem| problem.to_string()).collect()
+}
+
+/// Whether `path` is `outer` or lies below it.
 fn is_within(path: &str, outer: &str) -> bool {
     outer.is_empty() || path.strip_prefix(outer).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
 }
@@ -65,7 +88,7 @@ pub fn printed(local: &LocalConfig) -> String {
 /// The major version that `program --version` prints: `postgres (PostgreSQL) 15.13 (Debian …)` is 15.
 pub(super) fn major_version_of(program: &Path) -> Result<u32, String> {
     let output = Command::new(program).arg("--version").output();
-    let output = output.map_err(|error| format!("`{}` can't be run: {error}", program.display()))?;
+    let output = output.map_err(|error| format!("cannot run `{}`: {error}", program.display()))?;
     let text = String::from_utf8_lossy(&output.stdout);
     let version = text.split_whitespace().find(|word| word.starts_with(|c: char| c.is_ascii_digit())).unwrap_or_default();
     let digits = version.find(|c: char| !c.is_ascii_digit()).unwrap_or(version.len());
@@ -90,7 +113,7 @@ struct Context {
     bin_name: Map<String, Value>,
 }
 
-/// How bad a finding is: of several alternatives only the least severe findings are shown.
+/// The severity of a finding. Of several alternatives, only the least severe findings are shown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Severity {
     Value,
@@ -103,7 +126,7 @@ struct Finding {
     severity: Severity,
 }
 
-/// What one check of one value came to.
+/// The result of one check.
 #[derive(Clone, Debug)]
 struct Outcome {
     path: String,
@@ -131,7 +154,7 @@ impl Outcome {
     }
 }
 
-/// The JSON types, as people call them.
+/// The JSON types.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Type {
     Text,
@@ -163,7 +186,7 @@ impl Type {
     }
 }
 
-/// A check of one value: fine, or why not.
+/// Validates one value.
 type Check = fn(&Value, &Context) -> Result<(), String>;
 
 /// What a value must be.
@@ -174,9 +197,9 @@ enum Rule {
     Passes(Option<Type>, Check),
     /// A number within bounds, perhaps with a unit.
     Number { strictly: bool, least: Option<i64>, most: Option<i64>, unit: Option<&'static str>, aligned: Option<i64> },
-    /// One of some words.
+    /// One of a fixed set of strings.
     Word { words: &'static [&'static str], exactly: bool },
-    /// A mapping with these keys; others are not looked at.
+    /// A mapping with these keys; others are ignored.
     Keys(Vec<(Key, Rule)>),
     /// A list of at least one value, each like this.
     Each(Box<Rule>),
@@ -257,7 +280,7 @@ fn each(rule: &Rule, index: usize, item: &Value, context: &Context) -> Vec<Outco
     outcomes.map(|outcome| Outcome { value: Some(item.clone()), ..outcome }.below(&index.to_string())).collect()
 }
 
-/// Fine if one alternative is fine as a whole; otherwise the least severe findings of all of them.
+/// Passes if one alternative passes; otherwise returns the least severe findings.
 fn either(rules: &[Rule], value: &Value, context: &Context) -> Vec<Outcome> {
     let mut results = Vec::new();
     for rule in rules {

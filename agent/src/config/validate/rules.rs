@@ -1,4 +1,4 @@
-//! The rules, in the order of their findings.
+//! The validation rules, in the order in which findings are reported.
 
 use super::Type::{Boolean, Integer, List, Mapping, Text};
 use super::checks;
@@ -61,7 +61,7 @@ fn reachable_hosts() -> Rule {
 
 const PORT: Option<i64> = Some(65535);
 
-/// The whole. `low_ttl`: the new cluster asks for timings below the usual minimums.
+/// The rule for the whole file. `low_ttl`: the new cluster uses timings below the usual minimums.
 pub(super) fn root(low_ttl: bool) -> Rule {
     let stack_size = Rule::Number { strictly: true, least: Some(65536), most: None, unit: Some("B"), aligned: Some(65536) };
     Rule::Keys(vec![
@@ -164,6 +164,8 @@ fn bootstrap(low_ttl: bool) -> Rule {
         optional("postgresql", postgresql),
         optional("primary_start_timeout", number(0, None)),
         optional("primary_stop_timeout", number(0, None)),
+        optional("primary_race_backoff", number(0, None)),
+        optional("manage_synchronized_standby_slots", Rule::Is(Boolean)),
         optional("standby_cluster", standby_cluster),
         optional("synchronous_mode", Rule::Passes(None, checks::synchronous_mode)),
         optional("synchronous_mode_strict", Rule::Is(Boolean)),

@@ -50,7 +50,7 @@ impl Setup {
         LocalConfig::load_unchecked(Some(&file), Environment::empty()).expect("loadable")
     }
 
-    /// The findings of the good configuration with `more` laid over it.
+    /// The findings for the valid configuration with `more` applied.
     fn with(&self, more: &str) -> Vec<String> {
         let mut base = self.load(&self.text()).tree().clone();
         let source = std::sync::Arc::new(Source::Variable("MORE".to_owned()));
@@ -106,12 +106,12 @@ fn every_finding_has_its_file_line_and_column() {
     );
 }
 
-/// What Patroni finds in doubtful configurations was recorded by `scripts/record-patroni-settings`. We find all of that, in the same words
-/// and the same order, and perhaps more.
+/// `scripts/record-patroni-settings` recorded Patroni's findings. Ours include all of them, with the same text and order.
 #[test]
 fn the_findings_are_those_of_patroni() {
     let setup = Setup::new();
-    let recorded: serde_json::Map<String, serde_json::Value> = serde_json::from_str(include_str!("patroni.json")).expect("JSON");
+    let recorded: serde_json::Map<String, serde_json::Value> =
+        serde_json::from_str(include_str!("../../../tests/fixtures/validate/patroni.json")).expect("JSON");
     for (patch, theirs) in &recorded {
         let theirs: Vec<&str> = theirs.as_array().expect("lines").iter().filter_map(serde_json::Value::as_str).collect();
         let theirs: Vec<String> = theirs.iter().map(|line| line.replace("{BIN}", "DIR/bin")).collect();
@@ -260,8 +260,8 @@ fn what_is_wrong_in_itself_does_not_hide_what_is_wrong_as_a_whole() {
         "`citus` is not supported",
         "`postgresql.callbacks.on_start` is not a command",
         "watchdog is not supported on this platform",
-        "`loud` is not a level of logging",
-        "`etcd3.password`: it is missing",
+        "`loud` is not a log level",
+        "`etcd3.password`: it is required when `username` is set",
     ];
     assert_eq!(findings.len(), expected.len(), "{findings:#?}");
     for (finding, expected) in findings.iter().zip(expected) {

@@ -3,6 +3,7 @@
 //! The dialect is the one existing files were written for (YAML 1.1, see the module `plain`). Every key and value keeps its place;
 //! a key that is written twice counts with its last value and is warned about.
 
+mod lenient;
 mod plain;
 mod tags;
 mod write;
@@ -21,6 +22,12 @@ use super::tree::{Content, Entry, Mapping, Node, Place, Source, join};
 
 /// How deep lists and mappings may nest.
 const MAX_DEPTH: usize = 64;
+
+/// The size limit of a document, in bytes.
+pub(super) const MAX_BYTES: usize = 16 << 20;
+
+/// The limit of keys, values and list items in a document.
+const MAX_NODES: usize = 1_000_000;
 
 /// A parsed document.
 #[derive(Clone, Debug)]
@@ -58,10 +65,24 @@ impl SyntaxError {
 ///
 /// # Errors
 ///
-/// The text is not YAML, or has a tag other than the standard ones.
+/// The text is not YAML, is larger than 16 MiB, or has a tag other than the standard ones.
 pub fn parse(text: &str, source: &Arc<Source>) -> Result<Document, SyntaxError> {
+    if text.len() > MAX_BYTES {
+        let details = "it is larger than the limit of 16 MiB".to_owned();
+        return Err(SyntaxError { source_name: source.to_string(), position: String::new(), details, is_unknown_tag: false });
+    }
+    parse_strictly(text, source).or_else(|error| parse_strictly(&lenient::repaired(text).ok_or(error)?, source))
+}
+
+fn parse_strictly(text: &str, source: &Arc<Source>) -> Result<Document, SyntaxError> {
     let options = serde_saphyr::options! {
-        budget: serde_saphyr::budget! { max_depth: MAX_DEPTH },
+        budget: serde_saphyr::budget! {
+            max_depth: MAX_DEPTH,
+            max_nodes: MAX_NODES,
+            max_events: 3 * MAX_NODES,
+            // The limits on nodes and bytes bound what aliases expand to.
+            enforce_alias_anchor_ratio: false,
+        },
         duplicate_keys: DuplicateKeyPolicy::PassThrough,
         non_finite_float_policy: serde_saphyr::NonFiniteFloatPolicy::AsString,
         legacy_octal_numbers: true,
@@ -81,10 +102,14 @@ pub fn parse(text: &str, source: &Arc<Source>) -> Result<Document, SyntaxError> 
             .map(|at| format!(" (line {}, column {})", at.line(), at.column()))
             .unwrap_or_default();
         let name = source.to_string();
-        let details = error.render_with_options(serde_saphyr::render_options! {
-            formatter: &DefaultMessageFormatter,
-            source_name: Some(&name),
-        });
+        let details = if matches!(error.without_snippet(), serde_saphyr::Error::MultipleDocuments { .. }) {
+            "found a second YAML document\n\nhint: remove the `---` that starts it".to_owned()
+        } else {
+            error.render_with_options(serde_saphyr::render_options! {
+                formatter: &DefaultMessageFormatter,
+                source_name: Some(&name),
+            })
+        };
         SyntaxError { position, details: without_secrets(&details, text), source_name: name, is_unknown_tag: false }
     })?;
     let mut reader = Reader { text, source, warnings: Vec::new() };
@@ -229,8 +254,8 @@ impl Reader<'_> {
 
 /// Whether the node that begins behind `before` is said to be a text. An anchor may stand between.
 fn ends_with_text_tag(before: &str) -> bool {
-    let last = before.split_whitespace().rev().find(|word| !word.starts_with('&'));
-    last.and_then(|word| word.rsplit(['[', '{', ',']).next()) == Some("!!str")
+    let mut words = before.rsplit(|letter: char| letter.is_whitespace() || "[{,".contains(letter));
+    words.find(|word| !word.is_empty() && !word.starts_with('&')) == Some("!!str")
 }
 
 #[cfg(test)]

@@ -1,9 +1,7 @@
-//! What an unquoted YAML word means.
+//! Resolves unquoted YAML scalars as PyYAML (YAML 1.1) does, because existing files depend on it.
 //!
-//! Existing files were written for YAML 1.1 as PyYAML reads it: `off` is false but `y` is a text, `0644` is octal, `1e3`
-//! is a text because it has no dot. Our parser follows another edition here and there, so plain words are decided by
-//! these rules, down to numbers of base 60: a password written as `12:30` has been 750 in every existing cluster. Dates stay
-//! texts, which is what they are compared and printed as.
+//! `off` is false but `y` is a string, `0644` is octal, and `1e3` is a string because it has no dot. Base 60 applies too: an unquoted
+//! password `12:30` is 750 in every existing cluster. Dates stay strings, which is how they are compared and printed.
 
 use serde_json::{Number, Value};
 

@@ -29,7 +29,7 @@ fn words_have_the_meaning_of_yaml_1_1() {
     );
 }
 
-/// A password that was marked as a text was read as 750 all the same.
+/// A password tagged as a string must not be read as 750.
 #[test]
 fn what_is_marked_as_a_text_is_no_number_of_base_60() {
     assert_eq!(
@@ -44,6 +44,26 @@ fn anchors_aliases_and_merge_keys_work() {
         value("base: &b {x: 1, y: on}\nuse: *b\nmerged:\n  <<: *b\n  y: 0644\n"),
         json!({"base": {"x": 1, "y": true}, "use": {"x": 1, "y": true}, "merged": {"x": 1, "y": 420}})
     );
+}
+
+#[test]
+fn forms_that_only_pyyaml_allows_are_read() {
+    for (text, expected) in [
+        ("a:\n  b: \"one\n  two\nthree\"\n  c: 'ä\n  ö'\n", json!({"a": {"b": "one two three", "c": "ä ö"}})),
+        ("a:\n  - \"one\n  two\"\n  - 'x\n\n y'\n", json!({"a": ["one two", "x\ny"]})),
+        ("ä: \"x\"# one\nb: [1]# two\nc: 'y#'#\nd: z#kept\n", json!({"ä": "x", "b": [1], "c": "y#", "d": "z#kept"})),
+        (&format!("a: &same x\nb: [{}]", ["*same"; 500].join(", ")), json!({"a": "x", "b": vec!["x"; 500]})),
+    ] {
+        assert_eq!(value(text), expected, "{text}");
+    }
+    let error = parse("a: \"x\"# one\npassword: !Secret\n", &source()).expect_err("the tag would drop the password");
+    assert!(error.is_unknown_tag(), "{error}");
+}
+
+#[test]
+fn a_document_past_the_size_limit_is_refused() {
+    let error = parse(&"#".repeat(super::MAX_BYTES + 1), &source()).expect_err("too large");
+    assert!(error.to_string().contains("16 MiB"), "{error}");
 }
 
 #[test]

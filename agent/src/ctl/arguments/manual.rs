@@ -1,32 +1,32 @@
-//! What the manual page of the tool has besides its commands and options.
+//! Extra sections of the `quoratectl` manual page.
 
-use crate::for_the_shell::Section;
+use crate::console::completions::Section;
 
 /// The last sections of the page.
 pub(super) const SECTIONS: [Section; 3] = [
     Section {
         heading: "EXIT STATUS",
         terms: &[
-            ("0", "It is done; or an agent was asked and refused, which is told on standard output."),
-            ("1", "It is not done: the cluster, the store or an answer does not allow it, or somebody could not be reached."),
-            ("2", "The command line has no meaning."),
+            ("0", "Success. Also returned when an agent rejects the request; the rejection is printed on standard output."),
+            ("1", "Failure: the cluster state or the store prevents the command, a prompt was declined, or a member is unreachable."),
+            ("2", "Invalid command line."),
         ],
     },
     Section {
         heading: "ENVIRONMENT",
         terms: &[
-            ("PATRONICTL_CONFIG_FILE", "The configuration, as --config-file."),
-            ("DCS_URL", "The store, as --dcs-url."),
-            ("PATRONI_*", "Single settings, which win over those of the file; without a file, PATRONI_CONFIGURATION may have all of it."),
-            ("PATRONI_LOG_LEVEL", "From which level on messages go to standard error; WARNING if it is not set."),
-            ("EDITOR, PAGER, LESS, NO_COLOR", "How edit-config edits, and shows what it changes."),
+            ("PATRONICTL_CONFIG_FILE", "The configuration file, like --config-file."),
+            ("DCS_URL", "The store, like --dcs-url."),
+            ("PATRONI_*", "Settings that override the file. Without a file, PATRONI_CONFIGURATION may hold the whole configuration."),
+            ("PATRONI_LOG_LEVEL", "The lowest level that is logged to standard error. The default is WARNING."),
+            ("EDITOR, PAGER, LESS, NO_COLOR", "The editor, pager and colors that edit-config uses."),
         ],
     },
     Section {
         heading: "FILES",
         terms: &[
-            ("~/.config/quorate/quoratectl.yaml", "The configuration, if none is named."),
-            ("~/.config/patroni/patronictl.yaml", "The same, if there is no such file."),
+            ("~/.config/quorate/quoratectl.yaml", "The default configuration file."),
+            ("~/.config/patroni/patronictl.yaml", "Used if the default configuration file does not exist."),
         ],
     },
 ];

@@ -3,7 +3,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::{Command, Invocation, Parsed, answer_to_a_variable};
-use crate::ctl::failure::Failure;
+use crate::console::failure::Failure;
 
 fn parse(line: &str) -> Result<Command, Failure> {
     let words = std::iter::once("/usr/bin/quoratectl").chain(line.split_whitespace()).map(OsString::from);

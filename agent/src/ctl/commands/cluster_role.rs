@@ -1,41 +1,40 @@
-//! `demote-cluster` and `promote-cluster`: whether a cluster follows another one.
+//! `demote-cluster` and `promote-cluster`: convert a cluster to a standby cluster and back.
 
 use std::time::Duration;
 
+use dcs_core::model::{ClusterView, MemberName, MemberRecord, Role};
 use http::Method;
 use serde_json::{Map, Value, json};
 use tokio::time::sleep;
 
-use dcs_core::model::{ClusterView, MemberName, MemberRecord, Role};
-
-use crate::ctl::arguments::Target;
+use crate::console::failure::Failure;
 use crate::ctl::context::{Cluster, Context};
-use crate::ctl::failure::Failure;
 use crate::ctl::members;
-use crate::python;
+use crate::ctl::target::Target;
+use crate::format::python;
 
-/// How often the store is asked how far it is.
+/// The interval for polling the store.
 const POLL: Duration = Duration::from_secs(1);
 /// The published state of a server that accepts connections.
 const RUNNING: &str = "running";
 
-/// What was asked for.
+/// The options of the command.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The cluster.
     pub target: Target,
     /// What it becomes.
     pub change: Change,
-    /// Whether nothing may be asked.
+    /// Skip all prompts.
     pub force: bool,
 }
 
 /// What a cluster becomes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// A standby cluster of this remote one.
+    /// A standby cluster that follows this remote server.
     Demote(Remote),
-    /// A cluster of its own.
+    /// A standalone cluster.
     Promote,
 }
 
@@ -53,7 +52,7 @@ pub struct Remote {
 }
 
 impl Remote {
-    /// The section for the dynamic configuration; nothing if it would not name anybody.
+    /// The section for the dynamic configuration; `None` if no source is given.
     fn section(&self) -> Option<Value> {
         let text = |text: &Option<String>| text.clone().filter(|text| !text.is_empty()).map(Value::from);
         let given = [
@@ -68,7 +67,7 @@ impl Remote {
 }
 
 impl Change {
-    /// `demot` or `promot`: what the words of the messages begin with.
+    /// `demot` or `promot`, for building messages.
     fn stem(&self) -> &'static str {
         if matches!(self, Self::Demote(_)) { "demot" } else { "promot" }
     }
@@ -79,12 +78,11 @@ impl Change {
     }
 }
 
-/// Changes the configuration through the leader, and waits until the leader is what it should be, however long that takes.
+/// Changes the configuration through the leader, and waits without a timeout until the leader has the new role.
 ///
 /// # Errors
 ///
-/// Nothing says where the other cluster is, nobody leads, the cluster is that already, the prompt is declined, or the leader's
-/// agent does not take the change.
+/// No remote is given, there is no leader, the cluster already has that role, the prompt is declined, or the leader rejects the change.
 pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
     let Options { target, change, force } = options;
     let section = match &change {
@@ -125,7 +123,7 @@ async fn show(context: &mut Context, target: &Target) -> Result<(), Failure> {
     context.show_members(&whole, &groups)
 }
 
-/// Tells how far it is, until it is done.
+/// Prints progress until the change is complete.
 async fn wait(context: &mut Context, cluster: &Cluster, change: &Change, former: &MemberName) -> Result<(), Failure> {
     loop {
         let view = cluster.load().await?;

@@ -1,13 +1,13 @@
-//! `dsn`: where to connect.
+//! `dsn`: prints the host and port of a member.
 
 use ha_engine::endpoint::ConnUrl;
 
-use crate::ctl::arguments::{Role, Target};
+use crate::console::failure::Failure;
 use crate::ctl::context::Context;
-use crate::ctl::failure::Failure;
 use crate::ctl::members;
+use crate::ctl::target::{Role, Target};
 
-/// What was asked for.
+/// The options of the command.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The cluster.
@@ -18,11 +18,11 @@ pub struct Options {
     pub member: Option<String>,
 }
 
-/// Prints host and port of the first member that fits; of the leader, if nothing else is asked for.
+/// Prints the host and port of the first matching member, by default the leader.
 ///
 /// # Errors
 ///
-/// Nobody fits, or role and member are both given.
+/// No member matches, or both role and member are given.
 pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
     let groups = context.load_groups(&context.open(&options.target).await?).await?;
     let found = members::first(&groups, options.role, options.member.as_deref())?;

@@ -1,31 +1,29 @@
-//! `edit-config`: the dynamic configuration is changed by options, by files, or in an editor.
+//! `edit-config`: changes the dynamic configuration through options, files or an editor.
 //!
-//! Options are applied in a fixed order, each to the result of the one before: replace, apply, set. What was read is
-//! what the change is written against: if somebody else writes in the meantime, nothing happens.
+//! Options apply in a fixed order: replace, apply, set. The write is a compare-and-set, so it fails after a concurrent change.
 
 mod change;
 
+use dcs_core::Write;
+use dcs_core::codec::merge_patch;
 use serde_json::{Map, Value};
 use tokio::fs;
 
-use dcs_core::Write;
-use dcs_core::codec::merge_patch;
-
 use self::change::{assign, parse_object, same_data};
-use crate::config::yaml;
-use crate::ctl::arguments::Target;
+use crate::config::{review, yaml};
+use crate::console::failure::Failure;
 use crate::ctl::context::Context;
-use crate::ctl::diff;
-use crate::ctl::failure::Failure;
+use crate::ctl::render::diff;
+use crate::ctl::target::Target;
 
-/// What was asked for.
+/// The options of the command.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
     /// The cluster.
     pub target: Target,
-    /// Whether the difference is not shown.
+    /// Do not show the diff.
     pub quiet: bool,
-    /// Whether nothing may be asked.
+    /// Skip all prompts.
     pub force: bool,
     /// The changes; the editor if there are none.
     pub requested: Requested,
@@ -62,7 +60,7 @@ impl Input {
             Self::Standard => ("standard input", context.console.rest_of_input().await),
             Self::File(name) => (name.as_str(), fs::read_to_string(name).await),
         };
-        let text = read.map_err(|error| Failure::error(format!("{name} cannot be read: {error}")))?;
+        let text = read.map_err(|error| Failure::error(format!("cannot read {name}: {error}")))?;
         parse_object(&text, name)
     }
 }
@@ -98,8 +96,13 @@ impl Requested {
 ///
 /// # Errors
 ///
-/// There is none, the change cannot be read, or somebody else changed it in the meantime.
+/// There is no configuration, the change cannot be read, or a concurrent change came first.
 pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
+    run_or_preview(context, options, false).await
+}
+
+/// Like [`run`]. A `dry_run` changes nothing, and fails if the result has an invalid value.
+pub(crate) async fn run_or_preview(context: &mut Context, options: Options, dry_run: bool) -> Result<(), Failure> {
     let cluster = context.open_one(&options.target).await?;
     let view = cluster.load().await?;
     let config = view.config.ok_or_else(|| Failure::error(format!("The config key does not exist in the cluster {}", cluster.name)))?;
@@ -112,11 +115,22 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
         let changed = options.requested.apply_to(context, &data).await?;
         (document(&changed), changed)
     };
+    if dry_run {
+        let diff = (!options.quiet).then(|| diff::unified(&before, &after));
+        return preview(context, diff.as_deref().unwrap_or_default(), &data, &changed);
+    }
     if same_data(&data, &changed) {
         return if options.quiet { Ok(()) } else { context.console.line("Not changed") };
     }
     if !options.quiet {
         show(context, &diff::unified(&before, &after)).await?;
+    }
+    for mistake in review::mistakes(&changed) {
+        if options.force {
+            tracing::warn!("{}", mistake.text);
+        } else {
+            context.console.line(format!("Warning: {}", mistake.text))?;
+        }
     }
     if !options.force {
         if options.requested.uses_standard_input() {
@@ -133,11 +147,27 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
     }
 }
 
+fn preview(context: &mut Context, diff: &str, before: &Map<String, Value>, after: &Map<String, Value>) -> Result<(), Failure> {
+    context.console.write(diff)?;
+    let mistakes = review::mistakes(after);
+    for mistake in &mistakes {
+        context.console.line(format!("{}: {}", if mistake.is_invalid { "Invalid" } else { "Warning" }, mistake.text))?;
+    }
+    let restarts = Vec::from_iter(review::restarts(before, after));
+    if !restarts.is_empty() {
+        context.console.line(format!("Needs a restart of PostgreSQL: {}", restarts.join(", ")))?;
+    }
+    if mistakes.iter().any(|mistake| mistake.is_invalid) {
+        return Err(Failure::error("The configuration would have invalid values. Dry run: nothing was changed"));
+    }
+    context.console.line("Dry run: nothing was changed")
+}
+
 fn document(data: &Map<String, Value>) -> String {
     yaml::block(&Value::Object(data.clone()))
 }
 
-/// Has the user edit the text; text that is not a configuration is kept in its file.
+/// Opens the text in the editor. An invalid result is kept in its file.
 async fn edit(context: &Context, before: &str, cluster: &str) -> Result<(String, Map<String, Value>), Failure> {
     let prefix = format!("{}-config-", cluster.replace('/', "_"));
     let edited = context.programs.edit(before, &prefix).await?;

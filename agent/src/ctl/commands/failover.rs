@@ -1,26 +1,30 @@
-//! `failover`: a named member takes over, whether there is a leader or not.
+//! `failover`: promotes a named member, with or without a current leader.
 
 use super::handover::{self, Kind};
-use crate::ctl::arguments::Target;
+use crate::console::failure::Failure;
 use crate::ctl::context::Context;
-use crate::ctl::failure::Failure;
+use crate::ctl::target::Target;
 
-/// What was asked for.
+/// The options of the command.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
     /// The cluster.
     pub target: Target,
-    /// Who should take over.
+    /// The member to promote.
     pub candidate: Option<String>,
-    /// Whether nothing may be asked.
+    /// Skip all prompts.
     pub force: bool,
 }
 
-/// Asks for what was not given, and has the candidate take over.
+/// Prompts for missing options and requests the failover.
 ///
 /// # Errors
 ///
 /// As for [`super::switchover::run`].
 pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
-    handover::run(context, &options.target, Kind::Failover, options.candidate, options.force).await
+    run_in_site(context, options, None).await
+}
+
+pub(crate) async fn run_in_site(context: &mut Context, options: Options, site: Option<String>) -> Result<(), Failure> {
+    handover::run(context, &options.target, Kind::Failover, options.candidate, site, options.force).await
 }

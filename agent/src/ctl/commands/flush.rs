@@ -1,16 +1,15 @@
-//! `flush`: what is scheduled is forgotten.
-
-use http::Method;
+//! `flush`: discards scheduled restarts or a scheduled switchover.
 
 use dcs_core::model::{FailoverKey, FailoverRequest};
+use http::Method;
 
 use super::Unanswered;
-use crate::ctl::arguments::{Role, Target};
+use crate::console::failure::Failure;
 use crate::ctl::context::Context;
-use crate::ctl::failure::Failure;
 use crate::ctl::members::{self, Action, Wanted};
+use crate::ctl::target::{Role, Target};
 
-/// What is forgotten.
+/// What to discard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum What {
     /// Restarts of members.
@@ -21,7 +20,7 @@ pub enum What {
 }
 
 impl What {
-    /// Reads the word on the command line.
+    /// Parses the command-line argument.
     pub fn from_word(word: &str) -> Option<Self> {
         match word {
             "restart" => Some(Self::Restart),
@@ -31,26 +30,26 @@ impl What {
     }
 }
 
-/// What was asked for.
+/// The options of the command.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
     /// The cluster.
     pub target: Target,
     /// The members; all if there are none.
     pub members: Vec<String>,
-    /// What is forgotten.
+    /// What to discard.
     pub what: What,
     /// Only members of this role.
     pub role: Role,
-    /// Whether nothing may be asked.
+    /// Skip all prompts.
     pub force: bool,
 }
 
-/// Asks members to forget what they have scheduled.
+/// Discards the scheduled events.
 ///
 /// # Errors
 ///
-/// Nobody is meant, the prompt is declined, or somebody does not answer. Refusals are printed and are no errors.
+/// No member matches, the prompt is declined, or a member is unreachable. Rejections are printed and are not errors.
 pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
     match options.what {
         What::Restart => restarts(context, &options).await,

@@ -1,30 +1,30 @@
-//! What switchover and failover have in common: from questions to the request, in a fixed order that scripts rely on.
-
-use http::Method;
-use serde_json::{Value, json};
+//! Prompts and requests shared by `switchover` and `failover`. Scripts rely on the order of the prompts.
 
 use dcs_core::model::{ClusterView, FailoverRequest, Member, MemberName, ScheduledTime};
 use ha_engine::settings::{GlobalConfig, SyncMode};
+use http::Method;
+use serde_json::{Value, json};
 
+use crate::console::failure::Failure;
 use crate::ctl::agents::{Answer, Unreachable};
-use crate::ctl::arguments::Target;
 use crate::ctl::context::{Cluster, Context};
-use crate::ctl::failure::Failure;
 use crate::ctl::groups::Part;
-use crate::ctl::{members, summary};
-use crate::python;
+use crate::ctl::members;
+use crate::ctl::render::summary;
+use crate::ctl::target::Target;
+use crate::format::python;
 
 /// What an agent that is too old for `/switchover` answers.
 const NOT_SUPPORTED: &str = "Server does not support this operation";
 
-/// Which of the two.
+/// Switchover or failover.
 #[derive(Clone, Debug)]
 pub(super) enum Kind {
     /// The leader steps down.
     Switchover {
-        /// Who the user says leads.
+        /// The leader that the user named.
         leader: Option<String>,
-        /// When.
+        /// The scheduled time.
         scheduled: Option<String>,
     },
     /// A candidate takes over.
@@ -47,10 +47,12 @@ impl Kind {
     }
 }
 
-/// What will be asked for.
+/// The request to send.
 struct Request {
     leader: Option<String>,
     candidate: Option<String>,
+    /// The site of a switchover without a candidate.
+    site: Option<String>,
     at: Option<ScheduledTime>,
 }
 
@@ -59,6 +61,9 @@ impl Request {
         let mut body = json!({ "candidate": self.candidate });
         if let Some(leader) = &self.leader {
             body["leader"] = json!(leader);
+        }
+        if let Some(site) = &self.site {
+            body["site"] = json!(site);
         }
         if let Some(at) = self.at {
             body["scheduled_at"] = json!(at.to_string());
@@ -72,8 +77,15 @@ impl Request {
     }
 }
 
-/// Runs the one or the other.
-pub(super) async fn run(context: &mut Context, target: &Target, kind: Kind, candidate: Option<String>, force: bool) -> Result<(), Failure> {
+/// Runs the switchover or failover.
+pub(super) async fn run(
+    context: &mut Context,
+    target: &Target,
+    kind: Kind,
+    candidate: Option<String>,
+    site: Option<String>,
+    force: bool,
+) -> Result<(), Failure> {
     let cluster = context.open(target).await?;
     let groups = context.load_groups(&cluster).await?;
     context.console.line("Current cluster topology")?;
@@ -87,22 +99,25 @@ pub(super) async fn run(context: &mut Context, target: &Target, kind: Kind, cand
         Part::Whole | Part::Group(_) => (cluster, groups.first()),
     };
 
-    let dialog = Dialog { name: &cluster.name, view: &view, modes: summary::modes(&view), kind: &kind, force };
+    let dialog = Dialog { name: &cluster.name, view: &view, modes: summary::modes(&view), kind: &kind, site: site.as_deref(), force };
     let leader = dialog.leader(context).await?;
     let candidate = dialog.candidate(context, candidate).await?;
     let at = dialog.time(context).await?;
-    let request = Request { leader, candidate, at };
+    let request = Request { leader, site: site.clone().filter(|_| candidate.is_none()), candidate, at };
     dialog.confirm(context, request.at).await?;
 
     match ask_agent(context, &view, &kind, &request).await {
         Ok(answer) if matches!(answer.status, 200 | 202) => {
-            // Told before anything else can fail: it has happened.
+            // Report success first: later steps may fail.
             let now = context.time.event();
             context.console.line(format!("{now} {}", answer.text))?;
             let view = cluster.load().await?;
             context.show_members(&cluster, &cluster.seen(&view))
         }
-        Ok(answer) => context.console.line(format!("{} failed, details: {}, {}", kind.title(), answer.status, answer.text)),
+        Ok(answer) => {
+            let result = if answer.text.contains("status unknown") { "result unknown" } else { "failed" };
+            context.console.line(format!("{} {result}, details: {}, {}", kind.title(), answer.status, answer.text))
+        }
         Err(reason) => {
             tracing::warn!("{reason}");
             tracing::warn!("Failing over to DCS");
@@ -128,7 +143,7 @@ async fn ask_agent(context: &Context, view: &ClusterView, kind: &Kind, request: 
         let name = request.candidate.as_deref()?;
         view.members.iter().find(|member| member.name == name).cloned()
     };
-    let member: Member = members::leader(view).or_else(candidate).ok_or_else(|| Unreachable("there is nobody to ask".to_owned()))?;
+    let member: Member = members::leader(view).or_else(candidate).ok_or_else(|| Unreachable("no leader or candidate found".to_owned()))?;
     let body = request.body();
     let answer = context.call(&member, Method::POST, Some(kind.word()), Some(&body)).await?;
     let too_old = matches!(kind, Kind::Switchover { .. }) && answer.status == 501 && answer.text.contains(NOT_SUPPORTED);
@@ -136,16 +151,20 @@ async fn ask_agent(context: &Context, view: &ClusterView, kind: &Kind, request: 
 }
 
 async fn ask_store(cluster: &Cluster, request: &Request) -> Result<(), Failure> {
-    let written = cluster.dcs.set_failover(&request.key(), None, cluster.deadline()).await;
+    let written = match &request.site {
+        Some(site) => cluster.dcs.set_failover_to_site(&request.key(), site, cluster.deadline()).await,
+        None => cluster.dcs.set_failover(&request.key(), None, cluster.deadline()).await,
+    };
     written.map(|_| ()).map_err(|error| cluster.unusable(&error))
 }
 
-/// The questions, each with its checks.
+/// The prompts and their validation.
 struct Dialog<'a> {
     name: &'a str,
     view: &'a ClusterView,
     modes: GlobalConfig,
     kind: &'a Kind,
+    site: Option<&'a str>,
     force: bool,
 }
 
@@ -154,7 +173,7 @@ impl Dialog<'_> {
         self.view.leader_name().map(MemberName::as_str)
     }
 
-    /// Who steps down; only a switchover says so.
+    /// The leader that steps down; only for a switchover.
     async fn leader(&self, context: &mut Context) -> Result<Option<String>, Failure> {
         let Kind::Switchover { leader, .. } = self.kind else { return Ok(None) };
         let current = self.current_leader().ok_or_else(|| Failure::error("This cluster has no leader"))?;
@@ -175,12 +194,15 @@ impl Dialog<'_> {
     async fn candidate(&self, context: &mut Context, given: Option<String>) -> Result<Option<String>, Failure> {
         let current = self.current_leader();
         let others = self.view.members.iter().filter(|member| Some(member.name.as_str()) != current);
+        let others = others.filter(|member| self.site.is_none() || member.record.site() == self.site);
+        let in_site = self.site.map(|site| format!(" in site {site}")).unwrap_or_default();
         let mut names: Vec<&str> = others.filter(|member| !member.record.tags.nofailover()).map(|member| member.name.as_str()).collect();
         names.sort_unstable();
         if names.is_empty() {
-            return Err(Failure::error(format!("No candidates found to {} to", self.kind.word())));
+            return Err(Failure::error(format!("No candidates found to {} to{in_site}", self.kind.word())));
         }
         let candidate = match given {
+            None if self.site.is_some() && matches!(self.kind, Kind::Switchover { .. }) => None,
             None if !self.force => {
                 let question = format!("Candidate {}", python::name_list(names.iter().copied()));
                 Some(context.console.ask(&question, Some("")).await?)
@@ -195,7 +217,7 @@ impl Dialog<'_> {
             return Err(Failure::error(if Some(named) == current {
                 format!("Member {named} is already the leader of cluster {}", self.name)
             } else {
-                format!("Member {named} does not exist in cluster {} or is tagged as nofailover", self.name)
+                format!("Member {named} does not exist in cluster {}{in_site} or is tagged as nofailover", self.name)
             }));
         }
         if let Some(named) = named {
@@ -204,7 +226,7 @@ impl Dialog<'_> {
         Ok(candidate)
     }
 
-    /// A failover to a node that may lack acknowledged data needs a second thought.
+    /// Asks for confirmation before a failover to a node that may lack acknowledged commits.
     async fn confirm_asynchronous(&self, context: &mut Context, candidate: &str) -> Result<(), Failure> {
         let synchronous = self.modes.synchronous_mode != SyncMode::Off && self.modes.standby_cluster.is_none();
         let listed = self.view.sync.is_empty() || self.view.sync.lists_or_leads(&MemberName::from(candidate));

@@ -1,14 +1,14 @@
-//! `history`: the timelines that the cluster has left behind.
+//! `history`: prints the timeline history of the cluster.
 
 use serde_json::{Value, json};
 
-use crate::ctl::arguments::Target;
+use crate::console::failure::Failure;
 use crate::ctl::context::Context;
-use crate::ctl::failure::Failure;
-use crate::ctl::output::{EmptyValues, Format, Listing};
-use crate::ctl::table::Align;
+use crate::ctl::render::output::{EmptyValues, Format, Listing};
+use crate::ctl::render::table::Align;
+use crate::ctl::target::Target;
 
-/// What was asked for.
+/// The options of the command.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The cluster.

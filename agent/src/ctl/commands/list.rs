@@ -5,13 +5,13 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::next_round;
-use crate::ctl::arguments::Target;
+use crate::console::failure::Failure;
 use crate::ctl::context::Context;
-use crate::ctl::failure::Failure;
-use crate::ctl::member_table::{self, Shown};
-use crate::ctl::output::Format;
+use crate::ctl::render::member_table::{self, Shown};
+use crate::ctl::render::output::Format;
+use crate::ctl::target::Target;
 
-/// What was asked for.
+/// The options of the command.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
     /// The clusters; the configured scope if there are none.
@@ -28,12 +28,16 @@ pub struct Options {
     pub every: Option<Duration>,
 }
 
-/// Prints the tables, once or again and again.
+/// Prints the tables, once or repeatedly.
 ///
 /// # Errors
 ///
 /// A cluster cannot be read.
 pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
+    run_in_site(context, options, None).await
+}
+
+pub(crate) async fn run_in_site(context: &mut Context, options: Options, site: Option<String>) -> Result<(), Failure> {
     let mut names = options.clusters.clone();
     if names.is_empty() {
         names.extend(context.settings.scope.clone());
@@ -59,7 +63,7 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
         for cluster in &clusters {
             let groups = context.load_groups(cluster).await?;
             let shown = Shown { name: &cluster.name, extended: options.extended, format: options.format };
-            context.console.write(&member_table::render(&groups, shown))?;
+            context.console.write(&member_table::render_site(&groups, shown, site.as_deref()))?;
         }
         let Some(every) = options.every else { return Ok(()) };
         next_round(started, every).await;

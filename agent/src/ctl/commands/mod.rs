@@ -1,4 +1,4 @@
-//! One file for each command. Each has its `Options`, and a `run` that does it.
+//! One module per command, each with `Options` and `run`.
 
 pub mod cluster_role;
 pub mod dsn;
@@ -27,15 +27,15 @@ use tokio::time::{Instant, sleep_until};
 
 use super::agents::Unreachable;
 use super::context::Context;
-use super::failure::Failure;
+use crate::console::failure::Failure;
 
 /// Waits until a round that began at `started` is over.
 async fn next_round(started: Instant, every: Duration) {
-    // What no clock can reach is a day.
+    // An interval that overflows the clock counts as one day.
     sleep_until(started.checked_add(every).unwrap_or_else(|| started + Duration::from_secs(86_400))).await;
 }
 
-/// Tells about members that did not answer, and remembers that there were any. The others are done all the same.
+/// Reports unreachable members and remembers that there were any, so that the command can continue with the others.
 #[derive(Debug, Default)]
 struct Unanswered(bool);
 

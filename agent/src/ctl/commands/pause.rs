@@ -3,36 +3,36 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use dcs_core::model::{ClusterView, MemberName, Revision};
 use http::Method;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use dcs_core::model::{ClusterView, MemberName, Revision};
-
-use crate::ctl::arguments::Target;
+use crate::console::failure::Failure;
 use crate::ctl::context::{Cluster, Context};
-use crate::ctl::failure::Failure;
-use crate::ctl::{members, summary};
+use crate::ctl::members;
+use crate::ctl::render::summary;
+use crate::ctl::target::Target;
 
-/// How often the store is asked whether everybody has understood.
+/// The interval for polling the store with `--wait`.
 const POLL: Duration = Duration::from_secs(1);
 
-/// What was asked for.
+/// The options of the command.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
     /// The cluster.
     pub target: Target,
     /// Whether to pause; otherwise to resume.
     pub pause: bool,
-    /// Whether to wait until all members have understood.
+    /// Wait until all members have applied the change.
     pub wait: bool,
 }
 
-/// Asks the first member that answers to change the mode.
+/// Sends the change to the first reachable member.
 ///
 /// # Errors
 ///
-/// The mode is set already, or nobody answers. A refusal is printed and is no error.
+/// The mode is already set, or no member is reachable. A rejection is printed and is not an error.
 pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
     let cluster = context.open_one(&options.target).await?;
     let view = cluster.load().await?;
@@ -67,8 +67,8 @@ fn success(pause: bool) -> String {
     format!("Success: cluster management is {}", if pause { "paused" } else { "resumed" })
 }
 
-/// Waits until every member that was reachable before publishes the mode. Members that do not even refresh their key in
-/// the meantime are dead, and do not count.
+/// Waits until every previously reachable member publishes the mode. Members that do not refresh their key are considered dead and are
+/// ignored.
 async fn wait(context: &mut Context, cluster: &Cluster, before: &ClusterView, pause: bool) -> Result<(), Failure> {
     context.console.line(format!("'{}' request sent, waiting until it is recognized by all nodes", word(pause)))?;
     let reachable = before.members.iter().filter(|member| member.record.api_url.is_some());

@@ -1,4 +1,4 @@
-//! `query`: a statement to PostgreSQL on one of the members.
+//! `query`: runs SQL on a member.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,19 +10,20 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use super::next_round;
-use crate::ctl::arguments::{self, Role, Target};
+use crate::console::failure::Failure;
 use crate::ctl::context::Context;
 use crate::ctl::databases::{Outcome, Question};
-use crate::ctl::failure::Failure;
 use crate::ctl::groups::Groups;
 use crate::ctl::members;
-use crate::ctl::output::{EmptyValues, Format, Listing};
-use crate::ctl::table::Align;
+use crate::ctl::render::output::{EmptyValues, Format, Listing};
+use crate::ctl::render::table::Align;
+use crate::ctl::syntax::usage;
+use crate::ctl::target::{Role, Target};
 
-/// What is said of a statement that worked and has no rows; the words are those of the library that Patroni's tool uses.
+/// The message for a successful statement without a result set, as in the driver that `patronictl` uses.
 const NOTHING_TO_FETCH: &str = "no results to fetch";
 
-/// What was asked for.
+/// The options of the command.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The cluster.
@@ -43,13 +44,13 @@ pub struct Options {
     pub password: bool,
     /// The format; nothing is printed in one that does not exist.
     pub format: Option<Format>,
-    /// What stands between columns.
+    /// The column delimiter.
     pub delimiter: String,
     /// How often to repeat; once if absent.
     pub every: Option<Duration>,
 }
 
-/// Asks, and prints the rows. That nobody could be asked, or that the server refused, is a row as well.
+/// Runs the query and prints the rows. Connection and server errors are printed as a row.
 ///
 /// # Errors
 ///
@@ -80,12 +81,12 @@ async fn statements(context: &mut Context, options: &Options) -> Result<String, 
         (None, Some(command)) => Ok(command.clone()),
         (Some(file), None) => {
             let text = if file.as_os_str() == "-" { context.console.rest_of_input().await } else { tokio::fs::read_to_string(file).await };
-            text.map_err(|error| arguments::unreadable_file(&context.program, context.command, "'--file' / '-f'", file, &error))
+            text.map_err(|error| usage::unreadable_file(&context.program, context.command, "'--file' / '-f'", file, &error))
         }
     }
 }
 
-/// One question; the answer, or why there is none, as rows.
+/// Runs the query once, and returns the result or the error as rows.
 async fn ask(context: &Context, groups: &Groups, options: &Options, login: &Login, statements: &str) -> Result<Listing, Failure> {
     let nobody = || match (&options.member, options.role) {
         (Some(member), _) => format!("No connection to member {member} is available"),
@@ -109,7 +110,7 @@ async fn ask(context: &Context, groups: &Groups, options: &Options, login: &Logi
     Ok(Listing { rows: vec![vec![context.time.seconds().into(), message.into()]], ..Listing::default() })
 }
 
-/// What the server has to say of itself to be taken for one of this role.
+/// The recovery state that a server must report to have this role.
 const fn recovery_of(role: Role) -> Option<bool> {
     match role {
         Role::Leader | Role::Any => None,
@@ -129,12 +130,12 @@ fn listing(answer: Answer) -> Listing {
     }
 }
 
-/// The value that a text of the server stands for.
+/// Converts a value from the server's text format.
 fn value(kind: Kind, text: String) -> Value {
     let read = match kind {
         Kind::Boolean => Some(Value::Bool(text == "t")),
         Kind::Integer => text.parse::<i64>().ok().map(Value::from),
-        // Infinity and what is no number have no form in JSON.
+        // JSON cannot represent infinity or NaN.
         Kind::Float => text.parse::<f64>().ok().and_then(serde_json::Number::from_f64).map(Value::Number),
         Kind::Json => serde_json::from_str(&text).ok(),
         Kind::Timestamp => Some(Value::String(timestamp(&text))),
@@ -143,7 +144,7 @@ fn value(kind: Kind, text: String) -> Value {
     read.unwrap_or(Value::String(text))
 }
 
-/// A moment as Python writes it: all six digits of a fraction, and minutes in the offset.
+/// Formats a timestamp as Python does: six fractional digits, and minutes in the offset.
 fn timestamp(text: &str) -> String {
     let (date, time) = text.split_once(' ').unwrap_or((text, ""));
     let (clock, offset) = time.find(['+', '-']).map_or((time, ""), |at| time.split_at(at));

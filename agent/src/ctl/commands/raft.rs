@@ -1,4 +1,4 @@
-//! `raft`: the nodes of the embedded store, looked at and operated.
+//! `raft`: inspects and manages the nodes of the embedded store.
 
 mod change;
 mod status;
@@ -7,59 +7,58 @@ use std::time::Duration;
 
 use dcs_raft::transport::Address;
 
+pub use self::status::Shown;
+use crate::console::failure::Failure;
 use crate::ctl::context::Context;
-use crate::ctl::failure::Failure;
 use crate::ctl::raft_nodes::RaftNodes;
 
-pub use self::status::Shown;
-
-/// What was asked for.
+/// The options of the command.
 #[derive(Clone, Debug)]
 pub enum Options {
-    /// How the nodes are.
+    /// Show the status of the nodes.
     Status {
         /// Whose view is shown; that of the leader by default.
         node: Option<Address>,
-        /// How it is shown.
+        /// The output format.
         shown: Shown,
     },
-    /// A node joins.
+    /// Wait for a node to join.
     Add {
         /// Where it is reached.
         address: Address,
         /// How long it may take.
         limit: Duration,
     },
-    /// A node is removed.
+    /// Remove a node.
     Remove {
         /// Where it was reached.
         address: Address,
-        /// Whether nothing may be asked.
+        /// Skip all prompts.
         force: bool,
     },
-    /// A node takes the place of another one.
+    /// Replace a node.
     Replace {
-        /// The node that goes.
+        /// The node to remove.
         old: Address,
-        /// The node that comes.
+        /// The node to add.
         new: Address,
         /// How long the new one may take.
         limit: Duration,
-        /// Whether nothing may be asked.
+        /// Skip all prompts.
         force: bool,
     },
-    /// The leader hands over.
+    /// Transfer leadership.
     Transfer {
-        /// To whom; to whoever is furthest if nobody is named.
+        /// The new leader; by default the node with the most complete log.
         to: Option<Address>,
     },
 }
 
-/// Does what is asked for.
+/// Runs the subcommand.
 ///
 /// # Errors
 ///
-/// The configuration names no nodes, none of them answers, the cluster refuses, or it takes too long.
+/// No node is configured or reachable, the cluster rejects the request, or it times out.
 pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
     let config = context.raft.as_ref().map_err(|problem| Failure::error(problem.clone()))?;
     let nodes = RaftNodes::new(config);

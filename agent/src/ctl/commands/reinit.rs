@@ -1,48 +1,47 @@
-//! `reinit`: replicas build their data directory anew.
+//! `reinit`: reinitializes replicas.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use dcs_core::model::{Member, MemberName, ServerState};
 use http::Method;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use dcs_core::model::{Member, MemberName, ServerState};
-
 use super::Unanswered;
+use crate::console::failure::Failure;
 use crate::ctl::agents::Unreachable;
-use crate::ctl::arguments::{Role, Target};
 use crate::ctl::context::Context;
-use crate::ctl::failure::Failure;
 use crate::ctl::members::{self, Action, Wanted};
+use crate::ctl::target::{Role, Target};
 
-/// How often it is asked whether a member is done.
+/// The polling interval with `--wait`.
 const POLL: Duration = Duration::from_secs(2);
-/// How long a member may be silent until nobody waits for it any more.
+/// How long to keep waiting for an unreachable member.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// How the refusal ends that `force` gets over.
+/// The suffix of the rejection that `force` overrides.
 const IN_PROGRESS: &str = " already in progress";
 
-/// What was asked for.
+/// The options of the command.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
     /// The cluster.
     pub target: Target,
-    /// The members. Nobody is chosen just because nobody was named.
+    /// The members. An empty list selects none.
     pub members: Vec<String>,
-    /// Whether nothing may be asked, and a running action is cancelled.
+    /// Skip prompts, and cancel a running action.
     pub force: bool,
-    /// Whether the copy is taken from the leader.
+    /// Take the base backup from the leader.
     pub from_leader: bool,
     /// Whether to wait until it is done.
     pub wait: bool,
 }
 
-/// Asks each member to start over, and waits if that was asked for.
+/// Asks each member to reinitialize, and optionally waits.
 ///
 /// # Errors
 ///
-/// Nobody is meant, the prompt is declined, or somebody does not answer. Refusals are printed and are no errors.
+/// No member matches, the prompt is declined, or a member is unreachable. Rejections are printed and are not errors.
 pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
     let cluster = context.open(&options.target).await?;
     let groups = context.load_groups(&cluster).await?;
@@ -65,7 +64,7 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
     unanswered.outcome()
 }
 
-/// What became of one request.
+/// The result of one request.
 enum Start {
     Accepted,
     Refused,
@@ -115,7 +114,7 @@ async fn wait(context: &mut Context, mut members: Vec<Member>, unanswered: &mut 
                     still_busy.push(member);
                 }
                 Ok(false) => context.console.line(format!("Reinitialize is completed on: {}", member.name))?,
-                // Its agent may be starting again.
+                // Its agent may be restarting.
                 Err(_) if silent.entry(member.name.clone()).or_insert_with(Instant::now).elapsed() < PATIENCE => still_busy.push(member),
                 Err(reason) => unanswered.tell(context, "reinitialize --wait", member.name.as_str(), &reason)?,
             }
@@ -125,10 +124,10 @@ async fn wait(context: &mut Context, mut members: Vec<Member>, unanswered: &mut 
     Ok(())
 }
 
-/// Whether the member still copies.
+/// Whether the member is still reinitializing.
 async fn is_busy(context: &Context, member: &Member) -> Result<bool, Unreachable> {
     let answer = context.call(member, Method::GET, Some("patroni"), None).await?;
     let status: Value = serde_json::from_str(&answer.text).unwrap_or_default();
-    let state = status.get("state").and_then(Value::as_str).ok_or_else(|| Unreachable("its answer has no state".to_owned()))?;
+    let state = status.get("state").and_then(Value::as_str).ok_or_else(|| Unreachable("its response has no `state` field".to_owned()))?;
     Ok(state == ServerState::CreatingReplica.as_str())
 }

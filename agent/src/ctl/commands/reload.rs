@@ -1,15 +1,15 @@
-//! `reload`: agents read their configuration files again.
+//! `reload`: makes agents reload their configuration files.
 
 use http::Method;
 
 use super::Unanswered;
-use crate::ctl::arguments::{Role, Target};
+use crate::console::failure::Failure;
 use crate::ctl::context::Context;
-use crate::ctl::failure::Failure;
 use crate::ctl::members::{self, Action, Wanted};
-use crate::ctl::summary;
+use crate::ctl::render::summary;
+use crate::ctl::target::{Role, Target};
 
-/// What was asked for.
+/// The options of the command.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
     /// The cluster.
@@ -18,7 +18,7 @@ pub struct Options {
     pub members: Vec<String>,
     /// Only members of this role.
     pub role: Role,
-    /// Whether nothing may be asked.
+    /// Skip all prompts.
     pub force: bool,
 }
 
@@ -26,7 +26,7 @@ pub struct Options {
 ///
 /// # Errors
 ///
-/// Nobody is meant, the prompt is declined, or somebody does not answer. Refusals are printed and are no errors.
+/// No member matches, the prompt is declined, or a member is unreachable. Rejections are printed and are not errors.
 pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
     let cluster = context.open(&options.target).await?;
     let groups = context.load_groups(&cluster).await?;

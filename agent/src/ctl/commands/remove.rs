@@ -1,15 +1,15 @@
-//! `remove`: everything about a cluster is deleted from the store.
+//! `remove`: deletes all keys of a cluster from the store.
 
-use crate::ctl::arguments::Target;
+use crate::console::failure::Failure;
 use crate::ctl::context::Context;
-use crate::ctl::failure::Failure;
-use crate::ctl::member_table::{self, Shown};
-use crate::ctl::output::Format;
+use crate::ctl::render::member_table::{self, Shown};
+use crate::ctl::render::output::Format;
+use crate::ctl::target::Target;
 
-/// What has to be typed, exactly.
+/// The exact confirmation phrase.
 const AWARE: &str = "Yes I am aware";
 
-/// What was asked for.
+/// The options of the command.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
     /// The cluster.
@@ -18,7 +18,7 @@ pub struct Options {
     pub format: Format,
 }
 
-/// Deletes the cluster after three answers. There is no way around them.
+/// Deletes the cluster after three prompts, which cannot be skipped.
 ///
 /// # Errors
 ///

@@ -1,20 +1,19 @@
-//! `restart`: PostgreSQL is restarted, now or at a planned time.
+//! `restart`: restarts PostgreSQL, immediately or at a scheduled time.
 
+use dcs_core::model::{Member, ScheduledTime};
 use http::Method;
 use serde_json::{Map, Value, json};
 
-use dcs_core::model::{Member, ScheduledTime};
-
 use super::Unanswered;
+use crate::console::failure::Failure;
 use crate::ctl::agents::Unreachable;
-use crate::ctl::arguments::{Role, Target};
 use crate::ctl::context::Context;
-use crate::ctl::failure::Failure;
 use crate::ctl::members::{self, Action, Wanted};
-use crate::ctl::summary;
+use crate::ctl::render::summary;
+use crate::ctl::target::{Role, Target};
 use crate::ctl::time::Spaced;
 
-/// What was asked for.
+/// The options of the command.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
     /// The cluster.
@@ -23,7 +22,7 @@ pub struct Options {
     pub members: Vec<String>,
     /// Only members of this role.
     pub role: Role,
-    /// Only one of them, whichever.
+    /// Restart only one of them, chosen arbitrarily.
     pub any: bool,
     /// When; `now` or empty means at once.
     pub scheduled: Option<String>,
@@ -33,7 +32,7 @@ pub struct Options {
     pub pending: bool,
     /// How long it may take, as typed.
     pub timeout: Option<String>,
-    /// Whether nothing may be asked.
+    /// Skip all prompts.
     pub force: bool,
 }
 
@@ -41,7 +40,7 @@ pub struct Options {
 ///
 /// # Errors
 ///
-/// Nobody is meant, the prompt is declined, or somebody does not answer. Refusals are printed and are no errors.
+/// No member matches, the prompt is declined, or a member is unreachable. Rejections are printed and are not errors.
 pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
     let cluster = context.open(&options.target).await?;
     let groups = context.load_groups(&cluster).await?;
@@ -51,7 +50,7 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
 
     let at = when(context, &options).await?;
     if options.pending && at.is_none() {
-        // Who needs a scheduled restart is seen when its time has come.
+        // The conditions of a scheduled restart are evaluated when it is due.
         chosen.retain(|member| member.record.pending_restart.is_some());
     }
     if options.any && !chosen.is_empty() {

@@ -3,11 +3,11 @@
 use serde_json::Value;
 
 use crate::config::yaml;
-use crate::ctl::arguments::Target;
+use crate::console::failure::Failure;
 use crate::ctl::context::Context;
-use crate::ctl::failure::Failure;
+use crate::ctl::target::Target;
 
-/// What was asked for.
+/// The options of the command.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The cluster.

@@ -1,31 +1,35 @@
 //! `switchover`: a planned change of the leader.
 
 use super::handover::{self, Kind};
-use crate::ctl::arguments::Target;
+use crate::console::failure::Failure;
 use crate::ctl::context::Context;
-use crate::ctl::failure::Failure;
+use crate::ctl::target::Target;
 
-/// What was asked for.
+/// The options of the command.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
     /// The cluster.
     pub target: Target,
-    /// The leader as the user believes it to be.
+    /// The leader that the user named.
     pub leader: Option<String>,
-    /// Who should take over; empty means anybody.
+    /// The member to promote; empty means any.
     pub candidate: Option<String>,
     /// When; `now` or empty means at once.
     pub scheduled: Option<String>,
-    /// Whether nothing may be asked.
+    /// Skip all prompts.
     pub force: bool,
 }
 
-/// Asks for what was not given, and has the leader step down.
+/// Prompts for missing options and requests the switchover.
 ///
 /// # Errors
 ///
-/// It is impossible, declined, or cannot be asked for. A refusal by the agent is printed and is no error.
+/// The switchover is impossible, is declined, or cannot be requested. A rejection by the agent is printed and is not an error.
 pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
+    run_in_site(context, options, None).await
+}
+
+pub(crate) async fn run_in_site(context: &mut Context, options: Options, site: Option<String>) -> Result<(), Failure> {
     let Options { target, leader, candidate, scheduled, force } = options;
-    handover::run(context, &target, Kind::Switchover { leader, scheduled }, candidate, force).await
+    handover::run(context, &target, Kind::Switchover { leader, scheduled }, candidate, site, force).await
 }

@@ -1,22 +1,21 @@
-//! `version`: of the tool, and of agents and their PostgreSQL.
-
-use http::Method;
-use serde_json::Value;
+//! `version`: prints the version of `quoratectl`, and of agents and their PostgreSQL.
 
 use dcs_core::model::Member;
 use ha_engine::decide::member::COMPATIBLE_VERSION;
+use http::Method;
+use serde_json::Value;
 
+use crate::console::failure::Failure;
 use crate::ctl::agents::Unreachable;
-use crate::ctl::arguments::{Role, Target};
 use crate::ctl::context::Context;
-use crate::ctl::failure::Failure;
 use crate::ctl::members;
-use crate::python;
+use crate::ctl::target::{Role, Target};
+use crate::format::python;
 
-/// What was asked for.
+/// The options of the command.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The name that the tool was called by.
+    /// The invoked program name.
     pub program: String,
     /// The cluster whose agents are asked, if any.
     pub cluster: Option<String>,
@@ -58,7 +57,7 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
 
 async fn versions(context: &Context, member: &Member) -> Result<String, Unreachable> {
     let answer = context.call(member, Method::GET, None, None).await?;
-    let status: Value = serde_json::from_str(&answer.text).map_err(|error| Unreachable(format!("its answer is not JSON ({error})")))?;
+    let status: Value = serde_json::from_str(&answer.text).map_err(|error| Unreachable(format!("its response is not JSON ({error})")))?;
     let agent = python::text(status.pointer("/patroni/version").unwrap_or(&Value::Null));
     let server = status.get("server_version").and_then(Value::as_u64).filter(|version| *version > 0);
     Ok(match server {
@@ -67,7 +66,7 @@ async fn versions(context: &Context, member: &Member) -> Result<String, Unreacha
     })
 }
 
-/// PostgreSQL's version number as people know it.
+/// Formats PostgreSQL's numeric version in dotted form.
 fn server_version(number: u64) -> String {
     if number < 100_000 {
         format!("{}.{}.{}", number / 10_000, number / 100 % 100, number % 100)

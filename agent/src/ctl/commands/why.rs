@@ -1,41 +1,40 @@
-//! `why`: what the members changed, refused and found out, in order of time, and by which rules.
+//! `why`: prints the decision journals of all members, merged in time order.
 
 use std::time::Duration;
 
+use dcs_core::model::{Member, MemberRecord, Revision};
+use ha_engine::settings::values;
 use http::Method;
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
-use dcs_core::model::{Member, MemberRecord, Revision};
-use ha_engine::settings::values;
-
 use crate::config::yaml;
-use crate::ctl::arguments::{Role, Target};
+use crate::console::failure::Failure;
 use crate::ctl::context::Context;
-use crate::ctl::failure::Failure;
 use crate::ctl::members;
-use crate::ctl::output::{EmptyValues, Format, Listing};
-use crate::ctl::table::Align;
+use crate::ctl::render::output::{EmptyValues, Format, Listing};
+use crate::ctl::render::table::Align;
+use crate::ctl::target::{Role, Target};
 use crate::ctl::time::LocalTime;
-use crate::python;
+use crate::format::python;
 
-/// How long one member may take to answer. It has its journal in memory.
+/// Timeout for one member, which has its journal in memory.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// How many entries are shown if nobody says since when or how many.
+/// The number of entries shown without `--since` or `--limit`.
 const USUAL_LIMIT: usize = 50;
 /// More than a member keeps.
 const ALL: usize = 1_000_000;
 
-/// What was asked for.
+/// The options of the command.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The cluster.
     pub target: Target,
-    /// Only what was the case at this time or later: a time, or how long ago.
+    /// Only entries since this timestamp or duration ago.
     pub since: Option<String>,
     /// The members; all if there are none.
     pub members: Vec<String>,
-    /// Only the newest so many entries.
+    /// The maximum number of entries; the newest are kept.
     pub limit: Option<usize>,
     /// The format.
     pub format: Format,
@@ -48,7 +47,7 @@ struct Told {
     entry: Map<String, Value>,
 }
 
-/// Prints the story.
+/// Prints the entries.
 ///
 /// # Errors
 ///
@@ -75,13 +74,13 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
                 verdicts.extend(verdict(member, &journal));
                 story.extend(journal["entries"].as_array().into_iter().flatten().filter_map(|entry| told(member, entry)));
             }
-            Err(reason) => tracing::warn!("{} does not say why: {reason}", member.name),
+            Err(reason) => tracing::warn!("cannot get the journal of {}: {reason}", member.name),
         }
     }
     if answered == 0 {
-        return Err(Failure::error("no member told anything"));
+        return Err(Failure::error("no member returned a journal"));
     }
-    // Stable: what one member did within a moment stays in its order.
+    // The sort is stable, so a member's entries with equal times keep their order.
     story.sort_by_key(|told| told.time);
     let limit = options.limit.unwrap_or(if since.is_some() { ALL } else { USUAL_LIMIT });
     let older = story.len().saturating_sub(limit);
@@ -95,14 +94,14 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
     context.console.write(&text)
 }
 
-/// A time as the user writes it, or how long ago: `10min`, `2h`, `90`.
+/// Parses a timestamp, or a duration before now: `10min`, `2h`, `90`.
 fn point_in_time(time: &LocalTime, text: &str) -> Result<Timestamp, Failure> {
     if let Some(seconds) = values::int(&Value::from(text), Some("s")).and_then(|seconds| u64::try_from(seconds).ok()) {
-        return time.ago(Duration::from_secs(seconds)).ok_or_else(|| Failure::error(format!("{text} ago is before all time")));
+        return time.ago(Duration::from_secs(seconds)).ok_or_else(|| Failure::error(format!("{text} ago is out of range for --since")));
     }
     match time.scheduled(text)? {
         Some(at) => Ok(at.instant()),
-        None => Err(Failure::error("--since needs a time, or how long ago (e.g. 10min)")),
+        None => Err(Failure::error("--since needs a timestamp or a duration (e.g. 10min)")),
     }
 }
 
@@ -130,7 +129,7 @@ fn member_at(name: &str, api_url: &str) -> Member {
 async fn ask(context: &Context, member: &Member, endpoint: &str) -> Result<Value, String> {
     let answer = tokio::time::timeout(PATIENCE, context.call(member, Method::GET, Some(endpoint), None))
         .await
-        .map_err(|_| format!("no answer within {} seconds", PATIENCE.as_secs()))?
+        .map_err(|_| format!("no response within {} seconds", PATIENCE.as_secs()))?
         .map_err(|unreachable| unreachable.to_string())?;
     let journal: Value = serde_json::from_str(&answer.text).unwrap_or_default();
     if journal["entries"].is_array() { Ok(journal) } else { Err("its agent keeps no journal".to_owned()) }
@@ -158,13 +157,6 @@ impl Told {
         time.millis(self.time)
     }
 
-    fn rule(&self) -> String {
-        match (text(&self.entry, "rule"), text(&self.entry, "rows")) {
-            (rule, "") => rule.to_owned(),
-            (rule, rows) => format!("{rule} [{rows}]"),
-        }
-    }
-
     fn facts(&self) -> String {
         let facts = self.entry.get("facts").and_then(Value::as_object).into_iter().flatten();
         facts.map(|(name, value)| format!("{name}={}", python::text(value))).collect::<Vec<_>>().join(", ")
@@ -175,7 +167,7 @@ impl Told {
         candidates.filter_map(Value::as_object).map(candidate).collect()
     }
 
-    /// How often it was the case, if more than once.
+    /// The repeat count, if above one.
     fn repeated(&self, time: &LocalTime) -> String {
         let count = self.entry.get("count").and_then(Value::as_u64).unwrap_or(1);
         let last = text(&self.entry, "last_time").parse().ok();
@@ -206,7 +198,7 @@ fn pretty(story: &[Told], older: usize, time: &LocalTime) -> String {
         lines.push(format!("{begin}{}{}", text(&told.entry, "what"), told.repeated(time)));
         lines.extend(told.candidates().into_iter().map(|candidate| format!("{indent}- {candidate}")));
         let facts = Some(told.facts()).filter(|facts| !facts.is_empty()).map_or_else(String::new, |facts| format!(": {facts}"));
-        lines.push(format!("{indent}{}{facts}", told.rule()));
+        lines.push(format!("{indent}{}{facts}", text(&told.entry, "rule")));
     }
     lines.iter().map(|line| format!("{line}\n")).collect()
 }

@@ -85,18 +85,19 @@ async fn a_body_is_sent_as_json() {
 
 #[tokio::test]
 async fn nobody_there_is_told_with_the_address() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    let address = listener.local_addr().expect("an address");
-    drop(listener);
+    // Bound but not listening, so that no other test takes the port.
+    let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
+    socket.bind(([127, 0, 0, 1], 0).into()).expect("a free port");
+    let address = socket.local_addr().expect("an address");
     let unreachable = client("scope: demo\n").call(Method::GET, &format!("http://{address}/patroni"), None).await;
     let reason = unreachable.expect_err("nobody listens").to_string();
     assert!(reason.starts_with(&format!("http://{address}/patroni: ")) && reason.contains("refused"), "{reason}");
 }
 
-/// Each host that was down took minutes.
+/// Without a connect timeout, each host that is down takes minutes.
 #[tokio::test(start_paused = true)]
 async fn a_host_that_keeps_silent_is_given_up_after_five_seconds() {
-    // Nobody accepts the connection, and so the handshake has no answer.
+    // The connection is never accepted, so the handshake gets no response.
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let url = format!("https://{}/patroni", listener.local_addr().expect("an address"));
     let client = client("ctl: {insecure: on}\n");

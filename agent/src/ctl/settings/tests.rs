@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{Settings, load};
 use crate::config::Environment;
-use crate::ctl::arguments::Global;
+use crate::ctl::target::Global;
 
 fn environment(variables: &[(&str, &str)]) -> Environment {
     Environment::read(variables.iter().map(|(name, value)| (OsString::from(name), OsString::from(value))))

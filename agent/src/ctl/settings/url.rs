@@ -3,7 +3,7 @@
 use dcs_core::registry::{OpenError, Registry, StoreConfig, StoreUrl};
 use serde_json::{Map, Value};
 
-use crate::ctl::failure::Failure;
+use crate::console::failure::Failure;
 
 /// Without a scheme the port decides. Any other port means `etcd`, as it does for Patroni.
 const SCHEMES: [(&str, u16); 3] = [("zookeeper", 2181), ("exhibitor", 8181), ("consul", 8500)];
@@ -44,8 +44,9 @@ pub(super) fn parse(registry: &Registry, url: &str) -> Result<StoreConfig, Failu
 mod tests {
     use serde_json::{Map, Value, json};
 
-    use super::{Failure, StoreConfig, put_into};
+    use super::{StoreConfig, put_into};
     use crate::config::STORES;
+    use crate::console::failure::Failure;
 
     fn parse(url: &str) -> Result<StoreConfig, Failure> {
         super::parse(&crate::builtin_stores(), url)

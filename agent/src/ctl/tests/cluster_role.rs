@@ -1,4 +1,4 @@
-//! demote-cluster and promote-cluster.
+//! Tests of `demote-cluster` and `promote-cluster`.
 
 use std::time::Duration;
 

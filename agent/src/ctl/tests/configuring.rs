@@ -1,4 +1,4 @@
-//! edit-config.
+//! Tests of `edit-config`.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -104,7 +104,7 @@ async fn files_that_are_no_configuration_are_refused_with_their_name() {
         assert_eq!(stored(&tool)["ttl"], 30);
     }
     let outcome = tool().await.run(&["edit-config", "demo", "--apply", "/nowhere.yml"]).await;
-    assert!(outcome.error().starts_with("/nowhere.yml cannot be read: "), "{}", outcome.error());
+    assert!(outcome.error().starts_with("cannot read /nowhere.yml: "), "{}", outcome.error());
 }
 
 #[tokio::test]
@@ -160,4 +160,26 @@ async fn a_damaged_configuration_can_be_repaired() {
     let mut tool = Tool::with(&[("config", "not json")]).await;
     tool.run(&["edit-config", "demo", "-s", "ttl=30", "--force"]).await;
     assert_eq!(stored(&tool), json!({"ttl": 30}));
+}
+
+#[tokio::test]
+async fn mistakes_are_shown_before_the_confirmation() {
+    let mut tool = tool().await.answering(&["n"]);
+    let printed = tool.run(&["edit-config", "demo", "-s", "synchronous_mode=qourum", "-s", "tll=40"]).await.printed;
+    let (before, _) = printed.split_once("Apply these changes?").expect("the question");
+    assert!(before.contains("synchronous replication is off") && before.contains("did you mean `ttl`?"), "{printed}");
+}
+
+#[tokio::test]
+async fn a_dry_run_changes_nothing_and_fails_only_for_an_invalid_value() {
+    for (assignment, words, fails) in [
+        ("postgresql.parameters.max_connections=200", "Needs a restart of PostgreSQL: max_connections", false),
+        ("tll=40", "Warning: unknown key `tll`", false),
+        ("ttl=abc", "Invalid: `ttl`", true),
+    ] {
+        let mut tool = tool().await;
+        let outcome = tool.run(&["edit-config", "demo", "--dry-run", "--force", "-s", assignment]).await;
+        assert!(outcome.printed.contains(words) && outcome.failure.is_some() == fails, "{}", outcome.printed);
+        assert_eq!(tool.stored("config").as_deref(), Some(CONFIG));
+    }
 }

@@ -259,7 +259,6 @@ async fn reinit_waits_until_every_copy_is_made() {
     );
 }
 
-/// It used to be waited for for ever.
 #[tokio::test(start_paused = true)]
 async fn reinit_does_not_wait_for_a_member_that_has_gone_silent() {
     let mut tool = tool().await;

@@ -1,4 +1,4 @@
-//! query.
+//! Tests of `query`.
 
 use std::time::Duration;
 

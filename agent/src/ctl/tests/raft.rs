@@ -2,7 +2,7 @@
 
 use crate::ctl::raft_nodes::configured;
 use crate::ctl::testing::{Outcome, Tool};
-use crate::raft_testing::Nodes;
+use crate::raft::testing::Nodes;
 
 async fn tool(nodes: &Nodes, position: usize, partners: usize) -> Tool {
     let mut tool = Tool::with(&[]).await;
@@ -42,7 +42,7 @@ async fn nodes_are_looked_at_and_the_leader_hands_over() {
     let outcome = tool.run(&["raft", "transfer", other]).await;
     assert_eq!(outcome.printed, format!("Success: {other} leads the Raft cluster\n"), "{}", outcome.whole());
     let outcome = tool.run(&["raft", "transfer", other]).await;
-    assert_eq!(outcome.printed, format!("{other} leads the Raft cluster already\n"));
+    assert_eq!(outcome.printed, format!("{other} is already the Raft leader\n"));
     let outcome = tool.run(&["raft", "transfer"]).await;
     assert!(succeeded(&outcome) && !outcome.printed.contains(other), "{}", outcome.whole());
     let outcome = tool.run(&["raft", "transfer", "127.0.0.1:1"]).await;
@@ -60,12 +60,12 @@ async fn a_node_joins_another_one_goes_and_one_takes_the_place_of_another() {
     let mut tool = tool(&nodes, 0, 3).await;
 
     let outcome = tool.run(&["raft", "add", &fourth]).await;
-    assert!(outcome.error().starts_with(&format!("Nobody answers at {fourth}: ")), "{}", outcome.error());
-    assert!(outcome.error().contains("nodes join by themselves"), "{}", outcome.error());
+    assert!(outcome.error().starts_with(&format!("Cannot reach {fourth}: ")), "{}", outcome.error());
+    assert!(outcome.error().contains("nodes join automatically"), "{}", outcome.error());
 
     nodes.start_node(3, 3).await;
     let outcome = tool.run(&["raft", "add", &fourth]).await;
-    let already = format!("{fourth} is a member of the Raft cluster already, and votes\n");
+    let already = format!("{fourth} is already a voting member of the Raft cluster\n");
     // A node that joins by itself may be faster than the tool.
     let added = outcome.printed.ends_with(&format!("Success: {fourth} votes in the Raft cluster\n")) || outcome.printed == already;
     assert!(added, "{}", outcome.whole());
@@ -87,27 +87,29 @@ async fn a_node_joins_another_one_goes_and_one_takes_the_place_of_another() {
     nodes.start_node(4, 3).await;
     let outcome = tool.run(&["raft", "replace", "--force", &leader, &fifth]).await;
     let added =
-        [format!("Success: {fifth} votes in the Raft cluster\n"), format!("{fifth} is a member of the Raft cluster already, and votes\n")];
+        [format!("Success: {fifth} votes in the Raft cluster\n"), format!("{fifth} is already a voting member of the Raft cluster\n")];
     assert!(added.iter().any(|line| outcome.printed.contains(line)), "{}", outcome.whole());
     assert!(outcome.printed.ends_with(&format!("Success: {leader} is removed from the Raft cluster\n")), "{}", outcome.whole());
     let outcome = tool.run(&["raft", "replace", "--force", &fifth, &fifth]).await;
-    assert!(outcome.error().contains("takes its own place by itself"), "{}", outcome.error());
+    assert!(outcome.error().contains("with itself: start the node"), "{}", outcome.error());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_may_be_named_by_any_spelling_of_its_address() {
     let mut nodes = Nodes::start(3).await;
     let third = nodes.addresses[2].clone();
-    // The resolver reads `127.2` as 127.0.0.2.
-    let alias = third.replace("127.0.0.", "127.");
+    // The resolver reads `127.258` as 127.0.1.2.
+    let address: std::net::SocketAddrV4 = third.parse().unwrap();
+    let alias = format!("127.{}:{}", address.ip().to_bits() & 0x00ff_ffff, address.port());
     let mut tool = tool(&nodes, 0, 3).await;
 
     let outcome = tool.run(&["raft", "add", &alias]).await;
-    assert_eq!(outcome.printed, format!("{third} is a member of the Raft cluster already, and votes\n"), "{}", outcome.whole());
+    assert_eq!(outcome.printed, format!("{third} is already a voting member of the Raft cluster\n"), "{}", outcome.whole());
     let outcome = tool.run(&["raft", "transfer", &alias]).await;
-    assert!(outcome.printed.contains(&format!("{third} leads the Raft cluster")), "{}", outcome.whole());
+    let leads = [format!("Success: {third} leads the Raft cluster\n"), format!("{third} is already the Raft leader\n")];
+    assert!(leads.contains(&outcome.printed), "{}", outcome.whole());
     let outcome = tool.run(&["raft", "replace", "--force", &third, &alias]).await;
-    assert!(outcome.error().contains("takes its own place by itself"), "{}", outcome.whole());
+    assert!(outcome.error().contains("with itself: start the node"), "{}", outcome.whole());
 
     nodes.stop_node(2).await;
     let settled = |statuses: &[dcs_raft::status::Status]| {
@@ -134,11 +136,11 @@ async fn what_the_cluster_refuses_is_told_in_its_words() {
     };
     nodes.until("the leader misses the node", gone_quiet).await;
     let outcome = tool.run(&["raft", "remove", "--force", &nodes.addresses[followers[1]]]).await;
-    assert!(outcome.error().contains("which is no majority"), "{}", outcome.whole());
+    assert!(outcome.error().contains("which is not a majority"), "{}", outcome.whole());
 
     let outcome = tool.run(&["raft", "status"]).await;
     assert!(succeeded(&outcome));
-    assert!(outcome.printed.contains(&format!(" {} does not say how it is: ", nodes.addresses[followers[0]])), "{}", outcome.printed);
+    assert!(outcome.printed.contains(&format!(" cannot get the status of {}: ", nodes.addresses[followers[0]])), "{}", outcome.printed);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -150,7 +152,7 @@ async fn a_node_of_another_cluster_is_not_waited_for() {
     // It knows itself only, and founds a cluster of its own.
     let path = nodes.file(1, 0);
     let local = crate::config::LocalConfig::load(Some(&path), crate::config::Environment::empty()).unwrap();
-    nodes.running[1] = Some(crate::raft_controller::RaftController::start(local).await.unwrap());
+    nodes.running[1] = Some(crate::raft::controller::RaftController::start(local).await.unwrap());
     nodes.until("both lead", |statuses| statuses.len() == 2 && statuses.iter().all(|status| status.leader.is_some())).await;
     let mut tool = tool(&nodes, 0, 1).await;
     let outcome = tool.run(&["raft", "add", &foreign]).await;
@@ -163,11 +165,12 @@ async fn without_nodes_there_is_an_error_that_says_what_is_missing() {
     let mut tool = Tool::with(&[]).await;
     tool.raft = configured(&crate::config::LocalConfig::load_unchecked(None, crate::config::Environment::empty()).unwrap());
     let outcome = tool.run(&["raft", "status"]).await;
-    assert!(outcome.error().contains("there is no section `raft`"), "{}", outcome.error());
+    assert!(outcome.error().contains("the `raft` section is missing"), "{}", outcome.error());
     let nodes = Nodes::prepare(1);
     tool.raft = configured(&nodes.config(0, 1));
     let outcome = tool.run(&["raft", "status"]).await;
-    assert!(outcome.error().starts_with(&format!("No node of the Raft cluster answers: {}: ", nodes.addresses[0])), "{}", outcome.error());
+    let unreachable = format!("Cannot reach any node of the Raft cluster: {}: ", nodes.addresses[0]);
+    assert!(outcome.error().starts_with(&unreachable), "{}", outcome.error());
     let outcome = tool.run(&["raft", "add", "nonsense"]).await;
     assert!(outcome.whole().contains("Invalid value for 'HOST:PORT'") && outcome.whole().contains("exit 2"), "{}", outcome.whole());
 }

@@ -1,4 +1,4 @@
-//! why.
+//! Tests of `why`.
 
 use serde_json::Value;
 
@@ -42,6 +42,9 @@ async fn the_story_can_be_read_by_machines() {
     let json: Value = serde_json::from_str(&tool.run(&["why", "demo", "-f", "json"]).await.printed).expect("it is JSON");
     let order: Vec<_> = json.as_array().into_iter().flatten().map(|entry| (&entry["reported_by"], &entry["rule"])).collect();
     assert_eq!(order, [(&"pg1".into(), &"lock.free".into()), (&"pg2".into(), &"race.behind".into()), (&"pg1".into(), &"race.won".into())]);
+    assert_eq!(json[0]["rows"], "C21");
+    let yaml = tool.run(&["why", "demo", "-f", "yaml"]).await.printed;
+    assert!(yaml.contains("rows: C21\n"), "{yaml}");
     let tsv = tool.run(&["why", "demo", "-f", "tsv"]).await.printed;
     assert!(tsv.lines().count() == 4 && tsv.lines().all(|line| line.split('\t').count() == 8), "{tsv}");
 }
@@ -66,7 +69,7 @@ async fn only_what_was_asked_for_is_told() {
 #[tokio::test(start_paused = true)]
 async fn a_cluster_whose_members_keep_no_journal_is_an_error() {
     let mut silent = Tool::with(&DEMO).await;
-    assert_eq!(silent.run(&["why", "demo"]).await.error(), "no member told anything");
+    assert_eq!(silent.run(&["why", "demo"]).await.error(), "no member returned a journal");
     let mut patroni = Tool::with(&DEMO).await.agent(&format!("GET http://pg0:8008/{ALL}"), 200, r#"{"state": "running"}"#);
-    assert_eq!(patroni.run(&["why", "demo"]).await.error(), "no member told anything");
+    assert_eq!(patroni.run(&["why", "demo"]).await.error(), "no member returned a journal");
 }

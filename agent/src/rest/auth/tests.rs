@@ -1,4 +1,4 @@
-//! Every row of the access rules.
+//! Tests of the access rules.
 
 use dcs_core::model::{Member, MemberRecord, Revision};
 use ha_engine::settings::Secret;

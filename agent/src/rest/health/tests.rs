@@ -1,4 +1,4 @@
-//! Every cell of the rules.
+//! Tests of every health check rule.
 
 use dcs_core::model::ServerState;
 use serde_json::json;

@@ -3,7 +3,7 @@
 use http::StatusCode;
 use serde_json::{Value, json};
 
-use crate::cluster_json::cluster_json;
+use crate::format::cluster_json::cluster_json;
 use crate::rest::app::App;
 use crate::rest::reply::Reply;
 

@@ -1,11 +1,12 @@
-//! The dynamic configuration.
+//! `GET`, `PATCH` and `PUT /config`.
 
 use axum::body::Body;
 use dcs_core::Write;
 use dcs_core::codec::{merge_patch, same_object};
-use http::{HeaderMap, StatusCode};
-use serde_json::Value;
+use http::{HeaderMap, HeaderValue, StatusCode};
+use serde_json::{Map, Value};
 
+use crate::config::review;
 use crate::rest::app::App;
 use crate::rest::body::{Presence, read_object};
 use crate::rest::reply::Reply;
@@ -20,7 +21,7 @@ pub(super) async fn get(app: &App) -> Reply {
     }
 }
 
-/// Merges the body into the configuration, by compare-and-set: of two requests at once both are in, or one is told.
+/// Merges the body into the configuration by compare-and-set. Of two concurrent requests, both apply or one gets a conflict.
 pub(super) async fn patch(app: &App, headers: &HeaderMap, body: Body) -> Reply {
     let patch = match read_object(headers, body, Presence::Required).await {
         Ok(patch) => patch,
@@ -33,24 +34,24 @@ pub(super) async fn patch(app: &App, headers: &HeaderMap, body: Body) -> Reply {
     };
     let stored = view.config.as_ref().and_then(|config| Some((&config.revision, config.data.clone()?)));
     let Some((revision, mut data)) = stored else {
-        let explanation = "The store has no valid dynamic configuration that could be changed";
+        let explanation = "The store has no valid dynamic configuration to patch";
         return Reply::error_page(StatusCode::SERVICE_UNAVAILABLE, explanation);
     };
     if merge_patch(&mut data, &patch) {
         match app.handle.dcs().set_config(&data, Some(revision), deadline).await {
             Ok(Write::Applied(_)) => {}
             Ok(Write::Refused) => {
-                let explanation = "Somebody else changed the configuration at the same moment";
+                let explanation = "The configuration was changed concurrently; retry the request";
                 return Reply::error_page(StatusCode::CONFLICT, explanation);
             }
             Err(error) => return app.store_failed(&error),
         }
     }
     app.handle.wake();
-    Reply::json(StatusCode::OK, &Value::Object(data))
+    with_warnings(data)
 }
 
-/// Replaces the configuration, whatever it is.
+/// Replaces the configuration unconditionally.
 pub(super) async fn put(app: &App, headers: &HeaderMap, body: Body) -> Reply {
     let data = match read_object(headers, body, Presence::Required).await {
         Ok(data) => data,
@@ -71,5 +72,17 @@ pub(super) async fn put(app: &App, headers: &HeaderMap, body: Body) -> Reply {
             Err(error) => return app.write_failed(&error),
         }
     }
-    Reply::json(StatusCode::OK, &Value::Object(data))
+    with_warnings(data)
+}
+
+/// The stored document, with its first mistakes in a `Warning` header. The body stays what Patroni's clients expect.
+fn with_warnings(data: Map<String, Value>) -> Reply {
+    let is_plain = |letter: &char| matches!(letter, ' '..='~') && !matches!(letter, '"' | '\\');
+    let warning = |mistake: &review::Mistake| format!("299 - \"{}\"", mistake.text.chars().filter(is_plain).take(300).collect::<String>());
+    let warnings: Vec<String> = review::mistakes(&data).iter().take(5).map(warning).collect();
+    let reply = Reply::json(StatusCode::OK, &Value::Object(data));
+    match HeaderValue::from_str(&warnings.join(", ")) {
+        Ok(value) if !value.is_empty() => reply.with_header("warning", value),
+        _ => reply,
+    }
 }

@@ -1,4 +1,4 @@
-//! Failsafe mode: the members that a leader asks when it has lost the store, and what this one answers.
+//! `GET` and `POST /failsafe`.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use crate::rest::app::App;
 use crate::rest::body::{Presence, read_object};
 use crate::rest::reply::Reply;
 
-/// The members that a leader would ask, as last known.
+/// The last known failsafe members.
 pub(super) fn get(app: &App) -> Reply {
     let snapshot = app.handle.snapshot();
     match &snapshot.failsafe.map {
@@ -23,7 +23,7 @@ pub(super) fn get(app: &App) -> Reply {
     }
 }
 
-/// A leader that lost the store asks whether it may go on.
+/// Handles the failsafe request of a leader that cannot reach the store.
 pub(super) async fn post(app: &App, headers: &HeaderMap, body: Body) -> Reply {
     if !app.handle.snapshot().settings.global.failsafe_mode {
         return is_off();
@@ -38,7 +38,7 @@ pub(super) async fn post(app: &App, headers: &HeaderMap, body: Body) -> Reply {
     let name = call.name.clone();
     match app.handle.give_word(call) {
         Ok(position) => {
-            tracing::debug!("{name} leads without the store, and was given the word that it may");
+            tracing::debug!("accepted failsafe request from {name}");
             let accepted = Reply::text(StatusCode::OK, "Accepted");
             match position {
                 Some(position) => accepted.with_header("lsn", position.0),
@@ -47,7 +47,7 @@ pub(super) async fn post(app: &App, headers: &HeaderMap, body: Body) -> Reply {
         }
         Err(NoWord::Off) => is_off(),
         Err(refusal @ NoWord::RunningAsLeader) => {
-            tracing::warn!("{name} leads without the store, and was refused the word that it may");
+            tracing::warn!("rejected failsafe request from {name}: this node is a primary, may hold the leader lock, or has the same name");
             Reply::text(StatusCode::INTERNAL_SERVER_ERROR, refusal.to_string())
         }
     }
@@ -57,7 +57,7 @@ fn is_off() -> Reply {
     Reply::error_page(StatusCode::BAD_GATEWAY, "Failsafe mode is off")
 }
 
-/// What the body says; nothing if it lacks something that is needed.
+/// Parses the request; `None` if a required field is missing.
 fn call(request: &Map<String, Value>) -> Option<FailsafeCall> {
     let text = |key: &str| request.get(key).and_then(Value::as_str).map(str::to_owned);
     let name = text("name").filter(|name| !name.is_empty())?;
@@ -69,7 +69,7 @@ fn call(request: &Map<String, Value>) -> Option<FailsafeCall> {
     })
 }
 
-/// Those of the positions that can be understood.
+/// The slot positions, without invalid ones.
 fn positions(slots: &Map<String, Value>) -> BTreeMap<String, Lsn> {
     slots.iter().filter_map(|(name, lsn)| Some((name.clone(), Lsn(lsn.as_u64()?)))).collect()
 }

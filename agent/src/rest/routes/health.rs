@@ -8,17 +8,22 @@ use http::{StatusCode, Uri};
 
 use super::raft;
 use crate::rest::app::App;
-use crate::rest::cache::{Report, Status};
+use crate::rest::cache::Report;
+use crate::rest::dto::Status;
 use crate::rest::health::{self, Node};
 use crate::rest::metrics::metrics_text;
 use crate::rest::query::Query;
 use crate::rest::reply::Reply;
+use crate::rest::status::standby;
 use crate::rest::{health_metrics, timing_metrics};
 
-/// 200 or 503, judged now: a lease that has ended while a report was waited for counts as ended.
+/// 200 or 503, evaluated now: the lease may have expired during the wait for a report.
 fn code(app: &App, uri: &Uri, status: &Status) -> StatusCode {
     let (path, node) = (uri.path(), node(app, status));
-    code_of(health::is_healthy(path, &Query::parse(uri.query()), node) && !health::cannot_serve(path, node, has_failed(app)))
+    let query = Query::parse(uri.query());
+    let state = status.server().and_then(standby).and_then(|standby| standby.replication_state.as_deref());
+    let healthy = health::is_healthy(path, &query, node) && health::has_replication_state(path, &query, state);
+    code_of(healthy && !health::cannot_serve(path, node, has_failed(app)))
 }
 
 fn has_failed(app: &App) -> bool {

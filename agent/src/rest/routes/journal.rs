@@ -1,4 +1,4 @@
-//! `GET /journal`: what this node changed, refused and found out, and why.
+//! `GET /journal`: this node's decisions and their reasons.
 
 use dcs_core::codec::{ScheduleError, parse_schedule};
 use ha_engine::decide::journal::Candidate;
@@ -12,7 +12,7 @@ use crate::rest::dto::health_json;
 use crate::rest::query::Query;
 use crate::rest::reply::Reply;
 
-/// How many entries are told if nobody says how many.
+/// The default number of entries.
 const USUAL_LIMIT: usize = 100;
 
 pub(super) fn get(app: &App, uri: &http::Uri) -> Reply {
@@ -40,12 +40,12 @@ pub(super) fn get(app: &App, uri: &http::Uri) -> Reply {
     )
 }
 
-/// Which entries are asked for.
+/// The query parameters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Wanted {
-    /// Those that were the case at this time or later.
+    /// Only entries that last occurred at or after this time.
     since: Option<Timestamp>,
-    /// The newest so many of them.
+    /// The maximum number of entries; the newest are kept.
     limit: usize,
 }
 
@@ -56,7 +56,7 @@ impl Wanted {
             Some(Ok(time)) => Some(time.instant()),
             Some(Err(ScheduleError::NoTimeZone(_))) => return Err("`since` needs an offset, e.g. 2030-01-01T12:00:00Z".to_owned()),
             Some(Err(ScheduleError::NotParsable)) => {
-                return Err("`since` is not a time; it should be one in ISO 8601, e.g. 2030-01-01T12:00:00Z".to_owned());
+                return Err("`since` is not an ISO 8601 timestamp, e.g. 2030-01-01T12:00:00Z".to_owned());
             }
         };
         let limit = match query.get("limit").map(str::parse::<usize>) {

@@ -1,7 +1,7 @@
-//! From a request to its answer.
+//! Routes requests to handlers.
 //!
-//! The first element of the path chooses the handler together with the method; `/cluster/x` is `/cluster`. What has no
-//! handler is a health check if it only reads, and 501 otherwise.
+//! The method and the first path segment select the handler, so `/cluster/x` is `/cluster`. Without a handler, a read is a health check and
+//! any other request gets 501.
 
 mod cluster;
 mod config;
@@ -11,6 +11,7 @@ mod journal;
 mod raft;
 mod reinitialize;
 mod restart;
+mod router;
 mod switchover;
 
 use axum::body::Body;
@@ -47,7 +48,7 @@ pub(super) async fn answer(app: &App, caller: Caller, request: Request<Incoming>
             }
         },
     };
-    // In Patroni's words: people measure their health checks by them.
+    // Patroni's format: operators parse it to measure health check latency.
     tracing::debug!(
         "API thread: {} - - \"{} {} {:?}\" {} - latency: {:.3} ms",
         caller.address,
@@ -64,7 +65,7 @@ fn first_element(path: &str) -> &str {
     path.trim_start_matches('/').split('/').next().unwrap_or_default()
 }
 
-/// What only reads.
+/// Routes read-only requests.
 async fn read(app: &App, element: &str, uri: &http::Uri) -> Reply {
     match element {
         "patroni" => health::patroni(app).await,
@@ -82,7 +83,7 @@ async fn read(app: &App, element: &str, uri: &http::Uri) -> Reply {
 }
 
 /// Every request that changes something, by its method and the first element of its path. All of them are subject to access control.
-pub(super) const ACTIONS: [(&str, &str, Action); 11] = [
+pub(super) const ACTIONS: [(&str, &str, Action); 12] = [
     ("PATCH", "config", Action::PatchConfig),
     ("PUT", "config", Action::PutConfig),
     ("POST", "reload", Action::Reload),
@@ -93,10 +94,11 @@ pub(super) const ACTIONS: [(&str, &str, Action); 11] = [
     ("DELETE", "switchover", Action::DeleteSwitchover),
     ("POST", "failover", Action::Failover),
     ("POST", "failsafe", Action::Failsafe),
+    ("POST", "router", Action::Router),
     ("POST", "sigterm", Action::Sigterm),
 ];
 
-/// What a request can change.
+/// A modifying request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Action {
     PatchConfig,
@@ -109,6 +111,7 @@ pub(super) enum Action {
     DeleteSwitchover,
     Failover,
     Failsafe,
+    Router,
     Sigterm,
 }
 
@@ -125,7 +128,7 @@ impl Action {
         match self {
             Self::PatchConfig => config::patch(app, headers, body).await,
             Self::PutConfig => config::put(app, headers, body).await,
-            // Waits for room in the mailbox: what was answered with "scheduled" must not be lost.
+            // Wait for room in the mailbox: a reload acknowledged as "scheduled" must not be lost.
             Self::Reload => match app.handle.send(Command::Reload(oneshot::channel().0)).await {
                 Ok(()) => Reply::text(StatusCode::ACCEPTED, "reload scheduled"),
                 Err(EngineGone) => app.engine_gone(),
@@ -137,6 +140,7 @@ impl Action {
             Self::Failover => switchover::post(app, headers, body, switchover::Kind::Failover).await,
             Self::DeleteSwitchover => switchover::delete(app).await,
             Self::Failsafe => failsafe::post(app, headers, body).await,
+            Self::Router => router::post(app, headers, body).await,
             // Patroni obeys only in tests on Windows.
             Self::Sigterm => Reply::text(StatusCode::ACCEPTED, "shutdown scheduled"),
         }

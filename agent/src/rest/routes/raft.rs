@@ -1,11 +1,11 @@
-//! `GET /raft`: the node of the embedded store that this agent is.
+//! `GET /raft`: the status of this agent's embedded Raft node.
 
 use http::StatusCode;
 
 use crate::rest::app::App;
 use crate::rest::reply::Reply;
 
-/// How long the node may take to answer. It does so at once, unless its disk is stuck.
+/// Timeout for the node's status. It responds immediately unless its disk hangs.
 #[cfg(feature = "raft")]
 const ANSWER: std::time::Duration = std::time::Duration::from_secs(1);
 
@@ -14,7 +14,7 @@ pub(super) async fn get(app: &App) -> Reply {
         None => Reply::text(StatusCode::NOT_FOUND, "this agent is not a node of the embedded store (raft)"),
         #[cfg(feature = "raft")]
         Some(node) => match node.status(dcs_core::Deadline::after(ANSWER)).await {
-            Ok(status) => Reply::json(StatusCode::OK, &crate::raft_json::status_json(&status)),
+            Ok(status) => Reply::json(StatusCode::OK, &crate::format::raft_json::status_json(&status)),
             Err(problem) => Reply::json(StatusCode::SERVICE_UNAVAILABLE, &serde_json::json!({ "problem": problem })),
         },
         #[cfg(not(feature = "raft"))]

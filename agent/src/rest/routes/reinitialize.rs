@@ -1,4 +1,4 @@
-//! Building this node anew.
+//! `POST /reinitialize`.
 
 use axum::body::Body;
 use ha_engine::settings::values::bool_word;

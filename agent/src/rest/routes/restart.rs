@@ -1,4 +1,4 @@
-//! Restarting PostgreSQL, now or later.
+//! `POST` and `DELETE /restart`.
 
 use std::time::Duration;
 
@@ -63,7 +63,7 @@ pub(super) async fn delete(app: &App) -> Reply {
     }
 }
 
-/// What a request for a restart says.
+/// A parsed restart request.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Wanted {
     at: Option<ScheduledTime>,
@@ -73,7 +73,7 @@ struct Wanted {
 }
 
 impl Wanted {
-    /// Reads the fields in the order of the body; the first bad one answers.
+    /// Parses the fields in body order. The first invalid one determines the error.
     fn parse(body: &Map<String, Value>, now: jiff::Timestamp) -> Result<Self, (StatusCode, String)> {
         let bad = |problem: String| (StatusCode::BAD_REQUEST, problem);
         let mut wanted = Self::default();

@@ -1,11 +1,11 @@
-//! Switchover and failover on request.
+//! Switchover and failover requests.
 //!
 //! ```text
 //!   body ─► checks on a fresh view ─► are there candidates? ─► failover key ─► wake the loop ─► watch who leads
 //! ```
 //!
-//! The checks run in a fixed order, and the first that fails answers. Whoever receives the request may be the node that
-//! steps down; it only watches the store.
+//! The checks run in a fixed order, and the first failure determines the response. The receiving node may be the one that steps down; it
+//! only watches the store.
 
 mod watch;
 
@@ -27,23 +27,23 @@ use http::{HeaderMap, StatusCode};
 use serde_json::{Map, Value};
 
 use self::watch::Outcome;
-use crate::cluster_json::Modes;
+use crate::format::cluster_json::Modes;
 use crate::rest::app::App;
 use crate::rest::body::{Presence, read_object};
 use crate::rest::reply::Reply;
 
-/// How long candidates may take to tell their state.
+/// Timeout for polling the candidates.
 const POLL_LIMIT: Duration = Duration::from_secs(2);
 
 /// A request is refused with this status and text.
 type Refusal = (StatusCode, String);
 
-/// What is asked for.
+/// The kind of request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// A leader that works hands over.
+    /// A healthy leader steps down.
     Switchover,
-    /// Somebody takes over, whether or not there is a leader.
+    /// A candidate takes over, with or without a current leader.
     Failover,
 }
 
@@ -62,7 +62,7 @@ impl Kind {
         }
     }
 
-    /// What was done, once it is done.
+    /// The past tense, for messages.
     fn done(self) -> &'static str {
         match self {
             Self::Switchover => "switched over",
@@ -105,14 +105,25 @@ pub(super) async fn post(app: &App, headers: &HeaderMap, body: Body, kind: Kind)
             return Reply::text(status, problem);
         }
     };
-    if request.scheduled_at.is_none()
-        && let Err(problem) = is_possible(app, &view, modes, kind, &request).await
-    {
+    // A candidate overrides the site.
+    let site = body.get("site").filter(|site| is_set(site) && request.candidate.is_none()).map(text);
+    let possible = match &site {
+        Some(site) if !view.members.iter().any(|member| member.record.site() == Some(site)) => {
+            Err(format!("{} is not possible: site {site} has no members", kind.name()))
+        }
+        _ if request.scheduled_at.is_some() => Ok(()),
+        _ => is_possible(app, &view, modes, kind, &request, site.as_deref()).await,
+    };
+    if let Err(problem) = possible {
         note_refusal(app, kind, &names, &problem);
         return Reply::text(StatusCode::PRECONDITION_FAILED, problem);
     }
     let refused_before = last_refusal(app);
-    match app.handle.dcs().set_failover(&request, None, app.store_deadline()).await {
+    let written = match &site {
+        Some(site) => app.handle.dcs().set_failover_to_site(&request, site, app.store_deadline()).await,
+        None => app.handle.dcs().set_failover(&request, None, app.store_deadline()).await,
+    };
+    match written {
         Ok(Write::Applied(_)) => {}
         failed => {
             if let Err(error) = failed {
@@ -141,9 +152,9 @@ fn last_refusal(app: &App) -> Option<Entry> {
     app.handle.snapshot().journal.entries().filter(|entry| has_reason(&entry.record)).max_by_key(|entry| entry.last).cloned()
 }
 
-/// A request that never reaches the leader leaves a trace all the same.
+/// Records in the journal a rejected request, which the leader never sees.
 fn note_refusal(app: &App, kind: Kind, (leader, candidate): &(Option<MemberName>, Option<MemberName>), problem: &str) {
-    let what = format!("a {} was asked for and refused: {problem}", kind.name());
+    let what = format!("rejected a {} request: {problem}", kind.name());
     let record = Record::new(Rule::RequestRefused, what).fact_if("leader", leader.as_ref()).fact_if("candidate", candidate.as_ref());
     app.handle.note(record);
 }
@@ -156,7 +167,11 @@ impl Outcome {
             }
             (Self::Led(by), _) => (StatusCode::OK, format!("Successfully {} to \"{by}\"", kind.done())),
             (Self::Failed, _) => (StatusCode::SERVICE_UNAVAILABLE, format!("{} failed", kind.title())),
-            (Self::Unknown, _) => (StatusCode::SERVICE_UNAVAILABLE, format!("{} status unknown", kind.title())),
+            (Self::Unknown(waited), _) => {
+                let text =
+                    format!("{} status unknown after {} seconds; operation may still be in progress", kind.title(), waited.as_secs());
+                (StatusCode::SERVICE_UNAVAILABLE, text)
+            }
         }
     }
 }
@@ -176,7 +191,7 @@ pub(super) async fn delete(app: &App) -> Reply {
             app.handle.wake();
             Reply::text(StatusCode::OK, "scheduled switchover deleted")
         }
-        Ok(Write::Refused) => Reply::error_page(StatusCode::CONFLICT, "The request was changed or carried out at the same moment"),
+        Ok(Write::Refused) => Reply::error_page(StatusCode::CONFLICT, "The scheduled switchover was changed or executed concurrently"),
         Err(error) => app.store_failed(&error),
     }
 }
@@ -185,7 +200,7 @@ fn shown(name: Option<&MemberName>) -> &str {
     name.map_or("none", MemberName::as_str)
 }
 
-/// The body.
+/// The parsed request body.
 #[derive(Clone, Debug, PartialEq)]
 struct Asked {
     leader: Option<MemberName>,
@@ -204,7 +219,7 @@ impl Asked {
         }
     }
 
-    /// The checks that need no look at the members. A failover that names a leader is a switchover from then on.
+    /// The checks that need no member status. A failover that names a leader becomes a switchover.
     fn check(self, kind: Kind, modes: Modes, now: jiff::Timestamp) -> Result<(Kind, FailoverRequest), Refusal> {
         let bad = |problem: &str| Err((StatusCode::BAD_REQUEST, problem.to_owned()));
         match kind {
@@ -238,11 +253,11 @@ impl Asked {
     }
 }
 
-/// A time that lies ahead.
+/// Parses a time in the future.
 ///
 /// # Errors
 ///
-/// The refusal, for a request to do `action` then.
+/// The rejection of the scheduled `action`.
 pub(super) fn parse_time(value: &Value, action: &str, now: jiff::Timestamp) -> Result<ScheduledTime, Refusal> {
     match parse_schedule(value.as_str().unwrap_or_default()) {
         Ok(time) if time.instant() < now => Err((StatusCode::UNPROCESSABLE_ENTITY, format!("Cannot schedule {action} in the past"))),
@@ -257,16 +272,26 @@ pub(super) fn parse_time(value: &Value, action: &str, now: jiff::Timestamp) -> R
     }
 }
 
-/// Whether somebody could take over now; otherwise why not.
-async fn is_possible(app: &App, view: &ClusterView, modes: Modes, kind: Kind, request: &FailoverRequest) -> Result<(), String> {
+/// Checks that some member could take over now.
+async fn is_possible(
+    app: &App,
+    view: &ClusterView,
+    modes: Modes,
+    kind: Kind,
+    request: &FailoverRequest,
+    site: Option<&str>,
+) -> Result<(), String> {
     let newest = view.history.as_ref().and_then(|history| history.cluster_timeline());
-    let targets = candidates(view, modes, kind, request)?.into_iter().filter_map(|member| {
-        let target = PeerTarget { name: member.name.clone(), api_url: member.record.api_url.clone()? };
-        Some((target, &member.record.tags))
-    });
+    let targets = candidates(view, modes, kind, request)?
+        .into_iter()
+        .filter(|member| site.is_none() || member.record.site() == site)
+        .filter_map(|member| {
+            let target = PeerTarget { name: member.name.clone(), api_url: member.record.api_url.clone()? };
+            Some((target, &member.record.tags))
+        });
     let deadline = Deadline::after(POLL_LIMIT);
     let peers = Arc::clone(&app.peers);
-    // One by one, so that the first good answer is enough: another member may be dead.
+    // Stop at the first good response: another member may be dead.
     let mut asked: FuturesUnordered<_> =
         targets.map(|(target, published)| ask(peers.as_ref(), target, published, newest, deadline)).collect();
     while let Some(can) = asked.next().await {
@@ -287,8 +312,8 @@ async fn ask(
     let answers = peers.poll(std::slice::from_ref(&target), deadline).await;
     answers.iter().any(|(_, answer)| match answer {
         PeerAnswer::Status(status) => {
-            // A node behind the newest timeline may say `nofailover` only to be skipped in a race by agents that compare bare
-            // positions. An operator who wants it all the same goes by its member key.
+            // A node behind the newest timeline may report `nofailover` only so that agents that compare bare positions skip it. An
+            // explicit request uses the tag in its member key instead.
             let behind = status.timeline.zip(newest).is_some_and(|(theirs, newest)| theirs < newest);
             let tags = if behind { published } else { &status.tags };
             !tags.nofailover() && !status.watchdog_failed
@@ -297,7 +322,7 @@ async fn ask(
     })
 }
 
-/// The members among which a new leader is looked for.
+/// The members eligible to become leader.
 fn candidates<'a>(view: &'a ClusterView, modes: Modes, kind: Kind, request: &FailoverRequest) -> Result<Vec<&'a Member>, String> {
     let leader = view.leader_name();
     if request.leader.is_some() && request.leader.as_ref() != leader {

@@ -1,4 +1,4 @@
-//! A node that consists of a REST API, a store in memory, and a test that plays engine, PostgreSQL and peers.
+//! Test support: a REST API with an in-memory store. The test plays the engine, PostgreSQL and peers.
 
 pub(crate) mod postgres;
 
@@ -29,10 +29,10 @@ use tokio::sync::{mpsc, watch};
 use self::postgres::FakePostgres;
 use super::status::Facts;
 use super::{RestServer, serve};
+use crate::config::stores::RaftNode;
 use crate::config::{AgentSettings, Environment, LocalConfig, RestApiSettings};
-use crate::stores::RaftNode;
 
-/// How long something may take that is awaited and not measured: nothing that works comes near it.
+/// A generous timeout for waits that the test does not measure.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 const CONFIGURATION: &str = "
@@ -105,7 +105,7 @@ impl FakePeers {
         self.answers.lock().unwrap().insert(name.to_owned(), answer);
     }
 
-    /// Whether anybody has waited for one that never answers until the time was over.
+    /// Whether a request to a silent peer ran until its timeout.
     pub(crate) fn waited_in_vain(&self) -> bool {
         self.waited_in_vain.load(Ordering::SeqCst)
     }
@@ -396,7 +396,7 @@ fn snapshot(clock: &HandClock) -> Snapshot {
 async fn play(mut commands: mpsc::Receiver<Command>, script: Arc<Mutex<Script>>) {
     while let Some(command) = commands.recv().await {
         let mut script = script.lock().unwrap();
-        // Whoever asked may have gone away meanwhile.
+        // The requester may have disconnected.
         match command {
             Command::Restart(request, reply) => {
                 script.heard.push(format!("restart {request:?}"));

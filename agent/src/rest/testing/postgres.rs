@@ -1,4 +1,4 @@
-//! A PostgreSQL of which only the state and the report are real.
+//! A fake PostgreSQL that implements only state and status reports.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -20,7 +20,7 @@ use ha_engine::settings::{BootstrapSettings, EffectiveSettings};
 use serde_json::json;
 use tokio::sync::{mpsc, watch};
 
-/// Says what it is told to say.
+/// Returns the configured state and report.
 #[derive(Debug)]
 pub(crate) struct FakePostgres {
     local: watch::Sender<LocalState>,
@@ -107,7 +107,7 @@ pub(crate) fn standby(position: u64) -> ServerStatus {
     }
 }
 
-/// A primary that somebody streams from.
+/// A primary with a streaming standby.
 pub(crate) fn primary(position: u64) -> ServerStatus {
     ServerStatus {
         monitor: Monitor::Primary(PrimaryMonitor { timeline: Timeline(2), lsn: Lsn(position) }),
@@ -287,7 +287,7 @@ impl Postgres for FakePostgres {
     }
 }
 
-/// The REST API looks and never touches.
+/// The REST API only reads from PostgreSQL.
 fn nobody_asks() -> ! {
     panic!("the REST API must not do this")
 }

@@ -107,3 +107,14 @@ async fn a_lost_answer_of_the_store_does_not_lose_the_patch() {
     assert_eq!(node.patch(json!({"ttl": 40})).await.0, 200);
     assert_eq!(node.stored().await, Some(json!({"ttl": 40})));
 }
+
+#[tokio::test]
+async fn a_mistake_is_stored_and_named_in_a_warning_header() {
+    let node = Node::start().await;
+    node.store(json!({"ttl": 30})).await;
+    let sound = node.send("PATCH", "/config", Some(r#"{"ttl": 40}"#)).await;
+    assert_eq!((sound.status, sound.header("warning")), (200, None));
+    let answer = node.send("PATCH", "/config", Some(r#"{"synchronous_mode": "qo\"u\r\nrum"}"#)).await;
+    let warning = "299 - \"`synchronous_mode` is qourum, and must be on, off or quorum: synchronous replication is off\"";
+    assert_eq!((answer.status, answer.header("warning")), (200, Some(warning)));
+}

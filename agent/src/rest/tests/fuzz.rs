@@ -1,4 +1,4 @@
-//! Whatever is sent, the agent answers or hangs up, and goes on.
+//! Fuzz tests: for any input, the agent responds or closes the connection, and keeps running.
 
 use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;

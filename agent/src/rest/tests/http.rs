@@ -1,4 +1,4 @@
-//! What is the same for all requests: protocol, bodies, access, decoration.
+//! Tests common to all requests: protocol, bodies, access control and headers.
 
 use std::time::Duration;
 
@@ -6,8 +6,8 @@ use ha_engine::settings::Secret;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
+use crate::client::http::BasicCredentials;
 use crate::config::{BasicAuth, RestApiSettings, ServerTokens};
-use crate::http_client::BasicCredentials;
 use crate::rest::routes::ACTIONS;
 use crate::rest::testing::{Node, PATIENCE, is_kept_waiting, settings};
 

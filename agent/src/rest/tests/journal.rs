@@ -47,8 +47,8 @@ async fn refused_requests_are_left_for_the_journal() {
     assert_eq!(
         notes,
         [
-            "request.refused: a switchover was asked for and refused: leader name does not match",
-            "request.refused: a failover was asked for and refused: Failover could be performed only to a specific candidate",
+            "request.refused: rejected a switchover request: leader name does not match",
+            "request.refused: rejected a failover request: Failover could be performed only to a specific candidate",
         ]
     );
 }

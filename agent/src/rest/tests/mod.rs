@@ -1,4 +1,4 @@
-//! The routes, through the real server.
+//! Tests of the routes, through the real server.
 
 mod config;
 mod fuzz;
@@ -6,6 +6,7 @@ mod http;
 mod journal;
 #[cfg(feature = "raft")]
 mod raft;
+mod router;
 mod status;
 mod switchover;
 mod tasks;

@@ -3,7 +3,7 @@
 use dcs_raft::status::NodeRole;
 use serde_json::{Value, json};
 
-use crate::raft_testing::Nodes;
+use crate::raft::testing::Nodes;
 use crate::rest::testing::{Node, settings};
 
 #[tokio::test]
@@ -19,7 +19,7 @@ async fn an_agent_that_is_not_a_node_says_so() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_agent_that_is_a_node_shows_how_it_is() {
     let nodes = Nodes::start(3).await;
-    // On a busy machine somebody else may be elected between two looks: then everybody is asked again.
+    // On a busy machine the leader may change between two polls; then poll again.
     let (leader, status, answer, metrics) = loop {
         let leader = nodes.until_complete(3).await;
         let position = nodes.addresses.iter().position(|address| *address == leader).unwrap();
@@ -79,5 +79,5 @@ async fn a_node_that_has_ended_does_not_hold_up_the_answer() {
     nodes.stop_node(0).await;
     let answer = api.get("/raft").await;
     assert_eq!(answer.status, 503);
-    assert!(answer.json()["problem"].as_str().unwrap().contains("the Raft node has ended"), "{}", answer.body);
+    assert!(answer.json()["problem"].as_str().unwrap().contains("the Raft node stopped"), "{}", answer.body);
 }

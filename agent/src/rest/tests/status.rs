@@ -183,7 +183,7 @@ async fn peers_get_positions_that_were_read_for_them() {
     assert_eq!(node.get("/patroni").await.json()["xlog"]["received_location"], 1001);
 }
 
-/// Whoever raced would take its position for the word that nothing more was acknowledged.
+/// A candidate would take this standby's position as proof that no later commit was acknowledged.
 /// Must hold: X26, X27
 #[tokio::test]
 async fn x26_in_a_synchronous_mode_a_restarted_standby_gives_no_vote_before_it_has_replayed_what_it_had() {

@@ -143,7 +143,7 @@ async fn a_switchover_answers_with_the_new_leader() {
     let body = r#"{"leader": "a", "candidate": "b"}"#;
     let ((status, text), ()) = tokio::join!(post(&node, "/switchover", body), hand_over(&node, &a, &b));
     assert_eq!((status, text.as_str()), (200, "Successfully switched over to \"b\""));
-    // More than once: what the request sees while it waits, it tells the loop, whose own watch does not see it any more.
+    // More than once: the waiting request wakes the loop for changes that the loop's own watch no longer sees.
     let heard = node.heard();
     assert!(!heard.is_empty() && heard.iter().all(|command| command == "wake"), "{heard:?}");
 }

@@ -10,8 +10,8 @@ use tempfile::TempDir;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 
+use crate::client::http::HttpClientSettings;
 use crate::config::{CtlSettings, RestApiSettings, RestTls, VerifyClient};
-use crate::http_client::HttpClientSettings;
 use crate::rest::connection::Acceptor;
 use crate::rest::testing::{Node, PATIENCE, is_kept_waiting, settings};
 use crate::rest::tls;

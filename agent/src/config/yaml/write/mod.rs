@@ -1,10 +1,7 @@
-//! Writing YAML as people see it: `show-config`, `edit-config`, `list -f yaml`, the Tags column, and an agent's `--print` and
-//! `--generate-sample-config`.
+//! Writes YAML as PyYAML's `safe_dump` does with `allow_unicode` and a width of 200, so that the output matches Patroni's.
 //!
-//! Scripts and eyes compare these texts with what Patroni's tool prints, which is PyYAML's `safe_dump` with
-//! `allow_unicode` and a width of 200. So this writer makes PyYAML's choices: keys sorted, lists not indented below their
-//! key, plain text where YAML 1.1 reads it back as the same string, quotes elsewhere, folding at the first blank after
-//! column 200. A string such as `on` is quoted, because YAML 1.1 reads it as true.
+//! Keys are sorted, and lists are not indented below their key. A string is quoted unless YAML 1.1 reads it back unchanged, so `on` is
+//! quoted. Lines fold at the first space after column 200.
 
 mod resolve;
 mod scalar;
@@ -43,7 +40,7 @@ fn write(value: &Value, flow: bool) -> String {
     emitter.text
 }
 
-/// Where a node stands; decides about line breaks and quoting.
+/// The context of a node, which determines line breaks and quoting.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Place {
     Root,
@@ -52,12 +49,12 @@ enum Place {
     Value,
 }
 
-/// The text so far, and what the layout rules need to know about its end.
+/// The output so far, and the layout state.
 struct Emitter {
     text: String,
     /// Characters in the current line.
     column: usize,
-    /// Indentation of the current collection; nothing at the root.
+    /// Indentation of the current collection; `None` at the root.
     indent: Option<usize>,
     /// Whether the line holds nothing but indentation and `-` or `?` marks.
     indention: bool,
@@ -202,7 +199,7 @@ impl Emitter {
         self.indent = outer;
     }
 
-    /// Writes one of YAML's marks, with a blank before it if `spaced` and none is there.
+    /// Writes a YAML indicator, preceded by a space if `spaced` and there is none yet.
     fn mark(&mut self, mark: &str, spaced: bool, ends_token: bool, keeps_indention: bool) {
         if spaced && !self.whitespace {
             self.put(" ");

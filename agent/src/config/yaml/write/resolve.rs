@@ -1,4 +1,4 @@
-//! What YAML 1.1 takes a bare word for, and how numbers are written.
+//! YAML 1.1 resolution of plain scalars, and number formatting.
 
 use dcs_core::codec::python;
 use serde_json::Number;
@@ -118,7 +118,7 @@ fn is_timestamp(text: &str) -> bool {
     offset && (rest.0.is_empty() || (rest.one(b":") && rest.digits(2, 2) && rest.0.is_empty()))
 }
 
-/// Eats a text from the left.
+/// Consumes a string from the left.
 struct Scanner<'a>(&'a str);
 
 impl Scanner<'_> {

@@ -1,13 +1,13 @@
-//! How one string may be written: bare, in single or in double quotes.
+//! Chooses the style of a string: plain, single-quoted or double-quoted.
 
 use super::resolve;
 
-/// Where a string stands.
+/// The context of a string.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Position {
     /// It is the key of a mapping, on one line with its value.
     pub key: bool,
-    /// It stands inside `{}` or `[]`.
+    /// It is inside `{}` or `[]`.
     pub flow: bool,
 }
 
@@ -22,7 +22,7 @@ pub(super) enum Shape {
     Double,
 }
 
-/// What in a string forbids which shape.
+/// Properties of a string that rule out styles.
 #[derive(Default)]
 struct Traits {
     outer_blank: bool,
@@ -106,15 +106,15 @@ fn separates(character: char) -> bool {
     is_break(character) || matches!(character, '\0' | ' ' | '\t' | '\r')
 }
 
-/// Whether it may stand unescaped. The very last code point counts as unprintable, as in PyYAML; so do, other than there,
-/// the line breaks that YAML 1.2 no longer knows: a reader of that version does not see where the line ends.
+/// Whether the character may appear unescaped. As in PyYAML, the last code point may not. Unlike in PyYAML, neither may the line breaks
+/// that YAML 1.2 dropped, because a 1.2 parser would miss the end of the line.
 fn printable(character: char) -> bool {
     let unicode = matches!(character, '\u{a0}'..='\u{2027}' | '\u{202a}'..='\u{d7ff}' | '\u{e000}'..='\u{fffd}' | '\u{10000}'..='\u{10fffe}')
         && character != '\u{feff}';
     unicode || matches!(character, '\n' | ' '..='~')
 }
 
-/// What stands for the character between double quotes; nothing if it stands for itself.
+/// The double-quoted escape of a character, if it needs one.
 pub(super) fn escape(character: char) -> Option<String> {
     let short = match character {
         '\0' => '0',

@@ -6,7 +6,7 @@ use super::{block, flow};
 
 #[test]
 fn every_text_is_the_one_that_pyyaml_writes() {
-    let cases: Value = serde_json::from_str(include_str!("pyyaml_cases.json")).expect("the file is JSON");
+    let cases: Value = serde_json::from_str(include_str!("../../../../tests/fixtures/yaml/pyyaml_cases.json")).expect("the file is JSON");
     for case in cases.as_array().expect("the file is a list") {
         let value = &case["value"];
         assert_eq!(block(value), case["block"].as_str().expect("a text"), "block form of {value}");

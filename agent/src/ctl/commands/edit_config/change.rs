@@ -1,11 +1,11 @@
-//! Reading changes and making them.
+//! Parses and applies configuration changes.
 
 use std::sync::Arc;
 
 use serde_json::{Map, Value};
 
 use crate::config::{Source, yaml};
-use crate::ctl::failure::Failure;
+use crate::console::failure::Failure;
 
 /// Reads a YAML document that must be an object. `name` says where it comes from.
 pub(super) fn parse_object(text: &str, name: &str) -> Result<Map<String, Value>, Failure> {
@@ -69,7 +69,7 @@ fn set(config: &mut Map<String, Value>, path: &[&str], value: Value) {
     }
 }
 
-/// Whether two configurations say the same, as Python compares them: `30` and `30.0` do, and `1` and `true`; `30` and `"30"` do not.
+/// Compares as Python does: `30` equals `30.0` and `1` equals `true`, but `30` differs from `"30"`.
 pub(super) fn same_data(left: &Map<String, Value>, right: &Map<String, Value>) -> bool {
     left.len() == right.len() && left.iter().all(|(key, value)| right.get(key).is_some_and(|other| same(value, other)))
 }
@@ -134,7 +134,7 @@ mod tests {
     #[test]
     fn nonsense_is_refused_with_its_text() {
         let mut config = serde_json::Map::new();
-        let message = |result: Result<(), crate::ctl::failure::Failure>| result.map_err(|failure| failure.to_string());
+        let message = |result: Result<(), crate::console::failure::Failure>| result.map_err(|failure| failure.to_string());
         assert_eq!(message(assign(&mut config, "ttl")), Err("Invalid parameter setting ttl".to_owned()));
         assert!(message(assign(&mut config, "ttl=[1")).is_err_and(|text| text.contains("the value of ttl")));
         for text in ["", "- a\n", "just text", "a: [1"] {

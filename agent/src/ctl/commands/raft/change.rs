@@ -1,5 +1,6 @@
-//! `raft add`, `remove`, `replace`, `transfer`. Each looks, asks the leader if there is anything left to ask for, and looks
-//! again until it is so: an answer that was lost costs a repetition and nothing else.
+//! `raft add`, `remove`, `replace` and `transfer`.
+//!
+//! Each polls the cluster and repeats its request until the goal is reached, so a lost response costs only a retry.
 
 use std::time::Duration;
 
@@ -9,14 +10,14 @@ use dcs_raft::status::{NodeRole, Status};
 use dcs_raft::transport::Address;
 use tokio::time::sleep;
 
+use crate::console::failure::Failure;
 use crate::ctl::context::Context;
-use crate::ctl::failure::Failure;
 use crate::ctl::raft_nodes::{RaftNodes, View, members, votes};
 
-/// How long a look, a removal or a transfer may take.
+/// Timeout of a status poll, a removal or a transfer.
 const LIMIT: Duration = Duration::from_secs(20);
 
-/// The pause before looking again.
+/// The polling interval.
 const PAUSE: Duration = Duration::from_millis(300);
 
 pub(super) async fn add(context: &mut Context, nodes: &RaftNodes, address: &Address, limit: Duration) -> Result<(), Failure> {
@@ -39,7 +40,7 @@ pub(super) async fn replace(
     limit: Duration,
     force: bool,
 ) -> Result<(), Failure> {
-    let itself = || Failure::error(format!("A node that comes back to {old} without its files takes its own place by itself: start it"));
+    let itself = || Failure::error(format!("Cannot replace {old} with itself: start the node; it rejoins even without its files"));
     if old == new {
         return Err(itself());
     }
@@ -48,7 +49,7 @@ pub(super) async fn replace(
     if nodes.listed_as(view.best()?, new, Deadline::after(LIMIT)).await.contains(&gone.as_str()) {
         return Err(itself());
     }
-    let question = format!("Are you sure you want to replace {gone} by {come} in the Raft cluster?");
+    let question = format!("Are you sure you want to replace {gone} with {come} in the Raft cluster?");
     confirm(context, &question, force, "replace").await?;
     join(context, nodes, &view, new, limit).await?;
     take_out(context, nodes, &gone).await
@@ -62,13 +63,13 @@ pub(super) async fn transfer(context: &mut Context, nodes: &RaftNodes, to: Optio
         None => None,
     };
     if wanted.as_ref().is_some_and(|wanted| *wanted == former.address) {
-        return context.console.line(format!("{} leads the Raft cluster already", former.address));
+        return context.console.line(format!("{} is already the Raft leader", former.address));
     }
     let to = match &wanted {
         None => None,
         Some(wanted) => {
             let voter = former.peers.iter().find(|peer| peer.address == *wanted && peer.voter && !peer.absent);
-            Some(voter.ok_or_else(|| Failure::error(format!("{wanted} does not vote: it cannot lead")))?.id)
+            Some(voter.ok_or_else(|| Failure::error(format!("{wanted} is not a voter and cannot become the Raft leader")))?.id)
         }
     };
     let handed_over = |view: &View| match (&wanted, view.leader()) {
@@ -76,12 +77,12 @@ pub(super) async fn transfer(context: &mut Context, nodes: &RaftNodes, to: Optio
         (None, Some(leader)) => leader.id != former.id,
         (_, None) => false,
     };
-    let view = carry_out(nodes, &Request::Transfer { to }, handed_over, "the leader has not handed over").await?;
+    let view = carry_out(nodes, &Request::Transfer { to }, handed_over, "leadership was not transferred").await?;
     let leader = view.leader().map_or_else(String::new, |leader| leader.address.clone());
     context.console.line(format!("Success: {leader} leads the Raft cluster"))
 }
 
-/// Waits until the node votes. Nobody but the node itself can ask to be a member, so this only sees to it that it will.
+/// Waits until the node is a voter. Only the node itself can request membership, so this just checks that it is able to.
 async fn join(context: &mut Context, nodes: &RaftNodes, view: &View, address: &Address, limit: Duration) -> Result<(), Failure> {
     let best = view.best()?;
     let answer = nodes.ask(address, &Request::Discover, Deadline::after(LIMIT)).await;
@@ -91,20 +92,20 @@ async fn join(context: &mut Context, nodes: &RaftNodes, view: &View, address: &A
         _ => member_at(nodes, best, address).await.unwrap_or_else(|_| address.to_string()),
     };
     if view.leader().is_some_and(|leader| votes(leader, &name)) {
-        return context.console.line(format!("{name} is a member of the Raft cluster already, and votes"));
+        return context.console.line(format!("{name} is already a voting member of the Raft cluster"));
     }
     let others = members(best).join(", ");
     match answer {
         Ok(Response::Identity(identity)) => can_join(nodes, &identity, best, &others).await.map_err(Failure::error)?,
-        Ok(_) => return Err(Failure::error(format!("What answers at {name} makes no sense"))),
+        Ok(_) => return Err(Failure::error(format!("Unexpected response from {name}"))),
         Err(problem) => {
             return Err(Failure::error(format!(
-                "Nobody answers at {name}: {problem}\n\nhint: nodes join by themselves. Start an agent or `quorate raft-controller` \
-                 there with `raft.self_addr: {name}`, the same password, and `raft.partner_addrs` that name members: {others}"
+                "Cannot reach {name}: {problem}\n\nhint: nodes join automatically. Start an agent or `quorate raft-controller` \
+                 there with `raft.self_addr: {name}`, the same password, and existing members in `raft.partner_addrs`: {others}"
             )));
         }
     }
-    context.console.line(format!("{name} is there and joins by itself; waiting until it votes"))?;
+    context.console.line(format!("{name} is running and joins automatically; waiting until it is a voter"))?;
     let end = Deadline::after(limit);
     loop {
         let view = nodes.look(end).await;
@@ -114,18 +115,18 @@ async fn join(context: &mut Context, nodes: &RaftNodes, view: &View, address: &A
             }
             Some(leader) => match leader.peers.iter().find(|peer| peer.address == name && !peer.absent) {
                 Some(peer) => format!("it has {} of {} entries", peer.match_index.unwrap_or(0), leader.last_index),
-                None => "it has not asked the leader yet; its log says why".to_owned(),
+                None => "it has not sent a join request to the leader; check its log".to_owned(),
             },
             None => "the Raft cluster has no leader".to_owned(),
         };
         if end.remaining() <= PAUSE {
-            return Err(Failure::error(format!("{name} does not vote after {} seconds: {problem}", limit.as_secs())));
+            return Err(Failure::error(format!("{name} is not a voter after {} seconds: {problem}", limit.as_secs())));
         }
         sleep(PAUSE).await;
     }
 }
 
-/// Whether a node will become a member without anybody's help; if not, why.
+/// Checks that a node will join without intervention.
 async fn can_join(nodes: &RaftNodes, identity: &Identity, best: &Status, members: &str) -> Result<(), String> {
     let name = &identity.address;
     match identity.cluster {
@@ -141,18 +142,18 @@ async fn can_join(nodes: &RaftNodes, identity: &Identity, best: &Status, members
                     return Ok(());
                 }
             }
-            Err(format!("{name} knows no member of this Raft cluster\n\nhint: put members into its `raft.partner_addrs`: {members}"))
+            Err(format!("{name} has no partner in this Raft cluster\n\nhint: add members to its `raft.partner_addrs`: {members}"))
         }
     }
 }
 
 async fn take_out(context: &mut Context, nodes: &RaftNodes, name: &str) -> Result<(), Failure> {
     let gone = |view: &View| view.leader().is_some_and(|leader| !leader.changing && !members(leader).contains(&name));
-    carry_out(nodes, &Request::Remove { address: name.to_owned() }, gone, &format!("{name} is not removed")).await?;
+    carry_out(nodes, &Request::Remove { address: name.to_owned() }, gone, &format!("{name} was not removed")).await?;
     context.console.line(format!("Success: {name} is removed from the Raft cluster"))
 }
 
-/// Asks the leader, whoever that is just then, until it is `done`. A refusal is the end of it.
+/// Sends the request to the current leader until `done` holds. A rejection is final.
 async fn carry_out(nodes: &RaftNodes, request: &Request, done: impl Fn(&View) -> bool, failed: &str) -> Result<View, Failure> {
     let end = Deadline::after(LIMIT);
     loop {
@@ -164,14 +165,14 @@ async fn carry_out(nodes: &RaftNodes, request: &Request, done: impl Fn(&View) ->
         let problem = match leader {
             None => no_leader(&view).to_string(),
             Some(leader) => match nodes.ask(&leader, request, end).await {
-                Ok(Response::Done) => "the leader agreed, and it has not happened yet".to_owned(),
+                Ok(Response::Done) => "the leader accepted the request but has not completed it".to_owned(),
                 Ok(Response::Refused(problem)) => return Err(Failure::error(problem)),
                 Ok(Response::Unknown(problem)) | Err(problem) => problem,
-                Ok(_) => "the leader's answer makes no sense".to_owned(),
+                Ok(_) => "unexpected response from the leader".to_owned(),
             },
         };
         if end.remaining() <= PAUSE {
-            return Err(Failure::error(format!("In {} seconds {failed}: {problem}", LIMIT.as_secs())));
+            return Err(Failure::error(format!("Timed out after {} seconds, {failed}: {problem}", LIMIT.as_secs())));
         }
         sleep(PAUSE).await;
     }

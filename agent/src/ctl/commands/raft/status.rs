@@ -1,5 +1,4 @@
-//! `raft status`: as a table for people, as JSON or YAML with everything, and as the lines that scripts know from the
-//! `syncobj_admin` of Patroni's Raft library.
+//! `raft status`: a table, full JSON or YAML, or the format of `syncobj_admin` from Patroni's Raft library.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,21 +9,21 @@ use dcs_raft::transport::Address;
 use serde_json::{Value, json};
 
 use crate::config::yaml;
+use crate::console::failure::Failure;
 use crate::ctl::context::Context;
-use crate::ctl::failure::Failure;
-use crate::ctl::output::{EmptyValues, Format, Listing};
 use crate::ctl::raft_nodes::{RaftNodes, Seen, View};
-use crate::ctl::table::Align;
-use crate::python;
-use crate::raft_json::{log_entries, status_json};
+use crate::ctl::render::output::{EmptyValues, Format, Listing};
+use crate::ctl::render::table::Align;
+use crate::format::python;
+use crate::format::raft_json::{log_entries, status_json};
 
-/// How long all nodes together may take.
+/// Timeout for polling all nodes.
 const LOOK: Duration = Duration::from_secs(10);
 
 /// How the status is shown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shown {
-    /// As a list of the members, or as everything that the nodes say.
+    /// As a member list, or as the full status of each node.
     As(Format),
     /// As the sorted lines of `syncobj_admin -status`.
     Syncobj,
@@ -63,7 +62,7 @@ fn render(view: &View, best: &Status, shown: Shown) -> String {
     }
 }
 
-/// What every node that was asked says of itself.
+/// The full status of every polled node.
 fn everything(view: &View) -> Value {
     let one = |seen: &Seen| match &seen.status {
         Ok(status) => status_json(status),
@@ -134,17 +133,17 @@ fn peer_row(view: &View, best: &Status, peer: &PeerStatus) -> Vec<Value> {
 fn notes(view: &View, best: &Status) -> Vec<String> {
     let mut notes = Vec::new();
     match &best.leader {
-        None => notes.push(format!("{} knows of no leader: nothing can be written", best.address)),
-        Some(_) if !best.has_quorum => notes.push(format!("{} does not hear from a majority: nothing can be written", best.address)),
-        Some(leader) if view.leader().is_none() => notes.push(format!("this is what {} sees; its leader is {leader}", best.address)),
+        None => notes.push(format!("{} knows of no leader: writes are unavailable", best.address)),
+        Some(_) if !best.has_quorum => notes.push(format!("{} has no quorum: writes are unavailable", best.address)),
+        Some(leader) if view.leader().is_none() => notes.push(format!("this is the view of {}; its leader is {leader}", best.address)),
         Some(_) => {}
     }
     if best.changing {
-        notes.push("a change of the members is under way".to_owned());
+        notes.push("a membership change is in progress".to_owned());
     }
     for seen in &view.nodes {
         match &seen.status {
-            Err(problem) => notes.push(format!("{} does not say how it is: {problem}", seen.address)),
+            Err(problem) => notes.push(format!("cannot get the status of {}: {problem}", seen.address)),
             Ok(status) if status.cluster != best.cluster => {
                 notes.push(format!("{} belongs to another Raft cluster, {}", seen.address, status.cluster));
             }

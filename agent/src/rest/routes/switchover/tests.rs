@@ -1,4 +1,4 @@
-//! The checks, row by row.
+//! Tests of the request checks.
 
 use dcs_core::model::{Leader, MemberRecord, Revision, SyncRecord, SyncState};
 use serde_json::json;
@@ -153,8 +153,20 @@ fn outcomes_in_words() {
         (&led, Kind::Failover, Some(&c), 200, "Failed over to \"b\" instead of \"c\""),
         (&Outcome::Failed, Kind::Switchover, None, 503, "Switchover failed"),
         (&Outcome::Failed, Kind::Failover, Some(&c), 503, "Failover failed"),
-        (&Outcome::Unknown, Kind::Switchover, None, 503, "Switchover status unknown"),
-        (&Outcome::Unknown, Kind::Failover, Some(&c), 503, "Failover status unknown"),
+        (
+            &Outcome::Unknown(Duration::from_secs(20)),
+            Kind::Switchover,
+            None,
+            503,
+            "Switchover status unknown after 20 seconds; operation may still be in progress",
+        ),
+        (
+            &Outcome::Unknown(Duration::from_secs(20)),
+            Kind::Failover,
+            Some(&c),
+            503,
+            "Failover status unknown after 20 seconds; operation may still be in progress",
+        ),
     ] {
         let (found, sentence) = outcome.sentence(kind, candidate);
         assert_eq!((found.as_u16(), sentence.as_str()), (status, text));

@@ -1,8 +1,7 @@
-//! Watching who leads, after the failover key was written.
+//! Waits for the outcome after the failover key is written.
 //!
-//! The engine of this node is woken by every change of the leader key and reads the cluster then; its view is looked at
-//! as soon as there is a new one. Once a second the cluster is read anew, for stores that do not wake and for an engine
-//! that is busy.
+//! Each change of the leader key wakes the engine, and each new view is checked immediately. The cluster is also read once a second, for
+//! stores without a watch and for a busy engine.
 
 use std::time::Duration;
 
@@ -12,42 +11,41 @@ use tokio::time::Instant;
 
 use crate::rest::app::App;
 
-/// How often the cluster is read without being woken, and how long the store may go on showing the time before the
-/// key was written.
+/// The polling interval, and how long the store may still return data from before the write.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// What became of a request.
+/// The outcome of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     /// This member leads now.
     Led(MemberName),
-    /// The request is gone and nobody else leads.
+    /// The request is gone and the leader has not changed.
     Failed,
-    /// The time is over.
-    Unknown,
+    /// The wait timed out after this time.
+    Unknown(Duration),
 }
 
-/// What one view says about a request.
+/// The state of a request in one view.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Glimpse {
-    /// Somebody else leads.
+enum Observation {
+    /// Another member leads.
     Led(MemberName),
     /// The request is there.
     Pending,
-    /// The request is gone, and nobody else leads.
+    /// The request is gone and no other member leads.
     Gone,
 }
 
-/// Looks at `view`, where `before` led when the request was made.
-fn look(view: &ClusterView, before: Option<&MemberName>) -> Glimpse {
+/// Classifies `view`. `before` was the leader when the request was made.
+fn look(view: &ClusterView, before: Option<&MemberName>) -> Observation {
     match view.leader_name() {
-        Some(leader) if Some(leader) != before => Glimpse::Led(leader.clone()),
-        _ if view.failover.is_none() => Glimpse::Gone,
-        _ => Glimpse::Pending,
+        Some(leader) if Some(leader) != before => Observation::Led(leader.clone()),
+        _ if view.failover.is_none() => Observation::Gone,
+        _ => Observation::Pending,
     }
 }
 
-/// Waits until somebody other than `before` leads, the request is gone, or the time is over. Cancel safe: it only reads.
+/// Waits until a member other than `before` leads, the request is gone, or the wait times out. Cancel safe: it only reads.
 pub(super) async fn until_done(app: &App, before: Option<MemberName>, candidate: Option<&MemberName>) -> Outcome {
     let loop_wait = app.handle.snapshot().settings.global.loop_wait;
     let started = Instant::now();
@@ -63,11 +61,11 @@ pub(super) async fn until_done(app: &App, before: Option<MemberName>, candidate:
             let snapshot = snapshots.borrow_and_update().clone();
             let view = snapshot.view.as_ref().filter(|_| snapshot.view_loaded_at.is_some_and(|at| at > written_at));
             match view.map(|view| look(view, before.as_ref())) {
-                Some(Glimpse::Led(by)) => return Outcome::Led(by),
-                Some(Glimpse::Pending) => seen = true,
-                // Worth a look of our own: that view may have been on its way while the key was written.
-                Some(Glimpse::Gone) if seen => next_load = Instant::now(),
-                Some(Glimpse::Gone) | None => {}
+                Some(Observation::Led(by)) => return Outcome::Led(by),
+                Some(Observation::Pending) => seen = true,
+                // Read the store again: that view may predate the write.
+                Some(Observation::Gone) if seen => next_load = Instant::now(),
+                Some(Observation::Gone) | None => {}
             }
         }
         changed = tokio::select! {
@@ -75,8 +73,8 @@ pub(super) async fn until_done(app: &App, before: Option<MemberName>, candidate:
             () = tokio::time::sleep_until(next_load.min(end)) => false,
         };
         if Instant::now() >= end {
-            tracing::debug!("Nobody else than {before:?} leads yet, {candidate:?} was wanted");
-            return Outcome::Unknown;
+            tracing::debug!("Timed out waiting for a leader other than {before:?}; the candidate was {candidate:?}");
+            return Outcome::Unknown(end - started);
         }
         if Instant::now() < next_load {
             continue;
@@ -86,10 +84,10 @@ pub(super) async fn until_done(app: &App, before: Option<MemberName>, candidate:
             Ok(view) => {
                 app.wake_if_new(&view);
                 match look(&view, before.as_ref()) {
-                    Glimpse::Led(by) => return Outcome::Led(by),
-                    Glimpse::Pending => seen = true,
-                    Glimpse::Gone if seen || started.elapsed() >= PERIOD => return Outcome::Failed,
-                    Glimpse::Gone => {}
+                    Observation::Led(by) => return Outcome::Led(by),
+                    Observation::Pending => seen = true,
+                    Observation::Gone if seen || started.elapsed() >= PERIOD => return Outcome::Failed,
+                    Observation::Gone => {}
                 }
             }
             Err(error) => tracing::debug!("While waiting for a new leader: {}", error.chain()),
@@ -117,12 +115,12 @@ mod tests {
     fn somebody_else_leading_is_what_counts() {
         let (a, b) = (MemberName::from("a"), MemberName::from("b"));
         for pending in [false, true] {
-            assert_eq!(look(&view(Some("b"), pending), Some(&a)), Glimpse::Led(b.clone()));
-            assert_eq!(look(&view(Some("b"), pending), None), Glimpse::Led(b.clone()));
+            assert_eq!(look(&view(Some("b"), pending), Some(&a)), Observation::Led(b.clone()));
+            assert_eq!(look(&view(Some("b"), pending), None), Observation::Led(b.clone()));
         }
         for leader in [Some("a"), None] {
-            assert_eq!(look(&view(leader, true), Some(&a)), Glimpse::Pending);
-            assert_eq!(look(&view(leader, false), Some(&a)), Glimpse::Gone);
+            assert_eq!(look(&view(leader, true), Some(&a)), Observation::Pending);
+            assert_eq!(look(&view(leader, false), Some(&a)), Observation::Gone);
         }
     }
 }

@@ -84,8 +84,8 @@ fn a_minority_is_shown_as_it_is() {
     };
     let text = text(&view, Shown::As(Format::Pretty));
     assert!(text.contains("| 10.0.0.3:2222 | 0000000000000003 | candidate |"), "{text}");
-    assert!(text.contains(" 10.0.0.3:2222 knows of no leader: nothing can be written\n"), "{text}");
-    assert!(text.contains(" 10.0.0.1:2222 does not say how it is: timed out\n"), "{text}");
+    assert!(text.contains(" 10.0.0.3:2222 knows of no leader: writes are unavailable\n"), "{text}");
+    assert!(text.contains(" cannot get the status of 10.0.0.1:2222: timed out\n"), "{text}");
 }
 
 #[test]
@@ -104,5 +104,5 @@ fn a_node_of_another_cluster_and_a_full_disk_are_pointed_out() {
 #[test]
 fn nobody_there_is_an_error_that_names_everybody() {
     let view = View { nodes: vec![Seen { address: "a:1".to_owned(), status: Err("refused".to_owned()) }] };
-    assert_eq!(view.best().unwrap_err().to_string(), "No node of the Raft cluster answers: a:1: refused");
+    assert_eq!(view.best().unwrap_err().to_string(), "Cannot reach any node of the Raft cluster: a:1: refused");
 }

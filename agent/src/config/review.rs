@@ -1,0 +1,204 @@
+//! Reviews a dynamic configuration. The agents accept any document, as Patroni does, and fall back to defaults. This module says where.
+
+use std::collections::BTreeSet;
+
+use ha_engine::postgres::value::guc_text;
+use ha_engine::postgres::{catalog, cluster_wide};
+use ha_engine::settings::{GlobalConfig, values};
+use serde_json::{Map, Value};
+
+use super::{merge, schema, secrets};
+
+/// The limit of mistakes in one review.
+const MOST: usize = 50;
+
+/// The longest value that a message quotes, in characters.
+const QUOTED: usize = 60;
+
+/// One finding.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Mistake {
+    /// The key, what is wrong, and the effect.
+    pub(crate) text: String,
+    /// A value is not used as written. Otherwise a key is only unknown.
+    pub(crate) is_invalid: bool,
+}
+
+/// What a value must be.
+#[derive(Clone, Copy)]
+enum Wanted {
+    Switch,
+    Mode,
+    Number,
+    Count,
+    Seconds,
+    Mapping,
+    List,
+}
+
+impl Wanted {
+    /// What is expected, if `value` is something else.
+    fn complaint(self, value: &Value) -> Option<&'static str> {
+        let at_least_zero = |unit| values::int(value, unit).is_some_and(|number| number >= 0);
+        let (fits, wanted) = match self {
+            Self::Switch => (values::bool_word(value).is_some(), "true or false"),
+            Self::Mode => (values::bool_word(value).is_some() || values::text(value).eq_ignore_ascii_case("quorum"), "on, off or quorum"),
+            Self::Number => (values::int(value, None).is_some(), "a whole number without a unit"),
+            Self::Count => (at_least_zero(None), "0 or a positive whole number without a unit"),
+            Self::Seconds => (at_least_zero(Some("s")), "a duration"),
+            Self::Mapping => (value.is_object() || !values::is_set(value), "a mapping"),
+            Self::List => (value.is_array() || !values::is_set(value), "a list"),
+        };
+        (!fits).then_some(wanted)
+    }
+}
+
+/// Each key, what it must be, and the effect of anything else.
+const RULES: [(&str, Wanted, &str); 24] = [
+    ("synchronous_mode", Wanted::Mode, "synchronous replication is off"),
+    ("synchronous_mode_strict", Wanted::Switch, "strict mode is off"),
+    ("synchronous_node_count", Wanted::Count, "1 is used"),
+    ("failsafe_mode", Wanted::Switch, "failsafe mode is off"),
+    ("pause", Wanted::Switch, "the cluster is not paused"),
+    ("check_timeline", Wanted::Switch, "timelines are not checked"),
+    ("manage_synchronized_standby_slots", Wanted::Switch, "it is off"),
+    ("maximum_lag_on_failover", Wanted::Number, "1048576 bytes are used"),
+    ("maximum_lag_on_syncnode", Wanted::Number, "the lag is not limited"),
+    ("max_timelines_history", Wanted::Count, "the whole history is kept"),
+    ("primary_start_timeout", Wanted::Count, "300 seconds are used"),
+    ("master_start_timeout", Wanted::Count, "300 seconds are used"),
+    ("primary_stop_timeout", Wanted::Number, "there is no timeout"),
+    ("master_stop_timeout", Wanted::Number, "there is no timeout"),
+    ("primary_race_backoff", Wanted::Count, "there is no backoff"),
+    ("member_slots_ttl", Wanted::Seconds, "30 minutes are used"),
+    ("slots", Wanted::Mapping, "there are no permanent slots, and existing ones are dropped"),
+    ("ignore_slots", Wanted::List, "no slot is ignored, and unknown ones are dropped"),
+    ("standby_cluster", Wanted::Mapping, "this is not a standby cluster"),
+    ("quorate.sync_second_site", Wanted::Switch, "it is off"),
+    ("postgresql.use_slots", Wanted::Switch, "replication slots are not used"),
+    ("postgresql.use_pg_rewind", Wanted::Switch, "any other text counts as true"),
+    ("postgresql.remove_data_directory_on_rewind_failure", Wanted::Switch, "any other text counts as true"),
+    ("postgresql.remove_data_directory_on_diverged_timelines", Wanted::Switch, "any other text counts as true"),
+];
+
+fn invalid(text: String) -> Mistake {
+    Mistake { text, is_invalid: true }
+}
+
+fn unknown(text: String) -> Mistake {
+    Mistake { text, is_invalid: false }
+}
+
+fn quoted(value: &Value) -> String {
+    values::text(value).chars().take(QUOTED).collect()
+}
+
+fn at<'a>(document: &'a Map<String, Value>, path: &str) -> Option<&'a Value> {
+    let mut keys = path.split('.');
+    let first = document.get(keys.next()?)?;
+    keys.try_fold(first, |value, key| value.get(key)).filter(|value| !value.is_null())
+}
+
+/// The invalid values and probable typos in `document`.
+pub(crate) fn mistakes(document: &Map<String, Value>) -> Vec<Mistake> {
+    const UNUSABLE: &str = "the agents keep their previous timings and PostgreSQL settings until it is corrected";
+    let timings = GlobalConfig::from_document(document).map_or_else(|error| vec![format!("{error}: {UNUSABLE}")], |(_, warnings)| warnings);
+    let merged = merge::effective(document, &Map::new())
+        .map_or_else(|error| vec![format!("{}: {UNUSABLE}", error.problem)], |merged| merged.warnings);
+    let by_rule = RULES.iter().filter_map(|(key, wanted, effect)| {
+        let value = at(document, key)?;
+        let complaint = wanted.complaint(value)?;
+        let effect = if matches!(wanted, Wanted::Count | Wanted::Seconds) && values::text(value).starts_with('-') {
+            "it counts as 0"
+        } else {
+            effect
+        };
+        Some(format!("`{key}` is {}, and must be {complaint}: {effect}", quoted(value)))
+    });
+    let local_only = merge::LOCAL_ONLY.iter().filter(|key| at(document, &format!("postgresql.{key}")).is_some());
+    let local_only = local_only.map(|key| format!("`postgresql.{key}` is ignored here: it belongs in each node's own file"));
+    let values = timings.into_iter().chain(merged).chain(by_rule).map(invalid);
+    let keys = schema::misspelt_dynamic_keys(document).into_iter().chain(local_only).map(unknown);
+    let all = values.chain(keys).chain(parameters(document).filter_map(|(name, value)| parameter(name, value)));
+    all.take(MOST).map(|mistake| Mistake { text: secrets::hide_in_urls(&mistake.text), ..mistake }).collect()
+}
+
+/// The server parameters of all roles.
+fn parameters(document: &Map<String, Value>) -> impl Iterator<Item = (&String, &Value)> {
+    let sections = document.get("postgresql").and_then(Value::as_object).into_iter().flatten();
+    sections.filter(|(key, _)| *key == "parameters" || key.starts_with("parameters_")).filter_map(|(_, value)| value.as_object()).flatten()
+}
+
+fn parameter(name: &str, value: &Value) -> Option<Mistake> {
+    // Extensions define the names with a dot. Merging reports what is wrong with a cluster-wide value first.
+    if name.contains('.')
+        || cluster_wide::find(name).is_some_and(|parameter| parameter.accept(value).is_err() || name.eq_ignore_ascii_case("wal_level"))
+    {
+        return None;
+    }
+    if catalog::is_known(name) {
+        let effect = catalog::effect_of_invalid(name, &guc_text(value)?)?;
+        return Some(invalid(format!("the parameter `{name}` = {} {effect}", quoted(value))));
+    }
+    let guess = schema::nearest(&name.to_ascii_lowercase(), catalog::names(), 2).map(|near| format!("; did you mean `{near}`?"));
+    let name = secrets::hide(name);
+    Some(unknown(format!("unknown parameter `{name}` is left out unless the installed PostgreSQL has it{}", guess.unwrap_or_default())))
+}
+
+/// The parameters whose change from `before` to `after` needs a restart of PostgreSQL.
+pub(crate) fn restarts(before: &Map<String, Value>, after: &Map<String, Value>) -> BTreeSet<String> {
+    let settings = |document| -> BTreeSet<(String, Option<String>)> {
+        let restarting = parameters(document).filter(|(name, _)| catalog::needs_restart(name));
+        restarting.map(|(name, value)| (name.to_ascii_lowercase(), guc_text(value))).collect()
+    };
+    settings(before).symmetric_difference(&settings(after)).map(|(name, _)| name.clone()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn each_mistake_names_its_key_and_its_effect() {
+        let parameter = |name: &str, value: Value| json!({"postgresql": {"parameters": {name: value}}});
+        for (document, is_invalid, words) in [
+            (json!({"synchronous_mode": "qourum"}), true, "is qourum, and must be on, off or quorum: synchronous replication is off"),
+            (json!({"ttl": "abc"}), true, "keep their previous timings"),
+            (json!({"ttl": 30, "loop_wait": 25}), true, "loop_wait"),
+            (json!({"maximum_lag_on_failover": "16MB"}), true, "1048576 bytes are used"),
+            (json!({"synchronous_node_count": -1}), true, "it counts as 0"),
+            (json!({"slots": ["a"]}), true, "existing ones are dropped"),
+            (json!({"quorate": {"hang_timeout": "soon"}}), true, "quorate.hang_timeout"),
+            (json!({"postgresql": {"parameters": 1}}), true, "is not a dictionary"),
+            (json!({"postgresql": {"parameters_primary": {"max_connections": 200}}}), true, "cannot depend on the role"),
+            (parameter("max_connections", json!(3)), true, "defaulting to 100"),
+            (parameter("work_mem", json!("lots")), true, "left out of postgresql.conf"),
+            (parameter("work_mem", json!(1)), true, "64 is used"),
+            (parameter("work_meme", json!("1MB")), false, "did you mean `work_mem`?"),
+            (json!({"synchronus_mode": true}), false, "unknown key `synchronus_mode` is ignored; did you mean `synchronous_mode`?"),
+            (json!({"postgresql": {"use_pg_rewnid": true}}), false, "did you mean `use_pg_rewind`?"),
+            (json!({"postgresql": {"listen": "x"}}), false, "each node's own file"),
+        ] {
+            let found = mistakes(document.as_object().unwrap());
+            assert!(matches!(&found[..], [one] if one.is_invalid == is_invalid && one.text.contains(words)), "{document}: {found:?}");
+        }
+    }
+
+    #[test]
+    fn a_sound_document_has_no_mistakes_and_a_change_lists_its_restarts() {
+        let document = |parameters: Value| {
+            let postgresql = json!({"use_slots": true, "parameters": parameters, "wal_g": {"command": "x"}});
+            json!({"ttl": 30, "synchronous_mode": "Quorum", "member_slots_ttl": "5min", "owner": "team", "postgresql": postgresql})
+        };
+        let before =
+            document(json!({"wal_level": "hot_standby", "hot_standby": true, "shared_buffers": "1GB", "work_mem": "4MB", "my.ext": 1}));
+        let after = document(json!({"wal_level": "hot_standby", "hot_standby": true, "Max_Connections": 200, "work_mem": "8MB"}));
+        assert_eq!(mistakes(before.as_object().unwrap()), []);
+        assert_eq!(
+            Vec::from_iter(restarts(before.as_object().unwrap(), after.as_object().unwrap())),
+            ["max_connections", "shared_buffers"]
+        );
+    }
+}

@@ -1,0 +1,12 @@
+//! Typed views of the configuration sections, one file each.
+
+pub(super) mod address;
+pub(super) mod bootstrap;
+pub(super) mod ctl;
+pub(super) mod log;
+pub(super) mod postgresql;
+pub(super) mod rest_api;
+pub(super) mod router;
+pub(super) mod store;
+pub(super) mod tags;
+pub(super) mod watchdog;

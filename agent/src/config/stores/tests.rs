@@ -1,0 +1,120 @@
+use std::time::Duration;
+
+use dcs_core::BootClock;
+use dcs_core::keys::ClusterPath;
+
+use super::*;
+use crate::config::{Environment, LocalConfig};
+
+const TIMING: Timing = Timing { ttl: Duration::from_secs(30), loop_wait: Duration::from_secs(10), retry_timeout: Duration::from_secs(10) };
+
+/// A section of each store, as short as it can be, with the one option that a test exchanges.
+fn settings(sections: &str) -> StoreSettings {
+    let text = format!("{{scope: demo, name: n1, {sections}}}");
+    let environment = Environment::read([("PATRONI_CONFIGURATION", text.as_str())]);
+    LocalConfig::load(None, environment).expect("YAML").store().expect("a section of a store")
+}
+
+/// Each store's minimal section, and an invalid one with the offending option.
+const SECTIONS: &[(&str, &str, &str)] = &[
+    ("consul", "host: 'h:8500'", "scheme: ftp"),
+    ("etcd", "host: h", "host: 'h:x'"),
+    ("etcd3", "host: h", "host: 'h:x'"),
+    ("exhibitor", "hosts: [h], port: 8181", "hosts: [h], port: x"),
+    ("kubernetes", "labels: {a: b}", "labels: b"),
+    ("raft", "partner_addrs: ['h:2222']", "partner_addrs: h"),
+    ("zookeeper", "hosts: 'h:2181'", "hosts: 'h:x'"),
+];
+
+#[test]
+fn every_store_of_the_list_is_built_in_and_tested_here() {
+    let mut tested: Vec<&str> = SECTIONS.iter().map(|(section, _, _)| *section).collect();
+    tested.sort_unstable();
+    assert_eq!(available(), tested);
+}
+
+#[tokio::test]
+async fn every_store_opens_for_an_agent_and_for_the_control_tool_and_sends_nothing() {
+    for (section, options, _) in SECTIONS {
+        let settings = settings(&format!("{section}: {{{options}}}"));
+        check(&settings).expect("usable");
+        let clock: Arc<dyn Clock> = Arc::new(BootClock);
+        let mut opened = open(&settings, TIMING, Arc::clone(&clock)).await.expect("open");
+        assert_eq!(opened.dcs.store_name(), *section);
+        opened.access.follow(&settings).await.expect("nothing changed");
+        open_for_control_tool(&settings, Some(0), TIMING, clock).await.expect("open");
+    }
+}
+
+#[tokio::test]
+async fn an_unusable_option_is_named_with_its_section_by_every_store() {
+    for (section, usable, unusable) in SECTIONS {
+        let usable = settings(&format!("{section}: {{{usable}}}"));
+        let unusable = settings(&format!("{section}: {{{unusable}}}"));
+        let error = check(&unusable).expect_err("unusable").to_string();
+        assert!(error.contains(&format!("`{section}.")), "{error}");
+        let mut opened = open(&usable, TIMING, Arc::new(BootClock)).await.expect("open");
+        let refused = opened.access.follow(&unusable).await.expect_err("unusable").to_string();
+        assert_eq!(refused, error, "a reload says what the start says");
+    }
+}
+
+#[tokio::test]
+async fn a_reload_does_not_change_the_store() {
+    let mut opened = open(&settings("etcd3: {host: h}"), TIMING, Arc::new(BootClock)).await.expect("open");
+    let error = opened.access.follow(&settings("raft: {partner_addrs: ['h:1']}")).await.expect_err("another store").to_string();
+    assert!(error.contains("`etcd3` stays in use until the agent is restarted"), "{error}");
+}
+
+#[tokio::test]
+async fn a_reload_does_not_bring_the_passwords_of_other_servers() {
+    for (section, before, after, is_followed) in [
+        ("etcd3", "hosts: [a, b]", "hosts: [b, c], username: u, password: p", true),
+        ("etcd3", "hosts: [a, b]", "hosts: [c, d], username: u, password: p", false),
+        ("etcd3", "srv: example.com", "srv: example.com, username: u, password: p", true),
+        ("etcd", "host: a", "host: a, protocol: https", false),
+        ("consul", "host: a", "host: 'a:8500', token: t", true),
+        ("consul", "host: a", "host: b, token: t", false),
+        ("consul", "host: a", "host: a, dc: north, token: t", false),
+        ("zookeeper", "hosts: [a, b]", "hosts: [b, c], auth_data: {digest: 'u:p'}", true),
+        ("zookeeper", "hosts: [a]", "hosts: [a], use_ssl: true", false),
+        ("exhibitor", "hosts: [a], port: 1", "hosts: [b], port: 1", false),
+        ("kubernetes", "labels: {a: b}", "labels: {a: b}, context: another", false),
+    ] {
+        let mut opened = open(&settings(&format!("{section}: {{{before}}}")), TIMING, Arc::new(BootClock)).await.expect("open");
+        match opened.access.follow(&settings(&format!("{section}: {{{after}}}"))).await {
+            Ok(()) => assert!(is_followed, "{section}: {after}"),
+            Err(error) => assert!(!is_followed && error.problem.contains("changed; restart to use them"), "{section}: {after}: {error}"),
+        }
+    }
+}
+
+#[tokio::test]
+async fn servers_that_are_replaced_one_by_one_are_still_the_same_store() {
+    let mut opened = open(&settings("etcd3: {hosts: [a, b]}"), TIMING, Arc::new(BootClock)).await.expect("open");
+    for hosts in ["b, c", "c, d"] {
+        opened.access.follow(&settings(&format!("etcd3: {{hosts: [{hosts}]}}"))).await.expect("one of them is known");
+    }
+}
+
+/// Must hold: C2-1, C2-2
+#[test]
+fn keys_begin_with_the_namespace_and_the_name_of_the_cluster() {
+    for (namespace, prefix) in [("namespace: /db/,", "/db/demo/"), ("", "/service/demo/")] {
+        let settings = settings(&format!("{namespace} etcd3: {{host: h}}"));
+        let path = ClusterPath::new(settings.namespace.as_deref(), &settings.scope);
+        assert_eq!(path.prefix(), prefix);
+    }
+}
+
+#[tokio::test]
+async fn a_ready_store_replaces_the_configured_ones() {
+    let text = "{scope: demo, name: n1, etcd3: {host: h}, raft: {partner_addrs: ['h:1']}}";
+    let local = LocalConfig::load(None, Environment::read([("PATRONI_CONFIGURATION", text)])).expect("YAML");
+    let dcs = dcs_core::memory::Server::new(Arc::new(BootClock)).dcs(ClusterPath::new(None, "demo"), "n1".into(), TIMING);
+    let settings = crate::Agent::builder(local).dcs(dcs).registry(builtin_stores()).config().store().expect("a store");
+    assert!(settings.ignored.is_empty());
+    let mut opened = open(&settings, TIMING, Arc::new(BootClock)).await.expect("open");
+    assert_eq!(opened.dcs.store_name(), "memory");
+    opened.access.follow(&settings).await.expect("nothing changed");
+}

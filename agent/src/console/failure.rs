@@ -1,0 +1,69 @@
+//! Command failures, their messages and exit statuses.
+
+use std::io;
+
+/// Why a command failed. [`Failure::exit_status`] and [`Failure::report`] are part of the interface.
+#[derive(Debug, thiserror::Error)]
+pub enum Failure {
+    /// Something is wrong with the request, the cluster or the store; also a declined prompt.
+    #[error("{0}")]
+    Error(String),
+    /// The command line is invalid. The usage line and a hint precede the message.
+    #[error("{message}")]
+    Usage {
+        /// `Usage: …`, possibly several lines or empty.
+        usage: String,
+        /// The command to call with `--help`.
+        command: String,
+        /// What is wrong.
+        message: String,
+    },
+    /// The command line is empty. Holds the help text.
+    #[error("no command given")]
+    NothingAsked(String),
+    /// End of input or an interrupt.
+    #[error("Aborted!")]
+    Aborted,
+    /// The errors were already printed, member by member.
+    #[error("some members could not be reached")]
+    Told,
+    /// The output is closed or cannot be written.
+    #[error("cannot write the output: {0}")]
+    Output(#[source] io::Error),
+}
+
+impl Failure {
+    /// An error with this message.
+    pub fn error(message: impl Into<String>) -> Self {
+        Self::Error(message.into())
+    }
+
+    /// The exit status of the tool.
+    pub fn exit_status(&self) -> u8 {
+        match self {
+            Self::Usage { .. } | Self::NothingAsked(_) => 2,
+            _ => 1,
+        }
+    }
+
+    /// The text for standard error, if any.
+    pub fn report(&self) -> Option<String> {
+        match self {
+            Self::Error(message) => Some(format!("Error: {message}\n")),
+            Self::Usage { usage, message, .. } if usage.is_empty() => Some(format!("Error: {message}\n")),
+            Self::Usage { usage, command, message } => Some(format!("{usage}\nTry '{command} --help' for help.\n\nError: {message}\n")),
+            Self::NothingAsked(help) => Some(help.clone()),
+            Self::Aborted => Some("Aborted!\n".to_owned()),
+            Self::Told => None,
+            Self::Output(error) if error.kind() == io::ErrorKind::BrokenPipe => None,
+            Self::Output(_) => Some(format!("Error: {self}\n")),
+        }
+    }
+}
+
+/// Only output errors convert implicitly; every other I/O error gets its own message.
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Self {
+        Self::Output(error)
+    }
+}

@@ -1,0 +1,159 @@
+//! The data of the member table. It comes from the same rendering as `GET /cluster`, so the table and the API agree.
+
+use dcs_core::model::ClusterView;
+use ha_engine::settings::GlobalConfig;
+use serde_json::{Map, Value};
+
+use crate::format::cluster_json::{Modes, cluster_json};
+use crate::format::python;
+
+/// What is to be shown of one cluster, or of one group of a Citus cluster.
+#[derive(Clone, Debug, Default)]
+pub struct Summary {
+    /// The members, sorted by name.
+    pub members: Vec<MemberSummary>,
+    /// Whether it is in maintenance mode.
+    pub paused: bool,
+    /// The scheduled switchover.
+    pub switchover: Option<PlannedSwitchover>,
+}
+
+/// A scheduled switchover.
+#[derive(Clone, Debug)]
+pub struct PlannedSwitchover {
+    /// When, ISO 8601.
+    pub at: String,
+    /// The node to step down, if named.
+    pub from: Option<String>,
+    /// The node to take over, if named.
+    pub to: Option<String>,
+}
+
+/// A WAL position and its lag behind the leader.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Place {
+    /// The position as PostgreSQL writes it.
+    pub lsn: String,
+    /// How far behind the leader's last known position, in bytes.
+    pub lag: u64,
+}
+
+/// One member.
+#[derive(Clone, Debug)]
+pub struct MemberSummary {
+    /// Its name.
+    pub name: String,
+    /// What it is: `leader`, `standby_leader`, `sync_standby`, `quorum_standby` or `replica`.
+    pub role: String,
+    /// The server state; empty if unknown.
+    pub state: String,
+    /// Where PostgreSQL listens, if known.
+    pub address: Option<(String, u64)>,
+    /// The timeline; null if it is not published.
+    pub timeline: Value,
+    /// The positions of a member that does not lead; `None` for the leader.
+    pub positions: Option<Positions>,
+    /// Whether a parameter waits for a restart.
+    pub pending_restart: bool,
+    /// The parameters with a pending restart.
+    pub changes: Vec<Change>,
+    /// The scheduled restart, as published.
+    pub scheduled_restart: Map<String, Value>,
+    /// The tags, as published.
+    pub tags: Map<String, Value>,
+}
+
+/// A parameter that waits for a restart.
+#[derive(Clone, Debug)]
+pub struct Change {
+    /// The parameter.
+    pub name: String,
+    /// The value in force.
+    pub old: String,
+    /// The configured value.
+    pub new: String,
+}
+
+/// The WAL positions that a standby publishes.
+#[derive(Clone, Debug, Default)]
+pub struct Positions {
+    /// Received.
+    pub receive: Option<Place>,
+    /// Replayed.
+    pub replay: Option<Place>,
+    /// The only one that members of old versions publish.
+    pub plain: Option<Place>,
+}
+
+impl Summary {
+    /// Reads the view.
+    pub fn of(view: &ClusterView) -> Self {
+        let cluster = cluster_json(view, Modes::of_view(view, Modes::default()));
+        let members = cluster.get("members").and_then(Value::as_array);
+        let switchover = cluster.get("scheduled_switchover").and_then(Value::as_object);
+        Self {
+            members: members.into_iter().flatten().filter_map(Value::as_object).map(MemberSummary::read).collect(),
+            paused: cluster.contains_key("pause"),
+            switchover: switchover.map(|planned| PlannedSwitchover {
+                at: text(planned, "at").unwrap_or_default(),
+                from: text(planned, "from"),
+                to: text(planned, "to"),
+            }),
+        }
+    }
+}
+
+impl MemberSummary {
+    /// Whether it holds the lock.
+    pub fn leads(&self) -> bool {
+        matches!(self.role.as_str(), "leader" | "standby_leader")
+    }
+
+    /// The member to stream from, if it is tagged so.
+    pub fn replicate_from(&self) -> Option<&str> {
+        self.tags.get("replicatefrom").and_then(Value::as_str)
+    }
+
+    fn read(member: &Map<String, Value>) -> Self {
+        let object = |key: &str| member.get(key).and_then(Value::as_object).cloned().unwrap_or_default();
+        let change = |(name, change): (&String, &Value)| {
+            let value = |key: &str| change.get(key).map(python::text).unwrap_or_default();
+            Change { name: name.clone(), old: value("old_value"), new: value("new_value") }
+        };
+        let place = |prefix: &str| {
+            let lag = member.get(&format!("{prefix}lag")).and_then(Value::as_u64)?;
+            Some(Place { lsn: text(member, &format!("{prefix}lsn"))?, lag })
+        };
+        let positions = || Positions { receive: place("receive_"), replay: place("replay_"), plain: place("") };
+        Self {
+            name: text(member, "name").unwrap_or_default(),
+            role: text(member, "role").unwrap_or_default(),
+            state: text(member, "state").unwrap_or_default(),
+            address: text(member, "host").zip(member.get("port").and_then(Value::as_u64)),
+            timeline: member.get("timeline").cloned().unwrap_or_default(),
+            positions: member.contains_key("lsn").then(positions),
+            pending_restart: member.get("pending_restart").and_then(Value::as_bool).unwrap_or(false),
+            changes: object("pending_restart_reason").iter().map(change).collect(),
+            scheduled_restart: object("scheduled_restart"),
+            tags: object("tags"),
+        }
+    }
+}
+
+fn text(object: &Map<String, Value>, key: &str) -> Option<String> {
+    object.get(key).and_then(Value::as_str).map(str::to_owned)
+}
+
+/// The configured `loop_wait` in seconds, for messages. Agents use a shorter one if `ttl` requires it.
+pub fn loop_wait(view: &ClusterView) -> u32 {
+    const USUAL: u32 = 10;
+    let configured = view.config.as_ref().and_then(|config| config.data.as_ref()?.get("loop_wait"));
+    configured.and_then(|value| python::text(value).parse::<u32>().ok()).filter(|seconds| *seconds > 0).unwrap_or(USUAL)
+}
+
+/// The cluster-wide settings; from an unusable configuration, those that can be read.
+pub fn modes(view: &ClusterView) -> GlobalConfig {
+    let document = view.config.as_ref().and_then(|config| config.data.clone()).unwrap_or_default();
+    let read = |document: &Map<String, Value>| GlobalConfig::from_document(document).map(|(config, _)| config);
+    read(&document).unwrap_or_else(|_| read(&Map::new()).expect("an empty document has no unusable value").with_modes_of(&document))
+}

@@ -1,0 +1,485 @@
+//! The clap definition of `quoratectl`. Doc comments here are the help texts.
+
+#[cfg(feature = "raft")]
+pub(crate) mod raft;
+pub(crate) mod usage;
+
+use std::path::PathBuf;
+
+use clap::builder::TypedValueParser as _;
+use clap::parser::ValueSource;
+use clap::{Arg, ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum, ValueHint};
+
+use super::target::Role;
+use crate::console::completions::{self, ForTheShell};
+
+/// The command line of the tool when it is called `program`.
+pub(crate) fn definition(program: &str) -> clap::Command {
+    let flush = format!("{program} flush [OPTIONS] CLUSTER_NAME [MEMBER_NAMES]... {{restart|switchover}}");
+    let tool = Typed::command().bin_name(program).display_name(program).version(completions::version(program));
+    with_greedy_options(tool).mut_subcommand("flush", |command| command.override_usage(flush))
+}
+
+/// As in `patronictl`, an option consumes the next argument even if it begins with a dash.
+fn with_greedy_options(command: clap::Command) -> clap::Command {
+    let greedy = |argument: Arg| {
+        let takes_words = !argument.is_positional() && argument.get_action().takes_values();
+        if takes_words { argument.allow_hyphen_values(true) } else { argument }
+    };
+    command.mut_args(greedy).mut_subcommands(with_greedy_options)
+}
+
+#[derive(Debug, Parser)]
+#[command(
+    name = "quoratectl",
+    about = "Inspect and manage PostgreSQL clusters run by Quorate or Patroni",
+    args_override_self = true,
+    disable_help_subcommand = true,
+    subcommand_required = true
+)]
+pub(crate) struct Typed {
+    /// Configuration file, or directory of them
+    // An empty variable must pass the parser: it counts as unset.
+    #[arg(
+        short,
+        long,
+        value_name = "TEXT",
+        env = "PATRONICTL_CONFIG_FILE",
+        value_hint = ValueHint::AnyPath,
+        value_parser = clap::builder::OsStringValueParser::new().map(PathBuf::from)
+    )]
+    pub(crate) config_file: Option<PathBuf>,
+    /// The store to use, e.g. etcd3://host:2379/namespace
+    #[arg(short, long, visible_alias = "dcs", value_name = "TEXT", env = "DCS_URL")]
+    pub(crate) dcs_url: Option<String>,
+    /// Do not verify certificates of the REST API
+    #[arg(short = 'k', long)]
+    pub(crate) insecure: bool,
+    #[command(subcommand)]
+    pub(crate) command: TypedCommand,
+}
+
+impl Typed {
+    /// The global options. An empty variable counts as unset. An empty option does not, or a script with a missing variable would operate
+    /// on the cluster in the default file.
+    pub(crate) fn read(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let typed = Self::from_arg_matches(matches)?;
+        let counts = |option: &str, is_empty: bool| !is_empty || matches.value_source(option) == Some(ValueSource::CommandLine);
+        Ok(Self {
+            config_file: typed.config_file.filter(|path| counts("config_file", path.as_os_str().is_empty())),
+            dcs_url: typed.dcs_url.filter(|url| counts("dcs_url", url.is_empty())),
+            ..typed
+        })
+    }
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum TypedCommand {
+    #[command(flatten)]
+    OnClusters(Box<OnClusters>),
+    #[command(flatten)]
+    ForTheShell(ForTheShell),
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum OnClusters {
+    /// Demote cluster to a standby cluster
+    DemoteCluster(TypedDemoteCluster),
+    /// Generate a dsn for the provided member, defaults to a dsn of the leader
+    Dsn(TypedDsn),
+    /// Edit cluster configuration
+    EditConfig(TypedEditConfig),
+    /// Failover to a replica
+    Failover(TypedFailover),
+    /// Discard scheduled events
+    Flush(TypedFlush),
+    /// Show the history of failovers/switchovers
+    History(TypedHistory),
+    /// List the members of clusters
+    List(TypedList),
+    /// Disable auto failover
+    Pause(TypedPause),
+    /// Promote cluster, make it run standalone
+    PromoteCluster(TypedPromoteCluster),
+    /// Query a PostgreSQL member
+    Query(TypedQuery),
+    /// Inspect and manage the nodes of the embedded Raft store
+    #[cfg(feature = "raft")]
+    Raft(raft::TypedRaft),
+    /// Reinitialize cluster member
+    Reinit(TypedReinit),
+    /// Reload cluster member configuration
+    Reload(TypedReload),
+    /// Remove cluster from DCS
+    Remove(TypedRemove),
+    /// Restart cluster member
+    Restart(TypedRestart),
+    /// Resume auto failover
+    Resume(TypedPause),
+    /// Show cluster configuration
+    ShowConfig(OptionalCluster),
+    /// Switchover to a replica
+    Switchover(TypedSwitchover),
+    /// Print the members of clusters as a tree
+    Topology(TypedTopology),
+    /// Output version of quoratectl, or of the agents of a cluster
+    Version(TypedVersion),
+    /// Show the decisions that members made, and their reasons
+    Why(TypedWhy),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct OptionalCluster {
+    /// The cluster; the configured scope by default
+    #[arg(value_name = "CLUSTER_NAME")]
+    pub(crate) cluster: Option<String>,
+    #[command(flatten)]
+    pub(crate) group: Group,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct RequiredCluster {
+    /// The cluster
+    #[arg(value_name = "CLUSTER_NAME")]
+    pub(crate) cluster: String,
+    #[command(flatten)]
+    pub(crate) group: Group,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Group {
+    /// Citus group
+    #[arg(long, value_name = "INTEGER")]
+    pub(crate) group: Option<u32>,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(crate) enum TypedFormat {
+    Pretty,
+    Tsv,
+    Json,
+    Yaml,
+    Yml,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct OutputFormat {
+    /// Output format
+    #[arg(short, long, value_enum, default_value = "pretty")]
+    pub(crate) format: TypedFormat,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Watch {
+    /// Auto update the screen every 2 seconds
+    #[arg(short = 'W')]
+    pub(crate) often: bool,
+    /// Auto update the screen every X seconds
+    #[arg(short, long, value_name = "FLOAT")]
+    pub(crate) watch: Option<f64>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Force {
+    /// Do not ask for confirmation at any point
+    #[arg(long)]
+    pub(crate) force: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TypedList {
+    /// The clusters; the configured scope by default
+    #[arg(value_name = "CLUSTER_NAMES")]
+    pub(crate) clusters: Vec<String>,
+    #[command(flatten)]
+    pub(crate) group: Group,
+    /// Show only the members of this site
+    #[arg(long, value_name = "TEXT")]
+    pub(crate) site: Option<String>,
+    /// Show pending restarts, scheduled restarts and tags, even if empty
+    #[arg(short, long)]
+    pub(crate) extended: bool,
+    /// Print timestamp
+    #[arg(short, long)]
+    pub(crate) timestamp: bool,
+    #[command(flatten)]
+    pub(crate) format: OutputFormat,
+    #[command(flatten)]
+    pub(crate) watch: Watch,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TypedTopology {
+    /// The clusters; the configured scope by default
+    #[arg(value_name = "CLUSTER_NAMES")]
+    pub(crate) clusters: Vec<String>,
+    #[command(flatten)]
+    pub(crate) group: Group,
+    #[command(flatten)]
+    pub(crate) watch: Watch,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TypedSwitchover {
+    #[command(flatten)]
+    pub(crate) cluster: OptionalCluster,
+    /// The name of the current leader
+    #[arg(long, visible_alias = "primary", alias = "master", value_name = "TEXT")]
+    pub(crate) leader: Option<String>,
+    /// The name of the candidate
+    #[arg(long, value_name = "TEXT")]
+    pub(crate) candidate: Option<String>,
+    /// Switch over to a member of this site
+    #[arg(long, value_name = "TEXT", conflicts_with = "candidate")]
+    pub(crate) site: Option<String>,
+    /// Timestamp of a scheduled switchover in unambiguous format (e.g. ISO 8601)
+    #[arg(long, value_name = "TEXT")]
+    pub(crate) scheduled: Option<String>,
+    #[command(flatten)]
+    pub(crate) force: Force,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TypedFailover {
+    #[command(flatten)]
+    pub(crate) cluster: OptionalCluster,
+    /// The name of the candidate
+    #[arg(long, value_name = "TEXT")]
+    pub(crate) candidate: Option<String>,
+    /// Choose the candidate among the members of this site
+    #[arg(long, value_name = "TEXT")]
+    pub(crate) site: Option<String>,
+    #[command(flatten)]
+    pub(crate) force: Force,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TypedRestart {
+    #[command(flatten)]
+    pub(crate) cluster: RequiredCluster,
+    /// The members; all by default
+    #[arg(value_name = "MEMBER_NAMES")]
+    pub(crate) members: Vec<String>,
+    /// Restart only members with this role
+    #[arg(short, long, value_enum, default_value = "any")]
+    pub(crate) role: Role,
+    /// Restart a single member only
+    #[arg(long)]
+    pub(crate) any: bool,
+    /// Timestamp of a scheduled restart in unambiguous format (e.g. ISO 8601)
+    #[arg(long, value_name = "TEXT")]
+    pub(crate) scheduled: Option<String>,
+    /// Restart if the PostgreSQL version is less than provided (e.g. 9.5.2)
+    #[arg(long, value_name = "TEXT")]
+    pub(crate) pg_version: Option<String>,
+    /// Restart if pending
+    #[arg(long)]
+    pub(crate) pending: bool,
+    /// Return error and fail over if necessary when restarting takes longer than this
+    #[arg(long, value_name = "TEXT")]
+    pub(crate) timeout: Option<String>,
+    #[command(flatten)]
+    pub(crate) force: Force,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TypedReload {
+    #[command(flatten)]
+    pub(crate) cluster: RequiredCluster,
+    /// The members; all by default
+    #[arg(value_name = "MEMBER_NAMES")]
+    pub(crate) members: Vec<String>,
+    /// Reload only members with this role
+    #[arg(short, long, value_enum, default_value = "any")]
+    pub(crate) role: Role,
+    #[command(flatten)]
+    pub(crate) force: Force,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TypedReinit {
+    #[command(flatten)]
+    pub(crate) cluster: RequiredCluster,
+    /// The members
+    #[arg(value_name = "MEMBER_NAMES")]
+    pub(crate) members: Vec<String>,
+    #[command(flatten)]
+    pub(crate) force: Force,
+    /// Get basebackup from leader
+    #[arg(long)]
+    pub(crate) from_leader: bool,
+    /// Wait until reinitialization completes
+    #[arg(long)]
+    pub(crate) wait: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TypedPause {
+    #[command(flatten)]
+    pub(crate) cluster: OptionalCluster,
+    /// Wait until all members have applied the change
+    #[arg(long)]
+    pub(crate) wait: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TypedDemoteCluster {
+    /// The cluster; the configured scope by default
+    #[arg(value_name = "CLUSTER_NAME")]
+    pub(crate) cluster: Option<String>,
+    /// Address of the remote node
+    #[arg(long, value_name = "TEXT")]
+    pub(crate) host: Option<String>,
+    /// Port of the remote node
+    #[arg(long, value_name = "INTEGER")]
+    pub(crate) port: Option<u16>,
+    /// Command to restore WAL records from the remote primary
+    #[arg(long, value_name = "TEXT")]
+    pub(crate) restore_command: Option<String>,
+    /// Name of the slot on the remote node to use for replication
+    #[arg(long, value_name = "TEXT")]
+    pub(crate) primary_slot_name: Option<String>,
+    #[command(flatten)]
+    pub(crate) force: Force,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TypedPromoteCluster {
+    /// The cluster; the configured scope by default
+    #[arg(value_name = "CLUSTER_NAME")]
+    pub(crate) cluster: Option<String>,
+    #[command(flatten)]
+    pub(crate) force: Force,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TypedHistory {
+    #[command(flatten)]
+    pub(crate) cluster: OptionalCluster,
+    #[command(flatten)]
+    pub(crate) format: OutputFormat,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TypedEditConfig {
+    #[command(flatten)]
+    pub(crate) cluster: OptionalCluster,
+    /// Do not show changes
+    #[arg(short, long)]
+    pub(crate) quiet: bool,
+    /// Set specific configuration value. Can be specified multiple times
+    #[arg(short, long, value_name = "KEY=VALUE")]
+    pub(crate) set: Vec<String>,
+    /// Set specific PostgreSQL parameter value. Shorthand for -s postgresql.parameters. Can be specified multiple times
+    #[arg(short, long, value_name = "NAME=VALUE")]
+    pub(crate) pg: Vec<String>,
+    /// Apply configuration from file. Use - for stdin
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    pub(crate) apply: Option<String>,
+    /// Apply configuration from file, replacing existing configuration. Use - for stdin
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    pub(crate) replace: Option<String>,
+    /// Change nothing: show the changes, their mistakes and what needs a restart; fail on an invalid value
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+    #[command(flatten)]
+    pub(crate) force: Force,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TypedVersion {
+    /// The cluster whose agents are queried
+    #[arg(value_name = "CLUSTER_NAME")]
+    pub(crate) cluster: Option<String>,
+    /// The members; all by default
+    #[arg(value_name = "MEMBER_NAMES")]
+    pub(crate) members: Vec<String>,
+    #[command(flatten)]
+    pub(crate) group: Group,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TypedFlush {
+    #[command(flatten)]
+    pub(crate) cluster: RequiredCluster,
+    /// Member names, followed by what to discard: restart or switchover
+    #[arg(value_name = "MEMBER_NAMES... {restart|switchover}", required = true)]
+    pub(crate) members_and_target: Vec<String>,
+    /// Flush only members with this role
+    #[arg(short, long, value_enum, default_value = "any")]
+    pub(crate) role: Role,
+    #[command(flatten)]
+    pub(crate) force: Force,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TypedRemove {
+    #[command(flatten)]
+    pub(crate) cluster: RequiredCluster,
+    #[command(flatten)]
+    pub(crate) format: OutputFormat,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TypedDsn {
+    #[command(flatten)]
+    pub(crate) cluster: OptionalCluster,
+    /// Give a dsn of any member with this role
+    #[arg(short, long, value_enum)]
+    pub(crate) role: Option<Role>,
+    /// Generate a dsn for this member
+    #[arg(short, long, value_name = "TEXT")]
+    pub(crate) member: Option<String>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TypedQuery {
+    #[command(flatten)]
+    pub(crate) cluster: OptionalCluster,
+    /// Output format (pretty, tsv, json, yaml)
+    #[arg(long, value_name = "TEXT", default_value = "tsv")]
+    pub(crate) format: String,
+    /// Execute the SQL commands from this file. Use - for stdin
+    #[arg(short, long, value_name = "FILENAME", value_hint = ValueHint::FilePath)]
+    pub(crate) file: Option<PathBuf>,
+    /// Force password prompt
+    #[arg(long)]
+    pub(crate) password: bool,
+    /// Database user name
+    #[arg(short = 'U', long, value_name = "TEXT")]
+    pub(crate) username: Option<String>,
+    #[command(flatten)]
+    pub(crate) watch: Watch,
+    /// Query any member with this role
+    #[arg(short, long, value_enum)]
+    pub(crate) role: Option<Role>,
+    /// Query a specific member
+    #[arg(short, long, value_name = "TEXT")]
+    pub(crate) member: Option<String>,
+    /// The column delimiter
+    #[arg(long, value_name = "TEXT", default_value = "\t")]
+    pub(crate) delimiter: String,
+    /// The SQL commands to execute
+    #[arg(short, long, value_name = "TEXT")]
+    pub(crate) command: Option<String>,
+    /// Database name to connect to
+    #[arg(short, long, value_name = "TEXT")]
+    pub(crate) dbname: Option<String>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TypedWhy {
+    #[command(flatten)]
+    pub(crate) cluster: OptionalCluster,
+    /// Show only entries since this time: a timestamp in unambiguous format (e.g. ISO 8601), or a duration (e.g. 10min)
+    #[arg(long, value_name = "TEXT")]
+    pub(crate) since: Option<String>,
+    /// Show only entries from this member. Can be specified multiple times
+    #[arg(short, long, value_name = "TEXT")]
+    pub(crate) member: Vec<String>,
+    /// Show at most this many of the newest entries; 50 by default, all if --since is given
+    #[arg(short = 'n', long, value_name = "INTEGER")]
+    pub(crate) limit: Option<usize>,
+    #[command(flatten)]
+    pub(crate) format: OutputFormat,
+}

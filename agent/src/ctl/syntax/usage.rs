@@ -1,0 +1,195 @@
+//! Formats usage errors as `patronictl` does: usage line, hint and message.
+
+use std::ffi::OsString;
+use std::io;
+use std::path::Path;
+
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+use similar::get_close_matches;
+
+use super::definition;
+use crate::console::failure::Failure;
+
+/// Whether clap's error is really a request for help or the version.
+pub(crate) fn is_answer(error: &clap::Error) -> bool {
+    matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion)
+}
+
+/// Converts a clap error to a failure.
+pub(crate) fn failure(program: &str, arguments: &[OsString], error: &clap::Error) -> Failure {
+    let tool = definition(program);
+    // Such an option stops parsing before the usage line is known.
+    if let Some(message) = wrong_use_of_an_option(arguments, error) {
+        return Failure::Usage { usage: String::new(), command: program.to_owned(), message };
+    }
+    match command_of(program, arguments, error, &tool) {
+        Some(command) => of_command(program, command.get_name(), message(error, command)),
+        None => Failure::Usage { usage: usage_line(program, None), command: program.to_owned(), message: message(error, &tool) },
+    }
+}
+
+/// The command whose arguments are wrong; none if those of the tool itself are.
+fn command_of<'t>(program: &str, arguments: &[OsString], error: &clap::Error, tool: &'t clap::Command) -> Option<&'t clap::Command> {
+    if let Some(ContextValue::StyledStr(usage)) = error.get(ContextKind::Usage) {
+        let usage = usage.to_string();
+        return tool.find_subcommand(usage.strip_prefix(&format!("Usage: {program} "))?.split(' ').next()?);
+    }
+    // Values of the tool's own options are never wrong, so it is the first command that was typed.
+    arguments.iter().skip(1).filter_map(|argument| argument.to_str()).find_map(|word| tool.find_subcommand(word))
+}
+
+/// A failure of one command's arguments.
+pub(crate) fn of_command(program: &str, command: &str, message: String) -> Failure {
+    Failure::Usage { usage: usage_line(program, Some(command)), command: format!("{program} {command}"), message }
+}
+
+fn usage_line(program: &str, command: Option<&str>) -> String {
+    let mut tool = definition(program);
+    let named = match command.and_then(|name| tool.find_subcommand_mut(name)) {
+        Some(command) => {
+            let name = format!("{program} {}", command.get_name());
+            command.clone().bin_name(name)
+        }
+        None => tool,
+    };
+    // Arguments without brackets, as Patroni's tool shows them.
+    let usage = named.clone().render_usage().to_string().replace("<COMMAND>", "COMMAND [ARGS]...").replace(['<', '>'], "");
+    wrapped(&usage, &format!("Usage: {program} {}", command.map(|name| format!("{name} ")).unwrap_or_default()))
+}
+
+/// Breaks a long usage line where Patroni's tool does, and indents what follows as far as `prefix` reaches.
+fn wrapped(usage: &str, prefix: &str) -> String {
+    const WIDTH: usize = 78;
+    let mut lines = String::from(prefix);
+    let mut used = prefix.len();
+    for (index, word) in usage.strip_prefix(prefix).unwrap_or(usage).split(' ').enumerate() {
+        if index > 0 && used + 1 + word.len() > WIDTH {
+            lines.push_str(&format!("\n{}", " ".repeat(prefix.len())));
+            used = prefix.len();
+        } else if index > 0 {
+            lines.push(' ');
+            used += 1;
+        }
+        lines.push_str(word);
+        used += word.len();
+    }
+    lines
+}
+
+/// What is wrong with an option that lacks its value, or has one that it does not take.
+fn wrong_use_of_an_option(arguments: &[OsString], error: &clap::Error) -> Option<String> {
+    let value = error.get(ContextKind::InvalidValue);
+    match error.kind() {
+        ErrorKind::InvalidValue if value.is_none_or(|value| matches!(value, ContextValue::String(text) if text.is_empty())) => {
+            // It is the last word, or the last letter there: the next one would be its value.
+            let word = arguments.last().map(|word| word.to_string_lossy()).unwrap_or_default();
+            let option = match word.strip_prefix('-').and_then(|letters| letters.chars().last()) {
+                Some(letter) if !word.starts_with("--") => format!("-{letter}"),
+                _ => word.into_owned(),
+            };
+            Some(format!("Option '{option}' requires an argument."))
+        }
+        ErrorKind::TooManyValues => Some(format!("Option '{}' does not take a value.", text_of(error, ContextKind::InvalidArg))),
+        _ => None,
+    }
+}
+
+fn text_of(error: &clap::Error, kind: ContextKind) -> String {
+    match error.get(kind) {
+        Some(ContextValue::String(text)) => text.clone(),
+        Some(ContextValue::Strings(texts)) => texts.first().cloned().unwrap_or_default(),
+        _ => String::new(),
+    }
+}
+
+/// The suggestion that `patronictl` adds for a near miss.
+fn suggestion(typed: &str, known: &[&str]) -> String {
+    let mut near = get_close_matches(typed, known, 3, 0.6);
+    near.sort_unstable();
+    match near.as_slice() {
+        [] => String::new(),
+        [one] => format!(" Did you mean '{one}'?"),
+        several => format!(" (Did you mean one of: '{}'?)", several.join("', '")),
+    }
+}
+
+/// What is wrong with the arguments of `command`, which is the tool itself if no command was recognized.
+fn message(error: &clap::Error, command: &clap::Command) -> String {
+    let text = |kind| text_of(error, kind);
+    let argument = text(ContextKind::InvalidArg);
+    let value = text(ContextKind::InvalidValue);
+    match error.kind() {
+        ErrorKind::MissingSubcommand | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => "Missing command.".to_owned(),
+        ErrorKind::InvalidSubcommand => {
+            let word = text(ContextKind::InvalidSubcommand);
+            let known: Vec<&str> = command.get_subcommands().map(clap::Command::get_name).collect();
+            format!("No such command '{word}'.{}", suggestion(&word, &known))
+        }
+        ErrorKind::MissingRequiredArgument => {
+            let name = argument.trim_matches(['<', '>', '.', '[', ']']);
+            let name = name.rsplit(' ').next().unwrap_or(name);
+            // List the choices, one per line.
+            let choices = name.strip_prefix('{').and_then(|name| name.strip_suffix('}'));
+            let choices = choices.map(|choices| format!(" Choose from:\n\t{}", choices.replace('|', ",\n\t"))).unwrap_or_default();
+            format!("Missing argument '{name}'.{choices}")
+        }
+        ErrorKind::UnknownArgument if argument.starts_with("--") => {
+            let known: Vec<String> =
+                command.get_arguments().filter_map(clap::Arg::get_long_and_visible_aliases).flatten().map(long).collect();
+            let known: Vec<&str> = known.iter().map(String::as_str).chain(["--help"]).collect();
+            format!("No such option '{argument}'.{}", suggestion(&argument, &known))
+        }
+        ErrorKind::UnknownArgument if argument.starts_with('-') => format!("No such option '{argument}'."),
+        ErrorKind::UnknownArgument => format!("Got unexpected extra argument ({argument})"),
+        ErrorKind::InvalidValue => {
+            let allowed = match error.get(ContextKind::ValidValue) {
+                Some(ContextValue::Strings(values)) => values.iter().map(|value| format!("'{value}'")).collect::<Vec<_>>().join(", "),
+                _ => String::new(),
+            };
+            format!("Invalid value for {}: '{value}' is not one of {allowed}.", options(&argument, command))
+        }
+        ErrorKind::ValueValidation => {
+            let number = if argument.contains("FLOAT") { "float" } else { "integer" };
+            format!("Invalid value for {}: '{value}' is not a valid {number}.", options(&argument, command))
+        }
+        _ => {
+            let rendered = error.render().to_string();
+            let first = rendered.lines().next().unwrap_or_default();
+            first.strip_prefix("error: ").unwrap_or(first).to_owned()
+        }
+    }
+}
+
+fn long(name: &str) -> String {
+    format!("--{name}")
+}
+
+/// `--format <FORMAT>` as `'--format' / '-f'`.
+fn options(argument: &str, command: &clap::Command) -> String {
+    let long = argument.split(' ').next().unwrap_or(argument).trim_matches(['<', '>', '[', ']', '.']);
+    let below = command.get_subcommands().flat_map(clap::Command::get_arguments);
+    let short = command
+        .get_arguments()
+        .chain(below)
+        .find(|known| known.get_long().is_some_and(|name| long.strip_prefix("--") == Some(name)))
+        .and_then(clap::Arg::get_short);
+    match short {
+        // The only one that Patroni's tool declares the other way round.
+        Some(short) if long == "--watch" => format!("'-{short}' / '{long}'"),
+        Some(short) => format!("'{long}' / '-{short}'"),
+        None => format!("'{long}'"),
+    }
+}
+
+/// The failure for an unreadable file argument.
+pub fn unreadable_file(program: &str, command: &str, option: &str, file: &Path, error: &io::Error) -> Failure {
+    // Without the number that Rust adds.
+    let reason = error.to_string();
+    let reason = reason.split(" (os error").next().unwrap_or_default();
+    of_command(program, command, format!("Invalid value for {option}: '{}': {reason}", file.display()))
+}
+
+/// The failure for a missing cluster name.
+pub fn missing_cluster(program: &str, command: &str) -> Failure {
+    of_command(program, command, "Missing argument 'CLUSTER_NAME'.".to_owned())
+}

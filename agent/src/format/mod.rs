@@ -1,0 +1,7 @@
+//! Output formats that the REST API and `quoratectl` share.
+
+pub mod cluster_json;
+pub mod python;
+#[cfg(feature = "raft")]
+pub mod raft_json;
+pub(crate) mod router_json;

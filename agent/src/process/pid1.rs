@@ -1,0 +1,135 @@
+//! Acts as init when the agent is PID 1 in a container.
+//!
+//! PID 1 inherits orphaned processes, mostly PostgreSQL's, and must reap them. The agent runs in a child, so that reaping never consumes an
+//! exit status that the agent waits for.
+
+use std::io;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+
+use nix::errno::Errno;
+use nix::sys::signal::{SigSet, Signal, kill};
+use nix::sys::wait::{WaitStatus, waitpid};
+use nix::unistd::Pid;
+
+/// The signals forwarded to the agent.
+const PASSED_ON: [Signal; 7] =
+    [Signal::SIGHUP, Signal::SIGQUIT, Signal::SIGUSR1, Signal::SIGUSR2, Signal::SIGINT, Signal::SIGABRT, Signal::SIGTERM];
+
+/// Whether this process is PID 1.
+pub fn is_this() -> bool {
+    std::process::id() == 1
+}
+
+/// Unblocks the forwarded signals: the child inherits the signal mask of PID 1.
+///
+/// # Errors
+///
+/// The signal mask cannot be changed.
+pub fn receive_signals() -> io::Result<()> {
+    Ok(SigSet::all().thread_unblock()?)
+}
+
+/// Runs this program in a child with the same arguments, reaps processes until the child exits, and returns its exit status.
+///
+/// Call it before starting threads, which would receive the signals that must be forwarded.
+///
+/// # Errors
+///
+/// The child cannot be started.
+pub fn run_this_program_in_a_child() -> io::Result<u8> {
+    let mut command = Command::new(std::env::current_exe()?);
+    let mut arguments = std::env::args_os();
+    if let Some(name) = arguments.next() {
+        command.arg0(name);
+    }
+    command.args(arguments);
+    look_after(command)
+}
+
+fn passed_on() -> SigSet {
+    let mut signals = SigSet::empty();
+    PASSED_ON.into_iter().for_each(|signal| signals.add(signal));
+    signals
+}
+
+fn look_after(mut command: Command) -> io::Result<u8> {
+    let signals = passed_on();
+    // Block before spawning, so that no signal is lost. The child unblocks them with [`receive_signals`].
+    signals.thread_block()?;
+    let child = Pid::from_raw(command.spawn()?.id().cast_signed());
+    std::thread::spawn(move || {
+        while let Ok(signal) = signals.wait() {
+            // It may have ended just now.
+            let _ = kill(child, signal);
+        }
+    });
+    loop {
+        match waitpid(None, None) {
+            Ok(WaitStatus::Exited(pid, status)) if pid == child => return Ok(u8::try_from(status).unwrap_or(u8::MAX)),
+            Ok(WaitStatus::Signaled(pid, signal, _)) if pid == child => return Ok(128 + signal as u8),
+            Ok(_) | Err(Errno::EINTR) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Runs the test `name` again as process 1; its exit status.
+    fn again_as_first_process(name: &str) -> Option<i32> {
+        if !nix::unistd::geteuid().is_root() {
+            not_run::this_test("only root can create a PID namespace");
+            return None;
+        }
+        // In the program every thread has them blocked; the harness has begun threads before.
+        passed_on().thread_block().unwrap();
+        let mut first = Command::new("unshare");
+        first.args(["--pid", "--fork", "--mount-proc"]).arg(std::env::current_exe().unwrap());
+        first.args(["--exact", &format!("process::pid1::tests::{name}"), "--nocapture"]);
+        first.status().expect("unshare is there").code()
+    }
+
+    fn look_after_shell(script: &str) -> ! {
+        let mut command = Command::new("sh");
+        command.args(["-c", script]);
+        std::process::exit(look_after(command).map_or(2, i32::from));
+    }
+
+    /// Must hold: P22-3
+    #[test]
+    fn whoever_has_lost_its_parent_is_reaped_and_the_childs_exit_status_is_ours() {
+        if is_this() {
+            // The inner shell has ended before its child does, whose number is gone once it is reaped.
+            look_after_shell(
+                "orphan=$(sh -c 'sleep 0.1 >/dev/null & echo $!'); \
+                 for i in $(seq 300); do [ -e /proc/$orphan ] || exit 7; sleep 0.1; done; exit 1",
+            );
+        }
+        if let Some(status) = again_as_first_process("whoever_has_lost_its_parent_is_reaped_and_the_childs_exit_status_is_ours") {
+            assert_eq!(status, 7, "1: a zombie was left; 2: no child was started");
+        }
+    }
+
+    #[test]
+    fn the_child_gets_the_signals_that_are_sent_to_process_1() {
+        const NAME: &str = "the_child_gets_the_signals_that_are_sent_to_process_1";
+        if is_this() {
+            let mut command = Command::new(std::env::current_exe().unwrap());
+            command.args(["--exact", &format!("process::pid1::tests::{NAME}"), "--nocapture"]).env("CHILD_OF_FIRST_PROCESS", "1");
+            std::process::exit(look_after(command).map_or(2, i32::from));
+        }
+        if std::env::var_os("CHILD_OF_FIRST_PROCESS").is_some() {
+            receive_signals().unwrap();
+            // Process 1 waits for signals in a thread that may not have begun yet; they wait for it.
+            kill(Pid::from_raw(1), Signal::SIGTERM).unwrap();
+            std::thread::park_timeout(std::time::Duration::from_secs(30));
+            std::process::exit(3);
+        }
+        if let Some(status) = again_as_first_process(NAME) {
+            assert_eq!(status, 128 + Signal::SIGTERM as i32, "3: the signal did not come");
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! A witness: a Raft node without PostgreSQL. With it, two agents survive the loss of any one of the three nodes. It reads only the `raft`
+//! and `log` sections.
+
+use std::sync::Arc;
+
+use dcs_core::{BootClock, chain};
+use dcs_raft::Node;
+
+use crate::config::{ConfigError, KeyError, LocalConfig, stores};
+
+/// Why a witness could not start.
+#[derive(Debug, thiserror::Error)]
+pub enum ControllerError {
+    /// There is no `raft` section.
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    /// The section cannot be used, or its files or addresses cannot.
+    #[error(transparent)]
+    Raft(#[from] KeyError),
+}
+
+/// A running witness.
+#[derive(Debug)]
+pub struct RaftController {
+    local: LocalConfig,
+    node: Node,
+}
+
+impl RaftController {
+    /// Opens the node's files and listens. Peers are contacted in the background and need not be running.
+    ///
+    /// # Errors
+    ///
+    /// The `raft` section is missing, has no `self_addr` or an unusable value, or its files or address cannot be used.
+    pub async fn start(local: LocalConfig) -> Result<Self, ControllerError> {
+        local.log_warnings_about("`raft.");
+        let settings = local.raft()?;
+        let config = stores::raft_config(&settings)?;
+        if config.self_addr.is_none() {
+            let problem = "`raft.self_addr` is missing: a witness needs an address at which the other nodes can reach it";
+            let hint = "set it to this machine's `HOST:PORT`, and list the same address in `partner_addrs` on the other nodes";
+            return Err(KeyError { hint: Some(hint.to_owned()), ..settings.error("self_addr", problem) }.into());
+        }
+        let node = Node::start(config, Arc::new(BootClock)).await.map_err(|error| settings.error("", chain(&error)))?;
+        tracing::info!("running as a Raft witness at {}: this node votes and stores data, but runs no PostgreSQL", node.address());
+        Ok(Self { local, node })
+    }
+
+    /// The node.
+    pub fn node(&self) -> &Node {
+        &self.node
+    }
+
+    /// Reloads the configuration. Certificates and the password apply to new connections; other changes need a restart. Errors are logged.
+    /// Returns the active configuration, for the log settings.
+    pub async fn reload(&mut self) -> &LocalConfig {
+        match self.local.read_again() {
+            Ok(Some(local)) => match secrets_of(&local, &self.node).await {
+                Ok(()) => {
+                    local.log_warnings_about("`raft.");
+                    self.local = local;
+                }
+                Err(error) => tracing::error!("reload failed, keeping the previous configuration: {}", chain(&error)),
+            },
+            // The configuration comes from the environment and cannot change, but certificate files can.
+            Ok(None) => {
+                if let Err(error) = secrets_of(&self.local, &self.node).await {
+                    tracing::error!("reload failed, keeping the previous certificates: {}", chain(&error));
+                }
+            }
+            Err(error) => tracing::error!("reload failed, keeping the previous configuration: {}", chain(&error)),
+        }
+        &self.local
+    }
+
+    /// Waits until the node fails, which happens only on a storage error, and returns the reason.
+    pub async fn ended(&self) -> String {
+        self.node.ended().await
+    }
+
+    /// Transfers leadership and closes the node's files.
+    pub async fn stop(self) {
+        self.node.stop().await;
+    }
+}
+
+async fn secrets_of(local: &LocalConfig, node: &Node) -> Result<(), ControllerError> {
+    let settings = local.raft()?;
+    let config = stores::raft_config(&settings)?;
+    Ok(node.reload(&config).await.map_err(|error| settings.error("", chain(&error)))?)
+}
+
+#[cfg(test)]
+mod tests;
