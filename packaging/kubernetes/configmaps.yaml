@@ -1,5 +1,5 @@
-# A cluster of three on Kubernetes, with its state in ConfigMaps: kubectl apply -f configmaps.yaml
-# What to change, and what the rights are for, is in README.md beside this file.
+# A three-node cluster on Kubernetes, with its state in ConfigMaps: kubectl apply -f configmaps.yaml
+# README.md in this directory explains what to change and what the privileges are for.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -16,7 +16,7 @@ rules:
   - apiGroups: [""]
     resources: [configmaps]
     verbs: [create, get, list, patch, watch]
-  # What each member says about itself, and its role as a label.
+  # Each member's status annotation and role label.
   - apiGroups: [""]
     resources: [pods]
     verbs: [list, patch, watch]
@@ -38,7 +38,7 @@ roleRef:
   name: demo
   apiGroup: rbac.authorization.k8s.io
 ---
-# Only for `bypass_api_service: true`: where the API servers themselves are. Without it the agents say so and go through the Service.
+# Only for `bypass_api_service: true`: lets the agents find the API servers. Without it they log that and use the Service.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -65,7 +65,7 @@ roleRef:
   name: quorate-api-servers
   apiGroup: rbac.authorization.k8s.io
 ---
-# For whoever writes. It selects the pod that says it is the primary.
+# For read-write clients. Selects the pod labelled as primary.
 apiVersion: v1
 kind: Service
 metadata:
@@ -78,7 +78,7 @@ spec:
       port: 5432
       targetPort: 5432
 ---
-# For whoever only reads.
+# For read-only clients.
 apiVersion: v1
 kind: Service
 metadata:
@@ -91,7 +91,7 @@ spec:
       port: 5432
       targetPort: 5432
 ---
-# Gives the pods names of their own: demo-0.demo-members.
+# Gives each pod a DNS name: demo-0.demo-members.
 apiVersion: v1
 kind: Service
 metadata:
@@ -105,7 +105,7 @@ spec:
     - name: postgresql
       port: 5432
 ---
-# Change these before anything else.
+# Change these passwords first.
 apiVersion: v1
 kind: Secret
 metadata:
@@ -118,7 +118,7 @@ stringData:
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  # Not the name of one of the agents' own objects, and without their labels.
+  # Must not share a name or labels with the objects that the agents manage.
   name: demo-settings
 data:
   quorate.yml: |
@@ -165,7 +165,7 @@ metadata:
 spec:
   replicas: 3
   serviceName: demo-members
-  # All at once: the members agree among themselves who is first.
+  # Start all pods at once: the members elect the first leader themselves.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {application: quorate, cluster-name: demo}
@@ -230,7 +230,7 @@ spec:
             httpGet: {path: /readiness, port: 8008}
             periodSeconds: 10
             timeoutSeconds: 5
-          # Not stricter than this: a pod that is killed because the API server is slow helps nobody.
+          # Do not tighten this probe, or a slow API server gets the pod killed.
           livenessProbe:
             httpGet: {path: /liveness, port: 8008}
             initialDelaySeconds: 10

@@ -1,0 +1,157 @@
+//! Keeps one request open to the agent of every member, so that each knows this router and can reach it without delay.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use dcs_core::model::{ClusterView, MemberName};
+use futures::future::join_all;
+use ha_engine::routers::HEARTBEAT;
+use http::StatusCode;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+
+use super::route::{Heard, Reports, Request};
+use crate::client::http::{endpoint_url, explain};
+use crate::format::router_json::{Call, Report};
+
+/// The time limit of a request, besides the time that the agent waits for news.
+const LIMIT: Duration = Duration::from_secs(2);
+/// The pause before an unreachable agent is called again.
+const RETRY: Duration = Duration::from_millis(500);
+/// The longest valid response, in bytes.
+const MAX_RESPONSE: u64 = 4096;
+/// The longest lease that the settings allow.
+const MAX_HOLD: Duration = Duration::from_secs(7200);
+
+/// The links to all members.
+#[derive(Debug)]
+pub(super) struct Agents {
+    caller: Caller,
+    links: BTreeMap<MemberName, Link>,
+    pub(super) reports: watch::Sender<Reports>,
+}
+
+#[derive(Debug)]
+struct Link {
+    url: String,
+    drained: watch::Sender<Option<u64>>,
+    task: JoinHandle<()>,
+}
+
+impl Drop for Link {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+impl Agents {
+    pub(super) fn new(client: reqwest::Client, name: String) -> Self {
+        Self { caller: Caller { client, name }, links: BTreeMap::new(), reports: watch::Sender::default() }
+    }
+
+    /// Links to the members of `view`, and to no others.
+    pub(super) fn follow(&mut self, view: &ClusterView) {
+        let urls =
+            view.members.iter().filter_map(|member| Some((&member.name, endpoint_url(member.record.api_url.as_deref()?, "router")?)));
+        let urls: BTreeMap<_, _> = urls.collect();
+        self.links.retain(|member, link| urls.get(member) == Some(&link.url));
+        self.reports.send_if_modified(|reports| {
+            reports.retain(|member, _| self.links.contains_key(member));
+            urls.keys().for_each(|member| _ = reports.entry((*member).clone()).or_insert(Heard::NotYet));
+            false
+        });
+        for (member, url) in urls {
+            self.links.entry(member.clone()).or_insert_with(|| {
+                let (drained, confirmations) = watch::channel(None);
+                let task = tokio::spawn(self.caller.clone().listen(member.clone(), url.clone(), confirmations, self.reports.clone()));
+                Link { url, drained, task }
+            });
+        }
+    }
+
+    /// Confirms a hold to the member that requested it, and stops confirming any other.
+    pub(super) fn confirm(&self, request: Option<&(MemberName, u64)>) {
+        for (member, link) in &self.links {
+            let id = request.filter(|(requester, _)| requester == member).map(|(_, id)| *id);
+            link.drained.send_if_modified(|drained| std::mem::replace(drained, id) != id && id.is_some());
+        }
+    }
+
+    /// Unregisters, so that no agent waits for this router.
+    pub(super) async fn leave(self) {
+        let call = Call { name: self.caller.name.clone(), leaving: true, ..Call::default() };
+        let urls: Vec<String> = self.links.into_values().map(|link| link.url.clone()).collect();
+        // An agent that misses this forgets the router after a few seconds.
+        join_all(urls.iter().map(|url| self.caller.post(url, &call, RETRY))).await;
+    }
+}
+
+/// Why a call brought no report.
+#[derive(Debug, PartialEq, Eq)]
+enum Failure {
+    Unreachable(String),
+    Refused(StatusCode),
+}
+
+#[derive(Clone, Debug)]
+struct Caller {
+    client: reqwest::Client,
+    name: String,
+}
+
+impl Caller {
+    async fn listen(self, member: MemberName, url: String, mut drained: watch::Receiver<Option<u64>>, reports: watch::Sender<Reports>) {
+        let (mut seen, mut last_failure) = (None, None);
+        loop {
+            let call = Call { name: self.name.clone(), seen, drained: *drained.borrow_and_update(), leaving: false };
+            let answer = tokio::select! {
+                answer = self.post(&url, &call, if seen.is_some() { HEARTBEAT + LIMIT } else { LIMIT }) => answer,
+                Ok(()) = drained.changed() => continue,
+            };
+            seen = answer.as_ref().ok().copied();
+            let heard = seen.map_or(Heard::Nothing, |Report { serving, hold }| {
+                let until = |millis: u32| Instant::now() + Duration::from_millis(millis.into()).min(MAX_HOLD);
+                Heard::Report {
+                    serving,
+                    hold: hold.map(|hold| Request { id: hold.id, drain_by: until(hold.drain_ms), until: until(hold.remaining_ms) }),
+                }
+            });
+            reports.send_if_modified(|reports| reports.get_mut(&member).is_some_and(|known| std::mem::replace(known, heard) != heard));
+            let failure = answer.err();
+            if failure != last_failure || (failure.is_none() && call.seen.is_none()) {
+                log_link(&member, failure.as_ref());
+            }
+            match &failure {
+                Some(Failure::Unreachable(_) | Failure::Refused(StatusCode::SERVICE_UNAVAILABLE)) => tokio::time::sleep(RETRY).await,
+                Some(Failure::Refused(_)) => tokio::time::sleep(HEARTBEAT).await,
+                None => {}
+            }
+            last_failure = failure;
+        }
+    }
+
+    async fn post(&self, url: &str, call: &Call, limit: Duration) -> Result<Report, Failure> {
+        let unreachable = |error| Failure::Unreachable(explain(error));
+        let response = self.client.post(url).json(call).timeout(limit).send().await.map_err(unreachable)?;
+        if response.status() != StatusCode::OK || response.content_length().is_none_or(|length| length > MAX_RESPONSE) {
+            return Err(Failure::Refused(response.status()));
+        }
+        response.json().await.map_err(unreachable)
+    }
+}
+
+fn log_link(member: &MemberName, failure: Option<&Failure>) {
+    const EFFECT: &str = "clients are not held when its primary stops";
+    match failure {
+        None => tracing::info!("connected to the agent of {member}"),
+        Some(Failure::Unreachable(reason)) => tracing::info!("cannot reach the agent of {member}: {reason}"),
+        Some(Failure::Refused(StatusCode::SERVICE_UNAVAILABLE)) => tracing::info!("the agent of {member} is starting or stopping"),
+        Some(Failure::Refused(StatusCode::NOT_IMPLEMENTED)) => tracing::info!("{member} runs Patroni or an older agent: {EFFECT}"),
+        Some(Failure::Refused(status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN))) => tracing::warn!(
+            "the agent of {member} refuses this router ({status}): {EFFECT}; check the router's `ctl` section and the agent's \
+             `restapi.allowlist`"
+        ),
+        Some(Failure::Refused(status)) => tracing::warn!("the agent of {member} sent an unexpected response ({status}): {EFFECT}"),
+    }
+}

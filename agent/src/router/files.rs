@@ -1,0 +1,182 @@
+//! The router's files: the include file, and beside it a lock and the record of the router's pauses.
+
+use std::fs::{self, File, Permissions, TryLockError};
+use std::io::{self, ErrorKind, Read as _, Write as _};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use dcs_core::Deadline;
+
+use super::steps::{Entry, Pauses};
+
+/// The beginning of the include file. The router overwrites no file without it.
+const HEADER: &str = "; Written by the Quorate router, which overwrites any change.\n[databases]\n";
+/// The time limit of a file operation.
+const LIMIT: Duration = Duration::from_secs(2);
+/// No more of a file is read.
+const MAX_SIZE: u64 = 16 << 20;
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum FileError {
+    #[error("cannot use `{}`: {error}; the router's user must be able to write to its directory", path.display())]
+    Io { path: PathBuf, error: io::Error },
+    #[error("`{}` was not written by a router and is left as it is; set `quorate.router.include` to a new or empty file", .0.display())]
+    Foreign(PathBuf),
+    #[error("another router already controls `{}`; stop it, or give each PgBouncer its own `quorate.router.include`", .0.display())]
+    Locked(PathBuf),
+}
+
+/// The locked files of one PgBouncer.
+#[derive(Clone, Debug)]
+pub(super) struct Files {
+    pub(super) include: PathBuf,
+    _lock: Arc<File>,
+}
+
+impl Files {
+    /// Takes the lock, and creates the include file if it is missing: PgBouncer does not start without it.
+    pub(super) async fn open(include: &Path) -> Result<Self, FileError> {
+        blocking(include, |include| {
+            let is_empty = read_include(include)?.is_empty();
+            let path = beside(include, "lock");
+            let lock = File::options().create(true).append(true).open(&path).map_err(failed(&path))?;
+            lock.try_lock().map_err(|error| match error {
+                TryLockError::WouldBlock => FileError::Locked(include.to_owned()),
+                TryLockError::Error(error) => failed(&path)(error),
+            })?;
+            if is_empty {
+                replace(include, HEADER)?;
+            }
+            Ok(Self { include: include.to_owned(), _lock: Arc::new(lock) })
+        })
+        .await
+    }
+
+    /// Makes the include file list `entries`, and returns whether it changed. Without a route the file stays as it is.
+    pub(super) async fn ensure_entries(&self, entries: &[Entry<'_>]) -> Result<bool, FileError> {
+        // For `min_pool_size`, a paused PgBouncer starts logins and aborts them, and after the resume rejects clients because of them.
+        let line =
+            |entry: &Entry<'_>| Some(format!("{} = {} min_pool_size=0 {}", entry.database.name, entry.address?, entry.database.options));
+        let lines: Option<String> = entries.iter().map(|entry| Some(format!("{}\n", line(entry)?.trim_end()))).collect();
+        let Some(text) = lines.map(|lines| format!("{HEADER}{lines}")) else { return Ok(false) };
+        blocking(
+            &self.include,
+            move |include| if read_include(include)? == text { Ok(false) } else { replace(include, &text).map(|()| true) },
+        )
+        .await
+    }
+
+    /// Makes the include file durable. This comes after the resume, so that clients do not wait for the disk.
+    pub(super) async fn sync(&self) -> Result<(), FileError> {
+        let sync = |path: &Path| File::open(path).and_then(|file| file.sync_all()).map_err(failed(path));
+        blocking(&self.include, move |include| include.ancestors().take(2).try_for_each(sync)).await
+    }
+
+    pub(super) async fn pauses(&self) -> Result<Pauses, FileError> {
+        let path = beside(&self.include, "pauses");
+        let text = blocking(&path, read).await?;
+        if text.is_empty() {
+            return Ok(Pauses::default());
+        }
+        Ok(serde_json::from_str(&text).unwrap_or_else(|error| {
+            tracing::warn!("ignoring `{}`: {error}; if `SHOW DATABASES` lists a paused database, resume it manually", path.display());
+            Pauses::default()
+        }))
+    }
+
+    /// Needs no fsync: a crash of the machine ends PgBouncer's pauses too.
+    pub(super) async fn record(&self, pauses: &Pauses) -> Result<(), FileError> {
+        let text = (!pauses.paused.is_empty()).then(|| serde_json::json!(pauses).to_string());
+        blocking(&beside(&self.include, "pauses"), move |path| match text {
+            Some(text) => replace(path, &text),
+            None => {
+                fs::remove_file(path).or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(failed(path)(error)) })
+            }
+        })
+        .await
+    }
+}
+
+async fn blocking<T: Send + 'static>(
+    path: &Path,
+    work: impl FnOnce(&Path) -> Result<T, FileError> + Send + 'static,
+) -> Result<T, FileError> {
+    let owned = path.to_owned();
+    match Deadline::after(LIMIT).bound("a file", tokio::task::spawn_blocking(move || work(&owned))).await {
+        Ok(Ok(outcome)) => outcome,
+        Ok(Err(panic)) => Err(failed(path)(io::Error::other(panic))),
+        Err(_) => Err(failed(path)(ErrorKind::TimedOut.into())),
+    }
+}
+
+fn failed(path: &Path) -> impl Fn(io::Error) -> FileError {
+    |error| FileError::Io { path: path.to_owned(), error }
+}
+
+fn beside(include: &Path, extension: &str) -> PathBuf {
+    let mut name = include.as_os_str().to_owned();
+    name.push(format!(".{extension}"));
+    name.into()
+}
+
+/// The content of a file; empty if it does not exist.
+fn read(path: &Path) -> Result<String, FileError> {
+    let mut bytes = Vec::new();
+    match File::open(path).and_then(|file| file.take(MAX_SIZE).read_to_end(&mut bytes)) {
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(failed(path)(error)),
+        _ => Ok(String::from_utf8_lossy(&bytes).into_owned()),
+    }
+}
+
+fn read_include(path: &Path) -> Result<String, FileError> {
+    let is_special = fs::metadata(path).is_ok_and(|metadata| !metadata.is_file());
+    let text = if is_special { None } else { Some(read(path)?) };
+    text.filter(|text| text.is_empty() || text.starts_with(HEADER)).ok_or_else(|| FileError::Foreign(path.to_owned()))
+}
+
+/// Replaces a file atomically. It keeps its mode and, if permitted, its group. A new file is not public: options may contain passwords.
+fn replace(path: &Path, text: &str) -> Result<(), FileError> {
+    let write = || {
+        let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+        let former = fs::metadata(&target).ok();
+        let mut file = tempfile::NamedTempFile::new_in(target.parent().unwrap_or(&target))?;
+        file.write_all(text.as_bytes())?;
+        let _ = std::os::unix::fs::fchown(&file, None, former.as_ref().map(fs::Metadata::gid));
+        file.as_file().set_permissions(former.map_or_else(|| Permissions::from_mode(0o640), |former| former.permissions()))?;
+        file.persist(target).map(drop).map_err(io::Error::from)
+    };
+    write().map_err(failed(path))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_foreign_file_is_kept_and_a_second_router_is_refused() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("pgbouncer.ini");
+        fs::write(&path, "[pgbouncer]\n").unwrap();
+        for foreign in [&path, directory.path()] {
+            assert!(matches!(Files::open(foreign).await, Err(FileError::Foreign(_))));
+        }
+        assert_eq!(fs::read_to_string(&path).unwrap(), "[pgbouncer]\n");
+        let path = directory.path().join("quorate.ini");
+        let _first = Files::open(&path).await.unwrap();
+        assert_eq!(fs::read_to_string(&path).unwrap(), HEADER);
+        assert!(matches!(Files::open(&path).await, Err(FileError::Locked(_))));
+    }
+
+    #[tokio::test]
+    async fn pauses_are_read_back_and_a_damaged_record_claims_none() {
+        let directory = tempfile::tempdir().unwrap();
+        let files = Files::open(&directory.path().join("q.ini")).await.unwrap();
+        let pauses = Pauses { pgbouncer: Some("1".to_owned()), paused: ["app".to_owned()].into(), ..Pauses::default() };
+        files.record(&pauses).await.unwrap();
+        assert_eq!(files.pauses().await.unwrap(), pauses);
+        fs::write(directory.path().join("q.ini.pauses"), b"{\"paused\": \xff").unwrap();
+        assert_eq!(files.pauses().await.unwrap(), Pauses::default());
+    }
+}

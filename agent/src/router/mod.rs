@@ -1,0 +1,224 @@
+//! The router: keeps a PgBouncer pointed at the primary, and holds its clients while the primary stops on purpose.
+//!
+//! ```text
+//!   store ──► view ────┐
+//!                      ├─► route: where to, and whether to hold ─► steps ─► include file, admin console
+//!   agents ─► reports ─┘                                             │
+//!      ▲                                                             │
+//!      └───────────────────────── drained ───────────────────────────┘
+//! ```
+//!
+//! Every pass compares the whole state, so a restart of any part needs no recovery code. The router only reads the store.
+
+mod agents;
+mod console;
+mod files;
+mod pooler;
+mod route;
+mod steps;
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use dcs_core::model::ClusterView;
+use dcs_core::registry::Purpose;
+use dcs_core::{BootClock, Dcs, Deadline, Interest, MemberInterest, Timing, chain};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use self::agents::Agents;
+use self::files::{FileError, Files};
+use self::pooler::{Pass, Pooler};
+use self::route::{Address, Heard, Routing};
+use crate::client::http::{HttpClientError, HttpClientSettings};
+use crate::config::{ConfigError, KeyError, LocalConfig, stores};
+
+/// The time between two passes if nothing happens.
+const PERIOD: Duration = Duration::from_secs(1);
+/// The same after a failure, and the longest while server connections are closing.
+const SHORT_PERIOD: Duration = Duration::from_millis(100);
+/// How long a stopping router waits for the end of a hold.
+const STOP_GRACE: Duration = Duration::from_secs(5);
+/// The time between two loads of the store if its watch reports nothing.
+const STORE_PERIOD: Duration = Duration::from_secs(10);
+
+/// Why a router could not start.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RouterError {
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    #[error(transparent)]
+    Store(#[from] KeyError),
+    #[error("invalid HTTP client settings for requests to the agents")]
+    Client(#[from] HttpClientError),
+    #[error(transparent)]
+    File(#[from] FileError),
+}
+
+/// A router with one configuration.
+#[derive(Debug)]
+pub(crate) struct Router {
+    store: stores::Opened,
+    views: watch::Receiver<Arc<ClusterView>>,
+    /// Dropping it ends the task that loads the views.
+    _loader: JoinSet<()>,
+    agents: Agents,
+    pooler: Pooler,
+    routing: Routing,
+}
+
+impl Router {
+    /// Opens the router that `local` configures, if any. Neither the store nor PgBouncer needs to be running.
+    pub(crate) async fn open(local: &LocalConfig) -> Result<Option<Self>, RouterError> {
+        Self::succeed(local, None).await
+    }
+
+    /// Opens a router that takes over the files and the routing of `former`, if both control the same PgBouncer.
+    async fn succeed(local: &LocalConfig, former: Option<&Self>) -> Result<Option<Self>, RouterError> {
+        let Some(settings) = local.router()? else { return Ok(None) };
+        let former = former.filter(|former| former.pooler.files.include == settings.include);
+        let store = stores::open_for(Purpose::Tool, &local.store_for_control_tool()?, None, Timing::default(), Arc::new(BootClock)).await?;
+        let client = HttpClientSettings::for_peers(local.ctl()?).load().await?;
+        let agents = Agents::new(client, name_of(&settings.include).await);
+        let files = match former {
+            Some(former) => former.pooler.files.clone(),
+            None => Files::open(&settings.include).await?,
+        };
+        let pooler = Pooler::new(settings, files).await?;
+        let routing = former.map_or_else(|| Routing::at_start(pooler.is_paused(), Instant::now()), |former| former.routing.clone());
+        let (loaded, views) = watch::channel(former.map(|former| Arc::clone(&former.views.borrow())).unwrap_or_default());
+        let mut loader = JoinSet::new();
+        loader.spawn(load_views(Arc::clone(&store.dcs), loaded));
+        Ok(Some(Self { store, views, _loader: loader, agents, pooler, routing }))
+    }
+
+    /// Runs passes until `event` completes between two of them, or `is_done` holds after one.
+    async fn run_until<T>(&mut self, event: impl Future<Output = T>, is_done: fn(&Self) -> bool) -> Option<T> {
+        let (mut event, mut reports) = (std::pin::pin!(event), self.agents.reports.subscribe());
+        let mut waiting_since = None;
+        loop {
+            let view = Arc::clone(&self.views.borrow_and_update());
+            self.agents.follow(&view);
+            let heard = reports.borrow_and_update().clone();
+            let next = self.routing.next(&view, &heard, Instant::now());
+            log_routing(&self.routing, &next, Instant::now());
+            self.routing = next;
+            let pass = self.pooler.reconcile(&self.routing).await;
+            self.agents.confirm(self.routing.hold.as_ref().and_then(|hold| hold.request.as_ref()).filter(|_| pass == Pass::Settled));
+            if is_done(self) {
+                return None;
+            }
+            let now = Instant::now();
+            waiting_since = (pass == Pass::Waiting).then(|| waiting_since.unwrap_or(now));
+            let period = match waiting_since {
+                Some(since) => ((now - since) / 10).clamp(Duration::from_millis(1), SHORT_PERIOD),
+                None if self.routing.hold.is_some() || (pass == Pass::Failed && self.pooler.is_paused()) => SHORT_PERIOD,
+                None => PERIOD,
+            };
+            tokio::select! {
+                biased;
+                outcome = &mut event => return Some(outcome),
+                Ok(()) = self.views.changed() => {}
+                Ok(()) = reports.changed() => {
+                    // A primary without the lock shows that the view is late.
+                    let serves = |heard: &Heard| matches!(heard, Heard::Report { serving: true, .. });
+                    if reports.borrow().iter().any(|(member, heard)| serves(heard) && view.leader_name() != Some(member)) {
+                        self.store.dcs.wake();
+                    }
+                }
+                () = tokio::time::sleep(period) => {}
+            }
+        }
+    }
+
+    /// Finishes a hold if that is quick, resumes, and unregisters. PgBouncer keeps its last route.
+    async fn stop(mut self) {
+        self.run_until(tokio::time::sleep(STOP_GRACE), |router| router.routing.hold.is_none() && !router.pooler.is_paused()).await;
+        if self.pooler.is_paused() {
+            self.routing.hold = None;
+            let deadline = Deadline::after(PERIOD);
+            while self.pooler.reconcile(&self.routing).await == Pass::Waiting && !deadline.has_passed() {
+                tokio::time::sleep(SHORT_PERIOD).await;
+            }
+        }
+        self.agents.leave().await;
+        self.store.access.close().await;
+    }
+}
+
+/// Runs `router`, and the router of each configuration that `configs` brings, until the sender is dropped.
+pub(crate) async fn run(mut router: Option<Router>, mut configs: watch::Receiver<LocalConfig>) {
+    loop {
+        let changed = match &mut router {
+            Some(router) => router.run_until(configs.changed(), |_| false).await,
+            None => Some(configs.changed().await),
+        };
+        if !matches!(changed, Some(Ok(()))) {
+            break;
+        }
+        let local = configs.borrow_and_update().clone();
+        let next = match Router::succeed(&local, router.as_ref()).await {
+            Ok(next) => next,
+            Err(error) => {
+                tracing::error!("reload failed, keeping the previous router settings: {}", chain(&error));
+                continue;
+            }
+        };
+        let include = next.as_ref().map(|next| next.pooler.files.include.clone());
+        match std::mem::replace(&mut router, next) {
+            Some(former) if include.as_ref() == Some(&former.pooler.files.include) => former.store.access.close().await,
+            Some(former) => former.stop().await,
+            None => {}
+        }
+    }
+    if let Some(router) = router {
+        router.stop().await;
+    }
+}
+
+/// `HOST/BOOT_ID:FILE`. It survives a restart of the router, and differs between machines with the same host name.
+async fn name_of(include: &Path) -> String {
+    let read = async |name: &str| tokio::fs::read_to_string(format!("/proc/sys/kernel/{name}")).await.unwrap_or_default();
+    format!("{}/{:.8}:{}", read("hostname").await.trim(), read("random/boot_id").await.trim(), include.display())
+}
+
+/// Publishes every view that can be loaded. While the store is down, the last one stays.
+async fn load_views(dcs: Arc<dyn Dcs>, views: watch::Sender<Arc<ClusterView>>) {
+    let (mut failing, mut unusable) = (false, None);
+    loop {
+        match dcs.load(Deadline::after(STORE_PERIOD / 2)).await {
+            Ok(view) => {
+                if std::mem::take(&mut failing) {
+                    tracing::info!("the store is reachable again");
+                }
+                let leader = view.leader_member().filter(|leader| Address::of(leader).is_none()).map(|leader| leader.name.clone());
+                if let Some(name) = leader.as_ref().filter(|_| leader != unusable) {
+                    tracing::warn!("keeping the last route: the `conn_url` of {:?} is not one host name or IP address", name.as_str());
+                }
+                unusable = leader;
+                views.send_replace(Arc::new(view));
+                dcs.wait(Interest { members: MemberInterest::Any, ..Interest::LOCK }, STORE_PERIOD).await;
+            }
+            Err(error) => {
+                if !std::mem::replace(&mut failing, true) {
+                    tracing::warn!("cannot read the store, keeping the last route: {}", error.chain());
+                }
+                tokio::time::sleep(PERIOD).await;
+            }
+        }
+    }
+}
+
+fn log_routing(before: &Routing, after: &Routing, now: Instant) {
+    if let Some(route) = after.route.as_ref().filter(|_| after.route != before.route) {
+        tracing::info!("routing writes to {} ({}) and reads to {}", route.leader, route.primary, route.replicas);
+    }
+    match (&before.hold, &after.hold) {
+        (None, Some(hold)) => tracing::info!("holding clients for at most {} s while the primary stops", (hold.until - now).as_secs() + 1),
+        (Some(hold), None) if now >= hold.until => tracing::warn!("resuming clients: no primary was confirmed before the hold expired"),
+        (Some(_), None) => tracing::info!("resuming clients"),
+        _ => {}
+    }
+}
