@@ -22,6 +22,7 @@ pub mod incidents;
 pub mod namespaces;
 pub mod node;
 pub mod poll;
+pub mod pooler;
 pub mod postgres;
 pub mod process;
 pub mod proxy;

@@ -125,6 +125,12 @@ impl Node {
         fs::read(self.log()).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default()
     }
 
+    /// The content of the configuration file.
+    #[must_use]
+    pub fn settings(&self) -> Value {
+        lock(&self.settings).clone()
+    }
+
     /// Changes the configuration file; the agent reads it when it is told to, or starts.
     ///
     /// # Errors
@@ -133,8 +139,7 @@ impl Node {
     pub fn change_file(&self, change: impl FnOnce(&mut Value)) -> Result<()> {
         let mut settings = lock(&self.settings);
         change(&mut settings);
-        fs::write(self.file(), yaml::render(&settings))?;
-        self.program.account.own(&self.file())
+        self.program.account.write(&self.file(), &yaml::render(&settings))
     }
 
     /// A program that runs as this node's user, in its directory.
@@ -441,6 +446,6 @@ async fn answer(request: reqwest::RequestBuilder) -> Result<Answer> {
 }
 
 /// What a panicking test left behind is still good enough to be looked at.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -20,7 +20,16 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// # Errors
 ///
 /// When the time is over: what was awaited, and the last thing seen.
-pub async fn until<T>(what: &str, limit: Duration, mut probe: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+pub async fn until<T>(what: &str, limit: Duration, probe: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+    every(PAUSE, what, limit, probe).await
+}
+
+/// As [`until`], with this pause between two probes: for waits that are timed.
+///
+/// # Errors
+///
+/// As [`until`].
+pub async fn every<T>(pause: Duration, what: &str, limit: Duration, mut probe: impl AsyncFnMut() -> Result<T>) -> Result<T> {
     let deadline = Instant::now() + limit;
     let mut seen = anyhow!("nothing: the first look did not end");
     loop {
@@ -29,10 +38,10 @@ pub async fn until<T>(what: &str, limit: Duration, mut probe: impl AsyncFnMut() 
             Ok(Err(error)) => seen = error,
             Err(_) => {}
         }
-        if Instant::now() + PAUSE >= deadline {
+        if Instant::now() + pause >= deadline {
             return Err(anyhow!("waited {limit:?} in vain for this: {what}\n  last seen: {seen:#}"));
         }
-        sleep(PAUSE).await;
+        sleep(pause).await;
     }
 }
 

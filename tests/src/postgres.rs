@@ -88,6 +88,12 @@ fn has_server(bin: &Path) -> bool {
     bin.join("initdb").is_file() && bin.join("pg_basebackup").is_file()
 }
 
+/// The libpq string with which the superuser logs in over TCP.
+#[must_use]
+pub fn conninfo(address: SocketAddr) -> String {
+    format!("host={} port={} user={} password={} dbname=postgres", address.ip(), address.port(), SUPERUSER.0, SUPERUSER.1)
+}
+
 /// A server as clients know it.
 #[derive(Clone, Debug)]
 pub struct Server {

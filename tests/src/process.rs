@@ -89,6 +89,16 @@ impl Account {
         }
         Ok(())
     }
+
+    /// Writes a file and gives it to this user.
+    ///
+    /// # Errors
+    ///
+    /// If either is refused.
+    pub fn write(&self, path: &Path, text: &str) -> Result<()> {
+        fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))?;
+        self.own(path)
+    }
 }
 
 /// Who we are outside, if we are root in a user namespace that has nobody else.

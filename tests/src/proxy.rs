@@ -7,15 +7,14 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use dcs_core::conformance::proxy::Listener;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
-use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::watch;
-use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::sleep;
 
 use crate::process;
@@ -53,9 +52,8 @@ impl Conditions {
 /// One link, until it is dropped.
 #[derive(Debug)]
 pub struct Proxy {
-    listen: SocketAddr,
+    listener: Listener,
     conditions: watch::Sender<Conditions>,
-    task: JoinHandle<()>,
 }
 
 impl Proxy {
@@ -74,17 +72,20 @@ impl Proxy {
     ///
     /// If it cannot listen there.
     pub async fn between(listen: SocketAddr, target: SocketAddr, callers: &[PathBuf]) -> Result<Self> {
-        let listener = TcpListener::bind(listen).await.with_context(|| format!("cannot listen at {listen}"))?;
-        let listen = listener.local_addr()?;
         let (conditions, observed) = watch::channel(Conditions { everybody: Condition::Healthy, of: BTreeMap::new() });
-        let task = tokio::spawn(serve(listener, listen.ip(), target, callers.into(), observed));
-        Ok(Self { listen, conditions, task })
+        let callers = callers.to_vec();
+        let handler = move |inbound: TcpStream| {
+            let link = Link { caller: inbound.peer_addr().ok().and_then(|from| caller(&callers, from)), conditions: observed.clone() };
+            connection(inbound, listen.ip(), target, link)
+        };
+        let listener = Listener::bind(listen, handler).await.with_context(|| format!("cannot listen at {listen}"))?;
+        Ok(Self { listener, conditions })
     }
 
     /// Where to connect to.
     #[must_use]
-    pub const fn address(&self) -> SocketAddr {
-        self.listen
+    pub fn address(&self) -> SocketAddr {
+        self.listener.address()
     }
 
     /// Changes what the link does, for what is under way as well.
@@ -97,34 +98,6 @@ impl Proxy {
         self.conditions.send_modify(|conditions| {
             conditions.of.insert(caller.to_owned(), condition);
         });
-    }
-}
-
-impl Drop for Proxy {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
-}
-
-async fn serve(
-    listener: TcpListener,
-    listen: IpAddr,
-    target: SocketAddr,
-    callers: Arc<[PathBuf]>,
-    conditions: watch::Receiver<Conditions>,
-) {
-    // The connections end with this task.
-    let mut connections = JoinSet::new();
-    loop {
-        tokio::select! {
-            accepted = listener.accept() => {
-                if let Ok((inbound, from)) = accepted {
-                    let link = Link { caller: caller(&callers, from), conditions: conditions.clone() };
-                    connections.spawn(connection(inbound, listen, target, link));
-                }
-            }
-            Some(_) = connections.join_next() => {}
-        }
     }
 }
 
@@ -189,7 +162,7 @@ async fn connection(inbound: TcpStream, listen: IpAddr, target: SocketAddr, mut 
         return;
     }
     let Ok(outbound) = connect(listen, target).await else { return };
-    let _ = (inbound.set_nodelay(true), outbound.set_nodelay(true));
+    let _ = outbound.set_nodelay(true);
     let (from_client, to_client) = inbound.into_split();
     let (from_server, to_server) = outbound.into_split();
     let (there, back) = (pump(from_client, to_server, link.clone()), pump(from_server, to_client, link.clone()));
@@ -218,6 +191,8 @@ async fn pump(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut link: Link) {
 
 #[cfg(test)]
 mod tests {
+    use tokio::net::TcpListener;
+
     use super::*;
 
     async fn echo() -> SocketAddr {

@@ -223,3 +223,38 @@ fn every_command_has_a_manual_page_without_mistakes() -> Result<()> {
     ensure!(missing.code == Some(1) && missing.err.contains("/nosuch/directory"), "{missing:?}");
     Ok(())
 }
+
+#[test]
+fn the_file_of_a_witness_is_validated_as_such() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let file = directory.path().join("witness.yml");
+    for (text, finding) in [
+        ("raft: {self_addr: '127.0.0.1:1', partner_addrs: ['127.0.0.1:2']}\nlog: {level: INFO}", ""),
+        ("raft: {partner_addrs: ['127.0.0.1:2']}", "self_addr"),
+        ("raft: {self_addr: '127.0.0.1:1', min_timeout: soon}", "min_timeout"),
+    ] {
+        std::fs::write(&file, text)?;
+        let said = call("quorate", &["--validate-config", &file.to_string_lossy()])?;
+        ensure!((said.code == Some(0)) == finding.is_empty() && said.err.contains(finding), "{text}: {said:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_kubeconfig_is_used_directly_whatever_the_proxy_variables_say() -> Result<()> {
+    let server = TcpListener::bind("127.0.0.1:0")?;
+    let directory = tempfile::tempdir()?;
+    let kubeconfig = serde_json::json!({
+        "clusters": [{"name": "c", "cluster": {"server": format!("http://{}", server.local_addr()?)}}],
+        "contexts": [{"name": "c", "context": {"cluster": "c", "user": "u"}}],
+        "users": [{"name": "u", "user": {"token": "t"}}],
+    });
+    std::fs::write(directory.path().join("kubeconfig"), kubeconfig.to_string())?;
+    std::fs::write(directory.path().join("ctl.yml"), "kubernetes: {context: c, labels: {a: b}}")?;
+    let mut tool = Command::new(Agent::Quorate.control_tool()?);
+    tool.current_dir(directory.path()).args(["-c", "ctl.yml", "list", "demo"]).env_clear();
+    let said = said(tool.env("KUBECONFIG", "kubeconfig").env("HTTPS_PROXY", "http://127.0.0.1:1"))?;
+    server.set_nonblocking(true)?;
+    ensure!(server.accept().is_ok(), "the tool did not connect to the API server: {said:?}");
+    Ok(())
+}

@@ -1,12 +1,12 @@
 //! The example that keeps a command running on one node, as it is.
 
 use std::fs;
-use std::net::TcpListener;
 use std::process::{Child, Command};
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use store_servers::network::Network;
 use tests::agents::beside_us;
 use tests::poll::{self, PATIENCE};
 
@@ -25,8 +25,8 @@ impl Drop for Node {
 #[tokio::test]
 async fn the_command_moves_to_another_node_and_never_runs_twice() -> Result<()> {
     let (directory, program) = (tempfile::tempdir()?, beside_us("examples/singleton")?);
-    let listeners = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0"));
-    let addresses = listeners.into_iter().map(|listener| Ok(listener?.local_addr()?.to_string())).collect::<Result<Vec<_>>>()?;
+    let network = Network::claim()?;
+    let addresses = (1..=3).map(|host| Ok(network.free(host, 5010)?.to_string())).collect::<Result<Vec<_>>>()?;
     let start = |node: usize| {
         let data = directory.path().join(node.to_string());
         let url = format!("raft://{}?self_addr={}&data_dir={}&password=secret", addresses.join(","), addresses[node], data.display());

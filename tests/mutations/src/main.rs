@@ -1,6 +1,6 @@
 //! Breaks the rules of the HA loop on purpose, one after another, and shows what notices: `mutations [--seeds FROM..TO] [NAME...]`.
 //!
-//! Prints the table in `docs/safety.md`, and fails if something was not noticed.
+//! Prints the table in `docs/testing.md`, and fails if something was not noticed.
 
 mod tree;
 mod variants;
@@ -18,7 +18,7 @@ const PATIENCE: &str = "600";
 
 /// The engine's tests in groups, as arguments; those that take longest come last.
 const GROUPS: [&str; 4] = [
-    "decide:: --skip properties --skip sync::model --skip exclusion::tests",
+    "decide:: types:: --skip properties --skip sync::model --skip exclusion::tests",
     "driver:: --skip store_errors",
     "properties store_errors",
     "sync::model exclusion::tests",

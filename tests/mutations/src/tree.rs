@@ -130,11 +130,11 @@ mod tests {
     fn every_variant_has_a_name_of_its_own_and_a_row_in_the_documentation() {
         let names: BTreeSet<&str> = VARIANTS.iter().map(|variant| variant.name).collect();
         assert_eq!(names.len(), VARIANTS.len());
-        let page = read("docs/safety.md");
+        let page = read("docs/testing.md");
         for Variant { rule, fault, .. } in VARIANTS {
             assert!(
                 page.contains(&format!("| {rule} | {fault} |")),
-                "docs/safety.md lacks a row: {rule}, {fault}. `make mutations` prints it"
+                "docs/testing.md lacks a row: {rule}, {fault}. `make mutations` prints it"
             );
         }
     }

@@ -10,47 +10,21 @@
 //! Agents and world take turns of ten milliseconds; what one agent sends reaches nobody before the next turn. So the order in
 //! which they run within a turn makes no difference, and one seed is one history.
 
-#![expect(missing_docs, reason = "the fields of simulated things are named after what PostgreSQL and the specification call them")]
+#![expect(missing_docs, reason = "the fields of simulated things are named as in PostgreSQL and Patroni")]
 
-pub mod ambush;
-pub mod archive;
-pub mod building;
-pub mod checker;
-mod conduct;
-pub mod data;
-mod effects;
-pub mod faults;
-pub mod fencing;
-pub mod files;
-pub mod health;
-pub mod host;
-mod incidents;
-pub mod local;
-pub mod looking;
-pub mod network;
-pub mod operators;
-pub mod peers;
-pub mod port;
-mod promotions;
-pub mod replication;
-mod rollback;
+pub mod agent;
+pub mod model;
 pub mod run;
 pub mod scenario;
-mod schedule;
-pub mod server;
-pub mod setup;
 pub mod shrink;
-pub mod store;
-pub mod trace;
-pub mod wal;
 pub mod world;
 
-pub use crate::ambush::{Ambush, Transition};
-pub use crate::faults::{Fault, Rollback, What, Whom};
-pub use crate::operators::{Change, StoreKey};
 pub use crate::run::{Outcome, run};
+pub use crate::scenario::ambush::{Ambush, Transition};
+pub use crate::scenario::changes::{Change, StoreKey};
+pub use crate::scenario::faults::{Fault, Rollback, What, Whom};
+pub use crate::scenario::setup::{Setup, Tag};
 pub use crate::scenario::{MODES, Mode, Scenario};
-pub use crate::setup::{Setup, Tag};
 pub use crate::shrink::shrink;
 
 /// The name of a machine.

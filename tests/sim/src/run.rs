@@ -1,20 +1,24 @@
 //! Running one scenario, and judging what came of it.
 
+pub(super) mod effects;
+pub mod operators;
+pub(super) mod rollback;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use ha_engine::settings::WatchdogMode;
 
-use crate::ambush::Ambush;
-use crate::checker::Checker;
-use crate::faults::{Fault, What};
-use crate::host::Host;
-use crate::network::{PLANES, Plane};
+use crate::agent::host::Host;
+use crate::model::network::{PLANES, Plane};
+use crate::model::server::{Phase, Process, Server};
+use crate::model::trace::{self, SharedTrace};
+use crate::scenario::ambush::Ambush;
+use crate::scenario::faults::{Fault, What};
 use crate::scenario::{Mode, Scenario};
-use crate::server::{Phase, Process, Server};
-use crate::trace::{self, SharedTrace};
-use crate::world::World;
-use crate::{Name, REMOTE, STORE, building, rollback};
+use crate::world::checker::Checker;
+use crate::world::{World, provision};
+use crate::{Name, REMOTE, STORE};
 
 /// Agents and world take turns of this length; no message is faster.
 pub const QUANTUM: Duration = Duration::from_millis(10);
@@ -81,7 +85,8 @@ impl Simulation {
     fn new(scenario: &Scenario, trace: SharedTrace) -> Self {
         let checker = Checker {
             synchronous: scenario.mode != Mode::Async,
-            strict: scenario.mode == Mode::Strict,
+            strict: scenario.mode == Mode::Strict || !scenario.setup.sites.is_empty(),
+            sites: scenario.setup.sites,
             maximum_lag: scenario.maximum_lag,
             never_lead: scenario.names().iter().copied().filter(|name| scenario.setup.tags_of(name).nofailover()).collect(),
             watchdog_required: scenario.setup.watchdog == WatchdogMode::Required,
@@ -151,7 +156,7 @@ impl Simulation {
         let mut world = self.world.lock();
         let Some(server) = world.servers.get_mut(node) else { return };
         server.orphan = None;
-        if building::break_off(server).is_some_and(|program| !program.rewinds) {
+        if provision::break_off(server).is_some_and(|program| !program.rewinds) {
             server.half_copy = true;
         }
     }
@@ -170,7 +175,7 @@ impl Simulation {
         }
         self.crash_server(node);
         self.with_server(node, |server| {
-            building::break_off(server);
+            provision::break_off(server);
             (server.data, server.half_copy) = (None, false);
             server.changed();
         });

@@ -1,5 +1,12 @@
 //! What one simulation is about: how many nodes, which mode and settings, which faults.
 
+pub mod ambush;
+pub mod changes;
+pub mod faults;
+pub(super) mod incidents;
+pub(super) mod schedule;
+pub mod setup;
+
 use std::fmt;
 use std::time::Duration;
 
@@ -7,10 +14,10 @@ use fastrand::Rng;
 use ha_engine::settings::{Authentication, BootstrapSettings, InCode, PostgresSettings, ServerAddress};
 use serde_json::{Map, Value, json};
 
-use crate::ambush::Ambush;
-use crate::faults::Fault;
-use crate::schedule::schedule;
-use crate::setup::Setup;
+use self::ambush::Ambush;
+use self::faults::Fault;
+use self::schedule::schedule;
+use self::setup::Setup;
 use crate::{NODES, Name, SCOPE};
 
 /// How commits wait.
@@ -163,6 +170,7 @@ impl Scenario {
         postgresql.remove_data_directory_on_diverged_timelines = true;
         let settings = InCode::new(name.into(), SCOPE, &format!("http://{name}:8008/patroni"), bootstrap, postgresql);
         let settings = settings.map_err(|error| error.to_string())?;
+        let settings = self.setup.site_of(name).into_iter().fold(settings, |settings, site| settings.with_site(format!("site{site}")));
         Ok(settings.with_watchdog(self.setup.watchdog()).with_tags(self.setup.tags_of(name)))
     }
 }

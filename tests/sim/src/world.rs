@@ -1,5 +1,15 @@
 //! Everything outside the agents, at one virtual moment: servers, store, messages under way, and what clients were told.
 
+pub mod archive;
+pub mod checker;
+pub(super) mod conduct;
+pub mod fencing;
+pub mod health;
+pub(super) mod promotions;
+pub mod provision;
+pub mod replication;
+pub mod store;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,15 +24,15 @@ use ha_engine::decide::observation::PeerAnswer;
 use serde_json::{Map, Value};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::ambush::Transition;
-use crate::archive::Archive;
-use crate::checker::Checker;
-use crate::fencing::Fencing;
-use crate::network::{Network, Plane, Weather};
-use crate::server::{Happening, Server};
-use crate::store::Expiries;
-use crate::trace::SharedTrace;
-use crate::{Name, STORE, archive, building, replication};
+use self::archive::Archive;
+use self::checker::Checker;
+use self::fencing::Fencing;
+use self::store::Expiries;
+use crate::model::network::{Network, Plane, Weather};
+use crate::model::server::{Happening, Server};
+use crate::model::trace::SharedTrace;
+use crate::scenario::ambush::Transition;
+use crate::{Name, STORE};
 
 /// How the store behaves as a whole.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -348,7 +358,7 @@ impl Inner {
                 self.happened(name, happening);
             }
         }
-        building::step(self);
+        provision::step(self);
         replication::step(self);
         archive::step(self);
         let reset = self.fence();

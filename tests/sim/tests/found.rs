@@ -288,3 +288,17 @@ fn an_adopted_primary_that_is_still_starting_is_stopped_when_the_store_is_lost()
 fn the_candidate_of_a_stored_switchover_request_asks_a_former_leader_that_is_a_primary_again() {
     play(&Scenario::random(16044, Mode::On, Duration::from_secs(300)));
 }
+
+/// The leader dies during a rewind, and returns on a timeline with the ID that the rewound node had taken.
+/// Must hold: SAF12
+#[test]
+fn an_interrupted_rewind_is_not_resumed_on_a_timeline_with_the_same_id() {
+    play(&Scenario::random(20191, Mode::Strict, Duration::from_secs(300)));
+}
+
+/// A stopped node is due for a repair in maintenance mode, and the leader lock becomes free before it takes place.
+/// Must hold: SAF18
+#[test]
+fn a_repair_that_cannot_take_place_starts_nothing_in_maintenance_mode() {
+    play(&Scenario::random(19017, Mode::Quorum, Duration::from_secs(300)));
+}

@@ -316,6 +316,15 @@ impl Cluster {
     /// If their tables cannot be made.
     pub async fn begin_checking(&mut self) -> Result<()> {
         self.leader().await?.execute(checker::TABLES).await?;
+        self.start_checker().await
+    }
+
+    /// The same where [`checker::TABLES`] already exist. It needs no agent.
+    ///
+    /// # Errors
+    ///
+    /// If the clients cannot write in time.
+    pub async fn start_checker(&mut self) -> Result<()> {
         let targets: Vec<Target> =
             self.nodes.iter().map(|node| Target { name: node.name.clone(), postgres: node.postgres.clone(), rest: node.rest }).collect();
         self.checker = Some(Checker::start(&targets, self.pace));

@@ -262,6 +262,6 @@ async fn a_session_shorter_than_the_ttl_keeps_the_primary(store: StoreKind) -> R
 
     let session = postgres::connect(&leader.postgres, TargetSessionAttrs::Any, PATIENCE).await?;
     session.batch_execute("SELECT pg_sleep(45)").await.context("a statement that outlasts the ZooKeeper session")?;
-    ensure!(leader.read_log().contains("ZooKeeper grants a shorter session") && leader.postmaster() == postmaster);
+    ensure!(leader.read_log().contains("ZooKeeper granted a session timeout shorter") && leader.postmaster() == postmaster);
     cluster.finish(Loss::None).await
 }

@@ -252,3 +252,33 @@ async fn the_agent_of_each_replica_dies_hangs_and_restarts_in_turn_and_every_rol
     ensure!(after == postmasters, "a PostgreSQL was restarted");
     cluster.finish(Loss::None).await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_first_node_is_alive_before_a_majority_exists_and_all_share_a_directory() -> Result<()> {
+    if tests::skip::unless_there(StoreKind::Raft)? {
+        return Ok(());
+    }
+    let cluster = on_raft().assemble().await?;
+    let shared = cluster.sandbox().make("shared-raft")?;
+    for node in cluster.nodes() {
+        node.change_file(|file| file["raft"]["data_dir"] = serde_json::json!(shared))?;
+    }
+    let first = cluster.node("pg1")?;
+    first.start()?;
+    poll::until("the first node is alive", PATIENCE, async || {
+        ensure!(first.get("/liveness").await?.status == 200);
+        Ok(())
+    })
+    .await?;
+    ensure!(first.get("/readiness").await?.status == 503 && first.get("/primary").await?.status == 503);
+    cluster.others(first).try_for_each(Node::start)?;
+    cluster.eventually_settled().await?;
+    // Its member key is still there, and it must not take its own early answers for another agent's.
+    cluster.kill_all().await?;
+    first.start()?;
+    poll::until("the first node is alive again", PATIENCE, async || Ok(first.get("/liveness").await.map(drop)?)).await?;
+    cluster.others(first).try_for_each(Node::start)?;
+    cluster.eventually_settled().await?;
+    cluster.finish_unchecked();
+    Ok(())
+}

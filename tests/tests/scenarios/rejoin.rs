@@ -129,7 +129,7 @@ async fn what_a_rewind_gives_up_is_told_and_kept_where_the_operator_wants_it(sto
     ensure!(copies.len() == 1, "one copy and nothing unfinished: {copies:?}");
     let copy = copies[0].path();
     let note = std::fs::read_to_string(copy.join("README"))?;
-    ensure!(note.contains("gives up") && note.contains("bytes of WAL on timeline 1"), "{note}");
+    ensure!(note.contains("discards") && note.contains("bytes of WAL on timeline 1"), "{note}");
     let segments =
         std::fs::read_dir(&copy)?.flatten().filter(|file| file.file_name().to_string_lossy().starts_with("00000001000000")).count();
     ensure!(segments > 0, "no segment in {copy:?}");

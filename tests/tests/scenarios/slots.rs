@@ -322,13 +322,16 @@ async fn a_slot_that_postgresql_itself_fails_over_is_left_to_it(store: StoreKind
     let second = cluster.another(first)?;
     first.execute("SELECT pg_create_logical_replication_slot('theirs', 'test_decoding', false, false, true)").await?;
     let consume = "SELECT count(*) FROM pg_logical_slot_get_changes('theirs', NULL, NULL)";
-    poll::until("PostgreSQL has brought the slot to the standby", PATIENCE, async || {
-        first.ask(consume).await?;
-        let synced = second.ask("SELECT synced AND NOT temporary FROM pg_replication_slots WHERE slot_name = 'theirs'").await?;
-        ensure!(synced == "t", "{synced:?}");
-        Ok(())
-    })
-    .await?;
+    let eventually_synced = async |primary: &Node, standby: &Node| {
+        poll::until(&format!("PostgreSQL has brought the slot to {}", standby.name), PATIENCE, async || {
+            primary.ask(consume).await?;
+            let synced = standby.ask("SELECT synced AND NOT temporary FROM pg_replication_slots WHERE slot_name = 'theirs'").await?;
+            ensure!(synced == "t", "{synced:?}");
+            Ok(())
+        })
+        .await
+    };
+    eventually_synced(first, second).await?;
 
     let answer = cluster.switchover(first, &first.name, Some(&second.name)).await?;
     ensure!(answer.status == 200, "{answer:?}");
@@ -337,8 +340,20 @@ async fn a_slot_that_postgresql_itself_fails_over_is_left_to_it(store: StoreKind
     second.execute("SELECT pg_create_physical_replication_slot('nobodys')").await?;
     eventually_lacks(second, "nobodys").await?;
     second.ask(consume).await?;
-    for node in cluster.nodes() {
-        ensure!(!node.read_log().contains("replication slot 'theirs'"), "{} has touched the slot", node.name);
+    ensure!(!second.read_log().contains("replication slot 'theirs'"), "the synchronized slot was touched");
+    if skip::unless_quorate("Patroni 4.1 keeps the former primary's slot, which PostgreSQL then cannot synchronize")? {
+        return cluster.finish(Loss::None).await;
+    }
+    eventually_synced(second, first).await?;
+    ensure!(first.read_log().matches("Dropped replication slot 'theirs'").count() == 1);
+
+    for (managed, expected) in [(true, first.name.as_str()), (false, "")] {
+        cluster.patch_config(&json!({"synchronous_mode": true, "manage_synchronized_standby_slots": managed})).await?;
+        poll::until(&format!("logical replication waits for '{expected}'"), PATIENCE, async || {
+            ensure!(second.ask("SHOW synchronized_standby_slots").await? == expected);
+            Ok(())
+        })
+        .await?;
     }
     cluster.finish(Loss::None).await
 }

@@ -47,10 +47,11 @@ pub(crate) async fn run(store: Option<&str>) -> Result<()> {
             _ => None,
         },
     );
+    let network = store_servers::network::Network::claim()?;
     let (address, own_node) = match &servers {
         Some(servers) => (servers.hosts().first().cloned().context("a server")?, String::new()),
         None => {
-            let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+            let address = network.free(1, 5010)?;
             (address.to_string(), format!("?self_addr={address}&data_dir={}", directory.path().display()))
         }
     };

@@ -1,15 +1,19 @@
 //! `make bench`: our agent beside Patroni from PyPI, with the same `patroni.yml` and the same store, in one run; before that the embedded
 //! store beside etcd, and after it what idle agents ask of each store. With `--only stores`, `agents` or `requests` one of these alone.
-//! `--only incidents`, `overload` and `elections` run only on request.
+//! `--only switchover` is the short form of `agents`. It, `loaded`, `clients`, `incidents`, `overload` and `elections` run only on request.
 //!
 //! What is measured is what a client sees: for how long nobody took its writes. Everything happens on loopback and is bounded in count and
 //! time. One agent's cluster runs after the other's, so that neither takes the processor from the other.
 
+mod clients;
 mod elections;
+mod floor;
 mod incidents;
 mod load;
+mod loaded;
 mod measure;
 mod overload;
+mod pgbench;
 mod requests;
 mod store;
 mod table;
@@ -25,7 +29,7 @@ use crate::measure::Plan;
 use crate::table::StoreResult;
 
 /// What can be measured alone.
-const PARTS: [&str; 6] = ["stores", "agents", "requests", "incidents", "overload", "elections"];
+const PARTS: [&str; 9] = ["stores", "agents", "requests", "switchover", "loaded", "clients", "incidents", "overload", "elections"];
 /// So many of them run by default.
 const USUAL_PARTS: usize = 3;
 
@@ -34,7 +38,7 @@ async fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let Some(wanted) = read(&arguments) else {
         let stores = StoreKind::OUTSIDE.map(StoreKind::name).join("|");
-        eprintln!("usage: bench [--quick] [--only {}] [--store {stores}] [--ttl SECONDS]", PARTS.join("|"));
+        eprintln!("usage: bench [--quick] [--only {}] [--store {stores}] [--ttl SECONDS] [--switchovers N]", PARTS.join("|"));
         return ExitCode::from(2);
     };
     match compare(&wanted).await {
@@ -66,11 +70,13 @@ fn read(arguments: &[String]) -> Option<Wanted> {
         overload: (incidents::FAST.ttl, Duration::from_secs(20 * 60)),
         elections_on: None,
     };
+    let mut switchovers: Option<usize> = None;
     let mut arguments = arguments.iter().map(String::as_str);
     while let Some(argument) = arguments.next() {
         match argument {
             "--quick" => (wanted.plan, wanted.overload.1) = (Plan::QUICK, Duration::from_secs(2 * 60)),
             "--ttl" => wanted.overload.0 = Duration::from_secs(arguments.next()?.parse().ok().filter(|ttl| *ttl >= 5)?),
+            "--switchovers" => switchovers = Some(arguments.next()?.parse().ok().filter(|count| *count > 0)?),
             "--only" => {
                 let only = arguments.next()?;
                 wanted.parts = PARTS.into_iter().filter(|part| *part == only).collect();
@@ -83,6 +89,7 @@ fn read(arguments: &[String]) -> Option<Wanted> {
             _ => return None,
         }
     }
+    wanted.plan.through_poolers = switchovers.unwrap_or(wanted.plan.through_poolers);
     (!wanted.parts.is_empty() && !wanted.stores.is_empty()).then_some(wanted)
 }
 
@@ -97,12 +104,21 @@ async fn compare(wanted: &Wanted) -> Result<()> {
     if parts.contains(&"overload") {
         overload::run(*ttl, *span).await?;
     }
+    if parts.contains(&"switchover") {
+        compare_agents(plan, false).await?;
+    }
+    if parts.contains(&"loaded") {
+        loaded::compare(plan, &version_of_patroni().await?).await?;
+    }
+    if parts.contains(&"clients") {
+        clients::run(plan).await?;
+    }
     if parts.contains(&"stores") {
         compare_stores(plan).await?;
         println!();
     }
     if parts.contains(&"agents") {
-        compare_agents(plan).await?;
+        compare_agents(plan, true).await?;
         println!();
     }
     if parts.contains(&"requests") {
@@ -152,17 +168,20 @@ async fn compare_stores(plan: &Plan) -> Result<()> {
 
 async fn one_store(kind: StoreKind, plan: &Plan) -> Result<StoreResult> {
     let nodes = store::all(kind, &plan.stores).await?;
-    let (memory, processor) = measure::idle_with(kind, plan).await?;
-    Ok(StoreResult { nodes, memory, processor })
+    Ok(StoreResult { nodes, idle: measure::idle_with(kind, plan).await? })
 }
 
-async fn compare_agents(plan: &Plan) -> Result<()> {
+/// With `stressed`, faults and the request rate are measured too.
+async fn compare_agents(plan: &Plan, stressed: bool) -> Result<()> {
     let version = version_of_patroni().await?;
-    println!("Quorate beside {version}: three nodes each, ttl 30, loop_wait 10, retry_timeout 10, one etcd, loopback, fsync off.");
-    println!("Rounds: {} switchovers, {} dead postmasters, {} dead nodes; medians.\n", plan.switchovers, plan.postmasters, plan.nodes);
-    let ours = measure::all(Agent::Quorate, plan).await?;
-    let theirs = measure::all(Agent::Patroni, plan).await?;
+    println!("Quorate beside {version}: three nodes each, ttl 30, loop_wait 10, retry_timeout 10, one etcd, loopback, fsync on.");
+    println!("The floor is the same steps by hand, without an agent.");
+    let faults = if stressed { format!(", {} dead postmasters, {} dead nodes", plan.postmasters, plan.nodes) } else { String::new() };
+    println!("Rounds: 1 start, {} switchovers{faults}; medians.\n", plan.switchovers);
+    let ours = measure::all(Agent::Quorate, plan, stressed).await?;
+    let theirs = measure::all(Agent::Patroni, plan, stressed).await?;
+    let floor = floor::unloaded(plan.switchovers).await?;
     println!();
-    print!("{}", table::agents(&ours, &theirs, &version));
+    print!("{}", table::agents(&ours, &theirs, &floor, &version));
     Ok(())
 }

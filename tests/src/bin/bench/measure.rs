@@ -2,19 +2,21 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
+use nix::time::clock_getcpuclockid;
 use nix::unistd::Pid;
+use serde_json::{Value, json};
 use tests::checker::Pace;
+use tests::cluster::Builder;
 use tests::poll::{self, PATIENCE};
 use tests::settings::Times;
 use tests::{Agent, Cluster, Loss, Node, StoreKind, postgres, process};
 use tokio::time::{Instant, sleep};
 
-use crate::{load, store};
+use crate::{load, pgbench, store};
 
 /// How much is measured.
 #[derive(Clone, Copy, Debug)]
@@ -33,6 +35,10 @@ pub(crate) struct Plan {
     pub(crate) stores: store::Plan,
     /// For how long the requests of idle agents are counted.
     pub(crate) watched: Duration,
+    /// The scales of pgbench for switchovers under load, and the rounds at each.
+    pub(crate) loaded: (&'static [u32], usize),
+    /// Rounds of switching over behind PgBouncer, in each replication mode.
+    pub(crate) through_poolers: usize,
 }
 
 impl Plan {
@@ -45,6 +51,8 @@ impl Plan {
         load: (Duration::from_secs(3), 3),
         stores: store::Plan { span: Duration::from_secs(10), elections: 5 },
         watched: Duration::from_secs(60),
+        loaded: (&[10, 100], 3),
+        through_poolers: 100,
     };
 
     /// One round of each, for trying it out.
@@ -56,86 +64,159 @@ impl Plan {
         load: (Duration::from_secs(1), 1),
         stores: store::Plan { span: Duration::from_secs(3), elections: 1 },
         watched: Duration::from_secs(20),
+        loaded: (&[10], 1),
+        through_poolers: 5,
     };
 }
 
-/// The medians for one agent.
+/// The results for one agent.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Measured {
-    /// The longest time without an acknowledged write around a switchover.
+    /// From starting three agents without data to two streaming replicas.
+    pub(crate) start: Duration,
+    /// What the idle leader uses.
+    pub(crate) leader: Usage,
+    /// The longest time without an acknowledged write around a switchover, median of the rounds.
     pub(crate) switchover: Duration,
-    /// The same around the death of the postmaster.
+    /// What `--only switchover` leaves out.
+    pub(crate) stress: Option<Stress>,
+}
+
+/// The medians under faults and requests.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Stress {
+    /// The longest time without an acknowledged write around the death of the postmaster.
     pub(crate) postmaster: Duration,
     /// From the moment the lock vanished from the store to the next acknowledged write, after the death of the primary's node.
     pub(crate) node: Duration,
-    /// Resident memory of an idle agent with its helpers, in MiB, mean of the nodes.
-    pub(crate) memory: f64,
-    /// Processor time of an idle agent with its helpers, in milliseconds per second, mean of the nodes.
-    pub(crate) processor: f64,
     /// Answers per second to `GET /primary`.
     pub(crate) requests: f64,
 }
 
-/// Builds a cluster of this agent, and measures everything there is.
-///
-/// PostgreSQL does not wait for the disk, as in the tests. After a crash it would synchronize every file before anything else, for seconds that
-/// depend on the disk alone and not on the agent that waits for it.
-pub(crate) async fn all(agent: Agent, plan: &Plan) -> Result<Measured> {
-    let mut cluster = Cluster::builder()
+/// What an idle agent uses together with its helpers, the lease guard among them.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Usage {
+    /// Resident memory in MiB.
+    pub(crate) memory: f64,
+    /// Processor time in milliseconds per second.
+    pub(crate) processor: f64,
+}
+
+/// The dynamic configuration that turns on fsync, which the tests turn off.
+pub(crate) fn fsync_on() -> Value {
+    json!({"postgresql": {"parameters": {"fsync": "on"}}})
+}
+
+/// Three nodes on etcd, with the default times and fsync on.
+pub(crate) fn builder(agent: Agent) -> Builder {
+    Cluster::builder()
         .agent(agent)
+        .store(StoreKind::Etcd)
         .times(Times::default_of_patroni())
+        .dynamic(&fsync_on())
         // A row every few milliseconds, and nobody who disturbs the agents by asking them.
         .pace(Pace { rows: Duration::from_millis(3), samples: None })
-        .assemble()
-        .await?;
+}
+
+/// Starts a cluster with pgbench's tables at this scale. The replicas start last, because copying the tables is faster than replaying them.
+pub(crate) async fn with_tables(builder: Builder, scale: u32) -> Result<Cluster> {
+    let cluster = builder.assemble().await?;
+    cluster.nodes().first().context("a cluster has nodes")?.start()?;
+    pgbench::initialize(&cluster, cluster.leader().await?, scale).await?;
     cluster.start_all()?;
     cluster.eventually_settled().await?;
-    tell(agent, "three nodes are up");
+    Ok(cluster)
+}
 
-    let (memory, processor) = idle(&cluster, plan.idle).await?;
-    tell(agent, &format!("idle: {memory:.1} MiB, {processor:.2} ms/s"));
-    let requests = requests(&cluster, plan).await?;
-    tell(agent, &format!("GET /primary: {requests:.0} req/s"));
+/// Builds a cluster of this agent, and measures its start, its idle leader and its switchovers; with `stressed`, faults and requests too.
+pub(crate) async fn all(agent: Agent, plan: &Plan, stressed: bool) -> Result<Measured> {
+    let mut cluster = builder(agent).assemble().await?;
+    let start = start_up(&cluster).await?;
+    tell(agent, &format!("two replicas stream after {}", in_millis(&[start])));
+
+    let first = cluster.eventually_settled().await?;
+    let leader = idle(std::slice::from_ref(first), plan.idle).await?;
+    let (processes, guards) = (agent_processes(first)?.len(), first.guards().len());
+    let used = format!("{:.1} MiB, {:.1} ms/min", leader.memory, leader.processor * 60.0);
+    tell(agent, &format!("idle leader: {used}; processes: {processes}, lease guards among them: {guards}"));
+    // Before the writer starts, which would compete for the processor.
+    let requests = if stressed { Some(requests(&cluster, plan).await?) } else { None };
 
     cluster.begin_checking().await?;
     let mut switchovers = Vec::new();
     for _ in 0..plan.switchovers {
-        switchovers.push(switch_over(&cluster).await?);
+        switchovers.push(switch_over(&cluster, cluster.eventually_settled().await?).await?);
     }
     tell(agent, &format!("switchovers: {}", in_millis(&switchovers)));
-    let mut postmasters = Vec::new();
-    for _ in 0..plan.postmasters {
-        postmasters.push(kill_postmaster(&cluster).await?);
-    }
-    tell(agent, &format!("dead postmasters: {}", in_millis(&postmasters)));
-    let mut nodes = Vec::new();
-    for _ in 0..plan.nodes {
-        nodes.push(kill_node(&cluster).await?);
-    }
-    tell(agent, &format!("dead nodes, after the lock expired: {}", in_millis(&nodes)));
-    cluster.finish(Loss::SUDDEN_DEATH).await?;
-    Ok(Measured { switchover: median(switchovers), postmaster: median(postmasters), node: median(nodes), memory, processor, requests })
+    let stress = match requests {
+        Some(requests) => Some(faults(&cluster, plan, requests).await?),
+        None => None,
+    };
+    cluster.finish(if stressed { Loss::SUDDEN_DEATH } else { Loss::None }).await?;
+    Ok(Measured { start, leader, switchover: median(switchovers), stress })
 }
 
-/// Memory in MiB and processor time in milliseconds per second of our idle agent with this store, for the mean of three nodes.
-pub(crate) async fn idle_with(store: StoreKind, plan: &Plan) -> Result<(f64, f64)> {
-    let cluster = Cluster::builder().agent(Agent::Quorate).store(store).times(Times::default_of_patroni()).assemble().await?;
+async fn faults(cluster: &Cluster, plan: &Plan, requests: f64) -> Result<Stress> {
+    let mut postmasters = Vec::new();
+    for _ in 0..plan.postmasters {
+        postmasters.push(kill_postmaster(cluster).await?);
+    }
+    tell(cluster.agent, &format!("dead postmasters: {}", in_millis(&postmasters)));
+    let mut nodes = Vec::new();
+    for _ in 0..plan.nodes {
+        nodes.push(kill_node(cluster).await?);
+    }
+    tell(cluster.agent, &format!("dead nodes, after the lock expired: {}", in_millis(&nodes)));
+    Ok(Stress { postmaster: median(postmasters), node: median(nodes), requests })
+}
+
+/// What our idle agent uses with this store, for the mean of three nodes.
+pub(crate) async fn idle_with(store: StoreKind, plan: &Plan) -> Result<Usage> {
+    let cluster = builder(Agent::Quorate).store(store).assemble().await?;
     cluster.start_all()?;
     cluster.eventually_settled().await?;
-    let measured = idle(&cluster, plan.idle).await?;
+    let measured = idle(cluster.nodes(), plan.idle).await?;
     cluster.finish_unchecked();
     Ok(measured)
 }
 
-fn tell(agent: Agent, what: &str) {
+pub(crate) fn tell(agent: Agent, what: &str) {
     println!("{:>8}: {what}", agent.name());
 }
 
-async fn switch_over(cluster: &Cluster) -> Result<Duration> {
-    let old = cluster.eventually_settled().await?;
+/// Starts all agents, and returns how long it takes until all servers but one stream.
+async fn start_up(cluster: &Cluster) -> Result<Duration> {
     let began = Instant::now();
-    let answer = cluster.switchover(old, &old.name, None).await?;
+    cluster.start_all()?;
+    // Each probe forks a backend on every running server, so a shorter pause would slow down what is timed.
+    poll::every(Duration::from_millis(50), "the replicas stream", PATIENCE, async || {
+        let mut streaming = 0;
+        for node in cluster.nodes() {
+            streaming += usize::from(node.ask("SELECT status FROM pg_stat_wal_receiver").await.is_ok_and(|status| status == "streaming"));
+        }
+        ensure!(streaming + 1 == cluster.nodes().len(), "{streaming} do");
+        Ok(())
+    })
+    .await?;
+    Ok(began.elapsed())
+}
+
+/// Has the leader hand over to a candidate of its choice. It is asked again while it knows of no candidate.
+pub(crate) async fn request_switchover(cluster: &Cluster, old: &Node) -> Result<()> {
+    let answer = poll::until("the leader accepts a switchover", PATIENCE, async || {
+        let answer = cluster.switchover(old, &old.name, None).await?;
+        ensure!(answer.status != 412, "{answer:?}");
+        Ok(answer)
+    })
+    .await?;
     ensure!(answer.status == 200, "{answer:?}");
+    Ok(())
+}
+
+/// Switches over, and returns the longest time without an acknowledged write.
+pub(crate) async fn switch_over(cluster: &Cluster, old: &Node) -> Result<Duration> {
+    let began = Instant::now();
+    request_switchover(cluster, old).await?;
     cluster.eventually_leader_other_than(old).await?;
     cluster.eventually_writes().await?;
     Ok(cluster.history()?.longest_gap_since(began))
@@ -181,30 +262,30 @@ async fn requests(cluster: &Cluster, plan: &Plan) -> Result<f64> {
         rates.push(load::requests_per_second(leader.rest, span).await?);
     }
     rates.sort_by(f64::total_cmp);
-    Ok(rates[rates.len() / 2])
+    let rate = rates[rates.len() / 2];
+    tell(cluster.agent, &format!("GET /primary: {rate:.0} req/s"));
+    Ok(rate)
 }
 
-/// Memory in MiB and processor time in milliseconds per second, for the mean node.
-async fn idle(cluster: &Cluster, span: Duration) -> Result<(f64, f64)> {
-    let nodes = u32::try_from(cluster.nodes().len())?;
-    let times = || cluster.nodes().iter().map(processor_times).collect::<Result<Vec<_>>>();
+/// The mean of these nodes.
+async fn idle(nodes: &[Node], span: Duration) -> Result<Usage> {
+    let count = f64::from(u32::try_from(nodes.len())?);
+    let times = || nodes.iter().map(processor_times).collect::<Result<Vec<_>>>();
     let before = times()?;
     let began = Instant::now();
     // Nothing is awaited here: the span itself is what is measured.
     sleep(span).await;
     let used: Duration = times()?.iter().zip(&before).map(|(after, before)| spent_between(before, after)).sum();
-    let processor = used.as_secs_f64() * 1000.0 / began.elapsed().as_secs_f64() / f64::from(nodes);
-    let memory = cluster.nodes().iter().map(resident_memory).sum::<Result<f64>>()?;
-    Ok((memory / f64::from(nodes), processor))
+    let processor = used.as_secs_f64() * 1000.0 / began.elapsed().as_secs_f64() / count;
+    let memory = nodes.iter().map(resident_memory).sum::<Result<f64>>()?;
+    Ok(Usage { memory: memory / count, processor })
 }
 
-/// The agent and what it started, but not PostgreSQL.
+/// The agent, its lease guard and whatever else it started, but not PostgreSQL.
 fn agent_processes(node: &Node) -> Result<Vec<Pid>> {
-    let server = postgres::bin_dir()?;
-    Ok(process::working_in(&node.directory)
-        .into_iter()
-        .filter(|pid| fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|program| !program.starts_with(&server)))
-        .collect())
+    let (server, guards) = (postgres::bin_dir()?, node.guards());
+    let is_not_postgres = |pid: Pid| fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|program| !program.starts_with(&server));
+    Ok(process::working_in(&node.directory).into_iter().filter(|pid| guards.contains(pid) || is_not_postgres(*pid)).collect())
 }
 
 fn resident_memory(node: &Node) -> Result<f64> {
@@ -217,31 +298,25 @@ fn resident_memory(node: &Node) -> Result<f64> {
     Ok(f64::from(kibibytes) / 1024.0)
 }
 
-/// What the scheduler gave to every thread. The ticks in `stat` would miss most of what a process does in short bursts.
-fn processor_times(node: &Node) -> Result<BTreeMap<PathBuf, Duration>> {
-    let mut times = BTreeMap::new();
-    for pid in agent_processes(node)? {
-        for thread in fs::read_dir(format!("/proc/{pid}/task"))?.flatten() {
-            // A thread may end between being listed and being read.
-            let spent = fs::read_to_string(thread.path().join("schedstat")).unwrap_or_default();
-            let nanoseconds = spent.split_whitespace().next().and_then(|field| field.parse().ok()).unwrap_or(0);
-            times.insert(thread.path(), Duration::from_nanos(nanoseconds));
-        }
-    }
-    Ok(times)
+/// The CPU clock of each process. Unlike `schedstat` it includes threads that have exited, and unlike `stat` it is finer than a tick.
+fn processor_times(node: &Node) -> Result<BTreeMap<Pid, Duration>> {
+    // A process may exit between being listed and being read.
+    let spent = |pid: Pid| Some((pid, Duration::from(clock_getcpuclockid(pid).ok()?.now().ok()?)));
+    Ok(agent_processes(node)?.into_iter().filter_map(spent).collect())
 }
 
-/// What the threads used that are there at the end. One that ended takes what it had used before with it, and is not to be subtracted.
-fn spent_between(before: &BTreeMap<PathBuf, Duration>, after: &BTreeMap<PathBuf, Duration>) -> Duration {
-    after.iter().map(|(thread, spent)| spent.saturating_sub(before.get(thread).copied().unwrap_or_default())).sum()
+/// The time used by the processes that exist at the end.
+fn spent_between(before: &BTreeMap<Pid, Duration>, after: &BTreeMap<Pid, Duration>) -> Duration {
+    after.iter().map(|(pid, spent)| spent.saturating_sub(before.get(pid).copied().unwrap_or_default())).sum()
 }
 
-fn in_millis(durations: &[Duration]) -> String {
+pub(crate) fn in_millis(durations: &[Duration]) -> String {
     let texts: Vec<String> = durations.iter().map(|duration| duration.as_millis().to_string()).collect();
     format!("{} ms", texts.join(", "))
 }
 
-fn median(mut values: Vec<Duration>) -> Duration {
+/// Zero if there are no values.
+pub(crate) fn median(mut values: Vec<Duration>) -> Duration {
     values.sort();
-    values[values.len() / 2]
+    values.get(values.len() / 2).copied().unwrap_or_default()
 }

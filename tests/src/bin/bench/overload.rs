@@ -7,12 +7,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use serde_json::json;
 use tests::settings::Times;
-use tests::{Agent, Cluster, StoreKind, postgres};
-use tokio::process::Command;
+use tests::{Agent, Cluster, StoreKind};
 
 use crate::incidents::FAST;
+use crate::{measure, pgbench};
 
 /// The disk hog writes so many MiB between two calls of fsync, over and over in a file of [`FILE_MIB`].
 const BURST_MIB: u64 = 64;
@@ -44,24 +43,17 @@ pub(crate) async fn run(ttl: Duration, span: Duration) -> Result<()> {
 }
 
 async fn start(store: StoreKind, times: Times) -> Result<Cluster> {
-    let dynamic = json!({"postgresql": {"parameters": {"fsync": "on"}}});
-    let builder = Cluster::builder().agent(Agent::Quorate).store(store).times(times).dynamic(&dynamic).keep_if_failed();
+    let builder = Cluster::builder().agent(Agent::Quorate).store(store).times(times).dynamic(&measure::fsync_on()).keep_if_failed();
     let cluster = builder.start_led_by_the_first().await?;
-    ensure!(pgbench(&cluster, &["--initialize", "--scale=5", "--quiet"]).await?.0, "pgbench could not initialize");
+    pgbench::initialize(&cluster, cluster.node("pg1")?, 5).await?;
     Ok(cluster)
 }
 
 /// Runs pgbench against the first node. Returns whether every client ran to the end, and its output.
-async fn pgbench(cluster: &Cluster, arguments: &[&str]) -> Result<(bool, String)> {
-    let (address, (user, password)) = (cluster.node("pg1")?.postgres.address, postgres::SUPERUSER);
-    let mut command = Command::new(postgres::bin_dir()?.join("pgbench"));
-    command.args(arguments).arg(format!("host={} port={} user={user} dbname=postgres", address.ip(), address.port()));
-    let output = command.env("PGPASSWORD", password).kill_on_drop(true).output().await?;
-    Ok((output.status.success(), String::from_utf8_lossy(&output.stdout).into_owned()))
-}
-
 async fn load(cluster: &Cluster, span: Duration) -> Result<(bool, String)> {
-    pgbench(cluster, &["--client=8", &format!("--time={}", span.as_secs())]).await
+    let program = pgbench::program(cluster, cluster.node("pg1")?.postgres.address, &["--client=8", &format!("--time={}", span.as_secs())])?;
+    let output = program.command().kill_on_drop(true).output().await?;
+    Ok((output.status.success(), String::from_utf8_lossy(&output.stdout).into_owned()))
 }
 
 /// Returns how many MiB were written.

@@ -11,17 +11,17 @@ use crate::configuration::{differences, in_our_words, made_of_it};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_file_of_the_tutorial_gives_the_same_server() -> Result<()> {
-    compare(include_str!("../../../../agent/src/config/parity/tutorial.yml"), StoreKind::EtcdV2).await
+    compare(include_str!("../../../../agent/tests/fixtures/config/tutorial.yml"), StoreKind::EtcdV2).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_file_of_a_production_guide_gives_the_same_server() -> Result<()> {
-    compare(include_str!("../../../../agent/src/config/parity/guide.yml"), StoreKind::Etcd).await
+    compare(include_str!("../../../../agent/tests/fixtures/config/guide.yml"), StoreKind::Etcd).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_file_of_an_old_slide_deck_gives_the_same_server() -> Result<()> {
-    compare(include_str!("../../../../agent/src/config/parity/slides.yml"), StoreKind::EtcdV2).await
+    compare(include_str!("../../../../agent/tests/fixtures/config/slides.yml"), StoreKind::EtcdV2).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,6 +1,7 @@
 //! Life with Patroni, the real one from PyPI: clusters that become ours and Patroni's again, clusters of both, and either control tool on
 //! either cluster. `make interop` runs all of it.
 
+mod callbacks;
 mod failsafe;
 mod files;
 mod log;

@@ -138,6 +138,14 @@ async fn either_agent_gives_the_same_answer_to_every_request(store: StoreKind) -
             Ok(())
         })
         .await?;
+        // The former leader streams before its member key says so.
+        poll::until("every member has published its timeline", Duration::from_secs(60), async || {
+            let listed: Value = serde_json::from_str(&ask(to, "GET", "/cluster", None).await?.body)?;
+            let members = listed["members"].as_array().context("no members")?;
+            ensure!(members.iter().all(|member| member["timeline"].is_number()), "{listed}");
+            Ok(())
+        })
+        .await?;
         answers.push(everything(to, &ours.name).await?);
     }
     let [by_theirs, by_ours] = answers.as_slice() else { anyhow::bail!("two leaders were asked") };
@@ -209,6 +217,9 @@ impl Answer {
             },
             "text/plain" => {
                 let of_patroni = self.body.lines().take_while(|line| !line.contains(" quorate_"));
+                // These come from Patroni's main branch; 4.1 lacks them.
+                let newer = ["patroni_failsafe_mode_enabled", "patroni_failsafe_member", "patroni_failover_priority"];
+                let of_patroni = of_patroni.filter(|line| !newer.iter().any(|name| line.contains(name)));
                 of_patroni.filter(|line| line.starts_with('#')).collect::<Vec<_>>().join("\n")
             }
             _ => self.body.clone(),

@@ -81,7 +81,7 @@ async fn follow() -> Result<()> {
 
 fn start_keepalived(cluster: &Cluster, node: &Node, address: Ipv4Addr) -> Result<()> {
     let directory = cluster.sandbox().make(&format!("keepalived-{}", node.name))?;
-    let text = exchange(example("address.md", "global_defs")?, &[("10.0.0.100", &address.to_string())])?;
+    let text = exchange(example("virtual-ip.md", "global_defs")?, &[("10.0.0.100", &address.to_string())])?;
     let file = directory.join("keepalived.conf");
     fs::write(&file, text)?;
     let namespace = Some(namespaces::path(node.postgres.address.ip()));
@@ -102,7 +102,7 @@ fn call_back(cluster: &Cluster, address: Ipv4Addr) -> Result<()> {
         fs::copy(installed(name)?, &copy)?;
         fs::set_permissions(&copy, Permissions::from_mode(0o4755))?;
     }
-    let documented = example("address.md", "#!/bin/sh")?;
+    let documented = example("virtual-ip.md", "#!/bin/sh")?;
     let text = exchange(documented, &[("sudo ", &format!("{AS_ROOT}/")), ("10.0.0.100", &address.to_string())])?;
     let script = cluster.sandbox().directory().join("address");
     write(cluster, &script, &text)?;

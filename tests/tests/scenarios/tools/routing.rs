@@ -1,17 +1,14 @@
 //! Clients behind HAProxy and PgBouncer, and those with several hosts in their connection string.
 
-use std::fs::Permissions;
 use std::net::SocketAddr;
-use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
 
 use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
-use serde_json::json;
 use tests::poll::{self, PATIENCE};
+use tests::pooler::Pooler;
 use tests::process::{self, Program};
 use tests::settings::Times;
-use tests::{Cluster, Loss, Node, StoreKind, postgres, settings};
+use tests::{Agent, Cluster, Loss, Node, StoreKind, agents, postgres};
 use tokio::time::timeout;
 
 use super::{Way, eventually_lead_there, example, exchange, login, program, unless_installed, with_nodes_of, write};
@@ -166,40 +163,27 @@ async fn haproxy_from_the_store(cluster: &Cluster) -> Result<Way> {
     Ok(through("HAProxy with what the store knows", port, true))
 }
 
-/// PgBouncer, and nodes that tell it when they become the primary.
+/// PgBouncer and its router, with the files of the documentation.
 fn pgbouncer(cluster: &Cluster) -> Result<Way> {
-    let port = cluster.sandbox().network().free(PROXIES, 6432)?;
-    let directory = cluster.sandbox().make("pgbouncer")?;
+    let pooler = Pooler::prepare(cluster, 1)?;
+    let (port, directory) = (pooler.address, &pooler.directory);
     let place = directory.display().to_string();
-    let places = [("/etc/pgbouncer", place.as_str()), ("/run/postgresql", &place)];
-    let documented = exchange(example("pgbouncer.md", "%include")?, &places)?;
-    let documented = exchange(
-        documented,
-        &[("listen_addr = *", &format!("listen_addr = {}", port.ip())), ("listen_port = 6432", &format!("listen_port = {}", port.port()))],
-    )?;
-    let (user, password) = postgres::SUPERUSER;
-    let users = exchange(example("pgbouncer.md", "\"app\"")?, &[("\"app\"", &format!("\"{user}\"")), ("app-secret", password)])?;
-    write(cluster, &directory.join("pgbouncer.ini"), &documented)?;
-    write(cluster, &directory.join("userlist.txt"), &users)?;
-    write(cluster, &directory.join("leader.ini"), "")?;
-
-    // Where the documentation has a connection to another machine there is a shell of this one.
-    let telling = exchange(example("pgbouncer.md", "#!/bin/sh\n# Tells PgBouncer")?, &places)?;
-    let script = directory.join("tell-pgbouncer");
-    write(cluster, &script, &exchange(telling, &[("ssh postgres@10.0.0.8", "sh -c")])?)?;
-    std::fs::set_permissions(&script, Permissions::from_mode(0o755))?;
-    for node in cluster.nodes() {
-        tell(node, &script)?;
-    }
-    program(cluster, "pgbouncer", &directory)?.arguments(["pgbouncer.ini"]).spawn(&directory.join("log"))?;
+    let number = port.port().to_string();
+    let both = [("/var/lib/quorate-router", place.as_str()), ("/run/postgresql", &place), ("6432", &number)];
+    let ini = exchange(example("pgbouncer.md", "%include")?, &both)?;
+    let ini = exchange(ini, &[("/etc/pgbouncer", &place), ("listen_addr = *", &format!("listen_addr = {}", port.ip()))])?;
+    write(cluster, &directory.join("pgbouncer.ini"), &ini)?;
+    write(cluster, &directory.join("databases.ini"), "")?;
+    let endpoints: Vec<String> = cluster.store.endpoints().iter().map(ToString::to_string).collect();
+    let scope = format!("scope: {}", cluster.scope);
+    let here = [("10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379", &*endpoints.join(",")), ("scope: main", &scope), (" app:", " postgres:")];
+    write(cluster, &directory.join("router.yml"), &exchange(exchange(example("pgbouncer.md", "scope:")?, &both)?, &here)?)?;
+    let quorate = agents::runnable_by_all(&Agent::Quorate.daemon()?, &cluster.sandbox().make("bin")?)?;
+    Program::new(&quorate, directory, cluster.sandbox().account())
+        .arguments(["router", "router.yml"])
+        .spawn(&directory.join("router.log"))?;
+    program(cluster, "pgbouncer", directory)?.arguments(["pgbouncer.ini"]).spawn(&directory.join("log"))?;
     Ok(through("PgBouncer", port, true))
-}
-
-fn tell(node: &Node, script: &Path) -> Result<()> {
-    let address = node.postgres.address;
-    let command = format!("{} {} {}", script.display(), address.ip(), address.port());
-    let callbacks = json!({"postgresql": {"callbacks": {"on_start": command, "on_role_change": command}}});
-    node.change_file(|settings| settings::merge(settings, &callbacks))
 }
 
 // ---- load

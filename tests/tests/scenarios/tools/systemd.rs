@@ -105,8 +105,10 @@ async fn live_under(machine: &Machine<'_>, cluster: &Cluster, node: &Node) -> Re
     fs::write(node.file(), "{")?;
     let agent = machine.systemctl(&["show", "--property=MainPID", "--value", "quorate"]).await?;
     let log = node.read_log();
-    let (guard, _) =
-        log.rsplit_once("lease guard started (pid ").and_then(|(_, rest)| rest.split_once(')')).context("no guard has started")?;
+    let (guard, _) = log
+        .rsplit_once("lease guard started")
+        .and_then(|(_, rest)| rest.split_once("(pid ")?.1.split_once(')'))
+        .context("no guard has started")?;
     for signal in ["STOP", "KILL"] {
         machine.run("sh", &["-c", r#"kill -s "$0" "$@""#, signal, guard, agent.trim()]).await?;
     }

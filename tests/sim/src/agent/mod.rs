@@ -1,0 +1,8 @@
+//! The real engine, and the ports that connect it to the simulated world.
+
+pub mod files;
+pub mod host;
+pub mod local;
+pub mod peers;
+pub mod port;
+mod provision;

@@ -1,0 +1,93 @@
+//! What a simulated server shows of itself.
+
+use std::time::Duration;
+
+use dcs_core::model::{HistoryLine, Lsn, Timeline};
+use ha_engine::decide::observation::{Monitor, PrimaryMonitor, SlotObservation, StandbyMonitor};
+use ha_engine::decide::sync::sample::Walsender;
+use ha_engine::ports::ShutdownPosition;
+
+use super::data::{Control, Data};
+use super::server::{Phase, Process};
+use super::wal::Wal;
+
+/// Where a cleanly stopped primary ended.
+pub fn shutdown_position(control: &Control) -> ShutdownPosition {
+    ShutdownPosition {
+        checkpoint: Lsn(control.checkpoint),
+        checkpoint_end: Lsn(control.checkpoint_end),
+        final_lsn: Lsn(control.checkpoint),
+    }
+}
+
+/// What the monitoring query shows.
+pub fn monitor(process: &Process, data: &Data, restores: bool, now: Duration) -> Monitor {
+    let wal = &data.wal;
+    match process.phase {
+        _ if process.hung || process.stopping.is_some_and(|stop| now >= stop.clients_gone_at) => Monitor::Failed,
+        Phase::Production => Monitor::Primary(PrimaryMonitor { timeline: Timeline(wal.timeline), lsn: Lsn(wal.flushed) }),
+        Phase::Recovery { .. } | Phase::Promoting { .. } => {
+            let receiver = &process.receiver;
+            let streams = receiver.connection.is_some();
+            Monitor::Standby(StandbyMonitor {
+                replayed: Lsn(wal.replayed),
+                received: Lsn(if receiver.has_received { wal.end() } else { 0 }),
+                flushed: Lsn(if receiver.has_received { wal.flushed } else { 0 }),
+                received_timeline: Timeline::known(wal.timeline).filter(|_| streams),
+                control_timeline: Timeline::known(data.control.minimum_timeline.max(data.control.checkpoint_timeline)),
+                replication_state: match streams {
+                    true => Some("streaming".to_owned()),
+                    false => restores.then(|| "in archive recovery".to_owned()),
+                },
+                replays_own_log: process.replays_own_log,
+                ..StandbyMonitor::default()
+            })
+        }
+        Phase::CrashRecovery { .. } => Monitor::Failed,
+    }
+}
+
+/// The slots, as the server shows them.
+pub fn physical_slots(data: &Data, process: &Process) -> Vec<SlotObservation> {
+    let slot = |(name, position): (&String, &u64)| SlotObservation {
+        name: name.clone(),
+        logical: false,
+        database: None,
+        plugin: None,
+        active: process.walsenders.contains_key(name.as_str()),
+        xmin: None,
+        catalog_xmin: None,
+        restart_lsn: Some(Lsn(*position)),
+        confirmed_flush_lsn: None,
+        lost: false,
+    };
+    data.slots.iter().map(slot).collect()
+}
+
+/// The lines of a history file.
+pub fn history_lines(wal: &Wal) -> Vec<HistoryLine> {
+    let line = |(timeline, at): &(u32, u64)| HistoryLine {
+        timeline: *timeline,
+        lsn: Lsn(*at),
+        reason: "no recovery target specified".to_owned(),
+        timestamp: None,
+        new_leader: None,
+    };
+    wal.history.iter().map(line).collect()
+}
+
+/// The standbys of a primary, as it shows them.
+pub fn walsenders(process: &Process) -> Vec<Walsender> {
+    let streaming = process.walsenders.iter().filter(|(_, sender)| sender.caught_up);
+    let show = |(name, sender): (&crate::Name, &super::server::Walsender)| {
+        let position = |lsn| Some(Lsn(lsn)).filter(|_| sender.reported);
+        Walsender {
+            application_name: (*name).to_owned(),
+            sync: process.sync_word(name),
+            written: position(sender.written),
+            flushed: position(sender.flushed),
+            replayed: position(sender.replayed),
+        }
+    };
+    streaming.map(show).collect()
+}

@@ -1,0 +1,172 @@
+//! How the cluster of a scenario is configured, beside its mode.
+
+use dcs_core::model::Tags;
+use fastrand::Rng;
+use ha_engine::settings::{WatchdogMode, WatchdogSettings};
+use serde_json::{Map, Value, json};
+
+use crate::Name;
+
+/// The name of the permanent slot, where there is one.
+pub const PERMANENT_SLOT: &str = "keep";
+
+/// A tag of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Tag {
+    NoFailover,
+    FailoverPriority(i64),
+    NoSync,
+    CloneFrom,
+    /// It gets its log from the archive alone.
+    NoStream,
+    ReplicateFrom(Name),
+}
+
+impl Tag {
+    fn entry(self) -> (String, Value) {
+        let (name, value) = match self {
+            Self::NoFailover => ("nofailover", json!(true)),
+            Self::FailoverPriority(priority) => ("failover_priority", json!(priority)),
+            Self::NoSync => ("nosync", json!(true)),
+            Self::CloneFrom => ("clonefrom", json!(true)),
+            Self::NoStream => ("nostream", json!(true)),
+            Self::ReplicateFrom(name) => ("replicatefrom", json!(name)),
+        };
+        (name.to_owned(), value)
+    }
+}
+
+/// What is configured. By default nothing of it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Setup {
+    pub failsafe: bool,
+    /// Whether the lease guard is `automatic`, and not off.
+    pub lease_guard: bool,
+    pub watchdog: WatchdogMode,
+    pub permanent_slot: bool,
+    /// Whether the cluster follows the primary of another one.
+    pub standby: bool,
+    pub tags: Vec<(Name, Tag)>,
+    /// The nodes of each site. If there are any, every commit must reach a second site, in strict mode.
+    pub sites: &'static [&'static [Name]],
+}
+
+impl Default for Setup {
+    fn default() -> Self {
+        Self {
+            failsafe: false,
+            lease_guard: false,
+            watchdog: WatchdogMode::Off,
+            permanent_slot: false,
+            standby: false,
+            tags: Vec::new(),
+            sites: &[],
+        }
+    }
+}
+
+impl Setup {
+    /// What a seed draws for these nodes.
+    pub(crate) fn random(rng: &mut Rng, nodes: &[Name]) -> Self {
+        Self {
+            failsafe: rng.u8(0..4) == 0,
+            lease_guard: rng.bool(),
+            watchdog: match rng.u8(0..8) {
+                0 => WatchdogMode::Required,
+                1 => WatchdogMode::Automatic,
+                _ => WatchdogMode::Off,
+            },
+            permanent_slot: rng.u8(0..4) == 0,
+            standby: rng.u8(0..10) == 0,
+            tags: tags(rng, nodes),
+            sites: &[],
+        }
+    }
+
+    /// The same with one thing less, in every way there is.
+    pub(crate) fn simpler(&self) -> Vec<Self> {
+        let usual = Self::default();
+        let mut simpler = vec![
+            Self { failsafe: usual.failsafe, ..self.clone() },
+            Self { lease_guard: usual.lease_guard, ..self.clone() },
+            Self { watchdog: usual.watchdog, ..self.clone() },
+            Self { permanent_slot: usual.permanent_slot, ..self.clone() },
+            Self { standby: usual.standby, ..self.clone() },
+        ];
+        for index in 0..self.tags.len() {
+            let mut fewer = self.clone();
+            fewer.tags.remove(index);
+            simpler.push(fewer);
+        }
+        simpler.retain(|setup| setup != self);
+        simpler
+    }
+
+    /// Its part of the dynamic configuration.
+    pub(crate) fn settings(&self) -> Map<String, Value> {
+        let mut settings = Map::new();
+        settings.insert("failsafe_mode".to_owned(), json!(self.failsafe));
+        let mut own = json!({"lease_guard": if self.lease_guard { "automatic" } else { "off" }});
+        if !self.sites.is_empty() {
+            own["sync_second_site"] = json!(true);
+            settings.insert("synchronous_mode_strict".to_owned(), json!(true));
+        }
+        settings.insert("quorate".to_owned(), own);
+        if self.standby {
+            settings.insert("standby_cluster".to_owned(), json!({"host": crate::REMOTE, "port": 5432}));
+        }
+        if self.permanent_slot {
+            settings.insert("slots".to_owned(), json!({PERMANENT_SLOT: {"type": "physical"}}));
+        }
+        settings
+    }
+
+    /// The number of the site of `name`.
+    pub(crate) fn site_of(&self, name: &str) -> Option<usize> {
+        self.sites.iter().position(|nodes| nodes.contains(&name))
+    }
+
+    pub(crate) fn tags_of(&self, name: Name) -> Tags {
+        Tags(self.tags.iter().filter(|(node, _)| *node == name).map(|(_, tag)| tag.entry()).collect())
+    }
+
+    /// Whom the standby `name` streams from while `leader` leads; nothing: it has the archive.
+    pub(crate) fn upstream_of(&self, name: Name, leader: &str) -> Option<Name> {
+        let tags = self.tags.iter().filter(|(node, _)| *node == name).map(|(_, tag)| *tag);
+        let mut upstream = crate::name_of(leader);
+        for tag in tags {
+            match tag {
+                Tag::NoStream => return None,
+                Tag::ReplicateFrom(other) if other != name => upstream = Some(other),
+                _ => {}
+            }
+        }
+        upstream
+    }
+
+    pub(crate) fn watchdog(&self) -> WatchdogSettings {
+        WatchdogSettings { mode: self.watchdog, ..WatchdogSettings::default() }
+    }
+}
+
+/// Few nodes have tags, and the first one, which makes the cluster, has none.
+fn tags(rng: &mut Rng, nodes: &[Name]) -> Vec<(Name, Tag)> {
+    let others = &nodes[1..];
+    let mut tags = Vec::new();
+    if rng.u8(0..4) == 0 {
+        let tag = if rng.bool() { Tag::NoFailover } else { Tag::FailoverPriority(rng.i64(0..=3)) };
+        tags.push((others[rng.usize(..others.len())], tag));
+    }
+    // One at most: somebody must be left for whom commits can wait.
+    if rng.u8(0..3) == 0 {
+        let at = rng.usize(..others.len());
+        let upstream = others[(at + 1) % others.len()];
+        let tag = match rng.u8(0..4) {
+            0 => Tag::NoSync,
+            1 => Tag::NoStream,
+            _ => Tag::ReplicateFrom(upstream),
+        };
+        tags.push((others[at], tag));
+    }
+    tags
+}

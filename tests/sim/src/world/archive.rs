@@ -1,0 +1,84 @@
+//! The archive that all servers of the cluster share.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::Inner;
+use crate::Name;
+use crate::model::server::{Phase, RETRY, Server};
+use crate::model::wal::Wal;
+
+/// After this time a segment is archived, full or not (`archive_timeout`).
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What was archived, by the timeline of the primary that did it.
+#[derive(Debug, Default)]
+pub struct Archive {
+    logs: BTreeMap<u32, Wal>,
+    next: Duration,
+}
+
+impl Archive {
+    /// The log of the newest timeline that goes on from where `own` ends.
+    fn beyond(&self, own: &Wal) -> Option<&Wal> {
+        self.logs.values().rev().find(|log| log.end() > own.end() && log.continues(own))
+    }
+}
+
+/// Where there is an archive, a new primary archives its history file at once, and whoever is promoted later finds it and chooses another number.
+fn share_history_files(servers: &mut BTreeMap<Name, Box<Server>>) {
+    if !servers.values().any(|server| server.restores) {
+        return;
+    }
+    let archiving = servers.values().filter(|server| !server.stands_still()).filter_map(|server| {
+        let in_production = server.process.as_ref()?.phase == Phase::Production;
+        server.data.as_ref().filter(|_| in_production)
+    });
+    let newest = archiving.map(|data| data.wal.timeline).max().unwrap_or(0);
+    for data in servers.values_mut().filter_map(|server| server.data.as_mut()) {
+        data.known_timeline = data.known_timeline.max(newest);
+    }
+}
+
+/// Primaries archive, and standbys restore.
+pub fn step(world: &mut Inner) {
+    let Inner { archive, servers, now, .. } = world;
+    share_history_files(servers);
+    if *now >= archive.next {
+        archive.next = *now + TIMEOUT;
+        for server in servers.values().filter(|server| !server.stands_still()) {
+            let (Some(data), Some(process)) = (&server.data, &server.process) else { continue };
+            if process.phase == Phase::Production {
+                let log = archive.logs.entry(data.wal.timeline).or_insert_with(|| {
+                    let mut log = data.wal.clone();
+                    log.truncate(data.wal.flushed);
+                    log
+                });
+                // What is there is not overwritten.
+                if log.agrees_with(&data.wal) {
+                    log.receive(&data.wal, data.wal.flushed);
+                    log.flush();
+                }
+            }
+        }
+    }
+    let mut damaged = Vec::new();
+    for server in servers.values_mut().filter(|server| server.restores && !server.stands_still()) {
+        let (Some(data), Some(process)) = (&mut server.data, &mut server.process) else { continue };
+        let restores = matches!(process.phase, Phase::Recovery { redo_until, .. } if redo_until <= *now) && data.upstream.is_none();
+        if !restores || process.replays_own_log || process.receiver.next_attempt > *now {
+            continue;
+        }
+        process.receiver.next_attempt = *now + RETRY;
+        if let Some(log) = archive.beyond(&data.wal) {
+            if !data.wal.agrees_with(log) {
+                damaged.push(server.name);
+            }
+            data.wal.receive(log, log.end());
+            data.known_timeline = data.known_timeline.max(data.wal.timeline);
+        }
+    }
+    for name in damaged {
+        world.violation(format!("SAF12: {name} restores the log of another history than its own"));
+    }
+}

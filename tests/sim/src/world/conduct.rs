@@ -1,0 +1,109 @@
+//! What an agent may do to the keys of the store, to its data and to its slots, and what it must have seen to in the end.
+
+use dcs_core::Expect;
+use serde_json::Value;
+
+use super::Inner;
+use crate::Name;
+use crate::model::data::{ControlState, Data};
+use crate::scenario::Scenario;
+use crate::scenario::ambush::Transition;
+use crate::scenario::changes::StoreKey;
+
+/// Whether `value` of the key `failover` asks for something.
+fn is_a_request(value: &[u8]) -> bool {
+    serde_json::from_slice::<Value>(value).is_ok_and(|request| request.get("leader").or(request.get("member")).is_some())
+}
+
+impl Inner {
+    /// An agent sends a write; an empty `value` deletes. `leads`: the last that it has heard from the store is that it has the lock.
+    pub(crate) fn check_write(&mut self, node: Name, leads: bool, key: &str, value: &[u8], expect: Expect<'_>) {
+        if key == crate::key("sync") {
+            self.transitions.push((Transition::SyncKeyWritten, node));
+            if !leads {
+                self.violation(format!("SAF10: {node} writes /sync without the lock"));
+            }
+            if matches!(expect, Expect::Any) {
+                self.violation(format!("SAF10: {node} writes /sync whatever is there"));
+            }
+        }
+        let is_paused_primary = self.checker.is_waived(self.now) && self.servers[node].is_writable(self.now);
+        let request = self.store.get(key).and_then(|entry| serde_json::from_slice::<Value>(&entry.value).ok());
+        let withdraws = self.lock_owner().is_none()
+            && request.is_some_and(|request| request["member"] == node)
+            && matches!(expect, Expect::Revision(_));
+        if key == crate::key("failover") && !is_a_request(value) && !leads && !is_paused_primary && !withdraws {
+            self.violation(format!("SAF17: {node} clears a request without the lock"));
+        }
+    }
+
+    /// A row up to `end` was acknowledged by `node` in synchronous mode.
+    pub(crate) fn check_copies(&mut self, node: Name, row: u64, end: u64) {
+        let process = self.servers[node].process.as_ref();
+        let is_alone = process.is_some_and(|process| process.walsenders.values().all(|sender| sender.flushed < end));
+        let own_site = self.checker.sites.iter().find(|nodes| nodes.contains(&node));
+        let stays_in_site = own_site
+            .zip(process)
+            .is_some_and(|(site, process)| process.walsenders.iter().all(|(name, sender)| site.contains(name) || sender.flushed < end));
+        if self.checker.strict && stays_in_site {
+            self.violation(format!("SAF11: {node} acknowledges row {row}, which no other site has"));
+        }
+        if self.checker.strict && is_alone {
+            self.violation(format!("SAF11: in strict mode {node} acknowledges row {row}, which nobody else has"));
+        }
+    }
+
+    /// An agent removes its data directory, or rewinds it.
+    pub(crate) fn check_removal(&mut self, node: Name) {
+        // The control file of a primary that has crashed does not say where its log ends, and so it counts as diverged.
+        let has_an_end = |data: &Data| data.control.state == ControlState::ShutDown || data.control.minimum > 0;
+        let server = &self.servers[node];
+        let is_whole = server.data.as_ref().is_some_and(|data| !data.torn && has_an_end(data));
+        if is_whole && !server.found_diverged && !self.checker.reinitialized.contains(node) {
+            self.violation(format!("SAF14: {node} discards its data unasked, and they have not diverged"));
+        }
+    }
+
+    /// An agent starts or promotes its server.
+    pub(crate) fn check_identity(&mut self, node: Name) {
+        let stored = self.store.get(&crate::key("initialize")).and_then(|entry| String::from_utf8_lossy(&entry.value).parse::<u64>().ok());
+        let own = self.servers[node].data.as_ref().map(|data| data.system_id);
+        if own.zip(stored).is_some_and(|(own, stored)| own != stored) && !self.checker.is_waived(self.now) {
+            self.violation(format!("SAF16: {node} takes part with the data of another cluster"));
+        }
+    }
+
+    /// An agent drops a slot. No history lasts as long as `member_slots_ttl`, so whoever may lead keeps those of all others that stream.
+    pub(crate) fn check_slot_dropped(&mut self, node: Name, slot: &str) {
+        let is_needed = slot != node && !self.servers.get(slot).is_some_and(|server| server.restores);
+        // That key is where the cluster remembers absent members.
+        let is_remembered = !self.checker.tampered.contains(&StoreKey::Status);
+        if !self.checker.never_lead.contains(node) && is_remembered && is_needed {
+            self.violation(format!("SAF21: {node} drops the slot {slot}"));
+        }
+    }
+
+    /// What is still to be done in a cluster that is whole: LIV7, LIV8.
+    pub(crate) fn left_undone(&self, scenario: &Scenario) -> Option<String> {
+        if self.store.get(&crate::key("failover")).is_some_and(|entry| is_a_request(&entry.value)) {
+            return Some("LIV8: a request is neither fulfilled nor cleared".to_owned());
+        }
+        if !self.checker.synchronous || self.follows_another() {
+            return None;
+        }
+        let leader = self.lock_owner()?;
+        let is_eligible = |name: Name| {
+            let is_direct = scenario.setup.upstream_of(name, &leader).is_some_and(|upstream| upstream == leader);
+            let is_near = scenario.setup.site_of(name).is_some_and(|site| Some(site) == scenario.setup.site_of(&leader));
+            name != leader && is_direct && !is_near && !scenario.setup.tags_of(name).nosync()
+        };
+        let eligible = || scenario.names().iter().filter(|name| is_eligible(name));
+        let waited_for = (eligible().count() as u64).min(scenario.count.into());
+        // Who must never lead is a voter only if there are too few others.
+        let voters = (eligible().filter(|name| !self.checker.never_lead.contains(*name)).count() as u64).max(waited_for);
+        let goal = if self.counts_votes() { (voters, voters - waited_for) } else { (waited_for, 0) };
+        let sync = self.sync_key().unwrap_or_default();
+        let state = (self.synchronous_standbys().len() as u64, sync.get("quorum").and_then(Value::as_u64).unwrap_or(0));
+        (state != goal).then(|| format!("LIV7: /sync stays {sync}, and should have {} standbys and the quorum {}", goal.0, goal.1))
+    }
+}

@@ -1,0 +1,179 @@
+//! What stops a primary whose agent cannot: the lease guard, and the machine's watchdog.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use dcs_core::{Clock, Moment};
+use ha_engine::ports::{Hold, LeaseGuard, StopMode, Watchdog, WatchdogError, WatchdogInfo};
+use ha_engine::settings::WatchdogSettings;
+
+use super::{Inner, World};
+use crate::Name;
+
+/// What a device has before its timeout is set.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// What one machine has.
+#[derive(Debug, Default)]
+pub struct Fencing {
+    /// When the guard stops the server, unless it hears something else before.
+    pub guard: Option<Duration>,
+    pub device: Device,
+    /// The machine has slept since the guard and the device were last told something: neither could keep its time.
+    pub slept: bool,
+}
+
+/// A watchdog device.
+#[derive(Debug)]
+pub struct Device {
+    pub broken: bool,
+    /// When it was last fed, if it is open.
+    pub fed_at: Option<Duration>,
+    pub timeout: Duration,
+}
+
+impl Default for Device {
+    fn default() -> Self {
+        Self { broken: false, fed_at: None, timeout: DEFAULT_TIMEOUT }
+    }
+}
+
+impl Inner {
+    /// Whether a server that may write is stopped in time even if its agent does nothing.
+    pub(crate) fn is_fenced(&self, node: Name) -> bool {
+        let (Some(fencing), Some(server)) = (self.fencing.get(node), self.servers.get(node)) else { return false };
+        let launched_at = server.process.as_ref().map(|process| process.launched_at).or(server.orphan.map(|(launched_at, _)| launched_at));
+        let Some(launched_at) = launched_at else { return false };
+        let by_guard = fencing.guard.is_some_and(|until| launched_at <= until);
+        !fencing.slept && (by_guard || fencing.device.fed_at.is_some())
+    }
+
+    /// Guards and devices whose time has come do what they are for. The machines that are reset.
+    pub(crate) fn fence(&mut self) -> Vec<Name> {
+        let now = self.now;
+        let mut reset = Vec::new();
+        for (node, fencing) in &mut self.fencing {
+            let Some(server) = self.servers.get_mut(node).filter(|server| !server.frozen) else { continue };
+            let late = fencing.guard.is_some_and(|until| until <= now);
+            // Whoever starts a server later knows what it does.
+            let started_before =
+                server.process.as_ref().is_some_and(|process| fencing.guard.is_some_and(|until| process.launched_at <= until));
+            server.orphan.take_if(|_| late);
+            if late && started_before && !server.unstoppable && !server.is_stopping(StopMode::Immediate) {
+                self.trace.note(now, node, "the lease guard stops PostgreSQL");
+                server.stop(StopMode::Immediate, now, &mut self.rng);
+            }
+            let device = &mut fencing.device;
+            if device.fed_at.is_some_and(|fed_at| fed_at + device.timeout <= now) {
+                device.fed_at = None;
+                self.trace.note(now, node, "the watchdog resets the machine");
+                reset.push(*node);
+            }
+        }
+        reset
+    }
+
+    /// A machine falls asleep, or wakes up.
+    pub(crate) fn sleep(&mut self, node: Name, asleep: bool) {
+        if let Some(server) = self.servers.get_mut(node) {
+            server.frozen = asleep;
+        }
+        let now = self.now;
+        let fencing = self.fencing.entry(node).or_default();
+        fencing.slept = true;
+        // Timers of the kernel stand still meanwhile.
+        if !asleep && let Some(fed_at) = &mut fencing.device.fed_at {
+            *fed_at = now;
+        }
+    }
+}
+
+/// What one process of an agent can do to stop its server, and its machine.
+#[derive(Debug)]
+pub struct LocalFencing {
+    me: Name,
+    world: World,
+    clock: Arc<dyn Clock>,
+}
+
+impl LocalFencing {
+    /// That of a new process.
+    pub fn new(me: Name, world: World, clock: Arc<dyn Clock>) -> Self {
+        Self { me, world, clock }
+    }
+
+    fn with<T>(&self, act: impl FnOnce(&mut Fencing, Duration) -> T) -> T {
+        let mut world = self.world.lock();
+        let now = world.now;
+        act(world.fencing.entry(self.me).or_default(), now)
+    }
+}
+
+impl LeaseGuard for LocalFencing {
+    fn hold(&self, hold: Option<Hold>) {
+        let left = hold.map(|hold| hold.until.saturating_since(self.clock.now()));
+        self.with(|fencing, now| {
+            fencing.guard = left.map(|left| now + left);
+            // Told of nothing it can do nothing, and of a moment that has passed it is too late already.
+            if let Some(left) = left {
+                fencing.slept = left.is_zero();
+            }
+        });
+    }
+
+    fn left_by_former_agent(&self) -> Option<Moment> {
+        // Asked once, before this agent has held anything.
+        let left = self.with(|fencing, now| fencing.guard.map(|until| until.saturating_sub(now)));
+        left.map(|left| self.clock.now() + left)
+    }
+}
+
+#[async_trait]
+impl Watchdog for LocalFencing {
+    async fn open(&self, _: &WatchdogSettings) -> Result<WatchdogInfo, WatchdogError> {
+        self.with(|fencing, now| {
+            if fencing.device.broken {
+                return Err(WatchdogError("no such device".to_owned()));
+            }
+            fencing.device = Device { fed_at: Some(now), ..Device::default() };
+            Ok(WatchdogInfo { identity: "simulated".to_owned(), firmware: 0, can_set_timeout: true, can_be_disabled: true })
+        })
+    }
+
+    async fn set_timeout(&self, seconds: i64) -> Result<(), WatchdogError> {
+        self.with(|fencing, now| {
+            fencing.device.timeout = Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
+            // Setting it feeds it.
+            fencing.device.fed_at = fencing.device.fed_at.map(|_| now);
+        });
+        Ok(())
+    }
+
+    async fn timeout(&self) -> Result<i64, WatchdogError> {
+        Ok(self.with(|fencing, _| i64::try_from(fencing.device.timeout.as_secs()).unwrap_or(i64::MAX)))
+    }
+
+    async fn keepalive(&self, not_after: Moment) -> Result<bool, WatchdogError> {
+        if self.clock.now() > not_after {
+            return Ok(false);
+        }
+        let timeout = self.with(|fencing, now| {
+            fencing.device.fed_at = fencing.device.fed_at.map(|_| now);
+            fencing.slept = false;
+            fencing.device.timeout
+        });
+        self.world.lock().check_fed(self.me, timeout);
+        Ok(true)
+    }
+
+    async fn close(&self) -> Result<(), WatchdogError> {
+        self.world.lock().check_disarmed(self.me);
+        self.with(|fencing, _| fencing.device.fed_at = None);
+        Ok(())
+    }
+
+    async fn is_usable(&self, _: &WatchdogSettings) -> bool {
+        self.with(|fencing, _| !fencing.device.broken)
+    }
+}

@@ -1,0 +1,142 @@
+//! Servers that run but cannot serve: what their probes show, and how long one of them may keep the lock.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use dcs_core::model::Lsn;
+use ha_engine::health::{Probe, Probes, Stage};
+
+use super::{Inner, StoreMode};
+use crate::Name;
+use crate::model::network::{PLANES, Plane, Weather};
+use crate::model::server::{Phase, Server};
+
+/// Added to half of `ttl`, the default `hang_timeout`: two rounds of probes, a period of the loop, and the kill.
+const REACTION: Duration = Duration::from_secs(15);
+/// The default `primary_start_timeout`, which bounds every state that has no shorter deadline.
+const START_TIMEOUT: Duration = Duration::from_secs(300);
+/// The longest `ttl` of any history. A node that could not be promoted stays out of elections for one `ttl`.
+const BACKOFF: Duration = Duration::from_secs(60);
+
+/// What the liveness invariant remembers.
+#[derive(Debug, Default)]
+pub(crate) struct Liveness {
+    stuck: Lasting,
+    unserved: Lasting,
+    /// When each node last lost the lock, and how often it has.
+    releases: BTreeMap<Name, (Duration, u32)>,
+}
+
+impl Liveness {
+    pub(crate) fn note_release(&mut self, node: Name, now: Duration) {
+        let (at, count) = self.releases.entry(node).or_default();
+        (*at, *count) = (now, *count + 1);
+    }
+}
+
+/// One round of probes.
+pub(crate) fn probes(server: &Server, now: Duration) -> Option<Probes> {
+    let (process, data) = (server.process.as_ref()?, server.data.as_ref()?);
+    let (disk_stalls, overloaded) = (now < server.disk_stalls_until, server.ailments.overloaded);
+    let counter = |moves: bool| if moves && !process.hung { now.as_millis().try_into().unwrap_or(0) } else { 0 };
+    let silent_if = |silent: bool| if silent { Probe::Silent } else { Probe::Passed };
+    let mut probes = Probes::default();
+    probes.postmaster = i32::try_from(process.id).unwrap_or(i32::MAX);
+    probes.stage = match process.phase {
+        _ if process.stopping.is_some() && !process.hung => Stage::Stopping,
+        Phase::CrashRecovery { .. } | Phase::Recovery { accepting: false, .. } => Stage::Starting,
+        _ => Stage::Ready,
+    };
+    probes.query = silent_if(process.hung || overloaded);
+    probes.connection = silent_if(process.hung || process.deaf || overloaded);
+    probes.storage = silent_if(disk_stalls || overloaded);
+    let position = if process.phase == Phase::Production { data.wal.flushed } else { data.wal.replayed };
+    probes.position = (probes.query == Probe::Passed).then_some(Lsn(position));
+    probes.children = counter(overloaded && !process.deaf);
+    probes.device = counter(overloaded && !disk_stalls);
+    probes.busy = overloaded && !process.hung;
+    let checkpoints = process.stopping.is_some_and(|stop| now < stop.checkpoint_at) && !server.ailments.shutdown_stalls;
+    probes.work = counter(checkpoints && !disk_stalls);
+    Some(probes)
+}
+
+/// Whether the server runs, and will not serve or get any closer to it while its fault lasts.
+fn is_stuck(server: &Server, now: Duration) -> bool {
+    let Some(process) = &server.process else { return false };
+    let stalls = match process.phase {
+        _ if process.stopping.is_some() => server.ailments.shutdown_stalls,
+        Phase::CrashRecovery { .. } | Phase::Recovery { accepting: false, .. } => return false,
+        Phase::Recovery { .. } => server.ailments.rejects_promotion && !server.pre_promote_hangs && !process.replays_own_log,
+        Phase::Promoting { .. } => server.ailments.promotion_stalls,
+        Phase::Production => false,
+    };
+    stalls || process.hung || (process.deaf && process.stopping.is_none()) || now < server.disk_stalls_until
+}
+
+impl Inner {
+    /// LIV11: a node that holds the lock and does not serve makes progress, or gives the lock up in time, if another could take over.
+    pub(crate) fn check_service(&mut self, node: Name, owner: Option<&str>) -> Option<String> {
+        let (now, server, agent) = (self.now, &self.servers[node], self.checker.agents[node]);
+        let can_act = agent.decides && !agent.ends && !agent.sees.paused && !server.unstoppable && !server.hangs;
+        let may_hand_over = owner == Some(node) && can_act && !self.checker.is_waived(now) && !self.follows_another();
+        let stuck = may_hand_over && is_stuck(server, now);
+        let unserved = may_hand_over && (stuck || !server.is_writable(now));
+        let has_successor = unserved && self.has_successor(node);
+        let liveness = &mut self.checker.liveness;
+        let (stuck, unserved) = (liveness.stuck.note(node, stuck && has_successor, now), liveness.unserved.note(node, has_successor, now));
+        if !has_successor {
+            return None;
+        }
+        // Each earlier hand-over of the node doubles its wait.
+        let factor = 1 << liveness.releases.get(node).map_or(0, |(_, count)| (*count).min(4));
+        let (_, ttl) = self.expiries.of(&self.store.get(&crate::key("leader"))?.handle?)?;
+        let limit = ttl / 2 * factor + REACTION;
+        (stuck > limit || unserved > START_TIMEOUT + limit).then(|| {
+            format!("LIV11: {node} has held the lock for {} s without serving, and another node could take over", unserved.as_secs())
+        })
+    }
+
+    /// Whether every other node is a healthy, reachable standby, and one of them is eligible.
+    fn has_successor(&self, node: Name) -> bool {
+        let Some(own) = self.servers[node].data.as_ref().filter(|_| self.store_mode == StoreMode::Up) else { return false };
+        let is_calm = |name: Name| PLANES.iter().all(|plane| self.network.weather(*plane, name) == Weather::default());
+        let is_healthy = |other: &Server| {
+            let runs = other.process.as_ref().is_some_and(|it| it.answers() && !it.replays_own_log && !it.deaf);
+            let has_data = other.data.as_ref().is_some_and(|data| {
+                let is_close = own.wal.end().saturating_sub(data.wal.end()) <= self.checker.maximum_lag;
+                data.standby && !data.copied && data.wal.timeline == own.wal.timeline && is_close
+            });
+            let has_led = self.checker.liveness.releases.get(other.name).is_some_and(|(at, _)| self.now < *at + BACKOFF);
+            let has_watchdog = self.fencing.get(other.name).is_none_or(|fencing| !fencing.device.broken);
+            let is_known = self.store.get(&crate::key(&format!("members/{}", other.name))).is_some();
+            let is_reachable = self.network.is_open_both_ways(Plane::Peers, node, other.name) && is_calm(other.name);
+            let decides = self.checker.agents[other.name].decides && !other.hangs && self.now >= other.disk_stalls_until;
+            runs && has_data && !has_led && has_watchdog && is_known && is_reachable && decides
+        };
+        let others = || self.servers.values().filter(|other| other.name != node && other.name != crate::REMOTE);
+        let listed = self.synchronous_standbys();
+        let quorum = self.sync_key().and_then(|sync| sync["quorum"].as_u64()).unwrap_or(0);
+        let may_win =
+            |other: &Server| !self.checker.never_lead.contains(other.name) && (!self.checker.synchronous || listed.contains(&other.name));
+        let is_intact = self.checker.tampered.is_empty() && self.now >= self.checker.stale_until;
+        is_intact
+            && is_calm(node)
+            && others().all(|other| is_healthy(other))
+            && others().filter(|other| may_win(other)).count() as u64 > quorum
+    }
+}
+
+/// Since when something has been the case without an interruption, by node.
+#[derive(Debug, Default)]
+pub(crate) struct Lasting(BTreeMap<Name, Duration>);
+
+impl Lasting {
+    /// How long it has been the case.
+    pub(crate) fn note(&mut self, node: Name, is_the_case: bool, now: Duration) -> Duration {
+        if !is_the_case {
+            self.0.remove(node);
+            return Duration::ZERO;
+        }
+        now.saturating_sub(*self.0.entry(node).or_insert(now))
+    }
+}

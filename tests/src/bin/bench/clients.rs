@@ -1,0 +1,210 @@
+//! Switchovers as applications see them: pgbench without retries, through two PgBouncers in transaction mode.
+//!
+//! A hold is the longest time in which no transaction completed on one PgBouncer, from the start of one switchover to the start of the
+//! next. It includes any stall while the standbys rejoin.
+
+use std::fs;
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Result, ensure};
+use futures::future::try_join_all;
+use serde_json::json;
+use tests::cluster::Builder;
+use tests::poll::{self, PATIENCE};
+use tests::pooler::Pooler;
+use tests::{Agent, Cluster, Node};
+use tokio::time::timeout;
+use tokio_postgres::Client;
+
+use crate::floor::{self, Servers};
+use crate::measure::{self, Plan};
+use crate::pgbench::{self, Load};
+use crate::table;
+
+const POOLERS: u8 = 2;
+const CLIENTS_PER_POOLER: usize = 8;
+const SCALE: u32 = 10;
+
+/// The most switchovers by hand. The floor needs only a median.
+const FLOOR_ROUNDS: usize = 15;
+
+/// What the clients of all PgBouncers saw in one run.
+struct Seen {
+    switchovers: usize,
+    acknowledged: usize,
+    failed: usize,
+    /// The rows of `pgbench_history`: one for each committed transaction.
+    rows: usize,
+    /// One for each switchover and PgBouncer.
+    holds: Vec<Duration>,
+    /// The output of each pgbench that aborted.
+    aborted: Vec<String>,
+}
+
+impl Seen {
+    fn median_hold(&self) -> Duration {
+        measure::median(self.holds.clone())
+    }
+
+    fn is_clean(&self) -> bool {
+        self.failed == 0 && self.aborted.is_empty() && self.rows == self.acknowledged
+    }
+
+    fn print(&self, name: &str) {
+        let Self { switchovers, acknowledged, failed, rows, holds, aborted } = self;
+        let (lost, longest) = (acknowledged.saturating_sub(*rows), holds.iter().max().copied().unwrap_or_default());
+        println!("{name}: {switchovers} switchovers, {failed} failed transactions, {lost} lost rows");
+        println!("  {acknowledged} transactions acknowledged, {rows} rows");
+        println!("  hold: median {} ms, longest {} ms", self.median_hold().as_millis(), longest.as_millis());
+        for output in aborted {
+            println!("  pgbench aborted:\n{output}");
+        }
+    }
+}
+
+/// Prints the results. A client error or a lost row is an error; a missed aim is not.
+pub(crate) async fn run(plan: &Plan) -> Result<()> {
+    println!("pgbench at scale {SCALE} without retries, {CLIENTS_PER_POOLER} clients on each of {POOLERS} PgBouncers in transaction mode.");
+    println!("Three nodes, ttl 30, loop_wait 1, one etcd, loopback, fsync on. The floors are asynchronous.\n");
+    let mut modes = Vec::new();
+    for (mode, synchronous) in [("asynchronous", false), ("synchronous", true)] {
+        let seen = with_routers(synchronous, plan.through_poolers).await?;
+        seen.print(mode);
+        modes.push((mode, seen));
+    }
+    let by_hand = by_hand(plan.through_poolers.min(FLOOR_ROUNDS)).await?;
+    by_hand.print("floor, by hand under the same load");
+    let unloaded = floor::unloaded(plan.switchovers).await?;
+
+    let holds: Vec<_> = modes.iter().map(|(mode, seen)| (*mode, seen.median_hold())).collect();
+    print!("\n{}", table::holds(&holds, by_hand.median_hold(), unloaded.switchover.gap));
+    for (mode, seen) in &modes {
+        ensure!(seen.is_clean(), "clients saw errors or lost rows in {mode} mode");
+    }
+    ensure!(by_hand.is_clean(), "clients saw errors or lost rows in the switchovers by hand");
+    Ok(())
+}
+
+/// A short `loop_wait` keeps the time between two switchovers short.
+fn builder() -> Builder {
+    measure::builder(Agent::Quorate).unhurried().dynamic(&pgbench::settings(SCALE))
+}
+
+async fn with_routers(synchronous: bool, switchovers: usize) -> Result<Seen> {
+    let cluster = measure::with_tables(builder().dynamic(&json!({"synchronous_mode": synchronous})), SCALE).await?;
+    let mut poolers = Vec::new();
+    for number in 1..=POOLERS {
+        poolers.push(Pooler::start(&cluster, number).await?);
+    }
+    let mut clients = Clients::start(&cluster, &poolers).await?;
+    let mut leader = eventually_has_candidate(&cluster, synchronous).await?;
+    while clients.begin_round(switchovers) {
+        measure::request_switchover(&cluster, leader).await?;
+        clients.eventually_progress().await?;
+        let old = leader;
+        leader = eventually_has_candidate(&cluster, synchronous).await?;
+        ensure!(leader.name != old.name, "{} still leads after the switchover", old.name);
+    }
+    let seen = clients.finish(leader).await?;
+    if seen.is_clean() {
+        cluster.finish_unchecked();
+    } else {
+        // The cluster prints the logs of its agents when it is dropped.
+        for pooler in &poolers {
+            eprintln!("---- the router in {}\n{}", pooler.directory.display(), pooler.router_log());
+        }
+    }
+    Ok(seen)
+}
+
+/// Waits until both standbys stream and, in synchronous mode, one of them is synchronous. Returns the leader.
+async fn eventually_has_candidate(cluster: &Cluster, synchronous: bool) -> Result<&Node> {
+    let leader = cluster.eventually_settled().await?;
+    if synchronous {
+        poll::until("a standby is synchronous", PATIENCE, async || {
+            ensure!(leader.ask("SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'sync'").await? != "0", "none is");
+            Ok(())
+        })
+        .await?;
+    }
+    Ok(leader)
+}
+
+/// CHECKPOINT, PAUSE, stop, promote, RELOAD and RESUME, on plain servers and over console sessions that are already open.
+async fn by_hand(switchovers: usize) -> Result<Seen> {
+    let mut servers = Servers::with_tables(builder(), SCALE).await?;
+    let poolers = (1..=POOLERS).map(|number| Pooler::prepare(&servers.cluster, number)).collect::<Result<Vec<_>>>()?;
+    write_routes(&poolers, servers.primary())?;
+    let mut consoles = Vec::new();
+    for pooler in &poolers {
+        pooler.start_pgbouncer().await?;
+        consoles.push(pooler.connect("pgbouncer").await?);
+    }
+    let mut clients = Clients::start(&servers.cluster, &poolers).await?;
+    while clients.begin_round(switchovers) {
+        servers.primary().execute("CHECKPOINT").await?;
+        on_all(&consoles, "PAUSE postgres").await?;
+        servers.stop_and_promote().await?;
+        write_routes(&poolers, servers.primary())?;
+        on_all(&consoles, "RELOAD").await?;
+        on_all(&consoles, "RESUME postgres").await?;
+        clients.eventually_progress().await?;
+        servers.rejoin().await?;
+    }
+    let seen = clients.finish(servers.primary()).await?;
+    servers.cluster.finish_unchecked();
+    Ok(seen)
+}
+
+fn write_routes(poolers: &[Pooler], primary: &Node) -> Result<()> {
+    let address = primary.postgres.address;
+    for pooler in poolers {
+        fs::write(&pooler.include, format!("[databases]\npostgres = host={} port={}\n", address.ip(), address.port()))?;
+    }
+    Ok(())
+}
+
+async fn on_all(consoles: &[Client], command: &str) -> Result<()> {
+    timeout(PATIENCE, try_join_all(consoles.iter().map(|console| console.simple_query(command)))).await??;
+    Ok(())
+}
+
+/// One pgbench on each PgBouncer, and the start of each switchover.
+struct Clients {
+    loads: Vec<Load>,
+    starts: Vec<SystemTime>,
+}
+
+impl Clients {
+    async fn start(cluster: &Cluster, poolers: &[Pooler]) -> Result<Self> {
+        let loads = try_join_all(poolers.iter().map(|pooler| Load::start(cluster, pooler.address, CLIENTS_PER_POOLER))).await?;
+        Ok(Self { loads, starts: Vec::new() })
+    }
+
+    /// Records the start of a switchover. Returns false instead after `rounds` of them, or when a pgbench has exited.
+    fn begin_round(&mut self, rounds: usize) -> bool {
+        let begins = self.starts.len() < rounds && self.loads.iter().all(Load::is_running);
+        if begins {
+            self.starts.push(SystemTime::now());
+        }
+        begins
+    }
+
+    async fn eventually_progress(&self) -> Result<()> {
+        try_join_all(self.loads.iter().map(Load::eventually_progresses)).await?;
+        Ok(())
+    }
+
+    async fn finish(self, primary: &Node) -> Result<Seen> {
+        let Self { loads, starts } = self;
+        let outcomes = try_join_all(loads.into_iter().map(Load::finish)).await?;
+        Ok(Seen {
+            switchovers: starts.len(),
+            acknowledged: outcomes.iter().map(|outcome| outcome.completed.len()).sum(),
+            failed: outcomes.iter().map(|outcome| outcome.failed).sum(),
+            rows: primary.ask("SELECT count(*) FROM pgbench_history").await?.parse()?,
+            holds: outcomes.iter().flat_map(|outcome| outcome.holds(&starts)).collect(),
+            aborted: outcomes.into_iter().filter_map(|outcome| outcome.aborted).collect(),
+        })
+    }
+}

@@ -1,0 +1,97 @@
+//! Settings by role, mistakes in the dynamic configuration, and requests around a restart.
+
+use anyhow::{Result, ensure};
+use serde_json::json;
+use tests::poll::{self, PATIENCE};
+use tests::{Cluster, Loss, Node, StoreKind, skip};
+
+on! { etcd, Etcd,
+    settings_follow_the_role,
+    a_mistake_in_the_dynamic_configuration_is_reported,
+    a_restart_scheduled_during_a_restart_is_carried_out,
+}
+
+async fn eventually_has_settings_of(node: &Node, expected: &str) -> Result<()> {
+    let sql = "SELECT concat_ws(' ', current_setting('work_mem'), current_setting('max_connections'), \
+               (SELECT count(*) FROM pg_hba_file_rules WHERE 'only_primary' = ANY (user_name)))";
+    poll::until(&format!("{} has {expected}", node.name), PATIENCE, async || {
+        let found = node.ask(sql).await?;
+        ensure!(found == expected, "{found}");
+        Ok(())
+    })
+    .await
+}
+
+async fn settings_follow_the_role(store: StoreKind) -> Result<()> {
+    if skip::unless_quorate("Patroni 4.1 has no settings by role")? {
+        return Ok(());
+    }
+    let hba = ["host all only_primary all reject", "local all all trust", "host all all all md5", "host replication all all md5"];
+    let by_role = json!({"postgresql": {
+        "parameters": {"work_mem": "5MB", "max_connections": 60},
+        "parameters_primary": {"Work_Mem": "6MB", "max_connections": 70},
+        "pg_hba_primary": hba,
+    }});
+    let cluster = Cluster::builder().store(store).members(2).unhurried().dynamic(&by_role).start().await?;
+    let first = cluster.leader().await?;
+    let second = cluster.another(first)?;
+    for (primary, replica) in [(first, second), (second, first)] {
+        eventually_has_settings_of(primary, "6MB 60 1").await?;
+        eventually_has_settings_of(replica, "5MB 60 0").await?;
+        for (state, status) in [("streaming", 200), ("", 200), ("in+archive+recovery", 503)] {
+            ensure!(replica.get(&format!("/replica?replication_state={state}")).await?.status == status, "{state}");
+        }
+        ensure!(cluster.switchover(primary, &primary.name, Some(&replica.name)).await?.status == 200);
+        cluster.eventually_follows(primary, replica).await?;
+    }
+    ensure!(first.read_log().contains("`postgresql.parameters_primary.max_connections` is ignored"));
+    cluster.finish(Loss::None).await
+}
+
+async fn a_mistake_in_the_dynamic_configuration_is_reported(store: StoreKind) -> Result<()> {
+    if skip::unless_quorate("Patroni does not review the configuration")? {
+        return Ok(());
+    }
+    let cluster = Cluster::builder().store(store).members(1).unhurried().start().await?;
+    let node = cluster.leader().await?;
+    let forced = cluster.ctl(&["edit-config", "--force", "-s", "synchronous_mode=qourum"]).await?;
+    ensure!(forced.code == Some(0) && forced.stderr.contains("synchronous replication is off"), "{forced:?}");
+    ensure!(node.send("PATCH", "/config", &json!({"failsafe_mod": true})).await?.status == 200);
+    poll::until("the journal has both", PATIENCE, async || {
+        let journal = cluster.ctl(&["why", "--format", "json"]).await?.stdout;
+        ensure!(journal.contains("is qourum") && journal.contains("did you mean `failsafe_mode`?"), "{journal}");
+        Ok(())
+    })
+    .await?;
+    cluster.finish(Loss::None).await
+}
+
+async fn a_restart_scheduled_during_a_restart_is_carried_out(store: StoreKind) -> Result<()> {
+    if skip::unless_quorate("Patroni drops it")? {
+        return Ok(());
+    }
+    // The first restart waits in `before_stop` for as long as the file `hold` exists.
+    let hook = json!({"postgresql": {"before_stop": "sh -c 'echo stop >> stops; while [ -e hold ]; do sleep 0.1; done'"}});
+    let cluster = Cluster::builder().store(store).members(1).unhurried().local(&hook).start_led_by_the_first().await?;
+    let node = cluster.leader().await?;
+    let (hold, stops) = (node.directory.join("hold"), node.directory.join("stops"));
+    let eventually_stops = async |count: usize| {
+        poll::until(&format!("{count} restarts have begun"), PATIENCE, async || {
+            ensure!(std::fs::read_to_string(&stops)?.lines().count() == count);
+            Ok(())
+        })
+        .await
+    };
+    std::fs::write(&hold, "")?;
+    let schedule = async {
+        eventually_stops(1).await?;
+        let at = jiff::Timestamp::now() + std::time::Duration::from_secs(5);
+        ensure!(node.send("POST", "/restart", &json!({"schedule": at.to_string()})).await?.status == 202);
+        anyhow::Ok(std::fs::remove_file(&hold)?)
+    };
+    let nothing = json!({});
+    tokio::try_join!(node.send("POST", "/restart", &nothing), schedule)?;
+    eventually_stops(2).await?;
+    cluster.finish_unchecked();
+    Ok(())
+}

@@ -1,0 +1,4 @@
+//! Taking over existing servers, and moving a cluster to another store.
+
+mod adoption;
+mod moving;
