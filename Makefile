@@ -13,10 +13,14 @@
 # make test-watchdog   the watchdog on a real device, in a small virtual machine that it may reset
 # make interop life with Patroni, the real one: clusters that change their agents, clusters of both, either tool on either cluster
 # make check   everything CI checks besides; never writes to the tree
+# make book    builds the manual in target/book and checks the links of all Markdown files, offline
+# make reference   regenerates docs/reference/quoratectl.md and metrics.md
 # make bench   the embedded store beside etcd, our agent beside Patroni (QUICK=1: one round of each; ONLY=stores, agents or
 #              requests, those of idle agents to each store: that part alone; STORE="Kubernetes Endpoints": to that store alone)
 #              ONLY=incidents: outages beside Patroni; ONLY=overload: 20 minutes of saturation at ttl 5 (TTL=8: at another);
-#              ONLY=elections: 100 and 1,000 elections on one client
+#              ONLY=elections: 100 and 1,000 elections on one client; ONLY=switchover: start-up, idle cost and switchovers, beside
+#              Patroni and the same steps by hand; ONLY=loaded: switchovers under pgbench at scale 10 and 100; ONLY=clients: pgbench
+#              through two PgBouncers during 100 switchovers (SWITCHOVERS=20: so many), which fails on a client error or a lost row
 # make conformance   the contract of a store on every store, as one table
 # make sim     simulated clusters under faults (SEEDS=0..1000: which; MODE=async, on, strict, quorum or all; MINUTES=5: how long
 #              faults may begin in each). A failing seed is shrunk, and its history printed
@@ -28,7 +32,7 @@
 # make fmt     formats
 
 .PHONY: demo package test test-all test-safety test-stores test-versions test-compat test-package test-image test-watchdog
-.PHONY: test-embedding crates test-default test-doc interop check bench conformance sim mutations chaos fmt build
+.PHONY: test-embedding crates test-default test-doc interop check book reference bench conformance sim mutations chaos fmt build
 .DELETE_ON_ERROR:
 SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
@@ -41,6 +45,8 @@ VERSIONS ?= 13 14 15 16 17 18
 HARNESS := -p agent -p tests --bins
 LIBRARIES := $(addprefix --package ,dcs-core dcs-etcd dcs-consul dcs-zookeeper dcs-kubernetes dcs-raft ha-engine agent)
 SIMULATION := -p simulation --bins
+# What scripts/run-tests builds. Using its quoratectl for the reference saves a second build.
+TESTED := --workspace --all-features --all-targets
 # Failures are told in words; a backtrace of the harness adds nothing to them.
 export RUST_LIB_BACKTRACE ?= 0
 
@@ -106,7 +112,7 @@ interop:
 	@scripts/install-servers consul patroni patroni-examples
 	scripts/run-tests interop
 
-check:
+check: book
 	@scripts/install-deps check
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --workspace --all-targets --all-features --locked -- -D warnings
@@ -116,6 +122,7 @@ check:
 	@# The advisories are worth knowing, but the machine that keeps them is not ours to depend on.
 	@timeout 60 $(CARGO) deny --all-features check --hide-inclusion-graph advisories || echo "advisories: not clean, or not reachable (this does not fail the check)"
 	scripts/check-paths
+	scripts/check-layout
 	scripts/ledger check
 	shellcheck --external-sources scripts/{check-builds,package,run-tests,test-compat} tests/package/* packaging/debian/postinst
 	scripts/check-builds
@@ -123,11 +130,30 @@ check:
 	$(CARGO) check --locked --quiet $(HARNESS)
 	$(CARGO) check --locked --quiet $(SIMULATION)
 	$(CARGO) check --locked --quiet -p mutations
+	$(CARGO) build --locked --quiet $(TESTED)
+	scripts/manual --check $(TARGET)/debug
+
+book: TYPED_PYTHON := scripts/check-layout scripts/manual
+book: TOOLS := $(or $(QUORATE_SERVERS),/var/tmp/quorate-servers)/book-tools/bin
+book:
+	@scripts/install-deps book
+	$(TOOLS)/ruff format --no-cache --line-length 140 --check $(TYPED_PYTHON)
+	$(TOOLS)/ruff check --no-cache --line-length 140 $(TYPED_PYTHON)
+	$(TOOLS)/mypy --strict --scripts-are-modules --cache-dir $(TARGET)/mypy $(TYPED_PYTHON)
+	@# The links in tests/ledger are relative to docs/appendix, where they are checked.
+	git ls-files --cached --others --exclude-standard '*.md' ':!tests/ledger' | $(TOOLS)/lychee --offline --include-fragments --no-progress --files-from -
+	$(TOOLS)/mdbook build docs --dest-dir $(abspath $(TARGET))/book
+
+reference:
+	@scripts/install-deps check
+	$(CARGO) build --locked --quiet $(TESTED)
+	scripts/manual $(TARGET)/debug
 
 bench:
 	@scripts/install-deps bench
 	@$(CARGO) build --release $(HARNESS)
-	@$(TARGET)/release/bench $(if $(QUICK),--quick) $(if $(ONLY),--only $(ONLY)) $(if $(STORE),--store '$(STORE)') $(if $(TTL),--ttl $(TTL))
+	@$(TARGET)/release/bench $(if $(QUICK),--quick) $(if $(ONLY),--only $(ONLY)) $(if $(STORE),--store '$(STORE)') $(if $(TTL),--ttl $(TTL)) \
+		$(if $(SWITCHOVERS),--switchovers $(SWITCHOVERS))
 
 conformance:
 	@scripts/install-deps test

@@ -1,7 +1,8 @@
 //! Two agents with real PostgreSQL servers on one SQLite file. Root runs them as `nobody`, because PostgreSQL refuses root.
 
 use std::fs;
-use std::net::TcpListener;
+use std::hash::{BuildHasher, RandomState};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -52,36 +53,39 @@ impl Site {
         if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
     }
 
-    fn sql(&self, port: u16, query: &str) -> Result<String, String> {
-        self.run(&self.postgres.join("psql"), &["-XAtc", query, &format!("host=127.0.0.1 port={port} user=postgres connect_timeout=5")])
+    fn sql(&self, server: SocketAddr, query: &str) -> Result<String, String> {
+        let (host, port) = (server.ip(), server.port());
+        self.run(&self.postgres.join("psql"), &["-XAtc", query, &format!("host={host} port={port} user=postgres connect_timeout=5")])
     }
 
-    /// Writes `NAME.yml`, and returns PostgreSQL's port.
-    fn configure(&self, name: &str) -> u16 {
-        let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").expect("a free port"));
-        let [api, port] = listeners.map(|listener| listener.local_addr().expect("bound").port());
+    /// Writes `NAME.yml`, and returns PostgreSQL's address.
+    fn configure(&self, name: &str) -> SocketAddr {
+        // A loopback address of the node's own: on 127.0.0.1, an outgoing connection can take a port before the node binds it.
+        let [x, y, z, ..] = RandomState::new().hash_one(name).to_le_bytes().map(|byte| byte % 254 + 1);
+        let listeners = [(); 2].map(|()| TcpListener::bind((Ipv4Addr::new(127, x, y, z), 0)).expect("a free port"));
+        let [api, server] = listeners.map(|listener| listener.local_addr().expect("bound"));
         let (directory, postgres) = (self.directory.path().display(), self.postgres.display());
         let text = format!(
             "scope: demo
 name: {name}
 sqlite:
   path: {directory}/store.db
-restapi: {{listen: '127.0.0.1:{api}'}}
+restapi: {{listen: '{api}'}}
 quorate: {{lease_guard: 'on'}}
 bootstrap:
   dcs: {{ttl: 10, loop_wait: 2, retry_timeout: 4, synchronous_mode: true, quorate: {{low_ttl: true}}}}
 postgresql:
-  listen: 127.0.0.1:{port}
+  listen: {server}
   data_dir: {directory}/{name}
   bin_dir: {postgres}
   pgpass: {directory}/{name}.pgpass
   parameters: {{unix_socket_directories: ''}}
-  pg_hba: [host all all 127.0.0.1/32 trust, host replication all 127.0.0.1/32 trust]
+  pg_hba: [host all all 127.0.0.0/8 trust, host replication all 127.0.0.0/8 trust]
   authentication: {{superuser: {{username: postgres}}, replication: {{username: replicator, password: secret}}}}
 "
         );
         fs::write(self.path(&format!("{name}.yml")), text).expect("written");
-        port
+        server
     }
 
     fn start(&self, name: &str) -> Agent {
@@ -132,7 +136,7 @@ fn the_section_is_validated_with_its_line() {
 #[test]
 fn a_cluster_fails_over_when_its_leaders_agent_is_killed() {
     let site = Site::new();
-    let (port_a, port_b) = (site.configure("a"), site.configure("b"));
+    let (server_a, server_b) = (site.configure("a"), site.configure("b"));
     let url = format!("sqlite://{}", site.path("store.db").display());
     let lists = |arguments: &[&str], text: &str| site.run(&site.path("quoratectl"), arguments).is_ok_and(|table| table.contains(text));
 
@@ -140,7 +144,7 @@ fn a_cluster_fails_over_when_its_leaders_agent_is_killed() {
     site.until("a leads", || lists(&["-c", "a.yml", "list"], "Leader"));
     let b = site.start("b");
     site.until("b is synchronous", || lists(&["-d", &url, "list", "demo"], "Sync Standby"));
-    site.sql(port_a, "CREATE TABLE t AS SELECT 42").expect("a commit");
+    site.sql(server_a, "CREATE TABLE t AS SELECT 42").expect("a commit");
 
     let text = fs::read_to_string(site.path("b.yml")).expect("written");
     fs::write(site.path("b.yml"), text + "tags: {site: north}\n").expect("written");
@@ -148,8 +152,8 @@ fn a_cluster_fails_over_when_its_leaders_agent_is_killed() {
     site.until("b has reloaded", || lists(&["-c", "b.yml", "list"], "north"));
 
     a.signal(Signal::SIGKILL);
-    site.until("b is the primary", || site.sql(port_b, "SELECT pg_is_in_recovery()").as_deref() == Ok("f"));
-    assert!(site.sql(port_a, "SELECT 1").is_err(), "the lease guard has stopped the former primary");
-    assert_eq!(site.sql(port_b, "TABLE t").as_deref(), Ok("42"));
+    site.until("b is the primary", || site.sql(server_b, "SELECT pg_is_in_recovery()").as_deref() == Ok("f"));
+    assert!(site.sql(server_a, "SELECT 1").is_err(), "the lease guard has stopped the former primary");
+    assert_eq!(site.sql(server_b, "TABLE t").as_deref(), Ok("42"));
     assert!(!site.log("b").contains("unknown key") && !site.log("b").contains("Failed to reload"), "{}", site.log("b"));
 }
