@@ -119,7 +119,11 @@ fn clone_member(c: &Cycle<'_>) -> Option<(CloneSource, String)> {
 
 /// Whether the cluster is on timeline 1 without streaming replicas, so that a fast checkpoint is harmless.
 fn is_brand_new(view: &ClusterView) -> bool {
-    let first_timeline = view.leader_member().and_then(|leader| leader.record.timeline) == Some(Timeline(1));
+    let first_timeline = match view.leader_member().and_then(|leader| leader.record.timeline) {
+        Some(timeline) => timeline == Timeline(1),
+        // After a bootstrap, the lock appears before the leader's timeline does. Every promotion leaves a history.
+        None => view.history.as_ref().is_none_or(|history| history.cluster_timeline() == Some(Timeline(1))),
+    };
     first_timeline && view.members.iter().all(|member| member.record.replication_state.is_none())
 }
 

@@ -77,6 +77,17 @@ fn the_first_copies_of_a_new_cluster_do_not_wait_for_a_spread_checkpoint() {
     let mut old = empty().led_by("b");
     old.view.members[1].record.timeline = Some(dcs_core::model::Timeline(2));
     assert!(!fast(old));
+
+    let unpublished = || {
+        let mut situation = empty().led_by("b");
+        situation.view.members[1].record.timeline = None;
+        situation
+    };
+    assert!(fast(unpublished()), "the leader has not published its timeline yet");
+    let mut promoted = unpublished();
+    promoted.view.history =
+        Some(dcs_core::model::History { revision: 1_i64.into(), raw: serde_json::json!([[1, 2, ""]]), lines: Vec::new() });
+    assert!(!fast(promoted), "the cluster has had a promotion");
 }
 
 /// Must hold: P10-7, G4

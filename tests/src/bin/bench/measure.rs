@@ -114,13 +114,15 @@ pub(crate) fn builder(agent: Agent) -> Builder {
         .store(StoreKind::Etcd)
         .times(Times::default_of_patroni())
         .dynamic(&fsync_on())
+        // The tests ask for a fast checkpoint, which would hide what each agent does by default.
+        .local(&json!({"postgresql": {"basebackup": []}}))
         // A row every few milliseconds, and nobody who disturbs the agents by asking them.
         .pace(Pace { rows: Duration::from_millis(3), samples: None })
 }
 
 /// Starts a cluster with pgbench's tables at this scale. The replicas start last, because copying the tables is faster than replaying them.
 pub(crate) async fn with_tables(builder: Builder, scale: u32) -> Result<Cluster> {
-    let cluster = builder.assemble().await?;
+    let cluster = builder.local(&json!({"postgresql": {"basebackup": [{"checkpoint": "fast"}]}})).assemble().await?;
     cluster.nodes().first().context("a cluster has nodes")?.start()?;
     pgbench::initialize(&cluster, cluster.leader().await?, scale).await?;
     cluster.start_all()?;
