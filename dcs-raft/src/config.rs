@@ -8,7 +8,7 @@
 //! | `data_dir` | the directory for the node's persistent state; the current directory by default |
 //! | `password` | the shared secret of all nodes and clients; also enables encryption |
 //! | `tls` | `cert`, `key`, `ca`: certificates for all connections, in both directions |
-//! | `heartbeat_ms` | the leader's heartbeat interval; 100 by default |
+//! | `heartbeat_ms` | the leader's heartbeat interval; by default a fifth of the election timeout, from 100 to 200 |
 //! | `election_ms` | the minimum election timeout; 1000 by default |
 //! | `snapshot_entries` | the number of log entries between snapshots; 10000 by default |
 //!
@@ -27,10 +27,10 @@ use crate::transport::{Address, SecuritySettings, TlsFiles, TransportError};
 /// The section that these options stand in.
 const SECTION: &str = "raft";
 
-/// How often the leader shows that it is there.
-const HEARTBEAT: Duration = Duration::from_millis(100);
+/// The bounds of the default heartbeat interval. Heartbeats are nearly all the work of an idle node.
+const HEARTBEAT: (Duration, Duration) = (Duration::from_millis(100), Duration::from_millis(200));
 
-/// How long the others wait for it, at least.
+/// The default minimum election timeout.
 const ELECTION: Duration = Duration::from_millis(1_000);
 
 /// After how many entries a snapshot takes the place of the log.
@@ -85,8 +85,9 @@ impl Config {
             return Err(section.0.error("", problem));
         }
         let (period, min_timeout) = section.patroni_timeouts()?;
-        let heartbeat = section.milliseconds("heartbeat_ms", 10)?.or(period).unwrap_or(HEARTBEAT);
+        let heartbeat = section.milliseconds("heartbeat_ms", 10)?.or(period);
         let election = section.milliseconds("election_ms", 50)?.or(min_timeout).unwrap_or(ELECTION);
+        let heartbeat = heartbeat.unwrap_or_else(|| (election / 5).clamp(HEARTBEAT.0, HEARTBEAT.1));
         if election < heartbeat * 3 {
             let problem = format!("it must be at least three times `heartbeat_ms`, which is {}", heartbeat.as_millis());
             return Err(section.0.error("election_ms", problem));
@@ -213,6 +214,14 @@ mod tests {
         assert_eq!(timing(&section), (250, 2000));
         section["election_ms"] = json!(900);
         assert_eq!(timing(&section), (250, 900));
+    }
+
+    #[test]
+    fn the_default_heartbeat_follows_the_election_timeout() {
+        for (election, heartbeat) in [(300, 100), (500, 100), (750, 150), (1_000, 200), (10_000, 200)] {
+            let config = read(json!({"self_addr": "a:1", "election_ms": election})).unwrap();
+            assert_eq!(config.heartbeat.as_millis(), heartbeat, "election_ms: {election}");
+        }
     }
 
     #[test]

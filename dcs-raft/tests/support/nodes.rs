@@ -38,7 +38,7 @@ pub struct Options {
 impl Options {
     /// As an operator would have them.
     pub const fn of(nodes: usize) -> Self {
-        Self { nodes, password: None, heartbeat_ms: 100, election_ms: 1_000, snapshot_entries: 10_000 }
+        Self { nodes, password: None, heartbeat_ms: 200, election_ms: 1_000, snapshot_entries: 10_000 }
     }
 
     /// A new leader is there at once, and the log is soon in a snapshot.
