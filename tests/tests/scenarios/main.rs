@@ -62,7 +62,6 @@ mod rejoin;
 mod replication;
 mod restart;
 mod rollback;
-mod router;
 mod security;
 mod sites;
 mod slots;

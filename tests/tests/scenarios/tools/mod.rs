@@ -3,6 +3,7 @@
 
 mod address;
 mod prometheus;
+mod router;
 mod routing;
 mod systemd;
 

@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_postgres::config::TargetSessionAttrs;
 
-use crate::tools::unless_installed;
+use super::unless_installed;
 
 on_every_store! {
     every_store: [planned_stops_of_the_primary_fail_no_transaction,]
