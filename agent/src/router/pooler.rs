@@ -1,4 +1,4 @@
-//! Brings one PgBouncer to the wanted state: observes it, and runs the [steps](super::steps) that follow.
+//! Brings one PgBouncer to the wanted state: observes it, and runs the [steps] that follow.
 
 use std::time::Duration;
 

@@ -110,7 +110,7 @@ impl Raft {
     /// If it does not answer, or is not part of a cluster yet.
     pub async fn status(&self, node: usize) -> Result<Status> {
         let address = self.nodes[node].listens.to_string().parse()?;
-        match self.client.request_of(&address, &Request::Status, Deadline::after(ANSWER)).await? {
+        match self.prepared().await?.request_of(&address, &Request::Status, Deadline::after(ANSWER)).await? {
             Response::Status(status) => Ok(*status),
             other => bail!("{address} answers {other:?}"),
         }
@@ -126,7 +126,7 @@ impl Raft {
         if leader != node {
             let to = self.status(node).await?.id;
             let address = self.nodes[leader].listens.to_string().parse()?;
-            let answer = self.client.request_of(&address, &Request::Transfer { to: Some(to) }, Deadline::after(ANSWER)).await?;
+            let answer = self.prepared().await?.request_of(&address, &Request::Transfer { to: Some(to) }, Deadline::after(ANSWER)).await?;
             ensure!(matches!(answer, Response::Done), "{answer:?}");
         }
         let leader = self.leader().await?;
@@ -134,14 +134,20 @@ impl Raft {
         Ok(())
     }
 
+    /// The client, with its key derived from the password. Unoptimized and on a busy machine, that can take longer than a request may.
+    async fn prepared(&self) -> Result<&RemoteCluster> {
+        self.client.prepare().await?;
+        Ok(&self.client)
+    }
+
     async fn stored(&self, key: &str) -> Result<Option<StoredKey>> {
-        let Keys { keys, .. } = self.client.cluster().read(key, Deadline::after(ANSWER)).await?;
+        let Keys { keys, .. } = self.prepared().await?.cluster().read(key, Deadline::after(ANSWER)).await?;
         Ok(keys.into_iter().find(|found| found.key == key))
     }
 
     async fn apply(&self, operation: Operation) -> Result<()> {
         let transaction = Transaction { then: vec![operation], ..Transaction::default() };
-        self.client.cluster().propose(transaction, Deadline::after(ANSWER)).await?;
+        self.prepared().await?.cluster().propose(transaction, Deadline::after(ANSWER)).await?;
         Ok(())
     }
 }
