@@ -1,5 +1,6 @@
 //! Runs `pg_rewind`, so that a diverged data directory can follow its source again.
 
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use dcs_core::Deadline;
@@ -23,6 +24,9 @@ const QUESTION: Duration = Duration::from_secs(6);
 
 /// How long `pg_rewind` may do no I/O. An unresponsive source must not block the node forever.
 const PATIENCE: Duration = Duration::from_secs(15 * 60);
+
+/// The least free space, in MiB, at which `pg_rewind` starts. It copies whole WAL segments, and cannot resume after a failed write.
+const LEAST_SPACE: u64 = 64;
 
 /// How running `pg_rewind` ended.
 enum Attempt {
@@ -86,6 +90,11 @@ impl LocalPostgres {
         if self.may_read_files_of(source).await == Some(false) {
             let function = "pg_catalog.pg_read_binary_file(text, bigint, bigint, boolean)";
             tracing::error!("cannot rewind: grant the rewind user EXECUTE on function {function} on {}", source.name);
+            return RewindOutcome::Refused(source.name.clone());
+        }
+        let path = self.data_dir();
+        if let Some(full) = blocking(move || lacking_space(&path, LEAST_SPACE)).await {
+            tracing::error!("cannot rewind: the volume of {} has less than {LEAST_SPACE} MiB available; free some space", shown(&full));
             return RewindOutcome::Refused(source.name.clone());
         }
         match self.without_lost_and_found(Vec::new(), self.run_rewind(source, &timelines, half_rewound, cancel)).await {
@@ -370,9 +379,26 @@ fn has_begun(stdout: &str, stderr: &str, gave_up: bool) -> bool {
     !was_reading && [stdout, stderr].iter().any(|said| said.contains("rewinding from last common checkpoint"))
 }
 
+/// The data or WAL directory whose volume is known to have less than `mebibytes` available. It blocks.
+fn lacking_space(data_dir: &Path, mebibytes: u64) -> Option<PathBuf> {
+    [data_dir.to_owned(), data_dir.join("pg_wal")].into_iter().find(|directory| {
+        // Some network file systems report no blocks at all.
+        let volume = nix::sys::statvfs::statvfs(directory).ok().filter(|volume| volume.blocks() > 0);
+        volume.is_some_and(|volume| (u128::from(volume.blocks_available()) * u128::from(volume.fragment_size())) >> 20 < mebibytes.into())
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_volume_lacks_space_only_if_that_is_known() {
+        let directory = tempfile::tempdir().unwrap();
+        assert_eq!(lacking_space(directory.path(), 1), None);
+        assert_eq!(lacking_space(directory.path(), u64::MAX).as_deref(), Some(directory.path()));
+        assert_eq!(lacking_space(&directory.path().join("missing"), u64::MAX), None);
+    }
 
     #[test]
     fn only_errors_of_the_reading_phase_show_that_nothing_was_changed() {
