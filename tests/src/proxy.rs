@@ -15,6 +15,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::watch;
+use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use crate::process;
@@ -75,8 +76,15 @@ impl Proxy {
         let (conditions, observed) = watch::channel(Conditions { everybody: Condition::Healthy, of: BTreeMap::new() });
         let callers = callers.to_vec();
         let handler = move |inbound: TcpStream| {
-            let link = Link { caller: inbound.peer_addr().ok().and_then(|from| caller(&callers, from)), conditions: observed.clone() };
-            connection(inbound, listen.ip(), target, link)
+            let (callers, conditions) = (callers.clone(), observed.clone());
+            async move {
+                let caller = match inbound.peer_addr() {
+                    // Searching `/proc` is slow on a busy machine, and would stall every other link of the test.
+                    Ok(from) if !callers.is_empty() => spawn_blocking(move || caller(&callers, from)).await.ok().flatten(),
+                    _ => None,
+                };
+                connection(inbound, listen.ip(), target, Link { caller, conditions }).await;
+            }
         };
         let listener = Listener::bind(listen, handler).await.with_context(|| format!("cannot listen at {listen}"))?;
         Ok(Self { listener, conditions })
