@@ -1,0 +1,194 @@
+// Reconstructs the leader changes from the members' journals and the timeline history.
+//
+//   former leader   request.accepted, demote.*, release.* ─┐ handover
+//   any member                                  lock.free ─┤ election
+//   new leader                                   race.won ─┤ promotion
+//   new leader                               promote: done ─┘
+//
+// A journal is lost with its agent, so any of these can be missing. The history survives, but has only the time and the new leader.
+
+/** @import { HistoryLine, JournalEntry } from "./api.js" */
+import { badge, capitalize, clock, duration, element, note, prose } from "./dom.js";
+
+/** @typedef {{member: string, time: number, rule: string, what: string, facts: Record<string, string>}} Occurrence */
+/** @typedef {{time: number, to: string | undefined, elected: boolean, timeline?: number}} Takeover */
+/** @typedef {{member: string, time: number, until: number}} Outage A period in which the page saw a member not respond. */
+/** @typedef {{name: string, ms: number}} Phase */
+/** @typedef {Takeover & {from: string | undefined, kind: string, cause: string, phases: Phase[], partial: boolean}} Change */
+
+/** The tolerated difference between the members' clocks. */
+const SKEW_MS = 5_000;
+/** A history line has its file's modification time, which can be rounded down. */
+const FILE_TIME_MS = 1_000;
+const MAX_SHOWN = 20;
+/** The rules by which a leader gives up the lock. */
+const STEPS_DOWN = /^(request\.accepted|release\..*|demote\.(?!paused|nobody_else).*|promote\.script_failed)$/;
+
+/**
+ * The leader changes, newest first.
+ * @param {Map<string, JournalEntry[]>} journals
+ * @param {HistoryLine[]} history
+ * @param {Outage[]} outages
+ */
+export function leaderChanges(journals, history, outages) {
+  const occurrences = merge(journals);
+  const all = takeovers(occurrences, history);
+  const first = Math.max(all.length - MAX_SHOWN, 0);
+  const changes = all.slice(first).map((takeover, index) => {
+    const [previous, next] = [all[first + index - 1], all[first + index + 1]];
+    const between = occurrences.filter(({ time }) => time > (previous?.time ?? 0) && time < (next?.time ?? Number.POSITIVE_INFINITY));
+    return explain(takeover, previous, between, outages);
+  });
+  return changes.reverse();
+}
+
+/**
+ * All journals in time order. An entry that was repeated stands for its first and its last occurrence.
+ * @param {Map<string, JournalEntry[]>} journals
+ * @returns {Occurrence[]}
+ */
+function merge(journals) {
+  const occurrences = [...journals].flatMap(([member, entries]) =>
+    entries.flatMap(({ time, last_time, rule, what, facts = {} }) =>
+      [...new Set([time, last_time])].map((text) => ({ member, time: Date.parse(text), rule, what, facts })),
+    ),
+  );
+  return occurrences.sort((a, b) => a.time - b.time);
+}
+
+/**
+ * The won elections, and the promotions in the history that belong to none of them. Oldest first.
+ * @param {Occurrence[]} occurrences
+ * @param {HistoryLine[]} history
+ */
+function takeovers(occurrences, history) {
+  /** @type {Takeover[]} */
+  const all = occurrences
+    .filter((one) => one.rule === "race.won" && !alreadyLed(one))
+    .map(({ member, time }) => ({ time, to: member, elected: true }));
+  for (const [ended, , , text, to] of history) {
+    const time = Date.parse(text ?? "");
+    if (Number.isNaN(time)) continue;
+    const election = all.findLast((one) => one.elected && one.to === to && one.time <= time + FILE_TIME_MS);
+    const superseded = election && all.some((one) => one.time > election.time && one.time < time);
+    if (election && !superseded && election.timeline === undefined) election.timeline = timelineAfter(ended, history);
+    else all.push({ time, to, elected: false, timeline: timelineAfter(ended, history) });
+  }
+  return all.sort((a, b) => a.time - b.time);
+}
+
+/** @param {Occurrence} occurrence */
+function alreadyLed({ facts }) {
+  return facts.my_role === "primary" || facts.my_role === "standby_leader";
+}
+
+/**
+ * Whether a member got the lock, by an entry that is not a takeover itself.
+ * @param {Occurrence} one
+ * @param {string | undefined} member
+ */
+function showsAcquisition(one, member) {
+  if (one.rule === "race.won") return one.member === member && alreadyLed(one);
+  return one.rule === "lock.held" && one.what.startsWith(`${member} holds the leader lock now`);
+}
+
+/**
+ * The timeline that began where `ended` ended. A promotion can skip IDs, so the next line decides if there is one.
+ * @param {number} ended
+ * @param {HistoryLine[]} history
+ */
+function timelineAfter(ended, history) {
+  return history.find(([timeline]) => timeline > ended)?.[0] ?? ended + 1;
+}
+
+/**
+ * @param {Takeover} takeover
+ * @param {Takeover | undefined} previous
+ * @param {Occurrence[]} occurrences Those between the previous takeover and the next.
+ * @param {Outage[]} outages
+ * @returns {Change}
+ */
+function explain(takeover, previous, occurrences, outages) {
+  const { time, to } = takeover;
+  const before = occurrences.filter((one) => one.time <= time + SKEW_MS);
+  // A slow member reports the previous vacancy late, and one with a slow clock reports the next vacancy early.
+  const vacancies = before
+    .filter((one) => one.rule === "lock.free")
+    .filter((one) => !previous || one.time > previous.time + SKEW_MS || one.facts.former_leader === previous.to)
+    .filter((one) => one.time <= time || one.facts.former_leader !== to);
+  const from = vacancies.at(-1)?.facts.former_leader ?? previous?.to;
+  // What happened before the former leader last took the lock belongs to another incident.
+  const acquired = before.findLast((one) => one.time < time && showsAcquisition(one, from))?.time ?? 0;
+  const freed = vacancies.find((one) => one.facts.former_leader === from && one.time > acquired);
+  const own = before.filter((one) => one.member === from && (from !== to || one.time <= time));
+  const calledOff = own.findLast((one) => one.rule === "task.ended" && one.what.includes(": called off"))?.time ?? 0;
+  const steppedDown = own.find((one) => STEPS_DOWN.test(one.rule) && one.time > Math.max(calledOff, acquired));
+  const outage = outages.find((one) => one.member === from && one.time < time && one.until >= (freed?.time ?? time) - SKEW_MS);
+  const promoted = occurrences.find(
+    (one) => one.member === to && one.time >= time && (one.what === "promote: done" || one.rule === "history.key"),
+  );
+
+  const freedAt = freed && Math.min(freed.time, time);
+  const wonAt = takeover.elected ? time : undefined;
+  const handover = phase("Handover", steppedDown?.time, freedAt ?? wonAt);
+  const opening = handover.length > 0 ? handover : phase("Detection", outage?.time, freedAt);
+  const phases = [...opening, ...phase("Election", freedAt, wonAt), ...phase("Promotion", wonAt, promoted?.time)];
+  const partial = opening.length === 0 || wonAt === undefined || promoted === undefined;
+  return { ...takeover, from, ...classify(from, to, steppedDown, freed), phases, partial };
+}
+
+/**
+ * A phase, if both ends are known and differ. The entries of one HA cycle share a time, so a quick election has no duration.
+ * @param {string} name
+ * @param {number | undefined} start
+ * @param {number | undefined} end
+ * @returns {Phase[]}
+ */
+function phase(name, start, end) {
+  return start !== undefined && end !== undefined && end > start ? [{ name, ms: end - start }] : [];
+}
+
+/**
+ * @param {string | undefined} from
+ * @param {string | undefined} to
+ * @param {Occurrence | undefined} steppedDown
+ * @param {Occurrence | undefined} freed
+ */
+function classify(from, to, steppedDown, freed) {
+  const accepted = steppedDown?.rule === "request.accepted" ? steppedDown.what.split(":")[0] : undefined;
+  const request = accepted ?? freed?.what.match(/: a (switchover|manual failover|failover) was requested$/)?.[1];
+  if (request) return { kind: capitalize(request), cause: `A ${request} was requested.` };
+  const kind = from === to ? "Re-promotion" : "Failover";
+  if (steppedDown) return { kind, cause: `${from}: ${steppedDown.what}.` };
+  if (freed) return { kind, cause: `${from} did not renew the leader lock in time, or released it.` };
+  return { kind: "Promotion", cause: "No journal has the cause any more." };
+}
+
+/** @param {Change[]} changes */
+export function renderTimeline(changes) {
+  return changes.length > 0 ? element("ol", "entries", ...changes.map(entry)) : note("No failover or switchover is on record.");
+}
+
+/** @param {Change} change */
+function entry({ kind, from, to, time, timeline, cause, phases, partial }) {
+  const total = phases.reduce((sum, { ms }) => sum + ms, 0);
+  const bar = phases.map(({ name, ms }) => {
+    const segment = element("span", name.toLowerCase());
+    segment.style.flexGrow = String((100 * ms) / total);
+    return segment;
+  });
+  const legend = phases.map(({ name, ms }) =>
+    element("li", `indicator ${name.toLowerCase()}`, name, element("span", "muted", duration(ms))),
+  );
+  const sum = element("li", "total", partial ? "Other phases not recorded" : `Total ${duration(total)}`);
+  const tone = kind === "Switchover" ? "info" : kind === "Promotion" ? "neutral" : "warning";
+  const heading = element(
+    "div",
+    "heading",
+    badge(tone, kind),
+    element("strong", "", `${from ?? "unknown"} → ${to ?? "unknown"}`),
+    element("span", "aside", timeline !== undefined && `timeline ${timeline} · `, clock(time)),
+  );
+  const details = total > 0 ? [element("div", "bar", ...bar), element("ul", "legend", ...legend, sum)] : [];
+  return element("li", "", heading, element("p", "", ...prose(cause)), ...details);
+}
