@@ -13,6 +13,7 @@
 # make test-watchdog   the watchdog on a real device, in a small virtual machine that it may reset
 # make interop life with Patroni, the real one: clusters that change their agents, clusters of both, either tool on either cluster
 # make check   everything CI checks besides; never writes to the tree
+# make check-ui   the linter and the type checker on the status page (FIX=1: formats it first)
 # make book    builds the manual in target/book and checks the links of all Markdown files, offline
 # make reference   regenerates docs/reference/quoratectl.md and metrics.md
 # make bench   the embedded store beside etcd, our agent beside Patroni (QUICK=1: one round of each; ONLY=stores, agents or
@@ -32,7 +33,7 @@
 # make fmt     formats
 
 .PHONY: demo package test test-all test-safety test-stores test-versions test-compat test-package test-image test-watchdog
-.PHONY: test-embedding crates test-default test-doc interop check book reference bench conformance sim mutations chaos fmt build
+.PHONY: test-embedding crates test-default test-doc interop check check-ui book reference bench conformance sim mutations chaos fmt build
 .DELETE_ON_ERROR:
 SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
@@ -74,6 +75,7 @@ test-all:
 
 test-default test-doc test-safety test-stores: test-%:
 	@scripts/install-deps test
+	@$(if $(filter default,$*),scripts/install-deps browser || echo "not installed: Chromium; the test of the status page will not run" >&2)
 	scripts/run-tests $*
 
 test-versions:
@@ -112,7 +114,7 @@ interop:
 	@scripts/install-servers consul patroni patroni-examples
 	scripts/run-tests interop
 
-check: book
+check: book check-ui
 	@scripts/install-deps check
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --workspace --all-targets --all-features --locked -- -D warnings
@@ -132,6 +134,12 @@ check: book
 	$(CARGO) check --locked --quiet -p mutations
 	$(CARGO) build --locked --quiet $(TESTED)
 	scripts/manual --check $(TARGET)/debug
+
+check-ui: TOOLS := $(or $(QUORATE_SERVERS),/var/tmp/quorate-servers)/ui-tools/node_modules/.bin
+check-ui:
+	@scripts/install-deps ui
+	$(TOOLS)/biome check $(if $(FIX),--write) --error-on-warnings --config-path .config/biome.json agent/src/rest/ui
+	$(TOOLS)/tsc --project .config/tsconfig.json
 
 book: TYPED_PYTHON := scripts/check-layout scripts/manual
 book: TOOLS := $(or $(QUORATE_SERVERS),/var/tmp/quorate-servers)/book-tools/bin
