@@ -76,6 +76,7 @@ test-all:
 test-default test-doc test-safety test-stores: test-%:
 	@scripts/install-deps test
 	@$(if $(filter default,$*),scripts/install-deps browser || echo "not installed: Chromium; the test of the status page will not run" >&2)
+	@$(if $(filter default,$*),scripts/install-servers openapi-tools || echo "not installed: openapi-tools; the OpenAPI tests will not run" >&2)
 	scripts/run-tests $*
 
 test-versions:

@@ -2,6 +2,7 @@
 //! addresses, users and directories are exchanged.
 
 mod address;
+mod openapi;
 mod prometheus;
 mod router;
 mod routing;
@@ -30,6 +31,16 @@ pub(crate) fn unless_installed(programs: &[(&str, &str)]) -> bool {
 /// A program that the test has looked for.
 pub(crate) fn installed(program: &str) -> Result<PathBuf> {
     on_the_path(program).with_context(|| format!("`{program}` is not installed"))
+}
+
+/// A program from `scripts/install-servers NAME`. If it is missing, the test is reported as not run.
+fn installed_server(path: &str, name: &str) -> Option<PathBuf> {
+    store_servers::program(path, name).inspect_err(|lacks| skip::report(&format!("{lacks:#}"))).ok()
+}
+
+/// The text of a file, by its path from the root of the repository.
+fn project_file(path: &str) -> Result<String> {
+    fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)).with_context(|| format!("cannot read {path}"))
 }
 
 /// The example on a page of `docs/around` that begins so.

@@ -1,0 +1,958 @@
+openapi: 3.1.0
+info:
+  title: Quorate REST API
+  version: "0.1.0"
+  license: {name: MIT or Apache-2.0, identifier: MIT OR Apache-2.0}
+  description: |
+    Every agent serves this API on `restapi.listen`. It is a superset of Patroni's REST API.
+
+    Reads need no credentials. Changes need those of `restapi.authentication`, if it is set, and are subject to `restapi.allowlist` and
+    `restapi.verify_client`. With `verify_client: required`, every connection needs a client certificate.
+
+    A request body is a JSON object of at most 4 MiB with a `Content-Length`. Messages and errors are a line of text or a short HTML page.
+    As in Patroni, most lines of text are sent as `text/html`. Later versions may add fields to responses.
+
+    A `GET` of an unknown path is treated as a health check. Any other unknown operation returns 501. While a Raft node waits for its first
+    majority, `/liveness` returns 200 and every other path 503 without a body.
+servers:
+- url: "{scheme}://{address}"
+  variables:
+    scheme: {default: http, enum: [http, https]}
+    address: {default: "127.0.0.1:8008"}
+security: []
+tags:
+- {name: health, description: Checks for load balancers and Kubernetes}
+- {name: status, description: The state of a member and of the cluster}
+- {name: configuration, description: The dynamic and the local configuration}
+- {name: operations, description: "Restarts, switchovers and upgrades"}
+- {name: internal, description: Requests that agents and routers send}
+- {name: ui, description: The status page}
+
+paths:
+  /:
+    get:
+      operationId: getRoot
+      tags: [health]
+      summary: The health check `primary`
+      responses:
+        "200": {$ref: "#/components/responses/CheckPassed"}
+        "503": {$ref: "#/components/responses/CheckFailed"}
+    head:
+      operationId: headRoot
+      tags: [health]
+      summary: The health check `primary`, without a body
+      responses:
+        "200": {$ref: "#/components/responses/Passed"}
+        "503": {$ref: "#/components/responses/Failed"}
+    options:
+      operationId: optionsRoot
+      tags: [health]
+      summary: The health check `primary`, without a body
+      responses:
+        "200": {$ref: "#/components/responses/Passed"}
+        "503": {$ref: "#/components/responses/Failed"}
+
+  /{condition}:
+    parameters:
+    - name: condition
+      in: path
+      required: true
+      description: |
+        | Condition | Holds on |
+        |---|---|
+        | `primary`, `master`, `read-write` | the holder of the leader lock, if its role is primary |
+        | `leader` | the holder of the leader lock, including a standby leader and a node that is not yet promoted |
+        | `standby-leader`, `standby_leader` | the leader of a standby cluster |
+        | `replica` | a running replica without the `noloadbalance` tag |
+        | `read-only` | the leader, or a node that passes `replica` |
+        | `sync`, `synchronous` | a synchronous standby that passes `replica` |
+        | `quorum` | a quorum standby that passes `replica` |
+        | `async`, `asynchronous` | any other node that passes `replica` |
+        | `read-only-sync`, `read-only-synchronous` | the leader, or a node that passes `sync` |
+        | `read-only-quorum` | the leader, or a node that passes `quorum` |
+        | `health` | a node whose PostgreSQL is running |
+      schema:
+        type: string
+        enum: [primary, master, read-write, leader, standby-leader, standby_leader, replica, read-only, sync, synchronous, quorum, async,
+          asynchronous, read-only-sync, read-only-synchronous, read-only-quorum, health]
+    - $ref: "#/components/parameters/Lag"
+    - name: replication_state
+      in: query
+      description: For `replica`, the required `replication_state`.
+      schema: {type: string, examples: [streaming]}
+    - name: tags
+      in: query
+      description: Each `tag_KEY=VALUE` requires a configured tag. The checks for the primary and the leader ignore tags.
+      style: form
+      explode: true
+      schema: {type: object, propertyNames: {pattern: ^tag_}, additionalProperties: {type: string}}
+    get:
+      operationId: getHealthCheck
+      tags: [health]
+      summary: A health check
+      responses:
+        "200": {$ref: "#/components/responses/CheckPassed"}
+        "503": {$ref: "#/components/responses/CheckFailed"}
+    head:
+      operationId: headHealthCheck
+      tags: [health]
+      summary: A health check without a body
+      responses:
+        "200": {$ref: "#/components/responses/Passed"}
+        "503": {$ref: "#/components/responses/Failed"}
+    options:
+      operationId: optionsHealthCheck
+      tags: [health]
+      summary: A health check without a body
+      responses:
+        "200": {$ref: "#/components/responses/Passed"}
+        "503": {$ref: "#/components/responses/Failed"}
+
+  /liveness:
+    get:
+      operationId: getLiveness
+      tags: [health]
+      summary: Whether the HA loop runs
+      description: Passes if the loop is overdue by less than `ttl` on a running primary or twice `ttl` elsewhere, or in maintenance mode.
+      responses:
+        "200": {$ref: "#/components/responses/Passed"}
+        "503": {$ref: "#/components/responses/Failed"}
+
+  /readiness:
+    get:
+      operationId: getReadiness
+      tags: [health]
+      summary: Whether the node can serve
+      description: |
+        Passes on the leader and on a streaming replica within `lag` (default `maximum_lag_on_failover`), unless the health verdict is `failed`.
+      parameters:
+      - $ref: "#/components/parameters/Lag"
+      - name: mode
+        in: query
+        description: "`write` measures received WAL instead of replayed WAL."
+        schema: {type: string, examples: [write]}
+      responses:
+        "200": {$ref: "#/components/responses/Passed"}
+        "503": {$ref: "#/components/responses/Failed"}
+
+  /patroni:
+    get:
+      operationId: getStatus
+      tags: [status]
+      summary: The status of this member
+      responses:
+        "200":
+          description: The status.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Status"}}}
+
+  /cluster:
+    get:
+      operationId: getCluster
+      tags: [status]
+      summary: The members, read from the store
+      responses:
+        "200":
+          description: The cluster.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Cluster"}}}
+        "503": {$ref: "#/components/responses/Unavailable"}
+
+  /history:
+    get:
+      operationId: getHistory
+      tags: [status]
+      summary: The timeline history
+      responses:
+        "200":
+          description: The history.
+          content: {application/json: {schema: {$ref: "#/components/schemas/History"}}}
+        "503": {$ref: "#/components/responses/Unavailable"}
+
+  /journal:
+    get:
+      operationId: getJournal
+      tags: [status]
+      summary: This member's decisions and their reasons
+      parameters:
+      - name: limit
+        in: query
+        description: The number of newest entries to return. The journal holds 512.
+        schema: {type: integer, minimum: 0, default: 100}
+      - name: since
+        in: query
+        description: Omits entries that last occurred before this time.
+        schema: {$ref: "#/components/schemas/Time"}
+      responses:
+        "200":
+          description: The journal.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Journal"}}}
+        "400": {description: A parameter is invalid., content: {text/html: {}}}
+
+  /metrics:
+    get:
+      operationId: getMetrics
+      tags: [status]
+      summary: Metrics
+      responses:
+        "200": {description: The Prometheus text format., content: {text/plain: {}}}
+
+  /raft:
+    get:
+      operationId: getRaft
+      tags: [status]
+      summary: The state of this node of the embedded Raft store
+      responses:
+        "200":
+          description: The state.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Raft"}}}
+        "404": {description: The agent runs no Raft node., content: {text/html: {}}}
+        "503":
+          description: The node has no cluster or does not respond.
+          content: {application/json: {schema: {$ref: "#/components/schemas/RaftProblem"}}}
+
+  /check:
+    get:
+      operationId: getCheck
+      tags: [status]
+      summary: Whether the cluster can fail over
+      description: The report of `quoratectl check`. It is cached for a few seconds.
+      responses:
+        "200":
+          description: The report, whatever its `status`.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Check"}}}
+
+  /diagnostics:
+    get:
+      operationId: getDiagnostics
+      tags: [internal]
+      summary: This member's probes for `GET /check`
+      description: The result is cached for a few seconds.
+      responses:
+        "200":
+          description: The results of the probes.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Diagnostics"}}}
+
+  /config:
+    get:
+      operationId: getConfig
+      tags: [configuration]
+      summary: The dynamic configuration
+      responses:
+        "200":
+          description: The configuration.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Config"}}}
+        "502": {description: The store has no valid configuration., content: {text/html: {}}}
+        "503": {$ref: "#/components/responses/Unavailable"}
+    patch:
+      operationId: patchConfig
+      tags: [configuration]
+      summary: Merge settings into the dynamic configuration
+      description: Objects are merged, and `null` removes a setting.
+      security: [{basic: []}, {}]
+      requestBody: {$ref: "#/components/requestBodies/Config"}
+      responses:
+        "200": {$ref: "#/components/responses/ConfigStored"}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthorized"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "408": {$ref: "#/components/responses/Timeout"}
+        "409": {$ref: "#/components/responses/Conflict"}
+        "411": {$ref: "#/components/responses/LengthRequired"}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "503": {description: The store is unavailable or has no valid configuration., content: {text/html: {}}}
+    put:
+      operationId: putConfig
+      tags: [configuration]
+      summary: Replace the dynamic configuration
+      security: [{basic: []}, {}]
+      requestBody: {$ref: "#/components/requestBodies/Config"}
+      responses:
+        "200": {$ref: "#/components/responses/ConfigStored"}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthorized"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "408": {$ref: "#/components/responses/Timeout"}
+        "411": {$ref: "#/components/responses/LengthRequired"}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "502": {description: The write failed or its outcome is unknown., content: {text/html: {}}}
+        "503": {$ref: "#/components/responses/Unavailable"}
+
+  /reload:
+    post:
+      operationId: reload
+      tags: [configuration]
+      summary: Reread the local configuration
+      security: [{basic: []}, {}]
+      responses:
+        "202": {description: The reload is scheduled., content: {text/html: {}}}
+        "401": {$ref: "#/components/responses/Unauthorized"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+
+  /restart:
+    post:
+      operationId: restart
+      tags: [operations]
+      summary: Restart PostgreSQL on this member
+      security: [{basic: []}, {}]
+      requestBody:
+        content: {application/json: {schema: {$ref: "#/components/schemas/RestartRequest"}}}
+      responses:
+        "200": {description: PostgreSQL has restarted., content: {text/html: {}}}
+        "202": {description: The restart is scheduled., content: {text/html: {}}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthorized"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "408": {$ref: "#/components/responses/Timeout"}
+        "409": {description: Another restart is already scheduled., content: {text/html: {}}}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "422": {$ref: "#/components/responses/BadTime"}
+        "500": {description: A restart cannot be scheduled in maintenance mode., content: {text/html: {}}}
+        "503":
+          description: A condition is not met, the node is busy, the restart failed or the store is unavailable.
+          content: {text/html: {}}
+    delete:
+      operationId: cancelRestart
+      tags: [operations]
+      summary: Cancel the scheduled restart
+      security: [{basic: []}, {}]
+      responses:
+        "200": {description: The restart is cancelled., content: {text/html: {}}}
+        "401": {$ref: "#/components/responses/Unauthorized"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {description: No restart is scheduled., content: {text/html: {}}}
+        "503": {$ref: "#/components/responses/Unavailable"}
+
+  /reinitialize:
+    post:
+      operationId: reinitialize
+      tags: [operations]
+      summary: Discard this replica's data and clone it again
+      security: [{basic: []}, {}]
+      requestBody:
+        content:
+          application/json:
+            schema:
+              type: object
+              properties:
+                force: {type: boolean, default: false, description: Cancels a running task.}
+                from_leader: {type: boolean, default: false, description: Copies from the leader. `from-leader` is an alias.}
+      responses:
+        "200": {description: The reinitialization has started., content: {text/html: {}}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthorized"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "408": {$ref: "#/components/responses/Timeout"}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "503": {description: The request is refused for the reason in the body., content: {text/html: {}}}
+
+  /switchover:
+    post:
+      operationId: switchover
+      tags: [operations]
+      summary: Move the leader role from a healthy leader
+      description: Any member accepts the request. An immediate request waits for the outcome.
+      security: [{basic: []}, {}]
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              required: [leader]
+              properties:
+                leader: {type: string, description: The current leader.}
+                candidate: {type: string, description: The new leader; required in maintenance mode. `member` is an alias.}
+                site: {type: string, description: The site of the new leader. Ignored with `candidate`.}
+                scheduled_at: {$ref: "#/components/schemas/Time", description: Switches over at this time instead of now.}
+      responses:
+        "200": {$ref: "#/components/responses/NewLeader"}
+        "202": {description: The switchover is scheduled., content: {text/html: {}}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthorized"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "408": {$ref: "#/components/responses/Timeout"}
+        "411": {$ref: "#/components/responses/LengthRequired"}
+        "412": {$ref: "#/components/responses/NotPossible"}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "422": {$ref: "#/components/responses/BadTime"}
+        "503": {$ref: "#/components/responses/NoNewLeader"}
+    delete:
+      operationId: cancelSwitchover
+      tags: [operations]
+      summary: Cancel the scheduled switchover
+      security: [{basic: []}, {}]
+      responses:
+        "200": {description: The switchover is cancelled., content: {text/html: {}}}
+        "401": {$ref: "#/components/responses/Unauthorized"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {description: No switchover is scheduled., content: {text/html: {}}}
+        "409": {$ref: "#/components/responses/Conflict"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+
+  /failover:
+    post:
+      operationId: failover
+      tags: [operations]
+      summary: Promote a member, with or without a current leader
+      description: Any member accepts the request and waits for the outcome. Commits that the candidate lacks can be lost.
+      security: [{basic: []}, {}]
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              required: [candidate]
+              properties:
+                candidate: {type: string, description: The new leader. `member` is an alias.}
+                leader: {type: string, description: The current leader. Makes the request a switchover.}
+      responses:
+        "200": {$ref: "#/components/responses/NewLeader"}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthorized"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "408": {$ref: "#/components/responses/Timeout"}
+        "411": {$ref: "#/components/responses/LengthRequired"}
+        "412": {$ref: "#/components/responses/NotPossible"}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "503": {$ref: "#/components/responses/NoNewLeader"}
+
+  /upgrade:
+    post:
+      operationId: upgradeAgent
+      tags: [operations]
+      summary: Replace this agent by the installed binary
+      description: PostgreSQL keeps running. `quorate.started` in `GET /patroni` changes when the new agent runs.
+      security: [{basic: []}, {}]
+      responses:
+        "202": {description: The upgrade has started., content: {text/plain: {}}}
+        "401": {$ref: "#/components/responses/Unauthorized"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "409": {description: The agent is busy., content: {text/plain: {}}}
+        "422": {description: The installed binary rejects the configuration. The agent keeps running., content: {text/plain: {}}}
+        "501": {description: The agent is embedded in another program., content: {text/html: {}}}
+
+  /sigterm:
+    post:
+      operationId: sigterm
+      tags: [operations]
+      summary: Accepted for compatibility with Patroni
+      security: [{basic: []}, {}]
+      responses:
+        "202": {description: The request has no effect., content: {text/html: {}}}
+        "401": {$ref: "#/components/responses/Unauthorized"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+
+  /failsafe:
+    get:
+      operationId: getFailsafe
+      tags: [status]
+      summary: The members that a leader contacts in failsafe mode
+      responses:
+        "200":
+          description: The last known members.
+          content: {application/json: {schema: {$ref: "#/components/schemas/ApiUrls"}}}
+        "502": {description: The store has no `/failsafe` key., content: {text/html: {}}}
+    post:
+      operationId: acknowledgeFailsafe
+      tags: [internal]
+      summary: Acknowledge a leader that cannot reach the store
+      description: After acknowledging, this member does not take the leader lock for `ttl`.
+      security: [{basic: []}, {}]
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              required: [name, conn_url, api_url]
+              properties:
+                name: {type: string, minLength: 1, description: The leader.}
+                conn_url: {type: string}
+                api_url: {type: string}
+                slots: {type: [object, "null"], additionalProperties: {$ref: "#/components/schemas/Position"}}
+      responses:
+        "200":
+          description: The leader is acknowledged.
+          headers:
+            lsn: {description: "This member's WAL position, if it is known.", schema: {$ref: "#/components/schemas/Position"}}
+          content: {text/html: {}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthorized"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "408": {$ref: "#/components/responses/Timeout"}
+        "411": {$ref: "#/components/responses/LengthRequired"}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "500": {description: "This member is a primary, may hold the leader lock or has the same name.", content: {text/html: {}}}
+        "502": {description: Failsafe mode is off., content: {text/html: {}}}
+
+  /router:
+    post:
+      operationId: pollAsRouter
+      tags: [internal]
+      summary: Register a router and wait for a change
+      description: The agent responds as soon as its report differs from `seen`, or after 5 s.
+      security: [{basic: []}, {}]
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              required: [name]
+              properties:
+                name: {type: string, minLength: 1, maxLength: 512}
+                seen: {description: The previous response., oneOf: [{$ref: "#/components/schemas/RouterReport"}, {type: "null"}]}
+                drained: {type: [integer, "null"], description: The `id` of the hold for which the router has drained.}
+                leaving: {type: boolean, default: false, description: Unregisters the router.}
+      responses:
+        "200":
+          description: The report.
+          content: {application/json: {schema: {$ref: "#/components/schemas/RouterReport"}}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthorized"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "408": {$ref: "#/components/responses/Timeout"}
+        "411": {$ref: "#/components/responses/LengthRequired"}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "429": {description: 256 routers are registered already., content: {text/html: {}}}
+        "503": {$ref: "#/components/responses/Unavailable"}
+
+  /ui:
+    get:
+      operationId: getPage
+      tags: [ui]
+      summary: The status page
+      responses:
+        "200": {description: The page., content: {text/html: {}}}
+
+  /ui/:
+    get:
+      operationId: redirectToPage
+      tags: [ui]
+      summary: A redirect to `/ui`
+      responses:
+        "308": {description: The page is at `/ui`., headers: {Location: {schema: {type: string}}}}
+
+  /ui/{file}:
+    get:
+      operationId: getPageFile
+      tags: [ui]
+      summary: A script or style sheet of the status page
+      parameters:
+      - {name: file, in: path, required: true, schema: {type: string, examples: [app.js, app.css]}}
+      responses:
+        "200": {description: The file., content: {text/javascript: {}, text/css: {}}}
+        "404": {description: The page has no such file., content: {text/html: {}}}
+
+  /ui/state:
+    get:
+      operationId: getPageState
+      tags: [ui]
+      summary: The cluster and the status of every member
+      description: The agent polls the members directly, so this works while the store is down. The result is cached for 1 s.
+      responses:
+        "200":
+          description: The state.
+          content: {application/json: {schema: {$ref: "#/components/schemas/PageState"}}}
+
+  /ui/events:
+    get:
+      operationId: getPageEvents
+      tags: [ui]
+      summary: The timeline history and the journal of every member
+      description: The result is cached for 5 s.
+      responses:
+        "200":
+          description: The events.
+          content: {application/json: {schema: {$ref: "#/components/schemas/PageEvents"}}}
+
+components:
+  securitySchemes:
+    basic: {type: http, scheme: basic, description: Required if `restapi.authentication` is set.}
+
+  parameters:
+    Lag:
+      name: lag
+      in: query
+      description: Fails a replica that is further behind the leader. The default unit is bytes.
+      schema: {type: string, examples: [16MB]}
+
+  requestBodies:
+    Config:
+      required: true
+      content: {application/json: {schema: {$ref: "#/components/schemas/Config", minProperties: 1}}}
+
+  responses:
+    Passed: {description: The condition holds.}
+    Failed: {description: The condition does not hold.}
+    CheckPassed:
+      description: The condition holds.
+      content: {application/json: {schema: {$ref: "#/components/schemas/Status"}}}
+    CheckFailed:
+      description: The condition does not hold.
+      content: {application/json: {schema: {$ref: "#/components/schemas/Status"}}}
+    ConfigStored:
+      description: The new configuration. Invalid values are stored too.
+      headers:
+        Warning: {description: Up to five invalid or unknown settings., schema: {type: string}}
+      content: {application/json: {schema: {$ref: "#/components/schemas/Config"}}}
+    NewLeader: {description: "The body names the new leader, which can differ from `candidate`.", content: {text/html: {}}}
+    NoNewLeader: {description: "The request could not be stored, it failed, or its outcome is unknown.", content: {text/html: {}}}
+    NotPossible:
+      description: "`leader` is not the leader, no candidate is eligible, or the leader cancelled the request to avoid losing commits."
+      content: {text/html: {}}
+    BadRequest: {description: "The body is not a JSON object, or a field is missing or invalid.", content: {text/html: {}}}
+    BadTime: {description: The time is in the past or cannot be parsed., content: {text/html: {}}}
+    Unauthorized:
+      description: The credentials are missing or wrong.
+      headers:
+        WWW-Authenticate: {schema: {type: string}}
+      content: {text/html: {}}
+    Forbidden: {description: "The address is not allowed, or a client certificate is required.", content: {text/html: {}}}
+    Timeout: {description: The body did not arrive within 10 s., content: {text/html: {}}}
+    Conflict: {description: Another client changed the key at the same time., content: {text/html: {}}}
+    LengthRequired: {description: The request has no `Content-Length`., content: {text/html: {}}}
+    TooLarge: {description: The body exceeds 4 MiB., content: {text/html: {}}}
+    Unavailable: {description: "The store did not respond within `retry_timeout`, or the agent is shutting down.", content: {text/html: {}}}
+
+  schemas:
+    Time: {type: string, format: date-time, examples: ["2030-01-01T12:00:00Z"]}
+    Position: {type: integer, format: int64, minimum: 0, description: A WAL position in bytes.}
+    Lsn: {type: string, pattern: "^([0-9A-F]+/[0-9A-F]+|unknown)$", description: A WAL position as PostgreSQL prints it.}
+    Lag:
+      description: Bytes behind the position that the leader last published.
+      oneOf: [{type: integer, format: int64, minimum: 0}, {type: string, const: unknown}]
+    Tags: {type: object, additionalProperties: true, examples: [{nofailover: true}]}
+    ApiUrls: {type: object, description: The REST URL of each member., additionalProperties: {type: string}}
+    Config:
+      type: object
+      description: The dynamic configuration. The agent stores any JSON object and interprets it leniently, so the keys have no fixed types.
+      additionalProperties: true
+      examples: [{ttl: 30, loop_wait: 10, retry_timeout: 10, postgresql: {parameters: {max_connections: 200}}}]
+
+    Status:
+      type: object
+      description: Flags appear only when true. The fields from PostgreSQL appear only if it responds.
+      required: [state, role, dcs_last_seen, patroni]
+      properties:
+        state:
+          type: string
+          enum: [unknown, initializing new cluster, initdb failed, running custom bootstrap script, custom bootstrap failed, creating replica,
+            running, starting, starting after custom bootstrap, start failed, restarting, restart failed, stopping, stopped, stop failed,
+            crashed]
+        role: {type: string, enum: [primary, standby_leader, replica, demoted, uninitialized, promoted]}
+        postmaster_start_time: {type: string, examples: ["2030-01-01 12:00:00.123456+00:00"]}
+        server_version: {type: integer, examples: [180001]}
+        xlog:
+          type: object
+          description: A primary has `location`, and a standby the other fields.
+          properties:
+            location: {$ref: "#/components/schemas/Position"}
+            received_location: {$ref: "#/components/schemas/Position"}
+            replayed_location: {$ref: "#/components/schemas/Position"}
+            replayed_timestamp: {type: [string, "null"]}
+            paused: {type: boolean, description: Replay is paused.}
+        timeline: {type: [integer, "null"]}
+        replication_state: {type: string, examples: [streaming, in archive recovery]}
+        replication:
+          type: array
+          description: The rows of `pg_stat_replication`.
+          items:
+            type: object
+            properties:
+              usename: {type: [string, "null"]}
+              application_name: {type: [string, "null"]}
+              client_addr: {type: [string, "null"]}
+              state: {type: [string, "null"]}
+              sync_state: {type: [string, "null"]}
+              sync_priority: {type: [integer, "null"]}
+        sync_standby: {type: boolean}
+        quorum_standby: {type: boolean}
+        pause: {type: boolean, description: Maintenance mode is on.}
+        cluster_unlocked: {type: boolean, description: This member knows of no holder of the leader lock.}
+        failsafe_mode_is_active: {type: boolean}
+        watchdog_failed: {type: boolean, description: A required watchdog is unusable.}
+        dcs_last_seen: {type: integer, format: int64, description: "The last contact with the store in Unix seconds, or 0."}
+        database_system_identifier: {type: string}
+        site: {type: string}
+        tags: {$ref: "#/components/schemas/Tags"}
+        pending_restart: {type: boolean}
+        pending_restart_reason: {$ref: "#/components/schemas/PendingRestartReason"}
+        scheduled_restart: {$ref: "#/components/schemas/ScheduledRestart"}
+        logger_queue_size: {type: integer}
+        logger_records_lost: {type: integer}
+        patroni:
+          type: object
+          required: [version, scope, name]
+          properties:
+            version: {type: string, description: The Patroni version with which the agent is compatible.}
+            scope: {type: string}
+            name: {type: string}
+        quorate:
+          type: object
+          description: Absent from the status of a Patroni member.
+          required: [version, health]
+          properties:
+            version: {type: string}
+            started: {$ref: "#/components/schemas/Time", description: When the agent started or was upgraded.}
+            health: {$ref: "#/components/schemas/Health"}
+
+    Health:
+      type: object
+      description: The agent's health verdict on its PostgreSQL.
+      required: [status, evidence]
+      properties:
+        status: {type: string, enum: [healthy, degraded, failed]}
+        evidence: {type: array, items: {type: string}}
+
+    PendingRestartReason:
+      type: object
+      description: The parameters that need a restart.
+      additionalProperties:
+        type: object
+        required: [old_value, new_value]
+        properties:
+          old_value: {type: string}
+          new_value: {type: string}
+
+    RestartRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        schedule: {$ref: "#/components/schemas/Time", description: Restarts at this time instead of now.}
+        role: {type: string, enum: [primary, standby_leader, replica], description: Restarts only with this role.}
+        postgres_version: {type: string, description: Restarts only if the running version is older., examples: ["18.1"]}
+        restart_pending: {type: boolean, description: Restarts only if a changed parameter requires it.}
+        timeout:
+          type: [integer, string]
+          description: Overrides `primary_start_timeout`. The default unit is seconds.
+          examples: [60, 5min]
+
+    ScheduledRestart:
+      type: object
+      required: [schedule]
+      properties:
+        schedule: {$ref: "#/components/schemas/Time"}
+        role: {type: string}
+        postgres_version: {type: string}
+        restart_pending: {type: boolean}
+        timeout: {type: integer}
+        postmaster_start_time: {type: [string, "null"], description: The start time of PostgreSQL when the restart was scheduled.}
+
+    Cluster:
+      type: object
+      required: [members]
+      properties:
+        scope: {type: string, description: Always present in `GET /cluster`.}
+        members: {type: array, items: {$ref: "#/components/schemas/Member"}}
+        pause: {type: boolean, description: Present in maintenance mode.}
+        scheduled_switchover:
+          type: object
+          required: [at]
+          properties:
+            at: {$ref: "#/components/schemas/Time"}
+            from: {type: string}
+            to: {type: string}
+
+    Member:
+      type: object
+      description: The leader has no positions or lags.
+      required: [name, role, state, api_url]
+      properties:
+        name: {type: string}
+        role: {type: string, enum: [leader, standby_leader, sync_standby, quorum_standby, replica]}
+        state: {type: string, description: "The replication state of a standby, or else the state of PostgreSQL."}
+        api_url: {type: [string, "null"]}
+        host: {type: string}
+        port: {type: integer}
+        site: {type: string}
+        timeline: {type: integer}
+        tags: {$ref: "#/components/schemas/Tags"}
+        pending_restart: {type: boolean}
+        pending_restart_reason: {$ref: "#/components/schemas/PendingRestartReason"}
+        scheduled_restart: {$ref: "#/components/schemas/ScheduledRestart"}
+        lsn: {$ref: "#/components/schemas/Lsn"}
+        lag: {$ref: "#/components/schemas/Lag"}
+        receive_lsn: {$ref: "#/components/schemas/Lsn"}
+        receive_lag: {$ref: "#/components/schemas/Lag"}
+        replay_lsn: {$ref: "#/components/schemas/Lsn"}
+        replay_lag: {$ref: "#/components/schemas/Lag"}
+
+    History:
+      type: array
+      items:
+        type: array
+        minItems: 3
+        prefixItems:
+        - {type: integer, description: The timeline that ended.}
+        - {$ref: "#/components/schemas/Position"}
+        - {type: string, description: The reason in PostgreSQL's history file.}
+        - {type: string, description: When the timeline ended.}
+        - {type: string, description: The new leader.}
+
+    Journal:
+      type: object
+      required: [name, scope, forgotten, entries, health, members]
+      properties:
+        name: {type: string}
+        scope: {type: string}
+        forgotten: {type: integer, description: The number of older entries that were dropped.}
+        entries: {type: array, description: Oldest first., items: {$ref: "#/components/schemas/JournalEntry"}}
+        health: {$ref: "#/components/schemas/Health"}
+        members: {$ref: "#/components/schemas/ApiUrls"}
+
+    JournalEntry:
+      type: object
+      required: [number, time, last_time, count, rule, outcome, what, facts, candidates]
+      properties:
+        number: {type: integer, description: The sequence number on this member.}
+        time: {$ref: "#/components/schemas/Time", description: The first occurrence.}
+        last_time: {$ref: "#/components/schemas/Time", description: The last occurrence.}
+        count: {type: integer, minimum: 1}
+        rule: {type: string, examples: [race.won]}
+        rows: {type: string, deprecated: true, description: Use `rule` instead.}
+        outcome: {type: string, enum: [changed, refused, noticed]}
+        what: {type: string, description: The decision as text.}
+        facts: {type: object, description: The inputs of the rule., additionalProperties: {type: string}}
+        candidates:
+          type: array
+          description: The polled members.
+          items:
+            type: object
+            required: [member, reason]
+            properties:
+              member: {type: string}
+              reason: {type: string}
+              position: {$ref: "#/components/schemas/Lsn"}
+              timeline: {type: integer}
+
+    Raft:
+      type: object
+      required: [id, address, cluster, role, leader, term, commit, applied, last_index, snapshot_index, log_entries, has_quorum, changing,
+        clock_ms, peers, uptime_ms, version, storage_problem]
+      properties:
+        id: {type: string}
+        address: {type: string}
+        cluster: {type: string, description: The ID of the Raft cluster.}
+        role: {type: string, enum: [leader, follower, candidate, learner, removed]}
+        leader: {type: [string, "null"], description: The address of the Raft leader.}
+        term: {type: integer, format: int64}
+        commit: {type: integer, format: int64}
+        applied: {type: integer, format: int64}
+        last_index: {type: integer, format: int64}
+        snapshot_index: {type: integer, format: int64}
+        log_entries: {type: integer, format: int64, description: Entries not yet compacted into a snapshot.}
+        has_quorum: {type: boolean}
+        changing: {type: boolean, description: A membership change is in progress.}
+        clock_ms: {type: integer, format: int64, description: The log clock.}
+        uptime_ms: {type: integer, format: int64}
+        version: {type: string}
+        storage_problem: {type: [string, "null"], description: Why the node cannot write to its storage.}
+        peers:
+          type: array
+          items:
+            type: object
+            required: [id, address, voter, absent, connected, match_index, next_index, last_contact_ms]
+            properties:
+              id: {type: string}
+              address: {type: string}
+              voter: {type: boolean}
+              absent: {type: boolean, description: A founding member that has not joined yet.}
+              connected: {type: boolean}
+              match_index: {type: [integer, "null"], format: int64, description: Known only to the Raft leader.}
+              next_index: {type: [integer, "null"], format: int64, description: Known only to the Raft leader.}
+              last_contact_ms: {type: [integer, "null"], format: int64}
+
+    RaftProblem:
+      type: object
+      required: [problem]
+      properties:
+        problem: {type: string}
+
+    RouterReport:
+      type: object
+      required: [serving, hold]
+      properties:
+        serving: {type: boolean, description: PostgreSQL runs as a primary or a standby leader.}
+        hold:
+          type: [object, "null"]
+          description: A request to hold clients.
+          required: [id, drain_ms, remaining_ms]
+          properties:
+            id: {type: integer}
+            drain_ms: {type: integer, description: The time that is left for draining.}
+            remaining_ms: {type: integer, description: The time until the hold expires.}
+
+    Check:
+      type: object
+      required: [scope, time, status, leader, failover, findings]
+      properties:
+        scope: {type: string}
+        time: {$ref: "#/components/schemas/Time"}
+        status: {type: string, enum: [ok, warning, critical]}
+        leader: {type: [string, "null"]}
+        failover:
+          type: object
+          description: What would happen if the leader died now.
+          required: [successor, within_seconds, loss, lag_bytes, summary]
+          properties:
+            successor: {type: [string, "null"]}
+            within_seconds: {type: [number, "null"]}
+            loss: {type: string, enum: [none, possible, unknown], description: Whether acknowledged commits would be lost.}
+            lag_bytes: {type: [integer, "null"], format: int64}
+            summary: {type: string}
+        findings: {type: array, items: {$ref: "#/components/schemas/Finding"}}
+
+    Finding:
+      type: object
+      required: [severity, code, member, cause, fix]
+      properties:
+        severity: {type: string, enum: [info, warning, critical]}
+        code: {type: string}
+        member: {type: [string, "null"], description: Null if the finding concerns the whole cluster.}
+        cause: {type: string}
+        fix: {type: string}
+
+    Diagnostics:
+      type: object
+      required: [name, time, findings]
+      properties:
+        name: {type: string}
+        time: {$ref: "#/components/schemas/Time"}
+        findings: {type: array, items: {$ref: "#/components/schemas/Finding"}}
+
+    PageState:
+      type: object
+      required: [name, scope, time, store, cluster, members, raft]
+      properties:
+        name: {type: string, description: The member that responds.}
+        scope: {type: string}
+        time: {$ref: "#/components/schemas/Time"}
+        store:
+          type: object
+          required: [reachable, last_seen]
+          properties:
+            reachable: {type: boolean}
+            last_seen: {type: integer, format: int64, description: "The last contact in Unix seconds, or 0."}
+        cluster: {description: The last view that this agent loaded., oneOf: [{$ref: "#/components/schemas/Cluster"}, {type: "null"}]}
+        members:
+          type: object
+          additionalProperties:
+            type: object
+            required: [status, error]
+            properties:
+              status: {oneOf: [{$ref: "#/components/schemas/Status"}, {type: "null"}]}
+              error: {type: [string, "null"], description: Why there is no status.}
+        raft: {oneOf: [{$ref: "#/components/schemas/Raft"}, {type: "null"}]}
+
+    PageEvents:
+      type: object
+      required: [time, history, journals]
+      properties:
+        time: {$ref: "#/components/schemas/Time"}
+        history: {$ref: "#/components/schemas/History"}
+        journals:
+          type: object
+          description: The entries of each reachable member.
+          additionalProperties: {type: array, items: {$ref: "#/components/schemas/JournalEntry"}}
