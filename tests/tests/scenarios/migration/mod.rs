@@ -1,4 +1,5 @@
-//! Taking over existing servers, and moving a cluster to another store.
+//! Taking over existing servers, moving a cluster to another store, and upgrading it to another major version.
 
 mod adoption;
+mod major_upgrade;
 mod moving;

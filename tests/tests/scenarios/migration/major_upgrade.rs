@@ -1,0 +1,403 @@
+//! The major upgrade of `docs/upgrades.md` and its way back. The commands are read from the page, and only directories are exchanged. The
+//! harness takes the place of systemd.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, bail, ensure};
+use serde_json::{Value, json};
+use tests::history::History;
+use tests::poll::{self, PATIENCE};
+use tests::{Agent, Cluster, Loss, Node, StoreKind, postgres, settings, skip};
+
+use crate::pause::eventually_known;
+use crate::sync::eventually_synchronous;
+
+const PAGE: &str = include_str!("../../../../docs/upgrades.md");
+
+/// The node on which the page runs `pg_upgrade`.
+const PRIMARY: &str = "node1";
+
+/// The examples under a heading of the page, in order, without their fences.
+fn examples<const COUNT: usize>(heading: &str) -> Result<[&'static str; COUNT]> {
+    let (_, major) = PAGE.split_once("\n## Major PostgreSQL upgrades\n").context("the page has no section on major upgrades")?;
+    let section = major.split("\n### ").find_map(|section| section.strip_prefix(heading)).with_context(|| format!("no {heading:?}"))?;
+    let found: Vec<_> = section.split("```").skip(1).step_by(2).filter_map(|example| Some(example.split_once('\n')?.1)).collect();
+    found.try_into().map_err(|found| anyhow::anyhow!("expected {COUNT} examples under {heading:?}, found {found:#?}"))
+}
+
+/// The programs of a major version, from Debian or from `scripts/install-servers`. Reports the test as not run if they are missing.
+fn programs_of(major: u32) -> Option<PathBuf> {
+    let places =
+        [PathBuf::from(format!("/usr/lib/postgresql/{major}/bin")), store_servers::directory().join(format!("postgresql-{major}/bin"))];
+    let found = places.into_iter().find(|directory| directory.join("pg_upgrade").is_file());
+    if found.is_none() {
+        skip::report(&format!("PostgreSQL {major} is not installed (hint: `scripts/install-servers postgresql-{major}`)"));
+    }
+    found
+}
+
+/// A cluster on PostgreSQL 15, and an operator who follows the page.
+struct Upgrade {
+    cluster: Cluster,
+    old_programs: PathBuf,
+    new_programs: PathBuf,
+    checksums: bool,
+    /// The dynamic configuration before the upgrade.
+    config: String,
+}
+
+impl Upgrade {
+    /// Starts three nodes in synchronous mode, with a timeline history and clients that write. `None` if the test cannot run.
+    async fn start(checksums: bool) -> Result<Option<Self>> {
+        if skip::unless_there(StoreKind::Raft)? {
+            return Ok(None);
+        }
+        let Some((old_programs, new_programs)) = programs_of(15).zip(programs_of(18)) else { return Ok(None) };
+        let mut builder = Cluster::builder().store(StoreKind::Raft).named("demo", "node").unhurried().postgres_in(&old_programs);
+        if !checksums {
+            builder = builder.local(&json!({"bootstrap": {"initdb": [{"encoding": "UTF8"}, {"locale": "C.UTF-8"}]}}));
+        }
+        let cluster = builder.start().await?;
+        let mut upgrade = Self { cluster, old_programs, new_programs, checksums, config: String::new() };
+        let cluster = &upgrade.cluster;
+        let primary = upgrade.primary()?;
+        if cluster.leader().await?.name == PRIMARY {
+            upgrade.switch_over_to(cluster.another(primary)?).await?;
+        }
+        upgrade.switch_over_to(primary).await?;
+        // None of this is in `bootstrap.dcs`, from which an agent could take it again.
+        let config = json!({
+            "synchronous_mode": true,
+            "postgresql": {"parameters": {"work_mem": "9MB"}},
+            "slots": {"archiver": {"type": "physical"}},
+        });
+        cluster.patch_config(&config).await?;
+        primary.execute("ALTER SYSTEM SET lock_timeout = '77s'").await?;
+        eventually_synchronous(cluster, primary, 1).await?;
+        cluster.eventually_writes().await?;
+        upgrade.config = cluster.ctl(&["show-config"]).await?.success()?;
+        Ok(Some(upgrade))
+    }
+
+    fn primary(&self) -> Result<&Node> {
+        self.cluster.node(PRIMARY)
+    }
+
+    /// Exchanges the page's directories for those of `node`.
+    fn localize(&self, node: &Node, example: &str) -> Result<String> {
+        let exchanges = [
+            ("/usr/lib/postgresql/15/bin", &self.old_programs),
+            ("/usr/lib/postgresql/18/bin", &self.new_programs),
+            ("/var/lib/postgresql/15/demo", &node.data_dir),
+            ("/var/lib/postgresql/18/demo", &node.directory.join("18/demo")),
+        ];
+        let text = exchanges.iter().fold(example.to_owned(), |text, (theirs, ours)| text.replace(theirs, &ours.to_string_lossy()));
+        ensure!(!text.contains("/var/lib/postgresql"), "the example names a directory outside the test:\n{text}");
+        Ok(text)
+    }
+
+    /// Runs the commands of an example on `node`.
+    async fn run(&self, node: &Node, example: &str) -> Result<()> {
+        for command in self.localize(node, example)?.replace("\\\n", "").lines() {
+            match command.strip_prefix("sudo ") {
+                Some("systemctl stop quorate") => stop_agent(node).await?,
+                Some("systemctl start quorate") => self.start_agent(node).await?,
+                Some("systemctl restart quorate") => {
+                    stop_agent(node).await?;
+                    self.start_agent(node).await?;
+                }
+                Some(other) => bail!("the test cannot run `{other}` as root"),
+                None => self.shell(node, command).await.with_context(|| format!("`{command}` on {}", node.name))?,
+            }
+        }
+        Ok(())
+    }
+
+    async fn shell(&self, node: &Node, command: &str) -> Result<()> {
+        let tool = self.cluster.tool_of(Agent::Quorate)?;
+        // Only `remove` reads the answers, and the last one only while a lock is left.
+        let leader = self.cluster.store.get(&self.cluster.key("leader")).await.ok().flatten().unwrap_or_default();
+        let script = format!("PATH={}:$PATH; {command} <<< $'demo\\nYes I am aware\\n{leader}'", tool.with_file_name("").display());
+        let mut shell = node.program(Path::new("/bin/bash")).arguments(["-c", &script]);
+        shell.environment.extend([
+            ("PATRONICTL_CONFIG_FILE".to_owned(), node.file().display().to_string()),
+            ("PGHOST".to_owned(), node.postgres.sockets.display().to_string()),
+            ("PGPORT".to_owned(), node.postgres.address.port().to_string()),
+            ("PGUSER".to_owned(), postgres::SUPERUSER.0.to_owned()),
+        ]);
+        let output = shell.run().await?.success()?;
+        // `quoratectl` exits with 0 when an agent refuses.
+        ensure!(!output.contains("Failed") && !output.contains("didn't recognized"), "{output}");
+        Ok(())
+    }
+
+    /// Starts an agent and waits until it has joined the paused cluster.
+    async fn start_agent(&self, node: &Node) -> Result<()> {
+        node.start()?;
+        poll::until(&format!("{} is paused", node.name), PATIENCE, async || {
+            let status = node.status().await?;
+            ensure!(status["pause"] == true, "{status}");
+            Ok(())
+        })
+        .await?;
+        self.eventually_listed(node).await
+    }
+
+    async fn eventually_listed(&self, node: &Node) -> Result<()> {
+        poll::until(&format!("{} is a member", node.name), PATIENCE, async || {
+            let listed = self.cluster.ctl(&["list"]).await?.success()?;
+            ensure!(listed.contains(&format!("| {} ", node.name)), "{listed}");
+            Ok(())
+        })
+        .await
+    }
+
+    /// Merges an example into the file of `node`.
+    fn edit(&self, node: &Node, example: &str) -> Result<()> {
+        let change: Value = serde_saphyr::from_str(&self.localize(node, example)?)?;
+        node.change_file(|file| settings::merge(file, &change))
+    }
+
+    /// The preparation and steps 1 to 3. Returns the rows that PostgreSQL 15 acknowledged.
+    async fn upgrade_the_data(&self) -> Result<History> {
+        let [with_checksums, without_checksums, check] = examples("Preparation")?;
+        let [pause, check_pause, stop, upgrade, ..] = procedure()?;
+        let primary = self.primary()?;
+        self.run(primary, if self.checksums { with_checksums } else { without_checksums }).await?;
+        self.run(primary, check).await?;
+        self.run(primary, pause).await?;
+        for node in self.cluster.nodes() {
+            self.run(node, check_pause).await?;
+        }
+        self.stop_servers(primary, stop).await?;
+        let acknowledged = self.cluster.history()?.rows_so_far();
+        acknowledged.assert_never_two_primaries()?;
+        self.run(primary, upgrade).await?;
+        Ok(acknowledged)
+    }
+
+    async fn stop_servers(&self, leader: &Node, stop: &str) -> Result<()> {
+        for node in std::iter::once(leader).chain(self.cluster.others(leader)) {
+            self.run(node, stop).await?;
+        }
+        Ok(())
+    }
+
+    /// Step 5.
+    async fn start_the_new_primary(&self) -> Result<()> {
+        let [.., file, start_agent, start_server, _, _, _] = procedure()?;
+        let primary = self.primary()?;
+        self.edit(primary, file)?;
+        self.run(primary, start_agent).await?;
+        self.run(primary, start_server).await?;
+        self.eventually_led_in_maintenance_mode().await
+    }
+
+    /// Everything up to step 6. Returns the rows that PostgreSQL 15 acknowledged.
+    async fn upgrade_until_resume(&self) -> Result<History> {
+        let [.., remove, file, _, _, restart_agent, _, _] = procedure()?;
+        let acknowledged = self.upgrade_the_data().await?;
+        self.run(self.primary()?, remove).await?;
+        self.start_the_new_primary().await?;
+        for standby in self.cluster.others(self.primary()?) {
+            self.edit(standby, file)?;
+            self.run(standby, restart_agent).await?;
+        }
+        Ok(acknowledged)
+    }
+
+    /// The whole procedure. Returns the rows that PostgreSQL 15 acknowledged.
+    async fn upgrade(&self) -> Result<History> {
+        let [.., resume, analyze] = procedure()?;
+        let acknowledged = self.upgrade_until_resume().await?;
+        self.run(self.primary()?, resume).await?;
+        self.run(self.primary()?, analyze).await?;
+        Ok(acknowledged)
+    }
+
+    /// Steps 3 to 6 of the way back.
+    async fn return_to_the_old_data(&self) -> Result<()> {
+        let [_, _, file, restart_agent, remove, start_server, resume] = way_back()?;
+        let primary = self.primary()?;
+        for node in self.cluster.nodes() {
+            self.edit(node, file)?;
+            self.run(node, restart_agent).await?;
+        }
+        self.run(primary, remove).await?;
+        self.eventually_listed(primary).await?;
+        self.run(primary, start_server).await?;
+        self.eventually_led_in_maintenance_mode().await?;
+        self.run(primary, resume).await
+    }
+
+    async fn eventually_led_in_maintenance_mode(&self) -> Result<()> {
+        poll::until("node1 leads in maintenance mode", PATIENCE, async || {
+            let listed = self.cluster.ctl(&["list"]).await?.success()?;
+            let leads = listed.lines().any(|line| line.contains(PRIMARY) && line.contains("Leader"));
+            ensure!(leads && listed.contains("Maintenance mode: on"), "{listed}");
+            Ok(())
+        })
+        .await
+    }
+
+    async fn switch_over_to(&self, candidate: &Node) -> Result<()> {
+        let output = self.cluster.ctl(&["switchover", "--candidate", &candidate.name, "--force"]).await?.success()?;
+        ensure!(output.contains("Successfully"), "{output}");
+        self.cluster.eventually_leads(candidate).await?;
+        self.cluster.eventually_settled().await.map(drop)
+    }
+
+    /// Switches over to the synchronous standby.
+    async fn switch_over(&self) -> Result<()> {
+        let leader = self.cluster.eventually_settled().await?;
+        let standbys = eventually_synchronous(&self.cluster, leader, 1).await?;
+        self.switch_over_to(self.cluster.node(standbys.first().context("a synchronous standby")?)?).await
+    }
+
+    /// Checks that all nodes run `major` with the `acknowledged` rows and the former configuration, and that the store describes them.
+    async fn verify(&self, major: u32, acknowledged: &History) -> Result<()> {
+        let cluster = &self.cluster;
+        let leader = cluster.eventually_settled().await?;
+        ensure!(leader.name == PRIMARY, "{} leads", leader.name);
+        eventually_synchronous(cluster, leader, 1).await?;
+        ensure!(acknowledged.count() > 0, "no row was written before the upgrade");
+        for node in cluster.nodes() {
+            let version = node.ask("SHOW server_version").await?;
+            ensure!(version.starts_with(&format!("{major}.")), "{} runs {version}", node.name);
+            let rows = node.ask("SELECT string_agg(number::text, ' ') FROM ledger").await?;
+            let rows: BTreeSet<i64> = rows.split_whitespace().map(str::parse).collect::<Result<_, _>>()?;
+            acknowledged.assert_no_acknowledged_row_missing(&rows, Loss::None).with_context(|| format!("on {}", node.name))?;
+            ensure!(node.ask("SHOW work_mem").await? == "9MB", "{} lacks a dynamic parameter", node.name);
+            ensure!(node.ask("SHOW data_checksums").await? == if self.checksums { "on" } else { "off" }, "the checksum setting changed");
+        }
+        ensure!(leader.ask("SHOW lock_timeout").await? == "77s", "the setting of `ALTER SYSTEM` is lost");
+        let slots = leader.ask("SELECT string_agg(slot_name, ' ' ORDER BY slot_name) FROM pg_replication_slots").await?;
+        ensure!(slots == "archiver node2 node3", "the slots are {slots:?}");
+
+        let config = cluster.ctl(&["show-config"]).await?.success()?;
+        ensure!(config == self.config, "the dynamic configuration was\n{}and is\n{config}", self.config);
+        let system_id = leader.ask("SELECT system_identifier FROM pg_control_system()").await?;
+        ensure!(cluster.store.get(&cluster.key("initialize")).await? == Some(system_id), "the store has another system identifier");
+        let history = leader.get("/history").await?.json()?;
+        let promotions = history.as_array().context("a list")?.len();
+        ensure!(promotions + 1 == leader.timeline().await? as usize, "the history is {history}");
+        let listed = cluster.ctl(&["list"]).await?.success()?;
+        ensure!(!listed.contains("store_rollback") && !listed.contains("Pending restart"), "{listed}");
+        Ok(())
+    }
+
+    /// Ends the test with an election and a switchover. They get new clients, whose checks assume that timelines never go back.
+    async fn finish(mut self) -> Result<()> {
+        self.primary()?.execute("ALTER TABLE ledger RENAME TO former_ledger").await?;
+        self.cluster.begin_checking().await?;
+        let primary = self.primary()?;
+        stop_agent(primary).await?;
+        self.cluster.eventually_leader_other_than(primary).await?;
+        primary.start()?;
+        self.switch_over().await?;
+        self.cluster.finish(Loss::None).await
+    }
+}
+
+fn procedure() -> Result<[&'static str; 11]> {
+    examples("Procedure")
+}
+
+fn way_back() -> Result<[&'static str; 7]> {
+    examples("Going back")
+}
+
+async fn stop_agent(node: &Node) -> Result<()> {
+    let status = node.stop().await?;
+    ensure!(status == Some(0), "the agent of {} ended with status {status:?}", node.name);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_is_upgraded_from_15_to_18_with_its_rows_and_configuration() -> Result<()> {
+    let Some(upgrade) = Upgrade::start(false).await? else { return Ok(()) };
+    let acknowledged = upgrade.upgrade().await?;
+    upgrade.verify(18, &acknowledged).await?;
+    upgrade.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_upgraded_cluster_goes_back_to_15_after_a_switchover_without_a_base_backup() -> Result<()> {
+    let Some(upgrade) = Upgrade::start(true).await? else { return Ok(()) };
+    let created = || upgrade.cluster.nodes().iter().map(Node::data_born).collect::<Result<Vec<_>>>();
+    let before = created()?;
+    let acknowledged = upgrade.upgrade().await?;
+    upgrade.switch_over().await?;
+
+    let [pause, stop, ..] = way_back()?;
+    let leader = upgrade.cluster.leader().await?;
+    upgrade.run(leader, pause).await?;
+    upgrade.stop_servers(leader, stop).await?;
+    upgrade.return_to_the_old_data().await?;
+
+    upgrade.verify(15, &acknowledged).await?;
+    ensure!(created()? == before, "an old data directory was replaced");
+    upgrade.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_goes_back_to_15_before_its_standbys_are_cloned() -> Result<()> {
+    let Some(upgrade) = Upgrade::start(true).await? else { return Ok(()) };
+    let acknowledged = upgrade.upgrade_until_resume().await?;
+
+    let [_, stop, ..] = way_back()?;
+    upgrade.run(upgrade.primary()?, stop).await?;
+    upgrade.return_to_the_old_data().await?;
+
+    upgrade.verify(15, &acknowledged).await?;
+    upgrade.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_upgrade_is_abandoned_after_pg_upgrade_has_run() -> Result<()> {
+    let Some(upgrade) = Upgrade::start(true).await? else { return Ok(()) };
+    let acknowledged = upgrade.upgrade_the_data().await?;
+
+    let primary = upgrade.primary()?;
+    let [restart, resume] = ["quoratectl restart demo node1 --force", "quoratectl resume --wait"];
+    ensure!([restart, resume].iter().all(|command| PAGE.contains(&format!("run `{command}`"))), "the page has changed");
+    upgrade.start_agent(primary).await?;
+    upgrade.run(primary, restart).await?;
+    upgrade.eventually_led_in_maintenance_mode().await?;
+    upgrade.run(primary, resume).await?;
+
+    upgrade.verify(15, &acknowledged).await?;
+    upgrade.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_old_standby_takes_over_after_a_power_failure_or_when_it_is_left_behind() -> Result<()> {
+    let Some(upgrade) = Upgrade::start(true).await? else { return Ok(()) };
+    let [.., remove, file, _, _, restart_agent, resume, _] = procedure()?;
+    let (cluster, primary) = (&upgrade.cluster, upgrade.primary()?);
+    let acknowledged = upgrade.upgrade_the_data().await?;
+    upgrade.run(primary, remove).await?;
+
+    // With an empty store, only their data directories tell the agents of the pause.
+    cluster.kill_all().await?;
+    cluster.start_all()?;
+    eventually_known(cluster, true).await?;
+    stop_agent(primary).await?;
+    ensure!(cluster.store.get(&cluster.key("initialize")).await?.is_none(), "an old node has claimed the store");
+    upgrade.start_the_new_primary().await?;
+
+    // Step 6 is missed on one standby. The other keeps the Raft majority.
+    let (switched, missed) = (cluster.node("node2")?, cluster.node("node3")?);
+    upgrade.edit(switched, file)?;
+    upgrade.run(switched, restart_agent).await?;
+    upgrade.run(primary, resume).await?;
+    missed.eventually_ended(PATIENCE).await?;
+    ensure!(missed.read_log().contains("system ID mismatch"), "the agent ended for another reason");
+    ensure!(cluster.nodes().iter().all(|node| node.postmaster().is_none()), "PostgreSQL 15 runs");
+    upgrade.edit(missed, file)?;
+    missed.start()?;
+
+    upgrade.verify(18, &acknowledged).await?;
+    upgrade.finish().await
+}
