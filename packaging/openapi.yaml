@@ -428,7 +428,7 @@ paths:
         "202": {description: The upgrade has started., content: {text/plain: {}}}
         "401": {$ref: "#/components/responses/Unauthorized"}
         "403": {$ref: "#/components/responses/Forbidden"}
-        "409": {description: The agent is busy., content: {text/plain: {}}}
+        "409": {description: "The agent is busy, has a scheduled restart or cannot reach the store.", content: {text/plain: {}}}
         "422": {description: The installed binary rejects the configuration. The agent keeps running., content: {text/plain: {}}}
         "501": {description: The agent is embedded in another program., content: {text/html: {}}}
 
@@ -909,18 +909,29 @@ components:
       required: [severity, code, member, cause, fix]
       properties:
         severity: {type: string, enum: [info, warning, critical]}
-        code: {type: string}
+        code: {type: string, description: A stable name for scripts., examples: [login.replication]}
         member: {type: [string, "null"], description: Null if the finding concerns the whole cluster.}
+        peer: {type: string, description: The member that `member` could not use.}
         cause: {type: string}
         fix: {type: string}
 
     Diagnostics:
       type: object
-      required: [name, time, findings]
+      required: [name, time, findings, fenced, raft]
       properties:
         name: {type: string}
         time: {$ref: "#/components/schemas/Time"}
         findings: {type: array, items: {$ref: "#/components/schemas/Finding"}}
+        fenced: {type: boolean, description: A lease guard or a watchdog is armed.}
+        raft:
+          type: [object, "null"]
+          description: The voters of the embedded store, as this node sees them. Null with other stores.
+          required: [leads, votes, total, unreachable]
+          properties:
+            leads: {type: boolean, description: This node is the Raft leader.}
+            votes: {type: boolean, description: This node is a voter.}
+            total: {type: integer}
+            unreachable: {type: array, description: The addresses of the voters that do not respond., items: {type: string}}
 
     PageState:
       type: object

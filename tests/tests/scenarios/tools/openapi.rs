@@ -64,8 +64,11 @@ async fn every_described_operation_responds_as_described(store: StoreKind) -> Re
     configure(&mut api, leader).await?;
     read_with_scheduled_changes(&mut api, leader, replica).await?;
     read_page(&mut api, leader).await?;
+    restart_and_upgrade(&mut api, &cluster, leader, replica).await?;
     call_as_agent_and_router(&mut api, leader, replica).await?;
-    maintain(&mut api, &cluster, leader, replica).await?;
+    api.call(leader, "POST /reinitialize", None, 503).await?;
+    api.call(replica, "POST /reinitialize", Some(json!({"force": true, "from_leader": true})), 200).await?;
+    api.call(replica, "GET /patroni", None, 200).await?;
 
     // The reports have other fields and nulls while a member is missing.
     replica.kill().await?;
@@ -198,13 +201,15 @@ async fn call_as_agent_and_router(api: &mut Api, leader: &Node, replica: &Node) 
     let (conn_url, api_url) = (format!("postgres://{}/postgres", leader.postgres.address), format!("http://{}/patroni", leader.rest));
     let failsafe = json!({"name": leader.name, "conn_url": conn_url, "api_url": api_url, "slots": {}});
     api.call(replica, "POST /failsafe", Some(failsafe.clone()), 200).await?;
+    // An agent does not upgrade while failsafe mode is active.
+    api.call(replica, "POST /upgrade", None, 409).await?;
     api.call(leader, "POST /failsafe", Some(failsafe), 500).await?;
     api.call(leader, "POST /router", Some(json!({"name": "router", "seen": {"serving": false, "hold": null}})), 200).await?;
     api.call(leader, "POST /router", Some(json!({"name": "router", "leaving": true})), 200).await?;
     Ok(())
 }
 
-async fn maintain(api: &mut Api, cluster: &Cluster, leader: &Node, replica: &Node) -> Result<()> {
+async fn restart_and_upgrade(api: &mut Api, cluster: &Cluster, leader: &Node, replica: &Node) -> Result<()> {
     api.call(replica, "POST /sigterm", None, 202).await?;
     api.call(replica, "POST /restart", Some(json!({"role": "primary"})), 503).await?;
     api.call(replica, "POST /restart", None, 200).await?;
@@ -217,12 +222,7 @@ async fn maintain(api: &mut Api, cluster: &Cluster, leader: &Node, replica: &Nod
         ensure!(status["quorate"]["started"] != started && status.get("cluster_unlocked").is_none(), "{status}");
         Ok(())
     })
-    .await?;
-
-    api.call(leader, "POST /reinitialize", None, 503).await?;
-    api.call(replica, "POST /reinitialize", Some(json!({"force": true, "from_leader": true})), 200).await?;
-    api.call(replica, "GET /patroni", None, 200).await?;
-    Ok(())
+    .await
 }
 
 /// A client that checks each response against the description.

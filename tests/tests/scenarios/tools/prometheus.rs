@@ -204,7 +204,9 @@ async fn check_names(promtool: &Program, directory: &Path, metrics: &str) -> Res
     let said = checking.run().await?;
     // 3: there is something about names.
     ensure!(matches!(said.code, Some(0 | 3)), "{said:?}");
-    let ours: Vec<&str> = said.stderr.lines().filter(|line| !line.starts_with("patroni_")).collect();
+    // These counters lack the suffix `_total`. Renaming them would break existing queries.
+    let exempt = ["patroni_", "quorate_raft_applied_index ", "quorate_raft_commit_index ", "quorate_raft_term "];
+    let ours: Vec<&str> = said.stderr.lines().filter(|line| !exempt.iter().any(|name| line.starts_with(name))).collect();
     ensure!(ours.is_empty(), "{ours:?}");
     Ok(())
 }
