@@ -264,6 +264,15 @@ pub trait Dcs: Send + Sync + fmt::Debug {
         0
     }
 
+    /// The alarms that the store has raised about itself, such as a full disk. Only diagnostics call this. The default has none.
+    ///
+    /// # Errors
+    ///
+    /// The store did not respond.
+    async fn alarms(&self, _deadline: Deadline) -> Result<Vec<String>, Error> {
+        Ok(Vec::new())
+    }
+
     /// Deletes another member's leader key if it is still exactly `seen`. Returns whether it was deleted.
     ///
     /// Only for the holder of an unexpired lease, to remove a stale lock that a [rollback](Dcs::rollbacks) brought back.

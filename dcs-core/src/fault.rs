@@ -337,6 +337,10 @@ impl KeyValueStore for FaultyStore {
         Some(Self::new(self.inner.fork(timing)?, self.plan.clone()))
     }
 
+    async fn alarms(&self, deadline: Deadline) -> Result<Vec<String>, Error> {
+        self.inner.alarms(deadline).await
+    }
+
     fn rollbacks(&self) -> u64 {
         self.inner.rollbacks()
     }

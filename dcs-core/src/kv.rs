@@ -247,6 +247,15 @@ pub trait KeyValueStore: Send + Sync + fmt::Debug {
         0
     }
 
+    /// The alarms that the store has raised about itself, such as a full disk. Only diagnostics call this. The default has none.
+    ///
+    /// # Errors
+    ///
+    /// The store did not respond.
+    async fn alarms(&self, _deadline: Deadline) -> Result<Vec<String>, Error> {
+        Ok(Vec::new())
+    }
+
     /// Brings [`KeyValueStore::rollbacks`] up to date for the keys under `prefix`. The adapter calls this after it has written the
     /// lock, because the response to a write may not show a rollback. A store that checks as part of that write keeps the default.
     ///

@@ -12,7 +12,7 @@ use std::{fmt, io};
 use async_trait::async_trait;
 use dcs_core::tls::ClientTls;
 use dcs_core::{BoxError, Fate, Timing};
-use etcd_client::{Channel, ClusterClient, ConnectOptions, KvClient, LeaseClient, WatchClient};
+use etcd_client::{Channel, ClusterClient, ConnectOptions, KvClient, LeaseClient, MaintenanceClient, WatchClient};
 use hyper_util::rt::TokioIo;
 use rustls_pki_types::ServerName;
 use socket2::{SockRef, TcpKeepalive};
@@ -48,6 +48,7 @@ pub(crate) struct Connection {
     lease: LeaseClient,
     watch: WatchClient,
     cluster: ClusterClient,
+    maintenance: MaintenanceClient,
 }
 
 /// Why there is no connection.
@@ -96,6 +97,7 @@ impl Wire for Connection {
             lease: client.lease_client(),
             watch: client.watch_client().max_decoding_message_size(LARGEST_ANSWER),
             cluster: client.cluster_client(),
+            maintenance: client.maintenance_client(),
         })
     }
 
@@ -130,6 +132,10 @@ impl Wire for Connection {
 impl Connection {
     pub(crate) fn kv(&self) -> KvClient {
         self.kv.clone()
+    }
+
+    pub(crate) fn maintenance(&self) -> MaintenanceClient {
+        self.maintenance.clone()
     }
 
     pub(crate) fn lease(&self) -> LeaseClient {

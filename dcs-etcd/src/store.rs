@@ -38,7 +38,7 @@ macro_rules! headed {
     };
 }
 
-headed!(GetResponse, PutResponse, DeleteResponse, TxnResponse);
+headed!(GetResponse, PutResponse, DeleteResponse, TxnResponse, StatusResponse);
 
 /// What etcd takes by default (`--max-request-bytes` is 1.5 MiB), less what a request needs around the value.
 const LARGEST_VALUE: usize = (3 << 19) - (8 << 10);
@@ -292,6 +292,13 @@ impl KeyValueStore for Etcd {
 
     fn fork(&self, timing: Timing) -> Option<Arc<dyn KeyValueStore>> {
         Some(self.forks.add(|config| Self::new(config, timing, Arc::clone(&self.clock))))
+    }
+
+    async fn alarms(&self, deadline: Deadline) -> Result<Vec<String>, Error> {
+        // The status includes the alarms of all members, and unlike the alarm list it needs no administrator.
+        let status = |connection: Arc<Connection>| async move { connection.maintenance().status().await };
+        let answer = self.client.run(read("read the alarms", Backing::OneServerAnyRevision), deadline, status).await?;
+        Ok(answer.value.errors().iter().map(|alarm| alarm.trim().to_owned()).collect())
     }
 
     fn rollbacks(&self) -> u64 {

@@ -320,6 +320,17 @@ pub fn server_end_point(certificate: &CertificateDer<'_>) -> Option<Vec<u8>> {
     Some(digest::digest(hash.unwrap_or(&digest::SHA256), certificate).as_ref().to_vec())
 }
 
+/// The validity of each certificate in the PEM file `path`, in seconds since the epoch. Blocks.
+///
+/// # Errors
+///
+/// The file cannot be read or has no certificate.
+#[doc(hidden)]
+pub fn validities(path: &Path) -> Result<Vec<std::ops::Range<i64>>, TlsError> {
+    let certificates = pem::certificates(path)?;
+    Ok(certificates.iter().filter_map(|der| der::Facts::read(der)).map(|facts| facts.not_before..facts.not_after).collect())
+}
+
 /// Whether the server is certain to compute the same [`server_end_point`]. For Ed25519, for example, none is defined.
 pub fn has_known_end_point(certificate: &CertificateDer<'_>) -> bool {
     der::Facts::read(certificate).is_some_and(|facts| signature_hash(facts.signature.algorithm).is_some())

@@ -86,6 +86,10 @@ impl KeyValueStore for Share {
         self.group.set_timing(self.client.as_ref(), timing);
     }
 
+    async fn alarms(&self, deadline: Deadline) -> Result<Vec<String>, Error> {
+        self.client.alarms(deadline).await
+    }
+
     fn rollbacks(&self) -> u64 {
         self.client.rollbacks()
     }
