@@ -13,6 +13,7 @@ use tokio::sync::{mpsc, watch};
 use crate::cancel::Cancel;
 use crate::health::Probes;
 use crate::settings::{BootstrapSettings, EffectiveSettings, WatchdogSettings};
+pub use crate::types::diagnosis::{Diagnosis, Fencing, Space};
 use crate::types::exclusion::FailsafeCall;
 use crate::types::observation::{LogicalReport, PeerAnswer, PeerTarget, ServerObservation, SlotObservation, Upstream};
 pub use crate::types::server::{
@@ -56,6 +57,12 @@ pub trait Postgres: Send + Sync + fmt::Debug {
     /// silent, and must not be started a second time while it runs. The default finds no fault in a running server.
     async fn probe(&self, _deadline: Deadline) -> Option<Probes> {
         (self.local().state == ServerState::Running && self.local().role != Role::Promoted).then(Probes::default)
+    }
+
+    /// Inspects this node and tries the logins to `others` that it would need after a failover. Changes nothing. The default finds no
+    /// fault.
+    async fn diagnose(&self, _others: &[Upstream], _deadline: Deadline) -> Diagnosis {
+        Diagnosis::default()
     }
 
     /// Reads the control file.
@@ -322,6 +329,11 @@ pub trait LeaseGuard: Send + Sync + fmt::Debug {
 
     /// The stop deadline that a previous agent on this machine left armed, if any.
     fn left_by_former_agent(&self) -> Option<Moment>;
+
+    /// Whether a hold would be enforced now. Never blocks. Used only for reporting.
+    fn is_running(&self) -> bool {
+        true
+    }
 }
 
 /// Disables the lease guard. Nothing stops the server if this process is frozen or killed.
@@ -333,6 +345,10 @@ impl LeaseGuard for NoLeaseGuard {
 
     fn left_by_former_agent(&self) -> Option<Moment> {
         None
+    }
+
+    fn is_running(&self) -> bool {
+        false
     }
 }
 

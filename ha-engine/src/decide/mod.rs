@@ -17,6 +17,7 @@
 //! | `sync` | Synchronous replication: `/sync` and `synchronous_standby_names` |
 //! | `fencing` | Store outage, watchdog and lease guard |
 //! | `election` | The leader race, timeline IDs and store rollbacks |
+//! | `forecast` | The election that would follow the loss of the leader |
 //! | `operator` | Switchover, failover and restart requests |
 //! | `divergence` | Rewind and reinitialization |
 //! | `role` | A running server: leader, replica or standby leader |
@@ -52,6 +53,7 @@ pub(crate) mod divergence;
 pub(crate) mod election;
 pub mod failsafe;
 pub(crate) mod fencing;
+pub mod forecast;
 pub mod journal;
 mod lifecycle;
 mod limits;
@@ -249,6 +251,7 @@ fn remember_view(c: &mut Cycle<'_>) {
     if !c.view.is_unlocked() || c.memory.last_locked_view.is_none() {
         c.memory.last_locked_view = Some(c.view.clone());
     }
+    peers::remember_addresses(c);
     history::note_pause(c);
     history::note_stray_timeline(c);
     c.context.sites.see(&c.view);

@@ -33,6 +33,23 @@ pub(crate) fn known_members(c: &Cycle<'_>) -> Vec<Member> {
     members
 }
 
+/// Notes the members' addresses while the cluster has a leader.
+pub(crate) fn remember_addresses(c: &mut Cycle<'_>) {
+    if !c.view.is_unlocked() {
+        let others = c.view.members.iter().filter(|member| member.name != *c.me()).filter_map(target);
+        c.context.addresses = others.map(|other| (other.name.to_string(), other.api_url)).collect();
+    }
+}
+
+/// Adds the members that only the previous agent of this node saw. One that has lost the store has no member key, and may have more WAL.
+pub(crate) fn add_remembered(c: &Cycle<'_>, members: &mut Vec<Member>) {
+    for (name, url) in &c.context.addresses {
+        if *c.me() != name.as_str() && members.iter().all(|known| known.name != name.as_str()) {
+            members.push(failsafe::bare_member(name, url));
+        }
+    }
+}
+
 /// Whether `status` comes from this cluster: a reused address may answer for another one. A standby cluster shares the system
 /// identifier of its source but has another scope.
 pub(crate) fn is_ours(c: &Cycle<'_>, status: &PeerStatus) -> bool {

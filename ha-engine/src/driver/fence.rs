@@ -1,8 +1,7 @@
 //! Stops a primary before its lease can expire, even if the loop is stuck.
 //!
 //! The fence is a separate task with its own deadline. Only a successful renewal or acquisition moves the deadline. Pause, lock release and
-//! a PostgreSQL stop disarm it. It reads the clock ten times a second, so a machine that resumes from suspend notices an expired lease
-//! immediately.
+//! a PostgreSQL stop disarm it. Its clock includes suspend, so a machine that resumes notices an expired lease immediately.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,6 +35,8 @@ pub(crate) struct Fence {
     fired: Arc<AtomicBool>,
     /// True at the start as well: a former agent may have left its lease guard armed.
     may_be_armed: AtomicBool,
+    /// Whether the lease guard has a deadline.
+    guard_holds: AtomicBool,
 }
 
 /// The earliest moment at which the store can expire the lock, allowing for clock drift.
@@ -51,7 +52,7 @@ impl Fence {
         // Detached on purpose: it must outlive whatever the loop is doing, and ends with the sender.
         let fired = Arc::new(AtomicBool::new(false));
         drop(tokio::spawn(guard(clock, postgres, watched, Arc::clone(&fired))));
-        Self { deadline, guard: lease_guard, fired, may_be_armed: AtomicBool::new(true) }
+        Self { deadline, guard: lease_guard, fired, may_be_armed: AtomicBool::new(true), guard_holds: AtomicBool::new(false) }
     }
 
     /// The time by which a primary with this lease must be stopped.
@@ -65,6 +66,12 @@ impl Fence {
         self.may_be_armed.store(true, Ordering::Relaxed);
         let until = earliest_expiry(lease).saturating_sub(LAST_MOMENT);
         self.guard.hold(guard.then_some(Hold { until, postmaster }));
+        self.guard_holds.store(guard, Ordering::Relaxed);
+    }
+
+    /// Whether the lease guard is running and armed.
+    pub(super) fn is_guarded(&self) -> bool {
+        self.guard_holds.load(Ordering::Relaxed) && self.guard.is_running()
     }
 
     /// The stop deadline that a previous agent recorded, if any.
@@ -86,6 +93,7 @@ impl Fence {
         self.may_be_armed.store(false, Ordering::Relaxed);
         self.deadline.send_replace(None);
         self.guard.hold(None);
+        self.guard_holds.store(false, Ordering::Relaxed);
     }
 }
 

@@ -20,6 +20,7 @@ use crate::ports::Postgres;
 use crate::routers::Routers;
 use crate::settings::{EffectiveSettings, SyncMode};
 use crate::timings::Timings;
+use crate::types::diagnosis::{Diagnosis, Fencing};
 use crate::types::exclusion::FailsafeCall;
 use crate::types::observation::{Monitor, PeerAnswer, PeerStatus, PeerTarget, ServerObservation, StandbyMonitor};
 use crate::types::restart::{RestartRequest, ScheduledRestart};
@@ -173,7 +174,8 @@ pub struct EngineHandle {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) exclusion: SharedExclusion,
     pub(crate) health: watch::Receiver<Health>,
-    pub(crate) known_members: watch::Receiver<Vec<PeerTarget>>,
+    pub(crate) last_view: watch::Receiver<Option<Arc<ClusterView>>>,
+    pub(crate) fencing: watch::Receiver<Fencing>,
     pub(crate) work: PrimaryWork,
     pub(crate) site: Option<String>,
     pub(crate) routers: Routers,
@@ -190,7 +192,6 @@ impl EngineHandle {
         postgres: Arc<dyn Postgres>,
         clock: Arc<dyn Clock>,
     ) -> Self {
-        let (health, known_members) = (watch::Sender::default().subscribe(), watch::Sender::default().subscribe());
         Self {
             me,
             mailbox,
@@ -199,8 +200,9 @@ impl EngineHandle {
             postgres,
             clock,
             exclusion: SharedExclusion::default(),
-            health,
-            known_members,
+            health: watch::Sender::default().subscribe(),
+            last_view: watch::Sender::default().subscribe(),
+            fencing: watch::Sender::default().subscribe(),
             work: PrimaryWork::default(),
             site: None,
             routers: Routers::default(),
@@ -225,7 +227,24 @@ impl EngineHandle {
 
     /// The members as last loaded, also while the store is down.
     pub fn known_members(&self) -> Vec<PeerTarget> {
-        self.known_members.borrow().clone()
+        self.last_view().as_deref().map(crate::decide::forecast::targets).unwrap_or_default()
+    }
+
+    /// The cluster as last loaded, however long ago.
+    pub fn last_view(&self) -> Option<Arc<ClusterView>> {
+        self.last_view.borrow().clone()
+    }
+
+    /// What would stop this node's primary if the agent hung or died, as of the last cycle.
+    pub fn fencing(&self) -> Fencing {
+        *self.fencing.borrow()
+    }
+
+    /// Runs [`Postgres::diagnose`] against the members that were running in the last view.
+    pub async fn diagnose(&self, deadline: Deadline) -> Diagnosis {
+        let view = self.last_view().unwrap_or_default();
+        let others = view.members.iter().filter(|member| member.name != self.me && member.record.is_running());
+        self.postgres.diagnose(&others.filter_map(crate::decide::upstream::of_member).collect::<Vec<_>>(), deadline).await
     }
 
     /// The current snapshot.

@@ -359,7 +359,7 @@ impl Engine {
                 self.remember(memory);
                 if matches!(result, TaskResult::Clone(true) | TaskResult::Rewind(RewindOutcome::Done)) {
                     // The data and their store marker are now the source's.
-                    (self.context.rollback, self.saved_witness) = Default::default();
+                    (self.context.rollback, self.saved_marker) = Default::default();
                 }
                 self.settle_rewind_failure(&result).await;
                 self.publish();

@@ -57,14 +57,15 @@ use crate::decide::state::action::ExitReason;
 use crate::decide::state::context::Context;
 use crate::decide::state::failsafe::FailsafeMemory;
 use crate::decide::state::memory::Memory;
-use crate::decide::state::rollback::Witness;
+use crate::decide::state::rollback::Marker;
 use crate::decide::state::sites::SiteState;
 use crate::journal::Journal;
 use crate::ports::{LeaseGuard, Peers, Postgres, Watchdog};
 use crate::routers::Routers;
 use crate::settings::{EffectiveSettings, SettingsError, SettingsSource};
 use crate::timings::Timings;
-use crate::types::observation::{PeerTarget, ServerObservation};
+use crate::types::diagnosis::Fencing;
+use crate::types::observation::ServerObservation;
 use crate::types::server::LocalState;
 
 /// Capacity of the command mailbox: more than an operator and a few tools send at once.
@@ -136,7 +137,7 @@ pub struct Engine {
     /// The store's rollback count at the last load.
     rollbacks: u64,
     /// The content of the store marker in the data directory, if known.
-    saved_witness: Option<Witness>,
+    saved_marker: Option<Marker>,
     view: Option<Arc<ClusterView>>,
     view_loaded_at: Option<Moment>,
     dcs_last_seen: i64,
@@ -170,8 +171,9 @@ pub struct Engine {
     watchdog: Keeper,
     sync_monitor: SyncMonitor,
     prober: Prober,
-    /// The members of the last view that could be loaded.
-    known_members: watch::Sender<Vec<PeerTarget>>,
+    /// The last view that could be loaded.
+    last_view: watch::Sender<Option<Arc<ClusterView>>>,
+    fencing: watch::Sender<Fencing>,
     lease: watch::Sender<Option<LeaderLease>>,
     routers: Routers,
     work: PrimaryWork,
@@ -226,13 +228,14 @@ impl Engine {
         let snapshot = watch::Sender::new(Arc::new(initial));
         let exclusion = SharedExclusion::default();
         let prober = Prober::start(Arc::clone(&clock), Arc::clone(&postgres), snapshot.subscribe());
-        let known_members = watch::Sender::default();
+        let (last_view, fencing) = (watch::Sender::default(), watch::Sender::default());
         let work = PrimaryWork::default();
         let handle = EngineHandle {
             routers: Routers::default(),
             work: work.clone(),
             health: prober.subscribe(),
-            known_members: known_members.subscribe(),
+            last_view: last_view.subscribe(),
+            fencing: fencing.subscribe(),
             site: source.site(),
             me: settings.name.clone(),
             mailbox: commands,
@@ -256,7 +259,8 @@ impl Engine {
             routers: handle.routers.clone(),
             work,
             work_until: now,
-            known_members,
+            last_view,
+            fencing,
             dcs,
             peers,
             clock,
@@ -274,7 +278,7 @@ impl Engine {
             memory: Memory::default(),
             context: Context { sites: SiteState::of(site), ..Context::default() },
             rollbacks: 0,
-            saved_witness: None,
+            saved_marker: None,
             view: None,
             view_loaded_at: None,
             dcs_last_seen: 0,

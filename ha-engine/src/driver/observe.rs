@@ -152,7 +152,7 @@ impl Engine {
         self.view_loaded_at = Some(self.clock.now());
         self.dcs_last_seen = self.clock.wall().as_second();
         self.view = Some(Arc::clone(&view));
-        self.known_members.send_replace(view.members.iter().filter_map(decide::target).collect());
+        self.last_view.send_replace(Some(Arc::clone(&view)));
         self.context.sites.named = self.dcs.sites();
         let reported = self.take_reported_rollback();
         self.take_config(&view);
@@ -217,6 +217,7 @@ impl Engine {
             // Outside maintenance mode the last deadline stays until the server is proven to accept no writes.
             _ => Fenced::by_pause(&self.settings.global).into_iter().for_each(|paused| self.fence.disarm(paused)),
         }
+        self.publish_fencing();
     }
 
     async fn observe(&mut self, view: Result<Arc<ClusterView>, StoreFailed>) -> Observation {

@@ -10,6 +10,7 @@ use crate::decide::member::{self, Publication};
 use crate::decide::role::handover;
 use crate::decide::state::rollback::TAG;
 use crate::decide::sync::handoff;
+use crate::types::diagnosis::Fencing;
 use crate::types::observation::{Monitor, ServerObservation};
 
 impl Engine {
@@ -72,8 +73,13 @@ impl Engine {
         tags
     }
 
+    pub(super) fn publish_fencing(&self) {
+        self.fencing.send_replace(Fencing { lease_guard: self.fence.is_guarded(), watchdog: self.watchdog.is_running() });
+    }
+
     /// Publishes the snapshot.
     pub(super) fn publish(&self) {
+        self.publish_fencing();
         let server = self.current_server().map(Arc::new);
         let timeline = server.as_ref().and_then(|server| match &server.monitor {
             Monitor::Primary(primary) => Some(primary.timeline),

@@ -14,7 +14,7 @@ use crate::decide::election::rollback;
 use crate::decide::journal::{Record, Rule};
 use crate::decide::state::action::{Answer, Ask};
 use crate::decide::state::memory::RewindState;
-use crate::decide::state::rollback::Witness;
+use crate::decide::state::rollback::Marker;
 use crate::decide::state::sync::SyncMemory;
 use crate::decide::target;
 use crate::types::observation::{DataDir, ServerObservation, StoreFailed};
@@ -82,36 +82,36 @@ impl Engine {
 
     pub(super) async fn load_store_marker(&mut self) {
         let read = Deadline::after(READ_MARKER).bound("read the store marker", self.postgres.read_store_marker()).await;
-        let witness = match read.map(|text| text.map(|text| Witness::parse(&text))) {
-            Ok(None) => Witness::default(),
-            Ok(Some(Some(witness))) => witness,
+        let marker = match read.map(|text| text.map(|text| Marker::parse(&text))) {
+            Ok(None) => Marker::default(),
+            Ok(Some(Some(marker))) => marker,
             Ok(Some(None)) | Err(_) => {
                 tracing::warn!("cannot read `quorate.store` in the data directory: a store rollback before this start may go unnoticed");
                 return;
             }
         };
-        self.context.rollback.witness = witness;
-        self.saved_witness = Some(witness);
+        (self.context.rollback.witness, self.context.addresses) = (marker.witness, marker.members.clone());
+        self.saved_marker = Some(marker);
     }
 
     /// Writes the marker if it has changed. A failure is retried in the next cycle.
     pub(super) async fn save_store_marker(&mut self, server: &ServerObservation) {
-        let witness = self.context.rollback.witness;
+        let marker = Marker { witness: self.context.rollback.witness, members: self.context.addresses.clone() };
         let has_data = matches!(server.data_dir, DataDir::Present { half_rewound: false, .. }) && !self.memory.bootstrapping;
-        if self.saved_witness == Some(witness) || !has_data || self.job.is_some() {
+        if self.saved_marker.as_ref() == Some(&marker) || !has_data || self.job.is_some() {
             return;
         }
         let postgres = Arc::clone(&self.postgres);
         let write = async {
-            // A cluster that has never left its first timeline needs no file.
-            if witness == Witness::default() && postgres.read_store_marker().await.is_none() {
+            // A single node on its first timeline needs no file.
+            if marker == Marker::default() && postgres.read_store_marker().await.is_none() {
                 return Ok(());
             }
-            postgres.write_store_marker(witness.to_text()).await
+            postgres.write_store_marker(marker.to_text()).await
         };
         let deadline = self.within_lease(self.short_write());
         match self.renewing(deadline.bound("write the store marker", write)).await {
-            Ok(Ok(())) => self.saved_witness = Some(witness),
+            Ok(Ok(())) => self.saved_marker = Some(marker),
             Ok(Err(error)) => tracing::warn!("{error}"),
             Err(late) => tracing::warn!("{late}"),
         }

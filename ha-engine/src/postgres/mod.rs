@@ -52,6 +52,8 @@ pub use self::monitor::inspect as survey;
 use self::monitor::{probes, status};
 use self::process::callbacks::Callbacks;
 use self::process::postmaster::Process;
+#[doc(hidden)]
+pub use self::process::processes::reap_inherited_children;
 pub use self::process::umask;
 use self::server::start;
 use self::state::{Addresses, CachedState};
@@ -60,6 +62,7 @@ use crate::health::Probes;
 use crate::ports::Postgres;
 use crate::settings::{BootstrapSettings, EffectiveSettings};
 pub use crate::settings::{cluster_wide, shell_words as words, value};
+use crate::types::diagnosis::Diagnosis;
 use crate::types::observation::{LogicalReport, ServerObservation, SlotObservation, Upstream};
 use crate::types::server::{
     CallbackEvent, CloneSource, ControlData, DivergenceFacts, FollowPlan, Inconclusive, KeptWal, LocalState, OperationFailed,
@@ -354,6 +357,10 @@ impl Postgres for LocalPostgres {
 
     async fn own_timeline(&self, deadline: Deadline) -> Option<Timeline> {
         self.identify_own_timeline(deadline).await
+    }
+
+    async fn diagnose(&self, others: &[Upstream], deadline: Deadline) -> Diagnosis {
+        self.run_diagnosis(others, deadline).await
     }
 
     async fn can_rewind(&self) -> bool {

@@ -55,6 +55,16 @@ pub const CLUSTER_WIDE: [ClusterWide; 15] = [
     parameter("wal_log_hints", Some("on"), Rule::Boolean),
 ];
 
+/// The parameters that a standby must not have lower than its primary, with their labels in the output of `pg_controldata`.
+#[doc(hidden)]
+pub const AT_LEAST_THE_PRIMARYS: [(&str, &str); 5] = [
+    ("max_connections", "max_connections setting"),
+    ("max_prepared_transactions", "max_prepared_xacts setting"),
+    ("max_locks_per_transaction", "max_locks_per_xact setting"),
+    ("max_worker_processes", "max_worker_processes setting"),
+    ("max_wal_senders", "max_wal_senders setting"),
+];
+
 /// The cluster-wide parameter `name`, in any case.
 pub fn find(name: &str) -> Option<&'static ClusterWide> {
     CLUSTER_WIDE.iter().find(|parameter| parameter.name.eq_ignore_ascii_case(name))

@@ -302,3 +302,18 @@ fn an_interrupted_rewind_is_not_resumed_on_a_timeline_with_the_same_id() {
 fn a_repair_that_cannot_take_place_starts_nothing_in_maintenance_mode() {
     play(&Scenario::random(19017, Mode::Quorum, Duration::from_secs(300)));
 }
+
+/// The member key of a standby with more WAL expires in a store outage, during which the candidate's agent restarts.
+/// Must hold: SAF6
+#[test]
+fn a_restarted_agent_still_polls_a_member_that_has_lost_the_store() {
+    play(&Scenario::random(20089, Mode::Async, Duration::from_secs(300)));
+}
+
+/// The agents must neither promote it nor lose its commits, so the operator follows the manual.
+/// Must hold: LIV6
+#[test]
+fn an_operator_recovers_a_cluster_whose_only_copy_is_on_a_nofailover_node() {
+    play(&Scenario::random(20107, Mode::Strict, Duration::from_secs(300)));
+    play(&Scenario::random(11019, Mode::Async, Duration::from_secs(300)));
+}

@@ -142,6 +142,9 @@ fn wins_election(c: &mut Cycle<'_>, electorate: Option<&Electorate>, stepped_dow
     if electorate.is_none() && awaits_members(c, &members) {
         return stay_out(c, Rule::RaceBackoff, "this agent has just reached the store, and other members have not registered yet");
     }
+    if electorate.is_none() {
+        peers::add_remembered(c, &mut members);
+    }
     // The former leader counts only once it runs as a standby. If it is then ahead, it takes the lock back.
     let may_return = electorate.is_none() && c.cfg.standby_cluster.is_none() && is_in_first_ttl(c);
     members.retain(|member| stepped_down != Some(&member.name) || (may_return && member.record.role() == Some(Role::Replica)));

@@ -205,21 +205,25 @@ pub(crate) fn witness_as_follower(c: &mut Cycle<'_>) -> Outcome<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::decide::state::rollback::Witness;
+    use crate::decide::state::rollback::{Marker, Witness};
 
     #[test]
     fn a_store_marker_is_read_back_and_a_damaged_one_is_refused() {
         let witness = Witness { timeline: Some(Timeline(7)), rolled_back: true };
+        let marker = Marker { witness, members: [("b".to_owned(), "http://b/patroni".to_owned())].into() };
         for (text, expected) in [
-            (witness.to_text(), Some(witness)),
-            (Witness::default().to_text(), Some(Witness::default())),
-            ("\u{feff}{\"timeline\": 7, \"rolled_back\": true, \"later\": 1}\r\n".to_owned(), Some(witness)),
+            (marker.to_text(), Some(marker.clone())),
+            (Marker::default().to_text(), Some(Marker::default())),
+            (
+                "\u{feff}{\"timeline\": 7, \"rolled_back\": true, \"later\": 1}\r\n".to_owned(),
+                Some(Marker { witness, ..Marker::default() }),
+            ),
             (String::new(), None),
             ("{\"timeline\": 7".to_owned(), None),
             ("{\"timeline\": -1, \"rolled_back\": false}".to_owned(), None),
             ("{\"timeline\": 4294967296, \"rolled_back\": false}".to_owned(), None),
         ] {
-            assert_eq!(Witness::parse(&text), expected, "{text}");
+            assert_eq!(Marker::parse(&text), expected, "{text}");
         }
     }
 }

@@ -38,10 +38,12 @@ pub(super) fn may_have_promised(c: &Cycle<'_>, answers: &[(MemberName, PeerAnswe
 
 /// The entries of `/failsafe` as members with only a name and a URL.
 pub(super) fn bare_members(view: &ClusterView) -> impl Iterator<Item = Member> {
-    usable(view.failsafe.as_ref()).into_iter().flatten().filter_map(|(name, url)| {
-        let record = MemberRecord { api_url: Some(url.as_str()?.to_owned()), ..MemberRecord::default() };
-        Some(Member { name: name.as_str().into(), revision: Revision::from(0_i64), handle: None, record })
-    })
+    usable(view.failsafe.as_ref()).into_iter().flatten().filter_map(|(name, url)| Some(bare_member(name, url.as_str()?)))
+}
+
+pub(super) fn bare_member(name: &str, api_url: &str) -> Member {
+    let record = MemberRecord { api_url: Some(api_url.to_owned()), ..MemberRecord::default() };
+    Member { name: name.into(), revision: Revision::from(0_i64), handle: None, record }
 }
 
 /// `view` with the positions that the members sent with their acknowledgements.

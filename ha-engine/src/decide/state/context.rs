@@ -46,6 +46,8 @@ pub(crate) struct Context {
     pub(crate) receivers: Receivers,
     pub(crate) stalls: Stalls,
     pub(crate) fitness: Fitness,
+    /// The API URLs of the other members in the last view with a leader. The store marker keeps them for the next agent.
+    pub(crate) addresses: BTreeMap<String, String>,
     /// Why the last request to the store failed.
     pub(crate) store_error: Option<String>,
 }

@@ -1,5 +1,7 @@
 //! Evidence that the store was rolled back.
 
+use std::collections::BTreeMap;
+
 use dcs_core::Moment;
 use dcs_core::model::{ClusterView, Member, MemberName, Revision, Timeline};
 use serde_json::{Value, json};
@@ -19,17 +21,31 @@ pub(crate) struct Witness {
     pub(crate) rolled_back: bool,
 }
 
-impl Witness {
-    pub(crate) fn to_text(self) -> String {
-        format!("{}\n", json!({"timeline": self.timeline.map_or(1, |timeline| timeline.0), "rolled_back": self.rolled_back}))
+/// The content of the store marker.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Marker {
+    pub(crate) witness: Witness,
+    /// The other members' API URLs. Older markers have none.
+    pub(crate) members: BTreeMap<String, String>,
+}
+
+impl Marker {
+    pub(crate) fn to_text(&self) -> String {
+        let Witness { timeline, rolled_back } = self.witness;
+        format!("{}\n", json!({"timeline": timeline.map_or(1, |timeline| timeline.0), "rolled_back": rolled_back, "members": self.members}))
     }
 
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let value: Value = serde_json::from_str(text.trim_start_matches('\u{feff}')).ok()?;
         let timeline = u32::try_from(value.get("timeline")?.as_u64()?).ok()?;
-        Some(Self { timeline: after_first(Timeline(timeline)), rolled_back: value.get("rolled_back")?.as_bool()? })
+        let witness = Witness { timeline: after_first(Timeline(timeline)), rolled_back: value.get("rolled_back")?.as_bool()? };
+        let members =
+            value["members"].as_object().into_iter().flatten().filter_map(|(name, url)| Some((name.clone(), url.as_str()?.to_owned())));
+        Some(Self { witness, members: members.collect() })
     }
+}
 
+impl Witness {
     /// Whether the leader in `facts` may have been put in place by a rolled-back store, so that no WAL may be discarded for it.
     ///
     /// A promotion always chooses a timeline above those in `/history`. A leader below a timeline that this node has seen there,

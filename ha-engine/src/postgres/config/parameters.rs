@@ -262,15 +262,8 @@ pub(crate) struct Raised {
 /// A standby cannot start with lower values than its primary had. The control file's values take precedence until the primary has restarted
 /// with lower ones.
 pub(crate) fn raise_to_control_data(parameters: &Parameters, control: &ControlData) -> Raised {
-    let labels = [
-        ("max_connections", "max_connections setting"),
-        ("max_prepared_transactions", "max_prepared_xacts setting"),
-        ("max_locks_per_transaction", "max_locks_per_xact setting"),
-        ("max_worker_processes", "max_worker_processes setting"),
-        ("max_wal_senders", "max_wal_senders setting"),
-    ];
     let mut raised = Raised { parameters: parameters.clone(), pending: PendingRestarts::new(), lines: Vec::new() };
-    for (name, label) in labels {
+    for (name, label) in crate::settings::cluster_wide::AT_LEAST_THE_PRIMARYS {
         let Some(recorded) = control.value(label) else {
             raised.lines.push(Line::warning(format!("{label} is missing from pg_controldata output")));
             continue;

@@ -12,6 +12,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use std::{fs, io};
 
 use super::layout;
+use crate::types::diagnosis::Space;
 
 /// The directory at the root of a file system that belongs to `fsck`.
 pub(super) const LOST_AND_FOUND: &str = "lost+found";
@@ -265,6 +266,14 @@ pub(crate) fn wal_directory(data_dir: &Path) -> Option<PathBuf> {
 /// The data directory and the directories that it links to.
 pub(crate) fn directories(data_dir: &Path) -> Vec<PathBuf> {
     wal_link(data_dir).into_iter().chain(tablespace_links(data_dir)).map(|(_, path)| path).chain([data_dir.to_owned()]).collect()
+}
+
+/// The size of the file system of `directory`, if it is known. Some network file systems report no blocks at all.
+pub(crate) fn space(directory: &Path) -> Option<Space> {
+    let volume = nix::sys::statvfs::statvfs(directory).ok().filter(|volume| volume.blocks() > 0)?;
+    let bytes = |blocks| u64::try_from(u128::from(blocks) * u128::from(volume.fragment_size())).unwrap_or(u64::MAX);
+    let (used, available) = (bytes(volume.blocks().saturating_sub(volume.blocks_free())), bytes(volume.blocks_available()));
+    Some(Space { path: directory.to_owned(), used, available })
 }
 
 /// Takes `lost+found` out of `directories` if it is empty, and returns the paths for [`restore_lost_and_found`]. `initdb` and

@@ -200,6 +200,12 @@ impl LeaseGuard for GuardProcess {
     fn left_by_former_agent(&self) -> Option<Moment> {
         self.found
     }
+
+    fn is_running(&self) -> bool {
+        self.running
+            .try_lock()
+            .is_ok_and(|mut running| running.as_mut().is_some_and(|running| matches!(running.child.try_wait(), Ok(None))))
+    }
 }
 
 /// For an agent that has no guard: relieves the one that a former agent has left, once this one has taken over. Until then that one
@@ -230,6 +236,10 @@ impl LeaseGuard for Relief {
 
     fn left_by_former_agent(&self) -> Option<Moment> {
         locked(&self.0).as_ref().and_then(GuardProcess::left_by_former_agent)
+    }
+
+    fn is_running(&self) -> bool {
+        false
     }
 }
 

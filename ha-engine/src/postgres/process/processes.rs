@@ -83,6 +83,17 @@ pub(crate) fn child_pids(pid: i32) -> Vec<i32> {
     }
 }
 
+/// Reaps the children that this process had before an `exec`, as they exit. PostgreSQL does not start while the former postmaster is a
+/// zombie. Call it before starting any other child.
+pub fn reap_inherited_children() {
+    for pid in child_pids(std::process::id().cast_signed()) {
+        let wait = move || while nix::sys::wait::waitpid(Pid::from_raw(pid), None) == Err(nix::errno::Errno::EINTR) {};
+        if let Err(error) = std::thread::Builder::new().name("reaper".to_owned()).spawn(wait) {
+            tracing::warn!("cannot wait for the inherited process {pid}: {error}");
+        }
+    }
+}
+
 /// The children of `pid` that have not ended.
 pub(crate) fn children(pid: i32) -> Vec<Stat> {
     child_pids(pid).into_iter().filter_map(Stat::of).filter(|stat| !stat.ended).collect()

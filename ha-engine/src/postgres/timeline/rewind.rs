@@ -11,7 +11,7 @@ use crate::cancel::Cancel;
 use crate::postgres::client::connection::{Connection, NEUTRAL_OPTIONS, PATIENT_OPTIONS, SHORT_OPTIONS};
 use crate::postgres::client::walsender::{Walsender, WalsenderError};
 use crate::postgres::datadir::control::{ClusterState, ReadError};
-use crate::postgres::datadir::rewind_mark;
+use crate::postgres::datadir::{rewind_mark, volumes};
 use crate::postgres::process::archive_commands::missing_segment;
 use crate::postgres::process::runner::{Program, RunError};
 use crate::postgres::process::{options, processes};
@@ -381,11 +381,8 @@ fn has_begun(stdout: &str, stderr: &str, gave_up: bool) -> bool {
 
 /// The data or WAL directory whose volume is known to have less than `mebibytes` available. It blocks.
 fn lacking_space(data_dir: &Path, mebibytes: u64) -> Option<PathBuf> {
-    [data_dir.to_owned(), data_dir.join("pg_wal")].into_iter().find(|directory| {
-        // Some network file systems report no blocks at all.
-        let volume = nix::sys::statvfs::statvfs(directory).ok().filter(|volume| volume.blocks() > 0);
-        volume.is_some_and(|volume| (u128::from(volume.blocks_available()) * u128::from(volume.fragment_size())) >> 20 < mebibytes.into())
-    })
+    let is_full = |directory: &PathBuf| volumes::space(directory).is_some_and(|volume| volume.available >> 20 < mebibytes);
+    [data_dir.to_owned(), data_dir.join("pg_wal")].into_iter().find(is_full)
 }
 
 #[cfg(test)]

@@ -63,8 +63,22 @@ pub(crate) fn help(sim: &mut Simulation) {
             stuck.into_iter().for_each(|node| What::Reinitialize(Whom::Node(node)).apply(sim, true, Duration::ZERO));
         } else if let Some(best) = most_advanced(sim).filter(|_| !stuck.is_empty() || lag_behind_a_manual_promotion(sim)) {
             operators::fail_over_to(sim, best);
+        } else if let Some(node) = stranded_by_hand(sim) {
+            operators::pause(sim, true);
+            sim.until(WATCHES, |_| false);
+            operators::promote(sim, node);
+            sim.until(WATCHES, |sim| sim.world.lock().lock_owner().is_some());
+            operators::pause(sim, false);
         }
     }
+}
+
+/// A `nofailover` node that an operator has promoted, if no other node has all of its WAL. Only the operator can promote it again.
+fn stranded_by_hand(sim: &Simulation) -> Option<Name> {
+    let best = most_advanced(sim)?;
+    let world = sim.world.lock();
+    let position = |node: Name| world.servers[node].data.as_ref().map(|data| (data.wal.timeline, data.wal.end()));
+    world.checker.chosen.iter().copied().find(|node| world.checker.never_lead.contains(node) && position(node) > position(best))
 }
 
 /// After a promotion by hand, the newest timeline may have branched off long before the last leader's position.

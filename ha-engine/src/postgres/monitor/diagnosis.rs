@@ -1,0 +1,97 @@
+//! Inspects the local server and tries its logins to the other members.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use dcs_core::{Deadline, chain};
+use futures::future::join_all;
+
+use crate::postgres::client::connection::{Connection, SHORT_OPTIONS, SqlError, text_array};
+use crate::postgres::client::walsender::Walsender;
+use crate::postgres::datadir::volumes;
+use crate::postgres::{LocalPostgres, blocking};
+use crate::types::diagnosis::{Diagnosis, Space};
+use crate::types::observation::Upstream;
+
+/// The functions that `pg_rewind` calls on its source.
+const REWIND_FUNCTIONS: [&str; 4] = [
+    "pg_catalog.pg_ls_dir(text, boolean, boolean)",
+    "pg_catalog.pg_stat_file(text, boolean)",
+    "pg_catalog.pg_read_binary_file(text)",
+    "pg_catalog.pg_read_binary_file(text, bigint, bigint, boolean)",
+];
+
+/// One row for each fault: its kind, its subject and a number.
+const FAULTS: &str = "\
+    WITH slots AS (SELECT slot_name::text, active, wal_status, pg_wal_lsn_diff(\
+        CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_lsn() END, restart_lsn)::bigint AS kept \
+        FROM pg_replication_slots) \
+    SELECT 'lost', slot_name, 0 FROM slots WHERE wal_status = 'lost' \
+    UNION ALL SELECT 'hoarding', slot_name, kept FROM slots \
+        WHERE NOT active AND wal_status <> 'lost' AND kept > pg_size_bytes(current_setting('max_wal_size')) \
+    UNION ALL SELECT 'archiver', last_failed_wal, 0 FROM pg_stat_archiver \
+        WHERE last_failed_time > coalesce(last_archived_time, '-infinity') \
+        AND (current_setting('archive_mode') = 'always' OR current_setting('archive_mode') = 'on' AND NOT pg_is_in_recovery()) \
+    UNION ALL SELECT 'commit', setting, 0 FROM pg_settings WHERE name = 'synchronous_commit' AND setting IN ('off', 'local') \
+    UNION ALL SELECT 'certificate', current_setting('ssl_cert_file'), 0 WHERE current_setting('ssl')::boolean";
+
+impl LocalPostgres {
+    pub(crate) async fn run_diagnosis(&self, others: &[Upstream], deadline: Deadline) -> Diagnosis {
+        let rewinds = self.settings().postgresql.use_pg_rewind;
+        let data_dir = self.data_dir();
+        let (replication, rewind, volumes, faults) = tokio::join!(
+            join_all(others.iter().map(|other| self.try_replication_login(other, deadline))),
+            join_all(others.iter().filter(|_| rewinds).map(|other| self.try_rewind_login(other, deadline))),
+            deadline.bound("the free space", blocking(move || space(&data_dir))),
+            self.read_faults(deadline),
+        );
+        let failures = |results: Vec<Result<(), String>>| {
+            others.iter().zip(results).filter_map(|(other, result)| Some((other.name.clone(), result.err()?))).collect()
+        };
+        Diagnosis {
+            replication_logins: failures(replication),
+            rewind_logins: failures(rewind),
+            volumes: volumes.unwrap_or_default(),
+            ..faults.unwrap_or_else(|error| Diagnosis { query_error: Some(error.to_string()), ..Diagnosis::default() })
+        }
+    }
+
+    async fn try_replication_login(&self, other: &Upstream, deadline: Deadline) -> Result<(), String> {
+        let target = self.upstream_target(other, &self.settings().postgresql.authentication.replication);
+        let login = async { Walsender::open(&target, deadline).await?.identify(deadline).await };
+        login.await.map(drop).map_err(|error| chain(&error))
+    }
+
+    async fn try_rewind_login(&self, other: &Upstream, deadline: Deadline) -> Result<(), String> {
+        let target = self.upstream_target(other, self.settings().postgresql.authentication.rewind());
+        let sql = format!("SELECT f FROM unnest({}) f WHERE NOT has_function_privilege(f, 'EXECUTE')", text_array(REWIND_FUNCTIONS));
+        let query = async { Connection::open(&target, "Patroni", SHORT_OPTIONS, deadline).await?.query(&sql, deadline).await };
+        let rows = query.await.map_err(|error| error.to_string())?;
+        let missing: Vec<&str> = rows.iter().filter_map(|row| row.text(0)).collect();
+        if missing.is_empty() { Ok(()) } else { Err(format!("the rewind user may not execute {}", missing.join(", "))) }
+    }
+
+    /// Uses its own connection, so that it never delays a status request.
+    async fn read_faults(&self, deadline: Deadline) -> Result<Diagnosis, SqlError> {
+        let mut connection = Connection::open(&self.target(), "Patroni", SHORT_OPTIONS, deadline).await?;
+        let mut found = Diagnosis::default();
+        for row in connection.query(FAULTS, deadline).await? {
+            let subject = row.text(1).unwrap_or_default().to_owned();
+            match row.text(0) {
+                Some("lost") => found.lost_slots.push(subject),
+                Some("hoarding") => found.hoarding_slots.push((subject, row.value(2).unwrap_or_default())),
+                Some("archiver") => found.unarchived = Some(subject),
+                Some("commit") => found.local_commit = Some(subject),
+                _ => found.certificate = Some(self.data_dir().join(subject)),
+            }
+        }
+        Ok(found)
+    }
+}
+
+/// The distinct file systems of the data directory, the WAL and the tablespaces. Blocks.
+fn space(data_dir: &Path) -> Vec<Space> {
+    let mut seen = std::collections::BTreeSet::new();
+    let is_new = |path: &std::path::PathBuf| path.metadata().is_ok_and(|metadata| seen.insert(metadata.dev()));
+    volumes::directories(data_dir).into_iter().rev().filter(is_new).filter_map(|path| volumes::space(&path)).collect()
+}

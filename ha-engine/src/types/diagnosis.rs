@@ -1,0 +1,49 @@
+//! What a server and its node show about their readiness for a failover.
+
+use std::path::PathBuf;
+
+/// The result of [`Postgres::diagnose`](crate::ports::Postgres::diagnose).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Diagnosis {
+    /// The members that refused a replication login or did not respond, with the error.
+    pub replication_logins: Vec<(String, String)>,
+    /// The same for the rewind user, including missing privileges. Not tried without `use_pg_rewind`.
+    pub rewind_logins: Vec<(String, String)>,
+    /// The volumes of the data and the WAL.
+    pub volumes: Vec<Space>,
+    /// The replication slots that have no consumer and keep more WAL than `max_wal_size`, with that amount in bytes.
+    pub hoarding_slots: Vec<(String, u64)>,
+    /// The replication slots whose WAL is gone.
+    pub lost_slots: Vec<String>,
+    /// The WAL file that the archiver failed on, if it has not succeeded since.
+    pub unarchived: Option<String>,
+    /// The server's default for `synchronous_commit`, if it does not wait for standbys.
+    pub local_commit: Option<String>,
+    /// The certificate that the server presents to clients.
+    pub certificate: Option<PathBuf>,
+    /// Why the local server could not be queried.
+    pub query_error: Option<String>,
+}
+
+/// A file system.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Space {
+    /// A directory on it.
+    pub path: PathBuf,
+    /// The bytes in use.
+    pub used: u64,
+    /// The bytes that PostgreSQL can still write.
+    pub available: u64,
+}
+
+/// What would stop this node's primary if the agent hung or died.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Fencing {
+    /// The lease guard is running and armed.
+    pub lease_guard: bool,
+    /// The watchdog is armed.
+    pub watchdog: bool,
+}
