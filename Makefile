@@ -73,16 +73,16 @@ test:
 test-all:
 	$(MAKE) --jobs 1 --keep-going test-default test-doc test-versions test-compat test-embedding test-package test-image test-watchdog interop
 
-# The major upgrade starts from PostgreSQL 15. If it cannot be installed, those tests are listed as not run.
+# Three programs serve only these tests. If one cannot be installed, its tests are listed as not run.
 test-default:
 	@scripts/install-deps test
 	-@[ -x /usr/lib/postgresql/15/bin/pg_upgrade ] || scripts/install-servers postgresql-15
+	-@scripts/install-deps browser
+	-@scripts/install-servers openapi-tools
 	scripts/run-tests default
 
 test-doc test-safety test-stores: test-%:
 	@scripts/install-deps test
-	@$(if $(filter default,$*),scripts/install-deps browser || echo "not installed: Chromium; the test of the status page will not run" >&2)
-	@$(if $(filter default,$*),scripts/install-servers openapi-tools || echo "not installed: openapi-tools; the OpenAPI tests will not run" >&2)
 	scripts/run-tests $*
 
 test-versions:

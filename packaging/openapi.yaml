@@ -955,7 +955,7 @@ components:
             properties:
               status: {oneOf: [{$ref: "#/components/schemas/Status"}, {type: "null"}]}
               error: {type: [string, "null"], description: Why there is no status.}
-        raft: {oneOf: [{$ref: "#/components/schemas/Raft"}, {type: "null"}]}
+        raft: {oneOf: [{$ref: "#/components/schemas/Raft"}, {$ref: "#/components/schemas/RaftProblem"}, {type: "null"}]}
 
     PageEvents:
       type: object

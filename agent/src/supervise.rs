@@ -23,7 +23,7 @@ use ha_engine::{Command, EngineHandle};
 use serde_json::{Map, Value};
 use tokio::sync::watch;
 
-use self::builder::AgentBuilder;
+use self::builder::{AgentBuilder, Process};
 use crate::client::http::{HttpClientError, HttpClientSettings};
 use crate::client::peers::HttpPeers;
 use crate::config::{AgentSettings, ConfigError, CtlSettings, LocalConfig, RestApiSettings, stores};
@@ -150,14 +150,14 @@ impl Agent {
 
     /// Prepares an agent with other stores, or one that leaves the umask alone. By default it starts as with [`Agent::start`].
     pub fn builder(local: LocalConfig) -> AgentBuilder {
-        AgentBuilder { local, ready: None, lease_guard: false, keep_umask: false, on_waiting: || () }
+        AgentBuilder { local, ready: None, lease_guard: false, keep_umask: false, process: Process { on_waiting: || (), upgrader: None } }
     }
 
     pub(crate) async fn bring_up(
         local: LocalConfig,
         guarded: bool,
         keep_umask: bool,
-        on_waiting: fn(),
+        process: Process,
         stop: impl Future<Output = ()> + Send,
     ) -> Result<Option<Self>, StartError> {
         let clock: Arc<dyn dcs_core::Clock> = Arc::new(AlarmClock);
@@ -175,7 +175,7 @@ impl Agent {
         let begun = tokio::select! {
             biased;
             () = stop => Ok(None),
-            begun = Self::begin(dcs, store.raft_node(), clock, settings, effective, guarded, on_waiting) => begun.map(Some),
+            begun = Self::begin(dcs, store.raft_node(), clock, settings, effective, guarded, process) => begun.map(Some),
         };
         // Release the embedded Raft node's files and address, so that the caller can retry.
         match begun {
@@ -199,7 +199,7 @@ impl Agent {
         settings: Arc<AgentSettings>,
         effective: Arc<EffectiveSettings>,
         guarded: bool,
-        on_waiting: fn(),
+        process: Process,
     ) -> Result<impl FnOnce(stores::Access) -> Self, StartError> {
         let peers = Arc::new(HttpPeers::new(client(settings.local().ctl()?).await?));
         let postgres = LocalPostgres::new(Arc::clone(&effective), Arc::clone(&clock));
@@ -215,12 +215,14 @@ impl Agent {
         let parts = Parts { dcs, postgres, peers: peers_of_engine, watchdog, lease_guard, clock, source, settings: effective };
         let (mut engine, handle) = Engine::new(parts);
         let (rest_settings, warnings) = settings.local().rest_api()?;
-        let started = if raft.is_some() { start_with_raft(&mut engine, &rest_settings, on_waiting).await } else { engine.start().await };
+        let started =
+            if raft.is_some() { start_with_raft(&mut engine, &rest_settings, process.on_waiting).await } else { engine.start().await };
         started.map_err(StartError::Refused)?;
         for warning in warnings {
             tracing::warn!("{warning}");
         }
-        let rest = rest::serve(&rest_settings, handle.clone(), Arc::clone(&peers) as _, raft).await?;
+        let host = rest::Host::new(Arc::clone(&peers), Arc::clone(&settings), process.upgrader);
+        let rest = rest::serve_for(Some(host), &rest_settings, handle.clone(), Arc::clone(&peers) as _, raft).await?;
         let engine = tokio::spawn(engine.run());
         Ok(move |store| Self { handle, engine, rest, settings, peers, store, guard, reloads })
     }
@@ -301,6 +303,18 @@ impl Agent {
             Err(error) => failed("keeping the previous REST API settings", &error),
         }
     }
+}
+
+/// Reads everything that a start reads from the configuration and its files, without opening the store or touching PostgreSQL.
+pub(crate) async fn check_configuration(local: LocalConfig) -> Result<(), StartError> {
+    local.log()?;
+    local.router()?;
+    stores::check(&local.store()?)?;
+    rest::check_certificates(&local.rest_api()?.0).await?;
+    client(local.ctl()?).await?;
+    let settings = AgentSettings::new(local)?;
+    settings.effective(&settings.initial_dynamic())?;
+    Ok(())
 }
 
 /// Has the routers drain before a shutdown stops the primary. They call the REST API, so that must still be open.

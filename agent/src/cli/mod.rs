@@ -13,7 +13,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueHint};
 use dcs_core::registry::Registry;
 use ha_engine::postgres::lease_guard;
 
-use self::serve::{Service, act_as_init, serve};
+use self::serve::{Service, act_as_init, check_for_upgrade, serve};
 use crate::config::{Environment, ValidateOptions};
 use crate::console::completions::{self, ForTheShell, Section};
 
@@ -41,6 +41,10 @@ struct Arguments {
     /// Write a configuration for a PostgreSQL server running on this machine to CONFIG or standard output, and exit.
     #[arg(long, group = "mode")]
     generate_config: bool,
+
+    /// Check that this binary can replace a running agent. That agent passes this option.
+    #[arg(long, group = "mode", hide = true)]
+    upgrade_check: bool,
 
     /// With --generate-config: the superuser's connection string, as `host=... user=...` or `postgres://...`.
     #[arg(long, value_name = "DSN")]
@@ -188,6 +192,9 @@ pub fn main(registry: Registry) -> ExitCode {
     if arguments.validate_config {
         let options = ValidateOptions { ignore_listen_port: arguments.ignore_listen_port };
         return crate::config::validate_config_with(registry, arguments.config.as_deref(), environment, options, arguments.print);
+    }
+    if arguments.upgrade_check {
+        return check_for_upgrade(arguments.config.as_deref(), environment, registry);
     }
     if arguments.generate_sample_config {
         return crate::config::generate_sample_config(arguments.config.as_deref(), &environment);

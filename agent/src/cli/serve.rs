@@ -1,5 +1,6 @@
 //! Runs the agent, a router or a witness as a process: log, runtime and signals.
 
+use std::io::Write as _;
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,8 +13,10 @@ use tokio::sync::watch;
 
 use crate::config::{Environment, LocalConfig, LogLevel};
 use crate::process::pid1;
+use crate::process::upgrade::{self, Upgrader};
 use crate::router::{self, Router};
-use crate::supervise::Agent;
+use crate::supervise::builder::Process;
+use crate::supervise::{Agent, check_configuration};
 use crate::telemetry::Log;
 
 /// Exit status when the log could not be flushed at shutdown.
@@ -58,6 +61,7 @@ pub(super) fn serve(service: Service, config: Option<&Path>, environment: Enviro
             return ExitCode::FAILURE;
         }
     };
+    ha_engine::postgres::reap_inherited_children();
     let local = match LocalConfig::load(config, environment) {
         Ok(local) => local.with_registry(registry),
         Err(error) => {
@@ -81,6 +85,26 @@ pub(super) fn serve(service: Service, config: Option<&Path>, environment: Enviro
         // Print nothing: stderr itself may be stuck, which would block the exit.
         Some(Err(_)) => ExitCode::from(LOG_STUCK),
         _ => code,
+    }
+}
+
+/// `--upgrade-check`: fails if an agent could not start with the configuration, and otherwise prints its identity.
+pub(super) fn check_for_upgrade(config: Option<&Path>, environment: Environment, registry: Registry) -> ExitCode {
+    let check = || {
+        let local = LocalConfig::load(config, environment)?.with_registry(registry);
+        let identity = upgrade::identity(&local);
+        install_cryptography();
+        tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(check_configuration(local))?;
+        anyhow::Ok(writeln!(std::io::stdout(), "{identity}")?)
+    };
+    let Err(error) = check() else { return ExitCode::SUCCESS };
+    eprintln!("{error:#}");
+    ExitCode::FAILURE
+}
+
+fn install_cryptography() {
+    if rustls::crypto::aws_lc_rs::default_provider().install_default().is_err() {
+        tracing::debug!("a cryptography provider is already installed");
     }
 }
 
@@ -148,9 +172,7 @@ impl Signals {
 
 /// Runs the service until a signal arrives or it exits.
 async fn supervise(service: Service, local: LocalConfig, log: Arc<Mutex<Log>>) -> ExitCode {
-    if rustls::crypto::aws_lc_rs::default_provider().install_default().is_err() {
-        tracing::debug!("a cryptography provider is already installed");
-    }
+    install_cryptography();
     let signals = match Signals::listen() {
         Ok(signals) => signals,
         Err(error) => {
@@ -221,7 +243,9 @@ async fn run_router(mut local: LocalConfig, log: &Mutex<Log>, mut signals: Signa
 
 /// Runs the agent until a signal arrives or it exits. Sends each reloaded configuration to `configs`.
 async fn run_agent(local: LocalConfig, log: &Mutex<Log>, signals: Signals, configs: watch::Sender<LocalConfig>) -> ExitCode {
-    let builder = crate::AgentBuilder { on_waiting: crate::process::systemd::ready, ..Agent::builder(local).lease_guard() };
+    let upgrader = Upgrader::new(log.lock().unwrap_or_else(PoisonError::into_inner).handle());
+    let process = Process { on_waiting: crate::process::systemd::ready, upgrader };
+    let builder = crate::AgentBuilder { process, ..Agent::builder(local).lease_guard() };
     let agent = match builder.start(signals.asked_to_stop()).await {
         Ok(Some(agent)) => agent,
         Ok(None) => return ExitCode::SUCCESS,

@@ -48,6 +48,12 @@ impl HttpPeers {
         *self.client.write().unwrap_or_else(PoisonError::into_inner) = client;
     }
 
+    /// Sends a request without a body, and logs nothing. Returns the status code and the body.
+    pub(crate) async fn request(&self, method: http::Method, url: &str, limit: Duration) -> Result<(u16, String), String> {
+        let mut response = self.client().request(method, url).timeout(limit).send().await.map_err(explain)?;
+        Ok((response.status().as_u16(), String::from_utf8_lossy(&read(&mut response).await?).into_owned()))
+    }
+
     fn client(&self) -> reqwest::Client {
         self.client.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -160,7 +166,11 @@ async fn read(response: &mut reqwest::Response) -> Result<Vec<u8>, String> {
 
 /// Parses a `GET /patroni` response. `None` if it is not JSON or has no positions, as on a stopped or cloning node.
 fn parse_status(body: &[u8]) -> Option<PeerStatus> {
-    let Value::Object(document) = serde_json::from_slice(body).ok()? else { return None };
+    read_status(&serde_json::from_slice(body).ok()?)
+}
+
+/// Like [`parse_status`], for parsed JSON.
+pub(crate) fn read_status(document: &Value) -> Option<PeerStatus> {
     // `wal` is what some versions called it.
     let positions = ["wal", "xlog"].iter().find_map(|key| document.get(*key).filter(|value| !is_empty(value)))?;
     let positions = positions.as_object()?;

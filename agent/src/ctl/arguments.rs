@@ -5,8 +5,8 @@ mod manual;
 use std::ffi::OsString;
 
 use super::commands::{
-    cluster_role, dsn, edit_config, failover, flush, history, list, pause, query, reinit, reload, remove, restart, show_config, switchover,
-    version, why,
+    check, cluster_role, dsn, edit_config, failover, flush, history, list, pause, query, reinit, reload, remove, restart, show_config,
+    switchover, upgrade_agent, version, why,
 };
 use super::render::output::Format;
 pub use super::syntax::usage::{missing_cluster, unreadable_file};
@@ -31,6 +31,35 @@ pub(crate) struct Extras {
     pub(crate) site: Option<String>,
     /// `--dry-run`
     pub(crate) dry_run: bool,
+}
+
+/// Any command. [`Command`] is public API and cannot grow either.
+#[derive(Debug)]
+pub(crate) enum Job {
+    Command(Command, Extras),
+    Check(check::Options),
+    RollingRestart(restart::Options),
+    UpgradeAgent(upgrade_agent::Options),
+}
+
+impl Job {
+    /// Its name on the command line.
+    pub(crate) fn name(&self) -> &'static str {
+        match self {
+            Self::Command(command, _) => command.name(),
+            Self::Check(_) => "check",
+            Self::RollingRestart(_) => "restart",
+            Self::UpgradeAgent(_) => "upgrade-agent",
+        }
+    }
+}
+
+/// [`Parsed`] with a [`Job`].
+#[derive(Debug)]
+pub(crate) enum Request {
+    Run(Global, Box<Job>),
+    ForTheShell(ForTheShell),
+    Answer(String),
 }
 
 /// One command, ready to run.
@@ -93,16 +122,22 @@ impl Invocation {
     ///
     /// # Errors
     ///
-    /// [`Failure::Usage`] if it is invalid, [`Failure::NothingAsked`] if it is empty. A [`Command`] cannot hold `--site` and `--dry-run`, so
-    /// they are errors here; only the tool's own entry points take them.
+    /// [`Failure::Usage`] if it is invalid, [`Failure::NothingAsked`] if it is empty. What a [`Command`] cannot hold, such as `check` or
+    /// `--site`, is an error here; only the tool's own entry points take it.
     pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Parsed, Failure> {
-        match Self::parse_with_extras(arguments)? {
-            (parsed, extras) if extras == Extras::default() => Ok(parsed),
-            _ => Err(Failure::error("this program does not support --site and --dry-run: use quoratectl")),
+        match Request::parse(arguments)? {
+            Request::Answer(text) => Ok(Parsed::Answer(text)),
+            Request::ForTheShell(wanted) => Ok(Parsed::ForTheShell(wanted)),
+            Request::Run(global, job) => match *job {
+                Job::Command(command, extras) if extras == Extras::default() => Ok(Parsed::Run(Box::new(Self { global, command }))),
+                _ => Err(Failure::error("this program does not support that command or option: use quoratectl")),
+            },
         }
     }
+}
 
-    pub(crate) fn parse_with_extras(arguments: impl IntoIterator<Item = OsString>) -> Result<(Parsed, Extras), Failure> {
+impl Request {
+    pub(crate) fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Self, Failure> {
         let mut arguments: Vec<OsString> = arguments.into_iter().collect();
         let program = program(arguments.first());
         match arguments.first_mut() {
@@ -114,11 +149,8 @@ impl Invocation {
             return Err(Failure::NothingAsked(definition.render_help().to_string()));
         }
         match definition.try_get_matches_from(&arguments).and_then(|matches| Typed::read(&matches)) {
-            Ok(typed) => {
-                let extras = typed.extras();
-                Ok((typed.meaning(&program)?, extras))
-            }
-            Err(error) if usage::is_answer(&error) => Ok((Parsed::Answer(error.to_string()), Extras::default())),
+            Ok(typed) => typed.meaning(&program),
+            Err(error) if usage::is_answer(&error) => Ok(Self::Answer(error.to_string())),
             Err(error) => Err(usage::failure(&program, &arguments, &error)),
         }
     }

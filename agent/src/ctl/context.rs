@@ -20,6 +20,7 @@ use super::settings::Settings;
 use super::syntax::usage;
 use super::target::Target;
 use super::time::LocalTime;
+use crate::check;
 use crate::console::failure::Failure;
 use crate::console::prompt::Console;
 
@@ -158,6 +159,12 @@ impl Context {
     /// It publishes no address, or does not answer.
     pub async fn call(&self, member: &Member, method: Method, endpoint: Option<&str>, body: Option<&Value>) -> Result<Answer, Unreachable> {
         self.agents.call(method, &agents::url(member, endpoint)?, body).await
+    }
+
+    /// Fetches `url` from an agent, without a timeout.
+    pub(crate) async fn get(&self, url: String) -> check::Reply {
+        let answer = self.agents.call(Method::GET, &url, None).await.map_err(|error| error.to_string())?;
+        Ok((answer.status, answer.text))
     }
 }
 

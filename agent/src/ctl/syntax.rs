@@ -83,6 +83,8 @@ pub(crate) enum TypedCommand {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum OnClusters {
+    /// Check that a failover would work; exit with 0 if sound, 1 on warnings, 2 on critical findings
+    Check(TypedCheck),
     /// Demote cluster to a standby cluster
     DemoteCluster(TypedDemoteCluster),
     /// Generate a dsn for the provided member, defaults to a dsn of the leader
@@ -122,6 +124,8 @@ pub(crate) enum OnClusters {
     Switchover(TypedSwitchover),
     /// Print the members of clusters as a tree
     Topology(TypedTopology),
+    /// Replace running agents by their installed binary, without restarting PostgreSQL
+    UpgradeAgent(TypedUpgradeAgent),
     /// Output version of quoratectl, or of the agents of a cluster
     Version(TypedVersion),
     /// Show the decisions that members made, and their reasons
@@ -278,6 +282,9 @@ pub(crate) struct TypedRestart {
     /// Return error and fail over if necessary when restarting takes longer than this
     #[arg(long, value_name = "TEXT")]
     pub(crate) timeout: Option<String>,
+    /// Restart one member at a time, wait for each to catch up, and move the primary by a switchover
+    #[arg(long, conflicts_with_all = ["members", "role", "any", "scheduled"])]
+    pub(crate) rolling: bool,
     #[command(flatten)]
     pub(crate) force: Force,
 }
@@ -482,4 +489,24 @@ pub(crate) struct TypedWhy {
     pub(crate) limit: Option<usize>,
     #[command(flatten)]
     pub(crate) format: OutputFormat,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TypedCheck {
+    #[command(flatten)]
+    pub(crate) cluster: OptionalCluster,
+    /// Output format
+    #[arg(short, long, value_parser = ["pretty", "json"], default_value = "pretty")]
+    pub(crate) format: String,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TypedUpgradeAgent {
+    #[command(flatten)]
+    pub(crate) cluster: RequiredCluster,
+    /// The members; all by default
+    #[arg(value_name = "MEMBER_NAMES")]
+    pub(crate) members: Vec<String>,
+    #[command(flatten)]
+    pub(crate) force: Force,
 }

@@ -18,13 +18,13 @@ use jiff::tz::{Offset, TimeZone};
 use serde_json::Value;
 
 use super::agents::{Agents, Answer, Unreachable};
-use super::arguments::{Invocation, Parsed};
+use super::arguments::Request;
 use super::context::{Context, Stores};
 use super::databases::{self, Databases, Question};
 use super::editor::Programs;
 use super::settings::Settings;
 use super::time::LocalTime;
-use super::tool::execute_with;
+use super::tool::execute_job;
 use crate::console::failure::Failure;
 use crate::console::prompt::{Answers, Console};
 
@@ -180,13 +180,10 @@ impl Tool {
     /// Runs a command line, without the program's name.
     pub(crate) async fn run(&mut self, arguments: &[&str]) -> Outcome {
         let line = std::iter::once(&self.name).chain(arguments).map(OsString::from);
-        let (command, name, extras) = match Invocation::parse_with_extras(line) {
-            Ok((Parsed::Run(invocation), extras)) => {
-                let name = invocation.command.name();
-                (invocation.command, name, extras)
-            }
-            Ok((Parsed::ForTheShell(wanted), _)) => panic!("{wanted:?} is no command on a cluster"),
-            Ok((Parsed::Answer(printed), _)) => return Outcome { printed, failure: None, requests: Vec::new() },
+        let job = match Request::parse(line) {
+            Ok(Request::Run(_, job)) => *job,
+            Ok(Request::ForTheShell(wanted)) => panic!("{wanted:?} is no command on a cluster"),
+            Ok(Request::Answer(printed)) => return Outcome { printed, failure: None, requests: Vec::new() },
             Err(failure) => return Outcome { printed: String::new(), failure: Some(failure), requests: Vec::new() },
         };
         let printed = Captured::default();
@@ -194,7 +191,7 @@ impl Tool {
         let answers = ScriptedAnswers(self.answers.drain(..).collect());
         let mut context = Context {
             program: self.name.to_owned(),
-            command: name,
+            command: job.name(),
             settings: self.settings.clone(),
             console: Console::new(Box::new(printed.clone()), false, Box::new(answers)),
             time: LocalTime::new(Arc::clone(self.server.clock()), TimeZone::fixed(Offset::constant(2))),
@@ -205,7 +202,7 @@ impl Tool {
             databases: Box::new(self.databases.clone()),
             programs: self.programs.clone(),
         };
-        let failure = execute_with(&mut context, command, extras).await.err();
+        let failure = execute_job(&mut context, job).await.err();
         let requests = std::mem::take(&mut self.agents.lock().seen);
         Outcome { printed: printed.text(), failure, requests }
     }

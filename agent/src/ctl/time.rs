@@ -34,6 +34,10 @@ impl LocalTime {
         self.clock.wall().to_zoned(self.zone.clone())
     }
 
+    pub(crate) fn instant(&self) -> jiff::Timestamp {
+        self.clock.wall()
+    }
+
     /// Now, for lines about events: `2031-01-02 03:04:05.67890`.
     pub fn event(&self) -> String {
         let now = self.now();

@@ -1,7 +1,6 @@
 //! The entry point of `quoratectl`: parses arguments, builds the context, runs the command and reports the result.
 
 use std::env;
-use std::ffi::OsString;
 use std::future::Future;
 use std::io::Write as _;
 use std::process::ExitCode;
@@ -9,10 +8,10 @@ use std::process::ExitCode;
 use dcs_core::registry::Registry;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::arguments::{self, Command, Extras, Invocation, Parsed};
+use super::arguments::{self, Command, Extras, Job, Request};
 use super::commands::{
-    cluster_role, dsn, edit_config, failover, flush, history, list, pause, query, reinit, reload, remove, restart, show_config, switchover,
-    version, why,
+    check, cluster_role, dsn, edit_config, failover, flush, history, list, pause, query, reinit, reload, remove, restart, rolling,
+    show_config, switchover, upgrade_agent, version, why,
 };
 use super::context::Context;
 use super::databases::Servers;
@@ -21,6 +20,7 @@ use super::log;
 use super::rest_client::RestClient;
 use super::settings::{self, Settings};
 use super::stores::ConfiguredStores;
+use super::target::Global;
 use super::time::LocalTime;
 use crate::config::Environment;
 use crate::console::failure::Failure;
@@ -37,33 +37,45 @@ pub(crate) fn main_with(registry: &Registry) -> ExitCode {
     log::start(variable);
     let program = arguments::program(env::args_os().next().as_ref());
     let ended = match arguments::answer_to_a_variable(&program, variable) {
-        Some(answer) => answer.and_then(|text| Console::standard().write(&text)),
+        Some(answer) => answer.and_then(|text| print(&text)),
         None => do_what_was_typed(registry, &program),
     };
-    let Err(failure) = ended else { return ExitCode::SUCCESS };
+    ExitCode::from(ended.unwrap_or_else(|failure| report(&failure)))
+}
+
+fn print(text: &str) -> Result<u8, Failure> {
+    Console::standard().write(text).map(|()| 0)
+}
+
+/// Prints `failure`, and returns its exit status.
+fn report(failure: &Failure) -> u8 {
     if let Some(report) = failure.report() {
         // If this write fails too, only the exit status reports the failure.
         let _ = std::io::stderr().write_all(report.as_bytes());
     }
-    ExitCode::from(failure.exit_status())
+    failure.exit_status()
 }
 
-fn do_what_was_typed(registry: &Registry, program: &str) -> Result<(), Failure> {
-    let (parsed, extras) = Invocation::parse_with_extras(env::args_os())?;
-    match parsed {
-        Parsed::Answer(text) => Console::standard().write(&text),
-        Parsed::ForTheShell(wanted) => Console::standard().write(&arguments::tell_the_shell(wanted, program)?),
-        Parsed::Run(invocation) => run_to_end(registry, *invocation, extras, env::args_os().next()),
+/// Returns the exit status.
+fn do_what_was_typed(registry: &Registry, program: &str) -> Result<u8, Failure> {
+    match Request::parse(env::args_os())? {
+        Request::Answer(text) => print(&text),
+        Request::ForTheShell(wanted) => print(&arguments::tell_the_shell(wanted, program)?),
+        // Monitoring must not take a check that could not run for a warning.
+        Request::Run(global, job) if matches!(*job, Job::Check(_)) => {
+            Ok(run_to_end(registry, global, *job).unwrap_or_else(|failure| report(&failure).max(check::CRITICAL)))
+        }
+        Request::Run(global, job) => run_to_end(registry, global, *job),
     }
 }
 
-fn run_to_end(registry: &Registry, invocation: Invocation, extras: Extras, program: Option<OsString>) -> Result<(), Failure> {
+fn run_to_end(registry: &Registry, global: Global, job: Job) -> Result<u8, Failure> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .build()
         .map_err(|error| Failure::error(format!("cannot start the async runtime: {error}")))?;
-    let ended = runtime.block_on(until_interrupted(run(registry, invocation, extras, program), ignored_signals()));
+    let ended = runtime.block_on(until_interrupted(run(registry, global, job), ignored_signals()));
     // A thread may still be blocked on a prompt.
     runtime.shutdown_background();
     ended
@@ -76,7 +88,7 @@ fn ignored_signals() -> u64 {
 }
 
 /// Cancels the command on an interrupt or hangup, so that it can clean up.
-async fn until_interrupted(command: impl Future<Output = Result<(), Failure>>, ignored: u64) -> Result<(), Failure> {
+async fn until_interrupted(command: impl Future<Output = Result<u8, Failure>>, ignored: u64) -> Result<u8, Failure> {
     let counts = |kind: SignalKind| ignored & (1 << (kind.as_raw_value() - 1)) == 0;
     let listen = |kind| signal(kind).map_err(|error| Failure::error(format!("cannot install signal handlers: {error}")));
     let (mut interrupt, mut hangup, mut terminate) =
@@ -90,16 +102,15 @@ async fn until_interrupted(command: impl Future<Output = Result<(), Failure>>, i
     }
 }
 
-async fn run(registry: &Registry, invocation: Invocation, extras: Extras, program: Option<OsString>) -> Result<(), Failure> {
-    let Invocation { global, command } = invocation;
+async fn run(registry: &Registry, global: Global, job: Job) -> Result<u8, Failure> {
     let config = settings::load_with(registry, &global, Environment::of_this_process())?;
     for warning in config.warnings() {
         tracing::debug!("{warning}");
     }
     config.log_warnings_about("`ctl.insecure` is not");
     let mut context = Context {
-        program: arguments::program(program.as_ref()),
-        command: command.name(),
+        program: arguments::program(env::args_os().next().as_ref()),
+        command: job.name(),
         settings: Settings::of(&config),
         console: Console::standard(),
         time: LocalTime::system(),
@@ -110,7 +121,18 @@ async fn run(registry: &Registry, invocation: Invocation, extras: Extras, progra
         databases: Box::new(Servers),
         programs: Programs::of_this_process(),
     };
-    execute_with(&mut context, command, extras).await
+    execute_job(&mut context, job).await
+}
+
+/// Runs `job`, and returns the exit status.
+pub(super) async fn execute_job(context: &mut Context, job: Job) -> Result<u8, Failure> {
+    match job {
+        Job::Check(options) => return check::run(context, options).await,
+        Job::RollingRestart(options) => rolling::run(context, options).await?,
+        Job::UpgradeAgent(options) => upgrade_agent::run(context, options).await?,
+        Job::Command(command, extras) => execute_with(context, command, extras).await?,
+    }
+    Ok(0)
 }
 
 /// Runs one command.
@@ -122,7 +144,7 @@ pub async fn execute(context: &mut Context, command: Command) -> Result<(), Fail
     execute_with(context, command, Extras::default()).await
 }
 
-pub(super) async fn execute_with(context: &mut Context, command: Command, Extras { site, dry_run }: Extras) -> Result<(), Failure> {
+async fn execute_with(context: &mut Context, command: Command, Extras { site, dry_run }: Extras) -> Result<(), Failure> {
     match command {
         Command::List(options) => list::run_in_site(context, options, site).await,
         Command::Switchover(options) => switchover::run_in_site(context, options, site).await,

@@ -5,3 +5,4 @@ pub mod python;
 #[cfg(feature = "raft")]
 pub mod raft_json;
 pub(crate) mod router_json;
+pub(crate) mod status_json;

@@ -11,6 +11,7 @@ use http::StatusCode;
 
 use super::auth::Access;
 use super::cache::Cache;
+use super::host::Host;
 use super::reply::{Decoration, Reply};
 use crate::config::RestApiSettings;
 use crate::config::stores::RaftNode;
@@ -37,13 +38,15 @@ pub(super) struct App {
     pub(super) cache: Cache,
     /// This agent's embedded Raft node.
     pub(super) raft: Option<RaftNode>,
+    pub(super) host: Option<Host>,
     live: RwLock<Arc<Live>>,
 }
 
 impl App {
-    pub(super) fn new(handle: EngineHandle, peers: Arc<dyn Peers>, raft: Option<RaftNode>, live: Live) -> Self {
+    pub(super) fn new(handle: EngineHandle, peers: Arc<dyn Peers>, raft: Option<RaftNode>, host: Option<Host>, live: Live) -> Self {
         let cache = Cache::new(handle.clone());
-        Self { handle, peers, cache, raft, live: RwLock::new(Arc::new(live)) }
+        let cache = if host.is_some() { cache.with_start_time() } else { cache };
+        Self { handle, peers, cache, raft, host, live: RwLock::new(Arc::new(live)) }
     }
 
     pub(super) fn live(&self) -> Arc<Live> {

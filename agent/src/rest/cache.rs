@@ -62,13 +62,27 @@ pub struct Cache {
     /// The timeline of a standby, as read last.
     own_timeline: Mutex<Option<Timeline>>,
     log: OnceLock<LogHandle>,
+    started: Option<jiff::Timestamp>,
 }
 
 impl Cache {
     /// Statuses of the node of `handle`.
     pub fn new(handle: EngineHandle) -> Self {
         let local = handle.postgres().subscribe();
-        Self { handle, local, last: RwLock::new(None), turn: Mutex::new(None), own_timeline: Mutex::new(None), log: OnceLock::new() }
+        Self {
+            handle,
+            local,
+            last: RwLock::new(None),
+            turn: Mutex::new(None),
+            own_timeline: Mutex::new(None),
+            log: OnceLock::new(),
+            started: None,
+        }
+    }
+
+    /// Shows the present as the agent's start time.
+    pub(super) fn with_start_time(self) -> Self {
+        Self { started: Some(self.handle.clock().wall()), ..self }
     }
 
     /// Adds the queue length of `log` to the status when it is high.
@@ -178,6 +192,9 @@ impl Cache {
         let mut status = Status { snapshot, local, report, timeline, facts, log, body: Bytes::new() };
         let mut body = Value::Object(status_json(&status, me));
         body["quorate"]["health"] = health_json(&health);
+        if let Some(started) = self.started {
+            body["quorate"]["started"] = format!("{started:.3}").into();
+        }
         if let Some(site) = self.handle.site() {
             body["site"] = site.into();
         }

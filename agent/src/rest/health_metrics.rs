@@ -1,12 +1,13 @@
-//! The metrics of the health verdict and the lease margin.
+//! The metrics of the health verdict, the lease margin and the readiness for a failover.
 
-use ha_engine::Snapshot;
-use ha_engine::health::{Health, Level};
+use ha_engine::health::Level;
+use ha_engine::{EngineHandle, Snapshot};
 
 use super::metrics::Page;
 
-pub(super) fn metrics_text(health: &Health, snapshot: &Snapshot, name: &str) -> String {
-    let mut page = Page::new(&snapshot.settings.scope, name);
+pub(super) fn metrics_text(handle: &EngineHandle, snapshot: &Snapshot, successors: Option<usize>) -> String {
+    let (health, fencing) = (handle.health(), handle.fencing());
+    let mut page = Page::new(&snapshot.settings.scope, handle.me.as_str());
     page.head("gauge", "quorate_health", "Value is 1 for the current health status of PostgreSQL, 0 for the others.");
     for level in [Level::Healthy, Level::Degraded, Level::Failed] {
         page.sample("quorate_health", &format!(",status=\"{}\"", level.as_str()), u8::from(level == health.level()));
@@ -20,6 +21,14 @@ pub(super) fn metrics_text(health: &Health, snapshot: &Snapshot, name: &str) -> 
         if let Some(margin) = margin {
             page.sample(metric, "", margin.as_secs_f64());
         }
+    }
+    page.head("gauge", "quorate_fencing_armed", "Value is 1 if this method would stop the primary should the agent hang, 0 otherwise.");
+    for (method, armed) in [("lease_guard", fencing.lease_guard), ("watchdog", fencing.watchdog)] {
+        page.sample("quorate_fencing_armed", &format!(",method=\"{method}\""), u8::from(armed));
+    }
+    page.head("gauge", "quorate_eligible_successors", "Number of members that could win an election now; only the leader reports it.");
+    if let Some(successors) = successors {
+        page.sample("quorate_eligible_successors", "", successors);
     }
     page.text
 }

@@ -16,6 +16,7 @@ mod connection;
 pub mod dto;
 pub mod health;
 mod health_metrics;
+mod host;
 pub mod metrics;
 pub mod query;
 #[cfg(feature = "raft")]
@@ -30,8 +31,10 @@ pub mod status;
 mod testing;
 #[cfg(test)]
 mod tests;
+mod throttle;
 mod timing_metrics;
 mod tls;
 
-pub(crate) use self::server::Placeholder;
+pub(crate) use self::host::Host;
+pub(crate) use self::server::{Placeholder, check_certificates, serve_for};
 pub use self::server::{RestError, RestServer, serve};

@@ -81,6 +81,16 @@ impl Reply {
         Self { status, shape: Shape::Body("application/json", body), headers: Vec::new() }
     }
 
+    /// Text that may contain anything.
+    pub(super) fn plain(status: StatusCode, text: String) -> Self {
+        Self { status, shape: Shape::Body("text/plain; charset=utf-8", Bytes::from(text)), headers: Vec::new() }
+    }
+
+    /// A file that is built into the program.
+    pub(super) fn file(content_type: &'static str, content: &'static str) -> Self {
+        Self { status: StatusCode::OK, shape: Shape::Body(content_type, Bytes::from_static(content.as_bytes())), headers: Vec::new() }
+    }
+
     /// Metrics.
     pub fn metrics(text: String) -> Self {
         Self { status: StatusCode::OK, shape: Shape::Body("text/plain", Bytes::from(text)), headers: Vec::new() }
@@ -150,6 +160,11 @@ impl Reply {
         }
         response
     }
+}
+
+/// `value` for [`Reply::rendered_json`].
+pub(super) fn rendered(value: &impl serde::Serialize) -> Bytes {
+    Bytes::from(python::json(&serde_json::json!(value)))
 }
 
 fn page(status: StatusCode, phrase: &str, explanation: &str) -> String {

@@ -16,6 +16,7 @@ use tokio::task::JoinHandle;
 
 use super::app::{App, Live};
 use super::connection::{Acceptor, Connection};
+use super::host::Host;
 use super::{socket, tls};
 use crate::config::stores::RaftNode;
 use crate::config::{RestApiSettings, RestListen};
@@ -70,12 +71,28 @@ pub async fn serve(
     peers: Arc<dyn Peers>,
     raft: Option<RaftNode>,
 ) -> Result<RestServer, RestError> {
+    serve_for(None, settings, handle, peers, raft).await
+}
+
+/// Like [`serve`], with the routes that need a [`Host`].
+pub(crate) async fn serve_for(
+    host: Option<Host>,
+    settings: &RestApiSettings,
+    handle: EngineHandle,
+    peers: Arc<dyn Peers>,
+    raft: Option<RaftNode>,
+) -> Result<RestServer, RestError> {
     let watched = tls::Watched::new(settings).await;
     let acceptor = Acceptor::new(tls::config(settings).await?);
-    let app = Arc::new(App::new(handle, peers, raft, Live::new(settings).await));
+    let app = Arc::new(App::new(handle, peers, raft, host, Live::new(settings).await));
     let listening = Listening::start(settings, &acceptor, &app).await?;
     let certificates = tls::watch(watched, acceptor.clone(), tls::PERIOD);
     Ok(RestServer { app, acceptor, running: Mutex::new(Running { settings: settings.clone(), listening, certificates }) })
+}
+
+/// Loads the certificates as [`serve`] would.
+pub(crate) async fn check_certificates(settings: &RestApiSettings) -> Result<(), RestError> {
+    Ok(tls::config(settings).await.map(drop)?)
 }
 
 /// Answers `/liveness`, and everything else with 503, until it is stopped or dropped.

@@ -9,6 +9,7 @@ use serde_json::Map;
 
 use super::{Agent, StartError};
 use crate::config::LocalConfig;
+use crate::process::upgrade::Upgrader;
 
 /// How an [`Agent`] is started, from [`Agent::builder`].
 #[derive(Debug)]
@@ -18,8 +19,15 @@ pub struct AgentBuilder {
     pub(crate) ready: Option<Arc<dyn Dcs>>,
     pub(crate) lease_guard: bool,
     pub(crate) keep_umask: bool,
+    pub(crate) process: Process,
+}
+
+/// What the `quorate` program adds to an agent.
+#[derive(Debug)]
+pub(crate) struct Process {
     /// Called if the agent is alive and still waits for a Raft majority.
     pub(crate) on_waiting: fn(),
+    pub(crate) upgrader: Option<Upgrader>,
 }
 
 impl AgentBuilder {
@@ -50,7 +58,7 @@ impl AgentBuilder {
     ///
     /// As for [`Agent::start`].
     pub async fn start(self, stop: impl Future<Output = ()> + Send) -> Result<Option<Agent>, StartError> {
-        Agent::bring_up(self.config(), self.lease_guard, self.keep_umask, self.on_waiting, stop).await
+        Agent::bring_up(self.config(), self.lease_guard, self.keep_umask, self.process, stop).await
     }
 
     /// The configuration, with a ready store as its only one.

@@ -198,6 +198,11 @@ impl<'a> Cluster<'a> {
         .await
     }
 
+    /// The URL of the first node's status page.
+    pub(super) fn status_page(&self) -> String {
+        format!("http://{HOST}:{}/ui", self.nodes[0].rest_port)
+    }
+
     /// Commands to try while the cluster is up.
     pub(super) fn usage(&self) -> String {
         let Node { directory, password, rest_port, .. } = &self.nodes[0];
@@ -209,6 +214,7 @@ impl<'a> Cluster<'a> {
 The cluster stays up. Try these in another terminal:
 
     {control} list
+    {control} check
     {control} switchover
     {psql} 'postgresql://postgres:{password}@{servers}/postgres?target_session_attrs=read-write'
     curl http://{HOST}:{rest_port}/cluster

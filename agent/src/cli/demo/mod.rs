@@ -115,6 +115,7 @@ async fn show_failover(cluster: &Cluster<'_>, report: &Report) -> Result<()> {
         cluster.wait_until_streaming(node, old).await?;
         report.step(format_args!("{} took a base backup and streams from {}", node.name, old.name))?;
     }
+    report.step(format_args!("the status page is at {}", cluster.status_page()))?;
     print(cluster.wait_for_member_table().await?)?;
 
     let writer = Writer::create(old).await?;

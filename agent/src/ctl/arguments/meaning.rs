@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 
-use super::{Command, Extras, Invocation, Parsed};
+use super::{Command, Extras, Job, Request};
 use crate::console::failure::Failure;
 use crate::ctl::commands::{
-    cluster_role, dsn, edit_config, failover, flush, history, list, pause, query, reinit, reload, remove, restart, show_config, switchover,
-    version, why,
+    check, cluster_role, dsn, edit_config, failover, flush, history, list, pause, query, reinit, reload, remove, restart, show_config,
+    switchover, upgrade_agent, version, why,
 };
 use crate::ctl::render::output::Format;
 use crate::ctl::syntax::{
     OnClusters, OptionalCluster, RequiredCluster, Typed, TypedCommand, TypedDemoteCluster, TypedEditConfig, TypedFlush, TypedFormat,
-    TypedPause, TypedQuery, Watch, usage,
+    TypedPause, TypedQuery, TypedRestart, TypedUpgradeAgent, Watch, usage,
 };
 use crate::ctl::target::{Global, Target};
 
@@ -57,31 +57,38 @@ impl RequiredCluster {
 }
 
 impl Typed {
-    pub(in crate::ctl::arguments) fn extras(&self) -> Extras {
-        let TypedCommand::OnClusters(command) = &self.command else { return Extras::default() };
-        let site = match &**command {
-            OnClusters::List(typed) => typed.site.clone(),
-            OnClusters::Switchover(typed) => typed.site.clone(),
-            OnClusters::Failover(typed) => typed.site.clone(),
-            _ => None,
-        };
-        Extras { site: site.filter(|site| !site.is_empty()), dry_run: matches!(&**command, OnClusters::EditConfig(typed) if typed.dry_run) }
-    }
-
     /// Converts the parsed arguments to a command.
-    pub(in crate::ctl::arguments) fn meaning(self, program: &str) -> Result<Parsed, Failure> {
-        let command = match self.command {
+    pub(in crate::ctl::arguments) fn meaning(self, program: &str) -> Result<Request, Failure> {
+        let job = match self.command {
             TypedCommand::OnClusters(command) => command.meaning(program)?,
-            TypedCommand::ForTheShell(wanted) => return Ok(Parsed::ForTheShell(wanted)),
+            TypedCommand::ForTheShell(wanted) => return Ok(Request::ForTheShell(wanted)),
         };
         let global = Global { config_file: self.config_file, dcs_url: self.dcs_url, insecure: self.insecure };
-        Ok(Parsed::Run(Box::new(Invocation { global, command })))
+        Ok(Request::Run(global, Box::new(job)))
     }
 }
 
 impl OnClusters {
-    fn meaning(self, program: &str) -> Result<Command, Failure> {
-        Ok(match self {
+    fn extras(&self) -> Extras {
+        let site = match self {
+            Self::List(typed) => typed.site.clone(),
+            Self::Switchover(typed) => typed.site.clone(),
+            Self::Failover(typed) => typed.site.clone(),
+            _ => None,
+        };
+        Extras { site: site.filter(|site| !site.is_empty()), dry_run: matches!(self, Self::EditConfig(typed) if typed.dry_run) }
+    }
+
+    fn meaning(self, program: &str) -> Result<Job, Failure> {
+        let extras = self.extras();
+        let command = match self {
+            Self::Check(typed) => {
+                return Ok(Job::Check(check::Options { target: typed.cluster.target_in_configured_group(), json: typed.format == "json" }));
+            }
+            Self::UpgradeAgent(TypedUpgradeAgent { cluster, members, force }) => {
+                return Ok(Job::UpgradeAgent(upgrade_agent::Options { target: cluster.target(), members, force: force.force }));
+            }
+            Self::Restart(typed) if typed.rolling => return Ok(Job::RollingRestart(typed.options())),
             Self::DemoteCluster(typed) => Command::ClusterRole(typed.options()),
             Self::PromoteCluster(typed) => Command::ClusterRole(cluster_role::Options {
                 target: Target { cluster: typed.cluster, ..Target::default() },
@@ -116,17 +123,7 @@ impl OnClusters {
                 candidate: typed.candidate,
                 force: typed.force.force,
             }),
-            Self::Restart(typed) => Command::Restart(restart::Options {
-                target: typed.cluster.target(),
-                members: typed.members,
-                role: typed.role,
-                any: typed.any,
-                scheduled: typed.scheduled,
-                pg_version: typed.pg_version,
-                pending: typed.pending,
-                timeout: typed.timeout,
-                force: typed.force.force,
-            }),
+            Self::Restart(typed) => Command::Restart(typed.options()),
             Self::Reload(typed) => Command::Reload(reload::Options {
                 target: typed.cluster.target(),
                 members: typed.members,
@@ -167,7 +164,8 @@ impl OnClusters {
             }),
             Self::Query(typed) => Command::Query(typed.options()),
             Self::Dsn(typed) => Command::Dsn(dsn::Options { target: typed.cluster.target(), role: typed.role, member: typed.member }),
-        })
+        };
+        Ok(Job::Command(command, extras))
     }
 }
 
@@ -179,6 +177,13 @@ impl TypedDemoteCluster {
             change: cluster_role::Change::Demote(cluster_role::Remote { host, port, restore_command, primary_slot_name }),
             force: force.force,
         }
+    }
+}
+
+impl TypedRestart {
+    fn options(self) -> restart::Options {
+        let Self { cluster, members, role, any, scheduled, pg_version, pending, timeout, force, .. } = self;
+        restart::Options { target: cluster.target(), members, role, any, scheduled, pg_version, pending, timeout, force: force.force }
     }
 }
 

@@ -1,5 +1,6 @@
 //! One module per command, each with `Options` and `run`.
 
+pub(crate) mod check;
 pub mod cluster_role;
 pub mod dsn;
 pub mod edit_config;
@@ -16,8 +17,10 @@ pub mod reinit;
 pub mod reload;
 pub mod remove;
 pub mod restart;
+pub(crate) mod rolling;
 pub mod show_config;
 pub mod switchover;
+pub(crate) mod upgrade_agent;
 pub mod version;
 pub mod why;
 
@@ -33,6 +36,19 @@ use crate::console::failure::Failure;
 async fn next_round(started: Instant, every: Duration) {
     // An interval that overflows the clock counts as one day.
     sleep_until(started.checked_add(every).unwrap_or_else(|| started + Duration::from_secs(86_400))).await;
+}
+
+/// Repeats `condition` until it holds. After `limit`, returns the last reason why it does not.
+async fn await_condition<T>(limit: Duration, mut condition: impl AsyncFnMut() -> Result<T, String>) -> Result<T, String> {
+    let deadline = Instant::now() + limit;
+    loop {
+        let started = Instant::now();
+        match condition().await {
+            Err(reason) if started >= deadline => return Err(format!("{reason} (waited {} s)", limit.as_secs())),
+            Err(_) => next_round(started, Duration::from_millis(200)).await,
+            done => return done,
+        }
+    }
 }
 
 /// Reports unreachable members and remembers that there were any, so that the command can continue with the others.

@@ -126,17 +126,17 @@ async fn older_than(context: &mut Context, options: &Options) -> Result<Option<S
     if version.is_empty() {
         return Ok(None);
     }
-    check_version(&version)?;
+    version_number(&version)?;
     Ok(Some(version))
 }
 
-/// `X.Y` since 10, `X.Y.Z` before.
-fn check_version(version: &str) -> Result<(), Failure> {
+/// The `server_version` of `X.Y` since 10, or of `X.Y.Z` before.
+pub(super) fn version_number(version: &str) -> Result<u64, Failure> {
     let parts: Option<Vec<u32>> = version.split('.').map(|part| part.trim().parse().ok()).collect();
     match parts.as_deref() {
         None => Err(Failure::error(format!("Invalid PostgreSQL version: {version}"))),
-        Some([major, _]) if *major >= 10 => Ok(()),
-        Some([_, _, _]) => Ok(()),
+        Some([major, minor]) if *major >= 10 => Ok(u64::from(*major) * 10_000 + u64::from(*minor)),
+        Some([first, second, minor]) => Ok(u64::from(*first) * 10_000 + u64::from(*second) * 100 + u64::from(*minor)),
         Some(_) => Err(Failure::error(format!("Invalid PostgreSQL version format: X.Y or X.Y.Z is accepted: {version}"))),
     }
 }
@@ -171,12 +171,12 @@ async fn restart(context: &Context, member: &Member, body: &Value) -> Result<Str
 
 #[cfg(test)]
 mod tests {
-    use super::check_version;
+    use super::version_number;
 
     #[test]
     fn versions_have_two_numbers_since_10_and_three_before() {
-        for good in ["10.1", "17.0", "9.5.2"] {
-            assert!(check_version(good).is_ok(), "{good}");
+        for (good, number) in [("10.1", 100_001), ("17.0", 170_000), ("9.5.2", 90_502)] {
+            assert_eq!(version_number(good).ok(), Some(number), "{good}");
         }
         for (bad, message) in [
             ("a.b", "Invalid PostgreSQL version: a.b"),
@@ -184,7 +184,7 @@ mod tests {
             ("9.6", "Invalid PostgreSQL version format: X.Y or X.Y.Z is accepted: 9.6"),
             ("10", "Invalid PostgreSQL version format: X.Y or X.Y.Z is accepted: 10"),
         ] {
-            assert_eq!(check_version(bad).map_err(|failure| failure.to_string()), Err(message.to_owned()));
+            assert_eq!(version_number(bad).map_err(|failure| failure.to_string()), Err(message.to_owned()));
         }
     }
 }

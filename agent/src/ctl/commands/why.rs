@@ -112,12 +112,22 @@ async fn find_members(context: &Context, target: &Target) -> Result<Vec<Member>,
         Ok(view) => return Ok(members::of_role(&view, Role::Any)),
         Err(failure) => failure,
     };
-    let Some(own_url) = context.agents.own_url().filter(|_| target.group.is_none()) else { return Err(failure) };
-    let journal = ask(context, &member_at("", &own_url), "journal?limit=0").await.unwrap_or_default();
-    let Some(own_name) = journal["name"].as_str().filter(|_| journal["scope"] == name) else { return Err(failure) };
+    if target.group.is_some() {
+        return Err(failure);
+    }
+    let Some((own_name, members)) = members_of_own_agent(context, &name).await else { return Err(failure) };
     tracing::warn!("{failure}; asking the members that {own_name} knows");
+    Ok(members)
+}
+
+/// The name of the agent of the configuration file and the members that it last saw, if it belongs to the cluster `scope`.
+pub(super) async fn members_of_own_agent(context: &Context, scope: &str) -> Option<(String, Vec<Member>)> {
+    let own_url = context.agents.own_url()?;
+    let journal = ask(context, &member_at("", &own_url), "journal?limit=0").await.ok()?;
+    let own_name = journal["name"].as_str().filter(|_| journal["scope"] == scope)?;
     let others = journal["members"].as_object().into_iter().flatten().filter(|(name, _)| *name != own_name);
-    Ok(others.filter_map(|(name, url)| Some(member_at(name, url.as_str()?))).chain([member_at(own_name, &own_url)]).collect())
+    let members = others.filter_map(|(name, url)| Some(member_at(name, url.as_str()?))).chain([member_at(own_name, &own_url)]);
+    Some((own_name.to_owned(), members.collect()))
 }
 
 fn member_at(name: &str, api_url: &str) -> Member {

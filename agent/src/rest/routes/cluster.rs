@@ -1,5 +1,6 @@
 //! `GET /cluster` and `GET /history`.
 
+use dcs_core::model::ClusterView;
 use http::StatusCode;
 use serde_json::{Value, json};
 
@@ -19,11 +20,15 @@ pub(super) async fn cluster(app: &App) -> Reply {
 
 pub(super) async fn history(app: &App) -> Reply {
     match app.view().await {
-        Ok(view) => match view.history.as_ref().map(|history| &history.raw) {
-            // A line for timeline 0 reserves a number for a promotion.
-            Some(Value::Array(lines)) => Reply::json(StatusCode::OK, &lines.iter().filter(|line| line[0] != 0).cloned().collect::<Value>()),
-            _ => Reply::json(StatusCode::OK, &json!([])),
-        },
+        Ok(view) => Reply::json(StatusCode::OK, &history_json(&view)),
         Err(reply) => reply,
+    }
+}
+
+pub(super) fn history_json(view: &ClusterView) -> Value {
+    match view.history.as_ref().map(|history| &history.raw) {
+        // A line for timeline 0 reserves a number for a promotion.
+        Some(Value::Array(lines)) => lines.iter().filter(|line| line[0] != 0).cloned().collect(),
+        _ => json!([]),
     }
 }

@@ -6,7 +6,7 @@ use dcs_core::model::{Role, ServerState};
 use ha_engine::health::Level;
 use http::{StatusCode, Uri};
 
-use super::raft;
+use super::{check, raft};
 use crate::rest::app::App;
 use crate::rest::cache::Report;
 use crate::rest::dto::Status;
@@ -97,11 +97,11 @@ pub(super) async fn readiness(app: &App, uri: &Uri) -> Reply {
 }
 
 pub(super) async fn metrics(app: &App) -> Reply {
-    let status = app.cache.status(Report::Persistent).await;
+    let (status, successors) = tokio::join!(app.cache.status(Report::Persistent), check::eligible_successors(app));
     let mut text = metrics_text(&status, &app.handle.me);
     let snapshot = &status.snapshot;
     text.push_str(&timing_metrics::metrics_text(&snapshot.timings, &snapshot.settings.scope, app.handle.me.as_str()));
-    text.push_str(&health_metrics::metrics_text(&app.handle.health(), snapshot, app.handle.me.as_str()));
+    text.push_str(&health_metrics::metrics_text(&app.handle, snapshot, successors));
     text.push_str(&raft::metrics(app).await);
     Reply::metrics(text)
 }

@@ -3,6 +3,7 @@
 //! The method and the first path segment select the handler, so `/cluster/x` is `/cluster`. Without a handler, a read is a health check and
 //! any other request gets 501.
 
+mod check;
 mod cluster;
 mod config;
 mod failsafe;
@@ -13,6 +14,8 @@ mod reinitialize;
 mod restart;
 mod router;
 mod switchover;
+mod ui;
+mod upgrade;
 
 use axum::body::Body;
 use axum::response::Response;
@@ -24,6 +27,7 @@ use tokio::sync::oneshot;
 
 use super::app::App;
 use super::auth::{Caller, Members};
+use super::host::Host;
 use super::reply::Reply;
 
 /// Answers one request.
@@ -78,12 +82,22 @@ async fn read(app: &App, element: &str, uri: &http::Uri) -> Reply {
         "config" => config::get(app).await,
         "failsafe" => failsafe::get(app),
         "raft" => raft::get(app).await,
+        "check" => with_host(app, |host| check::cluster(app, host)).await,
+        "diagnostics" => with_host(app, |host| check::diagnostics(app, host)).await,
+        "ui" => with_host(app, |host| ui::get(app, host, uri.path())).await,
         _ => health::with_body(app, uri).await,
     }
 }
 
+async fn with_host<'a, F: Future<Output = Reply>>(app: &'a App, route: impl FnOnce(&'a Host) -> F) -> Reply {
+    match &app.host {
+        Some(host) => route(host).await,
+        None => Reply::text(StatusCode::NOT_FOUND, "this server is not part of an agent"),
+    }
+}
+
 /// Every request that changes something, by its method and the first element of its path. All of them are subject to access control.
-pub(super) const ACTIONS: [(&str, &str, Action); 12] = [
+pub(super) const ACTIONS: [(&str, &str, Action); 13] = [
     ("PATCH", "config", Action::PatchConfig),
     ("PUT", "config", Action::PutConfig),
     ("POST", "reload", Action::Reload),
@@ -96,6 +110,7 @@ pub(super) const ACTIONS: [(&str, &str, Action); 12] = [
     ("POST", "failsafe", Action::Failsafe),
     ("POST", "router", Action::Router),
     ("POST", "sigterm", Action::Sigterm),
+    ("POST", "upgrade", Action::Upgrade),
 ];
 
 /// A modifying request.
@@ -113,6 +128,7 @@ pub(super) enum Action {
     Failsafe,
     Router,
     Sigterm,
+    Upgrade,
 }
 
 impl Action {
@@ -141,6 +157,7 @@ impl Action {
             Self::DeleteSwitchover => switchover::delete(app).await,
             Self::Failsafe => failsafe::post(app, headers, body).await,
             Self::Router => router::post(app, headers, body).await,
+            Self::Upgrade => upgrade::post(app).await,
             // Patroni obeys only in tests on Windows.
             Self::Sigterm => Reply::text(StatusCode::ACCEPTED, "shutdown scheduled"),
         }

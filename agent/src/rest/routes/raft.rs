@@ -1,6 +1,7 @@
 //! `GET /raft`: the status of this agent's embedded Raft node.
 
 use http::StatusCode;
+use serde_json::{Value, json};
 
 use crate::rest::app::App;
 use crate::rest::reply::Reply;
@@ -10,13 +11,21 @@ use crate::rest::reply::Reply;
 const ANSWER: std::time::Duration = std::time::Duration::from_secs(1);
 
 pub(super) async fn get(app: &App) -> Reply {
-    match &app.raft {
+    match status(app).await {
         None => Reply::text(StatusCode::NOT_FOUND, "this agent is not a node of the embedded store (raft)"),
+        Some(Ok(status)) => Reply::json(StatusCode::OK, &status),
+        Some(Err(problem)) => Reply::json(StatusCode::SERVICE_UNAVAILABLE, &json!({ "problem": problem })),
+    }
+}
+
+/// The status of the node, if there is one.
+pub(super) async fn status(app: &App) -> Option<Result<Value, String>> {
+    match &app.raft {
+        None => None,
         #[cfg(feature = "raft")]
-        Some(node) => match node.status(dcs_core::Deadline::after(ANSWER)).await {
-            Ok(status) => Reply::json(StatusCode::OK, &crate::format::raft_json::status_json(&status)),
-            Err(problem) => Reply::json(StatusCode::SERVICE_UNAVAILABLE, &serde_json::json!({ "problem": problem })),
-        },
+        Some(node) => {
+            Some(node.status(dcs_core::Deadline::after(ANSWER)).await.map(|status| crate::format::raft_json::status_json(&status)))
+        }
         #[cfg(not(feature = "raft"))]
         Some(node) => match *node {},
     }

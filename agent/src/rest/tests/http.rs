@@ -121,7 +121,7 @@ fn with_password() -> RestApiSettings {
 }
 
 /// What can be read, by the first element of the path.
-const READABLE: [&str; 14] = [
+const READABLE: [&str; 17] = [
     "",
     "primary",
     "replica",
@@ -135,6 +135,9 @@ const READABLE: [&str; 14] = [
     "liveness",
     "readiness",
     "raft",
+    "check",
+    "diagnostics",
+    "ui",
     "nosuch",
 ];
 

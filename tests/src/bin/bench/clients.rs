@@ -10,6 +10,7 @@ use anyhow::{Result, ensure};
 use futures::future::try_join_all;
 use serde_json::json;
 use tests::cluster::Builder;
+use tests::pgbench::{self, Load};
 use tests::poll::{self, PATIENCE};
 use tests::pooler::Pooler;
 use tests::{Agent, Cluster, Node};
@@ -18,7 +19,6 @@ use tokio_postgres::Client;
 
 use crate::floor::{self, Servers};
 use crate::measure::{self, Plan};
-use crate::pgbench::{self, Load};
 use crate::table;
 
 const POOLERS: u8 = 2;

@@ -10,13 +10,12 @@ use tests::cluster::Builder;
 use tests::poll::{self, PATIENCE};
 use tests::postgres::{self, SUPERUSER};
 use tests::process::Program;
-use tests::{Agent, Cluster, Node, checker};
+use tests::{Agent, Cluster, Node, checker, pgbench};
 use tokio::process::Child;
 use tokio::time::{Instant, timeout};
 use tokio_postgres::config::TargetSessionAttrs;
 
 use crate::measure::{self, median};
-use crate::pgbench;
 
 /// The pause between two probes of a step that is timed.
 const TIGHT: Duration = Duration::from_millis(2);

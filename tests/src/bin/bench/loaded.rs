@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use tests::pgbench::{self, Load};
 use tests::{Agent, Cluster, Loss, Node};
 use tokio::time::sleep;
 
 use crate::floor::{Servers, Switchover};
 use crate::measure::{self, Plan};
-use crate::pgbench::{self, Load};
 use crate::table;
 
 const CLIENTS: usize = 8;

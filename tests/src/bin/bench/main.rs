@@ -13,7 +13,6 @@ mod load;
 mod loaded;
 mod measure;
 mod overload;
-mod pgbench;
 mod requests;
 mod store;
 mod table;

@@ -13,10 +13,10 @@ use tests::checker::Pace;
 use tests::cluster::Builder;
 use tests::poll::{self, PATIENCE};
 use tests::settings::Times;
-use tests::{Agent, Cluster, Loss, Node, StoreKind, postgres, process};
+use tests::{Agent, Cluster, Loss, Node, StoreKind, pgbench, postgres, process};
 use tokio::time::{Instant, sleep};
 
-use crate::{load, pgbench, store};
+use crate::{load, store};
 
 /// How much is measured.
 #[derive(Clone, Copy, Debug)]

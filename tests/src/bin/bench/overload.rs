@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use tests::settings::Times;
-use tests::{Agent, Cluster, StoreKind};
+use tests::{Agent, Cluster, StoreKind, pgbench};
 
 use crate::incidents::FAST;
-use crate::{measure, pgbench};
+use crate::measure;
 
 /// The disk hog writes so many MiB between two calls of fsync, over and over in a file of [`FILE_MIB`].
 const BURST_MIB: u64 = 64;

@@ -2,6 +2,7 @@
 //! either cluster. `make interop` runs all of it.
 
 mod callbacks;
+mod check;
 mod failsafe;
 mod files;
 mod log;

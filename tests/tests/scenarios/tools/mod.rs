@@ -2,6 +2,7 @@
 //! addresses, users and directories are exchanged.
 
 mod address;
+mod maintenance;
 mod openapi;
 mod prometheus;
 mod router;

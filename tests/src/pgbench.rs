@@ -9,34 +9,35 @@ use anyhow::{Context, Result, bail, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
-use tests::poll::{self, PATIENCE};
-use tests::process::{self, Program};
-use tests::{Cluster, Node, postgres};
 use tokio::process::Child;
 use tokio::time::timeout;
 
+use crate::poll::{self, PATIENCE};
+use crate::process::{self, Program};
+use crate::{Cluster, Node, postgres};
+
 /// The dynamic configuration for this scale: the tables fit in the buffers, and no checkpoint cleans them before a switchover does.
-pub(crate) fn settings(scale: u32) -> Value {
+pub fn settings(scale: u32) -> Value {
     let parameters = json!({"shared_buffers": format!("{}MB", 128 + 16 * scale), "max_wal_size": "4GB", "wal_keep_size": "512MB"});
     // At this rate of writes a healthy standby can be more than the default of 1 MB behind.
     json!({"maximum_lag_on_failover": 1 << 30, "postgresql": {"parameters": parameters}})
 }
 
 /// pgbench with these arguments, against the server at `address`.
-pub(crate) fn program(cluster: &Cluster, address: SocketAddr, arguments: &[&str]) -> Result<Program> {
+pub fn program(cluster: &Cluster, address: SocketAddr, arguments: &[&str]) -> Result<Program> {
     let program = Program::new(&postgres::bin_dir()?.join("pgbench"), &cluster.sandbox().make("pgbench")?, cluster.sandbox().account());
     Ok(program.arguments(arguments).arguments([postgres::conninfo(address)]))
 }
 
 /// Creates and fills the tables.
-pub(crate) async fn initialize(cluster: &Cluster, primary: &Node, scale: u32) -> Result<()> {
+pub async fn initialize(cluster: &Cluster, primary: &Node, scale: u32) -> Result<()> {
     let pgbench = program(cluster, primary.postgres.address, &["--initialize", "--init-steps=dtGvp", &format!("--scale={scale}")])?;
     pgbench.run().await?.success().context("pgbench could not initialize")?;
     Ok(())
 }
 
 /// A running pgbench that does not retry. It is killed when this is dropped.
-pub(crate) struct Load {
+pub struct Load {
     child: Child,
     pid: Pid,
     /// One line for each transaction.
@@ -45,18 +46,18 @@ pub(crate) struct Load {
 }
 
 /// What the clients of one pgbench saw.
-pub(crate) struct Outcome {
+pub struct Outcome {
     /// When each acknowledged transaction completed, in order.
-    pub(crate) completed: Vec<SystemTime>,
+    pub completed: Vec<SystemTime>,
     /// Transactions that ended with an error.
-    pub(crate) failed: usize,
+    pub failed: usize,
     /// The output, if pgbench did not exit with status 0.
-    pub(crate) aborted: Option<String>,
+    pub aborted: Option<String>,
 }
 
 impl Load {
     /// Starts it, and waits for its first transactions.
-    pub(crate) async fn start(cluster: &Cluster, address: SocketAddr, clients: usize) -> Result<Self> {
+    pub async fn start(cluster: &Cluster, address: SocketAddr, clients: usize) -> Result<Self> {
         // `--time` installs the handler for the SIGALRM that `finish` sends. `--no-vacuum` keeps the rows of `pgbench_history`.
         let pgbench = program(cluster, address, &["--no-vacuum", "--time=86400", "--log", &format!("--client={clients}")])?;
         let output = pgbench.directory.join(format!("{address}.out"));
@@ -68,12 +69,12 @@ impl Load {
     }
 
     /// Whether pgbench is running. It exits when its last client has aborted.
-    pub(crate) fn is_running(&self) -> bool {
+    pub fn is_running(&self) -> bool {
         process::is_alive(self.pid)
     }
 
     /// Waits until more transactions have completed or pgbench has exited. The log is buffered, so this takes about a hundred.
-    pub(crate) async fn eventually_progresses(&self) -> Result<()> {
+    pub async fn eventually_progresses(&self) -> Result<()> {
         let size = || fs::metadata(&self.log).map_or(0, |log| log.len());
         let before = size();
         poll::until("pgbench completes transactions", PATIENCE, async || {
@@ -84,7 +85,7 @@ impl Load {
     }
 
     /// Lets each client finish its transaction and exit, so that the log has exactly the acknowledged transactions.
-    pub(crate) async fn finish(mut self) -> Result<Outcome> {
+    pub async fn finish(mut self) -> Result<Outcome> {
         kill(self.pid, Signal::SIGALRM)?;
         let status = timeout(PATIENCE, self.child.wait()).await.context("pgbench does not exit")??;
         let output = fs::read_to_string(&self.output)?;
@@ -115,7 +116,7 @@ fn completion(line: &str) -> Result<Option<SystemTime>> {
 
 impl Outcome {
     /// For each of the ascending `starts`, the longest time without a completed transaction that ended between it and the next.
-    pub(crate) fn holds(&self, starts: &[SystemTime]) -> Vec<Duration> {
+    pub fn holds(&self, starts: &[SystemTime]) -> Vec<Duration> {
         let mut holds = vec![Duration::ZERO; starts.len()];
         for (before, after) in self.completed.iter().zip(self.completed.iter().skip(1)) {
             if let Some(round) = starts.partition_point(|start| start < after).checked_sub(1) {

@@ -1,0 +1,298 @@
+//! Judges a survey of the cluster.
+
+use dcs_core::keys::slot_name_from_member;
+use dcs_core::model::{ClusterView, Member, MemberName};
+use ha_engine::decide::forecast::{Forecast, Prospect, forecast};
+use ha_engine::decide::journal::Rule;
+use ha_engine::settings::{GlobalConfig, SyncMode};
+use serde::Serialize;
+use serde_json::{Map, Value};
+
+use super::finding::Severity::{self, Critical, Info, Warning};
+use super::finding::{Finding, size};
+use super::survey::Survey;
+use crate::config::review;
+use crate::format::status_json::{Status, config_of};
+
+/// The oldest PostgreSQL that Quorate supports.
+const OLDEST_SERVER: u64 = 130_000;
+
+/// The result of a check.
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct Report {
+    pub(crate) scope: String,
+    pub(crate) time: String,
+    /// `ok`, or the highest severity.
+    pub(crate) status: &'static str,
+    pub(crate) leader: Option<String>,
+    pub(crate) failover: Failover,
+    /// The most severe first.
+    pub(crate) findings: Vec<Finding>,
+}
+
+/// What would happen if the leader's machine failed now.
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct Failover {
+    pub(crate) successor: Option<String>,
+    /// The longest wait for the leader lock to expire.
+    pub(crate) within_seconds: Option<u64>,
+    /// `none`, `possible` or `unknown`.
+    pub(crate) loss: &'static str,
+    /// The WAL that the successor has not received.
+    pub(crate) lag_bytes: Option<u64>,
+    pub(crate) summary: String,
+}
+
+impl Failover {
+    fn none(summary: &str) -> Self {
+        Self { successor: None, within_seconds: None, loss: "unknown", lag_bytes: None, summary: summary.to_owned() }
+    }
+}
+
+impl Report {
+    /// The highest severity.
+    pub(crate) fn severity(&self) -> Severity {
+        self.findings.iter().map(|finding| finding.severity).max().unwrap_or(Info)
+    }
+}
+
+/// Judges `survey`. `extra` are the caller's own findings.
+pub(crate) fn assess(survey: &Survey, extra: Vec<Finding>, now: jiff::Timestamp) -> Report {
+    let mut findings = extra;
+    findings.extend(survey.statuses.0.iter().flat_map(|(name, status)| member(survey, name, status)));
+    // A member that is down has one finding, not one from each of its peers.
+    let is_up = |peer: &String| survey.statuses.of(&peer.as_str().into()).is_some_and(|status| Status(status).is_running());
+    let probed = survey.diagnostics.iter().flat_map(|diagnostics| &diagnostics.findings);
+    findings.extend(probed.filter(|finding| finding.peer.as_ref().is_none_or(is_up)).cloned());
+    let failover = match &survey.view {
+        Ok(view) => {
+            let cfg = config_of(view);
+            let election = forecast(view, &cfg, &survey.scope, &survey.statuses.answers());
+            Cluster { survey, view, cfg, election }.assess(&mut findings)
+        }
+        Err(error) => {
+            findings.push(Critical.finding(
+                "store.unreachable",
+                error,
+                "restore a majority of the store's servers, or correct its address",
+            ));
+            Failover::none("The store does not respond, so no member could take over.")
+        }
+    };
+    findings.sort_by(|one, other| other.severity.cmp(&one.severity).then_with(|| one.member.cmp(&other.member)));
+    let leader = survey.view.as_ref().ok().and_then(ClusterView::leader_name).map(ToString::to_string);
+    let mut report = Report { scope: survey.scope.clone(), time: format!("{now:.3}"), status: "ok", leader, failover, findings };
+    if report.severity() > Info {
+        report.status = report.severity().as_str();
+    }
+    report
+}
+
+/// What a member's own status shows.
+fn member(survey: &Survey, name: &MemberName, status: &Result<Value, String>) -> Vec<Finding> {
+    let leads = survey.view.as_ref().is_ok_and(|view| view.leader_name() == Some(name));
+    let outage = if leads { Critical } else { Warning };
+    let status = match status {
+        Ok(status) => Status(status),
+        Err(error) => {
+            let cause = format!("its agent does not respond: {error}");
+            return vec![outage.finding("member.unreachable", cause, "start its agent, or check the network").on(name.as_str())];
+        }
+    };
+    let why = format!("run `quoratectl why --member {name}` and read its log");
+    let mut found = Vec::new();
+    if !status.is_running() {
+        found.push(outage.finding("member.down", format!("its PostgreSQL is in the state `{}`", status.state()), why));
+    } else if let Some((level, evidence)) = status.illness() {
+        let severity = if level == "failed" { outage } else { Warning };
+        found.push(severity.finding("member.unhealthy", format!("its PostgreSQL is {level}: {evidence}"), why));
+    }
+    if status.flag("pending_restart") {
+        let parameters: Vec<&str> = status.pending().map(|(name, ..)| name).collect();
+        let cause = format!("changed parameters wait for a restart: {}", parameters.join(", "));
+        found.push(Warning.finding("restart.pending", cause, format!("run `quoratectl restart {} --rolling --pending`", survey.scope)));
+    }
+    if status.flag("failsafe_mode_is_active") {
+        found.push(Critical.finding("failsafe.active", "the leader runs without the store", "restore the leader's access to the store"));
+    }
+    if !survey.diagnostics.iter().any(|diagnostics| name == diagnostics.name.as_str()) {
+        found.extend(unprobed(status));
+    }
+    found.into_iter().map(|finding| finding.on(name.as_str())).collect()
+}
+
+/// The findings for a member that sent no diagnostics.
+fn unprobed(status: Status<'_>) -> Vec<Finding> {
+    const UNCHECKED: &str = "so its logins, disks, slots, certificates and fencing were not checked";
+    if status.0.get("quorate").is_some() {
+        let cause = format!("its agent sent no diagnostics, {UNCHECKED}");
+        return vec![Warning.finding("member.unchecked", cause, "upgrade its agent, or run the check again")];
+    }
+    let cause = format!("it runs Patroni {}, {UNCHECKED}", status.0["patroni"]["version"].as_str().unwrap_or("of an unknown version"));
+    let fix = "before a move to Quorate, run `quorate --validate-config -i` on its configuration file";
+    let old = status.server_version().filter(|version| *version < OLDEST_SERVER).map(|version| {
+        let cause = format!("Quorate does not support its PostgreSQL {}", version / 10_000);
+        Info.finding("migration.blocked", cause, format!("upgrade to PostgreSQL {} or later first", OLDEST_SERVER / 10_000))
+    });
+    old.into_iter().chain([Info.finding("member.patroni", cause, fix)]).collect()
+}
+
+/// A survey whose store responded.
+struct Cluster<'a> {
+    survey: &'a Survey,
+    view: &'a ClusterView,
+    cfg: GlobalConfig,
+    election: Forecast,
+}
+
+impl Cluster<'_> {
+    fn assess(&self, findings: &mut Vec<Finding>) -> Failover {
+        findings.extend(self.keys());
+        findings.extend(self.missing_members());
+        findings.extend(self.view.members.iter().filter_map(|member| self.replication(member)));
+        let Some(leader) = self.view.leader_name() else {
+            findings.push(Critical.finding("leader.none", "no member holds the leader lock", "run `quoratectl why` to see each reason"));
+            return Failover::none("The cluster has no leader.");
+        };
+        if self.cfg.pause {
+            findings.push(Critical.finding("cluster.paused", "maintenance mode turns automatic failover off", "run `quoratectl resume`"));
+            return Failover::none(&format!("If {leader} failed now, no member would take over: the cluster is in maintenance mode."));
+        }
+        findings.extend(self.excluded());
+        findings.extend(self.synchronous_standbys());
+        let quorum = self.quorum(leader);
+        let store_survives = quorum.as_ref().is_none_or(|finding| finding.severity < Critical);
+        findings.extend(quorum);
+        if self.election.eligible() == 0 {
+            let fix = "correct the findings about the standbys, or add a standby";
+            findings.push(Critical.finding("failover.none", "no member could win an election", fix));
+            return Failover::none(&format!("If {leader} failed now, no member would take over."));
+        }
+        findings.extend(self.fencing(leader));
+        match store_survives {
+            true => self.failover(leader),
+            false => {
+                Failover::none(&format!("If the machine of {leader} failed now, no member would take over: the store would stop too."))
+            }
+        }
+    }
+
+    fn status(&self, member: &MemberName) -> Option<Status<'_>> {
+        self.survey.statuses.of(member).map(Status).filter(|status| status.is_running())
+    }
+
+    fn failover(&self, leader: &MemberName) -> Failover {
+        let winners: Vec<&str> = self.election.winners().map(MemberName::as_str).collect();
+        let successor = self.election.winners().next();
+        let received = |member| self.status(member).map(Status::received);
+        let lag_bytes = received(leader).zip(successor.and_then(received)).map(|(end, received)| end.saturating_sub(received));
+        let waits = !self.survey.diagnostics.iter().flat_map(|node| &node.findings).any(|finding| finding.code == "sync.local_commit");
+        let (loss, effect) = match lag_bytes {
+            _ if self.election.synchronous && waits => ("none", "No synchronous commit would be lost.".to_owned()),
+            Some(0) => ("possible", "It has all WAL now, but commits do not wait for it.".to_owned()),
+            Some(bytes) => ("possible", format!("The commits in the last {} of WAL would be lost.", size(bytes))),
+            None => ("unknown", "The loss is unknown, because the leader does not report its position.".to_owned()),
+        };
+        let (names, seconds) = (winners.join(" or "), self.cfg.ttl.as_secs());
+        let summary = format!("If {leader} failed now, {names} would take over within {seconds} s. {effect}");
+        Failover { successor: successor.map(ToString::to_string), within_seconds: Some(seconds), loss, lag_bytes, summary }
+    }
+
+    /// The dynamic configuration and the other keys.
+    fn keys(&self) -> Vec<Finding> {
+        let empty = Map::new();
+        let document = self.view.config.as_ref().and_then(|config| config.data.as_ref()).unwrap_or(&empty);
+        let mistake =
+            |mistake: review::Mistake| Warning.finding("config.invalid", mistake.text, "correct it with `quoratectl edit-config`");
+        let damages = self.view.damages.iter().map(|damage| {
+            let cause = format!("the key `{}` is damaged: {}", damage.key, damage.problem);
+            Warning.finding("store.damaged", cause, "delete the key from the store, and the leader writes it again")
+        });
+        review::mistakes(document).into_iter().map(mistake).chain(damages).collect()
+    }
+
+    /// A dead member has no key, but `/status` lists it for `member_slots_ttl`.
+    fn missing_members(&self) -> impl Iterator<Item = Finding> {
+        let is_member = |slot: &String| self.view.members.iter().any(|member| slot_name_from_member(member.name.as_str()) == *slot);
+        self.view.status.retain_slots.iter().filter(move |slot| !is_member(slot)).map(|slot| {
+            let fix = "start its agent; if you removed it, this finding ends after `member_slots_ttl`";
+            Warning.finding("member.missing", "it has left the cluster, and its slot still keeps WAL", fix).on(slot)
+        })
+    }
+
+    fn replication(&self, member: &Member) -> Option<Finding> {
+        let name = &member.name;
+        let status = self.status(name).filter(|_| self.view.leader_name() != Some(name))?;
+        // The published position is older than the response, so a standby that keeps up is never behind it.
+        let lag = self.view.status.last_lsn.0.saturating_sub(status.replayed());
+        let finding = if status.is_primary() {
+            Critical.finding("leader.split", "it accepts writes without the leader lock", "stop it, unless it is the intended primary")
+        } else if self.view.is_unlocked() {
+            return None;
+        } else if !status.is_streaming() && !member.record.tags.nostream() {
+            Warning.finding("replication.stopped", "it does not stream WAL", "see its PostgreSQL log for the WAL receiver's error")
+        } else if status.replayed() > 0 && i64::try_from(lag).unwrap_or(i64::MAX) > self.cfg.maximum_lag_on_failover {
+            let cause = format!("its replay is {} behind, more than `maximum_lag_on_failover`", size(lag));
+            // Delayed standbys have this tag.
+            let severity = if member.record.tags.nofailover() { Info } else { Warning };
+            severity.finding("replication.lag", cause, "check its disk, the network, and queries that block replay")
+        } else {
+            return None;
+        };
+        Some(finding.on(name.as_str()))
+    }
+
+    /// The running standbys that would stay out of the election.
+    fn excluded(&self) -> impl Iterator<Item = Finding> {
+        self.election.standbys.iter().filter_map(|(name, prospect)| {
+            let Prospect::Excluded { rule, reason } = prospect else { return None };
+            let tags = &self.view.member(name)?.record.tags;
+            let is_intended = tags.nofailover() || *rule == Some(Rule::RaceNotSynchronous);
+            // Listing these on every sound cluster would be noise.
+            if self.status(name)?.is_primary() || (is_intended && self.election.eligible() > 0) {
+                return None;
+            }
+            let fix = match rule {
+                Some(Rule::RaceLag) => "let it catch up, or raise `maximum_lag_on_failover`",
+                Some(Rule::RaceNoFailover) if is_intended => "remove the tag if it should be able to lead",
+                Some(Rule::RaceNotSynchronous) => "let it stream without the tag `nosync` until the leader lists it",
+                Some(Rule::RaceNoQuorum) => "start the other standbys",
+                _ => "read its agent's log",
+            };
+            let severity = if is_intended { Info } else { Warning };
+            Some(severity.finding("failover.excluded", format!("it could not take over: {reason}"), fix).on(name.as_str()))
+        })
+    }
+
+    fn synchronous_standbys(&self) -> Option<Finding> {
+        let (listed, wanted) = (self.view.sync.record.standbys.len(), self.cfg.synchronous_node_count as usize);
+        (self.cfg.synchronous_mode != SyncMode::Off && self.cfg.standby_cluster.is_none() && listed < wanted).then(|| {
+            let cause = format!("`/sync` lists {listed} of {wanted} synchronous standbys");
+            Warning.finding("sync.degraded", cause, "start more standbys, or lower `synchronous_node_count`")
+        })
+    }
+
+    /// Whether the embedded store keeps its majority without the leader's machine.
+    fn quorum(&self, leader: &MemberName) -> Option<Finding> {
+        let nodes = || self.survey.diagnostics.iter().filter_map(|node| Some((&node.name, node.raft.as_ref()?)));
+        let (_, voters) = nodes().min_by_key(|(_, voters)| (!voters.leads, voters.unreachable.len()))?;
+        let lost = nodes().any(|(name, voters)| leader == name.as_str() && voters.votes);
+        let left = voters.total.saturating_sub(voters.unreachable.len() + usize::from(lost));
+        let severity = if left <= voters.total / 2 { Critical } else { Warning };
+        let (total, unreachable) = (voters.total, voters.unreachable.join(", "));
+        let (cause, fix) = match severity {
+            _ if !unreachable.is_empty() => (format!("of {total} Raft voters, these do not respond: {unreachable}"), "start them"),
+            Critical => (format!("a Raft cluster of {total} cannot lose a voter"), "add a node or a witness (`quorate raft-controller`)"),
+            _ => return None,
+        };
+        Some(severity.finding("store.quorum", cause, fix))
+    }
+
+    fn fencing(&self, leader: &MemberName) -> Option<Finding> {
+        let node = self.survey.diagnostics.iter().find(|node| leader == node.name.as_str())?;
+        (!node.fenced && self.status(leader)?.is_primary()).then(|| {
+            let cause = "nothing would stop its primary if its agent hung, which would cause a split brain";
+            Warning.finding("fencing.none", cause, "set `quorate.lease_guard: automatic`, or configure a watchdog").on(leader.as_str())
+        })
+    }
+}

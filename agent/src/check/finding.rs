@@ -1,0 +1,90 @@
+//! The results of a check, as they are sent and printed.
+
+use ha_engine::ports::Fencing;
+use serde::{Deserialize, Serialize};
+
+/// How much a finding matters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Severity {
+    /// It does not affect the exit status.
+    Info,
+    /// A failover would work, but something needs attention.
+    Warning,
+    /// A failover would fail or leave the cluster impaired, or the cluster is failing now.
+    Critical,
+}
+
+impl Severity {
+    pub(crate) const fn as_str(self) -> &'static str {
+        match self {
+            Self::Info => "info",
+            Self::Warning => "warning",
+            Self::Critical => "critical",
+        }
+    }
+
+    /// A finding about the whole cluster.
+    pub(crate) fn finding(self, code: &str, cause: impl Into<String>, fix: impl Into<String>) -> Finding {
+        Finding { severity: self, code: code.to_owned(), member: None, peer: None, cause: cause.into(), fix: fix.into() }
+    }
+}
+
+/// One problem and its remedy.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Finding {
+    pub(crate) severity: Severity,
+    /// A stable name for scripts.
+    pub(crate) code: String,
+    pub(crate) member: Option<String>,
+    /// The member that `member` could not use.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) peer: Option<String>,
+    pub(crate) cause: String,
+    pub(crate) fix: String,
+}
+
+impl Finding {
+    pub(super) fn on(self, member: &str) -> Self {
+        Self { member: Some(member.to_owned()), ..self }
+    }
+
+    pub(super) fn towards(self, peer: &str) -> Self {
+        Self { peer: Some(peer.to_owned()), ..self }
+    }
+}
+
+/// The body of `GET /diagnostics`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Diagnostics {
+    pub(super) name: String,
+    pub(super) time: String,
+    pub(super) findings: Vec<Finding>,
+    /// Whether a lease guard or a watchdog is armed.
+    pub(super) fenced: bool,
+    /// Absent unless the agent is a node of the embedded store.
+    pub(super) raft: Option<Voters>,
+}
+
+pub(super) fn is_fenced(fencing: Fencing) -> bool {
+    fencing.lease_guard || fencing.watchdog
+}
+
+/// The voters of the embedded store, as one of its nodes sees them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Voters {
+    /// Whether that node leads the store.
+    pub(super) leads: bool,
+    /// Whether that node votes.
+    pub(super) votes: bool,
+    pub(super) total: usize,
+    /// The addresses of the voters that do not respond.
+    pub(super) unreachable: Vec<String>,
+}
+
+/// `bytes` in the largest unit that leaves at least 10.
+pub(super) fn size(bytes: u64) -> String {
+    let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
+    let (shift, unit) = units.into_iter().find(|(shift, _)| bytes >> shift >= 10).unwrap_or((0, "bytes"));
+    format!("{} {unit}", bytes >> shift)
+}

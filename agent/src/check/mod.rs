@@ -1,0 +1,21 @@
+//! Checks whether a cluster would survive the loss of its primary. `quoratectl check` and `GET /check` share this code.
+//!
+//! ```text
+//!   each agent:  probes ─► node ─► Diagnostics (GET /diagnostics) ─┐
+//!   the caller:  the store's view, GET /patroni of each member ────┴─► survey ─► cluster ─► Report
+//! ```
+//!
+//! `probes` and `survey` only observe. `node` and `cluster` are pure functions.
+
+mod cluster;
+mod finding;
+mod node;
+mod probes;
+mod survey;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use self::cluster::{Report, assess};
+pub(crate) use self::finding::Severity;
+pub(crate) use self::probes::diagnose;
+pub(crate) use self::survey::{Reply, Responses, Survey, statuses};

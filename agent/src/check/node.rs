@@ -1,0 +1,170 @@
+//! Judges the probes of one node.
+
+use std::ops::Range;
+use std::path::PathBuf;
+
+use ha_engine::Snapshot;
+use ha_engine::ports::Diagnosis;
+use ha_engine::settings::SyncMode;
+
+use super::finding::Severity::{Critical, Info, Warning};
+use super::finding::{Finding, size};
+
+const DAY: i64 = 24 * 60 * 60;
+
+/// What an agent has observed.
+pub(super) struct Node<'a> {
+    pub(super) snapshot: &'a Snapshot,
+    pub(super) is_leader: bool,
+    /// Whether PostgreSQL should accept connections.
+    pub(super) is_running: bool,
+    pub(super) diagnosis: Diagnosis,
+    pub(super) peer_faults: Vec<(String, PeerFault)>,
+    pub(super) alarms: Vec<String>,
+    pub(super) can_rewind: bool,
+    pub(super) certificates: Vec<Certificate>,
+    /// Seconds since the epoch.
+    pub(super) now: i64,
+}
+
+/// Why a call to another agent failed.
+pub(super) enum PeerFault {
+    Unreachable(String),
+    /// Its access rules reject failsafe requests.
+    Denied(String),
+}
+
+pub(super) struct Certificate {
+    pub(super) path: PathBuf,
+    /// In seconds since the epoch.
+    pub(super) validity: Result<Range<i64>, String>,
+}
+
+pub(super) fn findings(node: &Node<'_>) -> Vec<Finding> {
+    let mut found = connections(node);
+    found.extend(store(node));
+    found.extend(rewind(node));
+    found.extend(server(node));
+    found.extend(node.diagnosis.volumes.iter().filter_map(|volume| disk(&volume.path, volume.used, volume.available)));
+    found.extend(node.certificates.iter().filter_map(|file| certificate(file, node.now)));
+    found
+}
+
+fn connections(node: &Node<'_>) -> Vec<Finding> {
+    let replication = node.diagnosis.replication_logins.iter().map(|(peer, error)| {
+        let fix = format!("check `pg_hba` and `max_wal_senders` on {peer}, and `postgresql.authentication.replication` here");
+        Critical.finding("login.replication", format!("it could not stream from {peer} after a failover: {error}"), fix).towards(peer)
+    });
+    let rewind = node.diagnosis.rewind_logins.iter().map(|(peer, error)| {
+        let fix = format!("check `pg_hba` and the rewind user's grants on {peer}, and `postgresql.authentication.rewind` here");
+        Warning.finding("login.rewind", format!("it could not rewind from {peer} after a failover: {error}"), fix).towards(peer)
+    });
+    let rest = node.peer_faults.iter().map(|(peer, fault)| match fault {
+        PeerFault::Unreachable(error) => {
+            let fix = format!("check the firewall, `restapi.connect_address` on {peer}, and the certificates in `ctl` here");
+            Critical.finding("peer.unreachable", format!("it could not poll {peer} in an election: {error}"), fix).towards(peer)
+        }
+        PeerFault::Denied(response) => {
+            let fix = format!("add this node to `restapi.allowlist` on {peer}, and give `ctl` here its credentials");
+            Warning.finding("peer.denied", format!("{peer} would reject its failsafe requests: {response}"), fix).towards(peer)
+        }
+    });
+    replication.chain(rewind).chain(rest).collect()
+}
+
+fn store(node: &Node<'_>) -> Vec<Finding> {
+    let Snapshot { view, timings, settings, .. } = node.snapshot;
+    let alarm = |alarm| {
+        let fix = "free space on the store's servers; for etcd, compact and defragment, then run `etcdctl alarm disarm`";
+        Critical.finding("store.alarm", format!("the store reports: {alarm}"), fix)
+    };
+    let mut found: Vec<Finding> = node.alarms.iter().map(alarm).collect();
+    if view.is_none() {
+        found.push(Critical.finding("store.unreachable", "its last read of the store failed", "see the agent's log for the store's error"));
+    }
+    // A renewal that took all of `retry_timeout` would still leave this much.
+    let least = settings.global.retry_timeout / 2;
+    for (severity, which, margin) in [(Warning, "its last", timings.lease_margin()), (Info, "an earlier", timings.lowest_lease_margin())] {
+        if let Some(margin) = margin.filter(|margin| node.is_leader && *margin < least) {
+            let cause = format!("{which} lock renewal came {:.1} s before the primary would have been stopped", margin.as_secs_f64());
+            found.push(severity.finding("lease.margin", cause, "check the store's latency and this machine's load, or raise `ttl`"));
+            break;
+        }
+    }
+    found
+}
+
+fn rewind(node: &Node<'_>) -> Option<Finding> {
+    let postgresql = &node.snapshot.settings.postgresql;
+    let (cause, fix) = match (postgresql.use_pg_rewind, node.can_rewind) {
+        (false, _) if postgresql.remove_data_directory_on_diverged_timelines => return None,
+        (false, _) => {
+            ("`use_pg_rewind` is off, so it could not rejoin after losing the primary role", "set `postgresql.use_pg_rewind: true`")
+        }
+        (true, false) if node.is_running => (
+            "pg_rewind is missing, or the data has neither `wal_log_hints` nor checksums",
+            "install pg_rewind in `bin_dir`, or set `wal_log_hints: on` and restart",
+        ),
+        (true, _) => return None,
+    };
+    Some(Warning.finding("rewind.unavailable", cause, fix))
+}
+
+fn server(node: &Node<'_>) -> Vec<Finding> {
+    let Diagnosis { hoarding_slots, lost_slots, unarchived, local_commit, query_error, .. } = &node.diagnosis;
+    let hoarding = hoarding_slots.iter().map(|(slot, bytes)| {
+        let cause = format!("the slot {slot} has no consumer and keeps {} of WAL", size(*bytes));
+        Warning.finding("slot.retaining", cause, "start its consumer, drop the slot, or set `max_slot_wal_keep_size`")
+    });
+    let lost = lost_slots.iter().map(|slot| {
+        Warning.finding(
+            "slot.lost",
+            format!("the WAL that the slot {slot} needs was removed"),
+            "drop the slot and reinitialize its consumer",
+        )
+    });
+    let archiver = unarchived.iter().map(|file| {
+        Warning.finding(
+            "archiver.failing",
+            format!("the archiver fails on {file}, so WAL accumulates"),
+            "see PostgreSQL's log for the error",
+        )
+    });
+    let commit = local_commit.iter().filter(|_| node.snapshot.settings.global.synchronous_mode != SyncMode::Off).map(|value| {
+        let cause = format!("`synchronous_commit` is {value}, so commits do not wait for a standby by default");
+        Warning.finding("sync.local_commit", cause, "set `synchronous_commit: on`")
+    });
+    let query = query_error.iter().filter(|_| node.is_running).map(|error| {
+        let fix = "check `max_connections` and `postgresql.authentication.superuser`";
+        Warning.finding("login.local", format!("the agent cannot open a new session on its server: {error}"), fix)
+    });
+    hoarding.chain(lost).chain(archiver).chain(commit).chain(query).collect()
+}
+
+pub(super) fn disk(path: &std::path::Path, used: u64, available: u64) -> Option<Finding> {
+    let percent = (u128::from(available) * 100).checked_div(u128::from(used) + u128::from(available))?;
+    let severity = match percent {
+        0..3 => Critical,
+        3..10 => Warning,
+        _ => return None,
+    };
+    let cause = format!("the volume of {} has {} available ({percent}%)", path.display(), size(available));
+    Some(severity.finding("disk.low", cause, "free some space or enlarge the volume"))
+}
+
+pub(super) fn certificate(Certificate { path, validity }: &Certificate, now: i64) -> Option<Finding> {
+    let validity = match validity {
+        Ok(validity) => validity,
+        Err(error) => return Some(Warning.finding("certificate.unreadable", error, "restore the file, which the next start needs")),
+    };
+    let left = validity.end.saturating_sub(now);
+    // A short-lived certificate is normally renewed after two thirds of its life.
+    let notice = (validity.end.saturating_sub(validity.start) / 4).min(30 * DAY);
+    let (severity, when) = match left {
+        ..=0 => (Critical, "expired"),
+        _ if left < notice => (Warning, "expires"),
+        _ => return None,
+    };
+    let end = jiff::Timestamp::from_second(validity.end).ok()?;
+    Some(severity.finding("certificate.expiry", format!("the certificate in {} {when} at {end}", path.display()), "renew it and reload"))
+}

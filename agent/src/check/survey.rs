@@ -1,0 +1,79 @@
+//! Collects the members' responses.
+
+use std::time::Duration;
+
+use dcs_core::model::{ClusterView, MemberName};
+use futures::future::join_all;
+use ha_engine::decide::observation::{PeerAnswer, PeerTarget};
+use serde_json::Value;
+
+use super::finding::Diagnostics;
+use crate::client::http::endpoint_url;
+use crate::client::peers::read_status;
+
+/// The timeout of `GET /patroni`, as in an election.
+const STATUS: Duration = Duration::from_secs(2);
+/// The timeout of `GET /diagnostics`, which is longer than that of its probes.
+const DIAGNOSTICS: Duration = Duration::from_secs(4);
+
+/// The status code and body of a response, or why there was none.
+pub(crate) type Reply = Result<(u16, String), String>;
+
+/// Each member's `GET /patroni`, or why there is none.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Responses(pub(crate) Vec<(MemberName, Result<Value, String>)>);
+
+impl Responses {
+    pub(crate) fn of(&self, member: &MemberName) -> Option<&Value> {
+        self.0.iter().find(|(name, _)| name == member)?.1.as_ref().ok()
+    }
+
+    /// The responses as an election would read them.
+    pub(crate) fn answers(&self) -> Vec<(MemberName, PeerAnswer)> {
+        let answer = |status: &Result<Value, String>| status.as_ref().ok().and_then(read_status);
+        self.0.iter().map(|(name, status)| (name.clone(), answer(status).map_or(PeerAnswer::Unreachable, PeerAnswer::Status))).collect()
+    }
+}
+
+/// Polls `members` concurrently. `get` fetches a URL.
+pub(crate) async fn statuses<F: Future<Output = Reply>>(members: &[PeerTarget], get: impl Fn(String) -> F) -> Responses {
+    let polls = members.iter().map(|member| {
+        let request = fetch(get(member.api_url.clone()), STATUS);
+        async move { (member.name.clone(), request.await) }
+    });
+    Responses(join_all(polls).await)
+}
+
+async fn fetch(request: impl Future<Output = Reply>, limit: Duration) -> Result<Value, String> {
+    let (status, body) = tokio::time::timeout(limit, request).await.map_err(|_| format!("no response within {} s", limit.as_secs()))??;
+    serde_json::from_str(&body).ok().filter(Value::is_object).ok_or_else(|| format!("status {status} without a JSON object"))
+}
+
+/// Everything that a check observes.
+#[derive(Clone, Debug)]
+pub(crate) struct Survey {
+    pub(super) scope: String,
+    /// The cluster, or why the store could not be read.
+    pub(super) view: Result<ClusterView, String>,
+    pub(super) statuses: Responses,
+    /// Those of the members that sent any.
+    pub(super) diagnostics: Vec<Diagnostics>,
+}
+
+impl Survey {
+    /// Asks the members of `view`, or the `known` ones without a view.
+    pub(crate) async fn take<F: Future<Output = Reply>>(
+        scope: &str,
+        view: Result<ClusterView, String>,
+        known: Vec<PeerTarget>,
+        get: impl Fn(String) -> F,
+    ) -> Self {
+        let members = view.as_ref().map_or(known, ha_engine::decide::forecast::targets);
+        let urls = members.iter().filter_map(|member| endpoint_url(&member.api_url, "diagnostics"));
+        let diagnostics = join_all(urls.map(|url| fetch(get(url), DIAGNOSTICS)));
+        let (statuses, diagnostics) = tokio::join!(statuses(&members, &get), diagnostics);
+        // Patroni and older agents take the path for a health check.
+        let diagnostics = diagnostics.into_iter().filter_map(|body| serde_json::from_value(body.ok()?).ok()).collect();
+        Self { scope: scope.to_owned(), view, statuses, diagnostics }
+    }
+}

@@ -1,0 +1,63 @@
+//! The thresholds and the cases that no supported server can produce. The scenarios cause the other findings on real clusters.
+
+use std::path::Path;
+
+use serde_json::json;
+
+use super::Severity::{Critical, Info, Warning};
+use super::node::{Certificate, certificate, disk};
+use super::{Survey, assess};
+use crate::ctl::testing::{DEMO, view};
+
+#[test]
+fn a_disk_is_low_below_a_tenth_of_its_usable_space() {
+    for (used, available, expected) in
+        [(90, 10, None), (91, 9, Some(Warning)), (98, 2, Some(Critical)), (0, 0, None), (u64::MAX, u64::MAX, None)]
+    {
+        assert_eq!(disk(Path::new("/d"), used, available).map(|finding| finding.severity), expected, "{used} {available}");
+    }
+}
+
+#[test]
+fn a_certificate_gets_notice_by_its_lifetime() {
+    const HOUR: i64 = 3600;
+    let cases = [(24, 7, None), (24, 5, Some(Warning)), (8760, 721, None), (8760, 719, Some(Warning)), (8760, 0, Some(Critical))];
+    for (lifetime, left, expected) in cases {
+        let file = Certificate { path: "c.pem".into(), validity: Ok(0..lifetime * HOUR) };
+        assert_eq!(certificate(&file, (lifetime - left) * HOUR).map(|finding| finding.severity), expected, "{lifetime} {left}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn patroni_members_are_judged_from_outside_and_bad_responses_are_findings() {
+    let get = async |url: String| match url.split('/').nth(2) {
+        Some("pg0:8008") => Ok((200, json!({"state": "running", "role": "primary", "xlog": {"location": 67_171_424}}).to_string())),
+        Some("pg1:8008") => {
+            let xlog = json!({"received_location": 67_171_400, "replayed_location": 67_171_400});
+            let status =
+                json!({"state": "running", "role": "replica", "replication_state": "streaming", "server_version": 120_020, "xlog": xlog});
+            Ok((200, status.to_string()))
+        }
+        _ => std::future::pending().await,
+    };
+    let report = assess(&Survey::take("demo", Ok(view(&DEMO)), Vec::new(), get).await, Vec::new(), jiff::Timestamp::UNIX_EPOCH);
+    let found: Vec<_> =
+        report.findings.iter().map(|it| (it.severity, it.code.as_str(), it.member.as_deref().unwrap_or_default())).collect();
+    let expected = [
+        (Warning, "member.unreachable", "pg2"),
+        (Info, "member.patroni", "pg0"),
+        (Info, "migration.blocked", "pg1"),
+        (Info, "member.patroni", "pg1"),
+    ];
+    assert_eq!(found, expected);
+    assert_eq!(
+        (report.failover.successor.as_deref(), report.failover.loss, report.failover.lag_bytes),
+        (Some("pg1"), "possible", Some(24))
+    );
+
+    for body in ["", "[]", "null", r#"{"state": 1, "xlog": [], "quorate": 2, "pending_restart": true, "pending_restart_reason": {"a": 1}}"#]
+    {
+        let survey = Survey::take("demo", Ok(view(&DEMO)), Vec::new(), async |_| Ok((200, body.to_owned()))).await;
+        assert_eq!(assess(&survey, Vec::new(), jiff::Timestamp::UNIX_EPOCH).status, "critical", "{body}");
+    }
+}

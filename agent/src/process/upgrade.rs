@@ -1,0 +1,157 @@
+//! Replaces the running agent by the installed binary, in the same process.
+//!
+//! To the new program this is an agent restart after a crash: it adopts PostgreSQL and the leader lock. The old lease guard stays armed until
+//! the new one takes over, so the upgrade is as safe as such a restart at any moment. The checks here only avoid an outage.
+
+use std::ffi::{CString, OsString};
+use std::os::unix::ffi::OsStringExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::Duration;
+
+use dcs_core::Deadline;
+use dcs_core::model::ServerState;
+use ha_engine::EngineHandle;
+use ha_engine::postgres::umask;
+use nix::sys::stat::Mode;
+use serde_json::{Value, json};
+use tokio::sync::Mutex;
+
+use crate::config::LocalConfig;
+use crate::telemetry::LogHandle;
+
+/// The option with which a binary checks the configuration and prints [`identity`].
+const CHECK: &str = "--upgrade-check";
+/// How long the new binary may take for that.
+const CHECK_LIMIT: Duration = Duration::from_secs(30);
+/// How long the response and the last log lines get to leave the process.
+const FLUSH: Duration = Duration::from_millis(100);
+/// The number of characters that are kept of the new binary's error.
+const LONGEST_ERROR: usize = 2000;
+
+/// Why the running agent stays.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Refusal {
+    #[error("{0}; try again later")]
+    Busy(String),
+    #[error("{} cannot take over: {reason}", program.display())]
+    Rejected { program: PathBuf, reason: String },
+}
+
+/// What the next agent must have in common with this one, and the version of this program.
+pub(crate) fn identity(local: &LocalConfig) -> Value {
+    let store = local.store().ok().map(|store| json!([store.section, store.namespace]));
+    let at = |section: &str, key: &str| local.tree().get(section).map(|section| section[key].clone());
+    let node = json!({
+        "name": local.tree().get("name"),
+        "scope": local.tree().get("scope"),
+        "store": store,
+        "postgresql.data_dir": at("postgresql", "data_dir"),
+        "restapi.listen": at("restapi", "listen"),
+    });
+    json!({"version": env!("CARGO_PKG_VERSION"), "node": node})
+}
+
+/// Upgrades this process.
+#[derive(Clone, Debug)]
+pub(crate) struct Upgrader {
+    program: PathBuf,
+    log: LogHandle,
+    /// Held during an upgrade.
+    running: Arc<Mutex<()>>,
+}
+
+impl Upgrader {
+    /// Notes where this program is installed. Call it at start, before the file is replaced. Blocks.
+    pub(crate) fn new(log: LogHandle) -> Option<Self> {
+        Some(Self { program: installed_path()?, log, running: Arc::default() })
+    }
+
+    /// Checks the installed binary, and returns its version. The process then executes it in a moment.
+    pub(crate) async fn start(&self, handle: &EngineHandle, local: &LocalConfig) -> Result<String, Refusal> {
+        let running = Arc::clone(&self.running).try_lock_owned().map_err(|_| Refusal::Busy("an upgrade is in progress".to_owned()))?;
+        let version = self.check(local).await.map_err(|reason| Refusal::Rejected { program: self.program.clone(), reason })?;
+        renew(handle).await.and_then(|()| is_idle(handle)).map_err(Refusal::Busy)?;
+        tracing::info!("upgrading the agent in place to {} (version {version})", self.program.display());
+        let (Self { program, log, .. }, handle) = (self.clone(), handle.clone());
+        tokio::spawn(async move {
+            let _running = running;
+            tokio::time::sleep(FLUSH).await;
+            if log.queue_state().waiting > 0 {
+                tokio::time::sleep(FLUSH).await;
+            }
+            let reason = is_idle(&handle).map_or_else(|busy| busy, |()| execute(&program));
+            tracing::error!("the upgrade failed, and this agent keeps running: {reason}");
+        });
+        Ok(version)
+    }
+
+    /// Has the installed binary read the configuration, and returns its version.
+    async fn check(&self, local: &LocalConfig) -> Result<String, String> {
+        let mut command = tokio::process::Command::new(&self.program);
+        command.arg(CHECK).args(std::env::args_os().skip(1)).env_remove("NOTIFY_SOCKET").stdin(Stdio::null()).kill_on_drop(true);
+        let output = tokio::time::timeout(CHECK_LIMIT, command.output()).await;
+        let output = output.map_err(|_| format!("`{CHECK}` did not finish in time"))?.map_err(|error| error.to_string())?;
+        if !output.status.success() {
+            let error: String = String::from_utf8_lossy(&output.stderr).trim().chars().take(LONGEST_ERROR).collect();
+            return Err(if error.is_empty() { output.status.to_string() } else { error });
+        }
+        let theirs: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        let version = theirs["version"].as_str().ok_or_else(|| format!("it does not support `{CHECK}`"))?;
+        let ours = identity(local);
+        match ours["node"].as_object().into_iter().flatten().find(|(key, value)| theirs["node"][key.as_str()] != **value) {
+            Some((key, _)) => Err(format!("`{key}` has changed in the configuration; undo that, or restart the agent")),
+            None => Ok(version.to_owned()),
+        }
+    }
+}
+
+/// Runs a cycle, so that the new agent starts with a full lease.
+async fn renew(handle: &EngineHandle) -> Result<(), String> {
+    let (asked, mut snapshots) = (handle.clock().now(), handle.subscribe());
+    let deadline = Deadline::after(handle.snapshot().settings.global.retry_timeout);
+    handle.wake();
+    let cycle = snapshots.wait_for(|snapshot| snapshot.view_loaded_at.is_some_and(|at| at >= asked) && snapshot.next_run > asked);
+    match deadline.bound("a cycle", async { cycle.await.is_ok() }).await {
+        Ok(true) => Ok(()),
+        _ => Err("the store does not respond".to_owned()),
+    }
+}
+
+/// Fails if a restart of the agent would interrupt or forget something.
+fn is_idle(handle: &EngineHandle) -> Result<(), String> {
+    let (snapshot, state) = (handle.snapshot(), handle.postgres().local().state);
+    let view = snapshot.view.as_ref().ok_or("the store does not respond")?;
+    let is_due = |key: &dcs_core::model::FailoverKey| !key.request.is_empty() && key.request.scheduled_at.is_none();
+    Err(match &snapshot.task {
+        Some(task) => format!("{task} is in progress"),
+        None if handle.failsafe_is_active() => "failsafe mode is active".to_owned(),
+        None if handle.routers().is_closed() => "the agent is shutting down".to_owned(),
+        None if state.is_starting() || state == ServerState::Stopping => format!("PostgreSQL is {state}"),
+        None if snapshot.scheduled_restart.is_some() => "the new agent would forget the scheduled restart".to_owned(),
+        None if view.failover.as_ref().is_some_and(is_due) || handle.routers().hold().is_some() => "the primary is moving".to_owned(),
+        None => return Ok(()),
+    })
+}
+
+/// Executes `program` with this process's arguments. Returns only with an error, and then has changed nothing.
+fn execute(program: &Path) -> String {
+    let text = |text: OsString| CString::new(text.into_vec()).unwrap_or_default();
+    let arguments: Vec<CString> = std::env::args_os().map(text).collect();
+    // The new agent takes the umask that it starts with for files outside the data directory.
+    let restricted = nix::sys::stat::umask(Mode::from_bits_truncate(umask::inherited()));
+    let Err(error) = nix::unistd::execv(&text(program.into()), &arguments);
+    nix::sys::stat::umask(restricted);
+    format!("cannot execute {}: {error}", program.display())
+}
+
+/// The path by which this program was started. It may be a symbolic link that an installation repoints.
+fn installed_path() -> Option<PathBuf> {
+    let running = std::env::current_exe().ok()?;
+    let name = PathBuf::from(std::env::args_os().next()?);
+    let search = std::env::var_os("PATH").unwrap_or_default();
+    let mut candidates = std::iter::once(name.clone()).chain(std::env::split_paths(&search).map(|directory| directory.join(&name)));
+    let found = candidates.find(|path| path.canonicalize().is_ok_and(|file| file == running));
+    found.and_then(|path| std::path::absolute(path).ok()).or(Some(running))
+}

@@ -1,0 +1,50 @@
+//! What the routes for operating a cluster need from the agent. A server that a program assembles itself has none, and lacks those routes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::Method;
+
+use super::throttle::Throttle;
+use crate::check::Reply;
+use crate::client::peers::HttpPeers;
+use crate::config::AgentSettings;
+use crate::process::upgrade::Upgrader;
+
+/// The longest request to another agent. Callers set shorter limits.
+const REQUEST: Duration = Duration::from_secs(5);
+
+#[derive(Debug)]
+pub(crate) struct Host {
+    pub(super) peers: Arc<HttpPeers>,
+    pub(super) settings: Arc<AgentSettings>,
+    /// Present if the agent is the whole process.
+    pub(super) upgrader: Option<Upgrader>,
+    pub(super) diagnostics: Throttle<Bytes>,
+    pub(super) check: Throttle<Bytes>,
+    pub(super) state: Throttle<Bytes>,
+    pub(super) events: Throttle<Bytes>,
+    pub(super) successors: Throttle<usize>,
+}
+
+impl Host {
+    pub(crate) fn new(peers: Arc<HttpPeers>, settings: Arc<AgentSettings>, upgrader: Option<Upgrader>) -> Self {
+        let seconds = Duration::from_secs;
+        Self {
+            peers,
+            settings,
+            upgrader,
+            diagnostics: Throttle::new(seconds(1)),
+            check: Throttle::new(seconds(5)),
+            state: Throttle::new(Duration::from_millis(900)),
+            events: Throttle::new(seconds(5)),
+            successors: Throttle::new(seconds(5)),
+        }
+    }
+
+    /// Fetches `url` from another agent.
+    pub(super) async fn get(&self, url: String) -> Reply {
+        self.peers.request(Method::GET, &url, REQUEST).await
+    }
+}

@@ -1,0 +1,47 @@
+//! `GET /check` and `GET /diagnostics`.
+
+use std::time::Duration;
+
+use dcs_core::Deadline;
+use ha_engine::decide::forecast::forecast;
+use http::{Method, StatusCode};
+
+use crate::check::{self, Survey};
+use crate::rest::app::App;
+use crate::rest::host::Host;
+use crate::rest::reply::{Reply, rendered};
+
+/// The timeout for reading the store.
+const STORE: Duration = Duration::from_secs(3);
+/// How long a member that is down may delay a scrape of the metrics.
+const SCRAPE: Duration = Duration::from_millis(700);
+
+pub(super) async fn diagnostics(app: &App, host: &Host) -> Reply {
+    let work = async { rendered(&check::diagnose(&app.handle, &host.peers, &host.settings.local(), app.raft.as_ref()).await) };
+    Reply::rendered_json(StatusCode::OK, host.diagnostics.get(work).await)
+}
+
+pub(super) async fn cluster(app: &App, host: &Host) -> Reply {
+    let work = async {
+        // The store's error may name its servers, and this route needs no credentials.
+        let view = app.load(Deadline::after(STORE)).await.map_err(|_| format!("{} cannot read the store", app.handle.me));
+        let (view, scope) = (view.map(std::sync::Arc::unwrap_or_clone), app.handle.snapshot().settings.scope.clone());
+        let survey = Survey::take(&scope, view, app.handle.known_members(), |url| host.get(url)).await;
+        rendered(&check::assess(&survey, Vec::new(), app.handle.clock().wall()))
+    };
+    Reply::rendered_json(StatusCode::OK, host.check.get(work).await)
+}
+
+/// How many members could take over, if this node leads. Member keys are too old to judge the lag, so the members are polled.
+pub(super) async fn eligible_successors(app: &App) -> Option<usize> {
+    let (host, snapshot) = (app.host.as_ref()?, app.handle.snapshot());
+    let view = app.handle.last_view().filter(|_| snapshot.is_leader(app.handle.clock().now()))?;
+    let work = async {
+        let mut standbys = app.handle.known_members();
+        standbys.retain(|member| member.name != app.handle.me);
+        let get = async |url: String| host.peers.request(Method::GET, &url, SCRAPE).await;
+        let answers = check::statuses(&standbys, get).await.answers();
+        forecast(&view, &snapshot.settings.global, &snapshot.settings.scope, &answers).eligible()
+    };
+    Some(host.successors.get(work).await)
+}

@@ -1,0 +1,90 @@
+//! `GET /ui`: the status page, its assets and its data.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use ha_engine::decide::observation::PeerTarget;
+use ha_engine::journal::CAPACITY;
+use http::{HeaderValue, StatusCode};
+use serde_json::{Map, Value, json};
+
+use super::{cluster, raft};
+use crate::check;
+use crate::client::http::endpoint_url;
+use crate::format::cluster_json::cluster_json;
+use crate::rest::app::App;
+use crate::rest::host::Host;
+use crate::rest::reply::{Reply, rendered};
+
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src 'self' data:; base-uri 'none'; \
+                      form-action 'none'; frame-ancestors 'none'";
+
+const SCRIPT: &str = "text/javascript; charset=utf-8";
+
+/// Each file's path, type and content.
+const ASSETS: &[(&str, &str, &str)] = &[
+    ("/ui", "text/html; charset=utf-8", include_str!("../ui/index.html")),
+    ("/ui/app.css", "text/css; charset=utf-8", include_str!("../ui/app.css")),
+    ("/ui/api.js", SCRIPT, include_str!("../ui/api.js")),
+    ("/ui/app.js", SCRIPT, include_str!("../ui/app.js")),
+    ("/ui/dom.js", SCRIPT, include_str!("../ui/dom.js")),
+    ("/ui/panels.js", SCRIPT, include_str!("../ui/panels.js")),
+    ("/ui/plot.js", SCRIPT, include_str!("../ui/plot.js")),
+    ("/ui/timeline.js", SCRIPT, include_str!("../ui/timeline.js")),
+    ("/ui/topology.js", SCRIPT, include_str!("../ui/topology.js")),
+];
+
+/// The timeout for a member's journal.
+const JOURNAL: Duration = Duration::from_secs(2);
+
+pub(super) async fn get(app: &App, host: &Host, path: &str) -> Reply {
+    let reply = match path {
+        "/ui/state" => Reply::rendered_json(StatusCode::OK, host.state.get(async { rendered(&state(app, host).await) }).await),
+        "/ui/events" => Reply::rendered_json(StatusCode::OK, host.events.get(async { rendered(&events(app, host).await) }).await),
+        // The page's links are relative.
+        "/ui/" => Reply::status_only(StatusCode::PERMANENT_REDIRECT).with_header("location", HeaderValue::from_static("../ui")),
+        _ => match ASSETS.iter().find(|(known, ..)| *known == path) {
+            Some((_, content_type, content)) => Reply::file(content_type, content),
+            None => Reply::error_page(StatusCode::NOT_FOUND, "The status page is at /ui"),
+        },
+    };
+    let headers = [("content-security-policy", POLICY), ("x-content-type-options", "nosniff"), ("cache-control", "no-store")];
+    headers.into_iter().fold(reply, |reply, (name, value)| reply.with_header(name, HeaderValue::from_static(value)))
+}
+
+/// The cluster as this agent last loaded it, and each member's current status. It does not wait for the store.
+async fn state(app: &App, host: &Host) -> Value {
+    let members = app.handle.known_members();
+    let (statuses, raft) = tokio::join!(check::statuses(&members, |url| host.get(url)), raft::status(app));
+    let member = |(name, status): &(dcs_core::model::MemberName, Result<Value, String>)| {
+        (name.to_string(), json!({"status": status.as_ref().ok(), "error": status.as_ref().err()}))
+    };
+    let snapshot = app.handle.snapshot();
+    json!({
+        "name": app.handle.me.as_str(),
+        "scope": snapshot.settings.scope,
+        "time": format!("{:.3}", app.handle.clock().wall()),
+        "store": {"reachable": snapshot.fresh_view(app.handle.clock().now()).is_some(), "last_seen": snapshot.dcs_last_seen},
+        "cluster": app.handle.last_view().map(|view| cluster_json(&view, app.modes(&view))),
+        "members": statuses.0.iter().map(member).collect::<Map<_, _>>(),
+        "raft": raft.map(|status| status.unwrap_or_else(|problem| json!({ "problem": problem }))),
+    })
+}
+
+/// The timeline history and the members' journals.
+async fn events(app: &App, host: &Host) -> Value {
+    let members = app.handle.known_members();
+    let journals = join_all(members.iter().map(|member| journal(host, member))).await;
+    json!({
+        "time": format!("{:.3}", app.handle.clock().wall()),
+        "history": cluster::history_json(&app.handle.last_view().unwrap_or_default()),
+        "journals": journals.into_iter().flatten().collect::<Map<_, _>>(),
+    })
+}
+
+async fn journal(host: &Host, member: &PeerTarget) -> Option<(String, Value)> {
+    let url = format!("{}?limit={CAPACITY}", endpoint_url(&member.api_url, "journal")?);
+    let (_, body) = tokio::time::timeout(JOURNAL, host.get(url)).await.ok()?.ok()?;
+    let entries = serde_json::from_str::<Value>(&body).ok()?.get_mut("entries").filter(|entries| entries.is_array())?.take();
+    Some((member.name.to_string(), entries))
+}

@@ -1,0 +1,64 @@
+//! Limits how often requests can trigger expensive work.
+
+use std::time::Duration;
+
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+/// Shares one result among requests. The work never overlaps, and starts at most once a period, even if requests are cancelled.
+#[derive(Debug)]
+pub(super) struct Throttle<T> {
+    period: Duration,
+    state: Mutex<State<T>>,
+}
+
+#[derive(Debug)]
+struct State<T> {
+    /// When the work may start again.
+    next: Instant,
+    /// The result of the last run, if it completed.
+    result: Option<T>,
+}
+
+impl<T: Clone> Throttle<T> {
+    pub(super) fn new(period: Duration) -> Self {
+        Self { period, state: Mutex::new(State { next: Instant::now(), result: None }) }
+    }
+
+    /// The last result if it is younger than the period, otherwise that of `work`.
+    pub(super) async fn get(&self, work: impl Future<Output = T>) -> T {
+        let mut state = self.state.lock().await;
+        if let Some(result) = state.result.clone().filter(|_| Instant::now() < state.next) {
+            return result;
+        }
+        tokio::time::sleep_until(state.next).await;
+        *state = State { next: Instant::now() + self.period, result: None };
+        let result = work.await;
+        *state = State { next: Instant::now() + self.period, result: Some(result.clone()) };
+        result
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn neither_concurrent_nor_cancelled_requests_multiply_the_work() {
+        let (throttle, runs) = (Throttle::new(Duration::from_secs(1)), Cell::new(0));
+        let work = async || {
+            runs.set(runs.get() + 1);
+            tokio::time::sleep(Duration::from_secs(3)).await;
+            runs.get()
+        };
+        assert_eq!(futures::future::join_all((0..100).map(|_| throttle.get(work()))).await, [1; 100]);
+        // These take 4.5 s: the result is served for one, and the work then starts in each of the others.
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        for _ in 0..350 {
+            tokio::time::timeout(Duration::from_millis(10), throttle.get(work())).await.unwrap_err();
+        }
+        assert_eq!(runs.get(), 5);
+    }
+}

@@ -1,0 +1,25 @@
+//! `quoratectl check` on a cluster that Patroni runs.
+
+use anyhow::{Result, ensure};
+use serde_json::Value;
+use tests::poll::{self, PATIENCE};
+use tests::{Agent, Cluster};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_patroni_cluster_is_checked_from_outside() -> Result<()> {
+    if super::is_impossible()? {
+        return Ok(());
+    }
+    let cluster = Cluster::builder().agent(Agent::Patroni).members(2).start().await?;
+    let leader = cluster.leader().await?;
+    let tool = cluster.tool_of(Agent::Quorate)?;
+    let report = poll::until("the check passes", PATIENCE, async || {
+        let output = cluster.converse(&tool, &leader.file(), &["check", "--format", "json"], &[]).await?.success()?;
+        Ok(serde_json::from_str::<Value>(&output)?)
+    })
+    .await?;
+    let codes: Vec<_> = report["findings"].as_array().into_iter().flatten().map(|finding| &finding["code"]).collect();
+    ensure!(codes == ["member.patroni"; 2] && report["failover"]["successor"] == cluster.another(leader)?.name.as_str(), "{report}");
+    cluster.finish_unchecked();
+    Ok(())
+}

@@ -1,0 +1,264 @@
+//! `quoratectl check`: each finding is caused on a real cluster.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use nix::sys::signal::Signal;
+use serde_json::{Value, json};
+use store_servers::certificates::Workshop;
+use tests::poll::{self, PATIENCE};
+use tests::settings::{self, Times};
+use tests::{Cluster, Link, Loss, Node, StoreKind, skip};
+
+on!(raft, Raft, the_predicted_successor_takes_over_and_the_store_is_judged,);
+on!(
+    etcd,
+    Etcd,
+    wrong_settings_and_logins_are_found,
+    accumulating_wal_and_a_full_disk_are_found,
+    impaired_members_are_found,
+    impaired_links_and_a_thin_lease_margin_are_found,
+);
+
+/// The report, after checking that the exit status matches it.
+async fn check(cluster: &Cluster) -> Result<Value> {
+    let finished = cluster.ctl(&["check", "--format", "json"]).await?;
+    let report: Value = serde_json::from_str(&finished.stdout).with_context(|| format!("{finished:?}"))?;
+    let status = ["ok", "warning", "critical"].iter().position(|status| report["status"] == *status);
+    assert_eq!(finished.code.and_then(|code| usize::try_from(code).ok()), status, "{report}");
+    Ok(report)
+}
+
+fn has(report: &Value, code: &str, member: Option<&Node>) -> bool {
+    let matches = |finding: &Value| finding["code"] == code && member.is_none_or(|member| finding["member"] == member.name.as_str());
+    report["findings"].as_array().is_some_and(|findings| findings.iter().any(matches))
+}
+
+/// Waits for the finding `code`, about `member` if one is given. Returns the report.
+async fn finds(cluster: &Cluster, code: &str, member: Option<&Node>) -> Result<Value> {
+    poll::until(&format!("the check finds {code}"), PATIENCE, async || {
+        let report = check(cluster).await?;
+        ensure!(has(&report, code, member), "{report}");
+        Ok(report)
+    })
+    .await
+}
+
+async fn is_sound(cluster: &Cluster) -> Result<Value> {
+    poll::until("the check finds nothing", PATIENCE, async || {
+        let report = check(cluster).await?;
+        ensure!(report["status"] == "ok", "{report}");
+        Ok(report)
+    })
+    .await
+}
+
+/// Changes the node's file and reloads it.
+fn configure(node: &Node, patch: &Value) -> Result<()> {
+    node.change_file(|file| settings::merge(file, patch))?;
+    node.signal_agent(Signal::SIGHUP)
+}
+
+/// Replaces the node's `pg_hba` rules by its present ones without those that contain `text`. Returns the patch that undoes it.
+fn drop_hba_rule(node: &Node, text: &str) -> Result<Value> {
+    let before = node.settings()["postgresql"]["pg_hba"].clone();
+    let rest: Vec<&Value> = before.as_array().into_iter().flatten().filter(|rule| !rule.to_string().contains(text)).collect();
+    configure(node, &json!({"postgresql": {"pg_hba": rest}}))?;
+    Ok(json!({"postgresql": {"pg_hba": before}}))
+}
+
+async fn write_wal(primary: &Node, mebibytes: u32) -> Result<()> {
+    primary
+        .execute(&format!("SELECT pg_logical_emit_message(true, 'filler', repeat('x', 1 << 20)) FROM generate_series(1, {mebibytes})"))
+        .await
+}
+
+async fn the_predicted_successor_takes_over_and_the_store_is_judged(store: StoreKind) -> Result<()> {
+    let cluster = Cluster::builder().store(store).times(Times::steady()).dynamic(&json!({"synchronous_mode": true})).start().await?;
+    let old = cluster.leader().await?;
+    let report = is_sound(&cluster).await?;
+    ensure!(report["failover"]["loss"] == "none" && report["failover"]["within_seconds"] == 15, "{report}");
+    let successor = cluster.node(report["failover"]["successor"].as_str().context("a successor")?)?;
+    let text = cluster.ctl(&["check"]).await?.stdout;
+    ensure!(text.contains(&format!("If {} failed now, {} would take over", old.name, successor.name)), "{text}");
+    let metrics = old.get("/metrics").await?.body;
+    for series in ["quorate_eligible_successors{", "method=\"lease_guard\"}"] {
+        ensure!(metrics.lines().any(|line| line.contains(series) && line.ends_with(" 1")), "{metrics}");
+    }
+
+    // The tool reads the first node's file, which need not be running.
+    old.kill().await?;
+    cluster.eventually_leads(successor).await?;
+    finds(&cluster, "member.missing", Some(old)).await?;
+    let report = finds(&cluster, "store.quorum", None).await?;
+    ensure!(report["status"] == "critical" && report["failover"]["successor"].is_null(), "{report}");
+
+    let third = cluster.others(old).find(|node| node.name != successor.name).context("three nodes")?;
+    third.kill().await?;
+    finds(&cluster, "store.unreachable", None).await?;
+    old.start()?;
+    third.start()?;
+    is_sound(&cluster).await?;
+    cluster.finish(Loss::None).await
+}
+
+async fn wrong_settings_and_logins_are_found(store: StoreKind) -> Result<()> {
+    let cluster = Cluster::builder().store(store).members(2).unhurried().dynamic(&json!({"synchronous_mode": true})).start().await?;
+    let leader = cluster.leader().await?;
+    let standby = cluster.another(leader)?;
+    is_sound(&cluster).await?;
+    let parameter = |name: &str, value: Value| json!({"postgresql": {"parameters": {name: value}}});
+    for (code, wrong, right) in [
+        ("config.invalid", json!({"failsafe_mode": "maybe"}), json!({"failsafe_mode": null})),
+        ("cluster.paused", json!({"pause": true}), json!({"pause": null})),
+        ("fencing.none", json!({"quorate": {"lease_guard": "off"}}), json!({"quorate": {"lease_guard": null}})),
+        ("rewind.unavailable", json!({"postgresql": {"use_pg_rewind": false}}), json!({"postgresql": {"use_pg_rewind": true}})),
+        ("sync.degraded", json!({"synchronous_node_count": 2}), json!({"synchronous_node_count": null})),
+        ("restart.pending", parameter("max_connections", json!(60)), parameter("max_connections", json!(50))),
+    ] {
+        cluster.patch_config(&wrong).await?;
+        finds(&cluster, code, None).await?;
+        cluster.patch_config(&right).await?;
+        is_sound(&cluster).await.context(code)?;
+    }
+
+    // The standby's rules matter only after a failover, so nothing else would show this mistake.
+    let undo = drop_hba_rule(standby, "replicator")?;
+    finds(&cluster, "login.replication", Some(leader)).await?;
+    configure(standby, &undo)?;
+    let undo = drop_hba_rule(standby, "host all")?;
+    finds(&cluster, "login.local", Some(standby)).await?;
+    configure(standby, &undo)?;
+    leader.execute("REVOKE EXECUTE ON FUNCTION pg_catalog.pg_ls_dir(text, boolean, boolean) FROM rewinder").await?;
+    finds(&cluster, "login.rewind", Some(standby)).await?;
+
+    // The tool itself reads the first node's file.
+    let second = cluster.node("pg2")?;
+    let workshop = Workshop::open().context("openssl is installed")?;
+    let expired = workshop.signed_by(&workshop.self_signed("ca", "DNS:ca"), "old", "DNS:old", "0");
+    let file = second.directory.join("ca.pem");
+    cluster.sandbox().account().write(&file, &std::fs::read_to_string(expired.cert)?)?;
+    configure(second, &json!({"ctl": {"cacert": file}}))?;
+    finds(&cluster, "certificate.expiry", Some(second)).await?;
+    std::fs::remove_file(file)?;
+    finds(&cluster, "certificate.unreadable", Some(second)).await?;
+
+    cluster.patch_config(&parameter("synchronous_commit", json!("local"))).await?;
+    ensure!(finds(&cluster, "sync.local_commit", Some(leader)).await?["failover"]["loss"] == "possible");
+    cluster.store.put(&cluster.key("members/junk"), "{").await?;
+    finds(&cluster, "store.damaged", None).await?;
+
+    let mut etcd =
+        etcd_client::Client::connect(cluster.store.endpoints().iter().map(ToString::to_string).collect::<Vec<_>>(), None).await?;
+    etcd.alarm(etcd_client::AlarmAction::Activate, etcd_client::AlarmType::Nospace, None).await?;
+    let report = finds(&cluster, "store.alarm", None).await?;
+    ensure!(report.to_string().contains("NOSPACE"), "{report}");
+    cluster.finish_unchecked();
+    Ok(())
+}
+
+async fn accumulating_wal_and_a_full_disk_are_found(store: StoreKind) -> Result<()> {
+    if !nix::unistd::Uid::effective().is_root() {
+        skip::report("a small file system, which only root can mount");
+        return Ok(());
+    }
+    let parameters = json!({"archive_mode": "on", "archive_command": "true", "max_wal_size": "32MB", "wal_keep_size": "16MB"});
+    let dynamic = json!({"ignore_slots": [{"name": "forgotten"}], "postgresql": {"parameters": parameters}});
+    let cluster = Cluster::builder().store(store).members(1).unhurried().volume_of(0, "400m").dynamic(&dynamic).start().await?;
+    let node = cluster.leader().await?;
+    let report = finds(&cluster, "failover.none", None).await?;
+    ensure!(report["findings"].as_array().map(Vec::len) == Some(1), "{report}");
+
+    node.execute("SELECT pg_create_physical_replication_slot('forgotten', true)").await?;
+    write_wal(node, 70).await?;
+    finds(&cluster, "slot.retaining", Some(node)).await?;
+    cluster.patch_config(&json!({"postgresql": {"parameters": {"max_slot_wal_keep_size": "16MB", "archive_command": "false"}}})).await?;
+    for code in ["slot.lost", "archiver.failing"] {
+        poll::until(code, PATIENCE, async || {
+            node.execute("SELECT pg_switch_wal(); CHECKPOINT").await?;
+            ensure!(has(&check(&cluster).await?, code, Some(node)));
+            Ok(())
+        })
+        .await?;
+    }
+    node.fill_volume()?;
+    finds(&cluster, "disk.low", Some(node)).await?;
+    cluster.finish_unchecked();
+    Ok(())
+}
+
+async fn impaired_members_are_found(store: StoreKind) -> Result<()> {
+    let cluster = Cluster::builder().store(store).members(2).unhurried().start().await?;
+    let leader = cluster.leader().await?;
+    let standby = cluster.another(leader)?;
+    ensure!(is_sound(&cluster).await?["failover"]["loss"] == "possible");
+
+    standby.execute("SELECT pg_wal_replay_pause()").await?;
+    write_wal(leader, 2).await?;
+    finds(&cluster, "replication.lag", Some(standby)).await?;
+    finds(&cluster, "member.unhealthy", Some(standby)).await?;
+    standby.execute("SELECT pg_wal_replay_resume()").await?;
+
+    standby.signal_agent(Signal::SIGSTOP)?;
+    let report = finds(&cluster, "member.unreachable", Some(standby)).await?;
+    ensure!(has(&report, "failover.none", None) && !has(&report, "peer.unreachable", None), "{report}");
+    standby.signal_agent(Signal::SIGCONT)?;
+    is_sound(&cluster).await?;
+
+    let undo = drop_hba_rule(leader, "replicator")?;
+    finds(&cluster, "login.replication", Some(standby)).await?;
+    leader.execute("SELECT pg_terminate_backend(pid) FROM pg_stat_replication").await?;
+    finds(&cluster, "replication.stopped", Some(standby)).await?;
+    write_wal(leader, 2).await?;
+    let report = finds(&cluster, "failover.excluded", Some(standby)).await?;
+    ensure!(has(&report, "failover.none", None), "{report}");
+    configure(leader, &undo)?;
+    is_sound(&cluster).await?;
+
+    cluster.ctl(&["pause", "--wait"]).await?.success()?;
+    standby.execute("SELECT pg_promote()").await?;
+    finds(&cluster, "leader.split", Some(standby)).await?;
+    for node in [standby, leader] {
+        node.signal_postmaster(Signal::SIGINT)?;
+        finds(&cluster, "member.down", Some(node)).await?;
+    }
+    finds(&cluster, "leader.none", None).await?;
+    cluster.finish_unchecked();
+    Ok(())
+}
+
+async fn impaired_links_and_a_thin_lease_margin_are_found(store: StoreKind) -> Result<()> {
+    let times = Times { retry_timeout: Duration::from_secs(14), ..Times::unhurried() };
+    let cluster = Cluster::builder().store(store).times(times).with_links().dynamic(&json!({"failsafe_mode": true}));
+    let cluster = cluster.start_led_by_the_first().await?;
+    let (leader, standby) = (cluster.node("pg1")?, cluster.node("pg2")?);
+    is_sound(&cluster).await?;
+
+    configure(standby, &json!({"restapi": {"allowlist": ["192.0.2.1"]}}))?;
+    finds(&cluster, "peer.denied", Some(leader)).await?;
+    configure(standby, &json!({"restapi": {"allowlist": null}}))?;
+
+    // The lease leaves 28.7 s, and less than half of `retry_timeout` is thin.
+    leader.signal_agent(Signal::SIGSTOP)?;
+    tokio::time::sleep(Duration::from_secs(23)).await;
+    leader.signal_agent(Signal::SIGCONT)?;
+    finds(&cluster, "lease.margin", Some(leader)).await?;
+
+    // The tool would use the same links, so these reports come from the agents.
+    let reports = async |node: &Node, path: &str, code: &str| {
+        poll::until(code, PATIENCE, async || {
+            let report = node.get(path).await?.json()?;
+            ensure!(has(&report, code, Some(leader)), "{report}");
+            Ok(())
+        })
+        .await
+    };
+    cluster.cut(standby, Link::Peers)?;
+    reports(leader, "/diagnostics", "peer.unreachable").await?;
+    cluster.heal(standby)?;
+    cluster.cut(leader, Link::Store)?;
+    reports(leader, "/diagnostics", "store.unreachable").await?;
+    reports(leader, "/check", "failsafe.active").await?;
+    cluster.finish_unchecked();
+    Ok(())
+}
