@@ -28,6 +28,7 @@ use crate::client::http::{HttpClientError, HttpClientSettings};
 use crate::client::peers::HttpPeers;
 use crate::config::{AgentSettings, ConfigError, CtlSettings, LocalConfig, RestApiSettings, stores};
 use crate::process::clock::AlarmClock;
+use crate::process::upgrade::{self, Upgrader};
 use crate::rest::{self, RestError, RestServer};
 use crate::telemetry::LogHandle;
 
@@ -121,6 +122,7 @@ pub struct Agent {
     peers: Arc<HttpPeers>,
     store: stores::Access,
     guard: Option<GuardProcess>,
+    upgrader: Option<Upgrader>,
     reloads: watch::Receiver<u64>,
 }
 
@@ -221,10 +223,10 @@ impl Agent {
         for warning in warnings {
             tracing::warn!("{warning}");
         }
-        let host = rest::Host::new(Arc::clone(&peers), Arc::clone(&settings), process.upgrader);
+        let host = rest::Host::new(Arc::clone(&peers), Arc::clone(&settings), process.upgrader.clone());
         let rest = rest::serve_for(Some(host), &rest_settings, handle.clone(), Arc::clone(&peers) as _, raft).await?;
         let engine = tokio::spawn(engine.run());
-        Ok(move |store| Self { handle, engine, rest, settings, peers, store, guard, reloads })
+        Ok(move |store| Self { handle, engine, rest, settings, peers, store, guard, upgrader: process.upgrader, reloads })
     }
 
     /// A handle to the engine.
@@ -283,8 +285,9 @@ impl Agent {
             tracing::error!("Failed to reload config_file={file}: {consequence}: {}", chain(error));
         };
         let store = async { self.store.follow(&local.store()?).await.map_err(StartError::from) };
-        if let Err(error) = store.await {
-            failed("keeping the previous store connection settings", &error);
+        match store.await {
+            Ok(()) => self.upgrader.iter().for_each(|upgrader| upgrader.applied(upgrade::STORE, &local)),
+            Err(error) => failed("keeping the previous store connection settings", &error),
         }
         let client = async { Ok::<_, StartError>(client(local.ctl()?).await?) };
         match client.await {
@@ -296,8 +299,9 @@ impl Agent {
                 for warning in warnings {
                     tracing::warn!("{warning}");
                 }
-                if let Err(error) = self.rest.reload(&settings).await {
-                    failed("keeping the previous REST API settings", &error);
+                match self.rest.reload(&settings).await {
+                    Ok(()) => self.upgrader.iter().for_each(|upgrader| upgrader.applied(upgrade::LISTEN, &local)),
+                    Err(error) => failed("keeping the previous REST API settings", &error),
                 }
             }
             Err(error) => failed("keeping the previous REST API settings", &error),
@@ -307,7 +311,6 @@ impl Agent {
 
 /// Reads everything that a start reads from the configuration and its files, without opening the store or touching PostgreSQL.
 pub(crate) async fn check_configuration(local: LocalConfig) -> Result<(), StartError> {
-    local.log()?;
     local.router()?;
     stores::check(&local.store()?)?;
     rest::check_certificates(&local.rest_api()?.0).await?;

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -53,6 +54,8 @@ pub struct Etcd {
     own_writes: OwnWrites,
     clock: Arc<dyn Clock>,
     forks: Forks<Self, Config>,
+    /// Some versions show their status only to root. Each denial replaces the connection, so it is not requested again.
+    status_denied: AtomicBool,
 }
 
 impl fmt::Debug for Etcd {
@@ -68,7 +71,7 @@ impl Etcd {
         let client = Client::new(config, timing);
         let leases = Keeper::new(client.clone(), Arc::clone(&clock));
         let watcher = Watcher::new(client.clone());
-        Self { client, leases, watcher, own_writes: OwnWrites::default(), clock, forks }
+        Self { client, leases, watcher, own_writes: OwnWrites::default(), clock, forks, status_denied: AtomicBool::new(false) }
     }
 
     /// Applies the user, the password and the certificates of `config`, without losing the lease. The servers stay those that the store was
@@ -295,9 +298,13 @@ impl KeyValueStore for Etcd {
     }
 
     async fn alarms(&self, deadline: Deadline) -> Result<Vec<String>, Error> {
-        // The status includes the alarms of all members, and unlike the alarm list it needs no administrator.
+        if self.status_denied.load(Ordering::Relaxed) {
+            return Ok(Vec::new());
+        }
+        // The status includes the alarms of all members.
         let status = |connection: Arc<Connection>| async move { connection.maintenance().status().await };
-        let answer = self.client.run(read("read the alarms", Backing::OneServerAnyRevision), deadline, status).await?;
+        let answer = self.client.run(read("read the alarms", Backing::OneServerAnyRevision), deadline, status).await;
+        let answer = answer.inspect_err(|error| self.status_denied.store(error.kind == ErrorKind::Denied, Ordering::Relaxed))?;
         Ok(answer.value.errors().iter().map(|alarm| alarm.trim().to_owned()).collect())
     }
 

@@ -63,7 +63,11 @@ pub(crate) fn assess(survey: &Survey, extra: Vec<Finding>, now: jiff::Timestamp)
     // A member that is down has one finding, not one from each of its peers.
     let is_up = |peer: &String| survey.statuses.of(&peer.as_str().into()).is_some_and(|status| Status(status).is_running());
     let probed = survey.diagnostics.iter().flat_map(|diagnostics| &diagnostics.findings);
-    findings.extend(probed.filter(|finding| finding.peer.as_ref().is_none_or(is_up)).cloned());
+    let never_leads = |peer: &String| {
+        survey.view.as_ref().is_ok_and(|view| view.member(&peer.as_str().into()).is_some_and(|member| member.record.tags.nofailover()))
+    };
+    let matters = |finding: &Finding, peer: &String| is_up(peer) && !(finding.code.starts_with("login.") && never_leads(peer));
+    findings.extend(probed.filter(|finding| finding.peer.as_ref().is_none_or(|peer| matters(finding, peer))).cloned());
     let failover = match &survey.view {
         Ok(view) => {
             let cfg = config_of(view);
@@ -169,6 +173,7 @@ impl Cluster<'_> {
             return Failover::none(&format!("If {leader} failed now, no member would take over."));
         }
         findings.extend(self.fencing(leader));
+        findings.extend(self.strict_mode());
         match store_survives {
             true => self.failover(leader),
             false => {
@@ -193,7 +198,7 @@ impl Cluster<'_> {
             Some(bytes) => ("possible", format!("The commits in the last {} of WAL would be lost.", size(bytes))),
             None => ("unknown", "The loss is unknown, because the leader does not report its position.".to_owned()),
         };
-        let (names, seconds) = (winners.join(" or "), self.cfg.ttl.as_secs());
+        let (names, seconds) = (winners.join(" or "), self.election.wait.as_secs());
         let summary = format!("If {leader} failed now, {names} would take over within {seconds} s. {effect}");
         Failover { successor: successor.map(ToString::to_string), within_seconds: Some(seconds), loss, lag_bytes, summary }
     }
@@ -272,13 +277,22 @@ impl Cluster<'_> {
         })
     }
 
+    fn strict_mode(&self) -> Option<Finding> {
+        let is_strict = self.election.synchronous && self.cfg.synchronous_mode_strict;
+        let standbys = self.election.standbys.iter().filter_map(|(name, _)| self.view.member(name));
+        let able = standbys.filter(|member| !member.record.tags.nosync() && self.status(&member.name).is_some());
+        (is_strict && able.count() < 2).then(|| {
+            let cause = "in strict mode, commits on the new primary would wait until another standby returns";
+            Warning.finding("sync.no_spare", cause, "add a standby that can be synchronous")
+        })
+    }
+
     /// Whether the embedded store keeps its majority without the leader's machine.
     fn quorum(&self, leader: &MemberName) -> Option<Finding> {
         let nodes = || self.survey.diagnostics.iter().filter_map(|node| Some((&node.name, node.raft.as_ref()?)));
         let (_, voters) = nodes().min_by_key(|(_, voters)| (!voters.leads, voters.unreachable.len()))?;
         let lost = nodes().any(|(name, voters)| leader == name.as_str() && voters.votes);
-        let left = voters.total.saturating_sub(voters.unreachable.len() + usize::from(lost));
-        let severity = if left <= voters.total / 2 { Critical } else { Warning };
+        let severity = if voters.survive(lost) { Warning } else { Critical };
         let (total, unreachable) = (voters.total, voters.unreachable.join(", "));
         let (cause, fix) = match severity {
             _ if !unreachable.is_empty() => (format!("of {total} Raft voters, these do not respond: {unreachable}"), "start them"),

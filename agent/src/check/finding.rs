@@ -82,6 +82,13 @@ pub(super) struct Voters {
     pub(super) unreachable: Vec<String>,
 }
 
+impl Voters {
+    /// Whether the voters that respond are a majority, with one fewer if `one_lost`.
+    pub(super) fn survive(&self, one_lost: bool) -> bool {
+        self.total.saturating_sub(self.unreachable.len() + usize::from(one_lost)) > self.total / 2
+    }
+}
+
 /// `bytes` in the largest unit that leaves at least 10.
 pub(super) fn size(bytes: u64) -> String {
     let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];

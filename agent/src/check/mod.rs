@@ -17,5 +17,5 @@ mod tests;
 
 pub(crate) use self::cluster::{Report, assess};
 pub(crate) use self::finding::Severity;
-pub(crate) use self::probes::diagnose;
+pub(crate) use self::probes::{diagnose, is_needed_for_majority};
 pub(crate) use self::survey::{Reply, Responses, Survey, statuses};

@@ -53,7 +53,9 @@ pub(super) fn findings(node: &Node<'_>) -> Vec<Finding> {
 fn connections(node: &Node<'_>) -> Vec<Finding> {
     let replication = node.diagnosis.replication_logins.iter().map(|(peer, error)| {
         let fix = format!("check `pg_hba` and `max_wal_senders` on {peer}, and `postgresql.authentication.replication` here");
-        Critical.finding("login.replication", format!("it could not stream from {peer} after a failover: {error}"), fix).towards(peer)
+        // The login itself may be in order.
+        let severity = if error.contains("max_wal_senders") { Warning } else { Critical };
+        severity.finding("login.replication", format!("it could not stream from {peer} after a failover: {error}"), fix).towards(peer)
     });
     let rewind = node.diagnosis.rewind_logins.iter().map(|(peer, error)| {
         let fix = format!("check `pg_hba` and the rewind user's grants on {peer}, and `postgresql.authentication.rewind` here");

@@ -55,6 +55,11 @@ pub(crate) async fn diagnose(handle: &EngineHandle, peers: &HttpPeers, local: &L
     Diagnostics { name: handle.me.to_string(), time: format!("{now:.3}"), findings, fenced: is_fenced(handle.fencing()), raft: voters }
 }
 
+/// Whether voters of the embedded store are down, and the rest have no majority without this node.
+pub(crate) async fn is_needed_for_majority(raft: Option<&RaftNode>) -> bool {
+    voters(raft, Deadline::after(LIMIT)).await.0.is_some_and(|voters| !voters.unreachable.is_empty() && !voters.survive(voters.votes))
+}
+
 /// Calls `peer` as an election would, and as a leader in failsafe mode would.
 async fn call(peers: &HttpPeers, peer: &PeerTarget, failsafe: bool, deadline: Deadline) -> Option<(String, PeerFault)> {
     let name = peer.name.to_string();

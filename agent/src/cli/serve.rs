@@ -51,6 +51,7 @@ pub(super) fn act_as_init() -> Option<ExitCode> {
 
 /// Sets up logging, the runtime and signal handlers, and runs the service.
 pub(super) fn serve(service: Service, config: Option<&Path>, environment: Environment, registry: Registry) -> ExitCode {
+    catch_hangups();
     if let Some(code) = act_as_init() {
         return code;
     }
@@ -88,18 +89,29 @@ pub(super) fn serve(service: Service, config: Option<&Path>, environment: Enviro
     }
 }
 
-/// `--upgrade-check`: fails if an agent could not start with the configuration, and otherwise prints its identity.
+/// `--upgrade-check`: fails if an agent could not start with the configuration, and otherwise describes that agent.
 pub(super) fn check_for_upgrade(config: Option<&Path>, environment: Environment, registry: Registry) -> ExitCode {
     let check = || {
         let local = LocalConfig::load(config, environment)?.with_registry(registry);
-        let identity = upgrade::identity(&local);
+        let description = upgrade::description(&local);
+        // This opens the log file, and writes nothing to it.
+        Log::start(LogLevel::Info)?.0.apply(&local.log()?.0)?;
         install_cryptography();
         tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(check_configuration(local))?;
-        anyhow::Ok(writeln!(std::io::stdout(), "{identity}")?)
+        anyhow::Ok(writeln!(std::io::stdout(), "{description}")?)
     };
     let Err(error) = check() else { return ExitCode::SUCCESS };
     eprintln!("{error:#}");
     ExitCode::FAILURE
+}
+
+/// Keeps SIGHUP from killing the process before [`Signals`] listens. After an upgrade the signal is still blocked at this point.
+fn catch_hangups() {
+    // The handler outlives the runtime. A failure recurs in `Signals::listen`, which reports it.
+    if let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_io().build() {
+        let _entered = runtime.enter();
+        drop(signal(SignalKind::hangup()));
+    }
 }
 
 fn install_cryptography() {
@@ -243,8 +255,8 @@ async fn run_router(mut local: LocalConfig, log: &Mutex<Log>, mut signals: Signa
 
 /// Runs the agent until a signal arrives or it exits. Sends each reloaded configuration to `configs`.
 async fn run_agent(local: LocalConfig, log: &Mutex<Log>, signals: Signals, configs: watch::Sender<LocalConfig>) -> ExitCode {
-    let upgrader = Upgrader::new(log.lock().unwrap_or_else(PoisonError::into_inner).handle());
-    let process = Process { on_waiting: crate::process::systemd::ready, upgrader };
+    let upgrader = Upgrader::new(&local, log.lock().unwrap_or_else(PoisonError::into_inner).handle());
+    let process = Process { on_waiting: crate::process::systemd::ready, upgrader: upgrader.clone() };
     let builder = crate::AgentBuilder { process, ..Agent::builder(local).lease_guard() };
     let agent = match builder.start(signals.asked_to_stop()).await {
         Ok(Some(agent)) => agent,
@@ -258,6 +270,7 @@ async fn run_agent(local: LocalConfig, log: &Mutex<Log>, signals: Signals, confi
     let asked_to_stop = signals.asked_to_stop();
     let stopping = async move {
         asked_to_stop.await;
+        upgrader.iter().for_each(Upgrader::shut_down);
         crate::process::systemd::stopping();
     };
     let (handle, again) = (agent.handle().clone(), signals.asked_so_often(2));

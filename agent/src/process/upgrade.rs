@@ -14,14 +14,19 @@ use dcs_core::Deadline;
 use dcs_core::model::ServerState;
 use ha_engine::EngineHandle;
 use ha_engine::postgres::umask;
+use nix::sys::signal::{SigSet, Signal};
 use nix::sys::stat::Mode;
-use serde_json::{Value, json};
-use tokio::sync::Mutex;
+use serde_json::{Map, Value, json};
+use tokio::sync::{Mutex, watch};
 
 use crate::config::LocalConfig;
 use crate::telemetry::LogHandle;
 
-/// The option with which a binary checks the configuration and prints [`identity`].
+/// The parts of the identity that a reload can change.
+pub(crate) const STORE: &str = "store";
+pub(crate) const LISTEN: &str = "restapi.listen";
+
+/// The option with which a binary checks the configuration and prints its [`description`].
 const CHECK: &str = "--upgrade-check";
 /// How long the new binary may take for that.
 const CHECK_LIMIT: Duration = Duration::from_secs(30);
@@ -39,56 +44,86 @@ pub(crate) enum Refusal {
     Rejected { program: PathBuf, reason: String },
 }
 
-/// What the next agent must have in common with this one, and the version of this program.
-pub(crate) fn identity(local: &LocalConfig) -> Value {
-    let store = local.store().ok().map(|store| json!([store.section, store.namespace]));
-    let at = |section: &str, key: &str| local.tree().get(section).map(|section| section[key].clone());
-    let node = json!({
-        "name": local.tree().get("name"),
-        "scope": local.tree().get("scope"),
-        "store": store,
-        "postgresql.data_dir": at("postgresql", "data_dir"),
-        "restapi.listen": at("restapi", "listen"),
-    });
-    json!({"version": env!("CARGO_PKG_VERSION"), "node": node})
+/// The settings that the next agent must have in common with this one. Later versions compare them too, so their form must not change.
+fn identity(local: &LocalConfig) -> Map<String, Value> {
+    let tree = Value::Object(local.tree().clone());
+    let store = local.store().ok().map(|store| json!([store.section, tree[store.section]]));
+    let node = [
+        ("name", json!(tree["name"])),
+        ("scope", json!(tree["scope"])),
+        ("namespace", json!(tree["namespace"])),
+        ("postgresql.data_dir", json!(tree["postgresql"]["data_dir"])),
+        (STORE, json!(store)),
+        (LISTEN, json!(tree["restapi"]["listen"])),
+    ];
+    node.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
+}
+
+/// The output of [`CHECK`]. It contains the store's credentials.
+pub(crate) fn description(local: &LocalConfig) -> Value {
+    json!({"version": env!("CARGO_PKG_VERSION"), "node": identity(local)})
 }
 
 /// Upgrades this process.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct Upgrader {
     program: PathBuf,
     log: LogHandle,
+    /// The [`identity`] in effect. `None` once the agent shuts down.
+    identity: Arc<watch::Sender<Option<Map<String, Value>>>>,
     /// Held during an upgrade.
     running: Arc<Mutex<()>>,
 }
 
+impl std::fmt::Debug for Upgrader {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Upgrader").field("program", &self.program).finish_non_exhaustive()
+    }
+}
+
 impl Upgrader {
     /// Notes where this program is installed. Call it at start, before the file is replaced. Blocks.
-    pub(crate) fn new(log: LogHandle) -> Option<Self> {
-        Some(Self { program: installed_path()?, log, running: Arc::default() })
+    pub(crate) fn new(local: &LocalConfig, log: LogHandle) -> Option<Self> {
+        Some(Self {
+            program: installed_path()?,
+            log,
+            identity: Arc::new(watch::Sender::new(Some(identity(local)))),
+            running: Arc::default(),
+        })
+    }
+
+    /// A reload has applied [`STORE`] or [`LISTEN`] from `local`.
+    pub(crate) fn applied(&self, key: &str, local: &LocalConfig) {
+        self.identity.send_modify(|known| known.iter_mut().for_each(|known| known.extend(identity(local).remove_entry(key))));
+    }
+
+    /// Prevents upgrades, which would make the process forget a stop signal.
+    pub(crate) fn shut_down(&self) {
+        self.identity.send_replace(None);
     }
 
     /// Checks the installed binary, and returns its version. The process then executes it in a moment.
-    pub(crate) async fn start(&self, handle: &EngineHandle, local: &LocalConfig) -> Result<String, Refusal> {
+    pub(crate) async fn start(&self, handle: &EngineHandle) -> Result<String, Refusal> {
         let running = Arc::clone(&self.running).try_lock_owned().map_err(|_| Refusal::Busy("an upgrade is in progress".to_owned()))?;
-        let version = self.check(local).await.map_err(|reason| Refusal::Rejected { program: self.program.clone(), reason })?;
+        let version = self.check().await.map_err(|reason| Refusal::Rejected { program: self.program.clone(), reason })?;
         renew(handle).await.and_then(|()| is_idle(handle)).map_err(Refusal::Busy)?;
         tracing::info!("upgrading the agent in place to {} (version {version})", self.program.display());
-        let (Self { program, log, .. }, handle) = (self.clone(), handle.clone());
+        let (Self { program, log, identity, .. }, handle) = (self.clone(), handle.clone());
         tokio::spawn(async move {
             let _running = running;
             tokio::time::sleep(FLUSH).await;
             if log.queue_state().waiting > 0 {
                 tokio::time::sleep(FLUSH).await;
             }
-            let reason = is_idle(&handle).map_or_else(|busy| busy, |()| execute(&program));
+            let stays = identity.borrow().as_ref().map(drop).ok_or_else(|| "the agent is shutting down".to_owned());
+            let reason = stays.and_then(|()| is_idle(&handle)).map_or_else(|busy| busy, |()| execute(&program));
             tracing::error!("the upgrade failed, and this agent keeps running: {reason}");
         });
         Ok(version)
     }
 
     /// Has the installed binary read the configuration, and returns its version.
-    async fn check(&self, local: &LocalConfig) -> Result<String, String> {
+    async fn check(&self) -> Result<String, String> {
         let mut command = tokio::process::Command::new(&self.program);
         command.arg(CHECK).args(std::env::args_os().skip(1)).env_remove("NOTIFY_SOCKET").stdin(Stdio::null()).kill_on_drop(true);
         let output = tokio::time::timeout(CHECK_LIMIT, command.output()).await;
@@ -99,9 +134,11 @@ impl Upgrader {
         }
         let theirs: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
         let version = theirs["version"].as_str().ok_or_else(|| format!("it does not support `{CHECK}`"))?;
-        let ours = identity(local);
-        match ours["node"].as_object().into_iter().flatten().find(|(key, value)| theirs["node"][key.as_str()] != **value) {
-            Some((key, _)) => Err(format!("`{key}` has changed in the configuration; undo that, or restart the agent")),
+        let ours = self.identity.borrow().clone().ok_or("the agent is shutting down")?;
+        match ours.iter().find(|(key, value)| theirs["node"][key.as_str()] != **value) {
+            Some((key, _)) => {
+                Err(format!("the setting \"{key}\" differs from the one in effect; reload, undo the change, or restart the agent"))
+            }
             None => Ok(version.to_owned()),
         }
     }
@@ -127,7 +164,6 @@ fn is_idle(handle: &EngineHandle) -> Result<(), String> {
     Err(match &snapshot.task {
         Some(task) => format!("{task} is in progress"),
         None if handle.failsafe_is_active() => "failsafe mode is active".to_owned(),
-        None if handle.routers().is_closed() => "the agent is shutting down".to_owned(),
         None if state.is_starting() || state == ServerState::Stopping => format!("PostgreSQL is {state}"),
         None if snapshot.scheduled_restart.is_some() => "the new agent would forget the scheduled restart".to_owned(),
         None if view.failover.as_ref().is_some_and(is_due) || handle.routers().hold().is_some() => "the primary is moving".to_owned(),
@@ -141,7 +177,10 @@ fn execute(program: &Path) -> String {
     let arguments: Vec<CString> = std::env::args_os().map(text).collect();
     // The new agent takes the umask that it starts with for files outside the data directory.
     let restricted = nix::sys::stat::umask(Mode::from_bits_truncate(umask::inherited()));
-    let Err(error) = nix::unistd::execv(&text(program.into()), &arguments);
+    // A reload request would kill the new program before it has a handler. Blocked, it stays pending.
+    let hangup = SigSet::from(Signal::SIGHUP);
+    let Err(error) = hangup.thread_block().and_then(|()| nix::unistd::execv(&text(program.into()), &arguments));
+    let _ = hangup.thread_unblock();
     nix::sys::stat::umask(restricted);
     format!("cannot execute {}: {error}", program.display())
 }

@@ -1,6 +1,7 @@
 //! Predicts the election that would follow the loss of the leader, by running the leader race for each standby.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use dcs_core::Moment;
 use dcs_core::model::{ClusterView, Member, MemberName, Role, ServerState, SystemId};
@@ -43,6 +44,8 @@ pub struct Forecast {
     pub standbys: Vec<(MemberName, Prospect)>,
     /// Whether `/sync` restricts the election to standbys that have every synchronous commit.
     pub synchronous: bool,
+    /// The longest time until the election, if the leader's machine has failed.
+    pub wait: Duration,
 }
 
 impl Forecast {
@@ -78,7 +81,9 @@ pub fn forecast(view: &ClusterView, cfg: &GlobalConfig, scope: &str, polled: &[(
         scope,
     };
     let standbys = election.after.members.iter().map(|member| (member.name.clone(), election.prospect(member))).collect();
-    Forecast { standbys, synchronous: Electorate::of(view, cfg).is_some() }
+    // A standby that receives no more WAL backs off for one cycle at most.
+    let wait = cfg.ttl + cfg.primary_race_backoff().min(cfg.loop_wait);
+    Forecast { standbys, synchronous: Electorate::of(view, cfg).is_some(), wait }
 }
 
 /// The cluster before and after the leader's lock and member key expire.
@@ -111,9 +116,12 @@ impl Election<'_> {
         let now = Now { moment: Moment::ZERO + self.cfg.ttl, wall: jiff::Timestamp::UNIX_EPOCH };
         let obs = self.observation(member, status, now.moment);
         let memory = Memory { last_locked_view: Some(Arc::clone(&self.before)), sync_applies: true, ..Memory::default() };
+        let mut context = Context::trusting();
+        context.sites.own = member.record.site().map(str::to_owned);
+        context.sites.named.current = self.before.leader_member().and_then(|leader| leader.record.site()).map(str::to_owned);
         let mut answers = Answers::default();
         loop {
-            let mut c = Cycle::new(&Context::trusting(), &obs, self.cfg, &memory, now, &answers, Arc::clone(&self.after));
+            let mut c = Cycle::new(&context, &obs, self.cfg, &memory, now, &answers, Arc::clone(&self.after));
             let asks = match race::should_i_lead(&mut c) {
                 Ok(true) => return Some(Prospect::Wins),
                 Ok(false) => return c.journal.pop().map(|record| refusal(record.rule, &record.what)),
@@ -195,6 +203,9 @@ mod tests {
         view.leader = Some(Leader { name: "a".into(), revision: Revision::from(1_i64), handle: None });
         view.status.last_lsn = Lsn(2_000_000);
         view.members[1].record.tags = Tags(tags_of_b.as_object().cloned().unwrap_or_default());
+        for (member, site) in view.members.iter_mut().zip(["east", tags_of_b["site"].as_str().unwrap_or("east"), "east"]) {
+            member.record.other.insert("site".to_owned(), site.into());
+        }
         if let Some((standbys, quorum)) = sync {
             view.sync.record =
                 SyncRecord { leader: Some("a".into()), standbys: standbys.iter().map(|name| (*name).into()).collect(), quorum };
@@ -224,6 +235,7 @@ mod tests {
             (none(), None, [END - 1, END], none(), ["Defers", "Wins"]),
             (none(), None, [END, END], json!({"failover_priority": 2}), ["Wins", "Defers"]),
             (none(), None, [END, END - 1], json!({"nofailover": true}), ["race.nofailover", "Wins"]),
+            (none(), None, [END, END], json!({"failover_priority": 2, "site": "west"}), ["Defers", "Wins"]),
             (none(), None, [1, 0], none(), ["race.lag", "down"]),
             (json!({"pause": true}), None, [END, END], none(), ["race.paused", "race.paused"]),
             (on(), Some((&["b"][..], 0)), [END - 1, END], none(), ["Wins", "race.not_synchronous"]),

@@ -90,13 +90,18 @@ impl Engine {
                 return;
             }
         };
-        (self.context.rollback.witness, self.context.addresses) = (marker.witness, marker.members.clone());
+        self.context.rollback.witness = marker.witness;
+        if marker.writer == self.settings.api_url {
+            self.context.addresses.clone_from(&marker.members);
+        }
         self.saved_marker = Some(marker);
     }
 
     /// Writes the marker if it has changed. A failure is retried in the next cycle.
     pub(super) async fn save_store_marker(&mut self, server: &ServerObservation) {
-        let marker = Marker { witness: self.context.rollback.witness, members: self.context.addresses.clone() };
+        let members = self.context.addresses.clone();
+        let writer = if members.is_empty() { String::new() } else { self.settings.api_url.clone() };
+        let marker = Marker { witness: self.context.rollback.witness, writer, members };
         let has_data = matches!(server.data_dir, DataDir::Present { half_rewound: false, .. }) && !self.memory.bootstrapping;
         if self.saved_marker.as_ref() == Some(&marker) || !has_data || self.job.is_some() {
             return;

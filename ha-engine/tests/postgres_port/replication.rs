@@ -54,6 +54,28 @@ async fn a_promotion_right_after_the_primarys_death(lab: Lab) {
     }
 }
 
+async fn another_agent_learns_of_a_promotion_in_progress(lab: Lab) {
+    use nix::sys::signal::{Signal, kill};
+
+    let primary = lab.primary("pg1").await;
+    let standby = lab.standby("pg2", &primary).await;
+    let adopted_role = async || {
+        let other = LocalPostgres::new(Arc::new(standby.settings.clone()), Arc::new(BootClock));
+        other.adopt(soon()).await;
+        other.local().role
+    };
+    assert_eq!(adopted_role().await, Role::Replica);
+    let startup = standby.must("SELECT pid FROM pg_stat_activity WHERE backend_type = 'startup'").await;
+    let startup = nix::unistd::Pid::from_raw(startup.parse().expect("a pid"));
+    kill(startup, Signal::SIGSTOP).expect("it is ours");
+    assert_eq!(standby.postgres.promote(Duration::ZERO, &Cancel::never()).await, PromoteOutcome::Requested);
+    let during = adopted_role().await;
+    kill(startup, Signal::SIGCONT).expect("it is ours");
+    assert_eq!(during, Role::Promoted);
+    promote(&standby).await;
+    assert_eq!(adopted_role().await, Role::Primary);
+}
+
 async fn promotions_that_do_not_happen(lab: Lab) {
     let mut primary = lab.primary("pg1").await;
     // A primary has nothing to be promoted to.
@@ -517,6 +539,7 @@ async fn a_standby_keeps_the_larger_value(lab: Lab) {
 crate::lab_tests! {
     a_promotion_right_after_the_primarys_death_does_not_sleep => a_promotion_right_after_the_primarys_death;
     a_promotion_that_cannot_happen_is_refused => promotions_that_do_not_happen;
+    a_promotion_in_progress_is_adopted => another_agent_learns_of_a_promotion_in_progress;
     a_standby_changes_its_upstream_by_reload => another_upstream_needs_a_reload_only;
     a_clean_switchover_shows_no_divergence => a_clean_switchover_needs_no_rewind;
     hard_case_58_two_timelines_of_one_number_are_told_apart => two_timelines_of_one_number;

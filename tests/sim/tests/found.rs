@@ -317,3 +317,23 @@ fn an_operator_recovers_a_cluster_whose_only_copy_is_on_a_nofailover_node() {
     play(&Scenario::random(20107, Mode::Strict, Duration::from_secs(300)));
     play(&Scenario::random(11019, Mode::Async, Duration::from_secs(300)));
 }
+
+/// The store is down, there is no lease guard, and PostgreSQL completes the promotion long after the agent has restarted.
+/// Must hold: SAF2
+#[test]
+fn a_restarted_agent_stops_a_promotion_that_its_predecessor_requested() {
+    play(&Scenario::random(21027, Mode::On, Duration::from_secs(300)));
+}
+
+/// Must hold: SAF9
+#[test]
+fn a_switchover_does_not_override_a_damaged_sync_key() {
+    play(&Scenario::random(21033, Mode::Quorum, Duration::from_secs(300)));
+}
+
+/// The leader's member key has expired, and the candidate's agent has restarted.
+/// Must hold: SAF9
+#[test]
+fn an_election_after_a_rollback_waits_for_members_that_the_previous_agent_knew() {
+    play(&Scenario::random(21089, Mode::On, Duration::from_secs(300)));
+}

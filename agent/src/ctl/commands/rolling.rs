@@ -22,8 +22,8 @@ use crate::format::status_json::{Status, config_of};
 
 /// How long the cluster may take to be ready before the first step.
 const READY: Duration = Duration::from_secs(30);
-/// How long the standbys may take to catch up after a step.
-const CATCH_UP: Duration = Duration::from_secs(600);
+/// How long a restart or a switchover may take, and the standbys to catch up afterwards.
+const STEP: Duration = Duration::from_secs(600);
 
 pub(crate) async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
     let older_than = options.pg_version.as_deref().map(restart::version_number).transpose()?;
@@ -129,17 +129,18 @@ impl Run<'_> {
     }
 
     async fn request(&self, member: &Member, action: &str, body: &Value) -> Result<(), Failure> {
-        let reason = match self.context.call(member, Method::POST, Some(action), Some(body)).await {
-            Ok(answer) if answer.status == 200 => return Ok(()),
-            Ok(answer) => format!("{} (status {})", answer.text, answer.status),
-            Err(unreachable) => unreachable.to_string(),
+        let reason = match tokio::time::timeout(STEP, self.context.call(member, Method::POST, Some(action), Some(body))).await {
+            Ok(Ok(answer)) if answer.status == 200 => return Ok(()),
+            Ok(Ok(answer)) => format!("{} (status {})", answer.text, answer.status),
+            Ok(Err(unreachable)) => unreachable.to_string(),
+            Err(_) => format!("no response within {} s; it may still be in progress", STEP.as_secs()),
         };
         Err(Failure::error(format!("the {action} of {} failed: {reason}", member.name)))
     }
 
     async fn catch_up(&mut self) -> Result<Responses, Failure> {
         self.progress("Waiting for the standbys to catch up")?;
-        self.settle(CATCH_UP).await
+        self.settle(STEP).await
     }
 
     /// Waits until every standby has reached the position that the leader had when the wait began.
@@ -188,11 +189,10 @@ fn running<'a>(now: &'a Responses, member: &MemberName) -> Result<Status<'a>, St
 
 fn has_caught_up(standby: &Member, status: Status<'_>, goal: u64) -> Result<(), String> {
     let (name, tags) = (&standby.name, &standby.record.tags);
-    // A standby that restores from the archive is always behind, and one that never leads may delay its replay.
-    let position = if tags.nofailover() { status.received() } else { status.replayed() };
-    match tags.nostream() {
+    // A standby that restores from the archive is always behind. One that never leads may delay its replay, and stream only afterwards.
+    match tags.nostream() || tags.nofailover() {
         false if !status.is_streaming() => Err(format!("{name} does not stream")),
-        false if position < goal => Err(format!("{name} has not caught up")),
+        false if status.replayed() < goal => Err(format!("{name} has not caught up")),
         _ => Ok(()),
     }
 }

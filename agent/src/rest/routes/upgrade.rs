@@ -2,15 +2,20 @@
 
 use http::StatusCode;
 
+use crate::check;
 use crate::process::upgrade::Refusal;
 use crate::rest::app::App;
 use crate::rest::reply::Reply;
 
 pub(super) async fn post(app: &App) -> Reply {
-    let Some((host, upgrader)) = app.host.as_ref().and_then(|host| Some((host, host.upgrader.as_ref()?))) else {
+    let Some(upgrader) = app.host.as_ref().and_then(|host| host.upgrader.as_ref()) else {
         return Reply::text(StatusCode::NOT_IMPLEMENTED, "this agent is embedded in another program: upgrade that program");
     };
-    match upgrader.start(&app.handle, &host.settings.local()).await {
+    let outcome = match check::is_needed_for_majority(app.raft.as_ref()).await {
+        true => Err(Refusal::Busy("another Raft voter is down, so the store would stop with this node".to_owned())),
+        false => upgrader.start(&app.handle).await,
+    };
+    match outcome {
         Ok(version) => Reply::plain(StatusCode::ACCEPTED, format!("upgrading to version {version}")),
         Err(refusal) => {
             tracing::warn!("not upgrading the agent: {refusal}");

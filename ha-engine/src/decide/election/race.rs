@@ -281,6 +281,9 @@ fn race_with_request(c: &mut Cycle<'_>, request: &FailoverRequest) -> Outcome<Op
 /// Whether the candidate of a switchover is known to have every synchronous commit. The leader may have failed before it could
 /// hand over, so the candidate must be listed in `/sync` or, in quorum mode, get its votes.
 fn keeps_synchronous_commits(c: &mut Cycle<'_>, request: &FailoverRequest) -> Outcome<bool> {
+    if c.cfg.synchronous_mode != SyncMode::Off && c.view.sync.damaged && request.leader.is_some() && !c.is_primary() {
+        return stay_out(c, Rule::RaceSyncDamaged, "the /sync key is damaged, and only a failover may lose commits");
+    }
     let Some(electorate) = electorate(c).filter(|_| request.leader.is_some() && !c.is_primary()) else { return Ok(true) };
     if !electorate.lets_race(c.me()) {
         return not_listed(c);

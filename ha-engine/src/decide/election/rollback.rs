@@ -60,7 +60,9 @@ pub(crate) fn waits_for_former_lease(c: &mut Cycle<'_>) -> bool {
 
 /// The answers of all known members. An answer for another cluster counts as none.
 fn ask_members<'a>(c: &Cycle<'a>) -> Outcome<Vec<(MemberName, Option<&'a PeerStatus>)>> {
-    let targets: Vec<_> = peers::known_members(c).iter().filter_map(target).collect();
+    let mut members = peers::known_members(c);
+    peers::add_remembered(c, &mut members);
+    let targets: Vec<_> = members.iter().filter_map(target).collect();
     let status = |answer: &'a PeerAnswer| match answer {
         PeerAnswer::Status(status) if is_ours(c, status) => Some(status),
         _ => None,
@@ -210,7 +212,8 @@ mod tests {
     #[test]
     fn a_store_marker_is_read_back_and_a_damaged_one_is_refused() {
         let witness = Witness { timeline: Some(Timeline(7)), rolled_back: true };
-        let marker = Marker { witness, members: [("b".to_owned(), "http://b/patroni".to_owned())].into() };
+        let marker =
+            Marker { witness, writer: "http://a/patroni".to_owned(), members: [("b".to_owned(), "http://b/patroni".to_owned())].into() };
         for (text, expected) in [
             (marker.to_text(), Some(marker.clone())),
             (Marker::default().to_text(), Some(Marker::default())),

@@ -25,6 +25,8 @@ pub(crate) struct Witness {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Marker {
     pub(crate) witness: Witness,
+    /// The API URL of the agent that wrote it. A copy of the data elsewhere has other members.
+    pub(crate) writer: String,
     /// The other members' API URLs. Older markers have none.
     pub(crate) members: BTreeMap<String, String>,
 }
@@ -32,7 +34,10 @@ pub(crate) struct Marker {
 impl Marker {
     pub(crate) fn to_text(&self) -> String {
         let Witness { timeline, rolled_back } = self.witness;
-        format!("{}\n", json!({"timeline": timeline.map_or(1, |timeline| timeline.0), "rolled_back": rolled_back, "members": self.members}))
+        format!(
+            "{}\n",
+            json!({"timeline": timeline.map_or(1, |timeline| timeline.0), "rolled_back": rolled_back, "writer": self.writer, "members": self.members})
+        )
     }
 
     pub(crate) fn parse(text: &str) -> Option<Self> {
@@ -41,7 +46,7 @@ impl Marker {
         let witness = Witness { timeline: after_first(Timeline(timeline)), rolled_back: value.get("rolled_back")?.as_bool()? };
         let members =
             value["members"].as_object().into_iter().flatten().filter_map(|(name, url)| Some((name.clone(), url.as_str()?.to_owned())));
-        Some(Self { witness, members: members.collect() })
+        Some(Self { witness, writer: value["writer"].as_str().unwrap_or_default().to_owned(), members: members.collect() })
     }
 }
 

@@ -13,6 +13,7 @@ use crate::postgres::client::walsender::{Readiness, Walsender, probe};
 use crate::postgres::config::files;
 use crate::postgres::datadir::control::Identity;
 use crate::postgres::datadir::{data_dir, volumes};
+use crate::postgres::process::promotion_mark;
 use crate::postgres::process::runner::Program;
 use crate::postgres::state::Pending;
 use crate::postgres::timeline::history;
@@ -249,7 +250,9 @@ impl LocalPostgres {
             self.state.send_modify(|local| local.role = role);
             return true;
         };
-        self.state.send_modify(|local| local.role = role);
+        let (path, postmaster) = (self.data_dir(), process.clone());
+        let is_promoting = role != Role::Primary && blocking(move || promotion_mark::names(&path, &postmaster)).await;
+        self.state.send_modify(|local| local.role = if is_promoting { Role::Promoted } else { role });
         {
             let mut cached = self.cached();
             // Adopting a server is not a start: no callback runs or is counted.
@@ -266,6 +269,7 @@ impl LocalPostgres {
         self.cached().unread = true;
         let role = match self.ask_monitor(false, deadline).await {
             Ok((Monitor::Primary(_), _)) => Role::Primary,
+            Ok(_) if self.role() == Role::Promoted => Role::Promoted,
             Ok(_) => Role::Replica,
             Err(error) => {
                 tracing::warn!("could not query the PostgreSQL server that was already running: {error}");

@@ -5,6 +5,7 @@ pub(super) mod callbacks;
 pub(super) mod options;
 pub(super) mod postmaster;
 pub(super) mod processes;
+pub(super) mod promotion_mark;
 pub(super) mod runner;
 pub(super) mod server_processes;
 pub mod umask;

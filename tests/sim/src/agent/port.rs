@@ -58,7 +58,10 @@ impl Postgres for LocalServer {
             Some((standby, Some((answers, primary)))) => {
                 // Like the real port, go by the files until the server answers.
                 let primary = if answers { primary } else { !standby };
-                self.set_role(if primary { Role::Primary } else { Role::Replica });
+                let promoting =
+                    self.look(|server, _| Some(matches!(server.process.as_ref()?.phase, Phase::Promoting { .. }))) == Some(true);
+                let standby = if promoting { Role::Promoted } else { Role::Replica };
+                self.set_role(if primary { Role::Primary } else { standby });
                 self.enter(if answers { ServerState::Running } else { ServerState::Starting });
             }
         }

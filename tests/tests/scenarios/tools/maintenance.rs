@@ -10,7 +10,7 @@ use serde_json::json;
 use tests::pgbench::{self, Load};
 use tests::poll::{self, PATIENCE};
 use tests::pooler::Pooler;
-use tests::settings::Times;
+use tests::settings::{self, Times};
 use tests::{Agent, Cluster, Loss, Node, StoreKind, agents};
 
 use super::unless_installed;
@@ -105,7 +105,8 @@ async fn an_agent_upgrade_keeps_the_server_the_lock_and_the_guard(store: StoreKi
     leader.set_agent(&installed);
     leader.start()?;
     cluster.eventually_leads(leader).await?;
-    let upgrade = async || cluster.ctl(&["upgrade-agent", &cluster.scope, &leader.name, "--force"]).await;
+    let other_file = cluster.another(leader)?.file();
+    let upgrade = async || cluster.ctl_with(&other_file, &["upgrade-agent", &cluster.scope, &leader.name, "--force"], &[]).await;
     let (started, timeline) = (leader.status().await?["quorate"]["started"].clone(), leader.timeline().await?);
     let (agent, postmaster) = (leader.agent_pid(), leader.postmaster());
 
@@ -119,22 +120,31 @@ async fn an_agent_upgrade_keeps_the_server_the_lock_and_the_guard(store: StoreKi
     install(&installed, |path| fs::write(path, "not a program"))?;
     refused("cannot take over").await?;
     install(&installed, |path| fs::copy(&built, path).map(drop))?;
-    let file = fs::read_to_string(leader.file())?;
-    leader.change_file(|file| file["postgresql"]["data_dir"] = json!(null))?;
-    refused("data_dir").await?;
-    leader.change_file(|file| (file["postgresql"]["data_dir"], file["name"]) = (json!(leader.data_dir), json!("other")))?;
-    refused("`name` has changed").await?;
-    fs::write(leader.file(), file)?;
+    let file = leader.settings();
+    for (change, reason) in [
+        (json!({"postgresql": {"data_dir": null}}), "data_dir"),
+        (json!({"log": {"dir": "/nonexistent"}}), "log file"),
+        (json!({"name": "other"}), "\"name\" differs"),
+        (json!({"namespace": "other"}), "\"namespace\" differs"),
+    ] {
+        leader.change_file(|file| settings::merge(file, &change))?;
+        refused(reason).await?;
+        leader.change_file(|changed| changed.clone_from(&file))?;
+    }
+    leader.change_file(|file| settings::exchange_store(file, "etcd3", json!({"hosts": leader.rest.to_string()})))?;
+    refused("\"store\" differs").await?;
+    leader.change_file(|changed| changed.clone_from(&file))?;
 
     let guard = eventually_one_guard(leader).await?;
+    // Reload requests arrive at every moment of it.
     let watch_guards = async {
-        while !leader.guards().is_empty() {
+        while !leader.guards().is_empty() && leader.signal_agent(Signal::SIGHUP).is_ok() {
             tokio::task::yield_now().await;
         }
     };
     tokio::select! {
         upgraded = upgrade() => upgraded?.success()?,
-        () = watch_guards => anyhow::bail!("no lease guard ran during the upgrade"),
+        () = watch_guards => anyhow::bail!("the agent or the last lease guard ended during the upgrade"),
     };
     let program = fs::read_link(format!("/proc/{}/exe", agent.context("an agent")?))?;
     ensure!(program == installed && leader.agent_pid() == agent && leader.postmaster() == postmaster, "{}", program.display());

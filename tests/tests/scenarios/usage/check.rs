@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use store_servers::certificates::Workshop;
 use tests::poll::{self, PATIENCE};
 use tests::settings::{self, Times};
-use tests::{Cluster, Link, Loss, Node, StoreKind, skip};
+use tests::{Cluster, Link, Loss, Node, StoreKind, process, skip};
 
 on!(raft, Raft, the_predicted_successor_takes_over_and_the_store_is_judged,);
 on!(
@@ -73,8 +73,11 @@ async fn write_wal(primary: &Node, mebibytes: u32) -> Result<()> {
         .await
 }
 
+/// Must hold: quorate_eligible_successors, quorate_fencing_armed
 async fn the_predicted_successor_takes_over_and_the_store_is_judged(store: StoreKind) -> Result<()> {
-    let cluster = Cluster::builder().store(store).times(Times::steady()).dynamic(&json!({"synchronous_mode": true})).start().await?;
+    // The primary has one WAL sender for the probes of both standbys.
+    let dynamic = json!({"synchronous_mode": true, "postgresql": {"parameters": {"max_wal_senders": 3}}});
+    let cluster = Cluster::builder().store(store).times(Times::steady()).dynamic(&dynamic).start().await?;
     let old = cluster.leader().await?;
     let report = is_sound(&cluster).await?;
     ensure!(report["failover"]["loss"] == "none" && report["failover"]["within_seconds"] == 15, "{report}");
@@ -86,12 +89,14 @@ async fn the_predicted_successor_takes_over_and_the_store_is_judged(store: Store
         ensure!(metrics.lines().any(|line| line.contains(series) && line.ends_with(" 1")), "{metrics}");
     }
 
-    // The tool reads the first node's file, which need not be running.
     old.kill().await?;
     cluster.eventually_leads(successor).await?;
     finds(&cluster, "member.missing", Some(old)).await?;
     let report = finds(&cluster, "store.quorum", None).await?;
     ensure!(report["status"] == "critical" && report["failover"]["successor"].is_null(), "{report}");
+
+    let refusal = successor.send("POST", "/upgrade", &json!({})).await?;
+    ensure!(refusal.status == 409 && refusal.body.contains("Raft voter"), "{refusal:?}");
 
     let third = cluster.others(old).find(|node| node.name != successor.name).context("three nodes")?;
     third.kill().await?;
@@ -114,6 +119,7 @@ async fn wrong_settings_and_logins_are_found(store: StoreKind) -> Result<()> {
         ("fencing.none", json!({"quorate": {"lease_guard": "off"}}), json!({"quorate": {"lease_guard": null}})),
         ("rewind.unavailable", json!({"postgresql": {"use_pg_rewind": false}}), json!({"postgresql": {"use_pg_rewind": true}})),
         ("sync.degraded", json!({"synchronous_node_count": 2}), json!({"synchronous_node_count": null})),
+        ("sync.no_spare", json!({"synchronous_mode_strict": true}), json!({"synchronous_mode_strict": null})),
         ("restart.pending", parameter("max_connections", json!(60)), parameter("max_connections", json!(50))),
     ] {
         cluster.patch_config(&wrong).await?;
@@ -183,6 +189,7 @@ async fn accumulating_wal_and_a_full_disk_are_found(store: StoreKind) -> Result<
     }
     node.fill_volume()?;
     finds(&cluster, "disk.low", Some(node)).await?;
+    finds(&cluster, "member.unhealthy", Some(node)).await?;
     cluster.finish_unchecked();
     Ok(())
 }
@@ -193,11 +200,11 @@ async fn impaired_members_are_found(store: StoreKind) -> Result<()> {
     let standby = cluster.another(leader)?;
     ensure!(is_sound(&cluster).await?["failover"]["loss"] == "possible");
 
-    standby.execute("SELECT pg_wal_replay_pause()").await?;
+    let startup = standby.server_processes("startup");
+    process::signal_all(&startup, Signal::SIGSTOP);
     write_wal(leader, 2).await?;
     finds(&cluster, "replication.lag", Some(standby)).await?;
-    finds(&cluster, "member.unhealthy", Some(standby)).await?;
-    standby.execute("SELECT pg_wal_replay_resume()").await?;
+    process::signal_all(&startup, Signal::SIGCONT);
 
     standby.signal_agent(Signal::SIGSTOP)?;
     let report = finds(&cluster, "member.unreachable", Some(standby)).await?;
