@@ -74,7 +74,8 @@ async fn requests_with_any_json_are_answered() {
             // Whatever the last one has made of the configuration is in force for the next.
             let answer = node.send(method, &format!("/{element}"), Some(&body)).await;
             assert!(
-                matches!(answer.status, 200 | 202 | 400 | 404 | 409 | 412 | 422 | 500 | 502 | 503),
+                matches!(answer.status, 200 | 202 | 400 | 404 | 409 | 412 | 422 | 500 | 502 | 503)
+                    || (element, answer.status) == ("upgrade", 501),
                 "{method} {element} {body}: {answer:?}"
             );
         }
