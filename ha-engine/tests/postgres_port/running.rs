@@ -213,6 +213,8 @@ async fn another_agent_adopts_the_server(lab: Lab) {
     let other = LocalPostgres::new(Arc::new(standby.settings.clone()), Arc::new(BootClock));
     other.adopt(soon()).await;
     assert_eq!((other.local().state, other.local().role), (ServerState::Running, Role::Replica));
+    let stalled = other.recovery_diff(&plan, dcs_core::Deadline::after(Duration::ZERO)).await;
+    assert_ne!(stalled, RecoveryDiff::Restart, "a late response is no reason to restart");
     // Its configuration has to come under control, whenever the agent gets to that.
     assert_eq!(other.recovery_diff(&plan, soon()).await, RecoveryDiff::Reload);
     assert_eq!(other.recovery_diff(&plan, soon()).await, RecoveryDiff::Reload);

@@ -35,7 +35,7 @@ impl LocalPostgres {
         } else {
             match self.current_recovery(deadline).await {
                 Ok(current) => (Some(current), self.wal_receiver(deadline).await),
-                Err(Unreadable::PostgresRestarted) => return RecoveryDiff::None,
+                Err(Unreadable::PostgresRestarted | Unreadable::Late) => return RecoveryDiff::None,
                 Err(Unreadable::Unknown) => return RecoveryDiff::Restart,
             }
         };
@@ -94,6 +94,7 @@ impl LocalPostgres {
         let paths = self.paths();
         let rows = match self.setting_rows(&recovery::compared_names(), deadline).await {
             Ok(rows) => rows,
+            Err(SqlError::Late) => return Err(Unreadable::Late),
             Err(error) => {
                 tracing::debug!("recovery settings could not be read: {error}");
                 let same_files = known.is_some_and(|known| ReadUnder { postmaster: under.postmaster, ..known.under } == under);
@@ -222,6 +223,8 @@ impl LocalPostgres {
 
 /// Why the current values are not known.
 enum Unreadable {
+    /// The deadline passed, perhaps because this process was stalled. That is no reason to restart the server.
+    Late,
     /// The connection was lost, and nothing but the server's start time changed: the values are what they were.
     PostgresRestarted,
     /// Anything else.
