@@ -50,6 +50,8 @@ impl Engine {
             self.timings.renewals.add(now.saturating_since(asked));
             self.measure_margin(now);
             let mut memory = self.memory.clone();
+            // The renewal may have recreated an expired lock, which other nodes have held meanwhile. The operator's choice predates them.
+            memory.sync.appointed &= memory.lease.is_some_and(|known| known.is_valid(now));
             memory.lease = Some(memory.lease.map_or(*lease, |known| known.latest(*lease)));
             self.remember(memory);
             self.guard_lease();

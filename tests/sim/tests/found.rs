@@ -337,3 +337,10 @@ fn a_switchover_does_not_override_a_damaged_sync_key() {
 fn an_election_after_a_rollback_waits_for_members_that_the_previous_agent_knew() {
     play(&Scenario::random(21089, Mode::On, Duration::from_secs(300)));
 }
+
+/// The candidate's machine is suspended in mid-cycle. Two other nodes lead before it resumes and recreates the free lock.
+/// Must hold: SAF9
+#[test]
+fn a_switchover_candidate_does_not_override_sync_after_its_lease_has_lapsed() {
+    play(&Scenario::random(17, Mode::Strict, Duration::from_secs(300)));
+}
