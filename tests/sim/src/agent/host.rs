@@ -239,6 +239,7 @@ impl Agent {
                 lease_left: snapshot.lease.map_or(Duration::ZERO, |lease| lease.remaining(now)),
                 by_word: snapshot.failsafe.is_active(ttl, now),
                 paused: snapshot.is_paused(),
+                withdrawn: snapshot.tags.nofailover(),
             }
         })
     }

@@ -19,6 +19,8 @@ pub struct Glimpse {
     pub by_word: bool,
     /// It believes in maintenance mode.
     pub paused: bool,
+    /// It tells the other members that it takes no part in elections.
+    pub withdrawn: bool,
 }
 
 /// What the simulation knows of one agent: what it may be held responsible for.
@@ -179,9 +181,16 @@ impl Inner {
     pub fn check(&mut self) {
         let now = self.now;
         let writable: Vec<Name> = self.servers.values().filter(|server| server.can_commit(now)).map(|server| server.name).collect();
+        // A machine that was suspended during a promotion can complete it before its agent runs again.
+        let resumes_promotion = |name: &Name| {
+            let process = self.servers.get(name).and_then(|server| server.process.as_ref());
+            self.fencing.get(name).is_some_and(|fencing| fencing.slept)
+                && process.is_some_and(|process| matches!(process.phase, Phase::Promoting { .. }))
+        };
         for (name, agent) in &mut self.checker.agents {
             // With less left, whoever came to only now cannot stop its server in time.
-            if agent.runs && !agent.sees.paused && (agent.sees.lease_left > GUARD || !writable.contains(name)) {
+            let may_write = writable.contains(name) || resumes_promotion(name);
+            if agent.runs && !agent.sees.paused && (agent.sees.lease_left > GUARD || !may_write) {
                 agent.responsible = true;
             }
         }

@@ -32,6 +32,11 @@ impl Liveness {
         let (at, count) = self.releases.entry(node).or_default();
         (*at, *count) = (now, *count + 1);
     }
+
+    /// Whether `node` has lost the lock so recently that it may still stay out of elections.
+    pub(crate) fn has_led(&self, node: Name, now: Duration) -> bool {
+        self.releases.get(node).is_some_and(|(at, _)| now < *at + BACKOFF)
+    }
 }
 
 /// One round of probes.
@@ -106,7 +111,7 @@ impl Inner {
                 let is_close = own.wal.end().saturating_sub(data.wal.end()) <= self.checker.maximum_lag;
                 data.standby && !data.copied && data.wal.timeline == own.wal.timeline && is_close
             });
-            let has_led = self.checker.liveness.releases.get(other.name).is_some_and(|(at, _)| self.now < *at + BACKOFF);
+            let has_led = self.checker.liveness.has_led(other.name, self.now);
             let has_watchdog = self.fencing.get(other.name).is_none_or(|fencing| !fencing.device.broken);
             let is_known = self.store.get(&crate::key(&format!("members/{}", other.name))).is_some();
             let is_reachable = self.network.is_open_both_ways(Plane::Peers, node, other.name) && is_calm(other.name);

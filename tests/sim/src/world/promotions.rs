@@ -148,15 +148,19 @@ impl Inner {
             let (Some(data), Some(process)) = (&other.data, &other.process) else { return false };
             let agent = self.checker.agents.get(other.name).copied().unwrap_or_default();
             let here = agent.runs && agent.decides && settled(agent.since) && process.answers() && !other.frozen;
+            // A hanging HA loop renews no member key, so the others cannot know the node.
+            let here = here && (!other.hangs || self.store.get(&crate::key(&format!("members/{}", other.name))).is_some());
             let open = self.network.is_open_both_ways(Plane::Peers, node, other.name)
                 && self.network.weather(Plane::Peers, node) == Weather::default()
                 && self.network.weather(Plane::Peers, other.name) == Weather::default();
             let calm = settled(process.accepting_since)
                 && !process.replays_own_log
                 && !other.replays_slowly
+                && self.now >= other.disk_stalls_until
                 && process.receiver.connection.is_none();
             let failsafe = self.store.get(&crate::key("failsafe")).and_then(|entry| serde_json::from_slice::<Value>(&entry.value).ok());
             let may_lead = !self.checker.never_lead.contains(other.name) && failsafe.is_none_or(|map| map.get(other.name).is_some());
+            let may_lead = may_lead && !(agent.sees.withdrawn && self.checker.liveness.has_led(other.name, self.now));
             // Nobody can ask a node whose address somebody has taken out of the store.
             let is_known = !self.checker.tampered.contains(&StoreKey::Members)
                 || self.store.get(&crate::key(&format!("members/{}", other.name))).is_some();
