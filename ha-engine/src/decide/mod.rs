@@ -69,6 +69,7 @@ mod tests;
 pub(crate) mod upstream;
 
 use dcs_core::InitializeWrite;
+use dcs_core::keys::slot_name_from_member;
 use dcs_core::model::Role;
 
 pub use self::cycle::Now;
@@ -336,7 +337,7 @@ fn check_identity(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
             Ok(Some(c.noted(Rule::ForeignData, message)))
         }
         None if c.view.is_unlocked() && !c.paused() && !c.memory.managed => {
-            if c.obs.server.postmaster.is_running() && matches!(c.obs.server.monitor, Monitor::Standby(_)) {
+            if c.obs.server.postmaster.is_running() && matches!(c.obs.server.monitor, Monitor::Standby(_)) && !was_member(c) {
                 c.error("No initialize key in DCS and PostgreSQL is running as replica, aborting start");
                 let message = "Please first start Patroni on the node running as primary".to_owned();
                 c.push(Effect::Exit(ExitReason { message: message.clone(), postgres: AtExit::GoesOn }));
@@ -352,6 +353,11 @@ fn check_identity(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
         }
         _ => Ok(None),
     }
+}
+
+/// Whether a key that only a leader writes names this node. The cluster is then not new to the store, even without `/initialize`.
+fn was_member(c: &Cycle<'_>) -> bool {
+    c.view.sync.lists_or_leads(c.me()) || c.view.status.retain_slots.contains(&slot_name_from_member(c.me().as_str()))
 }
 
 /// Whether the server is running and this cycle plans no stop and no task other than a promotion.

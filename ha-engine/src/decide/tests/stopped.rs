@@ -142,6 +142,21 @@ fn hard_case_48_c18_a_running_standby_without_a_cluster_is_not_taken_over() {
     assert!(matches!(deeds(&decision).as_slice(), [.., Effect::Exit(reason)] if reason.postgres == AtExit::GoesOn), "{decision:?}");
 }
 
+#[test]
+fn a_running_standby_that_the_store_knows_restores_a_deleted_initialize_key() {
+    let evidence: [fn(&mut dcs_core::model::ClusterView, &dcs_core::model::MemberName); 2] =
+        [|view, me| view.sync.record.leader = Some(me.clone()), |view, me| view.status.retain_slots = vec![me.to_string()]];
+    for add in evidence {
+        let mut situation = Situation::replica();
+        situation.view = dcs_core::model::ClusterView::default();
+        add(&mut situation.view, &situation.obs.me);
+        situation.memory.managed = false;
+        let decision = situation.decide();
+        assert!(deeds(&decision).iter().any(|effect| matches!(effect, Effect::WriteInitialize(..))), "{decision:?}");
+        assert!(!deeds(&decision).iter().any(|effect| matches!(effect, Effect::Exit(_))), "{decision:?}");
+    }
+}
+
 /// Must hold: P11-1
 #[test]
 fn a_running_primary_without_a_cluster_becomes_its_leader() {
