@@ -236,8 +236,7 @@ fn is_on_an_old_timeline(c: &mut Cycle<'_>, newest: Option<Timeline>) -> bool {
 fn race_with_request(c: &mut Cycle<'_>, request: &FailoverRequest) -> Outcome<Option<bool>> {
     let (action, me) = (action_word(Some(request)), c.me());
     let appointed = c.paused() || !needs_election(c, request, me, c.obs.server.monitor.lsn().unwrap_or_default());
-    if !c.paused() && would_lose_commits(c, request, c.obs.server.monitor.lsn().unwrap_or_default()) && request.leader.as_ref() != Some(me)
-    {
+    if !c.paused() && request.leader.as_ref() != Some(me) && would_lose_commits(c, request)? {
         return stay_out(c, Rule::RaceBehind, "it lacks the end of the WAL of the leader that is switching over").map(Some);
     }
     if let Some(candidate) = request.candidate.as_ref().filter(|candidate| appointed || *candidate != me) {
@@ -335,10 +334,20 @@ fn has_stepped_down(c: &Cycle<'_>, request: &FailoverRequest) -> bool {
     is_due && request.leader.as_ref().is_some_and(|leader| c.view.member(leader).is_some())
 }
 
-/// Whether promoting a node at `position` would lose commits that the leader of a switchover can still serve. That leader has
+/// Whether promoting this node would lose commits that the leader of a switchover can still serve. That leader has
 /// one `ttl` to take the lock back. After that it counts as failed, and the switchover becomes a failover.
-fn would_lose_commits(c: &Cycle<'_>, request: &FailoverRequest, position: Lsn) -> bool {
-    c.cfg.standby_cluster.is_none() && has_stepped_down(c, request) && is_in_first_ttl(c) && position < c.view.status.last_lsn
+fn would_lose_commits(c: &Cycle<'_>, request: &FailoverRequest) -> Outcome<bool> {
+    if c.cfg.standby_cluster.is_some() || !has_stepped_down(c, request) || !is_in_first_ttl(c) {
+        return Ok(false);
+    }
+    let monitor = &c.obs.server.monitor;
+    if monitor.lsn().unwrap_or_default() < c.view.status.last_lsn {
+        return Ok(true);
+    }
+    // A position on an older timeline proves nothing about the leader's WAL.
+    let leader = c.context.last_primary.as_ref().filter(|(name, _)| request.leader.as_ref() == Some(name));
+    let (Monitor::Standby(standby), Some((_, timeline))) = (monitor, leader) else { return Ok(false) };
+    Ok(c.timeline_of(standby)?.is_some_and(|own| own < *timeline))
 }
 
 /// Whether the candidate that `request` names answers and may promote.

@@ -30,6 +30,8 @@ pub(crate) struct Context {
     pub(crate) seen_in_pause: BTreeMap<MemberName, Moment>,
     /// The highest timeline that any member or `/history` has shown.
     pub(crate) highest_seen: Option<Timeline>,
+    /// The last leader seen as a primary, and its timeline. A member stops publishing the timeline when its server stops.
+    pub(crate) last_primary: Option<(MemberName, Timeline)>,
     /// A value of `synchronous_standby_names` that was written and not seen in force. The server may still load it.
     pub(crate) pending_names: Option<String>,
     /// This standby's WAL position and when it last changed, if it has seen a leader since it became a standby.

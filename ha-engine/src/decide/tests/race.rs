@@ -384,6 +384,17 @@ fn a_switchover_race_is_won_by_a_node_with_all_of_the_old_leaders_wal() {
     assert_eq!(situation.line(), PROMOTED, "without the old leader this is a failover");
 }
 
+/// Must hold: SAF23
+#[test]
+fn a_switchover_race_is_not_won_with_wal_of_an_older_timeline() {
+    for (timeline, line) in [(1, PROMOTED), (2, NOT_HEALTHIEST)] {
+        let mut situation = Situation::replica().requested(Some("b"), None).peer("c", standby_answer(900));
+        situation.view.status.last_lsn = Lsn(950);
+        situation.context.last_primary = Some(("b".into(), Timeline(timeline)));
+        assert_eq!(situation.line(), line);
+    }
+}
+
 /// The leader crashed during a switchover, so `/status` is behind, and it is back as a standby.
 /// Must hold: SAF6
 #[test]
