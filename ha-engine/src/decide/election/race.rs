@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 
 use dcs_core::keys::slot_name_from_member;
-use dcs_core::model::{FailoverRequest, Lsn, Member, MemberName, Role, Timeline};
+use dcs_core::model::{DynamicConfig, FailoverRequest, Lsn, Member, MemberName, Role, Timeline};
 
 use super::candidates::{self, Comparison, NOT_REACHABLE, action_word, known_lineage, limitation};
 use super::eligibility::{is_in_first_ttl, stay_out};
@@ -63,6 +63,12 @@ pub(crate) fn should_i_lead(c: &mut Cycle<'_>) -> Outcome<bool> {
     if nofailover {
         return stay_out(c, Rule::RaceNoFailover, "the tag nofailover, or a failover_priority of 0, forbids it");
     }
+    let accepts_loss = request.as_ref().is_some_and(|request| request.leader.is_none() && request.candidate.as_ref() == Some(c.me()));
+    if may_miss_synchronous_mode(c) && !accepts_loss {
+        let reason = "the store has no dynamic configuration, and /sync contradicts this node's asynchronous copy of it";
+        c.warn(format!("not taking part in the leader race: {reason}; restore it with PUT /config, or name a leader with a failover"));
+        return stay_out(c, Rule::RaceSyncDamaged, reason);
+    }
     if request.as_ref().is_none_or(|request| request.candidate.as_ref() != Some(c.me()))
         && let Some(why) = unfit(c)
     {
@@ -108,6 +114,12 @@ pub(crate) fn should_i_lead(c: &mut Cycle<'_>) -> Outcome<bool> {
         wait_or_withdraw(c)?;
     }
     Ok(wins)
+}
+
+/// Whether synchronous mode may have been turned on since this node last read `/config`.
+fn may_miss_synchronous_mode(c: &Cycle<'_>) -> bool {
+    let is_cached = !c.view.config.as_ref().is_some_and(DynamicConfig::is_usable);
+    is_cached && c.cfg.synchronous_mode == SyncMode::Off && (!c.view.sync.is_empty() || c.view.sync.damaged)
 }
 
 /// Why this standby's health keeps it out of the race for now.

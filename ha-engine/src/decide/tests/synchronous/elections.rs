@@ -1,6 +1,6 @@
 //! Who may take over by what `/sync` says, and what must be in place before a promotion.
 
-use dcs_core::model::{Lsn, MemberName, Revision, SyncState, Timeline};
+use dcs_core::model::{Lsn, MemberName, Revision, Role, SyncState, Timeline};
 use serde_json::{Value, json};
 
 use super::{POSTPONED, PROMOTED, changes, in_mode, key, leader};
@@ -335,6 +335,21 @@ fn x8_a_damaged_key_keeps_everybody_from_racing_but_whom_an_operator_names() {
 }
 
 #[test]
+fn a_cached_asynchronous_configuration_does_not_override_the_key() {
+    let without_config = |situation: Situation| {
+        let mut situation = key(situation, "b", 0, &["a"]);
+        situation.view.config = None;
+        situation
+    };
+    let decision = without_config(Situation::replica()).decide();
+    assert_eq!(decision.message, NOT_HEALTHIEST);
+    assert!(says(&decision, Severity::Warning, "no dynamic configuration"));
+    assert_eq!(without_config(Situation::replica()).requested(Some("b"), Some("a")).line(), NOT_HEALTHIEST);
+    assert_eq!(without_config(Situation::replica()).requested(None, Some("a")).line(), PROMOTED, "an operator accepts a loss");
+    assert_eq!(without_config(in_mode(Situation::replica(), json!(true), false)).line(), PROMOTED);
+}
+
+#[test]
 fn hard_case_79_q9_and_k4_a_switchover_is_for_listed_nodes() {
     let outsider = |leader: Option<&str>, candidate: Option<&str>| {
         key(in_mode(Situation::replica(), json!(true), false), "b", 0, &["c"]).requested(leader, candidate)
@@ -431,6 +446,19 @@ fn a_promotion_skips_the_timeline_of_a_silent_node_that_was_elected_after_the_la
         situation.decide_after_reservation().task
     };
     assert_eq!([taken("b"), taken("c")], [2, 3].map(|timeline| Some(Task::Promote { taken: Some(Timeline(timeline)) })));
+}
+
+/// Must hold: X28
+#[test]
+fn only_the_first_primary_skips_the_timeline_of_a_silent_successor_without_a_history() {
+    let taken = |before: Situation| {
+        let [mut before, mut standby] = [before, Situation::replica()].map(|it| key(in_mode(it, json!(true), true), "c", 0, &["a"]));
+        (before.view.history, standby.view.history, before.written) = (None, None, false);
+        standby.context.pending_promotion = before.decide_with_context().1.pending_promotion;
+        standby.decide_after_reservation().task
+    };
+    assert_eq!(taken(Situation::stopped(Role::Primary)), Some(Task::Promote { taken: Some(Timeline(2)) }));
+    assert_ne!(taken(Situation::replica()), Some(Task::Promote { taken: Some(Timeline(2)) }));
 }
 
 /// Must hold: X31
