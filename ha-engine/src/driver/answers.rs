@@ -10,6 +10,7 @@ use super::Engine;
 use super::failsafe::settled_by_acquisition;
 use crate::decide::state::action::{Answer, Ask, SyncWrite};
 use crate::decide::state::shared_timeline::Compared;
+use crate::decide::{Verdict, verdict};
 use crate::ports::{Peers, Postgres};
 use crate::types::exclusion::Wanted;
 use crate::types::observation::{StoreFailed, Upstream};
@@ -61,6 +62,9 @@ impl Engine {
             (Err(_), true) => Compared::Refused,
             (Err(_), false) => Compared::Unreachable,
         };
+        if let Ok(facts) = &facts {
+            self.context.shared_timeline.diverged_from = (verdict(facts) == Verdict::Need).then(|| leader.name.clone());
+        }
         facts.inspect_err(|reason| tracing::info!("{reason}")).ok()
     }
 

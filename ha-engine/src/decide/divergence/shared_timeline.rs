@@ -26,6 +26,7 @@ pub(crate) fn observe(c: &mut Cycle<'_>) {
         return;
     }
     let shared = &mut c.context.shared_timeline;
+    shared.diverged_from = None;
     if std::mem::replace(&mut shared.timeline, timeline) != timeline {
         shared.members.clear();
     }
@@ -41,7 +42,8 @@ pub(crate) fn is_in_doubt(c: &Cycle<'_>, leader: &MemberName, own: Option<Timeli
 }
 
 /// Whether the standby waits after an inconclusive comparison instead of following `plan`. It does not wait if a result may never
-/// come: the leader is a running primary that refuses the comparison, or this node streams from another standby.
+/// come: the leader is a running primary that refuses the comparison, or this node streams from another standby. A divergence that
+/// it found earlier outweighs a refusal.
 pub(crate) fn awaits_comparison(c: &Cycle<'_>, leader: &Member, plan: &FollowPlan) -> Outcome<bool> {
     if leader.record.role() != Some(Role::Primary) {
         return Ok(true);
@@ -49,7 +51,8 @@ pub(crate) fn awaits_comparison(c: &Cycle<'_>, leader: &Member, plan: &FollowPla
     if !streams_from(plan, &leader.name) {
         return Ok(false);
     }
-    if c.context.shared_timeline.last_comparison == Compared::Unreachable {
+    let shared = &c.context.shared_timeline;
+    if shared.last_comparison == Compared::Unreachable || shared.diverged_from.as_deref() == Some(leader.name.as_str()) {
         return Ok(true);
     }
     // Its member key may be out of date.
@@ -59,8 +62,8 @@ pub(crate) fn awaits_comparison(c: &Cycle<'_>, leader: &Member, plan: &FollowPla
 
 /// Whether stopped data that could not be compared must start without the upstream of `plan`.
 pub(crate) fn starts_without_upstream(c: &Cycle<'_>, plan: &FollowPlan) -> bool {
-    let from_leader = c.view.leader_name().is_some_and(|leader| streams_from(plan, leader));
-    c.memory.uncompared && from_leader && c.cfg.standby_cluster.is_none() && !c.context.shared_timeline.assumed
+    let needs_comparison = c.view.leader_name().map_or(c.obs.rewind_policy.can_act(), |leader| streams_from(plan, leader));
+    c.memory.uncompared && needs_comparison && c.cfg.standby_cluster.is_none() && !c.context.shared_timeline.assumed
 }
 
 fn streams_from(plan: &FollowPlan, member: &MemberName) -> bool {

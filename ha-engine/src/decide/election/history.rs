@@ -99,6 +99,13 @@ fn answered_timelines<'a>(c: &'a Cycle<'_>) -> impl Iterator<Item = (&'a MemberN
 /// Remembers the timeline number that another node takes if it is promoted with the lock that it holds. It may fail before it
 /// can publish that number.
 pub(crate) fn note_pending_promotion(c: &mut Cycle<'_>) {
+    // Without a history, only the first primary can tell that the leader in `/sync` is a later one.
+    let is_first_primary = c.role() == Role::Primary && c.view.history.as_ref().is_none_or(|history| history.lines.is_empty());
+    if let Some(successor) =
+        c.view.sync.record.leader.as_ref().filter(|leader| is_first_primary && !leader.same_as_standby(c.me().as_str()))
+    {
+        c.context.pending_promotion.get_or_insert((successor.clone(), Timeline(2)));
+    }
     let Some(leader) = c.view.leader_member().filter(|leader| leader.name != *c.me() && c.cfg.standby_cluster.is_none()) else { return };
     let pending = c.context.pending_promotion.as_ref();
     match leader.record.role() {

@@ -152,8 +152,11 @@ fn is_starting_for_long(c: &Cycle<'_>) -> bool {
 /// Rule X25: a standby compares before it follows a leader whose timeline is not newer than its own, or whose history may contain
 /// [another timeline with the same ID](shared_timeline). Returns a status line if the cycle ends here.
 fn compare_before_following(c: &mut Cycle<'_>, plan: &FollowPlan) -> Outcome<Option<String>> {
-    let Some(leader) = c.view.leader_member().cloned() else { return Ok(None) };
-    if c.cfg.standby_cluster.is_some() || !c.obs.rewind_policy.can_act() || leader.name == *c.me() {
+    if c.cfg.standby_cluster.is_some() || !c.obs.rewind_policy.can_act() {
+        return Ok(None);
+    }
+    let Some(leader) = c.view.leader_member().cloned() else { return wait_for_leader(c, plan) };
+    if leader.name == *c.me() {
         return Ok(None);
     }
     if awaits_promotion(c) {
@@ -179,6 +182,16 @@ fn compare_before_following(c: &mut Cycle<'_>, plan: &FollowPlan) -> Outcome<Opt
         _ => return Ok(None),
     };
     wait_for_comparison(c, &leader.name, reason)
+}
+
+/// Without a leader nothing can be compared, so a cascading standby does not connect to an upstream whose timeline is in doubt.
+fn wait_for_leader(c: &mut Cycle<'_>, plan: &FollowPlan) -> Outcome<Option<String>> {
+    let Some(upstream) = plan.upstream.as_ref().filter(|_| !c.paused()) else { return Ok(None) };
+    let upstream = MemberName::from(upstream.name.as_str());
+    if !shared_timeline::is_in_doubt(c, &upstream, own_timeline(c)?) {
+        return Ok(None);
+    }
+    wait_for_comparison(c, &upstream, "the timelines cannot be compared until the cluster has a leader")
 }
 
 fn wait_for_comparison(c: &mut Cycle<'_>, leader: &MemberName, reason: &str) -> Outcome<Option<String>> {

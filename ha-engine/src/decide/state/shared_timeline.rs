@@ -14,6 +14,8 @@ pub(crate) struct SharedTimeline {
     /// Every timeline number is taken to be unique.
     pub(crate) assumed: bool,
     pub(crate) last_comparison: Compared,
+    /// The member from which the last conclusive comparison found this node diverged.
+    pub(crate) diverged_from: Option<String>,
 }
 
 /// How a comparison with the leader ended.

@@ -348,11 +348,16 @@ impl Situation {
 
     /// Decides, answering every question on the way.
     pub(super) fn decide(&mut self) -> Decision {
+        self.decide_with_context().0
+    }
+
+    /// Also returns the context for the next cycle.
+    pub(super) fn decide_with_context(&mut self) -> (Decision, Context) {
         self.obs.view = if self.store_lost { Err(StoreFailed) } else { Ok(Arc::new(self.view.clone())) };
         let now = Now { moment: self.now, wall: self.wall };
         let mut answers = Answers::default();
         for _ in 0..32 {
-            let step = || decide_in(&self.context, &self.obs, &self.cfg, &self.memory, now, &answers).map(|(decision, _)| decision);
+            let step = || decide_in(&self.context, &self.obs, &self.cfg, &self.memory, now, &answers);
             match step() {
                 Ok(decision) => {
                     assert_eq!(format!("{:?}", step()), format!("{:?}", Ok::<_, ()>(&decision)), "the same arguments give the same step");

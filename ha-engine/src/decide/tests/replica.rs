@@ -6,6 +6,7 @@ use serde_json::json;
 use super::{Situation, deeds};
 use crate::decide::state::action::{Ask, Decision, DemoteKind, Effect, Task};
 use crate::decide::state::memory::RewindState;
+use crate::decide::state::shared_timeline::{Compared, SharedTimeline};
 use crate::decide::upstream::plan_nobody;
 use crate::types::observation::{Monitor, TaskKind};
 use crate::types::server::{DivergenceFacts, Namesake, RecoveryDiff};
@@ -317,6 +318,22 @@ fn a_standby_on_a_newer_timeline_than_the_leader_is_compared_although_its_upstre
 
 /// Must hold: X25
 #[test]
+fn a_refused_comparison_does_not_cancel_an_earlier_divergence() {
+    let waits = |diverged_from: Option<&str>| {
+        let mut situation = Situation::replica().led_by("b");
+        (situation.recovery_diff, situation.memory.own_last_timeline) = (RecoveryDiff::Reload, Some(Timeline(2)));
+        for member in &mut situation.view.members {
+            (member.record.timeline, member.record.role) = (Some(Timeline(2)), Some("primary".to_owned()));
+        }
+        let diverged_from = diverged_from.map(str::to_owned);
+        situation.context.shared_timeline = SharedTimeline { last_comparison: Compared::Refused, diverged_from, ..Default::default() };
+        situation.line().starts_with("not following b yet")
+    };
+    assert_eq!([Some("b"), Some("c"), None].map(waits), [true, false, false]);
+}
+
+/// Must hold: X25
+#[test]
 fn a_cascading_standby_is_compared_with_every_new_leader() {
     let mut situation = Situation::replica().led_by("b").tagged("replicatefrom", json!("c"));
     situation.divergence = diverged();
@@ -324,6 +341,18 @@ fn a_cascading_standby_is_compared_with_every_new_leader() {
     assert_eq!(situation.decide().task, None);
     situation.memory.last_locked_view = Some(Situation::replica().led_by("c").view.into());
     assert_eq!(situation.line(), "running pg_rewind from b");
+}
+
+/// Must hold: X25
+#[test]
+fn without_a_leader_a_cascading_standby_does_not_connect_to_a_timeline_in_doubt() {
+    let connects = |timeline| {
+        let mut situation = Situation::replica().tagged("replicatefrom", json!("c")).tagged("nofailover", json!(true));
+        (situation.recovery_diff, situation.memory.own_last_timeline) = (RecoveryDiff::Reload, Some(Timeline(timeline)));
+        situation.context.shared_timeline = SharedTimeline::default();
+        situation.decide().effects.iter().any(|effect| matches!(effect, Effect::FollowByReload(plan) if plan.upstream.is_some()))
+    };
+    assert_eq!([1, 2].map(connects), [true, false]);
 }
 
 /// Must hold: X32

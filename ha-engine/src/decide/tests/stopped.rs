@@ -180,6 +180,13 @@ fn hard_case_38_r6_a_crashed_primary_that_holds_the_lock_is_started_again_wherev
     }
 }
 
+#[test]
+fn a_crashed_primary_whose_lease_has_lapsed_starts_read_only() {
+    let mut situation = Situation::stopped(Role::Primary).led_by("a").control_state("shut down");
+    situation.context.owns_lock = false;
+    assert_eq!(situation.decide().message, "starting as readonly because i had the session lock");
+}
+
 /// Must hold: P12-2
 #[test]
 fn hard_case_40_r4_it_fails_over_at_once_if_that_is_configured_and_possible() {
