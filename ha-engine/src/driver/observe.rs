@@ -77,10 +77,15 @@ impl Engine {
         self.time_takeover();
         let view = self.reclaim_lock(view?).await?;
         if view.leader_name() == Some(&self.me) && self.promise().is_none() {
+            let before = self.memory.lease;
             let renewal = self.renew(&view).await;
             answers.add(Ask::RenewLock, Answer::Renewal(renewal));
             // A store that cannot renew the lock counts as lost, even if the load has just succeeded.
-            renewal?;
+            let is_renewed = matches!(renewal?, Renewal::Renewed(_));
+            // Without an unbroken lease, other nodes may have led between the load and the renewal.
+            if is_renewed && !before.is_some_and(|lease| lease.is_valid(self.clock.now())) {
+                return self.load_view(self.clock.now()).await;
+            }
         }
         Ok(view)
     }

@@ -50,8 +50,11 @@ impl Engine {
             self.timings.renewals.add(now.saturating_since(asked));
             self.measure_margin(now);
             let mut memory = self.memory.clone();
-            // The renewal may have recreated an expired lock, which other nodes have held meanwhile. The operator's choice predates them.
-            memory.sync.appointed &= memory.lease.is_some_and(|known| known.is_valid(now));
+            // The renewal may have recreated an expired lock, which other nodes have held meanwhile. An election or an operator's choice
+            // predates them.
+            let is_unbroken = memory.lease.is_some_and(|known| known.is_valid(now));
+            memory.sync.appointed &= is_unbroken;
+            self.context.owns_lock &= is_unbroken;
             memory.lease = Some(memory.lease.map_or(*lease, |known| known.latest(*lease)));
             self.remember(memory);
             self.guard_lease();

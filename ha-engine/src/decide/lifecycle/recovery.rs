@@ -97,8 +97,10 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome {
         DataDir::Present { recovery_file, backup_label, .. } => (recovery_file, backup_label),
         _ => (false, false),
     };
-    // An agent that has not set `synchronous_standby_names` yet starts read-only and prepares a promotion instead.
+    // An agent that has not set `synchronous_standby_names` yet starts read-only and prepares a promotion instead. So does one whose
+    // lease has lapsed, because another node may have led since.
     if let Some(timeout) = limit
+        && c.context.owns_lock
         && (c.cfg.synchronous_mode == SyncMode::Off || c.memory.sync.decides_names)
         && matches!(state, "in production" | "in crash recovery" | "shutting down" | "shut down")
         && crashed
