@@ -49,6 +49,8 @@ pub(super) struct RunningJob {
     reply: Option<oneshot::Sender<RestartAnswer>>,
     /// Why the task failed, for the journal.
     cause: Option<String>,
+    /// The reply channel of [`TaskEvent::ConfirmElection`].
+    confirmation: Option<oneshot::Sender<()>>,
 }
 
 impl RunningJob {
@@ -64,6 +66,8 @@ impl RunningJob {
 /// An event that a task sends to the loop.
 #[derive(Debug)]
 pub(super) enum TaskEvent {
+    /// `pre_promote` took so long that the election may be outdated. The reply follows the next cycle, which may cancel the task.
+    ConfirmElection(oneshot::Sender<()>),
     /// `pre_promote` has ended; whether it succeeded.
     PrePromote(bool),
     /// The stopped primary has shipped all WAL: release the lock, and record the final position if known.
@@ -208,6 +212,7 @@ impl Engine {
             ended,
             reply,
             cause: None,
+            confirmation: None,
         });
         // The handle is dropped: the task signals its end through `done` and an event. A panic signals it by dropping the sender.
         drop(tokio::spawn(async move {
@@ -288,6 +293,15 @@ impl Engine {
         }
     }
 
+    /// After a cycle: lets a promotion that waited for it continue.
+    pub(super) fn confirm_election(&mut self) {
+        self.context.promotion_waits = false;
+        if let Some(reply) = self.job.as_mut().and_then(|job| job.confirmation.take()) {
+            // The task may have been cancelled meanwhile.
+            let _ = reply.send(());
+        }
+    }
+
     /// Whether the running task is a promotion.
     pub(super) fn is_promoting(&self) -> bool {
         self.job.as_ref().is_some_and(|job| matches!(job.kind, TaskKind::Promote { .. }))
@@ -299,6 +313,13 @@ impl Engine {
             return Next::SleepOn;
         }
         match event {
+            TaskEvent::ConfirmElection(reply) => {
+                if let Some(job) = &mut self.job {
+                    job.confirmation = Some(reply);
+                }
+                self.context.promotion_waits = true;
+                Next::Run
+            }
             TaskEvent::PrePromote(ok) => {
                 let mut memory = self.memory.clone();
                 memory.critical = Critical::Done(ok);

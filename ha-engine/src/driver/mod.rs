@@ -341,6 +341,7 @@ impl Engine {
                 self.leave(&exit).await;
                 return Ended::Fatal(exit.message);
             }
+            self.confirm_election();
             self.apply_changed_settings().await;
             self.sleep().await;
         }

@@ -344,3 +344,19 @@ fn an_election_after_a_rollback_waits_for_members_that_the_previous_agent_knew()
 fn a_switchover_candidate_does_not_override_sync_after_its_lease_has_lapsed() {
     play(&Scenario::random(17, Mode::Strict, Duration::from_secs(300)));
 }
+
+/// A node with more WAL becomes eligible during a slow `pre_promote`, and during a postponed promotion. The second history then
+/// deletes `/config`, while a node has an outdated asynchronous copy of it.
+/// Must hold: SAF6
+#[test]
+fn a_delayed_promotion_yields_to_a_node_with_more_wal() {
+    play(&Scenario::random(15153, Mode::Async, Duration::from_secs(300)));
+    play(&Scenario::random(19310, Mode::Quorum, Duration::from_secs(300)));
+}
+
+/// The second leader fails before it publishes its timeline, while the agent of the first is down.
+/// Must hold: SAF12
+#[test]
+fn the_first_primary_does_not_reuse_the_timeline_of_its_successor() {
+    play(&Scenario::random(23209, Mode::Strict, Duration::from_secs(300)));
+}

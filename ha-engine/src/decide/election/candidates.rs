@@ -236,6 +236,18 @@ pub(crate) fn is_healthiest(c: &mut Cycle<'_>, comparison: &Comparison<'_>) -> O
     Ok(false)
 }
 
+/// A registered member that an election would prefer to this standby, because it has more WAL of the same timeline.
+pub(crate) fn member_with_more_wal(c: &Cycle<'_>) -> Outcome<Option<MemberName>> {
+    // `/failsafe` excludes no member here, because the lock holder lists them all in it.
+    let answers = c.poll(&Successors::of(&c.view, c.cfg, c.me(), None, false).targets)?;
+    let (Some(lsn), timeline @ Some(_)) = own_position(c)? else { return Ok(None) };
+    let lineage = known_lineage(c);
+    let is_eligible = |status: &PeerStatus| is_ours(c, status) && limitation(status, &Tags::default(), &lineage).is_none();
+    let is_ahead = |status: &PeerStatus| status.in_recovery && status.timeline == timeline && status.position > lsn;
+    let found = answers.iter().find(|(_, answer)| matches!(answer, PeerAnswer::Status(status) if is_eligible(status) && is_ahead(status)));
+    Ok(found.map(|(name, _)| name.clone()))
+}
+
 /// Whether this node may take the lock as an operator's named candidate. Positions are not compared, but no other node may be a
 /// primary, and no failsafe promise from before an agent restart may be in force.
 ///

@@ -5,7 +5,7 @@ use dcs_core::model::Role;
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::election::candidates::failover_is_possible;
 use crate::decide::journal::Rule;
-use crate::decide::role::replica;
+use crate::decide::role::{leader, replica};
 use crate::decide::state::action::{DemoteKind, Effect};
 use crate::types::observation::{RunningTask, TaskKind};
 
@@ -21,6 +21,12 @@ pub(crate) fn decide(c: &mut Cycle<'_>, task: &RunningTask) -> Outcome {
             c.push(Effect::CancelTask);
             c.push(Effect::Demote(DemoteKind::Immediate));
             return Ok(c.noted(Rule::DemoteTooSlow, "terminated crash recovery because of startup timeout"));
+        }
+        if c.context.promotion_waits
+            && task.kind == (TaskKind::Promote { pre_promote_pending: true })
+            && let Some(line) = leader::yield_to_more_wal(c)?
+        {
+            return Ok(line);
         }
         return Ok(format!("updated leader lock during {name}"));
     }

@@ -6,7 +6,7 @@ use dcs_core::model::Role;
 
 use super::{handover, standby};
 use crate::decide::cycle::{Cycle, Outcome};
-use crate::decide::election::{history, rollback};
+use crate::decide::election::{candidates, history, rollback};
 use crate::decide::fencing::watchdog;
 use crate::decide::journal::Rule;
 use crate::decide::limits::PREPARE_AGAIN;
@@ -16,6 +16,8 @@ use crate::decide::state::action::{DemoteKind, Effect, Task};
 use crate::decide::state::memory::{Critical, RewindState};
 use crate::decide::sync::electorate::Electorate;
 use crate::decide::sync::{self, Prepared};
+use crate::settings::SyncMode;
+use crate::types::observation::Monitor;
 
 /// How soon a node checks whether its timeline ID is reserved.
 const RESERVE_AGAIN: Duration = Duration::from_millis(100);
@@ -35,6 +37,25 @@ fn is_elected_by_another_key(c: &Cycle<'_>) -> bool {
     let is_promoted = c.is_primary() || matches!(c.role(), Role::Primary | Role::Promoted);
     let is_anothers = |electorate: Electorate| !(c.memory.sync_applies && electorate.is_led_by(c.me()));
     !is_promoted && !c.memory.sync.appointed && Electorate::of(&c.view, c.cfg).is_some_and(is_anothers)
+}
+
+/// Before a delayed promotion in asynchronous mode: releases the lock if a member with more WAL has become eligible since the
+/// election. Returns a status line if so.
+pub(crate) fn yield_to_more_wal(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
+    let is_standby = matches!(c.obs.server.monitor, Monitor::Standby(_)) && c.role() == Role::Replica;
+    if !is_standby || c.cfg.synchronous_mode != SyncMode::Off || c.memory.sync.appointed || c.paused() {
+        return Ok(None);
+    }
+    let Some(member) = candidates::member_with_more_wal(c)? else { return Ok(None) };
+    let line = format!("releasing the leader lock before the promotion: {member} has more WAL");
+    c.warn(line.clone());
+    if c.obs.task.is_some() {
+        c.push(Effect::CancelTask);
+    }
+    c.memory.critical = Critical::Idle;
+    c.release_lock();
+    c.wake_at(c.now.moment);
+    Ok(Some(c.noted(Rule::RaceBehind, line)))
 }
 
 /// Runs while the view names this node as the leader.
@@ -62,6 +83,11 @@ pub(crate) fn keep(c: &mut Cycle<'_>) -> Outcome {
         }
         if is_elected_by_another_key(c) {
             return Ok(race_again(c));
+        }
+        if c.context.fitness.promotion.is_some()
+            && let Some(line) = yield_to_more_wal(c)?
+        {
+            return Ok(line);
         }
         let line = format!("no action. I am ({}), the leader with the lock", c.me());
         let line = enforce_primary(c, &line, "promoted self to leader because I had the session lock")?;

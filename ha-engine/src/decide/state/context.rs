@@ -20,6 +20,8 @@ pub(crate) struct Context {
     pub(crate) unlocked_since: Option<Moment>,
     /// How many promotions in a row PostgreSQL has not survived.
     pub(crate) crashed_promotions: u32,
+    /// Whether the promotion task has finished a slow `pre_promote`, and waits for the end of this cycle.
+    pub(crate) promotion_waits: bool,
     /// When the store first answered this agent.
     pub(crate) store_reached_at: Option<Moment>,
     /// Whether this node was promoted manually beside the leader, and has neither led nor been rewound since.

@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use dcs_core::Deadline;
 use dcs_core::model::{Role, Timeline};
+use tokio::sync::oneshot;
 
 use super::{TaskEvent, TaskResult, Tools};
 use crate::cancel::Cancel;
 use crate::decide::state::action::Task;
 use crate::decide::{DIVERGED, Verdict};
 use crate::driver::fence::Fence;
-use crate::settings::BootstrapSettings;
+use crate::settings::{BootstrapSettings, SyncMode};
 use crate::types::server::{
     CloneSource, FollowPlan, OperationFailed, PromoteOutcome, RewindOutcome, StartOutcome, StopOutcome, StopRequest,
 };
@@ -21,6 +22,8 @@ const WAIT_FOR_SLOT: Duration = Duration::from_secs(5);
 const LOOK_FOR_SLOT: Duration = Duration::from_millis(100);
 /// How long a restart waits for a slow reload.
 const WAIT_FOR_SETTINGS: Duration = Duration::from_secs(60);
+/// After a `pre_promote` that takes longer, an asynchronous cluster polls its members again.
+const SLOW_PRE_PROMOTE: Duration = Duration::from_secs(1);
 
 impl Tools {
     pub(super) async fn run(&self, task: Task) -> TaskResult {
@@ -200,8 +203,22 @@ impl Tools {
         }
     }
 
+    async fn is_election_confirmed(&self) -> bool {
+        let (reply, confirmed) = oneshot::channel();
+        self.tell(TaskEvent::ConfirmElection(reply)).await
+            && tokio::select! {
+                confirmed = confirmed => confirmed.is_ok(),
+                () = self.cancel.cancelled() => false,
+            }
+    }
+
     async fn promote(&self, taken: Option<Timeline>) -> PromoteOutcome {
-        let ready = self.postgres.run_pre_promote(&self.cancel).await && !self.cancel.is_cancelled();
+        let began = self.clock.now();
+        let mut ready = self.postgres.run_pre_promote(&self.cancel).await;
+        if ready && self.settings.global.synchronous_mode == SyncMode::Off && self.clock.now() > began + SLOW_PRE_PROMOTE {
+            ready = self.is_election_confirmed().await;
+        }
+        let ready = ready && !self.cancel.is_cancelled();
         if !self.tell(TaskEvent::PrePromote(ready)).await || !ready {
             return PromoteOutcome::Cancelled;
         }

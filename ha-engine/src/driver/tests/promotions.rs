@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use dcs_core::Deadline;
+use dcs_core::fault::Connection;
 
 use super::world::PrePromote;
 use super::{Cluster, Node, is_leader};
@@ -93,4 +94,41 @@ async fn hard_case_31_a_promotion_that_takes_long_keeps_the_lock_and_is_asked_fo
     }
     tokio::time::sleep(SECOND * 60).await;
     assert_eq!((cluster.world.writable(), cluster.world.server(name).timeline), (vec![name.to_owned()], 2), "promoted once");
+}
+
+/// Must hold: SAF6
+#[tokio::test(start_paused = true)]
+async fn a_member_that_has_more_wal_after_a_slow_pre_promote_script_takes_over() {
+    for (lsn_of_c, winner) in [(1200, "c"), (1100, "b")] {
+        let cluster = Cluster::new();
+        let [a, b, _c] = cluster.of_three().await;
+        cluster.world.change("b", |server| (server.pre_promote, server.lsn) = (PrePromote::Takes(SECOND * 15), 1100));
+        dies(&cluster, &a, "a");
+        cluster.until(SECOND * 40, "b has the lock", || is_leader(&b)).await;
+        cluster.world.change("c", |server| server.lsn = lsn_of_c);
+        cluster.until(SECOND * 20, "a node is promoted", || !cluster.world.writable().is_empty()).await;
+        assert_eq!(cluster.world.writable(), [winner]);
+    }
+}
+
+/// A renewal recreates a free lock, so a node that was suspended between a load and a renewal finds its own name in it.
+#[tokio::test(start_paused = true)]
+async fn an_election_does_not_count_after_its_lease_has_lapsed() {
+    let cluster = Cluster::new();
+    let [a, b, c] = cluster.of_three().await;
+    cluster.world.change("b", |server| (server.pre_promote, server.lsn) = (PrePromote::Takes(SECOND * 45), 1100));
+    dies(&cluster, &a, "a");
+    cluster.until(SECOND * 40, "b has the lock", || is_leader(&b)).await;
+    b.plan.set_connection(Connection::Silent);
+    cluster.world.change("c", |server| server.lsn = 1100);
+    cluster.until(SECOND * 45, "c is promoted", || cluster.world.writable() == ["c"]).await;
+    cluster.until(SECOND * 90, "the script has ended", || b.handle.snapshot().task.is_none()).await;
+
+    cluster.world.change("b", |server| server.pre_promote = PrePromote::Works);
+    c.plan.set_connection(Connection::Silent);
+    cluster.store_key("leader", Some(b"b")).await;
+    b.plan.set_connection(Connection::Up);
+    let has_released = || b.handle.snapshot().journal.entries().any(|entry| entry.record.what.contains("did not win"));
+    cluster.until(SECOND * 30, "b has decided", || has_released() || cluster.world.server("b").primary).await;
+    assert!(!cluster.world.server("b").primary, "b was promoted on the timeline that c has left");
 }
