@@ -130,6 +130,8 @@ mod released {
         let before = identity().await?;
 
         let old = cluster.leader().await?;
+        let report = cluster.converse(&cluster.tool_of(Agent::Quorate)?, &old.file(), &["check"], &[]).await?;
+        ensure!(report.stdout.matches("member.unchecked").count() == 3, "the released agent has no probes: {report:?}");
         let postmaster = old.postmaster();
         for replica in cluster.others(old) {
             upgrade(&cluster, replica).await?;

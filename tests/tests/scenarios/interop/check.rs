@@ -1,9 +1,11 @@
 //! `quoratectl check` on a cluster that Patroni runs.
 
+use std::fs;
+
 use anyhow::{Result, ensure};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tests::poll::{self, PATIENCE};
-use tests::{Agent, Cluster};
+use tests::{Agent, Cluster, yaml};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_patroni_cluster_is_checked_from_outside() -> Result<()> {
@@ -20,6 +22,12 @@ async fn a_patroni_cluster_is_checked_from_outside() -> Result<()> {
     .await?;
     let codes: Vec<_> = report["findings"].as_array().into_iter().flatten().map(|finding| &finding["code"]).collect();
     ensure!(codes == ["member.patroni"; 2] && report["failover"]["successor"] == cluster.another(leader)?.name.as_str(), "{report}");
+
+    let (mut settings, file) = (leader.settings(), leader.directory.join("citus.yml"));
+    settings["citus"] = json!({"group": 0, "database": "app"});
+    fs::write(&file, yaml::render(&settings))?;
+    let report = cluster.converse(&tool, &file, &["check"], &[]).await?;
+    ensure!(report.stdout.contains("migration.blocked"), "{report:?}");
     cluster.finish_unchecked();
     Ok(())
 }
