@@ -155,6 +155,9 @@ pub(crate) fn is_healthiest(c: &mut Cycle<'_>, comparison: &Comparison<'_>) -> O
     // Without this node's timeline, only raw LSNs can be compared.
     let position_of =
         |status: &PeerStatus| Position { lsn: status.position, timeline: timeline.and(status.timeline).unwrap_or(mine.timeline) };
+    // A node outside `/failsafe` may vote, but no node defers to its position, priority or site.
+    let is_kept_out = |name: &MemberName| c.cfg.failsafe_mode && failsafe::keeps_out(&c.view, name);
+    let kept_out: Vec<&MemberName> = usable.iter().map(|(name, _)| *name).filter(|name| is_kept_out(name)).collect();
     let contenders: Vec<(&MemberName, &PeerStatus)> = usable
         .iter()
         .filter(|(name, status)| {
@@ -168,8 +171,7 @@ pub(crate) fn is_healthiest(c: &mut Cycle<'_>, comparison: &Comparison<'_>) -> O
             counts(name).is_some_and(|member| limitation(status, &member.record.tags, &lineage).is_none() || only_votes(member))
                 && status.in_recovery
                 && !status.position.is_zero()
-                // A node outside `/failsafe` may vote, but no node defers to it.
-                && !(c.cfg.failsafe_mode && failsafe::keeps_out(&c.view, name) && lineage.compare(position_of(status), mine).is_gt())
+                && !(kept_out.contains(name) && lineage.compare(position_of(status), mine).is_gt())
         })
         .copied()
         .collect();
@@ -207,7 +209,7 @@ pub(crate) fn is_healthiest(c: &mut Cycle<'_>, comparison: &Comparison<'_>) -> O
         .into_iter()
         .filter_map(|(name, status)| {
             let counted = contenders.iter().any(|(contender, _)| *contender == name);
-            let priority = if status.tags.nofailover() { 0 } else { status.tags.failover_priority() };
+            let priority = if status.tags.nofailover() || kept_out.contains(&name) { 0 } else { status.tags.failover_priority() };
             let standby = || Said::Standby { position: position_of(status), priority };
             match status.in_recovery {
                 false => Some((name, Said::Primary)),

@@ -209,6 +209,19 @@ fn who_is_not_in_the_map_never_races() {
     assert!(off.asked.contains(&Ask::AcquireLock), "the map of a mode that is off");
 }
 
+/// Must hold: LIV6
+#[test]
+fn no_node_defers_to_the_priority_of_a_node_outside_the_failsafe_key() {
+    for (listed, wins) in [(["a", "b"], false), (["a", "c"], true)] {
+        let PeerAnswer::Status(mut status) = standby_answer(1000) else { unreachable!("a status") };
+        status.tags.0.insert("failover_priority".to_owned(), 3.into());
+        let mut situation = failsafe(Situation::replica()).peer("b", PeerAnswer::Status(status)).peer("c", standby_answer(900));
+        situation.view.failsafe = Some(map(&listed));
+        situation.decide();
+        assert_eq!(situation.asked.contains(&Ask::AcquireLock), wins, "{listed:?}");
+    }
+}
+
 #[test]
 fn whoever_is_in_the_map_is_asked_in_the_race_even_without_a_member_key() {
     let mut situation = failsafe(Situation::replica()).peer("c", standby_answer(2000));
