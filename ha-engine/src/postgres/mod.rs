@@ -49,7 +49,7 @@ pub use self::config::catalog;
 use self::config::files;
 use self::datadir::{control, data_dir, volumes};
 pub use self::monitor::inspect as survey;
-use self::monitor::{probes, status};
+use self::monitor::{own_timeline, probes, status};
 use self::process::callbacks::Callbacks;
 use self::process::postmaster::Process;
 #[doc(hidden)]
@@ -92,6 +92,7 @@ pub struct LocalPostgres {
     callbacks: Callbacks,
     control: control::Cache,
     reports: status::Cache,
+    timeline: own_timeline::Cache,
     probes: probes::InFlight,
     modes: files::Modes,
     /// Held while `postgresql.conf` is written, so that the latest settings are written last.
@@ -122,6 +123,7 @@ impl LocalPostgres {
             callbacks: Callbacks::default(),
             control: control::Cache::default(),
             reports: status::Cache::default(),
+            timeline: own_timeline::Cache::default(),
             probes: probes::InFlight::default(),
             modes: files::Modes::from_umask(umask::inherited()),
             writing: tokio::sync::Mutex::default(),
@@ -356,7 +358,7 @@ impl Postgres for LocalPostgres {
     }
 
     async fn own_timeline(&self, deadline: Deadline) -> Option<Timeline> {
-        self.identify_own_timeline(deadline).await
+        self.shared_own_timeline(deadline).await
     }
 
     async fn diagnose(&self, others: &[Upstream], deadline: Deadline) -> Diagnosis {

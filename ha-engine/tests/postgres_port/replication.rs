@@ -110,6 +110,7 @@ async fn another_upstream_needs_a_reload_only(lab: Lab) {
     unchanged.await;
 
     promote_after_stop(&first, &second).await;
+    assert_eq!(third.postgres.own_timeline(soon()).await, Some(Timeline(1)));
     let plan = third.follow_plan(&second);
     // Version 12 restarts for this; the test runs on a newer one.
     assert_eq!(third.postgres.recovery_diff(&plan, soon()).await, RecoveryDiff::Reload);

@@ -9,7 +9,7 @@ use dcs_core::model::{HistoryLine, Role, ServerState, SystemId, Timeline};
 use super::query;
 use crate::cancel::Cancel;
 use crate::postgres::client::connection::SqlError;
-use crate::postgres::client::walsender::{Readiness, Walsender, probe};
+use crate::postgres::client::walsender::{Readiness, probe};
 use crate::postgres::config::files;
 use crate::postgres::datadir::control::Identity;
 use crate::postgres::datadir::{data_dir, volumes};
@@ -213,17 +213,6 @@ impl LocalPostgres {
         .await?;
         let written = jiff::Timestamp::try_from(written).ok()?.to_zoned(jiff::tz::TimeZone::system());
         Some((history::parse(&text), written))
-    }
-
-    pub(crate) async fn identify_own_timeline(&self, deadline: Deadline) -> Option<Timeline> {
-        let ask = async { Walsender::open(&self.replication_target(), deadline).await?.identify(deadline).await };
-        match ask.await {
-            Ok(identity) => Some(identity.timeline),
-            Err(error) => {
-                tracing::error!("Can not fetch local timeline and lsn from replication connection: {}", dcs_core::chain(&error));
-                None
-            }
-        }
     }
 
     pub(crate) async fn rewind_possible(&self) -> bool {

@@ -7,7 +7,8 @@ mod activity;
 mod storage;
 
 use std::io::{self, ErrorKind};
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use dcs_core::Deadline;
@@ -36,18 +37,24 @@ const SAMPLE: &str = "WITH a AS (SELECT pid, backend_type, pg_catalog.lower(wait
 
 /// Holds the one running probe of its kind.
 #[derive(Debug)]
-struct Slot<T>(Mutex<Option<oneshot::Receiver<T>>>);
+struct Slot<T> {
+    running: Mutex<Option<oneshot::Receiver<T>>>,
+    /// The thread for blocking probes, once it has started. It ends when the slot is dropped.
+    worker: std::sync::Mutex<Option<mpsc::Sender<Job>>>,
+}
+
+type Job = Box<dyn FnOnce() + Send>;
 
 impl<T> Default for Slot<T> {
     fn default() -> Self {
-        Self(Mutex::new(None))
+        Self { running: Mutex::default(), worker: std::sync::Mutex::default() }
     }
 }
 
 impl<T: Send + 'static> Slot<T> {
     /// The result of the running probe, or of one that `launch` starts; `None` if it has not ended by the deadline.
     async fn poll(&self, deadline: Deadline, launch: impl FnOnce(oneshot::Sender<T>)) -> Option<T> {
-        let mut slot = self.0.lock().await;
+        let mut slot = self.running.lock().await;
         let running = slot.get_or_insert_with(|| {
             let (sender, receiver) = oneshot::channel();
             launch(sender);
@@ -66,9 +73,21 @@ impl<T: Send + 'static> Slot<T> {
     async fn thread(&self, deadline: Deadline, probe: impl FnOnce() -> T + Send + 'static, no_thread: fn(io::Error) -> T) -> Option<T> {
         let mut refused = None;
         let launch = |result: oneshot::Sender<T>| {
-            refused = std::thread::Builder::new().name("probe".to_owned()).spawn(move || drop(result.send(probe()))).err();
+            refused = self.send_to_worker(Box::new(move || drop(result.send(probe())))).err();
         };
         self.poll(deadline, launch).await.or(refused.map(no_thread))
+    }
+
+    fn send_to_worker(&self, mut job: Job) -> io::Result<()> {
+        let mut worker = crate::postgres::locked(&self.worker);
+        if let Some(sender) = &*worker {
+            let Err(mpsc::SendError(unsent)) = sender.send(job) else { return Ok(()) };
+            job = unsent;
+        }
+        let (sender, jobs) = mpsc::channel();
+        std::thread::Builder::new().name("probe".to_owned()).spawn(move || std::iter::once(job).chain(jobs).for_each(|job| job()))?;
+        *worker = Some(sender);
+        Ok(())
     }
 }
 
@@ -82,6 +101,8 @@ pub(crate) struct InFlight {
     device: Arc<storage::Device>,
     /// The last reading. It stands in while the pid file or `/proc` does not answer.
     last_activity: std::sync::Mutex<Activity>,
+    /// Whether the query of the last round got no answer.
+    is_query_silent: AtomicBool,
 }
 
 impl LocalPostgres {
@@ -91,7 +112,8 @@ impl LocalPostgres {
         let (probes, target, data_dir) = (&self.probes, self.target(), self.data_dir());
         // Before the other probes, so that their own processes do not count as activity.
         let (directory, device) = (data_dir.clone(), Arc::clone(&probes.device));
-        let read = move || Some(Activity::read(postmaster, &directory, &device));
+        let with_busy = probes.is_query_silent.load(Ordering::Relaxed);
+        let read = move || Some(Activity::read(postmaster, &directory, &device, with_busy));
         if let Some(Some(activity)) = probes.activity.thread(deadline.at_most(deadline.remaining() / 2), read, |_| None).await {
             *crate::postgres::locked(&probes.last_activity) = activity;
         }
@@ -108,6 +130,7 @@ impl LocalPostgres {
         let write = probes.storage.thread(deadline, move || storage::write(&data_dir, &device), Err);
         let ((query, connection), written) = tokio::join!(ask_server, write);
         let (query, row) = query.unwrap_or((Probe::Silent, None));
+        probes.is_query_silent.store(query == Probe::Silent, Ordering::Relaxed);
         Some(Probes {
             postmaster,
             stage,
@@ -141,7 +164,9 @@ async fn query(session: Arc<Session>, target: Target) -> (Probe, Option<Row>) {
 async fn connect(target: Target) -> Probe {
     let attempt = async {
         let port = target.port;
-        match crate::postgres::blocking(move || target.places()).await.into_iter().next() {
+        // Only the search for the default socket reads the disk.
+        let places = if target.hosts.is_empty() { crate::postgres::blocking(move || target.places()).await } else { target.places() };
+        match places.into_iter().next() {
             Some(Place::Host(host)) => hang_up(TcpStream::connect((host.as_str(), port)).await?).await,
             Some(Place::Socket(directory)) => hang_up(UnixStream::connect(directory.join(format!(".s.PGSQL.{port}"))).await?).await,
             None => Ok(()),
@@ -162,9 +187,18 @@ async fn hang_up(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<
 
 #[cfg(test)]
 mod tests {
-    use std::sync::mpsc;
-
     use super::*;
+
+    #[tokio::test]
+    async fn blocking_probes_share_a_thread_and_survive_its_panic() {
+        let slot = Slot::default();
+        let thread = async || slot.thread(Deadline::after(ATTEMPT), || Some(std::thread::current().id()), |_| None).await.flatten();
+        let first = thread().await;
+        assert!(first.is_some() && thread().await == first);
+        // What a panic leaves: a channel without a receiver.
+        *crate::postgres::locked(&slot.worker) = Some(mpsc::channel().0);
+        assert!(thread().await.is_some_and(|next| Some(next) != first));
+    }
 
     #[tokio::test]
     async fn a_stuck_probe_is_not_started_again_and_its_late_result_counts() {

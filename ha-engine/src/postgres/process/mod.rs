@@ -3,6 +3,7 @@
 pub(super) mod archive_commands;
 pub(super) mod callbacks;
 pub(super) mod options;
+pub(super) mod polling;
 pub(super) mod postmaster;
 pub(super) mod processes;
 pub(super) mod promotion_mark;

@@ -16,17 +16,14 @@ use crate::postgres::client::connection::{Connection, PATIENT_OPTIONS};
 use crate::postgres::datadir::control::ClusterState;
 use crate::postgres::datadir::data_dir;
 use crate::postgres::process::postmaster::{Process, Signalled};
-use crate::postgres::process::promotion_mark;
 use crate::postgres::process::runner::Program;
+use crate::postgres::process::{polling, promotion_mark};
 use crate::postgres::{LocalPostgres, PROGRAM, blocking};
 use crate::types::observation::Monitor;
 use crate::types::server::{CallbackEvent, PromoteOutcome};
 
-/// How often a promoting server's control file is looked at.
-const POLL: Duration = Duration::from_millis(10);
-
-/// When the first nudge follows the request; each pause after that is twice as long as the one before.
-const FIRST_NUDGE: Duration = Duration::from_millis(20);
+/// When the first nudge follows the request; each pause after that is four times as long as the one before.
+const FIRST_NUDGE: Duration = Duration::from_millis(4);
 
 /// The longest pause between nudges.
 const LONGEST_PAUSE: Duration = Duration::from_millis(500);
@@ -118,13 +115,13 @@ impl LocalPostgres {
                 }
                 nudges += 1;
                 process.signal(Signal::SIGHUP);
-                pause = (pause * 2).min(LONGEST_PAUSE);
+                pause = (pause * 4).min(LONGEST_PAUSE);
                 nudge_at = now + pause;
             }
             tokio::select! {
                 () = &mut ended => return PromoteOutcome::Failed,
                 () = cancel.cancelled() => return PromoteOutcome::Requested,
-                () = tokio::time::sleep(POLL) => {}
+                () = tokio::time::sleep(polling::pause_after(begin.elapsed())) => {}
             }
         }
     }

@@ -13,19 +13,17 @@ use std::time::Duration;
 use dcs_core::model::{Lsn, Role, ServerState};
 use dcs_core::{Deadline, chain};
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 use crate::cancel::Cancel;
 use crate::postgres::client::connection::{Connection, PATIENT_OPTIONS};
 use crate::postgres::datadir::control::ClusterState;
 use crate::postgres::process::postmaster::{PidFile, Process, Signalled};
 use crate::postgres::process::runner::Program;
-use crate::postgres::process::{processes, server_processes};
+use crate::postgres::process::{polling, processes, server_processes};
 use crate::postgres::timeline::waldump;
 use crate::postgres::{LocalPostgres, PROGRAM, blocking};
 use crate::types::server::{CallbackEvent, ControlData, ShutdownPosition, StopEvent, StopHook, StopMode, StopOutcome, StopRequest};
-
-/// How often a stopping server is polled.
-const POLL: Duration = Duration::from_millis(50);
 
 /// How long a server that may be hung has to obey an immediate shutdown before it is killed.
 const GRACE: Duration = Duration::from_secs(1);
@@ -191,14 +189,13 @@ impl LocalPostgres {
         let deadline = limit.map(Deadline::after);
         let data_dir = self.data_dir();
         let mut ended = std::pin::pin!(process.ended());
-        let mut tick = tokio::time::interval(POLL);
-        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let begin = Instant::now();
         let mut clients = Vec::new();
         loop {
             tokio::select! {
                 biased;
                 () = &mut ended => return Waited::Gone,
-                _ = tick.tick() => {}
+                () = tokio::time::sleep(polling::pause_after(begin.elapsed())) => {}
             }
             if !progress.backends_gone {
                 let (process, data_dir) = (process.clone(), data_dir.clone());

@@ -25,7 +25,8 @@ pub(super) struct Activity {
 }
 
 impl Activity {
-    pub(super) fn read(postmaster: i32, data_dir: &Path, device: &Device) -> Self {
+    /// `busy` costs one read per backend and matters only from the second round of a silent query, so it needs `with_busy`.
+    pub(super) fn read(postmaster: i32, data_dir: &Path, device: &Device, with_busy: bool) -> Self {
         let stage = match PidFile::read(data_dir).and_then(|file| file.status).as_deref() {
             Some("starting") => Stage::Starting,
             Some("stopping") => Stage::Stopping,
@@ -45,7 +46,7 @@ impl Activity {
             children: hash(&children),
             work: hash(&(workers, in_progress)),
             device: device.completed_writes(),
-            busy: children.iter().rev().take(NEWEST).any(|pid| stat(*pid).is_some_and(|(busy, _)| busy)),
+            busy: with_busy && children.iter().rev().take(NEWEST).any(|pid| stat(*pid).is_some_and(|(busy, _)| busy)),
         }
     }
 }
