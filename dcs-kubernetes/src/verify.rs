@@ -1,5 +1,5 @@
 //! Bounds the age of the cache. A watch can stay open and deliver nothing, so a load lists again what was last listed more than
-//! 1.5 `loop_wait` ago.
+//! 1.5 `loop_wait` ago. If it has to continue without that list, it reads the objects by name.
 
 use dcs_core::Deadline;
 
@@ -28,7 +28,20 @@ impl Kubernetes {
                 tracing::debug!(error = %failure.cause, ?kind, "the list failed; the leader uses its cache");
             }
         }
+        if cache.listed_at(Kind::Objects).is_none_or(|at| now.saturating_since(at) > max_age) {
+            self.read_by_name(deadline.at_most(deadline.remaining() / 2)).await;
+        }
         Ok(())
+    }
+
+    /// Reads the objects other than the lock, which has its [own check](crate::freshness). Agents may not read pods by name.
+    async fn read_by_name(&self, deadline: Deadline) {
+        let names = &self.shared.names;
+        for name in [&names.sync, &names.config, &names.failover] {
+            if let Err(failure) = self.read(name, deadline).await {
+                tracing::warn!(error = %failure.cause, name, "cannot list or read this object; relying on the watch");
+            }
+        }
     }
 
     /// Lists one kind into the cache, and restarts the watches if they are silent.

@@ -76,6 +76,7 @@ fn all() -> Vec<(&'static str, Test)> {
             a_watch_that_tells_nothing_any_more_is_found_out,
             silent_watches_do_not_freeze_the_view_and_are_replaced,
             failing_lists_do_not_stop_a_leader_and_show_a_follower_no_old_view,
+            a_leader_without_lists_and_watches_reads_the_objects_directly,
             a_cycle_asks_nothing_but_the_renewal_while_there_is_one_and_something_otherwise,
         }
         access: {

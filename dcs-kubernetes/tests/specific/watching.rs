@@ -13,12 +13,12 @@ use tokio::time::Instant;
 
 use crate::support::fault_proxy::{Fault, FaultProxy, Request};
 use crate::support::{CALM, kubeconfig_by_http};
-use crate::{Outcome, PATIENCE, Place, TIMING};
+use crate::{BoxError, Member, Outcome, PATIENCE, Place, TIMING};
 
 /// What a server says of a version that it does not remember.
 const EXPIRED: &str = "{\"type\":\"ERROR\",\"object\":{\"kind\":\"Status\",\"apiVersion\":\"v1\",\"metadata\":{},\"status\":\"Failure\",\"message\":\"too old resource version: 1 (99)\",\"reason\":\"Expired\",\"code\":410}}\n";
 
-async fn a_change_wakes_whoever_waits(servers: Arc<Servers>, fault: Option<Fault>) -> Result<FaultProxy, dcs_core::BoxError> {
+async fn a_change_wakes_whoever_waits(servers: Arc<Servers>, fault: Option<Fault>) -> Result<FaultProxy, BoxError> {
     let place = Place::with_config_maps(Arc::clone(&servers)).await?;
     let proxy = FaultProxy::before(&servers).await?;
     if let Some(fault) = fault {
@@ -160,18 +160,25 @@ pub(super) async fn a_list_is_asked_for_again_in_the_next_cycle_whatever_pause_w
     Ok(())
 }
 
-pub(super) async fn silent_watches_do_not_freeze_the_view_and_are_replaced(servers: Arc<Servers>) -> Outcome {
-    let place = Place::with_config_maps(Arc::clone(&servers)).await?;
-    let proxy = FaultProxy::before(&servers).await?;
+/// A member whose two watches are open and can be silenced.
+async fn member_with_silencer(servers: &Servers, place: &Place, name: &str) -> Result<(FaultProxy, Silencer, Member), BoxError> {
+    let proxy = FaultProxy::before(servers).await?;
     let silencer = Silencer::start(proxy.address(), Watch::Http("watch=true")).await?;
-    let kubeconfig = kubeconfig_by_http(&servers, silencer.address(), &json!({"token": crate::ADMIN}))?;
+    let kubeconfig = kubeconfig_by_http(servers, silencer.address(), &json!({"token": crate::ADMIN}))?;
     let config = Config::from_section(&place.section())?.with_kubeconfig(kubeconfig);
-    let (a, b) = (place.member("a", "10.0.0.1").await?, place.member_with("b", "10.0.0.2", config).await?);
+    let member = place.member_with(name, "10.0.0.2", config).await?;
     eventually("both watches are open", PATIENCE, || async {
         let open = proxy.count(Request::Watch);
         if open >= 2 { Ok(()) } else { Err(format!("{open} watches")) }
     })
     .await;
+    Ok((proxy, silencer, member))
+}
+
+pub(super) async fn silent_watches_do_not_freeze_the_view_and_are_replaced(servers: Arc<Servers>) -> Outcome {
+    let place = Place::with_config_maps(Arc::clone(&servers)).await?;
+    let a = place.member("a", "10.0.0.1").await?;
+    let (proxy, silencer, b) = member_with_silencer(&servers, &place, "b").await?;
     assert_eq!(silencer.silence(), 2);
     let watches = proxy.count(Request::Watch);
 
@@ -196,6 +203,27 @@ pub(super) async fn silent_watches_do_not_freeze_the_view_and_are_replaced(serve
     .await;
     assert_eq!(b.dcs.rollbacks(), 0);
     Ok(())
+}
+
+pub(super) async fn a_leader_without_lists_and_watches_reads_the_objects_directly(servers: Arc<Servers>) -> Outcome {
+    let place = Place::with_config_maps(Arc::clone(&servers)).await?;
+    let (proxy, silencer, a) = member_with_silencer(&servers, &place, "a").await?;
+    let b = place.member("b", "10.0.0.1").await?;
+    a.wins().await?;
+    proxy.meet(Request::List, Fault::Headers(429, &[("retry-after", "3600")]), usize::MAX);
+    assert_eq!(silencer.silence(), 2);
+
+    b.dcs.set_config(&Map::from_iter([("pause".to_owned(), true.into())]), None, b.soon()).await?;
+    let written = Instant::now();
+    loop {
+        let age = written.elapsed();
+        if a.dcs.load(a.soon()).await?.config.is_some() {
+            return Ok(());
+        }
+        assert!(age <= TIMING.loop_wait * 3 / 2, "the view lacks a write from {age:?} ago");
+        a.keeps().await?;
+        a.dcs.wait(Interest::LEADER, Duration::from_millis(100)).await;
+    }
 }
 
 pub(super) async fn failing_lists_do_not_stop_a_leader_and_show_a_follower_no_old_view(servers: Arc<Servers>) -> Outcome {
