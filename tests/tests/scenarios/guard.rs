@@ -3,16 +3,18 @@
 use std::fs::{File, OpenOptions};
 use std::io::Read;
 use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::fcntl::OFlag;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::stat::Mode;
+use nix::unistd::Pid;
 use serde_json::json;
 use tests::poll::{self, PATIENCE};
 use tests::settings::Times;
-use tests::{Cluster, Loss, Node, StoreKind};
+use tests::{Agent, Cluster, Loss, Node, StoreKind, agents, process, skip};
 
 use crate::pause::eventually_known;
 
@@ -194,6 +196,41 @@ async fn a_guard_that_is_killed_is_replaced() -> Result<()> {
     leader.signal_agent(Signal::SIGCONT)?;
     cluster.eventually_returns(leader).await?;
     cluster.finish(Loss::SUDDEN_DEATH).await
+}
+
+/// The container image runs `quorate` as PID 1, which starts the agent.
+///
+/// Must hold: SAF1
+#[tokio::test(flavor = "multi_thread")]
+async fn in_a_container_postgresql_does_not_outlive_its_agent_and_guard() -> Result<()> {
+    let cluster = Cluster::builder().members(1).store(StoreKind::Etcd).unhurried().assemble().await?;
+    let node = cluster.nodes().first().context("a node")?;
+    let container = || node.program(Path::new("unshare")).arguments(["--map-current-user", "--pid", "--fork", "--mount-proc"]);
+    if container().arguments(["true"]).run().await?.success().is_err() {
+        skip::report("unprivileged users cannot create a PID namespace");
+        return Ok(());
+    }
+    let quorate = agents::runnable_by_all(&Agent::Quorate.daemon()?, &cluster.sandbox().make("bin")?)?;
+    let mut runtime = container().arguments([quorate, node.file()]).spawn(&node.log())?;
+    poll::until("the node leads", PATIENCE, async || {
+        ensure!(node.get("/primary").await?.status == 200, "it does not");
+        node.execute("CREATE TABLE IF NOT EXISTS t ()").await
+    })
+    .await?;
+    let first_child = |pid: u32| -> Result<u32> {
+        let children = std::fs::read_to_string(format!("/proc/{pid}/task/{pid}/children"))?;
+        Ok(children.split_whitespace().next().context("no child")?.parse()?)
+    };
+    let agent = first_child(first_child(runtime.id().context("the container has exited")?)?)?;
+    let guard = *node.guards().first().context("a guard")?;
+    ensure!(!node.server_processes("checkpointer").is_empty());
+
+    process::signal_all(&[guard, Pid::from_raw(agent.cast_signed())], Signal::SIGKILL);
+
+    tokio::time::timeout(cluster.times.ttl / 2, runtime.wait()).await.context("PID 1 outlives the agent")??;
+    ensure!(process::working_in(&node.data_dir).is_empty() && node.execute("SELECT").await.is_err(), "PostgreSQL is still running");
+    cluster.finish_unchecked();
+    Ok(())
 }
 
 /// A named pipe in the place of a watchdog device, and what was written to it.
