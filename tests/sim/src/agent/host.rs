@@ -240,6 +240,7 @@ impl Agent {
                 by_word: snapshot.failsafe.is_active(ttl, now),
                 paused: snapshot.is_paused(),
                 withdrawn: snapshot.tags.nofailover(),
+                watchdog_failed: snapshot.watchdog_failed,
             }
         })
     }

@@ -21,6 +21,8 @@ pub struct Glimpse {
     pub paused: bool,
     /// It tells the other members that it takes no part in elections.
     pub withdrawn: bool,
+    /// It reports that its required watchdog is unusable.
+    pub watchdog_failed: bool,
 }
 
 /// What the simulation knows of one agent: what it may be held responsible for.
@@ -349,8 +351,10 @@ impl Inner {
         let request =
             self.store.get(&crate::key("failover")).and_then(|entry| serde_json::from_slice::<serde_json::Value>(&entry.value).ok());
         let is_named = request.is_some_and(|request| request["member"] == node) && what == "requests its promotion";
-        // A rewind that began before maintenance mode is completed in it, and ends with a start.
-        let rejoins = self.servers[node].built && self.servers[node].found_diverged && what == "starts as a standby";
+        // As under Patroni, a diverged standby is rewound in maintenance mode. That begins with a stop and ends with a start.
+        let server = &self.servers[node];
+        let stops_standby = what == "stops (Fast)" && server.data.as_ref().is_some_and(|data| data.standby);
+        let rejoins = server.found_diverged && (stops_standby || server.built && what == "starts as a standby");
         if paused && !is_named && !rejoins && self.checker.requested_at.is_none_or(long_ago) {
             self.violation(format!("SAF18: in maintenance mode, and unasked, {node} {what}"));
         }
