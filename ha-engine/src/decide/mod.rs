@@ -149,6 +149,9 @@ fn without_store(context: &Context, obs: &Observation, cfg: &GlobalConfig, memor
     // Without the store, the rules use the last known view.
     let view = memory.last_locked_view.clone().unwrap_or_default();
     let mut c = Cycle::new(context, obs, cfg, memory, now, answers, view);
+    if c.paused() {
+        history::note_pause(&mut c);
+    }
     let message = store_lost::decide(&mut c)?;
     let Cycle { memory, context, effects, journal, .. } = c;
     Ok((Decision { memory, effects, task: None, message, wake_at: None, watch_members: false, sync_watch: None, journal }, context))

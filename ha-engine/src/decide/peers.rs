@@ -1,10 +1,10 @@
 //! Which members the rules ask, and which answers count.
 
-use dcs_core::model::Member;
+use dcs_core::model::{Member, MemberName, Role};
 
 use super::cycle::Cycle;
 use super::failsafe;
-use crate::types::observation::{PeerStatus, PeerTarget};
+use crate::types::observation::{Monitor, PeerStatus, PeerTarget};
 
 /// The poll target for `member`, if it publishes a REST URL.
 pub(crate) fn target(member: &Member) -> Option<PeerTarget> {
@@ -33,11 +33,21 @@ pub(crate) fn known_members(c: &Cycle<'_>) -> Vec<Member> {
     members
 }
 
-/// Notes the members' addresses while the cluster has a leader.
+/// Notes the members' addresses while the cluster has a leader. A member without a key is forgotten, unless it may have the only copy
+/// of a commit: the lock or `/sync` names it, the store was rolled back, or this node has not reached the leader's timeline.
 pub(crate) fn remember_addresses(c: &mut Cycle<'_>) {
     if !c.view.is_unlocked() {
         let others = c.view.members.iter().filter(|member| member.name != *c.me()).filter_map(target);
-        c.context.addresses = others.map(|other| (other.name.to_string(), other.api_url)).collect();
+        let current: Vec<_> = others.map(|other| (other.name.to_string(), other.api_url)).collect();
+        let leaders = c.view.leader_member().filter(|leader| leader.record.role() == Some(Role::Primary)).and_then(|it| it.record.timeline);
+        let has_joined = match &c.obs.server.monitor {
+            Monitor::Standby(own) => leaders.is_some() && own.received_timeline.or(c.memory.cached_own_timeline) == leaders,
+            _ => c.is_primary(),
+        };
+        let (view, keeps_all) = (&c.view, c.context.rollback.is_open() || (!has_joined && c.cfg.standby_cluster.is_none()));
+        let is_named = |name: MemberName| view.leader_name() == Some(&name) || view.sync.lists_or_leads(&name);
+        c.context.addresses.retain(|name, _| keeps_all || is_named(name.as_str().into()));
+        c.context.addresses.extend(current);
     }
 }
 

@@ -62,8 +62,10 @@ impl Engine {
             (Err(_), true) => Compared::Refused,
             (Err(_), false) => Compared::Unreachable,
         };
-        if let Ok(facts) = &facts {
-            self.context.shared_timeline.diverged_from = (verdict(facts) == Verdict::Need).then(|| leader.name.clone());
+        match facts.as_ref().map(verdict) {
+            Ok(Verdict::Need | Verdict::Rebuild) => self.context.shared_timeline.diverged_from = Some(leader.name.clone()),
+            Ok(Verdict::NotNeed) => self.context.shared_timeline.diverged_from = None,
+            Ok(Verdict::Inconclusive) | Err(_) => {}
         }
         facts.inspect_err(|reason| tracing::info!("{reason}")).ok()
     }
@@ -91,7 +93,9 @@ impl Engine {
                     _ => self.dcs.attempt_to_acquire_leader(deadline).await,
                 };
                 self.exclusion.settle(request, settled_by_acquisition(&outcome));
-                self.context.owns_lock |= matches!(outcome, Ok(Acquisition::Won(_)));
+                if let Ok(Acquisition::Won(lease)) = outcome {
+                    (self.context.owns_lock, self.acquired) = (true, Some(lease));
+                }
                 Answer::Acquisition(outcome.map_err(|error| self.store_failed(&error)))
             }
             Ask::Load(_) => Answer::View(match self.dcs.load(self.store_deadline()).await {

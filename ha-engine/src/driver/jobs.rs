@@ -13,7 +13,7 @@ mod tasks;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dcs_core::model::{FailoverRequest, Lsn, Role};
+use dcs_core::model::{FailoverRequest, Lsn, Role, Timeline};
 use dcs_core::{Clock, Dcs, LeaderLease, Moment};
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -156,6 +156,8 @@ pub(super) struct Tools {
     pub(super) lease: watch::Receiver<Option<LeaderLease>>,
     routers: Routers,
     witness: Witness,
+    /// See [`Engine::timeline_as_primary`].
+    timeline: Option<Timeline>,
     settled: watch::Receiver<bool>,
     events: mpsc::Sender<(u64, TaskEvent)>,
     number: u64,
@@ -198,6 +200,7 @@ impl Engine {
             lease: self.lease.subscribe(),
             routers: self.routers.clone(),
             witness: self.context.rollback.witness,
+            timeline: self.timeline_as_primary(),
             settled: self.settled.subscribe(),
             events: self.job_sender.clone(),
             number,

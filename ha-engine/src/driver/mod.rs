@@ -145,6 +145,8 @@ pub struct Engine {
     refused: bool,
     /// A renewal in the middle of this cycle has failed.
     renewal_failed: bool,
+    /// The lease of a lock that was acquired in this cycle. The memory gets it only with the decision.
+    acquired: Option<LeaderLease>,
     server: Option<Arc<ServerObservation>>,
     job: Option<RunningJob>,
     /// The next job ID, which identifies stale events of earlier jobs.
@@ -284,6 +286,7 @@ impl Engine {
             dcs_last_seen: 0,
             refused: false,
             renewal_failed: false,
+            acquired: None,
             server: None,
             job: None,
             next_job: 0,

@@ -68,6 +68,7 @@ impl Engine {
                 }
             }
         };
+        self.acquired = None;
         self.act(decision, &obs).await;
     }
 

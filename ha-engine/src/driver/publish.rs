@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use dcs_core::model::Tags;
+use dcs_core::model::{Role, Tags, Timeline};
 
 use super::Engine;
 use super::handle::Snapshot;
+use crate::decide::election::rollback::primary_timeline;
 use crate::decide::member::{self, Publication};
 use crate::decide::role::handover;
 use crate::decide::state::rollback::TAG;
@@ -60,6 +61,13 @@ impl Engine {
         server.since = local.since;
         server.pending_restart = local.pending_restart;
         Some(server)
+    }
+
+    /// The timeline of this node if it is a primary. Its member key omits the timeline while a task runs.
+    pub(super) fn timeline_as_primary(&self) -> Option<Timeline> {
+        let server = self.server.as_deref()?;
+        let published = self.context.last_primary.as_ref().filter(|(name, _)| *name == self.me && server.role == Role::Primary);
+        primary_timeline(&server.monitor).or(published.map(|(_, timeline)| *timeline))
     }
 
     /// The tags in `GET /patroni`. Patroni members must skip this node while its position is misleading or it has withdrawn. The member key

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use dcs_core::model::Leader;
 use dcs_core::{Deadline, Error, LeaderLease, Moment, Renewal};
+use tokio::sync::watch;
 
 use super::Engine;
 use super::fence::Fence;
@@ -52,9 +53,13 @@ impl Engine {
             let mut memory = self.memory.clone();
             // The renewal may have recreated an expired lock, which other nodes have held meanwhile. An election or an operator's choice
             // predates them.
-            let is_unbroken = memory.lease.is_some_and(|known| known.is_valid(now));
+            let is_unbroken = memory.lease.iter().chain(&self.acquired).any(|known| known.is_valid(now));
             memory.sync.appointed &= is_unbroken;
             self.context.owns_lock &= is_unbroken;
+            if !is_unbroken {
+                // A running task keeps the lapsed lease, so it neither promotes nor starts a primary.
+                self.lease = watch::Sender::new(None);
+            }
             memory.lease = Some(memory.lease.map_or(*lease, |known| known.latest(*lease)));
             self.remember(memory);
             self.guard_lease();

@@ -109,7 +109,7 @@ impl Engine {
                     if let (Some(view), Some((position, fenced))) = (&view, &shut_down_at)
                         && ask_whether_somebody_has_everything(
                             &*self.peers,
-                            &Successors::of(view, &self.settings.global, &self.me, None, false),
+                            &Successors::of(view, &self.settings.global, &self.me, None, false).on_timeline(self.timeline_as_primary()),
                             position,
                         )
                         .await

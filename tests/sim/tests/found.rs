@@ -360,3 +360,49 @@ fn a_delayed_promotion_yields_to_a_node_with_more_wal() {
 fn the_first_primary_does_not_reuse_the_timeline_of_its_successor() {
     play(&Scenario::random(23209, Mode::Strict, Duration::from_secs(300)));
 }
+
+/// A manual promotion during a store outage takes the timeline ID that the next leader also chooses.
+/// Must hold: SAF9
+#[test]
+fn a_node_whose_timeline_id_the_leader_has_reused_is_not_elected() {
+    play(&Scenario::random(31003, Mode::Quorum, Duration::from_secs(300)));
+}
+
+/// The keys of the leader and the synchronous standby have expired when `/history` disappears.
+/// Must hold: SAF9
+#[test]
+fn an_election_after_a_rollback_waits_for_the_nodes_in_the_sync_key() {
+    play(&Scenario::random(31087, Mode::Strict, Duration::from_secs(300)));
+}
+
+/// Must hold: SAF12
+#[test]
+fn a_standby_that_is_promoted_manually_during_a_cycle_is_not_restarted_as_a_standby() {
+    play(&Scenario::random(32186, Mode::Async, Duration::from_secs(300)));
+}
+
+/// Must hold: LIV6
+#[test]
+fn a_restart_does_not_keep_a_standby_from_the_wal_that_it_needs_to_start() {
+    play(&Scenario::random(32167, Mode::Async, Duration::from_secs(300)));
+}
+
+/// Arming the watchdog renews the lock in the cycle that acquired it.
+/// Must hold: LIV6
+#[test]
+fn a_winner_with_a_watchdog_does_not_take_its_new_lease_for_a_lapsed_one() {
+    play(&Scenario::random(33055, Mode::Strict, Duration::from_secs(300)));
+}
+
+/// Must hold: SAF6
+#[test]
+fn a_member_without_a_key_is_still_polled_after_a_short_lived_leader() {
+    play(&Scenario::random(33239, Mode::Async, Duration::from_secs(300)));
+}
+
+/// The candidate is a former primary that is cut off from replication, with a position beyond the leader's.
+/// Must hold: SAF23
+#[test]
+fn a_switchover_counts_no_abandoned_wal_while_the_member_key_omits_the_timeline() {
+    play(&Scenario::random(34248, Mode::Async, Duration::from_secs(300)));
+}

@@ -132,6 +132,8 @@ fn settle_check(c: &mut Cycle<'_>) -> Outcome<Option<Verdict>> {
         verdict => verdict,
     };
     c.memory.uncompared &= verdict == Verdict::Inconclusive;
+    // An election would take this node's timeline for the leader's, or for a later one.
+    c.context.is_stray |= matches!(verdict, Verdict::Need | Verdict::Rebuild) && facts.local_timeline >= facts.leader_timeline;
     match verdict {
         Verdict::Need => {
             c.memory.rewind = RewindState::Need;

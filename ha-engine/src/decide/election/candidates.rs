@@ -414,8 +414,12 @@ impl Successors {
             .collect();
         let insists = named.is_some() && !exclude_candidate;
         let quorum = electorate.as_ref().filter(|electorate| electorate.counts_votes() && !insists).map(Electorate::quorum);
-        let timeline = view.member(me).filter(|me| me.record.role() == Some(Role::Primary)).and_then(|me| me.record.timeline);
-        Self { targets, quorum, restricted_to: electorate.map(|electorate| electorate.standbys()), timeline }
+        Self { targets, quorum, restricted_to: electorate.map(|electorate| electorate.standbys()), timeline: None }
+    }
+
+    /// Counts only positions on `timeline`, that of the primary that steps down.
+    pub(crate) fn on_timeline(self, timeline: Option<Timeline>) -> Self {
+        Self { timeline, ..self }
     }
 
     /// Only the members of `site`, if a request without a candidate names one.

@@ -53,7 +53,8 @@ pub(crate) fn rebuild(
             let skipped = line.timeline == newest && successor(line) != timeline;
             let reason = if skipped { format!("{}{CONTINUES}{timeline}", line.reason) } else { line.reason.clone() };
             let mut entry = vec![json!(line.timeline), json!(line.lsn.0), json!(reason)];
-            let (timestamp, leader) = match known(line) {
+            // An abandoned timeline may have begun at the same position.
+            let (timestamp, leader) = match known(line).filter(|known| line.timeline != newest || successor(known) == timeline) {
                 Some(known) => (known.timestamp.clone(), known.new_leader.clone()),
                 None if line.timeline == newest => (Some(written_at.to_owned()), Some(me.to_owned())),
                 None => (None, None),
@@ -159,12 +160,18 @@ pub(crate) fn reserve(c: &mut Cycle<'_>) -> Skip {
 pub(crate) fn note_pause(c: &mut Cycle<'_>) {
     let (now, leader) = (c.now.moment, c.memory.last_locked_view.as_ref().and_then(|view| view.leader_name()));
     if c.paused() {
-        let known = c.view.members.iter().map(|member| &member.name).chain(&c.view.sync.record.standbys);
-        c.context.seen_in_pause.extend(known.filter(|name| Some(*name) != leader).map(|name| (name.clone(), now)));
+        let known = c.view.members.iter().map(|member| &member.name).chain(&c.view.sync.record.standbys).cloned();
+        let known = known.chain(c.context.addresses.keys().map(|name| name.as_str().into()));
+        c.context.seen_in_pause.extend(known.filter(|name| Some(name) != leader).map(|name| (name, now)));
     } else {
         // A member key may be up to one `ttl` old.
         c.context.seen_in_pause.retain(|name, seen| c.view.member(name).is_none() || now < *seen + c.cfg.ttl);
     }
+}
+
+/// The last timeline in `/history`, if `leader` began it.
+pub(crate) fn published_by(c: &Cycle<'_>, leader: &MemberName) -> Option<Timeline> {
+    c.view.history.as_ref()?.lines.last().filter(|last| last.new_leader.as_deref() == Some(leader.as_str())).map(successor)
 }
 
 /// The timeline that `elected`, the leader in `/sync`, may have begun without publishing it, if `/history` still ends with this node.
@@ -181,17 +188,30 @@ pub(crate) fn unpublished_timeline(c: &Cycle<'_>, elected: &MemberName) -> Outco
     Ok(answered.or(Some(next(published))))
 }
 
-/// Tracks the timeline of a manual promotion beside the lock holder. It is the newest, but lacks the commits that the leader has
-/// acknowledged since, so this node must neither win nor vote with it.
+/// Tracks a timeline that this node began without becoming its published leader, usually by a manual promotion. If another node leads on
+/// the same or a lower timeline ID, this node looks as advanced but lacks that leader's commits, so it must neither win nor vote.
 pub(crate) fn note_stray_timeline(c: &mut Cycle<'_>) {
     let leader = c.view.leader_member().filter(|leader| leader.name != *c.me() && leader.record.role() == Some(Role::Primary));
-    let is_stray = match (&c.obs.server.monitor, leader.and_then(|leader| leader.record.timeline)) {
+    let leaders = leader.and_then(|leader| leader.record.timeline);
+    let published = c.view.history.as_ref().and_then(History::cluster_timeline).unwrap_or(Timeline(1));
+    let has_other_leader = c.view.sync.record.leader.as_ref().is_some_and(|leader| !leader.same_as_standby(c.me().as_str()));
+    let has_rejoined =
+        c.memory.rewind == RewindState::Success || matches!(&c.obs.server.monitor, Monitor::Standby(own) if own.is_streaming());
+    let unelected = match &c.obs.server.monitor {
+        Monitor::Primary(own) if has_other_leader && own.timeline > published => Some(own.timeline),
+        _ => c.context.unelected_timeline.filter(|_| !has_rejoined),
+    };
+    // A lock holder may commit before it publishes its timeline.
+    let may_be_promoted = !c.view.is_unlocked() && !c.paused();
+    let is_bypassed = unelected.is_some_and(|own| published == own || leaders.map_or(may_be_promoted, |leaders| leaders <= own));
+    let is_stray = match (&c.obs.server.monitor, leaders) {
         (Monitor::Primary(own), Some(leaders)) if c.paused() => leaders < own.timeline,
-        (Monitor::Standby(own), _) if own.replication_state.as_deref() == Some("streaming") => false,
-        _ => c.context.is_stray && c.memory.rewind != RewindState::Success,
+        _ => c.context.is_stray && !has_rejoined,
     };
     // After a rollback the lock may name a leader of the past.
-    c.context.is_stray = is_stray && !c.lock_is_mine() && !rollback::is_suspected(c);
+    let applies = !c.lock_is_mine() && !rollback::is_suspected(c);
+    c.context.unelected_timeline = unelected.filter(|_| applies);
+    c.context.is_stray = (is_stray || is_bypassed) && applies;
 }
 
 /// Rule X28: the highest timeline number that another node has used, or may have used without publishing it.
@@ -271,6 +291,13 @@ mod tests {
             value,
             json!([[1, 10, "no recovery target specified", "then", "a"], [2, 20, "no recovery target specified", "now", "b"]])
         );
+    }
+
+    #[test]
+    fn the_leader_of_an_abandoned_timeline_with_the_same_switch_point_is_replaced() {
+        let before = stored(vec![line(1, 10, Some(("then", "a")))]);
+        let value = rebuild(&[line(1, 10, None)], "now", Some(&before), Timeline(3), "b", 0);
+        assert_eq!(value, json!([[1, 10, "no recovery target specified; continues on timeline 3", "now", "b"]]));
     }
 
     /// Must hold: P18-2

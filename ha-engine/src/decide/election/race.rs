@@ -19,6 +19,8 @@ use crate::decide::sync::electorate::Electorate;
 use crate::settings::SyncMode;
 use crate::types::observation::{Monitor, PeerAnswer, PeerStatus, PeerTarget};
 
+const STRAY: &str = "its timeline has diverged from the leader's, and lacks the leader's later commits";
+
 /// Whether this node should try to take the free lock.
 pub(crate) fn should_i_lead(c: &mut Cycle<'_>) -> Outcome<bool> {
     // An operator must have started it manually.
@@ -140,7 +142,7 @@ fn wins_election(c: &mut Cycle<'_>, electorate: Option<&Electorate>, stepped_dow
         return Ok(false);
     }
     if electorate.is_some() && c.context.is_stray {
-        return stay_out(c, Rule::RaceOldTimeline, "it was promoted manually beside the leader, and lacks the leader's later commits");
+        return stay_out(c, Rule::RaceOldTimeline, STRAY);
     }
     if c.cfg.failsafe_mode && failsafe::keeps_out(&c.view, c.me()) {
         c.info(format!("not taking part in the leader race: {} is not listed in the /failsafe key", c.me()));
@@ -247,7 +249,7 @@ fn is_on_an_old_timeline(c: &mut Cycle<'_>, newest: Option<Timeline>) -> bool {
 /// The race after a switchover or failover request. `None` if the request does not decide it.
 fn race_with_request(c: &mut Cycle<'_>, request: &FailoverRequest) -> Outcome<Option<bool>> {
     let (action, me) = (action_word(Some(request)), c.me());
-    let appointed = c.paused() || !needs_election(c, request, me, c.obs.server.monitor.lsn().unwrap_or_default());
+    let appointed = c.paused() || !needs_election(c, request, me, i_lack_final_wal(c, request)?);
     if !c.paused() && request.leader.as_ref() != Some(me) && would_lose_commits(c, request)? {
         return stay_out(c, Rule::RaceBehind, "it lacks the end of the WAL of the leader that is switching over").map(Some);
     }
@@ -299,6 +301,9 @@ fn keeps_synchronous_commits(c: &mut Cycle<'_>, request: &FailoverRequest) -> Ou
     if !electorate.lets_race(c.me()) {
         return not_listed(c);
     }
+    if c.context.is_stray {
+        return stay_out(c, Rule::RaceOldTimeline, STRAY);
+    }
     if electorate.includes(c.me()) && electorate.quorum() == 0 {
         return Ok(true);
     }
@@ -334,9 +339,8 @@ fn wait_or_withdraw(c: &mut Cycle<'_>) -> Outcome<()> {
 }
 
 /// Whether being named in a switchover gives `candidate` no advantage, because the leader may have failed instead of handing over.
-/// A switchover is no consent to lose the WAL beyond `position`, and a leader in failsafe mode does not ask nodes outside `/failsafe`.
-fn needs_election(c: &Cycle<'_>, request: &FailoverRequest, candidate: &MemberName, position: Lsn) -> bool {
-    let lacks_wal = c.cfg.standby_cluster.is_none() && position < c.view.status.last_lsn;
+/// A switchover is no consent to lose the WAL that it lacks, and a leader in failsafe mode does not ask nodes outside `/failsafe`.
+fn needs_election(c: &Cycle<'_>, request: &FailoverRequest, candidate: &MemberName, lacks_wal: bool) -> bool {
     request.leader.is_some() && (lacks_wal || (c.cfg.failsafe_mode && failsafe::keeps_out(&c.view, candidate)))
 }
 
@@ -349,17 +353,29 @@ fn has_stepped_down(c: &Cycle<'_>, request: &FailoverRequest) -> bool {
 /// Whether promoting this node would lose commits that the leader of a switchover can still serve. That leader has
 /// one `ttl` to take the lock back. After that it counts as failed, and the switchover becomes a failover.
 fn would_lose_commits(c: &Cycle<'_>, request: &FailoverRequest) -> Outcome<bool> {
-    if c.cfg.standby_cluster.is_some() || !has_stepped_down(c, request) || !is_in_first_ttl(c) {
-        return Ok(false);
-    }
+    Ok(has_stepped_down(c, request) && is_in_first_ttl(c) && i_lack_final_wal(c, request)?)
+}
+
+/// The timeline on which the leader of a switchover was last a primary.
+fn final_timeline(c: &Cycle<'_>, request: &FailoverRequest) -> Option<Timeline> {
+    let leader = request.leader.as_ref()?;
+    let seen = c.context.last_primary.as_ref().filter(|(name, _)| name == leader).map(|(_, timeline)| *timeline);
+    seen.max(history::published_by(c, leader))
+}
+
+/// Whether a node lacks the last WAL of the leader of a switchover. A position on an older timeline proves nothing about that WAL.
+fn lacks_final_wal(c: &Cycle<'_>, request: &FailoverRequest, position: Lsn, timeline: Option<Timeline>) -> bool {
+    let is_older = timeline.zip(final_timeline(c, request)).is_some_and(|(own, leaders)| own < leaders);
+    c.cfg.standby_cluster.is_none() && (position < c.view.status.last_lsn || is_older)
+}
+
+fn i_lack_final_wal(c: &Cycle<'_>, request: &FailoverRequest) -> Outcome<bool> {
     let monitor = &c.obs.server.monitor;
-    if monitor.lsn().unwrap_or_default() < c.view.status.last_lsn {
-        return Ok(true);
-    }
-    // A position on an older timeline proves nothing about the leader's WAL.
-    let leader = c.context.last_primary.as_ref().filter(|(name, _)| request.leader.as_ref() == Some(name));
-    let (Monitor::Standby(standby), Some((_, timeline))) = (monitor, leader) else { return Ok(false) };
-    Ok(c.timeline_of(standby)?.is_some_and(|own| own < *timeline))
+    let timeline = match (monitor, final_timeline(c, request)) {
+        (Monitor::Standby(standby), Some(_)) => c.timeline_of(standby)?,
+        _ => None,
+    };
+    Ok(lacks_final_wal(c, request, monitor.lsn().unwrap_or_default(), timeline))
 }
 
 /// Whether the candidate that `request` names answers and may promote.
@@ -380,7 +396,9 @@ fn candidate_is_able(c: &mut Cycle<'_>, candidate: &MemberName, request: &Failov
     let limitation = match answer {
         // It stays out of a switchover, so deferring to it would leave the cluster without a leader.
         PeerAnswer::Status(_) if is_unlisted => Some("not listed in the /sync key"),
-        PeerAnswer::Status(status) if needs_election(c, request, candidate, status.position) => {
+        PeerAnswer::Status(status)
+            if needs_election(c, request, candidate, lacks_final_wal(c, request, status.position, status.timeline)) =>
+        {
             Some("behind the leader's last position, or not listed in the /failsafe key")
         }
         PeerAnswer::Status(status) if needs_votes && is_behind_me(c, status)? => Some("behind this node"),

@@ -5,7 +5,7 @@
 //! its lock:
 //!
 //! - no standby takes a free lock while the former leader's lease may still run;
-//! - in the synchronous modes, an election ignores `/sync` and needs an answer from every known member;
+//! - in the synchronous modes, an election needs an answer from every member that is known or named in `/sync`;
 //! - no node is rewound or reinitialized automatically.
 
 use dcs_core::model::{ClusterView, Member, MemberName, Timeline};
@@ -94,6 +94,12 @@ fn superseded(c: &Cycle<'_>, members: &[(MemberName, Option<&PeerStatus>)]) -> O
 /// the winner must be level with all of them. That includes the former leader, which may have had no synchronous standby.
 pub(crate) fn is_most_advanced(c: &mut Cycle<'_>) -> Outcome<bool> {
     let mut members = ask_members(c)?;
+    // A node that `/sync` names counts even if its address is unknown.
+    for listed in c.view.sync.record.standbys.iter().chain(&c.view.sync.record.leader) {
+        if !members.iter().map(|(name, _)| name).chain([c.me()]).any(|name| name.same_as_standby(listed.as_str())) {
+            members.push((listed.clone(), None));
+        }
+    }
     let in_doubt = |status: &Option<&PeerStatus>| status.is_none_or(|status| status.in_recovery && status.position.is_zero());
     members.sort_by(|one, other| one.0.cmp(&other.0));
     let silent = members.iter().find(|(_, status)| in_doubt(status)).map(|(name, _)| format!("{name} does not report its WAL position"));

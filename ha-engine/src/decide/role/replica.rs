@@ -10,7 +10,7 @@ use crate::decide::state::action::{Answer, Ask, DemoteKind, Effect, Reload, Task
 use crate::decide::state::memory::RewindState;
 use crate::decide::upstream::{Follower, Node, awaits_promotion, plan, plan_nobody, plan_of_remote, recovery_diff};
 use crate::settings::StandbyCluster;
-use crate::types::observation::{Monitor, RunningTask};
+use crate::types::observation::{Monitor, RunningTask, TaskKind};
 use crate::types::server::{CallbackEvent, FollowPlan, RecoveryDiff};
 
 /// A standby that is still starting is compared with the leader once in this many cycles.
@@ -128,15 +128,22 @@ fn leave_former_upstream(c: &mut Cycle<'_>) -> Outcome<()> {
     Ok(())
 }
 
-/// A task waits for the standby that it has started. That can take `pg_ctl_timeout` if the upstream is gone.
+/// A task waits for the standby that it has started. That can take `pg_ctl_timeout` if the upstream is gone. A restart would
+/// wait for `primary_start_timeout`, so it ends after `ttl` and lets the standby follow the new upstream.
 pub(crate) fn while_task_waits_for_start(c: &mut Cycle<'_>, task: &RunningTask) -> Outcome<()> {
     let server = &c.obs.server;
     let waits = server.state == ServerState::Starting && server.postmaster.is_running() && server.since >= task.since;
-    if !waits || server.role != Role::Replica || c.cfg.standby_cluster.is_some() || !c.obs.rewind_policy.can_act() {
+    if !waits || server.role != Role::Replica || c.cfg.standby_cluster.is_some() {
         return Ok(());
     }
     let plan = plan(c);
-    if plan.upstream.is_some() && recovery_diff(c, &plan)? != RecoveryDiff::None {
+    if plan.upstream.is_none() || recovery_diff(c, &plan)? == RecoveryDiff::None {
+        return Ok(());
+    }
+    if task.kind == TaskKind::Restart && !c.paused() && c.now.moment >= server.since + c.cfg.ttl {
+        c.push(Effect::CancelTask);
+    }
+    if c.obs.rewind_policy.can_act() {
         leave_former_upstream(c)?;
     }
     Ok(())

@@ -24,8 +24,10 @@ pub(crate) struct Context {
     pub(crate) promotion_waits: bool,
     /// When the store first answered this agent.
     pub(crate) store_reached_at: Option<Moment>,
-    /// Whether this node was promoted manually beside the leader, and has neither led nor been rewound since.
+    /// Whether this node's timeline lacks a leader's commits although its ID is not lower. It holds until the node leads or rejoins.
     pub(crate) is_stray: bool,
+    /// A timeline beyond `/history` on which this node was a primary while `/sync` named another leader.
+    pub(crate) unelected_timeline: Option<Timeline>,
     /// The last node seen to hold the lock as a standby, and the timeline that its promotion would begin.
     pub(crate) pending_promotion: Option<(MemberName, Timeline)>,
     /// When each standby was last seen in maintenance mode, if it has not been heard of since.

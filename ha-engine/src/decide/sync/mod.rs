@@ -283,6 +283,8 @@ pub(super) fn clear_key(c: &mut Cycle<'_>) -> Outcome<bool> {
 /// Clears `/sync`, then restores the configured `synchronous_standby_names`. Returns whether both are done.
 pub(super) fn turn_off(c: &mut Cycle<'_>) -> Outcome<bool> {
     (c.memory.sync.proof, c.memory.sync.confirmed, c.context.pending_names) = (Proof::default(), false, None);
+    // The previous agent of this primary may have set the names.
+    c.memory.sync.decides_names |= c.is_primary() && !c.view.sync.is_empty();
     if !clear_key(c)? {
         return Ok(false);
     }

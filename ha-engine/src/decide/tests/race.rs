@@ -393,6 +393,20 @@ fn a_switchover_race_is_not_won_with_wal_of_an_older_timeline() {
         situation.context.last_primary = Some(("b".into(), Timeline(timeline)));
         assert_eq!(situation.line(), line);
     }
+    let mut restarted = Situation::replica().requested(Some("b"), None).history(&[(1, 900)]);
+    restarted.view.status.last_lsn = Lsn(950);
+    restarted.view.history.as_mut().expect("a history").lines[0].new_leader = Some("b".to_owned());
+    assert_eq!(restarted.line(), NOT_HEALTHIEST, "an agent that never saw the primary reads its timeline from /history");
+}
+
+/// Must hold: SAF23
+#[test]
+fn the_former_leader_does_not_defer_to_a_candidate_on_an_older_timeline() {
+    for (timeline, line) in [(1, NOT_HEALTHIEST), (2, PROMOTED)] {
+        let mut situation = Situation::replica().requested(Some("a"), Some("b")).peer("b", standby_answer(1000));
+        situation.context.last_primary = Some(("a".into(), Timeline(timeline)));
+        assert_eq!(situation.line(), line);
+    }
 }
 
 /// The leader crashed during a switchover, so `/status` is behind, and it is back as a standby.

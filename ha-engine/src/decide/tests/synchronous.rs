@@ -236,6 +236,10 @@ fn switching_off_clears_the_key_first_and_gives_the_configured_text_back() {
     assert!(says(&decision, Severity::Info, "Disabled synchronous replication"));
     assert!(!decision.memory.sync.decides_names);
 
+    let mut restarted = key(leader(json!(false), "b", &[("b", Sync, 1000)]), "a", 0, &["b"]);
+    restarted.decide();
+    assert_eq!(changes(&restarted), ["delete", "configured"], "the previous agent set the names");
+
     let mut refused = key(leader(json!(false), "b", &[("b", Sync, 1000)]), "a", 0, &["b"]);
     refused.written = false;
     decided(&mut refused);

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use dcs_core::model::{ClusterView, FailoverRequest, Lsn, Role};
-use dcs_core::{Deadline, Interest};
+use dcs_core::model::{ClusterView, FailoverRequest, Lsn, Member, MemberName, Role, ServerState};
+use dcs_core::{Deadline, Interest, MemberInterest};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{TaskEvent, Tools};
@@ -12,6 +12,7 @@ use crate::decide::{CandidateRequirements, Follower, Successors, Verdict, disqua
 use crate::driver::fenced::Fenced;
 use crate::ports::Peers;
 use crate::routers::Drained;
+use crate::settings::{GlobalConfig, SyncMode};
 use crate::types::server::{FollowPlan, ShutdownPosition, StopEvent, StopHook, StopMode, StopOutcome, StopRequest};
 
 /// How often candidates are polled for their WAL position.
@@ -20,6 +21,8 @@ pub(super) const ASK_CANDIDATES: Duration = Duration::from_millis(50);
 pub(super) const PEER: Duration = Duration::from_secs(2);
 /// How long the old primary waits for a new leader before it starts as a standby without an upstream.
 const WAIT_FOR_LEADER: Duration = Duration::from_secs(5);
+/// How long the old primary may postpone its start for the sake of a promotion.
+const WAIT_FOR_PROMOTION: Duration = Duration::from_millis(500);
 
 /// The members that may take the lock while the server stops.
 struct SwitchoverCandidates<'a> {
@@ -132,6 +135,12 @@ impl Tools {
         }
     }
 
+    /// The members that may take over from this node under `request`.
+    pub(super) fn successors(&self, view: &ClusterView, request: Option<&FailoverRequest>) -> Successors {
+        let site = request.and_then(|request| self.requested_site(request));
+        Successors::of(view, &self.settings.global, &self.me, request, false).in_site(view, site.as_deref()).on_timeline(self.timeline)
+    }
+
     /// The site that `request` asks for. A candidate overrides it.
     pub(super) fn requested_site(&self, request: &FailoverRequest) -> Option<String> {
         self.dcs.sites().requested.filter(|_| request.candidate.is_none())
@@ -145,8 +154,7 @@ impl Tools {
     async fn release_when_caught_up(&self, mut heard: mpsc::Receiver<StopEvent>, candidates: SwitchoverCandidates<'_>) -> bool {
         let Some((position, fenced)) = self.await_shutdown_checkpoint(&mut heard).await else { return false };
         let Some(view) = candidates.view else { return false };
-        let site = candidates.request.and_then(|request| self.requested_site(request));
-        let successors = Successors::of(view, &self.settings.global, &self.me, candidates.request, false).in_site(view, site.as_deref());
+        let successors = self.successors(view, candidates.request);
         loop {
             if ask_whether_somebody_has_everything(&*self.peers, &successors, &position).await {
                 self.postgres.set_role(Role::Demoted);
@@ -180,6 +188,21 @@ impl Tools {
         }
     }
 
+    /// Waits briefly until the next leader is promoted and has run its checkpoint, unless its commits may need this node. A standby that
+    /// connects earlier fetches the current WAL segment once per timeline, while clients wait for that server.
+    pub(super) async fn yield_to_promotion(&self) {
+        let (global, deadline) = (&self.settings.global, Deadline::after(WAIT_FOR_PROMOTION));
+        while !deadline.has_passed() && !self.cancel.is_cancelled() {
+            let Ok(view) = self.dcs.load(self.budget()).await else { return };
+            let leader = view.leader_member().filter(|leader| leader.name != self.me).map(|leader| &leader.record);
+            let is_promoted = leader.is_some_and(|it| it.role() == Some(Role::Primary) && it.checkpoint_after_promote != Some(false));
+            if is_promoted || may_be_needed_for_commits(&view, global, &self.me) {
+                return;
+            }
+            self.dcs.wait(Interest { members: MemberInterest::Any, ..Interest::LOCK }, deadline.remaining()).await;
+        }
+    }
+
     /// Starts as a standby of the new leader, or without an upstream if no leader appears in time.
     pub(super) async fn follow_next_leader(&self) {
         let deadline = Deadline::after(WAIT_FOR_LEADER);
@@ -200,6 +223,23 @@ impl Tools {
         if !self.cancel.is_cancelled() {
             self.postgres.follow(&plan, false, None, &self.cancel).await;
         }
+    }
+}
+
+/// Whether the next leader may need `me` for its votes, or as a synchronous standby.
+fn may_be_needed_for_commits(view: &ClusterView, global: &GlobalConfig, me: &MemberName) -> bool {
+    let is_spare = |member: &&Member| {
+        let (record, tags) = (&member.record, &member.record.tags);
+        let streams_directly = !tags.nostream() && tags.replicatefrom().is_none();
+        member.name != *me && record.state.as_deref() == Some(ServerState::Running.as_str()) && streams_directly && !tags.nosync()
+    };
+    match global.synchronous_mode {
+        SyncMode::Off => false,
+        // The count includes the next leader.
+        SyncMode::On if !global.synchronous_mode_strict && !global.needs_second_site() => {
+            view.members.iter().filter(is_spare).count() <= global.synchronous_node_count as usize
+        }
+        SyncMode::On | SyncMode::Quorum => true,
     }
 }
 

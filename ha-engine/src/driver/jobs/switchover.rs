@@ -30,9 +30,8 @@ impl Tools {
         let Ok(view) = self.dcs.load(self.budget()).await else {
             return self.call_off(request, "the store cannot be reached".to_owned()).await;
         };
-        let site = self.requested_site(request);
-        let successors = Successors::of(&view, &self.settings.global, &self.me, Some(request), false).in_site(&view, site.as_deref());
-        if let Some(site) = site.filter(|_| successors.targets.is_empty()) {
+        let successors = self.successors(&view, Some(request));
+        if let Some(site) = self.requested_site(request).filter(|_| successors.targets.is_empty()) {
             return self.call_off(request, format!("no member of site {site} may take over")).await;
         }
         let who = request.candidate.as_ref().map_or_else(|| "no candidate has".to_owned(), |name| format!("{name} has not"));
@@ -49,6 +48,7 @@ impl Tools {
                 TaskResult::Demote(false)
             }
             Some(HandOver::Released) => {
+                self.yield_to_promotion().await;
                 self.follow_next_leader().await;
                 TaskResult::Demote(true)
             }

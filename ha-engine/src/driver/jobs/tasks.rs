@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use dcs_core::Deadline;
-use dcs_core::model::{Role, Timeline};
+use dcs_core::model::{Role, ServerState, Timeline};
 use tokio::sync::oneshot;
 
 use super::{TaskEvent, TaskResult, Tools};
@@ -12,6 +12,7 @@ use crate::decide::state::action::Task;
 use crate::decide::{DIVERGED, Verdict};
 use crate::driver::fence::Fence;
 use crate::settings::{BootstrapSettings, SyncMode};
+use crate::types::observation::Monitor;
 use crate::types::server::{
     CloneSource, FollowPlan, OperationFailed, PromoteOutcome, RewindOutcome, StartOutcome, StopOutcome, StopRequest,
 };
@@ -98,7 +99,7 @@ impl Tools {
                 }
                 TaskResult::Rewind(outcome)
             }
-            Task::Follow { plan, .. } => TaskResult::Start(self.postgres.follow(&plan, false, None, &self.cancel).await),
+            Task::Follow { plan, .. } => TaskResult::Start(self.follow(&plan).await),
             Task::Promote { taken } => TaskResult::Promote(self.promote(taken).await),
             Task::Restart { .. } if self.would_start_without_the_lock() => {
                 tracing::warn!("not restarting: it would come up as a primary, and the leader lock was not confirmed in time");
@@ -201,6 +202,17 @@ impl Tools {
             }
             tokio::time::sleep(LOOK_FOR_SLOT).await;
         }
+    }
+
+    /// Starts or restarts the server as a standby. One that was promoted since the decision has a timeline that was never compared.
+    async fn follow(&self, plan: &FollowPlan) -> StartOutcome {
+        if self.postgres.local().state == ServerState::Running
+            && matches!(self.postgres.observe(false, self.budget()).await.monitor, Monitor::Primary(_))
+        {
+            self.succeeded(Err(OperationFailed("not restarting as a standby: the server has been promoted".to_owned()))).await;
+            return StartOutcome::Failed;
+        }
+        self.postgres.follow(plan, false, None, &self.cancel).await
     }
 
     async fn is_election_confirmed(&self) -> bool {

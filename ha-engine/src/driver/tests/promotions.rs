@@ -132,3 +132,23 @@ async fn an_election_does_not_count_after_its_lease_has_lapsed() {
     cluster.until(SECOND * 30, "b has decided", || has_released() || cluster.world.server("b").primary).await;
     assert!(!cluster.world.server("b").primary, "b was promoted on the timeline that c has left");
 }
+
+/// Must hold: SAF3
+#[tokio::test(start_paused = true)]
+async fn a_running_promotion_does_not_continue_with_a_recreated_lock() {
+    let cluster = Cluster::new();
+    let [a, b, c] = cluster.of_three().await;
+    cluster.world.change("b", |server| (server.pre_promote, server.lsn) = (PrePromote::Takes(SECOND * 60), 1100));
+    dies(&cluster, &a, "a");
+    cluster.until(SECOND * 40, "b runs its script", || is_leader(&b) && b.handle.snapshot().task.is_some()).await;
+    cluster.world.change("b", |server| server.hangs = true);
+    cluster.world.change("c", |server| server.lsn = 1100);
+    cluster.until(SECOND * 55, "c is promoted", || cluster.world.writable() == ["c"]).await;
+
+    c.plan.set_connection(Connection::Silent);
+    cluster.store_key("leader", Some(b"b")).await;
+    cluster.world.change("b", |server| server.hangs = false);
+    let has_released = || b.handle.snapshot().journal.entries().any(|entry| entry.record.what.contains("did not win"));
+    cluster.until(SECOND * 60, "b has decided", || has_released() || cluster.world.server("b").primary).await;
+    assert!(!cluster.world.server("b").primary, "b was promoted on the timeline that c has left");
+}

@@ -7,7 +7,7 @@ use dcs_core::model::FailoverRequest;
 use serde_json::json;
 
 use super::stops::{ask_for_switchover, owner, watched};
-use super::synchronous::{configure, view};
+use super::synchronous::{cluster_in, configure, view};
 use super::{Cluster, Node, is_leader};
 use crate::decide::journal::Rule;
 
@@ -123,4 +123,17 @@ async fn a_manual_failover_may_lose_what_the_candidate_lacks() {
     a.handle.dcs().set_failover(&request, None, Deadline::after(SECOND)).await.expect("written");
     a.handle.wake();
     cluster.until(SECOND * 5, "b leads", || cluster.world.writable() == ["b"] && is_leader(&b)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_old_primary_yields_briefly_to_the_promotion_unless_commits_may_need_it() {
+    for (mode, strict, yields) in [(json!(true), false, true), (json!(true), true, false), (json!("quorum"), false, false)] {
+        let (cluster, [a, b, _c]) = cluster_in(mode.clone()).await;
+        configure(&a, json!({"synchronous_mode": mode, "synchronous_mode_strict": strict})).await;
+        cluster.world.change("b", |server| server.promotion_takes = SECOND * 8);
+        ask_for_switchover(&a, Some("b")).await;
+        cluster.until(SECOND * 5, "b has the lock, and a has stopped", || is_leader(&b) && !cluster.world.server("a").running).await;
+        let took = cluster.until(SECOND * 2, "a follows b", || cluster.world.server("a").following.as_deref() == Some("b")).await;
+        assert_eq!(took >= SECOND * 2 / 5, yields, "{mode}, strict {strict}: {took:?}");
+    }
 }

@@ -478,3 +478,27 @@ fn a_switchover_candidate_without_votes_withdraws_the_request_after_a_ttl() {
     assert_eq!([29, 1].map(std::time::Duration::from_secs).map(|wait| withdraws_after(wait, false)), [false, true]);
     assert!(!withdraws_after(std::time::Duration::from_secs(10), true), "the view is older than `retry_timeout`");
 }
+
+/// Must hold: SAF9
+#[test]
+fn a_manually_promoted_node_stays_out_once_another_node_has_held_the_lock() {
+    let listed = |situation| key(in_mode(situation, json!(true), false), "b", 0, &["a"]);
+    for is_bypassed in [false, true] {
+        let mut promoted = listed(Situation::primary());
+        promoted.obs.server.monitor = Monitor::Primary(PrimaryMonitor { timeline: Timeline(2), lsn: Lsn(1000) });
+        let (_, mut context) = promoted.decide_with_context();
+        if is_bypassed {
+            let mut demoted = listed(Situation::stopped(Role::Demoted)).led_by("b");
+            demoted.view.members.iter_mut().for_each(|member| member.record.timeline = None);
+            demoted.context = context;
+            (_, context) = demoted.decide_with_context();
+        }
+        let mut standby = listed(Situation::replica());
+        if let Monitor::Standby(monitor) = &mut standby.obs.server.monitor {
+            monitor.replication_state = None;
+        }
+        standby.context = context;
+        standby.decide();
+        assert_eq!(standby.asked.contains(&Ask::AcquireLock), !is_bypassed);
+    }
+}
