@@ -406,3 +406,10 @@ fn a_member_without_a_key_is_still_polled_after_a_short_lived_leader() {
 fn a_switchover_counts_no_abandoned_wal_while_the_member_key_omits_the_timeline() {
     play(&Scenario::random(34248, Mode::Async, Duration::from_secs(300)));
 }
+
+/// Single-user recovery would write WAL on the leader's timeline.
+/// Must hold: SAF12
+#[test]
+fn a_crashed_standby_is_not_judged_diverged_by_an_old_checkpoint() {
+    play(&Scenario::random(36039, Mode::Quorum, Duration::from_secs(300)));
+}

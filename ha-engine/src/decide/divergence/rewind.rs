@@ -58,8 +58,13 @@ pub(crate) fn verdict(facts: &DivergenceFacts) -> Verdict {
 
 /// Whether a former primary counts as diverged only because the end of its shutdown checkpoint could not be read.
 fn end_is_unknown(facts: &DivergenceFacts) -> bool {
+    facts.checkpoint_end.is_none() && checkpoint_precedes_switch(facts)
+}
+
+/// Whether the local position is that of a checkpoint from before the leader left its timeline.
+fn checkpoint_precedes_switch(facts: &DivergenceFacts) -> bool {
     let switch = facts.leader_history.iter().flatten().find(|line| line.timeline == facts.local_timeline.0);
-    !facts.local_in_recovery && facts.checkpoint_end.is_none() && switch.is_some_and(|switch| facts.local_lsn < switch.lsn)
+    !facts.local_in_recovery && switch.is_some_and(|switch| facts.local_lsn < switch.lsn)
 }
 
 /// Whether the leader is or was on a timeline with the number of the local one.
@@ -129,6 +134,8 @@ fn settle_check(c: &mut Cycle<'_>) -> Outcome<Option<Verdict>> {
     let verdict = match verdict(facts) {
         // `pg_rewind` compares the histories itself. Nothing is deleted merely because the end of the WAL could not be read.
         Verdict::Need if !c.obs.rewind_policy.can_rewind && end_is_unknown(facts) => Verdict::Inconclusive,
+        // Rule X32: this crashed standby may have replayed far beyond its checkpoint, into the leader's timeline.
+        Verdict::Need if checkpoint_precedes_switch(facts) && needs_single_user_recovery(c)? => Verdict::Inconclusive,
         verdict => verdict,
     };
     c.memory.uncompared &= verdict == Verdict::Inconclusive;
