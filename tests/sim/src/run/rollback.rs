@@ -73,12 +73,15 @@ pub(crate) fn help(sim: &mut Simulation) {
     }
 }
 
-/// A `nofailover` node that an operator has promoted, if no other node has all of its WAL. Only the operator can promote it again.
+/// A `nofailover` node that an operator has promoted, if no other node has all of its WAL or `/sync` names no other. Only the operator
+/// can promote it again.
 fn stranded_by_hand(sim: &Simulation) -> Option<Name> {
     let best = most_advanced(sim)?;
     let world = sim.world.lock();
     let position = |node: Name| world.servers[node].data.as_ref().map(|data| (data.wal.timeline, data.wal.end()));
-    world.checker.chosen.iter().copied().find(|node| world.checker.never_lead.contains(node) && position(node) > position(best))
+    let leads_alone = |node: Name| world.sync_key().is_some_and(|sync| sync["leader"] == node) && world.synchronous_standbys().is_empty();
+    let is_irreplaceable = |node: Name| position(node) > position(best) || leads_alone(node);
+    world.checker.chosen.iter().copied().find(|node| world.checker.never_lead.contains(node) && is_irreplaceable(node))
 }
 
 /// After a promotion by hand, the newest timeline may have branched off long before the last leader's position.
