@@ -1,5 +1,5 @@
 //! Bounds the age of the cache. A watch can stay open and deliver nothing, so a load lists again what was last listed more than
-//! 1.5 `loop_wait` ago. If it has to continue without that list, it reads the objects by name.
+//! 1.5 `loop_wait` ago. If that fails and the load continues, it reads the objects by name.
 
 use dcs_core::Deadline;
 
@@ -18,18 +18,21 @@ impl Kubernetes {
         due.sort_by_key(|(listed_at, _)| *listed_at);
         let leads = cache.lock().holder.as_deref() == Some(self.shared.name.as_str());
         let last_start = deadline.at_most(deadline.remaining() / 4);
+        let mut list_failed = false;
         for (listed_at, kind) in due {
             if !leads || listed_at.is_none() {
                 self.verify(kind, deadline).await?;
-            } else if !last_start.has_passed()
-                && let Err(failure) = self.verify(kind, deadline.at_most(deadline.remaining() / 2)).await
-            {
+            } else if last_start.has_passed() {
+                break;
+            } else if let Err(failure) = self.verify(kind, deadline.at_most(deadline.remaining() / 2)).await {
                 // Slow or throttled lists must not demote a leader, whose next renewal proves its lock.
                 tracing::debug!(error = %failure.cause, ?kind, "the list failed; the leader uses its cache");
             }
+            list_failed |= cache.listed_at(kind) == listed_at;
         }
-        if cache.listed_at(Kind::Objects).is_none_or(|at| now.saturating_since(at) > max_age) {
-            self.read_by_name(deadline.at_most(deadline.remaining() / 2)).await;
+        // A list that was only postponed runs first in the next load.
+        if list_failed && cache.listed_at(Kind::Objects).is_none_or(|at| now.saturating_since(at) > max_age) {
+            self.read_by_name(deadline).await;
         }
         Ok(())
     }
@@ -37,8 +40,12 @@ impl Kubernetes {
     /// Reads the objects other than the lock, which has its [own check](crate::freshness). Agents may not read pods by name.
     async fn read_by_name(&self, deadline: Deadline) {
         let names = &self.shared.names;
+        // The load still needs time, and an open connection, to read the lock. A request that times out closes its connection.
+        let last_start = deadline.at_most(deadline.remaining() / 4);
         for name in [&names.sync, &names.config, &names.failover] {
-            if let Err(failure) = self.read(name, deadline).await {
+            if last_start.has_passed() {
+                tracing::warn!(name, "the list failed and no time remains to read this object; relying on the watch");
+            } else if let Err(failure) = self.read(name, deadline.at_most(deadline.remaining() / 2)).await {
                 tracing::warn!(error = %failure.cause, name, "cannot list or read this object; relying on the watch");
             }
         }
