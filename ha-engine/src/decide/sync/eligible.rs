@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use dcs_core::model::{Lsn, Member, MemberName};
 
-use crate::settings::SyncMode;
+use crate::settings::{GlobalConfig, SyncMode};
 use crate::types::sync_names::{EVERYBODY, Names};
 use crate::types::sync_sample::{SyncSample, SyncWord};
 
@@ -41,6 +41,20 @@ pub(crate) fn may_have_duty<'a>(members: &'a [Member], me: &MemberName) -> impl 
         .iter()
         .filter(|member| member.name != EVERYBODY)
         .filter(move |member| member.record.is_running() && !member.record.tags.nosync() && !me.same_as_standby(member.name.as_str()))
+}
+
+/// Whether the next leader may need the former primary `me` for its votes, or as a synchronous standby. No standby streams during a
+/// switchover, so this relies on the member keys alone.
+pub(crate) fn may_be_needed_for_commits(members: &[Member], global: &GlobalConfig, me: &MemberName) -> bool {
+    let streams_directly = |member: &&Member| !member.record.tags.nostream() && member.record.tags.replicatefrom().is_none();
+    match global.synchronous_mode {
+        SyncMode::Off => false,
+        // The count includes the next leader.
+        SyncMode::On if !global.synchronous_mode_strict && !global.needs_second_site() => {
+            may_have_duty(members, me).filter(streams_directly).count() <= global.synchronous_node_count as usize
+        }
+        SyncMode::On | SyncMode::Quorum => true,
+    }
 }
 
 /// Whether `member` should stream from a cascade that starts at this primary. A cycle starts nowhere.
@@ -133,6 +147,27 @@ mod tests {
     }
 
     use SyncWord::{Async, Sync};
+
+    #[test]
+    fn the_former_primary_is_needed_unless_another_standby_can_be_synchronous() {
+        let on = json!({"synchronous_mode": true});
+        for (document, tags, needed) in [
+            (&json!({}), json!({"nosync": true}), false),
+            (&on, json!({}), false),
+            (&on, json!({"nosync": true}), true),
+            (&on, json!({"nostream": true}), true),
+            (&on, json!({"replicatefrom": "a"}), true),
+            (&json!({"synchronous_mode": true, "synchronous_node_count": 2}), json!({}), true),
+            (&json!({"synchronous_mode": true, "synchronous_mode_strict": true}), json!({}), true),
+            (&json!({"synchronous_mode": "quorum"}), json!({}), true),
+        ] {
+            let mut document = document.as_object().cloned().expect("an object");
+            document.insert("ttl".to_owned(), 30.into());
+            let (global, _) = GlobalConfig::from_document(&document).expect("a usable document");
+            let members = [member("a"), member("b"), tagged("c", tags.clone())];
+            assert_eq!(may_be_needed_for_commits(&members, &global, &"a".into()), needed, "{document:?} with tags {tags}");
+        }
+    }
 
     #[test]
     fn the_current_one_is_kept_although_another_is_slightly_ahead() {

@@ -31,6 +31,7 @@ use std::collections::BTreeMap;
 use dcs_core::Moment;
 use dcs_core::model::{Member, MemberName, Revision, SyncRecord};
 
+pub(crate) use self::eligible::may_be_needed_for_commits;
 use super::cycle::{Cycle, Outcome};
 use super::journal::{Record, Rule};
 use super::state::action::{Answer, Ask, Effect, SyncWrite};

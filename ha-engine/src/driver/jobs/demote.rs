@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
-use dcs_core::model::{ClusterView, FailoverRequest, Lsn, Member, MemberName, Role, ServerState};
+use dcs_core::model::{ClusterView, FailoverRequest, Lsn, Role};
 use dcs_core::{Deadline, Interest, MemberInterest};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{TaskEvent, Tools};
 use crate::decide::journal::{Record, Rule};
+use crate::decide::sync::may_be_needed_for_commits;
 use crate::decide::{CandidateRequirements, Follower, Successors, Verdict, disqualification, plan_nobody, verdict};
 use crate::driver::fenced::Fenced;
 use crate::ports::Peers;
 use crate::routers::Drained;
-use crate::settings::{GlobalConfig, SyncMode};
 use crate::types::server::{FollowPlan, ShutdownPosition, StopEvent, StopHook, StopMode, StopOutcome, StopRequest};
 
 /// How often candidates are polled for their WAL position.
@@ -196,7 +196,7 @@ impl Tools {
             let Ok(view) = self.dcs.load(self.budget()).await else { return };
             let leader = view.leader_member().filter(|leader| leader.name != self.me).map(|leader| &leader.record);
             let is_promoted = leader.is_some_and(|it| it.role() == Some(Role::Primary) && it.checkpoint_after_promote != Some(false));
-            if is_promoted || may_be_needed_for_commits(&view, global, &self.me) {
+            if is_promoted || may_be_needed_for_commits(&view.members, global, &self.me) {
                 return;
             }
             self.dcs.wait(Interest { members: MemberInterest::Any, ..Interest::LOCK }, deadline.remaining()).await;
@@ -223,23 +223,6 @@ impl Tools {
         if !self.cancel.is_cancelled() {
             self.postgres.follow(&plan, false, None, &self.cancel).await;
         }
-    }
-}
-
-/// Whether the next leader may need `me` for its votes, or as a synchronous standby.
-fn may_be_needed_for_commits(view: &ClusterView, global: &GlobalConfig, me: &MemberName) -> bool {
-    let is_spare = |member: &&Member| {
-        let (record, tags) = (&member.record, &member.record.tags);
-        let streams_directly = !tags.nostream() && tags.replicatefrom().is_none();
-        member.name != *me && record.state.as_deref() == Some(ServerState::Running.as_str()) && streams_directly && !tags.nosync()
-    };
-    match global.synchronous_mode {
-        SyncMode::Off => false,
-        // The count includes the next leader.
-        SyncMode::On if !global.synchronous_mode_strict && !global.needs_second_site() => {
-            view.members.iter().filter(is_spare).count() <= global.synchronous_node_count as usize
-        }
-        SyncMode::On | SyncMode::Quorum => true,
     }
 }
 
