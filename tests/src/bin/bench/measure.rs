@@ -44,7 +44,7 @@ pub(crate) struct Plan {
 impl Plan {
     /// What `make bench` does: about half an hour.
     pub(crate) const FULL: Self = Self {
-        switchovers: 5,
+        switchovers: 15,
         postmasters: 5,
         nodes: 3,
         idle: Duration::from_secs(30),
