@@ -256,6 +256,7 @@ fn remember_view(c: &mut Cycle<'_>) {
         c.memory.last_locked_view = Some(c.view.clone());
     }
     peers::remember_addresses(c);
+    failsafe::note_mode(c);
     history::note_pause(c);
     history::note_stray_timeline(c);
     c.context.sites.see(&c.view);

@@ -16,7 +16,7 @@ pub(crate) fn target(member: &Member) -> Option<PeerTarget> {
 /// each name the earliest of these sources wins.
 pub(crate) fn known_members(c: &Cycle<'_>) -> Vec<Member> {
     let mut members: Vec<Member> = c.view.members.clone();
-    if c.cfg.failsafe_mode {
+    if failsafe::may_be_in_use(c) {
         for member in failsafe::bare_members(&c.view) {
             if members.iter().all(|known| known.name != member.name) {
                 members.push(member);

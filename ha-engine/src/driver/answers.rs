@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use dcs_core::model::Role;
+use dcs_core::model::{Revision, Role, SyncRecord};
 use dcs_core::{Acquisition, Dcs, Deadline, Fate, InitializeWrite, Interest, MemberInterest, Renewal, Wake, Write};
 use futures::future::join_all;
 
@@ -127,7 +127,7 @@ impl Engine {
             },
             Ask::WriteSync(record, expected) => {
                 let deadline = self.deadline_before_renewal(self.clock.now());
-                Answer::SyncWritten(match self.dcs.set_sync(record, expected.as_ref(), deadline).await {
+                Answer::SyncWritten(match write_sync(&*self.dcs, record, expected.as_ref(), deadline).await {
                     Ok(Write::Applied(revision)) => SyncWrite::Applied(revision),
                     Ok(Write::Refused) => {
                         tracing::info!("Synchronous replication key updated by someone else");
@@ -233,4 +233,21 @@ const fn only_looks(ask: &Ask) -> bool {
             | Ask::HistoryFile(_)
             | Ask::WaitForLock(_)
     )
+}
+
+/// Rule X22: creates a missing `/sync` empty, and then updates it. A delayed request to create the key succeeds whenever the key has
+/// been deleted again, so it must name no node.
+async fn write_sync<D: Dcs + ?Sized>(
+    dcs: &D,
+    record: &SyncRecord,
+    expected: Option<&Revision>,
+    deadline: Deadline,
+) -> Result<Write, dcs_core::Error> {
+    if expected.is_some() {
+        return dcs.set_sync(record, expected, deadline).await;
+    }
+    match dcs.set_sync(&SyncRecord::default(), None, deadline).await? {
+        Write::Applied(created) => dcs.set_sync(record, Some(&created), deadline).await,
+        Write::Refused => Ok(Write::Refused),
+    }
 }

@@ -108,6 +108,10 @@ impl Engine {
         }
         let is_probed =
             matches!(server.postmaster, Postmaster::Running { pid, .. } if health.server.is_some_and(|(probed, _)| probed == pid));
-        self.context.fitness.health = if is_probed || health.crash_loop { health } else { Health::default() };
+        let fitness = &mut self.context.fitness;
+        if is_probed && fitness.health.is_failed() && !health.is_failed() && fitness.health.server == health.server {
+            fitness.recovered_at = Some(self.clock.now());
+        }
+        fitness.health = if is_probed || health.crash_loop { health } else { Health::default() };
     }
 }

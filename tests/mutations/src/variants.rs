@@ -205,7 +205,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Safety,
         rule: "X3",
         fault: "only eligible nodes are asked whether they are a primary",
-        changes: &[change("decide/election/candidates.rs", "comparison.look_for_primaries", "false")],
+        changes: &[change("decide/election/candidates.rs", "if «comparison.look_for_primaries» {", "false")],
     },
     Variant {
         name: "living-primary",
@@ -219,11 +219,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Safety,
         rule: "election",
         fault: "a node that lags more than `maximum_lag_on_failover` wins",
-        changes: &[change(
-            "decide/election/candidates.rs",
-            "i64::try_from(behind).unwrap_or(i64::MAX) > c.cfg.maximum_lag_on_failover",
-            "false",
-        )],
+        changes: &[change("decide/election/candidates.rs", "lags(c, worth)", "false")],
     },
     Variant {
         name: "positions-are-not-compared",
@@ -517,6 +513,13 @@ pub(crate) const VARIANTS: &[Variant] = &[
         rule: "X21",
         fault: "a node is promoted although `/sync` has changed since its election",
         changes: &[change("decide/role/unlocked.rs", "c.view.sync.revision != elected_by", "false")],
+    },
+    Variant {
+        name: "stale-premises",
+        harm: Harm::Safety,
+        rule: "X21",
+        fault: "a delayed lock request promotes although `/history`, `/status` or `/failsafe` changed",
+        changes: &[change("decide/role/unlocked.rs", "Premises::of(c) != premises", "false")],
     },
     Variant {
         name: "sync-key-of-another",

@@ -413,3 +413,47 @@ fn a_switchover_counts_no_abandoned_wal_while_the_member_key_omits_the_timeline(
 fn a_crashed_standby_is_not_judged_diverged_by_an_old_checkpoint() {
     play(&Scenario::random(36039, Mode::Quorum, Duration::from_secs(300)));
 }
+
+/// Must hold: SAF9
+#[test]
+fn a_manually_promoted_leader_that_cannot_write_the_sync_key_acknowledges_nothing() {
+    play(&Scenario::random(37035, Mode::Quorum, Duration::from_secs(300)));
+}
+
+/// The winner's agent dies, and its former upstream is then reinitialized.
+/// Must hold: SAF12
+#[test]
+fn a_winner_leaves_its_upstream_while_its_promotion_is_postponed() {
+    play(&Scenario::random(8, Mode::Async, Duration::from_secs(300)));
+}
+
+/// Must hold: SAF6
+#[test]
+fn of_two_standbys_whose_storage_recovers_together_the_more_advanced_wins() {
+    play(&Scenario::random(38079, Mode::Async, Duration::from_secs(300)));
+}
+
+/// Must hold: SAF1
+#[test]
+fn turning_failsafe_mode_off_elects_nobody_beside_an_isolated_leader() {
+    play(&Scenario::random(38084, Mode::Async, Duration::from_secs(300)));
+}
+
+/// Must hold: SAF12
+#[test]
+fn a_standby_skips_the_unpublished_timeline_of_the_first_failover() {
+    play(&Scenario::random(38141, Mode::Quorum, Duration::from_secs(300)));
+}
+
+/// Must hold: SAF5
+#[test]
+fn an_inherited_lock_does_not_promote_a_lagging_standby() {
+    play(&Scenario::random(38448, Mode::Async, Duration::from_secs(300)));
+}
+
+/// The request arrives after a later leader has turned synchronous mode off and deleted the key.
+/// Must hold: X22
+#[test]
+fn a_delayed_request_to_create_the_sync_key_names_no_node() {
+    play(&Scenario::random(39037, Mode::On, Duration::from_secs(300)));
+}

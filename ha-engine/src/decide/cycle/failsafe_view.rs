@@ -8,12 +8,18 @@ use serde_json::{Map, Value};
 
 use super::Cycle;
 use crate::decide::state::action::Effect;
+use crate::decide::state::failsafe::Usage;
 use crate::types::exclusion::Promise;
 use crate::types::observation::Observation;
 
+/// Whether the last leader may rely on failsafe mode.
+pub(crate) fn may_be_in_use(c: &Cycle<'_>) -> bool {
+    c.cfg.failsafe_mode || c.context.failsafe != Usage::Off
+}
+
 /// Orders the `/failsafe` write that follows a renewal.
 pub(crate) fn publish(c: &mut Cycle<'_>) {
-    if !c.cfg.failsafe_mode || c.effects.iter().any(|effect| matches!(effect, Effect::WriteFailsafe(_))) {
+    if !may_be_in_use(c) || c.effects.iter().any(|effect| matches!(effect, Effect::WriteFailsafe(_))) {
         return;
     }
     let published = c.view.members.iter().filter_map(|member| Some((member.name.to_string(), member.record.api_url.clone()?)));

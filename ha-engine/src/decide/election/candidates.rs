@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use dcs_core::model::{ClusterView, FailoverRequest, Lsn, Member, MemberName, Role, ServerState, Tags, Timeline};
 
 use super::ballot::{self, Ballot, Said};
-use super::eligibility::{is_in_first_ttl, site_ranks};
+use super::eligibility::{is_in_first_ttl, lags, site_ranks, stay_out};
 use super::position::{Lineage, Position};
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::failsafe;
@@ -135,6 +135,12 @@ pub(crate) fn is_healthiest(c: &mut Cycle<'_>, comparison: &Comparison<'_>) -> O
         note_forgotten_promise(c);
         return Ok(false);
     }
+    let failsafe_applies = failsafe::applies(c, answers);
+    if failsafe_applies && !c.cfg.failsafe_mode && comparison.look_for_primaries && failsafe::keeps_out(&c.view, c.me()) {
+        let why = "the /failsafe key does not list it, and an unreachable leader may not know that failsafe_mode is off";
+        c.warn(format!("not taking part in the leader race: {why}; if that leader is down, run a manual failover"));
+        return stay_out(c, Rule::RaceNotInFailsafe, why);
+    }
     if let Some(leader) = comparison.electorate.and_then(|electorate| leader_with_a_live_lease(c, electorate, answers)) {
         let what = format!("this node does not take the free leader lock yet: {leader} does not answer, and its lease has not expired");
         c.info(what.clone());
@@ -156,7 +162,7 @@ pub(crate) fn is_healthiest(c: &mut Cycle<'_>, comparison: &Comparison<'_>) -> O
     let position_of =
         |status: &PeerStatus| Position { lsn: status.position, timeline: timeline.and(status.timeline).unwrap_or(mine.timeline) };
     // A node outside `/failsafe` may vote, but no node defers to its position, priority or site.
-    let is_kept_out = |name: &MemberName| c.cfg.failsafe_mode && failsafe::keeps_out(&c.view, name);
+    let is_kept_out = |name: &MemberName| failsafe_applies && failsafe::keeps_out(&c.view, name);
     let kept_out: Vec<&MemberName> = usable.iter().map(|(name, _)| *name).filter(|name| is_kept_out(name)).collect();
     let contenders: Vec<(&MemberName, &PeerStatus)> = usable
         .iter()
@@ -178,15 +184,15 @@ pub(crate) fn is_healthiest(c: &mut Cycle<'_>, comparison: &Comparison<'_>) -> O
     c.memory.misleads_by_position = contenders.iter().any(|(_, status)| lineage.is_misled(position_of(status), mine));
 
     c.asked = answers.iter().map(|(name, answer)| seen(name, answer, c, comparison, &counted, &lineage, mine)).collect();
-    let behind = c.view.status.last_lsn.saturating_sub(lineage.worth(mine).unwrap_or(lsn));
-    if comparison.check_lag && i64::try_from(behind).unwrap_or(i64::MAX) > c.cfg.maximum_lag_on_failover {
+    let worth = lineage.worth(mine).unwrap_or(lsn);
+    if comparison.check_lag && lags(c, worth) {
         c.info("My wal position exceeds maximum replication lag");
         let what = "this node does not take the free leader lock: it is further behind the last known position of the leader than \
                     maximum_lag_on_failover allows";
         let record = Record::new(Rule::RaceLag, what)
             .fact("last_known_leader_position", c.view.status.last_lsn)
             .fact("my_position", lsn)
-            .fact("behind_bytes", behind)
+            .fact("behind_bytes", c.view.status.last_lsn.saturating_sub(worth))
             .fact("maximum_lag_on_failover", c.cfg.maximum_lag_on_failover);
         c.note(record);
         return Ok(false);
@@ -257,7 +263,7 @@ pub(crate) fn member_with_more_wal(c: &Cycle<'_>) -> Outcome<Option<MemberName>>
 /// before it saw the request.
 pub(crate) fn may_be_appointed(c: &mut Cycle<'_>, stepping_down: Option<&MemberName>) -> Outcome<bool> {
     // A leader in failsafe mode does not ask a node outside `/failsafe`.
-    let is_unasked = c.cfg.failsafe_mode && failsafe::keeps_out(&c.view, c.me());
+    let is_unasked = failsafe::may_be_in_use(c) && failsafe::keeps_out(&c.view, c.me());
     let may_have_promised = failsafe::may_have_promised(c, &[], None);
     let mut members = known_members(c);
     if !may_have_promised && !is_unasked {

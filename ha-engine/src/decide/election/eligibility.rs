@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use dcs_core::model::MemberName;
+use dcs_core::model::{Lsn, MemberName};
 
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::journal::{Record, Rule};
@@ -17,6 +17,11 @@ pub(crate) fn stay_out(c: &mut Cycle<'_>, rule: Rule, why: &str) -> Outcome<bool
 /// Whether the lock has been free for less than one `ttl`.
 pub(crate) fn is_in_first_ttl(c: &Cycle<'_>) -> bool {
     c.context.unlocked_since.is_none_or(|since| c.now.moment < since + c.cfg.ttl)
+}
+
+/// Whether this node is further behind the position in `/status` than `maximum_lag_on_failover` allows.
+pub(crate) fn lags(c: &Cycle<'_>, position: Lsn) -> bool {
+    i64::try_from(c.view.status.last_lsn.saturating_sub(position)).unwrap_or(i64::MAX) > c.cfg.maximum_lag_on_failover
 }
 
 /// How much each member is preferred for its site. The preference ends after one `ttl`, so that it cannot keep the cluster without a leader.

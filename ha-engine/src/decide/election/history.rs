@@ -219,12 +219,10 @@ fn taken_timeline(c: &Cycle<'_>) -> Option<Timeline> {
     let is_silent = |member: &MemberName| member != c.me() && answered_timelines(c).all(|(name, _)| name != member);
     let pending = c.context.pending_promotion.as_ref().filter(|(name, _)| is_silent(name)).map(|(_, timeline)| *timeline);
     // `/sync` is written before a promotion, the history after it.
-    let last = c
-        .view
-        .history
-        .as_ref()
-        .and_then(|history| history.lines.last())
-        .and_then(|line| Some((line.new_leader.as_ref()?, successor(line))));
+    let last = match c.view.history.as_ref().and_then(|history| history.lines.last()) {
+        Some(line) => line.new_leader.as_deref().map(|promoted| (promoted, successor(line))),
+        None => c.context.last_primary.as_ref().map(|(name, timeline)| (name.as_str(), *timeline)),
+    };
     let elected = c.view.sync.record.leader.as_ref().filter(|elected| is_silent(elected));
     let unpublished =
         last.zip(elected).filter(|((promoted, _), elected)| !elected.same_as_standby(promoted)).map(|((_, timeline), _)| next(timeline));

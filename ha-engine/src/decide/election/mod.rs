@@ -3,7 +3,7 @@
 pub(super) mod backoff;
 pub(super) mod ballot;
 pub(super) mod candidates;
-mod eligibility;
+pub(super) mod eligibility;
 pub(super) mod history;
 pub(super) mod position;
 pub(super) mod race;

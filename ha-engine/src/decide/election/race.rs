@@ -130,6 +130,10 @@ fn unfit(c: &Cycle<'_>) -> Option<String> {
     if health.is_failed() {
         return Some(format!("PostgreSQL has failed ({})", health.summary()));
     }
+    // Nodes on shared storage recover together, and one with more WAL may still report its failure.
+    if c.context.fitness.recovered_at.is_some_and(|at| c.now.moment < at + RACE_AGAIN * 2) {
+        return Some("PostgreSQL has just recovered, and other members get time to report their recovery".to_owned());
+    }
     let is_early = c.context.unlocked_since.is_some_and(|since| c.now.moment < since + RACE_AGAIN * 2);
     (health.replay_stalled && is_early).then(|| "WAL replay is stalled, so an equally advanced standby goes first".to_owned())
 }
@@ -341,7 +345,7 @@ fn wait_or_withdraw(c: &mut Cycle<'_>) -> Outcome<()> {
 /// Whether being named in a switchover gives `candidate` no advantage, because the leader may have failed instead of handing over.
 /// A switchover is no consent to lose the WAL that it lacks, and a leader in failsafe mode does not ask nodes outside `/failsafe`.
 fn needs_election(c: &Cycle<'_>, request: &FailoverRequest, candidate: &MemberName, lacks_wal: bool) -> bool {
-    request.leader.is_some() && (lacks_wal || (c.cfg.failsafe_mode && failsafe::keeps_out(&c.view, candidate)))
+    request.leader.is_some() && (lacks_wal || (failsafe::may_be_in_use(c) && failsafe::keeps_out(&c.view, candidate)))
 }
 
 /// Whether the leader named by a due switchover request is still a member, so that it has released the lock and not crashed.

@@ -43,7 +43,7 @@ pub(crate) fn is_suspected(c: &Cycle<'_>) -> bool {
 }
 
 /// Whether the leader from before a rollback may still accept writes.
-fn former_lease_may_run(c: &Cycle<'_>) -> bool {
+pub(crate) fn former_lease_may_run(c: &Cycle<'_>) -> bool {
     let Rollback { lease_until, former_leader, .. } = &c.context.rollback;
     lease_until.is_some_and(|until| c.now.moment < until) && former_leader.as_ref() != Some(c.me())
 }
@@ -132,6 +132,7 @@ pub(crate) fn check_inherited_lock(c: &mut Cycle<'_>) -> Outcome<Option<String>>
         _ if former_lease_may_run(c) => Some("the lease from before the store rollback may still be running".to_owned()),
         Monitor::Standby(standby) if !standby.replays_own_log => match suspected && c.cfg.synchronous_mode != SyncMode::Off {
             true => Some("the store was rolled back".to_owned()),
+            false if lags_another_leader(c) => Some("it lags the last leader by more than maximum_lag_on_failover".to_owned()),
             false => superseded(c, &ask_members(c)?)?.map(|(_, why)| why),
         },
         _ => {
@@ -148,6 +149,16 @@ pub(crate) fn check_inherited_lock(c: &mut Cycle<'_>) -> Outcome<Option<String>>
     c.release_lock();
     c.wake_at(c.now.moment);
     Ok(Some(c.noted(Rule::PromotePostponed, line)))
+}
+
+/// Whether this standby is too far behind another node, which may have led between the election and a delayed lock request. In the
+/// synchronous modes `/sync` shows that.
+fn lags_another_leader(c: &Cycle<'_>) -> bool {
+    let last = c.view.history.as_ref().and_then(|history| history.lines.last()?.new_leader.as_deref());
+    c.cfg.synchronous_mode == SyncMode::Off
+        && !c.memory.sync.appointed
+        && last.is_some_and(|leader| *c.me() != leader)
+        && c.obs.server.monitor.lsn().is_some_and(|own| eligibility::lags(c, own))
 }
 
 /// Whether a standby that has seen a rollback may follow a switchover request, which a backup may have preserved.

@@ -13,10 +13,11 @@ use serde_json::Map;
 
 use super::cycle::Cycle;
 use super::cycle::failsafe_view::led_by;
+pub(super) use super::cycle::failsafe_view::may_be_in_use;
 use super::slots;
 use super::state::action::{Answer, Ask};
-use super::state::failsafe::usable;
 pub use super::state::failsafe::{Appeal, Extension, FailsafeMemory};
+use super::state::failsafe::{Usage, usable};
 pub use crate::types::exclusion;
 use crate::types::observation::{Observation, PeerAnswer};
 
@@ -25,12 +26,30 @@ pub(super) fn keeps_out(view: &ClusterView, me: &MemberName) -> bool {
     usable(view.failsafe.as_ref()).is_some_and(|map| !map.is_empty() && !map.contains_key(me.as_str()))
 }
 
+/// Tracks `failsafe_mode`. A leader that has lost the store cannot see that the mode was turned off. One that holds the lock two
+/// `ttl` later has renewed it twice, and so has read the configuration.
+pub(super) fn note_mode(c: &mut Cycle<'_>) {
+    c.context.failsafe = match c.context.failsafe {
+        _ if c.cfg.failsafe_mode => Usage::On,
+        Usage::On => Usage::TurnedOff(c.now.moment),
+        Usage::TurnedOff(at) if !c.view.is_unlocked() && c.now.moment >= at + c.cfg.ttl * 2 => Usage::Off,
+        unchanged => unchanged,
+    };
+}
+
+/// Whether `/failsafe` restricts the election that has received `answers`.
+pub(super) fn applies(c: &Cycle<'_>, answers: &[(MemberName, PeerAnswer)]) -> bool {
+    c.cfg.failsafe_mode || (may_be_in_use(c) && has_silent_member(c, answers, None))
+}
+
 /// Whether a promise made before this agent restarted may still be in force. A node that relies on one is a primary listed in
 /// `/failsafe`, so there is none if every listed member has answered.
 pub(super) fn may_have_promised(c: &Cycle<'_>, answers: &[(MemberName, PeerAnswer)], except: Option<&MemberName>) -> bool {
-    if !c.cfg.failsafe_mode || c.now.moment >= c.obs.started_at + c.cfg.ttl {
-        return false;
-    }
+    may_be_in_use(c) && c.now.moment < c.obs.started_at + c.cfg.ttl && has_silent_member(c, answers, except)
+}
+
+/// Whether another member in `/failsafe` has not answered.
+fn has_silent_member(c: &Cycle<'_>, answers: &[(MemberName, PeerAnswer)], except: Option<&MemberName>) -> bool {
     let has_answered = |name: &str| answers.iter().any(|(known, answer)| known == name && *answer != PeerAnswer::Unreachable);
     let others = usable(c.view.failsafe.as_ref()).into_iter().flat_map(Map::keys).filter(|name| *name != c.me().as_str());
     others.filter(|name| except.is_none_or(|except| *except != name.as_str())).any(|name| !has_answered(name))

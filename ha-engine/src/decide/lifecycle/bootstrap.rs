@@ -4,6 +4,7 @@ use dcs_core::InitializeWrite;
 use dcs_core::model::{ClusterView, Member, Role, ServerState, Timeline};
 
 use crate::decide::cycle::{Cycle, Outcome};
+use crate::decide::election::rollback;
 use crate::decide::fencing::watchdog;
 use crate::decide::journal::Rule;
 use crate::decide::state::action::{Ask, AtExit, Effect, ExitReason, Task};
@@ -46,6 +47,8 @@ fn fill(c: &mut Cycle<'_>) -> Outcome {
     if c.view.is_unlocked() && (c.view.initialize.is_none() || claimed) && !c.obs.tags.nofailover() && may_found {
         if claimed {
             c.info("the previous agent was killed during bootstrap: bootstrapping again");
+        } else if let Some(why) = existing_cluster(c) {
+            return Ok(c.noted(Rule::CloneWaits, format!("not bootstrapping a new cluster: {why}")));
         } else if !c.written(Ask::ClaimBootstrap)? {
             return Ok(c.noted(Rule::BootstrapElsewhere, "failed to acquire initialize lock"));
         }
@@ -83,6 +86,19 @@ fn fill(c: &mut Cycle<'_>) -> Outcome {
     }
     let whom = if c.cfg.standby_cluster.is_some() { "standby_leader" } else { "leader" };
     Ok(c.noted(Rule::CloneWaits, format!("waiting for {whom} to bootstrap")))
+}
+
+/// Why a cluster may exist although `/initialize` is missing. A new one would take writes, and the old members would exit.
+fn existing_cluster(c: &Cycle<'_>) -> Option<String> {
+    // A failed bootstrap can leave a role in its member key, but no position in `/status`.
+    let had_leader = !c.view.status.last_lsn.is_zero();
+    let has_data = |member: &&Member| {
+        member.record.xlog_location.is_some() || (had_leader && member.record.role().is_some_and(|role| role != Role::Uninitialized))
+    };
+    match c.view.members.iter().filter(|member| member.name != *c.me()).find(has_data) {
+        Some(member) => Some(format!("{} has a data directory", member.name)),
+        None => rollback::former_lease_may_run(c).then(|| "the store was rolled back, and its members may return".to_owned()),
+    }
 }
 
 /// Whether the bootstrap claim in the store belongs to a killed agent of this node.

@@ -31,9 +31,9 @@ pub(crate) fn judge_attempt(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
             c.release_lock();
             return Ok(Some(c.noted(Rule::ReleaseStartFailed, "removed leader key after trying and failing to start postgres")));
         }
-        // The leader may have changed since the rewind, to a timeline that lacks the rewound state. In maintenance mode keep
-        // `Success`, because only that state lets the start be retried.
-        if c.memory.rewind == RewindState::Success && !c.paused() {
+        // The leader may have changed since the rewind, to a timeline that lacks the rewound state. In maintenance mode this
+        // ends the repair, because an operator may have stopped the server.
+        if c.memory.rewind == RewindState::Success {
             c.arm_rewind_check();
         }
         return Ok(Some(c.noted(Rule::StartFailed, "failed to start postgres")));

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use dcs_core::model::Role;
 
-use super::{handover, standby};
+use super::{handover, replica, standby};
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::election::{candidates, history, rollback};
 use crate::decide::fencing::watchdog;
@@ -47,7 +47,12 @@ pub(crate) fn yield_to_more_wal(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
         return Ok(None);
     }
     let Some(member) = candidates::member_with_more_wal(c)? else { return Ok(None) };
-    let line = format!("releasing the leader lock before the promotion: {member} has more WAL");
+    Ok(Some(release_before_promotion(c, Rule::RaceBehind, &format!("{member} has more WAL"))))
+}
+
+/// Abandons the promotion and starts a new election at once. Returns the status line.
+pub(super) fn release_before_promotion(c: &mut Cycle<'_>, rule: Rule, why: &str) -> String {
+    let line = format!("releasing the leader lock before the promotion: {why}");
     c.warn(line.clone());
     if c.obs.task.is_some() {
         c.push(Effect::CancelTask);
@@ -55,7 +60,7 @@ pub(crate) fn yield_to_more_wal(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     c.memory.critical = Critical::Idle;
     c.release_lock();
     c.wake_at(c.now.moment);
-    Ok(Some(c.noted(Rule::RaceBehind, line)))
+    c.noted(rule, line)
 }
 
 /// Runs while the view names this node as the leader.
@@ -152,11 +157,13 @@ pub(crate) fn enforce_primary(c: &mut Cycle<'_>, as_primary: &str, promoting: &s
         // `/sync` changed after the election. Release the lock and hold a new election.
         Prepared::Outdated if !c.memory.sync.appointed => return Ok(race_again(c)),
         Prepared::Outdated | Prepared::NotYet => {
+            replica::leave_former_upstream(c)?;
             c.wake_at(c.now.moment + PREPARE_AGAIN);
             return Ok(c.noted(Rule::PromotePostponed, POSTPONED));
         }
     }
     let history::Skip::Upto(taken) = history::reserve(c) else {
+        replica::leave_former_upstream(c)?;
         c.wake_at(c.now.moment + RESERVE_AGAIN);
         return Ok(c.noted(Rule::PromotePostponed, "postponing promotion until the store shows the timeline number that it reserves"));
     };

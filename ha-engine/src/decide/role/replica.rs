@@ -119,10 +119,11 @@ pub(crate) fn follow(c: &mut Cycle<'_>, demoted: &str, following: &str, reload: 
     Ok(following.to_owned())
 }
 
-/// Rule X25: a standby that cannot follow the new leader yet disconnects from its former upstream. That node may be reinitialized
-/// meanwhile, and would then send WAL of an unchecked history.
-fn leave_former_upstream(c: &mut Cycle<'_>) -> Outcome<()> {
-    if !c.paused() && recovery_diff(c, &plan_nobody())? == RecoveryDiff::Reload {
+/// Rule X25: a standby that can neither follow nor be promoted yet disconnects from its former upstream. That node may be
+/// reinitialized meanwhile, and would then send WAL of an unchecked history.
+pub(super) fn leave_former_upstream(c: &mut Cycle<'_>) -> Outcome<()> {
+    let may_leave = !c.paused() && c.obs.rewind_policy.can_act() && !(c.role() == Role::StandbyLeader && c.lock_is_mine());
+    if may_leave && recovery_diff(c, &plan_nobody())? == RecoveryDiff::Reload {
         c.push(Effect::FollowByReload(plan_nobody()));
     }
     Ok(())
@@ -143,10 +144,7 @@ pub(crate) fn while_task_waits_for_start(c: &mut Cycle<'_>, task: &RunningTask) 
     if task.kind == TaskKind::Restart && !c.paused() && c.now.moment >= server.since + c.cfg.ttl {
         c.push(Effect::CancelTask);
     }
-    if c.obs.rewind_policy.can_act() {
-        leave_former_upstream(c)?;
-    }
-    Ok(())
+    leave_former_upstream(c)
 }
 
 /// Whether a standby that is still starting is due for a divergence check. Its timeline cannot be queried, so a repeated promotion

@@ -2,14 +2,16 @@
 
 use std::time::Duration;
 
-use dcs_core::model::FailoverRequest;
+use dcs_core::model::{FailoverRequest, Timeline};
 
 use super::{leader, replica, standby};
 use crate::decide::cycle::{Cycle, Outcome};
-use crate::decide::election::race;
+use crate::decide::election::{eligibility, race};
+use crate::decide::failsafe;
 use crate::decide::journal::{Record, Rule};
 use crate::decide::limits::RACE_AGAIN;
 use crate::decide::state::action::{Ask, DemoteKind, Effect, Reload};
+use crate::decide::state::rollback::cluster_timeline;
 use crate::settings::SyncMode;
 use crate::types::observation::Monitor;
 
@@ -71,6 +73,24 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome {
     }
 }
 
+/// What an election took from the store, besides `/sync`. Another node may lead between the election and a delayed lock request.
+#[derive(PartialEq)]
+struct Premises {
+    timeline: Option<Timeline>,
+    lags: bool,
+    outside_failsafe: bool,
+}
+
+impl Premises {
+    fn of(c: &Cycle<'_>) -> Self {
+        Self {
+            timeline: cluster_timeline(&c.view),
+            lags: c.obs.server.monitor.lsn().is_some_and(|own| eligibility::lags(c, own)),
+            outside_failsafe: failsafe::may_be_in_use(c) && failsafe::keeps_out(&c.view, c.me()),
+        }
+    }
+}
+
 /// Runs after this node has taken the lock.
 fn acquired(c: &mut Cycle<'_>, appointed: bool) -> Outcome {
     if let Some(key) = c.view.failover.clone() {
@@ -87,6 +107,7 @@ fn acquired(c: &mut Cycle<'_>, appointed: bool) -> Outcome {
     let what = if c.is_primary() { "this primary took the free leader lock" } else { "this node took the free leader lock to be promoted" };
     c.note(Record::new(Rule::RaceWon, what));
     let (elected_by, led_by) = (c.view.sync.revision.clone(), c.view.sync.record.leader.clone());
+    let premises = Premises::of(c);
     c.reload(Reload::AfterAcquisition)?;
     let has_lease = c.memory.lease.is_some_and(|lease| lease.is_valid(c.now.moment));
     if !(c.lock_is_mine() || c.view.is_unlocked() && has_lease) {
@@ -96,15 +117,17 @@ fn acquired(c: &mut Cycle<'_>, appointed: bool) -> Outcome {
         return replica::follow(c, demoted, following, false);
     }
     // A named candidate overrides `/sync`, unless another node was promoted in the meantime.
-    let appointed = appointed && c.view.sync.record.leader == led_by;
+    let appointed = appointed && c.view.sync.record.leader == led_by && cluster_timeline(&c.view) == premises.timeline;
     c.memory.sync.appointed = appointed;
     if c.cfg.standby_cluster.is_some() {
         return standby::begin_to_lead(c);
     }
-    // Rule X21: an election result is valid only while `/sync` is unchanged.
-    if c.cfg.synchronous_mode != SyncMode::Off && !appointed && c.view.sync.revision != elected_by {
+    // Rule X21: an election result is valid only while `/sync` and its other premises are unchanged.
+    let sync_changed = c.cfg.synchronous_mode != SyncMode::Off && c.view.sync.revision != elected_by;
+    if !appointed && (sync_changed || Premises::of(c) != premises) {
         if !c.is_primary() {
-            return Ok(leader::race_again(c));
+            let why = "another leader wrote to the store after the election";
+            return Ok(if sync_changed { leader::race_again(c) } else { leader::release_before_promotion(c, Rule::PromotePostponed, why) });
         }
         if !race::may_primary_lead(c)? {
             c.arm_rewind_check();

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use dcs_core::Moment;
 use dcs_core::model::{Lsn, MemberName, Timeline};
 
+use super::failsafe::Usage;
 use super::fitness::Fitness;
 use super::rollback::Rollback;
 use super::shared_timeline::SharedTimeline;
@@ -46,6 +47,7 @@ pub(crate) struct Context {
     pub(crate) restart_deferred: bool,
     /// The failover slots that this standby has from its time as a primary.
     pub(crate) leftover_slots: Vec<String>,
+    pub(crate) failsafe: Usage,
     pub(crate) sites: SiteState,
     pub(crate) shared_timeline: SharedTimeline,
     pub(crate) rollback: Rollback,

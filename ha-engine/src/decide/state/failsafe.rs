@@ -9,6 +9,16 @@ use serde_json::{Map, Value};
 
 use crate::types::observation::PeerTarget;
 
+/// Whether leaders use failsafe mode, as far as this agent has seen.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Usage {
+    #[default]
+    Off,
+    On,
+    /// This agent saw the change at this time, and the leader may have missed it.
+    TurnedOff(Moment),
+}
+
 /// What failsafe mode remembers.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct FailsafeMemory {

@@ -11,6 +11,8 @@ use crate::types::observation::Postmaster;
 pub(crate) struct Fitness {
     /// The verdict on the server that this cycle has observed.
     pub(crate) health: Health,
+    /// When a failed server last became healthy without a restart.
+    pub(crate) recovered_at: Option<Moment>,
     /// Tells the driver that the demotion of this decision must expect a hung server.
     pub(crate) kill: bool,
     /// Since when this node has held the lock without serving, and when it last made progress.

@@ -214,6 +214,7 @@ pub(super) fn maintain(c: &mut Cycle<'_>) -> Outcome<()> {
     if c.cfg.synchronous_mode == SyncMode::Off {
         return turn_off(c).map(drop);
     }
+    let held = if is_unannounced(c) { hold_commits(c)? } else { None };
     let Some(sample) = c.obs.synchronous.clone() else {
         // Change nothing while the server does not answer.
         return Ok(());
@@ -221,7 +222,7 @@ pub(super) fn maintain(c: &mut Cycle<'_>) -> Outcome<()> {
     receivers::check(c, &sample)?;
     stalls::check(c, &sample);
     let since = *c.memory.sync.primary_since.get_or_insert(c.now.moment);
-    let mut pass = Pass { record: c.view.sync.record.clone(), revision: c.view.sync.revision.clone(), sample };
+    let mut pass = Pass { record: c.view.sync.record.clone(), revision: c.view.sync.revision.clone(), sample: held.unwrap_or(sample) };
     if !c.memory.sync.decides_names {
         // Take over the current value unchanged until the first change.
         let text = pass.sample.names.clone();
@@ -231,6 +232,22 @@ pub(super) fn maintain(c: &mut Cycle<'_>) -> Outcome<()> {
         if !confirm_key(c, &mut pass)? || waits_for_reconnection(c, &pass, since) { Names::default() } else { run(c, &mut pass)? };
     look_out(c, pass, awaited);
     Ok(())
+}
+
+/// Whether `/sync` still lets the former leader win, because this primary was promoted manually.
+fn is_unannounced(c: &Cycle<'_>) -> bool {
+    let names_another = c.view.sync.record.leader.as_ref().is_some_and(|leader| !leader.same_as_standby(c.me().as_str()));
+    names_another && !c.memory.sync.confirmed && !c.context.rollback.sync_is_stale
+}
+
+/// Makes commits wait until a later step, which follows a successful write of `/sync`, sets the real standbys.
+/// Returns the new sample if the server has loaded the value.
+fn hold_commits(c: &mut Cycle<'_>) -> Outcome<Option<SyncSample>> {
+    c.warn("commits wait until the /sync key names this node as the leader");
+    let text = promotion::names_of_nobody(c.cfg.synchronous_mode, true);
+    let answer = c.need(Ask::SetSynchronousNames { step: 0, text })?;
+    c.memory.sync.decides_names = true;
+    Ok(if let Answer::NamesSet { done: true, sample } = answer { sample.clone() } else { None })
 }
 
 /// Rule X22: rewrites `/sync` unchanged, so that a delayed write for the previous revision is refused. Returns whether it succeeded.

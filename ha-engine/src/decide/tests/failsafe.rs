@@ -463,3 +463,22 @@ fn a_request_does_not_let_a_node_outside_the_failsafe_key_promote_beside_the_lea
         assert!(!situation.asked.contains(&Ask::AcquireLock), "{leader:?} to {candidate:?}");
     }
 }
+
+#[test]
+fn the_key_still_excludes_a_node_while_the_leader_may_have_missed_that_the_mode_is_off() {
+    // `lock_seen`: how many `ttl` after the change this node last saw the leader hold the lock.
+    let races = |lock_seen: u32, answer: PeerAnswer| {
+        let mut follower = failsafe(Situation::replica().led_by("b"));
+        for (mode, ttls) in [(true, 0), (false, 0), (false, lock_seen)] {
+            (follower.cfg.failsafe_mode, follower.now) = (mode, follower.now + follower.cfg.ttl * ttls);
+            follower.context = follower.decide_with_context().1;
+        }
+        let mut situation = Situation::replica().peer("b", answer);
+        (situation.context.failsafe, situation.view.failsafe) = (follower.context.failsafe, Some(map(&["b"])));
+        situation.decide();
+        situation.asked.contains(&Ask::AcquireLock)
+    };
+    assert!(!races(1, PeerAnswer::Unreachable), "b may lead without the store");
+    assert!(races(1, standby_answer(900)), "b is no primary");
+    assert!(races(2, PeerAnswer::Unreachable), "b has read the change");
+}

@@ -1,6 +1,6 @@
 //! Decisions while this node holds the lock, including switchover and failover requests.
 
-use dcs_core::model::{FailoverRequest, Role, ScheduledTime, Timeline};
+use dcs_core::model::{ClusterView, FailoverRequest, Lsn, Role, ScheduledTime, Timeline};
 use dcs_core::{InitializeWrite, Renewal};
 use jiff::tz::Offset;
 use serde_json::json;
@@ -143,7 +143,7 @@ fn after_a_promotion_the_leader_makes_itself_fit_to_rewind_from() {
 #[test]
 fn the_history_is_asked_for_when_the_store_does_not_have_the_timeline() {
     let mut situation = Situation::primary().led_by("a");
-    situation.obs.server.monitor = Monitor::Primary(PrimaryMonitor { timeline: Timeline(2), lsn: dcs_core::model::Lsn(1000) });
+    situation.obs.server.monitor = Monitor::Primary(PrimaryMonitor { timeline: Timeline(2), lsn: Lsn(1000) });
     situation.decide();
     assert!(situation.asked.contains(&Ask::HistoryFile(Timeline(2))));
 }
@@ -199,7 +199,7 @@ fn x2_a_candidate_on_an_abandoned_timeline_counts_only_up_to_the_switch() {
         let PeerAnswer::Status(status) = standby_answer(5000) else { unreachable!("a status") };
         let abandoned = PeerAnswer::Status(PeerStatus { timeline: Some(Timeline(1)), ..status });
         let mut situation = Situation::primary().led_by("a").history(&[(1, 800)]).requested(Some("a"), Some("b")).peer("b", abandoned);
-        situation.obs.server.monitor = Monitor::Primary(PrimaryMonitor { timeline: Timeline(2), lsn: dcs_core::model::Lsn(1000) });
+        situation.obs.server.monitor = Monitor::Primary(PrimaryMonitor { timeline: Timeline(2), lsn: Lsn(1000) });
         situation.cfg.maximum_lag_on_failover = lag;
         situation.decide()
     };
@@ -260,4 +260,23 @@ fn the_verdict_of_a_script_for_a_lost_lock_does_not_count_for_the_next_one() {
     let mut situation = Situation::replica().led_by("b");
     situation.memory.critical = Critical::Done(false);
     assert_eq!(situation.decide().memory.critical, Critical::Idle);
+}
+
+/// Must hold: X21
+#[test]
+fn a_delayed_lock_request_does_not_promote_if_another_node_led_meanwhile() {
+    let promotes = |change: fn(&mut ClusterView)| {
+        let (mut situation, mut view) = (Situation::replica(), Situation::replica().led_by("a").view);
+        change(&mut view);
+        (situation.cfg.failsafe_mode, situation.reloaded) = (true, Some(view));
+        let decision = situation.decide();
+        let promotes = matches!(decision.task, Some(Task::Promote { .. }));
+        assert_eq!(says(&decision, Severity::Warning, "another leader wrote to the store"), !promotes);
+        promotes
+    };
+    assert!(promotes(|_| ()));
+    assert!(promotes(|view| view.status.last_lsn = Lsn(2000)), "the lag is within the limit");
+    assert!(!promotes(|view| view.status.last_lsn = Lsn(1 << 30)));
+    assert!(!promotes(|view| view.history = Situation::replica().history(&[(1, 1000)]).view.history));
+    assert!(!promotes(|view| view.failsafe = Some(json!({"b": "http://b.example:8008/patroni"}))));
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dcs_core::model::{Role, ServerState, SystemId};
+use dcs_core::model::{Lsn, Role, ServerState, SystemId};
 
 use super::{SYSTEM_ID, Situation, deeds, member, standby_answer};
 use crate::decide::state::action::{Ask, AtExit, DemoteKind, Effect, Task};
@@ -34,6 +34,31 @@ fn the_first_node_bootstraps_a_new_cluster() {
 }
 
 /// Must hold: P9-1
+#[test]
+fn an_empty_node_does_not_bootstrap_beside_a_member_with_data() {
+    // The other member's role and position, the position in `/status`, and whether this node bootstraps.
+    let cases = [
+        ("replica", Some(1000), 0, false),
+        ("primary", None, 1000, false),
+        ("uninitialized", None, 1000, true),
+        ("primary", None, 0, true),
+    ];
+    for (role, position, last, bootstraps) in cases {
+        let (mut situation, mut other) = (brand_new(), member("b"));
+        (other.record.role, other.record.xlog_location) = (Some(role.to_owned()), position.map(Lsn));
+        (situation.view.members, situation.view.status.last_lsn) = (vec![other], Lsn(last));
+        assert_eq!(situation.decide().task == Some(Task::Bootstrap), bootstraps, "{role}, {position:?}, {last}");
+    }
+}
+
+#[test]
+fn a_rewound_node_that_stops_during_its_start_in_maintenance_mode_stays_stopped() {
+    let mut situation = Situation::stopped(Role::Replica).led_by("b").control_state("in archive recovery").paused();
+    (situation.memory.recovering, situation.memory.rewind) = (true, RewindState::Success);
+    situation.memory = situation.decide().memory;
+    assert_eq!(situation.line(), "postgres is not running");
+}
+
 #[test]
 fn only_one_node_bootstraps() {
     let mut situation = brand_new();

@@ -353,3 +353,18 @@ fn hard_case_68_a_stranger_with_the_name_of_the_leader_is_never_chosen() {
     decided(&mut situation);
     assert_eq!(changes(&situation), Vec::<String>::new());
 }
+
+/// Must hold: SAF9
+#[test]
+fn a_manually_promoted_leader_holds_commits_until_the_key_names_it() {
+    let hold = format!("'{}'", crate::types::sync_names::PLACEHOLDER);
+    let promoted = || key(leader(json!(true), "", &[]), "b", 0, &["c"]).paused();
+    let mut refused = promoted();
+    refused.written = false;
+    refused.decide();
+    assert_eq!(changes(&refused), [&hold, "b/0/c"]);
+
+    let mut written = promoted();
+    written.decide();
+    assert_eq!(changes(&written), [&hold, "b/0/c", "a/0/", "''"]);
+}
