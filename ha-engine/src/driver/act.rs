@@ -17,6 +17,7 @@ use crate::types::severity::Severity;
 impl Engine {
     pub(super) async fn act(&mut self, decision: Decision, obs: &Observation) {
         let Decision { memory, effects, task, message, wake_at, watch_members, sync_watch, journal } = decision;
+        let lease = memory.lease;
         self.remember(memory);
         self.guard_lease();
         self.settle_fence(&obs.server).await;
@@ -36,6 +37,12 @@ impl Engine {
         let demotes = first.iter().any(|effect| matches!(effect, Effect::Demote(_)));
         let cancels_promotion = self.is_promoting() && first.contains(&Effect::CancelTask);
         for effect in first {
+            // After a stall, these unconditional writes would overwrite those of a successor.
+            let needs_lease =
+                matches!(effect, Effect::WriteStatus(_) | Effect::WriteFailsafe(_) | Effect::WriteHistory(_) | Effect::WriteConfig);
+            if needs_lease && lease.is_some_and(|lease| !lease.is_valid(self.clock.now())) {
+                continue;
+            }
             self.carry_out(effect, obs).await;
             if !demotes {
                 self.renew_if_due().await;

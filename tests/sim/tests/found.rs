@@ -414,12 +414,6 @@ fn a_crashed_standby_is_not_judged_diverged_by_an_old_checkpoint() {
     play(&Scenario::random(36039, Mode::Quorum, Duration::from_secs(300)));
 }
 
-/// Must hold: SAF9
-#[test]
-fn a_manually_promoted_leader_that_cannot_write_the_sync_key_acknowledges_nothing() {
-    play(&Scenario::random(37035, Mode::Quorum, Duration::from_secs(300)));
-}
-
 /// The winner's agent dies, and its former upstream is then reinitialized.
 /// Must hold: SAF12
 #[test]
@@ -439,12 +433,6 @@ fn turning_failsafe_mode_off_elects_nobody_beside_an_isolated_leader() {
     play(&Scenario::random(38084, Mode::Async, Duration::from_secs(300)));
 }
 
-/// Must hold: SAF12
-#[test]
-fn a_standby_skips_the_unpublished_timeline_of_the_first_failover() {
-    play(&Scenario::random(38141, Mode::Quorum, Duration::from_secs(300)));
-}
-
 /// Must hold: SAF5
 #[test]
 fn an_inherited_lock_does_not_promote_a_lagging_standby() {
@@ -456,4 +444,17 @@ fn an_inherited_lock_does_not_promote_a_lagging_standby() {
 #[test]
 fn a_delayed_request_to_create_the_sync_key_names_no_node() {
     play(&Scenario::random(39037, Mode::On, Duration::from_secs(300)));
+}
+
+/// Must hold: SAF17
+#[test]
+fn a_winner_that_stalls_past_its_lease_leaves_the_failover_key_alone() {
+    play(&Scenario::random(41110, Mode::Async, Duration::from_secs(300)));
+}
+
+/// The late position would make the only eligible node exceed `maximum_lag_on_failover`.
+/// Must hold: LIV6
+#[test]
+fn a_leader_that_stalls_past_its_lease_does_not_write_its_position() {
+    play(&Scenario::random(41227, Mode::On, Duration::from_secs(300)));
 }

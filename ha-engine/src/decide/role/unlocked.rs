@@ -93,7 +93,8 @@ impl Premises {
 
 /// Runs after this node has taken the lock.
 fn acquired(c: &mut Cycle<'_>, appointed: bool) -> Outcome {
-    if let Some(key) = c.view.failover.clone() {
+    let has_lease = c.memory.lease.is_some_and(|lease| lease.is_valid(c.now.moment));
+    if has_lease && let Some(key) = c.view.failover.clone() {
         let request = &key.request;
         if c.paused() && request.leader.is_some() && request.candidate.is_some() {
             c.info("Updating failover key after acquiring leader lock...");
@@ -109,7 +110,6 @@ fn acquired(c: &mut Cycle<'_>, appointed: bool) -> Outcome {
     let (elected_by, led_by) = (c.view.sync.revision.clone(), c.view.sync.record.leader.clone());
     let premises = Premises::of(c);
     c.reload(Reload::AfterAcquisition)?;
-    let has_lease = c.memory.lease.is_some_and(|lease| lease.is_valid(c.now.moment));
     if !(c.lock_is_mine() || c.view.is_unlocked() && has_lease) {
         c.warn("the leader lock expired or was deleted right after this node took it");
         c.memory.lease = None;

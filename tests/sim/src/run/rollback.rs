@@ -85,11 +85,11 @@ fn stranded_by_hand(sim: &Simulation) -> Option<Name> {
 }
 
 /// After a promotion by hand, the newest timeline may have branched off long before the last leader's position.
-/// `maximum_lag_on_failover` then forbids every automatic promotion.
+/// `maximum_lag_on_failover` then excludes the other nodes, and `/sync` may not list the promoted one.
 fn lag_behind_a_manual_promotion(sim: &mut Simulation) -> bool {
     let by_hand = !sim.world.lock().checker.chosen.is_empty();
-    let handle = most_advanced(sim).and_then(|node| sim.host(node).handle());
-    by_hand && handle.is_some_and(|handle| handle.snapshot().journal.entries().any(|entry| entry.record.rule == Rule::RaceLag))
+    let mut handles = sim.names().iter().filter_map(|node| sim.host(node).handle());
+    by_hand && handles.any(|handle| handle.snapshot().journal.entries().any(|entry| entry.record.rule == Rule::RaceLag))
 }
 
 fn blames_a_rollback(sim: &mut Simulation, node: Name) -> bool {

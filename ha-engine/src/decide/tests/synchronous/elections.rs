@@ -450,15 +450,19 @@ fn a_promotion_skips_the_timeline_of_a_silent_node_that_was_elected_after_the_la
 
 /// Must hold: X28
 #[test]
-fn only_the_first_primary_skips_the_timeline_of_a_silent_successor_without_a_history() {
+fn without_a_history_a_node_that_knows_the_first_primary_skips_the_timeline_of_its_silent_successor() {
     let taken = |before: Situation| {
         let [mut before, mut standby] = [before, Situation::replica()].map(|it| key(in_mode(it, json!(true), true), "c", 0, &["a"]));
         (before.view.history, standby.view.history, before.written) = (None, None, false);
-        standby.context.pending_promotion = before.decide_with_context().1.pending_promotion;
+        let seen = before.decide_with_context().1;
+        (standby.context.pending_promotion, standby.context.last_primary) = (seen.pending_promotion, seen.last_primary);
         standby.decide_after_reservation().task
     };
     assert_eq!(taken(Situation::stopped(Role::Primary)), Some(Task::Promote { taken: Some(Timeline(2)) }));
     assert_ne!(taken(Situation::replica()), Some(Task::Promote { taken: Some(Timeline(2)) }));
+    let mut witness = Situation::replica();
+    witness.context.last_primary = Some(("b".into(), Timeline(1)));
+    assert_eq!(taken(witness), Some(Task::Promote { taken: Some(Timeline(2)) }));
 }
 
 /// Must hold: X31
