@@ -458,3 +458,16 @@ fn a_winner_that_stalls_past_its_lease_leaves_the_failover_key_alone() {
 fn a_leader_that_stalls_past_its_lease_does_not_write_its_position() {
     play(&Scenario::random(41227, Mode::On, Duration::from_secs(300)));
 }
+
+/// Must hold: LIV11
+#[test]
+fn a_fenced_primary_that_wins_again_and_cannot_be_promoted_hands_over() {
+    play(&Scenario::random(44147, Mode::Strict, Duration::from_secs(300)));
+}
+
+/// The agent has no store while its server is a standby, and `/sync` still names it as the leader.
+/// Must hold: SAF9
+#[test]
+fn a_manually_promoted_former_leader_does_not_rely_on_its_old_sync_key() {
+    play(&Scenario::random(43064, Mode::Quorum, Duration::from_secs(300)));
+}

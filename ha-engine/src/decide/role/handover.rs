@@ -174,7 +174,7 @@ fn step_down(c: &mut Cycle<'_>) {
 
 /// Whether the server is in recovery and no promotion is requested or about to be.
 fn is_idle_standby(c: &Cycle<'_>) -> bool {
-    matches!(c.obs.server.monitor, Monitor::Standby(_)) && c.role() == Role::Replica && c.obs.task.is_none()
+    matches!(c.obs.server.monitor, Monitor::Standby(_)) && matches!(c.role(), Role::Replica | Role::Demoted) && c.obs.task.is_none()
 }
 
 /// Counts an attempt to be promoted. Must come before `/sync` is written for it.

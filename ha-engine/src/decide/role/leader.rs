@@ -42,7 +42,7 @@ fn is_elected_by_another_key(c: &Cycle<'_>) -> bool {
 /// Before a delayed promotion in asynchronous mode: releases the lock if a member with more WAL has become eligible since the
 /// election. Returns a status line if so.
 pub(crate) fn yield_to_more_wal(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
-    let is_standby = matches!(c.obs.server.monitor, Monitor::Standby(_)) && c.role() == Role::Replica;
+    let is_standby = matches!(c.obs.server.monitor, Monitor::Standby(_)) && matches!(c.role(), Role::Replica | Role::Demoted);
     if !is_standby || c.cfg.synchronous_mode != SyncMode::Off || c.memory.sync.appointed || c.paused() {
         return Ok(None);
     }

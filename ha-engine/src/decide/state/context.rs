@@ -33,6 +33,9 @@ pub(crate) struct Context {
     pub(crate) pending_promotion: Option<(MemberName, Timeline)>,
     /// When each standby was last seen in maintenance mode, if it has not been heard of since.
     pub(crate) seen_in_pause: BTreeMap<MemberName, Moment>,
+    /// Whether this server was a standby in maintenance mode, and this agent has not written `/sync` for it since. If it is a primary
+    /// now, an operator has promoted it.
+    pub(crate) was_paused_standby: bool,
     /// The highest timeline that any member or `/history` has shown.
     pub(crate) highest_seen: Option<Timeline>,
     /// The last leader seen as a primary, and its timeline. A member stops publishing the timeline when its server stops.

@@ -234,27 +234,27 @@ pub(super) fn maintain(c: &mut Cycle<'_>) -> Outcome<()> {
     Ok(())
 }
 
-/// Whether `/sync` still lets the former leader win, because this primary was promoted manually.
+/// Whether `/sync` still lets other nodes win, because this primary was promoted manually.
 fn is_unannounced(c: &Cycle<'_>) -> bool {
     let names_another = c.view.sync.record.leader.as_ref().is_some_and(|leader| !leader.same_as_standby(c.me().as_str()));
-    names_another && !c.memory.sync.confirmed && !c.context.rollback.sync_is_stale
+    c.context.was_paused_standby || (names_another && !c.memory.sync.confirmed && !c.context.rollback.sync_is_stale)
 }
 
 /// Makes commits wait until a later step, which follows a successful write of `/sync`, sets the real standbys.
 /// Returns the new sample if the server has loaded the value.
 fn hold_commits(c: &mut Cycle<'_>) -> Outcome<Option<SyncSample>> {
-    c.warn("commits wait until the /sync key names this node as the leader");
+    c.warn("commits wait until this primary has updated the /sync key");
     let text = promotion::names_of_nobody(c.cfg.synchronous_mode, true);
     let answer = c.need(Ask::SetSynchronousNames { step: 0, text })?;
-    c.memory.sync.decides_names = true;
+    (c.memory.sync.decides_names, c.memory.sync.proof) = (true, Proof::default());
     Ok(if let Answer::NamesSet { done: true, sample } = answer { sample.clone() } else { None })
 }
 
 /// Rule X22: rewrites `/sync` unchanged, so that a delayed write for the previous revision is refused. Returns whether it succeeded.
 ///
-/// After a store rollback the listed standbys may lack commits, so the key is written without them.
+/// After a store rollback or a manual promotion the listed standbys may lack commits, so the key is written without them.
 fn confirm_key(c: &mut Cycle<'_>, pass: &mut Pass) -> Outcome<bool> {
-    if c.context.rollback.sync_is_stale {
+    if c.context.rollback.sync_is_stale || c.context.was_paused_standby {
         (pass.record, c.memory.sync.confirmed) = (record_of(c.me(), 0, &Names::default()), false);
     }
     if c.memory.sync.confirmed || pass.record.leader.is_none() {
@@ -265,7 +265,7 @@ fn confirm_key(c: &mut Cycle<'_>, pass: &mut Pass) -> Outcome<bool> {
         return Ok(false);
     };
     pass.revision = Some(revision);
-    c.context.rollback.sync_is_stale = false;
+    (c.context.rollback.sync_is_stale, c.context.was_paused_standby) = (false, false);
     Ok(true)
 }
 
@@ -301,6 +301,7 @@ pub(super) fn clear_key(c: &mut Cycle<'_>) -> Outcome<bool> {
 /// Clears `/sync`, then restores the configured `synchronous_standby_names`. Returns whether both are done.
 pub(super) fn turn_off(c: &mut Cycle<'_>) -> Outcome<bool> {
     (c.memory.sync.proof, c.memory.sync.confirmed, c.context.pending_names) = (Proof::default(), false, None);
+    c.context.was_paused_standby = false;
     // The previous agent of this primary may have set the names.
     c.memory.sync.decides_names |= c.is_primary() && !c.view.sync.is_empty();
     if !clear_key(c)? {
@@ -359,6 +360,7 @@ pub(super) fn prepare_promotion(c: &mut Cycle<'_>, overdue: bool) -> Outcome<Pre
     if write_key(c, &record, expected.as_ref())?.is_none() {
         return Ok(Prepared::Outdated);
     }
+    c.context.was_paused_standby = false;
     let before = c.view.sync.record.clone();
     note_record(c, &before, &record);
     let done = matches!(c.need(Ask::SetSynchronousNames { step: 0, text: names })?, Answer::NamesSet { done: true, .. });

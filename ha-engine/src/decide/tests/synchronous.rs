@@ -367,4 +367,9 @@ fn a_manually_promoted_leader_holds_commits_until_the_key_names_it() {
     let mut written = promoted();
     written.decide();
     assert_eq!(changes(&written), [&hold, "b/0/c", "a/0/", "''"]);
+
+    let mut former_leader = key(leader(json!(true), "", &[]), "a", 0, &["c"]);
+    former_leader.context.was_paused_standby = Situation::replica().paused().decide_with_context().1.was_paused_standby;
+    former_leader.decide();
+    assert_eq!(changes(&former_leader), [&hold, "a/0/", "''"], "c lacks the commits since the promotion");
 }
