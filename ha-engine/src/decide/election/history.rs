@@ -156,11 +156,12 @@ pub(crate) fn reserve(c: &mut Cycle<'_>) -> Skip {
     if c.paused() { Skip::Upto(taken) } else { Skip::Unpublished }
 }
 
-/// Remembers the standbys that an operator may have promoted in maintenance mode, until they report their role again.
+/// Remembers the standbys that an operator may have promoted in maintenance mode: this one, and others until they report their role again.
 pub(crate) fn note_pause(c: &mut Cycle<'_>) {
     let (now, leader) = (c.now.moment, c.memory.last_locked_view.as_ref().and_then(|view| view.leader_name()));
     if c.paused() {
-        c.context.was_paused_standby |= c.memory.lease.is_none() && matches!(c.role(), Role::Replica | Role::Demoted) && !c.is_primary();
+        let is_standby = matches!(c.obs.server.monitor, Monitor::Standby(_)) || (c.role() == Role::Replica && !c.is_primary());
+        c.context.was_paused_standby |= is_standby && c.memory.lease.is_none();
         let known = c.view.members.iter().map(|member| &member.name).chain(&c.view.sync.record.standbys).cloned();
         let known = known.chain(c.context.addresses.keys().map(|name| name.as_str().into()));
         c.context.seen_in_pause.extend(known.filter(|name| Some(name) != leader).map(|name| (name, now)));

@@ -43,7 +43,7 @@ pub(crate) fn is_suspected(c: &Cycle<'_>) -> bool {
 }
 
 /// Whether the leader from before a rollback may still accept writes.
-pub(crate) fn former_lease_may_run(c: &Cycle<'_>) -> bool {
+fn former_lease_may_run(c: &Cycle<'_>) -> bool {
     let Rollback { lease_until, former_leader, .. } = &c.context.rollback;
     lease_until.is_some_and(|until| c.now.moment < until) && former_leader.as_ref() != Some(c.me())
 }

@@ -30,9 +30,10 @@ pub(super) fn keeps_out(view: &ClusterView, me: &MemberName) -> bool {
 /// `ttl` later has renewed it twice, and so has read the configuration.
 pub(super) fn note_mode(c: &mut Cycle<'_>) {
     c.context.failsafe = match c.context.failsafe {
-        _ if c.cfg.failsafe_mode => Usage::On,
-        Usage::On => Usage::TurnedOff(c.now.moment),
-        Usage::TurnedOff(at) if !c.view.is_unlocked() && c.now.moment >= at + c.cfg.ttl * 2 => Usage::Off,
+        Usage::On(ttl) if c.cfg.failsafe_mode => Usage::On(ttl.max(c.cfg.ttl)),
+        _ if c.cfg.failsafe_mode => Usage::On(c.cfg.ttl),
+        Usage::On(ttl) => Usage::TurnedOff(c.now.moment + ttl * 2),
+        Usage::TurnedOff(at) if !c.view.is_unlocked() && c.now.moment >= at => Usage::Off,
         unchanged => unchanged,
     };
 }

@@ -4,7 +4,6 @@ use dcs_core::InitializeWrite;
 use dcs_core::model::{ClusterView, Member, Role, ServerState, Timeline};
 
 use crate::decide::cycle::{Cycle, Outcome};
-use crate::decide::election::rollback;
 use crate::decide::fencing::watchdog;
 use crate::decide::journal::Rule;
 use crate::decide::state::action::{Ask, AtExit, Effect, ExitReason, Task};
@@ -92,12 +91,13 @@ fn fill(c: &mut Cycle<'_>) -> Outcome {
 fn existing_cluster(c: &Cycle<'_>) -> Option<String> {
     // A failed bootstrap can leave a role in its member key, but no position in `/status`.
     let had_leader = !c.view.status.last_lsn.is_zero();
+    let was_rolled_back = c.context.rollback.detected_at.is_some_and(|at| c.now.moment < at + c.cfg.ttl);
     let has_data = |member: &&Member| {
         member.record.xlog_location.is_some() || (had_leader && member.record.role().is_some_and(|role| role != Role::Uninitialized))
     };
     match c.view.members.iter().filter(|member| member.name != *c.me()).find(has_data) {
         Some(member) => Some(format!("{} has a data directory", member.name)),
-        None => rollback::former_lease_may_run(c).then(|| "the store was rolled back, and its members may return".to_owned()),
+        None => was_rolled_back.then(|| "the store was rolled back, and its members may return".to_owned()),
     }
 }
 

@@ -14,8 +14,9 @@ use crate::types::observation::PeerTarget;
 pub(crate) enum Usage {
     #[default]
     Off,
-    On,
-    /// This agent saw the change at this time, and the leader may have missed it.
+    /// With the longest `ttl` that a lock may have.
+    On(Duration),
+    /// The leader may have missed the change, unless it holds the lock after this time.
     TurnedOff(Moment),
 }
 

@@ -469,8 +469,11 @@ fn the_key_still_excludes_a_node_while_the_leader_may_have_missed_that_the_mode_
     // `lock_seen`: how many `ttl` after the change this node last saw the leader hold the lock.
     let races = |lock_seen: u32, answer: PeerAnswer| {
         let mut follower = failsafe(Situation::replica().led_by("b"));
+        let ttl = follower.cfg.ttl;
         for (mode, ttls) in [(true, 0), (false, 0), (false, lock_seen)] {
-            (follower.cfg.failsafe_mode, follower.now) = (mode, follower.now + follower.cfg.ttl * ttls);
+            (follower.cfg.failsafe_mode, follower.now) = (mode, follower.now + ttl * ttls);
+            // The leader misses this change too.
+            follower.cfg.ttl = if mode { ttl } else { ttl / 2 };
             follower.context = follower.decide_with_context().1;
         }
         let mut situation = Situation::replica().peer("b", answer);

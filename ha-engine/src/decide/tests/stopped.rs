@@ -60,6 +60,15 @@ fn a_rewound_node_that_stops_during_its_start_in_maintenance_mode_stays_stopped(
 }
 
 #[test]
+fn an_empty_node_waits_one_ttl_for_the_members_of_a_wiped_store() {
+    let mut situation = brand_new();
+    situation.context.rollback.detected_at = Some(situation.now);
+    assert_eq!(situation.decide().task, None);
+    situation.now = situation.now + situation.cfg.ttl;
+    assert_eq!(situation.decide().task, Some(Task::Bootstrap));
+}
+
+#[test]
 fn only_one_node_bootstraps() {
     let mut situation = brand_new();
     situation.written = false;
