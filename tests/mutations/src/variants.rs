@@ -569,11 +569,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Availability,
         rule: "X28",
         fault: "a new timeline gets an ID that another node has used",
-        changes: &[change(
-            "decide/election/history.rs",
-            "let taken = taken_timeline(c);",
-            "let taken = taken_timeline(c).filter(|_| false);",
-        )],
+        changes: &[change("decide/election/history.rs", "let taken = «taken_timeline(c)»;", "taken_timeline(c).filter(|_| false)")],
     },
     Variant {
         name: "write-under-way",
