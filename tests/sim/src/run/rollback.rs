@@ -61,9 +61,7 @@ pub(crate) fn help(sim: &mut Simulation) {
         let stuck: Vec<Name> = sim.names().iter().copied().filter(|node| blames_a_rollback(sim, node)).collect();
         if Whom::Leader.resolve(sim).is_some() {
             stuck.into_iter().for_each(|node| What::Reinitialize(Whom::Node(node)).apply(sim, true, Duration::ZERO));
-        } else if let Some(best) =
-            most_advanced(sim).filter(|_| !stuck.is_empty() || lag_behind_a_manual_promotion(sim) || outvoted_by_hand(sim))
-        {
+        } else if let Some(best) = most_advanced(sim).filter(|_| !stuck.is_empty() || lag_behind_a_manual_promotion(sim)) {
             operators::fail_over_to(sim, best);
         } else if let Some(node) = stranded_by_hand(sim) {
             operators::pause(sim, true);
@@ -87,19 +85,11 @@ fn stranded_by_hand(sim: &Simulation) -> Option<Name> {
 }
 
 /// After a promotion by hand, the newest timeline may have branched off long before the last leader's position.
-/// `maximum_lag_on_failover` then excludes the other nodes, and `/sync` may not list the promoted one.
+/// `maximum_lag_on_failover` then forbids every automatic promotion.
 fn lag_behind_a_manual_promotion(sim: &mut Simulation) -> bool {
     let by_hand = !sim.world.lock().checker.chosen.is_empty();
-    let mut handles = sim.names().iter().filter_map(|node| sim.host(node).handle());
-    by_hand && handles.any(|handle| handle.snapshot().journal.entries().any(|entry| entry.record.rule == Rule::RaceLag))
-}
-
-/// The leader in `/sync` needs votes once a manually promoted node shows a newer timeline, and that node gives none.
-fn outvoted_by_hand(sim: &mut Simulation) -> bool {
-    let by_hand = most_advanced(sim).is_some_and(|node| sim.world.lock().checker.chosen.contains(node));
-    let leader = sim.world.lock().sync_key().and_then(|sync| crate::name_of(sync["leader"].as_str()?));
-    let handle = leader.and_then(|node| sim.host(node).handle());
-    by_hand && handle.is_some_and(|handle| handle.snapshot().journal.entries().any(|entry| entry.record.rule == Rule::RaceNoQuorum))
+    let handle = most_advanced(sim).and_then(|node| sim.host(node).handle());
+    by_hand && handle.is_some_and(|handle| handle.snapshot().journal.entries().any(|entry| entry.record.rule == Rule::RaceLag))
 }
 
 fn blames_a_rollback(sim: &mut Simulation, node: Name) -> bool {

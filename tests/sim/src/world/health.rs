@@ -23,8 +23,6 @@ const BACKOFF: Duration = Duration::from_secs(60);
 pub(crate) struct Liveness {
     stuck: Lasting,
     unserved: Lasting,
-    /// The longest `ttl` since each lock holder last served. A reduction does not apply to the time before it.
-    longest_ttl: BTreeMap<Name, Duration>,
     /// When each node last lost the lock, and how often it has.
     releases: BTreeMap<Name, (Duration, u32)>,
 }
@@ -92,13 +90,11 @@ impl Inner {
         let liveness = &mut self.checker.liveness;
         let (stuck, unserved) = (liveness.stuck.note(node, stuck && has_successor, now), liveness.unserved.note(node, has_successor, now));
         if !has_successor {
-            liveness.longest_ttl.remove(node);
             return None;
         }
         // Each earlier hand-over of the node doubles its wait.
         let factor = 1 << liveness.releases.get(node).map_or(0, |(_, count)| (*count).min(4));
         let (_, ttl) = self.expiries.of(&self.store.get(&crate::key("leader"))?.handle?)?;
-        let ttl = *liveness.longest_ttl.entry(node).and_modify(|longest| *longest = ttl.max(*longest)).or_insert(ttl);
         let limit = ttl / 2 * factor + REACTION;
         (stuck > limit || unserved > START_TIMEOUT + limit).then(|| {
             format!("LIV11: {node} has held the lock for {} s without serving, and another node could take over", unserved.as_secs())

@@ -206,10 +206,9 @@ impl Inner {
         // promotion ends it when it wakes, with the lock long gone: whether anybody is misled by that, SAF1 and SAF2 say.
         let agent = self.checker.agents.get(node).copied().unwrap_or_default();
         let has_just_come_to = self.now.saturating_sub(agent.since) <= COMES_TO;
-        // Nor can anything stop a requested promotion on a node without an agent, a guard or a watchdog, or in a process that
-        // survives `SIGKILL`.
-        let is_unstoppable = (!agent.runs && !self.is_fenced(node)) || self.servers[node].unstoppable;
-        let outdated = (has_just_come_to || is_unstoppable) && self.lock_owner().is_none_or(|owner| owner != node);
+        // Nor can anything stop a requested promotion on a node without an agent, a guard or a watchdog.
+        let is_unattended = !agent.runs && !self.is_fenced(node);
+        let outdated = (has_just_come_to || is_unattended) && self.lock_owner().is_none_or(|owner| owner != node);
         let lost = if self.checker.made_by_hand.contains(node) || outdated { Vec::new() } else { self.lost_on(node) };
         if let Some(first) = lost.first() {
             self.violation(format!(
