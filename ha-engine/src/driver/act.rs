@@ -41,6 +41,7 @@ impl Engine {
             let needs_lease =
                 matches!(effect, Effect::WriteStatus(_) | Effect::WriteFailsafe(_) | Effect::WriteHistory(_) | Effect::WriteConfig);
             if needs_lease && lease.is_some_and(|lease| !lease.is_valid(self.clock.now())) {
+                tracing::warn!("skipping a write to the store: the lease of this cycle has expired");
                 continue;
             }
             self.carry_out(effect, obs).await;

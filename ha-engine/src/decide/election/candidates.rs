@@ -262,8 +262,7 @@ pub(crate) fn member_with_more_wal(c: &Cycle<'_>) -> Outcome<Option<MemberName>>
 /// `stepping_down` is the leader of a switchover. It held the lock until now, so it relies on a promise only if it lost the store
 /// before it saw the request.
 pub(crate) fn may_be_appointed(c: &mut Cycle<'_>, stepping_down: Option<&MemberName>) -> Outcome<bool> {
-    // A leader in failsafe mode does not ask a node outside `/failsafe`.
-    let is_unasked = failsafe::may_be_in_use(c) && failsafe::keeps_out(&c.view, c.me());
+    let is_unasked = failsafe::is_unasked(c, c.me());
     let may_have_promised = failsafe::may_have_promised(c, &[], None);
     let mut members = known_members(c);
     if !may_have_promised && !is_unasked {

@@ -345,7 +345,7 @@ fn wait_or_withdraw(c: &mut Cycle<'_>) -> Outcome<()> {
 /// Whether being named in a switchover gives `candidate` no advantage, because the leader may have failed instead of handing over.
 /// A switchover is no consent to lose the WAL that it lacks, and a leader in failsafe mode does not ask nodes outside `/failsafe`.
 fn needs_election(c: &Cycle<'_>, request: &FailoverRequest, candidate: &MemberName, lacks_wal: bool) -> bool {
-    request.leader.is_some() && (lacks_wal || (failsafe::may_be_in_use(c) && failsafe::keeps_out(&c.view, candidate)))
+    request.leader.is_some() && (lacks_wal || failsafe::is_unasked(c, candidate))
 }
 
 /// Whether the leader named by a due switchover request is still a member, so that it has released the lock and not crashed.

@@ -26,6 +26,11 @@ pub(super) fn keeps_out(view: &ClusterView, me: &MemberName) -> bool {
     usable(view.failsafe.as_ref()).is_some_and(|map| !map.is_empty() && !map.contains_key(me.as_str()))
 }
 
+/// Whether a leader may be in failsafe mode without asking `node`.
+pub(super) fn is_unasked(c: &Cycle<'_>, node: &MemberName) -> bool {
+    may_be_in_use(c) && keeps_out(&c.view, node)
+}
+
 /// Tracks `failsafe_mode`. A leader that has lost the store cannot see that the mode was turned off. One that holds the lock two
 /// `ttl` later has renewed it twice, and so has read the configuration.
 pub(super) fn note_mode(c: &mut Cycle<'_>) {

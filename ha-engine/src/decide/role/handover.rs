@@ -172,9 +172,14 @@ fn step_down(c: &mut Cycle<'_>) {
     c.push(Effect::Demote(DemoteKind::Immediate));
 }
 
+/// Whether the server is in recovery and has accepted no promotion request.
+pub(super) fn is_standby(c: &Cycle<'_>) -> bool {
+    matches!(c.obs.server.monitor, Monitor::Standby(_)) && matches!(c.role(), Role::Replica | Role::Demoted)
+}
+
 /// Whether the server is in recovery and no promotion is requested or about to be.
 fn is_idle_standby(c: &Cycle<'_>) -> bool {
-    matches!(c.obs.server.monitor, Monitor::Standby(_)) && matches!(c.role(), Role::Replica | Role::Demoted) && c.obs.task.is_none()
+    is_standby(c) && c.obs.task.is_none()
 }
 
 /// Counts an attempt to be promoted. Must come before `/sync` is written for it.

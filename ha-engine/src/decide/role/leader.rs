@@ -17,7 +17,6 @@ use crate::decide::state::memory::{Critical, RewindState};
 use crate::decide::sync::electorate::Electorate;
 use crate::decide::sync::{self, Prepared};
 use crate::settings::SyncMode;
-use crate::types::observation::Monitor;
 
 /// How soon a node checks whether its timeline ID is reserved.
 const RESERVE_AGAIN: Duration = Duration::from_millis(100);
@@ -42,8 +41,7 @@ fn is_elected_by_another_key(c: &Cycle<'_>) -> bool {
 /// Before a delayed promotion in asynchronous mode: releases the lock if a member with more WAL has become eligible since the
 /// election. Returns a status line if so.
 pub(crate) fn yield_to_more_wal(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
-    let is_standby = matches!(c.obs.server.monitor, Monitor::Standby(_)) && matches!(c.role(), Role::Replica | Role::Demoted);
-    if !is_standby || c.cfg.synchronous_mode != SyncMode::Off || c.memory.sync.appointed || c.paused() {
+    if !handover::is_standby(c) || c.cfg.synchronous_mode != SyncMode::Off || c.memory.sync.appointed || c.paused() {
         return Ok(None);
     }
     let Some(member) = candidates::member_with_more_wal(c)? else { return Ok(None) };

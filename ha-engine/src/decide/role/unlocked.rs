@@ -86,7 +86,7 @@ impl Premises {
         Self {
             timeline: cluster_timeline(&c.view),
             lags: c.obs.server.monitor.lsn().is_some_and(|own| eligibility::lags(c, own)),
-            outside_failsafe: failsafe::may_be_in_use(c) && failsafe::keeps_out(&c.view, c.me()),
+            outside_failsafe: failsafe::is_unasked(c, c.me()),
         }
     }
 }

@@ -33,7 +33,6 @@ fn the_first_node_bootstraps_a_new_cluster() {
     assert!(decision.memory.bootstrapping);
 }
 
-/// Must hold: P9-1
 #[test]
 fn an_empty_node_does_not_bootstrap_beside_a_member_with_data() {
     // The other member's role and position, the position in `/status`, and whether this node bootstraps.
@@ -68,6 +67,7 @@ fn an_empty_node_waits_one_ttl_for_the_members_of_a_wiped_store() {
     assert_eq!(situation.decide().task, Some(Task::Bootstrap));
 }
 
+/// Must hold: P9-1
 #[test]
 fn only_one_node_bootstraps() {
     let mut situation = brand_new();
