@@ -78,9 +78,9 @@ impl Proxy {
         let handler = move |inbound: TcpStream| {
             let (callers, conditions) = (callers.clone(), observed.clone());
             async move {
-                let caller = match inbound.peer_addr() {
+                let caller = match (inbound.peer_addr(), inbound.local_addr()) {
                     // Searching `/proc` is slow on a busy machine, and would stall every other link of the test.
-                    Ok(from) if !callers.is_empty() => spawn_blocking(move || caller(&callers, from)).await.ok().flatten(),
+                    (Ok(from), Ok(to)) if !callers.is_empty() => spawn_blocking(move || caller(&callers, from, to)).await.ok().flatten(),
                     _ => None,
                 };
                 connection(inbound, listen.ip(), target, Link { caller, conditions }).await;
@@ -109,19 +109,23 @@ impl Proxy {
     }
 }
 
-/// Whose end of a connection this address is: that of the program whose socket has it.
-fn caller(callers: &[PathBuf], from: SocketAddr) -> Option<PathBuf> {
-    let socket = format!("socket:[{}]", socket_at(from)?);
+/// The directory of the program that has opened this connection.
+fn caller(callers: &[PathBuf], from: SocketAddr, to: SocketAddr) -> Option<PathBuf> {
+    // The kernel lists the sockets page by page, and can skip one if others close meanwhile.
+    let socket = format!("socket:[{}]", (0..3).find_map(|_| socket_inode(from, to))?);
     callers.iter().find(|directory| process::working_in(directory).into_iter().any(|pid| holds(pid, &socket))).cloned()
 }
 
-/// The number of the socket with this local address.
-fn socket_at(address: SocketAddr) -> Option<String> {
-    let SocketAddr::V4(address) = address else { return None };
-    let wanted = format!("{:08X}:{:04X}", u32::from(*address.ip()).swap_bytes(), address.port());
+/// The inode of a connected socket. Its local address alone is ambiguous: connections to other servers share it, also in `TIME_WAIT`.
+fn socket_inode(local: SocketAddr, remote: SocketAddr) -> Option<String> {
+    let as_listed = |address| match address {
+        SocketAddr::V4(address) => Some(format!("{:08X}:{:04X}", u32::from(*address.ip()).swap_bytes(), address.port())),
+        SocketAddr::V6(_) => None,
+    };
+    let (local, remote) = (as_listed(local)?, as_listed(remote)?);
     let table = fs::read_to_string("/proc/net/tcp").ok()?;
     let mut lines = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
-    lines.find(|fields| fields.get(1) == Some(&wanted.as_str()))?.get(9).map(|inode| (*inode).to_owned())
+    lines.find(|fields| fields.get(1..3) == Some(&[&local, &remote]))?.get(9).map(|inode| (*inode).to_owned())
 }
 
 fn holds(process: nix::unistd::Pid, socket: &str) -> bool {
@@ -199,6 +203,9 @@ async fn pump(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut link: Link) {
 
 #[cfg(test)]
 mod tests {
+    use std::os::fd::AsRawFd;
+    use std::os::unix::fs::MetadataExt;
+
     use tokio::net::TcpListener;
 
     use super::*;
@@ -246,6 +253,23 @@ mod tests {
 
         proxy.set(Condition::Refusing);
         assert!(says(&mut stream, b"two").await.is_err());
+    }
+
+    #[tokio::test]
+    async fn connections_that_share_a_local_address_are_told_apart() {
+        let (mut local, mut streams) = (SocketAddr::from(([127, 0, 0, 1], 0)), Vec::new());
+        for _ in 0..2 {
+            let socket = TcpSocket::new_v4().expect("a socket");
+            socket.set_reuseaddr(true).expect("an option");
+            socket.bind(local).expect("an address");
+            local = socket.local_addr().expect("an address");
+            streams.push(socket.connect(echo().await).await.expect("a connection"));
+        }
+
+        for stream in &streams {
+            let own = fs::metadata(format!("/proc/self/fd/{}", stream.as_raw_fd())).expect("a socket").ino();
+            assert_eq!(socket_inode(local, stream.peer_addr().expect("an address")), Some(own.to_string()));
+        }
     }
 
     #[tokio::test]
