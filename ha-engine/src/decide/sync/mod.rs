@@ -254,7 +254,9 @@ fn hold_commits(c: &mut Cycle<'_>) -> Outcome<Option<SyncSample>> {
 ///
 /// After a store rollback or a manual promotion the listed standbys may lack commits, so the key is written without them.
 fn confirm_key(c: &mut Cycle<'_>, pass: &mut Pass) -> Outcome<bool> {
-    if c.context.rollback.sync_is_stale || c.context.was_paused_standby {
+    // A quorum pass would release the held commits before it replaces the leader in `/sync`.
+    let must_replace_leader = c.cfg.synchronous_mode == SyncMode::Quorum && is_unannounced(c);
+    if c.context.rollback.sync_is_stale || c.context.was_paused_standby || must_replace_leader {
         (pass.record, c.memory.sync.confirmed) = (record_of(c.me(), 0, &Names::default()), false);
     }
     if c.memory.sync.confirmed || pass.record.leader.is_none() {

@@ -373,3 +373,13 @@ fn a_manually_promoted_leader_holds_commits_until_the_key_names_it() {
     former_leader.decide();
     assert_eq!(changes(&former_leader), [&hold, "a/0/", "''"], "c lacks the commits since the promotion");
 }
+
+/// The agent has restarted since the promotion, so it has never seen this server as a standby.
+/// Must hold: SAF9
+#[test]
+fn in_quorum_mode_held_commits_are_released_only_after_the_key_names_the_leader() {
+    let mut situation = key(leader(json!("quorum"), "", &[("c", Async, 1000)]), "b", 1, &["a", "c"]);
+    situation.decide();
+    let hold = format!("'ANY 1 ({})'", crate::types::sync_names::PLACEHOLDER);
+    assert_eq!(changes(&situation)[..2], [&hold, "a/0/"]);
+}
