@@ -68,24 +68,22 @@ pub mod sync;
 mod tests;
 pub(crate) mod upstream;
 
-use dcs_core::InitializeWrite;
-use dcs_core::keys::slot_name_from_member;
 use dcs_core::model::Role;
 
 pub use self::cycle::Now;
 use self::cycle::{Cycle, Interrupt, Outcome, record};
-pub(crate) use self::divergence::rewind::{DIVERGED, Verdict, parted_at, thrown_away, verdict};
+pub(crate) use self::divergence::rewind::{DIVERGED, Verdict, end_is_unknown, parted_at, thrown_away, verdict};
 use self::divergence::shared_timeline;
 pub(crate) use self::election::candidates::{CandidateRequirements, Successors, disqualification};
 use self::election::{candidates, history, rollback};
 use self::fencing::store_lost;
 pub use self::fencing::watchdog;
 use self::journal::{Record, Rule};
-use self::lifecycle::{bootstrap, busy, recovery, starting};
+use self::lifecycle::{bootstrap, busy, identity, recovery, starting};
 pub use self::operator::restart;
 pub(crate) use self::peers::target;
 use self::role::{consistency, handover, leader, replica, standby, unlocked};
-use self::state::action::{Answer, Answers, Ask, AtExit, Decision, Effect, ExitReason, Step, Task};
+use self::state::action::{Answer, Answers, Ask, Decision, Effect, Step, Task};
 use self::state::context::Context;
 use self::state::memory::{Memory, RewindState};
 use self::state::sync::SyncMemory;
@@ -221,7 +219,7 @@ fn run(c: &mut Cycle<'_>) -> Outcome {
     if let Some(line) = bootstrap::undo_unfinished(c) {
         return Ok(line);
     }
-    if let Some(line) = check_identity(c)? {
+    if let Some(line) = identity::check(c)? {
         return Ok(line);
     }
     if !c.obs.server.postmaster.is_running() {
@@ -319,53 +317,6 @@ fn note_change_of_leader(c: &mut Cycle<'_>) {
         }
         _ => {}
     }
-}
-
-/// Checks that the data directory belongs to this cluster. Returns a status line if the cycle ends here.
-fn check_identity(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
-    let Some(own) = c.obs.server.system_id.clone() else {
-        let line = "data dir for the cluster is not empty, but system ID is invalid; consider doing reinitialize";
-        return Ok(Some(c.noted(Rule::UnreadableIdentity, line)));
-    };
-    match c.view.system_id() {
-        Some(stored) if stored != own && c.paused() => {
-            c.warn(format!(
-                "system ID has changed while in paused mode. Patroni will exit when resuming unless system ID is reset: \
-                 {stored} != {own}"
-            ));
-            if c.lock_is_mine() {
-                c.release_lock();
-                return Ok(Some(c.noted(Rule::ReleaseForeign, "released leader key voluntarily due to the system ID mismatch")));
-            }
-            Ok(None)
-        }
-        Some(stored) if stored != own => {
-            let message = format!("system ID mismatch, node {} belongs to a different cluster: {stored} != {own}", c.me());
-            c.push(Effect::Exit(ExitReason { message: message.clone(), postgres: AtExit::IsShutDown }));
-            Ok(Some(c.noted(Rule::ForeignData, message)))
-        }
-        None if c.view.is_unlocked() && !c.paused() && !c.memory.managed => {
-            if c.obs.server.postmaster.is_running() && matches!(c.obs.server.monitor, Monitor::Standby(_)) && !was_member(c) {
-                c.error("No initialize key in DCS and PostgreSQL is running as replica, aborting start");
-                let message = "Please first start Patroni on the node running as primary".to_owned();
-                c.push(Effect::Exit(ExitReason { message: message.clone(), postgres: AtExit::GoesOn }));
-                return Ok(Some(c.noted(Rule::UnknownCluster, message)));
-            }
-            let how = match c.view.initialize {
-                None => InitializeWrite::CreateOnly,
-                Some(_) => InitializeWrite::Overwrite,
-            };
-            c.push(Effect::WriteInitialize(how, own));
-            c.note(Record::new(Rule::StoreRepaired, "adopting the existing data directory: writing its system identifier to the store"));
-            Ok(None)
-        }
-        _ => Ok(None),
-    }
-}
-
-/// Whether a key that only a leader writes names this node. The cluster is then not new to the store, even without `/initialize`.
-fn was_member(c: &Cycle<'_>) -> bool {
-    c.view.sync.lists_or_leads(c.me()) || c.view.status.retain_slots.contains(&slot_name_from_member(c.me().as_str()))
 }
 
 /// Whether the server is running and this cycle plans no stop and no task other than a promotion.

@@ -441,15 +441,7 @@ impl Engine {
 
     /// After a failed rewind, reinitializes the node if a setting asks for that.
     async fn settle_rewind_failure(&mut self, result: &TaskResult) {
-        if !matches!(result, TaskResult::Rewind(RewindOutcome::Refused(_) | RewindOutcome::Failed)) {
-            return;
-        }
-        let postgresql = &self.settings.postgresql;
-        let key = if postgresql.remove_data_directory_on_rewind_failure {
-            "remove_data_directory_on_rewind_failure"
-        } else if postgresql.remove_data_directory_on_diverged_timelines {
-            "remove_data_directory_on_diverged_timelines"
-        } else {
+        let (TaskResult::Rewind(RewindOutcome::Failed), Some(key)) = (result, confirm::removal_setting(&self.settings.postgresql)) else {
             return;
         };
         tracing::warn!("{key} is set. removing...");

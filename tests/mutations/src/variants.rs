@@ -378,7 +378,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Availability,
         rule: "X16",
         fault: "a synchronous standby is reinitialized while commits wait for it",
-        changes: &[change("driver/jobs/tasks.rs", "// Hardening rule X16.\n                «self.leave_sync_duty().await»", "()")],
+        changes: &[change("driver/jobs/confirm.rs", "// Hardening rule X16.\n        «self.leave_sync_duty().await»", "()")],
     },
     Variant {
         name: "late-member-key",
@@ -668,6 +668,6 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Safety,
         rule: "X32",
         fault: "data is discarded without a second comparison",
-        changes: &[change("driver/jobs/confirm.rs", "repairs.contains(&verdict(&facts))", "true")],
+        changes: &[change("driver/jobs/confirm.rs", "repair.is_justified_by(&facts)", "true")],
     },
 ];

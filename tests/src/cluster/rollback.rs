@@ -67,7 +67,7 @@ impl Cluster {
         for server in 0..self.store.servers().len() {
             self.store.resurrect(server).await?;
         }
-        // The agent of a standby exits while the store lacks the cluster. It is restarted, as a service manager would do.
+        // The agent of a new standby exits while the store lacks the cluster. It is restarted, as a service manager would do.
         poll::until("the store knows the cluster again", PATIENCE, async || {
             agents.iter().filter(|node| !node.is_agent_running()).try_for_each(|node| node.start())?;
             ensure!(self.store.get(&self.key("initialize")).await?.is_some(), "it has no system identifier");

@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 use tests::poll::{self, PATIENCE};
 use tests::settings::Times;
-use tests::{Cluster, Loss, StoreKind};
+use tests::{Cluster, Loss, Node, StoreKind};
 
 use crate::sync::eventually_synchronous;
 
@@ -13,6 +13,19 @@ on_every_store! {
         a_restored_lock_does_not_promote_the_former_leader,
         failover_works_after_the_store_was_wiped,
     ]
+}
+
+mod embedded {
+    use super::{
+        a_manual_failover_recovers_a_wiped_store_without_the_primary, standbys_keep_the_majority_of_a_wiped_store_until_the_primary_returns,
+    };
+
+    on!(
+        raft,
+        Raft,
+        standbys_keep_the_majority_of_a_wiped_store_until_the_primary_returns,
+        a_manual_failover_recovers_a_wiped_store_without_the_primary,
+    );
 }
 
 /// Must hold: X30
@@ -66,6 +79,58 @@ async fn failover_works_after_the_store_was_wiped(store: StoreKind) -> Result<()
     cluster.eventually_writes().await?;
     leader.kill().await?;
     cluster.eventually_leader_other_than(leader).await?;
+    cluster.eventually_writes().await?;
+    cluster.finish(Loss::SUDDEN_DEATH).await
+}
+
+/// Wipes the embedded store, and restarts only the agents of the standbys. Returns the former primary, which its guard has stopped.
+async fn wipe_and_start_the_standbys(cluster: &Cluster) -> Result<&Node> {
+    // The node with the lowest address founds the new store.
+    let (first, primary) = (cluster.node("pg1")?, cluster.node("pg3")?);
+    ensure!(cluster.switchover(first, &first.name, Some(&primary.name)).await?.status == 200);
+    cluster.eventually_leads(primary).await?;
+    cluster.eventually_settled().await?;
+    for node in cluster.nodes() {
+        node.kill_agent().await?;
+    }
+    for node in cluster.nodes() {
+        std::fs::remove_dir_all(node.directory.join("raft"))?;
+    }
+    cluster.others(primary).try_for_each(Node::start)?;
+    poll::until("the standbys wait, and the primary has stopped", PATIENCE, async || {
+        for standby in cluster.others(primary) {
+            ensure!(standby.read_log().contains("waiting for the agent of the primary"), "{} does not wait", standby.name);
+        }
+        ensure!(primary.postmaster().is_none(), "it runs");
+        Ok(())
+    })
+    .await?;
+    ensure!(cluster.store.get(&cluster.key("leader")).await?.is_none(), "a standby has taken the lock");
+    Ok(primary)
+}
+
+/// Must hold: X30
+async fn standbys_keep_the_majority_of_a_wiped_store_until_the_primary_returns(store: StoreKind) -> Result<()> {
+    let mut cluster = Cluster::builder().store(store).times(Times::steady()).start_led_by_the_first().await?;
+    cluster.begin_checking().await?;
+
+    wipe_and_start_the_standbys(&cluster).await?.start()?;
+
+    cluster.eventually_settled().await?;
+    cluster.eventually_writes().await?;
+    cluster.finish(Loss::SUDDEN_DEATH).await
+}
+
+async fn a_manual_failover_recovers_a_wiped_store_without_the_primary(store: StoreKind) -> Result<()> {
+    let mut cluster = Cluster::builder().store(store).times(Times::steady()).start_led_by_the_first().await?;
+    cluster.begin_checking().await?;
+    let former = wipe_and_start_the_standbys(&cluster).await?;
+
+    cluster.ctl(&["failover", "--candidate", "pg2", "--force"]).await?.success()?;
+
+    cluster.eventually_leads(cluster.node("pg2")?).await?;
+    former.start()?;
+    cluster.eventually_settled().await?;
     cluster.eventually_writes().await?;
     cluster.finish(Loss::SUDDEN_DEATH).await
 }

@@ -57,7 +57,7 @@ pub(crate) fn verdict(facts: &DivergenceFacts) -> Verdict {
 }
 
 /// Whether a former primary counts as diverged only because the end of its shutdown checkpoint could not be read.
-fn end_is_unknown(facts: &DivergenceFacts) -> bool {
+pub(crate) fn end_is_unknown(facts: &DivergenceFacts) -> bool {
     facts.checkpoint_end.is_none() && checkpoint_precedes_switch(facts)
 }
 

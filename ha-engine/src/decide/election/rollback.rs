@@ -43,7 +43,7 @@ pub(crate) fn is_suspected(c: &Cycle<'_>) -> bool {
 }
 
 /// Whether the leader from before a rollback may still accept writes.
-fn former_lease_may_run(c: &Cycle<'_>) -> bool {
+pub(crate) fn former_lease_may_run(c: &Cycle<'_>) -> bool {
     let Rollback { lease_until, former_leader, .. } = &c.context.rollback;
     lease_until.is_some_and(|until| c.now.moment < until) && former_leader.as_ref() != Some(c.me())
 }
@@ -152,12 +152,12 @@ pub(crate) fn check_inherited_lock(c: &mut Cycle<'_>) -> Outcome<Option<String>>
 }
 
 /// Whether this standby is too far behind another node, which may have led between the election and a delayed lock request. In the
-/// synchronous modes `/sync` shows that.
+/// synchronous modes `/sync` shows that. `/history` names no leader for the first timeline.
 fn lags_another_leader(c: &Cycle<'_>) -> bool {
     let last = c.view.history.as_ref().and_then(|history| history.lines.last()?.new_leader.as_deref());
     c.cfg.synchronous_mode == SyncMode::Off
         && !c.memory.sync.appointed
-        && last.is_some_and(|leader| *c.me() != leader)
+        && last.is_none_or(|leader| *c.me() != leader)
         && c.obs.server.monitor.lsn().is_some_and(|own| eligibility::lags(c, own))
 }
 

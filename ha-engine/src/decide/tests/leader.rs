@@ -280,3 +280,13 @@ fn a_delayed_lock_request_does_not_promote_if_another_node_led_meanwhile() {
     assert!(!promotes(|view| view.history = Situation::replica().history(&[(1, 1000)]).view.history));
     assert!(!promotes(|view| view.failsafe = Some(json!({"b": "http://b.example:8008/patroni"}))));
 }
+
+/// Must hold: SAF5
+#[test]
+fn an_inherited_lock_promotes_no_lagging_standby_on_the_first_timeline() {
+    for (last_lsn, promotes) in [(2000, true), (1 << 30, false)] {
+        let mut situation = Situation::replica().led_by("a");
+        (situation.context.owns_lock, situation.view.status.last_lsn) = (false, Lsn(last_lsn));
+        assert_eq!(matches!(situation.decide().task, Some(Task::Promote { .. })), promotes, "{last_lsn}");
+    }
+}

@@ -1,9 +1,11 @@
-//! Decisions during a store outage.
+//! Decisions during a store outage and after a wipe.
+
+use std::time::Duration;
 
 use dcs_core::model::Role;
 
 use super::{Situation, deeds};
-use crate::decide::state::action::{DemoteKind, Effect};
+use crate::decide::state::action::{Ask, DemoteKind, Effect};
 use crate::types::observation::TaskKind;
 
 fn lost(mut situation: Situation) -> Situation {
@@ -55,4 +57,36 @@ fn a_bootstrap_goes_on_without_the_store() {
     let mut situation = lost(Situation::primary());
     situation.memory.bootstrapping = true;
     assert!(deeds(&situation.decide()).is_empty(), "there is no lock yet that could be lost");
+}
+
+/// Whether the decision exits, writes `/initialize` and requests the lock.
+fn after_a_wipe(mut situation: Situation) -> [bool; 3] {
+    situation.view.initialize = None;
+    let effects = situation.decide().effects;
+    let exits = effects.iter().any(|effect| matches!(effect, Effect::Exit(_)));
+    [exits, effects.iter().any(|effect| matches!(effect, Effect::WriteInitialize(..))), situation.asked.contains(&Ask::AcquireLock)]
+}
+
+/// Must hold: X30
+#[test]
+fn a_restarted_standby_waits_in_a_wiped_store_until_an_operator_names_it() {
+    let restarted = || {
+        let mut situation = Situation::replica();
+        situation.memory.managed = false;
+        situation.context.addresses.insert("b".to_owned(), "http://b.example:8008/patroni".to_owned());
+        situation
+    };
+    assert_eq!(after_a_wipe(restarted()), [false, false, false]);
+    assert_eq!(after_a_wipe(restarted().requested(None, Some("b"))), [false, false, false]);
+    assert_eq!(after_a_wipe(restarted().requested(None, Some("a"))), [false, true, true]);
+}
+
+/// Must hold: X30
+#[test]
+fn a_running_agent_restores_the_initialize_key_once_the_former_lease_has_ended() {
+    for (left, expected) in [(1, [false, false, false]), (0, [false, true, true])] {
+        let mut situation = Situation::replica();
+        situation.context.rollback.lease_until = Some(situation.now + Duration::from_secs(left));
+        assert_eq!(after_a_wipe(situation), expected, "{left} s");
+    }
 }

@@ -8,17 +8,48 @@ use std::time::Duration;
 use dcs_core::Deadline;
 
 use super::{TaskResult, Tools};
-use crate::decide::{Verdict, plan_nobody, verdict};
+use crate::decide::{Verdict, end_is_unknown, plan_nobody, verdict};
+use crate::settings::PostgresSettings;
 use crate::types::observation::{DataDir, Upstream};
-use crate::types::server::RewindOutcome;
+use crate::types::server::{DivergenceFacts, RewindOutcome};
 
 /// Timeout for inspecting the data directory.
 const OBSERVE: Duration = Duration::from_secs(10);
 
+/// How a task repairs diverged data.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Repair {
+    Rewind,
+    Removal,
+}
+
+impl Repair {
+    fn is_justified_by(self, facts: &DivergenceFacts) -> bool {
+        match (self, verdict(facts)) {
+            (Self::Rewind, Verdict::Need) | (Self::Removal, Verdict::Rebuild) => true,
+            // Only `pg_rewind` compares the histories itself.
+            (Self::Removal, Verdict::Need) => !end_is_unknown(facts),
+            // It would leave another timeline with the same ID as it is.
+            (Self::Rewind, Verdict::Rebuild) => false,
+            (_, Verdict::NotNeed | Verdict::Inconclusive) => false,
+        }
+    }
+}
+
+/// The setting that requests the removal of the data directory after a failed rewind.
+pub(super) const fn removal_setting(settings: &PostgresSettings) -> Option<&'static str> {
+    if settings.remove_data_directory_on_rewind_failure {
+        Some("remove_data_directory_on_rewind_failure")
+    } else if settings.remove_data_directory_on_diverged_timelines {
+        Some("remove_data_directory_on_diverged_timelines")
+    } else {
+        None
+    }
+}
+
 impl Tools {
     /// Stops the server and compares its history with the leader's again. An error is the result with which the task must end.
-    /// `repairs` are the verdicts that the task can repair: `pg_rewind` would leave another timeline of the same number as it is.
-    pub(super) async fn confirm_divergence(&self, leader: Option<&Upstream>, repairs: &[Verdict]) -> Result<(), TaskResult> {
+    pub(super) async fn confirm_divergence(&self, leader: Option<&Upstream>, repair: Repair) -> Result<(), TaskResult> {
         let not_yet = |reason: String| {
             tracing::info!("{reason}");
             Err(TaskResult::Rewind(RewindOutcome::NotYet(reason)))
@@ -35,7 +66,7 @@ impl Tools {
             Ok(facts) => facts,
             Err(reason) => return not_yet(format!("cannot confirm the divergence from {}: {reason}", leader.name)),
         };
-        if repairs.contains(&verdict(&facts)) && !self.witness.distrusts(&facts) {
+        if repair.is_justified_by(&facts) && !self.witness.distrusts(&facts) {
             return Ok(());
         }
         tracing::warn!("keeping the data: a second comparison with {}, with the server stopped, does not allow discarding it", leader.name);
@@ -44,6 +75,34 @@ impl Tools {
             self.postgres.follow(&plan_nobody(), false, None, &self.cancel).await;
         }
         Err(TaskResult::Unconfirmed)
+    }
+
+    /// Leaves the synchronous set. An error ends the task, because this node may hold the only copy of some commits.
+    pub(super) async fn confirm_dispensable(&self) -> Result<(), TaskResult> {
+        // Hardening rule X16.
+        self.leave_sync_duty().await;
+        // A leader that does not release this standby may be down. Then only this node can take over without data loss.
+        if self.may_be_needed().await {
+            let reason = "not reinitializing: by the /sync key, only this node and the leader may have some commits";
+            tracing::error!("{reason}");
+            return Err(TaskResult::Rewind(RewindOutcome::NotYet(reason.to_owned())));
+        }
+        Ok(())
+    }
+
+    /// The result of a rewind from `source` that changed nothing. It counts as failed, which removes the data directory, only if a
+    /// setting requests that and the checks for a reinitialization pass. The rewind may have failed because the leader did.
+    pub(super) async fn after_refused_rewind(&self, source: &Upstream) -> TaskResult {
+        let retry = TaskResult::Rewind(RewindOutcome::Refused(source.name.clone()));
+        if removal_setting(&self.settings.postgresql).is_none() || self.confirm_dispensable().await.is_err() {
+            return retry;
+        }
+        let leader = if source.remote { Some(source.clone()) } else { self.leader().await };
+        match self.confirm_divergence(leader.as_ref(), Repair::Removal).await {
+            Ok(()) => TaskResult::Rewind(RewindOutcome::Failed),
+            Err(TaskResult::Unconfirmed) => TaskResult::Unconfirmed,
+            Err(_) => retry,
+        }
     }
 
     /// Whether the data directory still holds no cluster. A volume may have been mounted since the decision.

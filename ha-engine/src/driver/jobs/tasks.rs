@@ -6,10 +6,11 @@ use dcs_core::Deadline;
 use dcs_core::model::{Role, ServerState, Timeline};
 use tokio::sync::oneshot;
 
+use super::confirm::Repair;
 use super::{TaskEvent, TaskResult, Tools};
 use crate::cancel::Cancel;
+use crate::decide::DIVERGED;
 use crate::decide::state::action::Task;
-use crate::decide::{DIVERGED, Verdict};
 use crate::driver::fence::Fence;
 use crate::settings::{BootstrapSettings, SyncMode};
 use crate::types::observation::Monitor;
@@ -49,17 +50,12 @@ impl Tools {
             }
             Task::Reinitialize { name, source, follow } => {
                 if name == DIVERGED
-                    && let Err(result) = self.confirm_divergence(self.leader().await.as_ref(), &[Verdict::Need, Verdict::Rebuild]).await
+                    && let Err(result) = self.confirm_divergence(self.leader().await.as_ref(), Repair::Removal).await
                 {
                     return result;
                 }
-                // Hardening rule X16.
-                self.leave_sync_duty().await;
-                // A leader that does not release this standby may be down. Then only this node can take over without data loss.
-                if self.may_be_needed().await {
-                    let reason = "not reinitializing: by the /sync key, only this node and the leader may have some commits";
-                    tracing::error!("{reason}");
-                    return TaskResult::Rewind(RewindOutcome::NotYet(reason.to_owned()));
+                if let Err(result) = self.confirm_dispensable().await {
+                    return result;
                 }
                 let request = StopRequest::immediate(self.settings.global.retry_timeout);
                 if self.postgres.stop(request, None).await == StopOutcome::Failed {
@@ -84,7 +80,7 @@ impl Tools {
             }
             Task::CrashRecovery => TaskResult::CrashRecovery(self.succeeded(self.postgres.single_user_recovery(&self.cancel).await).await),
             Task::Rewind { source, checkpointed, accounted_for } => {
-                if let Err(result) = self.confirm_divergence(Some(&source), &[Verdict::Need]).await {
+                if let Err(result) = self.confirm_divergence(Some(&source), Repair::Rewind).await {
                     return result;
                 }
                 if !accounted_for {
@@ -94,8 +90,10 @@ impl Tools {
                     self.tell(TaskEvent::WalAccountedFor(source.name.clone())).await;
                 }
                 let outcome = self.postgres.rewind(&source, checkpointed, &self.cancel).await;
-                if let RewindOutcome::NotYet(reason) = &outcome {
-                    tracing::info!("{reason}");
+                match &outcome {
+                    RewindOutcome::NotYet(reason) => tracing::info!("{reason}"),
+                    RewindOutcome::Refused(_) => return self.after_refused_rewind(&source).await,
+                    RewindOutcome::Done | RewindOutcome::Failed => {}
                 }
                 TaskResult::Rewind(outcome)
             }

@@ -515,12 +515,15 @@ impl Postgres for FakePostgres {
         Ok(())
     }
 
-    async fn rewind(&self, _: &Upstream, _: bool, cancel: &Cancel) -> RewindOutcome {
+    async fn rewind(&self, source: &Upstream, _: bool, cancel: &Cancel) -> RewindOutcome {
         let outright = cancel.outright();
         tokio::select! {
             biased;
             () = outright.cancelled() => return RewindOutcome::NotYet("cancelled".to_owned()),
             () = tokio::time::sleep(self.server().rewind_takes) => {}
+        }
+        if self.server().rewind_is_refused {
+            return RewindOutcome::Refused(source.name.clone());
         }
         self.world.change(&self.name, |server| {
             server.rebuilt += 1;

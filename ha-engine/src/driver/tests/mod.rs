@@ -44,11 +44,16 @@ use crate::settings::{Authentication, BootstrapSettings, EffectiveSettings, InCo
 
 /// Settings of the node `name`.
 fn settings(name: &str) -> InCode {
+    settings_with(name, |_| ())
+}
+
+fn settings_with(name: &str, change: fn(&mut PostgresSettings)) -> InCode {
     let dcs = json!({"ttl": 30, "loop_wait": 10, "retry_timeout": 10}).as_object().cloned().unwrap_or_default();
     let bootstrap = BootstrapSettings { dcs, ..BootstrapSettings::default() };
     let listen = ServerAddress { hosts: vec![name.to_owned()], port: 5432 };
     let mut postgresql = PostgresSettings::new("demo", "data", listen, Authentication::default());
     postgresql.use_pg_rewind = true;
+    change(&mut postgresql);
     InCode::new(name.into(), "demo", &format!("http://{name}:8008/patroni"), bootstrap, postgresql).expect("usable settings")
 }
 

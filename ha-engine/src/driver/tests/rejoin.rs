@@ -6,7 +6,7 @@ use dcs_core::Deadline;
 use dcs_core::model::{HistoryLine, Lsn, Timeline};
 use serde_json::json;
 
-use super::{Cluster, Node, is_leader, settings};
+use super::{Cluster, Node, is_leader, settings, settings_with};
 use crate::decide::journal::Rule;
 use crate::driver::handle::{Command, RestartAnswer};
 use crate::journal::Entry;
@@ -198,6 +198,32 @@ async fn a_divergence_that_the_stopped_server_does_not_confirm_discards_nothing(
     let follows = || cluster.world.server("b").running && cluster.world.server("b").following.as_deref() == Some("a");
     cluster.until(Duration::from_secs(60), "b follows again", follows).await;
     assert!(cluster.world.server("b").rebuilt == rebuilt && is_leader(&a));
+}
+
+/// Must hold: X32
+#[tokio::test(start_paused = true)]
+async fn a_refused_rewind_removes_the_data_only_if_the_leader_confirms_the_divergence() {
+    const MINUTE: Duration = Duration::from_secs(60);
+    let end_unknown = DivergenceFacts { local_in_recovery: false, local_lsn: Lsn(800), ..diverged() };
+    let cases = [("confirmed", Some(diverged()), true), ("the leader is down", None, false), ("end unknown", Some(end_unknown), false)];
+    for (what, afterwards, removes) in cases {
+        let cluster = Cluster::new();
+        let a = cluster.node("a").await;
+        cluster.until(MINUTE, "a leads", || is_leader(&a)).await;
+        let b = cluster.node_with(settings_with("b", |postgresql| postgresql.remove_data_directory_on_rewind_failure = true), "b").await;
+        cluster.until(MINUTE, "b runs", || cluster.world.server("b").running && b.handle.snapshot().task.is_none()).await;
+        cluster.world.change("b", |server| {
+            (server.divergence, server.running) = (Some(diverged()), false);
+            (server.rewind_is_refused, server.rewind_takes) = (true, MINUTE);
+        });
+        cluster.until(MINUTE, "pg_rewind runs", || !entries(&b, Rule::WalGivenUp).is_empty()).await;
+
+        cluster.world.change("b", |server| server.divergence = afterwards);
+
+        let has_ended = || entries(&b, Rule::TaskEnded).iter().any(|entry| entry.record.what.starts_with("running pg_rewind"));
+        cluster.until(MINUTE * 2, "pg_rewind has failed", has_ended).await;
+        assert_eq!(!entries(&b, Rule::RewindRemoved).is_empty(), removes, "{what}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -83,6 +83,8 @@ pub(super) struct Server {
     pub(super) copy_fails: Option<&'static str>,
     /// How long a rewind takes.
     pub(super) rewind_takes: Duration,
+    /// A rewind fails before it changes anything.
+    pub(super) rewind_is_refused: bool,
     /// How long its agent takes to acknowledge a failsafe request.
     pub(super) hesitates: Duration,
     /// How often its clients were disconnected while it was a primary.
