@@ -1,6 +1,6 @@
 //! Breaks the rules of the HA loop on purpose, one after another, and shows what notices: `mutations [--seeds FROM..TO] [NAME...]`.
 //!
-//! Prints the table in `docs/testing.md`, and fails if something was not noticed.
+//! Prints the table in `docs/testing.md`, and fails if a variant goes undetected, or if the simulation detects too few.
 
 mod tree;
 mod variants;
@@ -15,6 +15,10 @@ use crate::variants::{Harm, VARIANTS, Variant};
 
 /// Longer than any run takes in which time does not stand still: a broken rule may make a test wait for ever.
 const PATIENCE: &str = "600";
+
+/// The percentage of the variants that harm safety which the simulation alone must detect, with the default seeds.
+const SIMULATED_PERCENT: usize = 80;
+const SEEDS: &str = "0..96";
 
 /// The engine's tests in groups, as arguments; those that take longest come last.
 const GROUPS: [&str; 4] = [
@@ -34,7 +38,7 @@ struct Detectors {
 }
 
 fn main() -> Result<ExitCode> {
-    let mut seeds = "0..96".to_owned();
+    let mut seeds = SEEDS.to_owned();
     let mut names = Vec::new();
     let mut arguments = std::env::args().skip(1);
     while let Some(argument) = arguments.next() {
@@ -92,6 +96,10 @@ fn main() -> Result<ExitCode> {
         eprintln!("{missed} of them were not noticed");
         return Ok(ExitCode::FAILURE);
     }
+    if names.is_empty() && detectors.seeds == SEEDS && simulated * 100 < unsafe_variants * SIMULATED_PERCENT {
+        eprintln!("that is less than {SIMULATED_PERCENT}%: add an incident for a missed variant to tests/sim/src/scenario/incidents.rs");
+        return Ok(ExitCode::FAILURE);
+    }
     Ok(ExitCode::SUCCESS)
 }
 
@@ -144,16 +152,16 @@ impl Detectors {
         Ok(failed)
     }
 
-    /// The invariant that the first bad history breaks. Which one that is, is told besides: other histories come with every
-    /// change of the simulation.
+    /// The first safety invariant that a history violates, or else the first liveness invariant. Logs the history's seed.
     fn broken_invariant(&self, variant: &str) -> Result<Option<String>> {
-        let output = run(&self.simulation, &["--seeds", &self.seeds, "--minutes", "1", "--until-failure", "--no-shrink"], variant)?;
+        let output = run(&self.simulation, &["--seeds", &self.seeds, "--minutes", "1", "--until-unsafe", "--no-shrink"], variant)?;
         if output.status.success() {
             return Ok(None);
         }
         // `seed 5, mode async: 123.450: SAF2: the lock of a is gone`
         let said = String::from_utf8_lossy(&output.stderr);
-        let Some(line) = said.lines().find(|line| line.starts_with("seed ")) else {
+        let Some(line) = said.lines().find(|line| line.contains("SAF")).or_else(|| said.lines().find(|line| line.starts_with("seed ")))
+        else {
             return Ok(Some("a history that does not end".to_owned()));
         };
         eprintln!("{variant}: {line}");

@@ -1,9 +1,9 @@
 //! Runs scenarios: `sim [--seeds FROM..TO] [--mode async|on|strict|quorum|all] [--minutes N] [--history]
-//! [--no-shrink] [--until-failure]`.
+//! [--no-shrink] [--until-failure | --until-unsafe]`.
 
 use std::process::ExitCode;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use simulation::{MODES, Mode, Scenario, run, shrink};
@@ -15,7 +15,8 @@ struct Options {
     span: Duration,
     history: bool,
     shrinks: bool,
-    until_failure: bool,
+    /// The run ends at the first violation that contains this text.
+    until: Option<&'static str>,
 }
 
 impl Options {
@@ -25,15 +26,8 @@ impl Options {
 }
 
 fn options() -> Result<Options, String> {
-    let mut options = Options {
-        from: 0,
-        to: 100,
-        modes: MODES.to_vec(),
-        span: Duration::from_secs(300),
-        history: false,
-        shrinks: true,
-        until_failure: false,
-    };
+    let mut options =
+        Options { from: 0, to: 100, modes: MODES.to_vec(), span: Duration::from_secs(300), history: false, shrinks: true, until: None };
     let mut arguments = std::env::args().skip(1);
     while let Some(argument) = arguments.next() {
         let mut value = || arguments.next().ok_or_else(|| format!("{argument} needs a value"));
@@ -57,7 +51,8 @@ fn options() -> Result<Options, String> {
             }
             "--minutes" => options.span = Duration::from_secs(60 * number(&value()?)?),
             "--history" => options.history = true,
-            "--until-failure" => options.until_failure = true,
+            "--until-failure" => options.until = Some(""),
+            "--until-unsafe" => options.until = Some("SAF"),
             "--no-shrink" => options.shrinks = false,
             _ => return Err(format!("`{argument}` is unknown")),
         }
@@ -74,17 +69,14 @@ fn main() -> ExitCode {
         }
     };
     let jobs: Vec<(u64, Mode)> = (options.from..options.to).flat_map(|seed| options.modes.iter().map(move |mode| (seed, *mode))).collect();
-    let next = AtomicU64::new(0);
+    let (next, done) = (AtomicU64::new(0), AtomicBool::new(false));
     let failed = Mutex::new(Vec::new());
     let (seconds, acknowledged, promotions) = (AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(0));
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
         for _ in 0..cores {
             scope.spawn(|| {
-                loop {
-                    if options.until_failure && failed.lock().is_ok_and(|failed| !failed.is_empty()) {
-                        return;
-                    }
+                while !done.load(Ordering::Relaxed) {
                     let index = next.fetch_add(1, Ordering::Relaxed);
                     let Some((seed, mode)) = usize::try_from(index).ok().and_then(|index| jobs.get(index)) else { return };
                     let scenario = options.scenario(*seed, *mode);
@@ -97,6 +89,8 @@ fn main() -> ExitCode {
                     }
                     if !outcome.violations.is_empty() {
                         eprintln!("seed {seed}, mode {mode}: {}", outcome.violations.join("\n    "));
+                        let ends_run = options.until.is_some_and(|text| outcome.violations.iter().any(|what| what.contains(text)));
+                        done.fetch_or(ends_run, Ordering::Relaxed);
                         if let Ok(mut failed) = failed.lock() {
                             failed.push((*seed, *mode));
                         }

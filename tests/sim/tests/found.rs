@@ -471,3 +471,10 @@ fn a_fenced_primary_that_wins_again_and_cannot_be_promoted_hands_over() {
 fn a_manually_promoted_former_leader_does_not_rely_on_its_old_sync_key() {
     play(&Scenario::random(43064, Mode::Quorum, Duration::from_secs(300)));
 }
+
+/// Must hold: LIV11
+#[test]
+fn a_hang_does_not_extend_the_deadline_of_a_stalled_shutdown() {
+    let faults = vec![fault(4, 60, What::ShutdownStalls(A)), fault(5, 0, What::Restart(A)), fault(19, 60, What::PostgresHangs(A))];
+    play(&Scenario::with(Mode::Async, faults));
+}

@@ -42,6 +42,8 @@ pub struct Stopping {
     pub clients_gone_at: Duration,
     pub checkpoint_at: Duration,
     pub gone_at: Duration,
+    /// The postmaster has written `stopping` to its pid file, which says so even if it hangs later.
+    pub announced: bool,
 }
 
 /// A row that was written and not acknowledged.
@@ -370,14 +372,19 @@ impl Server {
             return;
         }
         let clients_gone_at = (now + between(rng, 10, 200)).min(process.stopping.map_or(Duration::MAX, |stop| stop.clients_gone_at));
+        let announced = !process.hung || process.stopping.is_some_and(|stop| stop.announced);
         let stopping = match mode {
-            StopMode::Immediate => {
-                Stopping { mode, clients_gone_at, checkpoint_at: Duration::MAX, gone_at: clients_gone_at.max(now) + between(rng, 10, 100) }
-            }
+            StopMode::Immediate => Stopping {
+                mode,
+                clients_gone_at,
+                checkpoint_at: Duration::MAX,
+                gone_at: clients_gone_at.max(now) + between(rng, 10, 100),
+                announced,
+            },
             StopMode::Fast => {
                 let checkpoint = if self.stops_slowly { between(rng, 10_000, 60_000) } else { between(rng, 20, 1_500) };
                 let checkpoint_at = clients_gone_at + checkpoint;
-                Stopping { mode, clients_gone_at, checkpoint_at, gone_at: checkpoint_at + between(rng, 20, 200) }
+                Stopping { mode, clients_gone_at, checkpoint_at, gone_at: checkpoint_at + between(rng, 20, 200), announced }
             }
         };
         process.stopping = Some(stopping);

@@ -8,18 +8,20 @@ use std::time::Duration;
 use fastrand::Rng;
 use ha_engine::settings::WatchdogMode;
 
-use super::Scenario;
 use super::ambush::{Ambush, Transition};
 use super::changes::{Change, StoreKey};
 use super::faults::Whom::{self, Actor, Leader, Node, Synchronous};
 use super::faults::{Fault, Rollback, STALE, What, millis};
 use super::setup::{Setup, Tag};
+use super::{Mode, Scenario};
 use crate::Name;
 use crate::model::network::Plane;
 
 const A: Whom = Node("a");
 
-const INCIDENTS: [fn(&mut Draft<'_>); 24] = [
+type Incident = fn(&mut Draft<'_>);
+
+const INCIDENTS: [Incident; 24] = [
     store_rollback,
     loop_hangs,
     slow_store,
@@ -45,13 +47,24 @@ const INCIDENTS: [fn(&mut Draft<'_>); 24] = [
     new_primary_dies_unseen,
     leader_restarts_without_a_member,
 ];
-/// So many seeds in each turn have no incident, and keep their own number of nodes and their own tags.
-const WITHOUT: usize = 8;
+
+/// The incident of a seed. A seed without one keeps its own number of nodes and its own tags.
+///
+/// Regression tests name seeds, so a new incident needs a remainder that none of them has.
+fn of_seed(seed: u64) -> Option<Incident> {
+    match seed % 64 {
+        24 => Some(former_leader_overtakes_an_election),
+        25 => Some(sync_key_is_damaged_in_an_election),
+        26 => Some(switchover_long_after_replication_broke),
+        28 => Some(lock_is_freed_while_a_standby_cannot_flush),
+        29 => Some(timeline_collides_with_a_manual_promotion),
+        turn => INCIDENTS.get(usize::try_from(turn % 32).ok()?).copied(),
+    }
+}
 
 /// Adds the incident of the scenario's seed. Returns when other faults may begin.
 pub(crate) fn add(rng: &mut Rng, scenario: &mut Scenario) -> Duration {
-    let turn = usize::try_from(scenario.seed % (INCIDENTS.len() + WITHOUT) as u64).unwrap_or_default();
-    let Some(incident) = INCIDENTS.get(turn) else { return Duration::ZERO };
+    let Some(incident) = of_seed(scenario.seed) else { return Duration::ZERO };
     (scenario.nodes, scenario.count) = (3, 1);
     scenario.setup = Setup { permanent_slot: scenario.setup.permanent_slot, ..Setup::default() };
     let (one, other) = if rng.bool() { ("b", "c") } else { ("c", "b") };
@@ -279,4 +292,54 @@ fn leader_restarts_without_a_member(d: &mut Draft<'_>) {
     let (absent, _) = d.standbys();
     d.at(1, 70, [What::MachineDies(absent)]);
     d.at(50, 2, [What::AgentDies(A)]);
+}
+
+/// The only candidate freezes between its election and the lock. Meanwhile the primary, which has outlived its agent, reacquires
+/// the lock on the same timeline, commits without the candidate and dies.
+fn former_leader_overtakes_an_election(d: &mut Draft<'_>) {
+    d.scenario.setup.tags.extend([(d.other, Tag::NoFailover), (d.other, Tag::NoSync)]);
+    d.scenario.maximum_lag = if d.scenario.mode == Mode::Async { 4_000 } else { 1 << 20 };
+    let ttl = d.scenario.ttl().as_secs();
+    d.at(1, ttl + 6, [What::AgentDies(A)]);
+    d.on(1, Transition::Polls, 0, ttl + 60, What::AgentStalls(Actor));
+    d.on(1, Transition::Polls, 0, ttl + 70, What::CutReplication(Actor));
+    d.at(ttl + 40, ttl + 40, [What::MachineDies(A)]);
+}
+
+/// Only a standby that has left `/sync` survives, and the key no longer says so.
+fn sync_key_is_damaged_in_an_election(d: &mut Draft<'_>) {
+    let (lagging, other) = d.standbys();
+    d.scenario.maximum_lag = 1 << 20;
+    d.at(1, 80, [What::CutReplication(lagging)]);
+    d.at(25, 55, [What::MachineDies(A), What::MachineDies(other)]);
+    d.at(27, 70, [What::KeyDamaged(StoreKey::Sync)]);
+}
+
+/// The WAL senders have timed out, so the primary knows its standbys only from their agents.
+fn switchover_long_after_replication_broke(d: &mut Draft<'_>) {
+    d.scenario.maximum_lag = 1 << 20;
+    d.at(1, 100, [What::CutReplication(A)]);
+    d.at(70, 0, [What::Switchover]);
+}
+
+/// The lock becomes free before health probes exclude the preferred standby, whose last WAL is only in memory.
+fn lock_is_freed_while_a_standby_cannot_flush(d: &mut Draft<'_>) {
+    let (stalled, _) = d.standbys();
+    d.scenario.setup.tags.push((d.one, Tag::FailoverPriority(2)));
+    d.at(1, 60, [What::Configured(Change::StartTimeout(0))]);
+    d.at(20, 40, [What::DiskStalls(stalled)]);
+    let blow = d.either(&[What::PostgresDies(A), What::Failover(stalled)]);
+    d.at(23, 0, [blow]);
+}
+
+/// An agent misses the manual promotion of another standby, and later gives its own timeline the same ID.
+fn timeline_collides_with_a_manual_promotion(d: &mut Draft<'_>) {
+    let (promoted, unaware) = d.standbys();
+    d.scenario.maximum_lag = 1 << 20;
+    d.at(1, 100, [What::AgentDies(unaware)]);
+    d.at(5, 30, [What::Paused]);
+    d.at(20, 150, [What::CutReplication(promoted)]);
+    d.at(22, 0, [What::PromotedByHand(promoted)]);
+    d.at(55, 120, [What::CutFromStore(promoted), What::CutFromPeers(promoted)]);
+    d.at(130, 0, [What::SwitchoverTo(unaware)]);
 }

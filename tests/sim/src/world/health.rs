@@ -48,7 +48,7 @@ pub(crate) fn probes(server: &Server, now: Duration) -> Option<Probes> {
     let mut probes = Probes::default();
     probes.postmaster = i32::try_from(process.id).unwrap_or(i32::MAX);
     probes.stage = match process.phase {
-        _ if process.stopping.is_some() && !process.hung => Stage::Stopping,
+        _ if process.stopping.is_some_and(|stop| stop.announced || !process.hung) => Stage::Stopping,
         Phase::CrashRecovery { .. } | Phase::Recovery { accepting: false, .. } => Stage::Starting,
         _ => Stage::Ready,
     };
