@@ -15,6 +15,7 @@ use serde_json::json;
 use tests::poll::{self, PATIENCE};
 use tests::settings::Times;
 use tests::{Agent, Cluster, Loss, Node, StoreKind, agents, process, skip};
+use tokio::time::Instant;
 
 use crate::pause::eventually_known;
 
@@ -62,6 +63,36 @@ async fn an_agent_that_dies_and_returns_within_the_ttl_takes_lock_and_guard_over
     tokio::time::sleep(cluster.times.ttl + Duration::from_secs(2)).await;
     ensure!(leader.postmaster() == postmaster, "PostgreSQL was stopped");
     ensure!(leader.timeline().await? == 1);
+    cluster.finish(Loss::None).await
+}
+
+/// A store whose clock runs 1% faster expires the lock that much earlier. At this `ttl` a fixed margin of one second is too small.
+/// Must hold: X1
+#[tokio::test(flavor = "multi_thread")]
+async fn the_last_commit_precedes_the_expiry_of_a_long_lock_by_the_allowed_clock_drift() -> Result<()> {
+    let times = Times { ttl: Duration::from_secs(200), ..Times::steady() };
+    let guarded = json!({"quorate": {"lease_guard": "on"}});
+    let cluster = Cluster::builder().members(1).store(StoreKind::Etcd).times(times).dynamic(&guarded).start().await?;
+    let node = cluster.leader().await?;
+    node.execute("CREATE TABLE drift ()").await?;
+
+    node.signal_agent(Signal::SIGSTOP)?;
+
+    let (frozen, mut last_commit) = (Instant::now(), Instant::now());
+    poll::every(Duration::from_millis(50), "the lock expires", times.ttl + PATIENCE, async || {
+        if node.execute("INSERT INTO drift DEFAULT VALUES").await.is_ok() {
+            last_commit = Instant::now();
+        }
+        ensure!(cluster.store.get(&cluster.key("leader")).await?.is_none(), "it is held");
+        Ok(())
+    })
+    .await?;
+    let margin = last_commit.elapsed();
+    ensure!(last_commit > frozen + times.ttl / 2, "the primary stopped early, so the margin says nothing");
+    ensure!(margin > times.ttl / 100, "the last commit was only {margin:?} before the lock expired");
+    node.signal_agent(Signal::SIGCONT)?;
+    cluster.eventually_leads(node).await?;
+    cluster.eventually_writes().await?;
     cluster.finish(Loss::None).await
 }
 

@@ -97,6 +97,10 @@ pub(crate) enum What {
         whom: Whom,
         stalled: bool,
     },
+    /// The agent is frozen again and again for milliseconds, so that PostgreSQL changes between two of its reads.
+    Stutter {
+        whom: Whom,
+    },
     /// The store is backed up, and restored when the fault is over.
     StoreRestored,
     StoreWiped,
@@ -164,9 +168,10 @@ fn incident(rng: &mut Rng) -> Vec<Fault> {
     let mut switchover = |at| fault(at, 0, What::Switchover { whom: Whom::Follower(rng.usize(0..2)), stalled: false });
     // Each former leader compares its history while its replay crosses the switch point.
     let back_to_back = [1, 5, 9, 13].map(&mut switchover);
+    let stutters = [Whom::Leader, Whom::Follower(0), Whom::Follower(1)].map(|whom| fault(0, 18, What::Stutter { whom }));
     match rng.u8(0..4) {
         0 => vec![fault(0, 0, What::StoreWiped)],
-        1 => back_to_back.into(),
+        1 => stutters.into_iter().chain(back_to_back).collect(),
         _ => vec![fault(0, 12, What::StoreRestored), back_to_back[0]],
     }
 }
@@ -229,6 +234,7 @@ impl What {
             Self::ClockStep { .. } => "wall-clock step",
             Self::Switchover { stalled: false, .. } => "switchover",
             Self::Switchover { stalled: true, .. } => "switchover, candidate stalled",
+            Self::Stutter { .. } => "agent stutters",
             Self::StoreRestored => "store restored",
             Self::StoreWiped => "store wiped",
             Self::StoreServer { fate: Fate::Killed, .. } => "store server killed",
@@ -247,6 +253,7 @@ impl What {
             | Self::SilentConnections { whom }
             | Self::ClockStep { whom, .. }
             | Self::Switchover { whom, .. }
+            | Self::Stutter { whom }
             | Self::DiskFull { whom } => Some(whom),
             Self::OrphanedBackend => Some(Whom::Leader),
             Self::StoreServer { .. } | Self::StoreServerCut { .. } | Self::StoreRestored | Self::StoreWiped => None,
@@ -273,6 +280,7 @@ impl fmt::Display for What {
             Self::ClockStep { seconds, .. } => write!(f, "has its agent restarted after a clock step of {seconds} s"),
             Self::Switchover { stalled: false, .. } => write!(f, "is the candidate of a switchover"),
             Self::Switchover { stalled: true, .. } => write!(f, "is the candidate of a switchover and receives no WAL"),
+            Self::Stutter { .. } => write!(f, "has its agent frozen for milliseconds at a time"),
             Self::StoreRestored => write!(f, "a backup of the store waits to be restored"),
             Self::StoreWiped => write!(f, "the store is wiped"),
             Self::StoreServer { server, fate } => write!(f, "server {} of the store is {fate}", server + 1),
@@ -328,7 +336,7 @@ mod tests {
     fn every_kind_of_fault_comes_and_agent_and_guard_are_never_out_in_one_round() {
         let rounds: Vec<_> = (0..500).map(|number| round(2, number, StoreKind::Etcd)).collect();
         let kinds: BTreeSet<&str> = rounds.iter().flatten().map(|fault| fault.what.kind()).collect();
-        assert_eq!(kinds.len(), 24, "{kinds:?}");
+        assert_eq!(kinds.len(), 25, "{kinds:?}");
         for faults in &rounds {
             assert!(!faults.is_empty());
             let hit = |role| faults.iter().any(|fault| matches!(fault.what, What::Process { role: taken, .. } if taken == role));

@@ -211,7 +211,7 @@ async fn rounds(cluster: &mut Cluster, wanted: Wanted, report: &mut Report) -> R
 async fn one_round(cluster: &Cluster, wanted: Wanted, faults: &[Fault], story: &mut Story, report: &mut Report) -> Result<()> {
     let began = Instant::now();
     let mut trouble = Faults::of(cluster, wanted.store);
-    let only_switchovers = faults.iter().all(|fault| matches!(fault.what, What::Switchover { stalled: false, .. }));
+    let only_switchovers = faults.iter().all(|fault| matches!(fault.what, What::Switchover { stalled: false, .. } | What::Stutter { .. }));
     let discarded = discards(cluster);
     let mut to_come = faults.iter().peekable();
     let mut cures: Vec<(Instant, String, Cure)> = Vec::new();

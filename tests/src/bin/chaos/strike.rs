@@ -51,6 +51,16 @@ fn client_ports(agent: Pid, store: StoreKind) -> Vec<u16> {
     table.lines().filter_map(client).collect::<BTreeSet<u16>>().into_iter().collect()
 }
 
+/// Freezes and resumes `agent` at random intervals, for as long as it lives.
+async fn stutter(agent: Pid) {
+    while process::is_alive(agent) {
+        for (signal, millis) in [(Signal::SIGSTOP, 10..50), (Signal::SIGCONT, 10..30)] {
+            process::signal_all(&[agent], signal);
+            tokio::time::sleep(Duration::from_millis(fastrand::u64(millis))).await;
+        }
+    }
+}
+
 /// What goes wrong at the moment.
 pub(crate) struct Faults<'a> {
     cluster: &'a Cluster,
@@ -70,6 +80,8 @@ pub(crate) enum Cure {
     Links(usize),
     /// Frozen processes go on.
     Continue(Vec<Pid>),
+    /// The task that freezes this agent ends.
+    Steady(JoinHandle<()>, Pid),
     /// The agent of a node is started.
     Start(usize),
     /// A server of the store is started.
@@ -165,6 +177,7 @@ impl<'a> Faults<'a> {
                 let _ = timeout(Duration::from_secs(1), self.cluster.switchover(leader, &leader.name, Some(&target.name))).await;
                 cure.or(Some(Cure::None))
             }
+            What::Stutter { .. } => target.agent_pid().map(|agent| Cure::Steady(tokio::spawn(stutter(agent)), agent)),
             What::StoreRestored => {
                 self.cluster.back_up_store().await?;
                 Some(Cure::Restore)
@@ -224,6 +237,12 @@ impl<'a> Faults<'a> {
             }
             Cure::Links(node) => self.cluster.heal(&self.cluster.nodes()[node])?,
             Cure::Continue(processes) => process::signal_all(&processes, Signal::SIGCONT),
+            Cure::Steady(task, agent) => {
+                task.abort();
+                // It must not send another signal after this one.
+                let _ = task.await;
+                process::signal_all(&[agent], Signal::SIGCONT);
+            }
             Cure::Start(node) => {
                 let node = &self.cluster.nodes()[node];
                 if !node.is_agent_running() {
