@@ -279,10 +279,14 @@ async fn recover(cluster: &Cluster, mode: Mode, story: &mut Story, report: &mut 
     .await?;
     let writes = healed.elapsed();
     story.watch_until(Instant::now(), cluster).await?;
-    let leader = cluster.settled_within(limit.saturating_sub(writes)).await?;
+    let left = limit.saturating_sub(writes);
+    // A switchover that waited for its candidate may stop the leader only now.
+    poll::until("the cluster has settled", left, async || {
+        // Every promotion copies the current WAL segment. The copies fill the volume unless the cluster moves past that segment.
+        cluster.settled_within(left).await?.ask("SELECT pg_switch_wal()").await
+    })
+    .await?;
     let complete = healed.elapsed();
-    // Every promotion copies the current WAL segment. The copies fill the volume unless the cluster moves past that segment.
-    leader.ask("SELECT pg_switch_wal()").await?;
     story.tell(&format!("recovered: writes after {:.1} s, complete after {:.1} s", writes.as_secs_f64(), complete.as_secs_f64()));
     report.until_writes = report.until_writes.max(writes);
     report.until_complete = report.until_complete.max(complete);
