@@ -363,6 +363,7 @@ fn note_own_timeline(c: &mut Cycle<'_>) -> Outcome<()> {
     if let Answer::OwnTimeline(Some(timeline)) = c.need(Ask::OwnTimeline)? {
         c.memory.cached_own_timeline = Some(*timeline);
         c.memory.own_last_timeline = Some(*timeline);
+        history::note_leader_on_older_timeline(c, *timeline);
     }
     Ok(())
 }

@@ -478,3 +478,10 @@ fn a_hang_does_not_extend_the_deadline_of_a_stalled_shutdown() {
     let faults = vec![fault(4, 60, What::ShutdownStalls(A)), fault(5, 0, What::Restart(A)), fault(19, 60, What::PostgresHangs(A))];
     play(&Scenario::with(Mode::Async, faults));
 }
+
+/// Its agent restarts, and cannot compare histories with the leader before that fails.
+/// Must hold: SAF9
+#[test]
+fn a_manually_promoted_node_that_has_seen_a_leader_on_an_older_timeline_does_not_win() {
+    play(&Scenario::random(51123, Mode::Quorum, Duration::from_secs(300)));
+}

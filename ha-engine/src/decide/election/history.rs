@@ -190,11 +190,20 @@ pub(crate) fn unpublished_timeline(c: &Cycle<'_>, elected: &MemberName) -> Outco
     Ok(answered.or(Some(next(published))))
 }
 
+/// The timeline of another member that holds the lock as a primary.
+fn leaders_timeline(c: &Cycle<'_>) -> Option<Timeline> {
+    c.view.leader_member().filter(|leader| leader.name != *c.me() && leader.record.role() == Some(Role::Primary))?.record.timeline
+}
+
+/// A standby on timeline `own` lacks the commits of a leader on a lower one, even if this agent never saw it diverge.
+pub(crate) fn note_leader_on_older_timeline(c: &mut Cycle<'_>, own: Timeline) {
+    c.context.is_stray |= leaders_timeline(c).is_some_and(|leaders| leaders < own) && !rollback::is_suspected(c);
+}
+
 /// Tracks a timeline that this node began without becoming its published leader, usually by a manual promotion. If another node leads on
 /// the same or a lower timeline ID, this node looks as advanced but lacks that leader's commits, so it must neither win nor vote.
 pub(crate) fn note_stray_timeline(c: &mut Cycle<'_>) {
-    let leader = c.view.leader_member().filter(|leader| leader.name != *c.me() && leader.record.role() == Some(Role::Primary));
-    let leaders = leader.and_then(|leader| leader.record.timeline);
+    let leaders = leaders_timeline(c);
     let published = c.view.history.as_ref().and_then(History::cluster_timeline).unwrap_or(Timeline(1));
     let has_other_leader = c.view.sync.record.leader.as_ref().is_some_and(|leader| !leader.same_as_standby(c.me().as_str()));
     let has_rejoined =
