@@ -485,3 +485,16 @@ fn a_hang_does_not_extend_the_deadline_of_a_stalled_shutdown() {
 fn a_manually_promoted_node_that_has_seen_a_leader_on_an_older_timeline_does_not_win() {
     play(&Scenario::random(51123, Mode::Quorum, Duration::from_secs(300)));
 }
+
+/// It was down while the leader committed, and the only voter is still on the first timeline.
+/// Must hold: SAF9
+#[test]
+fn a_manually_promoted_node_outside_the_sync_key_gets_no_votes_for_its_timeline() {
+    play(&Scenario::random(52243, Mode::Quorum, Duration::from_secs(300)));
+}
+
+/// Must hold: SAF9, X21
+#[test]
+fn in_maintenance_mode_a_hung_primary_that_has_missed_a_failover_does_not_take_the_lock() {
+    play(&Scenario::random(52209, Mode::Quorum, Duration::from_secs(300)));
+}

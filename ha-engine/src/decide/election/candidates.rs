@@ -7,6 +7,7 @@ use dcs_core::model::{ClusterView, FailoverRequest, Lsn, Member, MemberName, Rol
 
 use super::ballot::{self, Ballot, Said};
 use super::eligibility::{is_in_first_ttl, lags, site_ranks, stay_out};
+use super::history;
 use super::position::{Lineage, Position};
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::failsafe;
@@ -129,6 +130,12 @@ pub(crate) fn is_healthiest(c: &mut Cycle<'_>, comparison: &Comparison<'_>) -> O
         c.note(Record::new(Rule::RaceNoPosition, "this node does not take the free leader lock: it does not know its own WAL position"));
         return Ok(false);
     };
+
+    // A manual promotion may have begun that timeline, which would outrank the voters' later commits. A voter can win instead.
+    let is_outsider = comparison.electorate.is_some_and(|electorate| !electorate.includes(c.me()));
+    if is_outsider && timeline.is_some_and(|timeline| history::is_unpublished(c, timeline)) {
+        return stay_out(c, Rule::RaceNotSynchronous, "the /sync key does not list it, and /history does not show its timeline");
+    }
 
     let answers = c.poll(&targets)?;
     if failsafe::may_have_promised(c, answers, comparison.except.as_ref()) {

@@ -190,6 +190,11 @@ pub(crate) fn unpublished_timeline(c: &Cycle<'_>, elected: &MemberName) -> Outco
     Ok(answered.or(Some(next(published))))
 }
 
+/// Whether `/history` ends before `timeline`.
+pub(crate) fn is_unpublished(c: &Cycle<'_>, timeline: Timeline) -> bool {
+    timeline > c.view.history.as_ref().and_then(|history| history.lines.last()).map_or(Timeline(1), successor)
+}
+
 /// The timeline of another member that holds the lock as a primary.
 fn leaders_timeline(c: &Cycle<'_>) -> Option<Timeline> {
     c.view.leader_member().filter(|leader| leader.name != *c.me() && leader.record.role() == Some(Role::Primary))?.record.timeline

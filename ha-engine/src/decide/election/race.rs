@@ -225,6 +225,9 @@ pub(crate) fn may_primary_lead(c: &mut Cycle<'_>) -> Outcome<bool> {
         // Rule X21 also applies to a primary that has missed a failover: the others would be rewound to it and lose its successor's
         // commits. A manually promoted primary is not on an older timeline.
         let Some(successor) = successor else { return Ok(true) };
+        if !matches!(c.obs.server.monitor, Monitor::Primary(_)) {
+            return stay_out(c, Rule::RaceNoTimeline, "it does not know its own timeline, and the /sync key names another leader");
+        }
         // The history alone does not show a successor that has skipped this number (X28).
         let newest = history::highest_timeline(c).max(history::unpublished_timeline(c, &successor)?);
         return Ok(!is_on_an_old_timeline(c, newest));
