@@ -387,7 +387,9 @@ impl Server {
                 Stopping { mode, clients_gone_at, checkpoint_at, gone_at: checkpoint_at + between(rng, 20, 200), announced }
             }
         };
-        process.stopping = Some(stopping);
+        // A server in crash recovery has no sessions, and a postmaster that is shutting down accepts none.
+        let has_clients = !matches!(process.phase, Phase::CrashRecovery { .. });
+        process.stopping = Some(Stopping { clients_gone_at: if has_clients { clients_gone_at } else { now }, ..stopping });
         process.hung &= mode == StopMode::Fast;
         process.receiver.connection = None;
         self.changed();
