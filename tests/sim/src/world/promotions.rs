@@ -161,6 +161,8 @@ impl Inner {
             let failsafe = self.store.get(&crate::key("failsafe")).and_then(|entry| serde_json::from_slice::<Value>(&entry.value).ok());
             let may_lead = !self.checker.never_lead.contains(other.name) && failsafe.is_none_or(|map| map.get(other.name).is_some());
             let may_lead = may_lead && !(agent.sees.withdrawn && self.checker.liveness.has_led(other.name, self.now));
+            // It accepts no connections, so LIV11 would require it to hand the lock over.
+            let may_lead = may_lead && !(agent.sees.withdrawn && process.deaf);
             // SAF20 forbids it to lead.
             let may_lead = may_lead && !(agent.sees.watchdog_failed && self.fencing.get(other.name).is_some_and(|it| it.device.broken));
             // Nobody can ask a node whose address somebody has taken out of the store.
