@@ -127,6 +127,7 @@ impl Server {
         let last = &self.last;
         let silent = |probe: &Probe| *probe == Probe::Silent && probes.stage != Stage::Starting;
         let advanced = probes.position.is_some() && probes.position != self.position;
+        let hung_for = self.query.stuck.max(self.connection.stuck);
         // While storage is slow, its own probe decides.
         let slow_storage = silent(&probes.storage);
         self.storage = self.storage.after(slow_storage, advanced || probes.device != last.device, elapsed);
@@ -139,6 +140,10 @@ impl Server {
         let replays = advanced && role != Role::Primary;
         let begins = probes.stage != last.stage || self.role != Some(role);
         self.work = self.work.after(!begins, replays || probes.work != last.work, elapsed);
+        // A shutdown that follows a hang gets a new `hang_timeout` only by making progress.
+        if (last.stage, probes.stage) == (Stage::Ready, Stage::Stopping) && probes.work == last.work && !hung_for.is_zero() {
+            self.work = Stall { waiting: Some(hung_for), stuck: hung_for };
+        }
         self.position = probes.position.or(self.position);
         self.checkpointer = probes.checkpointer.or(self.checkpointer);
         (self.last, self.probed_at, self.role) = (probes, now, Some(role));

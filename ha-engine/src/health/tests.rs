@@ -97,3 +97,17 @@ fn a_pause_of_the_whole_machine_and_a_former_postmaster_are_no_evidence() {
     evidence.add(Some(Probes { postmaster: 9, ..silent }), Role::Primary, at(110));
     assert_eq!(evidence.verdict(&policy(&json!({}))).level(), Healthy);
 }
+
+/// Must hold: LIV11
+#[test]
+fn a_shutdown_does_not_extend_the_deadline_of_a_hang_unless_it_makes_progress() {
+    fn hangs_then_stops(probes: &mut Probes, round: u64) {
+        if round <= 5 { silent_query(probes) } else { probes.stage = Stage::Stopping }
+    }
+    let checkpoints: Symptom = |probes, round| {
+        hangs_then_stops(probes, round);
+        probes.work = round.saturating_sub(5);
+    };
+    let levels = [hangs_then_stops, checkpoints].map(|symptom| verdict(&json!({}), Role::Primary, 7, symptom).level());
+    assert_eq!(levels, [Failed, Degraded]);
+}
