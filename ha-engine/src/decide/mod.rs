@@ -75,7 +75,7 @@ use self::cycle::{Cycle, Interrupt, Outcome, record};
 pub(crate) use self::divergence::rewind::{DIVERGED, Verdict, end_is_unknown, parted_at, thrown_away, verdict};
 use self::divergence::shared_timeline;
 pub(crate) use self::election::candidates::{CandidateRequirements, Successors, disqualification};
-use self::election::{candidates, history, rollback};
+use self::election::{candidates, history, rollback, stray};
 use self::fencing::store_lost;
 pub use self::fencing::watchdog;
 use self::journal::{Record, Rule};
@@ -163,6 +163,8 @@ fn run(c: &mut Cycle<'_>) -> Outcome {
         c.memory.was_paused = true;
     } else if c.memory.was_paused {
         c.memory.was_paused = false;
+        // No automatic election was possible so far, so its deadlines start now.
+        c.context.unlocked_since = c.view.is_unlocked().then_some(c.now.moment);
         // Keep a pending divergence check.
         if c.memory.rewind != RewindState::Check {
             c.memory.rewind = RewindState::Initial;
@@ -230,6 +232,7 @@ fn run(c: &mut Cycle<'_>) -> Outcome {
     // The server has run since the last rewind attempt, so its results are stale.
     c.memory.refused_rewind = None;
     c.memory.wal_accounted_for = None;
+    c.context.started_for_rewind &= c.obs.server.state.is_starting();
     sync::copies::settle(c)?;
     let line = if c.view.is_unlocked() {
         unlocked::decide(c)?
@@ -256,7 +259,7 @@ fn remember_view(c: &mut Cycle<'_>) {
     peers::remember_addresses(c);
     failsafe::note_mode(c);
     history::note_pause(c);
-    history::note_stray_timeline(c);
+    stray::note_own_timeline(c);
     c.context.sites.see(&c.view);
     election::backoff::note_advance(c);
     c.stand_back();
@@ -363,7 +366,7 @@ fn note_own_timeline(c: &mut Cycle<'_>) -> Outcome<()> {
     if let Answer::OwnTimeline(Some(timeline)) = c.need(Ask::OwnTimeline)? {
         c.memory.cached_own_timeline = Some(*timeline);
         c.memory.own_last_timeline = Some(*timeline);
-        history::note_leader_on_older_timeline(c, *timeline);
+        stray::note_leader_on_older_timeline(c, *timeline);
     }
     Ok(())
 }

@@ -57,6 +57,7 @@ impl Engine {
         if let Some(task) = task {
             // The task may bring up a primary. A restarted agent that still finds `pause` in its cache would leave that running.
             self.save_dynamic().await;
+            self.save_stray_timeline(&obs.server).await;
             self.start_task(task, None);
         }
         let pause = if self.is_paused() { "PAUSE: " } else { "" };

@@ -158,6 +158,8 @@ pub(super) struct Tools {
     witness: Witness,
     /// See [`Engine::timeline_as_primary`].
     timeline: Option<Timeline>,
+    /// The start of the last cycle before the task.
+    cycle_started: Moment,
     settled: watch::Receiver<bool>,
     events: mpsc::Sender<(u64, TaskEvent)>,
     number: u64,
@@ -201,6 +203,7 @@ impl Engine {
             routers: self.routers.clone(),
             witness: self.context.rollback.witness,
             timeline: self.timeline_as_primary(),
+            cycle_started: self.cycle_started,
             settled: self.settled.subscribe(),
             events: self.job_sender.clone(),
             number,
@@ -383,7 +386,7 @@ impl Engine {
                 self.remember(memory);
                 if matches!(result, TaskResult::Clone(true) | TaskResult::Rewind(RewindOutcome::Done)) {
                     // The data and their store marker are now the source's.
-                    (self.context.rollback, self.saved_marker) = Default::default();
+                    (self.context.rollback, self.context.stray, self.saved_marker) = Default::default();
                 }
                 self.settle_rewind_failure(&result).await;
                 self.publish();

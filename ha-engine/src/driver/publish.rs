@@ -10,6 +10,7 @@ use crate::decide::election::rollback::primary_timeline;
 use crate::decide::member::{self, Publication};
 use crate::decide::role::handover;
 use crate::decide::state::rollback::TAG;
+use crate::decide::state::stray;
 use crate::decide::sync::handoff;
 use crate::types::diagnosis::Fencing;
 use crate::types::observation::{Monitor, ServerObservation};
@@ -78,6 +79,9 @@ impl Engine {
         if self.memory.misleads_by_position || withdrawn {
             tags.0.insert("nofailover".to_owned(), true.into());
         }
+        if self.context.stray.lacks_commits {
+            tags.0.insert(stray::TAG.to_owned(), true.into());
+        }
         tags
     }
 
@@ -110,7 +114,7 @@ impl Engine {
             message: self.last_message.clone(),
             timeline,
             watchdog_failed: self.watchdog_failed,
-            sync_applies: self.memory.sync_applies && !self.context.is_stray,
+            sync_applies: self.memory.sync_applies && !self.context.stray.lacks_commits,
             journal: self.journal.clone(),
             timings: self.timings.clone(),
         }));

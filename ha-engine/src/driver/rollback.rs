@@ -15,6 +15,7 @@ use crate::decide::journal::{Record, Rule};
 use crate::decide::state::action::{Answer, Ask};
 use crate::decide::state::memory::RewindState;
 use crate::decide::state::rollback::Marker;
+use crate::decide::state::stray::Stray;
 use crate::decide::state::sync::SyncMemory;
 use crate::decide::target;
 use crate::types::observation::{DataDir, ServerObservation, StoreFailed};
@@ -93,15 +94,23 @@ impl Engine {
         self.context.rollback.witness = marker.witness;
         if marker.writer == self.settings.api_url {
             self.context.addresses.clone_from(&marker.members);
+            self.context.stray = marker.stray;
         }
         self.saved_marker = Some(marker);
     }
 
+    /// Saves a change of this node's eligibility before a task starts, because the marker is not written while one runs.
+    pub(super) async fn save_stray_timeline(&mut self, server: &ServerObservation) {
+        if self.saved_marker.as_ref().map(|marker| marker.stray).unwrap_or_default() != self.context.stray {
+            self.save_store_marker(server).await;
+        }
+    }
+
     /// Writes the marker if it has changed. A failure is retried in the next cycle.
     pub(super) async fn save_store_marker(&mut self, server: &ServerObservation) {
-        let members = self.context.addresses.clone();
-        let writer = if members.is_empty() { String::new() } else { self.settings.api_url.clone() };
-        let marker = Marker { witness: self.context.rollback.witness, writer, members };
+        let (members, stray) = (self.context.addresses.clone(), self.context.stray);
+        let writer = if members.is_empty() && stray == Stray::default() { String::new() } else { self.settings.api_url.clone() };
+        let marker = Marker { witness: self.context.rollback.witness, writer, members, stray };
         let has_data = matches!(server.data_dir, DataDir::Present { half_rewound: false, .. }) && !self.memory.bootstrapping;
         if self.saved_marker.as_ref() == Some(&marker) || !has_data || self.job.is_some() {
             return;

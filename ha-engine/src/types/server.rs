@@ -124,7 +124,7 @@ pub struct FollowPlan {
     pub slot: Option<String>,
     /// `replica` or `standby_leader`.
     pub role: Role,
-    /// Recovery settings that win over the configured ones (standby clusters).
+    /// Recovery settings that win over the configured ones, for example those of a standby cluster.
     pub overrides: Vec<(String, String)>,
 }
 

@@ -498,3 +498,24 @@ fn a_manually_promoted_node_outside_the_sync_key_gets_no_votes_for_its_timeline(
 fn in_maintenance_mode_a_hung_primary_that_has_missed_a_failover_does_not_take_the_lock() {
     play(&Scenario::random(52209, Mode::Quorum, Duration::from_secs(300)));
 }
+
+/// The leader fails while `a` is being rewound to it and `c` prepares its own rewind. `c` is then promoted.
+/// Must hold: SAF12
+#[test]
+fn a_crashed_standby_that_is_promoted_instead_of_rewound_has_only_the_primarys_wal() {
+    play(&Scenario::random(53126, Mode::Async, Duration::from_secs(300)));
+}
+
+/// The former leader returns with more WAL while the winner waits for a slow store.
+/// Must hold: SAF6
+#[test]
+fn the_winner_of_a_slow_election_polls_the_members_again() {
+    play(&Scenario::random(62312, Mode::Async, Duration::from_secs(300)));
+}
+
+/// The leader in the backup returns before any member has published that the store was restored.
+/// Must hold: X30, SAF7
+#[test]
+fn a_former_leader_that_starts_just_after_a_restore_is_not_elected() {
+    play(&Scenario::random(64160, Mode::On, Duration::from_secs(300)));
+}

@@ -1,5 +1,6 @@
 //! The return of a primary whose history went another way.
 
+use std::os::unix::fs::{MetadataExt, chown};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -139,5 +140,45 @@ async fn what_a_rewind_gives_up_is_told_and_kept_where_the_operator_wants_it(sto
     ensure!(given_up["reported_by"] == old.name.as_str() && given_up["facts"]["kept"] == copy.to_string_lossy().as_ref(), "{given_up:#}");
     let bytes: u64 = given_up["facts"]["bytes"].as_str().context("how much")?.parse()?;
     ensure!(bytes > 10_000, "{given_up:#}");
+    cluster.finish(UNREPLICATED).await
+}
+
+/// Embedded Raft would lose its majority with two nodes down.
+/// Must hold: SAF12
+#[tokio::test(flavor = "multi_thread")]
+async fn a_crashed_standby_is_rewound_without_writing_wal_of_its_own() -> Result<()> {
+    let cluster = Cluster::builder().store(StoreKind::Etcd).dynamic(&json!({"maximum_lag_on_failover": 1 << 30})).start().await?;
+    let old = cluster.leader().await?;
+    let (behind, ahead) = (cluster.another(old)?, cluster.others(old).last().context("a third node")?);
+    behind.stop().await?;
+    old.execute("CREATE TABLE only_here AS SELECT generate_series(1, 1000) AS i").await?;
+    old.execute("CHECKPOINT").await?;
+    let checkpoint = old.ask("SELECT checkpoint_lsn FROM pg_control_checkpoint()").await?;
+    poll::until("the standby's control file is past the divergence point", PATIENCE, async || {
+        ahead.execute("CHECKPOINT").await?;
+        ensure!(ahead.ask(&format!("SELECT checkpoint_lsn >= '{checkpoint}' FROM pg_control_checkpoint()")).await? == "t");
+        Ok(())
+    })
+    .await?;
+    ahead.kill().await?;
+    old.kill().await?;
+    behind.start()?;
+    cluster.eventually_leads(behind).await?;
+    cluster.eventually_writes().await?;
+    let born = ahead.data_born()?;
+    // An archive would provide this file. PostgreSQL refuses to start if it targets a timeline that has forked before its position.
+    let history = format!("pg_wal/{:08X}.history", behind.timeline().await?);
+    std::fs::write(ahead.data_dir.join(&history), std::fs::read(behind.data_dir.join(&history))?)?;
+    let owner = ahead.data_dir.metadata()?;
+    chown(ahead.data_dir.join(&history), Some(owner.uid()), Some(owner.gid()))?;
+
+    ahead.start()?;
+
+    cluster.eventually_returns(ahead).await?;
+    has_forgotten(ahead).await?;
+    ensure!(ahead.data_born()? == born, "{} was reinitialized instead of rewound", ahead.name);
+    ensure!(!ahead.read_log().contains("single user mode"), "single-user recovery has written a checkpoint to the primary's timeline");
+    old.start()?;
+    cluster.eventually_returns(old).await?;
     cluster.finish(UNREPLICATED).await
 }

@@ -140,7 +140,7 @@ fn settle_check(c: &mut Cycle<'_>) -> Outcome<Option<Verdict>> {
     };
     c.memory.uncompared &= verdict == Verdict::Inconclusive;
     // An election would take this node's timeline for the leader's, or for a later one.
-    c.context.is_stray |= matches!(verdict, Verdict::Need | Verdict::Rebuild) && facts.local_timeline >= facts.leader_timeline;
+    c.context.stray.lacks_commits |= matches!(verdict, Verdict::Need | Verdict::Rebuild) && facts.local_timeline >= facts.leader_timeline;
     match verdict {
         Verdict::Need => {
             c.memory.rewind = RewindState::Need;
@@ -224,7 +224,7 @@ pub(crate) fn rewind_or_reinitialize(c: &mut Cycle<'_>) -> Outcome<Option<String
     };
     if c.obs.rewind_policy.can_rewind {
         if !half_rewound && needs_single_user_recovery(c)? {
-            return Ok(Some(single_user_recovery(c)));
+            return Ok(recover_standby(c));
         }
         if !checkpointed && !source.remote {
             let line = format!("Waiting for checkpoint on {} before rewind", source.name);
@@ -254,6 +254,25 @@ pub(crate) fn rewind_or_reinitialize(c: &mut Cycle<'_>) -> Outcome<Option<String
 fn needs_single_user_recovery(c: &mut Cycle<'_>) -> Outcome<bool> {
     let is_down = !c.obs.server.postmaster.is_running() && c.memory.crash_recovery_started.is_none();
     Ok(is_down && c.obs.rewind_policy.can_rewind && cluster_state(c)?.as_deref() == Some("in archive recovery"))
+}
+
+/// Prepares a crashed standby for `pg_rewind`: it starts without an upstream, and the rewind shuts it down cleanly.
+///
+/// Single-user recovery is only for a server that does not start. It appends a checkpoint to the former primary's timeline, where other
+/// nodes have other records. If this node were promoted before its rewind, no timeline history would show that divergence.
+fn recover_standby(c: &mut Cycle<'_>) -> Option<String> {
+    // An operator may have stopped it.
+    if c.paused() {
+        return None;
+    }
+    if std::mem::replace(&mut c.context.started_for_rewind, true) {
+        return Some(single_user_recovery(c));
+    }
+    let mut plan = upstream::plan_nobody();
+    // With `latest`, PostgreSQL finds the leader's timeline in the archive and refuses to start.
+    plan.overrides.push(("recovery_target_timeline".to_owned(), "current".to_owned()));
+    let line = c.start(Task::Follow { name: "starting without an upstream before the rewind", plan });
+    Some(c.noted(Rule::StartStandby, line))
 }
 
 /// Keeps diverged data if the leader may be the product of a store rollback. The server then runs as a standby without an upstream,

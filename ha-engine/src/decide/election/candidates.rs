@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use dcs_core::model::{ClusterView, FailoverRequest, Lsn, Member, MemberName, Role, ServerState, Tags, Timeline};
 
 use super::ballot::{self, Ballot, Said};
-use super::eligibility::{is_in_first_ttl, lags, site_ranks, stay_out};
-use super::history;
+use super::eligibility::{is_in_first_ttl, lags, site_ranks, stay_out, will_report_position};
 use super::position::{Lineage, Position};
+use super::{history, rollback, stray};
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::failsafe;
 use crate::decide::journal::{Candidate, Record, Rule};
@@ -133,7 +133,7 @@ pub(crate) fn is_healthiest(c: &mut Cycle<'_>, comparison: &Comparison<'_>) -> O
 
     // A manual promotion may have begun that timeline, which would outrank the voters' later commits. A voter can win instead.
     let is_outsider = comparison.electorate.is_some_and(|electorate| !electorate.includes(c.me()));
-    if is_outsider && timeline.is_some_and(|timeline| history::is_unpublished(c, timeline)) {
+    if is_outsider && timeline.is_some_and(|timeline| timeline > history::published(c)) {
         return stay_out(c, Rule::RaceNotSynchronous, "the /sync key does not list it, and /history does not show its timeline");
     }
 
@@ -160,8 +160,21 @@ pub(crate) fn is_healthiest(c: &mut Cycle<'_>, comparison: &Comparison<'_>) -> O
             PeerAnswer::Status(status) if is_ours(c, status) => Some((name, status)),
             PeerAnswer::Status(_) | PeerAnswer::Unreachable => None,
         })
+        .filter(|(_, status)| timeline.is_none_or(|own| !stray::is_disregarded(c, status, own)))
         .collect();
     let counts = |name: &MemberName| counted.iter().find(|member| member.name == *name).copied();
+    if let Some((name, _)) = usable.iter().find(|(name, status)| counts(name).is_some() && will_report_position(c, status)) {
+        return stay_out(
+            c,
+            Rule::RaceBackoff,
+            &format!("synchronous mode was turned off, and {name} does not report its WAL position yet"),
+        );
+    }
+    if let Some(own) = timeline.filter(|_| comparison.electorate.is_some())
+        && let Some((name, _)) = usable.iter().find(|(name, status)| counts(name).is_none() && rollback::may_report_soon(c, status, own))
+    {
+        return stay_out(c, Rule::RaceOldTimeline, &format!("{name} is on a newer timeline that /history does not show"));
+    }
     let on_timelines: Vec<Timeline> =
         usable.iter().filter(|(name, _)| counts(name).is_some()).filter_map(|(_, status)| status.timeline).collect();
     let (lineage, mine) = lineage(c, &on_timelines, timeline, lsn)?;
@@ -339,6 +352,8 @@ fn seen(
         "is a primary and still alive"
     } else if comparison.except.as_ref() == Some(name) {
         "was asked to step down"
+    } else if stray::is_disregarded(c, status, mine.timeline) {
+        "is on a timeline that the cluster has not adopted, and cannot win"
     } else if member.is_none() {
         "is not allowed to promote"
     } else if let Some(limitation) = member.and_then(|member| limitation(status, &member.record.tags, lineage)) {

@@ -3,12 +3,10 @@
 use dcs_core::model::{History, HistoryLine, MemberName, Role, Timeline};
 use serde_json::{Value, json};
 
-use super::rollback;
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::journal::{Record, Rule};
 use crate::decide::peers::{is_ours, target};
 use crate::decide::state::action::{Answer, Ask, Effect};
-use crate::decide::state::memory::RewindState;
 use crate::types::observation::{Monitor, PeerAnswer};
 
 /// A line of the history names the timeline that ended, and readers take the next number for the new one. After skipped numbers the
@@ -190,44 +188,9 @@ pub(crate) fn unpublished_timeline(c: &Cycle<'_>, elected: &MemberName) -> Outco
     Ok(answered.or(Some(next(published))))
 }
 
-/// Whether `/history` ends before `timeline`.
-pub(crate) fn is_unpublished(c: &Cycle<'_>, timeline: Timeline) -> bool {
-    timeline > c.view.history.as_ref().and_then(|history| history.lines.last()).map_or(Timeline(1), successor)
-}
-
-/// The timeline of another member that holds the lock as a primary.
-fn leaders_timeline(c: &Cycle<'_>) -> Option<Timeline> {
-    c.view.leader_member().filter(|leader| leader.name != *c.me() && leader.record.role() == Some(Role::Primary))?.record.timeline
-}
-
-/// A standby on timeline `own` lacks the commits of a leader on a lower one, even if this agent never saw it diverge.
-pub(crate) fn note_leader_on_older_timeline(c: &mut Cycle<'_>, own: Timeline) {
-    c.context.is_stray |= leaders_timeline(c).is_some_and(|leaders| leaders < own) && !rollback::is_suspected(c);
-}
-
-/// Tracks a timeline that this node began without becoming its published leader, usually by a manual promotion. If another node leads on
-/// the same or a lower timeline ID, this node looks as advanced but lacks that leader's commits, so it must neither win nor vote.
-pub(crate) fn note_stray_timeline(c: &mut Cycle<'_>) {
-    let leaders = leaders_timeline(c);
-    let published = c.view.history.as_ref().and_then(History::cluster_timeline).unwrap_or(Timeline(1));
-    let has_other_leader = c.view.sync.record.leader.as_ref().is_some_and(|leader| !leader.same_as_standby(c.me().as_str()));
-    let has_rejoined =
-        c.memory.rewind == RewindState::Success || matches!(&c.obs.server.monitor, Monitor::Standby(own) if own.is_streaming());
-    let unelected = match &c.obs.server.monitor {
-        Monitor::Primary(own) if has_other_leader && own.timeline > published => Some(own.timeline),
-        _ => c.context.unelected_timeline.filter(|_| !has_rejoined),
-    };
-    // A lock holder may commit before it publishes its timeline.
-    let may_be_promoted = !c.view.is_unlocked() && !c.paused();
-    let is_bypassed = unelected.is_some_and(|own| published == own || leaders.map_or(may_be_promoted, |leaders| leaders <= own));
-    let is_stray = match (&c.obs.server.monitor, leaders) {
-        (Monitor::Primary(own), Some(leaders)) if c.paused() => leaders < own.timeline,
-        _ => c.context.is_stray && !has_rejoined,
-    };
-    // After a rollback the lock may name a leader of the past.
-    let applies = !c.lock_is_mine() && !rollback::is_suspected(c);
-    c.context.unelected_timeline = unelected.filter(|_| applies);
-    c.context.is_stray = (is_stray || is_bypassed) && applies;
+/// The last timeline that `/history` shows.
+pub(crate) fn published(c: &Cycle<'_>) -> Timeline {
+    c.view.history.as_ref().and_then(|history| history.lines.last()).map_or(Timeline(1), successor)
 }
 
 /// Rule X28: the highest timeline number that another node has used, or may have used without publishing it.

@@ -8,3 +8,4 @@ pub(super) mod history;
 pub(super) mod position;
 pub(super) mod race;
 pub(crate) mod rollback;
+pub(super) mod stray;

@@ -145,7 +145,7 @@ fn wins_election(c: &mut Cycle<'_>, electorate: Option<&Electorate>, stepped_dow
         c.warn("Watchdog device is not usable");
         return Ok(false);
     }
-    if electorate.is_some() && c.context.is_stray {
+    if electorate.is_some() && c.context.stray.lacks_commits {
         return stay_out(c, Rule::RaceOldTimeline, STRAY);
     }
     if c.cfg.failsafe_mode && failsafe::keeps_out(&c.view, c.me()) {
@@ -308,7 +308,7 @@ fn keeps_synchronous_commits(c: &mut Cycle<'_>, request: &FailoverRequest) -> Ou
     if !electorate.lets_race(c.me()) {
         return not_listed(c);
     }
-    if c.context.is_stray {
+    if c.context.stray.lacks_commits {
         return stay_out(c, Rule::RaceOldTimeline, STRAY);
     }
     if electorate.includes(c.me()) && electorate.quorum() == 0 {

@@ -8,10 +8,10 @@
 //! - in the synchronous modes, an election needs an answer from every member that is known or named in `/sync`;
 //! - no node is rewound or reinitialized automatically.
 
-use dcs_core::model::{ClusterView, Member, MemberName, Timeline};
+use dcs_core::model::{ClusterView, MemberName, Timeline};
 use serde_json::Value;
 
-use super::eligibility;
+use super::{eligibility, history};
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::journal::{Record, Rule};
 use crate::decide::limits::PREPARE_AGAIN;
@@ -36,10 +36,21 @@ pub(crate) fn may_reclaim(own: Option<Timeline>, view: &ClusterView, holder: &[(
     cluster_timeline(view).is_none_or(|stored| stored <= own) && !holder.iter().any(has_succeeded)
 }
 
-/// Whether this node or any member has seen a rollback that no leader has resolved.
+/// Whether this node or any member has seen a rollback that no leader has resolved. A member's answer shows that before its key does.
 pub(crate) fn is_suspected(c: &Cycle<'_>) -> bool {
-    let announces = |member: &Member| member.name != *c.me() && member.record.tags.0.get(TAG) == Some(&Value::Bool(true));
-    c.cfg.standby_cluster.is_none() && (c.context.rollback.is_open() || c.view.members.iter().any(announces))
+    let published = c.view.members.iter().filter(|member| member.name != *c.me()).map(|member| &member.record.tags);
+    let answered = c.answers.polled().filter_map(|(_, answer)| match answer {
+        PeerAnswer::Status(status) if is_ours(c, status) => Some(&status.tags),
+        _ => None,
+    });
+    let is_announced = published.chain(answered).any(|tags| tags.0.get(TAG) == Some(&Value::Bool(true)));
+    c.cfg.standby_cluster.is_none() && (c.context.rollback.is_open() || is_announced)
+}
+
+/// Whether a standby that an election on timeline `own` does not count may be about to report a rollback: it is on a newer timeline that
+/// `/history` lacks. A manual promotion looks the same, so it gets only one `ttl` to read the store.
+pub(super) fn may_report_soon(c: &Cycle<'_>, status: &PeerStatus, own: Timeline) -> bool {
+    status.in_recovery && status.timeline > Some(own.max(history::published(c))) && eligibility::is_in_first_ttl(c)
 }
 
 /// Whether the leader from before a rollback may still accept writes.
@@ -225,12 +236,18 @@ pub(crate) fn witness_as_follower(c: &mut Cycle<'_>) -> Outcome<()> {
 mod tests {
     use super::*;
     use crate::decide::state::rollback::{Marker, Witness};
+    use crate::decide::state::stray::Stray;
 
     #[test]
     fn a_store_marker_is_read_back_and_a_damaged_one_is_refused() {
         let witness = Witness { timeline: Some(Timeline(7)), rolled_back: true };
-        let marker =
-            Marker { witness, writer: "http://a/patroni".to_owned(), members: [("b".to_owned(), "http://b/patroni".to_owned())].into() };
+        let stray = Stray { lacks_commits: true, unelected_timeline: Some(Timeline(8)) };
+        let marker = Marker {
+            witness,
+            writer: "http://a/patroni".to_owned(),
+            members: [("b".to_owned(), "http://b/patroni".to_owned())].into(),
+            stray,
+        };
         for (text, expected) in [
             (marker.to_text(), Some(marker.clone())),
             (Marker::default().to_text(), Some(Marker::default())),

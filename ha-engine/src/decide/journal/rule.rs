@@ -76,7 +76,7 @@ rules! {
     RaceWon = "race.won", "U5", Changed;
     /// Another node took the free lock first.
     RaceLost = "race.lost", "U4", Refused;
-    /// The node skips the election: after a failed pre_promote script or promotion, while unhealthy, until members register or /initialize exists, or for primary_race_backoff.
+    /// The node skips the election: after a failed pre_promote script or promotion, while unhealthy, until members register and report their positions or /initialize exists, or for primary_race_backoff.
     RaceBackoff = "race.backoff", "Q1", Refused;
     /// PostgreSQL is still starting.
     RaceStarting = "race.starting", "Q3", Refused;

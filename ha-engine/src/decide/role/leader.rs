@@ -77,7 +77,9 @@ pub(crate) fn keep(c: &mut Cycle<'_>) -> Outcome {
         if !standby_cluster && let Some(line) = rollback::check_inherited_lock(c)? {
             return Ok(line);
         }
-        slots::publish_status(c);
+        if !sync::is_unannounced(c) {
+            slots::publish_status(c);
+        }
         if let Some(line) = requests::process(c)? {
             return Ok(line);
         }
@@ -137,8 +139,10 @@ pub(crate) fn enforce_primary(c: &mut Cycle<'_>, as_primary: &str, promoting: &s
         c.memory.sync.appointed = false;
         c.context.crashed_promotions = 0;
         sync::maintain(c)?;
-        history::maintain(c)?;
-        rollback::witness_as_leader(c);
+        if !sync::is_unannounced(c) {
+            history::maintain(c)?;
+            rollback::witness_as_leader(c);
+        }
         return Ok(as_primary.to_owned());
     }
     if matches!(c.role(), Role::Primary | Role::Promoted) {

@@ -12,6 +12,7 @@ use crate::decide::journal::{Record, Rule};
 use crate::decide::limits::RACE_AGAIN;
 use crate::decide::state::action::{Ask, DemoteKind, Effect, Reload};
 use crate::decide::state::rollback::cluster_timeline;
+use crate::decide::state::stray::Stray;
 use crate::settings::SyncMode;
 use crate::types::observation::Monitor;
 
@@ -135,6 +136,8 @@ fn acquired(c: &mut Cycle<'_>, appointed: bool) -> Outcome {
             return Ok("demoting self because i am not the healthiest node".to_owned());
         }
     }
+    // `/sync` is about to name this node, which must then remain eligible.
+    c.context.stray = Stray::default();
     let line = leader::enforce_primary(c, "acquired session lock as a leader", "promoted self to leader by acquiring session lock")?;
     if c.is_primary() && c.cfg.synchronous_mode != SyncMode::Off {
         // `/sync` may describe another primary until this leader has sampled its standbys.

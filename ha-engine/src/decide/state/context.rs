@@ -10,6 +10,7 @@ use super::fitness::Fitness;
 use super::rollback::Rollback;
 use super::shared_timeline::SharedTimeline;
 use super::sites::SiteState;
+use super::stray::Stray;
 use super::walsenders::{Receivers, Stalls};
 
 /// Like the memory, a decision receives the current one and returns the next.
@@ -17,18 +18,16 @@ use super::walsenders::{Receivers, Stalls};
 pub(crate) struct Context {
     /// Whether this process won the lock that names this node, or has checked the members since it found that lock.
     pub(crate) owns_lock: bool,
-    /// Since when the lock has been free.
+    /// Since when the lock has been free. The end of maintenance mode restarts it.
     pub(crate) unlocked_since: Option<Moment>,
     /// How many promotions in a row PostgreSQL has not survived.
     pub(crate) crashed_promotions: u32,
-    /// Whether the promotion task has finished a slow `pre_promote`, and waits for the end of this cycle.
+    /// Whether the promotion task is late after a slow election or `pre_promote`, and waits for the end of this cycle.
     pub(crate) promotion_waits: bool,
+    /// Whether this crashed standby was started to prepare its rewind, and has not accepted connections since.
+    pub(crate) started_for_rewind: bool,
     /// When the store first answered this agent.
     pub(crate) store_reached_at: Option<Moment>,
-    /// Whether this node's timeline lacks a leader's commits although its ID is not lower. It holds until the node leads or rejoins.
-    pub(crate) is_stray: bool,
-    /// A timeline beyond `/history` on which this node was a primary while `/sync` named another leader.
-    pub(crate) unelected_timeline: Option<Timeline>,
     /// The last node seen to hold the lock as a standby, and the timeline that its promotion would begin.
     pub(crate) pending_promotion: Option<(MemberName, Timeline)>,
     /// When each standby was last seen in maintenance mode, if it has not been heard of since.
@@ -53,6 +52,7 @@ pub(crate) struct Context {
     pub(crate) failsafe: Usage,
     pub(crate) sites: SiteState,
     pub(crate) shared_timeline: SharedTimeline,
+    pub(crate) stray: Stray,
     pub(crate) rollback: Rollback,
     pub(crate) receivers: Receivers,
     pub(crate) stalls: Stalls,
@@ -64,8 +64,9 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    /// For callers that keep no context: the lock and timeline numbers are taken at face value.
+    /// For callers that keep no context: the lock and timeline numbers are taken at face value. A failed start would not be
+    /// remembered, so a crashed standby gets single-user recovery at once.
     pub(crate) fn trusting() -> Self {
-        Self { owns_lock: true, shared_timeline: SharedTimeline::assumed(), ..Self::default() }
+        Self { owns_lock: true, started_for_rewind: true, shared_timeline: SharedTimeline::assumed(), ..Self::default() }
     }
 }

@@ -6,6 +6,7 @@ use dcs_core::Moment;
 use dcs_core::model::{ClusterView, Member, MemberName, Revision, Timeline};
 use serde_json::{Value, json};
 
+use super::stray::Stray;
 use crate::settings::GlobalConfig;
 use crate::types::server::DivergenceFacts;
 
@@ -29,15 +30,22 @@ pub(crate) struct Marker {
     pub(crate) writer: String,
     /// The other members' API URLs. Older markers have none.
     pub(crate) members: BTreeMap<String, String>,
+    /// Like `members`, it applies only to the writer.
+    pub(crate) stray: Stray,
 }
 
 impl Marker {
     pub(crate) fn to_text(&self) -> String {
         let Witness { timeline, rolled_back } = self.witness;
-        format!(
-            "{}\n",
-            json!({"timeline": timeline.map_or(1, |timeline| timeline.0), "rolled_back": rolled_back, "writer": self.writer, "members": self.members})
-        )
+        let timeline = timeline.map_or(1, |timeline| timeline.0);
+        let mut value = json!({"timeline": timeline, "rolled_back": rolled_back, "writer": self.writer, "members": self.members});
+        if self.stray.lacks_commits {
+            value["stray"] = true.into();
+        }
+        if let Some(unelected) = self.stray.unelected_timeline {
+            value["unelected_timeline"] = unelected.0.into();
+        }
+        format!("{value}\n")
     }
 
     pub(crate) fn parse(text: &str) -> Option<Self> {
@@ -46,7 +54,9 @@ impl Marker {
         let witness = Witness { timeline: after_first(Timeline(timeline)), rolled_back: value.get("rolled_back")?.as_bool()? };
         let members =
             value["members"].as_object().into_iter().flatten().filter_map(|(name, url)| Some((name.clone(), url.as_str()?.to_owned())));
-        Some(Self { witness, writer: value["writer"].as_str().unwrap_or_default().to_owned(), members: members.collect() })
+        let unelected_timeline = value["unelected_timeline"].as_u64().and_then(|id| u32::try_from(id).ok()).map(Timeline);
+        let stray = Stray { lacks_commits: value["stray"] == true, unelected_timeline };
+        Some(Self { witness, writer: value["writer"].as_str().unwrap_or_default().to_owned(), members: members.collect(), stray })
     }
 }
 

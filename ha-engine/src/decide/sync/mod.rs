@@ -234,10 +234,12 @@ pub(super) fn maintain(c: &mut Cycle<'_>) -> Outcome<()> {
     Ok(())
 }
 
-/// Whether `/sync` still lets other nodes win, because this primary was promoted manually.
-fn is_unannounced(c: &Cycle<'_>) -> bool {
+/// Whether `/sync` still lets other nodes win, because this primary was promoted manually. Until that ends, it must not publish its
+/// timeline or position: if it failed then, `/sync` would exclude it from the election, and `maximum_lag_on_failover` all other nodes.
+pub(super) fn is_unannounced(c: &Cycle<'_>) -> bool {
     let names_another = c.view.sync.record.leader.as_ref().is_some_and(|leader| !leader.same_as_standby(c.me().as_str()));
-    c.context.was_paused_standby || (names_another && !c.memory.sync.confirmed && !c.context.rollback.sync_is_stale)
+    let is_unelected = names_another && !c.memory.sync.confirmed && !c.context.rollback.sync_is_stale;
+    c.is_primary() && c.cfg.synchronous_mode != SyncMode::Off && (c.context.was_paused_standby || is_unelected)
 }
 
 /// Makes commits wait until a later step, which follows a successful write of `/sync`, sets the real standbys.
@@ -254,9 +256,7 @@ fn hold_commits(c: &mut Cycle<'_>) -> Outcome<Option<SyncSample>> {
 ///
 /// After a store rollback or a manual promotion the listed standbys may lack commits, so the key is written without them.
 fn confirm_key(c: &mut Cycle<'_>, pass: &mut Pass) -> Outcome<bool> {
-    // A quorum pass would release the held commits before it replaces the leader in `/sync`.
-    let must_replace_leader = c.cfg.synchronous_mode == SyncMode::Quorum && is_unannounced(c);
-    if c.context.rollback.sync_is_stale || c.context.was_paused_standby || must_replace_leader {
+    if c.context.rollback.sync_is_stale || is_unannounced(c) {
         (pass.record, c.memory.sync.confirmed) = (record_of(c.me(), 0, &Names::default()), false);
     }
     if c.memory.sync.confirmed || pass.record.leader.is_none() {

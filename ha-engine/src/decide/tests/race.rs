@@ -571,3 +571,20 @@ fn in_pause_a_primary_stands_back_for_a_successor_that_only_a_member_key_tells_o
     };
     assert_eq!([Timeline(1), Timeline(7)].map(takes_the_lock), [true, false]);
 }
+
+/// Must hold: LIV6
+#[test]
+fn no_node_defers_to_a_stray_timeline_that_exceeds_the_lag_limit() {
+    let wins = |position, is_stray: bool, free_for, history: &[(u32, u64)]| {
+        let PeerAnswer::Status(mut status) = standby_answer(position) else { unreachable!() };
+        status.timeline = Some(Timeline(2));
+        status.tags.0.extend(is_stray.then(|| ("stray_timeline".to_owned(), json!(true))));
+        let mut situation = Situation::replica().history(history).peer("b", PeerAnswer::Status(status));
+        (situation.view.status.last_lsn, situation.cfg.maximum_lag_on_failover) = (Lsn(1000), 100);
+        situation.context.unlocked_since = Some(situation.now.saturating_sub(std::time::Duration::from_secs(free_for)));
+        situation.decide();
+        situation.asked.contains(&Ask::AcquireLock)
+    };
+    assert_eq!([wins(899, true, 0, &[]), wins(899, false, 30, &[])], [true; 2]);
+    assert_eq!([wins(900, true, 30, &[]), wins(899, false, 29, &[]), wins(899, true, 30, &[(1, 800)])], [false; 3]);
+}

@@ -570,9 +570,14 @@ fn a_standby_that_is_starting_goes_on_as_usual() {
     assert_eq!(situation.line(), "no action. I am (a), a secondary, and following a leader (b)");
 }
 
+/// Must hold: SAF12
 #[test]
-fn a_standby_stopped_in_the_middle_of_recovery_recovers_before_it_is_rewound() {
+fn a_crashed_standby_gets_single_user_recovery_only_if_it_does_not_start() {
     let mut situation = Situation::stopped(Role::Replica).led_by("b").control_state("in archive recovery");
     (situation.memory.rewind, situation.divergence) = (RewindState::Need, super::replica::diverged());
+    situation.context = Default::default();
+    let (decision, context) = situation.decide_with_context();
+    assert!(matches!(&decision.task, Some(Task::Follow { plan, .. }) if plan.upstream.is_none()), "{:?}", decision.task);
+    (situation.memory, situation.context) = (decision.memory, context);
     assert_eq!(situation.decide().task, Some(Task::CrashRecovery));
 }

@@ -1,6 +1,7 @@
 //! Synchronous modes within a decision: the passes of the primary.
 
 mod elections;
+mod manual_promotions;
 
 use SyncWord::{Async, Sync};
 use dcs_core::model::{Lsn, MemberName, Revision, Role, ServerState, SyncRecord, SyncState};
@@ -362,11 +363,11 @@ fn a_manually_promoted_leader_holds_commits_until_the_key_names_it() {
     let mut refused = promoted();
     refused.written = false;
     refused.decide();
-    assert_eq!(changes(&refused), [&hold, "b/0/c"]);
+    assert_eq!(changes(&refused), [&hold, "a/0/"]);
 
     let mut written = promoted();
     written.decide();
-    assert_eq!(changes(&written), [&hold, "b/0/c", "a/0/", "''"]);
+    assert_eq!(changes(&written), [&hold, "a/0/", "''"]);
 
     let mut former_leader = key(leader(json!(true), "", &[]), "a", 0, &["c"]);
     former_leader.context.was_paused_standby = Situation::replica().paused().decide_with_context().1.was_paused_standby;

@@ -27,6 +27,9 @@ const WAIT_FOR_SETTINGS: Duration = Duration::from_secs(60);
 /// After a `pre_promote` that takes longer, an asynchronous cluster polls its members again.
 const SLOW_PRE_PROMOTE: Duration = Duration::from_secs(1);
 
+/// The same for the cycle that won the election, which a slow store can prolong. It allows for a poll that times out.
+const SLOW_ELECTION: Duration = Duration::from_secs(4);
+
 impl Tools {
     pub(super) async fn run(&self, task: Task) -> TaskResult {
         match task {
@@ -225,7 +228,8 @@ impl Tools {
     async fn promote(&self, taken: Option<Timeline>) -> PromoteOutcome {
         let began = self.clock.now();
         let mut ready = self.postgres.run_pre_promote(&self.cancel).await;
-        if ready && self.settings.global.synchronous_mode == SyncMode::Off && self.clock.now() > began + SLOW_PRE_PROMOTE {
+        let is_late = self.clock.now() > (began + SLOW_PRE_PROMOTE).min(self.cycle_started + SLOW_ELECTION);
+        if ready && self.settings.global.synchronous_mode == SyncMode::Off && is_late {
             ready = self.is_election_confirmed().await;
         }
         let ready = ready && !self.cancel.is_cancelled();

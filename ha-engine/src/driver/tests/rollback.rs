@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use dcs_core::Deadline;
 use dcs_core::fault::Connection;
 use dcs_core::memory::Backup;
-use dcs_core::model::{HistoryLine, Lsn, Timeline};
+use dcs_core::model::{FailoverRequest, HistoryLine, Lsn, Timeline};
 use serde_json::json;
 
 use super::stops::{ask_for_switchover, owner};
@@ -165,4 +166,30 @@ async fn a_node_is_not_rewound_to_a_leader_that_a_restored_store_has_elected() {
     cluster
         .until(SECOND * 30, "the operator's decision is carried out", || cluster.world.server("c").following.as_deref() == Some("a"))
         .await;
+}
+
+/// Must hold: SAF9
+#[tokio::test(start_paused = true)]
+async fn a_manually_promoted_voter_stays_out_after_a_restart_of_its_agent() {
+    let (cluster, [a, b, c]) = cluster_in(json!("quorum")).await;
+    let votes = |node: &Node| node.handle.snapshot().sync_applies;
+    cluster.until(SECOND * 30, "b votes", || votes(&b)).await;
+    cluster.world.change("b", |server| (server.primary, server.timeline, server.disconnected) = (true, 2, true));
+    cluster.until(SECOND * 30, "b is demoted", || cluster.world.writable() == ["a"] && !votes(&b)).await;
+    tokio::time::sleep(SECOND).await;
+    [&a, &b, &c].into_iter().for_each(|node| power_off(&cluster, node));
+    tokio::time::sleep(SECOND * 31).await;
+    assert_eq!(owner(&c).await, None);
+
+    let b = cluster.node("b").await;
+    cluster.until(SECOND * 60, "b stays out", || has_noted(&b, Rule::RaceOldTimeline, "lacks the leader's later commits")).await;
+    assert!(!votes(&b));
+    assert_eq!(b.handle.snapshot().tags.0.get("stray_timeline"), Some(&json!(true)));
+
+    cluster.world.change("b", |server| server.promotion_takes = SECOND * 5);
+    let request = FailoverRequest { candidate: Some("b".into()), ..FailoverRequest::default() };
+    b.handle.dcs().set_failover(&request, None, Deadline::after(SECOND)).await.expect("written");
+    cluster.until(SECOND * 30, "a manual failover promotes b", || b.handle.snapshot().task.as_deref() == Some("promote")).await;
+    let marker = cluster.world.server("b").store_marker.expect("saved");
+    assert!(!marker.contains("stray"), "a crash in the promotion would exclude the leader in /sync: {marker}");
 }

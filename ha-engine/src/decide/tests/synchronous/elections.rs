@@ -506,3 +506,41 @@ fn a_manually_promoted_node_stays_out_once_another_node_has_held_the_lock() {
         assert_eq!(standby.asked.contains(&Ask::AcquireLock), !is_bypassed);
     }
 }
+
+/// Must hold: X31, SAF17
+#[test]
+fn time_in_maintenance_mode_does_not_count_against_a_switchover() {
+    let mut candidate = key(in_mode(Situation::replica(), json!("quorum"), false), "b", 1, &["a", "c"]).requested(Some("b"), Some("a"));
+    (candidate.context.unlocked_since, candidate.memory.was_paused) = (Some(dcs_core::Moment::ZERO), true);
+    assert_eq!(candidate.line(), NOT_HEALTHIEST);
+    assert!(!candidate.asked.iter().any(|ask| matches!(ask, Ask::WriteFailover(..))));
+}
+
+/// Must hold: SAF6
+#[test]
+fn after_synchronous_mode_is_turned_off_an_election_waits_one_cycle_for_a_withheld_position() {
+    let line = |free_for| {
+        let mut situation = key(Situation::replica(), "b", 0, &["c"]).peer("c", standby_answer(0));
+        situation.context.unlocked_since = Some(situation.now.saturating_sub(std::time::Duration::from_secs(free_for)));
+        situation.line()
+    };
+    assert_eq!([19, 20].map(line), [NOT_HEALTHIEST, PROMOTED]);
+}
+
+/// The store was restored while `a` was down. `c` has followed a later leader, and has not updated its member key yet.
+/// Must hold: X30, SAF7
+#[test]
+fn an_answer_from_outside_a_restored_sync_key_stops_the_election() {
+    let wins = |timeline, has_noticed: bool, free_for| {
+        let PeerAnswer::Status(mut status) = standby_answer(2000) else { unreachable!() };
+        status.timeline = Some(Timeline(timeline));
+        status.tags.0.extend(has_noticed.then(|| ("store_rollback".to_owned(), json!(true))));
+        let former = key(in_mode(Situation::replica(), json!(true), false), "a", 0, &["b"]);
+        let mut former = former.peer("c", PeerAnswer::Status(status));
+        former.context.unlocked_since = Some(former.now.saturating_sub(std::time::Duration::from_secs(free_for)));
+        former.decide();
+        former.asked.contains(&Ask::AcquireLock)
+    };
+    assert_eq!([wins(1, true, 30), wins(2, true, 30), wins(2, false, 29)], [false; 3]);
+    assert_eq!([wins(1, false, 0), wins(2, false, 30)], [true; 2]);
+}

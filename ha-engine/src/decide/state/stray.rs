@@ -1,0 +1,15 @@
+//! What a node knows about a timeline of its own that the cluster has not adopted.
+
+use dcs_core::model::Timeline;
+
+/// The tag in `GET /patroni` by which a node reports that it is on a stray timeline.
+pub(crate) const TAG: &str = "stray_timeline";
+
+/// It holds until the node leads or rejoins. The store marker keeps it for the next agent.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Stray {
+    /// Whether this node's timeline lacks a leader's commits although its ID is not lower.
+    pub(crate) lacks_commits: bool,
+    /// A timeline beyond `/history` on which this node was a primary while `/sync` named another leader.
+    pub(crate) unelected_timeline: Option<Timeline>,
+}

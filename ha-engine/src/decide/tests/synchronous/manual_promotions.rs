@@ -1,0 +1,51 @@
+//! Timelines that an operator has begun with a manual promotion.
+
+use dcs_core::model::{HistoryLine, Lsn, Timeline};
+use serde_json::json;
+
+use super::{in_mode, key, leader};
+use crate::decide::state::action::{Answer, Ask, Effect};
+use crate::decide::tests::{Situation, standby_answer};
+use crate::types::observation::{Monitor, PeerAnswer, PrimaryMonitor};
+
+/// `a` is a primary on timeline 2, and `/sync` still names `b` as the leader.
+fn promoted(situation: Situation) -> Situation {
+    let mut situation = key(situation, "b", 0, &["c"]).paused();
+    situation.obs.server.monitor = Monitor::Primary(PrimaryMonitor { timeline: Timeline(2), lsn: Lsn(1000) });
+    let line = HistoryLine { timeline: 1, lsn: Lsn(900), reason: String::new(), timestamp: None, new_leader: None };
+    situation.files.push((Ask::HistoryFile(Timeline(2)), Answer::HistoryFile(Some((vec![line], "now".to_owned())))));
+    situation
+}
+
+/// Otherwise `/sync` would exclude this node, and `maximum_lag_on_failover` all others.
+/// Must hold: LIV6
+#[test]
+fn the_timeline_and_position_are_published_only_after_the_sync_key() {
+    for mode in [json!(true), json!("quorum")] {
+        let published = |written| {
+            let mut situation = promoted(leader(mode.clone(), "", &[]));
+            situation.written = written;
+            (situation.memory, situation.context) = {
+                let (decision, context) = situation.decide_with_context();
+                (decision.memory, context)
+            };
+            situation.decide().effects.iter().filter(|effect| matches!(effect, Effect::WriteHistory(_) | Effect::WriteStatus(_))).count()
+        };
+        assert_eq!([false, true].map(published), [0, 2], "{mode}");
+    }
+}
+
+/// Must hold: LIV6
+#[test]
+fn a_stray_timeline_does_not_make_the_former_leader_depend_on_votes() {
+    let wins = |is_stray: bool, history: &[(u32, u64)]| {
+        let PeerAnswer::Status(mut status) = standby_answer(0) else { unreachable!() };
+        status.timeline = Some(Timeline(2));
+        status.tags.0.extend(is_stray.then(|| ("stray_timeline".to_owned(), json!(true))));
+        let former = key(in_mode(Situation::replica(), json!("quorum"), false), "a", 1, &["b", "c"]);
+        let mut former = former.history(history).peer("b", PeerAnswer::Status(status));
+        former.decide();
+        former.asked.contains(&Ask::AcquireLock)
+    };
+    assert_eq!([wins(true, &[]), wins(false, &[]), wins(true, &[(1, 1000)])], [true, false, false]);
+}
