@@ -1,8 +1,8 @@
 //! What stops PostgreSQL when the agent cannot: the lease guard, and the watchdog.
 
-use std::fs::{File, OpenOptions};
+use std::fs::{File, OpenOptions, Permissions};
 use std::io::Read;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::time::Duration;
 
@@ -13,8 +13,9 @@ use nix::sys::stat::Mode;
 use nix::unistd::Pid;
 use serde_json::json;
 use tests::poll::{self, PATIENCE};
+use tests::sandbox::Sandbox;
 use tests::settings::Times;
-use tests::{Agent, Cluster, Loss, Node, StoreKind, agents, process, skip};
+use tests::{Agent, Cluster, Loss, Node, StoreKind, agents, postgres, process, skip};
 use tokio::time::Instant;
 
 use crate::pause::eventually_known;
@@ -188,7 +189,32 @@ async fn a_restarted_agent_recognizes_its_primary_after_a_step_of_the_wall_clock
 /// Must hold: X29
 #[tokio::test(flavor = "multi_thread")]
 async fn an_orphaned_backend_is_killed_by_the_agent_or_else_by_the_guard() -> Result<()> {
-    let cluster = Cluster::builder().members(2).store(StoreKind::Etcd).start().await?;
+    orphaned_backends_commit_nothing(Cluster::builder().members(2).store(StoreKind::Etcd).start().await?).await
+}
+
+/// The kernel hides the working directory and the mappings of a program that has file capabilities or, as here, is setgid.
+///
+/// Must hold: X29
+#[tokio::test(flavor = "multi_thread")]
+async fn an_orphaned_backend_is_killed_although_the_kernel_hides_its_directory() -> Result<()> {
+    if !nix::unistd::Uid::effective().is_root() {
+        skip::report("hidden processes, which only root can find");
+        return Ok(());
+    }
+    let sandbox = Sandbox::create()?;
+    let program = sandbox.make("hidden")?.join("postgres");
+    std::fs::copy(postgres::bin_dir()?.join("postgres"), &program)?;
+    const UNUSED_GROUP: u32 = 65533;
+    std::os::unix::fs::chown(&program, None, Some(UNUSED_GROUP))?;
+    std::fs::set_permissions(&program, Permissions::from_mode(0o2755))?;
+    let builder = Cluster::builder().members(2).store(StoreKind::Etcd).local(&json!({"postgresql": {"bin_name": {"postgres": program}}}));
+    let cluster = builder.start().await?;
+    let postmaster = cluster.leader().await?.postmaster().context("a postmaster")?;
+    ensure!(std::fs::symlink_metadata(format!("/proc/{postmaster}/cwd"))?.uid() == 0, "not hidden: is the file system mounted nosuid?");
+    orphaned_backends_commit_nothing(cluster).await
+}
+
+async fn orphaned_backends_commit_nothing(cluster: Cluster) -> Result<()> {
     for agent_dies in [false, true] {
         let leader = cluster.eventually_settled().await?;
         let committed = leader.busy_backend(cluster.times.ttl * 3).await?;

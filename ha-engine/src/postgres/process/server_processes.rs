@@ -18,10 +18,7 @@ use super::processes::{self, Stat};
 ///
 /// The kernel hides the working directory of a program with file capabilities. The owner and the program name decide then.
 pub(crate) fn wrote_pid_file(pid: i32, data_dir: &Path) -> bool {
-    match fs::metadata(format!("/proc/{pid}/cwd")) {
-        Err(error) if error.kind() == ErrorKind::PermissionDenied => has_owner_of(pid, data_dir) && is_named_postgres(pid),
-        _ => works_in(pid, data_dir) && is_server(pid),
-    }
+    if is_hidden(pid) { has_owner_of(pid, data_dir) && is_named_postgres(pid) } else { works_in(pid, data_dir) && is_server(pid) }
 }
 
 /// Whether `pid` is a PostgreSQL server process of any data directory. Reads only `/proc`, so a stalled disk cannot block it.
@@ -32,10 +29,36 @@ pub(crate) fn is_server(pid: i32) -> bool {
 /// The postmaster and all backends of `data_dir`, including those whose postmaster has died.
 pub(crate) fn of(data_dir: &Path) -> Vec<Stat> {
     processes::pids()
-        .filter(|pid| works_in(*pid, data_dir) && maps_shared_memory(*pid))
+        .filter(|pid| (works_in(*pid, data_dir) && maps_shared_memory(*pid)) || may_be_hidden_orphan(*pid, data_dir))
         .filter_map(Stat::of)
         .filter(|stat| !stat.ended)
         .collect()
+}
+
+/// Whether `pid` is a backend without a postmaster that may belong to `data_dir`. With file capabilities, only its owner and title are
+/// visible. It may then belong to another crashed server of that user, which cannot restart either until its orphans are gone.
+fn may_be_hidden_orphan(pid: i32, data_dir: &Path) -> bool {
+    is_hidden(pid)
+        && is_named_postgres(pid)
+        && processes::title(pid).is_some_and(|title| title.starts_with("postgres: "))
+        && Stat::of(pid).is_some_and(|stat| !is_named_postgres(stat.parent))
+        && has_owner_of(pid, data_dir)
+        && is_segment_attached(data_dir)
+}
+
+/// Whether any process maps the shared memory segment that the seventh line of the pid file names.
+fn is_segment_attached(data_dir: &Path) -> bool {
+    let pid_file = fs::read_to_string(data_dir.join("postmaster.pid")).unwrap_or_default();
+    let Some(id) = pid_file.lines().nth(6).and_then(|line| line.split_whitespace().nth(1)) else { return false };
+    let Ok(segments) = fs::read_to_string("/proc/sysvipc/shm") else { return true };
+    segments.lines().any(|line| {
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        matches!(fields[..], [_key, shmid, _perms, _size, _cpid, _lpid, nattch, ..] if shmid == id && nattch != "0")
+    })
+}
+
+fn is_hidden(pid: i32) -> bool {
+    fs::read_link(format!("/proc/{pid}/cwd")).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
 }
 
 /// Sends `SIGKILL` to each process that is still alive.
