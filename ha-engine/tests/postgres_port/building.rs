@@ -208,6 +208,28 @@ async fn copies_by_the_operators_method(lab: Lab) {
     assert!(node.data_dir().is_dir(), "nothing was touched");
 }
 
+async fn data_that_no_method_replaces(lab: Lab) {
+    let primary = lab.primary("pg1").await;
+    primary.postgres.stop(stop_request(StopMode::Fast), None).await;
+    let mut node = lab.node("pg2");
+    let methods = source(&primary, vec![ReplicaMethod::BaseBackup(json!([])), method("script", "exit 1")]);
+
+    // A volume with another cluster is mounted during the base backup.
+    let program = lab.path().join("pg_basebackup");
+    std::fs::write(&program, format!("#!/bin/sh\ncp -a {} {}\nexit 1\n", primary.data_dir().display(), node.data_dir().display()))
+        .expect("a script");
+    std::fs::set_permissions(&program, std::os::unix::fs::PermissionsExt::from_mode(0o755)).expect("it is ours");
+    node.reconfigure(|settings| drop(settings.postgresql.bin_name.0.insert("pg_basebackup".to_owned(), program.display().to_string())))
+        .await;
+    let error = node.postgres.as_ref().clone_from(&methods, &Cancel::never()).await.expect_err("the base backup fails");
+    assert!(error.to_string().ends_with("was kept") && node.data_dir().join("global/pg_control").is_file(), "{error}");
+
+    // The source is down, so these data may be the only copy.
+    let error = node.postgres.as_ref().clone_from(&methods, &Cancel::never()).await.expect_err("there is no source");
+    assert!(error.to_string().ends_with("script: the source does not accept connections"), "{error}");
+    assert!(node.data_dir().join("global/pg_control").is_file());
+}
+
 /// Must hold: P10-3
 async fn base_backups_with_options(lab: Lab) {
     let primary = lab.primary("pg1").await;
@@ -296,6 +318,7 @@ crate::lab_tests! {
     a_failed_initdb_says_so => bootstraps_that_fail;
     a_cluster_can_be_made_by_the_operators_method => a_bootstrap_by_the_operators_method;
     a_copy_can_be_made_by_the_operators_method => copies_by_the_operators_method;
+    no_clone_method_deletes_what_may_be_the_only_copy => data_that_no_method_replaces;
     base_backups_take_options_and_leave_nothing_when_they_fail => base_backups_with_options;
     a_copy_that_was_never_started_is_restarted_as_a_standby => a_copy_that_was_never_started;
     hard_case_99_a_cancelled_copy_leaves_no_process => a_copy_is_cancelled;

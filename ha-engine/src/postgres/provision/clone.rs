@@ -35,7 +35,17 @@ const LOOK_FOR_LABEL: Duration = Duration::from_millis(100);
 /// the source's `checkpoint_timeout` says.
 const PATIENCE: Duration = Duration::from_secs(60 * 60);
 
+const BASE_BACKUP: &str = "basebackup";
+
 const NOT_EMPTIED: &str = "the data directory could not be emptied";
+
+/// Why a base backup has failed.
+enum Failure {
+    /// The next method may be tried.
+    Method(String),
+    /// The data directory holds a cluster that no method may replace.
+    OtherData,
+}
 
 /// What every method works with.
 struct Source {
@@ -75,9 +85,20 @@ impl LocalPostgres {
             }
             let (name, copied) = match method {
                 ReplicaMethod::BaseBackup(_) | ReplicaMethod::Custom { no_leader: false, .. } if source.node.is_none() => continue,
-                ReplicaMethod::BaseBackup(options) => {
-                    ("basebackup", self.base_backup(source.node.as_ref(), &prepared, options, cancel).await)
+                ReplicaMethod::BaseBackup(_) | ReplicaMethod::Custom { no_leader: false, .. }
+                    if !self.may_be_replaced(source.node.as_ref()).await =>
+                {
+                    let name = if let ReplicaMethod::Custom { name, .. } = method { name } else { BASE_BACKUP };
+                    (name, Err("the source does not accept connections".to_owned()))
                 }
+                ReplicaMethod::BaseBackup(options) => match self.base_backup(source.node.as_ref(), &prepared, options, cancel).await {
+                    Ok(()) => (BASE_BACKUP, Ok(())),
+                    Err(Failure::Method(cause)) => (BASE_BACKUP, Err(cause)),
+                    Err(Failure::OtherData) => {
+                        failures.push(format!("{BASE_BACKUP}: another cluster appeared in the data directory, and was kept"));
+                        break;
+                    }
+                },
                 ReplicaMethod::Custom { name, command, no_params, keep_data, parameters, .. } => {
                     let method = Custom { name, command, no_params: *no_params, keep_data: *keep_data, parameters };
                     (name.as_str(), self.custom_copy(&prepared, &method, cancel).await)
@@ -132,13 +153,10 @@ impl LocalPostgres {
         answers
     }
 
-    async fn base_backup(&self, node: Option<&Upstream>, source: &Source, options: &Value, cancel: &Cancel) -> Result<(), String> {
-        if !self.may_be_replaced(node).await {
-            return Err("the source does not accept connections".to_owned());
-        }
+    async fn base_backup(&self, node: Option<&Upstream>, source: &Source, options: &Value, cancel: &Cancel) -> Result<(), Failure> {
         let version = self.known_version().await.unwrap_or_default();
         let mut options = options::basebackup(options, version);
-        let targets = self.plan_volumes(node, &mut options.arguments).await?;
+        let targets = self.plan_volumes(node, &mut options.arguments).await.map_err(Failure::Method)?;
         for error in &options.errors {
             tracing::error!("{error}");
         }
@@ -158,14 +176,14 @@ impl LocalPostgres {
         program = source.handover.give_to(program);
         let mut cause = "cancelled".to_owned();
         if cancel.is_cancelled() {
-            return Err(cause);
+            return Err(Failure::Method(cause));
         }
         for attempt in 1..=ATTEMPTS {
             if attempt > 1 && self.has_other_data().await {
-                return Err("another cluster appeared in the data directory, and was kept".to_owned());
+                return Err(Failure::OtherData);
             }
             if !self.empty_data_directory().await {
-                return Err(NOT_EMPTIED.to_owned());
+                return Err(Failure::Method(NOT_EMPTIED.to_owned()));
             }
             let (path, expected) = (self.data_dir(), targets.clone());
             let claim = blocking(move || volumes::Claim::new(&path, &expected)).await;
@@ -204,11 +222,12 @@ impl LocalPostgres {
                 break;
             }
         }
-        // Half a copy must not be taken for a data directory.
-        if !self.has_other_data().await {
-            self.empty_data_directory().await;
+        if self.has_other_data().await {
+            return Err(Failure::OtherData);
         }
-        Err(cause)
+        // Half a copy must not be taken for a data directory.
+        self.empty_data_directory().await;
+        Err(Failure::Method(cause))
     }
 
     /// Whether a cluster has appeared that `pg_basebackup` did not write, for example because a volume was mounted meanwhile.
