@@ -50,6 +50,8 @@ pub(crate) struct Access {
 pub(crate) struct Srv {
     pub(crate) domain: String,
     pub(crate) suffix: Option<String>,
+    /// The configured protocol. With HTTPS, records of unencrypted services are not used.
+    pub(crate) scheme: Scheme,
     /// Whom to ask instead of the system's name servers.
     #[cfg(test)]
     pub(crate) name_server: Option<std::net::SocketAddr>,
@@ -101,7 +103,7 @@ impl Config {
             }
             of_url = Some(endpoint);
         }
-        let srv = if proxy.is_some() { None } else { section.srv()? };
+        let srv = if proxy.is_some() { None } else { section.srv(of_url.as_ref().map(|endpoint| endpoint.scheme))? };
         let endpoints = match of_url {
             Some(endpoint) if proxy.is_some() || section.0.value("hosts").is_none() => vec![endpoint],
             // A URL tells the protocol of servers that do not.
@@ -174,7 +176,7 @@ impl Section<'_> {
         Ok(endpoints)
     }
 
-    fn srv(&self) -> Result<Option<Srv>, OptionError> {
+    fn srv(&self, scheme: Option<Scheme>) -> Result<Option<Srv>, OptionError> {
         for key in ["srv", "discovery_srv", "srv_domain"] {
             let Some(domain) = self.0.text(key)? else { continue };
             if cfg!(not(feature = "srv")) {
@@ -190,6 +192,7 @@ impl Section<'_> {
             return Ok(Some(Srv {
                 domain,
                 suffix,
+                scheme: scheme.map_or_else(|| self.scheme(), Ok)?,
                 #[cfg(test)]
                 name_server: None,
             }));

@@ -7,7 +7,7 @@
 //! | `_etcd-server-ssl` | https | peers, whose `/members` names the servers |
 //! | `_etcd-server` | http | the same |
 //!
-//! The first name that yields a server is used. The order is Patroni's.
+//! The first name that yields a server is used. The order is Patroni's. `protocol: https` skips the `http` names.
 
 use std::time::Duration;
 
@@ -47,6 +47,9 @@ pub(crate) async fn find(srv: &Srv, tls: &ClientTls, deadline: Deadline) -> Resu
     let resolver = resolver(srv).await?;
     let mut problems = Vec::new();
     for (service, scheme, names) in SERVICES {
+        if srv.scheme == Scheme::Https && scheme == Scheme::Http {
+            continue;
+        }
         let name = service_name(service, srv);
         let hosts = match deadline.bound("the name server did not answer", resolver.srv_lookup(name.as_str())).await {
             Err(expired) => return Err(format!("cannot look up `{name}`: {expired}")),
@@ -64,6 +67,9 @@ pub(crate) async fn find(srv: &Srv, tls: &ClientTls, deadline: Deadline) -> Resu
             Names::Peers => of_peers(&endpoints, scheme, tls, deadline).await,
         };
         if !found.is_empty() {
+            if scheme == Scheme::Http && (tls.ca.is_some() || tls.cert.is_some()) {
+                tracing::warn!(name, "DNS names etcd servers without TLS, so `cacert` and `cert` have no effect; set `protocol: https`");
+            }
             tracing::info!(name, servers = ?found, "found etcd servers in DNS");
             return Ok(found);
         }

@@ -53,7 +53,7 @@ impl NameServer {
     }
 
     fn srv(&self, suffix: Option<&str>) -> Srv {
-        Srv { domain: "example.com".to_owned(), suffix: suffix.map(str::to_owned), name_server: Some(self.address) }
+        Srv { domain: "example.com".to_owned(), suffix: suffix.map(str::to_owned), scheme: Scheme::Http, name_server: Some(self.address) }
     }
 
     fn asked(&self) -> Vec<String> {
@@ -114,6 +114,16 @@ async fn names_are_asked_in_order_until_one_names_servers() {
     .await;
     assert_eq!(found(&server.srv(None)).await, ["https://a.x:4003", "https://b.x:4002", "https://c.x:4001"]);
     assert_eq!(server.asked(), ["_etcd-client-ssl"]);
+}
+
+#[tokio::test]
+async fn with_https_configured_dns_cannot_downgrade_the_connection() {
+    let server = NameServer::with(&[("_etcd-client", vec![service(2379, "plain.x.")]), ("_etcd-ssl", vec![service(2379, "a.x.")])]).await;
+    for (key, value) in [("protocol", "https"), ("url", "https://b.x")] {
+        let section = serde_json::json!({"srv": "example.com", (key): value});
+        let srv = Config::from_section(section.as_object().unwrap()).unwrap().srv.unwrap();
+        assert_eq!(found(&Srv { name_server: Some(server.address), ..srv }).await, ["https://a.x:2379"]);
+    }
 }
 
 #[tokio::test]
