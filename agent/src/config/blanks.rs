@@ -13,7 +13,7 @@ const NO_REST_PASSWORD: &str = "the REST API requires no password";
 const NO_SSLMODE: &str = "the PostgreSQL server's certificate is not verified";
 
 /// The settings, and the effect of leaving each one unset.
-const PROTECTIONS: [(&str, &str); 14] = [
+const PROTECTIONS: [(&str, &str); 16] = [
     ("raft.password", "the Raft store requires no password"),
     ("raft.tls", "the Raft store requires no certificate"),
     ("restapi.auth", NO_REST_PASSWORD),
@@ -25,6 +25,8 @@ const PROTECTIONS: [(&str, &str); 14] = [
     ("restapi.allowlist_include_members", "it does not restrict who may use the REST API"),
     ("zookeeper.set_acls", "new ZooKeeper nodes get no ACL"),
     ("zookeeper.use_ssl", "the connection to ZooKeeper does not use TLS"),
+    ("exhibitor.set_acls", "new ZooKeeper nodes get no ACL"),
+    ("exhibitor.use_ssl", "the connection to ZooKeeper does not use TLS"),
     ("postgresql.authentication.superuser.sslmode", NO_SSLMODE),
     ("postgresql.authentication.replication.sslmode", NO_SSLMODE),
     ("postgresql.authentication.rewind.sslmode", NO_SSLMODE),

@@ -92,14 +92,18 @@ impl Audit<'_> {
     }
 
     fn stores(&mut self) {
-        for (store, switch) in
-            [("etcd", "protocol: https"), ("etcd3", "protocol: https"), ("consul", "scheme: https"), ("zookeeper", "use_ssl: true")]
-        {
+        for (store, switch) in [
+            ("etcd", "protocol: https"),
+            ("etcd3", "protocol: https"),
+            ("consul", "scheme: https"),
+            ("zookeeper", "use_ssl: true"),
+            ("exhibitor", "use_ssl: true"),
+        ] {
             let path = |key: &str| format!("{store}.{key}");
             let uses_tls = ["protocol", "scheme"].iter().any(|key| self.text(&path(key)) == "https")
                 || ["url", "proxy", "host", "hosts"].iter().any(|key| self.text(&path(key)).contains("https://"))
                 || self.value(&path("use_ssl")).is_some_and(values::switch)
-                // SRV records choose the protocol.
+                // SRV records choose the protocol, and the store client warns if it is HTTP.
                 || ["srv", "discovery_srv", "srv_domain"].iter().any(|key| self.has(&path(key)));
             if let Some(file) = ["cacert", "cert"].map(path).into_iter().find(|path| !uses_tls && self.has(path)) {
                 self.warn(&file, &format!("has no effect: the connection to the store is not encrypted; set `{switch}`"));

@@ -107,7 +107,9 @@ async fn run(registry: &Registry, global: Global, job: Job) -> Result<u8, Failur
     for warning in config.warnings() {
         tracing::debug!("{warning}");
     }
-    config.log_warnings_about("`ctl.insecure` is not");
+    for topic in ["`ctl.insecure` is not", "`ctl.keyfile` has no effect", "the connection to the store is not encrypted"] {
+        config.log_warnings_about(topic);
+    }
     let mut context = Context {
         program: arguments::program(env::args_os().next().as_ref()),
         command: job.name(),

@@ -133,6 +133,7 @@ fn an_incomplete_security_setting_is_a_warning() {
         ("etcd3: {hosts: [a], cacert: a, cert: c}", "set `protocol: https`"),
         ("consul: {cert: c}", "set `scheme: https`"),
         ("zookeeper: {cacert: a, use_ssl: false}", "set `use_ssl: true`"),
+        ("exhibitor: {cacert: a}", "set `use_ssl: true`"),
     ] {
         assert_warns(&[text], &[], expected);
     }

@@ -146,6 +146,12 @@ pub fn judge(plan: &WatchdogPlan, attempt: &Attempt) -> Verdict {
         }
         say(Severity::Warning, format!("Watchdog timeout {timeout} seconds does not ensure safe termination within {wanted} seconds"));
     }
+    let needed = LEAST_PATIENCE + drift_allowance(plan.ttl);
+    if Duration::from_secs(u64::try_from(ttl - wanted).unwrap_or(0)) < needed {
+        let margin = needed.as_millis().div_ceil(1000);
+        let risk = "the watchdog can fire after the leader lock has expired";
+        say(Severity::Warning, format!("{risk}: at ttl {ttl}, set `watchdog.safety_margin` to {margin} or more, or to -1"));
+    }
     say(Severity::Info, format!("{description} activated with {timeout} second timeout, timing slack {slack} seconds"));
     Verdict { keep: true, may_lead: true, lines }
 }

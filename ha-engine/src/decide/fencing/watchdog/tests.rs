@@ -99,6 +99,17 @@ fn what_is_made_of_a_device_and_what_is_said_about_it() {
     }
 }
 
+/// Must hold: X1
+#[test]
+fn a_margin_that_does_not_cover_clock_drift_is_reported() {
+    for (ttl, margin, advice) in [(30, 2, None), (30, 1, Some(2)), (400, 5, None), (600, 5, Some(7)), (600, -1, None)] {
+        let plan = plan(ttl, 10, margin, WatchdogMode::Automatic);
+        let lines = judge(&plan, &opened(plan.timeout(), true)).lines;
+        let advised = lines.iter().find_map(|(_, line)| line.split_once("safety_margin` to ")?.1.split(' ').next()?.parse().ok());
+        assert_eq!(advised, advice, "ttl {ttl}, margin {margin}");
+    }
+}
+
 #[test]
 fn a_device_is_called_by_what_it_says_its_firmware_and_its_place() {
     let other = WatchdogSettings { device: PathBuf::from("/dev/watchdog1"), ..WatchdogSettings::default() };
