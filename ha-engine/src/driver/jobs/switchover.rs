@@ -18,26 +18,26 @@ use crate::decide::Successors;
 use crate::decide::journal::{Record, Rule};
 use crate::driver::Engine;
 use crate::driver::fenced::Fenced;
+use crate::types::observation::Monitor;
 use crate::types::server::{ShutdownPosition, StopOutcome, StopRequest};
 
 /// The least time that a candidate gets to receive WAL. A standby retries its upstream and the archive every 5 s by default.
 const CATCH_UP: Duration = Duration::from_secs(12);
 /// After this time without progress, a candidate may be one that depends on the archive.
 const STREAMING: Duration = Duration::from_secs(1);
+const NO_STORE: &str = "the store cannot be reached";
 
 impl Tools {
     pub(super) async fn switch_over(&self, request: &FailoverRequest) -> TaskResult {
         let Ok(view) = self.dcs.load(self.budget()).await else {
-            return self.call_off(request, "the store cannot be reached".to_owned()).await;
+            return self.call_off(request, NO_STORE.to_owned()).await;
         };
         let successors = self.successors(&view, Some(request));
         if let Some(site) = self.requested_site(request).filter(|_| successors.targets.is_empty()) {
             return self.call_off(request, format!("no member of site {site} may take over")).await;
         }
-        let who = request.candidate.as_ref().map_or_else(|| "no candidate has".to_owned(), |name| format!("{name} has not"));
-        let seconds = self.catch_up_limit().as_secs();
         if let Err(reason) = self.probe(&successors).await {
-            let reason = reason.map_or_else(|| format!("{who} received new WAL within {seconds} s; check its replication"), str::to_owned);
+            let reason = reason.map_or_else(|| format!("{}; check its replication", self.not_received(request, "new WAL")), str::to_owned);
             return self.call_off(request, reason).await;
         }
         tracing::info!("Demoting self (graceful)");
@@ -52,9 +52,34 @@ impl Tools {
                 self.follow_next_leader().await;
                 TaskResult::Demote(true)
             }
-            Some(HandOver::Late) => self.resume(request, format!("{who} received the shutdown checkpoint within {seconds} s")).await,
+            Some(HandOver::Late) => self.resume(request, self.not_received(request, "the shutdown checkpoint")).await,
             Some(HandOver::Unclean) => self.resume(request, "the primary did not shut down cleanly".to_owned()).await,
         }
+    }
+
+    /// The next standby leader gets its WAL from the remote cluster. If this one no longer streams from there, it may have the only
+    /// copy, and a candidate must receive that first.
+    pub(super) async fn switch_over_standby_cluster(&self, request: &FailoverRequest) -> TaskResult {
+        let monitor = self.postgres.observe(false, self.budget()).await.monitor;
+        if let Some(end) = monitor.lsn().filter(|_| matches!(&monitor, Monitor::Standby(own) if !own.is_streaming())) {
+            let Ok(view) = self.dcs.load(self.budget()).await else {
+                return self.call_off(request, NO_STORE.to_owned()).await;
+            };
+            let (successors, deadline) = (self.successors(&view, Some(request)), Deadline::after(self.catch_up_limit()));
+            while !have_reached(&*self.peers, &successors, end).await {
+                if deadline.has_passed() || self.cancel.is_cancelled() {
+                    return self.call_off(request, self.not_received(request, "the standby leader's WAL")).await;
+                }
+                tokio::time::sleep(ASK_CANDIDATES).await;
+            }
+        }
+        TaskResult::Demote(self.demote_gracefully(request).await)
+    }
+
+    /// The reason for an abort after `catch_up_limit`.
+    fn not_received(&self, request: &FailoverRequest, what: &str) -> String {
+        let who = request.candidate.as_ref().map_or_else(|| "no candidate has".to_owned(), |name| format!("{name} has not"));
+        format!("{who} received {what} within {} s", self.catch_up_limit().as_secs())
     }
 
     fn catch_up_limit(&self) -> Duration {
@@ -195,6 +220,7 @@ impl Engine {
         {
             tracing::error!("could not clear the failover key: {}", error.chain());
         }
-        self.is_paused() || self.watchdog.activate(self.store_deadline()).await
+        // A standby leader accepts no writes, and runs without the watchdog.
+        self.is_paused() || self.settings.global.standby_cluster.is_some() || self.watchdog.activate(self.store_deadline()).await
     }
 }

@@ -121,6 +121,7 @@ impl Tools {
             Task::Demote { request, .. } if request.leader.is_some() && self.settings.global.standby_cluster.is_none() => {
                 self.switch_over(&request).await
             }
+            Task::Demote { request, .. } if request.leader.is_some() => self.switch_over_standby_cluster(&request).await,
             Task::Demote { request, .. } => TaskResult::Demote(self.demote_gracefully(&request).await),
             Task::CopyLogicalSlots { leader, slots } => TaskResult::CopySlots(self.copy_logical_slots(&leader, &slots).await),
         }

@@ -6,7 +6,9 @@ use dcs_core::Deadline;
 use dcs_core::model::{ClusterView, Role};
 use serde_json::{Value, json};
 
+use super::stops::ask_for_switchover;
 use super::{Cluster, Node};
+use crate::decide::journal::Rule;
 
 const REMOTE: &str = "remote_member:elsewhere";
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -87,4 +89,26 @@ async fn a_standby_leader_that_dies_is_replaced_and_nobody_is_promoted() {
     };
     cluster.until(PATIENCE, "b or c is the standby leader", replaced).await;
     assert!(cluster.world.writable().is_empty());
+}
+
+/// Must hold: X31
+#[tokio::test(start_paused = true)]
+async fn a_standby_leader_that_has_lost_its_upstream_hands_over_only_with_all_of_its_wal() {
+    let cluster = Cluster::new();
+    let [a, b, _c] = cluster.of_three().await;
+    cluster.world.change("a", |server| server.archives = true);
+    configure(&a, &json!({"host": "elsewhere"})).await;
+    cluster.until(PATIENCE, "a is the standby leader", || role(&a) == Role::StandbyLeader && cluster.follows("a", REMOTE)).await;
+    cluster.world.change("a", |server| (server.lsn, server.disconnected) = (2000, true));
+    ask_for_switchover(&a, Some("b")).await;
+    let refused = || {
+        assert_eq!(role(&a), Role::StandbyLeader);
+        a.handle.snapshot().journal.entries().any(|entry| entry.record.rule == Rule::RequestImpossible)
+    };
+    cluster.until(PATIENCE, "the switchover is refused", refused).await;
+
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    cluster.world.change("b", |server| server.lsn = 2000);
+    ask_for_switchover(&a, Some("b")).await;
+    cluster.until(PATIENCE, "b is the standby leader", || role(&b) == Role::StandbyLeader).await;
 }
