@@ -29,15 +29,18 @@ pub(crate) fn prepare(me: &MemberName, stored: &SyncRecord, mode: SyncMode, stri
     let nobody = names_of_nobody(mode, strict);
     // Strict mode keeps waiting for the former members of the key, which have every acknowledged commit.
     let former = stored.standbys.iter().chain(&stored.leader).cloned().collect::<Names>().without(me.as_str());
+    // Standbys become synchronous as they connect.
+    let alone = Preparation { record: SyncRecord { leader: Some(me.clone()), ..SyncRecord::default() }, names: nobody };
+    // PostgreSQL would read a former leader's name `*` as any standby.
+    if former.contains(sync_names::EVERYBODY) {
+        return alone;
+    }
     let was_listed = former.len() <= stored.standbys.len() && stored.quorum == 0;
     if mode == SyncMode::On && strict && was_listed && !former.is_empty() {
         let record = SyncRecord { leader: Some(me.clone()), standbys: former.sorted(), quorum: 0 };
         return Preparation { record, names: sync_names::all_of(&former) };
     }
-    let (SyncMode::Quorum, Some(leader)) = (mode, &stored.leader) else {
-        // Standbys become synchronous as they connect.
-        return Preparation { record: SyncRecord { leader: Some(me.clone()), ..SyncRecord::default() }, names: nobody };
-    };
+    let (SyncMode::Quorum, Some(leader)) = (mode, &stored.leader) else { return alone };
     // The winning sets stay the same, and every new commit reaches each of them.
     let all = stored.standbys.iter().cloned().collect::<Names>().with(leader);
     let others = all.without(me.as_str());
@@ -80,6 +83,8 @@ mod tests {
             ("on, for the first time", "b", stored("-", 0, ""), On, false, "b/0/", ""),
             ("on, strict", "b", stored("a", 0, "b"), On, true, "b/0/a", "a"),
             ("on, strict, not listed", "c", stored("a", 0, "b"), On, true, "c/0/", PLACEHOLDER),
+            ("on, strict, after a leader named *", "b", stored("*", 0, "b"), On, true, "b/0/", PLACEHOLDER),
+            ("quorum, after a leader named *", "b", stored("*", 1, "bc"), Quorum, false, "b/0/", ""),
             ("quorum, for the first time", "b", stored("-", 0, ""), Quorum, false, "b/0/", ""),
             (
                 "quorum, for the first time, strict",
