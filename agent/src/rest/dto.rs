@@ -33,8 +33,9 @@ pub fn status_json(node: &Status, me: &MemberName) -> Map<String, Value> {
     status.flag("cluster_unlocked", facts.unlocked);
     status.flag("failsafe_mode_is_active", facts.failsafe);
     status.put("dcs_last_seen", snapshot.dcs_last_seen);
-    if !snapshot.tags.0.is_empty() {
-        status.put("tags", snapshot.tags.0.clone());
+    let tags = snapshot.tags_for_peers(local.role, server.map(|server| &server.monitor));
+    if !tags.0.is_empty() {
+        status.put("tags", tags.0);
     }
     if let Some(system_id) = snapshot.server.as_ref().and_then(|server| server.system_id.as_ref()) {
         status.put("database_system_identifier", system_id.as_str());

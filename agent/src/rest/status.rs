@@ -54,9 +54,9 @@ pub struct Facts {
     pub failsafe: bool,
 }
 
-/// Whether the server can be queried in this state.
+/// Whether the server can be queried in this state. After a failed stop it may still accept writes, which the other members must learn.
 pub fn may_be_asked(state: ServerState) -> bool {
-    matches!(state, ServerState::Running | ServerState::Restarting | ServerState::Starting)
+    matches!(state, ServerState::Running | ServerState::Restarting | ServerState::Starting | ServerState::StopFailed)
 }
 
 /// The standby part of a server report.

@@ -16,7 +16,7 @@ use super::state::action::{Answer, Answers, Ask, Effect, Reload, Task};
 use super::state::context::Context;
 use super::state::memory::{Memory, RewindState};
 use super::state::sync_watch::SyncWatch;
-use crate::settings::GlobalConfig;
+use crate::settings::{GlobalConfig, SyncMode};
 use crate::types::exclusion::Promise;
 use crate::types::observation::{Observation, PeerAnswer, PeerTarget, StandbyMonitor};
 use crate::types::severity::Severity;
@@ -131,7 +131,15 @@ impl<'a> Cycle<'a> {
 
     /// The request for a switchover or failover, if there is one.
     pub(super) fn failover(&self) -> Option<&FailoverKey> {
-        self.view.failover.as_ref().filter(|key| !key.request.is_empty())
+        self.view.failover.as_ref().filter(|key| !key.request.is_empty() && self.restored_request().is_none())
+    }
+
+    /// A request that a store rollback may have brought back, and that elections therefore ignore: the operator's consent to lose
+    /// commits predates the later ones, and so does the `/sync` that a switchover relies on. The lock holder clears it.
+    pub(super) fn restored_request(&self) -> Option<&FailoverRequest> {
+        let key = self.view.failover.as_ref().filter(|key| self.context.rollback.restored_request.as_ref() == Some(&key.revision))?;
+        let may_lose_commits = key.request.leader.is_none() || self.cfg.synchronous_mode != SyncMode::Off;
+        (may_lose_commits && !self.lock_is_mine()).then_some(&key.request)
     }
 
     // ---- effects -------------------------------------------------------------------------------------------------

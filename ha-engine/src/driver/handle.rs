@@ -22,7 +22,7 @@ use crate::settings::{EffectiveSettings, SyncMode};
 use crate::timings::Timings;
 use crate::types::diagnosis::{Diagnosis, Fencing};
 use crate::types::exclusion::FailsafeCall;
-use crate::types::observation::{Monitor, PeerAnswer, PeerStatus, PeerTarget, ServerObservation, StandbyMonitor};
+use crate::types::observation::{Monitor, PROMOTING, PeerAnswer, PeerStatus, PeerTarget, ServerObservation, StandbyMonitor};
 use crate::types::restart::{RestartRequest, ScheduledRestart};
 use crate::types::server::LocalState;
 
@@ -90,6 +90,16 @@ impl Snapshot {
     /// node has acknowledged (X27).
     pub fn may_vote(&self, standby: &StandbyMonitor) -> bool {
         self.settings.global.synchronous_mode == SyncMode::Off || (self.sync_applies && !standby.replays_own_log)
+    }
+
+    /// The tags to report beside the query result `monitor`: [`tags`](Self::tags), plus `promoting` on a standby that has accepted a
+    /// promotion request. `role` is the current [`LocalState::role`], because a hung HA loop publishes no new snapshot.
+    pub fn tags_for_peers(&self, role: Role, monitor: Option<&Monitor>) -> Tags {
+        let mut tags = self.tags.clone();
+        if role == Role::Promoted && matches!(monitor, Some(Monitor::Standby(_))) {
+            tags.0.insert(PROMOTING.to_owned(), true.into());
+        }
+        tags
     }
 }
 
@@ -289,7 +299,9 @@ impl EngineHandle {
     pub async fn answer_peer(&self, deadline: Deadline) -> PeerAnswer {
         let report = self.postgres.report(Duration::ZERO, deadline).await;
         let snapshot = self.snapshot();
-        let (in_recovery, position, timeline) = match report.server.as_ref().map(|server| &server.monitor) {
+        let monitor = report.server.as_ref().map(|server| &server.monitor);
+        let tags = snapshot.tags_for_peers(self.postgres.local().role, monitor);
+        let (in_recovery, position, timeline) = match monitor {
             Some(Monitor::Primary(primary)) => (false, Lsn::ZERO, Some(primary.timeline)),
             Some(Monitor::Standby(standby)) => {
                 let timeline = match standby.received_timeline {
@@ -305,7 +317,7 @@ impl EngineHandle {
             in_recovery,
             position,
             timeline,
-            tags: snapshot.tags.clone(),
+            tags,
             watchdog_failed: snapshot.watchdog_failed,
             scope: Some(snapshot.settings.scope.clone()),
             system_id: snapshot.view.as_ref().and_then(|view| view.system_id()).map(|id| id.to_string()),

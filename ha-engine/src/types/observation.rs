@@ -386,6 +386,16 @@ pub struct PeerStatus {
     pub system_id: Option<String>,
 }
 
+/// The tag in `GET /patroni` by which a standby reports that PostgreSQL has accepted a promotion request.
+pub(crate) const PROMOTING: &str = "promoting";
+
+impl PeerStatus {
+    /// Rule X10: a promotion request cannot be withdrawn, so elections count it as done.
+    pub(crate) fn is_or_becomes_primary(&self) -> bool {
+        !self.in_recovery || self.tags.0.get(PROMOTING).is_some_and(|value| *value == true)
+    }
+}
+
 /// The result of [`LogicalWork`](super::slots::LogicalWork).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogicalReport {

@@ -268,6 +268,7 @@ async fn a_start_that_cannot_work(lab: Lab) {
     assert_eq!(node.postgres.start_as_primary(None, &Cancel::never()).await, StartOutcome::Running);
     // A server that survived a stop and still answers counts as running again.
     node.postgres.set_state(ServerState::StopFailed);
+    assert!(node.postgres.report(Duration::ZERO, soon()).await.server.is_some(), "other members must see the primary");
     node.observe().await;
     assert_eq!(node.postgres.local().state, ServerState::Running);
     // A directory that cannot be made is fatal for a start, and says so.

@@ -519,3 +519,28 @@ fn the_winner_of_a_slow_election_polls_the_members_again() {
 fn a_former_leader_that_starts_just_after_a_restore_is_not_elected() {
     play(&Scenario::random(64160, Mode::On, Duration::from_secs(300)));
 }
+
+/// The winner's lock expires while its promotion stalls, and its server cannot be signalled.
+/// Must hold: X10, SAF7
+#[test]
+fn no_node_is_elected_beside_a_promotion_that_cannot_be_stopped() {
+    let ambushes = [
+        ambush(4, Transition::LockTaken, 0, 70, What::PromotionStalls(Whom::Actor)),
+        ambush(4, Transition::LockTaken, 0, 80, What::Unstoppable(Whom::Actor)),
+        ambush(4, Transition::PromotionRequested, 0, 80, What::CutFromStore(Whom::Actor)),
+    ];
+    play_race(Mode::Quorum, &[fault(5, 20, What::MachineDies(A))], &ambushes);
+}
+
+/// Must hold: X21, LIV6
+#[test]
+fn in_maintenance_mode_an_asynchronous_primary_that_has_missed_a_failover_does_not_take_the_lock() {
+    let faults = vec![
+        fault(5, 20, What::Paused),
+        fault(20, 80, What::Isolated(A)),
+        fault(80, 70, What::Paused),
+        fault(90, 1, What::PostgresDies(Whom::Leader)),
+    ];
+    let outcome = play(&Scenario::with(Mode::Async, faults));
+    assert!(outcome.history.iter().any(|line| line.contains("run `quoratectl failover --candidate a`")));
+}

@@ -353,6 +353,22 @@ async fn the_status_of_a_stopped_server_has_no_positions() {
     assert_eq!(node.postgres.queries(), 0);
 }
 
+/// Must hold: X10
+#[tokio::test]
+async fn peers_learn_of_a_promotion_that_could_not_be_stopped() {
+    let node = Node::start().await;
+    let reported =
+        async || crate::client::peers::read_status(&node.status().await).map(|it| (it.in_recovery, it.tags.0.get("promoting").cloned()));
+    assert_eq!(reported().await, Some((true, None)));
+    node.postgres.change(|local| (local.state, local.role) = (ServerState::StopFailed, Role::Promoted));
+    assert_eq!(reported().await, Some((true, Some(json!(true)))));
+    assert_eq!(node.code("/replica").await, 503);
+    node.postgres.say(Some(primary(2000)));
+    node.postgres.change(|local| local.role = Role::Primary);
+    assert_eq!(reported().await, Some((false, None)));
+    assert_eq!(node.code("/primary").await, 503);
+}
+
 #[tokio::test]
 async fn agents_that_ask_are_told_the_tag_that_makes_them_skip_this_node_and_load_balancers_are_not() {
     let node = Node::start().await;

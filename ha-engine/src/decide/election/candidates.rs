@@ -237,9 +237,9 @@ pub(crate) fn is_healthiest(c: &mut Cycle<'_>, comparison: &Comparison<'_>) -> O
             let counted = contenders.iter().any(|(contender, _)| *contender == name);
             let priority = if status.tags.nofailover() || kept_out.contains(&name) { 0 } else { status.tags.failover_priority() };
             let standby = || Said::Standby { position: position_of(status), priority };
-            match status.in_recovery {
-                false => Some((name, Said::Primary)),
-                true => counted.then(|| (name, standby())),
+            match status.is_or_becomes_primary() {
+                true => Some((name, Said::Primary)),
+                false => counted.then(|| (name, standby())),
             }
         })
         .collect();
@@ -289,7 +289,7 @@ pub(crate) fn may_be_appointed(c: &mut Cycle<'_>, stepping_down: Option<&MemberN
         members.retain(|member| is_listed_as_primary(c, &member.name));
     }
     let answers = c.poll(&members.iter().filter_map(target).collect::<Vec<_>>())?;
-    let writes = |answer: &PeerAnswer| matches!(answer, PeerAnswer::Status(status) if !status.in_recovery && is_ours(c, status));
+    let writes = |answer: &PeerAnswer| matches!(answer, PeerAnswer::Status(status) if status.is_or_becomes_primary() && is_ours(c, status));
     if let Some((primary, _)) = answers.iter().find(|(_, answer)| writes(answer)) {
         let what = format!("this node does not take the free leader lock: {primary} answers that it is a primary");
         c.warn(what.clone());
@@ -350,6 +350,8 @@ fn seen(
         "answers for another cluster"
     } else if !status.in_recovery {
         "is a primary and still alive"
+    } else if status.is_or_becomes_primary() {
+        "is being promoted"
     } else if comparison.except.as_ref() == Some(name) {
         "was asked to step down"
     } else if stray::is_disregarded(c, status, mine.timeline) {

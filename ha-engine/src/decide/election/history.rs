@@ -174,6 +174,12 @@ pub(crate) fn published_by(c: &Cycle<'_>, leader: &MemberName) -> Option<Timelin
     c.view.history.as_ref()?.lines.last().filter(|last| last.new_leader.as_deref() == Some(leader.as_str())).map(successor)
 }
 
+/// The last timeline in `/history`, if another node began it. After `pg_upgrade` the last leader itself is back on the first timeline.
+pub(crate) fn published_by_another(c: &Cycle<'_>) -> Option<Timeline> {
+    let last = c.view.history.as_ref()?.lines.last()?;
+    last.new_leader.as_deref().filter(|leader| *c.me() != *leader).map(|_| successor(last))
+}
+
 /// The timeline that `elected`, the leader in `/sync`, may have begun without publishing it, if `/history` still ends with this node.
 pub(crate) fn unpublished_timeline(c: &Cycle<'_>, elected: &MemberName) -> Outcome<Option<Timeline>> {
     let published = match c.view.history.as_ref().and_then(|history| history.lines.last()) {

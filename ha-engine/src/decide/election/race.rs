@@ -42,6 +42,7 @@ pub(crate) fn should_i_lead(c: &mut Cycle<'_>) -> Outcome<bool> {
         c.memory.released_lock_at = None;
         c.context.crashed_promotions = 0;
     }
+    rollback::withdraw_restored_failover(c)?;
     let nofailover = c.obs.tags.nofailover();
     let request = c.failover().map(|key| key.request.clone());
 
@@ -224,13 +225,21 @@ pub(crate) fn may_primary_lead(c: &mut Cycle<'_>) -> Outcome<bool> {
         }
         // Rule X21 also applies to a primary that has missed a failover: the others would be rewound to it and lose its successor's
         // commits. A manually promoted primary is not on an older timeline.
-        let Some(successor) = successor else { return Ok(true) };
+        let newest = match (successor, history::published_by_another(c)) {
+            // The history alone does not show a successor that has skipped this number (X28).
+            (Some(successor), _) => history::highest_timeline(c).max(history::unpublished_timeline(c, &successor)?),
+            // Without `/sync`, an operator may promote a standby that has never received the last timeline.
+            (None, published @ Some(_)) if !c.context.was_paused_standby && c.cfg.standby_cluster.is_none() => published,
+            (None, _) => return Ok(true),
+        };
         if !matches!(c.obs.server.monitor, Monitor::Primary(_)) {
-            return stay_out(c, Rule::RaceNoTimeline, "it does not know its own timeline, and the /sync key names another leader");
+            return stay_out(c, Rule::RaceNoTimeline, "it does not know its own timeline, and the store names another leader");
         }
-        // The history alone does not show a successor that has skipped this number (X28).
-        let newest = history::highest_timeline(c).max(history::unpublished_timeline(c, &successor)?);
-        return Ok(!is_on_an_old_timeline(c, newest));
+        let has_missed_failover = is_on_an_old_timeline(c, newest);
+        if has_missed_failover {
+            c.warn(format!("to discard the newer timeline, run `quoratectl failover --candidate {}`", c.me()));
+        }
+        return Ok(!has_missed_failover);
     }
     if is_on_an_old_timeline(c, cluster_timeline(&c.view)) {
         return Ok(false);

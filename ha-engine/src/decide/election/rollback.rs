@@ -90,7 +90,7 @@ fn superseded(c: &Cycle<'_>, members: &[(MemberName, Option<&PeerStatus>)]) -> O
     Ok(members.iter().find_map(|(name, status)| {
         let status = (*status)?;
         let timelines = status.timeline.zip(own);
-        if !status.in_recovery {
+        if status.is_or_becomes_primary() {
             Some((Rule::RacePrimaryAlive, format!("{name} answers that it is a primary")))
         } else if timelines.is_some_and(|(theirs, own)| theirs > own) {
             Some((Rule::RaceOldTimeline, format!("{name} is on a newer timeline")))
@@ -170,6 +170,17 @@ fn lags_another_leader(c: &Cycle<'_>) -> bool {
         && !c.memory.sync.appointed
         && last.is_none_or(|leader| *c.me() != leader)
         && c.obs.server.monitor.lsn().is_some_and(|own| eligibility::lags(c, own))
+}
+
+/// The candidate of a restored failover request clears it, so that no member defers to this node and the operator can repeat it.
+pub(crate) fn withdraw_restored_failover(c: &mut Cycle<'_>) -> Outcome<()> {
+    if c.restored_request().is_some_and(|request| request.leader.is_none() && request.candidate.as_ref() == Some(c.me())) {
+        let line = "manual failover: dropping a request that may predate the store rollback; repeat it if it still applies";
+        c.warn(line);
+        c.note(Record::new(Rule::RequestStale, line));
+        c.clean_failover(true)?;
+    }
+    Ok(())
 }
 
 /// Whether a standby that has seen a rollback may follow a switchover request, which a backup may have preserved.

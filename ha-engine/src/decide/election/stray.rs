@@ -56,5 +56,5 @@ pub(super) fn is_disregarded(c: &Cycle<'_>, status: &PeerStatus, own: Timeline) 
         // Lag does not prove that the member has no acknowledged commit.
         SyncMode::On | SyncMode::Quorum => is_stray,
     };
-    status.in_recovery && stays_out && status.timeline > Some(own.max(history::published(c))) && !rollback::is_suspected(c)
+    !status.is_or_becomes_primary() && stays_out && status.timeline > Some(own.max(history::published(c))) && !rollback::is_suspected(c)
 }

@@ -89,6 +89,8 @@ pub(crate) struct Rollback {
     pub(crate) detected_at: Option<Moment>,
     /// The revision of `/sync` at that moment.
     pub(crate) restored_sync: Option<Revision>,
+    /// The revision of `/failover` at that moment. A wiped store has no request from before the rollback.
+    pub(crate) restored_request: Option<Revision>,
     /// The leader and the members from before the rollback, if this process saw them.
     pub(crate) former_leader: Option<MemberName>,
     former_members: Vec<Member>,
@@ -138,6 +140,7 @@ impl Rollback {
             self.lease_until = self.former_leader.as_ref().map(|_| now + cfg.ttl);
             (self.just_detected, self.sync_is_stale, self.detected_at) = (true, true, Some(now));
             self.restored_sync.clone_from(&view.sync.revision);
+            self.restored_request = view.failover.as_ref().filter(|_| view.initialize.is_some()).map(|key| key.revision.clone());
         }
         // The lock outlives the lease of its holder.
         if view.leader_name().is_some() && view.leader_name() == self.former_leader.as_ref() {

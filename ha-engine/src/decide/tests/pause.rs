@@ -53,6 +53,28 @@ fn a_primary_with_the_right_identity_takes_the_free_lock() {
     assert_eq!(foreign.line(), "continue to run as primary without lock");
 }
 
+/// Must hold: X21
+#[test]
+fn an_asynchronous_primary_that_has_missed_a_failover_takes_the_lock_only_on_request() {
+    let takes_the_lock = |change: fn(Situation) -> Situation| {
+        let mut situation = change(Situation::primary().paused().history(&[(1, 900)]));
+        situation.decide();
+        situation.asked.contains(&Ask::AcquireLock)
+    };
+    assert!(!takes_the_lock(|situation| situation));
+    assert!(takes_the_lock(|situation| situation.requested(None, Some("a"))));
+    let after_pg_upgrade = |mut situation: Situation| {
+        situation.view.history.iter_mut().flat_map(|history| &mut history.lines).for_each(|line| line.new_leader = Some("a".to_owned()));
+        situation
+    };
+    assert!(takes_the_lock(after_pg_upgrade));
+    let promoted_manually = |mut situation: Situation| {
+        situation.context = Situation::replica().paused().decide_with_context().1;
+        situation.history(&[(1, 900), (2, 950)])
+    };
+    assert!(takes_the_lock(promoted_manually));
+}
+
 /// Must hold: SAF18
 #[test]
 fn a_stopped_server_is_not_started() {

@@ -588,3 +588,23 @@ fn no_node_defers_to_a_stray_timeline_that_exceeds_the_lag_limit() {
     assert_eq!([wins(899, true, 0, &[]), wins(899, false, 30, &[])], [true; 2]);
     assert_eq!([wins(900, true, 30, &[]), wins(899, false, 29, &[]), wins(899, true, 30, &[(1, 800)])], [false; 3]);
 }
+
+/// Must hold: X10
+#[test]
+fn a_standby_that_is_being_promoted_counts_as_a_primary() {
+    let wins = |is_promoting: bool, change: fn(&mut Situation)| {
+        let PeerAnswer::Status(mut status) = standby_answer(1000) else { unreachable!() };
+        status.tags.0.extend(is_promoting.then(|| ("promoting".to_owned(), json!(true))));
+        let mut situation = Situation::replica().peer("b", PeerAnswer::Status(status));
+        change(&mut situation);
+        situation.decide();
+        situation.asked.contains(&Ask::AcquireLock)
+    };
+    let after_a_rollback = |situation: &mut Situation| {
+        situation.cfg.synchronous_mode = crate::settings::SyncMode::On;
+        situation.view.members.retain(|member| member.name != "c");
+        situation.context.rollback.detected_at = Some(situation.now);
+    };
+    assert_eq!([wins(false, |_| ()), wins(true, |_| ())], [true, false]);
+    assert_eq!([wins(false, after_a_rollback), wins(true, after_a_rollback)], [true, false]);
+}

@@ -128,6 +128,30 @@ async fn a_restored_sync_key_elects_nobody_until_every_member_answers() {
     cluster.until(SECOND * 30, "a leads again", || is_leader(&a) && cluster.world.writable() == ["a"]).await;
 }
 
+/// The backup was taken while a request was pending, and only `a` has the later commits.
+///
+/// Must hold: X30
+#[tokio::test(start_paused = true)]
+async fn a_restored_request_elects_nobody_until_the_operator_repeats_it() {
+    for leader in [None, Some("a".into())] {
+        let (cluster, [a, b, c]) = cluster_in(json!(true)).await;
+        let request = async |leader| {
+            let request = FailoverRequest { leader, candidate: Some("b".into()), scheduled_at: None };
+            c.handle.dcs().set_failover(&request, None, Deadline::after(SECOND)).await.expect("written");
+        };
+        cluster.world.change("a", |server| server.lsn = 2000);
+        power_off(&cluster, &a);
+        request(leader).await;
+        let backup = cluster.store.snapshot();
+        c.handle.dcs().set_failover(&FailoverRequest::default(), None, Deadline::after(SECOND)).await.expect("cleared");
+        cluster.store.restore(&backup);
+        tokio::time::sleep(SECOND * 120).await;
+        assert!(!is_leader(&b) && !is_leader(&c));
+        request(None).await;
+        cluster.until(SECOND * 30, "b leads", || is_leader(&b)).await;
+    }
+}
+
 /// The nodes with the newer timeline are down during the restore, so only their store markers know of it.
 ///
 /// Must hold: X30

@@ -53,7 +53,8 @@ impl LocalPostgres {
     }
 
     async fn ask_status(&self, deadline: Deadline) -> Option<ServerStatus> {
-        if !matches!(self.server_state(), ServerState::Running | ServerState::Restarting | ServerState::Starting) {
+        if !matches!(self.server_state(), ServerState::Running | ServerState::Restarting | ServerState::Starting | ServerState::StopFailed)
+        {
             return None;
         }
         let sql = query::status_sql(self.major().await?);
