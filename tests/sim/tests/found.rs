@@ -529,7 +529,8 @@ fn no_node_is_elected_beside_a_promotion_that_cannot_be_stopped() {
         ambush(4, Transition::LockTaken, 0, 80, What::Unstoppable(Whom::Actor)),
         ambush(4, Transition::PromotionRequested, 0, 80, What::CutFromStore(Whom::Actor)),
     ];
-    play_race(Mode::Quorum, &[fault(5, 20, What::MachineDies(A))], &ambushes);
+    let outcome = play(&Scenario { ambushes: ambushes.to_vec(), ..Scenario::with(Mode::Quorum, vec![fault(5, 45, What::MachineDies(A))]) });
+    assert!(outcome.history.iter().any(|line| line.contains("is still alive")), "{}", outcome.history.join("\n"));
 }
 
 /// Must hold: X21, LIV6
