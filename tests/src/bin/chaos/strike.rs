@@ -45,8 +45,10 @@ fn client_ports(agent: Pid, store: StoreKind) -> Vec<u16> {
     let table = std::fs::read_to_string(format!("/proc/{agent}/net/tcp")).unwrap_or_default();
     let client = |line: &str| {
         let mut addresses = line.split_whitespace().skip(1);
-        let (local, remote) = (port(addresses.next()?)?, port(addresses.next()?)?);
-        (remote == server).then_some(local)
+        let (local, remote) = (port(addresses.next()?)?, addresses.next()?);
+        // With delayed links the agent connects to a proxy, whose port is arbitrary.
+        let [.., host] = u32::from_str_radix(remote.split(':').next()?, 16).ok()?.to_ne_bytes();
+        (port(remote)? == server || (PROXIES[1]..PROXIES[1] + NODES).contains(&host)).then_some(local)
     };
     table.lines().filter_map(client).collect::<BTreeSet<u16>>().into_iter().collect()
 }
