@@ -1,9 +1,10 @@
 //! Collects the members' responses.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use dcs_core::model::{ClusterView, MemberName};
-use futures::future::join_all;
+use futures::future::{FutureExt as _, join_all};
 use ha_engine::decide::observation::{PeerAnswer, PeerTarget};
 use serde_json::Value;
 
@@ -62,15 +63,32 @@ pub(crate) struct Survey {
 
 impl Survey {
     /// Asks the members of `view`, or the `known` ones without a view.
+    ///
+    /// The known members start their probes while the store is read, because a client of embedded Raft first derives its key.
     pub(crate) async fn take<F: Future<Output = Reply>>(
         scope: &str,
-        view: Result<ClusterView, String>,
-        known: Vec<PeerTarget>,
+        view: impl Future<Output = Result<ClusterView, String>>,
+        known: impl Future<Output = Vec<PeerTarget>>,
         get: impl Fn(String) -> F,
     ) -> Self {
-        let members = view.as_ref().map_or(known, ha_engine::decide::forecast::targets);
-        let urls = members.iter().filter_map(|member| endpoint_url(&member.api_url, "diagnostics"));
-        let diagnostics = join_all(urls.map(|url| fetch(get(url), DIAGNOSTICS)));
+        let diagnose = |member: &PeerTarget| endpoint_url(&member.api_url, "diagnostics").map(|url| fetch(get(url), DIAGNOSTICS).shared());
+        let (known, mut started) = (known.shared(), HashMap::new());
+        let start_probes = async {
+            started.extend(known.clone().await.into_iter().filter_map(|member| diagnose(&member).map(|request| (member, request))));
+            join_all(started.values().cloned()).await;
+            std::future::pending().await
+        };
+        let view = tokio::select! {
+            biased;
+            view = view => view,
+            never = start_probes => never,
+        };
+        let members = match &view {
+            Ok(view) => ha_engine::decide::forecast::targets(view),
+            Err(_) => known.await,
+        };
+        let diagnostics = join_all(members.iter().filter_map(|member| started.remove(member).or_else(|| diagnose(member))));
+        // The statuses must be newer than the view, because the lag is the difference between their positions.
         let (statuses, diagnostics) = tokio::join!(statuses(&members, &get), diagnostics);
         // Patroni and older agents take the path for a health check.
         let diagnostics = diagnostics.into_iter().filter_map(|body| serde_json::from_value(body.ok()?).ok()).collect();

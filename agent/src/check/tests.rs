@@ -1,8 +1,14 @@
 //! The thresholds and the cases that no supported server can produce. The scenarios cause the other findings on real clusters.
 
+use std::cell::RefCell;
+use std::future::{pending, ready};
 use std::path::Path;
+use std::time::Duration;
 
+use ha_engine::decide::forecast::targets;
+use ha_engine::decide::observation::PeerTarget;
 use serde_json::json;
+use tokio::time::{Instant, sleep};
 
 use super::Severity::{Critical, Info, Warning};
 use super::node::{Certificate, certificate, disk};
@@ -38,9 +44,9 @@ async fn patroni_members_are_judged_from_outside_and_bad_responses_are_findings(
                 json!({"state": "running", "role": "replica", "replication_state": "streaming", "server_version": 120_020, "xlog": xlog});
             Ok((200, status.to_string()))
         }
-        _ => std::future::pending().await,
+        _ => pending().await,
     };
-    let report = assess(&Survey::take("demo", Ok(view(&DEMO)), Vec::new(), get).await, Vec::new(), jiff::Timestamp::UNIX_EPOCH);
+    let report = assess(&Survey::take("demo", ready(Ok(view(&DEMO))), pending(), get).await, Vec::new(), jiff::Timestamp::UNIX_EPOCH);
     let found: Vec<_> =
         report.findings.iter().map(|it| (it.severity, it.code.as_str(), it.member.as_deref().unwrap_or_default())).collect();
     let expected = [
@@ -57,7 +63,38 @@ async fn patroni_members_are_judged_from_outside_and_bad_responses_are_findings(
 
     for body in ["", "[]", "null", r#"{"state": 1, "xlog": [], "quorate": 2, "pending_restart": true, "pending_restart_reason": {"a": 1}}"#]
     {
-        let survey = Survey::take("demo", Ok(view(&DEMO)), Vec::new(), async |_| Ok((200, body.to_owned()))).await;
+        let survey = Survey::take("demo", ready(Ok(view(&DEMO))), pending(), async |_| Ok((200, body.to_owned()))).await;
         assert_eq!(assess(&survey, Vec::new(), jiff::Timestamp::UNIX_EPOCH).status, "critical", "{body}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn known_members_are_probed_while_the_store_is_read() {
+    // The local agent has not seen pg2 yet, and remembers a member that no longer responds.
+    let mut known = targets(&view(&DEMO));
+    known.retain(|member| member.name != "pg2");
+    known.push(PeerTarget { name: "gone".into(), api_url: "http://gone:8008/patroni".to_owned() });
+    let (began, requests) = (Instant::now(), RefCell::new(Vec::new()));
+    let get = async |url: String| {
+        requests.borrow_mut().push(format!("{} {url}", began.elapsed().as_secs()));
+        if url.contains("gone") { pending().await } else { Ok((200, "{}".to_owned())) }
+    };
+    let load = async {
+        sleep(Duration::from_secs(1)).await;
+        Ok(view(&DEMO))
+    };
+    Survey::take("demo", load, ready(known), get).await;
+    assert_eq!(began.elapsed().as_secs(), 1, "the survey waited for a member that the store does not list");
+    let mut requests = requests.take();
+    requests.sort();
+    let expected = [
+        "0 http://gone:8008/diagnostics",
+        "0 http://pg0:8008/diagnostics",
+        "0 http://pg1:8008/diagnostics",
+        "1 http://pg0:8008/patroni",
+        "1 http://pg1:8008/patroni",
+        "1 http://pg2:8008/diagnostics",
+        "1 http://pg2:8008/patroni",
+    ];
+    assert_eq!(requests, expected);
 }

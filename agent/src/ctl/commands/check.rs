@@ -30,9 +30,7 @@ pub(crate) struct Options {
 /// Prints the report, and returns the exit status.
 pub(crate) async fn run(context: &mut Context, options: Options) -> Result<u8, Failure> {
     let scope = context.cluster_name(&options.target)?;
-    let view = load(context, &options.target).await;
-    let known = if view.is_ok() { Vec::new() } else { known_members(context, &scope).await };
-    let survey = Survey::take(&scope, view, known, |url| context.get(url)).await;
+    let survey = Survey::take(&scope, load(context, &options.target), known_members(context, &scope), |url| context.get(url)).await;
     let citus = context.settings.citus.then(|| {
         Severity::Info.finding("migration.blocked", "Quorate's agent does not support Citus", "keep Patroni on the nodes of this cluster")
     });

@@ -1,5 +1,6 @@
 //! `GET /check` and `GET /diagnostics`.
 
+use std::future::ready;
 use std::time::Duration;
 
 use dcs_core::Deadline;
@@ -26,7 +27,7 @@ pub(super) async fn cluster(app: &App, host: &Host) -> Reply {
         // The store's error may name its servers, and this route needs no credentials.
         let view = app.load(Deadline::after(STORE)).await.map_err(|_| format!("{} cannot read the store", app.handle.me));
         let (view, scope) = (view.map(std::sync::Arc::unwrap_or_clone), app.handle.snapshot().settings.scope.clone());
-        let survey = Survey::take(&scope, view, app.handle.known_members(), |url| host.get(url)).await;
+        let survey = Survey::take(&scope, ready(view), ready(app.handle.known_members()), |url| host.get(url)).await;
         rendered(&check::assess(&survey, Vec::new(), app.handle.clock().wall()))
     };
     Reply::rendered_json(StatusCode::OK, host.check.get(work).await)
