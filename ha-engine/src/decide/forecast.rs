@@ -104,7 +104,9 @@ impl Election<'_> {
         let excluded = |reason: &str| Prospect::Excluded { rule: None, reason: reason.to_owned() };
         match self.answer_of(&member.name) {
             PeerAnswer::Unreachable => excluded("its agent or its PostgreSQL does not respond"),
-            PeerAnswer::Status(status) if !status.in_recovery => excluded("it is a primary without the leader lock"),
+            PeerAnswer::Status(status) if status.is_or_becomes_primary() => {
+                excluded("it is or is becoming a primary without the leader lock")
+            }
             PeerAnswer::Status(status) if status.position.is_zero() => excluded("it does not report a WAL position yet"),
             PeerAnswer::Status(status) => self.race(member, &status).unwrap_or_else(|| excluded("its watchdog is required but unusable")),
         }
@@ -236,6 +238,7 @@ mod tests {
             (none(), None, [END, END], json!({"failover_priority": 2}), ["Wins", "Defers"]),
             (none(), None, [END, END - 1], json!({"nofailover": true}), ["race.nofailover", "Wins"]),
             (none(), None, [END, END], json!({"failover_priority": 2, "site": "west"}), ["Defers", "Wins"]),
+            (none(), None, [END, 0], json!({"promoting": true}), ["down", "down"]),
             (none(), None, [1, 0], none(), ["race.lag", "down"]),
             (json!({"pause": true}), None, [END, END], none(), ["race.paused", "race.paused"]),
             (on(), Some((&["b"][..], 0)), [END - 1, END], none(), ["Wins", "race.not_synchronous"]),
