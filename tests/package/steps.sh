@@ -100,6 +100,24 @@ services() {
     sql "INSERT INTO kept VALUES ('$step')"
   done
   [ "$(sql 'SELECT count(*) FROM kept')" = 4 ]
+
+  # The agent still runs the removed binary. The upgrade in place keeps the unit's process and the postmaster.
+  identity() {
+    sql 'SELECT pg_postmaster_start_time()' && under_systemd systemctl show --property MainPID,NRestarts,ActiveState quorate
+  }
+  executable() {
+    under_systemd readlink "/proc/$(under_systemd systemctl show --value --property MainPID quorate)/exe"
+  }
+  before=$(identity)
+  [[ $(executable) == *'(deleted)' ]]
+  local upgrade=(quoratectl -c /etc/quorate/patroni.yml upgrade-agent main --force)
+  [[ $("${upgrade[@]}" 2>&1 || true) == *'another Raft voter is down'* ]]
+  sed 's/self_addr: .*/self_addr: 127.0.0.2:2222/; s|data_dir: .*|data_dir: /test/voter|' /etc/quorate/witness.yml >voter.yml
+  setsid --fork quorate raft-controller voter.yml >voter.log 2>&1
+  eventually "${upgrade[@]}"
+  [ "$(executable)" = /usr/bin/quorate ]
+  [ "$(identity)" = "$before" ]
+  sql "INSERT INTO kept VALUES ('upgrade-agent')"
 }
 
 "$1"
