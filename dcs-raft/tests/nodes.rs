@@ -41,6 +41,8 @@ impl Cluster {
         for position in 0..cluster.nodes.len() {
             cluster.start_node(position).await;
         }
+        // A node that starts late joins as a learner, and until it votes the others cannot lose a node.
+        cluster.until("all nodes vote", |statuses| voters(statuses, count.into())).await;
         cluster
     }
 
@@ -259,7 +261,8 @@ async fn members_are_added_and_removed_in_a_running_cluster() {
 }
 
 fn voters(statuses: &[Option<Status>], count: usize) -> bool {
-    let sees = |status: &Status| !status.changing && status.peers.len() + 1 == count && status.peers.iter().all(|peer| peer.voter);
+    let sees =
+        |status: &Status| !status.changing && status.peers.len() + 1 == count && status.peers.iter().all(|peer| peer.voter && !peer.absent);
     statuses.iter().all(|status| status.as_ref().is_some_and(sees))
 }
 
