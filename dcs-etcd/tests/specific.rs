@@ -41,6 +41,11 @@ fn soon() -> Deadline {
     Deadline::after(PATIENCE)
 }
 
+/// For a call that retries until its deadline. On a busy machine, the first attempt needs more than a second to get its error.
+fn briefly() -> Deadline {
+    Deadline::after(Duration::from_secs(4))
+}
+
 fn store_with(section: &Map<String, Value>, timing: Timing) -> Etcd {
     let config = Config::from_section(section).expect("a good section");
     Etcd::new(config, timing, Arc::new(BootClock))

@@ -10,18 +10,13 @@ use tokio::net::TcpListener;
 use tokio::time::Instant;
 
 use crate::support::{Cluster, can_run};
-use crate::{LEADER, PATIENCE, PREFIX, existing, loads, loads_by, renews, soon, store, store_with, wins};
+use crate::{LEADER, PATIENCE, PREFIX, briefly, existing, loads, loads_by, renews, soon, store, store_with, wins};
 use store_servers::conformance::TIMING;
 use store_servers::etcd::Options;
 use store_servers::{Plan, Servers, eventually};
 
 fn section(value: Value) -> serde_json::Map<String, Value> {
     value.as_object().expect("it is one").clone()
-}
-
-/// For what fails for as long as it is tried.
-fn briefly() -> Deadline {
-    Deadline::after(Duration::from_secs(1))
 }
 
 /// Accepts connections and never says a word.

@@ -21,7 +21,7 @@ use store_servers::eventually;
 
 use crate::fault_proxy::{Answer, Asked, FaultProxy};
 use crate::support::{Cluster, can_run};
-use crate::{LEADER, MEMBER, PATIENCE, PREFIX, soon};
+use crate::{LEADER, MEMBER, PATIENCE, PREFIX, briefly, soon};
 
 fn with_v2(options: Options) -> Options {
     Options { more: vec!["--enable-v2".to_owned()], ..options }
@@ -56,7 +56,7 @@ async fn a_server_without_the_api_says_how_to_get_it_or_do_without() {
     }
     let cluster = Cluster::start(&Options::default()).await;
     let a = store(&cluster);
-    let error = a.read(PREFIX, Consistency::Relaxed, Deadline::after(Duration::from_secs(1))).await.expect_err("it is off");
+    let error = a.read(PREFIX, Consistency::Relaxed, briefly()).await.expect_err("it is off");
     let text = error.chain();
     assert_eq!(error.kind, ErrorKind::Unavailable, "{text}");
     assert!(text.contains("--enable-v2") && text.contains("`etcd3`"), "{text}");
@@ -199,12 +199,11 @@ async fn tls_with_client_certificates() {
     let named = json!({"host": "localhost", "port": port, "protocol": "https", "cacert": ca.cert, "cert": client.cert, "key": client.key});
     must(store_with(named, TIMING).read(PREFIX, Consistency::Relaxed, soon()).await);
 
-    let short = || Deadline::after(Duration::from_secs(1));
     let without = store_with(json!({"hosts": cluster.hosts(), "protocol": "https", "cacert": ca.cert}), TIMING);
-    let error = without.read(PREFIX, Consistency::Relaxed, short()).await.expect_err("a certificate is asked for");
+    let error = without.read(PREFIX, Consistency::Relaxed, briefly()).await.expect_err("a certificate is asked for");
     assert_eq!(error.kind, ErrorKind::Unavailable, "{}", error.chain());
     let other = store_with(json!({"hosts": cluster.hosts(), "protocol": "https", "cacert": client.cert}), TIMING);
-    let error = other.read(PREFIX, Consistency::Relaxed, short()).await.expect_err("nobody vouches for the server");
+    let error = other.read(PREFIX, Consistency::Relaxed, briefly()).await.expect_err("nobody vouches for the server");
     assert!(error.chain().contains("UnknownIssuer"), "{}", error.chain());
 
     // Other certificates without losing the lock, unless they cannot be used.
