@@ -85,9 +85,11 @@ impl Survey {
         };
         let members = match &view {
             Ok(view) => ha_engine::decide::forecast::targets(view),
-            Err(_) => known.await,
+            Err(_) => known.clone().await,
         };
         let diagnostics = join_all(members.iter().filter_map(|member| started.remove(member).or_else(|| diagnose(member))));
+        // A request that is no longer polled would keep what it holds, such as the turn to create the HTTP client.
+        drop((known, started));
         // The statuses must be newer than the view, because the lag is the difference between their positions.
         let (statuses, diagnostics) = tokio::join!(statuses(&members, &get), diagnostics);
         // Patroni and older agents take the path for a health check.

@@ -98,3 +98,23 @@ async fn known_members_are_probed_while_the_store_is_read() {
     ];
     assert_eq!(requests, expected);
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_unfinished_request_for_the_known_members_delays_nothing() {
+    let client = tokio::sync::OnceCell::new();
+    let connect = async || *client.get_or_init(|| sleep(Duration::from_millis(200))).await;
+    let known = async {
+        connect().await;
+        Vec::new()
+    };
+    let load = async {
+        sleep(Duration::from_millis(100)).await;
+        Ok(view(&DEMO))
+    };
+    let get = async |_| {
+        connect().await;
+        Ok((200, "{}".to_owned()))
+    };
+    let survey = Survey::take("demo", load, known, get).await;
+    assert_eq!(survey.statuses.0.iter().filter(|(_, status)| status.is_ok()).count(), 3, "{survey:?}");
+}
