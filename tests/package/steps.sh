@@ -65,6 +65,12 @@ sql() {
   PGPASSWORD=CHANGE-ME psql --host 127.0.0.1 --username postgres --no-align --tuples-only --command "$1"
 }
 
+agent_sees_three_voters() {
+  local status
+  status=$(quoratectl -c /etc/quorate/patroni.yml raft status --node 127.0.0.1:2222) && echo "$status" &&
+    [[ $status != *absent* && $(grep -Ec '(leader|follower|voter) +\| (yes|-) ' <<<"$status") = 3 ]]
+}
+
 # The sample configurations run under the packaged units, and no package operation disturbs them.
 services() {
   ip link set lo up
@@ -114,7 +120,8 @@ services() {
   [[ $("${upgrade[@]}" 2>&1 || true) == *'another Raft voter is down'* ]]
   sed 's/self_addr: .*/self_addr: 127.0.0.2:2222/; s|data_dir: .*|data_dir: /test/voter|' /etc/quorate/witness.yml >voter.yml
   setsid --fork quorate raft-controller voter.yml >voter.log 2>&1
-  eventually "${upgrade[@]}"
+  eventually agent_sees_three_voters
+  "${upgrade[@]}"
   [ "$(executable)" = /usr/bin/quorate ]
   [ "$(identity)" = "$before" ]
   sql "INSERT INTO kept VALUES ('upgrade-agent')"
