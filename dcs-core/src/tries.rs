@@ -71,15 +71,15 @@ pub struct Tries<'a> {
     failed: bool,
     /// The handle was gone once already.
     handle_gone: bool,
-    /// The error of the previous attempt, if the store denied it. The wrapper keeps `Tries` unwind safe.
-    denial: AssertUnwindSafe<Option<Error>>,
+    /// The error of the previous attempt. The wrapper keeps `Tries` unwind safe.
+    previous: AssertUnwindSafe<Option<Error>>,
 }
 
 impl<'a> Tries<'a> {
     /// The attempts of `operation` in `store`, none of which begins after `deadline`.
     pub fn new(store: &'static str, operation: &'static str, deadline: Deadline, jitter: &'a Jitter) -> Self {
-        let denial = AssertUnwindSafe(None);
-        Self { store, operation, deadline, jitter, backoff: Backoff::new(1), unknown: false, failed: false, handle_gone: false, denial }
+        let previous = AssertUnwindSafe(None);
+        Self { store, operation, deadline, jitter, backoff: Backoff::new(1), unknown: false, failed: false, handle_gone: false, previous }
     }
 
     /// Whether an earlier attempt may have been applied: then a refusal may be the echo of our own success.
@@ -129,6 +129,7 @@ impl<'a> Tries<'a> {
     /// # Errors
     ///
     /// No time is left for another attempt. If the last attempt got no answer and the one before it was denied, the error is that denial.
+    /// If the deadline interrupted the last attempt, the error keeps the cause of the one before it.
     pub async fn again(&mut self, error: Error, pause: Option<Duration>) -> Result<(), Error> {
         self.unknown |= error.fate == Fate::Unknown;
         let pause = pause.unwrap_or_else(|| self.backoff.next(self.jitter));
@@ -136,14 +137,18 @@ impl<'a> Tries<'a> {
     }
 
     async fn sleep(&mut self, error: Error, pause: Duration) -> Result<(), Error> {
-        let denial = self.denial.take();
+        let previous = self.previous.take();
         if pause >= self.deadline.remaining() {
-            // The deadline can cut the last attempt short. Reporting that timeout would make wrong credentials look like an outage.
-            let denial = denial.filter(|_| error.kind == ErrorKind::Unavailable);
-            return Err(self.last(denial.unwrap_or(error)));
+            // The deadline can cut the last attempt short. That timeout would hide wrong credentials or the cause of an outage.
+            let explains = |previous: &Error| match previous.kind {
+                ErrorKind::Denied => true,
+                kind => kind == ErrorKind::Unavailable && self.deadline.has_passed(),
+            };
+            let previous = previous.filter(|previous| error.kind == ErrorKind::Unavailable && explains(previous));
+            return Err(self.last(previous.unwrap_or(error)));
         }
         tracing::debug!(error = error.chain(), ?pause, "{} failed; trying again", self.operation);
-        *self.denial = (error.kind == ErrorKind::Denied).then_some(error);
+        *self.previous = Some(error);
         tokio::time::sleep(pause).await;
         Ok(())
     }
@@ -185,6 +190,13 @@ mod tests {
     async fn a_last_attempt_that_times_out_does_not_hide_a_denial() {
         let error = ends_with(&[ErrorKind::Unavailable, ErrorKind::Denied]).await;
         assert_eq!((error.kind, error.fate), (ErrorKind::Denied, Fate::Unknown));
+        assert!(error.chain().ends_with("the answer"), "{}", error.chain());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_last_attempt_that_times_out_does_not_hide_the_cause_of_an_outage() {
+        let error = ends_with(&[ErrorKind::Unavailable]).await;
+        assert_eq!((error.kind, error.fate), (ErrorKind::Unavailable, Fate::Unknown));
         assert!(error.chain().ends_with("the answer"), "{}", error.chain());
     }
 

@@ -250,7 +250,7 @@ impl<W: Wire> Client<W> {
         F: Fn(Arc<W>) -> Fut,
         Fut: Future<Output = Result<T, E>>,
     {
-        let mut tries = Tries::new(W::STORE, call.operation);
+        let mut tries = Tries::new(W::STORE, call.operation, deadline);
         while !deadline.has_passed() {
             let (rollbacks, memory) = self.history();
             let floor = memory.floor();

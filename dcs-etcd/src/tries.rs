@@ -4,7 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use dcs_core::tries::{Backoff, Jitter};
-use dcs_core::{BoxError, Error, ErrorKind, Fate, chain};
+use dcs_core::{BoxError, Deadline, Error, ErrorKind, Fate, chain};
 
 use crate::target::Target;
 
@@ -16,6 +16,7 @@ const TOKENS: u32 = 1;
 pub(crate) struct Tries {
     store: &'static str,
     operation: &'static str,
+    deadline: Deadline,
     fate: Fate,
     /// Who failed and why; the last cause of each.
     causes: Vec<(String, String)>,
@@ -46,8 +47,8 @@ impl fmt::Display for Causes {
 impl std::error::Error for Causes {}
 
 impl Tries {
-    pub(crate) fn new(store: &'static str, operation: &'static str) -> Self {
-        Self { store, operation, fate: Fate::NotApplied, causes: Vec::new(), in_round: 0, backoff: Backoff::new(4), tokens: 0 }
+    pub(crate) fn new(store: &'static str, operation: &'static str, deadline: Deadline) -> Self {
+        Self { store, operation, deadline, fate: Fate::NotApplied, causes: Vec::new(), in_round: 0, backoff: Backoff::new(4), tokens: 0 }
     }
 
     /// An attempt failed.
@@ -59,6 +60,8 @@ impl Tries {
         let server = target.map(Target::to_string).unwrap_or_default();
         let cause = chain(&**cause);
         match self.causes.iter_mut().find(|(known, _)| *known == server) {
+            // The deadline interrupted this attempt, so the earlier cause is the useful one.
+            Some(_) if self.deadline.has_passed() => {}
             Some((_, last)) => *last = cause,
             None => self.causes.push((server, cause)),
         }
@@ -93,9 +96,13 @@ impl Tries {
 mod tests {
     use super::*;
 
+    fn load() -> Tries {
+        Tries::new("etcd3", "load", Deadline::after(Duration::from_secs(60)))
+    }
+
     #[test]
     fn servers_are_tried_one_after_another_before_a_pause() {
-        let mut tries = Tries::new("etcd3", "load");
+        let mut tries = load();
         let refused: BoxError = "refused".into();
         tries.note(None, Fate::NotApplied, &refused);
         assert_eq!(tries.pause_after_round(2), None);
@@ -109,11 +116,11 @@ mod tests {
 
     #[test]
     fn one_lost_answer_makes_the_fate_unknown() {
-        let mut tries = Tries::new("etcd3", "load");
+        let mut tries = load();
         let cause: BoxError = "lost".into();
         tries.note(None, Fate::Unknown, &cause);
         tries.note(None, Fate::NotApplied, &cause);
         assert_eq!(tries.into_error().fate, Fate::Unknown);
-        assert_eq!(Tries::new("etcd3", "load").into_error().fate, Fate::NotApplied);
+        assert_eq!(load().into_error().fate, Fate::NotApplied);
     }
 }
