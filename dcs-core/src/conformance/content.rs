@@ -92,7 +92,10 @@ pub(super) async fn a04_scopes_that_begin_alike_do_not_mix(scene: Scene) {
     long.must("write config", long.dcs.set_config(&config("changed"), None, long.soon()).await);
     let (wake, _) = short.waits(crate::Interest::FOLLOWER, Duration::from_secs(1)).await;
     assert_eq!(wake, crate::Wake::TimedOut, "a change of the other cluster");
+    // Without renewals, the lock of the other cluster can expire during the trial.
+    long.leads_a_cycle().await.expect("the other cluster keeps its leader");
     write_everything(&short).await;
+    long.leads_a_cycle().await.expect("the other cluster keeps its leader");
     short.must("delete the cluster", short.dcs.delete_cluster(short.soon()).await);
     assert!(short.view().await.is_empty());
     assert_eq!(long.view().await.leader_name(), Some(&long.name));
