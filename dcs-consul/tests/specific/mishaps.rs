@@ -265,8 +265,10 @@ async fn no_mishap_to_any_request_becomes_a_wrong_answer() {
     }
     let servers = Options::default().start().await.expect("Consul starts");
     let server = servers.plan(0).address;
-    let (mut checks, turns) = (0, Arc::new(Semaphore::new(AT_ONCE)));
+    let mut checks = 0;
     for &operation in OPERATIONS {
+        // Decoding a large value is CPU-bound in a debug build, and concurrent checks would delay each other past the request timeout.
+        let turns = Arc::new(Semaphore::new(if operation == PutLarge { 1 } else { AT_ONCE }));
         let case = Case::prepare(server, &format!("good-{operation:?}"), operation).await;
         let good = case.run(operation).await.unwrap_or_else(|error| panic!("{operation:?}: {}", error.chain()));
         let requests = case.proxy.seen().len();
