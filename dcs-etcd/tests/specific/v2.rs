@@ -2,11 +2,9 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use dcs_core::adapter::KeyValueDcs;
-use dcs_core::conformance::proxy::Listener;
 use dcs_core::keys::ClusterPath;
 use dcs_core::model::{Leader, Lsn, MemberRecord, Status};
 use dcs_core::{
@@ -20,8 +18,6 @@ use store_servers::certificates::Workshop;
 use store_servers::conformance::TIMING;
 use store_servers::etcd::Options;
 use store_servers::eventually;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 use crate::fault_proxy::{Answer, Asked, FaultProxy};
 use crate::support::{Cluster, can_run};
@@ -68,21 +64,11 @@ async fn a_server_without_the_api_says_how_to_get_it_or_do_without() {
 
 #[tokio::test]
 async fn a_retry_that_reaches_the_deadline_keeps_the_cause_of_the_first_failure() {
-    let responded = Arc::new(AtomicBool::new(false));
-    let respond_once = move |mut client: TcpStream| {
-        let responded = Arc::clone(&responded);
-        async move {
-            while client.read(&mut [0; 4096]).await? > 0 {
-                if !responded.swap(true, Ordering::Relaxed) {
-                    client.write_all(b"HTTP/1.1 404 Not Found\r\nContent-Length: 19\r\n\r\n404 page not found\n").await?;
-                }
-            }
-            std::io::Result::Ok(())
-        }
-    };
-    let server = Listener::start(respond_once).await.expect("a port");
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let proxy = FaultProxy::start(silent.local_addr().expect("it is bound")).await;
+    proxy.answer_next("/v2/keys", Asked::Dropped, &Answer::http(404, "404 page not found\n"));
     // With this `retry_timeout`, only the deadline ends an attempt.
-    let store = store_with(json!({"host": server.address().to_string()}), Timing { retry_timeout: PATIENCE, ..TIMING });
+    let store = store_with(json!({"host": proxy.host()}), Timing { retry_timeout: PATIENCE, ..TIMING });
     let text = store.read(PREFIX, Consistency::Relaxed, briefly()).await.expect_err("the API is off").chain();
     assert!(text.contains("--enable-v2"), "{text}");
 }
