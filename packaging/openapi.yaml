@@ -215,10 +215,16 @@ paths:
       tags: [status]
       summary: Whether the cluster can fail over
       description: The report of `quoratectl check`. It is cached for a few seconds.
+      parameters:
+      - name: fresh
+        in: query
+        description: Waits for a check that starts after the request.
+        schema: {type: boolean, default: false}
       responses:
         "200":
           description: The report, whatever its `status`.
           content: {application/json: {schema: {$ref: "#/components/schemas/Check"}}}
+        "400": {description: A parameter is invalid., content: {text/html: {}}}
 
   /diagnostics:
     get:

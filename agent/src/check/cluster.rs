@@ -5,7 +5,7 @@ use dcs_core::model::{ClusterView, Member, MemberName};
 use ha_engine::decide::forecast::{Forecast, Prospect, forecast};
 use ha_engine::decide::journal::Rule;
 use ha_engine::settings::{GlobalConfig, SyncMode};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::finding::Severity::{self, Critical, Info, Warning};
@@ -16,14 +16,16 @@ use crate::format::status_json::{Status, config_of};
 
 /// The oldest PostgreSQL that Quorate supports.
 const OLDEST_SERVER: u64 = 130_000;
+/// The code of the finding that the survey could not read the store.
+const NO_STORE: &str = "store.unreachable";
 
 /// The result of a check.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Report {
     pub(crate) scope: String,
     pub(crate) time: String,
     /// `ok`, or the highest severity.
-    pub(crate) status: &'static str,
+    pub(crate) status: String,
     pub(crate) leader: Option<String>,
     pub(crate) failover: Failover,
     /// The most severe first.
@@ -31,13 +33,13 @@ pub(crate) struct Report {
 }
 
 /// What would happen if the leader's machine failed now.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Failover {
     pub(crate) successor: Option<String>,
     /// The longest wait for the leader lock to expire.
     pub(crate) within_seconds: Option<u64>,
     /// `none`, `possible` or `unknown`.
-    pub(crate) loss: &'static str,
+    pub(crate) loss: String,
     /// The WAL that the successor has not received.
     pub(crate) lag_bytes: Option<u64>,
     pub(crate) summary: String,
@@ -45,7 +47,7 @@ pub(crate) struct Failover {
 
 impl Failover {
     fn none(summary: &str) -> Self {
-        Self { successor: None, within_seconds: None, loss: "unknown", lag_bytes: None, summary: summary.to_owned() }
+        Self { successor: None, within_seconds: None, loss: "unknown".to_owned(), lag_bytes: None, summary: summary.to_owned() }
     }
 }
 
@@ -53,6 +55,11 @@ impl Report {
     /// The highest severity.
     pub(crate) fn severity(&self) -> Severity {
         self.findings.iter().map(|finding| finding.severity).max().unwrap_or(Info)
+    }
+
+    /// Whether the survey read the store. A member's own failure to reach it is a finding about that member.
+    pub(crate) fn has_read_the_store(&self) -> bool {
+        !self.findings.iter().any(|finding| finding.code == NO_STORE && finding.member.is_none())
     }
 }
 
@@ -75,19 +82,15 @@ pub(crate) fn assess(survey: &Survey, extra: Vec<Finding>, now: jiff::Timestamp)
             Cluster { survey, view, cfg, election }.assess(&mut findings)
         }
         Err(error) => {
-            findings.push(Critical.finding(
-                "store.unreachable",
-                error,
-                "restore a majority of the store's servers, or correct its address",
-            ));
+            findings.push(Critical.finding(NO_STORE, error, "restore a majority of the store's servers, or correct its address"));
             Failover::none("The store does not respond, so no member could take over.")
         }
     };
     findings.sort_by(|one, other| other.severity.cmp(&one.severity).then_with(|| one.member.cmp(&other.member)));
     let leader = survey.view.as_ref().ok().and_then(ClusterView::leader_name).map(ToString::to_string);
-    let mut report = Report { scope: survey.scope.clone(), time: format!("{now:.3}"), status: "ok", leader, failover, findings };
+    let mut report = Report { scope: survey.scope.clone(), time: format!("{now:.3}"), status: "ok".to_owned(), leader, failover, findings };
     if report.severity() > Info {
-        report.status = report.severity().as_str();
+        report.severity().as_str().clone_into(&mut report.status);
     }
     report
 }
@@ -200,7 +203,7 @@ impl Cluster<'_> {
         };
         let (names, seconds) = (winners.join(" or "), self.election.wait.as_secs());
         let summary = format!("If {leader} failed now, {names} would take over within {seconds} s. {effect}");
-        Failover { successor: successor.map(ToString::to_string), within_seconds: Some(seconds), loss, lag_bytes, summary }
+        Failover { successor: successor.map(ToString::to_string), within_seconds: Some(seconds), loss: loss.to_owned(), lag_bytes, summary }
     }
 
     /// The dynamic configuration and the other keys.

@@ -57,7 +57,7 @@ async fn patroni_members_are_judged_from_outside_and_bad_responses_are_findings(
     ];
     assert_eq!(found, expected);
     assert_eq!(
-        (report.failover.successor.as_deref(), report.failover.loss, report.failover.lag_bytes),
+        (report.failover.successor.as_deref(), report.failover.loss.as_str(), report.failover.lag_bytes),
         (Some("pg1"), "possible", Some(24))
     );
 

@@ -140,6 +140,13 @@ impl Tool {
         self
     }
 
+    /// Uses the configuration file of the member `name`.
+    #[cfg(feature = "raft")]
+    pub(crate) fn on_node(self, name: &str) -> Self {
+        self.agents.lock().own_url = Some(format!("http://{name}:8008/patroni"));
+        self
+    }
+
     /// The same with these answers at the prompts; then the input ends.
     pub(crate) fn answering(mut self, answers: &[&str]) -> Self {
         self.answers.extend(answers.iter().map(|answer| Step::Say((*answer).to_owned())));
@@ -336,6 +343,7 @@ struct Script {
     scripts: Vec<(String, Answer)>,
     effects: Vec<(String, Arc<Server>, String, String)>,
     seen: Vec<String>,
+    own_url: Option<String>,
 }
 
 impl Scripted {
@@ -346,6 +354,10 @@ impl Scripted {
 
 #[async_trait]
 impl Agents for Scripted {
+    fn own_url(&self) -> Option<String> {
+        self.lock().own_url.clone()
+    }
+
     async fn call(&self, method: Method, url: &str, body: Option<&Value>) -> Result<Answer, Unreachable> {
         let request = format!("{method} {url}");
         let effects: Vec<_> = self.lock().effects.iter().filter(|effect| effect.0 == request).cloned().collect();

@@ -14,6 +14,8 @@ pub(super) struct Throttle<T> {
 
 #[derive(Debug)]
 struct State<T> {
+    /// When the last run started.
+    began: Instant,
     /// When the work may start again.
     next: Instant,
     /// The result of the last run, if it completed.
@@ -22,19 +24,31 @@ struct State<T> {
 
 impl<T: Clone> Throttle<T> {
     pub(super) fn new(period: Duration) -> Self {
-        Self { period, state: Mutex::new(State { next: Instant::now(), result: None }) }
+        let now = Instant::now();
+        Self { period, state: Mutex::new(State { began: now, next: now, result: None }) }
     }
 
     /// The last result if it is younger than the period, otherwise that of `work`.
     pub(super) async fn get(&self, work: impl Future<Output = T>) -> T {
+        self.reuse_or_run(|state| Instant::now() < state.next, work).await
+    }
+
+    /// The result of a run that started after this call.
+    pub(super) async fn get_fresh(&self, work: impl Future<Output = T>) -> T {
+        let called = Instant::now();
+        self.reuse_or_run(|state| state.began > called, work).await
+    }
+
+    async fn reuse_or_run(&self, is_reusable: impl FnOnce(&State<T>) -> bool, work: impl Future<Output = T>) -> T {
         let mut state = self.state.lock().await;
-        if let Some(result) = state.result.clone().filter(|_| Instant::now() < state.next) {
+        if let Some(result) = state.result.clone().filter(|_| is_reusable(&state)) {
             return result;
         }
         tokio::time::sleep_until(state.next).await;
-        *state = State { next: Instant::now() + self.period, result: None };
+        let began = Instant::now();
+        *state = State { began, next: began + self.period, result: None };
         let result = work.await;
-        *state = State { next: Instant::now() + self.period, result: Some(result.clone()) };
+        *state = State { began, next: Instant::now() + self.period, result: Some(result.clone()) };
         result
     }
 }
@@ -60,5 +74,21 @@ mod tests {
             tokio::time::timeout(Duration::from_millis(10), throttle.get(work())).await.unwrap_err();
         }
         assert_eq!(runs.get(), 5);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn fresh_requests_share_the_next_run() {
+        let (throttle, start) = (Throttle::new(Duration::from_secs(1)), Instant::now());
+        let work = async || {
+            let began = start.elapsed().as_secs();
+            tokio::time::sleep(Duration::from_secs(3)).await;
+            began
+        };
+        let late = async || {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            throttle.get_fresh(work()).await
+        };
+        assert_eq!(tokio::join!(throttle.get_fresh(work()), late(), late()), (0, 4, 4));
+        assert_eq!(throttle.get_fresh(work()).await, 8);
     }
 }

@@ -1,6 +1,7 @@
 //! `check`: reports whether the cluster would survive the loss of its primary.
 
 use std::fmt::Write as _;
+use std::pin::pin;
 use std::time::Duration;
 
 use dcs_core::model::ClusterView;
@@ -9,6 +10,7 @@ use serde_json::json;
 
 use super::why;
 use crate::check::{self, Report, Severity, Survey};
+use crate::client::http::endpoint_url;
 use crate::console::failure::Failure;
 use crate::ctl::context::Context;
 use crate::ctl::target::Target;
@@ -16,6 +18,8 @@ use crate::format::python;
 
 /// The timeout for reading the store.
 const STORE: Duration = Duration::from_secs(5);
+/// How long the local agent has for its report before the command starts its own survey.
+const HEAD_START: Duration = Duration::from_secs(1);
 
 /// The exit status for a critical finding, and for a check that cannot run.
 pub(crate) const CRITICAL: u8 = 2;
@@ -30,17 +34,55 @@ pub(crate) struct Options {
 /// Prints the report, and returns the exit status.
 pub(crate) async fn run(context: &mut Context, options: Options) -> Result<u8, Failure> {
     let scope = context.cluster_name(&options.target)?;
-    let survey = Survey::take(&scope, load(context, &options.target), known_members(context, &scope), |url| context.get(url)).await;
-    let citus = context.settings.citus.then(|| {
-        Severity::Info.finding("migration.blocked", "Quorate's agent does not support Citus", "keep Patroni on the nodes of this cluster")
-    });
-    let report = check::assess(&survey, citus.into_iter().collect(), context.time.instant());
+    let report = prefer(report_of_own_agent(context, &options.target, &scope), survey(context, &options.target, &scope)).await;
     context.console.write(&if options.json { format!("{}\n", python::json(&json!(report))) } else { text(&report) })?;
     Ok(match report.severity() {
         Severity::Info => 0,
         Severity::Warning => 1,
         Severity::Critical => CRITICAL,
     })
+}
+
+/// The result of `preferred`, or of `fallback`, which starts when `preferred` has failed or used up its head start.
+async fn prefer<T>(preferred: impl Future<Output = Option<T>>, fallback: impl Future<Output = T>) -> T {
+    let mut preferred = pin!(preferred);
+    match tokio::time::timeout(HEAD_START, &mut preferred).await {
+        Ok(Some(result)) => result,
+        Ok(None) => fallback.await,
+        Err(_) => tokio::select! {
+            Some(result) = preferred => result,
+            result = fallback => result,
+        },
+    }
+}
+
+/// Asks the local agent if it is a node of embedded Raft. It has already derived the key from `raft.password`, which is slow.
+async fn report_of_own_agent(context: &Context, target: &Target, scope: &str) -> Option<Report> {
+    if !is_raft_node(context) || context.settings.citus || target.group.is_some() {
+        return None;
+    }
+    let url = endpoint_url(&context.agents.own_url()?, "check")?;
+    let (_, body) = context.get(format!("{url}?fresh=true")).await.ok()?;
+    serde_json::from_str::<Report>(&body).ok().filter(|report| report.scope == scope && report.has_read_the_store())
+}
+
+/// Whether the configuration is that of a Raft node. `--dcs-url` replaces the section, so the store that it names is always read directly.
+#[cfg(feature = "raft")]
+fn is_raft_node(context: &Context) -> bool {
+    context.raft.as_ref().is_ok_and(|raft| raft.self_addr.is_some())
+}
+
+#[cfg(not(feature = "raft"))]
+const fn is_raft_node(_: &Context) -> bool {
+    false
+}
+
+async fn survey(context: &Context, target: &Target, scope: &str) -> Report {
+    let survey = Survey::take(scope, load(context, target), known_members(context, scope), |url| context.get(url)).await;
+    let citus = context.settings.citus.then(|| {
+        Severity::Info.finding("migration.blocked", "Quorate's agent does not support Citus", "keep Patroni on the nodes of this cluster")
+    });
+    check::assess(&survey, citus.into_iter().collect(), context.time.instant())
 }
 
 async fn load(context: &Context, target: &Target) -> Result<ClusterView, String> {
@@ -68,4 +110,62 @@ fn text(report: &Report) -> String {
 
 fn one_line(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::{Instant, sleep};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_agent_delays_the_survey_by_its_head_start_at_most() {
+        // The agent's delay and result, then the winner and its time. The survey takes 5 s.
+        for (delay, result, expected) in [
+            (0, Some("agent"), ("agent", 0)),
+            (0, None, ("survey", 5)),
+            (4, Some("agent"), ("agent", 4)),
+            (4, None, ("survey", 6)),
+            (600, Some("agent"), ("survey", 6)),
+        ] {
+            let began = Instant::now();
+            let agent = async {
+                sleep(Duration::from_secs(delay)).await;
+                result
+            };
+            let survey = async {
+                sleep(Duration::from_secs(5)).await;
+                "survey"
+            };
+            assert_eq!((prefer(agent, survey).await, began.elapsed().as_secs()), expected, "{delay} {result:?}");
+        }
+    }
+
+    #[cfg(feature = "raft")]
+    #[tokio::test(start_paused = true)]
+    async fn only_a_raft_nodes_complete_report_on_this_cluster_replaces_the_survey() {
+        use crate::ctl::testing::{DEMO, Tool};
+
+        let report = |scope: &str, member: Option<&str>| {
+            let finding = json!({"severity": "critical", "code": "store.unreachable", "member": member, "cause": "", "fix": ""});
+            let failover = json!({"loss": "none", "summary": "From the agent."});
+            json!({"scope": scope, "time": "", "status": "critical", "failover": failover, "findings": [finding]}).to_string()
+        };
+        let (node, client) = (json!({"self_addr": "pg0:2222"}), json!({"partner_addrs": ["pg0:2222"]}));
+        for (section, body, is_used) in [
+            (&node, report("demo", Some("pg1")), true),
+            (&client, report("demo", Some("pg1")), false),
+            (&node, report("other", Some("pg1")), false),
+            (&node, report("demo", None), false),
+            // Patroni and older agents take the path for a health check.
+            (&node, json!({"state": "running"}).to_string(), false),
+        ] {
+            let mut tool = Tool::with(&DEMO).await.on_node("pg0").agent("GET http://pg0:8008/check?fresh=true", 200, &body);
+            tool.raft = Ok(dcs_raft::Config::from_section(section.as_object().unwrap()).unwrap());
+            let outcome = tool.run(&["check", "demo"]).await;
+            assert!(outcome.printed.starts_with("Cluster demo: critical"), "{outcome:?}");
+            assert_eq!(outcome.printed.contains("From the agent."), is_used, "{section} {body}");
+            assert_eq!(outcome.requests.len() == 1, is_used, "{outcome:?}");
+        }
+    }
 }

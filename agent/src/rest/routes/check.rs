@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use dcs_core::Deadline;
 use ha_engine::decide::forecast::forecast;
-use http::{Method, StatusCode};
+use http::{Method, StatusCode, Uri};
 
 use crate::check::{self, Survey};
 use crate::rest::app::App;
 use crate::rest::host::Host;
+use crate::rest::query::Query;
 use crate::rest::reply::{Reply, rendered};
 
 /// The timeout for reading the store.
@@ -22,7 +23,7 @@ pub(super) async fn diagnostics(app: &App, host: &Host) -> Reply {
     Reply::rendered_json(StatusCode::OK, host.diagnostics.get(work).await)
 }
 
-pub(super) async fn cluster(app: &App, host: &Host) -> Reply {
+pub(super) async fn cluster(app: &App, host: &Host, uri: &Uri) -> Reply {
     let work = async {
         // The store's error may name its servers, and this route needs no credentials.
         let view = app.load(Deadline::after(STORE)).await.map_err(|_| format!("{} cannot read the store", app.handle.me));
@@ -30,7 +31,12 @@ pub(super) async fn cluster(app: &App, host: &Host) -> Reply {
         let survey = Survey::take(&scope, ready(view), ready(app.handle.known_members()), |url| host.get(url)).await;
         rendered(&check::assess(&survey, Vec::new(), app.handle.clock().wall()))
     };
-    Reply::rendered_json(StatusCode::OK, host.check.get(work).await)
+    let report = match Query::parse(uri.query()).get("fresh") {
+        None | Some("false") => host.check.get(work).await,
+        Some("true") => host.fresh_check.get_fresh(work).await,
+        Some(_) => return Reply::text(StatusCode::BAD_REQUEST, "`fresh` must be `true` or `false`"),
+    };
+    Reply::rendered_json(StatusCode::OK, report)
 }
 
 /// How many members could take over, if this node leads. Member keys are too old to judge the lag, so the members are polled.

@@ -82,7 +82,7 @@ async fn read(app: &App, element: &str, uri: &http::Uri) -> Reply {
         "config" => config::get(app).await,
         "failsafe" => failsafe::get(app),
         "raft" => raft::get(app).await,
-        "check" => with_host(app, |host| check::cluster(app, host)).await,
+        "check" => with_host(app, |host| check::cluster(app, host, uri)).await,
         "diagnostics" => with_host(app, |host| check::diagnostics(app, host)).await,
         "ui" => with_host(app, |host| ui::get(app, host, uri.path())).await,
         _ => health::with_body(app, uri).await,

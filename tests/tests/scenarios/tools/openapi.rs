@@ -171,6 +171,8 @@ async fn read_with_scheduled_changes(api: &mut Api, leader: &Node, replica: &Nod
     }
     api.call(leader, "GET /journal?limit=1&since=2000-01-01T00:00:00Z", None, 200).await?;
     api.call(leader, "GET /journal?limit=all", None, 400).await?;
+    api.call(leader, "GET /check?fresh=true", None, 200).await?;
+    api.call(leader, "GET /check?fresh=soon", None, 400).await?;
     for request in ["DELETE /restart", "DELETE /switchover"] {
         api.call(replica, request, None, 200).await?;
         api.call(replica, request, None, 404).await?;

@@ -89,6 +89,15 @@ async fn the_predicted_successor_takes_over_and_the_store_is_judged(store: Store
         ensure!(metrics.lines().any(|line| line.contains(series) && line.ends_with(" 1")), "{metrics}");
     }
 
+    // The agent's cached report must not hide a change.
+    for pause in [true, false] {
+        cluster.node("pg1")?.get("/check").await?;
+        cluster.patch_config(&json!({"pause": pause})).await?;
+        let report = check(&cluster).await?;
+        ensure!(has(&report, "cluster.paused", None) == pause, "{report}");
+    }
+    is_sound(&cluster).await?;
+
     old.kill().await?;
     cluster.eventually_leads(successor).await?;
     finds(&cluster, "member.missing", Some(old)).await?;
