@@ -1,6 +1,6 @@
 //! Whole clusters in one thread and in virtual time: seeded faults, and a check of everything that clients were told.
 //!
-//! One seed is one history. `QUORATE_SEED=17 cargo test -p dcs-raft --test simulation -- --nocapture` tells that of seed 17
+//! One seed is one history. `QUORATE_SEED=17 cargo test -p dcs-raft --all-features simulation:: -- --nocapture` tells that of seed 17
 //! again, and `QUORATE_SEEDS=100000` runs more of them: each costs a few hundredths of a second of processor time.
 
 mod campaign;

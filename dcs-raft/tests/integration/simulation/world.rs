@@ -14,10 +14,10 @@ use dcs_raft::storage::memory::{Fault, MemoryDisk, MemoryStorage};
 
 use fastrand::Rng;
 
-use crate::campaign::Candidate;
-use crate::clients::{Client, KEYS};
-use crate::linearizable::{Operation, is_linearizable};
-use crate::network::Network;
+use super::campaign::Candidate;
+use super::clients::{Client, KEYS};
+use super::linearizable::{Operation, is_linearizable};
+use super::network::Network;
 
 const TICK_MS: u64 = 100;
 

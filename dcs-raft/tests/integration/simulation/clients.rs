@@ -5,7 +5,7 @@ use dcs_raft::identity::ProposalId;
 use dcs_raft::message::{Request, Response};
 use fastrand::Rng;
 
-use crate::linearizable::{Action, Operation, Outcome};
+use super::linearizable::{Action, Operation, Outcome};
 
 /// A client asks again when it has heard nothing for so long.
 const ATTEMPT_MS: u64 = 700;

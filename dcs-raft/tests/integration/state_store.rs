@@ -1,8 +1,6 @@
 //! What is the store's own, beside the conformance suite: how many requests it sends, from when its leases are counted,
 //! and every row of the table of renewals.
 
-mod local;
-
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,7 +15,7 @@ use dcs_raft::message::ChangedKeys;
 use dcs_raft::store::{MAX_VALUE, RaftStore};
 use tokio::time::Instant;
 
-use self::local::Local;
+use crate::local::Local;
 
 const TIMING: Timing = Timing { ttl: Duration::from_secs(30), loop_wait: Duration::from_secs(10), retry_timeout: Duration::from_secs(10) };
 const LOCK: &str = "/service/demo/leader";

@@ -1,8 +1,6 @@
 //! Everything that can come back instead of an answer, to every request of a leader: nothing of it is taken for a lost lock or a
 //! dead handle.
 
-mod local;
-
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -17,7 +15,7 @@ use dcs_raft::command::{Done, Reply, Transaction};
 use dcs_raft::message::ChangedKeys;
 use dcs_raft::store::RaftStore;
 
-use self::local::Local;
+use crate::local::{self, Local};
 
 const TIMING: Timing = Timing { ttl: Duration::from_secs(30), loop_wait: Duration::from_secs(10), retry_timeout: Duration::from_secs(10) };
 

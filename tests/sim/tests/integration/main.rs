@@ -1,0 +1,8 @@
+//! Simulated clusters under scripted and random faults.
+
+mod availability;
+mod cases;
+mod found;
+mod seeds;
+mod sites;
+mod times;

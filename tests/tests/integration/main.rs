@@ -1,0 +1,6 @@
+//! The integration tests that need no PostgreSQL cluster.
+
+mod harness;
+mod programs;
+mod released_paths;
+mod singleton;
