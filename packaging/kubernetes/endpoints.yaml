@@ -212,7 +212,7 @@ spec:
       containers:
         - name: quorate
           # Built from the Containerfile of the project; see README.md.
-          image: quorate:0.1.0
+          image: quorate:0.1.1
           imagePullPolicy: IfNotPresent
           args: [quorate, /etc/quorate/quorate.yml]
           env:
