@@ -23,6 +23,9 @@ pub const TABLES: &str = "CREATE TABLE IF NOT EXISTS ledger (number bigint PRIMA
 /// How long a client waits for one answer before it looks for another server.
 const PATIENCE: Duration = Duration::from_millis(1500);
 
+/// How long the writer waits for a session on one node.
+const ATTEMPT: Duration = Duration::from_millis(500);
+
 /// A node as clients know it.
 #[derive(Clone, Debug)]
 pub struct Target {
@@ -100,10 +103,7 @@ async fn write_rows(targets: Vec<Target>, history: Arc<History>, pace: Duration,
     let mut number = 0;
     while !*stop.borrow() {
         let Some((client, node)) = &session else {
-            session = connect_read_write(&targets).await;
-            if session.is_none() {
-                sleep(Duration::from_millis(20)).await;
-            }
+            session = connect_read_write(&targets, &stop).await;
             continue;
         };
         // A number whose fate is unknown is not used again.
@@ -119,14 +119,40 @@ async fn write_rows(targets: Vec<Target>, history: Arc<History>, pace: Duration,
     }
 }
 
-/// The first of the nodes that gives a session that can write. Each is given a short time for the whole handshake, as libpq does.
-async fn connect_read_write(targets: &[Target]) -> Option<(Client, String)> {
-    for target in targets {
-        if let Ok(client) = postgres::connect(&target.postgres, TargetSessionAttrs::ReadWrite, Duration::from_millis(500)).await {
-            return Some((client, target.name.clone()));
+/// A new session on the first node that accepts writes. `None` if the clients are stopped before there is one.
+///
+/// It watches each standby through one session. A new backend for every attempt would use most of a processor during an outage.
+async fn connect_read_write(targets: &[Target], stop: &watch::Receiver<bool>) -> Option<(Client, String)> {
+    let mut standbys: Vec<Option<Client>> = targets.iter().map(|_| None).collect();
+    while !*stop.borrow() {
+        for (target, standby) in targets.iter().zip(&mut standbys) {
+            if let Ok(Ok(Some(client))) = timeout(ATTEMPT, try_read_write(target, standby)).await {
+                return Some((client, target.name.clone()));
+            }
         }
+        sleep(Duration::from_millis(20)).await;
     }
     None
+}
+
+/// A new session if the node accepts writes. A read-only session stays in `standby` for the next attempt.
+async fn try_read_write(target: &Target, standby: &mut Option<Client>) -> Result<Option<Client>> {
+    if let Some(client) = standby.take()
+        && is_read_only(&client).await.unwrap_or(false)
+    {
+        *standby = Some(client);
+        return Ok(None);
+    }
+    let client = postgres::connect(&target.postgres, TargetSessionAttrs::Any, ATTEMPT).await?;
+    if is_read_only(&client).await? {
+        *standby = Some(client);
+        return Ok(None);
+    }
+    Ok(Some(client))
+}
+
+async fn is_read_only(client: &Client) -> Result<bool> {
+    Ok(postgres::first_value(&client.simple_query("SHOW transaction_read_only").await?) == Some("on"))
 }
 
 /// Tries to write to one node, whatever anybody says of it.
@@ -168,13 +194,7 @@ async fn write(client: &Client, node: &str, statement: &str) -> Result<Accepted>
     let sent = Instant::now();
     let answer = timeout(PATIENCE, client.simple_query(statement)).await??;
     let acknowledged = Instant::now();
-    let segment = answer
-        .iter()
-        .find_map(|message| match message {
-            tokio_postgres::SimpleQueryMessage::Row(row) => row.get(0),
-            _ => None,
-        })
-        .context("an insert that returns nothing")?;
+    let segment = postgres::first_value(&answer).context("an insert that returns nothing")?;
     let timeline = segment.get(..8).context("a WAL file name that is too short")?;
     Ok(Accepted { node: node.to_owned(), timeline: u32::from_str_radix(timeline, 16)?, sent, acknowledged })
 }

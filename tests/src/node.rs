@@ -427,9 +427,9 @@ pub struct Addresses {
     pub data_dir: PathBuf,
 }
 
-/// An HTTP client that a proxy of the environment does not disturb.
+/// A client for plain HTTP. It ignores the environment's proxy, and skips the slow parsing of the system's CAs.
 pub(crate) fn client() -> Result<reqwest::Client> {
-    Ok(reqwest::Client::builder().no_proxy().build()?)
+    Ok(reqwest::Client::builder().no_proxy().tls_certs_only([]).build()?)
 }
 
 /// The last lines of a file.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use tokio::time::timeout;
 use tokio_postgres::config::TargetSessionAttrs;
-use tokio_postgres::{Client, NoTls};
+use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
 
 /// Names the directory of PostgreSQL's programs, if it is not an obvious one.
 pub const BIN_DIR: &str = "QUORATE_TEST_PG_BIN";
@@ -141,11 +141,16 @@ pub async fn connect(server: &Server, sessions: TargetSessionAttrs, limit: Durat
 pub async fn ask(server: &Server, query: &str) -> Result<String> {
     let client = connect(server, TargetSessionAttrs::Any, SESSION).await?;
     let answer = timeout(ANSWER, client.simple_query(query)).await.with_context(|| format!("no answer to {query}"))??;
+    Ok(first_value(&answer).unwrap_or_default().to_owned())
+}
+
+/// The first column of the first row.
+pub(crate) fn first_value(answer: &[SimpleQueryMessage]) -> Option<&str> {
     let row = answer.iter().find_map(|message| match message {
-        tokio_postgres::SimpleQueryMessage::Row(row) => Some(row),
+        SimpleQueryMessage::Row(row) => Some(row),
         _ => None,
     });
-    Ok(row.and_then(|row| row.get(0)).unwrap_or_default().to_owned())
+    row?.get(0)
 }
 
 /// Carries out statements.
