@@ -49,11 +49,24 @@ impl Sandbox {
     ///
     /// As [`Sandbox::create`].
     pub fn on(network: Network) -> Result<Self> {
+        Self::below(store_servers::data_directory(), network)
+    }
+
+    /// Makes a fresh one outside the tmpfs, which is usually mounted `nosuid`.
+    ///
+    /// # Errors
+    ///
+    /// As [`Sandbox::create`].
+    pub fn on_disk() -> Result<Self> {
+        Self::below(std::env::temp_dir(), Network::claim()?)
+    }
+
+    fn below(base: PathBuf, network: Network) -> Result<Self> {
         let account = Account::unprivileged()?;
         let directory = tempfile::Builder::new()
             .prefix("quorate-")
             .permissions(fs::Permissions::from_mode(0o755))
-            .tempdir_in(reachable_base()?)?
+            .tempdir_in(reachable_base(base)?)?
             .keep();
         account.own(&directory)?;
         let warden = Command::new(agents::beside_us("warden")?)
@@ -139,8 +152,8 @@ impl Drop for Sandbox {
 }
 
 /// A directory for temporary files whose every parent lets other users through.
-fn reachable_base() -> Result<PathBuf> {
-    let candidates = [std::env::temp_dir(), "/tmp".into(), "/var/tmp".into()];
+fn reachable_base(preferred: PathBuf) -> Result<PathBuf> {
+    let candidates = [preferred, "/tmp".into(), "/var/tmp".into()];
     for base in &candidates {
         if agents::is_open_to_all(base) {
             return Ok(base.clone());

@@ -48,8 +48,11 @@ pub(crate) fn run<F: Future<Output = ()>>(name: &str, body: impl FnOnce(Lab) -> 
     };
     if nix::unistd::geteuid().is_root() {
         // A checkout or a cache below root's home is closed to other users, so they get a copy that is not.
-        let open =
-            tempfile::Builder::new().prefix("quorate-port-").permissions(Permissions::from_mode(0o755)).tempdir().expect("a directory");
+        let open = tempfile::Builder::new()
+            .prefix("quorate-port-")
+            .permissions(Permissions::from_mode(0o755))
+            .tempdir_in(store_servers::data_directory())
+            .expect("a directory");
         let exe = open.path().join("postgres_port");
         std::fs::copy(std::env::current_exe().expect("a path to this program"), &exe).expect("a copy of this program");
         let mut command = Command::new("runuser");
@@ -67,7 +70,7 @@ pub(crate) fn run<F: Future<Output = ()>>(name: &str, body: impl FnOnce(Lab) -> 
     }
     let _ = tracing_subscriber::fmt().with_max_level(tracing::Level::DEBUG).with_test_writer().try_init();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("a runtime");
-    let dir = tempfile::Builder::new().prefix("quorate-port-").tempdir().expect("a directory");
+    let dir = tempfile::Builder::new().prefix("quorate-port-").tempdir_in(store_servers::data_directory()).expect("a directory");
     let lab = Lab { bin_dir, dir: Arc::new(dir) };
     runtime.block_on(async { tokio::time::timeout(PATIENCE * 3, body(lab)).await.expect("the test takes too long") });
 }

@@ -42,3 +42,9 @@ pub fn program(path: &str, what: &str) -> Result<PathBuf> {
 fn is_executable(path: &Path) -> bool {
     path.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.permissions().mode() & 0o111 != 0)
 }
+
+/// Where servers keep their data: the tmpfs that `scripts/run-tests` names in `QUORATE_TEST_DATA`, or else the temporary directory.
+#[must_use]
+pub fn data_directory() -> PathBuf {
+    std::env::var_os("QUORATE_TEST_DATA").map_or_else(std::env::temp_dir, PathBuf::from)
+}

@@ -25,7 +25,7 @@ mod servers;
 pub mod silencer;
 pub mod zookeeper;
 
-pub use find::{directory, on_the_path, program};
+pub use find::{data_directory, directory, on_the_path, program};
 pub use network::Network;
 pub use not_run::{REPORT, report_not_run};
 pub use plan::Plan;

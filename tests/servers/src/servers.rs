@@ -60,7 +60,7 @@ impl Servers {
     /// Something that is needed is not there.
     pub fn start(plan: impl FnOnce(&Network, &Path) -> Result<Vec<Plan>>) -> Result<Self> {
         remove_what_the_dead_left();
-        let directory = tempfile::Builder::new().prefix(PREFIX).tempdir()?;
+        let directory = tempfile::Builder::new().prefix(PREFIX).tempdir_in(crate::data_directory())?;
         let lock = File::create(directory.path().join(LOCK))?;
         lock.try_lock().context("somebody else locked a directory that was just made")?;
         let network = Network::claim()?;
@@ -324,7 +324,7 @@ fn tail(log: &str, lines: usize) -> String {
 
 /// Removes directories whose owner was killed before it could do so.
 fn remove_what_the_dead_left() {
-    for entry in std::fs::read_dir(std::env::temp_dir()).into_iter().flatten().flatten() {
+    for entry in std::fs::read_dir(crate::data_directory()).into_iter().flatten().flatten() {
         let ours = entry.file_name().to_str().is_some_and(|name| name.starts_with(PREFIX));
         let age = || entry.metadata().ok()?.modified().ok()?.elapsed().ok();
         if !ours || age().is_none_or(|age| age < GRACE) {

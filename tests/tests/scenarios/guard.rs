@@ -201,7 +201,7 @@ async fn an_orphaned_backend_is_killed_although_the_kernel_hides_its_directory()
         skip::report("hidden processes, which only root can find");
         return Ok(());
     }
-    let sandbox = Sandbox::create()?;
+    let sandbox = Sandbox::on_disk()?;
     let program = sandbox.make("hidden")?.join("postgres");
     std::fs::copy(postgres::bin_dir()?.join("postgres"), &program)?;
     const UNUSED_GROUP: u32 = 65533;
