@@ -1,11 +1,11 @@
 # make demo    a three-node failover on this machine (ONCE=1: exits afterwards; DCS=etcd3: with etcd as the store)
 # make package a .deb, an .rpm and a tarball in dist/
 # make test    unit tests, seeded simulations, one conformance run per store and the main scenarios
-# make test-all        every test, including those of the targets below up to `interop`
-# make test-safety     the scenarios about split brain and lost data
+# make test-all        every test (PART=core, scenarios, stores, backends, versions, compat, packages or interop: that part alone)
+# make test-safety     the scenarios about split brain and lost data; `make test test-safety` makes one run of both
 # make test-stores     whole clusters on Consul, ZooKeeper, Kubernetes and etcd v2
 # make test-versions   what depends on PostgreSQL's version, on 13 to 18 (VERSIONS="13 17": on these)
-# make test-compat     the public API, stored data and a rolling upgrade, against the released commit
+# make test-compat     the public API, stored data and upgrades under writes, against each release
 # make test-embedding  the SQLite backend, which is built outside the workspace
 # make crates  packages the library crates with `cargo package`, and builds each from its package
 # make test-package    the packages on a clean Debian system
@@ -33,7 +33,7 @@
 # make fmt     formats
 
 .PHONY: demo package test test-all test-safety test-stores test-versions test-compat test-package test-image test-watchdog
-.PHONY: test-embedding crates test-default test-doc interop check check-ui book reference bench conformance sim mutations chaos fmt build
+.PHONY: test-embedding crates test-default test-scenarios test-backends test-doc interop check check-ui book reference bench conformance sim mutations chaos fmt build
 .DELETE_ON_ERROR:
 SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
@@ -46,8 +46,6 @@ VERSIONS ?= 13 14 15 16 17 18
 HARNESS := -p agent -p tests --bins
 LIBRARIES := $(addprefix --package ,dcs-core dcs-etcd dcs-consul dcs-zookeeper dcs-kubernetes dcs-raft ha-engine agent)
 SIMULATION := -p simulation --bins
-# What scripts/run-tests builds. Using its quoratectl for the reference saves a second build.
-TESTED := --workspace --all-features --all-targets
 # Failures are told in words; a backtrace of the harness adds nothing to them.
 export RUST_LIB_BACKTRACE ?= 0
 
@@ -66,22 +64,49 @@ package:
 	$(CARGO) build --locked --release -p agent --bin quorate
 	scripts/package $(TARGET)/release/quorate
 
+# In one run, the simulations overlap the scenarios, which mostly wait, and no test runs twice.
+ifeq ($(sort $(filter test test-safety,$(MAKECMDGOALS))),test test-safety)
+test: SUITES := quick+safety doc
+test-safety: test
+else
+test: SUITES := quick doc
+test-safety:
+	@scripts/install-deps test
+	scripts/run-tests safety
+endif
+
 test:
 	@scripts/install-deps test
-	scripts/run-tests quick doc
+	scripts/run-tests $(SUITES)
+
+PARTS := core scenarios stores backends versions compat packages interop
+PART.core := test test-safety test-embedding
+PART.scenarios := test-scenarios
+PART.stores := test-stores
+PART.backends := test-backends
+# The other parts run on the newest PostgreSQL of the system.
+PART.versions = test-versions VERSIONS='$(filter-out $(lastword $(sort $(SYSTEM_VERSIONS))),$(VERSIONS))'
+PART.compat := test-compat
+PART.packages := test-package test-image test-watchdog
+PART.interop := interop
+SYSTEM_VERSIONS = $(patsubst /usr/lib/postgresql/%/bin/initdb,%,$(wildcard /usr/lib/postgresql/*/bin/initdb))
 
 test-all:
-	$(MAKE) --jobs 1 --keep-going test-default test-doc test-versions test-compat test-embedding test-package test-image test-watchdog interop
+	$(if $(filter-out $(PARTS),$(PART)),$(error PART has `$(filter-out $(PARTS),$(PART))`, but the parts are: $(PARTS)))
+	$(MAKE) --jobs 1 --keep-going $(foreach part,$(or $(PART),$(PARTS)),$(PART.$(part)))
+
+test-default:
+	$(MAKE) test-all PART='core scenarios stores backends'
 
 # Three programs serve only these tests. If one cannot be installed, its tests are listed as not run.
-test-default:
+test-scenarios:
 	@scripts/install-deps test
 	-@[ -x /usr/lib/postgresql/15/bin/pg_upgrade ] || scripts/install-servers postgresql-15
 	-@scripts/install-deps browser
 	-@scripts/install-servers openapi-tools
-	scripts/run-tests default
+	scripts/run-tests scenarios
 
-test-doc test-safety test-stores: test-%:
+test-doc test-stores test-backends: test-%:
 	@scripts/install-deps test
 	scripts/run-tests $*
 
@@ -133,13 +158,14 @@ check: book check-ui
 	scripts/check-paths
 	scripts/check-layout
 	scripts/ledger check
-	shellcheck --external-sources scripts/{check-builds,package,run-tests,test-compat} tests/package/* packaging/debian/postinst
+	shellcheck --external-sources .ci/run scripts/{check-builds,dependency-cache,package,run-tests,test-compat} tests/package/* packaging/debian/postinst
 	scripts/check-builds
 	$(CARGO) package --locked --quiet --allow-dirty --no-verify $(LIBRARIES)
 	$(CARGO) check --locked --quiet $(HARNESS)
 	$(CARGO) check --locked --quiet $(SIMULATION)
 	$(CARGO) check --locked --quiet -p mutations
-	$(CARGO) build --locked --quiet $(TESTED)
+	@# Without a suite it only builds. Using that quoratectl saves a second build.
+	scripts/run-tests
 	scripts/manual --check $(TARGET)/debug
 
 check-ui: TOOLS := $(or $(QUORATE_SERVERS),/var/tmp/quorate-servers)/ui-tools/node_modules/.bin
@@ -161,7 +187,7 @@ book:
 
 reference:
 	@scripts/install-deps check
-	$(CARGO) build --locked --quiet $(TESTED)
+	scripts/run-tests
 	scripts/manual $(TARGET)/debug
 
 bench:
