@@ -179,4 +179,17 @@ mod tests {
         fs::write(directory.path().join("q.ini.pauses"), b"{\"paused\": \xff").unwrap();
         assert_eq!(files.pauses().await.unwrap(), Pauses::default());
     }
+
+    #[tokio::test]
+    async fn files_in_the_released_format_keep_their_route_and_pauses() {
+        let directory = tempfile::tempdir().unwrap();
+        let include = directory.path().join("q.ini");
+        let route = "; Written by the Quorate router, which overwrites any change.\n[databases]\napp = host=a port=5432 min_pool_size=0\n";
+        fs::write(&include, route).unwrap();
+        fs::write(directory.path().join("q.ini.pauses"), r#"{"pgbouncer":"1","paused":["app"],"moved":["app"]}"#).unwrap();
+        let pauses = Files::open(&include).await.unwrap().pauses().await.unwrap();
+        let app = || ["app".to_owned()].into();
+        assert_eq!(pauses, Pauses { pgbouncer: Some("1".to_owned()), paused: app(), moved: app() });
+        assert_eq!(fs::read_to_string(&include).unwrap(), route);
+    }
 }

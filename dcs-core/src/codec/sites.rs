@@ -20,3 +20,14 @@ pub(crate) fn add(encoded: String, field: &str, site: Option<&str>) -> String {
 pub(crate) fn read(stored: &[u8], field: &str) -> Option<String> {
     json(stored).ok()?.get(field)?.as_str().filter(|site| !site.is_empty()).map(str::to_owned)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sites_in_the_released_format_are_read() {
+        assert_eq!(read(br#"{"optime":5,"current_site":"east"}"#, CURRENT).as_deref(), Some("east"));
+        assert_eq!(read(br#"{"leader":"a","site":"west"}"#, REQUESTED).as_deref(), Some("west"));
+    }
+}

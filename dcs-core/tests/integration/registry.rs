@@ -146,6 +146,13 @@ async fn a_candidate_that_saw_the_last_token_counts_on_after_a_wipe_and_a_new_on
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_election_continues_from_a_token_in_the_released_format() {
+    let (server, stored) = (server(), br#"{"token":41,"leader":"b","value":"b:80"}"#);
+    server.client(Timing::default()).put("/jobs/reports/term", stored, Expect::Any, Deadline::after(secs(1))).await.expect("written");
+    assert_eq!(lead_once(&open(&server).await, "a").await, Some(42));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_damaged_token_ends_the_campaign_and_is_not_overwritten() {
     let server = server();
     for damaged in ["", "7", r#"{"token": -1}"#, r#"{"token": 18446744073709551615, "leader": "", "value": ""}"#] {

@@ -1,10 +1,10 @@
-//! Upgrades from the released version. `make test-compat` builds it; `make test` uses a Raft directory that it wrote.
+//! Upgrades from the releases. `make test-compat` builds them; `make test` uses Raft directories that they wrote.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use serde_json::json;
 use tests::poll::{self, PATIENCE};
@@ -14,17 +14,26 @@ use tests::{Agent, Cluster, Loss, Node, StoreKind, agents, process, skip, yaml};
 
 use crate::sync::eventually_synchronous;
 
-/// The output of [`write_directory`] with commit df3a144. Never regenerate it: a later release gets a fixture of its own.
-const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/raft-df3a144.tar.gz");
+/// Has `raft-COMMIT.tar.gz`, the output of [`write_directory`] with each release. Never regenerate one.
+const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures");
+
+const FIRST: &str = "df3a144";
+/// It added `check`, `upgrade-agent` and `quorate.store`.
+const SECOND: &str = "04f14ec";
+const RELEASES: [&str; 2] = [FIRST, SECOND];
 
 const KEYS: usize = 150;
 
-fn released_agent() -> Option<PathBuf> {
-    let path = std::env::var_os("QUORATE_TEST_RELEASED");
-    if path.is_none() {
-        skip::report("the released agent, which `make test-compat` builds");
+fn released_agent(release: &str) -> Option<PathBuf> {
+    let directory = std::env::var_os("QUORATE_TEST_RELEASED");
+    if directory.is_none() {
+        skip::report("the released agents, which `make test-compat` builds");
     }
-    path.map(PathBuf::from)
+    directory.map(|directory| Path::new(&directory).join(format!("quorate-{release}")))
+}
+
+fn fixture(release: &str) -> PathBuf {
+    Path::new(FIXTURES).join(format!("raft-{release}.tar.gz"))
 }
 
 fn key(number: usize) -> String {
@@ -95,34 +104,103 @@ fn tar(action: &str, archive: &Path, sandbox: &Sandbox) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_stored_raft_directory_of_the_release_opens_with_all_keys() -> Result<()> {
-    let sandbox = Sandbox::create()?;
-    tar("--extract", Path::new(FIXTURE), &sandbox)?;
-    for file in fs::read_dir(sandbox.make("raft")?)? {
-        sandbox.account().own(&file?.path())?;
+async fn the_stored_raft_directory_of_each_release_opens_with_all_keys() -> Result<()> {
+    for release in RELEASES {
+        let sandbox = Sandbox::create()?;
+        tar("--extract", &fixture(release), &sandbox)?;
+        for file in fs::read_dir(sandbox.make("raft")?)? {
+            sandbox.account().own(&file?.path())?;
+        }
+        verify_directory(&sandbox).await.context(release)?;
     }
-    verify_directory(&sandbox).await
+    Ok(())
 }
 
-/// These run the released agent.
+/// These run the released agents.
 mod released {
     use super::*;
 
-    /// With `QUORATE_TEST_RECORD=FILE`, also archives the directory as a fixture.
+    /// With `QUORATE_TEST_RECORD` set, also archives the directory of a release that has no fixture.
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_raft_directory_written_by_the_release_opens_with_all_keys() -> Result<()> {
-        let Some(released) = released_agent() else { return Ok(()) };
-        let sandbox = Sandbox::create()?;
-        write_directory(&sandbox, &released).await?;
-        if let Some(archive) = std::env::var_os("QUORATE_TEST_RECORD") {
-            tar("--create", Path::new(&archive), &sandbox)?;
+    async fn a_raft_directory_written_by_each_release_opens_with_all_keys() -> Result<()> {
+        for release in RELEASES {
+            let Some(released) = released_agent(release) else { return Ok(()) };
+            let sandbox = Sandbox::create()?;
+            write_directory(&sandbox, &released).await.context(release)?;
+            if std::env::var_os("QUORATE_TEST_RECORD").is_some() && !fixture(release).exists() {
+                tar("--create", &fixture(release), &sandbox)?;
+            }
+            verify_directory(&sandbox).await.context(release)?;
         }
-        verify_directory(&sandbox).await
+        Ok(())
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_raft_cluster_is_upgraded_node_by_node_under_writes() -> Result<()> {
-        let Some(released) = released_agent() else { return Ok(()) };
+    async fn a_raft_cluster_of_each_release_is_upgraded_node_by_node_under_writes() -> Result<()> {
+        for release in RELEASES {
+            upgrade_by_restarts(release).await.context(release)?;
+        }
+        Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn upgrade_agent_replaces_the_release_under_writes_and_keeps_every_server() -> Result<()> {
+        let Some(released) = released_agent(SECOND) else { return Ok(()) };
+        let package = Sandbox::create()?;
+        let installed = package.directory().join("quorate");
+        fs::copy(released, &installed)?;
+        let builder = Cluster::builder().store(StoreKind::Raft).unhurried().daemon(&installed);
+        let cluster = builder.dynamic(&json!({"synchronous_mode": true})).start().await?;
+        // The release then has a second timeline in `/history` and `quorate.store`.
+        let leader = switch_over(&cluster, cluster.leader().await?).await?;
+        cluster.eventually_settled().await?;
+        eventually_synchronous(&cluster, leader, 1).await?;
+        cluster.eventually_all_vote().await?;
+        let processes = || cluster.nodes().iter().map(|node| (node.agent_pid(), node.postmaster())).collect::<Vec<_>>();
+        let keys = async || {
+            let mut values = Vec::new();
+            for name in ["initialize", "config", "leader", "history"] {
+                values.push(cluster.store.get(&cluster.key(name)).await?.context(name)?);
+            }
+            anyhow::Ok(values)
+        };
+        let stored = poll::until("the release has written its keys", PATIENCE, keys).await?;
+        let (running, guards) = (processes(), leader.guards());
+        ensure!(!guards.is_empty() && leader.status().await?["quorate"]["version"] == "0.1.0");
+
+        fs::remove_file(&installed)?;
+        fs::copy(Agent::Quorate.daemon()?, &installed)?;
+        let rows = cluster.history()?.count();
+        cluster.ctl(&["upgrade-agent", &cluster.scope, "--force"]).await?.success()?;
+
+        ensure!(cluster.history()?.count() > rows, "no client wrote during the upgrade");
+        for node in cluster.nodes() {
+            let status = node.status().await?;
+            ensure!(status["quorate"]["version"] == env!("CARGO_PKG_VERSION"), "{status}");
+            ensure!(node.data_dir.join("quorate.store").exists() && !node.read_log().contains("cannot read `quorate.store`"));
+        }
+        poll::until("a new lease guard has replaced the release's", PATIENCE, async || {
+            let now = leader.guards();
+            ensure!(matches!(now[..], [guard] if !guards.contains(&guard)), "{now:?}");
+            Ok(())
+        })
+        .await?;
+        cluster.eventually_all_vote().await?;
+        ensure!(processes() == running, "an agent or a postmaster was restarted");
+        ensure!(keys().await? == stored, "the keys changed from {stored:?}");
+        ensure!(switch_over(&cluster, leader).await?.timeline().await? == 3, "the upgrade caused a promotion");
+        cluster.finish(Loss::None).await
+    }
+
+    async fn switch_over<'a>(cluster: &'a Cluster, old: &Node) -> Result<&'a Node> {
+        eventually_synchronous(cluster, old, 1).await?;
+        let answer = cluster.switchover(old, &old.name, None).await?;
+        ensure!(answer.status == 200, "{answer:?}");
+        cluster.eventually_leader_other_than(old).await
+    }
+
+    async fn upgrade_by_restarts(release: &str) -> Result<()> {
+        let Some(released) = released_agent(release) else { return Ok(()) };
         let builder = Cluster::builder().store(StoreKind::Raft).unhurried().daemon(&released);
         let cluster = builder.dynamic(&json!({"synchronous_mode": true})).start().await?;
         let identity =
@@ -131,7 +209,8 @@ mod released {
 
         let old = cluster.leader().await?;
         let report = cluster.converse(&cluster.tool_of(Agent::Quorate)?, &old.file(), &["check"], &[]).await?;
-        ensure!(report.stdout.matches("member.unchecked").count() == 3, "the released agent has no probes: {report:?}");
+        let without_probes = if release == FIRST { 3 } else { 0 };
+        ensure!(!report.stdout.is_empty() && report.stdout.matches("member.unchecked").count() == without_probes, "{report:?}");
         let postmaster = old.postmaster();
         for replica in cluster.others(old) {
             upgrade(&cluster, replica).await?;
@@ -144,10 +223,7 @@ mod released {
         }
         ensure!(old.postmaster() == postmaster, "upgrading the replicas restarted the primary");
 
-        eventually_synchronous(&cluster, old, 1).await?;
-        let answer = cluster.switchover(old, &old.name, None).await?;
-        ensure!(answer.status == 200, "{answer:?}");
-        let new = cluster.eventually_leader_other_than(old).await?;
+        let new = switch_over(&cluster, old).await?;
         upgrade(&cluster, old).await?;
 
         ensure!(new.timeline().await? == 2, "the upgrade took more than one promotion");

@@ -274,4 +274,17 @@ mod tests {
             assert_eq!(Marker::parse(&text), expected, "{text}");
         }
     }
+
+    #[test]
+    fn a_store_marker_in_the_released_format_is_read() {
+        let text =
+            r#"{"timeline":7,"rolled_back":true,"writer":"http://a","members":{"b":"http://b"},"stray":true,"unelected_timeline":8}"#;
+        let expected = Marker {
+            witness: Witness { timeline: Some(Timeline(7)), rolled_back: true },
+            writer: "http://a".to_owned(),
+            members: [("b".to_owned(), "http://b".to_owned())].into(),
+            stray: Stray { lacks_commits: true, unelected_timeline: Some(Timeline(8)) },
+        };
+        assert_eq!(Marker::parse(text), Some(expected));
+    }
 }

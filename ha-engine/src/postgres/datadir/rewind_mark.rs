@@ -122,4 +122,14 @@ mod tests {
         remove(&data_dir).expect("removed");
         assert!(!is_half_rewound(&data_dir));
     }
+
+    #[test]
+    fn a_mark_in_the_released_format_is_read() {
+        let root = tempfile::tempdir().expect("a directory");
+        let data_dir = root.path().join("data");
+        let text = "another-boot-id\n2 0/3000148\npg_rewind has begun to change /data and has not ended.\n";
+        fs::write(root.path().join("data.rewinding"), text).expect("written");
+        assert!(is_half_rewound(&data_dir));
+        assert_eq!(source(&data_dir).as_deref(), Some("2 0/3000148"));
+    }
 }

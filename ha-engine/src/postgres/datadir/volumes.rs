@@ -312,3 +312,17 @@ fn link_target(link: PathBuf) -> Option<(PathBuf, PathBuf)> {
     let target = is_link.then(|| fs::canonicalize(&link).ok()).flatten()?;
     Some((link, target))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_list_in_the_released_format_is_read() {
+        let root = tempfile::tempdir().unwrap();
+        fs::write(root.path().join("data.volumes"), "wal 5 5 2049 150000 /mnt/wal\ntablespace 6 7 2049 0 /mnt/a b\n").unwrap();
+        let volume = |kind, created, major, path: &str| Volume { kind, created, device: 2049, major, path: path.into() };
+        let expected = [volume(Kind::Wal, 5..=5, 150_000, "/mnt/wal"), volume(Kind::Tablespace, 6..=7, 0, "/mnt/a b")];
+        assert_eq!(listed(&root.path().join("data")), expected);
+    }
+}

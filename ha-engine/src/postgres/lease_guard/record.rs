@@ -176,4 +176,14 @@ mod tests {
         assert_eq!(Record::read(&open(&a).expect("found")), Some(said));
         std::fs::remove_file(path_of(&a)).expect("removed");
     }
+
+    /// During an upgrade the old guard reads what the new agent writes.
+    #[test]
+    fn a_record_is_read_and_written_in_the_released_format() {
+        let fields = [3, 5_000_000_000, 4321, 99, 0xd6ad_bd5d].map(u64::to_le_bytes);
+        let bytes: [u8; 48] = [b"QUORATE1", fields.as_flattened()].concat().try_into().unwrap();
+        let until = Some(Moment::from_origin(Duration::from_secs(5)));
+        let record = Record { generation: 3, until, postmaster: Some(Named { pid: 4321, start_ticks: 99 }) };
+        assert_eq!((Record::from_bytes(&bytes), record.to_bytes()), (Some(record), bytes));
+    }
 }

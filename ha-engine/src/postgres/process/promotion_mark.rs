@@ -28,3 +28,18 @@ pub(crate) fn remove(data_dir: &Path) {
 pub(crate) fn names(data_dir: &Path, postmaster: &Process) -> bool {
     fs::read_to_string(data_dir.join(FILE)).is_ok_and(|found| found == text(postmaster))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mark_in_the_released_format_names_its_postmaster() {
+        let data_dir = tempfile::tempdir().unwrap();
+        let process = Process::of(std::process::id().cast_signed()).unwrap();
+        for (ticks, expected) in [(process.start_ticks(), true), (process.start_ticks() + 1, false)] {
+            fs::write(data_dir.path().join("quorate.promoting"), format!("{} {ticks}\n", process.pid())).unwrap();
+            assert_eq!(names(data_dir.path(), &process), expected);
+        }
+    }
+}

@@ -310,3 +310,11 @@ fn a_file_that_cannot_be_replaced_is_overwritten_where_it_is() {
     }
     assert!(!may_overwrite(&io::ErrorKind::StorageFull.into()), "the former content must survive a full disk");
 }
+
+#[test]
+fn a_clone_marker_in_the_released_format_is_found() {
+    let data_dir = tempfile::tempdir().unwrap();
+    assert!(!is_marked_copy(data_dir.path()));
+    fs::write(data_dir.path().join("quorate.copied"), "").unwrap();
+    assert!(is_marked_copy(data_dir.path()));
+}
