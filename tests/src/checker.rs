@@ -135,24 +135,25 @@ async fn connect_read_write(targets: &[Target], stop: &watch::Receiver<bool>) ->
     None
 }
 
-/// A new session if the node accepts writes. A read-only session stays in `standby` for the next attempt.
+/// A new session if the node accepts writes. A read-only session stays in `standby` while the node is in recovery. On a primary
+/// it is replaced, because only a new session sees a changed role or database default.
 async fn try_read_write(target: &Target, standby: &mut Option<Client>) -> Result<Option<Client>> {
     if let Some(client) = standby.take()
-        && is_read_only(&client).await.unwrap_or(false)
+        && is_true(&client, "SELECT pg_is_in_recovery()").await.unwrap_or(false)
     {
         *standby = Some(client);
         return Ok(None);
     }
     let client = postgres::connect(&target.postgres, TargetSessionAttrs::Any, ATTEMPT).await?;
-    if is_read_only(&client).await? {
+    if is_true(&client, "SELECT current_setting('transaction_read_only')::bool").await? {
         *standby = Some(client);
         return Ok(None);
     }
     Ok(Some(client))
 }
 
-async fn is_read_only(client: &Client) -> Result<bool> {
-    Ok(postgres::first_value(&client.simple_query("SHOW transaction_read_only").await?) == Some("on"))
+async fn is_true(client: &Client, query: &str) -> Result<bool> {
+    Ok(postgres::first_value(&client.simple_query(query).await?) == Some("t"))
 }
 
 /// Tries to write to one node, whatever anybody says of it.
