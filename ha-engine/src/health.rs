@@ -4,8 +4,8 @@
 //!   Postgres::probe ─► Probes ─► Evidence ─► Health ─► hand-over, REST API, metrics
 //! ```
 //!
-//! A slow server is *degraded*. It has *failed* only when a probe has had no answer for `quorate.hang_timeout` and nothing independent of
-//! that probe has shown progress in that time.
+//! A slow or waiting server is *degraded*. It has *failed* only when its storage or one of its processes has been blocked for
+//! `quorate.hang_timeout`, and nothing has shown progress in that time.
 
 mod evidence;
 #[cfg(test)]
@@ -73,6 +73,12 @@ pub struct Probes {
     pub device: u64,
     /// Whether a server process is running or waiting for the CPU or the disk. Needed only while the query is silent.
     pub busy: bool,
+    /// Changes when the server writes WAL. Needed only while the query is silent.
+    pub wal_writes: Option<u64>,
+    /// No server process is stopped or waits for an internal lock, so the cause of any silence lies outside the server.
+    pub unblocked: bool,
+    /// The command, session or standby that a shutdown or a promotion waits for.
+    pub awaited: Option<String>,
 }
 
 /// The verdict, from best to worst.
@@ -107,8 +113,12 @@ pub struct Health {
     pub(crate) server: Option<(i32, Stage)>,
     /// The primary has reached `quorate.max_crashes`. Unlike other evidence, this outlives a postmaster.
     pub(crate) crash_loop: bool,
-    /// It has failed by a stall, and not only by a crash loop or a full disk.
+    /// Its processes hang although the storage works, so an immediate shutdown helps.
     pub(crate) hung: bool,
+    /// Writes to the data or WAL volume are slow or do not complete.
+    pub(crate) storage_stalled: bool,
+    /// See [`Probes::unblocked`].
+    pub(crate) unblocked: bool,
     /// A standby does not replay the WAL that it has received.
     pub(crate) replay_stalled: bool,
     /// How long recovery and the checkpointer have done no work.

@@ -11,7 +11,7 @@ use dcs_core::{Deadline, Moment};
 use tokio::sync::{mpsc, watch};
 
 use crate::cancel::Cancel;
-use crate::health::Probes;
+use crate::health::{Level, Probes};
 use crate::settings::{BootstrapSettings, EffectiveSettings, WatchdogSettings};
 pub use crate::types::diagnosis::{Diagnosis, Fencing, Space};
 use crate::types::exclusion::FailsafeCall;
@@ -358,6 +358,12 @@ pub trait Peers: Send + Sync + fmt::Debug {
     /// Sends `GET <api_url>` to all targets concurrently, with a 2 s timeout and no retry. Returns one result per target, in order of
     /// arrival.
     async fn poll(&self, targets: &[PeerTarget], deadline: Deadline) -> Vec<(MemberName, PeerAnswer)>;
+
+    /// The current health verdicts of those `targets` that report one. A failed leader hands over only to a healthy member. The default
+    /// returns `None`, for "unsupported": any eligible member then suffices.
+    async fn health(&self, _targets: &[PeerTarget], _deadline: Deadline) -> Option<BTreeMap<MemberName, Level>> {
+        None
+    }
 
     /// Sends `POST <api_url>/failsafe` to all targets concurrently. Succeeds only if all of them acknowledge, and returns the WAL positions
     /// that they reported. An unreachable target is retried once within the deadline. A rejection ends the call immediately.

@@ -11,6 +11,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use ha_engine::decide::failsafe::exclusion::FailsafeCall;
 use ha_engine::decide::observation::{PeerAnswer, PeerStatus, PeerTarget};
+use ha_engine::health::Level;
 use ha_engine::ports::Peers;
 use serde_json::{Map, Value, json};
 
@@ -69,6 +70,12 @@ impl Peers for HttpPeers {
             answers.push(answer);
         }
         answers
+    }
+
+    async fn health(&self, targets: &[PeerTarget], deadline: Deadline) -> Option<BTreeMap<MemberName, Level>> {
+        let client = self.client();
+        let verdicts = futures::future::join_all(targets.iter().map(|target| ask_for_health(&client, target, deadline))).await;
+        Some(verdicts.into_iter().flatten().collect())
     }
 
     async fn ask_for_word(&self, targets: &[PeerTarget], call: &FailsafeCall, deadline: Deadline) -> Option<BTreeMap<MemberName, Lsn>> {
@@ -146,6 +153,13 @@ async fn ask(client: &reqwest::Client, target: &PeerTarget, deadline: Deadline) 
         }
     };
     (name.clone(), answer)
+}
+
+async fn ask_for_health(client: &reqwest::Client, target: &PeerTarget, deadline: Deadline) -> Option<(MemberName, Level)> {
+    let body = fetch(client, &target.api_url, STATUS_LIMIT.min(deadline.remaining())).await.ok()?;
+    let status: Value = serde_json::from_slice(&body).ok()?;
+    let is_reported = |level: &Level| status["quorate"]["health"]["status"] == level.as_str();
+    Some((target.name.clone(), [Level::Healthy, Level::Degraded, Level::Failed].into_iter().find(is_reported)?))
 }
 
 async fn fetch(client: &reqwest::Client, url: &str, limit: Duration) -> Result<Vec<u8>, String> {

@@ -10,7 +10,7 @@ use crate::cancel::Cancel;
 use crate::decide::state::action::{Decision, DemoteKind, Effect, Task};
 use crate::decide::state::memory::RewindState;
 use crate::decide::{Follower, plan_nobody};
-use crate::types::observation::Observation;
+use crate::types::observation::{Observation, TaskKind};
 use crate::types::server::{StopHook, StopMode, StopOutcome, StopRequest};
 use crate::types::severity::Severity;
 
@@ -81,6 +81,11 @@ impl Engine {
             }
             Effect::TouchMember => {
                 self.touch_member().await;
+            }
+            // The restart continues, so the watchdog stays armed.
+            Effect::StopImmediately if obs.task.as_ref().is_some_and(|task| task.kind == TaskKind::Restart) => {
+                let request = StopRequest { part_of_restart: true, ..StopRequest::immediate(self.settings.global.retry_timeout) };
+                self.renewing(postgres.stop(request, None)).await;
             }
             Effect::StopImmediately => {
                 self.stop_immediately().await;

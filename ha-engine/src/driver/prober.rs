@@ -1,5 +1,6 @@
 //! Runs the health probes in a separate task, so that the verdict stays current while the loop waits.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use tokio::sync::{mpsc, watch};
 use super::Engine;
 use super::handle::Snapshot;
 use crate::decide::journal::{Record, Rule};
+use crate::decide::target;
 use crate::health::{Evidence, Health, Level, PERIOD, Stage};
 use crate::ports::Postgres;
 use crate::types::observation::{Postmaster, ServerObservation};
@@ -87,11 +89,25 @@ impl Engine {
         }
     }
 
-    /// Gives the next decision the verdict on `server`, and reports a change of it.
-    pub(super) fn take_health(&mut self, server: &ServerObservation) {
+    /// Polls the other members' health if this leader may have to hand over.
+    pub(super) async fn poll_peer_health(&mut self, is_leaving: bool) {
+        let (health, peers) = (self.prober.health(), Arc::clone(&self.peers));
+        let verdicts = if self.lock_is_mine() && (is_leaving || health.is_failed() || health.storage_stalled) {
+            let others = self.view.iter().flat_map(|view| &view.members).filter(|member| member.name != self.me);
+            let targets: Vec<_> = others.filter_map(target).collect();
+            self.renewing(peers.health(&targets, self.within_lease(Deadline::after(PERIOD)))).await
+        } else {
+            Some(BTreeMap::new())
+        };
+        self.context.fitness.peers.see(verdicts, self.settings.global.health().hang_timeout, self.clock.now());
+    }
+
+    /// Returns the current verdict, and reports a change of it.
+    pub(super) fn report_health(&mut self) -> Health {
         let health = self.prober.health();
-        // Every start and stop is "degraded" for a moment, and has its own records.
-        let is_routine = health.level == Level::Degraded && health.stage() != Some(Stage::Ready);
+        // Every start and stop is "degraded" for a moment, and has its own records. A shutdown that waits is worth a warning.
+        let shutdown_waits = health.stage() == Some(Stage::Stopping) && health.idle >= PERIOD;
+        let is_routine = health.level == Level::Degraded && health.stage() != Some(Stage::Ready) && !shutdown_waits;
         let before = self.prober.reported;
         if health.level != before && (!is_routine || before == Level::Failed) {
             self.prober.reported = if is_routine { Level::Healthy } else { health.level };
@@ -106,6 +122,12 @@ impl Engine {
             }
             self.note(Record::new(Rule::Effect, what).fact("health", health.level.as_str()));
         }
+        health
+    }
+
+    /// Gives the next decision the verdict on `server`.
+    pub(super) fn take_health(&mut self, server: &ServerObservation) {
+        let health = self.report_health();
         let is_probed =
             matches!(server.postmaster, Postmaster::Running { pid, .. } if health.server.is_some_and(|(probed, _)| probed == pid));
         let fitness = &mut self.context.fitness;

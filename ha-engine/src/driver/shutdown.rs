@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dcs_core::model::Role;
-use dcs_core::{Deadline, Renewal};
+use dcs_core::{Deadline, Moment, Renewal};
 use tokio::sync::mpsc;
 
 use super::Engine;
@@ -12,8 +12,8 @@ use super::fenced::Fenced;
 use super::handle::Command;
 use super::jobs::ask_whether_somebody_has_everything;
 use crate::decide::Successors;
+use crate::decide::role::handover::LastShutdown;
 use crate::decide::state::action::{AtExit, ExitReason};
-use crate::health::Health;
 use crate::types::server::{ShutdownPosition, StopEvent, StopHook, StopMode, StopOutcome, StopRequest};
 
 /// How often candidates are polled while the server stops.
@@ -75,7 +75,7 @@ impl Engine {
         asks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let granted = self.memory.lease.map_or(Duration::MAX, |lease| lease.valid_until().saturating_since(lease.sent_at()));
         let mut renewals = tokio::time::interval(self.settings.global.loop_wait.min(granted / 3).max(ASK_CANDIDATES));
-        let (mut health, mut stalled) = (self.prober.subscribe(), false);
+        let (mut health, mut stalled, began) = (self.prober.subscribe(), false, self.clock.now());
         let outcome = loop {
             tokio::select! {
                 // Renewals and commands take priority over polls, which may take longer than their interval.
@@ -94,9 +94,9 @@ impl Engine {
                         self.stop_immediately().await;
                     }
                 }
-                Ok(()) = async { health.wait_for(Health::is_hung).await.map(drop) }, if !stalled && !released => {
-                    stalled = true;
-                    released = self.stop_waiting(leads, shut_down_at).await;
+                Ok(()) = health.changed(), if !stalled && !released => {
+                    stalled = self.is_waiting_futile(began, shut_down_at.is_some()).await;
+                    released = stalled && self.stop_waiting(leads, shut_down_at).await;
                 }
                 // Other requesters get `EngineGone`.
                 Some(command) = self.mailbox.recv() => {
@@ -135,6 +135,14 @@ impl Engine {
                 tracing::error!("PostgreSQL shutdown failed, leader key not removed.{watchdog}")
             }
         }
+    }
+
+    async fn is_waiting_futile(&mut self, began: Moment, has_checkpointed: bool) -> bool {
+        let (ttl, waited) = (self.settings.global.ttl, self.clock.now().saturating_since(began));
+        self.poll_peer_health(waited >= ttl).await;
+        let successors = self.view.iter().map(|view| Successors::of(view, &self.settings.global, &self.me, None, false));
+        let has_successor = successors.flat_map(|found| found.targets).any(|target| self.context.fitness.peers.is_healthy(&target.name));
+        LastShutdown { waited, has_checkpointed, has_successor }.is_futile(&self.report_health(), ttl)
     }
 
     /// Acts on a shutdown that makes no progress. Returns whether the lock was released.

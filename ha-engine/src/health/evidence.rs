@@ -54,6 +54,8 @@ struct Server {
     wal: Stall,
     /// Recovery, checkpoints and shutdown.
     work: Stall,
+    /// The same, but only while a server process is blocked.
+    blocked_work: Stall,
 }
 
 /// Everything that the probes have shown so far.
@@ -107,8 +109,10 @@ impl Evidence {
             crash_loop,
             hung: server.is_some_and(|server| {
                 let stalls_only = HealthPolicy { failover_on_full_disk: false, ..*policy };
-                server.findings(&stalls_only).iter().any(|(level, _)| *level == Level::Failed)
+                !server.storage.is_slow() && server.findings(&stalls_only).iter().any(|(level, _)| *level == Level::Failed)
             }),
+            storage_stalled: server.is_some_and(|server| server.storage.is_slow()),
+            unblocked: server.is_some_and(|server| server.last.unblocked),
             replay_stalled: server.is_some_and(|server| server.role != Some(Role::Primary) && server.wal.is_slow()),
             idle: server.map_or(Duration::ZERO, |server| server.work.stuck),
             stuck: server.map_or(Duration::ZERO, |server| server.query.stuck.max(server.connection.stuck)),
@@ -130,19 +134,26 @@ impl Server {
         let hung_for = self.query.stuck.max(self.connection.stuck);
         // While storage is slow, its own probe decides.
         let slow_storage = silent(&probes.storage);
-        self.storage = self.storage.after(slow_storage, advanced || probes.device != last.device, elapsed);
-        self.connection = self.connection.after(silent(&probes.connection), probes.children != last.children, elapsed);
-        self.query = self.query.after(silent(&probes.query), probes.busy || slow_storage || !self.had_session, elapsed);
+        let writes_wal = advanced || probes.wal_writes.zip(last.wal_writes).is_some_and(|(now, before)| now != before);
+        // Silence may then affect only the agent's own connections.
+        let may_serve = probes.unblocked || (writes_wal && role == Role::Primary);
+        self.storage = self.storage.after(slow_storage, writes_wal || probes.device != last.device, elapsed);
+        let accepts = may_serve || slow_storage || probes.children != last.children;
+        self.connection = self.connection.after(silent(&probes.connection), accepts, elapsed);
+        self.query = self.query.after(silent(&probes.query), may_serve || probes.busy || slow_storage || !self.had_session, elapsed);
         if probes.query != Probe::Silent {
             self.had_session = probes.query == Probe::Passed;
             self.wal = self.wal.after(probes.backlog && !advanced, slow_storage, elapsed);
         }
         let replays = advanced && role != Role::Primary;
         let begins = probes.stage != last.stage || self.role != Some(role);
-        self.work = self.work.after(!begins, replays || probes.work != last.work, elapsed);
+        let works = replays || probes.work != last.work;
+        self.work = self.work.after(!begins, works, elapsed);
+        self.blocked_work = self.blocked_work.after(!begins, works || probes.unblocked || slow_storage, elapsed);
         // A shutdown that follows a hang gets a new `hang_timeout` only by making progress.
         if (last.stage, probes.stage) == (Stage::Ready, Stage::Stopping) && probes.work == last.work && !hung_for.is_zero() {
             self.work = Stall { waiting: Some(hung_for), stuck: hung_for };
+            self.blocked_work = self.work;
         }
         self.position = probes.position.or(self.position);
         self.checkpointer = probes.checkpointer.or(self.checkpointer);
@@ -158,22 +169,28 @@ impl Server {
             Probe::Error(error) => Some((level, format!("{what}: {error}"))),
             Probe::Passed | Probe::Silent => None,
         };
+        let with_cause = |text: &str| match self.last.awaited.as_ref().filter(|_| self.last.unblocked && !self.work.stuck.is_zero()) {
+            Some(awaited) => format!("{text}: waiting for {awaited}"),
+            None => text.to_owned(),
+        };
         let mut findings = vec![
             stalled(self.storage, "storage is slow", "a write to the data or WAL volume does not complete"),
             error(&self.last.storage, failed_if(self.last.disk_full && policy.failover_on_full_disk), "the storage probe failed"),
         ];
         match (self.last.stage, self.role) {
             (Stage::Starting, _) => findings.push(Some((Level::Degraded, "PostgreSQL is starting".to_owned()))),
-            (Stage::Stopping, _) => {
-                let text = if hangs(self.work) { "the shutdown makes no progress" } else { "PostgreSQL is shutting down" };
-                findings.push(Some((failed_if(hangs(self.work)), text.to_owned())));
+            (Stage::Stopping, _) if hangs(self.blocked_work) => {
+                findings.push(Some((Level::Failed, "the shutdown makes no progress".to_owned())))
             }
+            (Stage::Stopping, _) => findings.push(Some((Level::Degraded, with_cause("PostgreSQL is shutting down")))),
             (Stage::Ready, role) => findings.extend([
                 stalled(self.connection, "new connections are slow", "the postmaster does not accept connections"),
                 stalled(self.query, "queries are slow", "queries get no answer"),
                 match role {
                     Some(Role::Primary) => stalled(self.wal, "WAL writes are slow", "commits wait, and no WAL is written"),
-                    Some(Role::Promoted) => stalled(self.work, "the promotion is slow", "the promotion makes no progress"),
+                    Some(Role::Promoted) => {
+                        stalled(self.blocked_work, &with_cause("the promotion is slow"), "the promotion makes no progress")
+                    }
                     _ => self.wal.is_slow().then(|| (Level::Degraded, "WAL replay is stalled".to_owned())),
                 },
                 error(&self.last.connection, Level::Degraded, "the connection probe failed"),

@@ -42,9 +42,15 @@ fn silent_query(probes: &mut Probes) {
 #[test]
 fn a_stall_fails_a_server_only_without_independent_progress() {
     let refused = |probes: &mut Probes, _| probes.query = Probe::Error("too many clients".to_owned());
-    let cases: [(&str, Role, Symptom, _); 20] = [
+    let cases: [(&str, Role, Symptom, _); 26] = [
         ("idle", Role::Primary, |_, _| {}, Healthy),
-        ("postmaster hangs", Role::Primary, |p, n| (p.connection, p.position) = (Probe::Silent, Some(Lsn(n))), Failed),
+        ("postmaster hangs", Role::Primary, |p, _| p.connection = Probe::Silent, Failed),
+        ("postmaster hangs, clients commit", Role::Primary, |p, n| (p.connection, p.position) = (Probe::Silent, Some(Lsn(n))), Degraded),
+        ("agent's backend hangs, clients commit", Role::Primary, |p, n| (p.query, p.wal_writes) = (Probe::Silent, Some(n)), Degraded),
+        ("no WAL is written", Role::Primary, |p, _| (p.query, p.wal_writes) = (Probe::Silent, Some(1)), Failed),
+        ("firewall", Role::Primary, |p, _| (p.query, p.connection, p.unblocked) = (Probe::Silent, Probe::Silent, true), Degraded),
+        ("promotion waits", Role::Promoted, |p, _| p.unblocked = true, Degraded),
+        ("shutdown waits", Role::Primary, |p, _| (p.stage, p.unblocked) = (Stage::Stopping, true), Degraded),
         ("connection storm", Role::Primary, |p, n| (p.connection, p.children) = (Probe::Silent, n), Degraded),
         ("backends hang", Role::Primary, |p, _| silent_query(p), Failed),
         ("CPU saturated", Role::Primary, |p, _| (p.query, p.busy) = (Probe::Silent, true), Degraded),
@@ -110,4 +116,10 @@ fn a_shutdown_does_not_extend_the_deadline_of_a_hang_unless_it_makes_progress() 
     };
     let levels = [hangs_then_stops, checkpoints].map(|symptom| verdict(&json!({}), Role::Primary, 7, symptom).level());
     assert_eq!(levels, [Failed, Degraded]);
+}
+
+#[test]
+fn stalled_storage_is_no_reason_for_an_immediate_shutdown() {
+    let health = verdict(&json!({}), Role::Primary, 30, |p, _| (p.stage, p.storage) = (Stage::Stopping, Probe::Silent));
+    assert_eq!((health.level(), health.is_hung()), (Failed, false));
 }

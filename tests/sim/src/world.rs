@@ -21,6 +21,7 @@ use dcs_core::{Changes, Cursor, Moment};
 use fastrand::Rng;
 use ha_engine::decide::failsafe::exclusion::FailsafeCall;
 use ha_engine::decide::observation::PeerAnswer;
+use ha_engine::health::Level;
 use serde_json::{Map, Value};
 use tokio::sync::{mpsc, oneshot};
 
@@ -57,6 +58,7 @@ pub enum Reply<R> {
 #[derive(Clone, Debug)]
 pub enum Asked {
     State,
+    Health,
     /// Whether a leader without the store may go on.
     Word(FailsafeCall),
 }
@@ -65,6 +67,7 @@ pub enum Asked {
 #[derive(Debug)]
 pub enum Told {
     State(PeerAnswer),
+    Health(Level),
     /// The word, with the position of who gives it if that is known; nothing: no.
     Word(Option<Option<Lsn>>),
 }
@@ -212,7 +215,7 @@ impl World {
         match asked {
             Asked::Word(_) => world.transitions.push((Transition::FailsafeRequest, from)),
             Asked::State if world.lock_owner().is_none() => world.transitions.push((Transition::Polls, from)),
-            Asked::State => {}
+            Asked::State | Asked::Health => {}
         }
         world.send(Plane::Peers, from, to, move |world| {
             let call = PeerCall { from, to, asked, reply };

@@ -1,7 +1,7 @@
 //! Hands the lock to another node when its holder cannot serve writes.
 //!
-//! Every state in which the holder serves no writes needs evidence of progress or has a deadline. `lifecycle::starting` and
-//! `lifecycle::busy` cover starts and crash recovery, and this module covers the rest. `docs/availability.md` lists them.
+//! A server is killed only on evidence of a failure, and only in favour of a healthy member. Waiting for an external command, a session or
+//! a standby is no such evidence. `lifecycle::starting` and `lifecycle::busy` cover starts and crash recovery.
 //!
 //! Deadlines are compared with the start of the cycle. A decision runs again after each answer, and must not switch to a
 //! hand-over once the same cycle has written `/sync` for a promotion.
@@ -13,7 +13,7 @@ use dcs_core::Moment;
 use dcs_core::model::{ClusterView, FailoverRequest, Role, ServerState, SyncRecord};
 
 use crate::decide::cycle::{Cycle, Outcome};
-use crate::decide::election::candidates::failover_is_possible;
+use crate::decide::election::candidates::{bar, disqualification, failover_is_possible};
 use crate::decide::election::rollback;
 use crate::decide::journal::Rule;
 use crate::decide::state::action::{DemoteKind, Effect};
@@ -57,7 +57,7 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
         return Ok(None);
     }
     let health = c.context.fitness.health.clone();
-    if health.stage() == Some(Stage::Stopping) && !health.crash_loop {
+    if health.stage() == Some(Stage::Stopping) && !health.crash_loop && !health.storage_stalled {
         return Ok(abort_stalled_shutdown(c, &health));
     }
     let Some((why, patience)) = trouble(c, &health) else {
@@ -74,6 +74,11 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     if !has_successor(c)? {
         c.wake_at(c.now.moment + RETRY);
         c.noted(Rule::DemoteNobodyElse, format!("keeping the leader lock because no other node can take over: {why}"));
+        return Ok(None);
+    }
+    if health.is_failed() && !has_healthy_successor(c) {
+        c.wake_at(c.now.moment + RETRY);
+        c.noted(Rule::DemoteNobodyElse, format!("keeping the leader lock because no eligible node is known to be healthy: {why}"));
         return Ok(None);
     }
     if !c.renew()? || !restore_sync_key(c)? {
@@ -101,10 +106,11 @@ fn track(c: &mut Cycle<'_>) {
     let kind = c.obs.task.as_ref().map(|task| task.kind);
     let fitness = &mut c.context.fitness;
     let position = server.monitor.lsn();
-    let works = fitness.health.server.is_some() && fitness.health.idle < PROMPTLY;
-    let stops_or_promotes = server.role == Role::Promoted || matches!(kind, Some(TaskKind::Restart | TaskKind::Demote));
+    let is_alive = fitness.health.server.is_some() && (fitness.health.unblocked || fitness.health.idle < PROMPTLY);
+    // These tasks wait for hooks, checkpoints and sessions. The health verdict covers a server that hangs meanwhile.
+    let may_wait = matches!(kind, Some(TaskKind::Restart | TaskKind::Demote | TaskKind::Promote { pre_promote_pending: true }));
     let has_own_deadline = server.state.is_starting() || matches!(kind, Some(TaskKind::CrashRecovery | TaskKind::Rewind));
-    let progress = paused || has_own_deadline || (works && stops_or_promotes) || position > fitness.position;
+    let progress = paused || has_own_deadline || may_wait || (is_alive && server.role == Role::Promoted) || position > fitness.position;
     fitness.position = position.or(fitness.position);
     fitness.unserved = unserved.then(|| fitness.unserved.map_or((now, now), |(since, last)| (since, if progress { now } else { last })));
     fitness.promotion.take_if(|promotion| !unserved || paused || promotion.postmaster != server.postmaster);
@@ -129,7 +135,7 @@ fn trouble(c: &mut Cycle<'_>, health: &Health) -> Option<(String, Duration)> {
     (c.obs.cycle_started >= last_progress + limit).then(|| (format!("{what} has made no progress for {} s", limit.as_secs()), hang_timeout))
 }
 
-/// Escalates a stalled shutdown to an immediate one. The restart or switchover that requested it then continues without data loss.
+/// Escalates a hung shutdown to an immediate one. The restart or switchover that requested it then starts this primary again.
 fn abort_stalled_shutdown(c: &mut Cycle<'_>, health: &Health) -> Option<String> {
     // The remote cluster of a standby cluster may need everything that the archiver has left.
     if !health.is_hung() || c.cfg.standby_cluster.is_some() {
@@ -139,6 +145,27 @@ fn abort_stalled_shutdown(c: &mut Cycle<'_>, health: &Health) -> Option<String> 
     let line = "the shutdown of PostgreSQL makes no progress: stopping it immediately";
     c.warn(line);
     Some(c.noted(Rule::DemoteTooSlow, line))
+}
+
+/// The shutdown of PostgreSQL by an agent that is exiting.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LastShutdown {
+    pub(crate) waited: Duration,
+    pub(crate) has_checkpointed: bool,
+    /// Whether this node leads, and an eligible member is healthy.
+    pub(crate) has_successor: bool,
+}
+
+impl LastShutdown {
+    /// Whether to stop waiting. This node will not serve again, so an idle shutdown may keep a successor waiting for one `ttl` only.
+    pub(crate) fn is_futile(self, health: &Health, ttl: Duration) -> bool {
+        let idle = if health.stage() == Some(Stage::Stopping) { health.idle } else { Duration::ZERO };
+        if self.has_checkpointed {
+            return health.is_failed() || idle >= ttl;
+        }
+        let storage_failed = health.is_failed() && health.storage_stalled;
+        health.is_hung() || (self.has_successor && (storage_failed || (self.waited >= ttl && idle >= PROMPTLY)))
+    }
 }
 
 /// A manual failover that a graceful demotion would not complete.
@@ -224,6 +251,12 @@ pub(crate) fn restore_sync_key(c: &mut Cycle<'_>) -> Outcome<bool> {
         Some(record) if record != c.view.sync.record => sync::put_back(c, &record),
         _ => Ok(true),
     }
+}
+
+/// Whether one of the members that [`has_successor`] has polled is both eligible and healthy.
+fn has_healthy_successor(c: &Cycle<'_>) -> bool {
+    let bar = bar(c, None);
+    c.answers.polled().any(|(name, answer)| c.context.fitness.peers.is_healthy(name) && disqualification(name, answer, &bar).is_none())
 }
 
 /// Whether another node could win the election that follows a hand-over.

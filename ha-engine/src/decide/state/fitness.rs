@@ -1,9 +1,12 @@
 //! Tracks whether the lock holder can serve.
 
-use dcs_core::Moment;
-use dcs_core::model::{Lsn, SyncRecord};
+use std::collections::BTreeMap;
+use std::time::Duration;
 
-use crate::health::Health;
+use dcs_core::Moment;
+use dcs_core::model::{Lsn, MemberName, SyncRecord};
+
+use crate::health::{Health, Level};
 use crate::types::observation::Postmaster;
 
 /// What a node remembers about its fitness to lead.
@@ -11,6 +14,7 @@ use crate::types::observation::Postmaster;
 pub(crate) struct Fitness {
     /// The verdict on the server that this cycle has observed.
     pub(crate) health: Health,
+    pub(crate) peers: PeerHealth,
     /// When a failed server last became healthy without a restart.
     pub(crate) recovered_at: Option<Moment>,
     /// Tells the driver that the demotion of this decision must expect a hung server.
@@ -27,6 +31,29 @@ pub(crate) struct Fitness {
 impl Fitness {
     pub(crate) fn has_handed_over(&self, at: Moment) -> bool {
         self.handovers.contains(&at)
+    }
+}
+
+/// The other members' health, which a leader polls while its own server is in trouble.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct PeerHealth {
+    /// The last poll. `None` if the embedding program cannot poll for health.
+    verdicts: Option<BTreeMap<MemberName, Level>>,
+    /// The members that were unhealthy within the last `hang_timeout`, and when.
+    unhealthy_at: BTreeMap<MemberName, Moment>,
+}
+
+impl PeerHealth {
+    pub(crate) fn see(&mut self, verdicts: Option<BTreeMap<MemberName, Level>>, hang_timeout: Duration, now: Moment) {
+        self.unhealthy_at.retain(|_, at| now < *at + hang_timeout);
+        let unhealthy = verdicts.iter().flatten().filter(|(_, level)| **level != Level::Healthy);
+        self.unhealthy_at.extend(unhealthy.map(|(name, _)| (name.clone(), now)));
+        self.verdicts = verdicts;
+    }
+
+    /// A member that has only just recovered does not count: on shared storage, the leader is about to recover too.
+    pub(crate) fn is_healthy(&self, name: &MemberName) -> bool {
+        self.verdicts.as_ref().is_none_or(|verdicts| verdicts.contains_key(name)) && !self.unhealthy_at.contains_key(name)
     }
 }
 

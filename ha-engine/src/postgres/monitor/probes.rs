@@ -112,8 +112,8 @@ impl LocalPostgres {
         let (probes, target, data_dir) = (&self.probes, self.target(), self.data_dir());
         // Before the other probes, so that their own processes do not count as activity.
         let (directory, device) = (data_dir.clone(), Arc::clone(&probes.device));
-        let with_busy = probes.is_query_silent.load(Ordering::Relaxed);
-        let read = move || Some(Activity::read(postmaster, &directory, &device, with_busy));
+        let is_query_silent = probes.is_query_silent.load(Ordering::Relaxed);
+        let read = move || Some(Activity::read(postmaster, &directory, &device, is_query_silent));
         if let Some(Some(activity)) = probes.activity.thread(deadline.at_most(deadline.remaining() / 2), read, |_| None).await {
             *crate::postgres::locked(&probes.last_activity) = activity;
         }
@@ -145,7 +145,10 @@ impl LocalPostgres {
             children: activity.children,
             work: activity.work,
             device: activity.device,
+            wal_writes: activity.wal_writes,
             busy: activity.busy,
+            unblocked: activity.unblocked,
+            awaited: activity.awaited,
         })
     }
 }

@@ -326,8 +326,7 @@ impl LocalPostgres {
             Callback::OnRestart => self.cached().pending = Pending::Event(CallbackEvent::Restart),
             Callback::AsDecided => {}
         }
-        // The stop below is our own.
-        let begun = Begun { stops: self.cached().stops + 1 };
+        let begun = Begun { stops: self.cached().stops };
         let stop = StopRequest { mode: StopMode::Fast, checkpoint_first: true, hook: StopHook::Run, timeout: None, part_of_restart: true };
         let outcome = match self.stop_server(stop, None).await {
             StopOutcome::Stopped(_) if cancel.is_cancelled() => StartOutcome::Failed,

@@ -60,7 +60,8 @@ impl Progress<'_> {
 
 impl LocalPostgres {
     pub(crate) async fn stop_server(&self, request: StopRequest, events: Option<mpsc::Sender<StopEvent>>) -> StopOutcome {
-        self.cached().stops += 1;
+        // Any other stop cancels a concurrent start or restart.
+        self.cached().stops += u64::from(!request.part_of_restart);
         // A switchover releases the lock, and changes the role, before the postmaster exits.
         let role = self.role();
         let mut progress = Progress { events: events.as_ref(), backends_gone: false, judged: false, position: None };

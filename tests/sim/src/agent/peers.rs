@@ -9,6 +9,7 @@ use dcs_core::model::{Lsn, MemberName};
 use ha_engine::EngineHandle;
 use ha_engine::decide::failsafe::exclusion::FailsafeCall;
 use ha_engine::decide::observation::{PeerAnswer, PeerTarget};
+use ha_engine::health::Level;
 use ha_engine::ports::Peers;
 use tokio::task::JoinSet;
 
@@ -75,6 +76,18 @@ impl Peers for OtherAgents {
         answers
     }
 
+    async fn health(&self, targets: &[PeerTarget], deadline: Deadline) -> Option<BTreeMap<MemberName, Level>> {
+        let ask = |target: &PeerTarget| Some((target.name.clone(), self.world.ask_peer(self.me, node_in(&target.api_url)?, Asked::Health)));
+        let asked: Vec<_> = targets.iter().filter_map(ask).collect();
+        let mut verdicts = BTreeMap::new();
+        for (name, answer) in asked {
+            if let Ok(Ok(Reply::Answer(Told::Health(level)))) = deadline.bound("ask a member", answer).await {
+                verdicts.insert(name, level);
+            }
+        }
+        Some(verdicts)
+    }
+
     async fn ask_for_word(&self, targets: &[PeerTarget], call: &FailsafeCall, deadline: Deadline) -> Option<BTreeMap<MemberName, Lsn>> {
         let mut asked = JoinSet::new();
         for target in targets {
@@ -119,6 +132,7 @@ pub async fn answer_others(me: Name, world: World, handle: EngineHandle) {
         drop(tokio::spawn(async move {
             let answer = match &question.asked {
                 Asked::State => Told::State(handle.answer_peer(Deadline::after(PATIENCE)).await),
+                Asked::Health => Told::Health(handle.health().level()),
                 Asked::Word(call) => Told::Word(handle.give_word(call.clone()).ok()),
             };
             world.answer_peer(question, answer);

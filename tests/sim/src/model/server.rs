@@ -479,7 +479,7 @@ impl Server {
                     data.control.minimum_timeline = data.wal.timeline;
                 }
             }
-            Phase::Promoting { until } if until <= now && disk && !self.ailments.promotion_stalls => {
+            Phase::Promoting { until } if until <= now && disk && !self.ailments.promotion_stalls && !self.ailments.slow_command => {
                 data.wal.flush();
                 if data.wal.end() < data.control.minimum {
                     happenings.push(Happening::Note("PostgreSQL ends: its log does not reach a consistent state".to_owned()));
@@ -541,7 +541,8 @@ impl Server {
 
     fn progress_of_stop(&mut self, now: Duration, disk: bool, happenings: &mut Vec<Happening>) -> bool {
         let (Some(data), Some(process)) = (&mut self.data, &mut self.process) else { return false };
-        let Some(stop) = process.stopping.filter(|stop| stop.mode == StopMode::Immediate || !self.ailments.shutdown_stalls) else {
+        let is_held_up = self.ailments.shutdown_stalls || self.ailments.slow_command;
+        let Some(stop) = process.stopping.filter(|stop| stop.mode == StopMode::Immediate || !is_held_up) else {
             return false;
         };
         let primary = process.phase == Phase::Production;
@@ -576,6 +577,7 @@ pub struct Ailments {
     pub rejects_promotion: bool,
     pub promotion_stalls: bool,
     pub shutdown_stalls: bool,
+    pub slow_command: bool,
     pub overloaded: bool,
     pub longest_lease: Option<Duration>,
 }

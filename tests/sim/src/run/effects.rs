@@ -117,6 +117,7 @@ impl What {
             }
             Self::PromotionRejected(Whom::Node(node)) => sim.with_server(node, |server| server.ailments.rejects_promotion = begins),
             Self::PromotionStalls(Whom::Node(node)) => sim.with_server(node, |server| server.ailments.promotion_stalls = begins),
+            Self::SlowCommand(Whom::Node(node)) => sim.with_server(node, |server| server.ailments.slow_command = begins),
             Self::ShutdownStalls(Whom::Node(node)) => sim.with_server(node, |server| server.ailments.shutdown_stalls = begins),
             Self::Overloaded(Whom::Node(node)) => sim.with_server(node, |server| server.ailments.overloaded = begins),
             Self::ShortLeases(Whom::Node(node), seconds) => {

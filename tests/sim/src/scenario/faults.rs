@@ -104,6 +104,8 @@ pub enum What {
     PromotionStalls(Whom),
     /// An orderly shutdown makes no progress.
     ShutdownStalls(Whom),
+    /// A healthy server waits for an external command in each shutdown and promotion.
+    SlowCommand(Whom),
     /// The CPU and the disk are saturated: every probe times out, and the server still commits.
     Overloaded(Whom),
     /// The store grants the node leases of so many seconds at most.
@@ -201,6 +203,7 @@ impl What {
             | Self::PostmasterHangs(whom)
             | Self::PromotionRejected(whom)
             | Self::PromotionStalls(whom)
+            | Self::SlowCommand(whom)
             | Self::ShutdownStalls(whom)
             | Self::Overloaded(whom)
             | Self::ShortLeases(whom, _)

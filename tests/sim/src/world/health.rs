@@ -62,6 +62,8 @@ pub(crate) fn probes(server: &Server, now: Duration) -> Option<Probes> {
     probes.busy = overloaded && !process.hung;
     let checkpoints = process.stopping.is_some_and(|stop| now < stop.checkpoint_at) && !server.ailments.shutdown_stalls;
     probes.work = counter(checkpoints && !disk_stalls);
+    let stalls = if probes.stage == Stage::Stopping { server.ailments.shutdown_stalls } else { server.ailments.promotion_stalls };
+    probes.unblocked = !(stalls || process.hung || process.deaf || overloaded);
     Some(probes)
 }
 
@@ -75,7 +77,9 @@ fn is_stuck(server: &Server, now: Duration) -> bool {
         Phase::Promoting { .. } => server.ailments.promotion_stalls,
         Phase::Production => false,
     };
-    stalls || process.hung || (process.deaf && process.stopping.is_none()) || now < server.disk_stalls_until
+    // The sessions of a primary still commit while its postmaster hangs.
+    let is_unreachable = process.deaf && process.stopping.is_none() && process.phase != Phase::Production;
+    stalls || process.hung || is_unreachable || now < server.disk_stalls_until
 }
 
 impl Inner {
@@ -85,7 +89,8 @@ impl Inner {
         let can_act = agent.decides && !agent.ends && !agent.sees.paused && !server.unstoppable && !server.hangs;
         let may_hand_over = owner == Some(node) && can_act && !self.checker.is_waived(now) && !self.follows_another();
         let stuck = may_hand_over && is_stuck(server, now);
-        let unserved = may_hand_over && (stuck || !server.is_writable(now));
+        let awaits_command = server.pre_promote_hangs || server.ailments.slow_command;
+        let unserved = may_hand_over && (stuck || !(server.is_writable(now) || awaits_command));
         let has_successor = unserved && self.has_successor(node);
         let liveness = &mut self.checker.liveness;
         let (stuck, unserved) = (liveness.stuck.note(node, stuck && has_successor, now), liveness.unserved.note(node, has_successor, now));
@@ -107,6 +112,7 @@ impl Inner {
         let is_calm = |name: Name| PLANES.iter().all(|plane| self.network.weather(*plane, name) == Weather::default());
         let is_healthy = |other: &Server| {
             let runs = other.process.as_ref().is_some_and(|it| it.answers() && !it.replays_own_log && !it.deaf);
+            let runs = runs && !other.ailments.overloaded;
             let has_data = other.data.as_ref().is_some_and(|data| {
                 let is_close = own.wal.end().saturating_sub(data.wal.end()) <= self.checker.maximum_lag;
                 data.standby && !data.copied && data.wal.timeline == own.wal.timeline && is_close

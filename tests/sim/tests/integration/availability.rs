@@ -50,7 +50,7 @@ fn commits(scenario: &Scenario, from: u64, to: u64, longest_gap: Duration) {
 #[test]
 fn a_hung_primary_is_replaced_within_ttl() {
     for mode in MODES {
-        for what in [What::PostgresHangs(A), What::PostmasterHangs(A), What::DiskStalls(A)] {
+        for what in [What::PostgresHangs(A), What::DiskStalls(A)] {
             let scenario = scenario(mode, &[fault(5, 90, what)]);
             let outcome = play(&scenario);
             let replaced_at = outcome.promotions.first().map(|(at, ..)| *at - outcome.complete_at - Duration::from_secs(5));
@@ -64,6 +64,10 @@ fn overload_pause_a_short_hang_and_a_missing_successor_cause_no_failover() {
     let hangs = fault(20, 80, What::PostgresHangs(A));
     for faults in [
         vec![fault(5, 200, What::Overloaded(A))],
+        vec![fault(5, 90, What::PostmasterHangs(A))],
+        vec![fault(1, 130, What::Overloaded(B)), fault(1, 130, What::Overloaded(C)), hangs],
+        vec![fault(5, 40, What::DiskStalls(A)), fault(12, 28, What::DiskStalls(B)), fault(12, 28, What::DiskStalls(C))],
+        vec![fault(1, 400, What::SlowCommand(A)), fault(5, 0, What::Restart(A))],
         vec![fault(5, 8, What::PostgresHangs(A))],
         vec![fault(1, 130, What::Paused), hangs],
         vec![fault(1, 130, What::PostgresHangs(B)), fault(1, 130, What::DiskStalls(C)), hangs],
@@ -93,8 +97,14 @@ fn a_winner_that_cannot_be_promoted_hands_over() {
         let stalls = scenario(mode, &[fault(1, 90, What::PromotionStalls(B)), fault(5, 90, What::AgentEnds(A))]);
         promotes(&stalls, &["c"], 7, stalls.ttl());
     }
-    let script_hangs = [fault(1, 400, What::SlowPrePromote(B)), fault(5, 400, What::AgentEnds(A))];
-    promotes(&scenario(Mode::Async, &script_hangs), &["c"], 307, ten_seconds * 2);
+}
+
+#[test]
+fn a_switchover_waits_for_slow_commands_on_either_node() {
+    for slow in [What::SlowCommand(A), What::SlowCommand(B), What::SlowPrePromote(B)] {
+        let faults = [fault(1, 400, slow), fault(5, 0, What::SwitchoverTo(B))];
+        promotes(&scenario(Mode::Async, &faults), &["b"], 401, Duration::from_secs(10));
+    }
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Signs of progress that need no answer from the server. Everything here blocks.
+//! Signs of progress and of a hang that need no answer from the server. Everything here blocks.
 
 use std::fs;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -9,10 +9,19 @@ use crate::health::Stage;
 use crate::postgres::process::postmaster::{PidFile, is_of_kind};
 use crate::postgres::process::processes;
 
-/// Auxiliary processes are the oldest children of the postmaster, so only these are searched for them.
+/// The core processes are the oldest children of the postmaster after the I/O workers, so only this many are searched for them.
 const OLDEST: usize = 24;
-/// So many of the newest children are searched for one that is busy.
+/// So many of the newest children are searched for one that is busy or blocked.
 const NEWEST: usize = 200;
+
+/// The processes that carry out recovery and checkpoints.
+const WORKERS: &[&str] = &["startup", "checkpointer"];
+/// The other processes that wait for nothing outside the server.
+const HELPERS: &[&str] = &["background writer", "walwriter", "walsummarizer", "stats collector", "logger"];
+/// The processes that ship the remaining WAL after the shutdown checkpoint.
+const SHIPPERS: &[&str] = &["archiver", "walsender"];
+/// Parts of the kernel function names in which a process waits for a lock, a full log pipe or the cgroup freezer.
+const BLOCKED_IN: [&str; 5] = ["futex", "semtimedop", "pipe_write", "freezer", "refrigerator"];
 
 /// One reading. The fields are those of [`Probes`](crate::health::Probes).
 #[derive(Clone, Debug, Default)]
@@ -21,37 +30,72 @@ pub(super) struct Activity {
     pub(super) children: u64,
     pub(super) work: u64,
     pub(super) device: u64,
+    pub(super) wal_writes: Option<u64>,
     pub(super) busy: bool,
+    pub(super) unblocked: bool,
+    pub(super) awaited: Option<String>,
 }
 
 impl Activity {
-    /// `busy` costs one read per backend and matters only from the second round of a silent query, so it needs `with_busy`.
-    pub(super) fn read(postmaster: i32, data_dir: &Path, device: &Device, with_busy: bool) -> Self {
+    /// Reads the sessions and the WAL files only if `is_query_silent`, because there can be thousands of each.
+    pub(super) fn read(postmaster: i32, data_dir: &Path, device: &Device, is_query_silent: bool) -> Self {
         let stage = match PidFile::read(data_dir).and_then(|file| file.status).as_deref() {
             Some("starting") => Stage::Starting,
             Some("stopping") => Stage::Stopping,
             _ => Stage::Ready,
         };
-        let kinds: &[&str] = match stage {
-            Stage::Stopping => &["startup", "checkpointer", "archiver", "walsender"],
-            _ => &["startup", "checkpointer"],
-        };
-        let children = processes::child_pids(postmaster);
-        let is_worker = |pid: &i32| processes::title(*pid).is_some_and(|title| is_of_kind(&title, kinds));
-        let workers: Vec<Usage> = children.iter().copied().take(OLDEST).filter(is_worker).filter_map(Usage::of).collect();
+        let (pids, stops) = (processes::child_pids(postmaster), stage == Stage::Stopping);
+        let titled = pids.iter().filter_map(|pid| Some(Child { pid: *pid, title: processes::title(*pid)? }));
+        let children: Vec<Child> = titled.filter(|child| !child.is(&["io worker"])).take(if stops { usize::MAX } else { OLDEST }).collect();
+        let works = |child: &&Child| child.is(WORKERS) || (stops && child.is(SHIPPERS));
+        let workers: Vec<Usage> = children.iter().filter(works).filter_map(|child| Usage::of(child.pid)).collect();
         // A long fsync moves no counter.
         let in_progress = workers.iter().any(|worker| worker.busy).then(|| fastrand::u64(..));
+        let sessions = pids.iter().copied().rev().take(if is_query_silent && !stops { NEWEST } else { 0 });
+        let core = children.iter().filter(|child| child.is(WORKERS) || child.is(HELPERS)).map(|child| child.pid);
         Self {
             stage,
-            children: hash(&children),
+            children: hash(&pids),
             work: hash(&(workers, in_progress)),
             device: device.completed_writes(),
-            busy: with_busy && children.iter().rev().take(NEWEST).any(|pid| stat(*pid).is_some_and(|(busy, _)| busy)),
+            wal_writes: is_query_silent.then(|| last_wal_write(data_dir)).flatten(),
+            busy: sessions.clone().any(is_busy),
+            unblocked: !is_busy(postmaster) && !core.chain(sessions).chain([postmaster]).any(is_blocked),
+            awaited: awaited(&children, stops),
         }
     }
 }
 
-/// What one process has used so far. Its children do not count: a hung `restore_command` may be a loop that starts many.
+struct Child {
+    pid: i32,
+    title: String,
+}
+
+impl Child {
+    fn is(&self, kinds: &[&str]) -> bool {
+        is_of_kind(&self.title, kinds)
+    }
+}
+
+/// What recovery or a shutdown waits for, in the order in which PostgreSQL does.
+fn awaited(children: &[Child], stops: bool) -> Option<String> {
+    let named = |what: &str, pid: i32| format!("{what} (PID {pid})");
+    let command = children.iter().filter(|child| child.is(WORKERS)).find_map(|child| processes::child_pids(child.pid).pop());
+    let remaining = |what: &str, fits: fn(&Child) -> bool| Some(named(what, children.iter().find(|child| stops && fits(child))?.pid));
+    command
+        .map(|pid| named("an external command", pid))
+        .or_else(|| remaining("a session", |child| ![WORKERS, HELPERS, SHIPPERS].iter().any(|kinds| child.is(kinds))))
+        .or_else(|| remaining("a WAL sender", |child| child.is(&["walsender"])))
+        .or_else(|| remaining("the archiver", |child| child.is(&["archiver"])))
+}
+
+/// A number that changes with each write to a WAL file.
+fn last_wal_write(data_dir: &Path) -> Option<u64> {
+    let files = fs::read_dir(data_dir.join("pg_wal")).ok()?.filter_map(|entry| entry.ok()?.metadata().ok()).filter(fs::Metadata::is_file);
+    Some(hash(&files.filter_map(|file| file.modified().ok()).collect::<Vec<_>>()))
+}
+
+/// What one process has used so far, without its children.
 #[derive(Hash)]
 struct Usage {
     busy: bool,
@@ -61,17 +105,40 @@ struct Usage {
 
 impl Usage {
     fn of(pid: i32) -> Option<Self> {
-        let (busy, ticks) = stat(pid)?;
-        Some(Self { busy, ticks, bytes: processes::bytes_moved(pid).unwrap_or_default() })
+        let (state, ticks) = stat(pid)?;
+        Some(Self { busy: state == State::Busy, ticks, bytes: processes::bytes_moved(pid).unwrap_or_default() })
     }
 }
 
-/// Whether a process is runnable or waits for the disk, and its CPU time in clock ticks.
-fn stat(pid: i32) -> Option<(bool, u64)> {
+#[derive(PartialEq)]
+enum State {
+    /// Runnable, or waiting for the disk.
+    Busy,
+    /// Stopped by a signal or a debugger.
+    Stopped,
+    Asleep,
+}
+
+fn is_busy(pid: i32) -> bool {
+    stat(pid).is_some_and(|(state, _)| state == State::Busy)
+}
+
+fn is_blocked(pid: i32) -> bool {
+    stat(pid).is_some_and(|(state, _)| state == State::Stopped)
+        || fs::read_to_string(format!("/proc/{pid}/wchan")).is_ok_and(|function| BLOCKED_IN.iter().any(|part| function.contains(part)))
+}
+
+/// The state of a process, and its CPU time in clock ticks.
+fn stat(pid: i32) -> Option<(State, u64)> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let fields: Vec<&str> = text.get(text.rfind(')')? + 1..)?.split_ascii_whitespace().collect();
     let ticks = |index: usize| fields.get(index)?.parse::<u64>().ok();
-    Some((matches!(*fields.first()?, "R" | "D"), ticks(11)?.wrapping_add(ticks(12)?)))
+    let state = match *fields.first()? {
+        "R" | "D" => State::Busy,
+        "T" | "t" => State::Stopped,
+        _ => State::Asleep,
+    };
+    Some((state, ticks(11)?.wrapping_add(ticks(12)?)))
 }
 
 fn hash(value: &impl Hash) -> u64 {
