@@ -458,6 +458,7 @@ impl Postgres for LocalPostgres {
     }
 
     async fn checkpoint(&self, cancel: &Cancel) -> bool {
+        self.archive_placeholders();
         self.checkpoint_after_promotion(cancel).await
     }
 

@@ -123,6 +123,8 @@ pub(super) struct CachedState {
     pub(super) current_recovery: Option<super::config::recovery::CurrentRecovery>,
     /// The pid of a standby's postmaster that has no leftover failover slots.
     pub(super) without_leftover_slots: Option<i32>,
+    /// The task that archives the history files of skipped timeline IDs.
+    pub(super) archiving: Option<tokio::task::AbortHandle>,
     /// The modification time of `pg_tblspc` when the volumes were last listed.
     pub(super) tablespaces_changed: Option<std::time::SystemTime>,
     /// The pid and start time of the last postmaster for which `on_stop` was due.

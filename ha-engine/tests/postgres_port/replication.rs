@@ -250,6 +250,31 @@ async fn a_number_that_is_taken(lab: Lab) {
     }
 }
 
+/// The archive has another node's file for timeline 3, and none for timeline 2.
+async fn skipping_with_an_archive(lab: Lab) {
+    let archive = lab.path().join("archive");
+    std::fs::create_dir(&archive).expect("a directory");
+    std::fs::write(archive.join("00000003.history"), "theirs").expect("a file");
+    let first = lab.primary("pg1").await;
+    let mut settings = lab.settings("pg2");
+    let command = format!("test ! -e {0}/%f && cp %p {0}/%f", archive.display());
+    settings.postgresql.parameters.extend([("archive_mode".to_owned(), "on".to_owned()), ("archive_command".to_owned(), command)]);
+    let second = lab.node_with(settings);
+    second.clone_from(&first).await;
+    second.follow(&first).await;
+    second.eventually_streams().await;
+
+    second.postgres.skip_timelines(Timeline(3), soon()).await;
+    promote(&second).await;
+    assert!(second.postgres.checkpoint(&Cancel::never()).await);
+
+    let segment = second.must("SELECT pg_walfile_name(pg_switch_wal())").await;
+    for name in ["00000002.history", "00000004.history", &segment] {
+        eventually(name, || async { std::fs::metadata(archive.join(name)).map_err(|error| error.to_string()) }).await;
+    }
+    assert_eq!(std::fs::read_to_string(archive.join("00000003.history")).expect("a file"), "theirs");
+}
+
 async fn histories_that_cannot_be_compared(lab: Lab) {
     let first = lab.primary("pg1").await;
     let second = lab.standby("pg2", &first).await;
@@ -546,6 +571,7 @@ crate::lab_tests! {
     hard_case_58_two_timelines_of_one_number_are_told_apart => two_timelines_of_one_number;
     timelines_of_one_number_are_told_apart_as_ancestors_too => two_ancestors_of_one_number;
     a_timeline_that_another_node_has_used_is_skipped_and_all_can_follow => a_number_that_is_taken;
+    skipped_timelines_leave_no_hole_and_do_not_block_the_archiver => skipping_with_an_archive;
     a_comparison_that_is_not_possible_is_inconclusive => histories_that_cannot_be_compared;
     with_a_user_for_rewinding_the_superuser_connects_to_its_own_server_only => a_superuser_that_stays_at_home;
     hard_case_56_a_crashed_primary_archives_its_wal_and_is_rewound => a_crashed_primary_is_rewound_and_its_wal_archived;

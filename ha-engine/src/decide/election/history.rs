@@ -154,19 +154,10 @@ pub(crate) fn reserve(c: &mut Cycle<'_>) -> Skip {
     if c.paused() { Skip::Upto(taken) } else { Skip::Unpublished }
 }
 
-/// Remembers the standbys that an operator may have promoted in maintenance mode: this one, and others until they report their role again.
+/// Remembers that an operator may promote this standby in maintenance mode.
 pub(crate) fn note_pause(c: &mut Cycle<'_>) {
-    let (now, leader) = (c.now.moment, c.memory.last_locked_view.as_ref().and_then(|view| view.leader_name()));
-    if c.paused() {
-        let is_standby = matches!(c.obs.server.monitor, Monitor::Standby(_)) || (c.role() == Role::Replica && !c.is_primary());
-        c.context.was_paused_standby |= is_standby && c.memory.lease.is_none();
-        let known = c.view.members.iter().map(|member| &member.name).chain(&c.view.sync.record.standbys).cloned();
-        let known = known.chain(c.context.addresses.keys().map(|name| name.as_str().into()));
-        c.context.seen_in_pause.extend(known.filter(|name| Some(name) != leader).map(|name| (name, now)));
-    } else {
-        // A member key may be up to one `ttl` old.
-        c.context.seen_in_pause.retain(|name, seen| c.view.member(name).is_none() || now < *seen + c.cfg.ttl);
-    }
+    let is_standby = matches!(c.obs.server.monitor, Monitor::Standby(_)) || (c.role() == Role::Replica && !c.is_primary());
+    c.context.was_paused_standby |= c.paused() && is_standby && c.memory.lease.is_none();
 }
 
 /// The last timeline in `/history`, if `leader` began it.
@@ -199,7 +190,7 @@ pub(crate) fn published(c: &Cycle<'_>) -> Timeline {
     c.view.history.as_ref().and_then(|history| history.lines.last()).map_or(Timeline(1), successor)
 }
 
-/// Rule X28: the highest timeline number that another node has used, or may have used without publishing it.
+/// Rule X28: the highest timeline number that another node has used, or was elected to begin and has not published.
 fn taken_timeline(c: &Cycle<'_>) -> Option<Timeline> {
     let is_silent = |member: &MemberName| member != c.me() && answered_timelines(c).all(|(name, _)| name != member);
     let pending = c.context.pending_promotion.as_ref().filter(|(name, _)| is_silent(name)).map(|(_, timeline)| *timeline);
@@ -208,11 +199,13 @@ fn taken_timeline(c: &Cycle<'_>) -> Option<Timeline> {
         Some(line) => line.new_leader.as_deref().map(|promoted| (promoted, successor(line))),
         None => c.context.last_primary.as_ref().map(|(name, timeline)| (name.as_str(), *timeline)),
     };
-    let elected = c.view.sync.record.leader.as_ref().filter(|elected| is_silent(elected));
+    // A leader that was renamed has led on that timeline without a promotion.
+    let is_renamed =
+        |elected: &MemberName| c.context.last_primary.as_ref().is_some_and(|(name, seen)| name == elected && *seen == published(c));
+    let elected = c.view.sync.record.leader.as_ref().filter(|elected| is_silent(elected) && !is_renamed(elected));
     let unpublished =
         last.zip(elected).filter(|((promoted, _), elected)| !elected.same_as_standby(promoted)).map(|((_, timeline), _)| next(timeline));
-    let by_hand = highest_seen(c).filter(|_| c.context.seen_in_pause.keys().any(is_silent)).map(next);
-    highest_seen(c).max(pending).max(unpublished).max(by_hand)
+    highest_seen(c).max(pending).max(unpublished)
 }
 
 const fn next(timeline: Timeline) -> Timeline {

@@ -175,8 +175,6 @@ pub(crate) fn enforce_primary(c: &mut Cycle<'_>, as_primary: &str, promoting: &s
     c.memory.critical = Critical::Pending;
     // This promotion needs its own checkpoint.
     c.memory.rewind = RewindState::Initial;
-    // `taken` covers these members. One that never returns must not cost a timeline ID in every promotion.
-    c.context.seen_in_pause.clear();
     c.task = Some(Task::Promote { taken });
     Ok(c.noted(Rule::Promote, promoting))
 }

@@ -30,8 +30,6 @@ pub(crate) struct Context {
     pub(crate) store_reached_at: Option<Moment>,
     /// The last node seen to hold the lock as a standby, and the timeline that its promotion would begin.
     pub(crate) pending_promotion: Option<(MemberName, Timeline)>,
-    /// When each standby was last seen in maintenance mode, if it has not been heard of since.
-    pub(crate) seen_in_pause: BTreeMap<MemberName, Moment>,
     /// Whether this server was a standby in maintenance mode, and this agent has not written `/sync` for it since. If it is a primary
     /// now, an operator has promoted it.
     pub(crate) was_paused_standby: bool,

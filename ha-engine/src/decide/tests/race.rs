@@ -429,15 +429,25 @@ fn a_former_leader_that_is_ahead_wins_although_the_request_names_it() {
 
 /// Must hold: X28
 #[test]
-fn a_promotion_allows_for_a_silent_standby_that_was_last_seen_in_maintenance_mode() {
-    let taken = |answer| {
-        let mut situation = Situation::replica().peer("b", answer);
-        situation.view.members.iter_mut().for_each(|member| member.record.timeline = Some(Timeline(1)));
-        situation.context.seen_in_pause.insert("b".into(), situation.now);
-        situation.decide_after_reservation().task
-    };
-    assert_eq!(taken(PeerAnswer::Unreachable), Some(Task::Promote { taken: Some(Timeline(2)) }));
-    assert_eq!(taken(standby_answer(900)), Some(Task::Promote { taken: Some(Timeline(1)) }));
+fn a_promotion_after_maintenance_mode_skips_only_a_timeline_that_a_member_has_shown() {
+    for shown in [1, 2].map(Timeline) {
+        let mut paused = Situation::replica().led_by("c").paused();
+        paused.view.members[1].record.timeline = Some(shown);
+        let mut resumed = Situation::replica();
+        resumed.context = paused.decide_with_context().1;
+        assert_eq!(resumed.decide_after_reservation().task, Some(Task::Promote { taken: Some(shown) }));
+    }
+}
+
+#[test]
+fn a_renamed_leader_costs_no_timeline_id() {
+    for (last_primary, taken) in [("b", 2), ("x", 3)] {
+        let mut situation = Situation::replica().history(&[(1, 900)]);
+        situation.own_timeline = Some(Timeline(2));
+        situation.view.sync.record.leader = Some("b".into());
+        situation.context.last_primary = Some((last_primary.into(), Timeline(2)));
+        assert_eq!(situation.decide_after_reservation().task, Some(Task::Promote { taken: Some(Timeline(taken)) }));
+    }
 }
 
 /// Must hold: LIV6

@@ -111,7 +111,7 @@ fn is_segment(name: &str) -> bool {
 }
 
 /// Puts `segment` into an archive or restore command.
-fn substitute(command: &str, wal: &Path, segment: &str) -> String {
+pub(crate) fn substitute(command: &str, wal: &Path, segment: &str) -> String {
     let mut text = String::with_capacity(command.len());
     let mut letters = command.chars();
     while let Some(letter) = letters.next() {

@@ -42,6 +42,7 @@ pub(crate) struct Program {
     program: OsString,
     arguments: Vec<OsString>,
     environment: Vec<(OsString, OsString)>,
+    directory: Option<OsString>,
     /// Whether every line of output goes to the log.
     loud: bool,
     /// How long it may neither read nor write anything.
@@ -110,7 +111,15 @@ impl Finished {
 impl Program {
     /// `program` without arguments.
     pub(crate) fn new(program: impl Into<OsString>) -> Self {
-        Self { program: program.into(), arguments: Vec::new(), environment: Vec::new(), loud: false, patience: None, outlives: false }
+        Self {
+            program: program.into(),
+            arguments: Vec::new(),
+            environment: Vec::new(),
+            directory: None,
+            loud: false,
+            patience: None,
+            outlives: false,
+        }
     }
 
     /// Adds an argument.
@@ -128,6 +137,12 @@ impl Program {
     /// Sets an environment variable; the others are the agent's.
     pub(crate) fn env(mut self, name: impl Into<OsString>, value: impl Into<OsString>) -> Self {
         self.environment.push((name.into(), value.into()));
+        self
+    }
+
+    /// Sets the working directory.
+    pub(crate) fn in_directory(mut self, directory: impl Into<OsString>) -> Self {
+        self.directory = Some(directory.into());
         self
     }
 
@@ -180,6 +195,9 @@ impl Program {
         super::umask::apply(command.as_std_mut());
         for name in processes::configuration_variables() {
             command.env_remove(name);
+        }
+        if let Some(directory) = &self.directory {
+            command.current_dir(directory);
         }
         let mut child = command
             .args(&self.arguments)

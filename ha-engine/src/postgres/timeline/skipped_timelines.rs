@@ -3,16 +3,24 @@
 //! A promotion takes the first ID without a history file, so each used ID gets a placeholder: a history file without a parent, which no
 //! standby switches to. Placeholders stay, because standbys request every file up to their primary's. A placeholder must never be the
 //! newest file when the server starts: PostgreSQL would take it as the recovery target timeline.
+//!
+//! A restore looks for history files in ascending order and stops at the first that is missing, so the archive needs the placeholders too.
 
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 use std::{fs, io};
 
 use dcs_core::Deadline;
 use dcs_core::model::Timeline;
 
+use crate::cancel::Cancel;
 use crate::ports::Postgres;
+use crate::postgres::client::connection::{Session, Target};
 use crate::postgres::config::files;
-use crate::postgres::{LocalPostgres, blocking};
+use crate::postgres::process::archive_commands::substitute;
+use crate::postgres::process::runner::Program;
+use crate::postgres::{LocalPostgres, PROGRAM, blocking};
 
 /// The content of a placeholder.
 const PLACEHOLDER: &str = "# Another node has used this number for a timeline that was abandoned.\n";
@@ -20,17 +28,88 @@ const PLACEHOLDER: &str = "# Another node has used this number for a timeline th
 /// An ID further ahead than this does not belong to this cluster's history.
 const MOST: u32 = 16;
 
+/// The pause between two checks of the archiver, and between two attempts to archive a placeholder.
+const PAUSE: Duration = Duration::from_millis(500);
+const ATTEMPTS: usize = 3;
+/// How long one call of `archive_command` may take.
+const ARCHIVE: Duration = Duration::from_secs(600);
+
+/// No row on a standby, or if archiving is off.
+const ARCHIVE_COMMAND: &str = "SELECT pg_catalog.current_setting('archive_command') \
+    WHERE pg_catalog.current_setting('archive_mode') <> 'off' AND NOT pg_catalog.pg_is_in_recovery()";
+
+fn file_name(timeline: u32) -> String {
+    format!("{timeline:08X}.history")
+}
+
 fn history_file(wal: &Path, timeline: u32) -> PathBuf {
-    wal.join(format!("{timeline:08X}.history"))
+    wal.join(file_name(timeline))
+}
+
+fn status_file(wal: &Path, timeline: u32, status: &str) -> PathBuf {
+    wal.join(format!("archive_status/{}.{status}", file_name(timeline)))
+}
+
+/// The timelines that have a history file, newest first.
+fn timelines(wal: &Path) -> io::Result<Vec<u32>> {
+    let number = |entry: fs::DirEntry| u32::from_str_radix(entry.file_name().to_str()?.strip_suffix(".history")?, 16).ok();
+    let mut timelines: Vec<u32> = fs::read_dir(wal)?.flatten().filter_map(number).collect();
+    timelines.sort_unstable_by_key(|timeline| std::cmp::Reverse(*timeline));
+    Ok(timelines)
+}
+
+fn is_placeholder(wal: &Path, timeline: u32) -> bool {
+    fs::read(history_file(wal, timeline)).is_ok_and(|content| content == PLACEHOLDER.as_bytes())
 }
 
 /// Removes the placeholders that no timeline has come after.
 fn remove_unused(wal: &Path) -> io::Result<()> {
-    let number = |entry: fs::DirEntry| u32::from_str_radix(entry.file_name().to_str()?.strip_suffix(".history")?, 16).ok();
-    let mut timelines: Vec<u32> = fs::read_dir(wal)?.flatten().filter_map(number).collect();
-    timelines.sort_unstable();
-    let is_placeholder = |path: &PathBuf| fs::read(path).is_ok_and(|content| content == PLACEHOLDER.as_bytes());
-    timelines.into_iter().rev().map(|timeline| history_file(wal, timeline)).take_while(is_placeholder).try_for_each(fs::remove_file)
+    timelines(wal)?.into_iter().take_while(|id| is_placeholder(wal, *id)).try_for_each(|id| fs::remove_file(history_file(wal, id)))
+}
+
+/// The placeholders below the newest real timeline that are not archived, if any, and whether that timeline's history file is.
+fn unarchived(wal: &Path) -> Option<(Vec<u32>, bool)> {
+    let mut used = timelines(wal).ok()?.into_iter().skip_while(|id| is_placeholder(wal, *id));
+    let newest = used.next()?;
+    let pending: Vec<u32> = used.filter(|id| is_placeholder(wal, *id) && !status_file(wal, *id, "done").exists()).collect();
+    (!pending.is_empty()).then(|| (pending, !status_file(wal, newest, "ready").exists()))
+}
+
+/// Waits for PostgreSQL to archive its own history file, also across restarts, and then archives the placeholders.
+async fn archive_when_due(data_dir: PathBuf, session: Weak<Session>, target: Target) {
+    while let Some(session) = session.upgrade() {
+        let wal = data_dir.join("pg_wal");
+        let Some((pending, is_due)) = blocking(move || unarchived(&wal)).await else { return };
+        if is_due && let Ok((rows, _)) = session.query(&target, ARCHIVE_COMMAND, Deadline::after(PROGRAM)).await {
+            let Some(command) = rows.first().and_then(|row| row.text(0)).filter(|command| !command.is_empty()) else { return };
+            for timeline in pending {
+                archive(&data_dir, command, timeline).await;
+            }
+            return;
+        }
+        drop(session);
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+/// Runs `archive_command` for a placeholder as PostgreSQL would, but gives up after a few attempts.
+async fn archive(data_dir: &Path, command: &str, timeline: u32) {
+    let name = file_name(timeline);
+    let program = Program::new("/bin/sh").arg("-c").arg(substitute(command, Path::new("pg_wal"), &name)).in_directory(data_dir);
+    for _ in 0..ATTEMPTS {
+        if program.run(&Cancel::never(), Some(Deadline::after(ARCHIVE))).await.is_ok_and(|done| done.success()) {
+            tracing::info!("archived {name}, the history file of a skipped timeline ID");
+            let done = status_file(&data_dir.join("pg_wal"), timeline, "done");
+            // Without the mark, the next agent archives the same file again.
+            let _ = blocking(move || fs::write(done, "")).await;
+            return;
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+    tracing::warn!(
+        "archive_command rejected pg_wal/{name}, the history file of a skipped timeline ID. That is expected if the archive has a file of this \
+         name. If it has none, archive the file manually: a restore of an older backup would stop before this timeline"
+    );
 }
 
 impl LocalPostgres {
@@ -40,9 +119,9 @@ impl LocalPostgres {
         if taken.0 == 1 || blocking(move || file.exists()).await {
             return;
         }
-        // With an archive, PostgreSQL looks for history files there, and a restore cannot cross an ID that the archive lacks.
-        let restore_command = self.setting_rows(&["restore_command".to_owned()], deadline).await;
-        if !restore_command.is_ok_and(|rows| rows.iter().all(|row| row.setting.is_empty())) {
+        // With `restore_command`, PostgreSQL looks for history files in the archive. With `archive_library`, the agent cannot add any.
+        let settings = self.setting_rows(&["restore_command", "archive_library"].map(str::to_owned), deadline).await;
+        if !settings.is_ok_and(|rows| rows.iter().all(|row| row.setting.is_empty())) {
             return;
         }
         let Some(own) = self.own_timeline(deadline).await.filter(|own| *own < taken && taken.0 - own.0 <= MOST) else { return };
@@ -53,6 +132,18 @@ impl LocalPostgres {
         });
         if let Err(error) = written.await {
             tracing::warn!("a history file could not be written into pg_wal: {error}");
+        }
+    }
+
+    /// Archives this primary's placeholders in the background, after its own history file, so that none is ever the newest in the archive.
+    ///
+    /// PostgreSQL's archiver must not get them. The archive may hold the other node's file of that name and reject ours, and the archiver
+    /// would then retry forever instead of archiving WAL.
+    pub(crate) fn archive_placeholders(&self) {
+        let work = archive_when_due(self.data_dir(), Arc::downgrade(&self.heartbeat), self.target());
+        let mut cached = self.cached();
+        if cached.archiving.as_ref().is_none_or(tokio::task::AbortHandle::is_finished) {
+            cached.archiving = Some(tokio::spawn(work).abort_handle());
         }
     }
 
