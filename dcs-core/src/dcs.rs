@@ -273,6 +273,16 @@ pub trait Dcs: Send + Sync + fmt::Debug {
         Ok(Vec::new())
     }
 
+    /// How many reachable processes embed a node of this store, not counting witnesses. Each is expected to register as a member, so an
+    /// empty node waits for them before it creates a cluster. The default, for an external store, is 0.
+    ///
+    /// # Errors
+    ///
+    /// The store did not respond.
+    async fn hosts(&self, _deadline: Deadline) -> Result<usize, Error> {
+        Ok(0)
+    }
+
     /// Deletes another member's leader key if it is still exactly `seen`. Returns whether it was deleted.
     ///
     /// Only for the holder of an unexpired lease, to remove a stale lock that a [rollback](Dcs::rollbacks) brought back.

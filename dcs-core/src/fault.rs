@@ -337,6 +337,10 @@ impl KeyValueStore for FaultyStore {
         Some(Self::new(self.inner.fork(timing)?, self.plan.clone()))
     }
 
+    async fn hosts(&self, deadline: Deadline) -> Result<usize, Error> {
+        self.inner.hosts(deadline).await
+    }
+
     async fn alarms(&self, deadline: Deadline) -> Result<Vec<String>, Error> {
         self.inner.alarms(deadline).await
     }

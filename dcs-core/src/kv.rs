@@ -256,6 +256,15 @@ pub trait KeyValueStore: Send + Sync + fmt::Debug {
         Ok(Vec::new())
     }
 
+    /// See [`Dcs::hosts`](crate::Dcs::hosts).
+    ///
+    /// # Errors
+    ///
+    /// The store did not respond.
+    async fn hosts(&self, _deadline: Deadline) -> Result<usize, Error> {
+        Ok(0)
+    }
+
     /// Brings [`KeyValueStore::rollbacks`] up to date for the keys under `prefix`. The adapter calls this after it has written the
     /// lock, because the response to a write may not show a rollback. A store that checks as part of that write keeps the default.
     ///

@@ -14,6 +14,7 @@ use crate::cluster::{Cluster, ClusterError, Keys};
 use crate::command::{Reply, Transaction};
 use crate::identity::ProposalId;
 use crate::message::{ChangedKeys, Request, Response};
+use crate::status::Status;
 
 /// The timeout of one attempt. A retry at another node does not restart the work.
 const ATTEMPT: Duration = Duration::from_millis(1_200);
@@ -118,6 +119,13 @@ impl<A: Ask> Cluster for Client<A> {
     async fn read(&self, prefix: &str, deadline: Deadline) -> Result<Keys, ClusterError> {
         match self.ask_until_answered(&Request::Read { prefix: prefix.to_owned() }, deadline).await? {
             Response::Keys { keys, index } => Ok(Keys { keys, index }),
+            _ => Err(ClusterError::Nonsense),
+        }
+    }
+
+    async fn node_status(&self, deadline: Deadline) -> Result<Option<Status>, ClusterError> {
+        match self.ask_until_answered(&Request::Status, deadline).await? {
+            Response::Status(status) => Ok(Some(*status)),
             _ => Err(ClusterError::Nonsense),
         }
     }

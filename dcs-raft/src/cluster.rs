@@ -7,6 +7,7 @@ use dcs_core::{BoxError, Deadline};
 
 use crate::command::{Reply, StoredKey, Transaction};
 use crate::message::ChangedKeys;
+use crate::status::Status;
 
 /// The cluster, as one client sees it: a node in this process, or the nodes on other machines.
 ///
@@ -39,6 +40,15 @@ pub trait Cluster: Send + Sync + fmt::Debug {
     ///
     /// No node could report changes.
     async fn wait(&self, prefix: &str, after: u64, deadline: Deadline) -> Result<ChangedKeys, ClusterError>;
+
+    /// The status of the node that this client uses. The default has none.
+    ///
+    /// # Errors
+    ///
+    /// No node responded.
+    async fn node_status(&self, _deadline: Deadline) -> Result<Option<Status>, ClusterError> {
+        Ok(None)
+    }
 
     /// Describes a lost majority, with the unreachable nodes. Nothing if there is a majority, or no node says.
     async fn lost_majority(&self, _deadline: Deadline) -> Option<String> {

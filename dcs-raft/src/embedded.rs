@@ -20,13 +20,13 @@ use crate::command::Foundation;
 use crate::config::Config;
 use crate::driver::Driver;
 use crate::identity::{ClusterId, NodeId};
-use crate::membership;
 use crate::message::{Identity, PeerFrame, Request, Response, Welcome};
 use crate::status::{NodeRole, Status};
 use crate::storage::OpenError;
 use crate::transport::{
     Accept, Address, Introduction, Limits, Listener, PeerLinks, Security, SecurityError, SecuritySettings, TransportError,
 };
+use crate::{membership, witness};
 
 /// The longest that a client is let wait in one request.
 const LONGEST_WAIT: Duration = Duration::from_secs(120);
@@ -59,7 +59,8 @@ pub enum StartError {
 pub struct Node {
     shared: Arc<Shared>,
     listener: Listener,
-    assembling: Assembling,
+    assembling: Background,
+    announcing: Option<Background>,
 }
 
 /// What connections, clients and the assembling task have in common.
@@ -129,8 +130,19 @@ impl Node {
         let door = Arc::new(Door(Arc::clone(&shared)));
         let listener = Listener::start(&bind, security, door, Limits::default()).await?;
         warn_if_exposed(listener.local_address(), &shared.config.security);
-        let assembling = Assembling(tokio::spawn(Arc::clone(&shared).assemble(storage, remembered)));
-        Ok(Self { shared, listener, assembling })
+        let assembling = Background(tokio::spawn(Arc::clone(&shared).assemble(storage, remembered)));
+        Ok(Self { shared, listener, assembling, announcing: None })
+    }
+
+    /// Like [`Node::start`], for a process that only votes. The bootstrap of a new cluster does not wait for it to register as a member.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Node::start`].
+    pub async fn start_witness(config: Config, clock: Arc<dyn Clock>) -> Result<Self, StartError> {
+        let mut node = Self::start(config, clock).await?;
+        node.announcing = Some(Background(tokio::spawn(witness::announce(node.cluster(), node.shared.id))));
+        Ok(node)
     }
 
     /// Where the others reach it.
@@ -179,6 +191,7 @@ impl Node {
 
     /// Hands over if it leads, and ends. Its files are closed when this returns.
     pub async fn stop(mut self) {
+        drop(self.announcing.take());
         self.hand_over().await;
         self.assembling.0.abort();
         // This task owns the files until there is a cluster. It was aborted, so its result is irrelevant.
@@ -230,11 +243,11 @@ impl NodeHandle {
     }
 }
 
-/// The task that sees to it that a node has a cluster. Ends with the node.
+/// A task that ends with the node.
 #[derive(Debug)]
-struct Assembling(JoinHandle<()>);
+struct Background(JoinHandle<()>);
 
-impl Drop for Assembling {
+impl Drop for Background {
     fn drop(&mut self) {
         self.0.abort();
     }

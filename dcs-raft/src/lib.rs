@@ -34,6 +34,7 @@ pub mod storage;
 pub mod store;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod transport;
+mod witness;
 
 pub use config::Config;
 pub use embedded::{Node, NodeHandle, StartError};

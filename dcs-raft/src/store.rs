@@ -19,12 +19,12 @@ use dcs_core::{
 };
 
 use self::rollback::{History, Position};
-use crate::STORE;
 use crate::cluster::{Cluster, ClusterError};
 use crate::command::{Condition, Done, Operation, Reply, StoredKey, Transaction};
 use crate::error::{failed, handle_gone};
 use crate::lease::{self, Held, Keeper, handle_id};
 use crate::message::{ChangedHow, ChangedKey};
+use crate::{STORE, witness};
 
 /// The longest pause between two diagnoses of a slow request, and the limit of one.
 const DIAGNOSE: Duration = Duration::from_secs(1);
@@ -199,6 +199,10 @@ impl KeyValueStore for RaftStore {
 
     fn rollbacks(&self) -> u64 {
         self.history.detector.count()
+    }
+
+    async fn hosts(&self, deadline: Deadline) -> Result<usize, Error> {
+        self.ask("count the nodes", witness::count_others(&*self.cluster, deadline), deadline).await
     }
 
     async fn check_for_rollback(&self, prefix: &str, deadline: Deadline) -> Result<(), Error> {

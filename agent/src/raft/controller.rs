@@ -41,7 +41,7 @@ impl RaftController {
             let hint = "set it to this machine's `HOST:PORT`, and list the same address in `partner_addrs` on the other nodes";
             return Err(KeyError { hint: Some(hint.to_owned()), ..settings.error("self_addr", problem) }.into());
         }
-        let node = Node::start(config, Arc::new(BootClock)).await.map_err(|error| settings.error("", chain(&error)))?;
+        let node = Node::start_witness(config, Arc::new(BootClock)).await.map_err(|error| settings.error("", chain(&error)))?;
         tracing::info!("running as a Raft witness at {}: this node votes and stores data, but runs no PostgreSQL", node.address());
         Ok(Self { local, node })
     }

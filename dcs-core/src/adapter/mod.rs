@@ -195,6 +195,10 @@ impl Dcs for KeyValueDcs {
         self.release(last_lsn, deadline).await
     }
 
+    async fn hosts(&self, deadline: Deadline) -> Result<usize, Error> {
+        self.store.hosts(deadline).await
+    }
+
     async fn alarms(&self, deadline: Deadline) -> Result<Vec<String>, Error> {
         self.store.alarms(deadline).await
     }

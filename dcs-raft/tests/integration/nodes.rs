@@ -287,3 +287,23 @@ async fn a_removed_node_does_not_come_back_by_itself() {
     };
     cluster.until("two voters", others).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hosts_are_the_reachable_nodes_without_witnesses() {
+    let mut cluster = Cluster::prepare(3);
+    let counts = async |store: RaftStore, expected: usize| {
+        eventually("the hosts are counted", PATIENCE, || async {
+            let found = store.hosts(deadline()).await.map_err(|error| error.to_string())?;
+            if found == expected { Ok(()) } else { Err(format!("{found} instead of {expected}")) }
+        })
+        .await;
+    };
+    cluster.start_node(0).await;
+    cluster.nodes[1] = Some(Node::start_witness(cluster.config(1), Arc::new(BootClock)).await.expect("a witness"));
+    counts(cluster.store(0), 1).await;
+    cluster.start_node(2).await;
+    counts(cluster.store(0), 2).await;
+    cluster.until("all nodes vote", |statuses| voters(statuses, 3)).await;
+    cluster.stop_node(2).await;
+    counts(cluster.store(0), 1).await;
+}

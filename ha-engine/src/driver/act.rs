@@ -144,9 +144,7 @@ impl Engine {
             Effect::WriteWalRecord => self.write_wal_record(),
             Effect::EndWalReceiver => self.postgres.end_wal_receiver().await,
             Effect::Nudge => self.postgres.nudge().await,
-            Effect::MoveDataDirectoryAside => {
-                report("move the data directory aside", self.postgres.move_data_directory_aside().await);
-            }
+            Effect::MoveDataDirectoryAside => self.move_data_aside().await,
             Effect::DisableWatchdog => {
                 if let Some(fenced) = self.confirm_fenced(&obs.server).await {
                     self.watchdog.disable(fenced).await;

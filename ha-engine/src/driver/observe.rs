@@ -256,6 +256,10 @@ impl Engine {
         {
             self.context.receivers.connections = connections;
         }
+        if view.as_ref().is_ok_and(|view| view.initialize.is_none() && view.is_unlocked()) && !server.postmaster.is_running() {
+            // Without an answer, any number of members may be about to register.
+            self.context.store_hosts = self.dcs.hosts(self.short_write()).await.unwrap_or(usize::MAX);
+        }
         self.context.settings_pending = !*self.settled.borrow();
         self.context.leftover_slots = match &server.monitor {
             Monitor::Standby(_) if with_slots => self.renewing(postgres.leftover_failover_slots(deadline)).await,

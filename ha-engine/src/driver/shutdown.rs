@@ -172,9 +172,16 @@ impl Engine {
         if let Err(error) = self.dcs.cancel_initialization(deadline).await {
             tracing::error!("could not remove the initialize key: {}", error.chain());
         }
+        self.move_data_aside().await;
+    }
+
+    /// Also publishes that this node is empty, because no other node bootstraps beside a member with data.
+    pub(super) async fn move_data_aside(&mut self) {
         if let Err(error) = self.postgres.move_data_directory_aside().await {
             tracing::error!("could not move the data directory aside: {error}");
         }
+        self.postgres.set_role(Role::Uninitialized);
+        self.touch_member().await;
     }
 
     async fn touch_stopped_member(&mut self) {

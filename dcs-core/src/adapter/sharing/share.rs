@@ -86,6 +86,10 @@ impl KeyValueStore for Share {
         self.group.set_timing(self.client.as_ref(), timing);
     }
 
+    async fn hosts(&self, deadline: Deadline) -> Result<usize, Error> {
+        self.client.hosts(deadline).await
+    }
+
     async fn alarms(&self, deadline: Deadline) -> Result<Vec<String>, Error> {
         self.client.alarms(deadline).await
     }

@@ -8,7 +8,7 @@
 //! - in the synchronous modes, an election needs an answer from every member that is known or named in `/sync`;
 //! - no node is rewound or reinitialized automatically.
 
-use dcs_core::model::{ClusterView, MemberName, Timeline};
+use dcs_core::model::{ClusterView, MemberName, Role, Timeline};
 use serde_json::Value;
 
 use super::{eligibility, history};
@@ -111,6 +111,9 @@ pub(crate) fn is_most_advanced(c: &mut Cycle<'_>) -> Outcome<bool> {
             members.push((listed.clone(), None));
         }
     }
+    // An empty node has no commit to contribute. A restored member key, which may say so wrongly, expires within one `ttl`.
+    let is_empty = |name: &MemberName| c.view.member(name).is_some_and(|member| member.record.role() == Some(Role::Uninitialized));
+    members.retain(|(name, status)| status.is_some() || !is_empty(name) || eligibility::is_in_first_ttl(c));
     let in_doubt = |status: &Option<&PeerStatus>| status.is_none_or(|status| status.in_recovery && status.position.is_zero());
     members.sort_by(|one, other| one.0.cmp(&other.0));
     let silent = members.iter().find(|(_, status)| in_doubt(status)).map(|(name, _)| format!("{name} does not report its WAL position"));

@@ -1,17 +1,23 @@
 //! Rules for an empty data directory and for a bootstrap in progress.
 
-use dcs_core::InitializeWrite;
+use std::time::Duration;
+
 use dcs_core::model::{ClusterView, Member, Role, ServerState, Timeline};
+use dcs_core::{InitializeWrite, Moment};
 
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::fencing::watchdog;
 use crate::decide::journal::Rule;
+use crate::decide::limits::RACE_AGAIN;
 use crate::decide::state::action::{Ask, AtExit, Effect, ExitReason, Task};
 use crate::decide::state::memory::Critical;
 use crate::decide::sync;
 use crate::decide::upstream::{self, clone_node, random_index};
 use crate::types::observation::{DataDir, Postmaster};
 use crate::types::server::{CallbackEvent, CloneSource};
+
+/// How long a bootstrap waits for a node of an embedded store to register. It may belong to another cluster, or be an older witness.
+const REGISTRATION: Duration = Duration::from_secs(60);
 
 /// Handles a missing or incomplete data directory. Releases the lock if this node holds it.
 pub(crate) fn without_data(c: &mut Cycle<'_>) -> Outcome {
@@ -47,6 +53,8 @@ fn fill(c: &mut Cycle<'_>) -> Outcome {
         if claimed {
             c.info("the previous agent was killed during bootstrap: bootstrapping again");
         } else if let Some(why) = existing_cluster(c) {
+            c.watch_members = true;
+            c.wake_at(c.now.moment + RACE_AGAIN);
             return Ok(c.noted(Rule::CloneWaits, format!("not bootstrapping a new cluster: {why}")));
         } else if !c.written(Ask::ClaimBootstrap)? {
             return Ok(c.noted(Rule::BootstrapElsewhere, "failed to acquire initialize lock"));
@@ -89,16 +97,17 @@ fn fill(c: &mut Cycle<'_>) -> Outcome {
 
 /// Why a cluster may exist although `/initialize` is missing. A new one would take writes, and the old members would exit.
 fn existing_cluster(c: &Cycle<'_>) -> Option<String> {
-    // A failed bootstrap can leave a role in its member key, but no position in `/status`.
-    let had_leader = !c.view.status.last_lsn.is_zero();
-    let was_rolled_back = c.context.rollback.detected_at.is_some_and(|at| c.now.moment < at + c.cfg.ttl);
-    let has_data = |member: &&Member| {
-        member.record.xlog_location.is_some() || (had_leader && member.record.role().is_some_and(|role| role != Role::Uninitialized))
-    };
-    match c.view.members.iter().filter(|member| member.name != *c.me()).find(has_data) {
-        Some(member) => Some(format!("{} has a data directory", member.name)),
-        None => was_rolled_back.then(|| "the store was rolled back, and its members may return".to_owned()),
+    let others = || c.view.members.iter().filter(|member| member.name != *c.me());
+    let has_data =
+        |member: &&Member| member.record.xlog_location.is_some() || member.record.role().is_some_and(|role| role != Role::Uninitialized);
+    if let Some(member) = others().find(has_data) {
+        return Some(format!("{} has a data directory", member.name));
     }
+    let is_within = |since: Option<Moment>, span: Duration| since.is_some_and(|at| c.now.moment < at + span);
+    if c.context.store_hosts > others().count() + 1 && is_within(c.context.store_reached_at, REGISTRATION) {
+        return Some("a Raft partner has not registered yet, and may have data".to_owned());
+    }
+    is_within(c.context.rollback.detected_at, c.cfg.ttl).then(|| "the store was rolled back, and its members may return".to_owned())
 }
 
 /// Whether the bootstrap claim in the store belongs to a killed agent of this node.

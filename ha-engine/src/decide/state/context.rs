@@ -28,6 +28,8 @@ pub(crate) struct Context {
     pub(crate) started_for_rewind: bool,
     /// When the store first answered this agent.
     pub(crate) store_reached_at: Option<Moment>,
+    /// See [`Dcs::hosts`](dcs_core::Dcs::hosts). It is read only while the store has no cluster.
+    pub(crate) store_hosts: usize,
     /// The last node seen to hold the lock as a standby, and the timeline that its promotion would begin.
     pub(crate) pending_promotion: Option<(MemberName, Timeline)>,
     /// Whether this server was a standby in maintenance mode, and this agent has not written `/sync` for it since. If it is a primary

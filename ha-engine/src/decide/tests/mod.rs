@@ -3,6 +3,7 @@
 mod busy;
 mod consistency;
 mod desired_slots;
+mod empty_nodes;
 mod failsafe;
 mod journal;
 mod leader;
