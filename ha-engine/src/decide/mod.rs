@@ -170,6 +170,7 @@ fn run(c: &mut Cycle<'_>) -> Outcome {
             c.memory.rewind = RewindState::Initial;
         }
         c.memory.slots.reevaluate();
+        c.context.slot_inventory.invalidate();
     }
     if c.view.member(c.me()).is_none() {
         c.push(Effect::TouchMember);

@@ -250,6 +250,8 @@ async fn an_unknown_slot_is_dropped_and_one_that_is_to_be_ignored_is_kept(store:
     for node in cluster.nodes() {
         node.execute(make).await?;
     }
+    // An agent looks for unknown slots after it has created one.
+    cluster.patch_config(&json!({"slots": {"ps": null}})).await?;
     for node in cluster.nodes() {
         eventually_lacks(node, "nobodys").await?;
         ensure!(node.ask("SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'theirs'").await? == "1", "{} dropped it", node.name);
@@ -338,6 +340,7 @@ async fn a_slot_that_postgresql_itself_fails_over_is_left_to_it(store: StoreKind
     cluster.eventually_leads(second).await?;
     // Slots are looked after: one that is nobody's goes.
     second.execute("SELECT pg_create_physical_replication_slot('nobodys')").await?;
+    cluster.patch_config(&json!({"slots": {"ps": null}})).await?;
     eventually_lacks(second, "nobodys").await?;
     second.ask(consume).await?;
     ensure!(!second.read_log().contains("replication slot 'theirs'"), "the synchronized slot was touched");

@@ -21,6 +21,7 @@ use dcs_core::model::Role;
 use super::cycle::Cycle;
 use super::state::action::{Effect, Task};
 pub use super::state::memory::SlotMemory;
+use super::state::slot_inventory::is_table_synchronization;
 use super::upstream;
 use crate::types::observation::Monitor;
 pub use crate::types::observation::{LeaderSlots, LogicalReport};
@@ -67,14 +68,21 @@ pub(super) fn maintain(c: &mut Cycle<'_>) -> Vec<LogicalSlot> {
     }
     let wanted = desired::wanted(plan::site(c.obs), c.cfg, &c.view);
     let mut plan = plan::plan(c.obs, c.cfg, &c.view, seen, &wanted);
+    let inventory = &mut c.context.slot_inventory;
+    inventory.see(c.obs.server.postmaster, seen);
+    plan.drop.retain(|drop| wanted.slots.contains_key(&drop.name) || inventory.may_drop(&drop.name));
+    inventory.keep(wanted.slots.keys().chain(plan.drop.iter().map(|drop| &drop.name)).cloned());
     // Until another member has taken over, this node may be promoted again and need them.
     let leader_role = c.view.leader_member().and_then(|leader| leader.record.role());
     let is_replaced = !c.lock_is_mine() && matches!(leader_role, Some(Role::Primary | Role::StandbyLeader));
-    for name in c.context.leftover_slots.iter().filter(|_| is_replaced && !c.paused()) {
+    for name in c.context.leftover_slots.iter().filter(|name| is_replaced && !c.paused() && !is_table_synchronization(name)) {
         let reason = format!("Dropping the leftover failover slot '{name}', so that PostgreSQL can synchronize it from the primary");
         plan.drop.push(SlotDrop { name: name.clone(), severity: Severity::Info, reason });
     }
     let wishes = logical::look_after(c.obs, &c.view, &mut c.memory.slots, seen, &wanted, c.now.moment);
+    if !plan.create.is_empty() || !wishes.work.create.is_empty() {
+        c.context.slot_inventory.invalidate();
+    }
     for error in wanted.errors {
         c.error(error);
     }

@@ -10,6 +10,7 @@ use super::fitness::Fitness;
 use super::rollback::Rollback;
 use super::shared_timeline::SharedTimeline;
 use super::sites::SiteState;
+use super::slot_inventory::SlotInventory;
 use super::stray::Stray;
 use super::walsenders::{Receivers, Stalls};
 
@@ -49,6 +50,7 @@ pub(crate) struct Context {
     pub(crate) restart_deferred: bool,
     /// The failover slots that this standby has from its time as a primary.
     pub(crate) leftover_slots: Vec<String>,
+    pub(crate) slot_inventory: SlotInventory,
     pub(crate) failsafe: Usage,
     pub(crate) sites: SiteState,
     pub(crate) shared_timeline: SharedTimeline,

@@ -9,6 +9,7 @@ pub mod memory;
 pub(crate) mod rollback;
 pub(crate) mod shared_timeline;
 pub(crate) mod sites;
+pub(crate) mod slot_inventory;
 pub(crate) mod stray;
 pub(crate) mod sync;
 pub mod sync_proof;

@@ -10,7 +10,7 @@ use super::desired_slots::{logical, slot};
 use super::{Situation, deeds, global, lease, says};
 use crate::decide::state::action::{Decision, Effect};
 use crate::decide::state::memory::{Memory, RewindState};
-use crate::types::observation::SlotObservation;
+use crate::types::observation::{Postmaster, SlotObservation};
 use crate::types::severity::Severity;
 use crate::types::slots::SlotPlan;
 
@@ -213,4 +213,31 @@ fn the_slot_of_an_absent_member_is_kept_everywhere_for_its_time_and_then_dropped
     cycle(&mut leader);
     assert_eq!(plan(&cycle(&mut leader)).map(|plan| plan.drop.len()), Some(1));
     assert_eq!(replica(&leader.view.status), Some(1));
+}
+
+#[test]
+fn an_undeclared_slot_is_dropped_only_at_an_inventory_and_a_table_synchronization_slot_never() {
+    type Event = fn(&mut Situation);
+    let events: [(&str, Event, &[&str]); 5] = [
+        ("nothing", |_| {}, &[]),
+        ("a member's slot expires", |it| it.view.status.retain_slots.clear(), &["gone"]),
+        ("a restart", |it| it.obs.server.postmaster = Postmaster::Running { pid: 43, started_at: 2 }, &["by_hand"]),
+        ("the end of a pause", |it| it.memory.was_paused = true, &["by_hand"]),
+        ("a new member", |it| it.view.members.push(super::member("d")), &["by_hand"]),
+    ];
+    for (what, event, expected) in events {
+        let mut situation = leader_with_a_retained_slot();
+        situation.context = situation.decide_with_context().1;
+        situation
+            .obs
+            .server
+            .slots
+            .iter_mut()
+            .for_each(|seen| seen.extend(["by_hand", "pg_16394_sync_16385_7312345678901234567"].map(logical)));
+        event(&mut situation);
+        situation.context = situation.decide_with_context().1;
+        let decision = situation.decide();
+        let dropped: Vec<&str> = plan(&decision).iter().flat_map(|plan| &plan.drop).map(|drop| drop.name.as_str()).collect();
+        assert_eq!(dropped, expected, "{what}");
+    }
 }
