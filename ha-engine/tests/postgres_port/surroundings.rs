@@ -109,6 +109,11 @@ async fn every_directory_on_its_own_volume(lab: Lab) {
         if what == "reinit" {
             fs::remove_dir_all(data).expect("removed");
             mount_point(&lab, "data-volume");
+            // Only the operator knows that the data directory was lost and not moved.
+            for (volume, name) in [(wal, "wal-volume"), (space, "space-volume")] {
+                fs::remove_dir_all(volume).expect("it is ours");
+                mount_point(&lab, name);
+            }
         }
         // From now on only the link says where the WAL belongs.
         standby.reconfigure(|node| node.postgresql.create_replica_methods = vec![ReplicaMethod::BaseBackup(json!([mapping]))]).await;

@@ -69,7 +69,7 @@ pub(crate) fn has_recovery_file(data_dir: &Path) -> bool {
 
 /// Whether the cluster is a copy that was never started: it has the label of its backup. Before PostgreSQL 15 a primary may have one too,
 /// of a backup that is made of itself; that one names its method.
-fn has_label_of_copy(data_dir: &Path) -> bool {
+pub(crate) fn has_label_of_copy(data_dir: &Path) -> bool {
     fs::read(data_dir.join("backup_label")).is_ok_and(|label| !String::from_utf8_lossy(&label).contains("BACKUP METHOD: pg_start_backup"))
 }
 

@@ -1,8 +1,8 @@
 //! The cluster's files outside the data directory: a linked WAL directory and tablespaces. All functions block.
 //!
-//! Such a directory may hold other things, so only PostgreSQL's own entries are ever deleted there. They outlive a lost data directory and an
-//! interrupted base backup, and the links to them do not. The file `<data_dir>.volumes` therefore lists them. Listed entries are left alone if
-//! they were created at another time than recorded, if the data directory's volume is not mounted, or if it was only renamed.
+//! Such a directory may hold other things, so only PostgreSQL's own entries are ever deleted there. They outlive an interrupted base backup,
+//! and the links to them do not. The file `<data_dir>.volumes` therefore lists them. The entries of a complete cluster are deleted only while
+//! the data directory links to them: a missing data directory may have been moved, and still need them.
 
 use std::ffi::OsStr;
 use std::ops::RangeInclusive;
@@ -99,11 +99,13 @@ fn used_by_neighbours(data_dir: &Path) -> Vec<PathBuf> {
     neighbours.flat_map(|path| wal_link(&path).into_iter().chain(tablespace_links(&path))).map(|(_, target)| target).collect()
 }
 
-/// What an earlier copy has left on the listed volumes.
+/// What an interrupted base backup, or the cluster that is still in `data_dir`, has on the listed volumes.
 pub(crate) fn leftovers(data_dir: &Path) -> Vec<PathBuf> {
     let mut volumes = listed(data_dir);
     if !volumes.is_empty() {
         let (device, used) = (device(data_dir), used_by_neighbours(data_dir));
+        let linked = directories(data_dir);
+        volumes.retain(|volume| volume.major == 0 || linked.contains(&volume.path));
         volumes.retain(|volume| volume.device == device && fs::canonicalize(&volume.path).is_ok_and(|path| !used.contains(&path)));
     }
     volumes.iter().flat_map(Volume::leftovers).collect()

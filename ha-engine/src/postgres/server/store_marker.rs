@@ -1,15 +1,48 @@
 //! The file `quorate.store` in the data directory, in which the engine notes what it has seen in the store.
 
+use std::fs;
+use std::path::Path;
+
 use crate::postgres::config::files;
+use crate::postgres::datadir::data_dir;
 use crate::postgres::{LocalPostgres, blocking};
 use crate::types::server::OperationFailed;
 
 const FILE: &str = "quorate.store";
 
+/// How PostgreSQL's history files describe the recovery targets of a point-in-time recovery.
+const TARGETS: [&str; 4] = ["before ", "after ", "at restore point ", "reached consistency"];
+
+/// The marker, unless it came with a backup or a copy. It then describes another node, or this node's past.
+fn read(data_dir: &Path) -> Option<String> {
+    let path = data_dir.join(FILE);
+    let written = fs::metadata(&path).and_then(|file| file.modified()).ok()?;
+    // PostgreSQL never replaces the control file, and backup tools create it last or preserve modification times.
+    let is_copied = fs::metadata(data_dir.join("global/pg_control")).and_then(|file| file.created()).is_ok_and(|at| at >= written);
+    let is_later_recovery = |entry: fs::DirEntry| {
+        entry.path().extension().is_some_and(|extension| extension == "history")
+            && entry.metadata().and_then(|file| file.modified()).is_ok_and(|at| at > written)
+            && fs::read_to_string(entry.path()).is_ok_and(|history| ends_at_target(&history))
+    };
+    // A file system snapshot keeps all times. On a standby, a new history file may just have come from the archive again.
+    let is_recovered = !data_dir::has_recovery_file(data_dir)
+        && fs::read_dir(data_dir.join("pg_wal")).is_ok_and(|wal| wal.flatten().any(is_later_recovery));
+    if is_copied || is_recovered || data_dir::has_label_of_copy(data_dir) {
+        tracing::info!("ignoring {FILE}: the data directory was restored or copied after that file was written");
+        return None;
+    }
+    fs::read(path).ok().map(|content| String::from_utf8_lossy(&content).into_owned())
+}
+
+fn ends_at_target(history: &str) -> bool {
+    let reason = history.lines().rev().find_map(|line| line.splitn(3, '\t').nth(2));
+    reason.is_some_and(|reason| TARGETS.iter().any(|target| reason.starts_with(target)))
+}
+
 impl LocalPostgres {
     pub(crate) async fn load_store_marker(&self) -> Option<String> {
-        let path = self.data_dir().join(FILE);
-        blocking(move || std::fs::read(path).ok()).await.map(|content| String::from_utf8_lossy(&content).into_owned())
+        let data_dir = self.data_dir();
+        blocking(move || read(&data_dir)).await
     }
 
     pub(crate) async fn save_store_marker(&self, text: String) -> Result<(), OperationFailed> {
@@ -19,5 +52,35 @@ impl LocalPostgres {
             written.map_err(|error| OperationFailed(format!("cannot write {}: {error}", path.display())))
         })
         .await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, SystemTime};
+
+    use super::*;
+
+    #[test]
+    fn a_marker_counts_unless_the_data_was_restored_after_it_was_written() {
+        const HISTORY: &str = "pg_wal/00000002.history";
+        let (promoted, recovered) = ("1\t0/3000000\tno recovery target specified\n", "1\t0/3000000\tbefore 2030-01-01 00:00:00+00\n\n");
+        // The control file is created in minute 1.
+        for (what, marker_minute, other, counts) in [
+            ("a promotion", 2, (HISTORY, promoted, 3), true),
+            ("an earlier recovery", 3, (HISTORY, recovered, 2), true),
+            ("a later recovery", 2, (HISTORY, recovered, 3), false),
+            ("a copy", 0, (HISTORY, promoted, 0), false),
+            ("a backup that was never started", 2, ("backup_label", "", 2), false),
+        ] {
+            let (root, origin) = (tempfile::tempdir().unwrap(), SystemTime::now() - Duration::from_secs(60));
+            for (file, content, minute) in [("global/pg_control", "", 4), (FILE, "text", marker_minute), other] {
+                let path = root.path().join(file);
+                fs::create_dir_all(path.parent().unwrap()).unwrap();
+                fs::write(&path, content).unwrap();
+                fs::File::open(path).unwrap().set_modified(origin + Duration::from_secs(minute * 60)).unwrap();
+            }
+            assert_eq!(read(root.path()).is_some(), counts, "{what}");
+        }
     }
 }

@@ -148,19 +148,15 @@ fn a_linked_data_directory_stays_on_its_volume() {
 }
 
 #[test]
-fn leftovers_of_a_lost_data_directory_are_removed_unless_another_cluster_has_replaced_them() {
+fn a_data_directory_that_was_moved_elsewhere_keeps_its_wal_and_tablespaces() {
     let (root, data_dir) = cluster();
     let (wal, space) = volumes(root.path(), &data_dir);
+    let before = (names(&wal), names(&space));
     volumes::record(&data_dir);
-    fs::remove_dir_all(&data_dir).expect("removed");
-    let recorded = fs::metadata(space.join("PG_15_202209061")).and_then(|found| found.created()).expect("a birth time");
-    // File times have the resolution of a clock tick.
-    while fs::metadata(space.join("PG_15_202209061")).and_then(|found| found.created()).expect("a birth time") == recorded {
-        fs::remove_dir_all(space.join("PG_15_202209061")).expect("removed");
-        fs::create_dir(space.join("PG_15_202209061")).expect("another cluster's");
-    }
+    fs::create_dir(root.path().join("attic")).expect("a directory");
+    fs::rename(&data_dir, root.path().join("attic/data")).expect("moved");
     volumes::clear(&data_dir, None).expect("cleared");
-    assert_eq!((names(&wal), names(&space)), ("file".into(), "PG_15_202209061 file".into()));
+    assert_eq!((names(&wal), names(&space)), before);
 }
 
 #[test]
@@ -184,8 +180,8 @@ fn a_failed_base_backup_is_removed_only_from_directories_that_were_empty() {
 #[test]
 fn the_volumes_of_a_renamed_or_unmounted_data_directory_are_not_leftovers() {
     let (root, data_dir) = cluster();
+    volumes::Claim::new(&data_dir, &[(Kind::Wal, root.path().join("wal")), (Kind::Tablespace, root.path().join("space"))]);
     volumes(root.path(), &data_dir);
-    volumes::record(&data_dir);
     let kept = root.path().join("data.kept");
     fs::rename(&data_dir, &kept).expect("renamed");
     assert_eq!(volumes::leftovers(&data_dir), Vec::<PathBuf>::new());
