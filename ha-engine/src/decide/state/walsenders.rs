@@ -8,7 +8,7 @@ use dcs_core::model::Lsn;
 
 use crate::types::server::ReplicationConnection;
 use crate::types::sync_names::Names;
-use crate::types::sync_sample::SyncSample;
+use crate::types::sync_sample::{CommitLevel, SyncSample, Walsender};
 
 /// What the primary knows about its replication connections.
 #[derive(Clone, Debug, Default)]
@@ -35,6 +35,12 @@ pub(crate) fn doubt(sample: &SyncSample, name: &str) -> Option<&'static str> {
     (first.flushed.is_some() && first.replayed.is_none()).then_some("the connection does not replay WAL, so it is not a standby")
 }
 
+/// The position by which a stall is judged. Replay does not count, even under `remote_apply`: a query conflict can hold it up on a healthy
+/// standby that has every commit.
+fn received(sender: &Walsender, sample: &SyncSample) -> Option<Lsn> {
+    if sample.level == CommitLevel::Write { sender.written } else { sender.flushed }
+}
+
 /// For each standby that is behind while commits wait: its position, and since when it has been there. Names are in lower case.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Waits(BTreeMap<String, (Lsn, Moment)>);
@@ -43,7 +49,7 @@ impl Waits {
     pub(crate) fn see(&mut self, sample: &SyncSample, now: Moment) {
         let before = std::mem::take(&mut self.0);
         for sender in sample.walsenders.iter().filter(|_| sample.commits_wait) {
-            let Some(position) = sender.position(sample.level).filter(|position| *position < sample.flushed) else { continue };
+            let Some(position) = received(sender, sample).filter(|position| *position < sample.flushed) else { continue };
             let name = sender.application_name.to_lowercase();
             let since = before.get(&name).filter(|(known, _)| *known == position).map_or(now, |(_, since)| *since);
             self.0.insert(name, (position, since));
@@ -55,7 +61,7 @@ impl Waits {
         let waited = |name: &str| self.0.get(&name.to_lowercase()).map(|(position, since)| (*position, now.saturating_since(*since)));
         let is_ahead = |name: &str, position: Lsn| {
             let moves = waited(name).is_none_or(|(_, waited)| waited < WITH_REPLACEMENT);
-            moves && sample.walsender(name).is_some_and(|sender| sender.position(sample.level) > Some(position))
+            moves && sample.walsender(name).is_some_and(|sender| received(sender, sample) > Some(position))
         };
         let has_stalled = |name: &str| {
             waited(name).is_some_and(|(position, waited)| {

@@ -48,7 +48,7 @@ mod tests {
     use super::super::testing::letters;
     use super::*;
     use crate::decide::state::walsenders::Waits;
-    use crate::types::sync_sample::{SyncWord, Walsender};
+    use crate::types::sync_sample::{CommitLevel, SyncWord, Walsender};
     use dcs_core::Moment;
 
     #[test]
@@ -78,6 +78,19 @@ mod tests {
                 stalled = waits.stalled(&sample, &letters("bc"), Some(Duration::from_secs(10)), now);
             }
             assert_eq!(stalled, letters(expected), "{what}");
+        }
+    }
+
+    #[test]
+    fn a_replay_conflict_under_remote_apply_is_no_stall() {
+        for (flushed, expected) in [(100, ""), (50, "b")] {
+            let (at, replayed) = (Some(Lsn(flushed)), Some(Lsn(50)));
+            let walsenders = vec![Walsender { application_name: "b".to_owned(), sync: SyncWord::Sync, written: at, flushed: at, replayed }];
+            let sample =
+                SyncSample { level: CommitLevel::Apply, flushed: Lsn(100), commits_wait: true, walsenders, ..SyncSample::default() };
+            let (mut waits, limit) = (Waits::default(), Duration::from_secs(10));
+            waits.see(&sample, Moment::ZERO);
+            assert_eq!(waits.stalled(&sample, &letters("b"), Some(limit), Moment::ZERO + limit), letters(expected));
         }
     }
 }

@@ -48,7 +48,7 @@ const SAMPLE: &str = "SELECT pg_catalog.current_setting('synchronous_commit'), \
 
 const CONNECTIONS: &str = "SELECT w.pid, a.application_name, pg_catalog.host(a.client_addr), s.slot_name, w.flush_lsn \
     FROM pg_catalog.pg_stat_get_wal_senders() AS w JOIN pg_catalog.pg_stat_get_activity(NULL) AS a ON a.pid = w.pid \
-    LEFT JOIN pg_catalog.pg_replication_slots AS s ON s.active_pid = w.pid WHERE w.state = 'streaming'";
+    LEFT JOIN pg_catalog.pg_replication_slots AS s ON s.active_pid = w.pid AND NOT s.temporary WHERE w.state = 'streaming'";
 
 /// The answer to [`SAMPLE`].
 struct Shown {
