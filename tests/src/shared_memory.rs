@@ -32,6 +32,7 @@ pub fn release_records_below(directory: &Path) {
         let about = content.get(RECORD..).unwrap_or_default();
         if Path::new(OsStr::from_bytes(about)).starts_with(directory) {
             let _ = fs::remove_file(entry.path());
+            let _ = fs::remove_file(format!("{}.owner", entry.path().display()));
         }
     }
 }

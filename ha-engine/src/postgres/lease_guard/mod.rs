@@ -9,6 +9,7 @@
 //! It survives the agent, in a session of its own. The next agent of the same data directory has a guard of its own, and by
 //! its first word in the same record the former guard ends. What it does not survive is the machine: that takes a watchdog.
 
+mod location;
 mod process;
 mod record;
 mod watch;
@@ -64,7 +65,7 @@ pub fn run(generation: u64, data_dir: PathBuf) -> std::io::Result<()> {
 ///
 /// The record exists and cannot be removed.
 pub fn remove_record(data_dir: &Path) -> std::io::Result<()> {
-    match std::fs::remove_file(record::path_of(data_dir)) {
+    match record::remove(&record::path_of(data_dir)) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         result => result,
     }

@@ -32,6 +32,7 @@ pub struct GuardProcess {
     data_dir: PathBuf,
     generation: u64,
     record: Arc<File>,
+    record_path: PathBuf,
     /// What the record said when this agent found it.
     found: Option<Moment>,
     /// The postmaster as it was observed last, and its name.
@@ -65,7 +66,7 @@ impl GuardProcess {
         let generation = u64::try_from(clock.now().since_origin().as_nanos()).unwrap_or(u64::MAX);
         let found = Record::read(&record).and_then(|left| left.until);
         let (named, said, running) = (Arc::default(), Arc::default(), Arc::default());
-        Ok(Self { data_dir, generation, record: Arc::new(record), found, named, said, running })
+        Ok(Self { record_path: record::path_of(&data_dir), data_dir, generation, record: Arc::new(record), found, named, said, running })
     }
 
     /// Starts the process, unless it runs, and waits until it is ready. Blocks.
@@ -101,7 +102,7 @@ impl GuardProcess {
     pub fn retire(&self) {
         if locked(&self.said).is_none_or(|said| said.until.is_none()) {
             // It is there for the next agent; none of them may come.
-            let _ = std::fs::remove_file(record::path_of(&self.data_dir));
+            let _ = record::remove(&self.record_path);
         }
     }
 

@@ -2,6 +2,9 @@
 //!
 //! Unlike a message, it needs no listener and outlives the agent, so the next agent of the data directory finds it. Neither a full pipe nor
 //! a hung disk can block either side.
+//!
+//! The file is named after the data directory's path. Containers can share that path and the memory file system, so a symbolic link beside
+//! the file names the [location] of its owner, and the other directories get a file with their location in its name.
 
 use std::ffi::OsStr;
 use std::fs::{File, OpenOptions};
@@ -14,6 +17,10 @@ use std::time::Duration;
 use dcs_core::Moment;
 use nix::fcntl::OFlag;
 use nix::unistd::Uid;
+
+use super::location;
+use crate::postgres::datadir::layout::beside;
+use crate::postgres::process::postmaster::Process;
 
 /// What a record begins with.
 const MAGIC: [u8; 8] = *b"QUORATE1";
@@ -98,19 +105,52 @@ pub(super) fn data_directories() -> Vec<PathBuf> {
     std::fs::read_dir(directory()).into_iter().flatten().flatten().filter_map(stored_in).collect()
 }
 
+/// FNV-1a: file names must be stable across builds, which the standard library's hashes do not guarantee.
+fn hash(path: &Path) -> u64 {
+    let bytes = path.as_os_str().as_encoded_bytes().iter();
+    bytes.fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3))
+}
+
+/// The only name that version 0.1.0 knows.
+fn plain_path(data_dir: &Path) -> PathBuf {
+    directory().join(format!("{PREFIX}{}.{:016x}", Uid::effective(), hash(data_dir)))
+}
+
+fn owner_link(path: &Path) -> PathBuf {
+    beside(path, "owner")
+}
+
 /// Where the record of the agent of `data_dir` is, for this user.
 pub(super) fn path_of(data_dir: &Path) -> PathBuf {
-    // FNV-1a: the name must be stable across builds, which the standard library's hashes do not guarantee.
-    let hash = data_dir
-        .as_os_str()
-        .as_encoded_bytes()
-        .iter()
-        .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3));
-    directory().join(format!("{PREFIX}{}.{hash:016x}", Uid::effective()))
+    let plain = plain_path(data_dir);
+    let Some(location) = location::of(data_dir) else { return plain };
+    let own = beside(&plain, &format!("{:016x}", hash(&location)));
+    // The owner may be this directory, from before it moved to another volume.
+    let is_taken = std::fs::read_link(owner_link(&plain)).is_ok_and(|owner| owner != location) && !guards_server_of(&plain, data_dir);
+    if is_taken || own.exists() { own } else { plain }
+}
+
+fn guards_server_of(path: &Path, data_dir: &Path) -> bool {
+    let file = OpenOptions::new().read(true).custom_flags((OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK).bits()).open(path);
+    let named = file.ok().and_then(|file| Record::read(&file)?.postmaster);
+    named.is_some() && named == Process::owner_of(data_dir).map(|server| Named { pid: server.pid(), start_ticks: server.start_ticks() })
+}
+
+/// Removes the record at `path`, and gives up its name.
+pub(super) fn remove(path: &Path) -> io::Result<()> {
+    let removed = std::fs::remove_file(path);
+    // Only the plain name has a link.
+    let _ = std::fs::remove_file(owner_link(path));
+    removed
 }
 
 /// Opens or creates the record of `data_dir`. The file stores the directory's path after the record.
 pub(super) fn open(data_dir: &Path) -> io::Result<File> {
+    let plain = plain_path(data_dir);
+    if let Some(location) = location::of(data_dir).filter(|_| path_of(data_dir) == plain) {
+        // Of two agents that start together, one creates the link and the other finds it.
+        let _ = std::os::unix::fs::symlink(location, owner_link(&plain));
+    }
     let path = path_of(data_dir);
     let file = OpenOptions::new()
         .read(true)
@@ -174,7 +214,28 @@ mod tests {
         assert_eq!(Record::read(&file), None, "nobody has said anything");
         said.write(&file).expect("written");
         assert_eq!(Record::read(&open(&a).expect("found")), Some(said));
-        std::fs::remove_file(path_of(&a)).expect("removed");
+        assert_eq!(path_of(&a), plain_path(&a), "an agent of an earlier release finds it");
+        remove(&path_of(&a)).expect("removed");
+    }
+
+    #[test]
+    fn two_directories_with_one_path_have_separate_records() {
+        let root = tempfile::tempdir().expect("a directory");
+        let data_dir = root.path().join("data");
+        let enter = |volume: u64| {
+            let target = root.path().join(volume.to_string());
+            std::fs::create_dir_all(&target).expect("a volume");
+            let _ = std::fs::remove_file(&data_dir);
+            std::os::unix::fs::symlink(target, &data_dir).expect("a link");
+            open(&data_dir).expect("a record")
+        };
+        for generation in [1, 2] {
+            Record { generation, until: None, postmaster: None }.write(&enter(generation)).expect("written");
+        }
+        for generation in [1, 2] {
+            assert_eq!(Record::read(&enter(generation)).map(|record| record.generation), Some(generation));
+            remove(&path_of(&data_dir)).expect("removed");
+        }
     }
 
     /// During an upgrade the old guard reads what the new agent writes.
