@@ -358,11 +358,16 @@ impl Node {
         convert::hard_state_from_raft(&self.raw.raft.hard_state())
     }
 
-    /// Derives the election timeout from seed and term, so that simulations are reproducible.
+    /// Gives the voters different election timeouts, in an order that changes with the term. That avoids split votes and bounds an
+    /// election. The shortest is one tick above the minimum, before which the other voters ignore a candidate. If there are more voters
+    /// than timeouts, they are drawn from the seed.
     fn set_timeout(&mut self) {
         let raft = &mut self.raw.raft;
-        let spread = self.pace.election_ticks as u64;
-        let drawn = mix(self.pace.seed ^ mix(raft.term)) % spread;
+        let (spread, voters) = (self.pace.election_ticks as u64, raft.prs().conf().voters().ids());
+        let (count, rank) = (voters.len() as u64, voters.iter().filter(|id| *id < raft.id).count() as u64);
+        let drawn =
+            if (1..=spread).contains(&count) { 1 + (rank + mix(raft.term) % count) % count } else { mix(self.pace.seed ^ mix(raft.term)) };
+        let drawn = drawn % spread;
         raft.set_randomized_election_timeout(self.pace.election_ticks + usize::try_from(drawn).unwrap_or_default());
     }
 }

@@ -116,6 +116,8 @@ pub struct Replica<S> {
     heard: BTreeMap<NodeId, Moment>,
     /// What was last said in the log about who leads.
     announced: Option<(u64, Option<NodeId>)>,
+    /// The last term whose leader was seen to commit an entry.
+    serving_term: u64,
     started: Moment,
     ticks: u64,
 }
@@ -153,6 +155,7 @@ impl<S: Storage> Replica<S> {
             stuck: None,
             heard: BTreeMap::new(),
             announced: None,
+            serving_term: 0,
             started: now,
             ticks: 0,
         })
@@ -188,7 +191,7 @@ impl<S: Storage> Replica<S> {
         }
         self.node.tick();
         self.questions.expire(self.ticks, self.patience(), outlet);
-        self.repeat_reads();
+        self.repeat_reads(questions::READ_AGAIN);
         self.do_duties(now);
     }
 
@@ -323,6 +326,7 @@ impl<S: Storage> Replica<S> {
         let now_known = (self.node.term(), self.node.leader());
         if self.announced != Some(now_known) && now_known.1.is_some() {
             self.announced = Some(now_known);
+            self.questions.give_up_forwarded("the leader has changed", outlet);
             if leads {
                 tracing::info!("this node leads the Raft cluster, term {}", now_known.0);
             } else {
@@ -333,6 +337,11 @@ impl<S: Storage> Replica<S> {
                     now_known.0
                 );
             }
+        }
+        // A leader drops reads until it has committed an entry.
+        if self.serving_term != now_known.0 && self.node.has_committed_in_its_term() {
+            self.serving_term = now_known.0;
+            self.repeat_reads(0);
         }
         self.ask_parked(now, outlet);
     }

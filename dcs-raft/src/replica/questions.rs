@@ -14,7 +14,7 @@ use crate::state::State;
 use crate::storage::Storage;
 
 /// After how many ticks a read is asked again: its question or the answer may have been lost.
-const READ_AGAIN: u64 = 3;
+pub(super) const READ_AGAIN: u64 = 3;
 
 /// Who asked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -123,8 +123,13 @@ impl Questions {
         for (_, read) in std::mem::take(&mut self.reads) {
             read.asker.answer(response.clone(), outlet);
         }
+        self.give_up_forwarded(why, outlet);
+    }
+
+    /// Lets the clients of forwarded requests retry.
+    pub(super) fn give_up_forwarded(&mut self, why: &str, outlet: &mut impl Outlet) {
         for (_, (asker, _)) in std::mem::take(&mut self.forwarded) {
-            asker.answer(response.clone(), outlet);
+            asker.answer(Response::Unknown(why.to_owned()), outlet);
         }
     }
 
@@ -307,13 +312,13 @@ impl<S: Storage> Replica<S> {
         Some(self.ticks)
     }
 
-    /// Asks again for reads whose question or answer seems to be lost.
-    pub(super) fn repeat_reads(&mut self) {
+    /// Asks again for reads that have been unconfirmed for `ticks`.
+    pub(super) fn repeat_reads(&mut self, ticks: u64) {
         let again: Vec<u64> = self
             .questions
             .reads
             .iter()
-            .filter(|(_, read)| read.index.is_none() && read.asked.is_none_or(|asked| self.ticks - asked >= READ_AGAIN))
+            .filter(|(_, read)| read.index.is_none() && read.asked.is_none_or(|asked| self.ticks - asked >= ticks))
             .map(|(number, _)| *number)
             .collect();
         for number in again {

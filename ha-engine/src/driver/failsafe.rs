@@ -6,8 +6,8 @@ use std::time::Duration;
 use dcs_core::{Acquisition, Deadline, Error, LeaderLease, Moment};
 use serde_json::{Map, Value};
 
-use super::Engine;
 use super::fence::Fence;
+use super::{Engine, STORE_ELECTION};
 use crate::decide::state::action::Answer;
 use crate::decide::state::failsafe::{Appeal, Extension};
 use crate::types::exclusion::{Claimed, Exclusion, FailsafeCall, Promise, Request, Settled, Wanted};
@@ -86,9 +86,9 @@ impl Engine {
         if !self.settings.global.failsafe_mode || !self.memory.failsafe.names_others(&self.me) {
             return Some(stop_at);
         }
-        // With a very short lease each gets half.
+        // With a short lease the store gets half, or up to two thirds for an election of its own.
         let left = stop_at.saturating_since(self.cycle_started);
-        Some(stop_at.saturating_sub(FOR_THE_OTHERS.min(left / 2)))
+        Some(stop_at.saturating_sub(FOR_THE_OTHERS.min(left.saturating_sub(STORE_ELECTION).clamp(left / 3, left / 2))))
     }
 
     /// Sends a failsafe request to all other members, waiting at most until this server must be stopped (hardening rule X7).

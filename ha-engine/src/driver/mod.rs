@@ -74,6 +74,8 @@ const MAILBOX: usize = 64;
 const TASK_EVENTS: usize = 16;
 /// Timeout for a write that the next cycle retries.
 const SHORT_WRITE: Duration = Duration::from_secs(2);
+/// How long a store may need to replace its own leader and renew the lock. A short lease reserves this time first.
+const STORE_ELECTION: Duration = Duration::from_secs(2);
 
 /// The dependencies of an engine.
 #[derive(Debug)]

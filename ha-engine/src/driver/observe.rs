@@ -6,9 +6,9 @@ use std::time::Duration;
 use dcs_core::model::ClusterView;
 use dcs_core::{Deadline, Error, ErrorKind, Moment, Renewal};
 
-use super::Engine;
 use super::fence::Fence;
 use super::fenced::Fenced;
+use super::{Engine, STORE_ELECTION};
 use crate::decide::journal::{Record, Rule};
 use crate::decide::state::action::{Answer, Answers, Ask};
 use crate::decide::{self, Now};
@@ -130,7 +130,8 @@ impl Engine {
     }
 
     pub(super) async fn load_view(&mut self, started: Moment) -> Result<Arc<ClusterView>, StoreFailed> {
-        match self.dcs.load(self.deadline_before_renewal(started)).await {
+        let election = STORE_ELECTION.min(self.store_deadline().remaining()).mul_f64(0.9);
+        match self.dcs.load(Deadline::after(self.deadline_before_renewal(started).remaining().max(election))).await {
             Ok(view) => Ok(self.take_view(view)),
             Err(error) => Err(self.store_failed(&error)),
         }

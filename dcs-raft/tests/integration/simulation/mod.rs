@@ -5,6 +5,7 @@
 
 mod campaign;
 mod clients;
+mod election_time;
 mod linearizable;
 mod network;
 mod world;

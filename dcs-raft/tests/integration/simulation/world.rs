@@ -96,9 +96,9 @@ struct Server {
 
 /// What a replica wanted done, in order.
 #[derive(Default)]
-struct Wishes {
-    frames: Vec<(NodeId, PeerFrame)>,
-    answers: Vec<(u64, Response)>,
+pub(super) struct Wishes {
+    pub(super) frames: Vec<(NodeId, PeerFrame)>,
+    pub(super) answers: Vec<(u64, Response)>,
     changes: Vec<(u64, Vec<ChangedKey>)>,
     replaced: u64,
 }
