@@ -33,7 +33,7 @@ raft_twins="
 suite[safety]="
   binary(kill)
   or package(simulation) and test(/^sites::|^seeds::(asynchronous_clusters|strictly_synchronous_clusters|clusters_with_quorum)/)
-  or $(scenario '^(availability|damage|disk|failover|failsafe|guard|pause|raft|rejoin|rollback|standby|store|switchover|sync)::')
+  or $(scenario '^(availability|damage|disk|failover|failsafe|guard|pause|raft|rejoin|rollback|routine|standby|store|switchover|sync)::')
     and not ($other_stores or $raft_twins or test(/_allowed_clock_drift$/))
   or $(scenario '^partition::|^tools::router::with_etcd::|::when_the_primary_node_dies|logical_slot_loses_no_change')"
 

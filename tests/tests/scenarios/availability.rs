@@ -16,7 +16,7 @@ on!(zookeeper, ZooKeeper, a_session_shorter_than_the_ttl_keeps_the_primary,);
 on!(
     etcd,
     Etcd,
-    a_hung_postmaster_is_replaced,
+    a_hung_postmaster_without_sessions_is_replaced,
     a_stuck_checkpointer_does_not_block_a_failover,
     a_frozen_synchronous_standby_is_replaced,
     a_synchronous_standby_whose_link_drops_packets_is_replaced,
@@ -53,8 +53,14 @@ async fn a_hung_primary_is_replaced(store: StoreKind) -> Result<()> {
     survives(store, Incident::ServerHangs, None, Loss::SUDDEN_DEATH).await
 }
 
-async fn a_hung_postmaster_is_replaced(store: StoreKind) -> Result<()> {
-    survives(store, Incident::PostmasterHangs, None, Loss::SUDDEN_DEATH).await
+async fn a_hung_postmaster_without_sessions_is_replaced(store: StoreKind) -> Result<()> {
+    let mut cluster = Incident::PostmasterHangs.prepare(Cluster::builder().store(store).times(Times::steady())).await?;
+
+    Incident::PostmasterHangs.strike(&cluster).await?;
+
+    ensure!(first_commit(&cluster, PATIENCE).await.is_some_and(|node| node.name != "pg1"));
+    cluster.begin_checking().await?;
+    cluster.finish(Loss::None).await
 }
 
 /// Must hold: LIV11
@@ -103,7 +109,7 @@ async fn session_defaults_do_not_block_a_failover(store: StoreKind) -> Result<()
 }
 
 /// Waits for this verdict, with evidence that contains `finding`.
-async fn eventually_judged(node: &Node, status: &str, finding: &str) -> Result<()> {
+pub(crate) async fn eventually_judged(node: &Node, status: &str, finding: &str) -> Result<()> {
     poll::until(&format!("{} is {status}", node.name), PATIENCE, async || {
         let health: Value = node.status().await?["quorate"]["health"].clone();
         ensure!(health["status"] == status && health["evidence"].to_string().contains(finding), "{health}");

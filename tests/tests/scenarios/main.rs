@@ -62,6 +62,7 @@ mod rejoin;
 mod replication;
 mod restart;
 mod rollback;
+mod routine;
 mod security;
 mod sites;
 mod slots;

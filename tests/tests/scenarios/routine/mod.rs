@@ -1,0 +1,170 @@
+//! Ordinary events that resemble an incident cause no crash, no failover and no loss.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use nix::sys::signal::Signal;
+use serde_json::{Value, json};
+use tests::incidents::eventually_answers;
+use tests::poll::{self, PATIENCE};
+use tests::{Cluster, Loss, Node, StoreKind, process};
+
+use crate::availability::eventually_judged;
+use crate::store::eventually_has_read_the_store_for;
+
+on!(raft, Raft, empty_nodes_wait_for_a_partner_that_has_not_registered,);
+on!(
+    etcd,
+    Etcd,
+    a_restart_waits_for_a_session_a_standby_and_the_archiver,
+    a_restart_whose_shutdown_hangs_keeps_the_primary,
+    a_promotion_waits_for_restore_command,
+    a_primary_that_commits_survives_the_loss_of_the_agents_connections,
+    a_standby_with_a_temporary_slot_becomes_synchronous,
+    a_copy_of_the_leaders_data_leads_a_new_synchronous_cluster,
+);
+
+const HANG_TIMEOUT: u64 = 4;
+/// Waits for as long as the file `slow` is in the node's directory.
+const SLOW_COMMAND: &str = "while test -e ../slow; do sleep 0.2; done";
+
+async fn pair(store: StoreKind, dynamic: Value) -> Result<Cluster> {
+    let builder = Cluster::builder().store(store).members(2).unhurried();
+    builder.dynamic(&json!({"quorate": {"hang_timeout": HANG_TIMEOUT}})).dynamic(&dynamic).start().await
+}
+
+/// Checks that `node` reports `finding`, and still does after it could have been taken for a hang.
+async fn stays_degraded(node: &Node, finding: &str) -> Result<()> {
+    eventually_judged(node, "degraded", finding).await?;
+    eventually_has_read_the_store_for(node, HANG_TIMEOUT * 2).await?;
+    ensure!(!node.read_log().contains("health: failed"));
+    eventually_judged(node, "degraded", finding).await
+}
+
+async fn restart(node: &Node) -> Result<()> {
+    let answer = node.send("POST", "/restart", &json!({})).await?;
+    ensure!(answer.status == 200 && node.ask("SELECT pg_is_in_recovery()").await? == "f" && node.timeline().await? == 1, "{answer:?}");
+    Ok(())
+}
+
+async fn a_restart_waits_for_a_session_a_standby_and_the_archiver(store: StoreKind) -> Result<()> {
+    let cluster = pair(store, json!({"postgresql": {"parameters": {"archive_mode": "on", "archive_command": SLOW_COMMAND}}})).await?;
+    let leader = cluster.leader().await?;
+    leader.execute("CREATE UNLOGGED TABLE staging AS SELECT generate_series(1, 1000)").await?;
+    std::fs::write(leader.directory.join("slow"), "")?;
+    leader.busy_backend(Duration::from_secs(600)).await?;
+    let (session, receiver) = (leader.server_processes("COPY"), cluster.another(leader)?.server_processes("walreceiver"));
+    process::signal_all(&[&session[..], &receiver].concat(), Signal::SIGSTOP);
+
+    let release_in_turn = async {
+        for (awaited, processes) in [("waiting for a session", &session), ("waiting for a WAL sender", &receiver)] {
+            stays_degraded(leader, awaited).await?;
+            process::signal_all(processes, Signal::SIGCONT);
+        }
+        stays_degraded(leader, "waiting for the archiver").await?;
+        Ok(std::fs::remove_file(leader.directory.join("slow"))?)
+    };
+    tokio::try_join!(restart(leader), release_in_turn)?;
+
+    ensure!(leader.ask("SELECT count(*) FROM staging").await? == "1000");
+    cluster.finish(Loss::None).await
+}
+
+async fn a_restart_whose_shutdown_hangs_keeps_the_primary(store: StoreKind) -> Result<()> {
+    let cluster = pair(store, json!({})).await?;
+    let leader = cluster.leader().await?;
+    process::signal_all(&leader.server_processes("background"), Signal::SIGSTOP);
+
+    restart(leader).await?;
+
+    ensure!(leader.read_log().contains("stopping it immediately"));
+    cluster.finish(Loss::None).await
+}
+
+async fn a_promotion_waits_for_restore_command(store: StoreKind) -> Result<()> {
+    let cluster = pair(store, json!({"postgresql": {"recovery_conf": {"restore_command": format!("{SLOW_COMMAND}; exit 1")}}})).await?;
+    let old = cluster.leader().await?;
+    let new = cluster.another(old)?;
+    std::fs::write(new.directory.join("slow"), "")?;
+
+    old.stop().await?;
+
+    stays_degraded(new, "the promotion is slow: waiting for an external command").await?;
+    std::fs::remove_file(new.directory.join("slow"))?;
+    cluster.finish(Loss::None).await
+}
+
+async fn a_primary_that_commits_survives_the_loss_of_the_agents_connections(store: StoreKind) -> Result<()> {
+    let cluster = pair(store, json!({})).await?;
+    let leader = cluster.leader().await?;
+    let agents = leader.ask("SELECT string_agg(pid::text, ' ') FROM pg_stat_activity WHERE application_name LIKE 'Patroni%'").await?;
+    let mut frozen = agents.split(' ').map(|pid| pid.parse().map(nix::unistd::Pid::from_raw)).collect::<Result<Vec<_>, _>>()?;
+    frozen.extend(leader.postmaster());
+
+    process::signal_all(&frozen, Signal::SIGSTOP);
+
+    stays_degraded(leader, "queries are slow").await?;
+    process::signal_all(&frozen, Signal::SIGCONT);
+    ensure!(leader.postmaster() == frozen.pop());
+    cluster.finish(Loss::None).await
+}
+
+async fn a_standby_with_a_temporary_slot_becomes_synchronous(store: StoreKind) -> Result<()> {
+    let postgresql = json!({"use_slots": false, "parameters": {"wal_receiver_create_temp_slot": "on"}});
+    let cluster = pair(store, json!({"synchronous_mode": true, "postgresql": postgresql})).await?;
+    let leader = cluster.leader().await?;
+
+    eventually_answers(cluster.another(leader)?, "/sync", 200).await?;
+
+    ensure!(leader.ask("SELECT count(*) FROM pg_replication_slots WHERE temporary").await? == "1");
+    cluster.finish(Loss::None).await
+}
+
+async fn a_copy_of_the_leaders_data_leads_a_new_synchronous_cluster(store: StoreKind) -> Result<()> {
+    let cluster = pair(store, json!({"synchronous_mode": true})).await?;
+    let old = cluster.leader().await?;
+    let new = cluster.another(old)?;
+    eventually_answers(new, "/sync", 200).await?;
+    old.stop().await?;
+    old.start()?;
+    poll::until("the marker has the new timeline and the other member", PATIENCE, async || {
+        let marker: Value = serde_json::from_str(&std::fs::read_to_string(new.data_dir.join("quorate.store"))?)?;
+        ensure!(marker["timeline"] == 2 && marker["members"][&old.name].is_string(), "{marker}");
+        Ok(())
+    })
+    .await?;
+    cluster.eventually_follows(old, new).await?;
+    old.stop().await?;
+    new.stop().await?;
+    cluster.store.delete_all(&cluster.key("")).await?;
+    new.program("/bin/sh".as_ref()).arguments(["-c", "mv data backup && cp -a backup data"]).run().await?.success()?;
+
+    new.start()?;
+
+    cluster.finish(Loss::None).await
+}
+
+async fn empty_nodes_wait_for_a_partner_that_has_not_registered(store: StoreKind) -> Result<()> {
+    let trusting = json!({"postgresql": {"pg_hba": ["local all all trust", "host all,replication all 127.0.0.0/8 trust"]}});
+    let mut cluster = Cluster::builder().store(store).unhurried().local(&trusting).assemble().await?;
+    let first = cluster.node("pg1")?;
+    let initdb = first.program(&tests::postgres::bin_dir()?.join("initdb"));
+    initdb.arguments(["-N", "-U", "postgres", "data"]).run().await?.success()?;
+    // An agent reads this file before it registers, and waits up to 10 s for a named pipe.
+    let marker = first.data_dir.join("quorate.store");
+    nix::unistd::mkfifo(&marker, nix::sys::stat::Mode::from_bits_truncate(0o644))?;
+
+    first.start()?;
+    let raft = first.settings()["raft"]["self_addr"].as_str().context("an address")?.to_owned();
+    poll::until("its Raft node listens", PATIENCE, async || Ok(tokio::net::TcpStream::connect(&raft).await?)).await?;
+
+    cluster.start_all()?;
+
+    let waits = |node: &&Node| node.read_log().contains("a Raft partner has not registered");
+    poll::until("an empty node waits", PATIENCE, async || cluster.others(first).find(waits).context("none has logged it")).await?;
+    std::fs::write(&marker, "")?;
+    cluster.eventually_leads(first).await?;
+    first.execute("CREATE ROLE replicator REPLICATION LOGIN; CREATE ROLE rewinder SUPERUSER LOGIN").await?;
+    cluster.begin_checking().await?;
+    cluster.finish(Loss::None).await
+}
