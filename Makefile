@@ -27,13 +27,15 @@
 #              faults may begin in each). A failing seed is shrunk, and its history printed
 # make chaos   real clusters in network namespaces under faults (MINUTES=10: how long; SEED=7: which faults; STORE=raft or etcd3;
 #              MODE=async, on, strict or quorum)
+# make drills  routine operations on a cluster like a production one (MINUTES=20: how long; SEED=7: which operations; STORE=raft or
+#              etcd3; PROFILE=defaults or sample: those settings alone; AGENT=patroni: the same on Patroni 4.1.6)
 # make mutations   breaks every rule of the HA loop in turn, and shows which history and which tests notice (SEEDS=0..20;
 #              RULES="word-broken no-fence": those only)
 # make build   compiles everything, unoptimized
 # make fmt     formats
 
 .PHONY: demo package test test-all test-safety test-stores test-versions test-compat test-package test-image test-watchdog
-.PHONY: test-embedding crates test-default test-scenarios test-backends test-doc interop check check-ui book reference bench conformance sim mutations chaos fmt build
+.PHONY: test-embedding crates test-default test-scenarios test-backends test-doc interop check check-ui book reference bench conformance sim mutations chaos drills fmt build
 .DELETE_ON_ERROR:
 SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
@@ -223,6 +225,16 @@ chaos:
 	@scripts/install-deps build
 	@$(CARGO) build $(HARNESS)
 	@$(TARGET)/debug/chaos --minutes $(MINUTES) --store $(STORE) --mode $(MODE) $(if $(SEED),--seed $(SEED))
+
+drills: AGENT ?= quorate
+drills: STORE ?= $(if $(filter patroni,$(AGENT)),etcd3,raft)
+drills: MINUTES ?= 20
+drills: export QUORATE_TEST_PATRONI ?= $(or $(QUORATE_SERVERS),/var/tmp/quorate-servers)/patroni-4.1.6/bin
+drills:
+	@scripts/install-deps drills
+	@$(if $(filter patroni,$(AGENT)),scripts/install-servers patroni-4.1.6)
+	@$(CARGO) build $(HARNESS)
+	@$(TARGET)/debug/drills --minutes $(MINUTES) --store $(STORE) --agent $(AGENT) $(if $(SEED),--seed $(SEED)) $(if $(PROFILE),--profile $(PROFILE))
 
 fmt:
 	$(CARGO) fmt --all

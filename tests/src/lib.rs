@@ -21,6 +21,7 @@ pub mod history;
 pub mod incidents;
 pub mod namespaces;
 pub mod node;
+pub mod pgbackrest;
 pub mod pgbench;
 pub mod poll;
 pub mod pooler;

@@ -235,6 +235,18 @@ impl Cluster {
         self.nodes.iter().filter(|node| !node.is_agent_running()).try_for_each(Node::start)
     }
 
+    /// Gives a stopped node another member name.
+    ///
+    /// # Errors
+    ///
+    /// If there is no such node, or its file cannot be written.
+    pub fn rename(&mut self, old: &str, new: &str) -> Result<&Node> {
+        let node = self.nodes.iter_mut().find(|node| node.name == old).with_context(|| format!("there is no node {old}"))?;
+        new.clone_into(&mut node.name);
+        node.change_file(|settings| settings["name"] = new.into())?;
+        Ok(node)
+    }
+
     /// Lets another agent run the node, from its next start on. File and data stay as they are.
     ///
     /// # Errors

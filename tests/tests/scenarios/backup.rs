@@ -6,41 +6,20 @@ use std::path::Path;
 use anyhow::{Result, bail, ensure};
 use serde_json::{Value, json};
 use tests::poll::{self, PATIENCE};
-use tests::{Cluster, Loss, Node, StoreKind, settings, skip};
+use tests::{Cluster, Loss, Node, StoreKind, pgbackrest, settings, skip};
 
 // What is done with backups does not depend on the store.
 on!(etcd, Etcd, a_replica_and_a_new_cluster_are_restored_by_pgbackrest,);
 
-/// The stanza of the test: what pgBackRest calls the backups of one cluster.
-const STANZA: &str = "--stanza=demo";
-
-/// pgBackRest's command line on `node`, with a configuration file of the node's own.
-fn pgbackrest(node: &Node, more: &str) -> String {
-    format!("pgbackrest --config={} {STANZA} {more}", node.directory.join("pgbackrest.conf").display())
-}
-
-/// Writes the configuration file of pgBackRest, as `docs/bootstrap.md` has it.
-fn configure_pgbackrest(node: &Node, repository: &Path) -> Result<()> {
-    let directory = node.directory.display();
-    let text = format!(
-        "[global]\nrepo1-path={}\nrepo1-retention-full=2\nlog-path={directory}\nlock-path={directory}/lock\nlog-level-console=info\nstart-fast=y\n\
-         [demo]\npg1-path={}\npg1-port={}\npg1-socket-path={directory}\npg1-user=postgres\n",
-        repository.display(),
-        node.data_dir.display(),
-        node.postgres.address.port(),
-    );
-    Ok(std::fs::write(node.directory.join("pgbackrest.conf"), text)?)
-}
-
 /// A node that archives its WAL, and is restored from the repository if there is a backup in it.
 fn with_backups(node: &Node) -> Value {
     json!({
-        "bootstrap": {"post_bootstrap": format!("sh -c '{}'", pgbackrest(node, "stanza-create"))},
+        "bootstrap": {"post_bootstrap": format!("sh -c '{}'", pgbackrest::command(node, "stanza-create"))},
         "postgresql": {
-            "parameters": {"archive_mode": "on", "archive_command": pgbackrest(node, "archive-push \"%p\"")},
-            "recovery_conf": {"restore_command": pgbackrest(node, "archive-get %f \"%p\"")},
+            "parameters": {"archive_mode": "on", "archive_command": pgbackrest::command(node, "archive-push \"%p\"")},
+            "recovery_conf": {"restore_command": pgbackrest::command(node, "archive-get %f \"%p\"")},
             "create_replica_methods": ["pgbackrest", "basebackup"],
-            "pgbackrest": {"command": pgbackrest(node, "--delta restore"), "keep_data": true, "no_params": true, "no_leader": true},
+            "pgbackrest": {"command": pgbackrest::command(node, "--delta restore"), "keep_data": true, "no_params": true, "no_leader": true},
         },
     })
 }
@@ -54,15 +33,14 @@ async fn a_replica_and_a_new_cluster_are_restored_by_pgbackrest(store: StoreKind
     let mut cluster = Cluster::builder().store(store).members(2).unhurried().assemble().await?;
     let repository = cluster.sandbox().make("repository")?;
     for node in cluster.nodes() {
-        configure_pgbackrest(node, &repository)?;
+        pgbackrest::configure(node, &repository)?;
         node.change_file(|settings| settings::merge(settings, &with_backups(node)))?;
     }
     let [first, second] = cluster.nodes() else { bail!("two nodes were asked for") };
     first.start()?;
     cluster.leader().await?;
     first.execute("CREATE TABLE story AS SELECT 'before the backup' AS line").await?;
-    let backup = pgbackrest(first, "backup");
-    first.program(Path::new("/bin/sh")).arguments(["-c", &backup]).run().await?.success()?;
+    pgbackrest::run(first, "backup").await?;
     first.execute("INSERT INTO story VALUES ('after the backup')").await?;
     // For itself: what is sent together is one transaction, which would not be finished at the restore point.
     first.execute("SELECT pg_create_restore_point('good')").await?;
@@ -109,16 +87,16 @@ async fn restore_without_a_leader(cluster: &Cluster, replica: &Node, leader: &No
 /// A bootstrap method in which pgBackRest tells PostgreSQL where to stop.
 fn by_the_tool(node: &Node) -> Value {
     let restore = "--type=name --target=good --target-action=promote restore";
-    json!({"command": pgbackrest(node, restore), "no_params": true, "keep_existing_recovery_conf": true})
+    json!({"command": pgbackrest::command(node, restore), "no_params": true, "keep_existing_recovery_conf": true})
 }
 
 /// One in which the agent does.
 fn by_recovery_conf(node: &Node) -> Value {
     json!({
-        "command": pgbackrest(node, "restore"),
+        "command": pgbackrest::command(node, "restore"),
         "no_params": true,
         "recovery_conf": {
-            "restore_command": pgbackrest(node, "archive-get %f \"%p\""),
+            "restore_command": pgbackrest::command(node, "archive-get %f \"%p\""),
             "recovery_target_name": "good",
             "recovery_target_timeline": "latest",
             "recovery_target_action": "promote",
@@ -130,7 +108,7 @@ fn by_recovery_conf(node: &Node) -> Value {
 async fn restore_to_a_point(store: StoreKind, repository: &Path, method: fn(&Node) -> Value) -> Result<()> {
     let mut cluster = Cluster::builder().store(store).named("restored", "re").members(2).unhurried().assemble().await?;
     for node in cluster.nodes() {
-        configure_pgbackrest(node, repository)?;
+        pgbackrest::configure(node, repository)?;
         let script = node.directory.join("post_bootstrap");
         let statements = "-c 'CREATE EXTENSION pg_stat_statements' -c 'SELECT extname FROM pg_extension'";
         std::fs::write(&script, format!("psql -X {statements} \"$1 dbname=template1\" >{}/extensions", node.directory.display()))?;

@@ -1,0 +1,99 @@
+//! `make drills`: seeded sequences of routine operations on a cluster like a production one. No fault is injected, so any lost row,
+//! failover or crash is the agent's doing.
+
+mod operations;
+mod production;
+mod verify;
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use tests::{Agent, Loss, StoreKind, poll};
+use tokio::time::Instant;
+
+use crate::operations::{Operation, Steps};
+use crate::production::{Production, Profile};
+use crate::verify::Baseline;
+
+const USAGE: &str = "usage: drills [--minutes N] [--seed N] [--store raft|etcd3] [--agent quorate|patroni] [--profile defaults|sample]";
+
+#[derive(Debug)]
+struct Options {
+    /// The profiles share this time.
+    span: Duration,
+    seed: u64,
+    store: StoreKind,
+    agent: Agent,
+    profiles: Vec<Profile>,
+}
+
+impl Options {
+    fn parse(mut arguments: impl Iterator<Item = String>) -> Option<Self> {
+        let (span, seed, profiles) = (Duration::from_secs(1200), fastrand::u64(0..1_000_000), vec![Profile::Defaults, Profile::Sample]);
+        let mut options = Self { span, seed, store: StoreKind::Raft, agent: Agent::Quorate, profiles };
+        while let Some(name) = arguments.next() {
+            match (name.as_str(), arguments.next()?.as_str()) {
+                ("--minutes", minutes) => options.span = Duration::try_from_secs_f64(minutes.parse::<f64>().ok()? * 60.0).ok()?,
+                ("--seed", seed) => options.seed = seed.parse().ok()?,
+                ("--store", "raft") => options.store = StoreKind::Raft,
+                ("--store", "etcd3") => options.store = StoreKind::Etcd,
+                ("--agent", "quorate") => options.agent = Agent::Quorate,
+                ("--agent", "patroni") => options.agent = Agent::Patroni,
+                ("--profile", "defaults") => options.profiles = vec![Profile::Defaults],
+                ("--profile", "sample") => options.profiles = vec![Profile::Sample],
+                _ => return None,
+            }
+        }
+        Some(options)
+    }
+}
+
+#[tokio::main(worker_threads = 2)]
+async fn main() -> ExitCode {
+    let Some(options) = Options::parse(std::env::args().skip(1)) else {
+        eprintln!("{USAGE}");
+        return ExitCode::from(2);
+    };
+    let mut code = ExitCode::SUCCESS;
+    for profile in &options.profiles {
+        let title = format!("{} on {:?}, SEED={} PROFILE={}", options.agent.name(), options.store, options.seed, profile.name());
+        println!("{title}");
+        let outcome = tokio::select! {
+            outcome = drill(&options, *profile) => outcome,
+            _ = poll::interrupted() => return ExitCode::from(130),
+        };
+        match outcome {
+            Ok((operations, rows)) => println!("clean: {title}: {operations} operations, {rows} rows\n"),
+            Err(error) => {
+                println!("FAILED: {title}: {error:#}\n");
+                code = ExitCode::FAILURE;
+            }
+        }
+    }
+    code
+}
+
+/// Returns the numbers of operations and of acknowledged rows.
+async fn drill(options: &Options, profile: Profile) -> Result<(usize, usize)> {
+    let mut site = Production::start(options.agent, options.store, profile).await.context("setup")?;
+    let (began, span) = (Instant::now(), options.span / u32::try_from(options.profiles.len())?);
+    let mut count = 0;
+    for step in Steps::new(options.seed.wrapping_mul(2).wrapping_add(profile as u64)).take_while(|_| began.elapsed() < span) {
+        let (baseline, started) = (Baseline::take(&site.cluster).await?, Instant::now());
+        let run = async {
+            let successor = step.run(&mut site).await?;
+            site.settle().await?;
+            baseline.compare(&site.cluster, successor, step.operation == Operation::Reinitialize).await?;
+            verify::subscriber(&site).await
+        };
+        run.await.with_context(|| step.to_string())?;
+        let gap = site.cluster.history()?.longest_gap_since(started).as_secs_f64();
+        println!("{:5} s  {:50} longest write gap {gap:.1} s", began.elapsed().as_secs(), step.to_string());
+        count += 1;
+    }
+    verify::first_backup(&site).await?;
+    let rows = site.cluster.history()?.count();
+    site.cluster.finish(Loss::None).await?;
+    Ok((count, rows))
+}

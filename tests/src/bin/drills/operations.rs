@@ -1,0 +1,256 @@
+//! The routine operations, and the order in which a seed draws them.
+
+use std::time::Duration;
+use std::{fmt, fs};
+
+use anyhow::{Context, Result, bail, ensure};
+use fastrand::Rng;
+use serde_json::{Value, json};
+use tests::poll::{self, PATIENCE};
+use tests::{Node, pgbackrest, postgres};
+
+use crate::production::{Production, Profile, SLOW, slow_flag};
+use crate::verify;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Operation {
+    RestartPrimary,
+    RestartStandby,
+    Reload,
+    /// Pauses, restarts the leader's agent and resumes.
+    Pause,
+    Switchover,
+    Reinitialize,
+    /// Removes a standby, or adds one if the cluster has only three members.
+    RemoveOrAdd,
+    RenameStandby,
+    Backup,
+    Restore,
+    /// Adds a table whose initial copy to the subscriber is slow.
+    Publish,
+}
+
+/// One round. Operations that stop the primary come twice.
+const ROUND: [Operation; 14] = {
+    use Operation::{
+        Backup, Pause, Publish, Reinitialize, Reload, RemoveOrAdd, RenameStandby, RestartPrimary, RestartStandby, Restore, Switchover,
+    };
+    [
+        RestartPrimary,
+        RestartPrimary,
+        Switchover,
+        Switchover,
+        RemoveOrAdd,
+        RemoveOrAdd,
+        RestartStandby,
+        Reload,
+        Pause,
+        Reinitialize,
+        RenameStandby,
+        Backup,
+        Restore,
+        Publish,
+    ]
+};
+
+/// What is slow, but works, during an operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Slow {
+    Archiver,
+    /// A session on every member that ignores the request to exit until its export is done.
+    Session,
+    /// `before_stop` and `pre_promote`.
+    Hook,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Step {
+    pub(crate) operation: Operation,
+    slow: Option<Slow>,
+    /// Chooses the standby, and makes names unique.
+    draw: usize,
+}
+
+/// Endless rounds, each in another order. They depend on the seed alone.
+#[derive(Debug)]
+pub(crate) struct Steps {
+    rng: Rng,
+    round: Vec<Operation>,
+}
+
+impl Steps {
+    pub(crate) fn new(seed: u64) -> Self {
+        Self { rng: Rng::with_seed(seed), round: Vec::new() }
+    }
+}
+
+impl Iterator for Steps {
+    type Item = Step;
+
+    fn next(&mut self) -> Option<Step> {
+        if self.round.is_empty() {
+            self.round = ROUND.to_vec();
+            self.rng.shuffle(&mut self.round);
+        }
+        let slow = self.rng.choice([None, Some(Slow::Archiver), Some(Slow::Session), Some(Slow::Hook)])?;
+        Some(Step { operation: self.round.pop()?, slow, draw: self.rng.usize(1024..1_000_000) })
+    }
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}", self.operation)?;
+        self.slow.map_or(Ok(()), |slow| write!(f, ", slow {slow:?}"))
+    }
+}
+
+impl Step {
+    /// Returns the member that was asked to become the leader, if any.
+    pub(crate) async fn run(self, site: &mut Production) -> Result<Option<String>> {
+        site.members().try_for_each(|node| self.slow_down(node))?;
+        let successor = self.operate(site).await?;
+        for flag in site.cluster.nodes().iter().flat_map(|node| ["archiver", "hook"].map(|command| slow_flag(node, command))) {
+            // A command that has run has removed its flag.
+            let _ = fs::remove_file(flag);
+        }
+        Ok(successor)
+    }
+
+    fn slow_down(self, node: &Node) -> Result<()> {
+        match self.slow {
+            Some(Slow::Archiver) => fs::write(slow_flag(node, "archiver"), "")?,
+            Some(Slow::Hook) => fs::write(slow_flag(node, "hook"), "")?,
+            Some(Slow::Session) => {
+                let (server, export) =
+                    (node.postgres.clone(), format!(r#"COPY (SELECT 1) TO PROGRAM 'trap "" TERM; cat >/dev/null; sleep {SLOW}'"#));
+                // Detached: the operation may end the session.
+                drop(tokio::spawn(async move { postgres::execute(&server, &export).await }));
+            }
+            None => {}
+        }
+        Ok(())
+    }
+
+    async fn operate(self, site: &mut Production) -> Result<Option<String>> {
+        let leader = site.cluster.leader().await?;
+        let standbys: Vec<&Node> = site.members().filter(|node| node.name != leader.name).collect();
+        let standby = standbys[self.draw % standbys.len()];
+        match self.operation {
+            Operation::RestartPrimary => post(leader, "/restart").await?,
+            Operation::RestartStandby => post(standby, "/restart").await?,
+            Operation::Reload => reload(site, leader, self.draw).await?,
+            Operation::Pause => pause(site, leader).await?,
+            Operation::Switchover => return switch_over(site, leader, standby).await.map(Some),
+            Operation::Reinitialize => reinitialize(standby).await?,
+            Operation::RemoveOrAdd if standbys.len() < 3 => site.cluster.start_all()?,
+            Operation::RemoveOrAdd => remove(site, standby, self.draw).await?,
+            Operation::RenameStandby => {
+                standby.stop().await?;
+                let old = standby.name.clone();
+                site.cluster.rename(&old, &format!("pg{}", self.draw))?.start()?;
+            }
+            Operation::Backup => pgbackrest::run(leader, "--compress-type=lz4 --type=incr backup").await?,
+            Operation::Restore => verify::first_backup(site).await?,
+            Operation::Publish => publish(site, leader, &format!("large_{}", self.draw)).await?,
+        }
+        Ok(None)
+    }
+}
+
+/// Sends the request again only if the agent is still busy with the previous operation.
+async fn post(node: &Node, path: &str) -> Result<()> {
+    let what = format!("{} accepts {path}", node.name);
+    let accepted = poll::every(Duration::from_secs(1), &what, PATIENCE * 2, async || {
+        let answer = node.send("POST", path, &json!({})).await;
+        ensure!(!answer.as_ref().is_ok_and(|answer| answer.body.contains("already in progress")), "{answer:?}");
+        Ok(answer)
+    });
+    let answer = accepted.await??;
+    ensure!(answer.status < 300, "{path} on {}: {answer:?}", node.name);
+    Ok(())
+}
+
+async fn reload(site: &Production, leader: &Node, work_mem: usize) -> Result<()> {
+    site.cluster.patch_config(&json!({"postgresql": {"parameters": {"work_mem": work_mem}}})).await?;
+    post(leader, "/reload").await?;
+    for node in site.members() {
+        poll::every(Duration::from_secs(1), "the setting is in force", PATIENCE, async || {
+            ensure!(node.ask("SELECT setting FROM pg_settings WHERE name = 'work_mem'").await? == work_mem.to_string());
+            Ok(())
+        })
+        .await?;
+    }
+    Ok(())
+}
+
+async fn pause(site: &Production, leader: &Node) -> Result<()> {
+    set_pause(site, true).await?;
+    leader.stop().await?;
+    leader.start()?;
+    set_pause(site, false).await
+}
+
+async fn set_pause(site: &Production, paused: bool) -> Result<()> {
+    site.cluster.patch_config(&json!({"pause": paused})).await?;
+    for node in site.members() {
+        poll::until(&format!("{} has pause: {paused}", node.name), PATIENCE, async || {
+            ensure!((node.status().await?["pause"] == true) == paused);
+            Ok(())
+        })
+        .await?;
+    }
+    Ok(())
+}
+
+async fn switch_over(site: &Production, leader: &Node, standby: &Node) -> Result<String> {
+    let role = if site.profile == Profile::Sample { "sync_standby" } else { "replica" };
+    let is_candidate = |member: &&Value| {
+        member["role"] == role && member["state"] == "streaming" && (site.profile == Profile::Sample || member["name"] == standby.name)
+    };
+    let name = poll::until("the cluster shows a candidate", PATIENCE, async || {
+        let cluster = leader.get("/cluster").await?.json()?;
+        let Some(member) = cluster["members"].as_array().into_iter().flatten().find(is_candidate) else { bail!("{cluster}") };
+        Ok(member["name"].as_str().context("a name")?.to_owned())
+    })
+    .await?;
+    let answer = site.cluster.switchover(leader, &leader.name, Some(&name)).await?;
+    // The API stops waiting for a slow switchover.
+    ensure!(answer.status == 200 || answer.body.contains("status unknown"), "{answer:?}");
+    site.cluster.eventually_leads(site.cluster.node(&name)?).await?;
+    Ok(name)
+}
+
+async fn reinitialize(standby: &Node) -> Result<()> {
+    let born = standby.data_born()?;
+    post(standby, "/reinitialize").await?;
+    poll::until("the data directory is new", PATIENCE, async || {
+        ensure!(standby.data_born()? != born);
+        Ok(())
+    })
+    .await
+}
+
+/// Leaves the node without data, ready to be added as a new member.
+async fn remove(site: &Production, standby: &Node, unique: usize) -> Result<()> {
+    standby.stop().await?;
+    if let Some(address) = standby.settings()["raft"]["self_addr"].as_str() {
+        site.cluster.ctl(&["raft", "remove", address, "--force"]).await?.success()?;
+        standby.change_file(|file| file["raft"]["data_dir"] = json!(standby.directory.join(format!("raft-{unique}"))))?;
+    }
+    Ok(fs::remove_dir_all(&standby.data_dir)?)
+}
+
+async fn publish(site: &Production, leader: &Node, table: &str) -> Result<()> {
+    let trigger = format!("CREATE TRIGGER slow BEFORE INSERT ON {table} FOR EACH ROW EXECUTE FUNCTION slow()");
+    postgres::execute(
+        &site.subscriber,
+        &format!("CREATE TABLE {table} (n int); {trigger}; ALTER TABLE {table} ENABLE ALWAYS TRIGGER slow"),
+    )
+    .await?;
+    leader.execute(&format!("CREATE TABLE {table} AS SELECT generate_series(1, {SLOW}) AS n")).await?;
+    postgres::execute(&site.subscriber, "ALTER SUBSCRIPTION subscriber REFRESH PUBLICATION").await?;
+    site.await_initial_copy().await?;
+    let rows = postgres::ask(&site.subscriber, &format!("SELECT count(*) FROM {table}")).await?;
+    ensure!(rows == SLOW.to_string(), "the subscriber has {rows} of {SLOW} rows of {table}");
+    Ok(())
+}

@@ -1,0 +1,162 @@
+//! The cluster of a drill: four members, WAL archiving and backups with pgBackRest, a logical subscriber and writing clients.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use serde_json::{Value, json};
+use tests::checker::Pace;
+use tests::poll::{self, PATIENCE};
+use tests::postgres::{self, SUPERUSER, Server};
+use tests::settings::{self, Times};
+use tests::{Agent, Cluster, Node, StoreKind, pgbackrest};
+
+/// How many seconds a slow step takes: longer than the default `hang_timeout`.
+pub(crate) const SLOW: u64 = 22;
+
+/// The dynamic configuration of a drill.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Profile {
+    /// Asynchronous, without `pg_rewind` or `restore_command`.
+    Defaults,
+    /// That of the shipped `patroni.yml`, with `restore_command`.
+    Sample,
+}
+
+impl Profile {
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Defaults => "defaults",
+            Self::Sample => "sample",
+        }
+    }
+
+    fn dynamic(self) -> Result<Value> {
+        Ok(match self {
+            Self::Defaults => json!({"postgresql": {"use_pg_rewind": false}}),
+            Self::Sample => serde_saphyr::from_str::<Value>(include_str!("../../../../packaging/patroni.yml"))?["bootstrap"]["dcs"].take(),
+        })
+    }
+
+    fn local(self, node: &Node) -> Value {
+        let archive = format!("{}; {}", delay(node, "archiver"), pgbackrest::command(node, "--compress-type=lz4 archive-push %p"));
+        let mut local = json!({
+            "bootstrap": {"post_bootstrap": format!("sh -c '{}'", pgbackrest::command(node, "stanza-create"))},
+            "postgresql": {
+                "parameters": {"archive_mode": "on", "archive_command": archive},
+                "before_stop": format!("sh -c '{}'", delay(node, "hook")),
+                "pre_promote": format!("sh -c '{}'", delay(node, "hook")),
+            },
+        });
+        if self == Self::Sample {
+            local["postgresql"]["recovery_conf"] = json!({"restore_command": pgbackrest::command(node, "archive-get %f %p")});
+        }
+        local
+    }
+}
+
+/// The file that makes the next call of `command` on `node` slow.
+pub(crate) fn slow_flag(node: &Node, command: &str) -> PathBuf {
+    node.directory.join(format!("slow-{command}"))
+}
+
+fn delay(node: &Node, command: &str) -> String {
+    format!("if rm {} 2>/dev/null; then sleep {SLOW}; fi", slow_flag(node, command).display())
+}
+
+#[derive(Debug)]
+pub(crate) struct Production {
+    pub(crate) cluster: Cluster,
+    pub(crate) profile: Profile,
+    pub(crate) repository: PathBuf,
+    pub(crate) subscriber: Server,
+}
+
+impl Production {
+    pub(crate) async fn start(agent: Agent, store: StoreKind, profile: Profile) -> Result<Self> {
+        let logical = json!({
+            "slots": {"subscriber": {"type": "logical", "database": "postgres", "plugin": "pgoutput"}},
+            // Renamed and removed members keep their slots for half an hour.
+            "postgresql": {"parameters": {"wal_level": "logical", "max_replication_slots": 30}},
+        });
+        let builder = Cluster::builder().agent(agent).store(store).members(4).times(Times::default_of_patroni()).keep_if_failed();
+        let pace = Pace { rows: Duration::from_millis(100), samples: Some(Duration::from_secs(1)) };
+        let mut cluster = builder.pace(pace).dynamic(&profile.dynamic()?).dynamic(&logical).assemble().await?;
+        println!("A failed run keeps its logs in {}", cluster.sandbox().directory().display());
+        let repository = cluster.sandbox().make("repository")?;
+        for node in cluster.nodes() {
+            pgbackrest::configure(node, &repository)?;
+            node.change_file(|file| settings::merge(file, &profile.local(node)))?;
+        }
+        cluster.start_all()?;
+        let leader = cluster.eventually_settled().await?;
+        leader.execute("CREATE PUBLICATION everything FOR ALL TABLES; CREATE UNLOGGED TABLE staging (n int)").await?;
+        cluster.begin_checking().await?;
+        let directory = cluster.sandbox().make("subscriber")?;
+        run(&cluster, &directory, "initdb", &["-N", "-U", SUPERUSER.0, "data"]).await?;
+        let subscriber = start_server(&cluster, &directory).await?;
+        let site = Self { cluster, profile, repository, subscriber };
+        site.settle().await?;
+        site.subscribe().await?;
+        pgbackrest::run(site.cluster.leader().await?, "--compress-type=lz4 backup").await?;
+        Ok(site)
+    }
+
+    async fn subscribe(&self) -> Result<()> {
+        let list = |part: fn(&Node) -> String| self.cluster.nodes().iter().map(part).collect::<Vec<_>>().join(",");
+        let (hosts, ports) = (list(|node| node.postgres.address.ip().to_string()), list(|node| node.postgres.address.port().to_string()));
+        let (user, password) = SUPERUSER;
+        let source = format!("host={hosts} port={ports} user={user} password={password} target_session_attrs=read-write");
+        let slow = "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(1); RETURN NEW; END'";
+        let subscribe = format!("CREATE SUBSCRIPTION subscriber CONNECTION '{source}' PUBLICATION everything WITH (create_slot = false)");
+        for statement in [tests::checker::TABLES, slow, &subscribe] {
+            postgres::execute(&self.subscriber, statement).await?;
+        }
+        self.await_initial_copy().await
+    }
+
+    pub(crate) async fn await_initial_copy(&self) -> Result<()> {
+        poll::every(Duration::from_secs(1), "the subscriber has copied all tables", PATIENCE, async || {
+            let pending = postgres::ask(&self.subscriber, "SELECT count(*) FROM pg_subscription_rel WHERE srsubstate <> 'r'").await?;
+            ensure!(pending == "0", "{pending} are left");
+            Ok(())
+        })
+        .await
+    }
+
+    pub(crate) fn members(&self) -> impl Iterator<Item = &Node> {
+        self.cluster.nodes().iter().filter(|node| node.is_agent_running())
+    }
+
+    /// Waits as a careful operator does: until every member streams and has the subscriber's slot, and clients write.
+    pub(crate) async fn settle(&self) -> Result<()> {
+        for node in self.members() {
+            poll::every(Duration::from_secs(1), &format!("{} has the logical slot", node.name), PATIENCE * 2, async || {
+                ensure!(
+                    node.ask("SELECT count(confirmed_flush_lsn) FROM pg_replication_slots WHERE slot_name = 'subscriber'").await? == "1"
+                );
+                Ok(())
+            })
+            .await?;
+        }
+        self.cluster.eventually_settled().await?;
+        self.cluster.eventually_writes().await
+    }
+}
+
+/// Runs one of PostgreSQL's programs in `directory`.
+pub(crate) async fn run(cluster: &Cluster, directory: &Path, program: &str, arguments: &[&str]) -> Result<()> {
+    let sandbox = cluster.sandbox();
+    let program = sandbox.program(&postgres::bin_dir()?.join(program), directory, std::net::Ipv4Addr::LOCALHOST.into());
+    program.arguments(arguments).run().await?.success().map(drop)
+}
+
+/// Starts a server without an agent on `directory/data`. It has only a Unix socket.
+pub(crate) async fn start_server(cluster: &Cluster, directory: &Path) -> Result<Server> {
+    let options = format!(
+        "-F -h '' -p 5432 -k {0} --hba_file={0}/data/pg_hba.conf --ident_file={0}/data/pg_ident.conf --archive_mode=off",
+        directory.display()
+    );
+    run(cluster, directory, "pg_ctl", &["start", "-D", "data", "-l", "log", "-o", &options]).await?;
+    Ok(Server { address: (std::net::Ipv4Addr::LOCALHOST, 5432).into(), sockets: directory.to_owned() })
+}

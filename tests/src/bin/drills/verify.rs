@@ -1,0 +1,94 @@
+//! What must hold after every operation.
+
+use std::fs;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use tests::poll::{self, PATIENCE};
+use tests::postgres::{self, Server};
+use tests::{Cluster, Loss, Node, pgbackrest};
+
+use crate::production::{self, Production};
+
+/// PostgreSQL's log lines about a crash.
+const CRASHES: [&str; 3] = ["received immediate shutdown request", "was not properly shut down", "terminating any other active server"];
+
+/// The state before an operation.
+#[derive(Debug)]
+pub(crate) struct Baseline {
+    leader: String,
+    timeline: u32,
+    crashes: Vec<usize>,
+}
+
+fn crashes(node: &Node) -> usize {
+    let log = node.read_log();
+    CRASHES.iter().map(|line| log.matches(line).count()).sum()
+}
+
+impl Baseline {
+    /// Also fills the unlogged table.
+    pub(crate) async fn take(cluster: &Cluster) -> Result<Self> {
+        let leader = cluster.leader().await?;
+        leader.execute("DELETE FROM staging; INSERT INTO staging SELECT generate_series(1, 1000)").await?;
+        Ok(Self { leader: leader.name.clone(), timeline: leader.timeline().await?, crashes: cluster.nodes().iter().map(crashes).collect() })
+    }
+
+    /// `successor` is the requested leader. An operation that `discards_a_standby` may stop that one immediately.
+    pub(crate) async fn compare(&self, cluster: &Cluster, successor: Option<String>, discards_a_standby: bool) -> Result<()> {
+        cluster.check_so_far(Loss::None).await?;
+        let leader = cluster.leader().await?;
+        let found = (&leader.name, leader.timeline().await?);
+        let expected = successor.as_ref().map_or((&self.leader, self.timeline), |name| (name, self.timeline + 1));
+        ensure!(found == expected, "the leader and its timeline are {found:?} instead of {expected:?}");
+        let crashed: Vec<_> = cluster
+            .nodes()
+            .iter()
+            .zip(&self.crashes)
+            .filter(|(node, before)| crashes(node) > **before)
+            .map(|(node, _)| &node.name)
+            .collect();
+        ensure!(crashed.len() <= usize::from(discards_a_standby), "PostgreSQL crashed or was killed on {crashed:?}");
+        ensure!(successor.is_some() || leader.ask("SELECT count(*) FROM staging").await? == "1000", "the unlogged table lost its rows");
+        Ok(())
+    }
+}
+
+/// A query for the count and checksum of the rows that the leader has now, and its result there.
+async fn fingerprint(leader: &Node) -> Result<(String, String)> {
+    let last = leader.ask("SELECT max(number) FROM ledger").await?;
+    let query = format!("SELECT count(*) || ' rows, sum ' || sum(number) FROM ledger WHERE number <= {last}");
+    Ok((query.clone(), leader.ask(&query).await?))
+}
+
+async fn eventually_returns(server: &Server, what: &str, query: &str, expected: &str) -> Result<()> {
+    poll::every(Duration::from_millis(500), what, PATIENCE, async || {
+        let found = postgres::ask(server, query).await?;
+        ensure!(found == expected, "{found} instead of {expected}");
+        Ok(())
+    })
+    .await
+}
+
+pub(crate) async fn subscriber(site: &Production) -> Result<()> {
+    let (query, expected) = fingerprint(site.cluster.leader().await?).await?;
+    eventually_returns(&site.subscriber, "the subscriber has the leader's rows", &query, &expected).await
+}
+
+/// Restores the first backup with PostgreSQL's default recovery target, and compares its rows with the leader's.
+pub(crate) async fn first_backup(site: &Production) -> Result<()> {
+    let (cluster, leader) = (&site.cluster, site.cluster.leader().await?);
+    let (query, expected) = fingerprint(leader).await?;
+    // This completes the current segment and waits until it is archived.
+    pgbackrest::run(leader, "check").await?;
+    let labels = fs::read_dir(site.repository.join("backup/demo"))?.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
+    let first = labels.filter(|label| label.ends_with('F')).min().context("the repository has no full backup")?;
+    let directory = cluster.sandbox().make("restored")?;
+    pgbackrest::run(leader, &format!("--set={first} --pg1-path={}/data restore", directory.display())).await?;
+    let restored = production::start_server(cluster, &directory).await?;
+    eventually_returns(&restored, "the recovery ends", "SELECT pg_is_in_recovery()", "f").await?;
+    let found = postgres::ask(&restored, &query).await?;
+    ensure!(found == expected, "the restore of the first backup has {found} instead of {expected}");
+    production::run(cluster, &directory, "pg_ctl", &["stop", "-D", "data"]).await?;
+    Ok(fs::remove_dir_all(directory)?)
+}

@@ -1,0 +1,42 @@
+//! pgBackRest on the nodes of a cluster.
+
+use std::path::Path;
+
+use anyhow::Result;
+
+use crate::Node;
+
+/// The stanza of the test: what pgBackRest calls the backups of one cluster.
+const STANZA: &str = "--stanza=demo";
+
+/// pgBackRest's command line on `node`, with a configuration file of the node's own.
+#[must_use]
+pub fn command(node: &Node, more: &str) -> String {
+    format!("pgbackrest --config={} {STANZA} {more}", node.directory.join("pgbackrest.conf").display())
+}
+
+/// Writes the configuration file of pgBackRest, as `docs/bootstrap.md` has it.
+///
+/// # Errors
+///
+/// If it cannot be written.
+pub fn configure(node: &Node, repository: &Path) -> Result<()> {
+    let directory = node.directory.display();
+    let text = format!(
+        "[global]\nrepo1-path={}\nrepo1-retention-full=2\nlog-path={directory}\nlock-path={directory}/lock\nlog-level-console=info\nstart-fast=y\n\
+         [demo]\npg1-path={}\npg1-port={}\npg1-socket-path={directory}\npg1-user=postgres\n",
+        repository.display(),
+        node.data_dir.display(),
+        node.postgres.address.port(),
+    );
+    Ok(std::fs::write(node.directory.join("pgbackrest.conf"), text)?)
+}
+
+/// Runs pgBackRest on `node`.
+///
+/// # Errors
+///
+/// If it fails.
+pub async fn run(node: &Node, more: &str) -> Result<()> {
+    node.program(Path::new("/bin/sh")).arguments(["-c", &command(node, more)]).run().await?.success().map(drop)
+}
