@@ -155,8 +155,8 @@ impl Options {
         let mut lines = vec![
             format!("tickTime={}", self.tick.as_millis()),
             // A busy machine must not make three servers elect anew all the time; but when the leader freezes, the others have to
-            // notice within the time of one operation.
-            "initLimit=50".to_owned(),
+            // notice within the time of one operation. `initLimit` applies if it freezes right after its election.
+            "initLimit=20".to_owned(),
             "syncLimit=10".to_owned(),
             format!("maxSessionTimeout={}", self.longest_session.as_millis()),
             format!("dataDir={}", home.display()),
