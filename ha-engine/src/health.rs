@@ -138,6 +138,11 @@ impl Health {
         &self.evidence
     }
 
+    /// Whether writes to the data or WAL volume are slow or do not complete. Sessions continue if the storage recovers.
+    pub const fn is_storage_stalled(&self) -> bool {
+        self.storage_stalled
+    }
+
     pub(crate) fn is_failed(&self) -> bool {
         self.level == Level::Failed
     }

@@ -4,11 +4,14 @@ use dcs_core::model::{MemberRecord, Role, ServerState, Tags};
 use serde_json::{Map, Value};
 
 use super::state::memory::{Memory, RewindState};
-use crate::types::observation::{Monitor, ServerObservation, TaskKind};
+use crate::types::observation::{DataDir, Monitor, ServerObservation, TaskKind};
 use crate::types::restart::ScheduledRestart;
 
 /// The Patroni version that this agent reports. Other agents compare it.
 pub const COMPATIBLE_VERSION: &str = "4.1.4";
+
+/// A field of the member key. The role `uninitialized` alone does not tell an empty data directory from one that cannot be read.
+pub(crate) const UNREADABLE_DATA: &str = "unreadable_data";
 
 /// The inputs of the member key besides the server observation.
 #[derive(Clone, Debug)]
@@ -45,6 +48,12 @@ pub fn record(server: &ServerObservation, memory: &Memory, about: &Publication<'
         scheduled_restart: memory.scheduled_restart.as_ref().map(published_schedule),
         ..MemberRecord::default()
     };
+    if server.role == Role::Uninitialized
+        && about.task.is_none()
+        && matches!(server.data_dir, DataDir::Inaccessible(_) | DataDir::Present { .. })
+    {
+        record.other.insert(UNREADABLE_DATA.to_owned(), true.into());
+    }
     let undisturbed = matches!(about.task, None | Some(TaskKind::Promote { .. }));
     let has_positions = matches!(server.state, ServerState::Running | ServerState::Restarting | ServerState::Starting);
     if undisturbed && has_positions {

@@ -282,7 +282,8 @@ fn remember_view(c: &mut Cycle<'_>) {
         c.memory.sync = SyncMemory { decides_names, appointed: appointed && c.lock_is_mine(), ..SyncMemory::default() };
     }
     c.memory.leader_timeline = c.view.leader_member().and_then(|leader| leader.record.timeline);
-    let primary = c.view.leader_member().filter(|leader| leader.record.role() == Some(Role::Primary));
+    // Right after a promotion, the key can have the new role with the standby's positions and timeline.
+    let primary = c.view.leader_member().filter(|leader| leader.record.role() == Some(Role::Primary) && leader.record.replay_lsn.is_none());
     if let Some(seen) = primary.map(|leader| leader.name.clone()).zip(c.memory.leader_timeline) {
         c.context.last_primary = Some(seen);
     }

@@ -17,7 +17,7 @@ use dcs_core::model::{FailoverRequest, Lsn, Role, Timeline};
 use dcs_core::{Clock, Dcs, LeaderLease, Moment};
 use tokio::sync::{mpsc, oneshot, watch};
 
-pub(super) use self::demote::ask_whether_somebody_has_everything;
+pub(super) use self::demote::{ask_whether_somebody_has_everything, have_reached};
 use super::fenced::Fenced;
 use super::handle::{Command, RestartAnswer};
 use super::watchdog::Keeper;

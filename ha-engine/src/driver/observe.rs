@@ -242,7 +242,7 @@ impl Engine {
         let postgres = Arc::clone(&self.postgres);
         let server = self.renewing(postgres.observe(with_slots, deadline)).await;
         self.server = Some(Arc::new(server.clone()));
-        self.poll_peer_health(false).await;
+        self.poll_peer_health().await;
         self.take_health(&server);
         if let Some(waits) = self.sync_monitor.take_waits() {
             self.context.stalls.waits = waits;

@@ -90,12 +90,14 @@ impl Engine {
     }
 
     /// Polls the other members' health if this leader may have to hand over.
-    pub(super) async fn poll_peer_health(&mut self, is_leaving: bool) {
+    pub(super) async fn poll_peer_health(&mut self) {
         let (health, peers) = (self.prober.health(), Arc::clone(&self.peers));
-        let verdicts = if self.lock_is_mine() && (is_leaving || health.is_failed() || health.storage_stalled) {
+        let verdicts = if self.lock_is_mine() && (health.is_failed() || health.storage_stalled) {
             let others = self.view.iter().flat_map(|view| &view.members).filter(|member| member.name != self.me);
             let targets: Vec<_> = others.filter_map(target).collect();
-            self.renewing(peers.health(&targets, self.within_lease(Deadline::after(PERIOD)))).await
+            let answers = self.renewing(peers.health(&targets, self.within_lease(Deadline::after(PERIOD)))).await;
+            // An agent that does not answer may be stalled too.
+            answers.map(|answers| targets.into_iter().map(|target| (target.name, Level::Degraded)).chain(answers).collect())
         } else {
             Some(BTreeMap::new())
         };

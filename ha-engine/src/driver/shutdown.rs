@@ -4,16 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dcs_core::model::Role;
-use dcs_core::{Deadline, Moment, Renewal};
+use dcs_core::{Deadline, Renewal};
 use tokio::sync::mpsc;
 
 use super::Engine;
 use super::fenced::Fenced;
 use super::handle::Command;
-use super::jobs::ask_whether_somebody_has_everything;
+use super::jobs::{ask_whether_somebody_has_everything, have_reached};
 use crate::decide::Successors;
-use crate::decide::role::handover::LastShutdown;
+use crate::decide::role::handover;
 use crate::decide::state::action::{AtExit, ExitReason};
+use crate::health::Health;
 use crate::types::server::{ShutdownPosition, StopEvent, StopHook, StopMode, StopOutcome, StopRequest};
 
 /// How often candidates are polled while the server stops.
@@ -67,7 +68,7 @@ impl Engine {
         let postgres = Arc::clone(&self.postgres);
         let mut stop = tokio::spawn(async move { postgres.stop(request, Some(events)).await });
         let mut released = false;
-        let mut shut_down_at = None;
+        let (mut shut_down_at, mut sessions_gone) = (None, None);
         let mut listening = true;
         let mut renewing = true;
         let mut asks = tokio::time::interval(ASK_CANDIDATES);
@@ -83,7 +84,7 @@ impl Engine {
                 outcome = &mut stop => break outcome.unwrap_or(StopOutcome::Failed),
                 event = heard.recv(), if listening => match event {
                     Some(event @ StopEvent::ShutDown(position)) => shut_down_at = Some((position, Fenced::by_event(event))),
-                    Some(event @ StopEvent::BackendsGone) => self.watchdog.disable(Fenced::by_event(event)).await,
+                    Some(event @ StopEvent::BackendsGone) => self.watchdog.disable(*sessions_gone.insert(Fenced::by_event(event))).await,
                     None => listening = false,
                 },
                 // Hardening rule X13: keep the lock during a stop that takes longer than `ttl`.
@@ -94,16 +95,19 @@ impl Engine {
                         self.stop_immediately().await;
                     }
                 }
-                Ok(()) = health.changed(), if !stalled && !released => {
-                    stalled = self.is_waiting_futile(began, shut_down_at.is_some()).await;
-                    released = stalled && self.stop_waiting(leads, shut_down_at).await;
-                }
                 // Other requesters get `EngineGone`.
                 Some(command) = self.mailbox.recv() => {
                     if matches!(command, Command::Shutdown) && renewing {
                         tracing::warn!("received a second shutdown request: no longer renewing the leader lock");
                         renewing = false;
                     }
+                }
+                Ok(()) = health.changed(), if !stalled && !released => {
+                    let (health, waited) = (self.report_health(), self.clock.now().saturating_since(began));
+                    let kills = shut_down_at.is_none() && (health.is_hung() || self.has_better_successor(&health).await);
+                    let fenced = sessions_gone.or(shut_down_at.map(|(_, fenced)| fenced)).filter(|_| !kills);
+                    stalled = kills || (leads && fenced.is_some() && handover::is_shutdown_overdue(&health, waited, self.settings.global.ttl));
+                    released = stalled && self.stop_waiting(leads, fenced, shut_down_at.map(|(end, _)| end)).await;
                 }
                 _ = asks.tick(), if leads && !released && shut_down_at.is_some() => {
                     if let (Some(view), Some((position, fenced))) = (&view, &shut_down_at)
@@ -137,22 +141,23 @@ impl Engine {
         }
     }
 
-    async fn is_waiting_futile(&mut self, began: Moment, has_checkpointed: bool) -> bool {
-        let (ttl, waited) = (self.settings.global.ttl, self.clock.now().saturating_since(began));
-        self.poll_peer_health(waited >= ttl).await;
-        let successors = self.view.iter().map(|view| Successors::of(view, &self.settings.global, &self.me, None, false));
-        let has_successor = successors.flat_map(|found| found.targets).any(|target| self.context.fitness.peers.is_healthy(&target.name));
-        LastShutdown { waited, has_checkpointed, has_successor }.is_futile(&self.report_health(), ttl)
+    /// Whether this leader's storage has failed, and a healthy member can take over.
+    async fn has_better_successor(&mut self, health: &Health) -> bool {
+        self.poll_peer_health().await;
+        let Some(view) = self.view.clone().filter(|_| health.is_failed() && health.storage_stalled) else { return false };
+        let mut successors = Successors::of(&view, &self.settings.global, &self.me, None, false);
+        successors.targets.retain(|target| self.context.fitness.peers.is_healthy(&target.name));
+        have_reached(&*self.peers, &successors, view.status.last_lsn).await
     }
 
-    /// Acts on a shutdown that makes no progress. Returns whether the lock was released.
-    async fn stop_waiting(&mut self, leads: bool, shut_down_at: Option<(ShutdownPosition, Fenced)>) -> bool {
+    /// Acts on a shutdown that makes no progress, and kills the server unless it is `fenced`. Returns whether the lock was released.
+    async fn stop_waiting(&mut self, leads: bool, fenced: Option<Fenced>, end: Option<ShutdownPosition>) -> bool {
         tracing::warn!("PostgreSQL does not shut down: {}", self.prober.health().summary());
-        match (shut_down_at, leads) {
-            // The data are safe, so the archiver may take as long as it needs, but without the lock.
-            (Some((position, fenced)), true) => {
+        match (fenced, leads) {
+            // The archiver and the WAL senders may take as long as they need, but without the lock.
+            (Some(fenced), true) => {
                 self.postgres.set_role(Role::Demoted);
-                self.release_lock(Some(position.final_lsn), fenced).await;
+                self.release_lock(end.map(|end| end.final_lsn), fenced).await;
                 true
             }
             (Some(_), false) => false,

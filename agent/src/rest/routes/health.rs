@@ -26,8 +26,10 @@ fn code(app: &App, uri: &Uri, status: &Status) -> StatusCode {
     code_of(healthy && !health::cannot_serve(path, node, has_failed(app)))
 }
 
+/// A leader with stalled storage passes until it hands over. A load balancer would close sessions that have nowhere else to go.
 fn has_failed(app: &App) -> bool {
-    app.handle.health().level() == Level::Failed
+    let health = app.handle.health();
+    health.level() == Level::Failed && !(health.is_storage_stalled() && app.handle.primary_lease().is_some())
 }
 
 fn code_of(good: bool) -> StatusCode {

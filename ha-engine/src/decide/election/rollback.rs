@@ -15,6 +15,7 @@ use super::{eligibility, history};
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::journal::{Record, Rule};
 use crate::decide::limits::PREPARE_AGAIN;
+use crate::decide::member::UNREADABLE_DATA;
 use crate::decide::peers::{self, is_ours, target};
 use crate::decide::state::action::{DemoteKind, Effect};
 use crate::decide::state::rollback::{Rollback, TAG, cluster_timeline, stored_timeline};
@@ -111,15 +112,20 @@ pub(crate) fn is_most_advanced(c: &mut Cycle<'_>) -> Outcome<bool> {
             members.push((listed.clone(), None));
         }
     }
-    // An empty node has no commit to contribute. A restored member key, which may say so wrongly, expires within one `ttl`.
-    let is_empty = |name: &MemberName| c.view.member(name).is_some_and(|member| member.record.role() == Some(Role::Uninitialized));
-    members.retain(|(name, status)| status.is_some() || !is_empty(name) || eligibility::is_in_first_ttl(c));
+    members.retain(|(name, status)| status.is_some() || !is_empty(c, name));
     let in_doubt = |status: &Option<&PeerStatus>| status.is_none_or(|status| status.in_recovery && status.position.is_zero());
     members.sort_by(|one, other| one.0.cmp(&other.0));
     let silent = members.iter().find(|(_, status)| in_doubt(status)).map(|(name, _)| format!("{name} does not report its WAL position"));
     let Some((rule, why)) = superseded(c, &members)?.or(silent.map(|why| (Rule::RaceNoQuorum, why))) else { return Ok(true) };
     c.warn(format!("not taking the leader lock after a store rollback: {why}. A manual failover overrides this"));
     eligibility::stay_out(c, rule, &format!("the store was rolled back, and {why}"))
+}
+
+/// Whether a member has no data, and so no commit to contribute. A restored member key, which may say so wrongly, expires within one `ttl`.
+fn is_empty(c: &Cycle<'_>, name: &MemberName) -> bool {
+    let may_be_restored = eligibility::is_in_first_ttl(c) || c.context.rollback.detected_at.is_some_and(|at| c.now.moment < at + c.cfg.ttl);
+    let record = c.view.member(name).map(|member| &member.record).filter(|_| !may_be_restored);
+    record.is_some_and(|record| record.role() == Some(Role::Uninitialized) && !record.other.contains_key(UNREADABLE_DATA))
 }
 
 /// Checks a lock that names this node but that this process did not win: a former agent left it, or a rollback restored it. Returns

@@ -147,25 +147,10 @@ fn abort_stalled_shutdown(c: &mut Cycle<'_>, health: &Health) -> Option<String> 
     Some(c.noted(Rule::DemoteTooSlow, line))
 }
 
-/// The shutdown of PostgreSQL by an agent that is exiting.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct LastShutdown {
-    pub(crate) waited: Duration,
-    pub(crate) has_checkpointed: bool,
-    /// Whether this node leads, and an eligible member is healthy.
-    pub(crate) has_successor: bool,
-}
-
-impl LastShutdown {
-    /// Whether to stop waiting. This node will not serve again, so an idle shutdown may keep a successor waiting for one `ttl` only.
-    pub(crate) fn is_futile(self, health: &Health, ttl: Duration) -> bool {
-        let idle = if health.stage() == Some(Stage::Stopping) { health.idle } else { Duration::ZERO };
-        if self.has_checkpointed {
-            return health.is_failed() || idle >= ttl;
-        }
-        let storage_failed = health.is_failed() && health.storage_stalled;
-        health.is_hung() || (self.has_successor && (storage_failed || (self.waited >= ttl && idle >= PROMPTLY)))
-    }
+/// Whether an exiting agent releases the lock of a server that has no sessions left but has not shut down after `waited`. Patroni's lock
+/// would have expired by then.
+pub(crate) fn is_shutdown_overdue(health: &Health, waited: Duration, ttl: Duration) -> bool {
+    health.is_hung() || (waited >= ttl && health.idle >= PROMPTLY)
 }
 
 /// A manual failover that a graceful demotion would not complete.
@@ -177,11 +162,17 @@ fn blocked_failover(c: &mut Cycle<'_>) -> Option<FailoverRequest> {
     }
     c.wake_at(c.now.moment + RETRY);
     let (fitness, now) = (&c.context.fitness, c.obs.cycle_started);
-    let stalled = |since: Moment| now.saturating_since(since).min(fitness.health.idle) >= c.cfg.health().hang_timeout;
+    let stalled = |since: Moment, limit: Duration| now.saturating_since(since).min(fitness.health.idle) >= limit;
     let is_starting = fitness.health.stage() == Some(Stage::Starting);
     let blocked = match &c.obs.task {
         Some(task) if task.kind == TaskKind::Rewind => return None,
-        Some(task) if task.kind == TaskKind::Demote || (task.kind == TaskKind::Restart && !is_starting) => stalled(task.since),
+        // A healthy leader is stepping down already, and waits for a hook or a session.
+        Some(task) if task.kind == TaskKind::Demote && fitness.health.unblocked => {
+            now >= task.since + c.cfg.primary_start_timeout.max(c.cfg.ttl) && stalled(task.since, PROMPTLY)
+        }
+        Some(task) if task.kind == TaskKind::Demote || (task.kind == TaskKind::Restart && !is_starting) => {
+            stalled(task.since, c.cfg.health().hang_timeout)
+        }
         _ => fitness.unserved.is_some_and(|(since, _)| now >= since + PROMPTLY),
     };
     (blocked || fitness.health.is_failed() || fitness.health.stuck >= PROMPTLY).then_some(request)

@@ -237,7 +237,7 @@ pub(in crate::driver) async fn ask_whether_somebody_has_everything(
 }
 
 /// Whether enough of `successors` have received WAL up to `lsn`.
-pub(super) async fn have_reached(peers: &dyn Peers, successors: &Successors, lsn: Lsn) -> bool {
+pub(in crate::driver) async fn have_reached(peers: &dyn Peers, successors: &Successors, lsn: Lsn) -> bool {
     if successors.targets.is_empty() {
         return false;
     }

@@ -31,7 +31,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// The polling interval for `backup_label`.
 const LOOK_FOR_LABEL: Duration = Duration::from_millis(100);
 
-/// How long a copy may neither read nor write anything. A base backup waits for a checkpoint first, which takes as long as
+/// How long a base backup may neither read nor write anything. It waits for a checkpoint first, which takes as long as
 /// the source's `checkpoint_timeout` says.
 const PATIENCE: Duration = Duration::from_secs(60 * 60);
 
@@ -270,7 +270,7 @@ impl LocalPostgres {
         let data_dir = shown(&settings.postgresql.data_dir);
         let context = MethodContext { scope: &settings.scope, data_dir: &data_dir, connstring: &source.handover.connstring };
         let arguments = options::replica_method(method.command, method.parameters, method.no_params, context);
-        let program = source.handover.give_to(Program::new(&method.command.program).args(arguments).patience(PATIENCE).loud());
+        let program = source.handover.give_to(Program::new(&method.command.program).args(arguments).loud());
         // A script may print secrets, so its output stays out of the journal.
         let cause = match program.run(cancel, None).await {
             Ok(done) if done.success() => return Ok(()),

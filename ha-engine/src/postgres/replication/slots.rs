@@ -37,12 +37,14 @@ impl LocalPostgres {
         if self.major().await < Some(170_000) || self.cached().without_leftover_slots == pid {
             return Vec::new();
         }
-        let sql = "SELECT slot_name FROM pg_catalog.pg_replication_slots WHERE failover AND NOT synced AND pg_catalog.pg_is_in_recovery()";
+        let sql = "SELECT slot_name, pg_catalog.current_setting('sync_replication_slots')::boolean \
+            FROM pg_catalog.pg_replication_slots WHERE failover AND NOT synced AND pg_catalog.pg_is_in_recovery()";
         let Ok(rows) = self.run(sql, deadline).await else { return Vec::new() };
         if rows.is_empty() {
             self.cached().without_leftover_slots = pid;
         }
-        rows.iter().filter_map(|row| row.value(0)).collect()
+        // Without synchronization they are in nobody's way, and may be the only copy.
+        rows.iter().filter(|row| row.flag(1)).filter_map(|row| row.value(0)).collect()
     }
 
     async fn run(&self, sql: &str, deadline: Deadline) -> Result<Vec<crate::postgres::client::connection::Row>, SqlError> {

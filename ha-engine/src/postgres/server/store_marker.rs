@@ -27,7 +27,8 @@ fn read(data_dir: &Path) -> Option<String> {
     // A file system snapshot keeps all times. On a standby, a new history file may just have come from the archive again.
     let is_recovered = !data_dir::has_recovery_file(data_dir)
         && fs::read_dir(data_dir.join("pg_wal")).is_ok_and(|wal| wal.flatten().any(is_later_recovery));
-    if is_copied || is_recovered || data_dir::has_label_of_copy(data_dir) {
+    let awaits_recovery = data_dir.join("recovery.signal").exists() && !data_dir.join("standby.signal").exists();
+    if is_copied || is_recovered || awaits_recovery || data_dir::has_label_of_copy(data_dir) {
         tracing::info!("ignoring {FILE}: the data directory was restored or copied after that file was written");
         return None;
     }
@@ -70,6 +71,7 @@ mod tests {
             ("a promotion", 2, (HISTORY, promoted, 3), true),
             ("an earlier recovery", 3, (HISTORY, recovered, 2), true),
             ("a later recovery", 2, (HISTORY, recovered, 3), false),
+            ("a pending recovery", 2, ("recovery.signal", "", 3), false),
             ("a copy", 0, (HISTORY, promoted, 0), false),
             ("a backup that was never started", 2, ("backup_label", "", 2), false),
         ] {

@@ -28,9 +28,10 @@ const PLACEHOLDER: &str = "# Another node has used this number for a timeline th
 /// An ID further ahead than this does not belong to this cluster's history.
 const MOST: u32 = 16;
 
-/// The pause between two checks of the archiver, and between two attempts to archive a placeholder.
+/// The pause between two checks of the archiver. It doubles after each failure to archive a placeholder.
 const PAUSE: Duration = Duration::from_millis(500);
-const ATTEMPTS: usize = 3;
+/// These span about four and a half hours.
+const ATTEMPTS: u32 = 16;
 /// How long one call of `archive_command` may take.
 const ARCHIVE: Duration = Duration::from_secs(600);
 
@@ -77,39 +78,41 @@ fn unarchived(wal: &Path) -> Option<(Vec<u32>, bool)> {
 
 /// Waits for PostgreSQL to archive its own history file, also across restarts, and then archives the placeholders.
 async fn archive_when_due(data_dir: PathBuf, session: Weak<Session>, target: Target) {
-    while let Some(session) = session.upgrade() {
+    let mut attempts = 0;
+    while let Some(session) = session.upgrade().filter(|_| attempts < ATTEMPTS) {
         let wal = data_dir.join("pg_wal");
         let Some((pending, is_due)) = blocking(move || unarchived(&wal)).await else { return };
+        let pause = PAUSE * (1 << attempts);
         if is_due && let Ok((rows, _)) = session.query(&target, ARCHIVE_COMMAND, Deadline::after(PROGRAM)).await {
             let Some(command) = rows.first().and_then(|row| row.text(0)).filter(|command| !command.is_empty()) else { return };
             for timeline in pending {
-                archive(&data_dir, command, timeline).await;
+                if !archive(&data_dir, command, timeline).await && attempts == 0 {
+                    tracing::warn!(
+                        "archive_command rejected pg_wal/{}, the history file of a skipped timeline ID; retrying. That is expected if the \
+                         archive has a file of this name. While it has none, a restore of an older backup stops before this timeline",
+                        file_name(timeline)
+                    );
+                }
             }
-            return;
+            attempts += 1;
         }
         drop(session);
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(pause).await;
     }
 }
 
-/// Runs `archive_command` for a placeholder as PostgreSQL would, but gives up after a few attempts.
-async fn archive(data_dir: &Path, command: &str, timeline: u32) {
+/// Runs `archive_command` for a placeholder as PostgreSQL would. Returns whether it succeeded.
+async fn archive(data_dir: &Path, command: &str, timeline: u32) -> bool {
     let name = file_name(timeline);
     let program = Program::new("/bin/sh").arg("-c").arg(substitute(command, Path::new("pg_wal"), &name)).in_directory(data_dir);
-    for _ in 0..ATTEMPTS {
-        if program.run(&Cancel::never(), Some(Deadline::after(ARCHIVE))).await.is_ok_and(|done| done.success()) {
-            tracing::info!("archived {name}, the history file of a skipped timeline ID");
-            let done = status_file(&data_dir.join("pg_wal"), timeline, "done");
-            // Without the mark, the next agent archives the same file again.
-            let _ = blocking(move || fs::write(done, "")).await;
-            return;
-        }
-        tokio::time::sleep(PAUSE).await;
+    let is_archived = program.run(&Cancel::never(), Some(Deadline::after(ARCHIVE))).await.is_ok_and(|done| done.success());
+    if is_archived {
+        tracing::info!("archived {name}, the history file of a skipped timeline ID");
+        let done = status_file(&data_dir.join("pg_wal"), timeline, "done");
+        // Without the mark, the same file is archived again.
+        let _ = blocking(move || fs::write(done, "")).await;
     }
-    tracing::warn!(
-        "archive_command rejected pg_wal/{name}, the history file of a skipped timeline ID. That is expected if the archive has a file of this \
-         name. If it has none, archive the file manually: a restore of an older backup would stop before this timeline"
-    );
+    is_archived
 }
 
 impl LocalPostgres {
@@ -141,10 +144,7 @@ impl LocalPostgres {
     /// would then retry forever instead of archiving WAL.
     pub(crate) fn archive_placeholders(&self) {
         let work = archive_when_due(self.data_dir(), Arc::downgrade(&self.heartbeat), self.target());
-        let mut cached = self.cached();
-        if cached.archiving.as_ref().is_none_or(tokio::task::AbortHandle::is_finished) {
-            cached.archiving = Some(tokio::spawn(work).abort_handle());
-        }
+        self.cached().archiving.replace(tokio::spawn(work).abort_handle()).inspect(tokio::task::AbortHandle::abort);
     }
 
     /// Removes the placeholders of a promotion that did not happen.

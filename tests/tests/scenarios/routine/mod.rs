@@ -7,6 +7,7 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use tests::incidents::eventually_answers;
 use tests::poll::{self, PATIENCE};
+use tests::settings::Times;
 use tests::{Cluster, Loss, Node, StoreKind, process};
 
 use crate::availability::eventually_judged;
@@ -18,6 +19,7 @@ on!(
     Etcd,
     a_restart_waits_for_a_session_a_standby_and_the_archiver,
     a_restart_whose_shutdown_hangs_keeps_the_primary,
+    an_exiting_agent_waits_for_a_session_and_keeps_the_lock,
     a_promotion_waits_for_restore_command,
     a_primary_that_commits_survives_the_loss_of_the_agents_connections,
     a_standby_with_a_temporary_slot_becomes_synchronous,
@@ -78,6 +80,24 @@ async fn a_restart_whose_shutdown_hangs_keeps_the_primary(store: StoreKind) -> R
     restart(leader).await?;
 
     ensure!(leader.read_log().contains("stopping it immediately"));
+    cluster.finish(Loss::None).await
+}
+
+async fn an_exiting_agent_waits_for_a_session_and_keeps_the_lock(store: StoreKind) -> Result<()> {
+    let cluster = Cluster::builder().store(store).members(2).times(Times::steady()).start().await?;
+    let old = cluster.leader().await?;
+    let new = cluster.another(old)?;
+    old.busy_backend(Duration::from_secs(600)).await?;
+    let session = old.server_processes("COPY");
+    process::signal_all(&session, Signal::SIGSTOP);
+
+    old.signal_agent(Signal::SIGTERM)?;
+
+    eventually_has_read_the_store_for(new, cluster.times.ttl.as_secs() + HANG_TIMEOUT * 2).await?;
+    ensure!(new.get("/replica").await?.status == 200 && old.read_log().contains("waiting for a session"));
+    process::signal_all(&session, Signal::SIGCONT);
+    old.eventually_ended(PATIENCE).await?;
+    ensure!(!old.read_log().contains("immediate shutdown"));
     cluster.finish(Loss::None).await
 }
 

@@ -46,7 +46,7 @@ impl Activity {
         };
         let (pids, stops) = (processes::child_pids(postmaster), stage == Stage::Stopping);
         let titled = pids.iter().filter_map(|pid| Some(Child { pid: *pid, title: processes::title(*pid)? }));
-        let children: Vec<Child> = titled.filter(|child| !child.is(&["io worker"])).take(if stops { usize::MAX } else { OLDEST }).collect();
+        let children = relevant(titled, stops);
         let works = |child: &&Child| child.is(WORKERS) || (stops && child.is(SHIPPERS));
         let workers: Vec<Usage> = children.iter().filter(works).filter_map(|child| Usage::of(child.pid)).collect();
         // A long fsync moves no counter.
@@ -59,8 +59,8 @@ impl Activity {
             work: hash(&(workers, in_progress)),
             device: device.completed_writes(),
             wal_writes: is_query_silent.then(|| last_wal_write(data_dir)).flatten(),
-            busy: sessions.clone().any(is_busy),
-            unblocked: !is_busy(postmaster) && !core.chain(sessions).chain([postmaster]).any(is_blocked),
+            busy: sessions.clone().filter_map(stat).any(|(state, _)| state.is_busy()),
+            unblocked: !is_in(postmaster, State::InKernel) && !core.chain(sessions).chain([postmaster]).any(is_blocked),
             awaited: awaited(&children, stops),
         }
     }
@@ -75,6 +75,11 @@ impl Child {
     fn is(&self, kinds: &[&str]) -> bool {
         is_of_kind(&self.title, kinds)
     }
+}
+
+/// A shutdown may wait for any child. Otherwise only the core processes matter.
+fn relevant(oldest_first: impl Iterator<Item = Child>, stops: bool) -> Vec<Child> {
+    oldest_first.filter(|child| !child.is(&["io worker"])).take(if stops { usize::MAX } else { OLDEST }).collect()
 }
 
 /// What recovery or a shutdown waits for, in the order in which PostgreSQL does.
@@ -106,25 +111,32 @@ struct Usage {
 impl Usage {
     fn of(pid: i32) -> Option<Self> {
         let (state, ticks) = stat(pid)?;
-        Some(Self { busy: state == State::Busy, ticks, bytes: processes::bytes_moved(pid).unwrap_or_default() })
+        Some(Self { busy: state.is_busy(), ticks, bytes: processes::bytes_moved(pid).unwrap_or_default() })
     }
 }
 
-#[derive(PartialEq)]
+#[derive(Clone, Copy, PartialEq)]
 enum State {
-    /// Runnable, or waiting for the disk.
-    Busy,
+    Runnable,
+    /// In an uninterruptible wait, usually for the disk.
+    InKernel,
     /// Stopped by a signal or a debugger.
     Stopped,
     Asleep,
 }
 
-fn is_busy(pid: i32) -> bool {
-    stat(pid).is_some_and(|(state, _)| state == State::Busy)
+impl State {
+    fn is_busy(self) -> bool {
+        matches!(self, Self::Runnable | Self::InKernel)
+    }
+}
+
+fn is_in(pid: i32, state: State) -> bool {
+    stat(pid).is_some_and(|(found, _)| found == state)
 }
 
 fn is_blocked(pid: i32) -> bool {
-    stat(pid).is_some_and(|(state, _)| state == State::Stopped)
+    is_in(pid, State::Stopped)
         || fs::read_to_string(format!("/proc/{pid}/wchan")).is_ok_and(|function| BLOCKED_IN.iter().any(|part| function.contains(part)))
 }
 
@@ -134,7 +146,8 @@ fn stat(pid: i32) -> Option<(State, u64)> {
     let fields: Vec<&str> = text.get(text.rfind(')')? + 1..)?.split_ascii_whitespace().collect();
     let ticks = |index: usize| fields.get(index)?.parse::<u64>().ok();
     let state = match *fields.first()? {
-        "R" | "D" => State::Busy,
+        "R" => State::Runnable,
+        "D" => State::InKernel,
         "T" | "t" => State::Stopped,
         _ => State::Asleep,
     };
@@ -145,4 +158,17 @@ fn hash(value: &impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
     value.hash(&mut hasher);
     hasher.finish()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn io_workers_hide_no_checkpointer_and_sessions_no_wal_sender() {
+        let kinds = [vec!["io worker 1"; 32], vec!["checkpointer"], vec!["app shop [local] idle"; 100], vec!["walsender"]].concat();
+        let children = || kinds.iter().map(|kind| Child { pid: 0, title: format!("postgres: main: {kind}") });
+        assert!(relevant(children(), false).iter().any(|child| child.is(WORKERS)));
+        assert!(relevant(children(), true).iter().any(|child| child.is(SHIPPERS)));
+    }
 }
