@@ -11,7 +11,7 @@ use crate::types::restart::ScheduledRestart;
 pub const COMPATIBLE_VERSION: &str = "4.1.4";
 
 /// A field of the member key. The role `uninitialized` alone does not tell an empty data directory from one that cannot be read.
-pub(crate) const UNREADABLE_DATA: &str = "unreadable_data";
+pub(crate) const EMPTY_DATA: &str = "empty_data";
 
 /// The inputs of the member key besides the server observation.
 #[derive(Clone, Debug)]
@@ -48,11 +48,8 @@ pub fn record(server: &ServerObservation, memory: &Memory, about: &Publication<'
         scheduled_restart: memory.scheduled_restart.as_ref().map(published_schedule),
         ..MemberRecord::default()
     };
-    if server.role == Role::Uninitialized
-        && about.task.is_none()
-        && matches!(server.data_dir, DataDir::Inaccessible(_) | DataDir::Present { .. })
-    {
-        record.other.insert(UNREADABLE_DATA.to_owned(), true.into());
+    if server.role == Role::Uninitialized && matches!(server.data_dir, DataDir::Empty | DataDir::HalfCopy) {
+        record.other.insert(EMPTY_DATA.to_owned(), true.into());
     }
     let undisturbed = matches!(about.task, None | Some(TaskKind::Promote { .. }));
     let has_positions = matches!(server.state, ServerState::Running | ServerState::Restarting | ServerState::Starting);

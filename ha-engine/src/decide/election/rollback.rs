@@ -8,14 +8,14 @@
 //! - in the synchronous modes, an election needs an answer from every member that is known or named in `/sync`;
 //! - no node is rewound or reinitialized automatically.
 
-use dcs_core::model::{ClusterView, MemberName, Role, Timeline};
+use dcs_core::model::{ClusterView, MemberName, Timeline};
 use serde_json::Value;
 
 use super::{eligibility, history};
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::journal::{Record, Rule};
 use crate::decide::limits::PREPARE_AGAIN;
-use crate::decide::member::UNREADABLE_DATA;
+use crate::decide::member::EMPTY_DATA;
 use crate::decide::peers::{self, is_ours, target};
 use crate::decide::state::action::{DemoteKind, Effect};
 use crate::decide::state::rollback::{Rollback, TAG, cluster_timeline, stored_timeline};
@@ -125,7 +125,7 @@ pub(crate) fn is_most_advanced(c: &mut Cycle<'_>) -> Outcome<bool> {
 fn is_empty(c: &Cycle<'_>, name: &MemberName) -> bool {
     let may_be_restored = eligibility::is_in_first_ttl(c) || c.context.rollback.detected_at.is_some_and(|at| c.now.moment < at + c.cfg.ttl);
     let record = c.view.member(name).map(|member| &member.record).filter(|_| !may_be_restored);
-    record.is_some_and(|record| record.role() == Some(Role::Uninitialized) && !record.other.contains_key(UNREADABLE_DATA))
+    record.is_some_and(|record| record.other.contains_key(EMPTY_DATA))
 }
 
 /// Checks a lock that names this node but that this process did not win: a former agent left it, or a rollback restored it. Returns

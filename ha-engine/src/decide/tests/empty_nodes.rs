@@ -30,19 +30,14 @@ fn a_bootstrap_waits_for_members_with_data_and_for_unregistered_raft_partners() 
 
 #[test]
 fn an_election_after_a_store_rollback_needs_no_position_from_an_empty_node() {
-    for (role, unreadable, seconds, wins) in [
-        ("uninitialized", false, 30, true),
-        ("uninitialized", false, 29, false),
-        ("uninitialized", true, 600, false),
-        ("replica", false, 600, false),
-    ] {
+    for (is_empty, seconds, wins) in [(true, 30, true), (true, 29, false), (false, 600, false)] {
         let mut situation = Situation::replica().peer("c", standby_answer(1000));
         situation.cfg.synchronous_mode = SyncMode::On;
-        situation.view.members[1].record.role = Some(role.to_owned());
-        situation.view.members[1].record.other.extend(unreadable.then(|| ("unreadable_data".to_owned(), true.into())));
+        situation.view.members[1].record.role = Some("uninitialized".to_owned());
+        situation.view.members[1].record.other.extend(is_empty.then(|| ("empty_data".to_owned(), true.into())));
         let since = Some(situation.now.saturating_sub(Duration::from_secs(seconds)));
         (situation.context.rollback.detected_at, situation.context.unlocked_since) = (since, since);
         situation.decide();
-        assert_eq!(situation.asked.contains(&Ask::AcquireLock), wins, "{role} after {seconds} s");
+        assert_eq!(situation.asked.contains(&Ask::AcquireLock), wins, "{is_empty} after {seconds} s");
     }
 }

@@ -40,7 +40,7 @@ fn an_empty_node_does_not_bootstrap_beside_a_member_with_data() {
         ("replica", Some(1000), 0, false),
         ("primary", None, 1000, false),
         ("uninitialized", None, 1000, true),
-        ("primary", None, 0, true),
+        ("primary", None, 0, false),
     ];
     for (role, position, last, bootstraps) in cases {
         let (mut situation, mut other) = (brand_new(), member("b"));
