@@ -148,6 +148,13 @@ fn an_operators_failover_completes_whatever_the_leader_is_doing() {
 }
 
 #[test]
+fn an_operators_failover_lets_a_healthy_leader_finish_a_slow_shutdown() {
+    let outcome = play(&scenario(Mode::Async, &[fault(1, 60, What::SlowCommand(A)), fault(5, 0, What::Failover(C))]));
+    let finished = outcome.complete_at + Duration::from_secs(61);
+    assert!(matches!(outcome.promotions[..], [(at, "c", ..)] if at >= finished), "{:?}", outcome.promotions);
+}
+
+#[test]
 fn a_node_waits_longer_before_each_further_hand_over() {
     let hang = |at| fault(at, 70, What::PostgresHangs(A));
     let outcome = play(&scenario(Mode::Async, &[hang(5), fault(100, 0, What::SwitchoverTo(A)), hang(120)]));

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tests::incidents::eventually_answers;
 use tests::poll::{self, PATIENCE};
 use tests::settings::Times;
-use tests::{Cluster, Loss, Node, StoreKind, process};
+use tests::{Cluster, Loss, Node, StoreKind, postgres, process, skip};
 
 use crate::availability::eventually_judged;
 use crate::store::eventually_has_read_the_store_for;
@@ -23,6 +23,8 @@ on!(
     a_promotion_waits_for_restore_command,
     a_primary_that_commits_survives_the_loss_of_the_agents_connections,
     a_standby_with_a_temporary_slot_becomes_synchronous,
+    a_former_primary_keeps_a_failover_slot_that_nothing_synchronizes,
+    a_crash_does_not_kill_other_programs_in_the_data_directory,
     a_copy_of_the_leaders_data_leads_a_new_synchronous_cluster,
 );
 
@@ -140,6 +142,35 @@ async fn a_standby_with_a_temporary_slot_becomes_synchronous(store: StoreKind) -
     cluster.finish(Loss::None).await
 }
 
+async fn a_former_primary_keeps_a_failover_slot_that_nothing_synchronizes(store: StoreKind) -> Result<()> {
+    let Ok(bin_dir) = postgres::bin_dir_since(17).inspect_err(|lacking| skip::report(&lacking.to_string())) else { return Ok(()) };
+    let logical = json!({"postgresql": {"parameters": {"wal_level": "logical"}}});
+    let cluster = Cluster::builder().store(store).members(2).unhurried().postgres_in(&bin_dir).dynamic(&logical).start().await?;
+    let old = cluster.leader().await?;
+    old.execute("SELECT pg_create_logical_replication_slot('theirs', 'test_decoding', failover => true)").await?;
+
+    cluster.switchover(old, &old.name, None).await?;
+
+    cluster.eventually_returns(old).await?;
+    eventually_has_read_the_store_for(old, 3 * cluster.times.loop_wait.as_secs()).await?;
+    ensure!(old.ask("SELECT count(*) FROM pg_replication_slots WHERE failover").await? == "1");
+    cluster.finish(Loss::None).await
+}
+
+async fn a_crash_does_not_kill_other_programs_in_the_data_directory(store: StoreKind) -> Result<()> {
+    let cluster = Cluster::builder().store(store).members(1).unhurried().start().await?;
+    let node = cluster.leader().await?;
+    let mut backup =
+        node.program("/bin/sh".as_ref()).arguments(["-c", "cd data && exec sleep 600"]).spawn(&node.directory.join("backup.log"))?;
+    let orphan = node.busy_backend(Duration::from_secs(60)).await?;
+
+    node.signal_postmaster(Signal::SIGKILL)?;
+
+    cluster.leader().await?;
+    ensure!(!orphan.await? && backup.try_wait()?.is_none());
+    cluster.finish(Loss::None).await
+}
+
 async fn a_copy_of_the_leaders_data_leads_a_new_synchronous_cluster(store: StoreKind) -> Result<()> {
     let cluster = pair(store, json!({"synchronous_mode": true})).await?;
     let old = cluster.leader().await?;
@@ -168,7 +199,7 @@ async fn empty_nodes_wait_for_a_partner_that_has_not_registered(store: StoreKind
     let trusting = json!({"postgresql": {"pg_hba": ["local all all trust", "host all,replication all 127.0.0.0/8 trust"]}});
     let mut cluster = Cluster::builder().store(store).unhurried().local(&trusting).assemble().await?;
     let first = cluster.node("pg1")?;
-    let initdb = first.program(&tests::postgres::bin_dir()?.join("initdb"));
+    let initdb = first.program(&postgres::bin_dir()?.join("initdb"));
     initdb.arguments(["-N", "-U", "postgres", "data"]).run().await?.success()?;
     // An agent reads this file before it registers, and waits up to 10 s for a named pipe.
     let marker = first.data_dir.join("quorate.store");
