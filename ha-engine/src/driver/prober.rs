@@ -26,6 +26,8 @@ pub(super) struct Prober {
     crashes: mpsc::Sender<()>,
     /// The level that the log and the journal show.
     reported: Level,
+    /// The evidence that they show.
+    summary: String,
 }
 
 impl Prober {
@@ -34,7 +36,7 @@ impl Prober {
         let (crashes, crashed) = mpsc::channel(8);
         // Detached: the task ends when the crash sender is dropped.
         drop(tokio::spawn(probe(clock, postgres, snapshot, crashed, verdicts)));
-        Self { health, crashes, reported: Level::Healthy }
+        Self { health, crashes, reported: Level::Healthy, summary: String::new() }
     }
 
     pub(super) fn subscribe(&self) -> watch::Receiver<Health> {
@@ -111,7 +113,9 @@ impl Engine {
         let shutdown_waits = health.stage() == Some(Stage::Stopping) && health.idle >= PERIOD;
         let is_routine = health.level == Level::Degraded && health.stage() != Some(Stage::Ready) && !shutdown_waits;
         let before = self.prober.reported;
-        if health.level != before && (!is_routine || before == Level::Failed) {
+        let has_changed = health.level != before || (shutdown_waits && health.summary() != self.prober.summary);
+        if has_changed && (!is_routine || before == Level::Failed) {
+            self.prober.summary = health.summary();
             self.prober.reported = if is_routine { Level::Healthy } else { health.level };
             let what = match health.level {
                 Level::Healthy => "health: PostgreSQL is healthy again".to_owned(),

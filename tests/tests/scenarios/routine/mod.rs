@@ -52,7 +52,9 @@ async fn restart(node: &Node) -> Result<()> {
 }
 
 async fn a_restart_waits_for_a_session_a_standby_and_the_archiver(store: StoreKind) -> Result<()> {
-    let cluster = pair(store, json!({"postgresql": {"parameters": {"archive_mode": "on", "archive_command": SLOW_COMMAND}}})).await?;
+    // The WAL sender must outlast the wait for the session, however slow the machine is.
+    let parameters = json!({"archive_mode": "on", "archive_command": SLOW_COMMAND, "wal_sender_timeout": 0});
+    let cluster = pair(store, json!({"postgresql": {"parameters": parameters}})).await?;
     let leader = cluster.leader().await?;
     leader.execute("CREATE UNLOGGED TABLE staging AS SELECT generate_series(1, 1000)").await?;
     std::fs::write(leader.directory.join("slow"), "")?;
@@ -96,7 +98,9 @@ async fn an_exiting_agent_waits_for_a_session_and_keeps_the_lock(store: StoreKin
     old.signal_agent(Signal::SIGTERM)?;
 
     eventually_has_read_the_store_for(new, cluster.times.ttl.as_secs() + HANG_TIMEOUT * 2).await?;
-    ensure!(new.get("/replica").await?.status == 200 && old.read_log().contains("waiting for a session"));
+    poll::until("the log names the session", PATIENCE, async || old.read_log().find("waiting for a session").context("it does not"))
+        .await?;
+    ensure!(new.get("/replica").await?.status == 200);
     process::signal_all(&session, Signal::SIGCONT);
     old.eventually_ended(PATIENCE).await?;
     ensure!(!old.read_log().contains("immediate shutdown"));

@@ -75,6 +75,11 @@ impl Child {
     fn is(&self, kinds: &[&str]) -> bool {
         is_of_kind(&self.title, kinds)
     }
+
+    /// A child that only rejects a connection keeps the postmaster's command line, and one that has exited has none.
+    fn is_session(&self) -> bool {
+        self.title.starts_with("postgres: ") && ![WORKERS, HELPERS, SHIPPERS].iter().any(|kinds| self.is(kinds))
+    }
 }
 
 /// A shutdown may wait for any child. Otherwise only the core processes matter.
@@ -89,7 +94,7 @@ fn awaited(children: &[Child], stops: bool) -> Option<String> {
     let remaining = |what: &str, fits: fn(&Child) -> bool| Some(named(what, children.iter().find(|child| stops && fits(child))?.pid));
     command
         .map(|pid| named("an external command", pid))
-        .or_else(|| remaining("a session", |child| ![WORKERS, HELPERS, SHIPPERS].iter().any(|kinds| child.is(kinds))))
+        .or_else(|| remaining("a session", Child::is_session))
         .or_else(|| remaining("a WAL sender", |child| child.is(&["walsender"])))
         .or_else(|| remaining("the archiver", |child| child.is(&["archiver"])))
 }
@@ -170,5 +175,11 @@ mod tests {
         let children = || kinds.iter().map(|kind| Child { pid: 0, title: format!("postgres: main: {kind}") });
         assert!(relevant(children(), false).iter().any(|child| child.is(WORKERS)));
         assert!(relevant(children(), true).iter().any(|child| child.is(SHIPPERS)));
+    }
+
+    #[test]
+    fn a_shutdown_does_not_wait_for_rejected_connections() {
+        let children = ["postgres: main: walsender", "/usr/bin/postgres", ""].map(|title| Child { pid: 7, title: title.to_owned() });
+        assert_eq!(awaited(&children, true).as_deref(), Some("a WAL sender (PID 7)"));
     }
 }
