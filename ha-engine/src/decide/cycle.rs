@@ -1,4 +1,4 @@
-//! One run of the decision function: its inputs, the answers so far, and the effects it has collected.
+//! One run of the decision function: its inputs, the answers so far, and the commands it has collected.
 //!
 //! A rule that lacks an input interrupts the run with `?`. The driver fetches the answer and restarts the run from the top. Rules
 //! have no side effects, so the rerun takes the same path.
@@ -12,9 +12,8 @@ use dcs_core::model::{ClusterView, FailoverKey, FailoverRequest, MemberName, Rol
 use dcs_core::{Acquisition, Moment, Renewal};
 
 use super::journal::{Candidate, Record, Rule};
-use super::state::action::{Answer, Answers, Ask, Effect, Reload, Task};
-use super::state::context::Context;
-use super::state::memory::{Memory, RewindState};
+use super::state::action::{Answer, Answers, Ask, Command, Decision, DemoteKind, Reload, Task};
+use super::state::memory::{RewindState, State};
 use super::state::sync_watch::SyncWatch;
 use crate::settings::{GlobalConfig, SyncMode};
 use crate::types::exclusion::Promise;
@@ -28,6 +27,22 @@ pub struct Now {
     pub moment: Moment,
     /// Wall-clock time, for schedules and published times only.
     pub wall: jiff::Timestamp,
+}
+
+/// Everything that the driver has observed for one cycle.
+#[derive(Clone, Debug)]
+pub(crate) struct Input {
+    pub(crate) obs: Observation,
+    /// See [`Dcs::hosts`](dcs_core::Dcs::hosts). It is read only while the store has no cluster.
+    pub(crate) store_hosts: usize,
+    /// Why the last request to the store failed.
+    pub(crate) store_error: Option<String>,
+    /// Whether the promotion task is late after a slow election or `pre_promote`, and waits for the end of this cycle.
+    pub(crate) promotion_waits: bool,
+    /// Whether new settings are still on their way to the server.
+    pub(crate) settings_pending: bool,
+    /// The failover slots that this standby has from its time as a primary.
+    pub(crate) leftover_slots: Vec<String>,
 }
 
 /// Why a run was interrupted.
@@ -44,6 +59,7 @@ pub(super) type Outcome<T = String> = Result<T, Interrupt>;
 
 /// The state of one run.
 pub(crate) struct Cycle<'a> {
+    pub(super) input: &'a Input,
     pub(super) obs: &'a Observation,
     pub(super) cfg: &'a GlobalConfig,
     pub(super) now: Now,
@@ -52,21 +68,13 @@ pub(crate) struct Cycle<'a> {
     pub(super) view: Arc<ClusterView>,
     /// The failsafe promise that keeps this node out of elections.
     pub(super) promise: Option<Promise>,
-    /// The next memory.
-    pub(super) memory: Memory,
-    /// The next context.
-    pub(super) context: Context,
-    /// The effects collected so far.
-    pub(super) effects: Vec<Effect>,
-    /// The long task to start.
+    // The parts of the `Decision` so far.
+    pub(super) state: State,
+    pub(super) commands: Vec<Command>,
     pub(super) task: Option<Task>,
-    /// When to run the next cycle, if earlier than `loop_wait`.
     pub(super) wake_at: Option<Moment>,
-    /// Whether a change of a member key wakes the loop.
     pub(super) watch_members: bool,
-    /// What to monitor among the standbys until the next cycle.
     pub(super) sync_watch: Option<SyncWatch>,
-    /// The journal records of this run.
     pub(super) journal: Vec<Record>,
     /// The members last polled. The next record includes them.
     pub(super) asked: Vec<Candidate>,
@@ -74,24 +82,23 @@ pub(crate) struct Cycle<'a> {
 
 impl<'a> Cycle<'a> {
     pub(super) fn new(
-        context: &Context,
-        obs: &'a Observation,
+        input: &'a Input,
         cfg: &'a GlobalConfig,
-        memory: &Memory,
+        state: &State,
         now: Now,
         answers: &'a Answers,
         view: Arc<ClusterView>,
     ) -> Self {
         Self {
-            obs,
+            input,
+            obs: &input.obs,
             cfg,
             now,
             answers,
             view,
-            promise: obs.promise.clone(),
-            memory: memory.clone(),
-            context: context.clone(),
-            effects: Vec::new(),
+            promise: input.obs.promise.clone(),
+            state: state.clone(),
+            commands: Vec::new(),
             task: None,
             wake_at: None,
             watch_members: false,
@@ -99,6 +106,11 @@ impl<'a> Cycle<'a> {
             journal: Vec::new(),
             asked: Vec::new(),
         }
+    }
+
+    pub(super) fn finish(self, message: String) -> Decision {
+        let Self { state, commands, task, wake_at, watch_members, sync_watch, journal, .. } = self;
+        Decision { state, commands, task, message, wake_at, watch_members, sync_watch, journal }
     }
 
     // ---- state ---------------------------------------------------------------------------------------------------
@@ -122,8 +134,8 @@ impl<'a> Cycle<'a> {
 
     pub(super) fn role(&self) -> Role {
         // A role set earlier in this run applies to the later rules.
-        let decided = self.effects.iter().rev().find_map(|effect| match effect {
-            Effect::SetRole(role) => Some(*role),
+        let decided = self.commands.iter().rev().find_map(|command| match command {
+            Command::SetRole(role) => Some(*role),
             _ => None,
         });
         decided.unwrap_or(self.obs.server.role)
@@ -137,27 +149,27 @@ impl<'a> Cycle<'a> {
     /// A request that a store rollback may have brought back, and that elections therefore ignore: the operator's consent to lose
     /// commits predates the later ones, and so does the `/sync` that a switchover relies on. The lock holder clears it.
     pub(super) fn restored_request(&self) -> Option<&FailoverRequest> {
-        let key = self.view.failover.as_ref().filter(|key| self.context.rollback.restored_request.as_ref() == Some(&key.revision))?;
+        let key = self.view.failover.as_ref().filter(|key| self.state.rollback.restored_request.as_ref() == Some(&key.revision))?;
         let may_lose_commits = key.request.leader.is_none() || self.cfg.synchronous_mode != SyncMode::Off;
         (may_lose_commits && !self.lock_is_mine()).then_some(&key.request)
     }
 
-    // ---- effects -------------------------------------------------------------------------------------------------
+    // ---- commands ------------------------------------------------------------------------------------------------
 
-    pub(super) fn push(&mut self, effect: Effect) {
-        self.effects.push(effect);
+    pub(super) fn push(&mut self, command: Command) {
+        self.commands.push(command);
     }
 
     pub(super) fn info(&mut self, text: impl Into<String>) {
-        self.push(Effect::Log(Severity::Info, text.into()));
+        self.push(Command::Log(Severity::Info, text.into()));
     }
 
     pub(super) fn warn(&mut self, text: impl Into<String>) {
-        self.push(Effect::Log(Severity::Warning, text.into()));
+        self.push(Command::Log(Severity::Warning, text.into()));
     }
 
     pub(super) fn error(&mut self, text: impl Into<String>) {
-        self.push(Effect::Log(Severity::Error, text.into()));
+        self.push(Command::Log(Severity::Error, text.into()));
     }
 
     /// Adds a journal record, with the candidates polled since the previous one.
@@ -180,7 +192,7 @@ impl<'a> Cycle<'a> {
 
     pub(super) fn set_role(&mut self, role: Role) {
         if self.role() != role {
-            self.push(Effect::SetRole(role));
+            self.push(Command::SetRole(role));
         }
     }
 
@@ -202,7 +214,7 @@ impl<'a> Cycle<'a> {
         let view = failsafe_view::complete(&self.view, self.obs, self.promise.as_ref());
         let unwanted = self.lock_is_mine() && view.leader_name() != Some(self.me());
         self.view = view;
-        let released = self.effects.iter().any(|effect| matches!(effect, Effect::ReleaseLock(_)));
+        let released = self.commands.iter().any(|command| matches!(command, Command::ReleaseLock(_)));
         if unwanted && !released && !self.obs.server.is_or_becomes_primary() {
             let line = "releasing the leader lock: this node has acknowledged another leader's failsafe request";
             self.warn(line);
@@ -213,14 +225,20 @@ impl<'a> Cycle<'a> {
 
     /// Drops the local lease, then orders the release of the lock.
     pub(super) fn release_lock(&mut self) {
-        self.memory.lease = None;
-        self.push(Effect::ReleaseLock(None));
+        self.state.lock.lease = None;
+        self.push(Command::ReleaseLock(None));
+    }
+
+    /// Orders a demotion, after which the data may have diverged.
+    pub(super) fn demote(&mut self, kind: DemoteKind) {
+        self.arm_rewind_check();
+        self.push(Command::Demote(kind));
     }
 
     /// Schedules a divergence check, if the settings allow acting on the result.
     pub(super) fn arm_rewind_check(&mut self) {
-        if self.obs.rewind_policy.can_act() && self.memory.rewind != RewindState::Need {
-            self.memory.rewind = RewindState::Check;
+        if self.obs.rewind_policy.can_act() && self.state.repair.rewind != RewindState::Need {
+            self.state.repair.rewind = RewindState::Check;
         }
     }
 
@@ -261,12 +279,12 @@ impl<'a> Cycle<'a> {
     pub(super) fn renew(&mut self) -> Outcome<bool> {
         match self.need(Ask::RenewLock)? {
             Answer::Renewal(Ok(Renewal::Renewed(lease))) => {
-                self.memory.lease = Some(self.memory.lease.map_or(*lease, |known| known.latest(*lease)));
+                self.state.lock.extend(*lease);
                 failsafe_view::publish(self);
                 Ok(true)
             }
             Answer::Renewal(Ok(Renewal::Lost)) => {
-                self.memory.lease = None;
+                self.state.lock.lease = None;
                 Ok(false)
             }
             _ => Err(Interrupt::StoreFailed),
@@ -277,11 +295,11 @@ impl<'a> Cycle<'a> {
     pub(super) fn acquire(&mut self, ask: Ask) -> Outcome<bool> {
         match self.need(ask)? {
             Answer::Acquisition(Ok(Acquisition::Won(lease))) => {
-                self.memory.lease = Some(*lease);
+                self.state.lock.lease = Some(*lease);
                 // Restart every retention timer: the former leader may have seen members that this node has not.
                 let names: Vec<String> = self.view.status.retain_slots.clone();
                 for name in names {
-                    self.memory.retain_slots_seen.insert(name, self.now.moment);
+                    self.state.retain_slots_seen.insert(name, self.now.moment);
                 }
                 Ok(true)
             }

@@ -6,12 +6,11 @@ use std::time::Duration;
 use dcs_core::Moment;
 use dcs_core::model::{ClusterView, Member, MemberName, Role, ServerState, SystemId};
 
-use super::cycle::{Cycle, Interrupt, Now};
+use super::cycle::{Cycle, Input, Interrupt, Now};
 use super::election::race;
 use super::journal::Rule;
 use super::state::action::{Answer, Answers, Ask};
-use super::state::context::Context;
-use super::state::memory::Memory;
+use super::state::memory::State;
 use super::sync::electorate::Electorate;
 use crate::settings::GlobalConfig;
 use crate::types::observation::{
@@ -117,13 +116,13 @@ impl Election<'_> {
         // The agents have then been running for at least one `ttl`.
         let now = Now { moment: Moment::ZERO + self.cfg.ttl, wall: jiff::Timestamp::UNIX_EPOCH };
         let obs = self.observation(member, status, now.moment);
-        let memory = Memory { last_locked_view: Some(Arc::clone(&self.before)), sync_applies: true, ..Memory::default() };
-        let mut context = Context::trusting();
+        let (input, mut context) = (Input::from(obs), State::default());
+        (context.cluster.last_locked_view, context.replication.sync_applies) = (Some(Arc::clone(&self.before)), true);
         context.sites.own = member.record.site().map(str::to_owned);
         context.sites.named.current = self.before.leader_member().and_then(|leader| leader.record.site()).map(str::to_owned);
         let mut answers = Answers::default();
         loop {
-            let mut c = Cycle::new(&context, &obs, self.cfg, &memory, now, &answers, Arc::clone(&self.after));
+            let mut c = Cycle::new(&input, self.cfg, &context, now, &answers, Arc::clone(&self.after));
             let asks = match race::should_i_lead(&mut c) {
                 Ok(true) => return Some(Prospect::Wins),
                 Ok(false) => return c.journal.pop().map(|record| refusal(record.rule, &record.what)),

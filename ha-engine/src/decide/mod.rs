@@ -1,6 +1,7 @@
 //! The HA decision rules. They are pure functions with no I/O, clock or randomness.
 //!
-//! [`decide`] makes one decision. It returns either requests for the driver to answer or the effects to carry out.
+//! `step` makes one decision. It returns either requests for the driver to answer or the commands to execute. Between decisions the
+//! driver reports `events` and reads the state through `queries`. `compat` offers the released interface, [`decide`], on top.
 //!
 //! # Layers
 //!
@@ -8,7 +9,7 @@
 //!
 //! | Module | Contents |
 //! | --- | --- |
-//! | `state` | Requests, answers, effects, and the memory kept between cycles |
+//! | `state` | Requests, answers, commands, and the state kept between cycles |
 //! | `cycle` | `Cycle`, the state of one run, which every rule receives |
 //! | `upstream` | The server to follow or clone from |
 //! | `slots` | Replication slots |
@@ -23,7 +24,7 @@
 //! | `role` | A running server: leader, replica or standby leader |
 //! | `lifecycle` | A server that is empty, stopped, starting or busy |
 //!
-//! `journal` defines the records that rules leave, `limits` has shared retry intervals, and `member` builds the member key.
+//! `journal` defines the records that rules leave, `limits` has shared retry intervals, and `publication` builds the member key.
 //!
 //! # Order of the rules
 //!
@@ -48,18 +49,21 @@
 //! After the last three, the cycle maintains slots and helps replicas reach consistency, unless it stops the server or starts a
 //! task other than a promotion. After the last two, it first checks for a scheduled restart.
 
+mod compat;
 mod cycle;
 pub(crate) mod divergence;
 pub(crate) mod election;
+pub(crate) mod events;
 pub mod failsafe;
 pub(crate) mod fencing;
 pub mod forecast;
 pub mod journal;
 mod lifecycle;
 mod limits;
-pub mod member;
 pub(crate) mod operator;
 mod peers;
+pub(crate) mod publication;
+mod queries;
 pub(crate) mod role;
 pub mod slots;
 pub(crate) mod state;
@@ -70,6 +74,8 @@ pub(crate) mod upstream;
 
 use dcs_core::model::Role;
 
+pub use self::compat::{action, decide, member, memory};
+pub(crate) use self::cycle::Input;
 pub use self::cycle::Now;
 use self::cycle::{Cycle, Interrupt, Outcome, record};
 pub(crate) use self::divergence::rewind::{DIVERGED, Verdict, end_is_unknown, parted_at, thrown_away, verdict};
@@ -83,76 +89,46 @@ use self::lifecycle::{bootstrap, busy, identity, recovery, starting};
 pub use self::operator::restart;
 pub(crate) use self::peers::target;
 use self::role::{consistency, handover, leader, replica, standby, unlocked};
-use self::state::action::{Answer, Answers, Ask, Decision, Effect, Step, Task};
-use self::state::context::Context;
-use self::state::memory::{Memory, RewindState};
+use self::state::action::{Answer, Answers, Ask, Command, Decision, Task};
+use self::state::memory::{Critical, RewindState, State};
 use self::state::sync::SyncMemory;
-pub use self::state::{action, memory};
 pub(crate) use self::upstream::{Follower, plan_nobody, reinitialize_source};
 use crate::settings::GlobalConfig;
 pub use crate::types::observation;
-use crate::types::observation::{DataDir, Monitor, Observation, Postmaster, TaskKind};
+use crate::types::observation::{DataDir, Monitor, Postmaster, TaskKind};
 use crate::types::server::CallbackEvent;
 
-/// Makes one HA decision, or returns the requests that must be answered first.
-///
-/// Call it again with the same arguments and more answers until it returns [`Step::Done`]. It is deterministic.
-pub fn decide(obs: &Observation, cfg: &GlobalConfig, memory: &Memory, now: Now, answers: &Answers) -> Step {
-    match decide_in(&Context::trusting(), obs, cfg, memory, now, answers) {
-        Ok((decision, _)) => Step::Done(Box::new(decision)),
-        Err(asks) => Step::Ask(asks),
-    }
-}
-
-/// A decision with the next context, or the requests that must be answered first.
-pub(crate) type Decided = Result<(Decision, Context), Vec<Ask>>;
-
-/// [`decide`] with the engine's [`Context`].
-pub(crate) fn decide_in(context: &Context, obs: &Observation, cfg: &GlobalConfig, memory: &Memory, now: Now, answers: &Answers) -> Decided {
-    let Ok(view) = &obs.view else {
-        return without_store(context, obs, cfg, memory, now, answers);
-    };
-    let mut c = Cycle::new(context, obs, cfg, memory, now, answers, view.clone());
-    match run(&mut c) {
-        Ok(message) => {
-            if c.memory.lease.is_some_and(|lease| lease.is_valid(now.moment)) {
-                c.memory.failsafe.extension = None;
-            }
-            // This writes configuration files, so it comes after the urgent effects.
-            slots::enforce_feedback(&mut c);
-            watchdog::disarm_unless_leading(&mut c);
-            if !c.effects.iter().any(|effect| matches!(effect, Effect::Exit(_))) {
-                c.push(Effect::TouchMember);
-            }
-            c.context.highest_seen = history::highest_seen(&c);
-            record::complete(&mut c, &message);
-            let decision = Decision {
-                memory: c.memory,
-                effects: c.effects,
-                task: c.task,
-                message,
-                wake_at: c.wake_at,
-                watch_members: c.watch_members,
-                sync_watch: c.sync_watch,
-                journal: c.journal,
-            };
-            Ok((decision, c.context))
+/// Makes one HA decision, or returns the requests that must be answered first. It is deterministic.
+pub(crate) fn step(input: &Input, cfg: &GlobalConfig, state: &State, now: Now, answers: &Answers) -> Result<Decision, Vec<Ask>> {
+    if let Ok(view) = &input.obs.view {
+        let mut c = Cycle::new(input, cfg, state, now, answers, view.clone());
+        match run(&mut c) {
+            Ok(message) => return Ok(conclude(c, message)),
+            Err(Interrupt::Ask(asks)) => return Err(asks),
+            Err(Interrupt::StoreFailed) => {}
         }
-        Err(Interrupt::Ask(asks)) => Err(asks),
-        Err(Interrupt::StoreFailed) => without_store(context, obs, cfg, memory, now, answers),
     }
+    // Without the store, the rules use the last known view.
+    let mut c = Cycle::new(input, cfg, state, now, answers, state.cluster.last_locked_view.clone().unwrap_or_default());
+    history::note_pause(&mut c);
+    let message = store_lost::decide(&mut c)?;
+    Ok(c.finish(message))
 }
 
-fn without_store(context: &Context, obs: &Observation, cfg: &GlobalConfig, memory: &Memory, now: Now, answers: &Answers) -> Decided {
-    // Without the store, the rules use the last known view.
-    let view = memory.last_locked_view.clone().unwrap_or_default();
-    let mut c = Cycle::new(context, obs, cfg, memory, now, answers, view);
-    if c.paused() {
-        history::note_pause(&mut c);
+/// The steps that end every cycle in which the store has answered.
+fn conclude(mut c: Cycle<'_>, message: String) -> Decision {
+    if c.state.lock.lease.is_some_and(|lease| lease.is_valid(c.now.moment)) {
+        c.state.failsafe.extension = None;
     }
-    let message = store_lost::decide(&mut c)?;
-    let Cycle { memory, context, effects, journal, .. } = c;
-    Ok((Decision { memory, effects, task: None, message, wake_at: None, watch_members: false, sync_watch: None, journal }, context))
+    // This writes configuration files, so it comes after the urgent commands.
+    slots::enforce_feedback(&mut c);
+    watchdog::disarm_unless_leading(&mut c);
+    if !c.commands.iter().any(|command| matches!(command, Command::Exit(_))) {
+        c.push(Command::TouchMember);
+    }
+    c.state.timelines.highest_seen = history::highest_seen(&c);
+    record::complete(&mut c, &message);
+    c.finish(message)
 }
 
 /// Tries the rules in order.
@@ -160,20 +136,20 @@ fn run(c: &mut Cycle<'_>) -> Outcome {
     remember_view(c);
     if c.paused() {
         watchdog::disarm(c);
-        c.memory.was_paused = true;
-    } else if c.memory.was_paused {
-        c.memory.was_paused = false;
+        c.state.cluster.was_paused = true;
+    } else if c.state.cluster.was_paused {
+        c.state.cluster.was_paused = false;
         // No automatic election was possible so far, so its deadlines start now.
-        c.context.unlocked_since = c.view.is_unlocked().then_some(c.now.moment);
+        c.state.lock.free_since = c.view.is_unlocked().then_some(c.now.moment);
         // Keep a pending divergence check.
-        if c.memory.rewind != RewindState::Check {
-            c.memory.rewind = RewindState::Initial;
+        if c.state.repair.rewind != RewindState::Check {
+            c.state.repair.rewind = RewindState::Initial;
         }
-        c.memory.slots.reevaluate();
-        c.context.slot_inventory.invalidate();
+        c.state.slots.reevaluate();
+        c.state.slot_inventory.invalidate();
     }
     if c.view.member(c.me()).is_none() {
-        c.push(Effect::TouchMember);
+        c.push(Command::TouchMember);
     }
     if c.lock_is_mine() {
         bootstrap::repair_store(c);
@@ -185,7 +161,7 @@ fn run(c: &mut Cycle<'_>) -> Outcome {
         return Ok(line);
     }
     if let Some(task) = c.obs.task.clone() {
-        if c.memory.bootstrapping && c.memory.critical != memory::Critical::Pending {
+        if c.state.server.bootstrapping && c.state.server.critical != Critical::Pending {
             return bootstrap::in_progress(c);
         }
         let line = busy::decide(c, &task)?;
@@ -198,10 +174,10 @@ fn run(c: &mut Cycle<'_>) -> Outcome {
     if let Some(line) = starting::decide(c)? {
         return Ok(line);
     }
-    if c.memory.bootstrapping {
+    if c.state.server.bootstrapping {
         return bootstrap::in_progress(c);
     }
-    if c.memory.recovering
+    if c.state.server.recovering
         && let Some(line) = recovery::judge_attempt(c)?
     {
         return Ok(line);
@@ -227,13 +203,13 @@ fn run(c: &mut Cycle<'_>) -> Outcome {
     }
     if !c.obs.server.postmaster.is_running() {
         let line = recovery::decide(c)?;
-        c.memory.managed = true;
+        c.state.server.managed = true;
         return Ok(line);
     }
     // The server has run since the last rewind attempt, so its results are stale.
-    c.memory.refused_rewind = None;
-    c.memory.wal_accounted_for = None;
-    c.context.started_for_rewind &= c.obs.server.state.is_starting();
+    c.state.repair.refused_rewind = None;
+    c.state.repair.wal_accounted_for = None;
+    c.state.repair.started_for_rewind &= c.obs.server.state.is_starting();
     sync::copies::settle(c)?;
     let line = if c.view.is_unlocked() {
         unlocked::decide(c)?
@@ -250,49 +226,49 @@ fn run(c: &mut Cycle<'_>) -> Outcome {
     Ok(look_after(c)?.unwrap_or(line))
 }
 
-/// Updates the memory from a freshly loaded view.
+/// Updates the state from a freshly loaded view.
 fn remember_view(c: &mut Cycle<'_>) {
     note_change_of_leader(c);
     history::note_pending_promotion(c);
-    if !c.view.is_unlocked() || c.memory.last_locked_view.is_none() {
-        c.memory.last_locked_view = Some(c.view.clone());
+    if !c.view.is_unlocked() || c.state.cluster.last_locked_view.is_none() {
+        c.state.cluster.last_locked_view = Some(c.view.clone());
     }
     peers::remember_addresses(c);
     failsafe::note_mode(c);
     history::note_pause(c);
     stray::note_own_timeline(c);
-    c.context.sites.see(&c.view);
+    c.state.sites.see(&c.view);
     election::backoff::note_advance(c);
     c.stand_back();
-    c.context.unlocked_since = c.view.is_unlocked().then(|| c.context.unlocked_since.unwrap_or(c.now.moment));
+    c.state.lock.free_since = c.view.is_unlocked().then(|| c.state.lock.free_since.unwrap_or(c.now.moment));
     if !c.view.is_unlocked() {
-        c.memory.misleads_by_position = false;
+        c.state.timelines.misleads_by_position = false;
     }
     if !c.lock_is_mine() {
-        c.memory.lease = None;
+        c.state.lock.lease = None;
         // A `pre_promote` failure under an earlier lock does not apply to the next one.
-        if c.memory.critical == memory::Critical::Done(false) && !c.memory.bootstrapping {
-            c.memory.critical = memory::Critical::Idle;
+        if c.state.server.critical == Critical::Done(false) && !c.state.server.bootstrapping {
+            c.state.server.critical = Critical::Idle;
         }
     }
     if !c.obs.server.is_primary() {
-        (c.context.pending_names, c.context.stalls) = Default::default();
+        (c.state.replication.pending_names, c.state.stalls) = Default::default();
         // Proofs are valid only while this server is the primary.
-        let SyncMemory { decides_names, appointed, .. } = c.memory.sync;
-        c.memory.sync = SyncMemory { decides_names, appointed: appointed && c.lock_is_mine(), ..SyncMemory::default() };
+        let SyncMemory { decides_names, appointed, .. } = c.state.sync;
+        c.state.sync = SyncMemory { decides_names, appointed: appointed && c.lock_is_mine(), ..SyncMemory::default() };
     }
-    c.memory.leader_timeline = c.view.leader_member().and_then(|leader| leader.record.timeline);
+    c.state.timelines.leader = c.view.leader_member().and_then(|leader| leader.record.timeline);
     // Right after a promotion, the key can have the new role with the standby's positions and timeline.
     let primary = c.view.leader_member().filter(|leader| leader.record.role() == Some(Role::Primary) && leader.record.replay_lsn.is_none());
-    if let Some(seen) = primary.map(|leader| leader.name.clone()).zip(c.memory.leader_timeline) {
-        c.context.last_primary = Some(seen);
+    if let Some(seen) = primary.map(|leader| leader.name.clone()).zip(c.state.timelines.leader) {
+        c.state.timelines.last_primary = Some(seen);
     }
     shared_timeline::observe(c);
 }
 
 /// Records a change of the lock holder in the journal.
 fn note_change_of_leader(c: &mut Cycle<'_>) {
-    let former = c.memory.last_locked_view.as_ref().and_then(|view| view.leader_name().cloned());
+    let former = c.state.cluster.last_locked_view.as_ref().and_then(|view| view.leader_name().cloned());
     match (c.view.leader_name().cloned(), former) {
         (None, Some(former)) => {
             let request = c.failover().map(|key| candidates::action_word(Some(&key.request)));
@@ -300,7 +276,7 @@ fn note_change_of_leader(c: &mut Cycle<'_>) {
                 Some(action) => format!("a {action} was requested"),
                 None => "it released the lock or did not renew it in time".to_owned(),
             };
-            let known = c.memory.last_locked_view.as_ref().and_then(|view| view.leader_member());
+            let known = c.state.cluster.last_locked_view.as_ref().and_then(|view| view.leader_member());
             let published = c.view.member(&former).or(known).map(|member| member.record.clone());
             let record = Record::new(Rule::LockFree, format!("the leader lock is free; {former} held it before: {why}"))
                 .fact("former_leader", &former)
@@ -326,7 +302,7 @@ fn note_change_of_leader(c: &mut Cycle<'_>) {
 
 /// Whether the server is running and this cycle plans no stop and no task other than a promotion.
 fn is_calm(c: &Cycle<'_>) -> bool {
-    let demoting = c.effects.iter().any(|effect| matches!(effect, Effect::Demote(_) | Effect::StopImmediately | Effect::CancelTask));
+    let demoting = c.commands.iter().any(|command| matches!(command, Command::Demote(_) | Command::StopImmediately | Command::CancelTask));
     matches!(c.task, None | Some(Task::Promote { .. })) && !c.obs.server.state.is_starting() && !demoting
 }
 
@@ -335,16 +311,16 @@ fn look_after(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     if !is_calm(c) {
         return Ok(None);
     }
-    if !c.memory.managed {
+    if !c.state.server.managed {
         // The server was found running, so `on_start` has not been called.
-        c.memory.managed = true;
-        c.push(Effect::Call(CallbackEvent::Start));
+        c.state.server.managed = true;
+        c.push(Command::Call(CallbackEvent::Start));
         if matches!(c.obs.server.monitor, Monitor::Standby(_)) && c.task.is_none() {
             c.arm_rewind_check();
         }
     }
     note_own_timeline(c)?;
-    c.memory.last_wal_lsn = c.obs.server.monitor.lsn().or(c.memory.last_wal_lsn);
+    c.state.server.last_wal_lsn = c.obs.server.monitor.lsn().or(c.state.server.last_wal_lsn);
     let missing = slots::maintain(c);
     consistency::help_waiting_members(c);
     Ok(slots::copy(c, missing))
@@ -358,16 +334,16 @@ fn note_own_timeline(c: &mut Cycle<'_>) -> Outcome<()> {
     };
     let promoting = matches!(c.role(), Role::Promoted) || c.task.is_some();
     if let Some(timeline) = standby.received_timeline {
-        c.memory.own_last_timeline = Some(timeline);
-        c.memory.cached_own_timeline = Some(timeline);
+        c.state.timelines.own = Some(timeline);
+        c.state.timelines.cached_own = Some(timeline);
         return Ok(());
     }
     if promoting {
         return Ok(());
     }
     if let Answer::OwnTimeline(Some(timeline)) = c.need(Ask::OwnTimeline)? {
-        c.memory.cached_own_timeline = Some(*timeline);
-        c.memory.own_last_timeline = Some(*timeline);
+        c.state.timelines.cached_own = Some(*timeline);
+        c.state.timelines.own = Some(*timeline);
         stray::note_leader_on_older_timeline(c, *timeline);
     }
     Ok(())

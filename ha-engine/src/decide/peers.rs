@@ -23,8 +23,8 @@ pub(crate) fn known_members(c: &Cycle<'_>) -> Vec<Member> {
             }
         }
     }
-    let remembered = c.memory.last_locked_view.iter().flat_map(|view| &view.members);
-    for member in remembered.chain(c.context.rollback.former_members()) {
+    let remembered = c.state.cluster.last_locked_view.iter().flat_map(|view| &view.members);
+    for member in remembered.chain(c.state.rollback.former_members()) {
         if members.iter().all(|known| known.name != member.name) {
             members.push(member.clone());
         }
@@ -41,19 +41,19 @@ pub(crate) fn remember_addresses(c: &mut Cycle<'_>) {
         let current: Vec<_> = others.map(|other| (other.name.to_string(), other.api_url)).collect();
         let leaders = c.view.leader_member().filter(|leader| leader.record.role() == Some(Role::Primary)).and_then(|it| it.record.timeline);
         let has_joined = match &c.obs.server.monitor {
-            Monitor::Standby(own) => leaders.is_some() && own.received_timeline.or(c.memory.cached_own_timeline) == leaders,
+            Monitor::Standby(own) => leaders.is_some() && own.received_timeline.or(c.state.timelines.cached_own) == leaders,
             _ => c.is_primary(),
         };
-        let (view, keeps_all) = (&c.view, c.context.rollback.is_open() || (!has_joined && c.cfg.standby_cluster.is_none()));
+        let (view, keeps_all) = (&c.view, c.state.rollback.is_open() || (!has_joined && c.cfg.standby_cluster.is_none()));
         let is_named = |name: MemberName| view.leader_name() == Some(&name) || view.sync.lists_or_leads(&name);
-        c.context.addresses.retain(|name, _| keeps_all || is_named(name.as_str().into()));
-        c.context.addresses.extend(current);
+        c.state.cluster.addresses.retain(|name, _| keeps_all || is_named(name.as_str().into()));
+        c.state.cluster.addresses.extend(current);
     }
 }
 
 /// Adds the members that only the previous agent of this node saw. One that has lost the store has no member key, and may have more WAL.
 pub(crate) fn add_remembered(c: &Cycle<'_>, members: &mut Vec<Member>) {
-    for (name, url) in &c.context.addresses {
+    for (name, url) in &c.state.cluster.addresses {
         if *c.me() != name.as_str() && members.iter().all(|known| known.name != name.as_str()) {
             members.push(failsafe::bare_member(name, url));
         }

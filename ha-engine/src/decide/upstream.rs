@@ -126,7 +126,7 @@ pub(crate) fn plan_nobody() -> FollowPlan {
 /// leader is about to reuse.
 pub(crate) fn awaits_promotion(c: &Cycle<'_>) -> bool {
     let is_no_primary_yet = c.view.leader_member().is_some_and(|leader| leader.record.role() != Some(Role::Primary));
-    c.memory.uncompared && c.memory.rewind == RewindState::Check && c.cfg.standby_cluster.is_none() && is_no_primary_yet
+    c.state.repair.uncompared && c.state.repair.rewind == RewindState::Check && c.cfg.standby_cluster.is_none() && is_no_primary_yet
 }
 
 pub(crate) fn recovery_diff(c: &Cycle<'_>, plan: &FollowPlan) -> Outcome<RecoveryDiff> {
@@ -163,7 +163,7 @@ pub(crate) fn random_index(c: &Cycle<'_>) -> usize {
 
 /// The clone source for a node that has diverged.
 pub(crate) fn clone_source(c: &Cycle<'_>) -> CloneSource {
-    let node = clone_node(&c.view, c.me(), c.context.sites.own.as_deref(), random_index(c)).map(|(node, _)| node);
+    let node = clone_node(&c.view, c.me(), c.state.sites.own.as_deref(), random_index(c)).map(|(node, _)| node);
     CloneSource { node, methods: Vec::new(), fast_checkpoint: false }
 }
 

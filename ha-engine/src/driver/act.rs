@@ -7,18 +7,18 @@ use dcs_core::model::{Lsn, Role};
 use super::Engine;
 use super::fenced::Fenced;
 use crate::cancel::Cancel;
-use crate::decide::state::action::{Decision, DemoteKind, Effect, Task};
-use crate::decide::state::memory::RewindState;
+use crate::decide::events::Event;
+use crate::decide::state::action::{Command, Decision, DemoteKind, Task};
 use crate::decide::{Follower, plan_nobody};
-use crate::types::observation::{Observation, TaskKind};
+use crate::types::observation::Observation;
 use crate::types::server::{StopHook, StopMode, StopOutcome, StopRequest};
 use crate::types::severity::Severity;
 
 impl Engine {
     pub(super) async fn act(&mut self, decision: Decision, obs: &Observation) {
-        let Decision { memory, effects, task, message, wake_at, watch_members, sync_watch, journal } = decision;
-        let lease = memory.lease;
-        self.remember(memory);
+        let Decision { state, commands, task, message, wake_at, watch_members, sync_watch, journal } = decision;
+        let lease = state.lease();
+        self.report(Event::Decided(Box::new(state)));
         self.guard_lease();
         self.settle_fence(&obs.server).await;
         self.time_takeover();
@@ -32,19 +32,20 @@ impl Engine {
         self.sync_monitor.watch_for(sync_watch);
         let owner = self.view.as_ref().and_then(|view| view.leader_name().map(ToString::to_string));
         tracing::info!("Lock owner: {}; I am {}", owner.as_deref().unwrap_or("None"), self.me);
-        // Start the task before publishing the member key, so that the key reports it. Earlier effects still run first.
-        let (first, last): (Vec<Effect>, Vec<Effect>) = effects.into_iter().partition(|effect| !matches!(effect, Effect::TouchMember));
-        let demotes = first.iter().any(|effect| matches!(effect, Effect::Demote(_)));
-        let cancels_promotion = self.is_promoting() && first.contains(&Effect::CancelTask);
-        for effect in first {
+        // Start the task before publishing the member key, so that the key reports it. Earlier commands still run first.
+        let (first, last): (Vec<Command>, Vec<Command>) =
+            commands.into_iter().partition(|command| !matches!(command, Command::TouchMember));
+        let demotes = first.iter().any(|command| matches!(command, Command::Demote(_) | Command::Kill));
+        let cancels_promotion = self.is_promoting() && first.contains(&Command::CancelTask);
+        for command in first {
             // After a stall, these unconditional writes would overwrite those of a successor.
             let needs_lease =
-                matches!(effect, Effect::WriteStatus(_) | Effect::WriteFailsafe(_) | Effect::WriteHistory(_) | Effect::WriteConfig);
+                matches!(command, Command::WriteStatus(_) | Command::WriteFailsafe(_) | Command::WriteHistory(_) | Command::WriteConfig);
             if needs_lease && lease.is_some_and(|lease| !lease.is_valid(self.clock.now())) {
                 tracing::warn!("skipping a write to the store: the lease of this cycle has expired");
                 continue;
             }
-            self.carry_out(effect, obs).await;
+            self.carry_out(command, obs).await;
             if !demotes {
                 self.renew_if_due().await;
             }
@@ -57,7 +58,7 @@ impl Engine {
         if let Some(task) = task {
             // The task may bring up a primary. A restarted agent that still finds `pause` in its cache would leave that running.
             self.save_dynamic().await;
-            self.save_stray_timeline(&obs.server).await;
+            self.save_marker_before_task(&obs.server).await;
             self.start_task(task, None);
         }
         let pause = if self.is_paused() { "PAUSE: " } else { "" };
@@ -70,87 +71,85 @@ impl Engine {
         self.save_store_marker(&obs.server).await;
     }
 
-    async fn carry_out(&mut self, effect: Effect, obs: &Observation) {
+    async fn carry_out(&mut self, command: Command, obs: &Observation) {
         let postgres = Arc::clone(&self.postgres);
-        match effect {
-            Effect::Log(severity, text) => log(severity, &text),
-            Effect::SetRole(role) => self.postgres.set_role(role),
-            Effect::SetState(state) => {
+        match command {
+            Command::Log(severity, text) => log(severity, &text),
+            Command::SetRole(role) => self.postgres.set_role(role),
+            Command::SetState(state) => {
                 self.count_crash(state);
                 self.postgres.set_state(state);
             }
-            Effect::TouchMember => {
+            Command::TouchMember => {
                 self.touch_member().await;
             }
-            // The restart continues, so the watchdog stays armed.
-            Effect::StopImmediately if obs.task.as_ref().is_some_and(|task| task.kind == TaskKind::Restart) => {
+            Command::ForceRestart => {
                 let request = StopRequest { part_of_restart: true, ..StopRequest::immediate(self.settings.global.retry_timeout) };
                 self.renewing(postgres.stop(request, None)).await;
             }
-            Effect::StopImmediately => {
+            Command::StopImmediately => {
                 self.stop_immediately().await;
             }
-            Effect::Demote(kind) if self.context.fitness.kill => {
-                self.context.fitness.kill = false;
+            Command::Kill => {
                 let released = self.kill_and_release().await;
-                self.demote(if released { DemoteKind::ImmediateNoLock } else { kind }, obs).await;
+                self.demote(if released { DemoteKind::ImmediateNoLock } else { DemoteKind::Immediate }, obs).await;
             }
-            Effect::Demote(kind) => self.demote(kind, obs).await,
-            Effect::CancelTask => {
+            Command::Demote(kind) => self.demote(kind, obs).await,
+            Command::CancelTask => {
                 self.cancel_task().await;
             }
-            Effect::ReleaseLock(last_lsn) => match self.force_fenced(&obs.server).await {
+            Command::ReleaseLock(last_lsn) => match self.force_fenced(&obs.server).await {
                 Some(fenced) => self.release_lock(last_lsn, fenced).await,
                 None => tracing::error!("PostgreSQL could not be stopped; keeping the leader key until it is"),
             },
-            Effect::WriteInitialize(how, system_id) => {
+            Command::WriteInitialize(how, system_id) => {
                 let outcome = self.dcs.initialize(how, system_id.as_str(), self.short_write()).await;
-                report("write the system identifier to the store", outcome);
+                log_failure("write the system identifier to the store", outcome);
             }
-            Effect::CancelInitialize => {
+            Command::CancelInitialize => {
                 // A leftover initialize key would prevent every node from bootstrapping this cluster.
                 let deadline = self.store_deadline();
-                report("remove the initialize key", self.dcs.cancel_initialization(deadline).await);
+                log_failure("remove the initialize key", self.dcs.cancel_initialization(deadline).await);
             }
-            Effect::WriteConfig => {
+            Command::WriteConfig => {
                 let outcome = self.dcs.set_config(&self.dynamic, None, self.short_write()).await;
-                report("write the configuration to the store", outcome);
+                log_failure("write the configuration to the store", outcome);
             }
-            Effect::WriteStatus(status) => {
+            Command::WriteStatus(status) => {
                 let legacy = self.has_legacy_member();
                 let outcome = self.dcs.write_status(&status, legacy, self.short_write()).await;
-                report("write the status to the store", outcome);
+                log_failure("write the status to the store", outcome);
             }
-            Effect::WriteFailsafe(map) => self.write_failsafe(map).await,
-            Effect::WriteHistory(history) => {
+            Command::WriteFailsafe(map) => self.write_failsafe(map).await,
+            Command::WriteHistory(history) => {
                 let outcome = self.dcs.set_history(&history, self.short_write()).await;
-                report("write the timeline history to the store", outcome);
+                log_failure("write the timeline history to the store", outcome);
             }
-            Effect::Call(event) => self.postgres.call(event),
-            Effect::ResumeReplay => self.postgres.resume_replay(self.short_write()).await,
-            Effect::FollowByReload(plan) => {
+            Command::Call(event) => self.postgres.call(event),
+            Command::ResumeReplay => self.postgres.resume_replay(self.short_write()).await,
+            Command::FollowByReload(plan) => {
                 // Abandon a slow attempt: the next cycle compares the settings again.
                 let patience = self.deadline_before_renewal(self.clock.now());
                 if let Err(late) = patience.bound("follow another node", self.postgres.follow(&plan, true, None, &Cancel::never())).await {
                     tracing::warn!("{late}; trying again in the next cycle");
                 }
             }
-            Effect::MaintainSlots(plan) => {
+            Command::MaintainSlots(plan) => {
                 self.renewing(postgres.apply_slots(&plan, self.short_write())).await;
             }
-            Effect::TendLogicalSlots(work) => self.slot_work.begin(&self.postgres, work),
-            Effect::EnforceFeedback(on) => self.enforce_feedback(on).await,
-            Effect::CheckpointAfterPromotion => self.checkpoint_after_promotion(),
-            Effect::WriteWalRecord => self.write_wal_record(),
-            Effect::EndWalReceiver => self.postgres.end_wal_receiver().await,
-            Effect::Nudge => self.postgres.nudge().await,
-            Effect::MoveDataDirectoryAside => self.move_data_aside().await,
-            Effect::DisableWatchdog => {
+            Command::TendLogicalSlots(work) => self.slot_work.begin(&self.postgres, work),
+            Command::EnforceFeedback(on) => self.enforce_feedback(on).await,
+            Command::CheckpointAfterPromotion => self.checkpoint_after_promotion(),
+            Command::WriteWalRecord => self.write_wal_record(),
+            Command::EndWalReceiver => self.postgres.end_wal_receiver().await,
+            Command::Nudge => self.postgres.nudge().await,
+            Command::MoveDataDirectoryAside => self.move_data_aside().await,
+            Command::DisableWatchdog => {
                 if let Some(fenced) = self.confirm_fenced(&obs.server).await {
                     self.watchdog.disable(fenced).await;
                 }
             }
-            Effect::Exit(reason) => self.exit = Some(reason),
+            Command::Exit(reason) => self.exit = Some(reason),
         }
     }
 
@@ -166,11 +165,8 @@ impl Engine {
 
     /// Releases the lock and disarms the fence.
     pub(super) async fn release_lock(&mut self, last_lsn: Option<Lsn>, fenced: Fenced) {
-        self.context.owns_lock = false;
         // Another node can take the lock before the store's response arrives, so stop reporting the lease first.
-        let mut memory = self.memory.clone();
-        memory.lease = None;
-        self.remember(memory);
+        self.report(Event::LeaseDropped);
         self.publish();
         if self.work.is_running() {
             // The wait may outlast the watchdog's timeout.
@@ -227,9 +223,7 @@ impl Engine {
             return;
         };
         self.postgres.set_role(Role::Demoted);
-        let mut memory = self.memory.clone();
-        memory.lease = None;
-        self.remember(memory);
+        self.report(Event::LeaseDropped);
         self.fence.disarm(fenced);
         if kind == DemoteKind::Immediate {
             self.release_lock(None, fenced).await;
@@ -239,7 +233,7 @@ impl Engine {
             DemoteKind::Offline => None,
             _ => self.dcs.load(self.store_deadline_without_lease()).await.ok(),
         };
-        if view.is_some() && self.memory.rewind == RewindState::Check && obs.rewind_policy.can_act() {
+        if view.is_some() && self.state.must_compare(obs.rewind_policy) {
             // The data may have diverged: the next cycle compares before anything is started on it.
             self.next_run = self.clock.now();
             self.dcs.wake();
@@ -248,9 +242,7 @@ impl Engine {
         let plan = view.map_or_else(plan_nobody, |view| Follower::of(&self.settings).plan(&view));
         // If a cancelled task is still running, a later cycle finds the server stopped and starts it.
         if self.start_task(Task::Follow { name: "starting after demotion", plan }, None) {
-            let mut memory = self.memory.clone();
-            memory.recovering = true;
-            self.remember(memory);
+            self.report(Event::RestartingAsStandby);
         }
     }
 
@@ -274,9 +266,7 @@ impl Engine {
 
     pub(super) fn on_checkpoint(&mut self, done: bool) {
         if done && self.postgres.local().role == Role::Primary {
-            let mut memory = self.memory.clone();
-            memory.rewind = RewindState::Checkpoint;
-            self.remember(memory);
+            self.report(Event::CheckpointedAfterPromotion);
         }
     }
 }
@@ -291,7 +281,7 @@ fn log(severity: Severity, text: &str) {
 }
 
 /// Logs a failed write, which the next cycle retries.
-fn report<T, E: std::error::Error>(what: &str, outcome: Result<T, E>) {
+fn log_failure<T, E: std::error::Error>(what: &str, outcome: Result<T, E>) {
     if let Err(error) = outcome {
         tracing::error!("could not {what}: {}", dcs_core::chain(&error));
     }

@@ -8,9 +8,9 @@ use futures::future::join_all;
 
 use super::Engine;
 use super::failsafe::settled_by_acquisition;
+use crate::decide::events::Event;
 use crate::decide::state::action::{Answer, Ask, SyncWrite};
 use crate::decide::state::shared_timeline::Compared;
-use crate::decide::{Verdict, verdict};
 use crate::ports::{Peers, Postgres};
 use crate::types::exclusion::Wanted;
 use crate::types::observation::{StoreFailed, Upstream};
@@ -53,20 +53,12 @@ impl Engine {
         let mut facts = self.postgres.observe_divergence(leader, deadline).await;
         let probe = self.for_a_look_elsewhere(Deadline::after(PEER));
         let reachable = facts.is_err() && !leader.remote && self.postgres.accepts_connections(leader, probe).await;
-        if reachable && self.context.shared_timeline.last_comparison != Compared::Refused {
+        if reachable && !self.state.was_comparison_refused() {
             // The leader may have come back between the comparison and the probe.
             facts = self.postgres.observe_divergence(leader, self.for_a_look_elsewhere(Deadline::after(LOOK))).await;
         }
-        self.context.shared_timeline.last_comparison = match (&facts, reachable) {
-            (Ok(_), _) => Compared::Answered,
-            (Err(_), true) => Compared::Refused,
-            (Err(_), false) => Compared::Unreachable,
-        };
-        match facts.as_ref().map(verdict) {
-            Ok(Verdict::Need | Verdict::Rebuild) => self.context.shared_timeline.diverged_from = Some(leader.name.clone()),
-            Ok(Verdict::NotNeed) => self.context.shared_timeline.diverged_from = None,
-            Ok(Verdict::Inconclusive) | Err(_) => {}
-        }
+        let failure = if reachable { Compared::Refused } else { Compared::Unreachable };
+        self.report(Event::Compared(&leader.name, facts.as_ref().map_err(|_| failure)));
         facts.inspect_err(|reason| tracing::info!("{reason}")).ok()
     }
 
@@ -94,7 +86,8 @@ impl Engine {
                 };
                 self.exclusion.settle(request, settled_by_acquisition(&outcome));
                 if let Ok(Acquisition::Won(lease)) = outcome {
-                    (self.context.owns_lock, self.acquired) = (true, Some(lease));
+                    self.acquired = Some(lease);
+                    self.report(Event::LockAcquired);
                 }
                 Answer::Acquisition(outcome.map_err(|error| self.store_failed(&error)))
             }
@@ -179,7 +172,7 @@ impl Engine {
     /// Arms the watchdog. Its timeout starts now, so a lock that was last refreshed earlier is renewed: it would expire first.
     async fn arm_watchdog(&mut self) -> bool {
         let may_lead = self.watchdog.activate(self.store_deadline()).await;
-        let is_fresh = self.memory.lease.is_some_and(|lease| self.watchdog.is_covered_by(lease, self.clock.now()));
+        let is_fresh = self.state.lease().is_some_and(|lease| self.watchdog.is_covered_by(lease, self.clock.now()));
         match self.view.clone().filter(|view| view.leader_name() == Some(&self.me)) {
             Some(view) if self.watchdog.is_running() && !is_fresh => match self.renew(&view).await {
                 Ok(renewal) => matches!(renewal, Renewal::Renewed(_)),

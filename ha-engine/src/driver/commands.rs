@@ -9,10 +9,10 @@ use serde_json::{Map, Value};
 
 use super::handle::{Command, RestartAnswer};
 use super::{Engine, Next};
+use crate::decide::events::Event;
 use crate::decide::journal::{Record, Rule};
-use crate::decide::operator::restart::refusal;
+use crate::decide::operator::restart::{refusal, unstartable};
 use crate::decide::state::action::Task;
-use crate::decide::state::memory::RewindState;
 use crate::decide::{Follower, reinitialize_source};
 use crate::settings::{EffectiveSettings, GlobalConfig, SettingsError, by_role};
 use crate::types::observation::Postmaster;
@@ -46,15 +46,11 @@ impl Engine {
                 }
                 let timeout = request.timeout.unwrap_or(self.settings.global.primary_start_timeout);
                 self.note(Record::new(Rule::RestartAsked, "a requested restart is starting"));
-                let mut memory = self.memory.clone();
-                memory.recovering = true;
-                memory.start_timeout = Some(timeout);
-                self.remember(memory);
                 self.start_task(Task::Restart { timeout }, Some(reply));
                 Next::Run
             }
             Command::ScheduleRestart { at, filters, reply } => {
-                let free = self.memory.scheduled_restart.is_none();
+                let free = self.state.scheduled_restart().is_none();
                 if !free {
                     self.note(Record::new(Rule::RestartRefused, "another restart is already scheduled").fact("asked_for", at));
                 }
@@ -66,18 +62,15 @@ impl Engine {
                         Postmaster::Running { started_at, .. } => Some(started_at),
                         _ => None,
                     });
-                    let mut memory = self.memory.clone();
-                    memory.scheduled_restart = Some(ScheduledRestart { at, postmaster_started_at, filters });
-                    self.remember(memory);
+                    self.report(Event::RestartScheduled(Some(ScheduledRestart { at, postmaster_started_at, filters })));
                     self.publish_change().await;
                 }
                 let _ = reply.send(free);
                 Next::Run
             }
             Command::DeleteScheduledRestart(reply) => {
-                let mut memory = self.memory.clone();
-                let existed = memory.scheduled_restart.take().is_some();
-                self.remember(memory);
+                let existed = self.state.scheduled_restart().is_some();
+                self.report(Event::RestartScheduled(None));
                 if existed {
                     self.note(Record::new(Rule::RestartCancelled, "the scheduled restart is cancelled on request"));
                     self.publish_change().await;
@@ -154,7 +147,7 @@ impl Engine {
             return Some(format!("{} already in progress", job.name()));
         }
         let methods = &self.settings.postgresql.create_replica_methods;
-        let source = reinitialize_source(&view, &self.me, self.context.sites.own.as_deref(), from_leader, methods, fastrand::usize(..));
+        let source = reinitialize_source(&view, &self.me, self.source.site().as_deref(), from_leader, methods, fastrand::usize(..));
         let follow = Follower::of(&self.settings).plan(&view);
         self.start_task(Task::Reinitialize { name: "reinitialize".to_owned(), source, follow }, None);
         None
@@ -162,18 +155,7 @@ impl Engine {
 
     /// A restart must not start a data directory that the loop would refuse to start.
     fn refuse_to_start_leftovers(&mut self) -> Option<RestartAnswer> {
-        let half_rewound = self.server.as_ref().is_some_and(|server| server.is_half_rewound());
-        let reason = match self.memory.rewind {
-            RewindState::Failed => "a rewind has failed: this node stays out until it is reinitialized",
-            // Without `standby.signal` PostgreSQL would start as a primary on the old timeline.
-            _ if self.postgres.local().role == Role::Promoted => {
-                "a promotion has not finished: outside maintenance mode the agent restarts PostgreSQL as a standby"
-            }
-            // The server has not been observed since.
-            RewindState::Success => return None,
-            _ if half_rewound => "a rewind was interrupted: this node stays out until it is rewound to a leader or reinitialized",
-            _ => return None,
-        };
+        let reason = unstartable(&self.state, &self.current_server()?)?;
         tracing::info!("not proceeding with the restart: {reason}");
         self.note_refused_restart(reason);
         Some(RestartAnswer::StaysOut(reason))
@@ -207,11 +189,8 @@ impl Engine {
     }
 
     fn take_settings(&mut self, settings: Arc<EffectiveSettings>) {
-        // The next renewal may bind the lock to a shorter-lived handle, and its response may be lost.
-        if let Some(lease) = self.memory.lease {
-            let mut memory = self.memory.clone();
-            memory.lease = Some(lease.shortened_to(settings.global.ttl));
-            self.remember(memory);
+        self.report(Event::TtlChanging(settings.global.ttl));
+        if self.state.lease().is_some() {
             self.guard_lease();
             self.publish();
         }

@@ -8,6 +8,7 @@ use serde_json::{Map, Value};
 
 use super::fence::Fence;
 use super::{Engine, STORE_ELECTION};
+use crate::decide::events::Event;
 use crate::decide::state::action::Answer;
 use crate::decide::state::failsafe::{Appeal, Extension};
 use crate::types::exclusion::{Claimed, Exclusion, FailsafeCall, Promise, Request, Settled, Wanted};
@@ -83,7 +84,7 @@ impl Engine {
     /// The leader's deadline for store calls. In failsafe mode it leaves time to contact all other members.
     pub(super) fn store_must_answer_by(&self) -> Option<Moment> {
         let stop_at = self.stop_at()?;
-        if !self.settings.global.failsafe_mode || !self.memory.failsafe.names_others(&self.me) {
+        if !self.settings.global.failsafe_mode || !self.state.failsafe().names_others(&self.me) {
             return Some(stop_at);
         }
         // With a short lease the store gets half, or up to two thirds for an election of its own.
@@ -93,7 +94,7 @@ impl Engine {
 
     /// Sends a failsafe request to all other members, waiting at most until this server must be stopped (hardening rule X7).
     pub(super) async fn ask_for_word(&self, appeal: &Appeal) -> Answer {
-        let known = self.memory.lease;
+        let known = self.state.lease();
         let started = self.clock.now();
         let budget = known.map_or(self.settings.global.retry_timeout, |lease| {
             let left = Fence::stop_at(lease).saturating_since(started);
@@ -122,8 +123,6 @@ impl Engine {
         if let Err(error) = &outcome {
             tracing::error!("could not write the failsafe member list to the store: {}", error.chain());
         }
-        let mut memory = self.memory.clone();
-        memory.failsafe = memory.failsafe.after_write(map, outcome.is_ok());
-        self.remember(memory);
+        self.report(Event::FailsafeWritten(map, outcome.is_ok()));
     }
 }

@@ -99,7 +99,7 @@ impl Engine {
     /// Before a decision takes effect: kills orphaned backends, and disarms the fence of a node that has no lease and cannot commit.
     pub(super) async fn settle_fence(&self, server: &ServerObservation) {
         let primary = matches!(self.postgres.local().role, Role::Primary | Role::Promoted);
-        let disarm = self.fence.may_be_armed() && self.memory.lease.is_none() && !primary;
+        let disarm = self.fence.may_be_armed() && self.state.lease().is_none() && !primary;
         let crashed = server.postmaster == Postmaster::None && self.job.is_none();
         if (disarm || crashed)
             && let Some(fenced) = self.confirm_fenced(server).await

@@ -23,15 +23,16 @@ use super::handle::{Command, RestartAnswer};
 use super::watchdog::Keeper;
 use super::{Engine, Next};
 use crate::cancel::{Cancel, CancelSource};
+use crate::decide::events::Event;
 use crate::decide::journal::{Record, Rule};
 use crate::decide::state::action::Task;
-use crate::decide::state::memory::{Critical, Memory, RefusedRewind, RewindState};
 use crate::decide::state::rollback::Witness;
+use crate::decide::state::task_result::TaskResult;
 use crate::ports::{Peers, Postgres};
 use crate::routers::Routers;
 use crate::settings::EffectiveSettings;
 use crate::types::observation::{RunningTask, TaskKind};
-use crate::types::server::{PromoteOutcome, RewindOutcome, StartOutcome};
+use crate::types::server::{RewindOutcome, StartOutcome};
 
 /// How long an exiting agent waits for a rewind to finish.
 const FINISH_REWIND: Duration = Duration::from_secs(60);
@@ -42,6 +43,7 @@ pub(super) struct RunningJob {
     number: u64,
     name: String,
     kind: TaskKind,
+    replaces_data: bool,
     since: Moment,
     cancel: CancelSource,
     ended: watch::Receiver<bool>,
@@ -86,63 +88,6 @@ pub(super) enum TaskEvent {
     Ended(TaskResult),
 }
 
-/// How a task ended.
-#[derive(Clone, Debug, PartialEq)]
-pub(super) enum TaskResult {
-    /// A bootstrap: whether the data directory was created and the server started.
-    Bootstrap(bool),
-    /// The post-bootstrap steps.
-    PostBootstrap(bool),
-    /// The first node of a standby cluster: whether it was copied and started.
-    StandbyBootstrap(bool),
-    /// A clone.
-    Clone(bool),
-    /// A start, a restart or a follow.
-    Start(StartOutcome),
-    /// Crash recovery.
-    CrashRecovery(bool),
-    /// A rewind.
-    Rewind(RewindOutcome),
-    /// A promotion.
-    Promote(PromoteOutcome),
-    /// A graceful demotion: whether PostgreSQL stopped.
-    Demote(bool),
-    /// A switchover was aborted.
-    SwitchoverAborted,
-    /// A rewind or reinitialization was cancelled, because the stopped server did not show the divergence.
-    Unconfirmed,
-    /// Logical slots were copied, and the server was restarted for it; the names, none if nothing was done.
-    CopySlots(Vec<String>),
-}
-
-impl TaskResult {
-    /// The result as journal text.
-    fn in_words(&self) -> String {
-        let done = |done: &bool| if *done { "done" } else { "failed" };
-        match self {
-            Self::Bootstrap(ok)
-            | Self::PostBootstrap(ok)
-            | Self::StandbyBootstrap(ok)
-            | Self::Clone(ok)
-            | Self::CrashRecovery(ok)
-            | Self::Demote(ok) => done(ok).to_owned(),
-            Self::SwitchoverAborted => "called off".to_owned(),
-            Self::Unconfirmed => "cancelled: the divergence was not confirmed".to_owned(),
-            Self::CopySlots(slots) if slots.is_empty() => "nothing was copied".to_owned(),
-            Self::CopySlots(slots) => format!("copied {}", slots.join(", ")),
-            Self::Start(StartOutcome::Running) => "PostgreSQL runs".to_owned(),
-            Self::Start(StartOutcome::StillStarting) => "PostgreSQL is still starting".to_owned(),
-            Self::Start(StartOutcome::Failed) => "PostgreSQL could not be started".to_owned(),
-            Self::Rewind(RewindOutcome::Done) | Self::Promote(PromoteOutcome::Promoted) => "done".to_owned(),
-            Self::Rewind(RewindOutcome::NotYet(reason)) => format!("not possible now: {reason}"),
-            Self::Rewind(RewindOutcome::Refused(_)) => "failed, and nothing was changed".to_owned(),
-            Self::Rewind(RewindOutcome::Failed) | Self::Promote(PromoteOutcome::Failed) => "failed".to_owned(),
-            Self::Promote(PromoteOutcome::Requested) => "requested, and not finished yet".to_owned(),
-            Self::Promote(PromoteOutcome::Cancelled) => "cancelled before it began".to_owned(),
-        }
-    }
-}
-
 /// The resources that a task may use.
 #[derive(Clone, Debug)]
 pub(super) struct Tools {
@@ -175,17 +120,7 @@ impl Engine {
         }
         let number = self.next_job;
         self.next_job += 1;
-        if matches!(task, Task::Promote { .. }) {
-            let mut memory = self.memory.clone();
-            memory.critical = Critical::Pending;
-            self.remember(memory);
-        }
-        if matches!(task, Task::Clone { .. } | Task::Reinitialize { .. }) {
-            // Its server will accept connections before the next cycle observes it.
-            let mut memory = self.memory.clone();
-            memory.sync_applies = false;
-            self.remember(memory);
-        }
+        self.report(Event::TaskStarted(&task));
         if matches!(task, Task::Promote { .. } | Task::CopyLogicalSlots { .. }) {
             self.slot_work.stop();
         }
@@ -201,7 +136,7 @@ impl Engine {
             settings: Arc::clone(&self.settings),
             lease: self.lease.subscribe(),
             routers: self.routers.clone(),
-            witness: self.context.rollback.witness,
+            witness: self.state.marker(&self.settings.api_url).witness,
             timeline: self.timeline_as_primary(),
             cycle_started: self.cycle_started,
             settled: self.settled.subscribe(),
@@ -213,6 +148,7 @@ impl Engine {
             number,
             name: task.name(),
             kind: kind_of(&task),
+            replaces_data: matches!(task, Task::Clone { .. } | Task::Reinitialize { .. } | Task::Rewind { .. }),
             since: self.clock.now(),
             cancel,
             ended,
@@ -301,14 +237,20 @@ impl Engine {
 
     /// After a cycle: lets a promotion that waited for it continue.
     pub(super) fn confirm_election(&mut self) {
-        self.context.promotion_waits = false;
         if let Some(reply) = self.job.as_mut().and_then(|job| job.confirmation.take()) {
             // The task may have been cancelled meanwhile.
             let _ = reply.send(());
         }
     }
 
-    /// Whether the running task is a promotion.
+    pub(super) fn awaits_confirmation(&self) -> bool {
+        self.job.as_ref().is_some_and(|job| job.confirmation.is_some())
+    }
+
+    pub(super) fn is_replacing_data(&self) -> bool {
+        self.job.as_ref().is_some_and(|job| job.replaces_data)
+    }
+
     pub(super) fn is_promoting(&self) -> bool {
         self.job.as_ref().is_some_and(|job| matches!(job.kind, TaskKind::Promote { .. }))
     }
@@ -323,13 +265,10 @@ impl Engine {
                 if let Some(job) = &mut self.job {
                     job.confirmation = Some(reply);
                 }
-                self.context.promotion_waits = true;
                 Next::Run
             }
             TaskEvent::PrePromote(ok) => {
-                let mut memory = self.memory.clone();
-                memory.critical = Critical::Done(ok);
-                self.remember(memory);
+                self.report(Event::PrePromoteEnded(ok));
                 if let Some(job) = &mut self.job {
                     job.kind = TaskKind::Promote { pre_promote_pending: false };
                 }
@@ -346,9 +285,7 @@ impl Engine {
                 Next::SleepOn
             }
             TaskEvent::WalAccountedFor(source) => {
-                let mut memory = self.memory.clone();
-                memory.wal_accounted_for = Some(source);
-                self.remember(memory);
+                self.report(Event::WalAccountedFor(source));
                 Next::SleepOn
             }
             TaskEvent::AbortSwitchover(request, reason, reply) => {
@@ -382,64 +319,13 @@ impl Engine {
                 let cause = self.job.as_mut().and_then(|job| job.cause.take()).map(|cause| format!(": {cause}")).unwrap_or_default();
                 self.finish_job(answer);
                 self.note(Record::new(Rule::TaskEnded, format!("{name}: {}{cause}", result.in_words())));
-                let memory = self.after_task(&result);
-                self.remember(memory);
-                if matches!(result, TaskResult::Clone(true) | TaskResult::Rewind(RewindOutcome::Done)) {
-                    // The data and their store marker are now the source's.
-                    (self.context.rollback, self.context.stray, self.saved_marker) = Default::default();
-                }
+                self.report(Event::TaskEnded(&result));
+                self.saved_marker.take_if(|_| result.has_replaced_data());
                 self.settle_rewind_failure(&result).await;
                 self.publish();
-                if self.is_worth_a_cycle(&result) { Next::Run } else { Next::SleepOn }
+                if result.is_urgent(self.lock_is_mine()) { Next::Run } else { Next::SleepOn }
             }
         }
-    }
-
-    /// Whether the next cycle should run immediately. A failure that would only be retried waits for `loop_wait`, but a leader that cannot
-    /// start its server must release the lock immediately.
-    fn is_worth_a_cycle(&self, result: &TaskResult) -> bool {
-        let failed = matches!(
-            result,
-            TaskResult::Start(StartOutcome::Failed)
-                | TaskResult::Clone(false)
-                | TaskResult::Unconfirmed
-                | TaskResult::Rewind(RewindOutcome::NotYet(_) | RewindOutcome::Refused(_) | RewindOutcome::Failed)
-        );
-        // An immediate retry of these would fail again, with or without the lock.
-        let hopeless = matches!(result, TaskResult::Promote(PromoteOutcome::Failed) | TaskResult::Demote(false));
-        let nothing_done = matches!(result, TaskResult::CopySlots(names) if names.is_empty());
-        !nothing_done && !hopeless && (!failed || self.lock_is_mine())
-    }
-
-    /// Records the result of a task for later decisions.
-    fn after_task(&self, result: &TaskResult) -> Memory {
-        let mut memory = self.memory.clone();
-        match result {
-            TaskResult::Bootstrap(true) | TaskResult::CrashRecovery(_) => {}
-            TaskResult::Bootstrap(false) => memory.critical = Critical::Done(false),
-            TaskResult::PostBootstrap(ok) => memory.critical = Critical::Done(*ok),
-            // A fresh clone has nothing left to repair.
-            TaskResult::StandbyBootstrap(ok) => {
-                memory.critical = Critical::Done(*ok);
-                memory.rewind = RewindState::Initial;
-            }
-            TaskResult::Clone(_) => memory.rewind = RewindState::Initial,
-            TaskResult::Start(_) | TaskResult::SwitchoverAborted => {}
-            TaskResult::Unconfirmed => memory.rewind = RewindState::Check,
-            TaskResult::Rewind(RewindOutcome::Done) => {
-                memory.rewind = RewindState::Success;
-            }
-            TaskResult::Rewind(RewindOutcome::Refused(source)) => {
-                memory.refused_rewind = Some(RefusedRewind::after(memory.refused_rewind.as_ref(), source, self.clock.now()));
-            }
-            TaskResult::Rewind(RewindOutcome::Failed) => memory.rewind = RewindState::Failed,
-            TaskResult::Rewind(RewindOutcome::NotYet(_)) => {}
-            TaskResult::Promote(_) => memory.rewind = RewindState::Initial,
-            TaskResult::Demote(_) => memory.critical = Critical::Idle,
-            TaskResult::CopySlots(names) => memory.slots.copied(names, self.clock.now()),
-        }
-        memory.managed = true;
-        memory
     }
 
     /// After a failed rewind, reinitializes the node if a setting asks for that.
@@ -450,11 +336,7 @@ impl Engine {
         tracing::warn!("{key} is set. removing...");
         self.note(Record::new(Rule::RewindRemoved, format!("the rewind failed and {key} is set: the data directory is removed")));
         match self.postgres.remove_data_directory().await {
-            Ok(()) => {
-                let mut memory = self.memory.clone();
-                memory.rewind = RewindState::Initial;
-                self.remember(memory);
-            }
+            Ok(()) => self.report(Event::DataRemoved),
             Err(error) => tracing::error!("could not remove the data directory: {error}"),
         }
     }

@@ -4,7 +4,7 @@
 //!   startup ─► ┌─ load the view; renew the lock if this node holds it (nothing slow in between)
 //!              │  observe the server
 //!              │  decide ◄─► serve the decision's requests
-//!              │  apply the effects in order; start the background task
+//!              │  execute the commands in order; start the background task
 //!              │  publish the member key and the snapshot
 //!              └─ sleep until loop_wait is over or an event arrives ─► shutdown
 //! ```
@@ -52,13 +52,12 @@ use self::prober::Prober;
 use self::slot_work::SlotWork;
 use self::sync_monitor::SyncMonitor;
 use self::watchdog::Keeper;
+use crate::decide::events::Event;
 use crate::decide::journal::{Record, Rule};
 use crate::decide::state::action::ExitReason;
-use crate::decide::state::context::Context;
 use crate::decide::state::failsafe::FailsafeMemory;
-use crate::decide::state::memory::Memory;
+use crate::decide::state::memory::State;
 use crate::decide::state::rollback::Marker;
-use crate::decide::state::sites::SiteState;
 use crate::journal::Journal;
 use crate::ports::{LeaseGuard, Peers, Postgres, Watchdog};
 use crate::routers::Routers;
@@ -134,8 +133,9 @@ pub struct Engine {
     reading: Option<tokio::task::JoinHandle<Result<bool, SettingsError>>>,
     /// The requests that wait for that read.
     reloading: Vec<oneshot::Sender<()>>,
-    memory: Memory,
-    context: Context,
+    state: State,
+    /// Why the last request to the store failed.
+    store_error: Option<String>,
     /// The store's rollback count at the last load.
     rollbacks: u64,
     /// The content of the store marker in the data directory, if known.
@@ -147,7 +147,7 @@ pub struct Engine {
     refused: bool,
     /// A renewal in the middle of this cycle has failed.
     renewal_failed: bool,
-    /// The lease of a lock that was acquired in this cycle. The memory gets it only with the decision.
+    /// The lease of a lock that was acquired in this cycle. The state gets it only with the decision.
     acquired: Option<LeaderLease>,
     server: Option<Arc<ServerObservation>>,
     job: Option<RunningJob>,
@@ -279,8 +279,8 @@ impl Engine {
             reloads: Vec::new(),
             reading: None,
             reloading: Vec::new(),
-            memory: Memory::default(),
-            context: Context { sites: SiteState::of(site), ..Context::default() },
+            state: State::new(site),
+            store_error: None,
             rollbacks: 0,
             saved_marker: None,
             view: None,
@@ -373,13 +373,14 @@ impl Engine {
         Deadline::after(SHORT_WRITE.min(self.settings.global.retry_timeout))
     }
 
-    /// Stores the new memory, and passes a changed lease to the fence and to running work immediately.
-    fn remember(&mut self, memory: Memory) {
-        self.memory = memory;
-        // A cycle can win the lock and then load a shorter ttl.
-        self.memory.lease = self.memory.lease.map(|lease| lease.shortened_to(self.settings.global.ttl));
-        self.lease.send_replace(self.memory.lease);
-        match self.memory.lease {
+    /// Reports `event` to the rules, and passes a changed lease to running work immediately.
+    fn report(&mut self, event: Event<'_>) {
+        if let Some(warning) = self.state.apply(event, &self.settings, self.clock.now()) {
+            tracing::warn!("{}", warning.what);
+            self.note(warning);
+        }
+        self.lease.send_replace(self.state.lease());
+        match self.state.lease() {
             Some(lease) => self.work_until = lease.valid_until(),
             None => self.work.cancel(),
         }

@@ -9,9 +9,10 @@ use dcs_core::{Deadline, Error, ErrorKind, Moment, Renewal};
 use super::fence::Fence;
 use super::fenced::Fenced;
 use super::{Engine, STORE_ELECTION};
+use crate::decide::events::Event;
 use crate::decide::journal::{Record, Rule};
 use crate::decide::state::action::{Answer, Answers, Ask};
-use crate::decide::{self, Now};
+use crate::decide::{self, Input, Now};
 use crate::settings::{EffectiveSettings, ReplicaMethod, SyncMode};
 use crate::types::observation::{Monitor, Observation, Postmaster, RewindPolicy, StoreFailed};
 
@@ -44,32 +45,20 @@ impl Engine {
         if self.asks_again_soon() {
             return;
         }
-        let obs = self.observe(view).await;
-        let decision = {
-            let mut rounds = 0;
-            loop {
-                let now = Now { moment: self.clock.now(), wall: self.clock.wall() };
-                match decide::decide_in(&self.context, &obs, &self.settings.global, &self.memory, now, &answers) {
-                    Ok((decision, context)) => {
-                        self.context = context;
-                        break decision;
-                    }
-                    Err(asks) => {
-                        rounds += 1;
-                        if rounds > MOST_ROUNDS {
-                            tracing::error!(?asks, "Unexpected exception raised, please report it as a BUG");
-                            self.wake_at = None;
-                            return;
-                        }
-                        for (ask, answer) in self.answer(asks).await {
-                            answers.add(ask, answer);
-                        }
-                    }
+        let mut input = self.observe(view).await;
+        for _ in 0..=MOST_ROUNDS {
+            let now = Now { moment: self.clock.now(), wall: self.clock.wall() };
+            input.store_error.clone_from(&self.store_error);
+            match decide::step(&input, &self.settings.global, &self.state, now, &answers) {
+                Ok(decision) => {
+                    self.acquired = None;
+                    return self.act(decision, &input.obs).await;
                 }
+                Err(asks) => self.answer(asks).await.into_iter().for_each(|(ask, answer)| answers.add(ask, answer)),
             }
-        };
-        self.acquired = None;
-        self.act(decision, &obs).await;
+        }
+        tracing::error!("Unexpected exception raised, please report it as a BUG: no decision after {MOST_ROUNDS} rounds of requests");
+        self.wake_at = None;
     }
 
     /// Loads the view and renews the lock if the view names this node. Nothing slow may run between the two.
@@ -78,7 +67,7 @@ impl Engine {
         self.time_takeover();
         let view = self.reclaim_lock(view?).await?;
         if view.leader_name() == Some(&self.me) && self.promise().is_none() {
-            let before = self.memory.lease;
+            let before = self.state.lease();
             let renewal = self.renew(&view).await;
             answers.add(Ask::RenewLock, Answer::Renewal(renewal));
             // A store that cannot renew the lock counts as lost, even if the load has just succeeded.
@@ -95,7 +84,7 @@ impl Engine {
     pub(super) fn stop_at(&self) -> Option<Moment> {
         let now = self.clock.now();
         // An expired lease sets no limit: the fence has acted, and the store must be queried again.
-        self.memory.lease.filter(|lease| now < Fence::stop_at(*lease)).map(Fence::stop_at)
+        self.state.lease().filter(|lease| now < Fence::stop_at(*lease)).map(Fence::stop_at)
     }
 
     /// What is left of `retry_timeout`, and, for a leader, of the time before its lease ends.
@@ -160,14 +149,13 @@ impl Engine {
         self.dcs_last_seen = self.clock.wall().as_second();
         self.view = Some(Arc::clone(&view));
         self.last_view.send_replace(Some(Arc::clone(&view)));
-        self.context.sites.named = self.dcs.sites();
-        let reported = self.take_reported_rollback();
+        let count = self.dcs.rollbacks();
+        let rolled_back = std::mem::replace(&mut self.rollbacks, count) != count;
+        // After a rollback the same revision may denote another configuration.
+        self.config_revision.take_if(|_| rolled_back);
         self.take_config(&view);
-        self.check_for_rollback(&view, reported);
+        self.report(Event::ViewLoaded(&view, self.dcs.sites(), rolled_back));
         self.exclusion.see(view.leader_name() == Some(&self.me), self.settings.global.ttl, self.clock.now());
-        let mut memory = self.memory.clone();
-        memory.failsafe.map.clone_from(&view.failsafe);
-        self.remember(memory);
         view
     }
 
@@ -182,7 +170,7 @@ impl Engine {
     pub(super) fn store_failed(&mut self, error: &Error) -> StoreFailed {
         tracing::error!("Error communicating with DCS: {}", error.chain());
         self.refused = matches!(error.kind, ErrorKind::Denied | ErrorKind::Malformed | ErrorKind::Misconfigured);
-        self.context.store_error = Some(error.chain().to_string());
+        self.store_error = Some(error.chain().to_string());
         self.view = None;
         self.view_loaded_at = None;
         StoreFailed
@@ -209,10 +197,10 @@ impl Engine {
         use dcs_core::model::Role;
 
         let primary = matches!(self.postgres.local().role, Role::Primary | Role::Promoted);
-        match self.memory.lease {
+        match self.state.lease() {
             // Whatever the role is now: a promotion or a start may make it a primary while the loop is busy.
             Some(lease) if !self.is_paused() => {
-                let view = self.view.as_deref().or(self.memory.last_locked_view.as_deref());
+                let view = self.view.as_deref().or(self.state.last_locked_view());
                 let guard = decide::fencing::lease_guard::is_wanted(&self.settings.global, view, &self.me, primary);
                 let postmaster = match self.server.as_ref().map(|server| server.postmaster) {
                     Some(Postmaster::Running { pid, started_at }) => Some((pid, started_at)),
@@ -227,7 +215,7 @@ impl Engine {
         self.publish_fencing();
     }
 
-    async fn observe(&mut self, view: Result<Arc<ClusterView>, StoreFailed>) -> Observation {
+    async fn observe(&mut self, view: Result<Arc<ClusterView>, StoreFailed>) -> Input {
         // Slots are not managed while the store is lost, unless the primary may continue.
         let with_slots = view.is_ok() || self.settings.global.failsafe_mode;
         let mut deadline = self.within_lease(Deadline::after(OBSERVE_SERVER));
@@ -243,9 +231,10 @@ impl Engine {
         let server = self.renewing(postgres.observe(with_slots, deadline)).await;
         self.server = Some(Arc::new(server.clone()));
         self.poll_peer_health().await;
-        self.take_health(&server);
+        let health = self.report_health();
+        self.report(Event::Probed(health, server.postmaster));
         if let Some(waits) = self.sync_monitor.take_waits() {
-            self.context.stalls.waits = waits;
+            self.report(Event::CommitsWaited(waits));
         }
         let synchronous = match (self.settings.global.synchronous_mode, &server.monitor) {
             (SyncMode::Off, _) => None,
@@ -255,21 +244,21 @@ impl Engine {
         if synchronous.is_some()
             && let Some(connections) = self.renewing(postgres.replication_connections(deadline)).await
         {
-            self.context.receivers.connections = connections;
+            self.report(Event::ConnectionsRead(connections));
         }
-        if view.as_ref().is_ok_and(|view| view.initialize.is_none() && view.is_unlocked()) && !server.postmaster.is_running() {
-            // Without an answer, any number of members may be about to register.
-            self.context.store_hosts = self.dcs.hosts(self.short_write()).await.unwrap_or(usize::MAX);
-        }
-        self.context.settings_pending = !*self.settled.borrow();
-        self.context.leftover_slots = match &server.monitor {
+        let has_no_cluster =
+            view.as_ref().is_ok_and(|view| view.initialize.is_none() && view.is_unlocked()) && !server.postmaster.is_running();
+        // Without an answer, any number of members may be about to register.
+        let store_hosts = if has_no_cluster { self.dcs.hosts(self.short_write()).await.unwrap_or(usize::MAX) } else { 0 };
+        let settings_pending = !*self.settled.borrow();
+        let leftover_slots = match &server.monitor {
             Monitor::Standby(_) if with_slots => self.renewing(postgres.leftover_failover_slots(deadline)).await,
             _ => Vec::new(),
         };
         let watchdog = self.watchdog.observe().await;
         self.watchdog_failed = !watchdog.usable;
         let settings = Arc::clone(&self.settings);
-        Observation {
+        let obs = Observation {
             me: self.me.clone(),
             scope: settings.scope.clone(),
             cycle_started: self.cycle_started,
@@ -284,7 +273,7 @@ impl Engine {
             watchdog,
             synchronous,
             slot_report: self.slot_work.take_report(),
-            server_version: match self.memory.scheduled_restart {
+            server_version: match self.state.scheduled_restart() {
                 Some(_) => self.server_version().await,
                 None => None,
             },
@@ -295,7 +284,8 @@ impl Engine {
                 .create_replica_methods
                 .iter()
                 .any(|method| matches!(method, ReplicaMethod::Custom { no_leader: true, .. })),
-        }
+        };
+        Input { obs, store_hosts, store_error: None, promotion_waits: self.awaits_confirmation(), settings_pending, leftover_slots }
     }
 
     async fn rewind_policy(&mut self, settings: &EffectiveSettings) -> RewindPolicy {

@@ -10,11 +10,11 @@ use tokio::sync::{mpsc, watch};
 
 use super::Engine;
 use super::handle::Snapshot;
+use crate::decide::events::Event;
 use crate::decide::journal::{Record, Rule};
 use crate::decide::target;
 use crate::health::{Evidence, Health, Level, PERIOD, Stage};
 use crate::ports::Postgres;
-use crate::types::observation::{Postmaster, ServerObservation};
 
 /// How long one round waits for its probes.
 const ROUND: Duration = Duration::from_secs(1);
@@ -103,7 +103,7 @@ impl Engine {
         } else {
             Some(BTreeMap::new())
         };
-        self.context.fitness.peers.see(verdicts, self.settings.global.health().hang_timeout, self.clock.now());
+        self.report(Event::PeersProbed(verdicts));
     }
 
     /// Returns the current verdict, and reports a change of it.
@@ -129,17 +129,5 @@ impl Engine {
             self.note(Record::new(Rule::Effect, what).fact("health", health.level.as_str()));
         }
         health
-    }
-
-    /// Gives the next decision the verdict on `server`.
-    pub(super) fn take_health(&mut self, server: &ServerObservation) {
-        let health = self.report_health();
-        let is_probed =
-            matches!(server.postmaster, Postmaster::Running { pid, .. } if health.server.is_some_and(|(probed, _)| probed == pid));
-        let fitness = &mut self.context.fitness;
-        if is_probed && fitness.health.is_failed() && !health.is_failed() && fitness.health.server == health.server {
-            fitness.recovered_at = Some(self.clock.now());
-        }
-        fitness.health = if is_probed || health.crash_loop { health } else { Health::default() };
     }
 }

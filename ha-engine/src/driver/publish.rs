@@ -2,18 +2,14 @@
 
 use std::sync::Arc;
 
-use dcs_core::model::{Role, Tags, Timeline};
+use dcs_core::model::{Tags, Timeline};
 
 use super::Engine;
 use super::handle::Snapshot;
-use crate::decide::election::rollback::primary_timeline;
-use crate::decide::member::{self, Publication};
-use crate::decide::role::handover;
-use crate::decide::state::rollback::TAG;
-use crate::decide::state::stray;
+use crate::decide::publication::{self, Publication};
 use crate::decide::sync::handoff;
 use crate::types::diagnosis::Fencing;
-use crate::types::observation::{Monitor, ServerObservation};
+use crate::types::observation::ServerObservation;
 
 impl Engine {
     /// Publishes the member key and returns whether that succeeded. A failure is logged and retried in the next cycle.
@@ -23,20 +19,19 @@ impl Engine {
         };
         let local = self.postgres.local();
         let now = self.clock.now();
-        let mut record = member::record(
+        let record = publication::record(
             &server,
-            &self.memory,
+            &self.state,
             &Publication {
                 api_url: &self.settings.api_url,
                 conn_url: &local.conn_url,
                 proxy_url: local.proxy_url.as_deref(),
                 tags: &self.tags_in_force(),
                 task: self.job.as_ref().map(|job| job.describe().kind),
-                leads: self.memory.lease.is_some_and(|lease| lease.is_valid(now)),
+                leads: self.state.leads(now),
                 paused: self.is_paused(),
             },
         );
-        record.other.extend(self.context.sites.own.clone().map(|site| ("site".to_owned(), site.into())));
         if let Err(error) = self.dcs.touch_member(&record, self.short_write()).await {
             tracing::warn!("could not publish the member key: {}", error.chain());
             return false;
@@ -46,11 +41,7 @@ impl Engine {
 
     /// The configured tags, plus those that announce leaving the synchronous set or a store rollback.
     fn tags_in_force(&self) -> Tags {
-        let mut tags = if self.off_duty { handoff::off_duty(&self.settings.tags) } else { self.settings.tags.clone() };
-        if self.context.rollback.is_open() {
-            tags.0.insert(TAG.to_owned(), true.into());
-        }
-        tags
+        self.state.member_tags(if self.off_duty { handoff::off_duty(&self.settings.tags) } else { self.settings.tags.clone() })
     }
 
     /// The last observation with what has changed locally since.
@@ -66,23 +57,7 @@ impl Engine {
 
     /// The timeline of this node if it is a primary. Its member key omits the timeline while a task runs.
     pub(super) fn timeline_as_primary(&self) -> Option<Timeline> {
-        let server = self.server.as_deref()?;
-        let published = self.context.last_primary.as_ref().filter(|(name, _)| *name == self.me && server.role == Role::Primary);
-        primary_timeline(&server.monitor).or(published.map(|(_, timeline)| *timeline))
-    }
-
-    /// The tags in `GET /patroni`. Patroni members must skip this node while its position is misleading or it has withdrawn. The member key
-    /// does not report a misleading position, because members that compare timelines handle it correctly.
-    fn tags_to_tell(&self) -> Tags {
-        let mut tags = self.tags_in_force();
-        let withdrawn = handover::is_withdrawn(&self.context.fitness.health, &self.memory, &self.settings.global, self.clock.now());
-        if self.memory.misleads_by_position || withdrawn {
-            tags.0.insert("nofailover".to_owned(), true.into());
-        }
-        if self.context.stray.lacks_commits {
-            tags.0.insert(stray::TAG.to_owned(), true.into());
-        }
-        tags
+        self.state.timeline_as_primary(&self.me, self.server.as_deref()?)
     }
 
     pub(super) fn publish_fencing(&self) {
@@ -93,28 +68,24 @@ impl Engine {
     pub(super) fn publish(&self) {
         self.publish_fencing();
         let server = self.current_server().map(Arc::new);
-        let timeline = server.as_ref().and_then(|server| match &server.monitor {
-            Monitor::Primary(primary) => Some(primary.timeline),
-            Monitor::Standby(standby) => standby.received_timeline.or(standby.control_timeline).or(self.memory.cached_own_timeline),
-            Monitor::NotAsked | Monitor::Failed => None,
-        });
+        let timeline = server.as_ref().and_then(|server| self.state.timeline(server));
         self.snapshot.send_replace(Arc::new(Snapshot {
             view: self.view.clone(),
             view_loaded_at: self.view_loaded_at,
             dcs_last_seen: self.dcs_last_seen,
             settings: Arc::clone(&self.settings),
-            lease: self.memory.lease,
-            failsafe: self.memory.failsafe.clone(),
-            last_wal_lsn: self.memory.last_wal_lsn,
-            tags: self.tags_to_tell(),
+            lease: self.state.lease(),
+            failsafe: self.state.failsafe().clone(),
+            last_wal_lsn: self.state.last_wal_lsn(),
+            tags: self.state.peer_tags(self.tags_in_force(), &self.settings.global, self.clock.now()),
             server,
             task: self.job.as_ref().map(|job| job.name().to_owned()),
-            scheduled_restart: self.memory.scheduled_restart.clone(),
+            scheduled_restart: self.state.scheduled_restart().cloned(),
             next_run: self.next_run,
             message: self.last_message.clone(),
             timeline,
             watchdog_failed: self.watchdog_failed,
-            sync_applies: self.memory.sync_applies && !self.context.stray.lacks_commits,
+            sync_applies: self.state.may_vote(),
             journal: self.journal.clone(),
             timings: self.timings.clone(),
         }));
@@ -132,7 +103,7 @@ impl Engine {
     pub(super) fn time_takeover(&mut self) {
         let now = self.clock.now();
         let unlocked = self.view.as_ref().is_some_and(|view| view.is_unlocked());
-        let leads = self.memory.lease.is_some_and(|lease| lease.is_valid(now));
+        let leads = self.state.leads(now);
         self.timings.see(now, unlocked, leads, self.postgres.local().role);
     }
 }

@@ -11,6 +11,7 @@ use tokio::sync::watch;
 
 use super::Engine;
 use super::fence::Fence;
+use crate::decide::events::Event;
 use crate::types::exclusion::{Settled, Wanted};
 
 /// A permanently stuck loop loses a short lease no later than it would lose this one, the lowest `ttl` outside the fast profile. A longer
@@ -30,7 +31,7 @@ impl Engine {
 
     /// The latest moment at which the next renewal should begin; `None` without a lease.
     pub(super) fn renewal_due(&self) -> Option<Moment> {
-        Some(self.stop_at()?.saturating_sub(self.reserve(self.memory.lease?)))
+        Some(self.stop_at()?.saturating_sub(self.reserve(self.state.lease()?)))
     }
 
     /// Renews `leader` in the store and applies the new lease immediately. A late response carries an invalid lease.
@@ -50,18 +51,12 @@ impl Engine {
         {
             self.timings.renewals.add(now.saturating_since(asked));
             self.measure_margin(now);
-            let mut memory = self.memory.clone();
-            // The renewal may have recreated an expired lock, which other nodes have held meanwhile. An election or an operator's choice
-            // predates them.
-            let is_unbroken = memory.lease.iter().chain(&self.acquired).any(|known| known.is_valid(now));
-            memory.sync.appointed &= is_unbroken;
-            self.context.owns_lock &= is_unbroken;
+            let is_unbroken = self.state.leads(now) || self.acquired.is_some_and(|known| known.is_valid(now));
             if !is_unbroken {
                 // A running task keeps the lapsed lease, so it neither promotes nor starts a primary.
                 self.lease = watch::Sender::new(None);
             }
-            memory.lease = Some(memory.lease.map_or(*lease, |known| known.latest(*lease)));
-            self.remember(memory);
+            self.report(Event::LockRenewed(*lease, is_unbroken));
             self.guard_lease();
             self.publish();
         }
@@ -70,7 +65,7 @@ impl Engine {
 
     /// Records how much of the previous lease was left when a renewal was confirmed.
     fn measure_margin(&mut self, now: Moment) {
-        let Some(lease) = self.memory.lease.filter(|_| !self.is_paused()) else { return };
+        let Some(lease) = self.state.lease().filter(|_| !self.is_paused()) else { return };
         let margin = Fence::stop_at(lease).saturating_since(now);
         self.timings.add_margin(margin);
         if margin < self.reserve(lease) / 2 {
@@ -83,7 +78,7 @@ impl Engine {
 
     /// When a cycle that is still running must renew again. `None` if it must not; see [`STUCK_LOOP`].
     fn next_renewal_in_cycle(&self) -> Option<Moment> {
-        let (global, lease) = (&self.settings.global, self.memory.lease?);
+        let (global, lease) = (&self.settings.global, self.state.lease()?);
         let due = self.renewal_due()?.min(lease.sent_at() + global.loop_wait + global.loop_wait / 4);
         let is_stuck = due > self.cycle_started + STUCK_LOOP.saturating_sub(lease.valid_until().saturating_since(lease.sent_at()));
         (self.lock_is_mine() && !is_stuck && !self.renewal_failed).then_some(due)
@@ -118,7 +113,7 @@ impl Engine {
 
     /// Only a success has an effect. After anything else the next cycle starts at once and decides.
     async fn renew_in_cycle(&mut self) {
-        let (before, deadline) = (self.memory.lease, self.deadline_before_renewal(self.clock.now()));
+        let (before, deadline) = (self.state.lease(), self.deadline_before_renewal(self.clock.now()));
         let view = self.dcs.load(deadline).await.ok().filter(|_| self.dcs.rollbacks() == self.rollbacks);
         // The fence may have acted during the load.
         if let Some(leader) = view.and_then(|view| view.leader).filter(|leader| leader.name == self.me && self.stop_at().is_some())
@@ -126,6 +121,6 @@ impl Engine {
         {
             tracing::warn!("could not renew the leader lock: {}", error.chain());
         }
-        self.renewal_failed = self.memory.lease == before;
+        self.renewal_failed = self.state.lease() == before;
     }
 }

@@ -47,13 +47,13 @@ impl Engine {
             self.fence.disarm(paused);
             return;
         }
-        if self.memory.bootstrapping {
+        if self.state.is_bootstrapping() {
             self.abandon_bootstrap().await;
             return;
         }
         let view = self.view.clone();
         // After a failed load there is no view, but this node may still hold the lock.
-        let leads = self.lock_is_mine() || self.memory.lease.is_some();
+        let leads = self.lock_is_mine() || self.state.lease().is_some();
         if !leads {
             self.leave_sync_duty().await;
         }
@@ -74,7 +74,7 @@ impl Engine {
         let mut asks = tokio::time::interval(ASK_CANDIDATES);
         // Candidates are polled only after the shutdown checkpoint. Ticks missed until then are skipped.
         asks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let granted = self.memory.lease.map_or(Duration::MAX, |lease| lease.valid_until().saturating_since(lease.sent_at()));
+        let granted = self.state.lease().map_or(Duration::MAX, |lease| lease.valid_until().saturating_since(lease.sent_at()));
         let mut renewals = tokio::time::interval(self.settings.global.loop_wait.min(granted / 3).max(ASK_CANDIDATES));
         let (mut health, mut stalled, began) = (self.prober.subscribe(), false, self.clock.now());
         let outcome = loop {
@@ -146,7 +146,7 @@ impl Engine {
         self.poll_peer_health().await;
         let Some(view) = self.view.clone().filter(|_| health.is_failed() && health.storage_stalled) else { return false };
         let mut successors = Successors::of(&view, &self.settings.global, &self.me, None, false);
-        successors.targets.retain(|target| self.context.fitness.peers.is_healthy(&target.name));
+        successors.targets.retain(|target| self.state.is_peer_healthy(&target.name));
         have_reached(&*self.peers, &successors, view.status.last_lsn).await
     }
 

@@ -7,6 +7,7 @@ use tokio::task::{JoinError, JoinHandle};
 
 use super::Engine;
 use crate::cancel::CancelSource;
+use crate::decide::events::Event;
 use crate::ports::Postgres;
 use crate::types::observation::LogicalReport;
 use crate::types::slots::LogicalWork;
@@ -80,9 +81,7 @@ impl Engine {
         };
         if let Err(error) = outcome {
             tracing::warn!("hot_standby_feedback could not be changed: {error}");
-            let mut memory = self.memory.clone();
-            memory.slots.enforces_feedback = !on;
-            self.remember(memory);
+            self.report(Event::FeedbackUnchanged);
         }
     }
 }

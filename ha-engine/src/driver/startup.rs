@@ -7,9 +7,9 @@ use dcs_core::model::Role;
 
 use super::Engine;
 use crate::cancel::Cancel;
+use crate::decide::events::Event;
 use crate::decide::fencing::abandoned;
 use crate::decide::plan_nobody;
-use crate::decide::state::memory::RewindState;
 use crate::types::server::{StopHook, StopMode, StopOutcome, StopRequest};
 use crate::types::sync_names::PLACEHOLDER;
 
@@ -54,7 +54,6 @@ impl Engine {
             }
             pause = (pause * 2).min(LAST_RETRY);
         };
-        self.context.store_reached_at = Some(self.clock.now());
         if let Some(api_url) = view.member(&self.me).and_then(|member| member.record.api_url.clone())
             && self.peers.is_alive(&api_url, Deadline::after(NAMESAKE)).await
         {
@@ -127,9 +126,7 @@ impl Engine {
         if self.postgres.stop(request, None).await == StopOutcome::Failed {
             return false;
         }
-        let mut memory = self.memory.clone();
-        (memory.managed, memory.rewind) = (true, RewindState::Check);
-        self.remember(memory);
+        self.report(Event::AbandonedPrimaryStopped);
         self.postgres.set_role(Role::Demoted);
         self.postgres.follow(&plan_nobody(), false, None, &Cancel::never()).await;
         true

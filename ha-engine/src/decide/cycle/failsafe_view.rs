@@ -7,25 +7,25 @@ use dcs_core::model::{ClusterView, Leader, Member, MemberRecord, Revision};
 use serde_json::{Map, Value};
 
 use super::Cycle;
-use crate::decide::state::action::Effect;
+use crate::decide::state::action::Command;
 use crate::decide::state::failsafe::Usage;
 use crate::types::exclusion::Promise;
 use crate::types::observation::Observation;
 
 /// Whether the last leader may rely on failsafe mode.
 pub(crate) fn may_be_in_use(c: &Cycle<'_>) -> bool {
-    c.cfg.failsafe_mode || c.context.failsafe != Usage::Off
+    c.cfg.failsafe_mode || c.state.cluster.failsafe_usage != Usage::Off
 }
 
 /// Orders the `/failsafe` write that follows a renewal.
 pub(crate) fn publish(c: &mut Cycle<'_>) {
-    if !may_be_in_use(c) || c.effects.iter().any(|effect| matches!(effect, Effect::WriteFailsafe(_))) {
+    if !may_be_in_use(c) || c.commands.iter().any(|command| matches!(command, Command::WriteFailsafe(_))) {
         return;
     }
     let published = c.view.members.iter().filter_map(|member| Some((member.name.to_string(), member.record.api_url.clone()?)));
     let mut map: Map<String, Value> = published.filter(|(_, url)| !url.is_empty()).map(|(name, url)| (name, Value::String(url))).collect();
     map.entry(c.me().to_string()).or_insert_with(|| c.obs.api_url.clone().into());
-    c.push(Effect::WriteFailsafe(map));
+    c.push(Command::WriteFailsafe(map));
 }
 
 /// Substitutes the holder of `promise` as the leader, if the lock is free or has come to this node despite the promise.

@@ -4,7 +4,7 @@ use dcs_core::model::MemberName;
 
 use super::Cycle;
 use crate::decide::journal::{Outcome, Record, Rule};
-use crate::decide::state::action::Effect;
+use crate::decide::state::action::Command;
 use crate::types::observation::Monitor;
 
 /// Records any change for which no rule has left a record.
@@ -14,7 +14,7 @@ pub(crate) fn complete(c: &mut Cycle<'_>, line: &str) {
         if let Some(task) = &c.task {
             let record = Record::new(Rule::Task, line).fact("task", task.name());
             c.note(record);
-        } else if let Some(deed) = c.effects.iter().find_map(deed) {
+        } else if let Some(deed) = c.commands.iter().find_map(deed) {
             let record = Record::new(Rule::Effect, line).fact("done", deed);
             c.note(record);
         }
@@ -26,7 +26,7 @@ pub(crate) fn with_surroundings(c: &Cycle<'_>, record: Record) -> Record {
     let monitor = &c.obs.server.monitor;
     let timeline = match monitor {
         Monitor::Primary(primary) => Some(primary.timeline),
-        Monitor::Standby(standby) => standby.received_timeline.or(c.memory.own_last_timeline),
+        Monitor::Standby(standby) => standby.received_timeline.or(c.state.timelines.own),
         Monitor::NotAsked | Monitor::Failed => None,
     };
     let told = |name: &str| record.facts.iter().any(|fact| fact.name == name);
@@ -39,24 +39,24 @@ pub(crate) fn with_surroundings(c: &Cycle<'_>, record: Record) -> Record {
         .fact_if("paused", c.paused().then_some("yes"))
 }
 
-/// Describes an effect for the journal. `None` for routine effects.
-fn deed(effect: &Effect) -> Option<String> {
-    Some(match effect {
-        Effect::Demote(kind) => format!("PostgreSQL is stopped and becomes a standby ({})", kind.as_str()),
-        Effect::StopImmediately => "PostgreSQL is stopped".to_owned(),
-        Effect::CancelTask => "the running task is cancelled".to_owned(),
-        Effect::ReleaseLock(_) => "the leader lock is released".to_owned(),
-        Effect::WriteInitialize(_, system_id) => format!("the initialize key is written: {system_id}"),
-        Effect::CancelInitialize => "the initialize key is removed".to_owned(),
-        Effect::WriteConfig => "the config key is written".to_owned(),
-        Effect::WriteHistory(_) => "the history key is written".to_owned(),
-        Effect::ResumeReplay => "WAL replay is resumed".to_owned(),
-        Effect::FollowByReload(plan) => match &plan.upstream {
+/// Describes an effect for the journal. `None` for routine commands.
+fn deed(command: &Command) -> Option<String> {
+    Some(match command {
+        Command::Demote(kind) => format!("PostgreSQL is stopped and becomes a standby ({})", kind.as_str()),
+        Command::StopImmediately => "PostgreSQL is stopped".to_owned(),
+        Command::CancelTask => "the running task is cancelled".to_owned(),
+        Command::ReleaseLock(_) => "the leader lock is released".to_owned(),
+        Command::WriteInitialize(_, system_id) => format!("the initialize key is written: {system_id}"),
+        Command::CancelInitialize => "the initialize key is removed".to_owned(),
+        Command::WriteConfig => "the config key is written".to_owned(),
+        Command::WriteHistory(_) => "the history key is written".to_owned(),
+        Command::ResumeReplay => "WAL replay is resumed".to_owned(),
+        Command::FollowByReload(plan) => match &plan.upstream {
             Some(upstream) => format!("PostgreSQL follows {}", upstream.name),
             None => "PostgreSQL has no upstream".to_owned(),
         },
-        Effect::MoveDataDirectoryAside => "the data directory is moved aside".to_owned(),
-        Effect::Exit(_) => "the agent exits".to_owned(),
+        Command::MoveDataDirectoryAside => "the data directory is moved aside".to_owned(),
+        Command::Exit(_) => "the agent exits".to_owned(),
         _ => return None,
     })
 }

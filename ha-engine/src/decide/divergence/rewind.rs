@@ -6,7 +6,7 @@ use dcs_core::model::{Lsn, Role};
 
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::journal::{Record, Rule};
-use crate::decide::state::action::{Answer, Ask, Effect, Reload, Task};
+use crate::decide::state::action::{Answer, Ask, Command, Reload, Task};
 use crate::decide::state::memory::RewindState;
 use crate::decide::upstream;
 use crate::types::observation::Upstream;
@@ -119,7 +119,7 @@ fn rewind_source(c: &Cycle<'_>) -> Option<(Upstream, bool)> {
 
 /// Completes a scheduled divergence check, if possible, and returns the verdict.
 fn settle_check(c: &mut Cycle<'_>) -> Outcome<Option<Verdict>> {
-    if c.memory.rewind != RewindState::Check || !c.obs.rewind_policy.can_act() {
+    if c.state.repair.rewind != RewindState::Check || !c.obs.rewind_policy.can_act() {
         return Ok(None);
     }
     let Some(leader) = comparable_leader(c) else {
@@ -138,12 +138,13 @@ fn settle_check(c: &mut Cycle<'_>) -> Outcome<Option<Verdict>> {
         Verdict::Need if checkpoint_precedes_switch(facts) && needs_single_user_recovery(c)? => Verdict::Inconclusive,
         verdict => verdict,
     };
-    c.memory.uncompared &= verdict == Verdict::Inconclusive;
+    c.state.repair.uncompared &= verdict == Verdict::Inconclusive;
     // An election would take this node's timeline for the leader's, or for a later one.
-    c.context.stray.lacks_commits |= matches!(verdict, Verdict::Need | Verdict::Rebuild) && facts.local_timeline >= facts.leader_timeline;
+    c.state.timelines.stray.lacks_commits |=
+        matches!(verdict, Verdict::Need | Verdict::Rebuild) && facts.local_timeline >= facts.leader_timeline;
     match verdict {
         Verdict::Need => {
-            c.memory.rewind = RewindState::Need;
+            c.state.repair.rewind = RewindState::Need;
             let what = match thrown_away(facts) {
                 Some(bytes) => {
                     format!("this node has diverged from {against}: {bytes} bytes of its WAL are not in the leader's history")
@@ -153,11 +154,11 @@ fn settle_check(c: &mut Cycle<'_>) -> Outcome<Option<Verdict>> {
             c.note(with_facts(Record::new(Rule::Diverged, what), facts));
         }
         Verdict::NotNeed => {
-            c.memory.rewind = RewindState::NotNeed;
+            c.state.repair.rewind = RewindState::NotNeed;
             c.note(with_facts(Record::new(Rule::SameHistory, format!("this node has not diverged from {against}")), facts));
         }
         Verdict::Rebuild => {
-            c.memory.rewind = RewindState::Failed;
+            c.state.repair.rewind = RewindState::Failed;
             let timeline = facts.local_timeline;
             let differs = match leader_used_local_number(facts) {
                 true => format!("timeline {timeline} of this node is not timeline {timeline} of {against}"),
@@ -178,7 +179,7 @@ const STAYS_OUT: &str = "this node stays out until it is reinitialized: it can n
 /// Handles a data directory left by an interrupted rewind. It is rewound again or replaced, and never recovered or started.
 pub(crate) fn finish_interrupted(c: &mut Cycle<'_>) -> Outcome {
     c.reload(Reload::BeforeStarting)?;
-    if c.memory.rewind == RewindState::Failed {
+    if c.state.repair.rewind == RewindState::Failed {
         return Ok(stay_out(c));
     }
     if let Some(line) = rewind_or_reinitialize(c)? {
@@ -195,12 +196,12 @@ pub(crate) fn finish_interrupted(c: &mut Cycle<'_>) -> Outcome {
 pub(crate) fn rewind_or_reinitialize(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     let half_rewound = c.obs.server.is_half_rewound();
     // A half-rewound directory cannot be compared.
-    if half_rewound && !c.paused() && c.memory.rewind != RewindState::Failed {
-        c.memory.rewind = RewindState::Need;
+    if half_rewound && !c.paused() && c.state.repair.rewind != RewindState::Failed {
+        c.state.repair.rewind = RewindState::Need;
     }
     // Rule X32: single-user recovery writes WAL and makes the standby diverge for certain, so repeat the check first.
-    if c.memory.rewind == RewindState::Need && !half_rewound && needs_single_user_recovery(c)? {
-        c.memory.rewind = RewindState::Check;
+    if c.state.repair.rewind == RewindState::Need && !half_rewound && needs_single_user_recovery(c)? {
+        c.state.repair.rewind = RewindState::Check;
     }
     if let Some(line) = protect_from_stale_leader(c)? {
         return Ok(Some(line));
@@ -208,15 +209,15 @@ pub(crate) fn rewind_or_reinitialize(c: &mut Cycle<'_>) -> Outcome<Option<String
     if settle_check(c)? == Some(Verdict::Rebuild) {
         // Change nothing in maintenance mode, and repeat the check afterwards.
         if c.paused() {
-            c.memory.rewind = RewindState::Check;
+            c.state.repair.rewind = RewindState::Check;
             return Ok(Some(c.noted(Rule::RewindFailed, STAYS_OUT)));
         }
         let Some(line) = rebuild(c) else { return Ok(Some(stay_out(c))) };
         // The task stops the server first, and may then postpone the base backup.
-        c.memory.rewind = RewindState::Check;
+        c.state.repair.rewind = RewindState::Check;
         return Ok(Some(line));
     }
-    if c.memory.rewind != RewindState::Need {
+    if c.state.repair.rewind != RewindState::Need {
         return Ok(None);
     }
     let Some((source, checkpointed)) = rewind_source(c) else {
@@ -231,14 +232,14 @@ pub(crate) fn rewind_or_reinitialize(c: &mut Cycle<'_>) -> Outcome<Option<String
             c.watch_members = true;
             return Ok(Some(c.noted(Rule::RewindWaits, line)));
         }
-        let refused = c.memory.refused_rewind.as_ref().filter(|refused| refused.source == source.name);
+        let refused = c.state.repair.refused_rewind.as_ref().filter(|refused| refused.source == source.name);
         let again_at = refused.map(|refused| refused.again_at);
         if let Some(again_at) = again_at.filter(|again_at| c.now.moment < *again_at) {
             c.wake_at(again_at);
             let line = format!("pg_rewind from {} has failed and changed nothing: retrying with backoff", source.name);
             return Ok(Some(c.noted(Rule::RewindWaits, line)));
         }
-        let accounted_for = half_rewound || c.memory.wal_accounted_for.as_deref() == Some(source.name.as_str());
+        let accounted_for = half_rewound || c.state.repair.wal_accounted_for.as_deref() == Some(source.name.as_str());
         let line = c.start(Task::Rewind { source, checkpointed, accounted_for });
         return Ok(Some(c.noted(Rule::Rewind, line)));
     }
@@ -252,7 +253,7 @@ pub(crate) fn rewind_or_reinitialize(c: &mut Cycle<'_>) -> Outcome<Option<String
 
 /// Whether the data are those of a crashed standby, which `pg_rewind` refuses.
 fn needs_single_user_recovery(c: &mut Cycle<'_>) -> Outcome<bool> {
-    let is_down = !c.obs.server.postmaster.is_running() && c.memory.crash_recovery_started.is_none();
+    let is_down = !c.obs.server.postmaster.is_running() && c.state.server.crash_recovery_started.is_none();
     Ok(is_down && c.obs.rewind_policy.can_rewind && cluster_state(c)?.as_deref() == Some("in archive recovery"))
 }
 
@@ -265,7 +266,7 @@ fn recover_standby(c: &mut Cycle<'_>) -> Option<String> {
     if c.paused() {
         return None;
     }
-    if std::mem::replace(&mut c.context.started_for_rewind, true) {
+    if std::mem::replace(&mut c.state.repair.started_for_rewind, true) {
         return Some(single_user_recovery(c));
     }
     let mut plan = upstream::plan_nobody();
@@ -278,12 +279,12 @@ fn recover_standby(c: &mut Cycle<'_>) -> Option<String> {
 /// Keeps diverged data if the leader may be the product of a store rollback. The server then runs as a standby without an upstream,
 /// so that the operator can inspect it or fail over to it. Returns the status line in that case.
 fn protect_from_stale_leader(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
-    let compares = c.memory.rewind == RewindState::Check && c.obs.rewind_policy.can_act();
+    let compares = c.state.repair.rewind == RewindState::Check && c.obs.rewind_policy.can_act();
     let facts = match comparable_leader(c).filter(|_| compares).map(|leader| c.need(Ask::Divergence(leader))).transpose()? {
         Some(Answer::Divergence(Some(facts))) if verdict(facts) != Verdict::Inconclusive => Some(facts),
         _ => None,
     };
-    let rollback = &mut c.context.rollback;
+    let rollback = &mut c.state.rollback;
     rollback.keeps_wal = match facts {
         Some(facts) => verdict(facts) != Verdict::NotNeed && rollback.witness.distrusts(facts),
         None => rollback.keeps_wal && compares,
@@ -298,7 +299,7 @@ fn protect_from_stale_leader(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     };
     match diff {
         RecoveryDiff::Restart if !c.paused() => c.task = Some(Task::Follow { name: "starting without an upstream", plan }),
-        RecoveryDiff::Reload => c.push(Effect::FollowByReload(plan)),
+        RecoveryDiff::Reload => c.push(Command::FollowByReload(plan)),
         RecoveryDiff::Restart | RecoveryDiff::None => {}
     }
     let (Some(facts), Some(name)) = (facts, c.view.leader_name()) else {
@@ -324,7 +325,7 @@ fn rebuild(c: &mut Cycle<'_>) -> Option<String> {
 /// Stops a server that must be reinitialized. The leader's WAL does not fit its data.
 pub(crate) fn stay_out(c: &mut Cycle<'_>) -> String {
     if c.obs.server.postmaster.is_running() {
-        c.push(Effect::StopImmediately);
+        c.push(Command::StopImmediately);
     }
     // Let another node lead a standby cluster.
     if c.lock_is_mine() {
@@ -343,7 +344,7 @@ pub(crate) fn cluster_state(c: &Cycle<'_>) -> Outcome<Option<String>> {
 
 /// Starts crash recovery in single-user mode.
 pub(crate) fn single_user_recovery(c: &mut Cycle<'_>) -> String {
-    c.memory.crash_recovery_started = Some(c.now.moment);
+    c.state.server.crash_recovery_started = Some(c.now.moment);
     let line = c.start(Task::CrashRecovery);
     c.noted(Rule::CrashRecovery, line)
 }

@@ -22,10 +22,10 @@ pub(crate) fn observe(c: &mut Cycle<'_>) {
     }
     // The WAL may come from another primary whose timeline has the same number.
     let primaries = c.view.members.iter().filter(|member| member.record.role() == Some(Role::Primary)).count();
-    if c.memory.rewind.is_open() || primaries > 1 {
+    if c.state.repair.rewind.is_open() || primaries > 1 {
         return;
     }
-    let shared = &mut c.context.shared_timeline;
+    let shared = &mut c.state.timelines.shared;
     shared.diverged_from = None;
     if std::mem::replace(&mut shared.timeline, timeline) != timeline {
         shared.members.clear();
@@ -36,7 +36,7 @@ pub(crate) fn observe(c: &mut Cycle<'_>) {
 
 /// Whether the history of `leader` may contain another timeline with the number `own`.
 pub(crate) fn is_in_doubt(c: &Cycle<'_>, leader: &MemberName, own: Option<Timeline>) -> bool {
-    let shared = &c.context.shared_timeline;
+    let shared = &c.state.timelines.shared;
     let streamed_together = own.is_some() && own == shared.timeline && shared.members.contains(leader);
     !shared.assumed && own != Some(Timeline(1)) && !streamed_together
 }
@@ -51,7 +51,7 @@ pub(crate) fn awaits_comparison(c: &Cycle<'_>, leader: &Member, plan: &FollowPla
     if !streams_from(plan, &leader.name) {
         return Ok(false);
     }
-    let shared = &c.context.shared_timeline;
+    let shared = &c.state.timelines.shared;
     if shared.last_comparison == Compared::Unreachable || shared.diverged_from.as_deref() == Some(leader.name.as_str()) {
         return Ok(true);
     }
@@ -63,7 +63,7 @@ pub(crate) fn awaits_comparison(c: &Cycle<'_>, leader: &Member, plan: &FollowPla
 /// Whether stopped data that could not be compared must start without the upstream of `plan`.
 pub(crate) fn starts_without_upstream(c: &Cycle<'_>, plan: &FollowPlan) -> bool {
     let needs_comparison = c.view.leader_name().map_or(c.obs.rewind_policy.can_act(), |leader| streams_from(plan, leader));
-    c.memory.uncompared && needs_comparison && c.cfg.standby_cluster.is_none() && !c.context.shared_timeline.assumed
+    c.state.repair.uncompared && needs_comparison && c.cfg.standby_cluster.is_none() && !c.state.timelines.shared.assumed
 }
 
 fn streams_from(plan: &FollowPlan, member: &MemberName) -> bool {

@@ -5,7 +5,7 @@ use crate::types::observation::Monitor;
 
 /// Records when this standby's position last changed.
 pub(crate) fn note_advance(c: &mut Cycle<'_>) {
-    c.context.last_advance = match (&c.obs.server.monitor, c.obs.server.monitor.lsn(), c.context.last_advance) {
+    c.state.replication.last_advance = match (&c.obs.server.monitor, c.obs.server.monitor.lsn(), c.state.replication.last_advance) {
         (Monitor::Standby(_), Some(lsn), Some((last, at))) if lsn == last => Some((last, at)),
         (Monitor::Standby(_), Some(lsn), last) if last.is_some() || !c.view.is_unlocked() => Some((lsn, c.now.moment)),
         _ => None,
@@ -14,8 +14,8 @@ pub(crate) fn note_advance(c: &mut Cycle<'_>) {
 
 /// Why this standby stays out of the election for now.
 pub(super) fn reason(c: &Cycle<'_>) -> Option<&'static str> {
-    let (backoff, (_, advanced_at)) = (c.cfg.primary_race_backoff(), c.context.last_advance?);
-    let free_for = c.now.moment.saturating_since(c.context.unlocked_since?);
+    let (backoff, (_, advanced_at)) = (c.cfg.primary_race_backoff(), c.state.replication.last_advance?);
+    let free_for = c.now.moment.saturating_since(c.state.lock.free_since?);
     if free_for >= backoff || c.cfg.standby_cluster.is_some() {
         return None;
     }

@@ -13,7 +13,7 @@ use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::failsafe;
 use crate::decide::journal::{Candidate, Record, Rule};
 use crate::decide::peers::{is_ours, known_members, target};
-use crate::decide::state::action::{Ask, Effect};
+use crate::decide::state::action::{Ask, Command};
 use crate::decide::state::rollback::cluster_timeline;
 use crate::decide::sync::electorate::Electorate;
 use crate::settings::GlobalConfig;
@@ -40,7 +40,7 @@ pub(crate) fn known_lineage(c: &Cycle<'_>) -> Lineage {
     if c.cfg.standby_cluster.is_some() {
         return Lineage::default();
     }
-    lineage_of(&c.view, c.memory.leader_timeline.into_iter().chain(c.memory.own_last_timeline))
+    lineage_of(&c.view, c.state.timelines.leader.into_iter().chain(c.state.timelines.own))
 }
 
 /// The lineage according to the history in `view` and `timelines`.
@@ -201,7 +201,7 @@ pub(crate) fn is_healthiest(c: &mut Cycle<'_>, comparison: &Comparison<'_>) -> O
         })
         .copied()
         .collect();
-    c.memory.misleads_by_position = contenders.iter().any(|(_, status)| lineage.is_misled(position_of(status), mine));
+    c.state.timelines.misleads_by_position = contenders.iter().any(|(_, status)| lineage.is_misled(position_of(status), mine));
 
     c.asked = answers.iter().map(|(name, answer)| seen(name, answer, c, comparison, &counted, &lineage, mine)).collect();
     let worth = lineage.worth(mine).unwrap_or(lsn);
@@ -253,7 +253,7 @@ pub(crate) fn is_healthiest(c: &mut Cycle<'_>, comparison: &Comparison<'_>) -> O
         electorate: comparison.electorate,
     };
     let ballot::Judgement { refusal, lines } = ballot::judge(&ballot, &said);
-    c.effects.extend(lines.into_iter().map(|(severity, line)| Effect::Log(severity, line)));
+    c.commands.extend(lines.into_iter().map(|(severity, line)| Command::Log(severity, line)));
     let Some((rule, why)) = refusal else { return Ok(true) };
     let record = Record::new(rule, format!("this node does not take the free leader lock: {why}"))
         .fact("my_position", lsn)

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::journal::{Record, Rule};
 use crate::decide::peers::{is_ours, target};
-use crate::decide::state::action::{Answer, Ask, Effect};
+use crate::decide::state::action::{Answer, Ask, Command};
 use crate::types::observation::{Monitor, PeerAnswer};
 
 /// A line of the history names the timeline that ended, and readers take the next number for the new one. After skipped numbers the
@@ -74,9 +74,9 @@ pub(crate) fn rebuild(
 /// Rule X28: the highest timeline in the store. A node that has never received it would reuse its ID, and neither a standby nor
 /// `pg_rewind` could distinguish the two.
 pub(crate) fn highest_timeline(c: &Cycle<'_>) -> Option<Timeline> {
-    let views = c.memory.last_locked_view.iter().chain([&c.view]);
+    let views = c.state.cluster.last_locked_view.iter().chain([&c.view]);
     let of_members = views.flat_map(|view| &view.members).filter_map(|member| member.record.timeline);
-    of_members.chain(c.view.history.as_ref().and_then(History::cluster_timeline)).chain(c.context.rollback.witness.timeline).max()
+    of_members.chain(c.view.history.as_ref().and_then(History::cluster_timeline)).chain(c.state.rollback.witness.timeline).max()
 }
 
 /// The highest timeline that this agent has ever seen in the store or in an answer. A member stops reporting its timeline when its
@@ -85,7 +85,7 @@ pub(crate) fn highest_seen(c: &Cycle<'_>) -> Option<Timeline> {
     let in_history = c.view.history.as_ref().and_then(|history| history.lines.last()).map(successor);
     let reserved = reservation(c.view.history.as_ref()).filter(|(_, node)| *c.me() != *node).map(|(timeline, _)| timeline);
     let answered = answered_timelines(c).map(|(_, timeline)| timeline).max();
-    answered.max(in_history).max(reserved).max(highest_timeline(c)).max(c.context.highest_seen)
+    answered.max(in_history).max(reserved).max(highest_timeline(c)).max(c.state.timelines.highest_seen)
 }
 
 fn answered_timelines<'a>(c: &'a Cycle<'_>) -> impl Iterator<Item = (&'a MemberName, Timeline)> {
@@ -103,16 +103,16 @@ pub(crate) fn note_pending_promotion(c: &mut Cycle<'_>) {
     if let Some(successor) =
         c.view.sync.record.leader.as_ref().filter(|leader| is_first_primary && !leader.same_as_standby(c.me().as_str()))
     {
-        c.context.pending_promotion.get_or_insert((successor.clone(), Timeline(2)));
+        c.state.timelines.pending_promotion.get_or_insert((successor.clone(), Timeline(2)));
     }
     let Some(leader) = c.view.leader_member().filter(|leader| leader.name != *c.me() && c.cfg.standby_cluster.is_none()) else { return };
-    let pending = c.context.pending_promotion.as_ref();
+    let pending = c.state.timelines.pending_promotion.as_ref();
     match leader.record.role() {
         Some(Role::Replica | Role::Promoted) if pending.is_none_or(|(name, _)| *name != leader.name) => {
             let highest = highest_seen(c).max(pending.map(|(_, timeline)| *timeline));
-            c.context.pending_promotion = highest.map(|highest| (leader.name.clone(), next(highest)));
+            c.state.timelines.pending_promotion = highest.map(|highest| (leader.name.clone(), next(highest)));
         }
-        Some(Role::Primary) if pending.is_some_and(|(name, _)| *name == leader.name) => c.context.pending_promotion = None,
+        Some(Role::Primary) if pending.is_some_and(|(name, _)| *name == leader.name) => c.state.timelines.pending_promotion = None,
         _ => {}
     }
 }
@@ -136,7 +136,7 @@ pub(crate) enum Skip {
 /// this node would then look newer than its successor. So it reserves such a number in `/history` before it promotes.
 pub(crate) fn reserve(c: &mut Cycle<'_>) -> Skip {
     let history = c.view.history.as_ref();
-    let own = c.view.member(c.me()).and_then(|me| me.record.timeline).max(c.memory.own_last_timeline).unwrap_or(Timeline(1));
+    let own = c.view.member(c.me()).and_then(|me| me.record.timeline).max(c.state.timelines.own).unwrap_or(Timeline(1));
     if let Some((reserved, node)) = reservation(history)
         && *c.me() == node
         && highest_seen(c).max(Some(own)) < Some(reserved)
@@ -149,7 +149,7 @@ pub(crate) fn reserve(c: &mut Cycle<'_>) -> Skip {
     let Some(skipped) = taken.filter(|taken| *taken > expected) else { return Skip::Upto(taken) };
     entries.retain(|entry| entry[0] != 0);
     entries.insert(0, json!([0, 0, format!("timeline {}{RESERVED}{}", next(skipped), c.me())]));
-    c.push(Effect::WriteHistory(Value::Array(entries)));
+    c.push(Command::WriteHistory(Value::Array(entries)));
     // In maintenance mode a later cycle would not promote.
     if c.paused() { Skip::Upto(taken) } else { Skip::Unpublished }
 }
@@ -157,7 +157,7 @@ pub(crate) fn reserve(c: &mut Cycle<'_>) -> Skip {
 /// Remembers that an operator may promote this standby in maintenance mode.
 pub(crate) fn note_pause(c: &mut Cycle<'_>) {
     let is_standby = matches!(c.obs.server.monitor, Monitor::Standby(_)) || (c.role() == Role::Replica && !c.is_primary());
-    c.context.was_paused_standby |= c.paused() && is_standby && c.memory.lease.is_none();
+    c.state.replication.was_paused_standby |= c.paused() && is_standby && c.state.lock.lease.is_none();
 }
 
 /// The last timeline in `/history`, if `leader` began it.
@@ -193,15 +193,15 @@ pub(crate) fn published(c: &Cycle<'_>) -> Timeline {
 /// Rule X28: the highest timeline number that another node has used, or was elected to begin and has not published.
 fn taken_timeline(c: &Cycle<'_>) -> Option<Timeline> {
     let is_silent = |member: &MemberName| member != c.me() && answered_timelines(c).all(|(name, _)| name != member);
-    let pending = c.context.pending_promotion.as_ref().filter(|(name, _)| is_silent(name)).map(|(_, timeline)| *timeline);
+    let pending = c.state.timelines.pending_promotion.as_ref().filter(|(name, _)| is_silent(name)).map(|(_, timeline)| *timeline);
     // `/sync` is written before a promotion, the history after it.
     let last = match c.view.history.as_ref().and_then(|history| history.lines.last()) {
         Some(line) => line.new_leader.as_deref().map(|promoted| (promoted, successor(line))),
-        None => c.context.last_primary.as_ref().map(|(name, timeline)| (name.as_str(), *timeline)),
+        None => c.state.timelines.last_primary.as_ref().map(|(name, timeline)| (name.as_str(), *timeline)),
     };
     // A leader that was renamed has led on that timeline without a promotion.
     let is_renamed =
-        |elected: &MemberName| c.context.last_primary.as_ref().is_some_and(|(name, seen)| name == elected && *seen == published(c));
+        |elected: &MemberName| c.state.timelines.last_primary.as_ref().is_some_and(|(name, seen)| name == elected && *seen == published(c));
     let elected = c.view.sync.record.leader.as_ref().filter(|elected| is_silent(elected) && !is_renamed(elected));
     let unpublished =
         last.zip(elected).filter(|((promoted, _), elected)| !elected.same_as_standby(promoted)).map(|((_, timeline), _)| next(timeline));
@@ -222,7 +222,7 @@ pub(crate) fn maintain(c: &mut Cycle<'_>) -> Outcome<()> {
         return Ok(());
     }
     if timeline.0 == 1 {
-        c.push(Effect::WriteHistory(json!([])));
+        c.push(Command::WriteHistory(json!([])));
         c.note(Record::new(Rule::HistoryKey, "cleared the /history key: the primary is on its first timeline"));
         return Ok(());
     }
@@ -232,7 +232,7 @@ pub(crate) fn maintain(c: &mut Cycle<'_>) -> Outcome<()> {
         if c.view.history.as_ref().is_some_and(|stored| stored.raw == value) {
             return Ok(());
         }
-        c.push(Effect::WriteHistory(value));
+        c.push(Command::WriteHistory(value));
         c.note(Record::new(Rule::HistoryKey, format!("updated the /history key to timeline {timeline}")));
     }
     Ok(())

@@ -27,20 +27,18 @@ pub(crate) fn should_i_lead(c: &mut Cycle<'_>) -> Outcome<bool> {
     if c.obs.server.is_half_rewound() && !c.is_primary() {
         return stay_out(c, Rule::RaceHalfRewound, "its rewind was interrupted");
     }
-    if let Some(released) = c.memory.released_lock_at {
+    if let Some(released) = c.state.lock.released_at {
         if c.now.moment.saturating_since(released) < c.cfg.ttl {
-            let line = match c.context.crashed_promotions >= crate::decide::limits::PROMOTION_ATTEMPTS {
+            let line = match c.state.fitness.crashed_promotions >= crate::decide::limits::PROMOTION_ATTEMPTS {
                 true => "backoff: skip leader race because PostgreSQL crashed when it was promoted",
-                false if c.context.fitness.has_handed_over(released) => {
-                    "backoff: skip leader race because PostgreSQL could not be promoted"
-                }
+                false if c.state.fitness.has_handed_over(released) => "backoff: skip leader race because PostgreSQL could not be promoted",
                 false => "backoff: skip leader race after pre_promote script failure and releasing the lock voluntarily",
             };
             c.info(line);
             return stay_out(c, Rule::RaceBackoff, line);
         }
-        c.memory.released_lock_at = None;
-        c.context.crashed_promotions = 0;
+        c.state.lock.released_at = None;
+        c.state.fitness.crashed_promotions = 0;
     }
     rollback::withdraw_restored_failover(c)?;
     let nofailover = c.obs.tags.nofailover();
@@ -127,15 +125,15 @@ fn may_miss_synchronous_mode(c: &Cycle<'_>) -> bool {
 
 /// Why this standby's health keeps it out of the race for now.
 fn unfit(c: &Cycle<'_>) -> Option<String> {
-    let health = &c.context.fitness.health;
+    let health = &c.state.fitness.health;
     if health.is_failed() {
         return Some(format!("PostgreSQL has failed ({})", health.summary()));
     }
     // Nodes on shared storage recover together, and one with more WAL may still report its failure.
-    if c.context.fitness.recovered_at.is_some_and(|at| c.now.moment < at + RACE_AGAIN * 2) {
+    if c.state.fitness.recovered_at.is_some_and(|at| c.now.moment < at + RACE_AGAIN * 2) {
         return Some("PostgreSQL has just recovered, and other members get time to report their recovery".to_owned());
     }
-    let is_early = c.context.unlocked_since.is_some_and(|since| c.now.moment < since + RACE_AGAIN * 2);
+    let is_early = c.state.lock.free_since.is_some_and(|since| c.now.moment < since + RACE_AGAIN * 2);
     (health.replay_stalled && is_early).then(|| "WAL replay is stalled, so an equally advanced standby goes first".to_owned())
 }
 
@@ -146,7 +144,7 @@ fn wins_election(c: &mut Cycle<'_>, electorate: Option<&Electorate>, stepped_dow
         c.warn("Watchdog device is not usable");
         return Ok(false);
     }
-    if electorate.is_some() && c.context.stray.lacks_commits {
+    if electorate.is_some() && c.state.timelines.stray.lacks_commits {
         return stay_out(c, Rule::RaceOldTimeline, STRAY);
     }
     if c.cfg.failsafe_mode && failsafe::keeps_out(&c.view, c.me()) {
@@ -172,7 +170,7 @@ fn wins_election(c: &mut Cycle<'_>, electorate: Option<&Electorate>, stepped_dow
             members.retain(|member| electorate.includes(&member.name));
             electorate.leader().cloned()
         }
-        None => stepped_down.or_else(|| c.memory.last_locked_view.as_ref()?.leader_name()).cloned(),
+        None => stepped_down.or_else(|| c.state.cluster.last_locked_view.as_ref()?.leader_name()).cloned(),
     };
     let comparison = Comparison {
         members: &members,
@@ -190,14 +188,14 @@ fn wins_election(c: &mut Cycle<'_>, electorate: Option<&Electorate>, stepped_dow
 /// not `known`, they get one period to register, because they may have more WAL.
 fn awaits_members(c: &Cycle<'_>, known: &[Member]) -> bool {
     let slots: Vec<_> = known.iter().map(|member| &member.name).chain([c.me()]).map(|name| slot_name_from_member(name.as_str())).collect();
-    let is_early = c.context.store_reached_at.is_some_and(|at| c.now.moment < at + c.cfg.loop_wait);
+    let is_early = c.state.cluster.store_reached_at.is_some_and(|at| c.now.moment < at + c.cfg.loop_wait);
     is_early && c.view.status.retain_slots.iter().any(|slot| !slots.contains(slot))
 }
 
 /// The nodes that `/sync` allows to win, without this one if its listing predates its data (rule X27).
 fn electorate(c: &Cycle<'_>) -> Option<Electorate> {
     let electorate = Electorate::of(&c.view, c.cfg)?;
-    Some(if c.memory.sync_applies { electorate } else { electorate.without(c.me()) })
+    Some(if c.state.replication.sync_applies { electorate } else { electorate.without(c.me()) })
 }
 
 /// Records that `/sync` excludes this node, and returns `false`.
@@ -229,7 +227,7 @@ pub(crate) fn may_primary_lead(c: &mut Cycle<'_>) -> Outcome<bool> {
             // The history alone does not show a successor that has skipped this number (X28).
             (Some(successor), _) => history::highest_timeline(c).max(history::unpublished_timeline(c, &successor)?),
             // Without `/sync`, an operator may promote a standby that has never received the last timeline.
-            (None, published @ Some(_)) if !c.context.was_paused_standby && c.cfg.standby_cluster.is_none() => published,
+            (None, published @ Some(_)) if !c.state.replication.was_paused_standby && c.cfg.standby_cluster.is_none() => published,
             (None, _) => return Ok(true),
         };
         if !matches!(c.obs.server.monitor, Monitor::Primary(_)) {
@@ -317,7 +315,7 @@ fn keeps_synchronous_commits(c: &mut Cycle<'_>, request: &FailoverRequest) -> Ou
     if !electorate.lets_race(c.me()) {
         return not_listed(c);
     }
-    if c.context.stray.lacks_commits {
+    if c.state.timelines.stray.lacks_commits {
         return stay_out(c, Rule::RaceOldTimeline, STRAY);
     }
     if electorate.includes(c.me()) && electorate.quorum() == 0 {
@@ -375,7 +373,7 @@ fn would_lose_commits(c: &Cycle<'_>, request: &FailoverRequest) -> Outcome<bool>
 /// The timeline on which the leader of a switchover was last a primary.
 fn final_timeline(c: &Cycle<'_>, request: &FailoverRequest) -> Option<Timeline> {
     let leader = request.leader.as_ref()?;
-    let seen = c.context.last_primary.as_ref().filter(|(name, _)| name == leader).map(|(_, timeline)| *timeline);
+    let seen = c.state.timelines.last_primary.as_ref().filter(|(name, _)| name == leader).map(|(_, timeline)| *timeline);
     seen.max(history::published_by(c, leader))
 }
 

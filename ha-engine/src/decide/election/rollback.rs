@@ -8,16 +8,17 @@
 //! - in the synchronous modes, an election needs an answer from every member that is known or named in `/sync`;
 //! - no node is rewound or reinitialized automatically.
 
-use dcs_core::model::{ClusterView, MemberName, Timeline};
+use dcs_core::model::{ClusterView, MemberName, Role, Timeline};
 use serde_json::Value;
 
 use super::{eligibility, history};
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::journal::{Record, Rule};
 use crate::decide::limits::PREPARE_AGAIN;
-use crate::decide::member::EMPTY_DATA;
 use crate::decide::peers::{self, is_ours, target};
-use crate::decide::state::action::{DemoteKind, Effect};
+use crate::decide::publication::EMPTY_DATA;
+use crate::decide::state::action::{Command, DemoteKind};
+use crate::decide::state::memory::State;
 use crate::decide::state::rollback::{Rollback, TAG, cluster_timeline, stored_timeline};
 use crate::settings::SyncMode;
 use crate::types::observation::{Monitor, PeerAnswer, PeerStatus};
@@ -27,6 +28,11 @@ pub(crate) fn primary_timeline(monitor: &Monitor) -> Option<Timeline> {
         Monitor::Primary(primary) => Some(primary.timeline),
         _ => None,
     }
+}
+
+/// Whether a rollback has just taken the lock from this primary, so that it should try [`may_reclaim`].
+pub(crate) fn has_lost_lock(state: &State, role: Role, view: &ClusterView, me: &MemberName) -> bool {
+    state.rollback.just_detected && role == Role::Primary && view.leader_name() != Some(me)
 }
 
 /// Whether a primary on timeline `own`, whose lease is unexpired, may take the lock in a rolled-back `view`. `holder` is the
@@ -45,7 +51,7 @@ pub(crate) fn is_suspected(c: &Cycle<'_>) -> bool {
         _ => None,
     });
     let is_announced = published.chain(answered).any(|tags| tags.0.get(TAG) == Some(&Value::Bool(true)));
-    c.cfg.standby_cluster.is_none() && (c.context.rollback.is_open() || is_announced)
+    c.cfg.standby_cluster.is_none() && (c.state.rollback.is_open() || is_announced)
 }
 
 /// Whether a standby that an election on timeline `own` does not count may be about to report a rollback: it is on a newer timeline that
@@ -56,7 +62,7 @@ pub(super) fn may_report_soon(c: &Cycle<'_>, status: &PeerStatus, own: Timeline)
 
 /// Whether the leader from before a rollback may still accept writes.
 pub(crate) fn former_lease_may_run(c: &Cycle<'_>) -> bool {
-    let Rollback { lease_until, former_leader, .. } = &c.context.rollback;
+    let Rollback { lease_until, former_leader, .. } = &c.state.rollback;
     lease_until.is_some_and(|until| c.now.moment < until) && former_leader.as_ref() != Some(c.me())
 }
 
@@ -123,7 +129,7 @@ pub(crate) fn is_most_advanced(c: &mut Cycle<'_>) -> Outcome<bool> {
 
 /// Whether a member has no data, and so no commit to contribute. A restored member key, which may say so wrongly, expires within one `ttl`.
 fn is_empty(c: &Cycle<'_>, name: &MemberName) -> bool {
-    let may_be_restored = eligibility::is_in_first_ttl(c) || c.context.rollback.detected_at.is_some_and(|at| c.now.moment < at + c.cfg.ttl);
+    let may_be_restored = eligibility::is_in_first_ttl(c) || c.state.rollback.detected_at.is_some_and(|at| c.now.moment < at + c.cfg.ttl);
     let record = c.view.member(name).map(|member| &member.record).filter(|_| !may_be_restored);
     record.is_some_and(|record| record.other.contains_key(EMPTY_DATA))
 }
@@ -131,7 +137,7 @@ fn is_empty(c: &Cycle<'_>, name: &MemberName) -> bool {
 /// Checks a lock that names this node but that this process did not win: a former agent left it, or a rollback restored it. Returns
 /// a status line if the lock is released or the check has to wait.
 pub(crate) fn check_inherited_lock(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
-    if c.context.owns_lock || c.paused() {
+    if c.state.lock.is_verified || c.paused() {
         return Ok(None);
     }
     let suspected = is_suspected(c);
@@ -140,8 +146,7 @@ pub(crate) fn check_inherited_lock(c: &mut Cycle<'_>) -> Outcome<Option<String>>
         Monitor::Primary(own) => {
             let newer = |status: &PeerStatus| status.timeline.is_some_and(|theirs| theirs > own.timeline);
             if let Some((name, _)) = ask_members(c)?.into_iter().find(|(_, status)| status.is_some_and(newer)) {
-                c.arm_rewind_check();
-                c.push(Effect::Demote(DemoteKind::Immediate));
+                c.demote(DemoteKind::Immediate);
                 return Ok(Some(
                     c.noted(Rule::DemoteNoLock, format!("demoting self: the store was rolled back, and {name} is on a newer timeline")),
                 ));
@@ -161,7 +166,7 @@ pub(crate) fn check_inherited_lock(c: &mut Cycle<'_>) -> Outcome<Option<String>>
         }
     };
     let Some(why) = refusal else {
-        c.context.owns_lock = true;
+        c.state.lock.is_verified = true;
         return Ok(None);
     };
     let line = format!("releasing a leader lock that this agent did not win: {why}");
@@ -176,7 +181,7 @@ pub(crate) fn check_inherited_lock(c: &mut Cycle<'_>) -> Outcome<Option<String>>
 fn lags_another_leader(c: &Cycle<'_>) -> bool {
     let last = c.view.history.as_ref().and_then(|history| history.lines.last()?.new_leader.as_deref());
     c.cfg.synchronous_mode == SyncMode::Off
-        && !c.memory.sync.appointed
+        && !c.state.sync.appointed
         && last.is_none_or(|leader| *c.me() != leader)
         && c.obs.server.monitor.lsn().is_some_and(|own| eligibility::lags(c, own))
 }
@@ -194,7 +199,7 @@ pub(crate) fn withdraw_restored_failover(c: &mut Cycle<'_>) -> Outcome<()> {
 
 /// Whether a standby that has seen a rollback may follow a switchover request, which a backup may have preserved.
 pub(crate) fn may_trust_switchover(c: &mut Cycle<'_>) -> Outcome<bool> {
-    if !c.context.rollback.is_open() {
+    if !c.state.rollback.is_open() {
         return Ok(true);
     }
     let Some((rule, why)) = superseded(c, &ask_members(c)?)? else { return Ok(true) };
@@ -204,10 +209,10 @@ pub(crate) fn may_trust_switchover(c: &mut Cycle<'_>) -> Outcome<bool> {
 /// The primary holds a checked lock. It resolves a rollback once it has replaced the restored `/sync` and `/history`.
 pub(crate) fn witness_as_leader(c: &mut Cycle<'_>) {
     let Some(own) = primary_timeline(&c.obs.server.monitor) else { return };
-    let (rollback, stored) = (&mut c.context.rollback, stored_timeline(&c.view));
+    let (rollback, stored) = (&mut c.state.rollback, stored_timeline(&c.view));
     rollback.keeps_wal = false;
     let sync_is_current = !rollback.sync_is_stale || c.cfg.synchronous_mode == SyncMode::Off;
-    let rewrites_history = c.effects.iter().any(|effect| matches!(effect, Effect::WriteHistory(_)));
+    let rewrites_history = c.commands.iter().any(|command| matches!(command, Command::WriteHistory(_)));
     if !rewrites_history && sync_is_current && stored <= Some(own) {
         rollback.resolve(stored);
     } else if rollback.is_open() {
@@ -220,10 +225,10 @@ pub(crate) fn witness_as_leader(c: &mut Cycle<'_>) {
 /// primary, has repaired the store, and is either the leader from before or on this node's timeline.
 pub(crate) fn witness_as_follower(c: &mut Cycle<'_>) -> Outcome<()> {
     let Some(leader) = c.view.leader_member().filter(|_| c.cfg.standby_cluster.is_none()) else { return Ok(()) };
-    let (rollback, stored) = (&c.context.rollback, stored_timeline(&c.view));
+    let (rollback, stored) = (&c.state.rollback, stored_timeline(&c.view));
     let streams_on = match &c.obs.server.monitor {
-        Monitor::Standby(standby) if standby.replication_state.is_some() && !c.memory.rewind.is_open() => {
-            standby.received_timeline.or(c.memory.cached_own_timeline)
+        Monitor::Standby(standby) if standby.replication_state.is_some() && !c.state.repair.rewind.is_open() => {
+            standby.received_timeline.or(c.state.timelines.cached_own)
         }
         _ => None,
     };
@@ -233,7 +238,7 @@ pub(crate) fn witness_as_follower(c: &mut Cycle<'_>) -> Outcome<()> {
         let has_older_leader = is_current && streams_on < rollback.witness.timeline;
         if rollback.lost_timeline(&c.view).is_none() || has_older_leader {
             let timeline = if has_older_leader || (is_current && stored.is_some()) { stored } else { rollback.witness.timeline };
-            c.context.rollback.resolve(timeline);
+            c.state.rollback.resolve(timeline);
         }
         return Ok(());
     };
@@ -247,7 +252,7 @@ pub(crate) fn witness_as_follower(c: &mut Cycle<'_>) -> Outcome<()> {
     }
     let confirms = |(_, answer): &(MemberName, PeerAnswer)| matches!(answer, PeerAnswer::Status(status) if !status.in_recovery && (was_leader || status.timeline == streams_on));
     if c.poll(target(leader).as_slice())?.iter().any(confirms) {
-        c.context.rollback.resolve(if was_leader { rollback.witness.timeline } else { stored });
+        c.state.rollback.resolve(if was_leader { rollback.witness.timeline } else { stored });
     }
     Ok(())
 }

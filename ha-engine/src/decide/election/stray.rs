@@ -18,7 +18,7 @@ fn leaders_timeline(c: &Cycle<'_>) -> Option<Timeline> {
 
 /// A standby on timeline `own` lacks the commits of a leader on a lower one, even if this agent never saw it diverge.
 pub(crate) fn note_leader_on_older_timeline(c: &mut Cycle<'_>, own: Timeline) {
-    c.context.stray.lacks_commits |= leaders_timeline(c).is_some_and(|leaders| leaders < own) && !rollback::is_suspected(c);
+    c.state.timelines.stray.lacks_commits |= leaders_timeline(c).is_some_and(|leaders| leaders < own) && !rollback::is_suspected(c);
 }
 
 /// Tracks a timeline that this node began without becoming its published leader, usually by a manual promotion. If another node leads on
@@ -28,22 +28,22 @@ pub(crate) fn note_own_timeline(c: &mut Cycle<'_>) {
     let published = history::published(c);
     let has_other_leader = c.view.sync.record.leader.as_ref().is_some_and(|leader| !leader.same_as_standby(c.me().as_str()));
     let has_rejoined =
-        c.memory.rewind == RewindState::Success || matches!(&c.obs.server.monitor, Monitor::Standby(own) if own.is_streaming());
+        c.state.repair.rewind == RewindState::Success || matches!(&c.obs.server.monitor, Monitor::Standby(own) if own.is_streaming());
     let unelected = match &c.obs.server.monitor {
         Monitor::Primary(own) if has_other_leader && own.timeline > published => Some(own.timeline),
-        _ => c.context.stray.unelected_timeline.filter(|_| !has_rejoined),
+        _ => c.state.timelines.stray.unelected_timeline.filter(|_| !has_rejoined),
     };
     // A lock holder may commit before it publishes its timeline.
     let may_be_promoted = !c.view.is_unlocked() && !c.paused();
     let is_bypassed = unelected.is_some_and(|own| published == own || leaders.map_or(may_be_promoted, |leaders| leaders <= own));
     let is_stray = match (&c.obs.server.monitor, leaders) {
         (Monitor::Primary(own), Some(leaders)) if c.paused() => leaders < own.timeline,
-        _ => c.context.stray.lacks_commits && !has_rejoined,
+        _ => c.state.timelines.stray.lacks_commits && !has_rejoined,
     };
     // After a rollback the lock may name a leader of the past.
     let applies = !c.lock_is_mine() && !rollback::is_suspected(c);
-    c.context.stray.unelected_timeline = unelected.filter(|_| applies);
-    c.context.stray.lacks_commits = (is_stray || is_bypassed) && applies;
+    c.state.timelines.stray.unelected_timeline = unelected.filter(|_| applies);
+    c.state.timelines.stray.lacks_commits = (is_stray || is_bypassed) && applies;
 }
 
 /// Whether an election on timeline `own` disregards the standby that has answered `status`. It is on a higher timeline that no leader

@@ -34,7 +34,7 @@ pub(super) fn is_unasked(c: &Cycle<'_>, node: &MemberName) -> bool {
 /// Tracks `failsafe_mode`. A leader that has lost the store cannot see that the mode was turned off. One that holds the lock two
 /// `ttl` later has renewed it twice, and so has read the configuration.
 pub(super) fn note_mode(c: &mut Cycle<'_>) {
-    c.context.failsafe = match c.context.failsafe {
+    c.state.cluster.failsafe_usage = match c.state.cluster.failsafe_usage {
         Usage::On(ttl) if c.cfg.failsafe_mode => Usage::On(ttl.max(c.cfg.ttl)),
         _ if c.cfg.failsafe_mode => Usage::On(c.cfg.ttl),
         Usage::On(ttl) => Usage::TurnedOff(c.now.moment + ttl * 2),
@@ -89,7 +89,7 @@ pub(super) fn maintain_slots(c: &mut Cycle<'_>) {
     if !c.cfg.failsafe_mode || c.obs.task.is_some() || c.obs.server.state.is_starting() {
         return;
     }
-    let view = match (&c.memory.failsafe.extension, &c.promise) {
+    let view = match (&c.state.failsafe.extension, &c.promise) {
         (Some(extension), _) => with_positions(&c.view, &extension.positions),
         (None, Some(promise)) => led_by(&c.view, promise),
         (None, None) => ClusterView::clone(&c.view),
@@ -104,7 +104,7 @@ pub(super) fn may_go_on(c: &mut Cycle<'_>) -> Result<bool, Vec<Ask>> {
     if !c.cfg.failsafe_mode {
         return Ok(false);
     }
-    let Some(targets) = c.memory.failsafe.targets(c.me()) else {
+    let Some(targets) = c.state.failsafe.targets(c.me()) else {
         c.warn("failsafe mode cannot be used: the last known /failsafe key is damaged, or does not list this node");
         return Ok(false);
     };
@@ -114,9 +114,8 @@ pub(super) fn may_go_on(c: &mut Cycle<'_>) -> Result<bool, Vec<Ask>> {
         Some(Answer::Word(Some(extension))) => extension,
         Some(_) => return Ok(false),
     };
-    let lease = extension.lease;
-    c.memory.lease = Some(c.memory.lease.map_or(lease, |known| known.latest(lease)));
-    c.memory.failsafe.extension = Some(extension.clone());
+    c.state.lock.extend(extension.lease);
+    c.state.failsafe.extension = Some(extension.clone());
     Ok(true)
 }
 

@@ -3,17 +3,17 @@
 use crate::decide::cycle::Cycle;
 use crate::decide::failsafe;
 use crate::decide::journal::{Record, Rule};
-use crate::decide::state::action::{Ask, DemoteKind, Effect};
+use crate::decide::state::action::{Ask, Command, DemoteKind};
 use crate::types::observation::TaskKind;
 
 /// Demotes a primary, with or without the lock, so that it is down before the lock can expire. In failsafe mode it continues if all
 /// members acknowledge. Returns the status line, or the failsafe request as `Err`.
 pub(crate) fn decide(c: &mut Cycle<'_>) -> Result<String, Vec<Ask>> {
     if c.cfg.failsafe_mode {
-        c.memory.last_wal_lsn = c.obs.server.monitor.lsn().or(c.memory.last_wal_lsn);
+        c.state.server.last_wal_lsn = c.obs.server.monitor.lsn().or(c.state.server.last_wal_lsn);
     }
     // A cluster being bootstrapped has no lock to lose yet.
-    if c.paused() || c.memory.bootstrapping || !c.obs.server.postmaster.is_running() {
+    if c.paused() || c.state.server.bootstrapping || !c.obs.server.postmaster.is_running() {
         return Ok(lost(c));
     }
     // Rule X10: a promotion in progress counts as a primary.
@@ -27,7 +27,7 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Result<String, Vec<Ask>> {
         let line = "continue to run as a leader because failsafe mode is enabled and all members are accessible";
         return Ok(c.noted(Rule::FailsafeGoesOn, line));
     }
-    c.memory.failsafe.extension = None;
+    c.state.failsafe.extension = None;
     c.info("demoting self because DCS is not accessible and I was a leader");
     c.arm_rewind_check();
     match &c.obs.task {
@@ -35,19 +35,19 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Result<String, Vec<Ask>> {
         Some(task) if task.kind == TaskKind::Demote => {}
         // Rule X9: the task must not restart the server after the demotion.
         Some(_) => {
-            c.push(Effect::CancelTask);
-            c.push(Effect::Demote(DemoteKind::Offline));
+            c.push(Command::CancelTask);
+            c.push(Command::Demote(DemoteKind::Offline));
         }
-        None => c.push(Effect::Demote(DemoteKind::Offline)),
+        None => c.push(Command::Demote(DemoteKind::Offline)),
     }
     let line = "demoted self because DCS is not accessible and I was a leader";
-    c.note(Record::new(Rule::DemoteStoreLost, line).fact_if("error", c.context.store_error.clone()));
+    c.note(Record::new(Rule::DemoteStoreLost, line).fact_if("error", c.input.store_error.clone()));
     Ok(line.to_owned())
 }
 
 /// Records an outage that requires no action on this node.
 fn lost(c: &mut Cycle<'_>) -> String {
     let what = "the store cannot be reached: this node keeps its state and cannot take part in an election";
-    c.note(Record::new(Rule::StoreLost, what).fact_if("error", c.context.store_error.clone()));
+    c.note(Record::new(Rule::StoreLost, what).fact_if("error", c.input.store_error.clone()));
     "DCS is not accessible".to_owned()
 }

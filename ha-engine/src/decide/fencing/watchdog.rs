@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use crate::decide::cycle::{Cycle, Outcome};
-use crate::decide::state::action::{Answer, Ask, Effect};
+use crate::decide::state::action::{Answer, Ask, Command};
 use crate::settings::{WatchdogMode, WatchdogSettings};
 use crate::types::severity::Severity;
 
@@ -175,14 +175,14 @@ pub(crate) fn is_armed(c: &Cycle<'_>) -> Outcome<bool> {
 
 /// Disarms the device, if it is running.
 pub(crate) fn disarm(c: &mut Cycle<'_>) {
-    if c.obs.watchdog.running && !c.effects.contains(&Effect::DisableWatchdog) {
-        c.push(Effect::DisableWatchdog);
+    if c.obs.watchdog.running && !c.commands.contains(&Command::DisableWatchdog) {
+        c.push(Command::DisableWatchdog);
     }
 }
 
 /// Disarms the device on a node that has neither the lock nor a primary to fence.
 pub(crate) fn disarm_unless_leading(c: &mut Cycle<'_>) {
-    if !c.lock_is_mine() && !c.obs.server.is_or_becomes_primary() && c.memory.lease.is_none() && !c.memory.bootstrapping {
+    if !c.lock_is_mine() && !c.obs.server.is_or_becomes_primary() && c.state.lock.lease.is_none() && !c.state.server.bootstrapping {
         disarm(c);
     }
 }

@@ -9,7 +9,7 @@ use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::fencing::watchdog;
 use crate::decide::journal::Rule;
 use crate::decide::limits::RACE_AGAIN;
-use crate::decide::state::action::{Ask, AtExit, Effect, ExitReason, Task};
+use crate::decide::state::action::{Ask, AtExit, Command, ExitReason, Task};
 use crate::decide::state::memory::Critical;
 use crate::decide::sync;
 use crate::decide::upstream::{self, clone_node, random_index};
@@ -23,7 +23,7 @@ const REGISTRATION: Duration = Duration::from_secs(60);
 pub(crate) fn without_data(c: &mut Cycle<'_>) -> Outcome {
     c.set_role(Role::Uninitialized);
     if matches!(c.obs.server.postmaster, Postmaster::Running { .. }) {
-        c.push(Effect::StopImmediately);
+        c.push(Command::StopImmediately);
     }
     watchdog::disarm(c);
     let mine = c.lock_is_mine();
@@ -59,8 +59,8 @@ fn fill(c: &mut Cycle<'_>) -> Outcome {
         } else if !c.written(Ask::ClaimBootstrap)? {
             return Ok(c.noted(Rule::BootstrapElsewhere, "failed to acquire initialize lock"));
         }
-        c.memory.bootstrapping = true;
-        c.memory.critical = Critical::Pending;
+        c.state.server.bootstrapping = true;
+        c.state.server.critical = Critical::Pending;
         if let Some(section) = &c.cfg.standby_cluster {
             let follow = upstream::plan_of_remote(section, Role::StandbyLeader, c.obs.use_slots);
             let source = CloneSource { node: follow.upstream.clone(), methods: Vec::new(), fast_checkpoint: false };
@@ -104,10 +104,10 @@ fn existing_cluster(c: &Cycle<'_>) -> Option<String> {
         return Some(format!("{} has a data directory", member.name));
     }
     let is_within = |since: Option<Moment>, span: Duration| since.is_some_and(|at| c.now.moment < at + span);
-    if c.context.store_hosts > others().count() + 1 && is_within(c.context.store_reached_at, REGISTRATION) {
+    if c.input.store_hosts > others().count() + 1 && is_within(c.state.cluster.store_reached_at, REGISTRATION) {
         return Some("a Raft partner has not registered yet, and may have data".to_owned());
     }
-    is_within(c.context.rollback.detected_at, c.cfg.ttl).then(|| "the store was rolled back, and its members may return".to_owned())
+    is_within(c.state.rollback.detected_at, c.cfg.ttl).then(|| "the store was rolled back, and its members may return".to_owned())
 }
 
 /// Whether the bootstrap claim in the store belongs to a killed agent of this node.
@@ -136,7 +136,7 @@ pub(crate) fn undo_unfinished(c: &mut Cycle<'_>) -> Option<String> {
 
 /// The clone source and its description for the log.
 fn clone_member(c: &Cycle<'_>) -> Option<(CloneSource, String)> {
-    let (node, is_leader) = clone_node(&c.view, c.me(), c.context.sites.own.as_deref(), random_index(c))?;
+    let (node, is_leader) = clone_node(&c.view, c.me(), c.state.sites.own.as_deref(), random_index(c))?;
     let from = format!("from {} '{}'", if is_leader { "leader" } else { "replica" }, node.name);
     let source = CloneSource { node: Some(node), methods: Vec::new(), fast_checkpoint: is_brand_new(&c.view) };
     Some((source, from))
@@ -154,10 +154,10 @@ fn is_brand_new(view: &ClusterView) -> bool {
 
 /// Continues a bootstrap in progress on this node.
 pub(crate) fn in_progress(c: &mut Cycle<'_>) -> Outcome {
-    if !c.obs.server.postmaster.is_running() || c.memory.critical == Critical::Done(false) {
+    if !c.obs.server.postmaster.is_running() || c.state.server.critical == Critical::Done(false) {
         return Ok(give_up(c));
     }
-    match c.memory.critical {
+    match c.state.server.critical {
         Critical::Done(true) => {}
         _ if c.is_primary() => {
             c.set_role(Role::Primary);
@@ -189,17 +189,17 @@ pub(crate) fn in_progress(c: &mut Cycle<'_>) -> Outcome {
         return Ok(give_up(c));
     }
     sync::begin(c)?;
-    c.memory.bootstrapping = false;
-    c.memory.critical = Critical::Idle;
-    c.memory.managed = true;
-    c.push(Effect::WriteInitialize(InitializeWrite::Overwrite, system_id));
-    c.push(Effect::WriteConfig);
+    c.state.server.bootstrapping = false;
+    c.state.server.critical = Critical::Idle;
+    c.state.server.managed = true;
+    c.push(Command::WriteInitialize(InitializeWrite::Overwrite, system_id));
+    c.push(Command::WriteConfig);
     if c.role() != Role::StandbyLeader {
         // A standby leader has had its `on_start` callback already.
-        c.push(Effect::Call(CallbackEvent::Start));
-        c.push(Effect::CheckpointAfterPromotion);
+        c.push(Command::Call(CallbackEvent::Start));
+        c.push(Command::CheckpointAfterPromotion);
     }
-    c.push(Effect::TouchMember);
+    c.push(Command::TouchMember);
     Ok(c.noted(Rule::BootstrapDone, "initialized a new cluster"))
 }
 
@@ -210,14 +210,14 @@ fn leads_elsewhere(c: &Cycle<'_>) -> bool {
 fn give_up(c: &mut Cycle<'_>) -> String {
     // With a valid identifier or a leader, the key belongs to a node that bootstrapped first.
     let taken = c.view.system_id().is_some() || leads_elsewhere(c);
-    if !taken && (c.memory.bootstrapping || has_claimed(c)) {
+    if !taken && (c.state.server.bootstrapping || has_claimed(c)) {
         c.info("removing initialize key after failed attempt to bootstrap the cluster");
-        c.push(Effect::CancelInitialize);
+        c.push(Command::CancelInitialize);
     }
-    c.push(Effect::StopImmediately);
-    c.push(Effect::MoveDataDirectoryAside);
+    c.push(Command::StopImmediately);
+    c.push(Command::MoveDataDirectoryAside);
     let message = "Failed to bootstrap cluster".to_owned();
-    c.push(Effect::Exit(ExitReason { message: message.clone(), postgres: AtExit::IsStopped }));
+    c.push(Command::Exit(ExitReason { message: message.clone(), postgres: AtExit::IsStopped }));
     c.noted(Rule::BootstrapFailed, message)
 }
 
@@ -230,11 +230,11 @@ pub(crate) fn repair_store(c: &mut Cycle<'_>) {
             None => InitializeWrite::CreateOnly,
             Some(_) => InitializeWrite::Overwrite,
         };
-        c.push(Effect::WriteInitialize(how, system_id));
+        c.push(Command::WriteInitialize(how, system_id));
         c.noted(Rule::StoreRepaired, "restoring the cluster's system identifier, which the store had lost");
     }
     if !c.view.config.as_ref().is_some_and(dcs_core::model::DynamicConfig::is_usable) {
-        c.push(Effect::WriteConfig);
+        c.push(Command::WriteConfig);
         c.noted(Rule::StoreRepaired, "restoring the dynamic configuration, which the store had lost");
     }
 }

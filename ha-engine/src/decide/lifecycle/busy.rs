@@ -6,7 +6,7 @@ use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::election::candidates::failover_is_possible;
 use crate::decide::journal::Rule;
 use crate::decide::role::{leader, replica};
-use crate::decide::state::action::{DemoteKind, Effect};
+use crate::decide::state::action::{Command, DemoteKind};
 use crate::types::observation::{RunningTask, TaskKind};
 
 pub(crate) fn decide(c: &mut Cycle<'_>, task: &RunningTask) -> Outcome {
@@ -18,11 +18,11 @@ pub(crate) fn decide(c: &mut Cycle<'_>, task: &RunningTask) -> Outcome {
         {
             c.info("Demoting self because crash recovery is taking too long");
             c.arm_rewind_check();
-            c.push(Effect::CancelTask);
-            c.push(Effect::Demote(DemoteKind::Immediate));
+            c.push(Command::CancelTask);
+            c.push(Command::Demote(DemoteKind::Immediate));
             return Ok(c.noted(Rule::DemoteTooSlow, "terminated crash recovery because of startup timeout"));
         }
-        if c.context.promotion_waits
+        if c.input.promotion_waits
             && task.kind == (TaskKind::Promote { pre_promote_pending: true })
             && let Some(line) = leader::yield_to_more_wal(c)?
         {
@@ -30,26 +30,26 @@ pub(crate) fn decide(c: &mut Cycle<'_>, task: &RunningTask) -> Outcome {
         }
         return Ok(format!("updated leader lock during {name}"));
     }
-    if !c.memory.bootstrapping && !c.paused() {
+    if !c.state.server.bootstrapping && !c.paused() {
         // A rewind runs with the server stopped, and cancelling it would leave the data unusable.
         let primary = matches!(c.obs.server.role, Role::Primary | Role::Promoted) && task.kind != TaskKind::Rewind;
         if !primary && (task.kind == TaskKind::Promote { pre_promote_pending: true }) {
-            c.push(Effect::CancelTask);
+            c.push(Command::CancelTask);
             return Ok(c.noted(Rule::PromoteCancelled, "lost leader before promote"));
         }
         // Rule X10: a requested promotion counts as done.
         if primary && task.kind == TaskKind::Demote {
             // The lock is lost, and the shutdown in progress may be waiting for a checkpoint or a hook.
             c.info(format!("Demoting primary during {name}"));
-            c.push(Effect::StopImmediately);
+            c.push(Command::StopImmediately);
             return Ok(c.noted(Rule::DemoteLockLost, format!("lost leader lock during {name}")));
         }
         if primary {
             c.info(format!("Demoting primary during {name}"));
             c.arm_rewind_check();
             // Disconnect clients first: a task may be slow to cancel, and cannot restart the server after this stop.
-            c.push(Effect::Demote(DemoteKind::ImmediateNoLock));
-            c.push(Effect::CancelTask);
+            c.push(Command::Demote(DemoteKind::ImmediateNoLock));
+            c.push(Command::CancelTask);
             return Ok(c.noted(Rule::DemoteLockLost, format!("lost leader lock during {name}")));
         }
     }

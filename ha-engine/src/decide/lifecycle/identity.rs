@@ -6,7 +6,7 @@ use dcs_core::keys::slot_name_from_member;
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::election::rollback;
 use crate::decide::journal::{Record, Rule};
-use crate::decide::state::action::{AtExit, Effect, ExitReason};
+use crate::decide::state::action::{AtExit, Command, ExitReason};
 use crate::types::observation::Monitor;
 
 /// Checks that the data directory belongs to this cluster. Returns a status line if the cycle ends here.
@@ -29,7 +29,7 @@ pub(crate) fn check(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
         }
         Some(stored) if stored != own => {
             let message = format!("system ID mismatch, node {} belongs to a different cluster: {stored} != {own}", c.me());
-            c.push(Effect::Exit(ExitReason { message: message.clone(), postgres: AtExit::IsShutDown }));
+            c.push(Command::Exit(ExitReason { message: message.clone(), postgres: AtExit::IsShutDown }));
             Ok(Some(c.noted(Rule::ForeignData, message)))
         }
         None if c.view.is_unlocked() && !c.paused() => Ok(adopt(c)),
@@ -40,7 +40,7 @@ pub(crate) fn check(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
 /// Writes the missing `/initialize`, if this node may. Returns a status line if the cycle ends here.
 fn adopt(c: &mut Cycle<'_>) -> Option<String> {
     let is_standby = c.obs.server.postmaster.is_running() && matches!(c.obs.server.monitor, Monitor::Standby(_));
-    if c.memory.managed {
+    if c.state.server.managed {
         // Restarted standbys wait for the key, and do not know of the former lease.
         if c.view.initialize.is_some() || rollback::former_lease_may_run(c) {
             return None;
@@ -48,10 +48,10 @@ fn adopt(c: &mut Cycle<'_>) -> Option<String> {
     } else if is_standby && !was_member(c) {
         // The primary may be running with another store, so this node takes part in no election. An agent that has run here before
         // does not exit: the primary needs its Raft vote, or its WAL position, to recover from a wipe.
-        if c.context.addresses.is_empty() && !c.context.rollback.is_open() {
+        if c.state.cluster.addresses.is_empty() && !c.state.rollback.is_open() {
             c.error("No initialize key in DCS and PostgreSQL is running as replica, aborting start");
             let message = "Please first start Patroni on the node running as primary".to_owned();
-            c.push(Effect::Exit(ExitReason { message: message.clone(), postgres: AtExit::GoesOn }));
+            c.push(Command::Exit(ExitReason { message: message.clone(), postgres: AtExit::GoesOn }));
             return Some(c.noted(Rule::UnknownCluster, message));
         }
         if !c.failover().is_some_and(|key| key.request.leader.is_none() && key.request.candidate.as_ref() == Some(c.me())) {
@@ -60,7 +60,7 @@ fn adopt(c: &mut Cycle<'_>) -> Option<String> {
         }
     }
     let how = if c.view.initialize.is_none() { InitializeWrite::CreateOnly } else { InitializeWrite::Overwrite };
-    c.push(Effect::WriteInitialize(how, c.obs.server.system_id.clone()?));
+    c.push(Command::WriteInitialize(how, c.obs.server.system_id.clone()?));
     c.note(Record::new(Rule::StoreRepaired, "adopting the existing data directory: writing its system identifier to the store"));
     None
 }

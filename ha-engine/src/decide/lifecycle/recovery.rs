@@ -10,7 +10,7 @@ use crate::decide::election::candidates::failover_is_possible;
 use crate::decide::fencing::watchdog;
 use crate::decide::journal::{Record, Rule};
 use crate::decide::limits::PROMOTION_ATTEMPTS;
-use crate::decide::state::action::{Answer, Ask, DemoteKind, Effect, Reload, Task};
+use crate::decide::state::action::{Answer, Ask, Command, DemoteKind, Reload, Task};
 use crate::decide::state::memory::RewindState;
 use crate::decide::upstream;
 use crate::settings::SyncMode;
@@ -19,29 +19,29 @@ use crate::types::server::CallbackEvent;
 
 /// Checks the result of the last start. Returns a status line if the cycle ends here.
 pub(crate) fn judge_attempt(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
-    c.memory.recovering = false;
+    c.state.server.recovering = false;
     let running = c.obs.server.postmaster.is_running();
-    if !c.memory.rewind.is_open() && !running {
+    if !c.state.repair.rewind.is_open() && !running {
         watchdog::disarm(c);
         if c.lock_is_mine() {
             if matches!(c.role(), Role::Primary | Role::StandbyLeader) {
                 c.set_role(Role::Demoted);
-                c.push(Effect::Call(CallbackEvent::RoleChange));
+                c.push(Command::Call(CallbackEvent::RoleChange));
             }
             c.release_lock();
             return Ok(Some(c.noted(Rule::ReleaseStartFailed, "removed leader key after trying and failing to start postgres")));
         }
         // The leader may have changed since the rewind, to a timeline that lacks the rewound state. In maintenance mode this
         // ends the repair, because an operator may have stopped the server.
-        if c.memory.rewind == RewindState::Success {
+        if c.state.repair.rewind == RewindState::Success {
             c.arm_rewind_check();
         }
         return Ok(Some(c.noted(Rule::StartFailed, "failed to start postgres")));
     }
     if running {
-        c.memory.crash_recovery_started = None;
-        if c.memory.rewind == RewindState::Success {
-            c.memory.rewind = RewindState::Initial;
+        c.state.server.crash_recovery_started = None;
+        if c.state.repair.rewind == RewindState::Success {
+            c.state.repair.rewind = RewindState::Initial;
         }
     }
     Ok(None)
@@ -53,19 +53,20 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome {
     let mine = c.lock_is_mine();
     if c.paused() {
         if mine {
-            c.push(Effect::SetState(ServerState::Stopped));
+            c.push(Command::SetState(ServerState::Stopped));
             c.release_lock();
             return Ok(c.noted(Rule::ReleaseNotPrimary, "removed leader lock because postgres is not running"));
         }
-        let rewinding = c.memory.rewind == RewindState::Success || (c.memory.rewind == RewindState::Need && c.obs.rewind_policy.can_act());
-        if c.memory.rewind == RewindState::Failed || !rewinding {
-            c.push(Effect::SetState(ServerState::Stopped));
+        let rewinding =
+            c.state.repair.rewind == RewindState::Success || (c.state.repair.rewind == RewindState::Need && c.obs.rewind_policy.can_act());
+        if c.state.repair.rewind == RewindState::Failed || !rewinding {
+            c.push(Command::SetState(ServerState::Stopped));
             return Ok("postgres is not running".to_owned());
         }
     }
     let crashed = matches!(c.obs.server.state, ServerState::Running | ServerState::Starting | ServerState::Crashed);
     if crashed {
-        c.push(Effect::SetState(ServerState::Crashed));
+        c.push(Command::SetState(ServerState::Crashed));
     }
     // Rule X11: with `primary_start_timeout: 0` and no failover candidate, restart the primary.
     let mut limit: Option<Option<Duration>> = None;
@@ -74,8 +75,7 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome {
         if c.cfg.primary_start_timeout.is_zero() {
             if failover_is_possible(c, None, false)? {
                 c.info("Primary crashed. Failing over.");
-                c.arm_rewind_check();
-                c.push(Effect::Demote(DemoteKind::Immediate));
+                c.demote(DemoteKind::Immediate);
                 return Ok(c.noted(Rule::DemoteCrashed, "stopped PostgreSQL to fail over after a crash"));
             }
             limit = Some(None);
@@ -100,15 +100,15 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome {
     // An agent that has not set `synchronous_standby_names` yet starts read-only and prepares a promotion instead. So does one whose
     // lease has lapsed, because another node may have led since.
     if let Some(timeout) = limit
-        && c.context.owns_lock
-        && (c.cfg.synchronous_mode == SyncMode::Off || c.memory.sync.decides_names)
+        && c.state.lock.is_verified
+        && (c.cfg.synchronous_mode == SyncMode::Off || c.state.sync.decides_names)
         && matches!(state, "in production" | "in crash recovery" | "shutting down" | "shut down")
         && crashed
         && c.role() == Role::Primary
         && !recovery_file
     {
-        c.memory.recovering = true;
-        c.memory.start_timeout = timeout;
+        c.state.server.recovering = true;
+        c.state.server.start_timeout = timeout;
         let line = c.start(Task::StartPrimaryAfterFailure { timeout });
         c.note(Record::new(Rule::StartPrimary, line.clone()).fact("control_state", state));
         return Ok(line);
@@ -121,7 +121,7 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome {
                 "Skipping single-user crash recovery because backup_label exists; PostgreSQL will handle it during \
                  normal startup",
             );
-        } else if c.memory.crash_recovery_started.is_none() && (c.view.is_unlocked() || c.obs.rewind_policy.can_act()) {
+        } else if c.state.server.crash_recovery_started.is_none() && (c.view.is_unlocked() || c.obs.rewind_policy.can_act()) {
             // The end of its WAL is unknown until then, so it cannot be compared with the leader.
             return Ok(rewind::single_user_recovery(c));
         }
@@ -130,35 +130,35 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome {
         return Ok(line);
     }
     c.reload(Reload::BeforeStarting)?;
-    c.memory.recovering = true;
+    c.state.server.recovering = true;
     let standby_cluster = c.cfg.standby_cluster.is_some();
     if c.lock_is_mine() && !standby_cluster {
-        c.memory.rewind = RewindState::Initial;
+        c.state.repair.rewind = RewindState::Initial;
         // The start may take long. Before the promotion, the members are asked again.
-        c.context.owns_lock = false;
+        c.state.lock.is_verified = false;
         c.task = Some(Task::Follow { name: "restarting after failure", plan: upstream::plan_nobody() });
         c.note(Record::new(Rule::StartReadOnly, "starting as readonly because i had the session lock").fact("control_state", state));
         return Ok("starting as readonly because i had the session lock".to_owned());
     }
     // Do not start after a failed rewind: the data may mix both histories.
-    if c.memory.rewind == RewindState::Failed {
-        c.memory.recovering = false;
+    if c.state.repair.rewind == RewindState::Failed {
+        c.state.server.recovering = false;
         return Ok(rewind::stay_out(c));
     }
-    if !c.memory.rewind.is_executed() {
+    if !c.state.repair.rewind.is_executed() {
         c.arm_rewind_check();
     }
     if let Some(line) = rewind::rewind_or_reinitialize(c)? {
-        c.memory.recovering = false;
+        c.state.server.recovering = false;
         return Ok(line);
     }
     // Maintenance mode only completes a repair. Without a leader, for example, none has taken place.
-    if c.paused() && c.memory.rewind != RewindState::Success {
-        c.memory.recovering = false;
-        c.push(Effect::SetState(ServerState::Stopped));
+    if c.paused() && c.state.repair.rewind != RewindState::Success {
+        c.state.server.recovering = false;
+        c.push(Command::SetState(ServerState::Stopped));
         return Ok("postgres is not running".to_owned());
     }
-    c.memory.uncompared = c.memory.rewind == RewindState::Check;
+    c.state.repair.uncompared = c.state.repair.rewind == RewindState::Check;
     let plan = upstream::plan(c);
     // A base backup may need WAL from its upstream to start at all.
     let waits = upstream::awaits_promotion(c) || (!backup_label && shared_timeline::starts_without_upstream(c, &plan));
@@ -178,13 +178,13 @@ fn give_up_promotion(c: &mut Cycle<'_>) -> Option<String> {
     if !c.lock_is_mine() || c.role() != Role::Promoted {
         return None;
     }
-    c.context.crashed_promotions = c.context.crashed_promotions.saturating_add(1);
-    if c.context.crashed_promotions < PROMOTION_ATTEMPTS {
+    c.state.fitness.crashed_promotions = c.state.fitness.crashed_promotions.saturating_add(1);
+    if c.state.fitness.crashed_promotions < PROMOTION_ATTEMPTS {
         return None;
     }
     c.set_role(Role::Demoted);
-    c.push(Effect::Call(CallbackEvent::RoleChange));
-    c.memory.released_lock_at = Some(c.now.moment);
+    c.push(Command::Call(CallbackEvent::RoleChange));
+    c.state.lock.released_at = Some(c.now.moment);
     c.release_lock();
     let line = "released the leader lock because PostgreSQL crashes when it is promoted";
     c.error(format!("{line}. Check its log and the free disk space"));

@@ -4,20 +4,20 @@ use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::election::candidates::failover_is_possible;
 use crate::decide::journal::Rule;
 use crate::decide::operator::requests;
-use crate::decide::state::action::{DemoteKind, Effect};
+use crate::decide::state::action::{Command, DemoteKind};
 
 /// Returns a status line if the cycle ends here.
 pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     if !c.obs.server.state.is_starting() {
-        c.memory.start_timeout = None;
+        c.state.server.start_timeout = None;
         return Ok(None);
     }
     if c.paused() {
         use dcs_core::model::ServerState;
 
-        c.memory.start_timeout = None;
+        c.state.server.start_timeout = None;
         let running = c.obs.server.postmaster.is_running();
-        c.push(Effect::SetState(if running { ServerState::Running } else { ServerState::Stopped }));
+        c.push(Command::SetState(if running { ServerState::Running } else { ServerState::Stopped }));
         return Ok(None);
     }
     if !c.lock_is_mine() {
@@ -26,18 +26,16 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     }
     if !c.renew()? {
         c.info("Lost lock while starting up. Demoting self.");
-        c.arm_rewind_check();
-        c.push(Effect::Demote(DemoteKind::ImmediateNoLock));
+        c.demote(DemoteKind::ImmediateNoLock);
         return Ok(Some(c.noted(Rule::DemoteLockLost, "stopped PostgreSQL while starting up because leader key was lost")));
     }
-    let timeout = c.memory.start_timeout.unwrap_or(c.cfg.primary_start_timeout);
+    let timeout = c.state.server.start_timeout.unwrap_or(c.cfg.primary_start_timeout);
     let elapsed = c.now.moment.saturating_since(c.obs.server.since);
     if elapsed >= timeout {
         let request = c.failover().map(|key| key.request.clone());
         if failover_is_possible(c, request.as_ref(), false)? {
             c.info("Demoting self because primary startup is taking too long");
-            c.arm_rewind_check();
-            c.push(Effect::Demote(DemoteKind::Immediate));
+            c.demote(DemoteKind::Immediate);
             return Ok(Some(c.noted(Rule::DemoteTooSlow, "stopped PostgreSQL because of startup timeout")));
         }
         let line = "primary start has timed out, but continuing to wait because failover is not possible";

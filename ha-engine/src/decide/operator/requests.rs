@@ -36,7 +36,7 @@ pub(crate) fn process(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
             Due::Now => c.info(format!("Manual scheduled {kind} at {at}")),
         }
     }
-    if request.scheduled_at.is_none() && c.context.rollback.witness.rolled_back && !c.paused() {
+    if request.scheduled_at.is_none() && c.state.rollback.witness.rolled_back && !c.paused() {
         let line = format!("{action}: dropping a request that may predate the store rollback");
         c.warn(line.clone());
         return refuse(c, Rule::RequestStale, line);

@@ -1,9 +1,12 @@
 //! Conditional and scheduled restarts.
 
+use dcs_core::model::Role;
+
 use super::schedule::{Due, due};
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::journal::{Record, Rule};
 use crate::decide::state::action::Task;
+use crate::decide::state::memory::{RewindState, State};
 use crate::types::observation::{Postmaster, ServerObservation};
 use crate::types::restart::RestartRequest;
 pub use crate::types::restart::{ScheduledRestart, version_number};
@@ -24,9 +27,24 @@ pub(crate) fn refusal(request: &RestartRequest, server: &ServerObservation, serv
     None
 }
 
+/// Why a restart must not start this data directory, which a cycle would not start either.
+pub(crate) fn unstartable(state: &State, server: &ServerObservation) -> Option<&'static str> {
+    Some(match state.repair.rewind {
+        RewindState::Failed => "a rewind has failed: this node stays out until it is reinitialized",
+        // Without `standby.signal` PostgreSQL would start as a primary on the old timeline.
+        _ if server.role == Role::Promoted => {
+            "a promotion has not finished: outside maintenance mode the agent restarts PostgreSQL as a standby"
+        }
+        // The server has not been observed since.
+        RewindState::Success => return None,
+        _ if server.is_half_rewound() => "a rewind was interrupted: this node stays out until it is rewound to a leader or reinitialized",
+        _ => return None,
+    })
+}
+
 /// Starts a scheduled restart that is due. Returns a status line in that case.
 pub(crate) fn scheduled(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
-    let Some(scheduled) = c.memory.scheduled_restart.clone() else {
+    let Some(scheduled) = c.state.server.scheduled_restart.clone() else {
         return Ok(None);
     };
     if c.paused() || c.task.is_some() {
@@ -42,12 +60,12 @@ pub(crate) fn scheduled(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
         let line = format!("Cancelling scheduled restart: postgres restart has already happened at {now}");
         c.info(line.clone());
         c.note(Record::new(Rule::RestartDropped, line));
-        c.memory.scheduled_restart = None;
+        c.state.server.scheduled_restart = None;
         return Ok(None);
     }
     // One that was accepted during a restart may have come due before that restart ended.
     let was_held_up = scheduled.postmaster_started_at.is_none() && c.now.moment <= c.obs.server.since + c.cfg.loop_wait * 2;
-    let was_held_up = std::mem::take(&mut c.context.restart_deferred) || was_held_up;
+    let was_held_up = std::mem::take(&mut c.state.server.restart_deferred) || was_held_up;
     match due(scheduled.at, c.now.wall, c.cfg.loop_wait) {
         Due::Waiting { seconds } => {
             c.info(format!("Awaiting restart at {} (in {seconds} seconds)", scheduled.at));
@@ -61,17 +79,17 @@ pub(crate) fn scheduled(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
             c.warn(format!("Found a stale restart value, cleaning up: {}", scheduled.at));
             let what = format!("dropping the restart scheduled for {}: it is long overdue", scheduled.at);
             c.note(Record::new(Rule::RestartDropped, what));
-            c.memory.scheduled_restart = None;
+            c.state.server.scheduled_restart = None;
             Ok(None)
         }
         // Whether a restart is pending shows only when the reload has ended.
-        Due::Now | Due::Stale if c.context.settings_pending && scheduled.request().restart_pending => {
-            c.context.restart_deferred = true;
+        Due::Now | Due::Stale if c.input.settings_pending && scheduled.request().restart_pending => {
+            c.state.server.restart_deferred = true;
             Ok(None)
         }
         Due::Now | Due::Stale => {
             c.info(format!("Manual scheduled restart at {}", scheduled.at));
-            c.memory.scheduled_restart = None;
+            c.state.server.scheduled_restart = None;
             let request = scheduled.request();
             if let Some(reason) = refusal(&request, &c.obs.server, c.obs.server_version.or(c.obs.server.major_version)) {
                 c.info(format!("not proceeding with the restart: {reason}"));
@@ -79,8 +97,8 @@ pub(crate) fn scheduled(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
                 return Ok(None);
             }
             let timeout = request.timeout.unwrap_or(c.cfg.primary_start_timeout);
-            c.memory.recovering = true;
-            c.memory.start_timeout = Some(timeout);
+            c.state.server.recovering = true;
+            c.state.server.start_timeout = Some(timeout);
             c.task = Some(Task::Restart { timeout });
             Ok(Some(c.noted(Rule::RestartDue, "restart initiated")))
         }

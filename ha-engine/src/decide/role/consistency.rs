@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use dcs_core::model::{Member, MemberName, Role, ServerState, Timeline};
 
 use crate::decide::cycle::Cycle;
-use crate::decide::state::action::Effect;
+use crate::decide::state::action::Command;
 use crate::decide::state::backoff::Backoff;
 use crate::types::observation::Monitor;
 
@@ -31,11 +31,11 @@ fn may_wait(member: &Member, timeline: Timeline) -> bool {
 ///
 /// Skipped in maintenance mode, where an operator may be comparing the positions of idle servers.
 pub(crate) fn help_waiting_members(c: &mut Cycle<'_>) {
-    let leads = c.lock_is_mine() && c.memory.lease.is_some() && !c.paused();
+    let leads = c.lock_is_mine() && c.state.lock.lease.is_some() && !c.paused();
     let timeline = match &c.obs.server.monitor {
         Monitor::Primary(primary) if leads => primary.timeline,
         _ => {
-            c.memory.helped_members.clear();
+            c.state.replication.helped_members.clear();
             return;
         }
     };
@@ -46,13 +46,13 @@ pub(crate) fn help_waiting_members(c: &mut Cycle<'_>) {
         .filter(|member| member.name != *c.me() && may_wait(member, timeline))
         .map(|member| member.name.clone())
         .collect();
-    c.memory.helped_members.retain(|name, _| waiting.contains(name));
+    c.state.replication.helped_members.retain(|name, _| waiting.contains(name));
     let now = c.now.moment;
     for name in waiting {
-        let help = c.memory.helped_members.get(&name).copied().unwrap_or(Backoff::at(now));
+        let help = c.state.replication.helped_members.get(&name).copied().unwrap_or(Backoff::at(now));
         let help = if help.is_due(now) {
-            if !c.effects.contains(&Effect::WriteWalRecord) {
-                c.push(Effect::WriteWalRecord);
+            if !c.commands.contains(&Command::WriteWalRecord) {
+                c.push(Command::WriteWalRecord);
             }
             c.info(format!("Writing a WAL record because {name} may be waiting for one to become consistent"));
             help.done(now)
@@ -60,6 +60,6 @@ pub(crate) fn help_waiting_members(c: &mut Cycle<'_>) {
             help
         };
         c.wake_at(help.due());
-        c.memory.helped_members.insert(name, help);
+        c.state.replication.helped_members.insert(name, help);
     }
 }

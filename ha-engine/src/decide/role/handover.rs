@@ -16,9 +16,9 @@ use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::election::candidates::{bar, disqualification, failover_is_possible};
 use crate::decide::election::rollback;
 use crate::decide::journal::Rule;
-use crate::decide::state::action::{DemoteKind, Effect};
+use crate::decide::state::action::Command;
 use crate::decide::state::fitness::Promotion;
-use crate::decide::state::memory::{Critical, Memory};
+use crate::decide::state::memory::{Critical, State};
 use crate::decide::sync;
 use crate::health::{Health, Stage};
 use crate::settings::{GlobalConfig, SyncMode};
@@ -34,14 +34,14 @@ const FLAPPING: Duration = Duration::from_secs(30 * 60);
 const MOST_DOUBLINGS: usize = 4;
 
 /// Whether this node stays out of elections and asks the others not to wait for it.
-pub(crate) fn is_withdrawn(health: &Health, memory: &Memory, cfg: &GlobalConfig, now: Moment) -> bool {
-    !cfg.pause && (health.is_failed() || memory.released_lock_at.is_some_and(|at| now < at + cfg.ttl))
+pub(crate) fn is_withdrawn(state: &State, cfg: &GlobalConfig, now: Moment) -> bool {
+    !cfg.pause && (state.fitness.health.is_failed() || state.lock.released_at.is_some_and(|at| now < at + cfg.ttl))
 }
 
 /// Runs before the other rules. Returns a status line if the cycle ends here.
 pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     track(c);
-    if !c.lock_is_mine() || c.memory.bootstrapping {
+    if !c.lock_is_mine() || c.state.server.bootstrapping {
         return Ok(None);
     }
     if let Some(request) = blocked_failover(c)
@@ -56,15 +56,15 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     if c.paused() {
         return Ok(None);
     }
-    let health = c.context.fitness.health.clone();
+    let health = c.state.fitness.health.clone();
     if health.stage() == Some(Stage::Stopping) && !health.crash_loop && !health.storage_stalled {
         return Ok(abort_stalled_shutdown(c, &health));
     }
     let Some((why, patience)) = trouble(c, &health) else {
-        c.context.fitness.due_since = None;
+        c.state.fitness.due_since = None;
         return Ok(None);
     };
-    let fitness = &mut c.context.fitness;
+    let fitness = &mut c.state.fitness;
     let due = *fitness.due_since.get_or_insert(c.obs.cycle_started) + patience * ((1 << fitness.handovers.len().min(MOST_DOUBLINGS)) - 1);
     if c.obs.cycle_started < due {
         c.wake_at(due);
@@ -84,10 +84,10 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     if !c.renew()? || !restore_sync_key(c)? {
         return Ok(None);
     }
-    if c.context.fitness.promotion.is_some() {
-        c.memory.released_lock_at = Some(c.now.moment);
+    if c.state.fitness.promotion.is_some() {
+        c.state.lock.released_at = Some(c.now.moment);
     }
-    c.context.fitness.handovers.push(c.now.moment);
+    c.state.fitness.handovers.push(c.now.moment);
     step_down(c);
     let line = format!("handing over the leader lock: {why}");
     c.error(line.clone());
@@ -102,9 +102,9 @@ fn track(c: &mut Cycle<'_>) {
         Some(_) => server.state == ServerState::Running || c.obs.task.is_some(),
         None => server.state == ServerState::Running && c.is_primary(),
     };
-    let (unserved, paused) = (c.lock_is_mine() && !serves && !c.memory.bootstrapping, c.paused());
+    let (unserved, paused) = (c.lock_is_mine() && !serves && !c.state.server.bootstrapping, c.paused());
     let kind = c.obs.task.as_ref().map(|task| task.kind);
-    let fitness = &mut c.context.fitness;
+    let fitness = &mut c.state.fitness;
     let position = server.monitor.lsn();
     let is_alive = fitness.health.server.is_some() && (fitness.health.unblocked || fitness.health.idle < PROMPTLY);
     // These tasks wait for hooks, checkpoints and sessions. The health verdict covers a server that hangs meanwhile.
@@ -126,11 +126,11 @@ fn trouble(c: &mut Cycle<'_>, health: &Health) -> Option<(String, Duration)> {
         let patience = if health.crash_loop { Duration::ZERO } else { hang_timeout };
         return Some((format!("PostgreSQL has failed ({})", health.summary()), patience));
     }
-    if is_promotion_overdue(c) && c.memory.critical != Critical::Done(false) {
+    if is_promotion_overdue(c) && c.state.server.critical != Critical::Done(false) {
         return Some(("PostgreSQL cannot be promoted".to_owned(), PROMPTLY));
     }
-    let (_, last_progress) = c.context.fitness.unserved?;
-    let limit = c.cfg.primary_start_timeout.max(c.memory.start_timeout.unwrap_or_default()).max(c.cfg.ttl);
+    let (_, last_progress) = c.state.fitness.unserved?;
+    let limit = c.cfg.primary_start_timeout.max(c.state.server.start_timeout.unwrap_or_default()).max(c.cfg.ttl);
     let what = c.obs.task.as_ref().map_or_else(|| "this node".to_owned(), |task| format!("the task `{}`", task.name));
     (c.obs.cycle_started >= last_progress + limit).then(|| (format!("{what} has made no progress for {} s", limit.as_secs()), hang_timeout))
 }
@@ -141,7 +141,8 @@ fn abort_stalled_shutdown(c: &mut Cycle<'_>, health: &Health) -> Option<String> 
     if !health.is_hung() || c.cfg.standby_cluster.is_some() {
         return None;
     }
-    c.push(Effect::StopImmediately);
+    let restarts = c.obs.task.as_ref().is_some_and(|task| task.kind == TaskKind::Restart);
+    c.push(if restarts { Command::ForceRestart } else { Command::StopImmediately });
     let line = "the shutdown of PostgreSQL makes no progress: stopping it immediately";
     c.warn(line);
     Some(c.noted(Rule::DemoteTooSlow, line))
@@ -157,11 +158,11 @@ pub(crate) fn is_shutdown_overdue(health: &Health, waited: Duration, ttl: Durati
 fn blocked_failover(c: &mut Cycle<'_>) -> Option<FailoverRequest> {
     let request = c.failover()?.request.clone();
     let names_another = request.candidate.as_ref().is_some_and(|candidate| candidate != c.me());
-    if request.leader.is_some() || request.scheduled_at.is_some() || !names_another || c.context.rollback.witness.rolled_back {
+    if request.leader.is_some() || request.scheduled_at.is_some() || !names_another || c.state.rollback.witness.rolled_back {
         return None;
     }
     c.wake_at(c.now.moment + RETRY);
-    let (fitness, now) = (&c.context.fitness, c.obs.cycle_started);
+    let (fitness, now) = (&c.state.fitness, c.obs.cycle_started);
     let stalled = |since: Moment, limit: Duration| now.saturating_since(since).min(fitness.health.idle) >= limit;
     let is_starting = fitness.health.stage() == Some(Stage::Starting);
     let blocked = match &c.obs.task {
@@ -180,14 +181,14 @@ fn blocked_failover(c: &mut Cycle<'_>) -> Option<FailoverRequest> {
 
 /// Releases the lock, after killing PostgreSQL unless it is known to accept no writes.
 fn step_down(c: &mut Cycle<'_>) {
-    c.memory.critical = Critical::Idle;
+    c.state.server.critical = Critical::Idle;
     if is_idle_standby(c) || (matches!(c.obs.server.postmaster, Postmaster::SingleUser { .. }) && c.obs.task.is_none()) {
         return c.release_lock();
     }
     // Without a lease no task can bring the primary up again.
-    (c.memory.lease, c.context.fitness.kill) = (None, true);
+    c.state.lock.lease = None;
     c.arm_rewind_check();
-    c.push(Effect::Demote(DemoteKind::Immediate));
+    c.push(Command::Kill);
 }
 
 /// Whether the server is in recovery and has accepted no promotion request.
@@ -206,7 +207,7 @@ pub(crate) fn count_attempt(c: &mut Cycle<'_>) {
     let elected_by = trusted.then(|| c.view.sync.record.clone());
     let first =
         Promotion { since: c.obs.cycle_started, attempts: 0, names_pending: false, postmaster: c.obs.server.postmaster, elected_by };
-    let promotion = c.context.fitness.promotion.get_or_insert(first);
+    let promotion = c.state.fitness.promotion.get_or_insert(first);
     promotion.attempts = promotion.attempts.saturating_add(1);
     if c.obs.cycle_started < promotion.since + PROMPTLY || promotion.attempts <= 2 {
         c.wake_at(c.obs.cycle_started + RETRY);
@@ -215,25 +216,25 @@ pub(crate) fn count_attempt(c: &mut Cycle<'_>) {
 
 /// Records whether the preparation of this attempt is waiting for the server.
 pub(crate) fn note_preparation(c: &mut Cycle<'_>, names_pending: bool) {
-    c.context.fitness.promotion.iter_mut().for_each(|promotion| promotion.names_pending = names_pending);
+    c.state.fitness.promotion.iter_mut().for_each(|promotion| promotion.names_pending = names_pending);
 }
 
 /// Whether the server has not taken its `synchronous_standby_names` in time, and the lock is still here.
 pub(crate) fn are_names_overdue(c: &Cycle<'_>) -> bool {
-    is_promotion_overdue(c) && c.context.fitness.promotion.as_ref().is_some_and(|promotion| promotion.names_pending)
+    is_promotion_overdue(c) && c.state.fitness.promotion.as_ref().is_some_and(|promotion| promotion.names_pending)
 }
 
 /// Whether repeated attempts have not even led to a promotion request.
 fn is_promotion_overdue(c: &Cycle<'_>) -> bool {
     let overdue = |promotion: &Promotion| promotion.attempts >= 2 && c.obs.cycle_started >= promotion.since + PROMPTLY;
-    is_idle_standby(c) && c.context.fitness.promotion.as_ref().is_some_and(overdue)
+    is_idle_standby(c) && c.state.fitness.promotion.as_ref().is_some_and(overdue)
 }
 
 /// The `/sync` that this node was elected by, if it still holds: the server has been in recovery ever since, so it has
 /// acknowledged no commit.
 fn restorable_key(c: &Cycle<'_>) -> Option<SyncRecord> {
     let applies = is_idle_standby(c) && c.cfg.synchronous_mode != SyncMode::Off && !rollback::is_suspected(c);
-    c.context.fitness.promotion.as_ref().filter(|_| applies)?.elected_by.clone()
+    c.state.fitness.promotion.as_ref().filter(|_| applies)?.elected_by.clone()
 }
 
 /// Undoes what the preparation of a promotion wrote to `/sync`, which may let no other node win. Returns whether the lock may go.
@@ -247,12 +248,12 @@ pub(crate) fn restore_sync_key(c: &mut Cycle<'_>) -> Outcome<bool> {
 /// Whether one of the members that [`has_successor`] has polled is both eligible and healthy.
 fn has_healthy_successor(c: &Cycle<'_>) -> bool {
     let bar = bar(c, None);
-    c.answers.polled().any(|(name, answer)| c.context.fitness.peers.is_healthy(name) && disqualification(name, answer, &bar).is_none())
+    c.answers.polled().any(|(name, answer)| c.state.fitness.peers.is_healthy(name) && disqualification(name, answer, &bar).is_none())
 }
 
 /// Whether another node could win the election that follows a hand-over.
 fn has_successor(c: &mut Cycle<'_>) -> Outcome<bool> {
-    if c.context.fitness.promotion.is_none() {
+    if c.state.fitness.promotion.is_none() {
         return failover_is_possible(c, None, false);
     }
     // A node that was never promoted votes in that election, and the leader before it may win.

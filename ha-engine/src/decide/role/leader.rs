@@ -12,7 +12,7 @@ use crate::decide::journal::Rule;
 use crate::decide::limits::PREPARE_AGAIN;
 use crate::decide::operator::requests;
 use crate::decide::slots;
-use crate::decide::state::action::{DemoteKind, Effect, Task};
+use crate::decide::state::action::{Command, DemoteKind, Task};
 use crate::decide::state::memory::{Critical, RewindState};
 use crate::decide::sync::electorate::Electorate;
 use crate::decide::sync::{self, Prepared};
@@ -34,14 +34,14 @@ pub(crate) fn race_again(c: &mut Cycle<'_>) -> String {
 /// commits between that agent's election and its acquisition.
 fn is_elected_by_another_key(c: &Cycle<'_>) -> bool {
     let is_promoted = c.is_primary() || matches!(c.role(), Role::Primary | Role::Promoted);
-    let is_anothers = |electorate: Electorate| !(c.memory.sync_applies && electorate.is_led_by(c.me()));
-    !is_promoted && !c.memory.sync.appointed && Electorate::of(&c.view, c.cfg).is_some_and(is_anothers)
+    let is_anothers = |electorate: Electorate| !(c.state.replication.sync_applies && electorate.is_led_by(c.me()));
+    !is_promoted && !c.state.sync.appointed && Electorate::of(&c.view, c.cfg).is_some_and(is_anothers)
 }
 
 /// Before a delayed promotion in asynchronous mode: releases the lock if a member with more WAL has become eligible since the
 /// election. Returns a status line if so.
 pub(crate) fn yield_to_more_wal(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
-    if !handover::is_standby(c) || c.cfg.synchronous_mode != SyncMode::Off || c.memory.sync.appointed || c.paused() {
+    if !handover::is_standby(c) || c.cfg.synchronous_mode != SyncMode::Off || c.state.sync.appointed || c.paused() {
         return Ok(None);
     }
     let Some(member) = candidates::member_with_more_wal(c)? else { return Ok(None) };
@@ -53,9 +53,9 @@ pub(super) fn release_before_promotion(c: &mut Cycle<'_>, rule: Rule, why: &str)
     let line = format!("releasing the leader lock before the promotion: {why}");
     c.warn(line.clone());
     if c.obs.task.is_some() {
-        c.push(Effect::CancelTask);
+        c.push(Command::CancelTask);
     }
-    c.memory.critical = Critical::Idle;
+    c.state.server.critical = Critical::Idle;
     c.release_lock();
     c.wake_at(c.now.moment);
     c.noted(rule, line)
@@ -89,7 +89,7 @@ pub(crate) fn keep(c: &mut Cycle<'_>) -> Outcome {
         if is_elected_by_another_key(c) {
             return Ok(race_again(c));
         }
-        if c.context.fitness.promotion.is_some()
+        if c.state.fitness.promotion.is_some()
             && let Some(line) = yield_to_more_wal(c)?
         {
             return Ok(line);
@@ -109,8 +109,7 @@ pub(crate) fn keep(c: &mut Cycle<'_>) -> Outcome {
     if c.paused() {
         return Ok(c.noted(Rule::DemotePaused, "continue to run as primary after failing to update leader lock in DCS"));
     }
-    c.arm_rewind_check();
-    c.push(Effect::Demote(DemoteKind::ImmediateNoLock));
+    c.demote(DemoteKind::ImmediateNoLock);
     Ok(c.noted(Rule::DemoteLockLost, "demoted self because failed to update leader lock in DCS"))
 }
 
@@ -118,26 +117,25 @@ pub(crate) fn keep(c: &mut Cycle<'_>) -> Outcome {
 pub(crate) fn enforce_primary(c: &mut Cycle<'_>, as_primary: &str, promoting: &str) -> Outcome {
     if !c.paused() && !watchdog::is_armed(c)? {
         if c.is_primary() {
-            c.arm_rewind_check();
-            c.push(Effect::Demote(DemoteKind::Immediate));
+            c.demote(DemoteKind::Immediate);
             return Ok("Demoting self because watchdog could not be activated".to_owned());
         }
         c.release_lock();
         return Ok("Not promoting self because watchdog could not be activated".to_owned());
     }
-    if !c.paused() && c.memory.critical == Critical::Done(false) {
+    if !c.paused() && c.state.server.critical == Critical::Done(false) {
         // Release the lock even if `/sync` cannot be restored.
         handover::restore_sync_key(c)?;
         c.warn("Releasing the leader key voluntarily because the pre-promote script failed");
-        c.memory.released_lock_at = Some(c.now.moment);
-        c.memory.critical = Critical::Idle;
+        c.state.lock.released_at = Some(c.now.moment);
+        c.state.server.critical = Critical::Idle;
         c.release_lock();
         return Ok(c.noted(Rule::PrePromoteFailed, "Promotion cancelled because the pre-promote script failed"));
     }
     if c.is_primary() {
         c.set_role(Role::Primary);
-        c.memory.sync.appointed = false;
-        c.context.crashed_promotions = 0;
+        c.state.sync.appointed = false;
+        c.state.fitness.crashed_promotions = 0;
         sync::maintain(c)?;
         if !sync::is_unannounced(c) {
             history::maintain(c)?;
@@ -157,7 +155,7 @@ pub(crate) fn enforce_primary(c: &mut Cycle<'_>, as_primary: &str, promoting: &s
     match prepared {
         Prepared::Done => {}
         // `/sync` changed after the election. Release the lock and hold a new election.
-        Prepared::Outdated if !c.memory.sync.appointed => return Ok(race_again(c)),
+        Prepared::Outdated if !c.state.sync.appointed => return Ok(race_again(c)),
         Prepared::Outdated | Prepared::NotYet => {
             replica::leave_former_upstream(c)?;
             c.wake_at(c.now.moment + PREPARE_AGAIN);
@@ -169,19 +167,19 @@ pub(crate) fn enforce_primary(c: &mut Cycle<'_>, as_primary: &str, promoting: &s
         c.wake_at(c.now.moment + RESERVE_AGAIN);
         return Ok(c.noted(Rule::PromotePostponed, "postponing promotion until the store shows the timeline number that it reserves"));
     };
-    c.memory.failsafe.extension = None;
+    c.state.failsafe.extension = None;
     slots::warn_before_promotion(c);
-    c.memory.own_last_timeline = None;
-    c.memory.critical = Critical::Pending;
+    c.state.timelines.own = None;
+    c.state.server.critical = Critical::Pending;
     // This promotion needs its own checkpoint.
-    c.memory.rewind = RewindState::Initial;
+    c.state.repair.rewind = RewindState::Initial;
     c.task = Some(Task::Promote { taken });
     Ok(c.noted(Rule::Promote, promoting))
 }
 
 /// Other nodes can rewind from this one only once its control file shows the new timeline.
 fn check_checkpoint_after_promotion(c: &mut Cycle<'_>) {
-    if c.memory.rewind != RewindState::Checkpoint && c.task.is_none() {
-        c.push(Effect::CheckpointAfterPromotion);
+    if c.state.repair.rewind != RewindState::Checkpoint && c.task.is_none() {
+        c.push(Command::CheckpointAfterPromotion);
     }
 }

@@ -18,7 +18,7 @@ use dcs_core::Moment;
 use dcs_core::model::ServerState;
 
 use crate::decide::cycle::Cycle;
-use crate::decide::state::action::Effect;
+use crate::decide::state::action::Command;
 use crate::decide::state::backoff::Backoff;
 use crate::decide::state::memory::UpstreamSeen;
 use crate::types::observation::Monitor;
@@ -33,7 +33,7 @@ const RECEIVER_HANGS: Duration = Duration::from_secs(4);
 ///
 /// Skipped in maintenance mode: a nudge reloads the configuration, which an operator may be editing.
 pub(crate) fn nudge_if_upstream_is_back(c: &mut Cycle<'_>, plan: &FollowPlan) {
-    let before = c.memory.upstream.take();
+    let before = c.state.replication.upstream.take();
     let Some(upstream) = &plan.upstream else {
         return;
     };
@@ -52,17 +52,17 @@ pub(crate) fn nudge_if_upstream_is_back(c: &mut Cycle<'_>, plan: &FollowPlan) {
         }
         c.info(format!("Waking up the startup process of PostgreSQL: {} is running and this node is not streaming from it", upstream.name));
         if nudge.pause() >= RECEIVER_HANGS {
-            c.push(Effect::EndWalReceiver);
+            c.push(Command::EndWalReceiver);
             // The upstream may also have abandoned the timeline that it sent, without a change of leader.
             c.arm_rewind_check();
         }
-        c.push(Effect::Nudge);
+        c.push(Command::Nudge);
         nudge.done(c.now.moment)
     });
     if let Some(nudge) = nudge {
         c.wake_at(nudge.due());
     }
-    c.memory.upstream = Some(UpstreamSeen { name: upstream.name.clone(), running, nudge });
+    c.state.replication.upstream = Some(UpstreamSeen { name: upstream.name.clone(), running, nudge });
 }
 
 fn when_to_nudge(before: Option<&UpstreamSeen>, now: Moment) -> Backoff {

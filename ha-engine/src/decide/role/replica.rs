@@ -6,7 +6,7 @@ use super::reconnect;
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::divergence::{rewind, shared_timeline};
 use crate::decide::journal::{Record, Rule};
-use crate::decide::state::action::{Answer, Ask, DemoteKind, Effect, Reload, Task};
+use crate::decide::state::action::{Answer, Ask, Command, DemoteKind, Reload, Task};
 use crate::decide::state::memory::RewindState;
 use crate::decide::upstream::{Follower, Node, awaits_promotion, plan, plan_nobody, plan_of_remote, recovery_diff};
 use crate::settings::StandbyCluster;
@@ -22,7 +22,7 @@ pub(crate) fn follow(c: &mut Cycle<'_>, demoted: &str, following: &str, reload: 
         c.reload(Reload::BeforeFollowing)?;
     }
     let primary = c.is_primary();
-    let rewind_pending = c.memory.rewind == RewindState::Need && c.obs.rewind_policy.can_act();
+    let rewind_pending = c.state.repair.rewind == RewindState::Need && c.obs.rewind_policy.can_act();
     if c.paused() {
         if c.view.is_unlocked() || !rewind_pending {
             if primary {
@@ -43,13 +43,13 @@ pub(crate) fn follow(c: &mut Cycle<'_>, demoted: &str, following: &str, reload: 
         }
         // Rule X10: a requested promotion counts as done.
         c.arm_rewind_check();
-        c.memory.lease = None;
-        c.push(Effect::Demote(DemoteKind::ImmediateNoLock));
+        c.state.lock.lease = None;
+        c.push(Command::Demote(DemoteKind::ImmediateNoLock));
         return Ok(c.noted(Rule::DemoteNoLock, demoted));
     }
     // The remote cluster may have moved to a timeline that the standby leader has not seen.
     if c.cfg.standby_cluster.is_some()
-        && let Some(next) = c.memory.leader_timeline.map(|timeline| Timeline(timeline.0.saturating_add(1)))
+        && let Some(next) = c.state.timelines.leader.map(|timeline| Timeline(timeline.0.saturating_add(1)))
         && matches!(c.need(Ask::HistoryFile(next))?, Answer::HistoryFile(Some(_)))
     {
         c.arm_rewind_check();
@@ -65,7 +65,7 @@ pub(crate) fn follow(c: &mut Cycle<'_>, demoted: &str, following: &str, reload: 
         let replay_paused = matches!(&c.obs.server.monitor, Monitor::Standby(standby) if standby.replay_paused);
         if !c.paused() && replay_paused && c.obs.server.major_version.is_some_and(|version| version >= 140_000) {
             c.info("Resuming paused WAL replay for PostgreSQL 14+");
-            c.push(Effect::ResumeReplay);
+            c.push(Command::ResumeReplay);
             c.note(Record::new(Rule::ReplayResumed, "resuming paused WAL replay"));
         }
     }
@@ -94,19 +94,19 @@ pub(crate) fn follow(c: &mut Cycle<'_>, demoted: &str, following: &str, reload: 
         }
         RecoveryDiff::Reload => {
             c.arm_rewind_check();
-            c.push(Effect::FollowByReload(plan));
+            c.push(Command::FollowByReload(plan));
         }
         RecoveryDiff::None => {
             let leads = |role| role == Role::StandbyLeader;
             let moves = leads(plan.role) != leads(c.role());
             c.set_role(plan.role);
             if moves {
-                c.push(Effect::Call(CallbackEvent::RoleChange));
+                c.push(Command::Call(CallbackEvent::RoleChange));
             }
             // The leader was promoted again after a crash, or this node followed the archive or its upstream to another timeline.
-            if let (Some(own), Some(leader)) = (c.memory.own_last_timeline, c.memory.leader_timeline)
+            if let (Some(own), Some(leader)) = (c.state.timelines.own, c.state.timelines.leader)
                 && own != leader
-                && !c.memory.rewind.is_open()
+                && !c.state.repair.rewind.is_open()
             {
                 c.arm_rewind_check();
                 if let Some(line) = rewind::rewind_or_reinitialize(c)? {
@@ -124,7 +124,7 @@ pub(crate) fn follow(c: &mut Cycle<'_>, demoted: &str, following: &str, reload: 
 pub(super) fn leave_former_upstream(c: &mut Cycle<'_>) -> Outcome<()> {
     let may_leave = !c.paused() && c.obs.rewind_policy.can_act() && !(c.role() == Role::StandbyLeader && c.lock_is_mine());
     if may_leave && recovery_diff(c, &plan_nobody())? == RecoveryDiff::Reload {
-        c.push(Effect::FollowByReload(plan_nobody()));
+        c.push(Command::FollowByReload(plan_nobody()));
     }
     Ok(())
 }
@@ -142,7 +142,7 @@ pub(crate) fn while_task_waits_for_start(c: &mut Cycle<'_>, task: &RunningTask) 
         return Ok(());
     }
     if task.kind == TaskKind::Restart && !c.paused() && c.now.moment >= server.since + c.cfg.ttl {
-        c.push(Effect::CancelTask);
+        c.push(Command::CancelTask);
     }
     leave_former_upstream(c)
 }
@@ -179,7 +179,7 @@ fn compare_before_following(c: &mut Cycle<'_>, plan: &FollowPlan) -> Outcome<Opt
     if let Some(line) = rewind::rewind_or_reinitialize(c)? {
         return Ok(Some(line));
     }
-    let reason = match c.memory.rewind {
+    let reason = match c.state.repair.rewind {
         RewindState::Check if older => "it is on an older timeline, and the timelines cannot be compared now",
         RewindState::Check if in_doubt && shared_timeline::awaits_comparison(c, &leader, plan)? => {
             "the timelines must be compared first, and it is not reachable as a primary"
@@ -207,9 +207,9 @@ fn wait_for_comparison(c: &mut Cycle<'_>, leader: &MemberName, reason: &str) -> 
 /// The timeline of this standby, which may have changed since the last cycle.
 fn own_timeline(c: &Cycle<'_>) -> Outcome<Option<Timeline>> {
     match &c.obs.server.monitor {
-        Monitor::Standby(standby) => Ok(c.timeline_of(standby)?.max(c.memory.own_last_timeline)),
+        Monitor::Standby(standby) => Ok(c.timeline_of(standby)?.max(c.state.timelines.own)),
         // A server that is starting cannot be asked.
-        _ => Ok(c.memory.own_last_timeline),
+        _ => Ok(c.state.timelines.own),
     }
 }
 

@@ -10,7 +10,7 @@ use crate::decide::election::{eligibility, race};
 use crate::decide::failsafe;
 use crate::decide::journal::{Record, Rule};
 use crate::decide::limits::RACE_AGAIN;
-use crate::decide::state::action::{Ask, DemoteKind, Effect, Reload};
+use crate::decide::state::action::{Ask, Command, DemoteKind, Reload};
 use crate::decide::state::rollback::cluster_timeline;
 use crate::decide::state::stray::Stray;
 use crate::settings::SyncMode;
@@ -94,7 +94,7 @@ impl Premises {
 
 /// Runs after this node has taken the lock.
 fn acquired(c: &mut Cycle<'_>, appointed: bool) -> Outcome {
-    let has_lease = c.memory.lease.is_some_and(|lease| lease.is_valid(c.now.moment));
+    let has_lease = c.state.lock.lease.is_some_and(|lease| lease.is_valid(c.now.moment));
     if has_lease && let Some(key) = c.view.failover.clone() {
         let request = &key.request;
         if c.paused() && request.leader.is_some() && request.candidate.is_some() {
@@ -113,13 +113,13 @@ fn acquired(c: &mut Cycle<'_>, appointed: bool) -> Outcome {
     c.reload(Reload::AfterAcquisition)?;
     if !(c.lock_is_mine() || c.view.is_unlocked() && has_lease) {
         c.warn("the leader lock expired or was deleted right after this node took it");
-        c.memory.lease = None;
+        c.state.lock.lease = None;
         let (demoted, following) = ("demoted self because the leader lock is lost", "not promoting because the leader lock is lost");
         return replica::follow(c, demoted, following, false);
     }
     // A named candidate overrides `/sync`, unless another node was promoted in the meantime.
     let appointed = appointed && c.view.sync.record.leader == led_by && cluster_timeline(&c.view) == premises.timeline;
-    c.memory.sync.appointed = appointed;
+    c.state.sync.appointed = appointed;
     if c.cfg.standby_cluster.is_some() {
         return standby::begin_to_lead(c);
     }
@@ -131,19 +131,18 @@ fn acquired(c: &mut Cycle<'_>, appointed: bool) -> Outcome {
             return Ok(if sync_changed { leader::race_again(c) } else { leader::release_before_promotion(c, Rule::PromotePostponed, why) });
         }
         if !race::may_primary_lead(c)? {
-            c.arm_rewind_check();
-            c.push(Effect::Demote(DemoteKind::Immediate));
+            c.demote(DemoteKind::Immediate);
             return Ok("demoting self because i am not the healthiest node".to_owned());
         }
     }
     // `/sync` is about to name this node, which must then remain eligible.
-    c.context.stray = Stray::default();
+    c.state.timelines.stray = Stray::default();
     let line = leader::enforce_primary(c, "acquired session lock as a leader", "promoted self to leader by acquiring session lock")?;
     if c.is_primary() && c.cfg.synchronous_mode != SyncMode::Off {
         // `/sync` may describe another primary until this leader has sampled its standbys.
         c.wake_at(c.now.moment);
     }
     // Publish the new state at once.
-    c.push(Effect::TouchMember);
+    c.push(Command::TouchMember);
     Ok(line)
 }

@@ -16,7 +16,7 @@ use dcs_core::model::ClusterView;
 use super::desired::{Wanted, slot_on_primary};
 use super::permanent::Kind;
 use super::plan::matching;
-use crate::decide::state::action::Effect;
+use crate::decide::state::action::Command;
 use crate::decide::state::memory::SlotMemory;
 use crate::decide::upstream;
 use crate::types::observation::{LeaderSlots, Monitor, Observation, SlotObservation};
@@ -27,7 +27,7 @@ use crate::types::slots::{LeaderLook, LogicalSlot, LogicalWork};
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Wishes {
     /// What to log.
-    pub(super) effects: Vec<Effect>,
+    pub(super) commands: Vec<Command>,
     /// Background work.
     pub(super) work: LogicalWork,
     /// Slots that should be copied from the leader.
@@ -113,7 +113,7 @@ fn prove(obs: &Observation, view: &ClusterView, memory: &mut SlotMemory, found: 
 }
 
 fn compare(memory: &mut SlotMemory, found: &BTreeMap<&str, &SlotObservation>, leader: &LeaderSlots, wishes: &mut Wishes) {
-    let mut say = |severity, text| wishes.effects.push(Effect::Log(severity, text));
+    let mut say = |severity, text| wishes.commands.push(Command::Log(severity, text));
     let Some(physical) = leader.catalog_xmins.get(&leader.physical) else {
         return say(Severity::Warning, format!("Physical slot {} does not exist on the primary", leader.physical));
     };

@@ -19,7 +19,7 @@ mod status;
 use dcs_core::model::Role;
 
 use super::cycle::Cycle;
-use super::state::action::{Effect, Task};
+use super::state::action::{Command, Task};
 pub use super::state::memory::SlotMemory;
 use super::state::slot_inventory::is_table_synchronization;
 use super::upstream;
@@ -38,11 +38,11 @@ pub(super) fn publish_status(c: &mut Cycle<'_>) {
     if !leads {
         return;
     }
-    let (status, expired) = status::status(c.obs, c.cfg, &c.view, &mut c.memory, c.now.moment);
+    let (status, expired) = status::status(c.obs, c.cfg, &c.view, &mut c.state, c.now.moment);
     for line in expired {
         c.info(line);
     }
-    c.push(Effect::WriteStatus(status));
+    c.push(Command::WriteStatus(status));
 }
 
 /// Forces `hot_standby_feedback` on where needed. Keeps the last result while the store has no configuration.
@@ -51,9 +51,9 @@ pub(super) fn enforce_feedback(c: &mut Cycle<'_>) {
         return;
     }
     let needed = feedback::is_needed(c.me(), &c.obs.tags, c.obs.use_slots, c.cfg, &c.view);
-    if c.memory.slots.enforces_feedback != needed {
-        c.memory.slots.enforces_feedback = needed;
-        c.push(Effect::EnforceFeedback(needed));
+    if c.state.slots.enforces_feedback != needed {
+        c.state.slots.enforces_feedback = needed;
+        c.push(Command::EnforceFeedback(needed));
     }
 }
 
@@ -68,30 +68,30 @@ pub(super) fn maintain(c: &mut Cycle<'_>) -> Vec<LogicalSlot> {
     }
     let wanted = desired::wanted(plan::site(c.obs), c.cfg, &c.view);
     let mut plan = plan::plan(c.obs, c.cfg, &c.view, seen, &wanted);
-    let inventory = &mut c.context.slot_inventory;
+    let inventory = &mut c.state.slot_inventory;
     inventory.see(c.obs.server.postmaster, seen);
     plan.drop.retain(|drop| wanted.slots.contains_key(&drop.name) || inventory.may_drop(&drop.name));
     inventory.keep(wanted.slots.keys().chain(plan.drop.iter().map(|drop| &drop.name)).cloned());
     // Until another member has taken over, this node may be promoted again and need them.
     let leader_role = c.view.leader_member().and_then(|leader| leader.record.role());
     let is_replaced = !c.lock_is_mine() && matches!(leader_role, Some(Role::Primary | Role::StandbyLeader));
-    for name in c.context.leftover_slots.iter().filter(|name| is_replaced && !c.paused() && !is_table_synchronization(name)) {
+    for name in c.input.leftover_slots.iter().filter(|name| is_replaced && !c.paused() && !is_table_synchronization(name)) {
         let reason = format!("Dropping the leftover failover slot '{name}', so that PostgreSQL can synchronize it from the primary");
         plan.drop.push(SlotDrop { name: name.clone(), severity: Severity::Info, reason });
     }
-    let wishes = logical::look_after(c.obs, &c.view, &mut c.memory.slots, seen, &wanted, c.now.moment);
+    let wishes = logical::look_after(c.obs, &c.view, &mut c.state.slots, seen, &wanted, c.now.moment);
     if !plan.create.is_empty() || !wishes.work.create.is_empty() {
-        c.context.slot_inventory.invalidate();
+        c.state.slot_inventory.invalidate();
     }
     for error in wanted.errors {
         c.error(error);
     }
     if !plan.is_empty() {
-        c.push(Effect::MaintainSlots(plan));
+        c.push(Command::MaintainSlots(plan));
     }
-    c.effects.extend(wishes.effects);
+    c.commands.extend(wishes.commands);
     if !wishes.work.is_empty() {
-        c.push(Effect::TendLogicalSlots(wishes.work));
+        c.push(Command::TendLogicalSlots(wishes.work));
     }
     wishes.copy
 }
@@ -110,7 +110,7 @@ pub(super) fn copy(c: &mut Cycle<'_>, slots: Vec<LogicalSlot>) -> Option<String>
 
 /// Logs the logical slots that might be unsafe after the promotion.
 pub(super) fn warn_before_promotion(c: &mut Cycle<'_>) {
-    let names: Vec<String> = c.memory.slots.unproven.keys().map(|name| format!("'{name}'")).collect();
+    let names: Vec<String> = c.state.slots.unproven.keys().map(|name| format!("'{name}'")).collect();
     if !names.is_empty() {
         c.warn(format!("Logical replication slots that might be unsafe to use after promote: {{{}}}", names.join(", ")));
     }

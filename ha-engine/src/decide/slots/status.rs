@@ -9,13 +9,13 @@ use dcs_core::model::{ClusterView, Lsn, Status};
 use super::desired::wanted;
 use super::permanent::{Kind, permanent};
 use super::plan::{matching, site};
-use crate::decide::state::memory::Memory;
+use crate::decide::state::memory::State;
 use crate::settings::GlobalConfig;
 use crate::types::observation::Observation;
 
 /// The status that a leader publishes, and what to log: its position, the positions of the slots that it manages, and the
 /// slots that are kept for absent members.
-pub(super) fn status(obs: &Observation, cfg: &GlobalConfig, view: &ClusterView, memory: &mut Memory, now: Moment) -> (Status, Vec<String>) {
+pub(super) fn status(obs: &Observation, cfg: &GlobalConfig, view: &ClusterView, state: &mut State, now: Moment) -> (Status, Vec<String>) {
     let lsn = obs.server.monitor.lsn().unwrap_or(Lsn::ZERO);
     let mut status = Status { last_lsn: lsn, ..Status::default() };
     let Some(seen) = &obs.server.slots else {
@@ -49,13 +49,13 @@ pub(super) fn status(obs: &Observation, cfg: &GlobalConfig, view: &ClusterView, 
     }
     // Rule X18: slots that the former leader retained start a new retention period.
     for name in &view.status.retain_slots {
-        memory.retain_slots_seen.entry(name.clone()).or_insert(now);
+        state.retain_slots_seen.entry(name.clone()).or_insert(now);
     }
     for name in slots.keys().filter(|name| present.contains(*name) && permanent.get(*name) != Some(&Kind::Physical)) {
-        memory.retain_slots_seen.insert(name.clone(), now);
+        state.retain_slots_seen.insert(name.clone(), now);
     }
     let mut expired = Vec::new();
-    memory.retain_slots_seen.retain(|name, last_seen| {
+    state.retain_slots_seen.retain(|name, last_seen| {
         let keep = now.saturating_since(*last_seen) < cfg.member_slots_ttl;
         if !keep {
             let limit = cfg.member_slots_ttl.as_secs();
@@ -64,7 +64,7 @@ pub(super) fn status(obs: &Observation, cfg: &GlobalConfig, view: &ClusterView, 
         }
         keep
     });
-    status.retain_slots = memory.retain_slots_seen.keys().cloned().collect();
+    status.retain_slots = state.retain_slots_seen.keys().cloned().collect();
     status.slots = (!slots.is_empty()).then_some(slots);
     (status, expired)
 }

@@ -7,44 +7,33 @@ use dcs_core::model::{ClusterView, FailoverRequest, Lsn, MemberName, Revision, R
 use dcs_core::{Acquisition, InitializeWrite, Moment, Renewal};
 
 use super::failsafe::{Appeal, Extension};
-use super::memory::Memory;
+use super::memory::State;
 use super::sync_watch::SyncWatch;
 use crate::decide::journal::Record;
 use crate::types::exclusion::Promise;
 use crate::types::observation::{PeerAnswer, PeerTarget, StoreFailed, Upstream};
 use crate::types::server::{CallbackEvent, CloneSource, ControlData, DivergenceFacts, FollowPlan, RecoveryDiff};
-pub use crate::types::severity::Severity;
+use crate::types::severity::Severity;
 use crate::types::slots::{LogicalSlot, LogicalWork, SlotPlan};
 use crate::types::sync_sample::SyncSample;
 
-/// One run of `decide`.
-#[derive(Clone, Debug)]
-pub enum Step {
-    /// The driver must answer these requests first. It may do so concurrently.
-    Ask(Vec<Ask>),
-    /// What to do.
-    Done(Box<Decision>),
-}
-
 /// What to do, and what to remember.
 #[derive(Clone, Debug)]
-pub struct Decision {
-    /// The next memory.
-    pub memory: Memory,
-    /// Effects, in the order in which they are carried out.
-    pub effects: Vec<Effect>,
-    /// A long task to start, after the effects.
-    pub task: Option<Task>,
+pub(crate) struct Decision {
+    pub(crate) state: State,
+    /// In the order of execution.
+    pub(crate) commands: Vec<Command>,
+    /// A long task to start after the commands.
+    pub(crate) task: Option<Task>,
     /// The cycle's status line, for the log.
-    pub message: String,
+    pub(crate) message: String,
     /// When to run the next cycle, if earlier than `loop_wait`.
-    pub wake_at: Option<Moment>,
+    pub(crate) wake_at: Option<Moment>,
     /// Whether a change of any member key wakes the loop.
-    pub watch_members: bool,
+    pub(crate) watch_members: bool,
     /// On a leader in synchronous mode: what to monitor among the standbys until the next cycle.
-    pub sync_watch: Option<SyncWatch>,
-    /// The journal records of this decision.
-    pub journal: Vec<Record>,
+    pub(crate) sync_watch: Option<SyncWatch>,
+    pub(crate) journal: Vec<Record>,
 }
 
 /// Distinguishes the reloads of the view within one cycle.
@@ -60,8 +49,7 @@ pub enum Reload {
 
 /// A request whose answer a decision needs.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Ask {
-    /// Renew this node's lock.
+pub(crate) enum Ask {
     RenewLock,
     /// Create the lock if it is free.
     AcquireLock,
@@ -93,7 +81,6 @@ pub enum Ask {
     SetSynchronousNames {
         /// The number of this change within the cycle, because a value may repeat.
         step: u32,
-        /// The value.
         text: String,
     },
     /// Restore the configured `synchronous_standby_names`, because synchronous mode is off.
@@ -102,7 +89,6 @@ pub enum Ask {
     ClaimData,
     /// Wait at most this long for another node to take the lock.
     WaitForLock(Duration),
-    /// Arm the watchdog.
     ActivateWatchdog,
     /// The timeline of the local server by the replication protocol.
     OwnTimeline,
@@ -112,19 +98,16 @@ pub enum Ask {
 
 /// The answer to an [`Ask`], of the same kind.
 #[derive(Clone, Debug)]
-pub enum Answer {
-    /// To [`Ask::RenewLock`].
+pub(crate) enum Answer {
     Renewal(Result<Renewal, StoreFailed>),
     /// To [`Ask::AcquireLock`] and [`Ask::TakeLock`].
     Acquisition(Result<Acquisition, StoreFailed>),
     /// To [`Ask::AcquireLock`] and [`Ask::TakeLock`]: nothing was sent, because this node has made a failsafe promise meanwhile.
     Promised(Promise),
-    /// To [`Ask::Load`].
     View(Result<Arc<ClusterView>, StoreFailed>),
     /// To [`Ask::ClaimBootstrap`], [`Ask::WriteFailover`], [`Ask::DeleteSync`] and [`Ask::ClaimData`]: whether it was written. An
     /// error counts as "no": the next cycle tries again.
     Written(bool),
-    /// To [`Ask::WriteSync`].
     SyncWritten(SyncWrite),
     /// To [`Ask::SetSynchronousNames`] and [`Ask::UseConfiguredNames`].
     NamesSet {
@@ -143,13 +126,10 @@ pub enum Answer {
     Divergence(Option<DivergenceFacts>),
     /// To [`Ask::Position`]; nothing if it does not answer, or takes no writes.
     Position(Option<(Timeline, Lsn)>),
-    /// To [`Ask::RecoveryDiff`].
     RecoveryDiff(RecoveryDiff),
-    /// To [`Ask::WaitForLock`].
     Waited,
     /// To [`Ask::ActivateWatchdog`]: whether it is armed, or this node may lead without.
     WatchdogActivated(bool),
-    /// To [`Ask::OwnTimeline`].
     OwnTimeline(Option<Timeline>),
     /// To [`Ask::HistoryFile`]: its lines and when it was written.
     HistoryFile(Option<(Vec<dcs_core::model::HistoryLine>, String)>),
@@ -168,16 +148,14 @@ pub enum SyncWrite {
 
 /// Every answer given so far in this cycle.
 #[derive(Clone, Debug, Default)]
-pub struct Answers(Vec<(Ask, Answer)>);
+pub(crate) struct Answers(Vec<(Ask, Answer)>);
 
 impl Answers {
-    /// Adds an answer.
-    pub fn add(&mut self, ask: Ask, answer: Answer) {
+    pub(crate) fn add(&mut self, ask: Ask, answer: Answer) {
         self.0.push((ask, answer));
     }
 
-    /// The answer to `ask`, if it was given.
-    pub fn get(&self, ask: &Ask) -> Option<&Answer> {
+    pub(crate) fn get(&self, ask: &Ask) -> Option<&Answer> {
         self.0.iter().find(|(asked, _)| asked == ask).map(|(_, answer)| answer)
     }
 
@@ -238,12 +216,9 @@ pub enum AtExit {
 
 /// An action within the cycle. It is quick, or bounded by the cycle's time budget.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Effect {
-    /// Log a line.
+pub(crate) enum Command {
     Log(Severity, String),
-    /// Set the role.
     SetRole(Role),
-    /// Set the state.
     SetState(ServerState),
     /// Publish the member key.
     TouchMember,
@@ -252,11 +227,14 @@ pub enum Effect {
     /// Demote in the foreground. The start as standby follows as a task `starting after demotion`, except for
     /// [`DemoteKind::Offline`], which starts in the foreground too.
     Demote(DemoteKind),
+    /// Kill a server that may be hung, release the lock, and start as a standby.
+    Kill,
+    /// Make the shutdown of a restart immediate. The restart continues, so the watchdog stays armed.
+    ForceRestart,
     /// Cancel the running task and wait for its end.
     CancelTask,
     /// Release the lock, with the final position if it is known.
     ReleaseLock(Option<Lsn>),
-    /// Write `initialize`.
     WriteInitialize(InitializeWrite, SystemId),
     /// Delete `initialize` after a failed bootstrap.
     CancelInitialize,
@@ -266,15 +244,11 @@ pub enum Effect {
     WriteStatus(Status),
     /// Write the map of members for failsafe mode (directly after a renewal), if it differs.
     WriteFailsafe(serde_json::Map<String, serde_json::Value>),
-    /// Write the timeline history.
     WriteHistory(serde_json::Value),
-    /// Run a callback.
     Call(CallbackEvent),
-    /// Resume paused replay.
     ResumeReplay,
     /// Write recovery settings and reload.
     FollowByReload(FollowPlan),
-    /// Carry out a slot plan.
     MaintainSlots(SlotPlan),
     /// Work on logical slots in the background. The next observation has the result.
     TendLogicalSlots(LogicalWork),
@@ -292,7 +266,6 @@ pub enum Effect {
     MoveDataDirectoryAside,
     /// Disarm the watchdog, because there is no primary to fence.
     DisableWatchdog,
-    /// Exit the agent.
     Exit(ExitReason),
 }
 

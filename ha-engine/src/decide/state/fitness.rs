@@ -17,8 +17,8 @@ pub(crate) struct Fitness {
     pub(crate) peers: PeerHealth,
     /// When a failed server last became healthy without a restart.
     pub(crate) recovered_at: Option<Moment>,
-    /// Tells the driver that the demotion of this decision must expect a hung server.
-    pub(crate) kill: bool,
+    /// How many promotions in a row PostgreSQL has not survived.
+    pub(crate) crashed_promotions: u32,
     /// Since when this node has held the lock without serving, and when it last made progress.
     pub(crate) unserved: Option<(Moment, Moment)>,
     pub(crate) position: Option<Lsn>,
@@ -29,6 +29,15 @@ pub(crate) struct Fitness {
 }
 
 impl Fitness {
+    /// Takes a verdict, unless it is about another postmaster than the observed one.
+    pub(crate) fn see(&mut self, health: Health, observed: Postmaster, now: Moment) {
+        let is_probed = matches!(observed, Postmaster::Running { pid, .. } if health.server.is_some_and(|(probed, _)| probed == pid));
+        if is_probed && self.health.is_failed() && !health.is_failed() && self.health.server == health.server {
+            self.recovered_at = Some(now);
+        }
+        self.health = if is_probed || health.crash_loop { health } else { Health::default() };
+    }
+
     pub(crate) fn has_handed_over(&self, at: Moment) -> bool {
         self.handovers.contains(&at)
     }

@@ -1,4 +1,4 @@
-//! State kept between cycles. It is never changed in place: each decision returns the next value.
+//! State kept between cycles. Only decisions and [events](crate::decide::events) change it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,72 +8,138 @@ use dcs_core::model::{ClusterView, Lsn, MemberName, Timeline};
 use dcs_core::{LeaderLease, Moment};
 
 use super::backoff::Backoff;
-use super::failsafe::FailsafeMemory;
+use super::failsafe::{FailsafeMemory, Usage};
+use super::fitness::Fitness;
+use super::rollback::Rollback;
+use super::shared_timeline::SharedTimeline;
+use super::sites::SiteState;
+use super::slot_inventory::SlotInventory;
+use super::stray::Stray;
 use super::sync::{Goal, SyncMemory};
+use super::walsenders::{Receivers, Stalls};
 use crate::types::observation::{Postmaster, TransactionId};
 use crate::types::restart::ScheduledRestart;
 
-/// What the engine remembers.
+/// What the engine remembers. The driver cannot access the fields.
 #[derive(Clone, Debug, Default)]
-pub struct Memory {
-    /// The last view that had a leader, or the first view. Elections poll its members too, so that wiped or expired member keys do
-    /// not let the first node win unopposed.
-    pub last_locked_view: Option<Arc<ClusterView>>,
-    /// The period in which this node may act as the leader.
-    pub lease: Option<LeaderLease>,
-    /// Whether the last cycle was paused.
-    pub was_paused: bool,
-    /// The timeline that the leader published.
-    pub leader_timeline: Option<Timeline>,
-    /// The last timeline this node saw on itself as a standby.
-    pub own_last_timeline: Option<Timeline>,
-    /// Like `own_last_timeline`, but not cleared by a promotion. Published when the WAL receiver reports no timeline.
-    pub cached_own_timeline: Option<Timeline>,
-    /// The last own position.
-    pub last_wal_lsn: Option<Lsn>,
-    /// A start or restart was launched; the next idle cycle judges its result.
-    pub recovering: bool,
-    /// The critical part of a task (`pre_promote`, `post_bootstrap`).
-    pub critical: Critical,
-    /// A bootstrap is in progress here.
-    pub bootstrapping: bool,
-    /// When single-user recovery was begun since the last good start.
-    pub crash_recovery_started: Option<Moment>,
-    /// Overrides `primary_start_timeout` during a requested restart.
-    pub start_timeout: Option<Duration>,
-    /// What is known about divergence.
-    pub rewind: RewindState,
-    /// The server was started without a divergence check and none has completed since, so it may be on an unknown timeline.
-    pub uncompared: bool,
-    /// The last attempt to rewind, if it failed before it changed anything.
-    pub refused_rewind: Option<RefusedRewind>,
-    /// The rewind source for which the discarded WAL was already reported and, if configured, saved. Retries do not repeat that.
-    pub wal_accounted_for: Option<String>,
-    /// When a failed `pre_promote` made this node release the lock.
-    pub released_lock_at: Option<Moment>,
-    /// While the lock is free: this node is on an old timeline, and its raw LSN would block the promotion of a node on the newer
-    /// one that compares only LSNs (rule X2).
-    pub misleads_by_position: bool,
-    /// The scheduled restart.
-    pub scheduled_restart: Option<ScheduledRestart>,
-    /// Whether the agent has managed this PostgreSQL before (a slot or standby check has run since agent start).
-    pub managed: bool,
+pub(crate) struct State {
+    pub(in crate::decide) lock: Lock,
+    pub(in crate::decide) cluster: Cluster,
+    pub(in crate::decide) sites: SiteState,
+    pub(in crate::decide) failsafe: FailsafeMemory,
+    pub(in crate::decide) rollback: Rollback,
+    pub(in crate::decide) server: Server,
+    pub(in crate::decide) fitness: Fitness,
+    pub(in crate::decide) timelines: Timelines,
+    pub(in crate::decide) repair: Repair,
+    pub(in crate::decide) replication: Replication,
+    pub(in crate::decide) sync: SyncMemory,
+    pub(in crate::decide) receivers: Receivers,
+    pub(in crate::decide) stalls: Stalls,
+    pub(in crate::decide) slots: SlotMemory,
+    pub(in crate::decide) slot_inventory: SlotInventory,
     /// When each retained slot was last seen for a present member.
-    pub retain_slots_seen: BTreeMap<String, Moment>,
-    /// What is known about the slots of this node.
-    pub slots: SlotMemory,
-    /// What was seen of the member that this standby streams from.
-    pub upstream: Option<UpstreamSeen>,
+    pub(in crate::decide) retain_slots_seen: BTreeMap<String, Moment>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Lock {
+    /// The period in which this node may act as the leader.
+    pub(crate) lease: Option<LeaderLease>,
+    /// Whether this process won the lock that names this node, or has polled the members since it found that lock.
+    pub(crate) is_verified: bool,
+    /// The end of maintenance mode restarts this time.
+    pub(crate) free_since: Option<Moment>,
+    /// When a failed promotion made this node release the lock.
+    pub(crate) released_at: Option<Moment>,
+}
+
+impl Lock {
+    pub(crate) fn extend(&mut self, lease: LeaderLease) {
+        self.lease = Some(self.lease.map_or(lease, |known| known.latest(lease)));
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Cluster {
+    /// The last view that had a leader, or the first view. Elections poll its members too, because member keys can expire or be wiped.
+    pub(crate) last_locked_view: Option<Arc<ClusterView>>,
+    /// The API URLs of the other members. The store marker keeps them for the next agent.
+    pub(crate) addresses: BTreeMap<String, String>,
+    /// When the store first answered this agent.
+    pub(crate) store_reached_at: Option<Moment>,
+    pub(crate) was_paused: bool,
+    pub(crate) failsafe_usage: Usage,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Server {
+    pub(crate) last_wal_lsn: Option<Lsn>,
+    /// A start or restart was launched; the next idle cycle judges its result.
+    pub(crate) recovering: bool,
+    /// The progress of `pre_promote` or `post_bootstrap`.
+    pub(crate) critical: Critical,
+    pub(crate) bootstrapping: bool,
+    /// When single-user recovery was begun since the last good start.
+    pub(crate) crash_recovery_started: Option<Moment>,
+    /// Overrides `primary_start_timeout` during a requested restart.
+    pub(crate) start_timeout: Option<Duration>,
+    /// Whether this agent has acted on the server since it started.
+    pub(crate) managed: bool,
+    pub(crate) scheduled_restart: Option<ScheduledRestart>,
+    /// Whether that restart was due in the last cycle and waits for new settings.
+    pub(crate) restart_deferred: bool,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Timelines {
+    /// The timeline in the leader's member key.
+    pub(crate) leader: Option<Timeline>,
+    /// The last leader seen as a primary, and its timeline. A member stops publishing the timeline when its server stops.
+    pub(crate) last_primary: Option<(MemberName, Timeline)>,
+    /// This node's last timeline as a standby.
+    pub(crate) own: Option<Timeline>,
+    /// Like `own`, but not cleared by a promotion. Published when the WAL receiver reports no timeline.
+    pub(crate) cached_own: Option<Timeline>,
+    /// The highest timeline that any member or `/history` has shown.
+    pub(crate) highest_seen: Option<Timeline>,
+    /// The last node seen to hold the lock as a standby, and the timeline that its promotion would begin.
+    pub(crate) pending_promotion: Option<(MemberName, Timeline)>,
+    /// While the lock is free: a better candidate would defer to this node if it compared only LSNs or timeline IDs.
+    pub(crate) misleads_by_position: bool,
+    pub(crate) stray: Stray,
+    pub(crate) shared: SharedTimeline,
+}
+
+/// The progress of a divergence check and of the rewind that follows it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Repair {
+    pub(crate) rewind: RewindState,
+    /// The server was started without a divergence check and none has completed since, so it may be on an unknown timeline.
+    pub(crate) uncompared: bool,
+    pub(crate) refused_rewind: Option<RefusedRewind>,
+    /// The rewind source for which the discarded WAL was already reported and, if configured, saved. Retries do not repeat that.
+    pub(crate) wal_accounted_for: Option<String>,
+    /// Whether this crashed standby was started to prepare its rewind, and has not accepted connections since.
+    pub(crate) started_for_rewind: bool,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Replication {
+    pub(crate) upstream: Option<UpstreamSeen>,
+    /// This standby's WAL position and when it last changed, if it has seen a leader since it became a standby.
+    pub(crate) last_advance: Option<(Lsn, Moment)>,
     /// The members that wait for consistency, and when a record is written for them again.
-    pub helped_members: BTreeMap<MemberName, Backoff>,
-    /// Failsafe mode.
-    pub failsafe: FailsafeMemory,
-    /// What this node, as the primary, knows about synchronous replication.
-    pub sync: SyncMemory,
-    /// Whether this node's listing in `/sync` applies to its current data (rule X27).
-    pub sync_applies: bool,
+    pub(crate) helped_members: BTreeMap<MemberName, Backoff>,
+    /// Whether this node's listing in `/sync` applies to its current data.
+    pub(crate) sync_applies: bool,
     /// The position that re-cloned data must reach before the listing applies.
-    pub copy_goal: Option<Goal>,
+    pub(crate) copy_goal: Option<Goal>,
+    /// A value of `synchronous_standby_names` that was written and not seen in force. The server may still load it.
+    pub(crate) pending_names: Option<String>,
+    /// Whether this server was a standby in maintenance mode, and this agent has not written `/sync` for it since. If it is a primary
+    /// now, an operator has promoted it.
+    pub(crate) was_paused_standby: bool,
 }
 
 /// A rewind that failed before it changed anything, for example for lack of a privilege on the source. It is retried.

@@ -1,11 +1,10 @@
 //! What decisions read and return, and what the engine keeps between cycles.
 
-pub mod action;
+pub(crate) mod action;
 pub(super) mod backoff;
-pub(crate) mod context;
 pub(crate) mod failsafe;
 pub(crate) mod fitness;
-pub mod memory;
+pub(crate) mod memory;
 pub(crate) mod rollback;
 pub(crate) mod shared_timeline;
 pub(crate) mod sites;
@@ -14,4 +13,5 @@ pub(crate) mod stray;
 pub(crate) mod sync;
 pub mod sync_proof;
 pub mod sync_watch;
+pub(crate) mod task_result;
 pub(crate) mod walsenders;

@@ -28,9 +28,3 @@ pub(crate) enum Compared {
     Refused,
     Answered,
 }
-
-impl SharedTimeline {
-    pub(crate) fn assumed() -> Self {
-        Self { assumed: true, ..Self::default() }
-    }
-}

@@ -24,9 +24,9 @@ const AGAIN: Duration = Duration::from_secs(1);
 
 /// Determines whether this node's listing in `/sync` applies to its data. Runs before every election.
 pub(in crate::decide) fn settle(c: &mut Cycle<'_>) -> Outcome<()> {
-    c.memory.sync_applies = !c.obs.server.copied || (has_everything(c)? && c.written(Ask::ClaimData)?);
-    if c.memory.sync_applies {
-        c.memory.copy_goal = None;
+    c.state.replication.sync_applies = !c.obs.server.copied || (has_everything(c)? && c.written(Ask::ClaimData)?);
+    if c.state.replication.sync_applies {
+        c.state.replication.copy_goal = None;
     }
     Ok(())
 }
@@ -54,8 +54,8 @@ fn has_everything(c: &mut Cycle<'_>) -> Outcome<bool> {
 
 /// The position that the clone must reach. It is read from the leader again after a restart or a newer timeline.
 fn goal(c: &mut Cycle<'_>) -> Outcome<Option<Goal>> {
-    let (server, newest) = (c.obs.server.postmaster, c.memory.leader_timeline);
-    let known = c.memory.copy_goal.filter(|goal| goal.server == server && newest.is_none_or(|newest| newest <= goal.timeline));
+    let (server, newest) = (c.obs.server.postmaster, c.state.timelines.leader);
+    let known = c.state.replication.copy_goal.filter(|goal| goal.server == server && newest.is_none_or(|newest| newest <= goal.timeline));
     if known.is_some() {
         return Ok(known);
     }
@@ -64,7 +64,7 @@ fn goal(c: &mut Cycle<'_>) -> Outcome<Option<Goal>> {
     };
     let Answer::Position(Some((timeline, position))) = c.need(Ask::Position(leader))? else { return Ok(None) };
     let goal = Goal { server, timeline: *timeline, position: *position };
-    c.memory.copy_goal = Some(goal);
+    c.state.replication.copy_goal = Some(goal);
     c.info(format!("this node was cloned: its listing in /sync applies once it reaches {position} on timeline {timeline}"));
     Ok(Some(goal))
 }

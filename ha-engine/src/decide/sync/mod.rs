@@ -34,7 +34,7 @@ use dcs_core::model::{Member, MemberName, Revision, SyncRecord};
 pub(crate) use self::eligible::may_be_needed_for_commits;
 use super::cycle::{Cycle, Outcome};
 use super::journal::{Record, Rule};
-use super::state::action::{Answer, Ask, Effect, SyncWrite};
+use super::state::action::{Answer, Ask, Command, SyncWrite};
 pub use super::state::sync::SyncMemory;
 use super::state::sync_proof::{Evidence, Proof, Retention};
 use super::state::sync_watch::SyncWatch;
@@ -221,12 +221,12 @@ pub(super) fn maintain(c: &mut Cycle<'_>) -> Outcome<()> {
     };
     receivers::check(c, &sample)?;
     stalls::check(c, &sample);
-    let since = *c.memory.sync.primary_since.get_or_insert(c.now.moment);
+    let since = *c.state.sync.primary_since.get_or_insert(c.now.moment);
     let mut pass = Pass { record: c.view.sync.record.clone(), revision: c.view.sync.revision.clone(), sample: held.unwrap_or(sample) };
-    if !c.memory.sync.decides_names {
+    if !c.state.sync.decides_names {
         // Take over the current value unchanged until the first change.
         let text = pass.sample.names.clone();
-        c.memory.sync.decides_names = matches!(c.need(Ask::SetSynchronousNames { step: 0, text })?, Answer::NamesSet { done: true, .. });
+        c.state.sync.decides_names = matches!(c.need(Ask::SetSynchronousNames { step: 0, text })?, Answer::NamesSet { done: true, .. });
     }
     let awaited =
         if !confirm_key(c, &mut pass)? || waits_for_reconnection(c, &pass, since) { Names::default() } else { run(c, &mut pass)? };
@@ -238,8 +238,8 @@ pub(super) fn maintain(c: &mut Cycle<'_>) -> Outcome<()> {
 /// timeline or position: if it failed then, `/sync` would exclude it from the election, and `maximum_lag_on_failover` all other nodes.
 pub(super) fn is_unannounced(c: &Cycle<'_>) -> bool {
     let names_another = c.view.sync.record.leader.as_ref().is_some_and(|leader| !leader.same_as_standby(c.me().as_str()));
-    let is_unelected = names_another && !c.memory.sync.confirmed && !c.context.rollback.sync_is_stale;
-    c.is_primary() && c.cfg.synchronous_mode != SyncMode::Off && (c.context.was_paused_standby || is_unelected)
+    let is_unelected = names_another && !c.state.sync.confirmed && !c.state.rollback.sync_is_stale;
+    c.is_primary() && c.cfg.synchronous_mode != SyncMode::Off && (c.state.replication.was_paused_standby || is_unelected)
 }
 
 /// Makes commits wait until a later step, which follows a successful write of `/sync`, sets the real standbys.
@@ -248,7 +248,7 @@ fn hold_commits(c: &mut Cycle<'_>) -> Outcome<Option<SyncSample>> {
     c.warn("commits wait until this primary has updated the /sync key");
     let text = promotion::names_of_nobody(c.cfg.synchronous_mode, true);
     let answer = c.need(Ask::SetSynchronousNames { step: 0, text })?;
-    (c.memory.sync.decides_names, c.memory.sync.proof) = (true, Proof::default());
+    (c.state.sync.decides_names, c.state.sync.proof) = (true, Proof::default());
     Ok(if let Answer::NamesSet { done: true, sample } = answer { sample.clone() } else { None })
 }
 
@@ -256,10 +256,10 @@ fn hold_commits(c: &mut Cycle<'_>) -> Outcome<Option<SyncSample>> {
 ///
 /// After a store rollback or a manual promotion the listed standbys may lack commits, so the key is written without them.
 fn confirm_key(c: &mut Cycle<'_>, pass: &mut Pass) -> Outcome<bool> {
-    if c.context.rollback.sync_is_stale || is_unannounced(c) {
-        (pass.record, c.memory.sync.confirmed) = (record_of(c.me(), 0, &Names::default()), false);
+    if c.state.rollback.sync_is_stale || is_unannounced(c) {
+        (pass.record, c.state.sync.confirmed) = (record_of(c.me(), 0, &Names::default()), false);
     }
-    if c.memory.sync.confirmed || pass.record.leader.is_none() {
+    if c.state.sync.confirmed || pass.record.leader.is_none() {
         return Ok(true);
     }
     let Some(revision) = write_key(c, &pass.record, pass.revision.as_ref())? else {
@@ -267,7 +267,7 @@ fn confirm_key(c: &mut Cycle<'_>, pass: &mut Pass) -> Outcome<bool> {
         return Ok(false);
     };
     pass.revision = Some(revision);
-    (c.context.rollback.sync_is_stale, c.context.was_paused_standby) = (false, false);
+    (c.state.rollback.sync_is_stale, c.state.replication.was_paused_standby) = (false, false);
     Ok(true)
 }
 
@@ -275,11 +275,11 @@ fn confirm_key(c: &mut Cycle<'_>, pass: &mut Pass) -> Outcome<bool> {
 fn write_key(c: &mut Cycle<'_>, record: &SyncRecord, expected: Option<&Revision>) -> Outcome<Option<Revision>> {
     match c.need(Ask::WriteSync(record.clone(), expected.cloned()))? {
         Answer::SyncWritten(SyncWrite::Applied(revision)) => {
-            c.memory.sync.confirmed = true;
+            c.state.sync.confirmed = true;
             Ok(Some(revision.clone()))
         }
         Answer::SyncWritten(SyncWrite::Unknown) => {
-            c.memory.sync.confirmed = false;
+            c.state.sync.confirmed = false;
             Ok(None)
         }
         _ => Ok(None),
@@ -302,20 +302,20 @@ pub(super) fn clear_key(c: &mut Cycle<'_>) -> Outcome<bool> {
 
 /// Clears `/sync`, then restores the configured `synchronous_standby_names`. Returns whether both are done.
 pub(super) fn turn_off(c: &mut Cycle<'_>) -> Outcome<bool> {
-    (c.memory.sync.proof, c.memory.sync.confirmed, c.context.pending_names) = (Proof::default(), false, None);
-    c.context.was_paused_standby = false;
+    (c.state.sync.proof, c.state.sync.confirmed, c.state.replication.pending_names) = (Proof::default(), false, None);
+    c.state.replication.was_paused_standby = false;
     // The previous agent of this primary may have set the names.
-    c.memory.sync.decides_names |= c.is_primary() && !c.view.sync.is_empty();
+    c.state.sync.decides_names |= c.is_primary() && !c.view.sync.is_empty();
     if !clear_key(c)? {
         return Ok(false);
     }
-    if c.memory.sync.decides_names {
-        c.memory.sync.decides_names = !matches!(c.need(Ask::UseConfiguredNames)?, Answer::NamesSet { done: true, .. });
-        if !c.memory.sync.decides_names {
+    if c.state.sync.decides_names {
+        c.state.sync.decides_names = !matches!(c.need(Ask::UseConfiguredNames)?, Answer::NamesSet { done: true, .. });
+        if !c.state.sync.decides_names {
             c.note(Record::new(Rule::SyncNames, "restored the configured synchronous_standby_names"));
         }
     }
-    Ok(!c.memory.sync.decides_names)
+    Ok(!c.state.sync.decides_names)
 }
 
 /// The result of preparing a promotion.
@@ -342,9 +342,9 @@ pub(super) fn put_back(c: &mut Cycle<'_>, record: &SyncRecord) -> Outcome<bool> 
 /// Writes `/sync` and `synchronous_standby_names` before a promotion. `overdue`: earlier attempts to set the latter never took effect.
 pub(super) fn prepare_promotion(c: &mut Cycle<'_>, overdue: bool) -> Outcome<Prepared> {
     // Rule X27: a winner has every commit, and a named candidate need not. Record that before `/sync` lets this node win alone.
-    if !c.memory.sync_applies && c.obs.server.copied {
-        c.memory.sync_applies = c.written(Ask::ClaimData)?;
-        if !c.memory.sync_applies {
+    if !c.state.replication.sync_applies && c.obs.server.copied {
+        c.state.replication.sync_applies = c.written(Ask::ClaimData)?;
+        if !c.state.replication.sync_applies {
             return Ok(Prepared::NotYet);
         }
     }
@@ -362,11 +362,11 @@ pub(super) fn prepare_promotion(c: &mut Cycle<'_>, overdue: bool) -> Outcome<Pre
     if write_key(c, &record, expected.as_ref())?.is_none() {
         return Ok(Prepared::Outdated);
     }
-    c.context.was_paused_standby = false;
+    c.state.replication.was_paused_standby = false;
     let before = c.view.sync.record.clone();
     note_record(c, &before, &record);
     let done = matches!(c.need(Ask::SetSynchronousNames { step: 0, text: names })?, Answer::NamesSet { done: true, .. });
-    c.memory.sync.decides_names |= done;
+    c.state.sync.decides_names |= done;
     Ok(prepared(done))
 }
 
@@ -375,7 +375,7 @@ pub(super) fn begin(c: &mut Cycle<'_>) -> Outcome<()> {
     let mode = c.cfg.synchronous_mode;
     if mode != SyncMode::Off {
         let text = promotion::names_of_nobody(mode, c.cfg.synchronous_mode_strict);
-        c.memory.sync.decides_names = matches!(c.need(Ask::SetSynchronousNames { step: 0, text })?, Answer::NamesSet { done: true, .. });
+        c.state.sync.decides_names = matches!(c.need(Ask::SetSynchronousNames { step: 0, text })?, Answer::NamesSet { done: true, .. });
     }
     Ok(())
 }
@@ -406,31 +406,30 @@ fn run(c: &mut Cycle<'_>, pass: &mut Pass) -> Outcome<Names> {
     let until = c.obs.cycle_started + c.cfg.loop_wait;
     let members = receivers::members(c);
     for step in 1..=MOST_CHANGES {
-        pass.sample.walsenders.retain(|sender| !c.context.receivers.distrusted.contains(&sender.application_name));
-        pass.sample.walsenders.retain(|sender| !c.context.stalls.bars(&sender.application_name));
+        pass.sample.walsenders.retain(|sender| !c.state.receivers.distrusted.contains(&sender.application_name));
+        pass.sample.walsenders.retain(|sender| !c.state.stalls.bars(&sender.application_name));
         let names = StandbyNames::parse(&pass.sample.names).unwrap_or_else(|unparsable| {
             c.warn(unparsable.to_string());
             StandbyNames::default()
         });
-        let scene =
-            Scene { me: c.me(), members: &members, wanted, record: &pass.record, sample: &pass.sample, proof: &c.memory.sync.proof };
+        let scene = Scene { me: c.me(), members: &members, wanted, record: &pass.record, sample: &pass.sample, proof: &c.state.sync.proof };
         let Move { proof, record_needed, next, none_eligible } = next_move(&scene, &names, Retention::of(wanted.mode));
-        c.memory.sync.proof = proof;
-        if !std::mem::replace(&mut c.context.receivers.none_eligible, none_eligible) && none_eligible && !pass.record.standbys.is_empty() {
+        c.state.sync.proof = proof;
+        if !std::mem::replace(&mut c.state.receivers.none_eligible, none_eligible) && none_eligible && !pass.record.standbys.is_empty() {
             c.warn("no synchronous standby is available: commits wait, because synchronous_mode_strict is on");
         }
-        if record_needed && !c.effects.contains(&Effect::WriteWalRecord) {
-            c.push(Effect::WriteWalRecord);
+        if record_needed && !c.commands.contains(&Command::WriteWalRecord) {
+            c.push(Command::WriteWalRecord);
         }
         // Do not rely on the current value while the server may still load another.
-        c.context.pending_names.take_if(|pending| *pending == pass.sample.names);
-        match c.context.pending_names.clone().map_or(next, |text| Next::Set(text, Vec::new())) {
+        c.state.replication.pending_names.take_if(|pending| *pending == pass.sample.names);
+        match c.state.replication.pending_names.clone().map_or(next, |text| Next::Set(text, Vec::new())) {
             Next::Stop(awaited) => return Ok(awaited),
             Next::Write(record, before, after) => {
                 if !c.has_time_for(&Ask::WriteSync(record.clone(), pass.revision.clone()), until) {
                     return Ok(names.named());
                 }
-                c.effects.extend(before.map(|(severity, line)| Effect::Log(severity, line)));
+                c.commands.extend(before.map(|(severity, line)| Command::Log(severity, line)));
                 let Some(revision) = write_key(c, &record, pass.revision.as_ref())? else {
                     c.warn("Updating sync state failed");
                     c.note(Record::new(
@@ -450,12 +449,12 @@ fn run(c: &mut Cycle<'_>, pass: &mut Pass) -> Outcome<Names> {
                 if !c.has_time_for(&ask, until) {
                     return Ok(names.named());
                 }
-                c.effects.extend(before.into_iter().map(|(severity, line)| Effect::Log(severity, line)));
+                c.commands.extend(before.into_iter().map(|(severity, line)| Command::Log(severity, line)));
                 let Answer::NamesSet { done: true, sample: Some(sample) } = c.need(ask)? else {
-                    c.context.pending_names = Some(text);
+                    c.state.replication.pending_names = Some(text);
                     return Ok(names.named());
                 };
-                c.context.pending_names = None;
+                c.state.replication.pending_names = None;
                 let what = format!("synchronous_standby_names is '{}' now", sample.names);
                 c.note(Record::new(Rule::SyncNames, what).fact("before", &pass.sample.names));
                 pass.sample = sample.clone();
@@ -474,14 +473,14 @@ fn look_out(c: &mut Cycle<'_>, pass: Pass, awaited: Names) {
         mode: c.cfg.synchronous_mode,
         record: pass.record,
         text: pass.sample.names,
-        proof: c.memory.sync.proof.clone(),
+        proof: c.state.sync.proof.clone(),
         awaited,
         able,
         streaming,
         gone: BTreeMap::new(),
-        distrusted: c.context.receivers.distrusted.clone(),
-        blocked: c.context.receivers.none_eligible,
-        waits: c.context.stalls.waits.clone(),
+        distrusted: c.state.receivers.distrusted.clone(),
+        blocked: c.state.receivers.none_eligible,
+        waits: c.state.stalls.waits.clone(),
         limit_without_replacement: stalls::limit_without_replacement(c),
     });
 }

@@ -26,9 +26,9 @@ pub(super) fn check(c: &mut Cycle<'_>, sample: &SyncSample) -> Outcome<()> {
     report_unusable_names(c);
     let known = c.view.members.iter().map(|member| &member.name).chain(&c.view.sync.record.standbys);
     let names: BTreeSet<MemberName> = known.filter(|name| *name != c.me()).cloned().collect();
-    let before = std::mem::take(&mut c.context.receivers.distrusted);
+    let before = std::mem::take(&mut c.state.receivers.distrusted);
     for name in names {
-        let Receivers { connections, foreign, .. } = &c.context.receivers;
+        let Receivers { connections, foreign, .. } = &c.state.receivers;
         let judged = using(connections, &name).find_map(|connection| Some((connection, *foreign.get(&connection.pid)?)));
         let Some(why) = doubt(sample, name.as_str()).or(judged.map(|(_, why)| why)) else { continue };
         let addresses: Vec<&str> = using(connections, &name).map(|connection| connection.address.as_deref().unwrap_or("local")).collect();
@@ -38,7 +38,7 @@ pub(super) fn check(c: &mut Cycle<'_>, sample: &SyncSample) -> Outcome<()> {
             c.warn(format!("{what} (connected from: {addresses}). Give the other WAL receiver an application_name of its own"));
             c.note(Record::new(Rule::SyncRefused, what).fact("addresses", addresses));
         }
-        c.context.receivers.distrusted.insert(name);
+        c.state.receivers.distrusted.insert(name);
     }
     Ok(())
 }
@@ -49,8 +49,8 @@ fn using<'a>(connections: &'a [ReplicationConnection], name: &'a MemberName) -> 
 
 /// Checks each connection's slot, and asks the member for its position where the slot does not settle it.
 fn judge_connections(c: &mut Cycle<'_>) -> Outcome<()> {
-    let connections = c.context.receivers.connections.clone();
-    let mut foreign = c.context.receivers.foreign.clone();
+    let connections = c.state.receivers.connections.clone();
+    let mut foreign = c.state.receivers.foreign.clone();
     foreign.retain(|pid, _| connections.iter().any(|connection| connection.pid == *pid));
     let mut unverified = Vec::new();
     for member in c.view.members.iter().filter(|member| member.name != *c.me()) {
@@ -78,7 +78,7 @@ fn judge_connections(c: &mut Cycle<'_>) -> Outcome<()> {
             }
         }
     }
-    c.context.receivers.foreign = foreign;
+    c.state.receivers.foreign = foreign;
     Ok(())
 }
 
@@ -91,17 +91,17 @@ fn report_unusable_names(c: &mut Cycle<'_>) {
         .map(|member| member.name.clone())
         .filter(|name| !fits_application_name(name.as_str()) && name != c.me())
         .collect();
-    for name in unusable.difference(&c.context.receivers.unusable).iter() {
+    for name in unusable.difference(&c.state.receivers.unusable).iter() {
         let what = format!("{name} cannot be a synchronous standby: PostgreSQL needs a `name` of at most 63 printable ASCII characters");
         c.warn(what.clone());
         c.note(Record::new(Rule::SyncRefused, what));
     }
-    c.context.receivers.unusable = unusable;
+    c.state.receivers.unusable = unusable;
 }
 
 /// The members, with every name that is distrusted or barred for its site as a member that is tagged `nosync`.
 pub(super) fn members(c: &Cycle<'_>) -> Vec<Member> {
-    let distrusted = c.context.receivers.distrusted.union(&second_site::barred(c));
+    let distrusted = c.state.receivers.distrusted.union(&second_site::barred(c));
     let tags = handoff::off_duty(&Default::default());
     let barred = |name: &MemberName| Member {
         name: name.clone(),

@@ -16,10 +16,7 @@ use crate::types::sync_sample::SyncSample;
 /// The members that may be synchronous and have not stalled.
 pub(super) fn able(c: &Cycle<'_>) -> Names {
     let members = super::receivers::members(c);
-    eligible::may_have_duty(&members, c.me())
-        .map(|member| member.name.clone())
-        .filter(|name| !c.context.stalls.bars(name.as_str()))
-        .collect()
+    eligible::may_have_duty(&members, c.me()).map(|member| member.name.clone()).filter(|name| !c.state.stalls.bars(name.as_str())).collect()
 }
 
 /// How long commits wait for a stalled standby that has no replacement. Strict mode waits in any case.
@@ -31,15 +28,15 @@ pub(super) fn limit_without_replacement(c: &Cycle<'_>) -> Option<Duration> {
 /// Bars the standbys that have stalled, and admits those that have caught up.
 pub(super) fn check(c: &mut Cycle<'_>, sample: &SyncSample) {
     let is_behind = |name: &str, goal: Lsn| sample.walsender(name).is_some_and(|sender| sender.position(sample.level) < Some(goal));
-    c.context.stalls.barred.retain(|name, goal| is_behind(name, *goal));
+    c.state.stalls.barred.retain(|name, goal| is_behind(name, *goal));
     // The sample is as old as the cycle, however long the decision takes.
-    c.context.stalls.waits.see(sample, c.obs.cycle_started);
-    let stalled = c.context.stalls.waits.stalled(sample, &able(c), limit_without_replacement(c), c.obs.cycle_started);
+    c.state.stalls.waits.see(sample, c.obs.cycle_started);
+    let stalled = c.state.stalls.waits.stalled(sample, &able(c), limit_without_replacement(c), c.obs.cycle_started);
     for name in stalled.iter() {
         let what = format!("{name} cannot be a synchronous standby until it has caught up: it stopped acknowledging while commits waited");
         c.warn(what.clone());
         c.note(Record::new(Rule::SyncRefused, what));
-        c.context.stalls.barred.insert(name.as_str().to_lowercase(), sample.flushed);
+        c.state.stalls.barred.insert(name.as_str().to_lowercase(), sample.flushed);
     }
 }
 

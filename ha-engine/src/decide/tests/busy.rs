@@ -6,7 +6,7 @@ use dcs_core::Renewal;
 use dcs_core::model::Role;
 
 use super::{Situation, deeds, standby_answer};
-use crate::decide::state::action::{DemoteKind, Effect};
+use crate::decide::state::action::{Command, DemoteKind};
 use crate::types::observation::TaskKind;
 
 /// Must hold: case 31
@@ -23,7 +23,7 @@ fn hard_case_43_a1_crash_recovery_that_takes_too_long_makes_room() {
     situation.now = situation.now + Duration::from_secs(300);
     let decision = situation.decide();
     assert_eq!(decision.message, "terminated crash recovery because of startup timeout");
-    assert!(deeds(&decision).contains(&&Effect::CancelTask));
+    assert!(deeds(&decision).contains(&&Command::CancelTask));
 }
 
 #[test]
@@ -31,7 +31,7 @@ fn hard_case_30_a3_losing_the_lock_during_pre_promote_cancels_the_promotion() {
     let mut situation = Situation::replica().led_by("b").busy(TaskKind::Promote { pre_promote_pending: true });
     let decision = situation.decide();
     assert_eq!(decision.message, "lost leader before promote");
-    assert_eq!(deeds(&decision), [&Effect::CancelTask]);
+    assert_eq!(deeds(&decision), [&Command::CancelTask]);
 }
 
 #[test]
@@ -40,7 +40,7 @@ fn losing_the_lock_during_a_restart_stops_the_primary() {
     situation.renewal = Ok(Renewal::Lost);
     let decision = situation.decide();
     assert_eq!(decision.message, "lost leader lock during a task");
-    assert_eq!(deeds(&decision), [&Effect::Demote(DemoteKind::ImmediateNoLock), &Effect::CancelTask], "clients go first");
+    assert_eq!(deeds(&decision), [&Command::Demote(DemoteKind::ImmediateNoLock), &Command::CancelTask], "clients go first");
 }
 
 /// Must hold: X10
@@ -68,5 +68,5 @@ fn losing_the_lock_during_a_demotion_stops_the_server_at_once() {
     let mut situation = Situation::primary().led_by("b").busy(TaskKind::Demote);
     let decision = situation.decide();
     assert_eq!(decision.message, "lost leader lock during a task");
-    assert_eq!(deeds(&decision), [&Effect::StopImmediately]);
+    assert_eq!(deeds(&decision), [&Command::StopImmediately]);
 }

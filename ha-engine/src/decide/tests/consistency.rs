@@ -7,13 +7,13 @@ use dcs_core::{Moment, Renewal};
 use serde_json::json;
 
 use super::Situation;
-use crate::decide::state::action::Effect;
+use crate::decide::state::action::Command;
 use crate::decide::state::memory::RewindState;
 
 /// The leader `a`, with `b` as `change` makes it.
 fn leader_with(change: impl FnOnce(&mut Member)) -> Situation {
     let mut situation = Situation::primary().led_by("a");
-    situation.memory.rewind = RewindState::Checkpoint;
+    situation.state.repair.rewind = RewindState::Checkpoint;
     let b = situation.view.members.iter_mut().find(|member| member.name == "b").expect("b is a member");
     b.record.state = Some("starting".to_owned());
     change(b);
@@ -21,7 +21,7 @@ fn leader_with(change: impl FnOnce(&mut Member)) -> Situation {
 }
 
 fn writes_a_record(situation: &mut Situation) -> bool {
-    situation.decide().effects.contains(&Effect::WriteWalRecord)
+    situation.decide().commands.contains(&Command::WriteWalRecord)
 }
 
 #[test]
@@ -77,10 +77,10 @@ fn records_while_waiting(situation: &mut Situation, times: u32) -> Vec<Moment> {
     let mut records = Vec::new();
     for _ in 0..times {
         let decision = situation.decide();
-        if decision.effects.contains(&Effect::WriteWalRecord) {
+        if decision.commands.contains(&Command::WriteWalRecord) {
             records.push(situation.now);
         }
-        situation.memory = decision.memory;
+        situation.state = decision.state;
         situation.now = decision.wake_at.unwrap_or(situation.now + Duration::from_secs(10)).min(situation.now + Duration::from_secs(10));
     }
     records
@@ -101,13 +101,13 @@ fn two_waiting_members_cost_one_record_and_one_that_waits_anew_is_helped_at_once
     let mut situation = leader_with(|_| ());
     situation.view.members[2].record.state = Some("starting".to_owned());
     let decision = situation.decide();
-    assert_eq!(decision.effects.iter().filter(|effect| **effect == Effect::WriteWalRecord).count(), 1);
-    assert_eq!(decision.memory.helped_members.len(), 2);
+    assert_eq!(decision.commands.iter().filter(|command| **command == Command::WriteWalRecord).count(), 1);
+    assert_eq!(decision.state.replication.helped_members.len(), 2);
 
-    situation.memory = decision.memory;
+    situation.state = decision.state;
     assert!(!writes_a_record(&mut situation), "they have just been helped");
     situation.view.members[2].record.state = Some("running".to_owned());
-    situation.memory = situation.decide().memory;
+    situation.state = situation.decide().state;
     situation.view.members[2].record.state = Some("starting".to_owned());
     assert!(writes_a_record(&mut situation), "c was up and starts again");
 }

@@ -4,7 +4,7 @@ use dcs_core::model::{Lsn, Member, Tags};
 use serde_json::{Value, json};
 
 use super::{Situation, global, says};
-use crate::decide::state::action::{Decision, Effect};
+use crate::decide::state::action::{Command, Decision};
 use crate::settings::StandbyCluster;
 use crate::types::observation::{Monitor, SlotObservation, TransactionId};
 use crate::types::severity::Severity;
@@ -37,16 +37,16 @@ pub(super) fn logical(name: &str) -> SlotObservation {
 }
 
 pub(super) fn plan(decision: &Decision) -> SlotPlan {
-    let plan = decision.effects.iter().find_map(|effect| match effect {
-        Effect::MaintainSlots(plan) => Some(plan.clone()),
+    let plan = decision.commands.iter().find_map(|command| match command {
+        Command::MaintainSlots(plan) => Some(plan.clone()),
         _ => None,
     });
     plan.unwrap_or_default()
 }
 
 pub(super) fn work(decision: &Decision) -> LogicalWork {
-    let work = decision.effects.iter().find_map(|effect| match effect {
-        Effect::TendLogicalSlots(work) => Some(work.clone()),
+    let work = decision.commands.iter().find_map(|command| match command {
+        Command::TendLogicalSlots(work) => Some(work.clone()),
         _ => None,
     });
     work.unwrap_or_default()
@@ -213,7 +213,7 @@ fn hard_case_102_the_slot_of_a_former_leader_is_retained_and_no_slot_with_xmin_i
     assert_eq!(plan(&situation.decide()), SlotPlan::default());
     // Another node was promoted. The unused slot would hold back vacuum indefinitely.
     let mut situation = situation.led_by("c");
-    situation.memory.lease = None;
+    situation.state.lock.lease = None;
     let decision = situation.decide();
     let plan = plan(&decision);
     assert_eq!((plan.create, plan.drop.len()), (vec!["c".to_owned()], 1));
@@ -237,7 +237,7 @@ fn hard_case_103_a_lost_slot_and_one_without_wal_are_made_anew() {
     let foreign = SlotObservation { restart_lsn: None, ..slot("c") };
     let situation = |paused: bool, ignored: Value| {
         let mut situation = configured(replica(), json!({"ignore_slots": ignored}));
-        (situation.cfg.pause, situation.memory.was_paused) = (paused, paused);
+        (situation.cfg.pause, situation.state.cluster.was_paused) = (paused, paused);
         situation.obs.server.slots = Some(vec![lost.clone(), foreign.clone()]);
         situation.decide()
     };
@@ -326,7 +326,7 @@ fn a_permanent_slot_is_what_its_attributes_say() {
         let decision = situation.decide();
         assert_eq!(created(&decision) == ["s"], physical, "{attributes}");
         assert_eq!(work(&decision).create.iter().any(|slot| slot.name == "s"), logical, "{attributes}");
-        let told = decision.effects.iter().filter(|effect| matches!(effect, Effect::Log(Severity::Error, _))).count();
+        let told = decision.commands.iter().filter(|command| matches!(command, Command::Log(Severity::Error, _))).count();
         assert_eq!(told, usize::from(error.is_some()), "{attributes}");
         assert!(error.is_none_or(|error| says(&decision, Severity::Error, error)), "{attributes}");
     }

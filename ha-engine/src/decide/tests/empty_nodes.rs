@@ -21,7 +21,7 @@ fn a_bootstrap_waits_for_members_with_data_and_for_unregistered_raft_partners() 
         let mut situation = Situation::stopped(Role::Uninitialized);
         (situation.obs.server.data_dir, situation.view.initialize) = (DataDir::Empty, None);
         situation.view.members.iter_mut().for_each(|member| member.record.role = Some(role.to_owned()));
-        (situation.context.store_hosts, situation.context.store_reached_at) = (hosts, Some(situation.now));
+        (situation.input.store_hosts, situation.state.cluster.store_reached_at) = (hosts, Some(situation.now));
         situation.now = situation.now + Duration::from_secs(seconds);
         situation.decide();
         assert_eq!(situation.asked.contains(&Ask::ClaimBootstrap), bootstraps, "{what}");
@@ -36,7 +36,7 @@ fn an_election_after_a_store_rollback_needs_no_position_from_an_empty_node() {
         situation.view.members[1].record.role = Some("uninitialized".to_owned());
         situation.view.members[1].record.other.extend(is_empty.then(|| ("empty_data".to_owned(), true.into())));
         let since = Some(situation.now.saturating_sub(Duration::from_secs(seconds)));
-        (situation.context.rollback.detected_at, situation.context.unlocked_since) = (since, since);
+        (situation.state.rollback.detected_at, situation.state.lock.free_since) = (since, since);
         situation.decide();
         assert_eq!(situation.asked.contains(&Ask::AcquireLock), wins, "{is_empty} after {seconds} s");
     }

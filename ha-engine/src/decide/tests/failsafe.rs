@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use serde_json::{Map, Value, json};
 
 use super::{Situation, deeds, properties, says, standby_answer};
-use crate::decide::state::action::{Ask, DemoteKind, Effect, Task};
+use crate::decide::state::action::{Ask, Command, DemoteKind, Task};
 use crate::decide::state::failsafe::{Appeal, Extension};
 use crate::types::exclusion::{Exclusion, FailsafeCall, Promise};
 use crate::types::observation::{PeerAnswer, PeerStatus, PeerTarget, SlotObservation, TaskKind};
@@ -35,7 +35,7 @@ fn failsafe(mut situation: Situation) -> Situation {
 fn lost(map: Option<Value>) -> Situation {
     let mut situation = failsafe(Situation::primary().led_by("a"));
     situation.store_lost = true;
-    situation.memory.failsafe.map = map;
+    situation.state.failsafe.map = map;
     situation
 }
 
@@ -66,9 +66,9 @@ fn a_primary_goes_on_when_everybody_gives_their_word() {
     situation.word = Some(extension.clone());
     let decision = situation.decide();
     assert_eq!(decision.message, GOES_ON);
-    assert!(!deeds(&decision).iter().any(|effect| matches!(effect, Effect::Demote(_))));
-    assert_eq!(decision.memory.lease, Some(extension.lease));
-    assert_eq!(decision.memory.failsafe.extension, Some(extension));
+    assert!(!deeds(&decision).iter().any(|command| matches!(command, Command::Demote(_))));
+    assert_eq!(decision.state.lock.lease, Some(extension.lease));
+    assert_eq!(decision.state.failsafe.extension, Some(extension));
     let targets = ["b", "c"].map(|name| PeerTarget { name: name.into(), api_url: url(name) }).to_vec();
     let slots = Some(BTreeMap::from([("a".to_owned(), Lsn(1000))]));
     assert_eq!(situation.asked, [Ask::Word(Appeal { targets, slots })]);
@@ -77,11 +77,11 @@ fn a_primary_goes_on_when_everybody_gives_their_word() {
 #[test]
 fn a_primary_stops_when_somebody_does_not() {
     let mut situation = lost(Some(map(&["a", "b", "c"])));
-    situation.memory.failsafe.extension = Some(extension(&situation));
+    situation.state.failsafe.extension = Some(extension(&situation));
     let decision = situation.decide();
     assert_eq!(decision.message, STOPS);
-    assert!(deeds(&decision).contains(&&Effect::Demote(DemoteKind::Offline)));
-    assert_eq!(decision.memory.failsafe.extension, None, "failsafe mode has ended");
+    assert!(deeds(&decision).contains(&&Command::Demote(DemoteKind::Offline)));
+    assert_eq!(decision.state.failsafe.extension, None, "failsafe mode has ended");
 }
 
 #[test]
@@ -107,7 +107,7 @@ fn who_is_alone_in_the_map_asks_nobody() {
 #[test]
 fn hard_case_3_a_renewal_that_fails_asks_the_others() {
     let mut situation = failsafe(Situation::primary().led_by("a"));
-    situation.memory.failsafe.map = Some(map(&["a", "b", "c"]));
+    situation.state.failsafe.map = Some(map(&["a", "b", "c"]));
     situation.word = Some(extension(&situation));
     situation.renewal = Err(crate::types::observation::StoreFailed);
     assert_eq!(situation.line(), GOES_ON);
@@ -116,11 +116,11 @@ fn hard_case_3_a_renewal_that_fails_asks_the_others() {
 #[test]
 fn hard_case_2_a_renewal_that_is_refused_stops_the_primary_at_once_and_asks_nobody() {
     let mut situation = failsafe(Situation::primary().led_by("a"));
-    situation.memory.failsafe.map = Some(map(&["a", "b", "c"]));
+    situation.state.failsafe.map = Some(map(&["a", "b", "c"]));
     situation.word = Some(extension(&situation));
     situation.renewal = Ok(dcs_core::Renewal::Lost);
     let decision = situation.decide();
-    assert_eq!(deeds(&decision).first(), Some(&&Effect::Demote(DemoteKind::ImmediateNoLock)));
+    assert_eq!(deeds(&decision).first(), Some(&&Command::Demote(DemoteKind::ImmediateNoLock)));
     assert!(!situation.asked.iter().any(|ask| matches!(ask, Ask::Word(_))));
 }
 
@@ -131,7 +131,7 @@ fn x10_a_promotion_under_way_is_kept_by_the_word_of_all() {
     let mut situation = failsafe(Situation::replica().led_by("a")).busy(TaskKind::Promote { pre_promote_pending: false });
     situation.obs.server.role = Role::Promoted;
     situation.store_lost = true;
-    situation.memory.failsafe.map = Some(map(&["a", "b", "c"]));
+    situation.state.failsafe.map = Some(map(&["a", "b", "c"]));
     situation.word = Some(extension(&situation));
     let decision = situation.decide();
     assert_eq!((decision.message.as_str(), deeds(&decision).len()), (GOES_ON, 0));
@@ -141,7 +141,7 @@ fn x10_a_promotion_under_way_is_kept_by_the_word_of_all() {
 fn who_may_have_been_added_to_the_map_is_asked_too() {
     let mut situation = lost(Some(map(&["a", "b"])));
     let unwritten = map(&["a", "b", "c"]).as_object().cloned().expect("an object");
-    situation.memory.failsafe = situation.memory.failsafe.after_write(unwritten.clone(), false);
+    situation.state.failsafe = situation.state.failsafe.after_write(unwritten.clone(), false);
     situation.decide();
     let asked = |situation: &Situation| match situation.asked.last() {
         Some(Ask::Word(appeal)) => appeal.targets.iter().map(|target| target.name.to_string()).collect::<Vec<_>>(),
@@ -149,7 +149,7 @@ fn who_may_have_been_added_to_the_map_is_asked_too() {
     };
     assert_eq!(asked(&situation), ["b", "c"]);
     let written = map(&["a", "c"]).as_object().cloned().expect("an object");
-    situation.memory.failsafe = situation.memory.failsafe.after_write(written, true);
+    situation.state.failsafe = situation.state.failsafe.after_write(written, true);
     situation.decide();
     assert_eq!(asked(&situation), ["c"]);
 }
@@ -160,14 +160,14 @@ fn a_leader_writes_everybody_with_a_url_into_the_map() {
     situation.view.members[2].record.api_url = None;
     let written = |situation: &mut Situation| {
         let decision = situation.decide();
-        let maps: Vec<_> = decision.effects.iter().filter(|effect| matches!(effect, Effect::WriteFailsafe(_))).cloned().collect();
+        let maps: Vec<_> = decision.commands.iter().filter(|command| matches!(command, Command::WriteFailsafe(_))).cloned().collect();
         maps
     };
     let expected = map(&["a", "b"]).as_object().cloned().expect("an object");
-    assert_eq!(written(&mut situation), [Effect::WriteFailsafe(expected.clone())]);
+    assert_eq!(written(&mut situation), [Command::WriteFailsafe(expected.clone())]);
     // The leader itself belongs to it, published or not.
     situation.view.members.remove(0);
-    assert_eq!(written(&mut situation), [Effect::WriteFailsafe(expected)]);
+    assert_eq!(written(&mut situation), [Command::WriteFailsafe(expected)]);
     situation.renewal = Ok(dcs_core::Renewal::Lost);
     assert_eq!(written(&mut situation), [], "only after a renewal");
     let mut busy = failsafe(Situation::primary().led_by("a")).busy(TaskKind::Restart);
@@ -178,16 +178,16 @@ fn a_leader_writes_everybody_with_a_url_into_the_map() {
 #[test]
 fn a_lease_from_the_store_ends_failsafe_mode() {
     let mut situation = failsafe(Situation::primary().led_by("a"));
-    situation.memory.failsafe.extension = Some(extension(&situation));
-    assert_eq!(situation.decide().memory.failsafe.extension, None);
+    situation.state.failsafe.extension = Some(extension(&situation));
+    assert_eq!(situation.decide().state.failsafe.extension, None);
 }
 #[test]
 fn hard_case_95_a_promotion_ends_what_was_remembered_of_failsafe_mode() {
     let mut situation = failsafe(Situation::replica().led_by("a"));
-    situation.memory.failsafe.extension = Some(extension(&situation));
+    situation.state.failsafe.extension = Some(extension(&situation));
     let decision = situation.decide();
     assert!(matches!(decision.task, Some(Task::Promote { .. })));
-    assert_eq!(decision.memory.failsafe.extension, None);
+    assert_eq!(decision.state.failsafe.extension, None);
 }
 
 /// Must hold: SAF4
@@ -332,7 +332,7 @@ fn x20_an_acquisition_that_was_not_sent_is_no_acquisition() {
     situation.promised = promised_to(&situation, "b", &[]);
     let decision = situation.decide();
     assert_eq!(decision.message, "following new leader after trying and failing to obtain lock");
-    assert_eq!((decision.task, decision.memory.lease), (None, None));
+    assert_eq!((decision.task, decision.state.lock.lease), (None, None));
     let followed = situation.asked.iter().find_map(|ask| match ask {
         Ask::RecoveryDiff(plan) => plan.upstream.clone(),
         _ => None,
@@ -345,11 +345,11 @@ fn x20_an_acquisition_that_was_not_sent_is_no_acquisition() {
 #[test]
 fn x20_a_lock_that_comes_after_the_promise_is_given_back() {
     let mut situation = failsafe(Situation::replica().led_by("a"));
-    situation.memory.lease = None;
+    situation.state.lock.lease = None;
     situation.obs.promise = promised_to(&situation, "b", &[]);
     let decision = situation.decide();
-    assert!(deeds(&decision).contains(&&Effect::ReleaseLock(None)));
-    assert_eq!((decision.task, decision.memory.lease), (None, None));
+    assert!(deeds(&decision).contains(&&Command::ReleaseLock(None)));
+    assert_eq!((decision.task, decision.state.lock.lease), (None, None));
     assert_eq!(decision.message, "no action. I am (a), a secondary, and following a leader (b)");
     assert!(!situation.asked.contains(&Ask::RenewLock));
 }
@@ -361,10 +361,10 @@ fn slot(name: &str, restart_lsn: u64) -> SlotObservation {
 fn advanced(situation: &mut Situation) -> Vec<(String, Lsn)> {
     let decision = situation.decide();
     decision
-        .effects
+        .commands
         .into_iter()
-        .find_map(|effect| match effect {
-            Effect::MaintainSlots(plan) => Some(plan.advance),
+        .find_map(|command| match command {
+            Command::MaintainSlots(plan) => Some(plan.advance),
             _ => None,
         })
         .unwrap_or_default()
@@ -374,7 +374,7 @@ fn advanced(situation: &mut Situation) -> Vec<(String, Lsn)> {
 fn hard_case_93_slots_advance_by_what_the_leader_and_the_members_told() {
     // A replica, which hears from its leader.
     let mut replica = failsafe(Situation::replica().led_by("b"));
-    replica.memory.last_locked_view = Some(std::sync::Arc::new(replica.view.clone()));
+    replica.state.cluster.last_locked_view = Some(std::sync::Arc::new(replica.view.clone()));
     replica.obs.server.slots = Some(vec![slot("b", 100), slot("c", 100)]);
     replica.store_lost = true;
     replica.obs.promise = promised_to(&replica, "b", &[("b", 700), ("c", 600)]);
@@ -386,7 +386,7 @@ fn hard_case_93_slots_advance_by_what_the_leader_and_the_members_told() {
     let mut leader = lost(Some(map(&["a", "b", "c"])));
     let mut view = leader.view.clone();
     view.members[2].record.tags.0.insert("replicatefrom".to_owned(), "b".into());
-    leader.memory.last_locked_view = Some(std::sync::Arc::new(view));
+    leader.state.cluster.last_locked_view = Some(std::sync::Arc::new(view));
     leader.obs.server.slots = Some(vec![slot("b", 100), slot("c", 100)]);
     let positions = BTreeMap::from([(MemberName::from("b"), Lsn(900)), (MemberName::from("c"), Lsn(800))]);
     leader.word = Some(Extension { positions, ..extension(&leader) });
@@ -400,7 +400,7 @@ fn hard_case_93_no_logical_slot_is_copied_while_a_promise_is_in_force() {
         let mut replica = failsafe(Situation::replica().led_by("b"));
         replica.cfg.slots = Map::from_iter([("ls".to_owned(), ls.clone())]);
         replica.view.status.slots = Some([("ls".to_owned(), Lsn(600))].into());
-        replica.memory.last_locked_view = Some(std::sync::Arc::new(replica.view.clone()));
+        replica.state.cluster.last_locked_view = Some(std::sync::Arc::new(replica.view.clone()));
         replica.obs.server.slots = Some(vec![slot("b", 100), slot("c", 100)]);
         replica.store_lost = store_lost;
         replica.obs.promise = promised_to(&replica, "b", &[("ls", 600)]).filter(|_| promised);
@@ -415,8 +415,8 @@ fn hard_case_93_no_logical_slot_is_copied_while_a_promise_is_in_force() {
 fn the_position_that_is_told_is_kept_up_to_date_without_the_store() {
     let mut situation = failsafe(Situation::replica());
     situation.store_lost = true;
-    situation.memory.last_wal_lsn = Some(Lsn(1));
-    assert_eq!(situation.decide().memory.last_wal_lsn, Some(Lsn(1000)));
+    situation.state.server.last_wal_lsn = Some(Lsn(1));
+    assert_eq!(situation.decide().state.server.last_wal_lsn, Some(Lsn(1000)));
 }
 
 #[test]
@@ -440,7 +440,7 @@ proptest! {
         let decision = situation.decide();
         prop_assert!(!matches!(decision.task, Some(Task::Promote { .. })), "{}", decision.message);
         if !situation.store_lost && situation.renewal.is_ok() {
-            prop_assert_eq!(decision.memory.lease, None);
+            prop_assert_eq!(decision.state.lock.lease, None);
         }
         if seen {
             prop_assert!(!situation.asked.contains(&Ask::RenewLock) && !situation.asked.contains(&Ask::AcquireLock));
@@ -474,10 +474,10 @@ fn the_key_still_excludes_a_node_while_the_leader_may_have_missed_that_the_mode_
             (follower.cfg.failsafe_mode, follower.now) = (mode, follower.now + ttl * ttls);
             // The leader misses this change too.
             follower.cfg.ttl = if mode { ttl } else { ttl / 2 };
-            follower.context = follower.decide_with_context().1;
+            follower.state = follower.decide().state;
         }
         let mut situation = Situation::replica().peer("b", answer);
-        (situation.context.failsafe, situation.view.failsafe) = (follower.context.failsafe, Some(map(&["b"])));
+        (situation.state.cluster.failsafe_usage, situation.view.failsafe) = (follower.state.cluster.failsafe_usage, Some(map(&["b"])));
         situation.decide();
         situation.asked.contains(&Ask::AcquireLock)
     };

@@ -60,7 +60,7 @@ fn every_reason_to_stay_out_of_the_race_has_a_rule_of_its_own() {
         situation
     };
     let backing_off = |mut situation: Situation| {
-        situation.memory.released_lock_at = Some(situation.now);
+        situation.state.lock.released_at = Some(situation.now);
         situation
     };
     for (situation, rule) in [
@@ -122,7 +122,7 @@ fn a_replica_that_lags_tells_by_how_much_and_what_is_allowed() {
 fn the_loss_of_a_leader_is_told_by_those_who_stay() {
     let mut situation = Situation::replica().led_by("b");
     assert_eq!(record(&situation.decide(), Rule::LockHeld).what, "b holds the leader lock");
-    situation.memory = situation.decide().memory;
+    situation.state = situation.decide().state;
     assert!(situation.decide().journal.is_empty(), "nothing new: {:?}", situation.decide().journal);
 
     situation.view.leader = None;
@@ -131,7 +131,7 @@ fn the_loss_of_a_leader_is_told_by_those_who_stay() {
     assert_eq!(free.what, "the leader lock is free; b held it before: it released the lock or did not renew it in time");
     assert_eq!((fact(free, "former_leader"), fact(free, "its_role")), ("b", "primary"));
 
-    let mut later = Situation { memory: situation.memory.clone(), ..Situation::replica() }.led_by("c");
+    let mut later = Situation { state: situation.state.clone(), ..Situation::replica() }.led_by("c");
     assert_eq!(record(&later.decide(), Rule::LockHeld).what, "c holds the leader lock now; b held it before");
 }
 
@@ -177,7 +177,7 @@ fn a_refused_request_tells_of_every_candidate_why_it_cannot_take_over() {
 fn a_rewind_tells_where_the_histories_parted_and_how_much_is_given_up() {
     let line = |timeline, lsn| HistoryLine { timeline, lsn: Lsn(lsn), reason: String::new(), timestamp: None, new_leader: None };
     let mut situation = Situation::stopped(Role::Demoted).led_by("b").control_state("shut down");
-    situation.memory.rewind = RewindState::Check;
+    situation.state.repair.rewind = RewindState::Check;
     situation.divergence = Some(DivergenceFacts {
         local_timeline: Timeline(1),
         local_lsn: Lsn(1000),
@@ -200,8 +200,8 @@ fn a_rewind_tells_where_the_histories_parted_and_how_much_is_given_up() {
 #[test]
 fn an_idle_node_has_nothing_to_tell() {
     for mut situation in [Situation::primary().led_by("a"), Situation::replica().led_by("b")] {
-        situation.memory.last_locked_view = Some(std::sync::Arc::new(situation.view.clone()));
-        situation.memory.rewind = RewindState::NotNeed;
+        situation.state.cluster.last_locked_view = Some(std::sync::Arc::new(situation.view.clone()));
+        situation.state.repair.rewind = RewindState::NotNeed;
         assert_eq!(situation.decide().journal, []);
     }
 }

@@ -6,7 +6,7 @@ use jiff::tz::Offset;
 use serde_json::json;
 
 use super::{Situation, deeds, says, standby_answer};
-use crate::decide::state::action::{Ask, DemoteKind, Effect, Task};
+use crate::decide::state::action::{Ask, Command, DemoteKind, Task};
 use crate::decide::state::memory::{Critical, RewindState};
 use crate::types::observation::{Monitor, PeerAnswer, PeerStatus, PrimaryMonitor, StoreFailed};
 use crate::types::severity::Severity;
@@ -14,18 +14,18 @@ use crate::types::severity::Severity;
 #[test]
 fn a_leader_with_nothing_to_do_says_so_and_publishes_its_status() {
     let mut situation = Situation::primary().led_by("a");
-    situation.memory.rewind = RewindState::Checkpoint;
+    situation.state.repair.rewind = RewindState::Checkpoint;
     let decision = situation.decide();
     assert_eq!(decision.message, "no action. I am (a), the leader with the lock");
-    assert!(decision.effects.iter().any(|effect| matches!(effect, Effect::WriteStatus(status) if status.last_lsn.0 == 1000)));
+    assert!(decision.commands.iter().any(|command| matches!(command, Command::WriteStatus(status) if status.last_lsn.0 == 1000)));
 }
 
 /// Must hold: P14-2
 #[test]
 fn the_slots_of_all_members_are_made_by_the_leader() {
     let decision = Situation::primary().led_by("a").decide();
-    let plan = decision.effects.iter().find_map(|effect| match effect {
-        Effect::MaintainSlots(plan) => Some(plan.create.clone()),
+    let plan = decision.commands.iter().find_map(|command| match command {
+        Command::MaintainSlots(plan) => Some(plan.create.clone()),
         _ => None,
     });
     assert_eq!(plan, Some(vec!["b".to_owned(), "c".to_owned()]));
@@ -37,8 +37,8 @@ fn a_primary_whose_renewal_is_refused_stops_at_once() {
     situation.renewal = Ok(Renewal::Lost);
     let decision = situation.decide();
     assert_eq!(decision.message, "demoted self because failed to update leader lock in DCS");
-    assert!(deeds(&decision).contains(&&Effect::Demote(DemoteKind::ImmediateNoLock)));
-    assert!(decision.memory.lease.is_none());
+    assert!(deeds(&decision).contains(&&Command::Demote(DemoteKind::ImmediateNoLock)));
+    assert!(decision.state.lock.lease.is_none());
 }
 
 #[test]
@@ -60,13 +60,13 @@ fn hard_case_36_a_primary_that_is_too_busy_to_answer_goes_by_its_lock() {
     };
     let decision = busy().decide();
     assert_eq!(decision.message, "no action. I am (a), the leader with the lock");
-    assert!(decision.memory.lease.is_some() && decision.task.is_none());
+    assert!(decision.state.lock.lease.is_some() && decision.task.is_none());
     let mut lost = busy();
     lost.renewal = Ok(Renewal::Lost);
-    assert!(deeds(&lost.decide()).contains(&&Effect::Demote(DemoteKind::ImmediateNoLock)));
+    assert!(deeds(&lost.decide()).contains(&&Command::Demote(DemoteKind::ImmediateNoLock)));
     let mut alone = busy();
     alone.store_lost = true;
-    assert!(deeds(&alone.decide()).contains(&&Effect::Demote(DemoteKind::Offline)));
+    assert!(deeds(&alone.decide()).contains(&&Command::Demote(DemoteKind::Offline)));
 }
 
 /// Must hold: case 53
@@ -74,12 +74,12 @@ fn hard_case_36_a_primary_that_is_too_busy_to_answer_goes_by_its_lock() {
 fn a_standby_that_holds_the_lock_is_promoted() {
     let mut situation = Situation::replica().led_by("a");
     // It has led before, and finished the checkpoint of that promotion.
-    situation.memory.rewind = RewindState::Checkpoint;
+    situation.state.repair.rewind = RewindState::Checkpoint;
     let decision = situation.decide();
     assert_eq!(decision.message, "promoted self to leader because I had the session lock");
     assert!(matches!(decision.task, Some(Task::Promote { .. })));
-    assert_eq!(decision.memory.critical, Critical::Pending);
-    assert_eq!(decision.memory.rewind, RewindState::Initial, "nobody may rewind from here yet");
+    assert_eq!(decision.state.server.critical, Critical::Pending);
+    assert_eq!(decision.state.repair.rewind, RewindState::Initial, "nobody may rewind from here yet");
 }
 
 #[test]
@@ -93,11 +93,11 @@ fn a_promotion_that_was_accepted_is_not_asked_for_again() {
 #[test]
 fn a_failed_pre_promote_script_gives_the_lock_back() {
     let mut situation = Situation::replica().led_by("a");
-    situation.memory.critical = Critical::Done(false);
+    situation.state.server.critical = Critical::Done(false);
     let decision = situation.decide();
     assert_eq!(decision.message, "Promotion cancelled because the pre-promote script failed");
-    assert!(deeds(&decision).contains(&&Effect::ReleaseLock(None)));
-    assert_eq!(decision.memory.released_lock_at, Some(situation.now));
+    assert!(deeds(&decision).contains(&&Command::ReleaseLock(None)));
+    assert_eq!(decision.state.lock.released_at, Some(situation.now));
 }
 
 #[test]
@@ -106,7 +106,7 @@ fn a_store_error_during_renewal_demotes_like_a_store_error_during_load() {
     situation.renewal = Err(StoreFailed);
     let decision = situation.decide();
     assert_eq!(decision.message, "demoted self because DCS is not accessible and I was a leader");
-    assert!(deeds(&decision).contains(&&Effect::Demote(DemoteKind::Offline)));
+    assert!(deeds(&decision).contains(&&Command::Demote(DemoteKind::Offline)));
 }
 
 /// Must hold: case 11
@@ -116,7 +116,7 @@ fn a_leader_writes_the_system_identifier_that_the_store_has_lost() {
     situation.view.initialize = None;
     let decision = situation.decide();
     assert!(
-        deeds(&decision).iter().any(|effect| matches!(effect, Effect::WriteInitialize(InitializeWrite::CreateOnly, _))),
+        deeds(&decision).iter().any(|command| matches!(command, Command::WriteInitialize(InitializeWrite::CreateOnly, _))),
         "{decision:?}"
     );
 }
@@ -127,17 +127,17 @@ fn a_leader_writes_the_configuration_that_the_store_has_lost() {
     let mut situation = Situation::primary().led_by("a");
     situation.view.config = None;
     let decision = situation.decide();
-    assert!(deeds(&decision).contains(&&Effect::WriteConfig));
-    assert!(!deeds(&decision).iter().any(|effect| matches!(effect, Effect::MaintainSlots(_))), "a wiped store drops no slot");
+    assert!(deeds(&decision).contains(&&Command::WriteConfig));
+    assert!(!deeds(&decision).iter().any(|command| matches!(command, Command::MaintainSlots(_))), "a wiped store drops no slot");
 }
 
 /// Must hold: P8-3
 #[test]
 fn after_a_promotion_the_leader_makes_itself_fit_to_rewind_from() {
     let mut situation = Situation::primary().led_by("a");
-    assert!(deeds(&situation.decide()).contains(&&Effect::CheckpointAfterPromotion));
-    situation.memory.rewind = RewindState::Checkpoint;
-    assert!(!deeds(&situation.decide()).contains(&&Effect::CheckpointAfterPromotion));
+    assert!(deeds(&situation.decide()).contains(&&Command::CheckpointAfterPromotion));
+    situation.state.repair.rewind = RewindState::Checkpoint;
+    assert!(!deeds(&situation.decide()).contains(&&Command::CheckpointAfterPromotion));
 }
 
 #[test]
@@ -153,8 +153,8 @@ fn the_history_of_an_abandoned_cluster_is_emptied_on_the_first_timeline() {
     let mut fresh = Situation::primary().led_by("a").history(&[(1, 800)]);
     fresh.cfg.check_timeline = false;
     let written = |decision: &crate::decide::state::action::Decision| {
-        decision.effects.iter().find_map(|effect| match effect {
-            Effect::WriteHistory(value) => Some(value.clone()),
+        decision.commands.iter().find_map(|command| match command {
+            Command::WriteHistory(value) => Some(value.clone()),
             _ => None,
         })
     };
@@ -251,15 +251,15 @@ fn x10_a_promotion_under_way_stops_when_the_renewal_is_refused() {
     let mut situation = Situation::replica().led_by("a");
     situation.obs.server.role = Role::Promoted;
     situation.renewal = Ok(Renewal::Lost);
-    assert!(deeds(&situation.decide()).contains(&&Effect::Demote(DemoteKind::ImmediateNoLock)));
+    assert!(deeds(&situation.decide()).contains(&&Command::Demote(DemoteKind::ImmediateNoLock)));
 }
 
 /// Must hold: case 29
 #[test]
 fn the_verdict_of_a_script_for_a_lost_lock_does_not_count_for_the_next_one() {
     let mut situation = Situation::replica().led_by("b");
-    situation.memory.critical = Critical::Done(false);
-    assert_eq!(situation.decide().memory.critical, Critical::Idle);
+    situation.state.server.critical = Critical::Done(false);
+    assert_eq!(situation.decide().state.server.critical, Critical::Idle);
 }
 
 /// Must hold: X21
@@ -286,7 +286,7 @@ fn a_delayed_lock_request_does_not_promote_if_another_node_led_meanwhile() {
 fn an_inherited_lock_promotes_no_lagging_standby_on_the_first_timeline() {
     for (last_lsn, promotes) in [(2000, true), (1 << 30, false)] {
         let mut situation = Situation::replica().led_by("a");
-        (situation.context.owns_lock, situation.view.status.last_lsn) = (false, Lsn(last_lsn));
+        (situation.state.lock.is_verified, situation.view.status.last_lsn) = (false, Lsn(last_lsn));
         assert_eq!(matches!(situation.decide().task, Some(Task::Promote { .. })), promotes, "{last_lsn}");
     }
 }

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::desired_slots::{logical, plan, slot, work};
 use super::{Situation, global, member, says};
-use crate::decide::state::action::{Decision, Effect, Task};
+use crate::decide::state::action::{Command, Decision, Task};
 use crate::decide::state::memory::SlotMemory;
 use crate::settings::StandbyCluster;
 use crate::types::observation::{LeaderSlots, LogicalReport, Monitor, Postmaster, SlotObservation, TransactionId};
@@ -26,14 +26,14 @@ fn replica(mine: Option<SlotObservation>) -> Situation {
     let mut situation = with_slots(Situation::replica().led_by("b"));
     situation.view.status.slots = Some([("ls".to_owned(), Lsn(800))].into());
     situation.obs.server.slots = Some(["b", "c"].map(slot).into_iter().chain(mine).collect());
-    situation.memory.slots.enforces_feedback = true;
+    situation.state.slots.enforces_feedback = true;
     situation
 }
 
 /// The slot is known, and was proven.
 fn settled(mine: SlotObservation) -> Situation {
     let mut situation = replica(Some(mine));
-    situation.memory.slots.judged = Some(situation.obs.server.postmaster);
+    situation.state.slots.judged = Some(situation.obs.server.postmaster);
     situation
 }
 
@@ -66,10 +66,10 @@ fn shown(physical: Option<u32>, logical: u32) -> LeaderSlots {
 fn a_primary_creates_what_is_missing_and_leaves_the_rest_to_its_consumers() {
     let mut situation = with_slots(Situation::primary().led_by("a"));
     situation.obs.server.slots = Some(["b", "c"].map(slot).to_vec());
-    situation.memory.slots.unproven.insert("ls".to_owned(), None);
+    situation.state.slots.unproven.insert("ls".to_owned(), None);
     let decision = situation.decide();
     assert_eq!(work(&decision), LogicalWork { create: vec![configured_slot()], ..LogicalWork::default() });
-    assert!(decision.memory.slots.unproven.is_empty(), "on the primary there is nothing to prove");
+    assert!(decision.state.slots.unproven.is_empty(), "on the primary there is nothing to prove");
     situation.obs.server.slots = Some([slot("b"), slot("c"), logical("ls")].to_vec());
     situation.view.status.slots = Some([("ls".to_owned(), Lsn(800))].into());
     let decision = situation.decide();
@@ -137,22 +137,22 @@ fn hard_case_103_a_broken_slot_is_copied_again_once_and_then_with_growing_pauses
     let decision = situation.decide();
     assert!(copies(&decision) && advances(&decision).is_empty());
     // It has been copied, and is still broken.
-    situation.memory = decision.memory;
-    situation.memory.slots.copied(&["ls".to_owned()], situation.now);
+    situation.state = decision.state;
+    situation.state.slots.copied(&["ls".to_owned()], situation.now);
     let decision = situation.decide();
     assert_eq!((decision.task, work(&situation.decide()).advance), (None, Vec::new()));
     situation.now = situation.now + Duration::from_secs(2);
     let decision = situation.decide();
     assert!(copies(&decision));
-    situation.memory = decision.memory;
-    situation.memory.slots.copied(&["ls".to_owned()], situation.now);
+    situation.state = decision.state;
+    situation.state.slots.copied(&["ls".to_owned()], situation.now);
     situation.now = situation.now + Duration::from_millis(1500);
     assert_eq!(situation.decide().task, None, "the second pause is longer");
     // It moves: whatever it was is over.
     situation.obs.slot_report = Some(LogicalReport { advanced: vec!["ls".to_owned()], ..LogicalReport::default() });
     let decision = situation.decide();
-    assert!(decision.memory.slots.copies.is_empty());
-    situation.memory = decision.memory;
+    assert!(decision.state.slots.copies.is_empty());
+    situation.state = decision.state;
     situation.obs.slot_report = broken;
     assert!(copies(&situation.decide()));
 }
@@ -179,14 +179,14 @@ fn a_copied_slot_is_proven_when_the_leader_keeps_what_it_needs_and_has_since_bef
         (Some(u32::MAX), 2, 5, false),
     ] {
         let mut situation = settled(SlotObservation { catalog_xmin: Some(TransactionId(here)), ..logical("ls") });
-        situation.memory.slots.unproven.insert("ls".to_owned(), None);
+        situation.state.slots.unproven.insert("ls".to_owned(), None);
         situation.obs.slot_report = report(Some(shown(kept, there)));
         let decision = situation.decide();
-        assert_eq!(decision.memory.slots.unproven.is_empty(), safe, "{kept:?} {there} {here}");
+        assert_eq!(decision.state.slots.unproven.is_empty(), safe, "{kept:?} {there} {here}");
         assert_eq!(says(&decision, Severity::Info, SAFE), safe);
         let look = work(&decision).look;
         assert_eq!(look.is_none(), safe, "what is not proven is looked at again");
-        let remembered = decision.memory.slots.unproven.get("ls").copied();
+        let remembered = decision.state.slots.unproven.get("ls").copied();
         if !safe {
             assert_eq!(remembered, Some(kept.map(|_| TransactionId(there))), "remembered since the leader keeps anything for us");
             assert_eq!(look.map(|look| look.logical.is_empty()), Some(kept.is_some()));
@@ -197,7 +197,7 @@ fn a_copied_slot_is_proven_when_the_leader_keeps_what_it_needs_and_has_since_bef
 #[test]
 fn what_the_leader_had_for_a_slot_is_remembered_from_when_it_began_to_keep_rows_for_us() {
     let mut situation = settled(SlotObservation { catalog_xmin: Some(TransactionId(720)), ..logical("ls") });
-    situation.memory.slots.unproven.insert("ls".to_owned(), Some(TransactionId(700)));
+    situation.state.slots.unproven.insert("ls".to_owned(), Some(TransactionId(700)));
     let mut leader = shown(Some(705), 800);
     leader.catalog_xmins.remove("ls");
     situation.obs.slot_report = report(Some(leader));
@@ -208,11 +208,11 @@ fn what_the_leader_had_for_a_slot_is_remembered_from_when_it_began_to_keep_rows_
 fn a_leader_without_our_slot_and_a_server_without_feedback_are_told() {
     let told = |leader: LeaderSlots, severity: Severity, line: &str| {
         let mut situation = settled(logical("ls"));
-        situation.memory.slots.unproven.insert("ls".to_owned(), None);
+        situation.state.slots.unproven.insert("ls".to_owned(), None);
         situation.obs.slot_report = report(Some(leader));
         let decision = situation.decide();
-        assert!(says(&decision, severity, line), "{:?}", decision.effects);
-        assert_eq!(decision.memory.slots.unproven.get("ls"), Some(&None));
+        assert!(says(&decision, severity, line), "{:?}", decision.commands);
+        assert_eq!(decision.state.slots.unproven.get("ls"), Some(&None));
     };
     told(
         LeaderSlots { physical: "a".to_owned(), ..LeaderSlots::default() },
@@ -228,18 +228,18 @@ fn a_leader_without_our_slot_and_a_server_without_feedback_are_told() {
 
 #[test]
 fn slots_are_unproven_after_a_start_of_the_agent_a_restart_of_the_server_and_a_pause() {
-    let unproven = |situation: &mut Situation| situation.decide().memory.slots.unproven.contains_key("ls");
+    let unproven = |situation: &mut Situation| situation.decide().state.slots.unproven.contains_key("ls");
     assert!(unproven(&mut replica(Some(logical("ls")))), "the agent has just started");
     assert!(!unproven(&mut settled(logical("ls"))));
     let mut restarted = settled(logical("ls"));
     restarted.obs.server.postmaster = Postmaster::Running { pid: 43, started_at: 2 };
     assert!(unproven(&mut restarted));
     let mut resumed = settled(logical("ls"));
-    resumed.memory.was_paused = true;
+    resumed.state.cluster.was_paused = true;
     assert!(unproven(&mut resumed));
     let mut gone = settled(logical("ls"));
-    gone.memory.slots.unproven.insert("other".to_owned(), None);
-    assert!(gone.decide().memory.slots.unproven.is_empty(), "what does not exist needs no proof");
+    gone.state.slots.unproven.insert("other".to_owned(), None);
+    assert!(gone.decide().state.slots.unproven.is_empty(), "what does not exist needs no proof");
 }
 
 #[test]
@@ -257,7 +257,7 @@ fn the_leader_is_asked_for_the_slot_of_the_member_that_brings_the_wal() {
 #[test]
 fn a_promotion_warns_of_slots_that_are_not_proven() {
     let mut situation = with_slots(Situation::replica().led_by("a"));
-    situation.memory.slots = SlotMemory { unproven: [("ls".to_owned(), None), ("other".to_owned(), None)].into(), ..SlotMemory::default() };
+    situation.state.slots = SlotMemory { unproven: [("ls".to_owned(), None), ("other".to_owned(), None)].into(), ..SlotMemory::default() };
     let decision = situation.decide();
     assert!(matches!(decision.task, Some(Task::Promote { .. })));
     assert!(says(&decision, Severity::Warning, "Logical replication slots that might be unsafe to use after promote: {'ls', 'other'}"));
@@ -287,10 +287,10 @@ fn a_standby_without_a_way_to_the_primary_has_no_logical_slots() {
 }
 
 fn feedback(situation: &mut Situation) -> Option<bool> {
-    situation.memory.slots.enforces_feedback = false;
-    let needed = situation.decide().effects.iter().any(|effect| *effect == Effect::EnforceFeedback(true));
-    situation.memory.slots.enforces_feedback = true;
-    let withdrawn = situation.decide().effects.iter().any(|effect| *effect == Effect::EnforceFeedback(false));
+    situation.state.slots.enforces_feedback = false;
+    let needed = situation.decide().commands.iter().any(|command| *command == Command::EnforceFeedback(true));
+    situation.state.slots.enforces_feedback = true;
+    let withdrawn = situation.decide().commands.iter().any(|command| *command == Command::EnforceFeedback(false));
     (needed != withdrawn).then_some(needed)
 }
 

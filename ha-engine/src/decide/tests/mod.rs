@@ -1,6 +1,7 @@
 //! Tests of the decision rules, and the `Situation` builder that they share.
 
 mod busy;
+mod compat;
 mod consistency;
 mod desired_slots;
 mod empty_nodes;
@@ -33,11 +34,11 @@ use dcs_core::model::{
 use dcs_core::{Acquisition, LeaderLease, Moment, Renewal};
 use serde_json::{Map, Value, json};
 
-use super::state::action::{Answer, Answers, Ask, Decision, Effect, SyncWrite};
-use super::state::context::Context;
+use super::memory::Memory;
+use super::state::action::{Answer, Answers, Ask, Command, Decision, SyncWrite};
 use super::state::failsafe::Extension;
-use super::state::memory::Memory;
-use super::{Now, decide_in};
+use super::state::memory::State;
+use super::{Input, Now, step};
 use crate::settings::GlobalConfig;
 use crate::types::exclusion::Promise;
 use crate::types::observation::{
@@ -57,8 +58,9 @@ pub(super) struct Situation {
     pub(super) view: ClusterView,
     pub(super) store_lost: bool,
     pub(super) cfg: GlobalConfig,
-    pub(super) memory: Memory,
-    pub(super) context: Context,
+    pub(super) state: State,
+    /// Its observation is replaced by `obs`.
+    pub(super) input: Input,
     pub(super) wall: jiff::Timestamp,
     pub(super) now: Moment,
     pub(super) renewal: Result<Renewal, StoreFailed>,
@@ -150,32 +152,33 @@ impl Situation {
             history: Some(History { revision: Revision::from(1_i64), lines: Vec::new(), raw: json!([]) }),
             ..ClusterView::default()
         };
+        let obs = Observation {
+            me: MemberName::from("a"),
+            scope: "batman".to_owned(),
+            cycle_started: Moment::from_origin(Duration::from_secs(1000)),
+            tags: Tags::default(),
+            api_url: "http://a.example:8008/patroni".to_owned(),
+            view: Err(StoreFailed),
+            started_at: Moment::ZERO,
+            promise: None,
+            server,
+            watchdog: WatchdogObservation { wanted: false, running: false, usable: true },
+            synchronous: None,
+            slot_report: None,
+            server_version: None,
+            task: None,
+            may_bootstrap: true,
+            rewind_policy: RewindPolicy { can_rewind: true, rebuild_diverged: false },
+            use_slots: true,
+            has_leaderless_method: false,
+        };
         Self {
-            obs: Observation {
-                me: MemberName::from("a"),
-                scope: "batman".to_owned(),
-                cycle_started: Moment::from_origin(Duration::from_secs(1000)),
-                tags: Tags::default(),
-                api_url: "http://a.example:8008/patroni".to_owned(),
-                view: Err(StoreFailed),
-                started_at: Moment::ZERO,
-                promise: None,
-                server,
-                watchdog: WatchdogObservation { wanted: false, running: false, usable: true },
-                synchronous: None,
-                slot_report: None,
-                server_version: None,
-                task: None,
-                may_bootstrap: true,
-                rewind_policy: RewindPolicy { can_rewind: true, rebuild_diverged: false },
-                use_slots: true,
-                has_leaderless_method: false,
-            },
+            input: obs.clone().into(),
+            obs,
             view,
             store_lost: false,
             cfg: global(json!({})),
-            memory: Memory { managed: true, ..Memory::default() },
-            context: Context::trusting(),
+            state: Memory { managed: true, ..Memory::default() }.into(),
             wall: jiff::Timestamp::from_second(1_800_000_000).expect("in range"),
             now: Moment::from_origin(Duration::from_secs(1001)),
             renewal: Ok(Renewal::Renewed(lease())),
@@ -230,14 +233,14 @@ impl Situation {
             }
         }
         if name == "a" {
-            self.memory.lease = Some(lease());
+            self.state.lock.lease = Some(lease());
         }
         self
     }
 
     pub(super) fn paused(mut self) -> Self {
         self.cfg.pause = true;
-        self.memory.was_paused = true;
+        self.state.cluster.was_paused = true;
         self
     }
 
@@ -349,16 +352,12 @@ impl Situation {
 
     /// Decides, answering every question on the way.
     pub(super) fn decide(&mut self) -> Decision {
-        self.decide_with_context().0
-    }
-
-    /// Also returns the context for the next cycle.
-    pub(super) fn decide_with_context(&mut self) -> (Decision, Context) {
         self.obs.view = if self.store_lost { Err(StoreFailed) } else { Ok(Arc::new(self.view.clone())) };
+        self.input.obs = self.obs.clone();
         let now = Now { moment: self.now, wall: self.wall };
         let mut answers = Answers::default();
         for _ in 0..32 {
-            let step = || decide_in(&self.context, &self.obs, &self.cfg, &self.memory, now, &answers);
+            let step = || step(&self.input, &self.cfg, &self.state, now, &answers);
             match step() {
                 Ok(decision) => {
                     assert_eq!(format!("{:?}", step()), format!("{:?}", Ok::<_, ()>(&decision)), "the same arguments give the same step");
@@ -380,7 +379,8 @@ impl Situation {
     /// Decides. If that reserves a timeline, stores the reservation and decides again.
     pub(super) fn decide_after_reservation(&mut self) -> Decision {
         let decision = self.decide();
-        let Some(Effect::WriteHistory(value)) = decision.effects.iter().find(|effect| matches!(effect, Effect::WriteHistory(_))) else {
+        let Some(Command::WriteHistory(value)) = decision.commands.iter().find(|command| matches!(command, Command::WriteHistory(_)))
+        else {
             return decision;
         };
         assert_eq!(decision.task, None, "the promotion waits for the reservation");
@@ -396,10 +396,14 @@ impl Situation {
 }
 
 /// The effects that change something: no log lines, no publishing.
-pub(super) fn deeds(decision: &Decision) -> Vec<&Effect> {
-    decision.effects.iter().filter(|effect| !matches!(effect, Effect::Log(..) | Effect::TouchMember | Effect::WriteStatus(_))).collect()
+pub(super) fn deeds(decision: &Decision) -> Vec<&Command> {
+    decision
+        .commands
+        .iter()
+        .filter(|command| !matches!(command, Command::Log(..) | Command::TouchMember | Command::WriteStatus(_)))
+        .collect()
 }
 
 pub(super) fn says(decision: &Decision, severity: Severity, text: &str) -> bool {
-    decision.effects.iter().any(|effect| matches!(effect, Effect::Log(level, line) if *level == severity && line.contains(text)))
+    decision.commands.iter().any(|command| matches!(command, Command::Log(level, line) if *level == severity && line.contains(text)))
 }

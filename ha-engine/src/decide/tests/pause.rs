@@ -4,7 +4,7 @@ use dcs_core::Renewal;
 use dcs_core::model::{HistoryLine, Lsn, Role, ServerState, SystemId, Timeline};
 
 use super::{Situation, deeds, standby_answer};
-use crate::decide::state::action::{Ask, Effect, Task};
+use crate::decide::state::action::{Ask, Command, Task};
 use crate::decide::state::memory::RewindState;
 use crate::types::server::DivergenceFacts;
 
@@ -15,7 +15,7 @@ fn a_paused_primary_goes_on_when_its_renewal_is_refused() {
     situation.renewal = Ok(Renewal::Lost);
     let decision = situation.decide();
     assert_eq!(decision.message, "continue to run as primary after failing to update leader lock in DCS");
-    assert!(!deeds(&decision).iter().any(|effect| matches!(effect, Effect::Demote(_))));
+    assert!(!deeds(&decision).iter().any(|command| matches!(command, Command::Demote(_))));
 }
 
 #[test]
@@ -69,7 +69,7 @@ fn an_asynchronous_primary_that_has_missed_a_failover_takes_the_lock_only_on_req
     };
     assert!(takes_the_lock(after_pg_upgrade));
     let promoted_manually = |mut situation: Situation| {
-        situation.context = Situation::replica().paused().decide_with_context().1;
+        situation.state = Situation::replica().paused().decide().state;
         situation.history(&[(1, 900), (2, 950)])
     };
     assert!(takes_the_lock(promoted_manually));
@@ -82,7 +82,7 @@ fn a_stopped_server_is_not_started() {
     assert_eq!(decision.message, "removed leader lock because postgres is not running");
     let decision = Situation::stopped(Role::Replica).led_by("b").paused().decide();
     assert_eq!(decision.message, "postgres is not running");
-    assert!(deeds(&decision).contains(&&Effect::SetState(ServerState::Stopped)));
+    assert!(deeds(&decision).contains(&&Command::SetState(ServerState::Stopped)));
     assert_eq!(decision.task, None);
 }
 
@@ -107,12 +107,13 @@ fn hard_case_87_who_was_promoted_by_hand_leads_and_the_former_primary_is_rewound
     assert_eq!(decision.message, "acquired session lock as a leader");
     // The pause ends. What it believed about a checkpoint of its own may be of an earlier time.
     let mut leader = Situation::primary().led_by("a");
-    leader.memory = crate::decide::state::memory::Memory { rewind: RewindState::Checkpoint, ..decision.memory };
-    assert!(deeds(&leader.decide()).contains(&&Effect::CheckpointAfterPromotion), "others need it to rewind from here");
+    leader.state = decision.state;
+    leader.state.repair.rewind = RewindState::Checkpoint;
+    assert!(deeds(&leader.decide()).contains(&&Command::CheckpointAfterPromotion), "others need it to rewind from here");
 
     let mut former = Situation::stopped(Role::Primary).led_by("b").control_state("shut down");
     former.obs.server.state = ServerState::Stopped;
-    former.memory.was_paused = true;
+    former.state.cluster.was_paused = true;
     former.divergence = Some(DivergenceFacts {
         local_timeline: Timeline(1),
         local_lsn: Lsn(1000),
@@ -132,17 +133,17 @@ fn foreign_data_does_not_end_the_agent_in_pause() {
     situation.obs.server.system_id = SystemId::parse("7999999999999999999");
     let decision = situation.decide();
     assert_eq!(decision.message, "released leader key voluntarily due to the system ID mismatch");
-    assert!(!deeds(&decision).iter().any(|effect| matches!(effect, Effect::Exit(_))));
+    assert!(!deeds(&decision).iter().any(|command| matches!(command, Command::Exit(_))));
 }
 
 #[test]
 fn leaving_pause_forgets_what_was_known_about_divergence() {
     let mut situation = Situation::primary().led_by("a");
-    situation.memory.was_paused = true;
-    situation.memory.rewind = RewindState::Checkpoint;
+    situation.state.cluster.was_paused = true;
+    situation.state.repair.rewind = RewindState::Checkpoint;
     let decision = situation.decide();
-    assert!(!decision.memory.was_paused);
-    assert_eq!(decision.memory.rewind, RewindState::Initial);
+    assert!(!decision.state.cluster.was_paused);
+    assert_eq!(decision.state.repair.rewind, RewindState::Initial);
 }
 
 #[test]
@@ -193,5 +194,5 @@ fn in_pause_a_starting_server_is_what_its_process_says() {
     let mut situation = Situation::primary().led_by("a").paused();
     situation.obs.server.state = ServerState::Starting;
     let decision = situation.decide();
-    assert!(deeds(&decision).contains(&&Effect::SetState(ServerState::Running)));
+    assert!(deeds(&decision).contains(&&Command::SetState(ServerState::Running)));
 }

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::{Situation, lease, standby_answer};
 use crate::decide::journal::{Outcome, Rule};
-use crate::decide::state::action::{Ask, DemoteKind, Effect, Task};
+use crate::decide::state::action::{Ask, Command, DemoteKind, Task};
 use crate::decide::state::memory::{Critical, RewindState};
 use crate::types::observation::{DataDir, Monitor, PeerAnswer, PeerStatus, Postmaster, StoreFailed, TaskKind};
 
@@ -95,7 +95,7 @@ pub(super) fn situation(dice: &Dice) -> Situation {
     if let Some(kind) = task {
         situation = situation.busy(kind);
     }
-    situation.memory.rewind = [
+    situation.state.repair.rewind = [
         RewindState::Initial,
         RewindState::Checkpoint,
         RewindState::Check,
@@ -104,7 +104,7 @@ pub(super) fn situation(dice: &Dice) -> Situation {
         RewindState::Success,
         RewindState::Failed,
     ][usize::from(dice.rewind)];
-    situation.memory.critical =
+    situation.state.server.critical =
         [Critical::Idle, Critical::Pending, Critical::Done(true), Critical::Done(false)][usize::from(dice.critical)];
     let [nofailover, paused, lost, empty, recovering, bootstrapping, managed, initialized, written, rebuild] = dice.flags;
     if nofailover {
@@ -119,9 +119,9 @@ pub(super) fn situation(dice: &Dice) -> Situation {
         situation.obs.server.monitor = Monitor::NotAsked;
     }
     situation.store_lost = lost;
-    situation.memory.recovering = recovering;
-    situation.memory.bootstrapping = bootstrapping;
-    situation.memory.managed = managed;
+    situation.state.server.recovering = recovering;
+    situation.state.server.bootstrapping = bootstrapping;
+    situation.state.server.managed = managed;
     situation.written = written;
     situation.obs.rewind_policy.rebuild_diverged = rebuild;
     situation.obs.rewind_policy.can_rewind = !rebuild;
@@ -140,7 +140,7 @@ proptest! {
         let mut situation = situation(&dice);
         let decision = situation.decide();
         if matches!(decision.task, Some(Task::Promote { .. })) {
-            prop_assert!(decision.memory.lease.is_some());
+            prop_assert!(decision.state.lock.lease.is_some());
             let proven = situation.asked.contains(&Ask::AcquireLock) || situation.asked.contains(&Ask::RenewLock);
             prop_assert!(proven, "asked {:?}", situation.asked);
             prop_assert!(!situation.store_lost);
@@ -174,12 +174,12 @@ proptest! {
     fn in_pause_nothing_is_started_stopped_or_promoted_without_a_request(dice in dice()) {
         let mut situation = situation(&dice).paused();
         situation.view.failover = None;
-        situation.memory.bootstrapping = false;
+        situation.state.server.bootstrapping = false;
         // What was begun before the pause is finished.
-        situation.memory.rewind = RewindState::Initial;
+        situation.state.repair.rewind = RewindState::Initial;
         let decision = situation.decide();
         prop_assert_eq!(&decision.task, &None, "{}", decision.message);
-        let stops = decision.effects.iter().any(|effect| matches!(effect, Effect::Demote(_) | Effect::StopImmediately));
+        let stops = decision.commands.iter().any(|command| matches!(command, Command::Demote(_) | Command::StopImmediately));
         prop_assert!(!stops || situation.obs.server.data_dir == DataDir::Empty, "{}", decision.message);
     }
 
@@ -188,7 +188,7 @@ proptest! {
     fn a_primary_without_the_lock_stops_unless_paused(dice in dice()) {
         let mut situation = situation(&dice);
         situation.obs.task = None;
-        situation.memory.bootstrapping = false;
+        situation.state.server.bootstrapping = false;
         let running_primary = situation.obs.server.is_primary()
             && situation.obs.server.postmaster.is_running()
             && matches!(situation.obs.server.data_dir, DataDir::Present { .. })
@@ -196,8 +196,8 @@ proptest! {
         let elsewhere = situation.view.leader_name().is_some_and(|leader| leader != "a");
         let decision = situation.decide();
         if running_primary && elsewhere && !situation.cfg.pause {
-            let stops = decision.effects.iter().any(|effect| {
-                matches!(effect, Effect::Demote(DemoteKind::ImmediateNoLock | DemoteKind::Offline))
+            let stops = decision.commands.iter().any(|command| {
+                matches!(command, Command::Demote(DemoteKind::ImmediateNoLock | DemoteKind::Offline))
             });
             prop_assert!(stops, "{}", decision.message);
         }
@@ -221,14 +221,14 @@ proptest! {
     fn the_lock_is_let_go_only_by_a_node_that_cannot_be_writing(dice in dice()) {
         let mut situation = situation(&dice);
         let decision = situation.decide();
-        if let Some(released) = decision.effects.iter().position(|effect| matches!(effect, Effect::ReleaseLock(_))) {
+        if let Some(released) = decision.commands.iter().position(|command| matches!(command, Command::ReleaseLock(_))) {
             let writing = situation.obs.server.is_primary()
                 && matches!(situation.obs.server.monitor, Monitor::Primary(_))
                 && !situation.cfg.pause;
-            let stopped_before = decision.effects.iter().take(released).any(|effect| {
-                matches!(effect, Effect::StopImmediately | Effect::Demote(_))
+            let stopped_before = decision.commands.iter().take(released).any(|command| {
+                matches!(command, Command::StopImmediately | Command::Demote(_))
             });
-            prop_assert!(!writing || stopped_before || decision.memory.released_lock_at.is_some(), "{}", decision.message);
+            prop_assert!(!writing || stopped_before || decision.state.lock.released_at.is_some(), "{}", decision.message);
         }
     }
 
@@ -254,7 +254,7 @@ proptest! {
         let decision = situation.decide();
         prop_assert_eq!(&decision.task, &None);
         if !situation.obs.server.is_or_becomes_primary() {
-            prop_assert!(!decision.effects.iter().any(|effect| matches!(effect, Effect::Demote(_))));
+            prop_assert!(!decision.commands.iter().any(|command| matches!(command, Command::Demote(_))));
         }
     }
 
@@ -265,9 +265,9 @@ proptest! {
         let took_lock = situation.asked.contains(&Ask::AcquireLock) || situation.asked.contains(&Ask::TakeLock);
         let rules: Vec<Rule> = decision.journal.iter().map(|record| record.rule).collect();
         let took_lock = took_lock && situation.acquisition.is_ok();
-        let changes = decision.task.is_some() || took_lock || decision.effects.iter().any(|effect| {
-            matches!(effect, Effect::Demote(_) | Effect::ReleaseLock(_) | Effect::Exit(_) | Effect::WriteInitialize(..)
-                | Effect::WriteConfig | Effect::WriteHistory(_) | Effect::FollowByReload(_) | Effect::StopImmediately)
+        let changes = decision.task.is_some() || took_lock || decision.commands.iter().any(|command| {
+            matches!(command, Command::Demote(_) | Command::ReleaseLock(_) | Command::Exit(_) | Command::WriteInitialize(..)
+                | Command::WriteConfig | Command::WriteHistory(_) | Command::FollowByReload(_) | Command::StopImmediately)
         });
         if changes {
             prop_assert!(rules.iter().any(|rule| rule.outcome() != Outcome::Noticed), "{}: {rules:?}", decision.message);
@@ -280,13 +280,13 @@ proptest! {
         let mut situation = situation(&dice);
         situation.store_lost = false;
         situation.obs.task = None;
-        situation.memory.bootstrapping = false;
-        situation.memory.recovering = false;
+        situation.state.server.bootstrapping = false;
+        situation.state.server.recovering = false;
         situation.view.leader = None;
         let runs = situation.obs.server.postmaster.is_running()
             && matches!(situation.obs.server.data_dir, DataDir::Present { .. });
         let decision = situation.decide();
-        let ended = decision.effects.iter().any(|effect| matches!(effect, Effect::Exit(_)));
+        let ended = decision.commands.iter().any(|command| matches!(command, Command::Exit(_)));
         if runs && !ended {
             // A store that fails in the middle takes the place of the race.
             let told = decision.journal.iter().any(|record| {

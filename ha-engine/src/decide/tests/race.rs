@@ -5,7 +5,7 @@ use dcs_core::model::{History, HistoryLine, Lsn, MemberName, Role, Timeline};
 use serde_json::json;
 
 use super::{SYSTEM_ID, Situation, deeds, says, standby_answer};
-use crate::decide::state::action::{Ask, Effect, Task};
+use crate::decide::state::action::{Ask, Command, Task};
 use crate::types::observation::{Monitor, PeerAnswer, PeerStatus, PrimaryMonitor};
 use crate::types::severity::Severity;
 
@@ -16,7 +16,7 @@ fn remembered_leader(mut situation: Situation, name: &str) -> Situation {
     let view = situation.view.clone();
     let mut led = Situation { view, ..Situation::replica() }.led_by(name);
     led.view.failover = None;
-    situation.memory.last_locked_view = Some(std::sync::Arc::new(led.view));
+    situation.state.cluster.last_locked_view = Some(std::sync::Arc::new(led.view));
     situation
 }
 
@@ -33,7 +33,7 @@ fn the_most_advanced_replica_takes_the_lock_and_is_promoted() {
     let decision = situation.decide();
     assert_eq!(decision.message, PROMOTED);
     assert!(matches!(decision.task, Some(Task::Promote { .. })));
-    assert!(decision.memory.lease.is_some(), "a promotion holds a lease");
+    assert!(decision.state.lock.lease.is_some(), "a promotion holds a lease");
 }
 
 /// Must hold: SAF6
@@ -147,7 +147,7 @@ fn x2_a_node_whose_bare_position_misleads_says_so_and_still_leaves_the_race_to_t
     let misleads = |mut situation: Situation| {
         let decision = situation.decide();
         assert_eq!(decision.task, None);
-        decision.memory.misleads_by_position
+        decision.state.timelines.misleads_by_position
     };
     assert!(misleads(case(820, 2)), "by its bare position it would wait for me");
     assert!(!misleads(case(1001, 2)), "it is ahead by any measure");
@@ -155,14 +155,14 @@ fn x2_a_node_whose_bare_position_misleads_says_so_and_still_leaves_the_race_to_t
     let mut before_the_switch = case(700, 2);
     assert_eq!(before_the_switch.line(), PROMOTED, "it has not even reached the switch");
     let mut down = case(0, 2);
-    assert!(!down.decide().memory.misleads_by_position, "its server does not run");
+    assert!(!down.decide().state.timelines.misleads_by_position, "its server does not run");
 }
 
 #[test]
 fn x2_nobody_is_misled_who_could_not_promote_anyway() {
     let case = |answer| {
         let mut situation = Situation::replica().history(&[(1, 800)]).peer("b", answer);
-        situation.decide().memory.misleads_by_position
+        situation.decide().state.timelines.misleads_by_position
     };
     let newer = || on_timeline(standby_answer(820), 2);
     assert!(case(newer()));
@@ -173,7 +173,7 @@ fn x2_nobody_is_misled_who_could_not_promote_anyway() {
     assert!(!case(PeerAnswer::Unreachable));
     let mut in_its_key = Situation::replica().history(&[(1, 800)]).peer("b", newer());
     in_its_key.view.members[1].record.tags.0.insert("nofailover".to_owned(), json!(true));
-    assert!(!in_its_key.decide().memory.misleads_by_position);
+    assert!(!in_its_key.decide().state.timelines.misleads_by_position);
 }
 
 #[test]
@@ -183,7 +183,7 @@ fn x2_a_node_that_stays_out_for_its_timeline_or_its_lag_misleads_all_the_same() 
     checked.cfg = super::global(json!({"check_timeline": true}));
     let decision = checked.decide();
     assert!(says(&decision, Severity::Info, "My timeline 1 is behind last known cluster timeline 2"));
-    assert!(decision.memory.misleads_by_position);
+    assert!(decision.state.timelines.misleads_by_position);
 
     let mut lagging = Situation::replica().history(&[(1, 800)]).peer("b", newer());
     lagging.cfg.maximum_lag_on_failover = 10;
@@ -193,22 +193,22 @@ fn x2_a_node_that_stays_out_for_its_timeline_or_its_lag_misleads_all_the_same() 
         says(&decision, Severity::Info, "My wal position exceeds maximum replication lag"),
         "the lag check uses the projected position"
     );
-    assert!(decision.memory.misleads_by_position);
+    assert!(decision.state.timelines.misleads_by_position);
 }
 
 #[test]
 fn x2_it_ends_when_somebody_leads_and_when_it_is_over() {
     let mut situation = Situation::replica().history(&[(1, 800)]).peer("b", on_timeline(standby_answer(820), 2));
-    situation.memory = situation.decide().memory;
-    assert!(situation.memory.misleads_by_position);
+    situation.state = situation.decide().state;
+    assert!(situation.state.timelines.misleads_by_position);
     let mut gone = Situation { peers: std::collections::BTreeMap::new(), ..Situation::replica().history(&[(1, 800)]) };
-    gone.memory = situation.memory.clone();
+    gone.state = situation.state.clone();
     let decision = gone.decide();
     assert_eq!(decision.message, PROMOTED, "nobody else is there");
-    assert!(!decision.memory.misleads_by_position);
+    assert!(!decision.state.timelines.misleads_by_position);
 
     let mut led = situation.led_by("c");
-    assert!(!led.decide().memory.misleads_by_position);
+    assert!(!led.decide().state.timelines.misleads_by_position);
 }
 
 /// Must hold: X2
@@ -275,7 +275,7 @@ fn a_cascading_standby_that_is_the_only_one_left_takes_over() {
 #[test]
 fn hard_case_29_q1_after_a_failed_pre_promote_script_the_node_stays_out_for_a_ttl() {
     let mut situation = Situation::replica();
-    situation.memory.released_lock_at = Some(situation.now);
+    situation.state.lock.released_at = Some(situation.now);
     assert_eq!(situation.line(), NOT_HEALTHIEST);
     situation.now = situation.now + situation.cfg.ttl;
     situation.acquisition = Ok(Acquisition::Won(dcs_core::LeaderLease::granted(situation.now, situation.cfg.ttl)));
@@ -330,7 +330,7 @@ fn losing_the_race_means_following() {
     let decision = situation.decide();
     assert_eq!(decision.message, "following new leader after trying and failing to obtain lock");
     assert_eq!(decision.task, None);
-    assert!(decision.memory.lease.is_none());
+    assert!(decision.state.lock.lease.is_none());
 }
 
 #[test]
@@ -390,7 +390,7 @@ fn a_switchover_race_is_not_won_with_wal_of_an_older_timeline() {
     for (timeline, line) in [(1, PROMOTED), (2, NOT_HEALTHIEST)] {
         let mut situation = Situation::replica().requested(Some("b"), None).peer("c", standby_answer(900));
         situation.view.status.last_lsn = Lsn(950);
-        situation.context.last_primary = Some(("b".into(), Timeline(timeline)));
+        situation.state.timelines.last_primary = Some(("b".into(), Timeline(timeline)));
         assert_eq!(situation.line(), line);
     }
     let mut restarted = Situation::replica().requested(Some("b"), None).history(&[(1, 900)]);
@@ -404,7 +404,7 @@ fn a_switchover_race_is_not_won_with_wal_of_an_older_timeline() {
 fn the_former_leader_does_not_defer_to_a_candidate_on_an_older_timeline() {
     for (timeline, line) in [(1, NOT_HEALTHIEST), (2, PROMOTED)] {
         let mut situation = Situation::replica().requested(Some("a"), Some("b")).peer("b", standby_answer(1000));
-        situation.context.last_primary = Some(("a".into(), Timeline(timeline)));
+        situation.state.timelines.last_primary = Some(("a".into(), Timeline(timeline)));
         assert_eq!(situation.line(), line);
     }
 }
@@ -421,7 +421,7 @@ fn a_former_leader_that_is_ahead_wins_although_the_request_names_it() {
     other.view.status.last_lsn = Lsn(900);
     other.view.members.iter_mut().for_each(|member| member.record.role = Some("replica".to_owned()));
     assert_eq!(other.line(), NOT_HEALTHIEST);
-    other.context.unlocked_since = Some(other.now);
+    other.state.lock.free_since = Some(other.now);
     other.now = other.now + other.cfg.ttl;
     other.decide();
     assert!(other.asked.contains(&Ask::AcquireLock), "a Patroni agent never takes the lock back");
@@ -434,7 +434,7 @@ fn a_promotion_after_maintenance_mode_skips_only_a_timeline_that_a_member_has_sh
         let mut paused = Situation::replica().led_by("c").paused();
         paused.view.members[1].record.timeline = Some(shown);
         let mut resumed = Situation::replica();
-        resumed.context = paused.decide_with_context().1;
+        resumed.state = paused.decide().state;
         assert_eq!(resumed.decide_after_reservation().task, Some(Task::Promote { taken: Some(shown) }));
     }
 }
@@ -445,7 +445,7 @@ fn a_renamed_leader_costs_no_timeline_id() {
         let mut situation = Situation::replica().history(&[(1, 900)]);
         situation.own_timeline = Some(Timeline(2));
         situation.view.sync.record.leader = Some("b".into());
-        situation.context.last_primary = Some((last_primary.into(), Timeline(2)));
+        situation.state.timelines.last_primary = Some((last_primary.into(), Timeline(2)));
         assert_eq!(situation.decide_after_reservation().task, Some(Task::Promote { taken: Some(Timeline(taken)) }));
     }
 }
@@ -505,7 +505,7 @@ fn taking_the_lock_over_a_stale_synchronous_state_deletes_it_first() {
     let decision = situation.decide();
     assert_eq!(decision.message, "Postponing promotion because synchronous replication state was updated by somebody else");
     assert_eq!(decision.task, None);
-    assert!(deeds(&decision).iter().all(|effect| !matches!(effect, Effect::SetRole(Role::Promoted))));
+    assert!(deeds(&decision).iter().all(|command| !matches!(command, Command::SetRole(Role::Promoted))));
 }
 
 #[test]
@@ -563,7 +563,7 @@ fn a_promotion_skips_a_timeline_that_only_the_history_or_its_memory_shows() {
     situation.view.history = Some(History { revision: 1_i64.into(), raw: json!([]), lines });
     situation.cfg.check_timeline = false;
     assert_eq!(situation.decide().task, Some(Task::Promote { taken: Some(Timeline(3)) }));
-    situation.context.highest_seen = Some(Timeline(5));
+    situation.state.timelines.highest_seen = Some(Timeline(5));
     assert_eq!(situation.decide_after_reservation().task, Some(Task::Promote { taken: Some(Timeline(5)) }));
 }
 
@@ -591,7 +591,7 @@ fn no_node_defers_to_a_stray_timeline_that_exceeds_the_lag_limit() {
         status.tags.0.extend(is_stray.then(|| ("stray_timeline".to_owned(), json!(true))));
         let mut situation = Situation::replica().history(history).peer("b", PeerAnswer::Status(status));
         (situation.view.status.last_lsn, situation.cfg.maximum_lag_on_failover) = (Lsn(1000), 100);
-        situation.context.unlocked_since = Some(situation.now.saturating_sub(std::time::Duration::from_secs(free_for)));
+        situation.state.lock.free_since = Some(situation.now.saturating_sub(std::time::Duration::from_secs(free_for)));
         situation.decide();
         situation.asked.contains(&Ask::AcquireLock)
     };
@@ -613,7 +613,7 @@ fn a_standby_that_is_being_promoted_counts_as_a_primary() {
     let after_a_rollback = |situation: &mut Situation| {
         situation.cfg.synchronous_mode = crate::settings::SyncMode::On;
         situation.view.members.retain(|member| member.name != "c");
-        situation.context.rollback.detected_at = Some(situation.now);
+        situation.state.rollback.detected_at = Some(situation.now);
     };
     assert_eq!([wins(false, |_| ()), wins(true, |_| ())], [true, false]);
     assert_eq!([wins(false, after_a_rollback), wins(true, after_a_rollback)], [true, false]);

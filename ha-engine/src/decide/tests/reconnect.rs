@@ -6,7 +6,7 @@ use dcs_core::model::{Leader, MemberName, Revision};
 use serde_json::json;
 
 use super::Situation;
-use crate::decide::state::action::Effect;
+use crate::decide::state::action::Command;
 use crate::types::observation::Monitor;
 use crate::types::server::RecoveryDiff;
 
@@ -27,9 +27,9 @@ fn set(situation: &mut Situation, streams: bool, upstream: &str) {
 /// One cycle; whether it nudges. What it remembers counts for the next.
 fn nudges(situation: &mut Situation) -> bool {
     let decision = situation.decide();
-    situation.memory = decision.memory;
-    assert!(!decision.effects.iter().any(|effect| matches!(effect, Effect::Call(_) | Effect::FollowByReload(_))), "only a nudge");
-    decision.effects.contains(&Effect::Nudge)
+    situation.state = decision.state;
+    assert!(!decision.commands.iter().any(|command| matches!(command, Command::Call(_) | Command::FollowByReload(_))), "only a nudge");
+    decision.commands.contains(&Command::Nudge)
 }
 
 #[test]
@@ -81,10 +81,10 @@ fn while_it_does_not_stream_the_pauses_between_nudges_grow() {
     let mut after = Vec::new();
     for _ in 0..400 {
         let decision = situation.decide();
-        if decision.effects.contains(&Effect::Nudge) {
+        if decision.commands.contains(&Command::Nudge) {
             after.push(situation.now.saturating_since(begin).as_secs());
         }
-        situation.memory = decision.memory;
+        situation.state = decision.state;
         let period = situation.now + Duration::from_secs(10);
         situation.now = decision.wake_at.unwrap_or(period).min(period);
     }
@@ -100,11 +100,11 @@ fn a_wal_receiver_that_has_not_come_to_stream_is_ended_and_gets_more_time_after_
     let mut ended_after = Vec::new();
     for _ in 0..100 {
         let decision = situation.decide();
-        if decision.effects.contains(&Effect::EndWalReceiver) {
-            assert!(decision.effects.contains(&Effect::Nudge), "the startup process shall look at once");
+        if decision.commands.contains(&Command::EndWalReceiver) {
+            assert!(decision.commands.contains(&Command::Nudge), "the startup process shall look at once");
             ended_after.push(situation.now.saturating_since(begin).as_secs());
         }
-        situation.memory = decision.memory;
+        situation.state = decision.state;
         situation.now = situation.now + Duration::from_secs(1);
     }
     assert_eq!(ended_after, [3, 7, 15, 31, 63]);
@@ -114,10 +114,10 @@ fn a_wal_receiver_that_has_not_come_to_stream_is_ended_and_gets_more_time_after_
 fn a_standby_that_has_just_started_gets_a_moment_to_stream_by_itself() {
     let mut situation = replica(false, "running");
     let decision = situation.decide();
-    assert!(!decision.effects.contains(&Effect::Nudge));
+    assert!(!decision.commands.contains(&Command::Nudge));
     let soon = decision.wake_at.expect("it looks again");
     assert!(soon > situation.now);
-    situation.memory = decision.memory;
+    situation.state = decision.state;
     situation.now = soon;
     assert!(nudges(&mut situation), "nobody has seen the upstream go, and it does not stream");
 }
@@ -134,7 +134,7 @@ fn no_nudge_where_there_is_nothing_to_reconnect_to() {
     new_upstream.view.leader = Some(Leader { name: MemberName::from("c"), revision: Revision::from(6_i64), handle: None });
     new_upstream.recovery_diff = RecoveryDiff::Reload;
     let decision = new_upstream.decide();
-    assert!(!decision.effects.contains(&Effect::Nudge), "the reload is one");
+    assert!(!decision.commands.contains(&Command::Nudge), "the reload is one");
 
     let mut alone = replica(false, "stopped").tagged("nostream", json!(true));
     nudges(&mut alone);

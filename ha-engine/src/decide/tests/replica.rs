@@ -4,7 +4,7 @@ use dcs_core::model::{HistoryLine, Lsn, Role, ServerState, Timeline};
 use serde_json::json;
 
 use super::{Situation, deeds};
-use crate::decide::state::action::{Ask, Decision, DemoteKind, Effect, Task};
+use crate::decide::state::action::{Ask, Command, Decision, DemoteKind, Task};
 use crate::decide::state::memory::RewindState;
 use crate::decide::state::shared_timeline::{Compared, SharedTimeline};
 use crate::decide::upstream::plan_nobody;
@@ -35,8 +35,8 @@ fn a_replica_follows_the_leader() {
 fn a_primary_that_sees_another_leader_stops_at_once() {
     let decision = Situation::primary().led_by("b").decide();
     assert_eq!(decision.message, "demoting self because I do not have the lock and I was a leader");
-    assert!(deeds(&decision).contains(&&Effect::Demote(DemoteKind::ImmediateNoLock)));
-    assert_eq!(decision.memory.rewind, RewindState::Check);
+    assert!(deeds(&decision).contains(&&Command::Demote(DemoteKind::ImmediateNoLock)));
+    assert_eq!(decision.state.repair.rewind, RewindState::Check);
 }
 
 #[test]
@@ -44,8 +44,8 @@ fn a_new_upstream_is_followed_by_a_reload_where_that_suffices() {
     let mut situation = Situation::replica().led_by("b");
     situation.recovery_diff = RecoveryDiff::Reload;
     let decision = situation.decide();
-    assert!(deeds(&decision).iter().any(|effect| matches!(effect, Effect::FollowByReload(plan) if plan.slot.as_deref() == Some("a"))));
-    assert_eq!(decision.memory.rewind, RewindState::Check);
+    assert!(deeds(&decision).iter().any(|command| matches!(command, Command::FollowByReload(plan) if plan.slot.as_deref() == Some("a"))));
+    assert_eq!(decision.state.repair.rewind, RewindState::Check);
 }
 
 #[test]
@@ -78,7 +78,7 @@ fn hard_case_14_a_leader_without_a_member_key_is_followed_as_before() {
     situation.recovery_diff = RecoveryDiff::Reload;
     let decision = situation.decide();
     assert_eq!(decision.message, "no action. I am (a), a secondary, and following a leader (b)");
-    assert!(!deeds(&decision).iter().any(|effect| matches!(effect, Effect::FollowByReload(_))), "it goes on streaming");
+    assert!(!deeds(&decision).iter().any(|command| matches!(command, Command::FollowByReload(_))), "it goes on streaming");
     assert!(!situation.asked.contains(&Ask::AcquireLock));
 }
 
@@ -93,18 +93,18 @@ fn nostream_follows_nobody() {
 #[test]
 fn a_diverged_replica_is_rewound() {
     let mut situation = Situation::replica().led_by("b");
-    situation.memory.rewind = RewindState::Check;
+    situation.state.repair.rewind = RewindState::Check;
     situation.divergence = diverged();
     let decision = situation.decide();
     assert_eq!(decision.message, "running pg_rewind from b");
-    assert_eq!(decision.memory.rewind, RewindState::Need);
+    assert_eq!(decision.state.repair.rewind, RewindState::Need);
 }
 
 /// Must hold: P13-5
 #[test]
 fn hard_case_53_w2_not_before_the_leader_has_finished_its_checkpoint() {
     let mut situation = Situation::replica().led_by("b");
-    situation.memory.rewind = RewindState::Need;
+    situation.state.repair.rewind = RewindState::Need;
     for member in &mut situation.view.members {
         if member.name == "b" {
             member.record.checkpoint_after_promote = Some(false);
@@ -120,7 +120,7 @@ fn hard_case_53_w2_not_before_the_leader_has_finished_its_checkpoint() {
 #[test]
 fn what_cannot_be_rewound_is_rebuilt_if_a_setting_says_so() {
     let mut situation = Situation::replica().led_by("b");
-    situation.memory.rewind = RewindState::Need;
+    situation.state.repair.rewind = RewindState::Need;
     situation.obs.rewind_policy.can_rewind = false;
     assert_eq!(situation.line(), "no action. I am (a), a secondary, and following a leader (b)");
     situation.obs.rewind_policy.rebuild_diverged = true;
@@ -130,12 +130,12 @@ fn what_cannot_be_rewound_is_rebuilt_if_a_setting_says_so() {
 #[test]
 fn hard_case_51_the_check_waits_for_a_leader_that_is_a_primary_by_its_own_word() {
     let mut situation = Situation::replica().led_by("b");
-    situation.memory.rewind = RewindState::Check;
+    situation.state.repair.rewind = RewindState::Check;
     for member in &mut situation.view.members {
         member.record.role = Some("promoted".to_owned());
     }
     let decision = situation.decide();
-    assert_eq!(decision.memory.rewind, RewindState::Check);
+    assert_eq!(decision.state.repair.rewind, RewindState::Check);
     assert!(!situation.asked.iter().any(|ask| matches!(ask, Ask::Divergence(_))));
 }
 
@@ -143,15 +143,15 @@ fn hard_case_51_the_check_waits_for_a_leader_that_is_a_primary_by_its_own_word()
 #[test]
 fn x14_an_unreadable_history_leaves_the_question_open() {
     let mut situation = Situation::replica().led_by("b");
-    situation.memory.rewind = RewindState::Check;
+    situation.state.repair.rewind = RewindState::Check;
     situation.divergence = diverged().map(|facts| DivergenceFacts { leader_history: None, ..facts });
-    assert_eq!(situation.decide().memory.rewind, RewindState::Check);
+    assert_eq!(situation.decide().state.repair.rewind, RewindState::Check);
 }
 
 #[test]
 fn hard_case_57_f12_the_same_leader_on_a_new_timeline_is_a_reason_to_compare() {
     let mut situation = Situation::replica().led_by("b");
-    situation.memory.own_last_timeline = Some(Timeline(1));
+    situation.state.timelines.own = Some(Timeline(1));
     for member in &mut situation.view.members {
         member.record.timeline = Some(Timeline(2));
     }
@@ -171,8 +171,8 @@ fn a_standby_without_a_wal_receiver_is_asked_for_its_timeline_in_every_cycle() {
     }
     for (own, asked) in [(1, 1), (1, 2), (2, 3), (3, 4)] {
         situation.own_timeline = Some(Timeline(own));
-        situation.memory = situation.decide().memory;
-        assert_eq!(situation.memory.cached_own_timeline, situation.own_timeline);
+        situation.state = situation.decide().state;
+        assert_eq!(situation.state.timelines.cached_own, situation.own_timeline);
         assert_eq!(situation.asked.iter().filter(|ask| **ask == Ask::OwnTimeline).count(), asked);
     }
 }
@@ -181,12 +181,12 @@ fn a_standby_without_a_wal_receiver_is_asked_for_its_timeline_in_every_cycle() {
 #[test]
 fn x25_a_leader_whose_timeline_is_not_newer_is_compared_with_before_it_is_followed() {
     let follows = |decision: &Decision| {
-        deeds(decision).iter().any(|effect| matches!(effect, Effect::FollowByReload(plan) if plan.upstream.is_some()))
+        deeds(decision).iter().any(|command| matches!(command, Command::FollowByReload(plan) if plan.upstream.is_some()))
     };
     let led_on = |timeline: u32, role: &str| {
         let mut situation = Situation::replica().led_by("b");
         situation.recovery_diff = RecoveryDiff::Reload;
-        situation.memory.own_last_timeline = Some(Timeline(2));
+        situation.state.timelines.own = Some(Timeline(2));
         for member in &mut situation.view.members {
             member.record.timeline = Some(Timeline(timeline));
             member.record.role = Some(role.to_owned());
@@ -195,12 +195,12 @@ fn x25_a_leader_whose_timeline_is_not_newer_is_compared_with_before_it_is_follow
     };
     // Not promoted yet: it has nothing for us, and what it will have is to be seen.
     let waiting = led_on(1, "replica").decide();
-    assert!(!follows(&waiting) && waiting.watch_members && waiting.memory.rewind == RewindState::Check);
-    assert!(deeds(&waiting).contains(&&Effect::FollowByReload(plan_nobody())), "it disconnects from its former upstream");
+    assert!(!follows(&waiting) && waiting.watch_members && waiting.state.repair.rewind == RewindState::Check);
+    assert!(deeds(&waiting).contains(&&Command::FollowByReload(plan_nobody())), "it disconnects from its former upstream");
     assert_eq!(waiting.message, "not following b yet: it is on an older timeline, and the timelines cannot be compared now");
     // An agent that has just begun asks its server for the timeline first.
     let mut begun = led_on(1, "replica");
-    (begun.memory.own_last_timeline, begun.own_timeline) = (None, Some(Timeline(2)));
+    (begun.state.timelines.own, begun.own_timeline) = (None, Some(Timeline(2)));
     if let Monitor::Standby(standby) = &mut begun.obs.server.monitor {
         standby.received_timeline = None;
     }
@@ -222,7 +222,7 @@ fn paused_replay_is_resumed() {
     if let Monitor::Standby(standby) = &mut situation.obs.server.monitor {
         standby.replay_paused = true;
     }
-    assert!(deeds(&situation.decide()).contains(&&Effect::ResumeReplay));
+    assert!(deeds(&situation.decide()).contains(&&Command::ResumeReplay));
 }
 
 /// Its timeline 2 and the leader's have nothing in common but the number.
@@ -231,14 +231,14 @@ fn hard_case_58_a_node_with_another_timeline_of_the_same_number_follows_nobody()
     let namesake =
         || diverged().map(|facts| DivergenceFacts { local_timeline: Timeline(2), namesake: Some(Namesake::BeganOtherwise), ..facts });
     let mut running = Situation::replica().led_by("b");
-    running.memory.rewind = RewindState::Check;
+    running.state.repair.rewind = RewindState::Check;
     running.divergence = namesake();
     let decision = running.decide();
     assert_eq!(decision.message, "this node stays out until it is reinitialized: it can neither be rewound nor follow the leader");
-    assert_eq!((deeds(&decision), decision.memory.rewind), (vec![&Effect::StopImmediately], RewindState::Failed));
+    assert_eq!((deeds(&decision), decision.state.repair.rewind), (vec![&Command::StopImmediately], RewindState::Failed));
     // It stays down, and nothing is tried again and again.
     let mut stopped = Situation::stopped(Role::Replica).led_by("b").control_state("shut down in recovery");
-    stopped.memory = decision.memory;
+    stopped.state = decision.state;
     assert_eq!(stopped.decide().task, None);
 
     running.obs.rewind_policy.rebuild_diverged = true;
@@ -250,7 +250,7 @@ fn hard_case_59_a_diverged_standby_that_cannot_start_is_rewound() {
     let mut situation = Situation::replica().led_by("b");
     situation.obs.server.state = ServerState::Starting;
     situation.obs.server.monitor = Monitor::NotAsked;
-    situation.memory.rewind = RewindState::Check;
+    situation.state.repair.rewind = RewindState::Check;
     situation.divergence = diverged();
     assert_eq!(situation.line(), "running pg_rewind from b");
 }
@@ -276,11 +276,11 @@ fn a_standby_that_goes_on_starting_is_compared_with_the_leader_now_and_then() {
 #[test]
 fn the_first_cycle_on_an_adopted_standby_compares_histories_and_calls_on_start() {
     let mut situation = Situation::replica().led_by("b");
-    situation.memory.managed = false;
+    situation.state.server.managed = false;
     let decision = situation.decide();
-    assert_eq!(decision.memory.rewind, RewindState::Check);
-    assert!(decision.memory.managed);
-    assert!(deeds(&decision).contains(&&Effect::Call(crate::types::server::CallbackEvent::Start)));
+    assert_eq!(decision.state.repair.rewind, RewindState::Check);
+    assert!(decision.state.server.managed);
+    assert!(deeds(&decision).contains(&&Command::Call(crate::types::server::CallbackEvent::Start)));
     assert_eq!(situation.obs.server.role, Role::Replica);
 }
 
@@ -290,8 +290,8 @@ fn x10_a_promotion_under_way_stops_when_somebody_else_leads() {
     let mut situation = Situation::replica().led_by("b");
     situation.obs.server.role = Role::Promoted;
     let decision = situation.decide();
-    assert!(deeds(&decision).contains(&&Effect::Demote(DemoteKind::ImmediateNoLock)));
-    assert!(!deeds(&decision).contains(&&Effect::SetRole(Role::Replica)), "the mark of the promotion stays until it is stopped");
+    assert!(deeds(&decision).contains(&&Command::Demote(DemoteKind::ImmediateNoLock)));
+    assert!(!deeds(&decision).contains(&&Command::SetRole(Role::Replica)), "the mark of the promotion stays until it is stopped");
 }
 
 /// Must hold: X25
@@ -300,7 +300,7 @@ fn a_standby_that_is_still_starting_disconnects_from_a_former_leader() {
     let disconnects = |state, diff| {
         let mut situation = Situation::replica().led_by("b").busy(TaskKind::Other);
         (situation.obs.server.state, situation.obs.server.since, situation.recovery_diff) = (state, situation.now, diff);
-        deeds(&situation.decide()).contains(&&Effect::FollowByReload(plan_nobody()))
+        deeds(&situation.decide()).contains(&&Command::FollowByReload(plan_nobody()))
     };
     assert!(disconnects(ServerState::Starting, RecoveryDiff::Reload));
     assert!(!disconnects(ServerState::Starting, RecoveryDiff::None), "it already follows the leader");
@@ -311,7 +311,7 @@ fn a_standby_that_is_still_starting_disconnects_from_a_former_leader() {
 fn a_standby_on_a_newer_timeline_than_the_leader_is_compared_although_its_upstream_stays() {
     let mut situation = Situation::replica().led_by("b");
     situation.view.members.iter_mut().for_each(|member| member.record.timeline = Some(Timeline(2)));
-    situation.memory.own_last_timeline = Some(Timeline(3));
+    situation.state.timelines.own = Some(Timeline(3));
     situation.divergence = diverged().map(|facts| DivergenceFacts { local_timeline: Timeline(3), ..facts });
     assert_eq!(situation.line(), "running pg_rewind from b");
 }
@@ -321,12 +321,12 @@ fn a_standby_on_a_newer_timeline_than_the_leader_is_compared_although_its_upstre
 fn a_refused_comparison_does_not_cancel_an_earlier_divergence() {
     let waits = |diverged_from: Option<&str>| {
         let mut situation = Situation::replica().led_by("b");
-        (situation.recovery_diff, situation.memory.own_last_timeline) = (RecoveryDiff::Reload, Some(Timeline(2)));
+        (situation.recovery_diff, situation.state.timelines.own) = (RecoveryDiff::Reload, Some(Timeline(2)));
         for member in &mut situation.view.members {
             (member.record.timeline, member.record.role) = (Some(Timeline(2)), Some("primary".to_owned()));
         }
         let diverged_from = diverged_from.map(str::to_owned);
-        situation.context.shared_timeline = SharedTimeline { last_comparison: Compared::Refused, diverged_from, ..Default::default() };
+        situation.state.timelines.shared = SharedTimeline { last_comparison: Compared::Refused, diverged_from, ..Default::default() };
         situation.line().starts_with("not following b yet")
     };
     assert_eq!([Some("b"), Some("c"), None].map(waits), [true, false, false]);
@@ -337,9 +337,9 @@ fn a_refused_comparison_does_not_cancel_an_earlier_divergence() {
 fn a_cascading_standby_is_compared_with_every_new_leader() {
     let mut situation = Situation::replica().led_by("b").tagged("replicatefrom", json!("c"));
     situation.divergence = diverged();
-    situation.memory.last_locked_view = Some(situation.view.clone().into());
+    situation.state.cluster.last_locked_view = Some(situation.view.clone().into());
     assert_eq!(situation.decide().task, None);
-    situation.memory.last_locked_view = Some(Situation::replica().led_by("c").view.into());
+    situation.state.cluster.last_locked_view = Some(Situation::replica().led_by("c").view.into());
     assert_eq!(situation.line(), "running pg_rewind from b");
 }
 
@@ -348,9 +348,9 @@ fn a_cascading_standby_is_compared_with_every_new_leader() {
 fn without_a_leader_a_cascading_standby_does_not_connect_to_a_timeline_in_doubt() {
     let connects = |timeline| {
         let mut situation = Situation::replica().tagged("replicatefrom", json!("c")).tagged("nofailover", json!(true));
-        (situation.recovery_diff, situation.memory.own_last_timeline) = (RecoveryDiff::Reload, Some(Timeline(timeline)));
-        situation.context.shared_timeline = SharedTimeline::default();
-        situation.decide().effects.iter().any(|effect| matches!(effect, Effect::FollowByReload(plan) if plan.upstream.is_some()))
+        (situation.recovery_diff, situation.state.timelines.own) = (RecoveryDiff::Reload, Some(Timeline(timeline)));
+        situation.state.timelines.shared = SharedTimeline::default();
+        situation.decide().commands.iter().any(|command| matches!(command, Command::FollowByReload(plan) if plan.upstream.is_some()))
     };
     assert_eq!([1, 2].map(connects), [true, false]);
 }
@@ -360,7 +360,7 @@ fn without_a_leader_a_cascading_standby_does_not_connect_to_a_timeline_in_doubt(
 fn a_crashed_standby_is_compared_again_before_single_user_recovery() {
     let task = |divergence| {
         let mut situation = Situation::stopped(Role::Replica).led_by("b").control_state("in archive recovery");
-        (situation.memory.rewind, situation.divergence) = (RewindState::Need, divergence);
+        (situation.state.repair.rewind, situation.divergence) = (RewindState::Need, divergence);
         situation.decide().task
     };
     assert_eq!(task(diverged()), Some(Task::CrashRecovery));

@@ -18,7 +18,7 @@ use crate::types::severity::Severity;
 fn planned(mut situation: Situation, seconds: i64, filters: Value) -> Situation {
     let at = jiff::Timestamp::from_second(situation.wall.as_second() + seconds).expect("in range");
     let filters: Map<String, Value> = filters.as_object().cloned().expect("an object");
-    situation.memory.scheduled_restart =
+    situation.state.server.scheduled_restart =
         Some(ScheduledRestart { at: ScheduledTime::new(at, Offset::UTC), postmaster_started_at: Some(1), filters });
     situation
 }
@@ -37,8 +37,8 @@ fn x15_a_scheduled_restart_waits_by_a_timer_and_renews_the_lock_meanwhile() {
     let mut soon = planned(leader(), 4, json!({}));
     let decision = soon.decide();
     assert_eq!(decision.wake_at, Some(soon.now + Duration::from_secs(4)));
-    assert!(decision.task.is_none() && decision.memory.scheduled_restart.is_some());
-    assert!(decision.memory.lease.is_some(), "the lock was renewed in this cycle");
+    assert!(decision.task.is_none() && decision.state.server.scheduled_restart.is_some());
+    assert!(decision.state.lock.lease.is_some(), "the lock was renewed in this cycle");
 }
 
 #[test]
@@ -47,12 +47,12 @@ fn a_restart_that_is_due_is_begun_once_on_a_leader_and_on_a_replica() {
         for late in [0, -15] {
             let fresh = Situation { view: situation.view.clone(), obs: situation.obs.clone(), ..Situation::primary() };
             let mut due = planned(fresh, late, json!({"timeout": 77}));
-            due.memory.last_locked_view = Some(std::sync::Arc::new(due.view.clone()));
+            due.state.cluster.last_locked_view = Some(std::sync::Arc::new(due.view.clone()));
             let decision = due.decide();
             assert_eq!(decision.message, "restart initiated");
             assert_eq!(decision.task, Some(Task::Restart { timeout: Duration::from_secs(77) }));
-            assert_eq!(decision.memory.start_timeout, Some(Duration::from_secs(77)));
-            assert!(decision.memory.recovering && decision.memory.scheduled_restart.is_none());
+            assert_eq!(decision.state.server.start_timeout, Some(Duration::from_secs(77)));
+            assert!(decision.state.server.recovering && decision.state.server.scheduled_restart.is_none());
             assert!(decision.journal.iter().any(|record| record.rule == Rule::RestartDue));
         }
     }
@@ -67,7 +67,7 @@ fn a_restart_that_cannot_be_meant_any_more_is_dropped_and_says_so() {
     let restarted = other.decide();
     assert!(says(&restarted, Severity::Info, "Cancelling scheduled restart: postgres restart has already happened at 2"));
     for decision in [stale, restarted] {
-        assert!(decision.task.is_none() && decision.memory.scheduled_restart.is_none());
+        assert!(decision.task.is_none() && decision.state.server.scheduled_restart.is_none());
         assert!(decision.journal.iter().any(|record| record.rule == Rule::RestartDropped));
     }
 }
@@ -78,7 +78,7 @@ fn a_restart_whose_conditions_do_not_hold_when_it_is_due_is_dropped() {
         let mut situation = planned(leader(), 0, filters.clone());
         situation.obs.server_version = Some(150_018);
         let decision = situation.decide();
-        assert!(decision.task.is_none() && decision.memory.scheduled_restart.is_none(), "{filters}");
+        assert!(decision.task.is_none() && decision.state.server.scheduled_restart.is_none(), "{filters}");
         assert!(decision.journal.iter().any(|record| record.rule == Rule::RestartRefused), "{filters}");
     }
 }
@@ -92,13 +92,13 @@ fn a_restart_is_neither_run_nor_dropped_in_pause_during_a_task_or_without_a_lead
                 view: situation.view.clone(),
                 obs: situation.obs.clone(),
                 cfg: situation.cfg.clone(),
-                memory: situation.memory.clone(),
+                state: situation.state.clone(),
                 ..Situation::primary()
             };
             let mut waiting = planned(fresh, due, json!({}));
             let decision = waiting.decide();
             assert!(!matches!(decision.task, Some(Task::Restart { .. })), "{}", decision.message);
-            assert!(decision.memory.scheduled_restart.is_some(), "{}", decision.message);
+            assert!(decision.state.server.scheduled_restart.is_some(), "{}", decision.message);
         }
     }
 }
@@ -137,7 +137,7 @@ fn hard_case_85_a_scheduled_switchover_of_a_former_leader_is_cleared_when_it_is_
 fn a_restart_that_came_due_during_another_restart_is_carried_out() {
     for (running_for, expected) in [(1, true), (600, false)] {
         let mut situation = planned(leader(), -700, json!({}));
-        situation.memory.scheduled_restart.as_mut().expect("planned").postmaster_started_at = None;
+        situation.state.server.scheduled_restart.as_mut().expect("planned").postmaster_started_at = None;
         situation.obs.server.since = situation.now;
         situation.now = situation.now + Duration::from_secs(running_for);
         situation.renewal = Ok(dcs_core::Renewal::Renewed(dcs_core::LeaderLease::granted(situation.now, situation.cfg.ttl)));
@@ -148,7 +148,7 @@ fn a_restart_that_came_due_during_another_restart_is_carried_out() {
 #[test]
 fn a_restart_for_pending_settings_waits_until_they_are_applied() {
     let mut situation = planned(leader(), 0, json!({"restart_pending": true}));
-    situation.context.settings_pending = true;
+    situation.input.settings_pending = true;
     let decision = situation.decide();
-    assert!(decision.task.is_none() && decision.memory.scheduled_restart.is_some());
+    assert!(decision.task.is_none() && decision.state.server.scheduled_restart.is_some());
 }

@@ -17,7 +17,7 @@ fn placed(mut situation: Situation, sites: &str) -> Situation {
     for (member, site) in situation.view.members.iter_mut().zip(sites.chars()).filter(|(_, site)| *site != '-') {
         member.record.other.insert("site".to_owned(), json!(site));
     }
-    situation.context.sites = SiteState::of(sites.get(..1).filter(|site| *site != "-").map(str::to_owned));
+    situation.state.sites = SiteState::of(sites.get(..1).filter(|site| *site != "-").map(str::to_owned));
     situation
 }
 
@@ -47,7 +47,7 @@ fn among_equal_positions_the_site_counts_before_the_priority() {
         if requested.is_some() {
             situation = situation.requested(Some("c"), None);
         }
-        situation.context.sites.named = Sites { current: Some(current.to_owned()), requested: requested.map(str::to_owned) };
+        situation.state.sites.named = Sites { current: Some(current.to_owned()), requested: requested.map(str::to_owned) };
         assert_eq!(wins(&mut situation), expected, "{sites} {current} {requested:?} {position} {priority}");
     }
 }
@@ -55,8 +55,8 @@ fn among_equal_positions_the_site_counts_before_the_priority() {
 #[test]
 fn the_preferred_site_cannot_keep_the_cluster_without_a_leader() {
     let mut situation = placed(Situation::replica().peer("b", standby_answer(1000)), "yx");
-    situation.context.sites.named.current = Some("x".to_owned());
-    situation.context.unlocked_since = Some(situation.now);
+    situation.state.sites.named.current = Some("x".to_owned());
+    situation.state.lock.free_since = Some(situation.now);
     situation.now = situation.now + situation.cfg.ttl;
     assert!(situation.decide().journal.iter().all(|record| !record.what.contains("preferred site")));
     assert!(situation.asked.contains(&crate::decide::state::action::Ask::AcquireLock));
@@ -68,7 +68,7 @@ fn a_clone_comes_from_the_own_site_if_possible() {
     for (sites, expected) in [("xxx", "c"), ("xyx", "c"), ("xxy", "b"), ("xyz", "c"), ("-xx", "c"), ("--x", "c")] {
         let mut situation = placed(Situation::replica().led_by("b"), sites);
         situation.view.members[2].record.tags.0.insert("clonefrom".to_owned(), json!(true));
-        let source = clone_node(&situation.view, &"a".into(), situation.context.sites.own.as_deref(), 0).expect("a source");
+        let source = clone_node(&situation.view, &"a".into(), situation.state.sites.own.as_deref(), 0).expect("a source");
         assert_eq!(source.0.name, expected, "{sites}");
     }
 }
@@ -109,8 +109,8 @@ fn the_race_backs_off_while_the_former_leader_still_sends_wal() {
         }
         let (start, seconds) = (situation.now, Duration::from_secs);
         situation.now = start + seconds(100);
-        situation.context.unlocked_since = Some(start + seconds(100 - free_for));
-        situation.context.last_advance = Some((Lsn(1000), start + seconds(100 - silent_for)));
+        situation.state.lock.free_since = Some(start + seconds(100 - free_for));
+        situation.state.replication.last_advance = Some((Lsn(1000), start + seconds(100 - silent_for)));
         let Monitor::Standby(standby) = &mut situation.obs.server.monitor else { unreachable!("a standby") };
         standby.replication_state = streams.then(|| STREAMING.to_owned());
         let found = situation.decide().journal.iter().any(|record| record.what.contains("primary_race_backoff"));

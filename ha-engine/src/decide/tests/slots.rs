@@ -8,8 +8,8 @@ use serde_json::json;
 
 use super::desired_slots::{logical, slot};
 use super::{Situation, deeds, global, lease, says};
-use crate::decide::state::action::{Decision, Effect};
-use crate::decide::state::memory::{Memory, RewindState};
+use crate::decide::memory::{Memory, RewindState};
+use crate::decide::state::action::{Command, Decision};
 use crate::types::observation::{Postmaster, SlotObservation};
 use crate::types::severity::Severity;
 use crate::types::slots::SlotPlan;
@@ -17,23 +17,23 @@ use crate::types::slots::SlotPlan;
 /// The leader `a` with the slots of `b`, `c` and of `gone`, which is a member no more and is retained.
 fn leader_with_a_retained_slot() -> Situation {
     let mut situation = Situation::primary().led_by("a");
-    situation.memory.rewind = RewindState::Checkpoint;
+    situation.state.repair.rewind = RewindState::Checkpoint;
     situation.obs.server.slots = Some(["b", "c", "gone"].map(slot).to_vec());
     situation.view.status.retain_slots = ["a", "b", "c", "gone"].map(str::to_owned).to_vec();
     situation
 }
 
 fn written(decision: &Decision) -> &Status {
-    let status = decision.effects.iter().find_map(|effect| match effect {
-        Effect::WriteStatus(status) => Some(status),
+    let status = decision.commands.iter().find_map(|command| match command {
+        Command::WriteStatus(status) => Some(status),
         _ => None,
     });
     status.expect("a leader publishes its status")
 }
 
 fn plan(decision: &Decision) -> Option<&SlotPlan> {
-    decision.effects.iter().find_map(|effect| match effect {
-        Effect::MaintainSlots(plan) => Some(plan),
+    decision.commands.iter().find_map(|command| match command {
+        Command::MaintainSlots(plan) => Some(plan),
         _ => None,
     })
 }
@@ -42,7 +42,7 @@ fn plan(decision: &Decision) -> Option<&SlotPlan> {
 fn cycle(situation: &mut Situation) -> Decision {
     let decision = situation.decide();
     situation.view.status = written(&decision).clone();
-    situation.memory = decision.memory.clone();
+    situation.state = decision.state.clone();
     decision
 }
 
@@ -51,14 +51,14 @@ fn cycle(situation: &mut Situation) -> Decision {
 #[test]
 fn hard_case_47_x18_a_restarted_agent_of_the_leader_keeps_server_lock_and_the_slots_of_absent_members() {
     let mut situation = leader_with_a_retained_slot();
-    situation.memory = Memory::default();
+    situation.state = Memory::default().into();
     let decision = situation.decide();
     assert_eq!(decision.message, "no action. I am (a), the leader with the lock");
-    assert!(decision.memory.lease.is_some());
+    assert!(decision.state.lock.lease.is_some());
     assert_eq!(decision.task, None);
     let touching: Vec<_> =
-        deeds(&decision).into_iter().filter(|effect| !matches!(effect, Effect::Call(_) | Effect::CheckpointAfterPromotion)).collect();
-    assert_eq!(touching, Vec::<&Effect>::new(), "no slot is made or dropped, no role is changed");
+        deeds(&decision).into_iter().filter(|command| !matches!(command, Command::Call(_) | Command::CheckpointAfterPromotion)).collect();
+    assert_eq!(touching, Vec::<&Command>::new(), "no slot is made or dropped, no role is changed");
     let status = written(&decision);
     assert_eq!(status.retain_slots, ["a", "b", "c", "gone"]);
     assert_eq!(status.slots.as_ref().and_then(|slots| slots.get("gone")), Some(&Lsn(500)));
@@ -68,7 +68,7 @@ fn hard_case_47_x18_a_restarted_agent_of_the_leader_keeps_server_lock_and_the_sl
 #[test]
 fn x18_the_clock_of_an_absent_members_slot_starts_with_the_first_view_and_is_not_started_again() {
     let mut situation = leader_with_a_retained_slot();
-    situation.memory = Memory::default();
+    situation.state = Memory::default().into();
     situation.cfg.member_slots_ttl = Duration::from_secs(60);
     let begin = situation.now;
     for seconds in [0, 10, 30, 59] {
@@ -106,16 +106,16 @@ fn the_clock_of_a_present_members_slot_starts_when_it_goes() {
 fn taking_the_lock_starts_the_clocks_of_all_retained_slots_anew() {
     let mut situation = Situation::replica();
     situation.view.status.retain_slots = vec!["gone".to_owned()];
-    situation.memory.retain_slots_seen.insert("gone".to_owned(), dcs_core::Moment::ZERO);
+    situation.state.retain_slots_seen.insert("gone".to_owned(), dcs_core::Moment::ZERO);
     situation.acquisition = Ok(Acquisition::Won(lease()));
     let decision = situation.decide();
-    assert_eq!(decision.memory.retain_slots_seen.get("gone"), Some(&situation.now), "the former leader may have seen it a moment ago");
+    assert_eq!(decision.state.retain_slots_seen.get("gone"), Some(&situation.now), "the former leader may have seen it a moment ago");
 }
 
 #[test]
 fn a_leader_that_cannot_see_its_slots_keeps_what_was_told_of_them() {
     let mut situation = leader_with_a_retained_slot();
-    situation.memory = Memory::default();
+    situation.state = Memory::default().into();
     situation.view.status.slots = Some([("gone".to_owned(), Lsn(400))].into());
     situation.obs.server.slots = None;
     let decision = situation.decide();
@@ -179,7 +179,7 @@ fn members_that_do_not_stream_and_permanent_slots_are_not_retained() {
 
 #[test]
 fn the_status_is_told_by_leaders_only_and_by_one_of_a_standby_cluster_too() {
-    let tells = |situation: &mut Situation| situation.decide().effects.iter().any(|effect| matches!(effect, Effect::WriteStatus(_)));
+    let tells = |situation: &mut Situation| situation.decide().commands.iter().any(|command| matches!(command, Command::WriteStatus(_)));
     assert!(!tells(&mut Situation::replica().led_by("b")));
     assert!(!tells(&mut Situation::replica().led_by("a")), "it is about to be promoted");
     let mut standby_leader = Situation::replica().led_by("a");
@@ -222,12 +222,12 @@ fn an_undeclared_slot_is_dropped_only_at_an_inventory_and_a_table_synchronizatio
         ("nothing", |_| {}, &[]),
         ("a member's slot expires", |it| it.view.status.retain_slots.clear(), &["gone"]),
         ("a restart", |it| it.obs.server.postmaster = Postmaster::Running { pid: 43, started_at: 2 }, &["by_hand"]),
-        ("the end of a pause", |it| it.memory.was_paused = true, &["by_hand"]),
+        ("the end of a pause", |it| it.state.cluster.was_paused = true, &["by_hand"]),
         ("a new member", |it| it.view.members.push(super::member("d")), &["by_hand"]),
     ];
     for (what, event, expected) in events {
         let mut situation = leader_with_a_retained_slot();
-        situation.context = situation.decide_with_context().1;
+        situation.state = situation.decide().state;
         situation
             .obs
             .server
@@ -235,7 +235,7 @@ fn an_undeclared_slot_is_dropped_only_at_an_inventory_and_a_table_synchronizatio
             .iter_mut()
             .for_each(|seen| seen.extend(["by_hand", "pg_16394_sync_16385_7312345678901234567"].map(logical)));
         event(&mut situation);
-        situation.context = situation.decide_with_context().1;
+        situation.state = situation.decide().state;
         let decision = situation.decide();
         let dropped: Vec<&str> = plan(&decision).iter().flat_map(|plan| &plan.drop).map(|drop| drop.name.as_str()).collect();
         assert_eq!(dropped, expected, "{what}");

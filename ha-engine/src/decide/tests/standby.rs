@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::replica::diverged;
 use super::{Situation, global, standby_answer};
-use crate::decide::state::action::{Answer, Ask, Decision, DemoteKind, Effect, Task};
+use crate::decide::state::action::{Answer, Ask, Command, Decision, DemoteKind, Task};
 use crate::decide::state::memory::{Critical, RewindState};
 use crate::types::observation::{DataDir, Monitor, PeerAnswer, PeerStatus};
 use crate::types::server::{CallbackEvent, FollowPlan, RecoveryDiff};
@@ -46,8 +46,8 @@ fn standby_leader() -> Situation {
 }
 
 /// What is done, without the slots that come and go with everything.
-fn deeds(decision: &Decision) -> Vec<&Effect> {
-    super::deeds(decision).into_iter().filter(|effect| !matches!(effect, Effect::MaintainSlots(_))).collect()
+fn deeds(decision: &Decision) -> Vec<&Command> {
+    super::deeds(decision).into_iter().filter(|command| !matches!(command, Command::MaintainSlots(_))).collect()
 }
 
 fn compared(situation: &Situation) -> Option<FollowPlan> {
@@ -114,7 +114,7 @@ fn hard_case_90_members_of_a_paused_standby_cluster_keep_their_upstream_and_its_
     let decision = leader.decide();
     assert_eq!(decision.message, LEADING);
     assert!(leader.asked.contains(&Ask::RenewLock));
-    assert!(!decision.effects.iter().any(|effect| matches!(effect, Effect::ReleaseLock(_) | Effect::SetRole(_))));
+    assert!(!decision.commands.iter().any(|command| matches!(command, Command::ReleaseLock(_) | Command::SetRole(_))));
     let mut named = standby_leader().paused().requested(None, Some("a"));
     assert_eq!(named.line(), LEADING, "a standby leader does not wait to become primary");
 }
@@ -125,12 +125,12 @@ fn the_holder_of_the_lock_leads_without_being_promoted() {
     let decision = new.decide();
     assert_eq!(decision.message, "promoted self to a standby leader because i had the session lock");
     assert_eq!(decision.task, None);
-    assert_eq!(deeds(&decision), [&Effect::SetRole(Role::StandbyLeader), &Effect::Call(CallbackEvent::RoleChange)]);
+    assert_eq!(deeds(&decision), [&Command::SetRole(Role::StandbyLeader), &Command::Call(CallbackEvent::RoleChange)]);
 
     let decision = standby_leader().decide();
     assert_eq!(decision.message, LEADING);
     assert!(deeds(&decision).is_empty());
-    assert!(decision.effects.iter().any(|effect| matches!(effect, Effect::WriteStatus(status) if status.last_lsn == Lsn(1000))));
+    assert!(decision.commands.iter().any(|command| matches!(command, Command::WriteStatus(status) if status.last_lsn == Lsn(1000))));
 }
 
 #[test]
@@ -145,7 +145,7 @@ fn who_wins_the_race_becomes_the_standby_leader() {
     assert!(situation.asked.contains(&Ask::AcquireLock));
     assert_eq!(decision.message, "promoted self to a standby leader by acquiring session lock");
     assert_eq!(decision.task, None, "nobody is promoted");
-    assert!(decision.memory.lease.is_some());
+    assert!(decision.state.lock.lease.is_some());
 }
 
 #[test]
@@ -153,7 +153,7 @@ fn a_standby_leader_that_lost_the_lock_is_a_replica_again() {
     let mut situation = Situation::replica().standby_cluster().peer("b", standby_answer(2000));
     situation.obs.server.role = Role::StandbyLeader;
     let decision = situation.decide();
-    assert_eq!(deeds(&decision), [&Effect::SetRole(Role::Replica), &Effect::Call(CallbackEvent::RoleChange)]);
+    assert_eq!(deeds(&decision), [&Command::SetRole(Role::Replica), &Command::Call(CallbackEvent::RoleChange)]);
 }
 
 #[test]
@@ -177,9 +177,9 @@ fn hard_case_91_a_primary_with_the_lock_is_demoted_when_the_cluster_becomes_a_st
     let Some(Task::DemoteCluster { remote, leads: true }) = &decision.task else { panic!("{:?}", decision.task) };
     assert_eq!((remote.role, remote.slot.as_deref()), (Role::StandbyLeader, Some("dr_1")));
     assert_eq!(decision.task.as_ref().map(Task::name).as_deref(), Some("demoting to a standby cluster"));
-    assert!(decision.memory.lease.is_some(), "the lock is kept until the server has stopped");
-    assert_eq!(decision.memory.rewind, RewindState::Check);
-    assert!(!decision.effects.iter().any(|effect| matches!(effect, Effect::Demote(_) | Effect::ReleaseLock(_))));
+    assert!(decision.state.lock.lease.is_some(), "the lock is kept until the server has stopped");
+    assert_eq!(decision.state.repair.rewind, RewindState::Check);
+    assert!(!decision.commands.iter().any(|command| matches!(command, Command::Demote(_) | Command::ReleaseLock(_))));
 
     let mut without_lock = Situation::primary().led_by("b").standby_cluster();
     let decision = without_lock.decide();
@@ -260,7 +260,7 @@ fn without_the_leaders_member_key_nothing_changes() {
 #[test]
 fn every_member_is_compared_with_the_remote_member_and_rewound_from_it() {
     for mut situation in [standby_leader(), Situation::replica().led_by("b").standby_cluster()] {
-        situation.memory.rewind = RewindState::Check;
+        situation.state.repair.rewind = RewindState::Check;
         situation.divergence = diverged();
         let decision = situation.decide();
         assert_eq!(decision.message, format!("running pg_rewind from {REMOTE}"));
@@ -274,7 +274,7 @@ fn nothing_is_rebuilt_because_of_diverged_timelines() {
     let mut situation = standby_leader();
     situation.obs.rewind_policy.can_rewind = false;
     situation.obs.rewind_policy.rebuild_diverged = true;
-    situation.memory.rewind = RewindState::Check;
+    situation.state.repair.rewind = RewindState::Check;
     situation.divergence = diverged();
     let decision = situation.decide();
     assert_eq!((decision.message.as_str(), decision.task), (LEADING, None));
@@ -318,11 +318,11 @@ fn a_stopped_standby_is_started_as_what_it_is() {
 #[test]
 fn a_standby_leader_that_cannot_be_started_gives_the_lock_back() {
     let mut situation = Situation::stopped(Role::StandbyLeader).led_by("a").standby_cluster();
-    situation.memory.recovering = true;
+    situation.state.server.recovering = true;
     let decision = situation.decide();
     assert_eq!(decision.message, "removed leader key after trying and failing to start postgres");
-    assert!(deeds(&decision).contains(&&Effect::SetRole(Role::Demoted)));
-    assert!(deeds(&decision).contains(&&Effect::ReleaseLock(None)));
+    assert!(deeds(&decision).contains(&&Command::SetRole(Role::Demoted)));
+    assert!(deeds(&decision).contains(&&Command::ReleaseLock(None)));
 }
 
 fn empty() -> Situation {
@@ -342,7 +342,7 @@ fn the_first_node_copies_the_remote_member() {
     let Some(Task::BootstrapStandbyLeader { source, follow }) = &decision.task else { panic!("{:?}", decision.task) };
     assert_eq!(source.node.as_ref().map(|node| node.name.as_str()), Some(REMOTE));
     assert_eq!(follow.role, Role::StandbyLeader);
-    assert!(decision.memory.bootstrapping && decision.memory.critical == Critical::Pending);
+    assert!(decision.state.server.bootstrapping && decision.state.server.critical == Critical::Pending);
 
     situation.view.initialize = Some(String::new());
     assert_eq!(situation.line(), "waiting for standby_leader to bootstrap");
@@ -360,25 +360,25 @@ fn the_first_node_copies_the_remote_member() {
 fn the_copy_takes_the_lock_and_announces_the_cluster() {
     let mut situation = standby_leader();
     situation.view = dcs_core::model::ClusterView { initialize: Some(String::new()), ..Default::default() };
-    situation.memory.bootstrapping = true;
-    situation.memory.critical = Critical::Done(true);
+    situation.state.server.bootstrapping = true;
+    situation.state.server.critical = Critical::Done(true);
     let decision = situation.decide();
     assert_eq!(decision.message, "initialized a new cluster");
     assert!(situation.asked.contains(&Ask::TakeLock));
-    assert!(deeds(&decision).iter().any(|effect| matches!(effect, Effect::WriteInitialize(..))));
-    assert!(deeds(&decision).contains(&&Effect::WriteConfig));
-    assert!(!deeds(&decision).contains(&&Effect::CheckpointAfterPromotion), "a standby writes no checkpoint of its own");
-    assert!(!decision.memory.bootstrapping);
+    assert!(deeds(&decision).iter().any(|command| matches!(command, Command::WriteInitialize(..))));
+    assert!(deeds(&decision).contains(&&Command::WriteConfig));
+    assert!(!deeds(&decision).contains(&&Command::CheckpointAfterPromotion), "a standby writes no checkpoint of its own");
+    assert!(!decision.state.server.bootstrapping);
 
-    situation.memory.critical = Critical::Done(false);
+    situation.state.server.critical = Critical::Done(false);
     assert_eq!(situation.line(), "Failed to bootstrap cluster");
 }
 
 #[test]
 fn slots_of_cascading_members_are_on_the_standby_leader() {
     let decision = standby_leader().decide();
-    let plan = decision.effects.iter().find_map(|effect| match effect {
-        Effect::MaintainSlots(plan) => Some(plan.clone()),
+    let plan = decision.commands.iter().find_map(|command| match command {
+        Command::MaintainSlots(plan) => Some(plan.clone()),
         _ => None,
     });
     assert_eq!(plan.expect("a plan").create, ["b", "c"]);
@@ -415,7 +415,7 @@ fn members_that_replicate_from_each_other_are_decided_about_like_others() {
 fn a_primary_in_a_standby_cluster_never_keeps_running_unless_paused() {
     for leader in ["a", "b"] {
         let decision = Situation::primary().led_by(leader).standby_cluster().decide();
-        let stops = decision.effects.iter().any(|effect| matches!(effect, Effect::Demote(DemoteKind::ImmediateNoLock)));
+        let stops = decision.commands.iter().any(|command| matches!(command, Command::Demote(DemoteKind::ImmediateNoLock)));
         assert!(stops || matches!(decision.task, Some(Task::DemoteCluster { .. })), "{}", decision.message);
     }
     let mut unknown = standby_leader();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use dcs_core::model::{Lsn, Role, ServerState, SystemId};
 
 use super::{SYSTEM_ID, Situation, deeds, member, standby_answer};
-use crate::decide::state::action::{Ask, AtExit, DemoteKind, Effect, Task};
+use crate::decide::state::action::{Ask, AtExit, Command, DemoteKind, Task};
 use crate::decide::state::memory::{Critical, RefusedRewind, RewindState};
 use crate::types::observation::{DataDir, Postmaster, RewindPolicy};
 use crate::types::server::CallbackEvent;
@@ -30,7 +30,7 @@ fn the_first_node_bootstraps_a_new_cluster() {
     let decision = situation.decide();
     assert_eq!(decision.message, "trying to bootstrap a new cluster");
     assert_eq!(decision.task, Some(Task::Bootstrap));
-    assert!(decision.memory.bootstrapping);
+    assert!(decision.state.server.bootstrapping);
 }
 
 #[test]
@@ -53,15 +53,15 @@ fn an_empty_node_does_not_bootstrap_beside_a_member_with_data() {
 #[test]
 fn a_rewound_node_that_stops_during_its_start_in_maintenance_mode_stays_stopped() {
     let mut situation = Situation::stopped(Role::Replica).led_by("b").control_state("in archive recovery").paused();
-    (situation.memory.recovering, situation.memory.rewind) = (true, RewindState::Success);
-    situation.memory = situation.decide().memory;
+    (situation.state.server.recovering, situation.state.repair.rewind) = (true, RewindState::Success);
+    situation.state = situation.decide().state;
     assert_eq!(situation.line(), "postgres is not running");
 }
 
 #[test]
 fn an_empty_node_waits_one_ttl_for_the_members_of_a_wiped_store() {
     let mut situation = brand_new();
-    situation.context.rollback.detected_at = Some(situation.now);
+    situation.state.rollback.detected_at = Some(situation.now);
     assert_eq!(situation.decide().task, None);
     situation.now = situation.now + situation.cfg.ttl;
     assert_eq!(situation.decide().task, Some(Task::Bootstrap));
@@ -140,7 +140,7 @@ fn it_prefers_a_member_that_offers_itself() {
 fn hard_case_45_c14_a_leader_that_lost_its_data_gives_the_lock_back() {
     let decision = empty().led_by("a").decide();
     assert_eq!(decision.message, "released leader key voluntarily as data dir empty and currently leader");
-    assert!(deeds(&decision).contains(&&Effect::ReleaseLock(None)));
+    assert!(deeds(&decision).contains(&&Command::ReleaseLock(None)));
 
     let mut unreadable = empty().led_by("a");
     unreadable.obs.server.data_dir = DataDir::Inaccessible("input/output error".to_owned());
@@ -163,7 +163,7 @@ fn hard_case_49_c17_foreign_data_end_the_agent_and_its_server() {
     situation.obs.server.system_id = SystemId::parse("7999999999999999999");
     let decision = situation.decide();
     assert_eq!(decision.message, "system ID mismatch, node a belongs to a different cluster: 7000000000000000001 != 7999999999999999999");
-    assert!(matches!(deeds(&decision).as_slice(), [Effect::Exit(reason)] if reason.postgres == AtExit::IsShutDown));
+    assert!(matches!(deeds(&decision).as_slice(), [Command::Exit(reason)] if reason.postgres == AtExit::IsShutDown));
 }
 
 /// Must hold: P11-2
@@ -171,9 +171,9 @@ fn hard_case_49_c17_foreign_data_end_the_agent_and_its_server() {
 fn hard_case_48_c18_a_running_standby_without_a_cluster_is_not_taken_over() {
     let mut situation = Situation::replica();
     situation.view = dcs_core::model::ClusterView::default();
-    situation.memory.managed = false;
+    situation.state.server.managed = false;
     let decision = situation.decide();
-    assert!(matches!(deeds(&decision).as_slice(), [.., Effect::Exit(reason)] if reason.postgres == AtExit::GoesOn), "{decision:?}");
+    assert!(matches!(deeds(&decision).as_slice(), [.., Command::Exit(reason)] if reason.postgres == AtExit::GoesOn), "{decision:?}");
 }
 
 #[test]
@@ -184,10 +184,10 @@ fn a_running_standby_that_the_store_knows_restores_a_deleted_initialize_key() {
         let mut situation = Situation::replica();
         situation.view = dcs_core::model::ClusterView::default();
         add(&mut situation.view, &situation.obs.me);
-        situation.memory.managed = false;
+        situation.state.server.managed = false;
         let decision = situation.decide();
-        assert!(deeds(&decision).iter().any(|effect| matches!(effect, Effect::WriteInitialize(..))), "{decision:?}");
-        assert!(!deeds(&decision).iter().any(|effect| matches!(effect, Effect::Exit(_))), "{decision:?}");
+        assert!(deeds(&decision).iter().any(|command| matches!(command, Command::WriteInitialize(..))), "{decision:?}");
+        assert!(!deeds(&decision).iter().any(|command| matches!(command, Command::Exit(_))), "{decision:?}");
     }
 }
 
@@ -196,10 +196,10 @@ fn a_running_standby_that_the_store_knows_restores_a_deleted_initialize_key() {
 fn a_running_primary_without_a_cluster_becomes_its_leader() {
     let mut situation = Situation::primary();
     situation.view = dcs_core::model::ClusterView::default();
-    situation.memory.managed = false;
+    situation.state.server.managed = false;
     let decision = situation.decide();
     assert_eq!(decision.message, "acquired session lock as a leader");
-    assert!(deeds(&decision).iter().any(|effect| matches!(effect, Effect::WriteInitialize(..))));
+    assert!(deeds(&decision).iter().any(|command| matches!(command, Command::WriteInitialize(..))));
 }
 
 /// Must hold: P12-1
@@ -210,14 +210,14 @@ fn hard_case_38_r6_a_crashed_primary_that_holds_the_lock_is_started_again_wherev
         let decision = situation.decide();
         assert_eq!(decision.message, "starting primary after failure", "{state}");
         assert_eq!(decision.task, Some(Task::StartPrimaryAfterFailure { timeout: Some(Duration::from_secs(300)) }), "{state}");
-        assert!(decision.memory.recovering);
+        assert!(decision.state.server.recovering);
     }
 }
 
 #[test]
 fn a_crashed_primary_whose_lease_has_lapsed_starts_read_only() {
     let mut situation = Situation::stopped(Role::Primary).led_by("a").control_state("shut down");
-    situation.context.owns_lock = false;
+    situation.state.lock.is_verified = false;
     assert_eq!(situation.decide().message, "starting as readonly because i had the session lock");
 }
 
@@ -228,7 +228,7 @@ fn hard_case_40_r4_it_fails_over_at_once_if_that_is_configured_and_possible() {
     situation.cfg.primary_start_timeout = Duration::ZERO;
     let decision = situation.decide();
     assert_eq!(decision.message, "stopped PostgreSQL to fail over after a crash");
-    assert!(deeds(&decision).contains(&&Effect::Demote(DemoteKind::Immediate)));
+    assert!(deeds(&decision).contains(&&Command::Demote(DemoteKind::Immediate)));
 }
 
 /// Must hold: X11
@@ -245,7 +245,7 @@ fn a_crashed_node_without_the_lock_recovers_before_it_is_compared() {
     let mut situation = Situation::stopped(Role::Primary).led_by("b").control_state("in production");
     let decision = situation.decide();
     assert_eq!(decision.task, Some(Task::CrashRecovery));
-    assert!(decision.memory.crash_recovery_started.is_some());
+    assert!(decision.state.server.crash_recovery_started.is_some());
 }
 
 #[test]
@@ -277,7 +277,7 @@ fn a_stopped_replica_is_started() {
 #[test]
 fn a_rewound_node_is_not_compared_again_before_its_start() {
     let mut situation = Situation::stopped(Role::Replica).led_by("b").control_state("in archive recovery");
-    situation.memory.rewind = RewindState::Success;
+    situation.state.repair.rewind = RewindState::Success;
     assert_eq!(situation.line(), "starting as a secondary");
     assert!(!situation.asked.iter().any(|ask| matches!(ask, Ask::Divergence(_))));
 }
@@ -287,10 +287,10 @@ fn a_rewound_node_is_not_compared_again_before_its_start() {
 fn hard_case_54_what_a_failed_rewind_has_left_is_not_started() {
     for state in ["in archive recovery", "shut down", "shut down in recovery"] {
         let mut situation = Situation::stopped(Role::Replica).led_by("b").control_state(state);
-        situation.memory.rewind = RewindState::Failed;
+        situation.state.repair.rewind = RewindState::Failed;
         let decision = situation.decide();
         assert_eq!(decision.message, "this node stays out until it is reinitialized: it can neither be rewound nor follow the leader");
-        assert!(decision.task.is_none() && !decision.memory.recovering);
+        assert!(decision.task.is_none() && !decision.state.server.recovering);
     }
 }
 
@@ -298,28 +298,28 @@ fn hard_case_54_what_a_failed_rewind_has_left_is_not_started() {
 #[test]
 fn a_rewind_that_has_changed_nothing_is_tried_again_after_growing_pauses() {
     let mut situation = Situation::stopped(Role::Replica).led_by("b").control_state("shut down in recovery");
-    situation.memory.rewind = RewindState::Need;
+    situation.state.repair.rewind = RewindState::Need;
     let accounted_for = |situation: &mut Situation| match situation.decide().task {
         Some(Task::Rewind { accounted_for, .. }) => Some(accounted_for),
         _ => None,
     };
     assert_eq!(accounted_for(&mut situation), Some(false));
-    situation.memory.wal_accounted_for = Some("b".to_owned());
+    situation.state.repair.wal_accounted_for = Some("b".to_owned());
     for pause in [10, 20, 40, 80, 160, 300, 300] {
-        let refused = RefusedRewind::after(situation.memory.refused_rewind.as_ref(), "b", situation.now);
+        let refused = RefusedRewind::after(situation.state.repair.refused_rewind.as_ref(), "b", situation.now);
         assert_eq!(refused.again_at, situation.now + Duration::from_secs(pause));
-        situation.memory.refused_rewind = Some(refused.clone());
+        situation.state.repair.refused_rewind = Some(refused.clone());
         let waits = situation.decide();
         assert_eq!((waits.task, waits.wake_at), (None, Some(refused.again_at)));
         situation.now = refused.again_at;
         assert_eq!(accounted_for(&mut situation), Some(true), "its WAL is kept once");
     }
     situation.now = situation.now + Duration::from_secs(1);
-    situation.memory.refused_rewind = Some(RefusedRewind::after(None, "b", situation.now));
+    situation.state.repair.refused_rewind = Some(RefusedRewind::after(None, "b", situation.now));
     assert_eq!(accounted_for(&mut situation.led_by("c")), Some(false), "another leader may have what it needs");
     let mut running = Situation::replica().led_by("b");
-    running.memory.refused_rewind = Some(RefusedRewind::after(None, "b", running.now));
-    assert_eq!(running.decide().memory.refused_rewind, None, "its data are others by now");
+    running.state.repair.refused_rewind = Some(RefusedRewind::after(None, "b", running.now));
+    assert_eq!(running.decide().state.repair.refused_rewind, None, "its data are others by now");
 }
 
 /// Must hold: SAF12
@@ -333,7 +333,7 @@ fn hard_case_54_what_an_interrupted_rewind_has_left_is_rewound_again_and_neither
     for state in ["shut down", "in archive recovery", "in production"] {
         let stopped = || half_rewound(Situation::stopped(Role::Replica).control_state(state));
         let alone = stopped().decide();
-        assert_eq!((alone.message.as_str(), &alone.task, alone.memory.recovering), (STAYS_OUT, &None, false), "{state}");
+        assert_eq!((alone.message.as_str(), &alone.task, alone.state.server.recovering), (STAYS_OUT, &None, false), "{state}");
         assert_eq!(stopped().led_by("b").line(), "running pg_rewind from b", "{state}");
         let mut rebuilt = stopped().led_by("b");
         rebuilt.obs.rewind_policy = RewindPolicy { can_rewind: false, rebuild_diverged: true };
@@ -341,7 +341,7 @@ fn hard_case_54_what_an_interrupted_rewind_has_left_is_rewound_again_and_neither
         rebuilt.obs.rewind_policy.rebuild_diverged = false;
         assert_eq!(rebuilt.line(), STAYS_OUT, "{state}");
         let leads = stopped().led_by("a").decide();
-        assert!(leads.task.is_none() && deeds(&leads).contains(&&Effect::ReleaseLock(None)), "{state}: {leads:?}");
+        assert!(leads.task.is_none() && deeds(&leads).contains(&&Command::ReleaseLock(None)), "{state}: {leads:?}");
     }
     // Started by hand, it is not promoted.
     let mut running = half_rewound(Situation::replica());
@@ -353,30 +353,30 @@ fn hard_case_54_what_an_interrupted_rewind_has_left_is_rewound_again_and_neither
 #[test]
 fn hard_case_39_p1_a_leader_that_cannot_be_started_gives_the_lock_back() {
     let mut situation = Situation::stopped(Role::Primary).led_by("a");
-    situation.memory.recovering = true;
+    situation.state.server.recovering = true;
     let decision = situation.decide();
     assert_eq!(decision.message, "removed leader key after trying and failing to start postgres");
-    let told = [Effect::SetRole(Role::Demoted), Effect::Call(CallbackEvent::RoleChange), Effect::ReleaseLock(None)];
-    assert!(told.iter().all(|effect| deeds(&decision).contains(&effect)), "{:?}", decision.effects);
+    let told = [Command::SetRole(Role::Demoted), Command::Call(CallbackEvent::RoleChange), Command::ReleaseLock(None)];
+    assert!(told.iter().all(|command| deeds(&decision).contains(&command)), "{:?}", decision.commands);
     assert!(decision.task.is_none(), "the next attempt comes with the next cycle");
 }
 
 #[test]
 fn others_say_that_it_failed_and_try_again() {
     let mut situation = Situation::stopped(Role::Replica).led_by("b");
-    situation.memory.recovering = true;
+    situation.state.server.recovering = true;
     let decision = situation.decide();
     assert_eq!(decision.message, "failed to start postgres");
-    assert!(!decision.memory.recovering);
+    assert!(!decision.state.server.recovering);
 }
 
 /// The leader to which it was rewound has died, and its successor is on a timeline that began earlier.
 #[test]
 fn a_rewound_node_that_does_not_start_is_compared_again() {
     let mut situation = Situation::stopped(Role::Replica).led_by("b").control_state("in archive recovery");
-    situation.memory.recovering = true;
-    situation.memory.rewind = RewindState::Success;
-    situation.memory = situation.decide().memory;
+    situation.state.server.recovering = true;
+    situation.state.repair.rewind = RewindState::Success;
+    situation.state = situation.decide().state;
     assert_eq!(situation.line(), "starting as a secondary");
     assert!(situation.asked.iter().any(|ask| matches!(ask, Ask::Divergence(_))));
 }
@@ -385,14 +385,14 @@ fn a_rewound_node_that_does_not_start_is_compared_again() {
 #[test]
 fn hard_case_101_b1_a_failed_bootstrap_is_undone_and_ends_the_agent() {
     let mut situation = Situation::stopped(Role::Uninitialized);
-    situation.memory.bootstrapping = true;
-    situation.memory.critical = Critical::Done(false);
+    situation.state.server.bootstrapping = true;
+    situation.state.server.critical = Critical::Done(false);
     situation.view.initialize = Some(String::new());
     let decision = situation.decide();
     assert_eq!(decision.message, "Failed to bootstrap cluster");
-    assert!(deeds(&decision).contains(&&Effect::CancelInitialize) && deeds(&decision).contains(&&Effect::MoveDataDirectoryAside));
+    assert!(deeds(&decision).contains(&&Command::CancelInitialize) && deeds(&decision).contains(&&Command::MoveDataDirectoryAside));
     situation.view.initialize = Some("7000000000000000002".to_owned());
-    assert!(!deeds(&situation.decide()).contains(&&Effect::CancelInitialize), "the identifier of somebody who was faster stays");
+    assert!(!deeds(&situation.decide()).contains(&&Command::CancelInitialize), "the identifier of somebody who was faster stays");
 }
 
 /// It lacks the users that replicas connect with, so it must not be adopted.
@@ -403,14 +403,14 @@ fn hard_case_101_half_a_cluster_whose_agent_was_killed_is_undone() {
     let half = |initialize: Option<&str>, members| {
         let mut situation = Situation::primary();
         situation.obs.server.unfinished = true;
-        situation.memory.managed = false;
+        situation.state.server.managed = false;
         situation.view = dcs_core::model::ClusterView { initialize: initialize.map(str::to_owned), members, ..Default::default() };
         situation
     };
     let undone = |situation: &mut Situation| {
         let decision = situation.decide();
-        let undone = [Effect::StopImmediately, Effect::MoveDataDirectoryAside].iter().all(|effect| deeds(&decision).contains(&effect));
-        (undone, deeds(&decision).contains(&&Effect::CancelInitialize))
+        let undone = [Command::StopImmediately, Command::MoveDataDirectoryAside].iter().all(|command| deeds(&decision).contains(&command));
+        (undone, deeds(&decision).contains(&&Command::CancelInitialize))
     };
     assert_eq!(undone(&mut half(Some(""), Vec::new())), (true, true));
     // Another node may be bootstrapping by now, or have finished.
@@ -443,14 +443,14 @@ fn hard_case_101_a_bootstrap_whose_agent_was_killed_is_begun_anew() {
 fn a_new_cluster_is_finished_and_then_announced() {
     let mut situation = Situation::primary();
     situation.view = dcs_core::model::ClusterView { initialize: Some(String::new()), ..Default::default() };
-    situation.memory.bootstrapping = true;
-    situation.memory.critical = Critical::Pending;
+    situation.state.server.bootstrapping = true;
+    situation.state.server.critical = Critical::Pending;
     assert_eq!(situation.decide().task, Some(Task::PostBootstrap));
-    situation.memory.critical = Critical::Done(true);
+    situation.state.server.critical = Critical::Done(true);
     let decision = situation.decide();
     assert_eq!(decision.message, "initialized a new cluster");
-    assert!(deeds(&decision).contains(&&Effect::WriteConfig));
-    assert!(decision.memory.lease.is_some() && !decision.memory.bootstrapping);
+    assert!(deeds(&decision).contains(&&Command::WriteConfig));
+    assert!(decision.state.lock.lease.is_some() && !decision.state.server.bootstrapping);
 }
 
 /// The store was wiped during the bootstrap. This node must not take the lock from the new leader.
@@ -461,16 +461,16 @@ fn a_new_cluster_is_given_up_when_another_node_leads_one_by_then() {
     let finished = |initialize: &str| {
         let mut situation = Situation::primary();
         situation.view.initialize = Some(initialize.to_owned());
-        situation.memory.bootstrapping = true;
-        situation.memory.critical = Critical::Done(true);
+        situation.state.server.bootstrapping = true;
+        situation.state.server.critical = Critical::Done(true);
         situation
     };
     for mut situation in [finished("").led_by("b"), finished("7000000000000000002").led_by("b"), finished("7000000000000000002")] {
         let decision = situation.decide();
         assert_eq!(decision.message, "Failed to bootstrap cluster");
         assert!(!situation.asked.contains(&Ask::TakeLock));
-        assert!(deeds(&decision).contains(&&Effect::MoveDataDirectoryAside));
-        assert!(!deeds(&decision).contains(&&Effect::CancelInitialize), "the key is the other node's");
+        assert!(deeds(&decision).contains(&&Command::MoveDataDirectoryAside));
+        assert!(!deeds(&decision).contains(&&Command::CancelInitialize), "the key is the other node's");
     }
 }
 
@@ -536,20 +536,20 @@ fn hard_case_100_n5_a_method_that_needs_no_leader_is_used_without_one() {
 #[test]
 fn a_bootstrap_waits_for_the_end_of_recovery() {
     let mut situation = Situation::replica();
-    situation.memory.bootstrapping = true;
-    situation.memory.critical = Critical::Pending;
+    situation.state.server.bootstrapping = true;
+    situation.state.server.critical = Critical::Pending;
     assert_eq!(situation.line(), "waiting for end of recovery after bootstrap");
 }
 
 #[test]
 fn a_good_start_forgets_the_recovery_and_the_rewind_before_it() {
     let mut situation = Situation::replica().led_by("b");
-    situation.memory.recovering = true;
-    situation.memory.crash_recovery_started = Some(situation.now);
-    situation.memory.rewind = RewindState::Success;
+    situation.state.server.recovering = true;
+    situation.state.server.crash_recovery_started = Some(situation.now);
+    situation.state.repair.rewind = RewindState::Success;
     let decision = situation.decide();
-    assert!(!decision.memory.recovering && decision.memory.crash_recovery_started.is_none());
-    assert_eq!(decision.memory.rewind, RewindState::Initial);
+    assert!(!decision.state.server.recovering && decision.state.server.crash_recovery_started.is_none());
+    assert_eq!(decision.state.repair.rewind, RewindState::Initial);
 }
 
 #[test]
@@ -559,7 +559,7 @@ fn a_lock_lost_while_starting_stops_the_server() {
     situation.renewal = Ok(dcs_core::Renewal::Lost);
     let decision = situation.decide();
     assert_eq!(decision.message, "stopped PostgreSQL while starting up because leader key was lost");
-    assert!(deeds(&decision).contains(&&Effect::Demote(DemoteKind::ImmediateNoLock)));
+    assert!(deeds(&decision).contains(&&Command::Demote(DemoteKind::ImmediateNoLock)));
 }
 
 /// Must hold: P6-4
@@ -574,10 +574,10 @@ fn a_standby_that_is_starting_goes_on_as_usual() {
 #[test]
 fn a_crashed_standby_gets_single_user_recovery_only_if_it_does_not_start() {
     let mut situation = Situation::stopped(Role::Replica).led_by("b").control_state("in archive recovery");
-    (situation.memory.rewind, situation.divergence) = (RewindState::Need, super::replica::diverged());
-    situation.context = Default::default();
-    let (decision, context) = situation.decide_with_context();
+    (situation.state.repair.rewind, situation.divergence) = (RewindState::Need, super::replica::diverged());
+    situation.state.repair.started_for_rewind = false;
+    let decision = situation.decide();
     assert!(matches!(&decision.task, Some(Task::Follow { plan, .. }) if plan.upstream.is_none()), "{:?}", decision.task);
-    (situation.memory, situation.context) = (decision.memory, context);
+    situation.state = decision.state;
     assert_eq!(situation.decide().task, Some(Task::CrashRecovery));
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use dcs_core::model::Role;
 
 use super::{Situation, deeds};
-use crate::decide::state::action::{Ask, DemoteKind, Effect};
+use crate::decide::state::action::{Ask, Command, DemoteKind};
 use crate::types::observation::TaskKind;
 
 fn lost(mut situation: Situation) -> Situation {
@@ -18,8 +18,8 @@ fn lost(mut situation: Situation) -> Situation {
 fn a_primary_stops_before_its_lock_can_expire() {
     let decision = lost(Situation::primary()).decide();
     assert_eq!(decision.message, "demoted self because DCS is not accessible and I was a leader");
-    assert!(deeds(&decision).contains(&&Effect::Demote(DemoteKind::Offline)));
-    assert!(!decision.effects.contains(&Effect::TouchMember), "the member key cannot be written anyway");
+    assert!(deeds(&decision).contains(&&Command::Demote(DemoteKind::Offline)));
+    assert!(!decision.commands.contains(&Command::TouchMember), "the member key cannot be written anyway");
 }
 
 #[test]
@@ -40,14 +40,14 @@ fn in_pause_nothing_happens() {
 fn x10_a_promotion_under_way_counts_as_a_primary() {
     let mut situation = lost(Situation::replica());
     situation.obs.server.role = Role::Promoted;
-    assert!(deeds(&situation.decide()).contains(&&Effect::Demote(DemoteKind::Offline)));
+    assert!(deeds(&situation.decide()).contains(&&Command::Demote(DemoteKind::Offline)));
 }
 
 /// Must hold: X9
 #[test]
 fn hard_case_104_x9_a_running_task_is_cancelled_first_and_a_demotion_is_not_begun_twice() {
     let decision = lost(Situation::primary().busy(TaskKind::Restart)).decide();
-    assert_eq!(deeds(&decision), [&Effect::CancelTask, &Effect::Demote(DemoteKind::Offline)]);
+    assert_eq!(deeds(&decision), [&Command::CancelTask, &Command::Demote(DemoteKind::Offline)]);
     let decision = lost(Situation::primary().busy(TaskKind::Demote)).decide();
     assert!(deeds(&decision).is_empty(), "one stop is enough");
 }
@@ -55,16 +55,16 @@ fn hard_case_104_x9_a_running_task_is_cancelled_first_and_a_demotion_is_not_begu
 #[test]
 fn a_bootstrap_goes_on_without_the_store() {
     let mut situation = lost(Situation::primary());
-    situation.memory.bootstrapping = true;
+    situation.state.server.bootstrapping = true;
     assert!(deeds(&situation.decide()).is_empty(), "there is no lock yet that could be lost");
 }
 
 /// Whether the decision exits, writes `/initialize` and requests the lock.
 fn after_a_wipe(mut situation: Situation) -> [bool; 3] {
     situation.view.initialize = None;
-    let effects = situation.decide().effects;
-    let exits = effects.iter().any(|effect| matches!(effect, Effect::Exit(_)));
-    [exits, effects.iter().any(|effect| matches!(effect, Effect::WriteInitialize(..))), situation.asked.contains(&Ask::AcquireLock)]
+    let commands = situation.decide().commands;
+    let exits = commands.iter().any(|command| matches!(command, Command::Exit(_)));
+    [exits, commands.iter().any(|command| matches!(command, Command::WriteInitialize(..))), situation.asked.contains(&Ask::AcquireLock)]
 }
 
 /// Must hold: X30
@@ -72,8 +72,8 @@ fn after_a_wipe(mut situation: Situation) -> [bool; 3] {
 fn a_restarted_standby_waits_in_a_wiped_store_until_an_operator_names_it() {
     let restarted = || {
         let mut situation = Situation::replica();
-        situation.memory.managed = false;
-        situation.context.addresses.insert("b".to_owned(), "http://b.example:8008/patroni".to_owned());
+        situation.state.server.managed = false;
+        situation.state.cluster.addresses.insert("b".to_owned(), "http://b.example:8008/patroni".to_owned());
         situation
     };
     assert_eq!(after_a_wipe(restarted()), [false, false, false]);
@@ -86,7 +86,7 @@ fn a_restarted_standby_waits_in_a_wiped_store_until_an_operator_names_it() {
 fn a_running_agent_restores_the_initialize_key_once_the_former_lease_has_ended() {
     for (left, expected) in [(1, [false, false, false]), (0, [false, true, true])] {
         let mut situation = Situation::replica();
-        situation.context.rollback.lease_until = Some(situation.now + Duration::from_secs(left));
+        situation.state.rollback.lease_until = Some(situation.now + Duration::from_secs(left));
         assert_eq!(after_a_wipe(situation), expected, "{left} s");
     }
 }

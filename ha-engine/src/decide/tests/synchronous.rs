@@ -8,7 +8,7 @@ use dcs_core::model::{Lsn, MemberName, Revision, Role, ServerState, SyncRecord, 
 use serde_json::{Value, json};
 
 use super::{Situation, global, member, says};
-use crate::decide::state::action::{Ask, Decision, Effect};
+use crate::decide::state::action::{Ask, Command, Decision};
 use crate::types::severity::Severity;
 use crate::types::sync_sample::{SyncSample, SyncWord, Walsender};
 
@@ -68,7 +68,7 @@ fn changes(situation: &Situation) -> Vec<String> {
 }
 
 fn decided(situation: &mut Situation) -> Decision {
-    (situation.memory.sync.decides_names, situation.memory.sync.confirmed) = (true, true);
+    (situation.state.sync.decides_names, situation.state.sync.confirmed) = (true, true);
     situation.decide()
 }
 
@@ -82,7 +82,7 @@ fn switching_on_ends_with_a_proven_standby_in_the_key() {
     {
         assert!(says(&decision, Severity::Info, line), "{line}");
     }
-    assert_eq!(decision.effects.iter().filter(|effect| **effect == Effect::WriteWalRecord).count(), 1);
+    assert_eq!(decision.commands.iter().filter(|command| **command == Command::WriteWalRecord).count(), 1);
     assert!(decision.sync_watch.is_some());
 }
 
@@ -92,7 +92,7 @@ fn a_standby_behind_the_barrier_is_awaited_and_not_listed() {
     let decision = decided(&mut situation);
     assert_eq!(changes(&situation), ["'b'"]);
     // It has come so far: the next pass knows the barrier.
-    situation.memory = decision.memory;
+    situation.state = decision.state;
     situation.asked.clear();
     let mut sample = situation.obs.synchronous.clone().expect("sampled");
     sample.names = "b".to_owned();
@@ -195,7 +195,7 @@ fn after_a_promotion_voters_have_a_moment_to_connect() {
     let decision = decided(&mut situation);
     assert_eq!(changes(&situation), Vec::<String>::new());
     assert_eq!(decision.wake_at, Some(situation.now + situation.cfg.loop_wait));
-    situation.memory = decision.memory;
+    situation.state = decision.state;
     situation.now = situation.now + situation.cfg.loop_wait;
     situation.obs.cycle_started = situation.now;
     decided(&mut situation);
@@ -235,7 +235,7 @@ fn switching_off_clears_the_key_first_and_gives_the_configured_text_back() {
     let decision = decided(&mut situation);
     assert_eq!(changes(&situation), ["delete", "configured"]);
     assert!(says(&decision, Severity::Info, "Disabled synchronous replication"));
-    assert!(!decision.memory.sync.decides_names);
+    assert!(!decision.state.sync.decides_names);
 
     let mut restarted = key(leader(json!(false), "b", &[("b", Sync, 1000)]), "a", 0, &["b"]);
     restarted.decide();
@@ -252,7 +252,7 @@ fn an_agent_that_was_restarted_keeps_what_is_in_force() {
     let mut situation = key(leader(json!(true), "b", &[("b", Sync, 10)]), "a", 0, &["b"]);
     let decision = situation.decide();
     assert_eq!(changes(&situation), ["'b'", "a/0/b"], "it takes over the decision, and confirms the key");
-    assert!(decision.memory.sync.decides_names && decision.memory.sync.confirmed);
+    assert!(decision.state.sync.decides_names && decision.state.sync.confirmed);
 }
 
 /// A write of unknown outcome may arrive later, over what was decided meanwhile on a view without it.
@@ -264,16 +264,16 @@ fn after_a_write_of_unknown_outcome_the_key_is_confirmed_before_anything_is_chan
     (unknown.written, unknown.unknown) = (false, true);
     let decision = decided(&mut unknown);
     assert_eq!(changes(&unknown), ["a/0/"]);
-    assert!(!decision.memory.sync.confirmed);
+    assert!(!decision.state.sync.confirmed);
 
     // The next view does not show it.
     let mut next = lost();
-    next.memory = decision.memory;
+    next.state = decision.state;
     next.decide();
     assert_eq!(changes(&next), ["a/0/b", "a/0/", "'c'", "a/0/c"]);
 
     let mut again = lost();
-    again.memory.sync.decides_names = true;
+    again.state.sync.decides_names = true;
     (again.written, again.unknown) = (false, true);
     let decision = again.decide();
     assert_eq!(changes(&again), ["a/0/b"], "nothing is built on what is not confirmed");
@@ -281,7 +281,7 @@ fn after_a_write_of_unknown_outcome_the_key_is_confirmed_before_anything_is_chan
 
     let mut refused = lost();
     refused.written = false;
-    assert!(decided(&mut refused).memory.sync.confirmed, "a refused write never arrives");
+    assert!(decided(&mut refused).state.sync.confirmed, "a refused write never arrives");
 }
 
 #[test]
@@ -291,13 +291,13 @@ fn text_that_could_not_be_given_back_is_given_back_by_the_next_pass_and_before_a
     situation.names_settable = false;
     let decision = decided(&mut situation);
     assert_eq!(changes(&situation), ["configured"]);
-    assert!(decision.memory.sync.decides_names);
-    situation.memory = decision.memory;
+    assert!(decision.state.sync.decides_names);
+    situation.state = decision.state;
     situation.names_settable = true;
-    assert!(!situation.decide().memory.sync.decides_names);
+    assert!(!situation.decide().state.sync.decides_names);
 
     let mut standby = Situation::replica();
-    standby.memory.sync.decides_names = true;
+    standby.state.sync.decides_names = true;
     standby.names_settable = false;
     let decision = standby.decide();
     assert_eq!((decision.message.as_str(), decision.task), (POSTPONED, None));
@@ -330,7 +330,7 @@ fn a_crashed_primary_is_started_as_one_only_by_an_agent_that_knows_whom_commits_
         situation.control_state("in production")
     };
     let mut knows = crashed();
-    knows.memory.sync.decides_names = true;
+    knows.state.sync.decides_names = true;
     assert_eq!(knows.line(), "starting primary after failure");
     assert_eq!(crashed().line(), "starting as readonly because i had the session lock");
     let mut off = crashed();
@@ -370,7 +370,7 @@ fn a_manually_promoted_leader_holds_commits_until_the_key_names_it() {
     assert_eq!(changes(&written), [&hold, "a/0/", "''"]);
 
     let mut former_leader = key(leader(json!(true), "", &[]), "a", 0, &["c"]);
-    former_leader.context.was_paused_standby = Situation::replica().paused().decide_with_context().1.was_paused_standby;
+    former_leader.state.replication.was_paused_standby = Situation::replica().paused().decide().state.replication.was_paused_standby;
     former_leader.decide();
     assert_eq!(changes(&former_leader), [&hold, "a/0/", "''"], "c lacks the commits since the promotion");
 }

@@ -3,7 +3,7 @@
 use dcs_core::model::{Role, Timeline};
 
 use super::{Situation, deeds, says, standby_answer};
-use crate::decide::state::action::{Ask, DemoteKind, Effect, Task};
+use crate::decide::state::action::{Ask, Command, DemoteKind, Task};
 use crate::decide::state::memory::Critical;
 use crate::types::observation::{DataDir, Monitor, PrimaryMonitor, TaskKind, WatchdogObservation};
 use crate::types::severity::Severity;
@@ -29,7 +29,7 @@ fn a_primary_whose_required_watchdog_cannot_be_armed_steps_down() {
     let mut situation = Situation::primary().led_by("a").broken();
     let decision = situation.decide();
     assert_eq!(decision.message, "Demoting self because watchdog could not be activated");
-    assert!(deeds(&decision).contains(&&Effect::Demote(DemoteKind::Immediate)));
+    assert!(deeds(&decision).contains(&&Command::Demote(DemoteKind::Immediate)));
 }
 
 /// Must hold: P20-5
@@ -40,8 +40,8 @@ fn hard_case_34_e2_a_standby_whose_required_watchdog_cannot_be_armed_gives_the_l
         situation.peers.extend([("b".to_owned(), standby_answer(900)), ("c".to_owned(), standby_answer(900))]);
         let decision = situation.decide();
         assert_eq!(decision.message, "Not promoting self because watchdog could not be activated");
-        assert!(deeds(&decision).contains(&&Effect::ReleaseLock(None)), "{:?}", decision.effects);
-        assert_eq!((decision.task, decision.memory.lease), (None, None));
+        assert!(deeds(&decision).contains(&&Command::ReleaseLock(None)), "{:?}", decision.commands);
+        assert_eq!((decision.task, decision.state.lock.lease), (None, None));
     }
 }
 
@@ -84,16 +84,16 @@ fn hard_case_33_q11_a_node_whose_required_watchdog_is_unusable_does_not_race() {
 #[test]
 fn a_new_cluster_whose_required_watchdog_cannot_be_armed_is_given_up() {
     let mut situation = Situation::primary().broken();
-    situation.memory.bootstrapping = true;
-    situation.memory.critical = Critical::Done(true);
+    situation.state.server.bootstrapping = true;
+    situation.state.server.critical = Critical::Done(true);
     let decision = situation.decide();
     assert!(says(&decision, Severity::Error, "Cancelling bootstrap because watchdog activation failed"));
     assert!(!situation.asked.contains(&Ask::TakeLock));
-    assert!(decision.effects.iter().any(|effect| matches!(effect, Effect::Exit(_))));
+    assert!(decision.commands.iter().any(|command| matches!(command, Command::Exit(_))));
 }
 
 fn lets_go(situation: Situation) -> bool {
-    situation.watched(ARMED).decide().effects.contains(&Effect::DisableWatchdog)
+    situation.watched(ARMED).decide().commands.contains(&Command::DisableWatchdog)
 }
 
 /// Must hold: P20-3
@@ -106,7 +106,7 @@ fn a_pause_lets_the_watchdog_go() {
 fn a_server_that_does_not_run_as_a_primary_lets_the_watchdog_go() {
     for leader in ["a", "b"] {
         let mut failed = Situation::stopped(Role::Primary).led_by(leader);
-        failed.memory.recovering = true;
+        failed.state.server.recovering = true;
         assert!(lets_go(failed), "{leader}");
     }
     assert!(lets_go(Situation::stopped(Role::Replica).led_by("a").control_state("shut down in recovery")));
@@ -138,7 +138,7 @@ fn a_primary_that_leads_or_still_runs_keeps_its_watchdog() {
     silent.obs.server.monitor = Monitor::Failed;
     assert!(!lets_go(silent));
     let mut bootstrapping = Situation::primary();
-    bootstrapping.memory.bootstrapping = true;
+    bootstrapping.state.server.bootstrapping = true;
     bootstrapping.obs.server.monitor = Monitor::Primary(PrimaryMonitor { timeline: Timeline(1), lsn: dcs_core::model::Lsn(1) });
     assert!(!lets_go(bootstrapping));
 }

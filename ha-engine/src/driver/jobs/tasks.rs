@@ -221,6 +221,7 @@ impl Tools {
         let (reply, confirmed) = oneshot::channel();
         self.tell(TaskEvent::ConfirmElection(reply)).await
             && tokio::select! {
+                biased;
                 confirmed = confirmed => confirmed.is_ok(),
                 () = self.cancel.cancelled() => false,
             }

@@ -160,7 +160,7 @@ async fn hard_case_97_the_others_have_until_the_end_of_the_lease_to_give_their_w
 async fn x7_a_word_after_the_end_of_the_lease_extends_nothing() {
     let cluster = Cluster::new();
     let mut engine = cluster.agent(settings("a"), "a").engine;
-    engine.memory.lease = Some(LeaderLease::granted(cluster.clock.now(), SECOND * 30));
+    engine.report(crate::decide::events::Event::LockRenewed(LeaderLease::granted(cluster.clock.now(), SECOND * 30), true));
     let appeal = Appeal { targets: Vec::new(), slots: None };
     assert!(matches!(engine.ask_for_word(&appeal).await, Answer::Word(Some(_))));
     tokio::time::sleep(SECOND * 30).await;

@@ -4,7 +4,7 @@ use dcs_core::model::{Lsn, MemberName, Revision, Role, SyncState, Timeline};
 use serde_json::{Value, json};
 
 use super::{POSTPONED, PROMOTED, changes, in_mode, key, leader};
-use crate::decide::state::action::{Ask, DemoteKind, Effect, Task};
+use crate::decide::state::action::{Ask, Command, DemoteKind, Task};
 use crate::decide::tests::{Situation, global, says, standby_answer};
 use crate::types::observation::{Monitor, PeerAnswer, Postmaster, PrimaryMonitor};
 use crate::types::severity::Severity;
@@ -25,7 +25,7 @@ fn x21_a_verdict_is_worth_what_the_key_was() {
     let mut outdated = changed(elected());
     let decision = outdated.decide();
     assert_eq!((decision.message.as_str(), decision.task), (POSTPONED, None));
-    assert!(decision.effects.contains(&Effect::ReleaseLock(None)) && decision.memory.lease.is_none());
+    assert!(decision.commands.contains(&Command::ReleaseLock(None)) && decision.state.lock.lease.is_none());
     assert_eq!((decision.wake_at, changes(&outdated)), (Some(outdated.now), Vec::<String>::new()));
 
     let mut appointed = changed(elected()).requested(None, Some("a"));
@@ -47,7 +47,7 @@ fn x21_a_request_is_not_for_the_time_after_another_promotion() {
         late.reloaded = Some(view);
         let decision = late.decide();
         assert_eq!((decision.message.as_str(), decision.task), (POSTPONED, None), "{leader:?}");
-        assert!(decision.effects.contains(&Effect::ReleaseLock(None)) && !decision.memory.sync.appointed);
+        assert!(decision.commands.contains(&Command::ReleaseLock(None)) && !decision.state.sync.appointed);
     }
 }
 
@@ -58,10 +58,10 @@ fn x21_a_lock_that_was_found_is_worth_nothing_under_the_key_of_another() {
     let holder = |leader: &str| key(in_mode(Situation::replica(), json!(true), false), leader, 0, &["a"]).led_by("a");
     let decision = holder("b").decide();
     assert_eq!((decision.message.as_str(), decision.task), (POSTPONED, None));
-    assert!(decision.effects.contains(&Effect::ReleaseLock(None)));
+    assert!(decision.commands.contains(&Command::ReleaseLock(None)));
     assert_eq!(holder("A").line(), "promoted self to leader because I had the session lock");
     let mut primary = key(in_mode(Situation::primary(), json!(true), false), "b", 0, &["a"]).led_by("a");
-    assert!(!primary.decide().effects.contains(&Effect::ReleaseLock(None)), "it takes the key over");
+    assert!(!primary.decide().commands.contains(&Command::ReleaseLock(None)), "it takes the key over");
 }
 
 /// Must hold: X21
@@ -76,18 +76,18 @@ fn x21_a_refused_or_unknown_write_before_the_promotion_gives_the_lock_back() {
             (situation.written, situation.unknown) = (false, unknown);
             let decision = situation.decide();
             assert_eq!((decision.message.as_str(), decision.task), (POSTPONED, None));
-            assert!(decision.effects.contains(&Effect::ReleaseLock(None)), "unknown: {unknown}, held: {held}");
+            assert!(decision.commands.contains(&Command::ReleaseLock(None)), "unknown: {unknown}, held: {held}");
         }
     }
     let mut appointed = key(in_mode(Situation::replica(), json!(true), false), "b", 0, &["c"]).requested(None, Some("a"));
     appointed.written = false;
     let decision = appointed.decide();
     assert_eq!(decision.message, POSTPONED);
-    assert!(!decision.effects.contains(&Effect::ReleaseLock(None)), "an operator has said so");
+    assert!(!decision.commands.contains(&Command::ReleaseLock(None)), "an operator has said so");
     // It is tried again by the next cycle, which has no request any more.
     let mut next = key(in_mode(Situation::replica(), json!(true), false), "b", 0, &["c"]).led_by("a");
-    (next.memory, next.written) = (decision.memory, false);
-    assert!(!next.decide().effects.contains(&Effect::ReleaseLock(None)));
+    (next.state, next.written) = (decision.state, false);
+    assert!(!next.decide().commands.contains(&Command::ReleaseLock(None)));
 }
 
 /// Must hold: X24
@@ -127,7 +127,7 @@ fn x21_a_primary_does_not_take_a_free_lock_that_the_key_gives_to_another() {
     let primary = |leader: &str| key(in_mode(Situation::primary(), json!(true), false), leader, 0, &["a"]);
     let decision = primary("b").decide();
     assert_eq!(decision.message, "demoting self because i am not the healthiest node");
-    assert!(decision.effects.contains(&Effect::Demote(DemoteKind::ImmediateNoLock)));
+    assert!(decision.commands.contains(&Command::Demote(DemoteKind::ImmediateNoLock)));
     assert!(says(&decision, Severity::Warning, "the /sync key names b as a later leader"));
     assert_eq!(primary("A").line(), "acquired session lock as a leader");
     assert_eq!(in_mode(Situation::primary(), json!("quorum"), false).line(), "acquired session lock as a leader", "never in use");
@@ -143,7 +143,7 @@ fn x21_a_primary_does_not_take_a_free_lock_that_the_key_gives_to_another() {
     view.sync.record.leader = Some(MemberName::from("b"));
     late.reloaded = Some(view);
     let decision = late.decide();
-    assert!(decision.effects.contains(&Effect::Demote(DemoteKind::Immediate)), "{}", decision.message);
+    assert!(decision.commands.contains(&Command::Demote(DemoteKind::Immediate)), "{}", decision.message);
 }
 
 /// Must hold: X5
@@ -226,11 +226,11 @@ fn x27_a_copy_is_what_the_key_says_when_it_has_what_the_leader_had_after_it_was_
     let mut follower = listed().led_by("b");
     follower.leader_position = Some((Timeline(1), Lsn(1001)));
     let told = follower.decide();
-    assert!(!told.memory.sync_applies && !follower.asked.contains(&Ask::ClaimData));
+    assert!(!told.state.replication.sync_applies && !follower.asked.contains(&Ask::ClaimData));
 
     let race = |timeline, position: u64, started_at| {
         let mut situation = listed();
-        situation.memory = told.memory.clone();
+        situation.state = told.state.clone();
         situation.obs.server.postmaster = Postmaster::Running { pid: 42, started_at };
         if let Monitor::Standby(standby) = &mut situation.obs.server.monitor {
             (standby.flushed, standby.received, standby.replayed) = (Lsn(position), Lsn(position), Lsn(1000));
@@ -245,7 +245,7 @@ fn x27_a_copy_is_what_the_key_says_when_it_has_what_the_leader_had_after_it_was_
 
     let mut unlisted = listed().led_by("b");
     unlisted.view.sync = SyncState::default();
-    assert!(unlisted.decide().memory.sync_applies, "whoever is listed from now on is proven with these data");
+    assert!(unlisted.decide().state.replication.sync_applies, "whoever is listed from now on is proven with these data");
 }
 
 #[test]
@@ -454,14 +454,14 @@ fn without_a_history_a_node_that_knows_the_first_primary_skips_the_timeline_of_i
     let taken = |before: Situation| {
         let [mut before, mut standby] = [before, Situation::replica()].map(|it| key(in_mode(it, json!(true), true), "c", 0, &["a"]));
         (before.view.history, standby.view.history, before.written) = (None, None, false);
-        let seen = before.decide_with_context().1;
-        (standby.context.pending_promotion, standby.context.last_primary) = (seen.pending_promotion, seen.last_primary);
+        let seen = before.decide().state.timelines;
+        (standby.state.timelines.pending_promotion, standby.state.timelines.last_primary) = (seen.pending_promotion, seen.last_primary);
         standby.decide_after_reservation().task
     };
     assert_eq!(taken(Situation::stopped(Role::Primary)), Some(Task::Promote { taken: Some(Timeline(2)) }));
     assert_ne!(taken(Situation::replica()), Some(Task::Promote { taken: Some(Timeline(2)) }));
     let mut witness = Situation::replica();
-    witness.context.last_primary = Some(("b".into(), Timeline(1)));
+    witness.state.timelines.last_primary = Some(("b".into(), Timeline(1)));
     assert_eq!(taken(witness), Some(Task::Promote { taken: Some(Timeline(2)) }));
 }
 
@@ -469,7 +469,7 @@ fn without_a_history_a_node_that_knows_the_first_primary_skips_the_timeline_of_i
 #[test]
 fn a_switchover_candidate_without_votes_withdraws_the_request_after_a_ttl() {
     let mut candidate = key(in_mode(Situation::replica(), json!("quorum"), false), "b", 1, &["a", "c"]).requested(Some("b"), Some("a"));
-    candidate.context.unlocked_since = Some(candidate.now);
+    candidate.state.lock.free_since = Some(candidate.now);
     let mut withdraws_after = |wait, stalled: bool| {
         candidate.now = candidate.now + wait;
         if !stalled {
@@ -490,18 +490,18 @@ fn a_manually_promoted_node_stays_out_once_another_node_has_held_the_lock() {
     for is_bypassed in [false, true] {
         let mut promoted = listed(Situation::primary());
         promoted.obs.server.monitor = Monitor::Primary(PrimaryMonitor { timeline: Timeline(2), lsn: Lsn(1000) });
-        let (_, mut context) = promoted.decide_with_context();
+        let mut timelines = promoted.decide().state.timelines;
         if is_bypassed {
             let mut demoted = listed(Situation::stopped(Role::Demoted)).led_by("b");
             demoted.view.members.iter_mut().for_each(|member| member.record.timeline = None);
-            demoted.context = context;
-            (_, context) = demoted.decide_with_context();
+            demoted.state.timelines = timelines;
+            timelines = demoted.decide().state.timelines;
         }
         let mut standby = listed(Situation::replica());
         if let Monitor::Standby(monitor) = &mut standby.obs.server.monitor {
             monitor.replication_state = None;
         }
-        standby.context = context;
+        standby.state.timelines = timelines;
         standby.decide();
         assert_eq!(standby.asked.contains(&Ask::AcquireLock), !is_bypassed);
     }
@@ -511,7 +511,7 @@ fn a_manually_promoted_node_stays_out_once_another_node_has_held_the_lock() {
 #[test]
 fn time_in_maintenance_mode_does_not_count_against_a_switchover() {
     let mut candidate = key(in_mode(Situation::replica(), json!("quorum"), false), "b", 1, &["a", "c"]).requested(Some("b"), Some("a"));
-    (candidate.context.unlocked_since, candidate.memory.was_paused) = (Some(dcs_core::Moment::ZERO), true);
+    (candidate.state.lock.free_since, candidate.state.cluster.was_paused) = (Some(dcs_core::Moment::ZERO), true);
     assert_eq!(candidate.line(), NOT_HEALTHIEST);
     assert!(!candidate.asked.iter().any(|ask| matches!(ask, Ask::WriteFailover(..))));
 }
@@ -521,7 +521,7 @@ fn time_in_maintenance_mode_does_not_count_against_a_switchover() {
 fn after_synchronous_mode_is_turned_off_an_election_waits_one_cycle_for_a_withheld_position() {
     let line = |free_for| {
         let mut situation = key(Situation::replica(), "b", 0, &["c"]).peer("c", standby_answer(0));
-        situation.context.unlocked_since = Some(situation.now.saturating_sub(std::time::Duration::from_secs(free_for)));
+        situation.state.lock.free_since = Some(situation.now.saturating_sub(std::time::Duration::from_secs(free_for)));
         situation.line()
     };
     assert_eq!([19, 20].map(line), [NOT_HEALTHIEST, PROMOTED]);
@@ -537,7 +537,7 @@ fn an_answer_from_outside_a_restored_sync_key_stops_the_election() {
         status.tags.0.extend(has_noticed.then(|| ("store_rollback".to_owned(), json!(true))));
         let former = key(in_mode(Situation::replica(), json!(true), false), "a", 0, &["b"]);
         let mut former = former.peer("c", PeerAnswer::Status(status));
-        former.context.unlocked_since = Some(former.now.saturating_sub(std::time::Duration::from_secs(free_for)));
+        former.state.lock.free_since = Some(former.now.saturating_sub(std::time::Duration::from_secs(free_for)));
         former.decide();
         former.asked.contains(&Ask::AcquireLock)
     };

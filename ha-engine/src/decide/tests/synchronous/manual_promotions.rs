@@ -4,7 +4,7 @@ use dcs_core::model::{HistoryLine, Lsn, Timeline};
 use serde_json::json;
 
 use super::{in_mode, key, leader};
-use crate::decide::state::action::{Answer, Ask, Effect};
+use crate::decide::state::action::{Answer, Ask, Command};
 use crate::decide::tests::{Situation, standby_answer};
 use crate::types::observation::{Monitor, PeerAnswer, PrimaryMonitor};
 
@@ -25,11 +25,13 @@ fn the_timeline_and_position_are_published_only_after_the_sync_key() {
         let published = |written| {
             let mut situation = promoted(leader(mode.clone(), "", &[]));
             situation.written = written;
-            (situation.memory, situation.context) = {
-                let (decision, context) = situation.decide_with_context();
-                (decision.memory, context)
-            };
-            situation.decide().effects.iter().filter(|effect| matches!(effect, Effect::WriteHistory(_) | Effect::WriteStatus(_))).count()
+            situation.state = situation.decide().state;
+            situation
+                .decide()
+                .commands
+                .iter()
+                .filter(|command| matches!(command, Command::WriteHistory(_) | Command::WriteStatus(_)))
+                .count()
         };
         assert_eq!([false, true].map(published), [0, 2], "{mode}");
     }

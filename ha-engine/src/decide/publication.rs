@@ -3,7 +3,7 @@
 use dcs_core::model::{MemberRecord, Role, ServerState, Tags};
 use serde_json::{Map, Value};
 
-use super::state::memory::{Memory, RewindState};
+use super::state::memory::{RewindState, State};
 use crate::types::observation::{DataDir, Monitor, ServerObservation, TaskKind};
 use crate::types::restart::ScheduledRestart;
 
@@ -33,7 +33,7 @@ pub struct Publication<'a> {
 }
 
 /// The record to publish.
-pub fn record(server: &ServerObservation, memory: &Memory, about: &Publication<'_>) -> MemberRecord {
+pub(crate) fn record(server: &ServerObservation, state: &State, about: &Publication<'_>) -> MemberRecord {
     let mut record = MemberRecord {
         conn_url: Some(about.conn_url.to_owned()),
         api_url: Some(about.api_url.to_owned()),
@@ -41,25 +41,26 @@ pub fn record(server: &ServerObservation, memory: &Memory, about: &Publication<'
         state: Some(server.state.as_str().to_owned()),
         role: Some(server.role.as_str().to_owned()),
         version: Some(COMPATIBLE_VERSION.to_owned()),
-        checkpoint_after_promote: (about.leads && memory.rewind != RewindState::Checkpoint).then_some(false),
+        checkpoint_after_promote: (about.leads && state.repair.rewind != RewindState::Checkpoint).then_some(false),
         tags: about.tags.clone(),
         pending_restart: (!server.pending_restart.is_empty()).then(|| server.pending_restart.clone()),
         pause: about.paused,
-        scheduled_restart: memory.scheduled_restart.as_ref().map(published_schedule),
+        scheduled_restart: state.server.scheduled_restart.as_ref().map(published_schedule),
         ..MemberRecord::default()
     };
     if server.role == Role::Uninitialized && matches!(server.data_dir, DataDir::Empty | DataDir::HalfCopy) {
         record.other.insert(EMPTY_DATA.to_owned(), true.into());
     }
+    record.other.extend(state.sites.own.clone().map(|site| ("site".to_owned(), site.into())));
     let undisturbed = matches!(about.task, None | Some(TaskKind::Promote { .. }));
     let has_positions = matches!(server.state, ServerState::Running | ServerState::Restarting | ServerState::Starting);
     if undisturbed && has_positions {
-        add_positions(&mut record, server, memory);
+        add_positions(&mut record, server, state);
     }
     record
 }
 
-fn add_positions(record: &mut MemberRecord, server: &ServerObservation, memory: &Memory) {
+fn add_positions(record: &mut MemberRecord, server: &ServerObservation, state: &State) {
     match &server.monitor {
         Monitor::Primary(primary) => {
             record.xlog_location = Some(primary.lsn);
@@ -73,7 +74,7 @@ fn add_positions(record: &mut MemberRecord, server: &ServerObservation, memory: 
             record.timeline = standby
                 .received_timeline
                 .or_else(|| standby.control_timeline.filter(|_| server.role == Role::StandbyLeader))
-                .or(memory.cached_own_timeline);
+                .or(state.timelines.cached_own);
         }
         Monitor::NotAsked | Monitor::Failed => {}
     }
@@ -96,7 +97,7 @@ mod tests {
     use dcs_core::model::{Lsn, Tags};
 
     use super::{Publication, record};
-    use crate::decide::state::memory::Memory;
+    use crate::decide::state::memory::State;
     use crate::decide::tests::Situation;
     use crate::types::observation::Monitor;
 
@@ -111,7 +112,7 @@ mod tests {
             if let Monitor::Standby(standby) = &mut server.monitor {
                 (standby.received, standby.replayed) = (Lsn(received), Lsn(replayed));
             }
-            assert_eq!(record(&server, &Memory::default(), &about).xlog_location, Some(Lsn(published)));
+            assert_eq!(record(&server, &State::default(), &about).xlog_location, Some(Lsn(published)));
         }
     }
 }

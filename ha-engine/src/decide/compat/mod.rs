@@ -1,0 +1,28 @@
+//! The released interface of the rules. This module only converts: it holds no rule, and no rule imports it.
+
+pub mod action;
+mod convert;
+pub mod member;
+pub mod memory;
+
+use self::action::{Answers, Step};
+use self::memory::Memory;
+use super::{Now, step};
+use crate::settings::GlobalConfig;
+use crate::types::observation::Observation;
+
+/// Makes one HA decision, or returns the requests that must be answered first.
+///
+/// Call it again with the same arguments and more answers until it returns [`Step::Done`]. It is deterministic.
+///
+/// [`Memory`] holds less than the engine remembers. Each call therefore assumes that:
+///
+/// - this process won a lock that names this node, and a free lock has just become free;
+/// - the server is healthy and has no site, the store was never rolled back, and no two timelines share an ID;
+/// - a crashed standby has already failed to start, so it gets single-user recovery before a rewind.
+pub fn decide(obs: &Observation, cfg: &GlobalConfig, memory: &Memory, now: Now, answers: &Answers) -> Step {
+    match step(&obs.clone().into(), cfg, &memory.clone().into(), now, &answers.into()) {
+        Ok(decision) => Step::Done(Box::new(decision.into())),
+        Err(asks) => Step::Ask(asks.into_iter().map(Into::into).collect()),
+    }
+}

@@ -1,0 +1,148 @@
+//! What the driver reports between decisions, and how that changes the state.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use dcs_core::model::{ClusterView, MemberName, Sites};
+use dcs_core::{LeaderLease, Moment};
+use serde_json::{Map, Value};
+
+use super::divergence::rewind::{Verdict, verdict};
+use super::journal::{Record, Rule};
+use super::state::action::Task;
+use super::state::memory::{Critical, RefusedRewind, RewindState, State};
+use super::state::rollback::Marker;
+use super::state::shared_timeline::Compared;
+use super::state::sync::SyncMemory;
+use super::state::task_result::TaskResult;
+use super::state::walsenders::Waits;
+use crate::health::{Health, Level};
+use crate::settings::EffectiveSettings;
+use crate::types::observation::Postmaster;
+use crate::types::restart::ScheduledRestart;
+use crate::types::server::{DivergenceFacts, ReplicationConnection, RewindOutcome};
+
+#[derive(Debug)]
+pub(crate) enum Event<'a> {
+    Decided(Box<State>),
+    TtlChanging(Duration),
+    MarkerRead(Marker),
+    /// With the sites that the store names, and whether its client has seen it lose confirmed writes.
+    ViewLoaded(&'a ClusterView, Sites, bool),
+    LockAcquired,
+    /// With whether the previous lease was still valid.
+    LockRenewed(LeaderLease, bool),
+    LeaseDropped,
+    ReclaimAttempted,
+    /// With whether the store has confirmed the write.
+    FailsafeWritten(Map<String, Value>, bool),
+    /// The health verdict, and the postmaster that the cycle has observed.
+    Probed(Health, Postmaster),
+    PeersProbed(Option<BTreeMap<MemberName, Level>>),
+    CommitsWaited(Waits),
+    ConnectionsRead(Vec<ReplicationConnection>),
+    /// A comparison of histories with the named leader has ended.
+    Compared(&'a str, Result<&'a DivergenceFacts, Compared>),
+    FeedbackUnchanged,
+    RestartScheduled(Option<ScheduledRestart>),
+    AbandonedPrimaryStopped,
+    RestartingAsStandby,
+    CheckpointedAfterPromotion,
+    TaskStarted(&'a Task),
+    PrePromoteEnded(bool),
+    WalAccountedFor(String),
+    TaskEnded(&'a TaskResult),
+    DataRemoved,
+}
+
+impl State {
+    /// Takes `event` into account. Returns a warning for the log and the journal, if there is one.
+    pub(crate) fn apply(&mut self, event: Event<'_>, settings: &EffectiveSettings, now: Moment) -> Option<Record> {
+        match event {
+            Event::Decided(next) => *self = *next,
+            // The next renewal may bind the lock to a shorter-lived handle, and its response may be lost.
+            Event::TtlChanging(ttl) => self.lock.lease = self.lock.lease.map(|lease| lease.shortened_to(ttl)),
+            Event::MarkerRead(marker) if marker.writer == settings.api_url => {
+                (self.rollback.witness, self.cluster.addresses, self.timelines.stray) = (marker.witness, marker.members, marker.stray);
+            }
+            Event::MarkerRead(copied) => self.rollback.witness = copied.witness,
+            Event::ViewLoaded(view, sites, rolled_back) => {
+                self.sites.named = sites;
+                return self.see_view(view, rolled_back, settings, now);
+            }
+            Event::LockAcquired => self.lock.is_verified = true,
+            Event::LockRenewed(lease, is_unbroken) => {
+                // The renewal may have recreated an expired lock, which other nodes have held since the election or the operator's choice.
+                self.sync.appointed &= is_unbroken;
+                self.lock.is_verified &= is_unbroken;
+                self.lock.extend(lease);
+            }
+            Event::LeaseDropped => (self.lock.lease, self.lock.is_verified) = (None, false),
+            Event::ReclaimAttempted => self.rollback.just_detected = false,
+            Event::FailsafeWritten(map, done) => self.failsafe = self.failsafe.clone().after_write(map, done),
+            Event::Probed(health, postmaster) => self.fitness.see(health, postmaster, now),
+            Event::PeersProbed(verdicts) => self.fitness.peers.see(verdicts, settings.global.health().hang_timeout, now),
+            Event::CommitsWaited(waits) => self.stalls.waits = waits,
+            Event::ConnectionsRead(connections) => self.receivers.connections = connections,
+            Event::Compared(leader, facts) => {
+                self.timelines.shared.last_comparison = facts.err().unwrap_or(Compared::Answered);
+                if let Some(verdict) = facts.ok().map(verdict).filter(|verdict| *verdict != Verdict::Inconclusive) {
+                    self.timelines.shared.diverged_from = (verdict != Verdict::NotNeed).then(|| leader.to_owned());
+                }
+            }
+            Event::FeedbackUnchanged => self.slots.enforces_feedback = !self.slots.enforces_feedback,
+            Event::RestartScheduled(restart) => self.server.scheduled_restart = restart,
+            Event::AbandonedPrimaryStopped => (self.server.managed, self.repair.rewind) = (true, RewindState::Check),
+            Event::RestartingAsStandby => self.server.recovering = true,
+            Event::CheckpointedAfterPromotion => self.repair.rewind = RewindState::Checkpoint,
+            Event::TaskStarted(Task::Restart { timeout }) => (self.server.recovering, self.server.start_timeout) = (true, Some(*timeout)),
+            // The clone will accept connections before the next cycle observes it.
+            Event::TaskStarted(Task::Clone { .. } | Task::Reinitialize { .. }) => self.replication.sync_applies = false,
+            Event::TaskStarted(_) => {}
+            Event::PrePromoteEnded(ok) => self.server.critical = Critical::Done(ok),
+            Event::WalAccountedFor(source) => self.repair.wal_accounted_for = Some(source),
+            Event::TaskEnded(result) => self.see_result(result, now),
+            Event::DataRemoved => self.repair.rewind = RewindState::Initial,
+        }
+        // A cycle can win the lock and then load a shorter `ttl`.
+        self.lock.lease = self.lock.lease.map(|lease| lease.shortened_to(settings.global.ttl));
+        None
+    }
+
+    fn see_view(&mut self, view: &ClusterView, rolled_back: bool, settings: &EffectiveSettings, now: Moment) -> Option<Record> {
+        self.cluster.store_reached_at.get_or_insert(now);
+        self.failsafe.map.clone_from(&view.failsafe);
+        self.lock.is_verified &= view.leader_name() == Some(&settings.name);
+        let evidence = self.rollback.see(view, self.cluster.last_locked_view.as_deref(), rolled_back, &settings.global, now)?;
+        self.lock.is_verified = false;
+        self.sync = SyncMemory { decides_names: self.sync.decides_names, ..SyncMemory::default() };
+        if self.repair.rewind == RewindState::Need {
+            self.repair.rewind = RewindState::Check;
+        }
+        Some(
+            Record::new(Rule::StoreLost, format!("the store was restored, wiped or rebuilt: {evidence}")).fact("code", "store_rolled_back"),
+        )
+    }
+
+    fn see_result(&mut self, result: &TaskResult, now: Moment) {
+        let Self { server, repair, .. } = self;
+        server.managed = true;
+        match result {
+            TaskResult::Bootstrap(ok @ false) | TaskResult::PostBootstrap(ok) => server.critical = Critical::Done(*ok),
+            TaskResult::StandbyBootstrap(ok) => (server.critical, repair.rewind) = (Critical::Done(*ok), RewindState::Initial),
+            TaskResult::Clone(_) | TaskResult::Promote(_) => repair.rewind = RewindState::Initial,
+            TaskResult::Unconfirmed => repair.rewind = RewindState::Check,
+            TaskResult::Rewind(RewindOutcome::Done) => repair.rewind = RewindState::Success,
+            TaskResult::Rewind(RewindOutcome::Failed) => repair.rewind = RewindState::Failed,
+            TaskResult::Rewind(RewindOutcome::Refused(source)) => {
+                repair.refused_rewind = Some(RefusedRewind::after(repair.refused_rewind.as_ref(), source, now));
+            }
+            TaskResult::Demote(_) => server.critical = Critical::Idle,
+            TaskResult::CopySlots(names) => self.slots.copied(names, now),
+            _ => {}
+        }
+        if result.has_replaced_data() {
+            (self.rollback, self.timelines.stray) = Default::default();
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! What the driver may read from the state.
+
+use dcs_core::model::{ClusterView, Lsn, MemberName, Role, Tags, Timeline};
+use dcs_core::{LeaderLease, Moment};
+
+use super::election::rollback::primary_timeline;
+use super::state::failsafe::FailsafeMemory;
+use super::state::memory::{RewindState, State};
+use super::state::rollback::Marker;
+use super::state::shared_timeline::Compared;
+use super::state::sites::SiteState;
+use super::state::stray::Stray;
+use crate::types::observation::{DataDir, Monitor, RewindPolicy, ServerObservation};
+use crate::types::restart::ScheduledRestart;
+
+impl State {
+    pub(crate) fn new(site: Option<String>) -> Self {
+        Self { sites: SiteState::of(site), ..Self::default() }
+    }
+
+    pub(crate) fn lease(&self) -> Option<LeaderLease> {
+        self.lock.lease
+    }
+
+    pub(crate) fn leads(&self, now: Moment) -> bool {
+        self.lock.lease.is_some_and(|lease| lease.is_valid(now))
+    }
+
+    pub(crate) fn failsafe(&self) -> &FailsafeMemory {
+        &self.failsafe
+    }
+
+    pub(crate) fn last_locked_view(&self) -> Option<&ClusterView> {
+        self.cluster.last_locked_view.as_deref()
+    }
+
+    pub(crate) fn last_wal_lsn(&self) -> Option<Lsn> {
+        self.server.last_wal_lsn
+    }
+
+    pub(crate) fn scheduled_restart(&self) -> Option<&ScheduledRestart> {
+        self.server.scheduled_restart.as_ref()
+    }
+
+    pub(crate) fn is_bootstrapping(&self) -> bool {
+        self.server.bootstrapping
+    }
+
+    /// Whether this node's position counts as a vote in the synchronous modes.
+    pub(crate) fn may_vote(&self) -> bool {
+        self.replication.sync_applies && !self.timelines.stray.lacks_commits
+    }
+
+    pub(crate) fn was_comparison_refused(&self) -> bool {
+        self.timelines.shared.last_comparison == Compared::Refused
+    }
+
+    /// Whether the data of a demoted primary must be compared with the leader's before the server starts.
+    pub(crate) fn must_compare(&self, policy: RewindPolicy) -> bool {
+        self.repair.rewind == RewindState::Check && policy.can_act()
+    }
+
+    pub(crate) fn timeline(&self, server: &ServerObservation) -> Option<Timeline> {
+        match &server.monitor {
+            Monitor::Standby(standby) => standby.received_timeline.or(standby.control_timeline).or(self.timelines.cached_own),
+            other => primary_timeline(other),
+        }
+    }
+
+    /// The timeline of this node if it is a primary, also while the server does not answer.
+    pub(crate) fn timeline_as_primary(&self, me: &MemberName, server: &ServerObservation) -> Option<Timeline> {
+        let published = self.timelines.last_primary.as_ref().filter(|(name, _)| name == me && server.role == Role::Primary);
+        primary_timeline(&server.monitor).or(published.map(|(_, timeline)| *timeline))
+    }
+
+    /// What the store marker should contain.
+    pub(crate) fn marker(&self, api_url: &str) -> Marker {
+        let (members, stray) = (self.cluster.addresses.clone(), self.timelines.stray);
+        let writer = if members.is_empty() && stray == Stray::default() { "" } else { api_url };
+        Marker { witness: self.rollback.witness, writer: writer.to_owned(), members, stray }
+    }
+
+    pub(crate) fn has_complete_data(&self, server: &ServerObservation) -> bool {
+        matches!(server.data_dir, DataDir::Present { half_rewound: false, .. }) && !self.server.bootstrapping
+    }
+
+    pub(crate) fn is_peer_healthy(&self, name: &MemberName) -> bool {
+        self.fitness.peers.is_healthy(name)
+    }
+
+    /// Adds the tag that announces a store rollback in the member key.
+    pub(crate) fn member_tags(&self, mut tags: Tags) -> Tags {
+        tags.0.extend(self.rollback.is_open().then(|| (super::state::rollback::TAG.to_owned(), true.into())));
+        tags
+    }
+
+    /// Adds the tags that only `GET /patroni` shows.
+    pub(crate) fn peer_tags(&self, mut tags: Tags, cfg: &crate::settings::GlobalConfig, now: Moment) -> Tags {
+        let is_skipped = self.timelines.misleads_by_position || super::role::handover::is_withdrawn(self, cfg, now);
+        tags.0.extend(is_skipped.then(|| ("nofailover".to_owned(), true.into())));
+        tags.0.extend(self.timelines.stray.lacks_commits.then(|| (super::state::stray::TAG.to_owned(), true.into())));
+        tags
+    }
+}

@@ -1,0 +1,70 @@
+//! How a background task ended.
+
+use crate::types::server::{PromoteOutcome, RewindOutcome, StartOutcome};
+
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum TaskResult {
+    /// A bootstrap: whether the data directory was created and the server started.
+    Bootstrap(bool),
+    PostBootstrap(bool),
+    /// The first node of a standby cluster: whether it was copied and started.
+    StandbyBootstrap(bool),
+    Clone(bool),
+    /// A start, a restart or a follow.
+    Start(StartOutcome),
+    CrashRecovery(bool),
+    Rewind(RewindOutcome),
+    Promote(PromoteOutcome),
+    /// A graceful demotion: whether PostgreSQL stopped.
+    Demote(bool),
+    SwitchoverAborted,
+    /// A rewind or reinitialization was cancelled, because the stopped server did not show the divergence.
+    Unconfirmed,
+    /// Logical slots were copied, and the server was restarted for it; the names, none if nothing was done.
+    CopySlots(Vec<String>),
+}
+
+impl TaskResult {
+    /// The result as journal text.
+    pub(crate) fn in_words(&self) -> String {
+        let done = |done: &bool| if *done { "done" } else { "failed" };
+        match self {
+            Self::Bootstrap(ok)
+            | Self::PostBootstrap(ok)
+            | Self::StandbyBootstrap(ok)
+            | Self::Clone(ok)
+            | Self::CrashRecovery(ok)
+            | Self::Demote(ok) => done(ok).to_owned(),
+            Self::SwitchoverAborted => "called off".to_owned(),
+            Self::Unconfirmed => "cancelled: the divergence was not confirmed".to_owned(),
+            Self::CopySlots(slots) if slots.is_empty() => "nothing was copied".to_owned(),
+            Self::CopySlots(slots) => format!("copied {}", slots.join(", ")),
+            Self::Start(StartOutcome::Running) => "PostgreSQL runs".to_owned(),
+            Self::Start(StartOutcome::StillStarting) => "PostgreSQL is still starting".to_owned(),
+            Self::Start(StartOutcome::Failed) => "PostgreSQL could not be started".to_owned(),
+            Self::Rewind(RewindOutcome::Done) | Self::Promote(PromoteOutcome::Promoted) => "done".to_owned(),
+            Self::Rewind(RewindOutcome::NotYet(reason)) => format!("not possible now: {reason}"),
+            Self::Rewind(RewindOutcome::Refused(_)) => "failed, and nothing was changed".to_owned(),
+            Self::Rewind(RewindOutcome::Failed) | Self::Promote(PromoteOutcome::Failed) => "failed".to_owned(),
+            Self::Promote(PromoteOutcome::Requested) => "requested, and not finished yet".to_owned(),
+            Self::Promote(PromoteOutcome::Cancelled) => "cancelled before it began".to_owned(),
+        }
+    }
+
+    /// Whether the next cycle should run immediately. A failure that would only be retried waits for `loop_wait`, but a leader that cannot
+    /// start its server must release the lock immediately.
+    pub(crate) fn is_urgent(&self, holds_lock: bool) -> bool {
+        match self {
+            Self::Promote(PromoteOutcome::Failed) | Self::Demote(false) => false,
+            Self::CopySlots(names) => !names.is_empty(),
+            Self::Rewind(RewindOutcome::Done) => true,
+            Self::Start(StartOutcome::Failed) | Self::Clone(false) | Self::Unconfirmed | Self::Rewind(_) => holds_lock,
+            _ => true,
+        }
+    }
+
+    /// Whether the data directory, with its store marker, is now a copy of another node's.
+    pub(crate) fn has_replaced_data(&self) -> bool {
+        matches!(self, Self::Clone(true) | Self::Rewind(RewindOutcome::Done))
+    }
+}
