@@ -11,6 +11,7 @@ use dcs_core::{Deadline, Moment};
 use tokio::sync::{mpsc, watch};
 
 use crate::cancel::Cancel;
+pub use crate::decide::state::standing::{PeerReport, Standing};
 use crate::health::{Level, Probes};
 use crate::settings::{BootstrapSettings, EffectiveSettings, WatchdogSettings};
 pub use crate::types::diagnosis::{Diagnosis, Fencing, Space};
@@ -358,6 +359,12 @@ pub trait Peers: Send + Sync + fmt::Debug {
     /// Sends `GET <api_url>` to all targets concurrently, with a 2 s timeout and no retry. Returns one result per target, in order of
     /// arrival.
     async fn poll(&self, targets: &[PeerTarget], deadline: Deadline) -> Vec<(MemberName, PeerAnswer)>;
+
+    /// Like [`poll`](Self::poll), with the [standing](crate::EngineHandle::standing) of each member that sends one. The default reads it
+    /// from the tags, which carry neither the reason for a bar nor the branch point of a fork.
+    async fn reports(&self, targets: &[PeerTarget], deadline: Deadline) -> Vec<PeerReport> {
+        self.poll(targets, deadline).await.into_iter().map(Into::into).collect()
+    }
 
     /// The current health verdicts of those `targets` that report one. A failed leader hands over only to a healthy member. The default
     /// returns `None`, for "unsupported": any eligible member then suffices.

@@ -2,7 +2,7 @@
 
 use dcs_core::keys::slot_name_from_member;
 use dcs_core::model::{ClusterView, Member, MemberName};
-use ha_engine::decide::forecast::{Forecast, Prospect, forecast};
+use ha_engine::decide::forecast::{Forecast, Prospect, forecast_from};
 use ha_engine::decide::journal::Rule;
 use ha_engine::settings::{GlobalConfig, SyncMode};
 use serde::{Deserialize, Serialize};
@@ -78,7 +78,7 @@ pub(crate) fn assess(survey: &Survey, extra: Vec<Finding>, now: jiff::Timestamp)
     let failover = match &survey.view {
         Ok(view) => {
             let cfg = config_of(view);
-            let election = forecast(view, &cfg, &survey.scope, &survey.statuses.answers());
+            let election = forecast_from(view, &cfg, &survey.scope, &survey.statuses.reports());
             Cluster { survey, view, cfg, election }.assess(&mut findings)
         }
         Err(error) => {
@@ -264,6 +264,7 @@ impl Cluster<'_> {
                 Some(Rule::RaceLag) => "let it catch up, or raise `maximum_lag_on_failover`",
                 Some(Rule::RaceNoFailover) if is_intended => "remove the tag if it should be able to lead",
                 Some(Rule::RaceNotSynchronous) => "let it stream without the tag `nosync` until the leader lists it",
+                Some(Rule::RaceOldTimeline) => "if it cannot follow the leader, run `quoratectl reinit` for it",
                 Some(Rule::RaceNoQuorum) => "start the other standbys",
                 _ => "read its agent's log",
             };

@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use dcs_core::model::{ClusterView, MemberName};
 use futures::future::{FutureExt as _, join_all};
-use ha_engine::decide::observation::{PeerAnswer, PeerTarget};
+use ha_engine::decide::observation::PeerTarget;
+use ha_engine::ports::PeerReport;
 use serde_json::Value;
 
 use super::finding::Diagnostics;
 use crate::client::http::endpoint_url;
-use crate::client::peers::read_status;
+use crate::client::peers::read_report;
 
 /// The timeout of `GET /patroni`, as in an election.
 const STATUS: Duration = Duration::from_secs(2);
@@ -30,9 +31,8 @@ impl Responses {
     }
 
     /// The responses as an election would read them.
-    pub(crate) fn answers(&self) -> Vec<(MemberName, PeerAnswer)> {
-        let answer = |status: &Result<Value, String>| status.as_ref().ok().and_then(read_status);
-        self.0.iter().map(|(name, status)| (name.clone(), answer(status).map_or(PeerAnswer::Unreachable, PeerAnswer::Status))).collect()
+    pub(crate) fn reports(&self) -> Vec<PeerReport> {
+        self.0.iter().map(|(name, status)| read_report(name.clone(), status.as_ref().unwrap_or(&Value::Null))).collect()
     }
 }
 

@@ -12,7 +12,7 @@ use futures::stream::FuturesUnordered;
 use ha_engine::decide::failsafe::exclusion::FailsafeCall;
 use ha_engine::decide::observation::{PeerAnswer, PeerStatus, PeerTarget};
 use ha_engine::health::Level;
-use ha_engine::ports::Peers;
+use ha_engine::ports::{PeerReport, Peers, Standing};
 use serde_json::{Map, Value, json};
 
 use super::http::{endpoint_url, explain};
@@ -55,6 +55,13 @@ impl HttpPeers {
         Ok((response.status().as_u16(), String::from_utf8_lossy(&read(&mut response).await?).into_owned()))
     }
 
+    /// Each member's `GET /patroni`, in order of arrival. It is null without a JSON response.
+    async fn ask_all(&self, targets: &[PeerTarget], deadline: Deadline) -> Vec<(MemberName, Value)> {
+        let client = self.client();
+        let asked: FuturesUnordered<_> = targets.iter().map(|target| ask(&client, target, deadline)).collect();
+        asked.collect().await
+    }
+
     fn client(&self) -> reqwest::Client {
         self.client.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -63,13 +70,11 @@ impl HttpPeers {
 #[async_trait]
 impl Peers for HttpPeers {
     async fn poll(&self, targets: &[PeerTarget], deadline: Deadline) -> Vec<(MemberName, PeerAnswer)> {
-        let client = self.client();
-        let mut asked: FuturesUnordered<_> = targets.iter().map(|target| ask(&client, target, deadline)).collect();
-        let mut answers = Vec::with_capacity(targets.len());
-        while let Some(answer) = asked.next().await {
-            answers.push(answer);
-        }
-        answers
+        self.ask_all(targets, deadline).await.into_iter().map(|(name, document)| (name, read_answer(&document))).collect()
+    }
+
+    async fn reports(&self, targets: &[PeerTarget], deadline: Deadline) -> Vec<PeerReport> {
+        self.ask_all(targets, deadline).await.into_iter().map(|(name, document)| read_report(name, &document)).collect()
     }
 
     async fn health(&self, targets: &[PeerTarget], deadline: Deadline) -> Option<BTreeMap<MemberName, Level>> {
@@ -140,16 +145,16 @@ async fn post(client: &reqwest::Client, url: &str, body: &str, limit: Duration) 
     Ok((response.status() == http::StatusCode::OK && text == b"Accepted", position, String::from_utf8_lossy(&text).into_owned()))
 }
 
-async fn ask(client: &reqwest::Client, target: &PeerTarget, deadline: Deadline) -> (MemberName, PeerAnswer) {
+async fn ask(client: &reqwest::Client, target: &PeerTarget, deadline: Deadline) -> (MemberName, Value) {
     let PeerTarget { name, api_url } = target;
     let answer = match fetch(client, api_url, STATUS_LIMIT.min(deadline.remaining())).await {
         Ok(body) => {
             tracing::info!("Got response from {name} {api_url}: {}", String::from_utf8_lossy(&body));
-            parse_status(&body).map_or(PeerAnswer::Unreachable, PeerAnswer::Status)
+            serde_json::from_slice(&body).unwrap_or_default()
         }
         Err(problem) => {
             tracing::warn!("Request failed to {name}: GET {api_url} ({problem})");
-            PeerAnswer::Unreachable
+            Value::Null
         }
     };
     (name.clone(), answer)
@@ -178,12 +183,16 @@ async fn read(response: &mut reqwest::Response) -> Result<Vec<u8>, String> {
     Ok(body)
 }
 
-/// Parses a `GET /patroni` response. `None` if it is not JSON or has no positions, as on a stopped or cloning node.
-fn parse_status(body: &[u8]) -> Option<PeerStatus> {
-    read_status(&serde_json::from_slice(body).ok()?)
+/// A `GET /patroni` response as an election reads it.
+pub(crate) fn read_report(name: MemberName, document: &Value) -> PeerReport {
+    PeerReport::new(name, read_answer(document), Standing::from_json(&document["quorate"]["standing"]))
 }
 
-/// Like [`parse_status`], for parsed JSON.
+fn read_answer(document: &Value) -> PeerAnswer {
+    read_status(document).map_or(PeerAnswer::Unreachable, PeerAnswer::Status)
+}
+
+/// `None` if the document has no positions, as on a stopped or cloning node.
 pub(crate) fn read_status(document: &Value) -> Option<PeerStatus> {
     // `wal` is what some versions called it.
     let positions = ["wal", "xlog"].iter().find_map(|key| document.get(*key).filter(|value| !is_empty(value)))?;
@@ -228,7 +237,7 @@ mod tests {
     use crate::client::http::HttpClientSettings;
 
     fn parse(document: &Value) -> Option<PeerStatus> {
-        parse_status(document.to_string().as_bytes())
+        read_status(&document)
     }
 
     #[test]
@@ -276,8 +285,7 @@ mod tests {
         ] {
             assert_eq!(parse(&document), None, "{document}");
         }
-        assert_eq!(parse_status(b"<html>"), None);
-        assert_eq!(parse_status(b"\xff"), None);
+        assert_eq!(read_status(&Value::Null), None);
     }
 
     /// A server that answers every connection with `answer`, or never if there is none.

@@ -192,6 +192,9 @@ impl Cache {
         let mut status = Status { snapshot, local, report, timeline, facts, log, body: Bytes::new() };
         let mut body = Value::Object(status_json(&status, me));
         body["quorate"]["health"] = health_json(&health);
+        if let Some(standing) = self.handle.standing() {
+            body["quorate"]["standing"] = standing.to_json();
+        }
         if let Some(started) = self.started {
             body["quorate"]["started"] = format!("{started:.3}").into();
         }

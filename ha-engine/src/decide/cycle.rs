@@ -7,6 +7,7 @@ pub(crate) mod failsafe_view;
 pub(crate) mod record;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use dcs_core::model::{ClusterView, FailoverKey, FailoverRequest, MemberName, Role, Timeline};
 use dcs_core::{Acquisition, Moment, Renewal};
@@ -14,10 +15,12 @@ use dcs_core::{Acquisition, Moment, Renewal};
 use super::journal::{Candidate, Record, Rule};
 use super::state::action::{Answer, Answers, Ask, Command, Decision, DemoteKind, Reload, Task};
 use super::state::memory::{RewindState, State};
+use super::state::reason::Reason;
+use super::state::standing::PeerReport;
 use super::state::sync_watch::SyncWatch;
 use crate::settings::{GlobalConfig, SyncMode};
 use crate::types::exclusion::Promise;
-use crate::types::observation::{Observation, PeerAnswer, PeerTarget, StandbyMonitor};
+use crate::types::observation::{Observation, PeerTarget, StandbyMonitor};
 use crate::types::severity::Severity;
 
 /// The current time, passed in to keep decisions pure.
@@ -128,6 +131,15 @@ impl<'a> Cycle<'a> {
         self.view.leader_name() == Some(self.me())
     }
 
+    /// How long the lock has been free.
+    pub(super) fn free_for(&self) -> Duration {
+        self.state.lock.free_since.map_or(Duration::ZERO, |since| self.now.moment.saturating_since(since))
+    }
+
+    pub(super) fn is_in_first_ttl(&self) -> bool {
+        self.free_for() < self.cfg.ttl
+    }
+
     pub(super) fn is_primary(&self) -> bool {
         self.obs.server.is_primary()
     }
@@ -190,6 +202,13 @@ impl<'a> Cycle<'a> {
         line
     }
 
+    /// Like [`noted`](Self::noted), with a warning in the log.
+    pub(super) fn warned(&mut self, rule: Rule, line: impl Into<String>) -> String {
+        let line = self.noted(rule, line);
+        self.warn(line.clone());
+        line
+    }
+
     pub(super) fn set_role(&mut self, role: Role) {
         if self.role() != role {
             self.push(Command::SetRole(role));
@@ -216,9 +235,7 @@ impl<'a> Cycle<'a> {
         self.view = view;
         let released = self.commands.iter().any(|command| matches!(command, Command::ReleaseLock(_)));
         if unwanted && !released && !self.obs.server.is_or_becomes_primary() {
-            let line = "releasing the leader lock: this node has acknowledged another leader's failsafe request";
-            self.warn(line);
-            self.note(Record::new(Rule::ReleasePromised, line));
+            self.warned(Rule::ReleasePromised, "releasing the leader lock: this node has acknowledged another leader's failsafe request");
             self.release_lock();
         }
     }
@@ -306,8 +323,7 @@ impl<'a> Cycle<'a> {
             Answer::Acquisition(Ok(Acquisition::Lost(_))) => Ok(false),
             Answer::Promised(promise) => {
                 self.promise = Some(promise.clone());
-                let what = "this node does not take the free leader lock: it has acknowledged a leader's failsafe request";
-                self.note(Record::new(Rule::RacePromised, what));
+                self.note(Reason::Promised.record(None));
                 self.stand_back();
                 Ok(false)
             }
@@ -333,7 +349,7 @@ impl<'a> Cycle<'a> {
     }
 
     /// Polls members for their state. Answers are in order of arrival.
-    pub(super) fn poll(&self, targets: &[PeerTarget]) -> Outcome<&'a [(MemberName, PeerAnswer)]> {
+    pub(super) fn poll(&self, targets: &[PeerTarget]) -> Outcome<&'a [PeerReport]> {
         if targets.is_empty() {
             return Ok(&[]);
         }

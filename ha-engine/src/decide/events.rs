@@ -142,7 +142,7 @@ impl State {
             _ => {}
         }
         if result.has_replaced_data() {
-            (self.rollback, self.timelines.stray) = Default::default();
+            (self.rollback, self.timelines.stray, self.timelines.fork) = Default::default();
         }
     }
 }

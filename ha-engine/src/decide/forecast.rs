@@ -1,22 +1,17 @@
-//! Predicts the election that would follow the loss of the leader, by running the leader race for each standby.
+//! Predicts the election that would follow the loss of the leader.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use dcs_core::Moment;
-use dcs_core::model::{ClusterView, Member, MemberName, Role, ServerState, SystemId};
+use dcs_core::model::{ClusterView, MemberName};
 
-use super::cycle::{Cycle, Input, Interrupt, Now};
-use super::election::race;
+use super::election::elect::Verdict;
+use super::election::facts::{Election, Node};
+use super::election::rollback;
 use super::journal::Rule;
-use super::state::action::{Answer, Answers, Ask};
-use super::state::memory::State;
-use super::sync::electorate::Electorate;
+use super::state::reason::Reason;
+use super::state::standing::PeerReport;
 use crate::settings::GlobalConfig;
-use crate::types::observation::{
-    DataDir, Monitor, Observation, PeerAnswer, PeerStatus, PeerTarget, Postmaster, RewindPolicy, ServerObservation, StandbyMonitor,
-    WatchdogObservation,
-};
+use crate::types::observation::{PeerAnswer, PeerTarget};
 
 /// How a standby would do in the election.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -70,133 +65,50 @@ pub fn targets(view: &ClusterView) -> Vec<PeerTarget> {
 
 /// The election if the leader of `view` vanished now. `polled` has the members' current responses.
 pub fn forecast(view: &ClusterView, cfg: &GlobalConfig, scope: &str, polled: &[(MemberName, PeerAnswer)]) -> Forecast {
+    forecast_from(view, cfg, scope, &polled.iter().cloned().map(Into::into).collect::<Vec<_>>())
+}
+
+/// Like [`forecast`], with each member's standing.
+pub fn forecast_from(view: &ClusterView, cfg: &GlobalConfig, scope: &str, reports: &[PeerReport]) -> Forecast {
     let is_standby = |name: &MemberName| view.leader_name() != Some(name);
-    let members = view.members.iter().filter(|member| is_standby(&member.name)).cloned().collect();
-    let election = Election {
-        before: Arc::new(view.clone()),
-        after: Arc::new(ClusterView { leader: None, failover: None, members, ..view.clone() }),
-        polled: polled.iter().filter(|(name, _)| is_standby(name)).collect(),
-        cfg,
-        scope,
-    };
-    let standbys = election.after.members.iter().map(|member| (member.name.clone(), election.prospect(member))).collect();
+    let mut election = Election::new(view, cfg, scope);
+    let synchronous = election.electorate.is_some();
+    election.sites.named.current = view.leader_member().and_then(|leader| leader.record.site()).map(str::to_owned);
+    if cfg.standby_cluster.is_none() && rollback::is_announced(view, view.leader_name(), reports.iter().filter(|it| is_standby(&it.name))) {
+        election.distrust_store();
+    }
+    // Only an election after a rollback waits for the failed leader.
+    let includes_leader = election.after_rollback;
+    for name in view.members.iter().map(|member| &member.name).filter(|name| is_standby(name) || includes_leader) {
+        let silent = (name.clone(), PeerAnswer::Unreachable).into();
+        election.add([reports.iter().find(|report| report.name == *name && is_standby(name)).unwrap_or(&silent)]);
+    }
+    let standbys = election.nodes.iter().filter(|node| is_standby(&node.name)).map(|node| (node.name.clone(), prospect(&election, node)));
     // A standby that receives no more WAL backs off for one cycle at most.
-    let wait = cfg.ttl + cfg.primary_race_backoff().min(cfg.loop_wait);
-    Forecast { standbys, synchronous: Electorate::of(view, cfg).is_some(), wait }
+    Forecast { standbys: standbys.collect(), synchronous, wait: cfg.ttl + cfg.primary_race_backoff().min(cfg.loop_wait) }
 }
 
-/// The cluster before and after the leader's lock and member key expire.
-struct Election<'a> {
-    before: Arc<ClusterView>,
-    after: Arc<ClusterView>,
-    polled: Vec<&'a (MemberName, PeerAnswer)>,
-    cfg: &'a GlobalConfig,
-    scope: &'a str,
-}
-
-impl Election<'_> {
-    fn answer_of(&self, member: &MemberName) -> PeerAnswer {
-        self.polled.iter().find(|(name, _)| name == member).map_or(PeerAnswer::Unreachable, |(_, answer)| answer.clone())
-    }
-
-    fn prospect(&self, member: &Member) -> Prospect {
-        let excluded = |reason: &str| Prospect::Excluded { rule: None, reason: reason.to_owned() };
-        match self.answer_of(&member.name) {
-            PeerAnswer::Unreachable => excluded("its agent or its PostgreSQL does not respond"),
-            PeerAnswer::Status(status) if status.is_or_becomes_primary() => {
-                excluded("it is or is becoming a primary without the leader lock")
-            }
-            PeerAnswer::Status(status) if status.position.is_zero() => excluded("it does not report a WAL position yet"),
-            PeerAnswer::Status(status) => self.race(member, &status).unwrap_or_else(|| excluded("its watchdog is required but unusable")),
-        }
-    }
-
-    /// Runs the race as `member` would. `None` if it stays out without a journal record, which only the watchdog rule does.
-    fn race(&self, member: &Member, status: &PeerStatus) -> Option<Prospect> {
-        // The agents have then been running for at least one `ttl`.
-        let now = Now { moment: Moment::ZERO + self.cfg.ttl, wall: jiff::Timestamp::UNIX_EPOCH };
-        let obs = self.observation(member, status, now.moment);
-        let (input, mut context) = (Input::from(obs), State::default());
-        (context.cluster.last_locked_view, context.replication.sync_applies) = (Some(Arc::clone(&self.before)), true);
-        context.sites.own = member.record.site().map(str::to_owned);
-        context.sites.named.current = self.before.leader_member().and_then(|leader| leader.record.site()).map(str::to_owned);
-        let mut answers = Answers::default();
-        loop {
-            let mut c = Cycle::new(&input, self.cfg, &context, now, &answers, Arc::clone(&self.after));
-            let asks = match race::should_i_lead(&mut c) {
-                Ok(true) => return Some(Prospect::Wins),
-                Ok(false) => return c.journal.pop().map(|record| refusal(record.rule, &record.what)),
-                Err(Interrupt::Ask(asks)) => asks,
-                Err(Interrupt::StoreFailed) => return None,
-            };
-            for ask in asks {
-                let answer = match &ask {
-                    Ask::Poll(targets) => Answer::Peers(targets.iter().map(|to| (to.name.clone(), self.answer_of(&to.name))).collect()),
-                    Ask::OwnTimeline => Answer::OwnTimeline(status.timeline),
-                    // The race reads a history file only to add to `/history`, and asks nothing else without a failover request.
-                    _ => Answer::HistoryFile(None),
-                };
-                answers.add(ask, answer);
-            }
-        }
-    }
-
-    /// What `member` would observe of itself, as far as the race reads it.
-    fn observation(&self, member: &Member, status: &PeerStatus, now: Moment) -> Observation {
-        let PeerStatus { position, timeline, .. } = *status;
-        let standby =
-            StandbyMonitor { replayed: position, received: position, flushed: position, received_timeline: timeline, ..Default::default() };
-        let server = ServerObservation {
-            state: ServerState::Running,
-            role: Role::Replica,
-            since: Moment::ZERO,
-            postmaster: Postmaster::Running { pid: 0, started_at: 0 },
-            data_dir: DataDir::Present { recovery_file: true, backup_label: false, half_rewound: false },
-            unfinished: false,
-            copied: false,
-            system_id: self.before.initialize.as_deref().and_then(SystemId::parse),
-            monitor: Monitor::Standby(standby),
-            slots: None,
-            major_version: None,
-            pending_restart: Default::default(),
-        };
-        Observation {
-            me: member.name.clone(),
-            scope: self.scope.to_owned(),
-            cycle_started: now,
-            tags: status.tags.clone(),
-            api_url: String::new(),
-            view: Ok(Arc::clone(&self.after)),
-            started_at: Moment::ZERO,
-            promise: None,
-            server,
-            watchdog: WatchdogObservation { wanted: false, running: false, usable: !status.watchdog_failed },
-            synchronous: None,
-            slot_report: None,
-            server_version: None,
-            task: None,
-            may_bootstrap: false,
-            rewind_policy: RewindPolicy::default(),
-            use_slots: false,
-            has_leaderless_method: false,
-        }
-    }
-}
-
-fn refusal(rule: Rule, what: &str) -> Prospect {
-    match rule {
-        Rule::RaceBehind | Rule::RacePriority => Prospect::Defers,
-        _ => Prospect::Excluded { rule: Some(rule), reason: what.split_once(": ").map_or(what, |(_, reason)| reason).to_owned() },
-    }
+fn prospect(election: &Election<'_>, node: &Node) -> Prospect {
+    let (why, other) = match election.elect(node) {
+        Verdict::Take => return Prospect::Wins,
+        // A fork never catches up, so it is no spare.
+        Verdict::Defer(..) | Verdict::Barred(Reason::Lag) if node.is_forked() => (Reason::Forked, None),
+        Verdict::Defer(..) => return Prospect::Defers,
+        Verdict::Wait(why, other) => (why, other),
+        Verdict::Barred(why) => (why, None),
+    };
+    let has_rule = !matches!(why, Reason::Unreachable | Reason::Primary | Reason::NoPosition | Reason::Watchdog);
+    Prospect::Excluded { rule: has_rule.then_some(why.rule()), reason: why.text(other.as_ref()) }
 }
 
 #[cfg(test)]
 mod tests {
-    use dcs_core::model::{Leader, Lsn, Revision, SyncRecord, Tags, Timeline};
+    use dcs_core::model::{Leader, Lsn, Member, Revision, SyncRecord, Tags, Timeline};
     use serde_json::{Value, json};
 
     use super::*;
     use crate::decide::tests::{global, member};
+    use crate::types::observation::PeerStatus;
 
     /// The prospects of `b` and `c`, which stand at these positions (0: down) while `a` leads at 2,000,000.
     fn prospects(config: Value, sync: Option<(&[&str], u64)>, positions: [u64; 2], tags_of_b: Value) -> Vec<String> {

@@ -78,10 +78,9 @@ pub use self::compat::{action, decide, member, memory};
 pub(crate) use self::cycle::Input;
 pub use self::cycle::Now;
 use self::cycle::{Cycle, Interrupt, Outcome, record};
-pub(crate) use self::divergence::rewind::{DIVERGED, Verdict, end_is_unknown, parted_at, thrown_away, verdict};
+pub(crate) use self::divergence::rewind::{DIVERGED, Verdict, parted_at, thrown_away, verdict};
 use self::divergence::shared_timeline;
-pub(crate) use self::election::candidates::{CandidateRequirements, Successors, disqualification};
-use self::election::{candidates, history, rollback, stray};
+use self::election::{history, report, rollback, stray};
 use self::fencing::store_lost;
 pub use self::fencing::watchdog;
 use self::journal::{Record, Rule};
@@ -89,7 +88,7 @@ use self::lifecycle::{bootstrap, busy, identity, recovery, starting};
 pub use self::operator::restart;
 pub(crate) use self::peers::target;
 use self::role::{consistency, handover, leader, replica, standby, unlocked};
-use self::state::action::{Answer, Answers, Ask, Command, Decision, Task};
+use self::state::action::{Answers, Ask, Command, Decision, Task};
 use self::state::memory::{Critical, RewindState, State};
 use self::state::sync::SyncMemory;
 pub(crate) use self::upstream::{Follower, plan_nobody, reinitialize_source};
@@ -258,9 +257,7 @@ fn remember_view(c: &mut Cycle<'_>) {
         c.state.sync = SyncMemory { decides_names, appointed: appointed && c.lock_is_mine(), ..SyncMemory::default() };
     }
     c.state.timelines.leader = c.view.leader_member().and_then(|leader| leader.record.timeline);
-    // Right after a promotion, the key can have the new role with the standby's positions and timeline.
-    let primary = c.view.leader_member().filter(|leader| leader.record.role() == Some(Role::Primary) && leader.record.replay_lsn.is_none());
-    if let Some(seen) = primary.map(|leader| leader.name.clone()).zip(c.state.timelines.leader) {
+    if let Some(seen) = c.view.leader_name().cloned().zip(history::primarys_timeline(&c.view)) {
         c.state.timelines.last_primary = Some(seen);
     }
     shared_timeline::observe(c);
@@ -271,7 +268,7 @@ fn note_change_of_leader(c: &mut Cycle<'_>) {
     let former = c.state.cluster.last_locked_view.as_ref().and_then(|view| view.leader_name().cloned());
     match (c.view.leader_name().cloned(), former) {
         (None, Some(former)) => {
-            let request = c.failover().map(|key| candidates::action_word(Some(&key.request)));
+            let request = c.failover().map(|key| report::action(&key.request).0);
             let why = match request {
                 Some(action) => format!("a {action} was requested"),
                 None => "it released the lock or did not renew it in time".to_owned(),
@@ -280,6 +277,7 @@ fn note_change_of_leader(c: &mut Cycle<'_>) {
             let published = c.view.member(&former).or(known).map(|member| member.record.clone());
             let record = Record::new(Rule::LockFree, format!("the leader lock is free; {former} held it before: {why}"))
                 .fact("former_leader", &former)
+                .fact_if("request", request)
                 .fact_if("its_state", published.as_ref().and_then(|record| record.state.clone()))
                 .fact_if("its_role", published.as_ref().and_then(|record| record.role.clone()))
                 .fact("last_known_leader_position", c.view.status.last_lsn);
@@ -290,11 +288,11 @@ fn note_change_of_leader(c: &mut Cycle<'_>) {
             if former.is_some() && leader != *c.me() && c.obs.tags.replicatefrom().is_some() && c.cfg.standby_cluster.is_none() {
                 c.arm_rewind_check();
             }
-            let what = match former {
+            let what = match &former {
                 Some(former) => format!("{leader} holds the leader lock now; {former} held it before"),
                 None => format!("{leader} holds the leader lock"),
             };
-            c.note(Record::new(Rule::LockHeld, what));
+            c.note(Record::new(Rule::LockHeld, what).fact_if("former_leader", former));
         }
         _ => {}
     }
@@ -333,18 +331,7 @@ fn note_own_timeline(c: &mut Cycle<'_>) -> Outcome<()> {
         return Ok(());
     };
     let promoting = matches!(c.role(), Role::Promoted) || c.task.is_some();
-    if let Some(timeline) = standby.received_timeline {
-        c.state.timelines.own = Some(timeline);
-        c.state.timelines.cached_own = Some(timeline);
-        return Ok(());
-    }
-    if promoting {
-        return Ok(());
-    }
-    if let Answer::OwnTimeline(Some(timeline)) = c.need(Ask::OwnTimeline)? {
-        c.state.timelines.cached_own = Some(*timeline);
-        c.state.timelines.own = Some(*timeline);
-        stray::note_leader_on_older_timeline(c, *timeline);
-    }
-    Ok(())
+    let Some(timeline) = (if promoting { standby.received_timeline } else { c.timeline_of(standby)? }) else { return Ok(()) };
+    (c.state.timelines.own, c.state.timelines.cached_own) = (Some(timeline), Some(timeline));
+    stray::classify(c, timeline)
 }

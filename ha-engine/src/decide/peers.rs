@@ -1,9 +1,10 @@
 //! Which members the rules ask, and which answers count.
 
-use dcs_core::model::{Member, MemberName, Role};
+use dcs_core::model::{ClusterView, Member, MemberName, Role};
 
 use super::cycle::Cycle;
 use super::failsafe;
+use super::state::standing::PeerReport;
 use crate::types::observation::{Monitor, PeerStatus, PeerTarget};
 
 /// The poll target for `member`, if it publishes a REST URL.
@@ -16,20 +17,15 @@ pub(crate) fn target(member: &Member) -> Option<PeerTarget> {
 /// each name the earliest of these sources wins.
 pub(crate) fn known_members(c: &Cycle<'_>) -> Vec<Member> {
     let mut members: Vec<Member> = c.view.members.clone();
-    if failsafe::may_be_in_use(c) {
-        for member in failsafe::bare_members(&c.view) {
-            if members.iter().all(|known| known.name != member.name) {
-                members.push(member);
-            }
-        }
-    }
+    let listed: Vec<Member> = failsafe::bare_members(&c.view).filter(|_| failsafe::may_be_in_use(c)).collect();
     let remembered = c.state.cluster.last_locked_view.iter().flat_map(|view| &view.members);
-    for member in remembered.chain(c.state.rollback.former_members()) {
+    for member in listed.iter().chain(remembered).chain(c.state.rollback.former_members()) {
         if members.iter().all(|known| known.name != member.name) {
             members.push(member.clone());
         }
     }
-    members.retain(|member| member.name != *c.me());
+    // A member with this node's address is this node under a former name.
+    members.retain(|member| member.name != *c.me() && member.record.api_url.as_ref() != Some(&c.obs.api_url));
     members
 }
 
@@ -54,18 +50,19 @@ pub(crate) fn remember_addresses(c: &mut Cycle<'_>) {
 /// Adds the members that only the previous agent of this node saw. One that has lost the store has no member key, and may have more WAL.
 pub(crate) fn add_remembered(c: &Cycle<'_>, members: &mut Vec<Member>) {
     for (name, url) in &c.state.cluster.addresses {
-        if *c.me() != name.as_str() && members.iter().all(|known| known.name != name.as_str()) {
+        if *c.me() != name.as_str() && *url != c.obs.api_url && members.iter().all(|known| known.name != name.as_str()) {
             members.push(failsafe::bare_member(name, url));
         }
     }
 }
 
-/// Whether `status` comes from this cluster: a reused address may answer for another one. A standby cluster shares the system
-/// identifier of its source but has another scope.
-pub(crate) fn is_ours(c: &Cycle<'_>, status: &PeerStatus) -> bool {
-    let has_our_data = match (&status.system_id, &c.obs.server.system_id) {
-        (Some(theirs), Some(ours)) => theirs == ours.as_str(),
-        _ => true,
-    };
-    has_our_data && status.scope.as_ref().is_none_or(|theirs| *theirs == c.obs.scope)
+/// The status in `report`, if it comes from this cluster.
+pub(crate) fn status<'r>(c: &Cycle<'_>, report: &'r PeerReport) -> Option<&'r PeerStatus> {
+    report.status.as_ref().filter(|status| status.is_of(&c.obs.scope, c.obs.server.system_id.as_ref()))
+}
+
+/// Whether the member key of `name` shows a running primary. The leader of a switchover has published its stop by the time the lock is
+/// free, but a request can outlast maintenance mode, in which an operator may promote any node.
+pub(crate) fn is_listed_as_primary(view: &ClusterView, name: &MemberName) -> bool {
+    view.member(name).is_some_and(|member| member.record.role() == Some(Role::Primary) && member.record.is_running())
 }

@@ -1,9 +1,14 @@
-//! Builds the member key that this node publishes.
+//! Builds the member key and the standing that this node publishes.
 
+use dcs_core::Moment;
 use dcs_core::model::{MemberRecord, Role, ServerState, Tags};
 use serde_json::{Map, Value};
 
+use super::limits::PROMOTION_ATTEMPTS;
 use super::state::memory::{RewindState, State};
+use super::state::reason::Reason;
+use super::state::standing::{Fork, ROLLBACK_TAG, Standing};
+use crate::settings::{GlobalConfig, SyncMode};
 use crate::types::observation::{DataDir, Monitor, ServerObservation, TaskKind};
 use crate::types::restart::ScheduledRestart;
 
@@ -51,6 +56,7 @@ pub(crate) fn record(server: &ServerObservation, state: &State, about: &Publicat
     if server.role == Role::Uninitialized && matches!(server.data_dir, DataDir::Empty | DataDir::HalfCopy) {
         record.other.insert(EMPTY_DATA.to_owned(), true.into());
     }
+    record.tags.0.extend(state.rollback.is_open().then(|| (ROLLBACK_TAG.to_owned(), true.into())));
     record.other.extend(state.sites.own.clone().map(|site| ("site".to_owned(), site.into())));
     let undisturbed = matches!(about.task, None | Some(TaskKind::Promote { .. }));
     let has_positions = matches!(server.state, ServerState::Running | ServerState::Restarting | ServerState::Starting);
@@ -78,6 +84,21 @@ fn add_positions(record: &mut MemberRecord, server: &ServerObservation, state: &
         }
         Monitor::NotAsked | Monitor::Failed => {}
     }
+}
+
+/// What this node tells the others about its eligibility. Of several bars, it names the one that the fewest requests may waive.
+pub(crate) fn standing(state: &State, server: Option<&ServerObservation>, tags: &Tags, cfg: &GlobalConfig, now: Moment) -> Standing {
+    let (fitness, is_stray) = (&state.fitness, state.timelines.stray.lacks_commits);
+    let barred = match state.lock.released_at.filter(|at| now < *at + cfg.ttl) {
+        _ if server.is_some_and(ServerObservation::is_half_rewound) => Some(Reason::HalfRewound),
+        Some(_) if fitness.crashed_promotions >= PROMOTION_ATTEMPTS => Some(Reason::PromotionCrashed),
+        Some(at) if fitness.handovers.contains(&at) => Some(Reason::PromotionStalled),
+        Some(_) => Some(Reason::PromotionFailed),
+        None if tags.nofailover() => Some(Reason::NoFailover),
+        None if fitness.health.is_failed() && !cfg.pause => Some(Reason::ServerFailed),
+        None => (is_stray && cfg.synchronous_mode != SyncMode::Off).then_some(Reason::Forked),
+    };
+    Standing { fork: state.timelines.fork.or(is_stray.then(Fork::default)), barred, store_rollback: state.rollback.is_open() }
 }
 
 /// A scheduled restart as published in the member key.

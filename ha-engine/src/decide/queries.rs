@@ -1,6 +1,6 @@
 //! What the driver may read from the state.
 
-use dcs_core::model::{ClusterView, Lsn, MemberName, Role, Tags, Timeline};
+use dcs_core::model::{ClusterView, Lsn, MemberName, Role, Timeline};
 use dcs_core::{LeaderLease, Moment};
 
 use super::election::rollback::primary_timeline;
@@ -88,17 +88,7 @@ impl State {
         self.fitness.peers.is_healthy(name)
     }
 
-    /// Adds the tag that announces a store rollback in the member key.
-    pub(crate) fn member_tags(&self, mut tags: Tags) -> Tags {
-        tags.0.extend(self.rollback.is_open().then(|| (super::state::rollback::TAG.to_owned(), true.into())));
-        tags
-    }
-
-    /// Adds the tags that only `GET /patroni` shows.
-    pub(crate) fn peer_tags(&self, mut tags: Tags, cfg: &crate::settings::GlobalConfig, now: Moment) -> Tags {
-        let is_skipped = self.timelines.misleads_by_position || super::role::handover::is_withdrawn(self, cfg, now);
-        tags.0.extend(is_skipped.then(|| ("nofailover".to_owned(), true.into())));
-        tags.0.extend(self.timelines.stray.lacks_commits.then(|| (super::state::stray::TAG.to_owned(), true.into())));
-        tags
+    pub(crate) fn misleads_by_position(&self) -> bool {
+        self.timelines.misleads_by_position
     }
 }

@@ -8,6 +8,7 @@ use futures::future::join_all;
 
 use super::Engine;
 use super::failsafe::settled_by_acquisition;
+use super::polling::PEER;
 use crate::decide::events::Event;
 use crate::decide::state::action::{Answer, Ask, SyncWrite};
 use crate::decide::state::shared_timeline::Compared;
@@ -16,8 +17,6 @@ use crate::types::exclusion::Wanted;
 use crate::types::observation::{StoreFailed, Upstream};
 use crate::types::server::DivergenceFacts;
 
-/// Timeout for a peer's response.
-pub(super) const PEER: std::time::Duration = std::time::Duration::from_secs(2);
 /// Timeout for reading the control file or a history file, or for comparing histories.
 const LOOK: std::time::Duration = std::time::Duration::from_secs(10);
 
@@ -27,13 +26,11 @@ const SET_NAMES: std::time::Duration = std::time::Duration::from_secs(2);
 impl Engine {
     /// Serves all requests of one step: reads concurrently, writes sequentially.
     pub(super) async fn answer(&mut self, asks: Vec<Ask>) -> Vec<(Ask, Answer)> {
-        let (looking, writing): (Vec<Ask>, Vec<Ask>) = asks.into_iter().partition(only_looks);
-        let mut answers = Vec::with_capacity(looking.len() + writing.len());
         let (dcs, postgres, peers) = (Arc::clone(&self.dcs), Arc::clone(&self.postgres), Arc::clone(&self.peers));
-        let looks = self.renewing(join_all(looking.iter().map(|ask| look(&*dcs, &*postgres, &*peers, ask)))).await;
-        answers.extend(looking.into_iter().zip(looks).filter_map(|(ask, answer)| Some((ask, answer?))));
-        for ask in writing {
-            let answer = self.write(&ask).await;
+        let reads = self.renewing(join_all(asks.iter().map(|ask| read(&*dcs, &*postgres, &*peers, ask)))).await;
+        let mut answers = Vec::new();
+        for (ask, read) in asks.into_iter().zip(reads) {
+            let answer = if let Some(answer) = read { answer } else { self.write(&ask).await };
             answers.push((ask, answer));
         }
         answers
@@ -194,10 +191,12 @@ impl Engine {
     }
 }
 
-async fn look(dcs: &dyn Dcs, postgres: &dyn Postgres, peers: &dyn Peers, ask: &Ask) -> Option<Answer> {
+/// `None` if `ask` changes anything.
+async fn read(dcs: &dyn Dcs, postgres: &dyn Postgres, peers: &dyn Peers, ask: &Ask) -> Option<Answer> {
     let deadline = Deadline::after(LOOK);
     Some(match ask {
-        Ask::Poll(targets) => Answer::Peers(peers.poll(targets, Deadline::after(PEER)).await),
+        Ask::Poll(targets) => Answer::Peers(peers.reports(targets, Deadline::after(PEER)).await),
+        Ask::PollWithin(targets, limit) => Answer::Peers(peers.reports(targets, Deadline::after(*limit)).await),
         Ask::ControlData => Answer::ControlData(postgres.control_data(deadline).await.ok()),
         Ask::Position(leader) => Answer::Position(postgres.position_of(leader, Deadline::after(PEER)).await),
         Ask::RecoveryDiff(plan) => Answer::RecoveryDiff(postgres.recovery_diff(plan, deadline).await),
@@ -213,19 +212,6 @@ async fn look(dcs: &dyn Dcs, postgres: &dyn Postgres, peers: &dyn Peers, ask: &A
         }
         _ => return None,
     })
-}
-
-const fn only_looks(ask: &Ask) -> bool {
-    matches!(
-        ask,
-        Ask::Poll(_)
-            | Ask::ControlData
-            | Ask::Position(_)
-            | Ask::RecoveryDiff(_)
-            | Ask::OwnTimeline
-            | Ask::HistoryFile(_)
-            | Ask::WaitForLock(_)
-    )
 }
 
 /// Rule X22: creates a missing `/sync` empty, and then updates it. A delayed request to create the key succeeds whenever the key has

@@ -14,9 +14,10 @@ use self::primary_work::PrimaryWork;
 use super::SharedExclusion;
 use crate::decide::journal::Record;
 use crate::decide::state::failsafe::FailsafeMemory;
+use crate::decide::state::reason::Reason;
 use crate::health::Health;
 use crate::journal::Journal;
-use crate::ports::Postgres;
+use crate::ports::{Postgres, Standing};
 use crate::routers::Routers;
 use crate::settings::{EffectiveSettings, SyncMode};
 use crate::timings::Timings;
@@ -186,6 +187,7 @@ pub struct EngineHandle {
     pub(crate) health: watch::Receiver<Health>,
     pub(crate) last_view: watch::Receiver<Option<Arc<ClusterView>>>,
     pub(crate) fencing: watch::Receiver<Fencing>,
+    pub(crate) standing: watch::Receiver<Option<Standing>>,
     pub(crate) work: PrimaryWork,
     pub(crate) site: Option<String>,
     pub(crate) routers: Routers,
@@ -213,6 +215,7 @@ impl EngineHandle {
             health: watch::Sender::default().subscribe(),
             last_view: watch::Sender::default().subscribe(),
             fencing: watch::Sender::default().subscribe(),
+            standing: watch::Sender::default().subscribe(),
             work: PrimaryWork::default(),
             site: None,
             routers: Routers::default(),
@@ -322,6 +325,13 @@ impl EngineHandle {
             scope: Some(snapshot.settings.scope.clone()),
             system_id: snapshot.view.as_ref().and_then(|view| view.system_id()).map(|id| id.to_string()),
         })
+    }
+
+    /// The standing to send with that response (see [`Peers::reports`](crate::ports::Peers::reports)). `None` until the engine has started.
+    pub fn standing(&self) -> Option<Standing> {
+        // A promotion request cannot be withdrawn, and a hung HA loop publishes no new standing.
+        let promoting = (self.postgres.local().role == Role::Promoted).then_some(Reason::Primary);
+        self.standing.borrow().map(|standing| Standing { barred: promoting.or(standing.barred), ..standing })
     }
 
     /// Acknowledges a failsafe request from a leader that has lost the store. This node then stays out of the leader race for `ttl`.

@@ -17,12 +17,12 @@ use dcs_core::model::{FailoverRequest, Lsn, Role, Timeline};
 use dcs_core::{Clock, Dcs, LeaderLease, Moment};
 use tokio::sync::{mpsc, oneshot, watch};
 
-pub(super) use self::demote::{ask_whether_somebody_has_everything, have_reached};
 use super::fenced::Fenced;
 use super::handle::{Command, RestartAnswer};
 use super::watchdog::Keeper;
 use super::{Engine, Next};
 use crate::cancel::{Cancel, CancelSource};
+use crate::decide::divergence::discard::removal_setting;
 use crate::decide::events::Event;
 use crate::decide::journal::{Record, Rule};
 use crate::decide::state::action::Task;
@@ -318,7 +318,7 @@ impl Engine {
                 let name = self.job.as_ref().map(|job| job.name.clone()).unwrap_or_default();
                 let cause = self.job.as_mut().and_then(|job| job.cause.take()).map(|cause| format!(": {cause}")).unwrap_or_default();
                 self.finish_job(answer);
-                self.note(Record::new(Rule::TaskEnded, format!("{name}: {}{cause}", result.in_words())));
+                self.note(Record::new(Rule::TaskEnded, format!("{name}: {}{cause}", result.in_words())).fact_if("code", result.code()));
                 self.report(Event::TaskEnded(&result));
                 self.saved_marker.take_if(|_| result.has_replaced_data());
                 self.settle_rewind_failure(&result).await;
@@ -330,7 +330,7 @@ impl Engine {
 
     /// After a failed rewind, reinitializes the node if a setting asks for that.
     async fn settle_rewind_failure(&mut self, result: &TaskResult) {
-        let (TaskResult::Rewind(RewindOutcome::Failed), Some(key)) = (result, confirm::removal_setting(&self.settings.postgresql)) else {
+        let (TaskResult::Rewind(RewindOutcome::Failed), Some(key)) = (result, removal_setting(&self.settings.postgresql)) else {
             return;
         };
         tracing::warn!("{key} is set. removing...");

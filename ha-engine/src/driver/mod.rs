@@ -21,6 +21,7 @@ mod fenced;
 pub(crate) mod handle;
 mod jobs;
 mod observe;
+mod polling;
 mod prober;
 mod publish;
 mod reloads;
@@ -59,7 +60,7 @@ use crate::decide::state::failsafe::FailsafeMemory;
 use crate::decide::state::memory::State;
 use crate::decide::state::rollback::Marker;
 use crate::journal::Journal;
-use crate::ports::{LeaseGuard, Peers, Postgres, Watchdog};
+use crate::ports::{LeaseGuard, Peers, Postgres, Standing, Watchdog};
 use crate::routers::Routers;
 use crate::settings::{EffectiveSettings, SettingsError, SettingsSource};
 use crate::timings::Timings;
@@ -178,6 +179,7 @@ pub struct Engine {
     /// The last view that could be loaded.
     last_view: watch::Sender<Option<Arc<ClusterView>>>,
     fencing: watch::Sender<Fencing>,
+    standing: watch::Sender<Option<Standing>>,
     lease: watch::Sender<Option<LeaderLease>>,
     routers: Routers,
     work: PrimaryWork,
@@ -232,7 +234,7 @@ impl Engine {
         let snapshot = watch::Sender::new(Arc::new(initial));
         let exclusion = SharedExclusion::default();
         let prober = Prober::start(Arc::clone(&clock), Arc::clone(&postgres), snapshot.subscribe());
-        let (last_view, fencing) = (watch::Sender::default(), watch::Sender::default());
+        let (last_view, fencing, standing) = (watch::Sender::default(), watch::Sender::default(), watch::Sender::default());
         let work = PrimaryWork::default();
         let handle = EngineHandle {
             routers: Routers::default(),
@@ -240,6 +242,7 @@ impl Engine {
             health: prober.subscribe(),
             last_view: last_view.subscribe(),
             fencing: fencing.subscribe(),
+            standing: standing.subscribe(),
             site: source.site(),
             me: settings.name.clone(),
             mailbox: commands,
@@ -265,6 +268,7 @@ impl Engine {
             work_until: now,
             last_view,
             fencing,
+            standing,
             dcs,
             peers,
             clock,

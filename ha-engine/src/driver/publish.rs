@@ -39,9 +39,9 @@ impl Engine {
         true
     }
 
-    /// The configured tags, plus those that announce leaving the synchronous set or a store rollback.
+    /// The configured tags, plus those that announce leaving the synchronous set.
     fn tags_in_force(&self) -> Tags {
-        self.state.member_tags(if self.off_duty { handoff::off_duty(&self.settings.tags) } else { self.settings.tags.clone() })
+        if self.off_duty { handoff::off_duty(&self.settings.tags) } else { self.settings.tags.clone() }
     }
 
     /// The last observation with what has changed locally since.
@@ -69,6 +69,8 @@ impl Engine {
         self.publish_fencing();
         let server = self.current_server().map(Arc::new);
         let timeline = server.as_ref().and_then(|server| self.state.timeline(server));
+        let standing = publication::standing(&self.state, server.as_deref(), &self.settings.tags, &self.settings.global, self.clock.now());
+        self.standing.send_replace(Some(standing));
         self.snapshot.send_replace(Arc::new(Snapshot {
             view: self.view.clone(),
             view_loaded_at: self.view_loaded_at,
@@ -77,7 +79,7 @@ impl Engine {
             lease: self.state.lease(),
             failsafe: self.state.failsafe().clone(),
             last_wal_lsn: self.state.last_wal_lsn(),
-            tags: self.state.peer_tags(self.tags_in_force(), &self.settings.global, self.clock.now()),
+            tags: standing.to_tags(self.tags_in_force(), self.state.misleads_by_position()),
             server,
             task: self.job.as_ref().map(|job| job.name().to_owned()),
             scheduled_restart: self.state.scheduled_restart().cloned(),

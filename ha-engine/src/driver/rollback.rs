@@ -9,7 +9,7 @@ use dcs_core::model::ClusterView;
 use dcs_core::{Acquisition, Deadline};
 
 use super::Engine;
-use super::answers::PEER;
+use super::polling::PEER;
 use crate::decide::election::rollback;
 use crate::decide::events::Event;
 use crate::decide::journal::{Record, Rule};
@@ -30,7 +30,7 @@ impl Engine {
             return Ok(view);
         }
         let holder: Vec<_> = view.leader_member().and_then(target).into_iter().collect();
-        let answers = self.peers.poll(&holder, self.store_deadline().at_most(PEER)).await;
+        let answers = self.peers.reports(&holder, self.store_deadline().at_most(PEER)).await;
         let own = self.server.as_ref().and_then(|server| rollback::primary_timeline(&server.monitor));
         if !rollback::may_reclaim(own, &view, &answers) {
             return Ok(view);

@@ -10,15 +10,12 @@ use tokio::sync::mpsc;
 use super::Engine;
 use super::fenced::Fenced;
 use super::handle::Command;
-use super::jobs::{ask_whether_somebody_has_everything, have_reached};
-use crate::decide::Successors;
-use crate::decide::role::handover;
+use super::polling::{INTERVAL, PEER, Polling};
+use crate::decide::election::facts::Election;
+use crate::decide::election::successors::Successors;
+use crate::decide::role::handover::{self, SlowExit};
 use crate::decide::state::action::{AtExit, ExitReason};
-use crate::health::Health;
 use crate::types::server::{ShutdownPosition, StopEvent, StopHook, StopMode, StopOutcome, StopRequest};
-
-/// How often candidates are polled while the server stops.
-const ASK_CANDIDATES: Duration = Duration::from_millis(50);
 
 impl Engine {
     /// Exits, and first stops PostgreSQL if the reason requires it.
@@ -71,15 +68,16 @@ impl Engine {
         let (mut shut_down_at, mut sessions_gone) = (None, None);
         let mut listening = true;
         let mut renewing = true;
-        let mut asks = tokio::time::interval(ASK_CANDIDATES);
-        // Candidates are polled only after the shutdown checkpoint. Ticks missed until then are skipped.
-        asks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let (known, settings, peers) = (view.clone().unwrap_or_default(), Arc::clone(&self.settings), Arc::clone(&self.peers));
+        let successors =
+            Successors::of(Election::new(&known, &settings.global, &settings.scope), &self.me, self.timeline_as_primary(), None);
+        let mut polling = Polling::new(&*peers, &successors.targets);
         let granted = self.state.lease().map_or(Duration::MAX, |lease| lease.valid_until().saturating_since(lease.sent_at()));
-        let mut renewals = tokio::time::interval(self.settings.global.loop_wait.min(granted / 3).max(ASK_CANDIDATES));
+        let mut renewals = tokio::time::interval(self.settings.global.loop_wait.min(granted / 3).max(INTERVAL));
         let (mut health, mut stalled, began) = (self.prober.subscribe(), false, self.clock.now());
         let outcome = loop {
             tokio::select! {
-                // Renewals and commands take priority over polls, which may take longer than their interval.
+                // Renewals and commands take priority over polls.
                 biased;
                 outcome = &mut stop => break outcome.unwrap_or(StopOutcome::Failed),
                 event = heard.recv(), if listening => match event {
@@ -104,22 +102,17 @@ impl Engine {
                 }
                 Ok(()) = health.changed(), if !stalled && !released => {
                     let (health, waited) = (self.report_health(), self.clock.now().saturating_since(began));
-                    let kills = shut_down_at.is_none() && (health.is_hung() || self.has_better_successor(&health).await);
-                    let fenced = sessions_gone.or(shut_down_at.map(|(_, fenced)| fenced)).filter(|_| !kills);
-                    stalled = kills || (leads && fenced.is_some() && handover::is_shutdown_overdue(&health, waited, self.settings.global.ttl));
+                    self.poll_peer_health().await;
+                    let step = handover::slow_exit(&health, shut_down_at.is_some(), waited, settings.global.ttl);
+                    let kills = step == SlowExit::Kill || (step == SlowExit::Replace && self.has_healthy_successor(&successors).await);
+                    let fenced = sessions_gone.or(shut_down_at.map(|(_, fenced)| fenced)).filter(|_| leads && step == SlowExit::Release);
+                    stalled = kills || fenced.is_some();
                     released = stalled && self.stop_waiting(leads, fenced, shut_down_at.map(|(end, _)| end)).await;
                 }
-                _ = asks.tick(), if leads && !released && shut_down_at.is_some() => {
-                    if let (Some(view), Some((position, fenced))) = (&view, &shut_down_at)
-                        && ask_whether_somebody_has_everything(
-                            &*self.peers,
-                            &Successors::of(view, &self.settings.global, &self.me, None, false).on_timeline(self.timeline_as_primary()),
-                            position,
-                        )
-                        .await
-                    {
+                reports = polling.next(), if leads && !released && shut_down_at.is_some() => {
+                    if let Some((end, fenced)) = shut_down_at.filter(|(end, _)| !successors.ready(reports, end.checkpoint_end).is_empty()) {
                         self.postgres.set_role(Role::Demoted);
-                        self.release_lock(Some(position.final_lsn), *fenced).await;
+                        self.release_lock(Some(end.final_lsn), fenced).await;
                         released = true;
                     }
                 }
@@ -141,26 +134,20 @@ impl Engine {
         }
     }
 
-    /// Whether this leader's storage has failed, and a healthy member can take over.
-    async fn has_better_successor(&mut self, health: &Health) -> bool {
-        self.poll_peer_health().await;
-        let Some(view) = self.view.clone().filter(|_| health.is_failed() && health.storage_stalled) else { return false };
-        let mut successors = Successors::of(&view, &self.settings.global, &self.me, None, false);
-        successors.targets.retain(|target| self.state.is_peer_healthy(&target.name));
-        have_reached(&*self.peers, &successors, view.status.last_lsn).await
+    async fn has_healthy_successor(&self, successors: &Successors<'_>) -> bool {
+        let reports = self.peers.reports(&successors.targets, Deadline::after(PEER)).await;
+        successors.ready(&reports, successors.election.last_lsn).iter().any(|name| self.state.is_peer_healthy(name))
     }
 
     /// Acts on a shutdown that makes no progress, and kills the server unless it is `fenced`. Returns whether the lock was released.
     async fn stop_waiting(&mut self, leads: bool, fenced: Option<Fenced>, end: Option<ShutdownPosition>) -> bool {
         tracing::warn!("PostgreSQL does not shut down: {}", self.prober.health().summary());
         match (fenced, leads) {
-            // The archiver and the WAL senders may take as long as they need, but without the lock.
-            (Some(fenced), true) => {
+            (Some(fenced), _) => {
                 self.postgres.set_role(Role::Demoted);
                 self.release_lock(end.map(|end| end.final_lsn), fenced).await;
                 true
             }
-            (Some(_), false) => false,
             (None, true) => self.kill_and_release().await,
             (None, false) => {
                 self.stop_immediately().await;

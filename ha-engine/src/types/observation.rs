@@ -390,9 +390,11 @@ pub struct PeerStatus {
 pub(crate) const PROMOTING: &str = "promoting";
 
 impl PeerStatus {
-    /// Rule X10: a promotion request cannot be withdrawn, so elections count it as done.
-    pub(crate) fn is_or_becomes_primary(&self) -> bool {
-        !self.in_recovery || self.tags.0.get(PROMOTING).is_some_and(|value| *value == true)
+    /// Whether it comes from this cluster: a reused address may answer for another one. A standby cluster shares the system identifier of
+    /// its source but has another scope.
+    pub(crate) fn is_of(&self, scope: &str, system_id: Option<&SystemId>) -> bool {
+        let has_our_data = self.system_id.as_ref().zip(system_id).is_none_or(|(theirs, ours)| theirs == ours.as_str());
+        has_our_data && self.scope.as_ref().is_none_or(|theirs| theirs == scope)
     }
 }
 

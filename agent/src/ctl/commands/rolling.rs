@@ -7,7 +7,7 @@ use std::cmp::Ordering;
 use std::time::Duration;
 
 use dcs_core::model::{ClusterView, Member, MemberName};
-use ha_engine::decide::forecast::{forecast, targets};
+use ha_engine::decide::forecast::{forecast_from, targets};
 use ha_engine::settings::cluster_wide::AT_LEAST_THE_PRIMARYS;
 use ha_engine::settings::values;
 use http::Method;
@@ -124,7 +124,7 @@ impl Run<'_> {
 
     async fn has_successor(&self) -> Result<(), String> {
         let (view, now) = self.observe().await?;
-        let eligible = forecast(&view, &config_of(&view), &self.cluster.name, &now.answers()).eligible();
+        let eligible = forecast_from(&view, &config_of(&view), &self.cluster.name, &now.reports()).eligible();
         if eligible > 0 { Ok(()) } else { Err("no standby can take over; `quoratectl check` shows why".to_owned()) }
     }
 

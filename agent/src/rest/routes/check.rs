@@ -4,7 +4,7 @@ use std::future::ready;
 use std::time::Duration;
 
 use dcs_core::Deadline;
-use ha_engine::decide::forecast::forecast;
+use ha_engine::decide::forecast::forecast_from;
 use http::{Method, StatusCode, Uri};
 
 use crate::check::{self, Survey};
@@ -47,8 +47,8 @@ pub(super) async fn eligible_successors(app: &App) -> Option<usize> {
         let mut standbys = app.handle.known_members();
         standbys.retain(|member| member.name != app.handle.me);
         let get = async |url: String| host.peers.request(Method::GET, &url, SCRAPE).await;
-        let answers = check::statuses(&standbys, get).await.answers();
-        forecast(&view, &snapshot.settings.global, &snapshot.settings.scope, &answers).eligible()
+        let answers = check::statuses(&standbys, get).await.reports();
+        forecast_from(&view, &snapshot.settings.global, &snapshot.settings.scope, &answers).eligible()
     };
     Some(host.successors.get(work).await)
 }

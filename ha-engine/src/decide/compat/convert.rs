@@ -30,7 +30,8 @@ convert! {
         Position(leader), RecoveryDiff(plan), WriteFailover(request, revision), DeleteSync(revision), WriteSync(record, revision),
         SetSynchronousNames { step, text }, UseConfiguredNames, ClaimData, WaitForLock(limit), ActivateWatchdog, OwnTimeline,
         HistoryFile(timeline)
-    ]
+    ],
+    WorkingAsk::PollWithin(targets, _) => Ask::Poll(targets)
 }
 
 convert! {
@@ -38,8 +39,9 @@ convert! {
     [
         Renewal(result), Acquisition(result), Promised(promise), View(result), Written(done), SyncWritten(result),
         NamesSet { done, sample }, Word(extension), ControlData(data), Divergence(facts), Position(position), RecoveryDiff(diff), Waited,
-        WatchdogActivated(may_lead), OwnTimeline(timeline), HistoryFile(file), Peers(answers)
-    ]
+        WatchdogActivated(may_lead), OwnTimeline(timeline), HistoryFile(file)
+    ],
+    Answer::Peers(answers) => WorkingAnswer::Peers(answers.into_iter().map(Into::into).collect())
 }
 
 convert! {

@@ -21,8 +21,16 @@ use crate::types::observation::Observation;
 /// - the server is healthy and has no site, the store was never rolled back, and no two timelines share an ID;
 /// - a crashed standby has already failed to start, so it gets single-user recovery before a rewind.
 pub fn decide(obs: &Observation, cfg: &GlobalConfig, memory: &Memory, now: Now, answers: &Answers) -> Step {
-    match step(&obs.clone().into(), cfg, &memory.clone().into(), now, &answers.into()) {
-        Ok(decision) => Step::Done(Box::new(decision.into())),
-        Err(asks) => Step::Ask(asks.into_iter().map(Into::into).collect()),
+    let (input, state, mut known) = (obs.clone().into(), memory.clone().into(), answers.into());
+    loop {
+        let asks = match step(&input, cfg, &state, now, &known) {
+            Ok(decision) => return Step::Done(Box::new(decision.into())),
+            Err(asks) => asks,
+        };
+        // Several requests can have the same released form, which the caller answers once.
+        match asks.iter().find_map(|ask| Some((ask.clone(), answers.get(&ask.clone().into())?))) {
+            Some((ask, answer)) => known.add(ask, answer.clone().into()),
+            None => return Step::Ask(asks.into_iter().map(Into::into).collect()),
+        }
     }
 }

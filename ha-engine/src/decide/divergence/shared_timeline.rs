@@ -9,7 +9,7 @@ use dcs_core::model::{Member, MemberName, Role, Timeline};
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::peers::target;
 use crate::decide::state::shared_timeline::Compared;
-use crate::types::observation::{Monitor, PeerAnswer};
+use crate::types::observation::Monitor;
 use crate::types::server::FollowPlan;
 
 /// Records the members that stream the same timeline as this node.
@@ -56,8 +56,7 @@ pub(crate) fn awaits_comparison(c: &Cycle<'_>, leader: &Member, plan: &FollowPla
         return Ok(true);
     }
     // Its member key may be out of date.
-    let answers = c.poll(target(leader).as_slice())?;
-    Ok(answers.iter().any(|(_, answer)| matches!(answer, PeerAnswer::Status(status) if status.in_recovery)))
+    Ok(c.poll(target(leader).as_slice())?.iter().flat_map(|report| &report.status).any(|status| status.in_recovery))
 }
 
 /// Whether stopped data that could not be compared must start without the upstream of `plan`.

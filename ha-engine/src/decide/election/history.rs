@@ -1,13 +1,13 @@
 //! Maintains `/history`, and chooses a timeline ID that no other node has used.
 
-use dcs_core::model::{History, HistoryLine, MemberName, Role, Timeline};
+use dcs_core::model::{ClusterView, History, HistoryLine, MemberName, Role, Timeline};
 use serde_json::{Value, json};
 
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::journal::{Record, Rule};
-use crate::decide::peers::{is_ours, target};
+use crate::decide::peers::{self, target};
 use crate::decide::state::action::{Answer, Ask, Command};
-use crate::types::observation::{Monitor, PeerAnswer};
+use crate::types::observation::Monitor;
 
 /// A line of the history names the timeline that ended, and readers take the next number for the new one. After skipped numbers the
 /// reason ends with this text and the real number.
@@ -89,10 +89,7 @@ pub(crate) fn highest_seen(c: &Cycle<'_>) -> Option<Timeline> {
 }
 
 fn answered_timelines<'a>(c: &'a Cycle<'_>) -> impl Iterator<Item = (&'a MemberName, Timeline)> {
-    c.answers.polled().filter_map(|(name, answer)| match answer {
-        PeerAnswer::Status(status) if is_ours(c, status) => Some((name, status.timeline?)),
-        _ => None,
-    })
+    c.answers.polled().filter_map(|report| Some((&report.name, peers::status(c, report)?.timeline?)))
 }
 
 /// Remembers the timeline number that another node takes if it is promoted with the lock that it holds. It may fail before it
@@ -165,6 +162,17 @@ pub(crate) fn published_by(c: &Cycle<'_>, leader: &MemberName) -> Option<Timelin
     c.view.history.as_ref()?.lines.last().filter(|last| last.new_leader.as_deref() == Some(leader.as_str())).map(successor)
 }
 
+/// The timeline of the leader, if its member key shows a primary. Right after a promotion, the key can have the new role with the
+/// standby's positions and timeline.
+pub(crate) fn primarys_timeline(view: &ClusterView) -> Option<Timeline> {
+    view.leader_member().filter(|leader| leader.record.role() == Some(Role::Primary) && leader.record.replay_lsn.is_none())?.record.timeline
+}
+
+/// The timeline on which `leader` was last a primary.
+pub(crate) fn last_timeline_of(c: &Cycle<'_>, leader: &MemberName) -> Option<Timeline> {
+    c.state.timelines.last_primary.as_ref().filter(|(name, _)| name == leader).map(|(_, timeline)| *timeline).max(published_by(c, leader))
+}
+
 /// The last timeline in `/history`, if another node began it. After `pg_upgrade` the last leader itself is back on the first timeline.
 pub(crate) fn published_by_another(c: &Cycle<'_>) -> Option<Timeline> {
     let last = c.view.history.as_ref()?.lines.last()?;
@@ -178,16 +186,12 @@ pub(crate) fn unpublished_timeline(c: &Cycle<'_>, elected: &MemberName) -> Outco
         last => last.map_or(Timeline(1), successor),
     };
     let targets: Vec<_> = c.view.member(elected).and_then(target).into_iter().collect();
-    let answered = c.poll(&targets)?.iter().find_map(|(_, answer)| match answer {
-        PeerAnswer::Status(status) if is_ours(c, status) => status.timeline,
-        _ => None,
-    });
-    Ok(answered.or(Some(next(published))))
+    Ok(c.poll(&targets)?.iter().find_map(|report| peers::status(c, report)?.timeline).or(Some(next(published))))
 }
 
 /// The last timeline that `/history` shows.
-pub(crate) fn published(c: &Cycle<'_>) -> Timeline {
-    c.view.history.as_ref().and_then(|history| history.lines.last()).map_or(Timeline(1), successor)
+pub(crate) fn published(view: &ClusterView) -> Timeline {
+    view.history.as_ref().and_then(|history| history.lines.last()).map_or(Timeline(1), successor)
 }
 
 /// Rule X28: the highest timeline number that another node has used, or was elected to begin and has not published.
@@ -200,8 +204,9 @@ fn taken_timeline(c: &Cycle<'_>) -> Option<Timeline> {
         None => c.state.timelines.last_primary.as_ref().map(|(name, timeline)| (name.as_str(), *timeline)),
     };
     // A leader that was renamed has led on that timeline without a promotion.
-    let is_renamed =
-        |elected: &MemberName| c.state.timelines.last_primary.as_ref().is_some_and(|(name, seen)| name == elected && *seen == published(c));
+    let is_renamed = |elected: &MemberName| {
+        c.state.timelines.last_primary.as_ref().is_some_and(|(name, seen)| name == elected && *seen == published(&c.view))
+    };
     let elected = c.view.sync.record.leader.as_ref().filter(|elected| is_silent(elected) && !is_renamed(elected));
     let unpublished =
         last.zip(elected).filter(|((promoted, _), elected)| !elected.same_as_standby(promoted)).map(|((_, timeline), _)| next(timeline));

@@ -1,11 +1,18 @@
 //! Leader election: who may take the lock, and which timeline the winner starts.
+//!
+//! `elect` is the only place that compares nodes. `race` gives it the facts for a free lock, `successors` those for a handover, and
+//! [`forecast`](super::forecast) those for `quoratectl check`.
 
 pub(super) mod backoff;
-pub(super) mod ballot;
-pub(super) mod candidates;
-pub(super) mod eligibility;
+pub(super) mod elect;
+pub(crate) mod facts;
 pub(super) mod history;
-pub(super) mod position;
+pub(super) mod incumbent;
+pub(super) mod inherited;
+pub(super) mod lineage;
+mod policy;
 pub(super) mod race;
+pub(super) mod report;
 pub(crate) mod rollback;
 pub(super) mod stray;
+pub(crate) mod successors;

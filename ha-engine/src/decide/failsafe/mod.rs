@@ -18,8 +18,9 @@ use super::slots;
 use super::state::action::{Answer, Ask};
 pub use super::state::failsafe::{Appeal, Extension, FailsafeMemory};
 use super::state::failsafe::{Usage, usable};
+use super::state::standing::PeerReport;
 pub use crate::types::exclusion;
-use crate::types::observation::{Observation, PeerAnswer};
+use crate::types::observation::Observation;
 
 /// Whether `/failsafe` excludes `me` from elections. A damaged or empty key excludes no node.
 pub(super) fn keeps_out(view: &ClusterView, me: &MemberName) -> bool {
@@ -44,19 +45,19 @@ pub(super) fn note_mode(c: &mut Cycle<'_>) {
 }
 
 /// Whether `/failsafe` restricts the election that has received `answers`.
-pub(super) fn applies(c: &Cycle<'_>, answers: &[(MemberName, PeerAnswer)]) -> bool {
+pub(super) fn applies(c: &Cycle<'_>, answers: &[PeerReport]) -> bool {
     c.cfg.failsafe_mode || (may_be_in_use(c) && has_silent_member(c, answers, None))
 }
 
 /// Whether a promise made before this agent restarted may still be in force. A node that relies on one is a primary listed in
 /// `/failsafe`, so there is none if every listed member has answered.
-pub(super) fn may_have_promised(c: &Cycle<'_>, answers: &[(MemberName, PeerAnswer)], except: Option<&MemberName>) -> bool {
+pub(super) fn may_have_promised(c: &Cycle<'_>, answers: &[PeerReport], except: Option<&MemberName>) -> bool {
     may_be_in_use(c) && c.now.moment < c.obs.started_at + c.cfg.ttl && has_silent_member(c, answers, except)
 }
 
 /// Whether another member in `/failsafe` has not answered.
-fn has_silent_member(c: &Cycle<'_>, answers: &[(MemberName, PeerAnswer)], except: Option<&MemberName>) -> bool {
-    let has_answered = |name: &str| answers.iter().any(|(known, answer)| known == name && *answer != PeerAnswer::Unreachable);
+fn has_silent_member(c: &Cycle<'_>, answers: &[PeerReport], except: Option<&MemberName>) -> bool {
+    let has_answered = |name: &str| answers.iter().any(|report| report.name == name && report.status.is_some());
     let others = usable(c.view.failsafe.as_ref()).into_iter().flat_map(Map::keys).filter(|name| *name != c.me().as_str());
     others.filter(|name| except.is_none_or(|except| *except != name.as_str())).any(|name| !has_answered(name))
 }

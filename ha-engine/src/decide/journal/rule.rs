@@ -324,6 +324,7 @@ mod tests {
                 }
             }
         }
+        sources.extend(crate::decide::state::reason::REASONS.iter().map(|row| format!("Rule::{:?} ", row.2)));
         let unused: Vec<&Rule> = Rule::ALL.iter().filter(|rule| !sources.contains(&format!("Rule::{rule:?}"))).collect();
         assert!(unused.is_empty(), "nothing leaves a record by {unused:?}");
     }

@@ -3,7 +3,7 @@
 use dcs_core::model::Role;
 
 use crate::decide::cycle::{Cycle, Outcome};
-use crate::decide::election::candidates::failover_is_possible;
+use crate::decide::election::successors::failover_is_possible;
 use crate::decide::journal::Rule;
 use crate::decide::role::{leader, replica};
 use crate::decide::state::action::{Command, DemoteKind};
@@ -14,7 +14,7 @@ pub(crate) fn decide(c: &mut Cycle<'_>, task: &RunningTask) -> Outcome {
     if c.lock_is_mine() && c.renew()? {
         if task.kind == TaskKind::CrashRecovery
             && c.now.moment.saturating_since(task.since) >= c.cfg.primary_start_timeout
-            && failover_is_possible(c, None, false)?
+            && failover_is_possible(c, None)?
         {
             c.info("Demoting self because crash recovery is taking too long");
             c.arm_rewind_check();

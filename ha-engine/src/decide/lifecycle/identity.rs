@@ -12,6 +12,12 @@ use crate::types::observation::Monitor;
 /// Checks that the data directory belongs to this cluster. Returns a status line if the cycle ends here.
 pub(crate) fn check(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     let Some(own) = c.obs.server.system_id.clone() else {
+        // No rule starts or promotes this server. A slow or briefly failing read of the control file gets `retry_timeout`.
+        let is_overdue = c.state.fitness.unserved.is_some_and(|(since, _)| c.now.moment >= since + c.cfg.retry_timeout);
+        if is_overdue && !c.obs.server.is_or_becomes_primary() {
+            c.release_lock();
+            return Ok(Some(c.warned(Rule::ReleaseNoData, "released the leader lock because the control file cannot be read")));
+        }
         let line = "data dir for the cluster is not empty, but system ID is invalid; consider doing reinitialize";
         return Ok(Some(c.noted(Rule::UnreadableIdentity, line)));
     };

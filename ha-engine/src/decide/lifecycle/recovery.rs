@@ -6,7 +6,7 @@ use dcs_core::model::{Role, ServerState};
 
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::divergence::{rewind, shared_timeline};
-use crate::decide::election::candidates::failover_is_possible;
+use crate::decide::election::successors::failover_is_possible;
 use crate::decide::fencing::watchdog;
 use crate::decide::journal::{Record, Rule};
 use crate::decide::limits::PROMOTION_ATTEMPTS;
@@ -73,7 +73,7 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome {
     if mine && c.renew()? {
         limit = Some(Some(c.cfg.primary_start_timeout));
         if c.cfg.primary_start_timeout.is_zero() {
-            if failover_is_possible(c, None, false)? {
+            if failover_is_possible(c, None)? {
                 c.info("Primary crashed. Failing over.");
                 c.demote(DemoteKind::Immediate);
                 return Ok(c.noted(Rule::DemoteCrashed, "stopped PostgreSQL to fail over after a crash"));

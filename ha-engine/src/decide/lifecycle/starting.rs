@@ -1,7 +1,7 @@
 //! Rules for a server that is starting.
 
 use crate::decide::cycle::{Cycle, Outcome};
-use crate::decide::election::candidates::failover_is_possible;
+use crate::decide::election::successors::failover_is_possible;
 use crate::decide::journal::Rule;
 use crate::decide::operator::requests;
 use crate::decide::state::action::{Command, DemoteKind};
@@ -33,7 +33,7 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     let elapsed = c.now.moment.saturating_since(c.obs.server.since);
     if elapsed >= timeout {
         let request = c.failover().map(|key| key.request.clone());
-        if failover_is_possible(c, request.as_ref(), false)? {
+        if failover_is_possible(c, request.as_ref())? {
             c.info("Demoting self because primary startup is taking too long");
             c.demote(DemoteKind::Immediate);
             return Ok(Some(c.noted(Rule::DemoteTooSlow, "stopped PostgreSQL because of startup timeout")));

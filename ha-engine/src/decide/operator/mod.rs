@@ -3,3 +3,4 @@
 pub(super) mod requests;
 pub mod restart;
 pub(super) mod schedule;
+pub(crate) mod switchover;

@@ -2,7 +2,8 @@
 
 use super::schedule::{Due, due};
 use crate::decide::cycle::{Cycle, Outcome};
-use crate::decide::election::candidates::{action_word, capitalized, failover_is_possible, kind_word};
+use crate::decide::election::report;
+use crate::decide::election::successors::failover_is_possible;
 use crate::decide::journal::{Record, Rule};
 use crate::decide::state::action::Task;
 
@@ -14,8 +15,8 @@ pub(crate) fn process(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     if c.paused() && !c.is_primary() {
         return Ok(None);
     }
-    let action = action_word(Some(&request));
-    let kind = kind_word(&request);
+    let (action, title) = report::action(&request);
+    let kind = if request.leader.is_some() { "switchover" } else { "failover" };
     if let Some(at) = request.scheduled_at {
         if c.paused() {
             return Ok(None);
@@ -37,43 +38,35 @@ pub(crate) fn process(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
         }
     }
     if request.scheduled_at.is_none() && c.state.rollback.witness.rolled_back && !c.paused() {
-        let line = format!("{action}: dropping a request that may predate the store rollback");
-        c.warn(line.clone());
-        return refuse(c, Rule::RequestStale, line);
+        return refuse(c, Rule::RequestStale, format!("{action}: dropping a request that may predate the store rollback"));
     }
     if let Some(leader) = request.leader.as_ref().filter(|leader| *leader != c.me()) {
-        let line = format!("{action}: leader name does not match: {leader} != {}", c.me());
-        c.warn(line.clone());
-        return refuse(c, Rule::RequestWrongLeader, line);
+        return refuse(c, Rule::RequestWrongLeader, format!("{action}: leader name does not match: {leader} != {}", c.me()));
     }
     if request.candidate.as_ref() == Some(c.me()) {
-        let line = format!("{action}: I am already the leader, no need to {kind}");
-        c.warn(line.clone());
-        return refuse(c, Rule::RequestAlreadyLeader, line);
+        return refuse(c, Rule::RequestAlreadyLeader, format!("{action}: I am already the leader, no need to {kind}"));
     }
     if c.paused() && request.candidate.is_none() {
-        let line = format!("{} is possible only to a specific candidate in a paused state", capitalized(action));
-        c.warn(line.clone());
-        return refuse(c, Rule::RequestPaused, line);
+        return refuse(c, Rule::RequestPaused, format!("{title} is possible only to a specific candidate in a paused state"));
     }
     let is_running_primary = c.is_primary() && !c.obs.server.state.is_starting();
     if request.leader.is_some() && !is_running_primary && c.cfg.standby_cluster.is_none() {
         let line = format!("{action}: the leader is not running as a primary, so it cannot hand over its WAL; use failover instead");
-        c.warn(line.clone());
         return refuse(c, Rule::RequestImpossible, line);
     }
-    if failover_is_possible(c, Some(&request), false)? {
+    if failover_is_possible(c, Some(&request))? {
         c.arm_rewind_check();
         c.task = Some(Task::Demote { name: format!("{action}: demote"), request });
-        return Ok(Some(c.noted(Rule::RequestAccepted, format!("{action}: demoting myself"))));
+        let line = format!("{action}: demoting myself");
+        c.note(Record::new(Rule::RequestAccepted, line.clone()).fact("request", action));
+        return Ok(Some(line));
     }
-    let line = format!("{action}: no healthy members found, {kind} is not possible");
-    c.warn(line.clone());
-    refuse(c, Rule::RequestImpossible, line)
+    refuse(c, Rule::RequestImpossible, format!("{action}: no healthy members found, {kind} is not possible"))
 }
 
 fn refuse(c: &mut Cycle<'_>, rule: Rule, why: String) -> Outcome<Option<String>> {
     let candidate = c.failover().and_then(|key| key.request.candidate.clone());
+    c.warn(why.clone());
     c.note(Record::new(rule, why).fact_if("candidate", candidate));
     c.info("Cleaning up failover key");
     c.clean_failover(true)?;

@@ -6,22 +6,21 @@
 //! Deadlines are compared with the start of the cycle. A decision runs again after each answer, and must not switch to a
 //! hand-over once the same cycle has written `/sync` for a promotion.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use dcs_core::Moment;
-use dcs_core::model::{ClusterView, FailoverRequest, Role, ServerState, SyncRecord};
+use dcs_core::model::{FailoverRequest, Role, ServerState, SyncRecord};
 
 use crate::decide::cycle::{Cycle, Outcome};
-use crate::decide::election::candidates::{bar, disqualification, failover_is_possible};
 use crate::decide::election::rollback;
-use crate::decide::journal::Rule;
+use crate::decide::election::successors::{self, failover_is_possible};
+use crate::decide::journal::{Record, Rule};
 use crate::decide::state::action::Command;
 use crate::decide::state::fitness::Promotion;
-use crate::decide::state::memory::{Critical, State};
+use crate::decide::state::memory::Critical;
 use crate::decide::sync;
 use crate::health::{Health, Stage};
-use crate::settings::{GlobalConfig, SyncMode};
+use crate::settings::SyncMode;
 use crate::types::observation::{Monitor, Postmaster, TaskKind};
 
 /// How long the winner of an election has to get its promotion request accepted, and how long an operator's failover waits
@@ -33,11 +32,6 @@ const RETRY: Duration = Duration::from_secs(2);
 const FLAPPING: Duration = Duration::from_secs(30 * 60);
 const MOST_DOUBLINGS: usize = 4;
 
-/// Whether this node stays out of elections and asks the others not to wait for it.
-pub(crate) fn is_withdrawn(state: &State, cfg: &GlobalConfig, now: Moment) -> bool {
-    !cfg.pause && (state.fitness.health.is_failed() || state.lock.released_at.is_some_and(|at| now < at + cfg.ttl))
-}
-
 /// Runs before the other rules. Returns a status line if the cycle ends here.
 pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     track(c);
@@ -45,13 +39,13 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
         return Ok(None);
     }
     if let Some(request) = blocked_failover(c)
-        && failover_is_possible(c, Some(&request), false)?
+        && failover_is_possible(c, Some(&request))?
         && c.renew()?
     {
         step_down(c);
-        return Ok(Some(
-            c.noted(Rule::RequestAccepted, "manual failover: PostgreSQL cannot shut down gracefully, stopping it immediately"),
-        ));
+        let line = "manual failover: PostgreSQL cannot shut down gracefully, stopping it immediately";
+        c.note(Record::new(Rule::RequestAccepted, line).fact("request", "manual failover"));
+        return Ok(Some(line.to_owned()));
     }
     if c.paused() {
         return Ok(None);
@@ -71,12 +65,14 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
         c.noted(Rule::DemoteNobodyElse, format!("delaying the hand-over because this node has handed over recently: {why}"));
         return Ok(None);
     }
-    if !has_successor(c)? {
+    let unpromoted = c.state.fitness.promotion.is_some().then(|| restorable_key(c).unwrap_or_else(|| c.view.sync.record.clone()));
+    let eligible = successors::eligible(c, None, unpromoted)?;
+    if eligible.is_empty() {
         c.wake_at(c.now.moment + RETRY);
         c.noted(Rule::DemoteNobodyElse, format!("keeping the leader lock because no other node can take over: {why}"));
         return Ok(None);
     }
-    if health.is_failed() && !has_healthy_successor(c) {
+    if health.is_failed() && !eligible.iter().any(|name| c.state.fitness.peers.is_healthy(name)) {
         c.wake_at(c.now.moment + RETRY);
         c.noted(Rule::DemoteNobodyElse, format!("keeping the leader lock because no eligible node is known to be healthy: {why}"));
         return Ok(None);
@@ -143,15 +139,28 @@ fn abort_stalled_shutdown(c: &mut Cycle<'_>, health: &Health) -> Option<String> 
     }
     let restarts = c.obs.task.as_ref().is_some_and(|task| task.kind == TaskKind::Restart);
     c.push(if restarts { Command::ForceRestart } else { Command::StopImmediately });
-    let line = "the shutdown of PostgreSQL makes no progress: stopping it immediately";
-    c.warn(line);
-    Some(c.noted(Rule::DemoteTooSlow, line))
+    Some(c.warned(Rule::DemoteTooSlow, "the shutdown of PostgreSQL makes no progress: stopping it immediately"))
 }
 
-/// Whether an exiting agent releases the lock of a server that has no sessions left but has not shut down after `waited`. Patroni's lock
-/// would have expired by then.
-pub(crate) fn is_shutdown_overdue(health: &Health, waited: Duration, ttl: Duration) -> bool {
-    health.is_hung() || (waited >= ttl && health.idle >= PROMPTLY)
+/// What an exiting agent does about a shutdown that has not ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SlowExit {
+    Wait,
+    /// Release the lock once the sessions are gone. The archiver and the WAL senders may take as long as they need.
+    Release,
+    Kill,
+    /// Kill the server if a healthy member can take over.
+    Replace,
+}
+
+/// `is_checkpointed`: the shutdown checkpoint is written. Patroni's lock would expire after `ttl`.
+pub(crate) fn slow_exit(health: &Health, is_checkpointed: bool, waited: Duration, ttl: Duration) -> SlowExit {
+    match is_checkpointed {
+        false if health.is_hung() => SlowExit::Kill,
+        false if health.is_failed() && health.storage_stalled => SlowExit::Replace,
+        _ if health.is_hung() || (waited >= ttl && health.idle >= PROMPTLY) => SlowExit::Release,
+        _ => SlowExit::Wait,
+    }
 }
 
 /// A manual failover that a graceful demotion would not complete.
@@ -243,29 +252,4 @@ pub(crate) fn restore_sync_key(c: &mut Cycle<'_>) -> Outcome<bool> {
         Some(record) if record != c.view.sync.record => sync::put_back(c, &record),
         _ => Ok(true),
     }
-}
-
-/// Whether one of the members that [`has_successor`] has polled is both eligible and healthy.
-fn has_healthy_successor(c: &Cycle<'_>) -> bool {
-    let bar = bar(c, None);
-    c.answers.polled().any(|(name, answer)| c.state.fitness.peers.is_healthy(name) && disqualification(name, answer, &bar).is_none())
-}
-
-/// Whether another node could win the election that follows a hand-over.
-fn has_successor(c: &mut Cycle<'_>) -> Outcome<bool> {
-    if c.state.fitness.promotion.is_none() {
-        return failover_is_possible(c, None, false);
-    }
-    // A node that was never promoted votes in that election, and the leader before it may win.
-    let mut record = restorable_key(c).unwrap_or_else(|| c.view.sync.record.clone());
-    record.standbys.extend(record.leader.clone());
-    if record.standbys.iter().any(|name| name.same_as_standby(c.me().as_str())) {
-        record.quorum = record.quorum.saturating_sub(1);
-    }
-    let mut view = ClusterView::clone(&c.view);
-    view.sync.record = record;
-    let loaded = std::mem::replace(&mut c.view, Arc::new(view));
-    let possible = failover_is_possible(c, None, false);
-    c.view = loaded;
-    possible
 }

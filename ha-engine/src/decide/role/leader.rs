@@ -6,7 +6,7 @@ use dcs_core::model::Role;
 
 use super::{handover, replica, standby};
 use crate::decide::cycle::{Cycle, Outcome};
-use crate::decide::election::{candidates, history, rollback};
+use crate::decide::election::{history, inherited, race, rollback};
 use crate::decide::fencing::watchdog;
 use crate::decide::journal::Rule;
 use crate::decide::limits::PREPARE_AGAIN;
@@ -44,7 +44,7 @@ pub(crate) fn yield_to_more_wal(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     if !handover::is_standby(c) || c.cfg.synchronous_mode != SyncMode::Off || c.state.sync.appointed || c.paused() {
         return Ok(None);
     }
-    let Some(member) = candidates::member_with_more_wal(c)? else { return Ok(None) };
+    let Some(member) = race::member_with_more_wal(c)? else { return Ok(None) };
     Ok(Some(release_before_promotion(c, Rule::RaceBehind, &format!("{member} has more WAL"))))
 }
 
@@ -74,7 +74,7 @@ pub(crate) fn keep(c: &mut Cycle<'_>) -> Outcome {
         return Ok(c.noted(Rule::ReleaseNotPrimary, "removed leader lock because postgres is not running as primary"));
     }
     if c.renew()? {
-        if !standby_cluster && let Some(line) = rollback::check_inherited_lock(c)? {
+        if !standby_cluster && let Some(line) = inherited::check(c)? {
             return Ok(line);
         }
         if !sync::is_unannounced(c) {

@@ -6,13 +6,14 @@ use dcs_core::model::{FailoverRequest, Timeline};
 
 use super::{leader, replica, standby};
 use crate::decide::cycle::{Cycle, Outcome};
-use crate::decide::election::{eligibility, race};
+use crate::decide::election::facts::exceeds_lag;
+use crate::decide::election::{incumbent, race, rollback};
 use crate::decide::failsafe;
 use crate::decide::journal::{Record, Rule};
 use crate::decide::limits::RACE_AGAIN;
 use crate::decide::state::action::{Ask, Command, DemoteKind, Reload};
+use crate::decide::state::reason::Reason;
 use crate::decide::state::rollback::cluster_timeline;
-use crate::decide::state::stray::Stray;
 use crate::settings::SyncMode;
 use crate::types::observation::Monitor;
 
@@ -29,22 +30,23 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome {
     let may_take_it = appointed || !c.paused();
     if c.cfg.synchronous_mode != SyncMode::Off && in_memory && may_take_it {
         c.wake_at(c.now.moment + FLUSH);
-        let line = "not taking part in the leader race yet: received WAL is not flushed to disk";
-        return Ok(c.noted(Rule::RaceNotOnDisk, line));
+        c.note(Reason::NotFlushed.record(None));
+        return Ok(format!("not taking part in the leader race yet: {}", Reason::NotFlushed.text(None)));
     }
-    if race::should_i_lead(c)? {
-        if !c.acquire(race::ACQUIRE)? {
+    if c.state.lock.released_at.take_if(|at| c.now.moment >= *at + c.cfg.ttl).is_some() {
+        c.state.fitness.crashed_promotions = 0;
+    }
+    rollback::withdraw_restored_failover(c)?;
+    let wins = if incumbent::is_incumbent(c)? { incumbent::wins(c)? } else { race::wins(c)? };
+    if wins {
+        if !c.acquire(Ask::AcquireLock)? {
             c.info("Could not take out TTL lock");
             let promised = c.journal.iter().any(|record| record.rule == Rule::RacePromised);
             if !promised {
                 c.note(Record::new(Rule::RaceLost, "another node took the free leader lock first"));
             }
-            return replica::follow(
-                c,
-                "demoted self after trying and failing to obtain lock",
-                "following new leader after trying and failing to obtain lock",
-                true,
-            );
+            let why = "after trying and failing to obtain lock";
+            return replica::follow(c, &format!("demoted self {why}"), &format!("following new leader {why}"), true);
         }
         return acquired(c, appointed);
     }
@@ -57,21 +59,11 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome {
         c.arm_rewind_check();
         c.need(Ask::WaitForLock(WAIT_FOR_LOCK))?;
     }
-    if nofailover {
-        replica::follow(
-            c,
-            "demoting self because I am not allowed to become primary",
-            "following a different leader because I am not allowed to promote",
-            true,
-        )
-    } else {
-        replica::follow(
-            c,
-            "demoting self because i am not the healthiest node",
-            "following a different leader because i am not the healthiest node",
-            true,
-        )
-    }
+    let (demoted, following) = match nofailover {
+        true => ("I am not allowed to become primary", "I am not allowed to promote"),
+        false => ("i am not the healthiest node", "i am not the healthiest node"),
+    };
+    replica::follow(c, &format!("demoting self because {demoted}"), &format!("following a different leader because {following}"), true)
 }
 
 /// What an election took from the store, besides `/sync`. Another node may lead between the election and a delayed lock request.
@@ -86,7 +78,7 @@ impl Premises {
     fn of(c: &Cycle<'_>) -> Self {
         Self {
             timeline: cluster_timeline(&c.view),
-            lags: c.obs.server.monitor.lsn().is_some_and(|own| eligibility::lags(c, own)),
+            lags: c.obs.server.monitor.lsn().is_some_and(|own| exceeds_lag(c.cfg, c.view.status.last_lsn.saturating_sub(own))),
             outside_failsafe: failsafe::is_unasked(c, c.me()),
         }
     }
@@ -130,13 +122,13 @@ fn acquired(c: &mut Cycle<'_>, appointed: bool) -> Outcome {
             let why = "another leader wrote to the store after the election";
             return Ok(if sync_changed { leader::race_again(c) } else { leader::release_before_promotion(c, Rule::PromotePostponed, why) });
         }
-        if !race::may_primary_lead(c)? {
+        if !incumbent::is_current(c)? {
             c.demote(DemoteKind::Immediate);
             return Ok("demoting self because i am not the healthiest node".to_owned());
         }
     }
     // `/sync` is about to name this node, which must then remain eligible.
-    c.state.timelines.stray = Stray::default();
+    (c.state.timelines.stray, c.state.timelines.fork) = Default::default();
     let line = leader::enforce_primary(c, "acquired session lock as a leader", "promoted self to leader by acquiring session lock")?;
     if c.is_primary() && c.cfg.synchronous_mode != SyncMode::Off {
         // `/sync` may describe another primary until this leader has sampled its standbys.

@@ -3,15 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use dcs_core::model::{ClusterView, FailoverRequest, Lsn, MemberName, Revision, Role, ServerState, Status, SyncRecord, SystemId, Timeline};
+use dcs_core::model::{ClusterView, FailoverRequest, Lsn, Revision, Role, ServerState, Status, SyncRecord, SystemId, Timeline};
 use dcs_core::{Acquisition, InitializeWrite, Moment, Renewal};
 
 use super::failsafe::{Appeal, Extension};
 use super::memory::State;
+use super::standing::PeerReport;
 use super::sync_watch::SyncWatch;
 use crate::decide::journal::Record;
 use crate::types::exclusion::Promise;
-use crate::types::observation::{PeerAnswer, PeerTarget, StoreFailed, Upstream};
+use crate::types::observation::{PeerTarget, StoreFailed, Upstream};
 use crate::types::server::{CallbackEvent, CloneSource, ControlData, DivergenceFacts, FollowPlan, RecoveryDiff};
 use crate::types::severity::Severity;
 use crate::types::slots::{LogicalSlot, LogicalWork, SlotPlan};
@@ -61,6 +62,8 @@ pub(crate) enum Ask {
     ClaimBootstrap,
     /// Ask members for their state.
     Poll(Vec<PeerTarget>),
+    /// The same with a shorter timeout.
+    PollWithin(Vec<PeerTarget>, Duration),
     /// Send the failsafe request to all other members.
     Word(Appeal),
     /// Read the control file.
@@ -117,7 +120,7 @@ pub(crate) enum Answer {
         sample: Option<SyncSample>,
     },
     /// To [`Ask::Poll`], in order of arrival.
-    Peers(Vec<(MemberName, PeerAnswer)>),
+    Peers(Vec<PeerReport>),
     /// To [`Ask::Word`]. `None` unless every member acknowledged in time.
     Word(Option<Extension>),
     /// To [`Ask::ControlData`]; nothing if it could not be read.
@@ -160,7 +163,7 @@ impl Answers {
     }
 
     /// What members have answered in all polls so far.
-    pub(crate) fn polled(&self) -> impl Iterator<Item = &(MemberName, PeerAnswer)> {
+    pub(crate) fn polled(&self) -> impl Iterator<Item = &PeerReport> {
         self.0.iter().flat_map(|(_, answer)| match answer {
             Answer::Peers(answers) => answers.as_slice(),
             _ => &[],

@@ -37,10 +37,6 @@ impl Fitness {
         }
         self.health = if is_probed || health.crash_loop { health } else { Health::default() };
     }
-
-    pub(crate) fn has_handed_over(&self, at: Moment) -> bool {
-        self.handovers.contains(&at)
-    }
 }
 
 /// The other members' health, which a leader polls while its own server is in trouble.

@@ -14,6 +14,7 @@ use super::rollback::Rollback;
 use super::shared_timeline::SharedTimeline;
 use super::sites::SiteState;
 use super::slot_inventory::SlotInventory;
+use super::standing::Fork;
 use super::stray::Stray;
 use super::sync::{Goal, SyncMemory};
 use super::walsenders::{Receivers, Stalls};
@@ -108,6 +109,10 @@ pub(crate) struct Timelines {
     /// While the lock is free: a better candidate would defer to this node if it compared only LSNs or timeline IDs.
     pub(crate) misleads_by_position: bool,
     pub(crate) stray: Stray,
+    /// Where this standby's timeline has left the leader's history.
+    pub(crate) fork: Option<Fork>,
+    /// The members that were on a higher timeline than the last primary, with that timeline.
+    pub(crate) forked_members: BTreeMap<MemberName, Timeline>,
     pub(crate) shared: SharedTimeline,
 }
 

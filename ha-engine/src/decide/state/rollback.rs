@@ -10,9 +10,6 @@ use super::stray::Stray;
 use crate::settings::GlobalConfig;
 use crate::types::server::DivergenceFacts;
 
-/// The member tag by which a node tells the others that it has seen a rollback.
-pub(crate) const TAG: &str = "store_rollback";
-
 /// What a node knows about the store's past. It is kept in the data directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Witness {

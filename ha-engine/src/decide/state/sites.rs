@@ -39,11 +39,11 @@ impl SiteState {
         self.own.as_ref().zip(self.members.get(&name.as_str().to_lowercase())).is_some_and(|(own, theirs)| own != theirs)
     }
 
-    /// How much an election prefers a member of `site` among those with equal WAL. `asked`: a switchover request is in force.
-    pub(crate) fn rank(&self, site: Option<&str>, asked: bool) -> u8 {
+    /// How much an election prefers a member of `site` among those with equal WAL.
+    pub(crate) fn rank(&self, site: Option<&str>) -> u8 {
         let Some(site) = site else { return 0 };
         let is_current = self.named.current.as_deref() == Some(site);
-        match self.named.requested.as_deref().filter(|_| asked) {
+        match self.named.requested.as_deref() {
             Some(requested) if requested == site => 2,
             // The operator wants the leader to leave its site.
             Some(_) => u8::from(!is_current),

@@ -2,9 +2,6 @@
 
 use dcs_core::model::Timeline;
 
-/// The tag in `GET /patroni` by which a node reports that it is on a stray timeline.
-pub(crate) const TAG: &str = "stray_timeline";
-
 /// It holds until the node leads or rejoins. The store marker keeps it for the next agent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Stray {

@@ -51,6 +51,15 @@ impl TaskResult {
         }
     }
 
+    /// The journal code of the results that mark a step in a change of leader.
+    pub(crate) fn code(&self) -> Option<&'static str> {
+        match self {
+            Self::Promote(PromoteOutcome::Promoted) => Some("promoted"),
+            Self::SwitchoverAborted => Some("switchover_aborted"),
+            _ => None,
+        }
+    }
+
     /// Whether the next cycle should run immediately. A failure that would only be retried waits for `loop_wait`, but a leader that cannot
     /// start its server must release the lock immediately.
     pub(crate) fn is_urgent(&self, holds_lock: bool) -> bool {

@@ -41,16 +41,6 @@ impl Electorate {
         self.is_about(name) && self.sync.lists_or_leads(name)
     }
 
-    /// Whether `name` may be a candidate. In quorum mode any node may, and the votes decide.
-    pub(crate) fn lets_race(&self, name: &MemberName) -> bool {
-        self.counts_votes() || self.includes(name)
-    }
-
-    /// Whether `name` is one of the standbys.
-    pub(crate) fn lists(&self, name: &MemberName) -> bool {
-        self.is_about(name) && self.sync.lists(name)
-    }
-
     /// The leader that wrote the key.
     pub(crate) fn leader(&self) -> Option<&MemberName> {
         self.sync.record.leader.as_ref()
@@ -59,12 +49,6 @@ impl Electorate {
     /// Whether `name` is the leader that wrote the key.
     pub(crate) fn is_led_by(&self, name: &MemberName) -> bool {
         self.is_about(name) && self.leader().is_some_and(|leader| leader.same_as_standby(name.as_str()))
-    }
-
-    /// The standbys, as messages list them.
-    pub(crate) fn standbys(&self) -> String {
-        let names: Vec<&str> = self.sync.record.standbys.iter().map(MemberName::as_str).collect();
-        names.join(",")
     }
 
     /// How many others a winner must have seen; 0 where votes are not counted.

@@ -12,10 +12,10 @@ use dcs_core::model::{Member, MemberName, MemberRecord, Revision};
 use super::{handoff, second_site};
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::journal::{Record, Rule};
-use crate::decide::peers::{is_ours, target};
+use crate::decide::peers::{self, target};
 use crate::decide::state::walsenders::{Receivers, doubt};
 use crate::settings::fits_application_name;
-use crate::types::observation::{PeerAnswer, STREAMING};
+use crate::types::observation::STREAMING;
 use crate::types::server::ReplicationConnection;
 use crate::types::sync_names::Names;
 use crate::types::sync_sample::SyncSample;
@@ -69,13 +69,11 @@ fn judge_connections(c: &mut Cycle<'_>) -> Outcome<()> {
     unverified.retain(|(member, connection)| !foreign.contains_key(&connection.pid) && member.record.xlog_location < connection.flushed);
     let mut targets: Vec<_> = unverified.iter().filter_map(|(member, _)| target(member)).collect();
     targets.dedup();
-    for (name, answer) in c.poll(&targets)? {
-        let PeerAnswer::Status(status) = answer else { continue };
+    for report in c.poll(&targets)? {
+        let Some(status) = peers::status(c, report).filter(|status| status.in_recovery) else { continue };
         let is_behind = |connection: &ReplicationConnection| !status.position.is_zero() && Some(status.position) < connection.flushed;
-        for (_, connection) in unverified.iter().filter(|(member, connection)| member.name == *name && is_behind(connection)) {
-            if is_ours(c, status) && status.in_recovery {
-                foreign.insert(connection.pid, "the connection has acknowledged WAL that the member does not have");
-            }
+        for (_, connection) in unverified.iter().filter(|(member, connection)| member.name == report.name && is_behind(connection)) {
+            foreign.insert(connection.pid, "the connection has acknowledged WAL that the member does not have");
         }
     }
     c.state.receivers.foreign = foreign;

@@ -39,6 +39,7 @@ use super::state::action::{Answer, Answers, Ask, Command, Decision, SyncWrite};
 use super::state::failsafe::Extension;
 use super::state::memory::State;
 use super::{Input, Now, step};
+use crate::ports::{PeerReport, Standing};
 use crate::settings::GlobalConfig;
 use crate::types::exclusion::Promise;
 use crate::types::observation::{
@@ -66,6 +67,7 @@ pub(super) struct Situation {
     pub(super) renewal: Result<Renewal, StoreFailed>,
     pub(super) acquisition: Result<Acquisition, StoreFailed>,
     pub(super) peers: BTreeMap<String, PeerAnswer>,
+    pub(super) standings: BTreeMap<&'static str, Standing>,
     pub(super) control: Option<ControlData>,
     /// What this node has promised by the time it asks for the lock.
     pub(super) promised: Option<Promise>,
@@ -184,6 +186,7 @@ impl Situation {
             renewal: Ok(Renewal::Renewed(lease())),
             acquisition: Ok(Acquisition::Won(lease())),
             peers: BTreeMap::new(),
+            standings: BTreeMap::new(),
             control: None,
             promised: None,
             word: None,
@@ -327,11 +330,12 @@ impl Situation {
             }),
             Ask::UseConfiguredNames => Answer::NamesSet { done: self.names_settable, sample: None },
             Ask::SetSynchronousNames { text, .. } => Answer::NamesSet { done: self.names_settable, sample: self.sample_with(text) },
-            Ask::Poll(targets) => Answer::Peers(
+            Ask::Poll(targets) | Ask::PollWithin(targets, _) => Answer::Peers(
                 targets
                     .iter()
                     .map(|PeerTarget { name, .. }| {
-                        (name.clone(), self.peers.get(name.as_str()).cloned().unwrap_or(PeerAnswer::Unreachable))
+                        let answer = self.peers.get(name.as_str()).cloned().unwrap_or(PeerAnswer::Unreachable);
+                        PeerReport::new(name.clone(), answer, self.standings.get(name.as_str()).copied())
                     })
                     .collect(),
             ),

@@ -595,8 +595,8 @@ fn no_node_defers_to_a_stray_timeline_that_exceeds_the_lag_limit() {
         situation.decide();
         situation.asked.contains(&Ask::AcquireLock)
     };
-    assert_eq!([wins(899, true, 0, &[]), wins(899, false, 30, &[])], [true; 2]);
-    assert_eq!([wins(900, true, 30, &[]), wins(899, false, 29, &[]), wins(899, true, 30, &[(1, 800)])], [false; 3]);
+    assert_eq!([wins(899, true, 0, &[]), wins(900, true, 0, &[]), wins(899, false, 30, &[])], [true; 3]);
+    assert_eq!([wins(900, false, 30, &[]), wins(899, false, 29, &[]), wins(899, true, 30, &[(1, 800)])], [false; 3]);
 }
 
 /// Must hold: X10

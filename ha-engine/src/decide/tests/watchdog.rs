@@ -75,10 +75,10 @@ fn hard_case_33_q11_a_node_whose_required_watchdog_is_unusable_does_not_race() {
     assert!(says(&decision, Severity::Warning, "Watchdog device is not usable"));
     assert!(!situation.asked.contains(&Ask::AcquireLock));
     assert!(!situation.asked.iter().any(|ask| matches!(ask, Ask::Poll(_))));
-    // A named candidate takes the lock, and the watchdog is checked before its promotion.
+    // The others do not defer to such a candidate, so it must not take the lock either.
     let mut named = Situation::replica().watched(UNUSABLE).requested(None, Some("a"));
     named.decide();
-    assert!(named.asked.contains(&Ask::AcquireLock));
+    assert!(!named.asked.contains(&Ask::AcquireLock));
 }
 
 #[test]

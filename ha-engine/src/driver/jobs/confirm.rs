@@ -8,48 +8,17 @@ use std::time::Duration;
 use dcs_core::Deadline;
 
 use super::{TaskResult, Tools};
-use crate::decide::{Verdict, end_is_unknown, plan_nobody, verdict};
-use crate::settings::PostgresSettings;
+use crate::decide::divergence::discard::{Discard, removal_setting};
+use crate::decide::plan_nobody;
 use crate::types::observation::{DataDir, Upstream};
-use crate::types::server::{DivergenceFacts, RewindOutcome};
+use crate::types::server::RewindOutcome;
 
 /// Timeout for inspecting the data directory.
 const OBSERVE: Duration = Duration::from_secs(10);
 
-/// How a task repairs diverged data.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Repair {
-    Rewind,
-    Removal,
-}
-
-impl Repair {
-    fn is_justified_by(self, facts: &DivergenceFacts) -> bool {
-        match (self, verdict(facts)) {
-            (Self::Rewind, Verdict::Need) | (Self::Removal, Verdict::Rebuild) => true,
-            // Only `pg_rewind` compares the histories itself.
-            (Self::Removal, Verdict::Need) => !end_is_unknown(facts),
-            // It would leave another timeline with the same ID as it is.
-            (Self::Rewind, Verdict::Rebuild) => false,
-            (_, Verdict::NotNeed | Verdict::Inconclusive) => false,
-        }
-    }
-}
-
-/// The setting that requests the removal of the data directory after a failed rewind.
-pub(super) const fn removal_setting(settings: &PostgresSettings) -> Option<&'static str> {
-    if settings.remove_data_directory_on_rewind_failure {
-        Some("remove_data_directory_on_rewind_failure")
-    } else if settings.remove_data_directory_on_diverged_timelines {
-        Some("remove_data_directory_on_diverged_timelines")
-    } else {
-        None
-    }
-}
-
 impl Tools {
     /// Stops the server and compares its history with the leader's again. An error is the result with which the task must end.
-    pub(super) async fn confirm_divergence(&self, leader: Option<&Upstream>, repair: Repair) -> Result<(), TaskResult> {
+    pub(super) async fn confirm_divergence(&self, leader: Option<&Upstream>, repair: Discard) -> Result<(), TaskResult> {
         let not_yet = |reason: String| {
             tracing::info!("{reason}");
             Err(TaskResult::Rewind(RewindOutcome::NotYet(reason)))
@@ -66,7 +35,7 @@ impl Tools {
             Ok(facts) => facts,
             Err(reason) => return not_yet(format!("cannot confirm the divergence from {}: {reason}", leader.name)),
         };
-        if repair.is_justified_by(&facts) && !self.witness.distrusts(&facts) {
+        if repair.is_justified_by(&facts, self.witness) {
             return Ok(());
         }
         tracing::warn!("keeping the data: a second comparison with {}, with the server stopped, does not allow discarding it", leader.name);
@@ -98,7 +67,7 @@ impl Tools {
             return retry;
         }
         let leader = if source.remote { Some(source.clone()) } else { self.leader().await };
-        match self.confirm_divergence(leader.as_ref(), Repair::Removal).await {
+        match self.confirm_divergence(leader.as_ref(), Discard::Removal).await {
             Ok(()) => TaskResult::Rewind(RewindOutcome::Failed),
             Err(TaskResult::Unconfirmed) => TaskResult::Unconfirmed,
             Err(_) => retry,

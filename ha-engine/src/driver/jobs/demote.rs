@@ -7,32 +7,20 @@ use dcs_core::{Deadline, Interest, MemberInterest};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{TaskEvent, Tools};
+use crate::decide::election::facts::Election;
+use crate::decide::election::successors::Successors;
 use crate::decide::journal::{Record, Rule};
 use crate::decide::sync::may_be_needed_for_commits;
-use crate::decide::{CandidateRequirements, Follower, Successors, Verdict, disqualification, plan_nobody, verdict};
+use crate::decide::{Follower, Verdict, plan_nobody, verdict};
 use crate::driver::fenced::Fenced;
-use crate::ports::Peers;
+use crate::driver::polling::Polling;
 use crate::routers::Drained;
 use crate::types::server::{FollowPlan, ShutdownPosition, StopEvent, StopHook, StopMode, StopOutcome, StopRequest};
 
-/// How often candidates are polled for their WAL position.
-pub(super) const ASK_CANDIDATES: Duration = Duration::from_millis(50);
-/// How long one candidate may take to answer.
-pub(super) const PEER: Duration = Duration::from_secs(2);
 /// How long the old primary waits for a new leader before it starts as a standby without an upstream.
 const WAIT_FOR_LEADER: Duration = Duration::from_secs(5);
 /// How long the old primary may postpone its start for the sake of a promotion.
 const WAIT_FOR_PROMOTION: Duration = Duration::from_millis(500);
-
-/// The members that may take the lock while the server stops.
-struct SwitchoverCandidates<'a> {
-    /// The cluster view. `None` means no candidates.
-    view: Option<&'a ClusterView>,
-    /// The request.
-    request: Option<&'a FailoverRequest>,
-    /// The position to record in the store.
-    told: fn(ShutdownPosition) -> Lsn,
-}
 
 impl Tools {
     /// Stops with a checkpoint, releases the lock as soon as a candidate has flushed the shutdown checkpoint record, and follows the next
@@ -42,8 +30,8 @@ impl Tools {
         let (stop, _held) = self.prepare_graceful_stop().await;
         let (events, heard) = mpsc::channel(4);
         let view = self.dcs.load(self.budget()).await.ok();
-        let whom = SwitchoverCandidates { view: view.as_ref(), request: Some(request), told: |position| position.final_lsn };
-        let (outcome, released) = tokio::join!(self.postgres.stop(stop, Some(events)), self.release_when_caught_up(heard, whom));
+        let release = self.release_when_caught_up(heard, view.as_ref().map(|view| self.successors(view, request)), |end| end.final_lsn);
+        let (outcome, released) = tokio::join!(self.postgres.stop(stop, Some(events)), release);
         let (StopOutcome::Stopped(position), Some(fenced)) = (outcome, Fenced::by_stop(outcome)) else {
             tracing::error!("PostgreSQL could not be stopped; keeping the leader key");
             return false;
@@ -92,12 +80,10 @@ impl Tools {
             part_of_restart: false,
         };
         let (events, heard) = mpsc::channel(4);
-        let view = match leads && !archives {
-            true => self.dcs.load(self.budget()).await.ok(),
-            false => None,
-        };
-        let candidates = SwitchoverCandidates { view: view.as_ref(), request: None, told: |position| position.checkpoint };
-        let (outcome, released) = tokio::join!(self.postgres.stop(stop, Some(events)), self.release_when_caught_up(heard, candidates));
+        let view = if leads && !archives { self.dcs.load(self.budget()).await.ok() } else { None };
+        let successors = view.as_ref().map(|view| self.successors(view, &FailoverRequest::default()));
+        let release = self.release_when_caught_up(heard, successors, |end| end.checkpoint);
+        let (outcome, released) = tokio::join!(self.postgres.stop(stop, Some(events)), release);
         if !matches!(outcome, StopOutcome::Stopped(_)) {
             tracing::error!("PostgreSQL could not be stopped; keeping the leader key");
             return false;
@@ -136,14 +122,15 @@ impl Tools {
     }
 
     /// The members that may take over from this node under `request`.
-    pub(super) fn successors(&self, view: &ClusterView, request: Option<&FailoverRequest>) -> Successors {
-        let site = request.and_then(|request| self.requested_site(request));
-        Successors::of(view, &self.settings.global, &self.me, request, false).in_site(view, site.as_deref()).on_timeline(self.timeline)
+    pub(super) fn successors<'a>(&'a self, view: &'a ClusterView, request: &FailoverRequest) -> Successors<'a> {
+        let mut election = Election::new(view, &self.settings.global, &self.settings.scope);
+        election.request = request.clone();
+        Successors::of(election, &self.me, self.timeline, self.requested_site(request).as_deref())
     }
 
     /// The site that `request` asks for. A candidate overrides it.
     pub(super) fn requested_site(&self, request: &FailoverRequest) -> Option<String> {
-        self.dcs.sites().requested.filter(|_| request.candidate.is_none())
+        self.dcs.sites().requested.filter(|_| request.leader.is_some() && request.candidate.is_none())
     }
 
     pub(super) fn budget(&self) -> Deadline {
@@ -151,21 +138,24 @@ impl Tools {
     }
 
     /// Waits for the shutdown checkpoint, then polls the candidates until one has it. Returns whether the lock was released.
-    async fn release_when_caught_up(&self, mut heard: mpsc::Receiver<StopEvent>, candidates: SwitchoverCandidates<'_>) -> bool {
-        let Some((position, fenced)) = self.await_shutdown_checkpoint(&mut heard).await else { return false };
-        let Some(view) = candidates.view else { return false };
-        let successors = self.successors(view, candidates.request);
+    /// `recorded` chooses the position for the store.
+    async fn release_when_caught_up(
+        &self,
+        mut heard: mpsc::Receiver<StopEvent>,
+        successors: Option<Successors<'_>>,
+        recorded: fn(ShutdownPosition) -> Lsn,
+    ) -> bool {
+        let (Some((end, fenced)), Some(successors)) = (self.await_shutdown_checkpoint(&mut heard).await, successors) else { return false };
+        let mut polling = Polling::new(&*self.peers, &successors.targets);
         loop {
-            if ask_whether_somebody_has_everything(&*self.peers, &successors, &position).await {
-                self.postgres.set_role(Role::Demoted);
-                self.release(Some((candidates.told)(position)), fenced).await;
+            let reports = polling.next().await;
+            if !successors.ready(reports, end.checkpoint_end).is_empty() {
+                self.release(Some(recorded(end)), fenced).await;
                 return true;
             }
-            tokio::select! {
-                biased;
-                // The channel closes when the postmaster has gone.
-                event = heard.recv() => if event.is_none() { return false },
-                () = tokio::time::sleep(ASK_CANDIDATES) => {}
+            // The channel closes when the postmaster has gone.
+            if heard.is_closed() && reports.len() == successors.targets.len() {
+                return false;
             }
         }
     }
@@ -181,6 +171,7 @@ impl Tools {
     }
 
     pub(super) async fn release(&self, final_lsn: Option<Lsn>, fenced: Fenced) {
+        self.postgres.set_role(Role::Demoted);
         let (reply, done) = oneshot::channel();
         if self.tell(TaskEvent::Release(final_lsn, fenced, reply)).await {
             // No reply means that the engine is cancelling this task and handles the lock itself.
@@ -224,25 +215,4 @@ impl Tools {
             self.postgres.follow(&plan, false, None, &self.cancel).await;
         }
     }
-}
-
-/// Whether a node that may take over has flushed the end of the shutdown checkpoint record (hardening rule X13); where votes
-/// are counted, as many as must vote for it.
-pub(in crate::driver) async fn ask_whether_somebody_has_everything(
-    peers: &dyn Peers,
-    successors: &Successors,
-    position: &ShutdownPosition,
-) -> bool {
-    have_reached(peers, successors, position.checkpoint_end).await
-}
-
-/// Whether enough of `successors` have received WAL up to `lsn`.
-pub(in crate::driver) async fn have_reached(peers: &dyn Peers, successors: &Successors, lsn: Lsn) -> bool {
-    if successors.targets.is_empty() {
-        return false;
-    }
-    let bar = CandidateRequirements { at_least: Some(lsn), last_lsn: lsn, ..CandidateRequirements::default() };
-    let answers = peers.poll(&successors.targets, Deadline::after(PEER)).await;
-    let comparable = answers.iter().filter(|(_, answer)| !successors.is_on_another_timeline(answer));
-    successors.are_enough(comparable.filter(|(name, answer)| disqualification(name, answer, &bar).is_none()).count())
 }

@@ -1,44 +1,33 @@
-//! A primary's switchover, which never loses a commit.
-//!
-//! ```text
-//!   WAL probe ──► fast shutdown ──► a candidate has the final WAL ──► release the lock, follow the new leader
-//!       │                │
-//!       └ refuse         └ no candidate in time: keep the lock, start as the primary again
-//! ```
+//! Gathers the facts for the [steps of a switchover](crate::decide::operator::switchover), and executes them.
 
-use std::time::Duration;
-
-use dcs_core::model::{FailoverRequest, Lsn, MemberRecord, Role};
-use dcs_core::{Deadline, Renewal};
+use dcs_core::model::{FailoverRequest, Role};
+use dcs_core::{Deadline, Moment, Renewal};
 use tokio::sync::{mpsc, oneshot};
 
-use super::demote::{ASK_CANDIDATES, have_reached};
 use super::{TaskEvent, TaskResult, Tools};
-use crate::decide::Successors;
+use crate::decide::election::successors::Successors;
 use crate::decide::journal::{Record, Rule};
+use crate::decide::operator::switchover::{self, Phase, Progress, Step};
 use crate::driver::Engine;
 use crate::driver::fenced::Fenced;
+use crate::driver::polling::{PEER, Polling};
 use crate::types::observation::Monitor;
 use crate::types::server::{ShutdownPosition, StopOutcome, StopRequest};
-
-/// The least time that a candidate gets to receive WAL. A standby retries its upstream and the archive every 5 s by default.
-const CATCH_UP: Duration = Duration::from_secs(12);
-/// After this time without progress, a candidate may be one that depends on the archive.
-const STREAMING: Duration = Duration::from_secs(1);
-const NO_STORE: &str = "the store cannot be reached";
 
 impl Tools {
     pub(super) async fn switch_over(&self, request: &FailoverRequest) -> TaskResult {
         let Ok(view) = self.dcs.load(self.budget()).await else {
-            return self.call_off(request, NO_STORE.to_owned()).await;
+            return self.call_off(request, "the store cannot be reached".to_owned()).await;
         };
-        let successors = self.successors(&view, Some(request));
-        if let Some(site) = self.requested_site(request).filter(|_| successors.targets.is_empty()) {
+        let successors = self.successors(&view, request);
+        if let Some(site) = self.requested_site(request).filter(|_| successors.candidates.is_empty()) {
             return self.call_off(request, format!("no member of site {site} may take over")).await;
         }
         if let Err(reason) = self.probe(&successors).await {
-            let reason = reason.map_or_else(|| format!("{}; check its replication", self.not_received(request, "new WAL")), str::to_owned);
             return self.call_off(request, reason).await;
+        }
+        if self.settings.global.standby_cluster.is_some() {
+            return TaskResult::Demote(self.demote_gracefully(request).await);
         }
         tracing::info!("Demoting self (graceful)");
         let (stop, _held) = self.prepare_graceful_stop().await;
@@ -47,98 +36,68 @@ impl Tools {
                 tracing::error!("PostgreSQL could not be stopped; keeping the leader key");
                 TaskResult::Demote(false)
             }
-            Some(HandOver::Released) => {
+            Some(Ok(())) => {
                 self.yield_to_promotion().await;
                 self.follow_next_leader().await;
                 TaskResult::Demote(true)
             }
-            Some(HandOver::Late) => self.resume(request, self.not_received(request, "the shutdown checkpoint")).await,
-            Some(HandOver::Unclean) => self.resume(request, "the primary did not shut down cleanly".to_owned()).await,
+            Some(Err(reason)) => self.resume(request, reason).await,
         }
     }
 
-    /// The next standby leader gets its WAL from the remote cluster. If this one no longer streams from there, it may have the only
-    /// copy, and a candidate must receive that first.
-    pub(super) async fn switch_over_standby_cluster(&self, request: &FailoverRequest) -> TaskResult {
-        let monitor = self.postgres.observe(false, self.budget()).await.monitor;
-        if let Some(end) = monitor.lsn().filter(|_| matches!(&monitor, Monitor::Standby(own) if !own.is_streaming())) {
-            let Ok(view) = self.dcs.load(self.budget()).await else {
-                return self.call_off(request, NO_STORE.to_owned()).await;
-            };
-            let (successors, deadline) = (self.successors(&view, Some(request)), Deadline::after(self.catch_up_limit()));
-            while !have_reached(&*self.peers, &successors, end).await {
-                if deadline.has_passed() || self.cancel.is_cancelled() {
-                    return self.call_off(request, self.not_received(request, "the standby leader's WAL")).await;
+    /// The phases in which the leader still runs.
+    async fn probe(&self, successors: &Successors<'_>) -> Result<(), String> {
+        let (global, began) = (&self.settings.global, self.clock.now());
+        if global.standby_cluster.is_some() {
+            // A standby leader that no longer streams from the remote cluster may have the only copy of its WAL.
+            return match self.postgres.observe(false, self.budget()).await.monitor {
+                Monitor::Standby(own) if !own.is_streaming() => {
+                    self.pass(Phase::Receive(own.received.max(own.replayed)), successors, began).await
                 }
-                tokio::time::sleep(ASK_CANDIDATES).await;
-            }
+                _ => Ok(()),
+            };
         }
-        TaskResult::Demote(self.demote_gracefully(request).await)
-    }
-
-    /// The reason for an abort after `catch_up_limit`.
-    fn not_received(&self, request: &FailoverRequest, what: &str) -> String {
-        let who = request.candidate.as_ref().map_or_else(|| "no candidate has".to_owned(), |name| format!("{name} has not"));
-        format!("{who} received {what} within {} s", self.catch_up_limit().as_secs())
-    }
-
-    fn catch_up_limit(&self) -> Duration {
-        CATCH_UP.max(self.settings.global.retry_timeout)
-    }
-
-    /// Checks that a candidate receives and replays new WAL while the primary still serves clients. An error without a reason is a timeout.
-    async fn probe(&self, successors: &Successors) -> Result<(), Option<&'static str>> {
-        let deadline = Deadline::after(self.catch_up_limit());
+        let deadline = Deadline::after(switchover::time_limit(global));
         let marker = self.postgres.write_wal_marker(false, deadline).await.ok_or("the primary cannot write WAL")?;
-        let mut switch_at = Some(Deadline::after(STREAMING));
-        while !have_reached(&*self.peers, successors, marker).await {
-            if switch_at.take_if(|at| at.has_passed()).is_some() && self.postgres.archives_wal().await {
-                self.postgres.write_wal_marker(true, deadline).await;
-            }
-            if deadline.has_passed() || self.cancel.is_cancelled() {
-                return Err(None);
-            }
-            tokio::time::sleep(ASK_CANDIDATES).await;
-        }
-        while !self.replays(successors, marker).await {
-            if deadline.has_passed() || self.cancel.is_cancelled() {
-                return Err(Some("WAL replay on the candidate is stalled or far behind"));
-            }
-            tokio::time::sleep(ASK_CANDIDATES).await;
-        }
-        Ok(())
+        self.pass(Phase::Receive(marker), successors, began).await?;
+        self.pass(Phase::Replay(marker), successors, began).await
     }
 
-    /// Whether a candidate has replayed WAL up to `marker`. Its promotion would otherwise begin with that, while no primary runs.
-    async fn replays(&self, successors: &Successors, marker: Lsn) -> bool {
-        let sample = self.postgres.synchronous_replication(self.budget()).await.unwrap_or_default();
-        let mut indirect = Vec::new();
-        for target in &successors.targets {
-            match sample.walsender(target.name.as_str()) {
-                Some(sender) if sender.replayed >= Some(marker) => return true,
-                Some(_) => {}
-                None => indirect.push(&target.name),
+    /// Runs one phase. The error is the reason to abort.
+    async fn pass(&self, phase: Phase, successors: &Successors<'_>, began: Moment) -> Result<(), String> {
+        let (mut polling, mut has_switched) = (Polling::new(&*self.peers, &successors.targets), false);
+        while !self.cancel.is_cancelled() {
+            let mut progress = Progress { reports: polling.next().await, waited: self.clock.now().saturating_since(began), replay: None };
+            if matches!(phase, Phase::Replay(_)) {
+                let sample = self.postgres.synchronous_replication(self.budget()).await.unwrap_or_default();
+                let is_direct = successors.candidates.iter().all(|name| sample.walsender(name.as_str()).is_some());
+                progress.replay =
+                    Some((sample, if is_direct { Default::default() } else { self.dcs.load(self.budget()).await.unwrap_or_default() }));
+            }
+            match switchover::next(phase, successors, &progress) {
+                Step::SwitchSegment if !std::mem::replace(&mut has_switched, true) && self.postgres.archives_wal().await => {
+                    self.postgres.write_wal_marker(true, self.budget()).await;
+                }
+                Step::Wait | Step::SwitchSegment => {}
+                Step::Proceed => return Ok(()),
+                Step::Certify(record) => {
+                    // If the write fails, this node votes once it runs as a standby.
+                    let _ = self.dcs.set_sync(&record, successors.election.view.sync.revision.as_ref(), Deadline::after(PEER)).await;
+                    return Ok(());
+                }
+                Step::Abort(reason) => return Err(reason),
             }
         }
-        if indirect.is_empty() {
-            return false;
-        }
-        // A cascading or archive-fed standby reports only through its member key, which is up to `loop_wait` old.
-        let Ok(view) = self.dcs.load(self.budget()).await else { return false };
-        let allowed = u64::try_from(self.settings.global.maximum_lag_on_failover).unwrap_or_default();
-        let keeps_up = |record: &MemberRecord| {
-            record.replay_lsn.is_none_or(|replayed| record.receive_lsn.unwrap_or_default().saturating_sub(replayed) <= allowed)
-        };
-        indirect.into_iter().filter_map(|name| view.member(name)).any(|member| keeps_up(&member.record))
+        Err("the task was cancelled".to_owned())
     }
 
     /// Stops the server and releases the lock if a candidate receives all WAL. Returns `None` if the server could not be stopped.
-    async fn stop_and_hand_over(&self, stop: StopRequest, successors: &Successors) -> Option<HandOver> {
+    async fn stop_and_hand_over(&self, stop: StopRequest, successors: &Successors<'_>) -> Option<Result<(), String>> {
         let (events, mut heard) = mpsc::channel(4);
         let while_stopping = async {
             let (position, fenced) = self.await_shutdown_checkpoint(&mut heard).await?;
-            let handed_over = self.release_when_received(successors, position, fenced).await;
-            if handed_over == HandOver::Late {
+            let handed_over = self.hand_over(successors, position, fenced).await;
+            if handed_over.is_err() {
                 // The checkpoint is on disk. The postmaster may only be waiting for a stalled standby or the archiver.
                 self.postgres.stop(StopRequest::immediate(self.settings.global.retry_timeout), None).await;
             }
@@ -149,27 +108,16 @@ impl Tools {
         self.watchdog.disable(fenced).await;
         Some(match (handed_over, outcome) {
             (Some(handed_over), _) => handed_over,
-            (None, StopOutcome::Stopped(Some(position))) => self.release_when_received(successors, position, fenced).await,
-            (None, _) => HandOver::Unclean,
+            (None, StopOutcome::Stopped(Some(position))) => self.hand_over(successors, position, fenced).await,
+            // Without a shutdown checkpoint, the end of the WAL is unknown.
+            (None, _) => Err("the primary did not shut down cleanly".to_owned()),
         })
     }
 
-    async fn release_when_received(&self, successors: &Successors, position: ShutdownPosition, fenced: Fenced) -> HandOver {
-        let (deadline, streaming) = (Deadline::after(self.catch_up_limit()), Deadline::after(STREAMING));
-        loop {
-            // The archive ends with the segment switch that precedes the checkpoint. Every commit lies before it.
-            let archived = position.final_lsn < position.checkpoint && streaming.has_passed();
-            let needed = if archived { position.final_lsn } else { position.checkpoint_end };
-            if have_reached(&*self.peers, successors, needed).await {
-                self.postgres.set_role(Role::Demoted);
-                self.release(Some(position.final_lsn), fenced).await;
-                return HandOver::Released;
-            }
-            if deadline.has_passed() || self.cancel.is_cancelled() {
-                return HandOver::Late;
-            }
-            tokio::time::sleep(ASK_CANDIDATES).await;
-        }
+    async fn hand_over(&self, successors: &Successors<'_>, end: ShutdownPosition, fenced: Fenced) -> Result<(), String> {
+        self.pass(Phase::Final(end), successors, self.clock.now()).await?;
+        self.release(Some(end.final_lsn), fenced).await;
+        Ok(())
     }
 
     /// Reports the aborted switchover to the loop. Returns whether this node may run as the primary.
@@ -193,16 +141,6 @@ impl Tools {
         self.postgres.start_as_primary(None, &self.while_leading()).await;
         TaskResult::SwitchoverAborted
     }
-}
-
-/// What became of the lock after the primary stopped.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum HandOver {
-    Released,
-    /// No candidate received the final WAL in time.
-    Late,
-    /// There is no shutdown checkpoint, so the end of the WAL is unknown.
-    Unclean,
 }
 
 impl Engine {

@@ -6,10 +6,10 @@ use dcs_core::Deadline;
 use dcs_core::model::{Role, ServerState, Timeline};
 use tokio::sync::oneshot;
 
-use super::confirm::Repair;
 use super::{TaskEvent, TaskResult, Tools};
 use crate::cancel::Cancel;
 use crate::decide::DIVERGED;
+use crate::decide::divergence::discard::Discard;
 use crate::decide::state::action::Task;
 use crate::driver::fence::Fence;
 use crate::settings::{BootstrapSettings, SyncMode};
@@ -53,7 +53,7 @@ impl Tools {
             }
             Task::Reinitialize { name, source, follow } => {
                 if name == DIVERGED
-                    && let Err(result) = self.confirm_divergence(self.leader().await.as_ref(), Repair::Removal).await
+                    && let Err(result) = self.confirm_divergence(self.leader().await.as_ref(), Discard::Removal).await
                 {
                     return result;
                 }
@@ -83,7 +83,7 @@ impl Tools {
             }
             Task::CrashRecovery => TaskResult::CrashRecovery(self.succeeded(self.postgres.single_user_recovery(&self.cancel).await).await),
             Task::Rewind { source, checkpointed, accounted_for } => {
-                if let Err(result) = self.confirm_divergence(Some(&source), Repair::Rewind).await {
+                if let Err(result) = self.confirm_divergence(Some(&source), Discard::Rewind).await {
                     return result;
                 }
                 if !accounted_for {
@@ -118,10 +118,7 @@ impl Tools {
                 TaskResult::Start(self.postgres.restart(timeout, &cancel).await)
             }
             Task::DemoteCluster { remote, leads } => TaskResult::Demote(self.demote_cluster(&remote, leads).await),
-            Task::Demote { request, .. } if request.leader.is_some() && self.settings.global.standby_cluster.is_none() => {
-                self.switch_over(&request).await
-            }
-            Task::Demote { request, .. } if request.leader.is_some() => self.switch_over_standby_cluster(&request).await,
+            Task::Demote { request, .. } if request.leader.is_some() => self.switch_over(&request).await,
             Task::Demote { request, .. } => TaskResult::Demote(self.demote_gracefully(&request).await),
             Task::CopyLogicalSlots { leader, slots } => TaskResult::CopySlots(self.copy_logical_slots(&leader, &slots).await),
         }

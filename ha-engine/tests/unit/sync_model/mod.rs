@@ -11,16 +11,17 @@ mod succession;
 use dcs_core::model::{ClusterView, Revision};
 use dcs_core::model::{HistoryLine, Lsn, Member, MemberName, SyncRecord, SyncState, Timeline};
 
-use super::electorate::Electorate;
 use super::promotion::prepare;
 use super::quorum::{is_safe, quorum_of};
 use super::testing::member;
 use super::{Next, Scene, Wanted, awaits_voters, next_move};
-use crate::decide::election::ballot::{Ballot, Said, judge};
-use crate::decide::election::position::{Lineage, Position};
+use crate::decide::election::elect::Verdict;
+use crate::decide::election::facts::{self, Election};
 use crate::decide::state::sync_proof::{Proof, Retention};
 use crate::decide::tests::global;
+use crate::ports::PeerReport;
 use crate::settings::{GlobalConfig, SyncMode};
+use crate::types::observation::{PeerAnswer, PeerStatus};
 use crate::types::sync_names::{Kind, Names, StandbyNames};
 use crate::types::sync_sample::{SyncSample, SyncWord, Walsender};
 

@@ -12,38 +12,27 @@ impl World {
 
     /// Whether `candidate` finds that it may lead, when it reaches `reached`.
     pub(super) fn wins(&self, candidate: usize, reached: &[usize]) -> bool {
-        let electorate = Electorate::of(&self.view(), &self.cfg).expect("the key is never empty here");
-        let me = &self.nodes[candidate];
-        if !electorate.lets_race(&me.name) {
-            return false;
-        }
-        let mut lineage = Lineage::default();
-        if self.rules.lineage {
-            lineage.learn(&self.history);
-            lineage.learn(&me.history);
-        }
-        let place = |node: &Node| Position {
-            lsn: Lsn(length(&node.log)),
-            timeline: if self.rules.lineage { Timeline(node.timeline) } else { Timeline(1) },
+        let history = dcs_core::model::History { revision: Revision::from(1_u64), lines: self.history.clone(), raw: Default::default() };
+        let view = ClusterView { history: self.rules.lineage.then_some(history), ..self.view() };
+        let report = |at: &usize| {
+            let node = &self.nodes[*at];
+            let (position, timeline) = (Lsn(length(&node.log)), Some(Timeline(if self.rules.lineage { node.timeline } else { 1 })));
+            let status = PeerStatus {
+                in_recovery: true,
+                position,
+                timeline,
+                tags: Default::default(),
+                watchdog_failed: false,
+                scope: None,
+                system_id: None,
+            };
+            PeerReport::new(node.name.clone(), PeerAnswer::Status(status), None)
         };
-        lineage.note(place(me).timeline);
-        let others: Vec<&Node> = reached.iter().map(|at| &self.nodes[*at]).filter(|node| electorate.includes(&node.name)).collect();
-        others.iter().for_each(|node| lineage.note(place(node).timeline));
-        let said: Vec<(&MemberName, Said)> = others
-            .iter()
-            .filter(|node| !node.log.is_empty())
-            .map(|node| (&node.name, Said::Standby { position: place(node), priority: 1 }))
-            .collect();
-        let ballot = Ballot {
-            me: &me.name,
-            mine: place(me),
-            priority: 1,
-            site_ranks: &std::collections::BTreeMap::new(),
-            lineage: &lineage,
-            former_leader: electorate.leader(),
-            electorate: Some(&electorate),
-        };
-        judge(&ballot, &said).refusal.is_none()
+        let mut election = Election::new(&view, &self.cfg, "model");
+        election.is_recent = false;
+        election.add(&reached.iter().map(report).collect::<Vec<_>>());
+        // In the model a log can be empty, which a real position of zero never means.
+        election.elect(&facts::Node { objections: Vec::new(), ..election.node(&report(&candidate)) }) == Verdict::Take
     }
 
     /// `candidate` races, and is promoted if it wins. With `mortal` it may die at any moment.

@@ -1,0 +1,173 @@
+//! The facts of one election.
+
+use std::cmp::Ordering;
+
+use dcs_core::model::{ClusterView, FailoverRequest, Lsn, MemberName, SystemId, Timeline};
+
+use super::history::published;
+use super::lineage::{History, Lineage};
+use super::stray::forked_members;
+use crate::decide::state::reason::Reason;
+use crate::decide::state::sites::SiteState;
+use crate::decide::state::standing::PeerReport;
+use crate::decide::sync::electorate::Electorate;
+use crate::settings::{GlobalConfig, SyncMode};
+
+pub(crate) fn exceeds_lag(cfg: &GlobalConfig, bytes: u64) -> bool {
+    i64::try_from(bytes).unwrap_or(i64::MAX) > cfg.maximum_lag_on_failover
+}
+
+/// A member as an election sees it.
+#[derive(Clone, Debug)]
+pub(crate) struct Node {
+    pub(crate) name: MemberName,
+    /// Zero if it is unknown or withheld.
+    pub(crate) position: Lsn,
+    pub(crate) timeline: Option<Timeline>,
+    pub(crate) history: History,
+    /// How much its site is preferred.
+    pub(crate) site: u8,
+    pub(crate) priority: i64,
+    /// What its own answer and its member key hold against it.
+    pub(crate) objections: Vec<Reason>,
+}
+
+impl Node {
+    pub(crate) fn has(&self, reason: Reason) -> bool {
+        self.objections.contains(&reason)
+    }
+
+    pub(crate) fn is_forked(&self) -> bool {
+        matches!(self.history, History::Forked(_))
+    }
+
+    /// How much of the leader's WAL it has. `None` for a fork whose branch point is unknown.
+    pub(crate) fn counted(&self) -> Option<Lsn> {
+        match self.history {
+            History::Shared { upto } => Some(upto),
+            History::Forked(fork) => fork.at,
+            History::Unknown => Some(self.position),
+        }
+    }
+
+    /// Ranks by history first and by position second. Greater is further ahead.
+    pub(crate) fn compare(&self, other: &Self) -> Ordering {
+        let has_timelines = self.timeline.is_some() && other.timeline.is_some();
+        let rank = |node: &Self| match node.history {
+            History::Forked(fork) => (None, fork.at, false, node.timeline, node.position),
+            _ if !has_timelines => (None, Some(node.position), true, None, node.position),
+            History::Shared { upto } => (None, Some(upto), true, node.timeline, node.position),
+            History::Unknown => (node.timeline, None, true, None, node.position),
+        };
+        rank(self).cmp(&rank(other))
+    }
+}
+
+/// Everything that a verdict depends on.
+#[derive(Clone, Debug)]
+pub(crate) struct Election<'a> {
+    pub(crate) view: &'a ClusterView,
+    pub(crate) cfg: &'a GlobalConfig,
+    scope: &'a str,
+    pub(crate) system_id: Option<SystemId>,
+    pub(crate) nodes: Vec<Node>,
+    pub(crate) lineage: Lineage,
+    /// The nodes that `/sync` allows to win. `None`: any node.
+    pub(crate) electorate: Option<Electorate>,
+    pub(crate) sites: SiteState,
+    /// Empty in an automatic failover.
+    pub(crate) request: FailoverRequest,
+    /// The last leader, whose priority is ignored.
+    pub(crate) former_leader: Option<MemberName>,
+    /// Its last known position.
+    pub(crate) last_lsn: Lsn,
+    /// The timeline on which the leader of a switchover was last a primary.
+    pub(crate) final_timeline: Option<Timeline>,
+    /// Whether that leader has stepped down and may still take the lock back.
+    pub(crate) is_handover: bool,
+    /// Whether the lock has been free for less than one `ttl`.
+    pub(crate) is_recent: bool,
+    /// Whether a leader may be running in failsafe mode.
+    pub(crate) failsafe: bool,
+    /// Whether the store was rolled back, so that a winner must be level with every member.
+    pub(crate) after_rollback: bool,
+    /// Whether standbys may still withhold their positions, because synchronous mode has just been turned off.
+    pub(crate) awaits_positions: bool,
+    /// Whether the node that hands over will vote for its successor.
+    pub(crate) leader_votes: bool,
+    /// Reasons to wait that only the deciding agent knows.
+    pub(crate) delays: Vec<Reason>,
+}
+
+impl<'a> Election<'a> {
+    /// An automatic failover without nodes, as far as the store describes it.
+    pub(crate) fn new(view: &'a ClusterView, cfg: &'a GlobalConfig, scope: &'a str) -> Self {
+        Self {
+            view,
+            cfg,
+            scope,
+            system_id: view.system_id(),
+            nodes: Vec::new(),
+            lineage: Lineage::of(view, forked_members(view).unwrap_or_default()),
+            electorate: Electorate::of(view, cfg),
+            sites: SiteState::default(),
+            request: FailoverRequest::default(),
+            former_leader: None,
+            last_lsn: view.status.last_lsn,
+            final_timeline: None,
+            is_handover: false,
+            is_recent: true,
+            failsafe: cfg.failsafe_mode,
+            after_rollback: false,
+            awaits_positions: false,
+            leader_votes: false,
+            delays: Vec::new(),
+        }
+    }
+
+    /// Stops relying on `/history` and, unless a switchover was requested since the rollback, on `/sync`.
+    pub(crate) fn distrust_store(&mut self) {
+        self.lineage = Lineage::default();
+        if self.cfg.synchronous_mode != SyncMode::Off && self.request.leader.is_none() {
+            (self.electorate, self.after_rollback) = (None, true);
+        }
+    }
+
+    /// Classifies a member's response.
+    pub(crate) fn node(&self, report: &PeerReport) -> Node {
+        let PeerReport { name, standing, .. } = report;
+        let status = report.status.as_ref().filter(|status| status.is_of(self.scope, self.system_id.as_ref()));
+        let record = self.view.member(name).map(|member| &member.record);
+        let position = status.map_or(Lsn::ZERO, |status| status.position);
+        // The timelines of a standby cluster are the remote cluster's.
+        let has_timelines = self.cfg.standby_cluster.is_none();
+        let timeline = status.and_then(|status| status.timeline).filter(|_| has_timelines);
+        // An agent that sends no standing also reports `nofailover` on an old timeline, so that Patroni does not defer to its LSN.
+        let is_old = timeline.is_some_and(|timeline| timeline < published(self.view));
+        let objections = match status {
+            None => vec![Some(Reason::Unreachable)],
+            Some(status) if !status.in_recovery || standing.barred == Some(Reason::Primary) => vec![Some(Reason::Primary)],
+            Some(status) => vec![
+                record.filter(|record| record.tags.nofailover()).map(|_| Reason::NoFailover),
+                standing.barred.filter(|reason| !(is_old && *reason == Reason::Withdrawn)),
+                status.watchdog_failed.then_some(Reason::Watchdog),
+                position.is_zero().then_some(Reason::NoPosition),
+            ],
+        };
+        Node {
+            name: name.clone(),
+            position,
+            timeline,
+            history: self.lineage.classify(name, timeline, position, standing.fork.filter(|_| has_timelines)),
+            site: self.sites.rank(record.and_then(|record| record.site())),
+            priority: status.map_or(0, |status| status.tags.failover_priority()),
+            objections: objections.into_iter().flatten().collect(),
+        }
+    }
+
+    pub(crate) fn add<'r>(&mut self, reports: impl IntoIterator<Item = &'r PeerReport>) {
+        reports.into_iter().for_each(|report| self.nodes.push(self.node(report)));
+        // The order of arrival must not change a verdict.
+        self.nodes.sort_by(|one, other| one.name.cmp(&other.name));
+    }
+}

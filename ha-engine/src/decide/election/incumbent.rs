@@ -1,0 +1,101 @@
+//! A node that already leads its PostgreSQL cluster takes a free lock without a comparison, unless it has missed a failover.
+
+use dcs_core::model::{DynamicConfig, MemberName, Role};
+
+use super::rollback::primary_timeline;
+use super::{history, report};
+use crate::decide::cycle::{Cycle, Outcome};
+use crate::decide::journal::{Record, Rule};
+use crate::decide::peers::{self, target};
+use crate::decide::state::reason::Reason;
+use crate::decide::state::rollback::cluster_timeline;
+use crate::decide::sync::electorate::Electorate;
+use crate::decide::upstream;
+use crate::types::server::RecoveryDiff;
+
+/// Whether this node is a primary, or the standby leader of a paused cluster that has lost `/config`. Only a lock holder restores that
+/// key, and maintenance mode cannot end without it.
+pub(crate) fn is_incumbent(c: &Cycle<'_>) -> Outcome<bool> {
+    let is_stuck = c.paused() && !c.view.config.as_ref().is_some_and(DynamicConfig::is_usable);
+    let Some(section) = c.cfg.standby_cluster.as_ref().filter(|_| is_stuck && !c.is_primary()) else { return Ok(c.is_primary()) };
+    let remote = upstream::plan_of_remote(section, Role::StandbyLeader, c.obs.use_slots);
+    Ok(c.role() == Role::StandbyLeader || upstream::recovery_diff(c, &remote)? == RecoveryDiff::None)
+}
+
+/// Whether the incumbent takes the free lock.
+pub(crate) fn wins(c: &mut Cycle<'_>) -> Outcome<bool> {
+    let obeys = c.paused() && !c.obs.tags.nofailover();
+    if let Some(request) = c.failover().map(|key| key.request.clone()).filter(|request| obeys && request.scheduled_at.is_none()) {
+        match &request.candidate {
+            Some(candidate) if candidate == c.me() => return Ok(true),
+            Some(candidate) if c.view.member(candidate).is_none() => {
+                let line = format!("{}: removing failover key because failover candidate is not running", report::action(&request).0);
+                c.warn(line.clone());
+                c.note(Record::new(Rule::RequestDropped, line).fact("candidate", candidate));
+                c.clean_failover(true)?;
+            }
+            Some(candidate) => return refuse(c, Reason::NotNamed.record(None).fact("requested_candidate", candidate)),
+            None => return refuse(c, Reason::NoCandidate.record(None)),
+        }
+    }
+    if c.obs.server.state.is_starting() { refuse(c, Reason::Starting.record(None)) } else { is_current(c) }
+}
+
+/// Whether no node is known to have led since this primary. The others would be rewound to it, and lose that node's commits.
+pub(crate) fn is_current(c: &mut Cycle<'_>) -> Outcome<bool> {
+    if c.view.system_id().is_some_and(|id| c.obs.server.system_id.as_ref() != Some(&id)) {
+        return refuse(c, Reason::ForeignData.record(None));
+    }
+    let successor = successor(c)?;
+    // In maintenance mode `/sync` may name the predecessor of a manually promoted primary, so only the timelines tell.
+    let newest = match &successor {
+        _ if !c.paused() => cluster_timeline(&c.view),
+        Some(successor) => history::highest_timeline(c).max(history::unpublished_timeline(c, successor)?),
+        // Without `/sync`, an operator may promote a standby that has never received the last timeline.
+        None => history::published_by_another(c).filter(|_| !c.state.replication.was_paused_standby && c.cfg.standby_cluster.is_none()),
+    };
+    match (primary_timeline(&c.obs.server.monitor), newest) {
+        (Some(own), Some(newest)) if own < newest => {
+            c.warn(format!("My timeline {own} is behind last known cluster timeline {newest}"));
+            if c.paused() {
+                c.warn(format!("to discard the newer timeline, run `quoratectl failover --candidate {}`", c.me()));
+            }
+            refuse(c, Reason::OldTimeline.record(None).fact("cluster_timeline", newest))
+        }
+        (None, Some(_)) if c.paused() => refuse(c, Reason::NoTimeline.record(None)),
+        // `/sync` is written before a promotion, and `/history` after it.
+        _ if successor.is_some() && !c.paused() => {
+            c.warn(format!("this primary does not take the leader lock: {}", Reason::LaterLeader.text(successor.as_ref())));
+            refuse(c, Reason::LaterLeader.record(successor.as_ref()))
+        }
+        _ => Ok(true),
+    }
+}
+
+/// The leader in `/sync`, unless it is this node under its current or a former name.
+fn successor(c: &Cycle<'_>) -> Outcome<Option<MemberName>> {
+    let electorate = Electorate::of(&c.view, c.cfg).filter(|electorate| !electorate.is_led_by(c.me()) && c.is_primary());
+    let Some(leader) = electorate.and_then(|electorate| electorate.leader().cloned()) else { return Ok(None) };
+    let address = c.view.member(&leader).and_then(|it| it.record.api_url.as_ref()).or(c.state.cluster.addresses.get(leader.as_str()));
+    let is_renamed = match address {
+        _ if c.view.sync.lists(c.me()) => false,
+        Some(url) if *url == c.obs.api_url => true,
+        _ if !c.paused() || history::highest_timeline(c) > primary_timeline(&c.obs.server.monitor) => false,
+        // This node would have seen a successor as a member.
+        None => true,
+        // The address may have changed with the name. A successor's synchronous standbys would be on its timeline.
+        Some(_) => {
+            let standbys = &c.view.sync.record.standbys;
+            let reports = c.poll(&standbys.iter().filter_map(|name| target(c.view.member(name)?)).collect::<Vec<_>>())?;
+            let timelines = reports.iter().filter_map(|report| peers::status(c, report)?.timeline);
+            !standbys.is_empty()
+                && timelines.filter(|theirs| Some(*theirs) == primary_timeline(&c.obs.server.monitor)).count() == standbys.len()
+        }
+    };
+    Ok((!is_renamed).then_some(leader))
+}
+
+fn refuse(c: &mut Cycle<'_>, record: Record) -> Outcome<bool> {
+    c.note(record);
+    Ok(false)
+}

@@ -1,0 +1,68 @@
+//! Checks a lock that names this node but that this process did not win: a former agent left it, or a store rollback restored it.
+
+use std::sync::Arc;
+
+use super::{race, rollback};
+use crate::decide::cycle::{Cycle, Outcome};
+use crate::decide::journal::Rule;
+use crate::decide::limits::PREPARE_AGAIN;
+use crate::decide::peers::{self, target};
+use crate::decide::state::action::DemoteKind;
+use crate::decide::state::reason::Reason;
+use crate::decide::state::standing::PeerReport;
+use crate::settings::SyncMode;
+use crate::types::observation::Monitor;
+
+/// Returns a status line if the lock is released or the check has to wait.
+pub(crate) fn check(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
+    if c.state.lock.is_verified || c.paused() {
+        return Ok(None);
+    }
+    let refusal = match &c.obs.server.monitor {
+        Monitor::Primary(own) => {
+            let reports = if rollback::is_suspected(c) { poll_members(c)? } else { &[] };
+            if let Some(newer) = reports.iter().find(|report| peers::status(c, report).is_some_and(|it| it.timeline > Some(own.timeline))) {
+                c.demote(DemoteKind::Immediate);
+                let line = format!("demoting self: the store was rolled back, and {} is on a newer timeline", newer.name);
+                return Ok(Some(c.noted(Rule::DemoteNoLock, line)));
+            }
+            None
+        }
+        _ if c.obs.server.is_or_becomes_primary() => return Ok(None),
+        _ if rollback::former_lease_may_run(c) => Some(Reason::FormerLease.text(None)),
+        Monitor::Standby(standby) if !standby.replays_own_log => objection(c)?,
+        _ => {
+            c.wake_at(c.now.moment + PREPARE_AGAIN);
+            return Ok(Some(c.noted(Rule::PromotePostponed, "postponing the promotion until this node knows its WAL position")));
+        }
+    };
+    c.state.lock.is_verified = refusal.is_none();
+    let Some(why) = refusal else { return Ok(None) };
+    let line = c.warned(Rule::PromotePostponed, format!("releasing a leader lock that this agent did not win: {why}"));
+    c.release_lock();
+    c.wake_at(c.now.moment);
+    Ok(Some(line))
+}
+
+/// Why this standby must stand in a new election.
+fn objection(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
+    let view = Arc::clone(&c.view);
+    let mut election = race::facts(c, &view);
+    if election.after_rollback {
+        return Ok(Some("the store was rolled back".to_owned()));
+    }
+    let me = race::classified(c, &election)?;
+    // Another node may have led between the election and a delayed lock request. In the synchronous modes `/sync` shows that.
+    let was_last = view.history.as_ref().and_then(|history| history.lines.last()?.new_leader.as_deref()) == Some(me.name.as_str());
+    if c.cfg.synchronous_mode == SyncMode::Off && !c.state.sync.appointed && !was_last && election.staleness(&me) == Some(Reason::Lag) {
+        return Ok(Some("it lags the last leader by more than maximum_lag_on_failover".to_owned()));
+    }
+    election.add(poll_members(c)?);
+    Ok(election.ahead_of(&me).map(|(why, other)| why.text(Some(&other.name))))
+}
+
+fn poll_members<'a>(c: &Cycle<'a>) -> Outcome<&'a [PeerReport]> {
+    let mut members = peers::known_members(c);
+    peers::add_remembered(c, &mut members);
+    c.poll(&members.iter().filter_map(target).collect::<Vec<_>>())
+}

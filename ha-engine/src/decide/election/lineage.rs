@@ -1,0 +1,75 @@
+//! Classifies a node's WAL against the history of the last elected leader.
+
+use std::collections::BTreeMap;
+
+use dcs_core::model::{ClusterView, HistoryLine, Lsn, MemberName, Timeline};
+
+use super::history::published;
+use crate::decide::state::standing::Fork;
+
+/// How a node's WAL relates to that history.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum History {
+    /// It is on the leader's timeline or on an ancestor, whose WAL counts up to the switch point.
+    Shared { upto: Lsn },
+    /// It counts only up to the branch point, whatever its timeline ID.
+    Forked(Fork),
+    /// It may come from a leader that the store does not show, so it ranks first.
+    Unknown,
+}
+
+/// What is known of the leader's history. The default knows nothing, as after a store rollback.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Lineage {
+    current: Option<Timeline>,
+    /// Where each ancestor ended.
+    switches: BTreeMap<u32, Lsn>,
+    /// The members that were seen on a higher timeline than a running leader.
+    forked: BTreeMap<MemberName, Timeline>,
+    /// The lock holder's own timeline, if it is the one that classifies. No leader has a higher one.
+    pub(crate) ceiling: Option<Timeline>,
+}
+
+impl Lineage {
+    pub(crate) fn of(view: &ClusterView, forked: BTreeMap<MemberName, Timeline>) -> Self {
+        let switches = view.history.iter().flat_map(|history| &history.lines).map(|line| (line.timeline, line.lsn)).collect();
+        Self { current: Some(published(view)), switches, forked, ceiling: None }
+    }
+
+    /// `fork` is what the node reports of itself.
+    pub(crate) fn classify(&self, name: &MemberName, timeline: Option<Timeline>, position: Lsn, fork: Option<Fork>) -> History {
+        let Some(current) = self.current else { return History::Unknown };
+        let is_bypassed = |timeline| self.forked.get(name) == Some(&timeline) || self.ceiling.is_some_and(|ceiling| timeline > ceiling);
+        match (fork, timeline) {
+            (Some(fork), _) => History::Forked(fork),
+            (None, None) => History::Unknown,
+            (None, Some(timeline)) if timeline == current => History::Shared { upto: position },
+            (None, Some(timeline)) if timeline > current && !is_bypassed(timeline) => History::Unknown,
+            (None, Some(timeline)) => match self.switches.get(&timeline.0) {
+                Some(switch) => History::Shared { upto: position.min(*switch) },
+                None => History::Forked(Fork::default()),
+            },
+        }
+    }
+
+    /// Whether a timeline's history `file` ends an ancestor at another position than the leader's history does.
+    pub(crate) fn contradicts(&self, file: &[HistoryLine]) -> bool {
+        file.iter().any(|line| self.switches.get(&line.timeline).is_some_and(|switch| *switch != line.lsn))
+    }
+
+    /// Where the timeline with this history `file` leaves the leader's history.
+    pub(crate) fn branch_point(&self, file: &[HistoryLine]) -> Option<Lsn> {
+        let mut common = None;
+        for line in file {
+            match self.switches.get(&line.timeline) {
+                Some(switch) if *switch == line.lsn => common = Some(line.lsn),
+                Some(switch) => return Some(line.lsn.min(*switch)),
+                None if self.current == Some(Timeline(line.timeline)) => return Some(line.lsn),
+                None if common.is_some() => break,
+                // `max_timelines_history` has removed this ancestor.
+                None => {}
+            }
+        }
+        common
+    }
+}

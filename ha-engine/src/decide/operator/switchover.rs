@@ -1,0 +1,98 @@
+//! The steps of a switchover, which never loses a commit.
+//!
+//! ```text
+//!   Receive ──► Replay ──► fast shutdown ──► Final ──► release the lock, follow the new leader
+//!      └──────────┴ refuse                     └ no candidate in time: keep the lock, start as the primary again
+//! ```
+
+use std::time::Duration;
+
+use dcs_core::model::{ClusterView, Lsn, MemberName, SyncRecord};
+
+use crate::decide::election::facts::exceeds_lag;
+use crate::decide::election::successors::Successors;
+use crate::decide::state::standing::PeerReport;
+use crate::settings::GlobalConfig;
+use crate::types::server::ShutdownPosition;
+use crate::types::sync_sample::SyncSample;
+
+/// After this time without progress, a candidate may be one that depends on the archive.
+const STREAMING: Duration = Duration::from_secs(1);
+/// How long the stopped leader waits for the voters of a candidate that has all WAL.
+const VOTERS: Duration = Duration::from_millis(300);
+
+/// What a candidate must do next.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Phase {
+    /// Receive WAL up to here while the leader still runs.
+    Receive(Lsn),
+    /// Replay it. The promotion would otherwise begin with that, while no primary runs.
+    Replay(Lsn),
+    /// Receive the end of the stopped primary's WAL.
+    Final(ShutdownPosition),
+}
+
+/// What the task has seen in this phase.
+#[derive(Debug, Default)]
+pub(crate) struct Progress<'a> {
+    pub(crate) reports: &'a [PeerReport],
+    pub(crate) waited: Duration,
+    /// For [`Phase::Replay`]: the WAL senders, and the member keys for candidates without one.
+    pub(crate) replay: Option<(SyncSample, ClusterView)>,
+}
+
+#[derive(Debug, PartialEq)]
+pub(crate) enum Step {
+    Wait,
+    /// Wait, and complete the WAL segment so that it is archived.
+    SwitchSegment,
+    Proceed,
+    /// Write this `/sync` and proceed. It lists the candidates that have all WAL, which then need no vote from an unreachable member.
+    Certify(SyncRecord),
+    Abort(String),
+}
+
+/// The time that a candidate gets to receive WAL. A standby retries its upstream and the archive every 5 s by default.
+pub(crate) fn time_limit(cfg: &GlobalConfig) -> Duration {
+    cfg.retry_timeout.max(Duration::from_secs(12))
+}
+
+pub(crate) fn next(phase: Phase, successors: &Successors<'_>, progress: &Progress<'_>) -> Step {
+    let (Progress { reports, waited, replay }, cfg, request) = (progress, successors.election.cfg, &successors.election.request);
+    let (goal, what) = match phase {
+        Phase::Receive(end) if cfg.standby_cluster.is_some() => (end, "the standby leader's WAL"),
+        Phase::Receive(marker) | Phase::Replay(marker) => (marker, "new WAL"),
+        // The archive ends with the segment switch that precedes the checkpoint. Every commit lies before it.
+        Phase::Final(end) if end.final_lsn < end.checkpoint && *waited >= STREAMING => (end.final_lsn, "the shutdown checkpoint"),
+        Phase::Final(end) => (end.checkpoint_end, "the shutdown checkpoint"),
+    };
+    let replays = |name: &MemberName| replay.as_ref().is_some_and(|(sample, view)| has_replayed(name, goal, sample, view, cfg));
+    let (ready, limit, mut unaided) = (successors.ready(reports, goal), time_limit(cfg), successors.clone());
+    unaided.election.leader_votes = false;
+    let who = request.candidate.as_ref().map_or_else(|| "no candidate has".to_owned(), |name| format!("{name} has not"));
+    let late = format!("{who} received {what} within {} s", limit.as_secs());
+    match phase {
+        Phase::Receive(_) if !ready.is_empty() => Step::Proceed,
+        Phase::Receive(_) if *waited >= limit => Step::Abort(format!("{late}; check its replication")),
+        Phase::Receive(_) if *waited >= STREAMING && cfg.standby_cluster.is_none() => Step::SwitchSegment,
+        Phase::Replay(_) if ready.iter().any(replays) => Step::Proceed,
+        Phase::Replay(_) if *waited >= limit => Step::Abort("WAL replay on the candidate is stalled or far behind".to_owned()),
+        Phase::Final(_) if !unaided.ready(reports, goal).is_empty() => Step::Proceed,
+        Phase::Final(_) if !ready.is_empty() && *waited >= VOTERS => {
+            Step::Certify(SyncRecord { leader: request.leader.clone(), standbys: ready, quorum: 0 })
+        }
+        Phase::Final(_) if *waited >= limit => Step::Abort(late),
+        _ => Step::Wait,
+    }
+}
+
+fn has_replayed(name: &MemberName, marker: Lsn, sample: &SyncSample, view: &ClusterView, cfg: &GlobalConfig) -> bool {
+    match (sample.walsender(name.as_str()), view.member(name).map(|member| &member.record)) {
+        (Some(sender), _) => sender.replayed >= Some(marker),
+        // A cascading or archive-fed standby reports only through its member key, which is up to `loop_wait` old.
+        (None, Some(key)) => {
+            !key.receive_lsn.zip(key.replay_lsn).is_some_and(|(received, replayed)| exceeds_lag(cfg, received.saturating_sub(replayed)))
+        }
+        (None, None) => false,
+    }
+}

@@ -1,0 +1,79 @@
+//! What a member tells the others about its eligibility, and the tags that say the same to Patroni and to Quorate 0.1.0.
+
+use dcs_core::model::{Lsn, MemberName, Tags};
+use serde_json::{Value, json};
+
+use super::reason::{REASONS, Reason};
+use crate::types::observation::{PROMOTING, PeerAnswer, PeerStatus};
+
+/// Announces a store rollback. Unlike the other tags, it also appears in the member key.
+pub(crate) const ROLLBACK_TAG: &str = "store_rollback";
+const STRAY_TAG: &str = "stray_timeline";
+
+/// A timeline outside the last elected leader's history.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Fork {
+    /// The branch point, if it is known.
+    pub(crate) at: Option<Lsn>,
+}
+
+/// A member's own account of its eligibility. The agent serves it as `quorate.standing` in `GET /patroni`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Standing {
+    pub(crate) fork: Option<Fork>,
+    pub(crate) barred: Option<Reason>,
+    pub(crate) store_rollback: bool,
+}
+
+impl Standing {
+    /// The JSON form.
+    pub fn to_json(self) -> Value {
+        let (history, at) = self.fork.map_or(("shared", None), |fork| ("forked", fork.at));
+        json!({"history": history, "branch_point": at, "barred": self.barred.map(Reason::code), "store_rollback": self.store_rollback})
+    }
+
+    /// Reads the JSON form. A code from a later release still bars the member.
+    pub fn from_json(value: &Value) -> Option<Self> {
+        let fork = (value["history"].as_str()? == "forked").then(|| Fork { at: value["branch_point"].as_u64().map(Lsn) });
+        let barred = value["barred"].as_str().map(|code| REASONS.iter().find(|row| row.1 == code).map_or(Reason::Withdrawn, |row| row.0));
+        Some(Self { fork, barred, store_rollback: value["store_rollback"] == true })
+    }
+
+    /// Adds the tags for members that read no standing. `misleads`: they would wrongly defer to this node.
+    pub(crate) fn to_tags(self, mut tags: Tags, misleads: bool) -> Tags {
+        let withdrawn = misleads || !matches!(self.barred, None | Some(Reason::NoFailover | Reason::Forked));
+        let flags = [(ROLLBACK_TAG, self.store_rollback), ("nofailover", withdrawn), (STRAY_TAG, self.fork.is_some())];
+        tags.0.extend(flags.into_iter().filter(|(_, is_set)| *is_set).map(|(tag, _)| (tag.to_owned(), true.into())));
+        tags
+    }
+
+    pub(crate) fn from_tags(tags: &Tags) -> Self {
+        let has = |tag: &str| tags.0.get(tag) == Some(&Value::Bool(true));
+        let barred = if has(PROMOTING) { Some(Reason::Primary) } else { tags.nofailover().then_some(Reason::Withdrawn) };
+        Self { fork: has(STRAY_TAG).then(Fork::default), barred, store_rollback: has(ROLLBACK_TAG) }
+    }
+}
+
+/// A member's response to a poll.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct PeerReport {
+    pub(crate) name: MemberName,
+    pub(crate) status: Option<PeerStatus>,
+    pub(crate) standing: Standing,
+}
+
+impl PeerReport {
+    /// Without a `standing`, the tags in `answer` stand in for it.
+    pub fn new(name: MemberName, answer: PeerAnswer, standing: Option<Standing>) -> Self {
+        let PeerAnswer::Status(status) = answer else { return Self { name, status: None, standing: Standing::default() } };
+        Self { name, standing: standing.unwrap_or_else(|| Standing::from_tags(&status.tags)), status: Some(status) }
+    }
+}
+
+impl From<(MemberName, PeerAnswer)> for PeerReport {
+    fn from((name, answer): (MemberName, PeerAnswer)) -> Self {
+        Self::new(name, answer, None)
+    }
+}
