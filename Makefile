@@ -24,7 +24,7 @@
 #              through two PgBouncers during 100 switchovers (SWITCHOVERS=20: so many), which fails on a client error or a lost row
 # make conformance   the contract of a store on every store, as one table
 # make sim     simulated clusters under faults (SEEDS=0..1000: which; MODE=async, on, strict, quorum or all; MINUTES=5: how long
-#              faults may begin in each). A failing seed is shrunk, and its history printed
+#              faults may begin in each; TWICE=1: checks that each repeats). A failing seed is shrunk, and its history printed
 # make chaos   real clusters in network namespaces under faults (MINUTES=10: how long; SEED=7: which faults; STORE=raft or etcd3;
 #              MODE=async, on, strict or quorum)
 # make drills  routine operations on a cluster like a production one (MINUTES=20: how long; SEED=7: which operations; STORE=raft or
@@ -208,7 +208,7 @@ sim: MINUTES ?= 5
 sim:
 	@scripts/install-deps build
 	@$(CARGO) build --profile simulation $(SIMULATION)
-	@$(TARGET)/simulation/sim --seeds $(SEEDS) --mode $(MODE) --minutes $(MINUTES)
+	@$(TARGET)/simulation/sim --seeds $(SEEDS) --mode $(MODE) --minutes $(MINUTES) $(if $(TWICE),--twice)
 
 mutations:
 	@scripts/install-deps build

@@ -13,19 +13,23 @@
 #![expect(missing_docs, reason = "the fields of simulated things are named as in PostgreSQL and Patroni")]
 
 pub mod agent;
+pub mod event;
 pub mod model;
 pub mod run;
 pub mod scenario;
 pub mod shrink;
 pub mod world;
 
+pub use crate::event::Event;
 pub use crate::run::{Outcome, run};
 pub use crate::scenario::ambush::{Ambush, Transition};
 pub use crate::scenario::changes::{Change, StoreKey};
-pub use crate::scenario::faults::{Fault, Rollback, What, Whom};
+pub use crate::scenario::faults::{Fault, Rollback, TestWrites, What, Whom};
+pub use crate::scenario::profile::Profile;
 pub use crate::scenario::setup::{Setup, Tag};
 pub use crate::scenario::{MODES, Mode, Scenario};
 pub use crate::shrink::shrink;
+pub use crate::world::exemption::Exemption;
 
 /// The name of a machine.
 pub type Name = &'static str;

@@ -1,12 +1,12 @@
 //! Runs scenarios: `sim [--seeds FROM..TO] [--mode async|on|strict|quorum|all] [--minutes N] [--history]
-//! [--no-shrink] [--until-failure | --until-unsafe]`.
+//! [--no-shrink] [--twice] [--until-failure | --until-unsafe]`.
 
 use std::process::ExitCode;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use simulation::{MODES, Mode, Scenario, run, shrink};
+use simulation::{Exemption, MODES, Mode, Scenario, run, shrink};
 
 struct Options {
     from: u64,
@@ -15,6 +15,8 @@ struct Options {
     span: Duration,
     history: bool,
     shrinks: bool,
+    /// Every history runs twice, and fails if the two differ.
+    twice: bool,
     /// The run ends at the first violation that contains this text.
     until: Option<&'static str>,
 }
@@ -26,8 +28,16 @@ impl Options {
 }
 
 fn options() -> Result<Options, String> {
-    let mut options =
-        Options { from: 0, to: 100, modes: MODES.to_vec(), span: Duration::from_secs(300), history: false, shrinks: true, until: None };
+    let mut options = Options {
+        from: 0,
+        to: 100,
+        modes: MODES.to_vec(),
+        span: Duration::from_secs(300),
+        history: false,
+        shrinks: true,
+        twice: false,
+        until: None,
+    };
     let mut arguments = std::env::args().skip(1);
     while let Some(argument) = arguments.next() {
         let mut value = || arguments.next().ok_or_else(|| format!("{argument} needs a value"));
@@ -50,6 +60,7 @@ fn options() -> Result<Options, String> {
                 }
             }
             "--minutes" => options.span = Duration::from_secs(60 * number(&value()?)?),
+            "--twice" => options.twice = true,
             "--history" => options.history = true,
             "--until-failure" => options.until = Some(""),
             "--until-unsafe" => options.until = Some("SAF"),
@@ -70,6 +81,7 @@ fn main() -> ExitCode {
     };
     let jobs: Vec<(u64, Mode)> = (options.from..options.to).flat_map(|seed| options.modes.iter().map(move |mode| (seed, *mode))).collect();
     let (next, done) = (AtomicU64::new(0), AtomicBool::new(false));
+    let exempted = Mutex::new(Vec::new());
     let failed = Mutex::new(Vec::new());
     let (seconds, acknowledged, promotions) = (AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(0));
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
@@ -80,12 +92,18 @@ fn main() -> ExitCode {
                     let index = next.fetch_add(1, Ordering::Relaxed);
                     let Some((seed, mode)) = usize::try_from(index).ok().and_then(|index| jobs.get(index)) else { return };
                     let scenario = options.scenario(*seed, *mode);
-                    let outcome = run(&scenario, options.history);
+                    let mut outcome = run(&scenario, options.history);
+                    if options.twice && run(&scenario, false).hash != outcome.hash {
+                        outcome.violations.push("SAF22: a second run has another history".to_owned());
+                    }
                     seconds.fetch_add(outcome.took.as_secs(), Ordering::Relaxed);
                     acknowledged.fetch_add(outcome.acknowledged.len() as u64, Ordering::Relaxed);
                     promotions.fetch_add(outcome.promotions.len() as u64, Ordering::Relaxed);
+                    if let Ok(mut exempted) = exempted.lock() {
+                        exempted.extend(outcome.exemptions);
+                    }
                     if options.history {
-                        println!("{}", outcome.history.join("\n"));
+                        println!("{scenario}\n{}", outcome.history.join("\n"));
                     }
                     if !outcome.violations.is_empty() {
                         eprintln!("seed {seed}, mode {mode}: {}", outcome.violations.join("\n    "));
@@ -101,6 +119,11 @@ fn main() -> ExitCode {
     });
     let mut failed = failed.into_inner().unwrap_or_default();
     failed.sort_by_key(|(seed, mode)| (*seed, mode.to_string()));
+    let exempted = exempted.into_inner().unwrap_or_default();
+    println!("Histories in which each exemption suppressed a finding:");
+    for exemption in Exemption::ALL {
+        println!("{:>7} {exemption:?}", exempted.iter().filter(|used| *used == exemption).count());
+    }
     println!(
         "{} histories, {:.1} simulated hours, {} rows acknowledged, {} promotions; {} failed",
         jobs.len(),

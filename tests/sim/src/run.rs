@@ -2,14 +2,17 @@
 
 pub(super) mod effects;
 pub mod operators;
+pub(super) mod recovery;
 pub(super) mod rollback;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use ha_engine::settings::WatchdogMode;
 
 use crate::agent::host::Host;
+use crate::event::Event;
 use crate::model::network::{PLANES, Plane};
 use crate::model::server::{Phase, Process, Server};
 use crate::model::trace::{self, SharedTrace};
@@ -17,6 +20,7 @@ use crate::scenario::ambush::Ambush;
 use crate::scenario::faults::{Fault, What};
 use crate::scenario::{Mode, Scenario};
 use crate::world::checker::Checker;
+use crate::world::exemption::Exemption;
 use crate::world::{World, provision};
 use crate::{Name, REMOTE, STORE};
 
@@ -34,6 +38,14 @@ const CALM: Duration = Duration::from_secs(5);
 pub struct Outcome {
     /// What must not have happened.
     pub violations: Vec<String>,
+    /// The exemptions that suppressed a finding.
+    pub exemptions: BTreeSet<Exemption>,
+    /// What happened since the cluster was complete.
+    pub events: Vec<(Duration, Event)>,
+    /// The ambushes whose transition did not occur.
+    pub unsprung: Vec<Ambush>,
+    /// For each acknowledged row that the last leader lacks, the node that acknowledged it.
+    pub lost: Vec<Name>,
     /// Stands for the whole history.
     pub hash: u64,
     /// The history, if it was to be kept.
@@ -56,6 +68,7 @@ pub struct Simulation {
     pub world: World,
     scenario: Arc<Scenario>,
     hosts: Vec<Host>,
+    unsprung: Vec<Ambush>,
     trace: SharedTrace,
     complete_at: Duration,
     whole_at: Duration,
@@ -72,13 +85,28 @@ pub fn run(scenario: &Scenario, keep: bool) -> Outcome {
     let world = sim.world.lock();
     let promotions = world.checker.promotions.clone();
     let (violations, acknowledged) = (world.checker.violations.clone(), world.checker.acknowledged.iter().map(|row| row.at).collect());
+    let (exemptions, events) = (world.checker.used.all(), world.recorded.clone());
+    let lost = world.checker.last_leader.iter().flat_map(|(leader, _)| world.missing_on(leader)).map(|row| row.node).collect();
     drop(world);
     let (hash, history) = {
         let trace = trace.lock();
         (trace.hash(), trace.lines().to_vec())
     };
     let (complete_at, whole_at) = (sim.complete_at, sim.whole_at);
-    Outcome { violations, hash, history, took: now, acknowledged, promotions, complete_at, whole_at }
+    Outcome {
+        violations,
+        exemptions,
+        events,
+        unsprung: sim.unsprung.clone(),
+        lost,
+        hash,
+        history,
+        took: now,
+        acknowledged,
+        promotions,
+        complete_at,
+        whole_at,
+    }
 }
 
 impl Simulation {
@@ -90,6 +118,8 @@ impl Simulation {
             maximum_lag: scenario.maximum_lag,
             never_lead: scenario.names().iter().copied().filter(|name| scenario.setup.tags_of(name).nofailover()).collect(),
             watchdog_required: scenario.setup.watchdog == WatchdogMode::Required,
+            shortest_ttl: scenario.ttl(),
+            unchecked_divergence: Exemption::DivergenceUnchecked.when(!scenario.use_pg_rewind && !scenario.reinitializes),
             ..Checker::default()
         };
         let world = World::new(scenario.seed, scenario.names(), QUANTUM, checker, trace.clone());
@@ -109,7 +139,7 @@ impl Simulation {
         // Rates differ by less than one percent.
         let rate = |rng: &mut fastrand::Rng| 1.0 + (rng.f64() - 0.5) / 125.0;
         let hosts = scenario.names().iter().map(|name| Host::new(name, world.clone(), Arc::clone(&shared), rate(&mut rng))).collect();
-        Self { world, scenario: shared, hosts, trace, complete_at: Duration::ZERO, whole_at: Duration::ZERO }
+        Self { world, scenario: shared, hosts, unsprung: Vec::new(), trace, complete_at: Duration::ZERO, whole_at: Duration::ZERO }
     }
 
     /// The time.
@@ -316,10 +346,11 @@ impl Simulation {
             return;
         }
         self.note("everything is healed");
-        rollback::help(self);
+        self.world.lock().record(Event::Healed);
+        recovery::help(self);
         // LIV6, with what building everybody anew takes.
         let bound = scenario.ttl() + scenario.loop_wait() * 6 + Duration::from_secs(90);
-        if !self.until(bound, Self::is_whole) && !self.broken() {
+        if !recovery::attend(self, bound, Self::is_whole) && !self.broken() {
             return self.fails("LIV6: the cluster does not become whole again");
         }
         self.whole_at = self.now();
@@ -331,7 +362,7 @@ impl Simulation {
         self.world.lock().busy = false;
         // A lock that was there may have run out just then: what counts is what lasts.
         let (mut whole_since, bound) = (self.now(), scenario.ttl() + scenario.loop_wait() * 6 + Duration::from_secs(90));
-        let lasts = self.until(bound, |sim| {
+        let lasts = recovery::attend(self, bound, |sim| {
             if !sim.is_whole() {
                 whole_since = sim.now();
             }
@@ -365,8 +396,10 @@ impl Simulation {
         let begin = self.now();
         let scenario = Arc::clone(&self.scenario);
         let mut waiting: Vec<Fault> = scenario.faults.iter().rev().copied().collect();
+        waiting.sort_by_key(|fault| std::cmp::Reverse(fault.at));
         let mut ambushes = scenario.ambushes.clone();
         self.world.lock().transitions.clear();
+        self.world.lock().recorded.clear();
         let mut active: Vec<(Duration, What)> = Vec::new();
         loop {
             let now = self.now();
@@ -375,6 +408,7 @@ impl Simulation {
                 if active[index].0 <= now {
                     let (_, what) = active.remove(index);
                     self.note(&format!("ends: {what:?}"));
+                    self.world.lock().record(Event::Ended(what));
                     what.apply(self, false, Duration::ZERO);
                 } else {
                     index += 1;
@@ -382,7 +416,11 @@ impl Simulation {
             }
             let (at, transitions) = (now.saturating_sub(begin), std::mem::take(&mut self.world.lock().transitions));
             ambushes.retain(|ambush| {
-                let Some(actor) = ambush.set_off_by(&transitions, at) else { return at < ambush.from + Ambush::PATIENCE };
+                let Some(actor) = ambush.set_off_by(&transitions, at) else {
+                    let waits = at < ambush.from + Ambush::PATIENCE;
+                    self.unsprung.extend((!waits).then_some(*ambush));
+                    return waits;
+                };
                 let fault = Fault { at: at + ambush.delay, lasts: ambush.lasts, what: ambush.what.aimed_at(actor) };
                 waiting.insert(waiting.partition_point(|later| later.at > fault.at), fault);
                 false
@@ -395,6 +433,7 @@ impl Simulation {
                     continue;
                 }
                 self.note(&format!("begins, for {:.2} s: {what:?}", fault.lasts.as_secs_f64()));
+                self.world.lock().record(Event::Began(what));
                 what.apply(self, true, fault.lasts);
                 active.push((now + fault.lasts, what));
             }

@@ -4,6 +4,7 @@ pub mod ambush;
 pub mod changes;
 pub mod faults;
 pub(super) mod incidents;
+pub mod profile;
 pub(super) mod schedule;
 pub mod setup;
 
@@ -16,6 +17,7 @@ use serde_json::{Map, Value, json};
 
 use self::ambush::Ambush;
 use self::faults::Fault;
+use self::profile::Profile;
 use self::schedule::schedule;
 use self::setup::Setup;
 use crate::{NODES, Name, SCOPE};
@@ -58,8 +60,9 @@ impl fmt::Display for Mode {
 
 impl fmt::Display for Scenario {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { seed, mode, nodes, count, timing, setup, .. } = self;
-        write!(f, "seed {seed}, mode {mode}, {nodes} nodes, {count} synchronous, timing {timing:?}, {setup:?}")?;
+        let Self { seed, mode, nodes, count, timing, setup, use_pg_rewind, reinitializes, maximum_lag, .. } = self;
+        write!(f, "seed {seed}, mode {mode}, {nodes} nodes, {count} synchronous, timing {timing:?}, lag {maximum_lag}, ")?;
+        write!(f, "rewinds {use_pg_rewind}, reinitializes {reinitializes}, {setup:?}")?;
         self.faults.iter().try_for_each(|fault| write!(f, "\n    {fault}"))?;
         self.ambushes.iter().try_for_each(|ambush| write!(f, "\n    {ambush}"))
     }
@@ -74,6 +77,8 @@ pub struct Scenario {
     /// Standbys that a commit waits for.
     pub count: u32,
     pub use_pg_rewind: bool,
+    /// `remove_data_directory_on_diverged_timelines`
+    pub reinitializes: bool,
     /// ttl, loop_wait, retry_timeout
     pub timing: [u64; 3],
     /// `maximum_lag_on_failover`
@@ -96,6 +101,7 @@ impl Scenario {
             nodes,
             count: if nodes > 3 { rng.u32(1..=2) } else { 1 },
             use_pg_rewind: rng.u8(..) < 200,
+            reinitializes: true,
             timing: if rng.bool() { [30, 10, 10] } else { [20, 5, 5] },
             maximum_lag: if rng.bool() { 1_048_576 } else { 4_000 },
             setup: Setup::default(),
@@ -104,6 +110,9 @@ impl Scenario {
             span,
         };
         scenario.setup = Setup::random(&mut rng, scenario.names());
+        if let Some(profile) = Profile::random(&mut rng) {
+            scenario = profile.apply(scenario);
+        }
         schedule(&mut rng, &mut scenario);
         scenario
     }
@@ -117,6 +126,7 @@ impl Scenario {
             nodes: 3,
             count: 1,
             use_pg_rewind: true,
+            reinitializes: true,
             timing: [30, 10, 10],
             maximum_lag: 1_048_576,
             setup: Setup::default(),
@@ -134,6 +144,11 @@ impl Scenario {
     /// The time to live of the lock.
     pub fn ttl(&self) -> Duration {
         Duration::from_secs(self.timing[0])
+    }
+
+    /// Whether `ttl` is below the least that Patroni accepts.
+    fn has_low_ttl(&self) -> bool {
+        self.timing[0] < 20
     }
 
     /// The period of the loop.
@@ -154,6 +169,9 @@ impl Scenario {
         let mut document: Map<String, Value> = numbers.into_iter().map(|(name, value)| (name.to_owned(), json!(value))).collect();
         document.extend(self.mode.settings());
         document.extend(self.setup.settings());
+        if self.has_low_ttl() {
+            document["quorate"]["low_ttl"] = json!(true);
+        }
         document
     }
 
@@ -167,10 +185,14 @@ impl Scenario {
         let listen = ServerAddress { hosts: vec![name.to_owned()], port: 5432 };
         let mut postgresql = PostgresSettings::new(SCOPE, "data", listen, Authentication::default());
         postgresql.use_pg_rewind = self.use_pg_rewind;
-        postgresql.remove_data_directory_on_diverged_timelines = true;
+        postgresql.remove_data_directory_on_diverged_timelines = self.reinitializes;
         let settings = InCode::new(name.into(), SCOPE, &format!("http://{name}:8008/patroni"), bootstrap, postgresql);
         let settings = settings.map_err(|error| error.to_string())?;
         let settings = self.setup.site_of(name).into_iter().fold(settings, |settings, site| settings.with_site(format!("site{site}")));
-        Ok(settings.with_watchdog(self.setup.watchdog()).with_tags(self.setup.tags_of(name)))
+        let mut watchdog = self.setup.watchdog();
+        if self.has_low_ttl() {
+            watchdog.safety_margin = -1;
+        }
+        Ok(settings.with_watchdog(watchdog).with_tags(self.setup.tags_of(name)))
     }
 }

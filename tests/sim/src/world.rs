@@ -3,12 +3,15 @@
 pub mod archive;
 pub mod checker;
 pub(super) mod conduct;
+pub mod exemption;
 pub mod fencing;
 pub mod health;
 pub(super) mod promotions;
 pub mod provision;
 pub mod replication;
+pub mod rows;
 pub mod store;
+pub(super) mod switchover;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -27,8 +30,10 @@ use tokio::sync::{mpsc, oneshot};
 
 use self::archive::Archive;
 use self::checker::Checker;
+use self::exemption::Exemption;
 use self::fencing::Fencing;
 use self::store::Expiries;
+use crate::event::Event;
 use crate::model::network::{Network, Plane, Weather};
 use crate::model::server::{Happening, Server};
 use crate::model::trace::SharedTrace;
@@ -91,7 +96,7 @@ struct Watcher {
 /// What a client wants of the store, which may arrive twice.
 type Request<R> = Arc<dyn Fn(&mut State, Moment) -> R + Send + Sync>;
 
-type Event = Box<dyn FnOnce(&mut Inner) + Send>;
+type Scheduled = Box<dyn FnOnce(&mut Inner) + Send>;
 
 /// The world, shared by all agents of one simulation.
 #[derive(Clone)]
@@ -115,6 +120,8 @@ pub struct Inner {
     pub expiries: Expiries,
     /// The transitions since the schedule last looked, with their actors.
     pub transitions: Vec<(Transition, Name)>,
+    /// What has happened, and when.
+    pub recorded: Vec<(Duration, Event)>,
     /// Boxed: each is taken out and put back in every step.
     pub servers: BTreeMap<Name, Box<Server>>,
     pub archive: Archive,
@@ -132,7 +139,7 @@ pub struct Inner {
     pub rows: u64,
     watchers: Vec<Watcher>,
     inboxes: BTreeMap<Name, mpsc::UnboundedSender<PeerCall>>,
-    events: BTreeMap<(Duration, u64), Event>,
+    events: BTreeMap<(Duration, u64), Scheduled>,
     scheduled: u64,
     /// Requests are sent while an agent runs, in no exact moment of this span.
     quantum: Duration,
@@ -158,6 +165,7 @@ impl World {
             sync_writes_held: BTreeMap::new(),
             expiries: Expiries::default(),
             transitions: Vec::new(),
+            recorded: Vec::new(),
             servers: nodes.iter().map(|name| (*name, Box::new(Server::new(name)))).collect(),
             archive: Archive::default(),
             fencing: BTreeMap::new(),
@@ -213,8 +221,8 @@ impl World {
         let (reply, answer) = oneshot::channel();
         let mut world = self.lock();
         match asked {
-            Asked::Word(_) => world.transitions.push((Transition::FailsafeRequest, from)),
-            Asked::State if world.lock_owner().is_none() => world.transitions.push((Transition::Polls, from)),
+            Asked::Word(_) => world.transition(Transition::FailsafeRequest, from),
+            Asked::State if world.lock_owner().is_none() => world.transition(Transition::Polls, from),
             Asked::State | Asked::Health => {}
         }
         world.send(Plane::Peers, from, to, move |world| {
@@ -378,7 +386,8 @@ impl Inner {
             }
             Happening::Promoted { timeline, at } => {
                 self.trace.note(self.now, node, &format!("PROMOTED to timeline {timeline} at {at}"));
-                self.transitions.push((Transition::Promoted, node));
+                self.transition(Transition::Promoted, node);
+                self.record(Event::Timeline(node, timeline));
                 self.check_promotion(node, timeline);
             }
         }
@@ -390,6 +399,32 @@ impl Inner {
         self.checker.violations.push(format!("{:.3}: {what}", self.now.as_secs_f64()));
     }
 
+    /// Notes a broken invariant, or else counts the exemption.
+    pub(crate) fn report(&mut self, exemption: Option<Exemption>, what: String) {
+        if self.checker.used.unless(exemption) {
+            self.violation(what);
+        }
+    }
+
+    pub(crate) fn record(&mut self, event: Event) {
+        self.recorded.push((self.now, event));
+    }
+
+    pub(crate) fn transition(&mut self, transition: Transition, actor: Name) {
+        self.transitions.push((transition, actor));
+        self.record(Event::Did(actor, transition));
+    }
+
+    /// The value of one of the cluster's keys, if it can be read.
+    pub(crate) fn json(&self, name: &str) -> Option<Value> {
+        serde_json::from_slice(&self.store.get(&crate::key(name))?.value).ok()
+    }
+
+    /// Whether `node` has a readable member key.
+    pub(crate) fn is_member(&self, node: Name) -> bool {
+        self.json(&format!("members/{node}")).is_some()
+    }
+
     /// Who holds the leader lock in the store.
     pub fn lock_owner(&self) -> Option<String> {
         self.store.get(&crate::key("leader")).map(|entry| String::from_utf8_lossy(&entry.value).into_owned())
@@ -397,7 +432,7 @@ impl Inner {
 
     /// What `/sync` says, if it can be read.
     pub fn sync_key(&self) -> Option<Value> {
-        serde_json::from_slice(&self.store.get(&crate::key("sync"))?.value).ok()
+        self.json("sync")
     }
 
     /// The standbys that `/sync` lists.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use ha_engine::settings::{EffectiveSettings, InCode, SettingsError, SettingsSource};
 use serde_json::{Map, Value};
 
+use super::gate::IdleGate;
 use crate::Name;
 use crate::world::World;
 
@@ -14,12 +15,13 @@ pub struct Files {
     me: Name,
     world: World,
     local: InCode,
+    gate: IdleGate,
 }
 
 impl Files {
     /// The files as a new process finds them.
-    pub fn new(me: Name, world: World, local: InCode) -> Self {
-        Self { me, world, local }
+    pub fn new(me: Name, world: World, local: InCode, gate: IdleGate) -> Self {
+        Self { me, world, local, gate }
     }
 }
 
@@ -46,6 +48,7 @@ impl SettingsSource for Files {
     }
 
     fn store_dynamic_cache(&self, dynamic: &Map<String, Value>) -> Result<(), SettingsError> {
+        self.gate.wait();
         self.world.lock().dynamic_caches.insert(self.me, dynamic.clone());
         Ok(())
     }

@@ -12,15 +12,18 @@ use dcs_core::keys::ClusterPath;
 use dcs_core::model::MemberName;
 use dcs_core::{Clock, Moment};
 use ha_engine::EngineHandle;
+use ha_engine::decide::journal::Rule;
 use ha_engine::driver::{Ended, Engine, Parts};
 use ha_engine::settings::SettingsSource;
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::Instant;
 
 use super::files::Files;
+use super::gate::IdleGate;
 use super::local::LocalServer;
 use super::peers::{OtherAgents, answer_others};
 use crate::Name;
+use crate::event::Event;
 use crate::model::trace;
 use crate::scenario::Scenario;
 use crate::world::World;
@@ -76,6 +79,16 @@ struct Agent {
     born: Duration,
     /// How far its runtime has come, in its own milliseconds.
     reached: u64,
+    /// The number of the first journal entry that is not yet an event.
+    unread: u64,
+    gate: IdleGate,
+}
+
+impl Drop for Agent {
+    /// A runtime that is dropped waits for its blocking work.
+    fn drop(&mut self) {
+        self.gate.set(true);
+    }
 }
 
 /// A machine and its agent.
@@ -159,14 +172,22 @@ impl Host {
     }
 
     fn start(&mut self, now: Duration) {
-        let runtime = Builder::new_current_thread().enable_time().start_paused(true).build().expect("a runtime without I/O always builds");
+        let gate = IdleGate::closed();
+        let (opens, closes) = (gate.clone(), gate.clone());
+        let runtime = Builder::new_current_thread()
+            .enable_time()
+            .start_paused(true)
+            .on_thread_park(move || opens.set(true))
+            .on_thread_unpark(move || closes.set(false))
+            .build()
+            .expect("a runtime without I/O always builds");
         let shown = Arc::new(Mutex::new(Shown::default()));
         let wrong_by = Arc::clone(&self.wrong_by);
         let clock = runtime
             .block_on(async { Arc::new(HostClock { origin: Instant::now(), started_at: now, slept_millis: AtomicU64::new(0), wrong_by }) });
-        let main = run_agent(self.name, self.world.clone(), Arc::clone(&self.scenario), clock.clone(), Arc::clone(&shown));
+        let main = run_agent(self.name, self.world.clone(), Arc::clone(&self.scenario), clock.clone(), gate.clone(), Arc::clone(&shown));
         drop(runtime.spawn(main));
-        self.agent = Some(Agent { runtime, clock, shown, born: now, reached: 0 });
+        self.agent = Some(Agent { runtime, clock, shown, born: now, reached: 0, unread: 0, gate });
         let world = self.world.lock();
         world.trace.note(now, self.name, "agent starts");
     }
@@ -190,7 +211,7 @@ impl Host {
                 let target = target - agent.clock.slept_millis.load(Ordering::Relaxed);
                 let span = millis_on_clock(until.saturating_sub(now), self.rate) + 1;
                 let missed = (target - agent.reached).saturating_sub(span);
-                glimpse = agent.run(target, missed);
+                glimpse = agent.run(target, missed, |rule| self.world.lock().record(Event::Noted(self.name, rule)));
             }
         }
         let has_begun = |agent: &Agent| agent.shown.lock().unwrap_or_else(PoisonError::into_inner).handle.is_some();
@@ -223,10 +244,11 @@ fn millis_on_clock(span: Duration, rate: f64) -> u64 {
 
 impl Agent {
     /// Runs until its own clock says `target`, after having missed `missed`. What it then believes.
-    fn run(&mut self, target: u64, missed: u64) -> Glimpse {
+    fn run(&mut self, target: u64, missed: u64, mut noted: impl FnMut(Rule)) -> Glimpse {
         let end = self.clock.origin + Duration::from_millis(target);
         self.reached = target;
         let (shown, clock) = (Arc::clone(&self.shown), Arc::clone(&self.clock));
+        let unread = &mut self.unread;
         self.runtime.block_on(async move {
             if missed > 0 {
                 tokio::time::advance(Duration::from_millis(missed)).await;
@@ -234,6 +256,10 @@ impl Agent {
             tokio::time::sleep_until(end).await;
             let shown = shown.lock().unwrap_or_else(PoisonError::into_inner);
             let Some(snapshot) = shown.handle.as_ref().map(EngineHandle::snapshot) else { return Glimpse::default() };
+            if let Some(last) = snapshot.journal.entries().next_back().filter(|last| last.number >= *unread) {
+                snapshot.journal.entries().filter(|entry| entry.number >= *unread).for_each(|entry| noted(entry.record.rule));
+                *unread = last.number + 1;
+            }
             let (now, ttl) = (clock.now(), snapshot.settings.global.ttl);
             Glimpse {
                 lease_left: snapshot.lease.map_or(Duration::ZERO, |lease| lease.remaining(now)),
@@ -247,17 +273,24 @@ impl Agent {
 }
 
 /// What the agent's `main` does, as far as the engine is concerned.
-async fn run_agent(me: Name, world: World, scenario: Arc<Scenario>, clock: Arc<HostClock>, shown: Arc<Mutex<Shown>>) {
-    let ended = match engine(me, world, &scenario, clock, &shown).await {
+async fn run_agent(me: Name, world: World, scenario: Arc<Scenario>, clock: Arc<HostClock>, gate: IdleGate, shown: Arc<Mutex<Shown>>) {
+    let ended = match engine(me, world, &scenario, clock, gate, &shown).await {
         Ok(Ended::Shutdown) => "shut down".to_owned(),
         Ok(Ended::Fatal(reason)) | Err(reason) => reason,
     };
     shown.lock().unwrap_or_else(PoisonError::into_inner).ended = Some(ended);
 }
 
-async fn engine(me: Name, world: World, scenario: &Scenario, clock: Arc<HostClock>, shown: &Mutex<Shown>) -> Result<Ended, String> {
+async fn engine(
+    me: Name,
+    world: World,
+    scenario: &Scenario,
+    clock: Arc<HostClock>,
+    gate: IdleGate,
+    shown: &Mutex<Shown>,
+) -> Result<Ended, String> {
     let clock: Arc<dyn Clock> = clock;
-    let source = Files::new(me, world.clone(), scenario.settings(me)?);
+    let source = Files::new(me, world.clone(), scenario.settings(me)?, gate);
     let settings = source.effective(&source.initial_dynamic()).map_err(|error| error.message)?;
     let timing = settings.global.timing();
     let store = Arc::new(Client::new(world.clone(), me, Arc::clone(&clock), timing));

@@ -8,11 +8,11 @@ use dcs_core::Clock;
 use dcs_core::model::{Role, ServerState};
 use ha_engine::Cancel;
 use ha_engine::ports::{LocalState, Postgres, StartOutcome};
-use tokio::sync::watch;
 
 use crate::Name;
 use crate::model::data::Data;
 use crate::model::server::{Process, Server};
+use crate::model::watch::Watched;
 use crate::scenario::ambush::Transition;
 use crate::world::{Inner, World};
 
@@ -22,7 +22,7 @@ pub struct LocalServer {
     pub(crate) me: Name,
     pub(crate) world: World,
     pub(crate) clock: Arc<dyn Clock>,
-    pub(crate) local: watch::Sender<LocalState>,
+    pub(crate) local: Watched<LocalState>,
 }
 
 impl LocalServer {
@@ -36,7 +36,7 @@ impl LocalServer {
             conn_url: format!("postgres://{me}:5432/postgres"),
             proxy_url: None,
         };
-        Self { me, world, clock, local: watch::Sender::new(local) }
+        Self { me, world, clock, local: Watched::new(local) }
     }
 
     /// Looks at the server.
@@ -60,7 +60,7 @@ impl LocalServer {
 
     pub(crate) fn enter(&self, state: ServerState) {
         let since = self.clock.now();
-        self.local.send_modify(|local| (local.state, local.since) = (state, since));
+        self.local.update(|local| (local.state, local.since) = (state, since));
     }
 
     pub(crate) fn note(&self, what: &str) {
@@ -69,7 +69,7 @@ impl LocalServer {
     }
 
     pub(crate) fn transition(&self, transition: Transition) {
-        self.world.lock().transitions.push((transition, self.me));
+        self.world.lock().transition(transition, self.me);
     }
 
     /// Notes what the agent does to its server, and whether it may.
@@ -147,3 +147,5 @@ impl LocalServer {
 
 /// The limit of what waits without one.
 pub(crate) const FOREVER: Duration = Duration::from_secs(86_400);
+/// What a query over a local socket takes.
+pub(crate) const QUERY: Duration = Duration::from_millis(2);

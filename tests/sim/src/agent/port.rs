@@ -20,8 +20,9 @@ use ha_engine::ports::{
 use ha_engine::settings::{BootstrapSettings, EffectiveSettings};
 use tokio::sync::{mpsc, watch};
 
-use super::local::{FOREVER, LocalServer};
-use super::provision::{ask, copy, remove, rewind};
+use super::local::{FOREVER, LocalServer, QUERY};
+use super::provision::{ask, compare, copy, remove, rewind};
+use crate::event::Event;
 use crate::model::data::{ControlState, Data};
 use crate::model::server::{Phase, Process, RELOADED, Server};
 use crate::model::status;
@@ -30,13 +31,11 @@ use crate::scenario::ambush::Transition;
 
 /// How long a start may take if nobody says otherwise (`pg_ctl_timeout`).
 const START: Duration = Duration::from_secs(60);
-/// What a query over a local socket takes.
-const QUERY: Duration = Duration::from_millis(2);
 
 #[async_trait]
 impl Postgres for LocalServer {
     fn local(&self) -> LocalState {
-        self.local.borrow().clone()
+        self.local.get()
     }
 
     fn subscribe(&self) -> watch::Receiver<LocalState> {
@@ -161,51 +160,7 @@ impl Postgres for LocalServer {
     }
 
     async fn observe_divergence(&self, leader: &Upstream, deadline: Deadline) -> Result<DivergenceFacts, Inconclusive> {
-        let inconclusive = |reason: &str| Inconclusive(reason.to_owned());
-        let local = self.look(|server, _| {
-            let data = server.data.as_ref()?;
-            let control = &data.control;
-            match &server.process {
-                Some(process) if process.answers() && matches!(process.phase, Phase::Recovery { .. }) => {
-                    let before_switch = data.wal.history.last().map(|(timeline, _)| *timeline).filter(|_| server.torn_reads);
-                    Some((before_switch.unwrap_or(data.wal.timeline), data.wal.replayed, true, None))
-                }
-                Some(process) if process.answers() => None,
-                Some(_) if !self.local().state.is_starting() => None,
-                _ => match control.state {
-                    ControlState::InArchiveRecovery | ControlState::ShutDownInRecovery if control.minimum > 0 => {
-                        Some((control.minimum_timeline, control.minimum, true, None))
-                    }
-                    ControlState::InArchiveRecovery | ControlState::ShutDownInRecovery | ControlState::ShutDown => {
-                        Some((control.checkpoint_timeline, control.checkpoint, false, Some(control.checkpoint_end)))
-                    }
-                    _ => None,
-                },
-            }
-        });
-        let (timeline, lsn, in_recovery, end) = local.ok_or_else(|| inconclusive("the local position is unknown"))?;
-        tokio::time::sleep(QUERY * 10).await;
-        let own = self.look(|server, _| server.data.as_ref().map(|data| data.wal.clone())).unwrap_or_default();
-        let theirs = ask(self, &leader.name, deadline, |process, data| {
-            // After a rewind the data files are ahead of the WAL, up to the minimum recovery point.
-            let has_minimum = data.wal.left_at(timeline).map_or(timeline == data.wal.timeline, |left| !in_recovery || lsn <= left);
-            let is_consistent = lsn <= own.end();
-            let contains = data.wal.continues(&own) && data.wal.agrees_with(&own) && (is_consistent || has_minimum);
-            let answer = || (data.wal.timeline, status::history_lines(&data.wal), own.namesake_in(&data.wal), contains);
-            (process.phase == Phase::Production).then(answer)
-        });
-        let (leader_timeline, history, namesake, contains) =
-            theirs.await.flatten().ok_or_else(|| inconclusive("the leader cannot be used for a comparison now"))?;
-        self.change(|server, _, _| server.found_diverged |= !contains);
-        Ok(DivergenceFacts {
-            local_timeline: Timeline(timeline),
-            local_lsn: Lsn(lsn),
-            local_in_recovery: in_recovery,
-            checkpoint_end: end.map(Lsn),
-            leader_timeline: Timeline(leader_timeline),
-            leader_history: Some(history).filter(|lines| !lines.is_empty()),
-            namesake,
-        })
+        compare(self, leader, deadline).await
     }
 
     async fn recovery_diff(&self, plan: &FollowPlan, _: Deadline) -> RecoveryDiff {
@@ -233,7 +188,9 @@ impl Postgres for LocalServer {
     }
 
     fn set_role(&self, role: Role) {
-        self.local.send_if_modified(|local| std::mem::replace(&mut local.role, role) != role);
+        if self.local().role != role {
+            self.local.update(|local| local.role = role);
+        }
     }
 
     fn set_state(&self, state: ServerState) {
@@ -254,6 +211,7 @@ impl Postgres for LocalServer {
 
     async fn start_as_primary(&self, timeout: Option<Duration>, cancel: &Cancel) -> StartOutcome {
         self.act("starts as a primary");
+        self.world.lock().record(Event::StartedAsPrimary(self.me));
         let launched = self.change(|server, rng, now| server.launch(false, now, rng));
         self.started(Some(Role::Primary), launched, timeout.unwrap_or(START), cancel).await
     }
@@ -355,6 +313,9 @@ impl Postgres for LocalServer {
             return StartOutcome::Failed;
         }
         let standby = self.look(|server, _| server.data.as_ref().is_some_and(|data| data.standby || data.label));
+        if !standby {
+            self.world.lock().record(Event::StartedAsPrimary(self.me));
+        }
         let launched = self.change(|server, rng, now| server.launch(standby, now, rng));
         self.started(None, launched, timeout, cancel).await
     }

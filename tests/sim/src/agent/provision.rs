@@ -3,15 +3,19 @@
 use std::time::Duration;
 
 use dcs_core::Deadline;
-use dcs_core::model::{Role, ServerState};
+use dcs_core::model::{Lsn, Role, ServerState, Timeline};
 use ha_engine::Cancel;
 use ha_engine::decide::observation::Upstream;
-use ha_engine::ports::{CloneSource, OperationFailed, Postgres as _, RewindOutcome, StopHook, StopMode, StopRequest};
+use ha_engine::ports::{
+    CloneSource, DivergenceFacts, Inconclusive, OperationFailed, Postgres as _, RewindOutcome, StopHook, StopMode, StopRequest,
+};
 
-use super::local::{FOREVER, LocalServer};
-use crate::model::data::Data;
+use super::local::{FOREVER, LocalServer, QUERY};
+use crate::model::data::{ControlState, Data};
 use crate::model::network::Plane;
-use crate::model::server::{Process, Program};
+use crate::model::server::{Phase, Process, Program};
+use crate::model::status;
+use crate::scenario::ambush::Transition;
 use crate::world::provision::{break_off, is_checkpointed, reach};
 
 /// Asks the PostgreSQL of another node; nothing if it does not answer.
@@ -89,8 +93,58 @@ pub(super) async fn rewind(me: &LocalServer, source: &Upstream, checkpointed: bo
     }
     me.world.lock().check_removal(me.me);
     let span = Duration::from_millis(me.world.lock().rng.u64(200..2_500));
+    me.transition(Transition::RewindBegun);
     if run(me, &source.name, true, span, cancel).await {
         return RewindOutcome::Done;
     }
     RewindOutcome::NotYet(format!("{} cannot be reached for a rewind", source.name))
+}
+
+/// Gathers what the engine needs to compare this node's history with the leader's.
+pub(super) async fn compare(me: &LocalServer, leader: &Upstream, deadline: Deadline) -> Result<DivergenceFacts, Inconclusive> {
+    let inconclusive = |reason: &str| Inconclusive(reason.to_owned());
+    let local = me.look(|server, _| {
+        let data = server.data.as_ref()?;
+        let control = &data.control;
+        match &server.process {
+            Some(process) if process.answers() && matches!(process.phase, Phase::Recovery { .. }) => {
+                let before_switch = data.wal.history.last().map(|(timeline, _)| *timeline).filter(|_| server.torn_reads);
+                Some((before_switch.unwrap_or(data.wal.timeline), data.wal.replayed, true, None))
+            }
+            Some(process) if process.answers() => None,
+            Some(_) if !me.local().state.is_starting() => None,
+            _ => match control.state {
+                ControlState::InArchiveRecovery | ControlState::ShutDownInRecovery if control.minimum > 0 => {
+                    Some((control.minimum_timeline, control.minimum, true, None))
+                }
+                ControlState::InArchiveRecovery | ControlState::ShutDownInRecovery | ControlState::ShutDown => {
+                    Some((control.checkpoint_timeline, control.checkpoint, false, Some(control.checkpoint_end)))
+                }
+                _ => None,
+            },
+        }
+    });
+    let (timeline, lsn, in_recovery, end) = local.ok_or_else(|| inconclusive("the local position is unknown"))?;
+    tokio::time::sleep(QUERY * 10).await;
+    let own = me.look(|server, _| server.data.as_ref().map(|data| data.wal.clone())).unwrap_or_default();
+    let theirs = ask(me, &leader.name, deadline, |process, data| {
+        // After a rewind the data files are ahead of the WAL, up to the minimum recovery point.
+        let has_minimum = data.wal.left_at(timeline).map_or(timeline == data.wal.timeline, |left| !in_recovery || lsn <= left);
+        let is_consistent = lsn <= own.end();
+        let contains = data.wal.continues(&own) && data.wal.agrees_with(&own) && (is_consistent || has_minimum);
+        let answer = || (data.wal.timeline, status::history_lines(&data.wal), own.namesake_in(&data.wal), contains);
+        (process.phase == Phase::Production).then(answer)
+    });
+    let (leader_timeline, history, namesake, contains) =
+        theirs.await.flatten().ok_or_else(|| inconclusive("the leader cannot be used for a comparison now"))?;
+    me.change(|server, _, _| server.found_diverged |= !contains);
+    Ok(DivergenceFacts {
+        local_timeline: Timeline(timeline),
+        local_lsn: Lsn(lsn),
+        local_in_recovery: in_recovery,
+        checkpoint_end: end.map(Lsn),
+        leader_timeline: Timeline(leader_timeline),
+        leader_history: Some(history).filter(|lines| !lines.is_empty()),
+        namesake,
+    })
 }

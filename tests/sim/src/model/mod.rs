@@ -6,3 +6,4 @@ pub mod server;
 pub mod status;
 pub mod trace;
 pub mod wal;
+pub mod watch;

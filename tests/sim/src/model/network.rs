@@ -63,6 +63,11 @@ impl Network {
         self.is_open(plane, one, other) && self.is_open(plane, other, one)
     }
 
+    /// Whether every question and every answer arrives promptly.
+    pub fn is_reliable(&self, plane: Plane, one: Name, other: Name) -> bool {
+        self.is_open_both_ways(plane, one, other) && [one, other].iter().all(|node| self.weather(plane, node) == Weather::default())
+    }
+
     /// Sets the weather of a node.
     pub fn set_weather(&mut self, plane: Plane, node: Name, weather: Weather) {
         self.weather.insert((plane, node), weather);

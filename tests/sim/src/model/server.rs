@@ -7,10 +7,10 @@ use fastrand::Rng;
 use ha_engine::decide::sync::names::{Kind as NamesKind, StandbyNames};
 use ha_engine::decide::sync::sample::SyncWord;
 use ha_engine::ports::StopMode;
-use tokio::sync::watch;
 
 use super::data::{ControlState, Data};
 use super::wal::Kind;
+use super::watch::Watched;
 use crate::Name;
 
 /// How long a standby waits before it tries its upstream again (`wal_retrieve_retry_interval`).
@@ -102,6 +102,8 @@ pub struct Process {
     pub walsenders: BTreeMap<Name, Walsender>,
     pub receiver: Receiver,
     pub next_write: Duration,
+    /// The size in bytes of a bulk load that is part of the next row.
+    pub bulk_load: u64,
     pub accepting_since: Duration,
     pub next_restartpoint: Duration,
     /// A standby that has replayed only up to its minimum recovery point, and does not stream yet.
@@ -191,7 +193,7 @@ pub struct Server {
     /// Half a copy is in the way: the power was lost meanwhile.
     pub half_copy: bool,
     /// Counts changes of process and program, for who waits for them.
-    pub changes: watch::Sender<u64>,
+    pub changes: Watched<u64>,
     /// The whole machine stands still.
     pub frozen: bool,
     /// Nothing reaches the disk until then.
@@ -238,7 +240,7 @@ impl Server {
             program: None,
             built: false,
             half_copy: false,
-            changes: watch::Sender::new(0),
+            changes: Watched::new(0),
             frozen: false,
             disk_stalls_until: Duration::ZERO,
             fails_to_start: false,
@@ -267,7 +269,7 @@ impl Server {
 
     /// Tells who waits that something is different.
     pub fn changed(&self) {
-        self.changes.send_modify(|count| *count += 1);
+        self.changes.update(|count| *count += 1);
     }
 
     /// Whether the machine sleeps or PostgreSQL hangs.
@@ -337,6 +339,7 @@ impl Server {
             walsenders: BTreeMap::new(),
             receiver: Receiver { next_attempt: redo, ..Receiver::default() },
             next_write: now,
+            bulk_load: 0,
             accepting_since: now,
             next_restartpoint: now + RESTARTPOINT,
             replays_own_log: standby
@@ -506,7 +509,7 @@ impl Server {
             if busy && process.is_writable(now) && process.stopping.is_none() && process.next_write <= now {
                 process.next_write = now + between(rng, 50, 800);
                 *rows += 1;
-                let end = data.wal.append(Kind::Row(*rows), rng.u64(60..200));
+                let end = data.wal.append(Kind::Row(*rows), rng.u64(60..200) + std::mem::take(&mut process.bulk_load));
                 process.commits.push(Commit { row: *rows, end, waits: false });
             }
             if disk && rng.u8(..) < 200 {
@@ -580,4 +583,11 @@ pub struct Ailments {
     pub slow_command: bool,
     pub overloaded: bool,
     pub longest_lease: Option<Duration>,
+}
+
+impl Ailments {
+    /// Whether any of them affects PostgreSQL.
+    pub fn any(&self) -> bool {
+        self.rejects_promotion || self.promotion_stalls || self.shutdown_stalls || self.slow_command || self.overloaded
+    }
 }

@@ -131,10 +131,11 @@ impl What {
             Self::SwitchoverTo(Whom::Node(node)) if begins => operators::switchover(sim, Some(node), true),
             Self::Failover(Whom::Node(node)) if begins => operators::switchover(sim, Some(node), false),
             Self::Restart(Whom::Node(node)) if begins => restart(sim, node),
-            Self::Reinitialize(Whom::Node(node)) if begins => reinitialize(sim, node),
+            Self::Reinitialize(Whom::Node(node)) if begins => operators::reinitialize(sim, node, false),
             Self::ClusterPromoted if begins => operators::promote_cluster(sim),
             Self::Paused => operators::pause(sim, begins),
             Self::PromotedByHand(Whom::Node(node)) if begins => operators::promote(sim, node),
+            Self::PromotedByMistake(Whom::Node(node), writes) if begins => operators::promote_by_mistake(sim, node, writes),
             Self::StoppedByHand(Whom::Node(node)) if begins => operators::stop(sim, node),
             Self::Configured(change) => operators::configure(sim, change, begins),
             Self::KeyDeleted(key) => operators::delete(sim, key, begins),
@@ -159,13 +160,6 @@ impl What {
 fn restart(sim: &mut Simulation, node: Name) {
     if let Some(handle) = sim.host(node).handle() {
         sim.host(node).spawn(async move { drop(handle.restart(RestartRequest::default()).await) });
-    }
-}
-
-fn reinitialize(sim: &mut Simulation, node: Name) {
-    sim.world.lock().checker.reinitialized.insert(node);
-    if let Some(handle) = sim.host(node).handle() {
-        sim.host(node).spawn(async move { drop(handle.reinitialize(false, false).await) });
     }
 }
 

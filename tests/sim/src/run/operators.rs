@@ -4,20 +4,23 @@ use std::time::Duration;
 
 use dcs_core::model::{FailoverRequest, MemberName};
 use dcs_core::{Deadline, Expect};
-use fastrand::Rng;
 use ha_engine::ports::StopMode;
 use serde_json::{Map, Value, json};
 
 use super::Simulation;
+use crate::model::server::Phase;
 use crate::scenario::changes::{Change, StoreKey};
-use crate::scenario::faults::Whom;
+use crate::scenario::faults::{TestWrites, Whom};
 use crate::world::Inner;
+use crate::world::exemption::Exemption;
 use crate::{Name, REMOTE};
 
 /// What somebody writes into a key by mistake.
 const NONSENSE: &[u8] = b"{\"oops";
 /// How long agents may go on believing what the lock was before somebody laid hands on it: the longest lease there is.
 const LONGEST_LEASE: Duration = Duration::from_secs(65);
+/// The size of [`TestWrites::Bulk`] in bytes: more than a leader writes in any history.
+const BULK_LOAD: u64 = 4 << 20;
 
 impl Inner {
     /// What `PATCH /config` does; null removes a setting.
@@ -25,15 +28,20 @@ impl Inner {
         for (name, value) in patch {
             match value {
                 Value::Null => drop(self.wanted.remove(&name)),
+                Value::Object(section) => {
+                    section.into_iter().for_each(|(key, value)| self.wanted.entry(&name).or_insert(json!({}))[key] = value)
+                }
                 value => drop(self.wanted.insert(name, value)),
             }
         }
         self.write_config();
+        let ttl = self.wanted.get("ttl").and_then(Value::as_u64).map_or(Duration::MAX, Duration::from_secs);
+        self.checker.shortest_ttl = self.checker.shortest_ttl.min(ttl);
         self.checker.strict &= self.wanted.get("synchronous_mode_strict") == Some(&json!(true));
         let synchronous = self.wanted.get("synchronous_mode").is_some_and(|mode| *mode != json!(false));
         if std::mem::replace(&mut self.checker.synchronous, synchronous) != synchronous {
             // Where commits do not wait any more, what was waited for may be lost as well.
-            self.checker.forget_what_is_protected();
+            self.checker.give_up_rows(Exemption::NotSynchronous, |_| true);
         }
     }
 
@@ -54,10 +62,10 @@ impl Inner {
 
     /// Somebody lays hands on a key: the engine cannot be blamed for everything that follows.
     fn lay_hands_on(&mut self, key: StoreKey) {
-        self.checker.tampered.push(key);
+        self.checker.tamper_with(key, self.now);
         match key {
-            StoreKey::Leader => self.checker.waived_until = self.checker.waived_until.max(self.now + LONGEST_LEASE),
-            StoreKey::Sync => self.checker.forget_what_is_protected(),
+            StoreKey::Leader => self.checker.waive(Exemption::LockTampered, self.now, LONGEST_LEASE),
+            StoreKey::Sync => self.checker.give_up_rows(Exemption::SyncKeyDeleted, |_| true),
             _ => {}
         }
     }
@@ -105,6 +113,7 @@ pub(crate) fn delete(sim: &Simulation, key: StoreKey, begins: bool) {
 /// A key is damaged, or put right.
 pub(crate) fn damage(sim: &Simulation, key: StoreKey, begins: bool) {
     let mut world = sim.world.lock();
+    world.checker.tampering = world.checker.tampering.saturating_add_signed(if begins { 1 } else { -1 });
     if begins { world.damage_key(key) } else { world.repair_key(key) }
 }
 
@@ -140,26 +149,54 @@ pub(crate) fn pause(sim: &Simulation, begins: bool) {
 
 /// `pg_ctl promote`, in maintenance mode only.
 pub(crate) fn promote(sim: &Simulation, node: Name) {
+    if sim.world.lock().checker.is_paused() {
+        promote_standby(sim, node, TestWrites::Few);
+    }
+}
+
+/// `pg_ctl promote` on a standby while another node leads, in or out of maintenance mode.
+pub(crate) fn promote_by_mistake(sim: &Simulation, node: Name, writes: TestWrites) {
+    if Whom::Leader.resolve(sim).is_some_and(|leader| leader != node) {
+        promote_standby(sim, node, writes);
+    }
+}
+
+fn promote_standby(sim: &Simulation, node: Name, writes: TestWrites) {
+    let mut world = sim.world.lock();
     // A standby cluster never reinitializes a node automatically: without `pg_rewind` only an operator could undo this.
-    if sim.world.lock().follows_another() && !sim.scenario().use_pg_rewind {
+    if world.follows_another() && !sim.scenario().use_pg_rewind {
         return;
     }
-    by_hand(sim, node, |server, rng, now| {
-        server.promote(now, rng);
-    });
+    let Inner { servers, rng, now, checker, .. } = &mut *world;
+    let Some(server) = servers.get_mut(node) else { return };
+    let is_standby = server.process.as_ref().is_some_and(|process| matches!(process.phase, Phase::Recovery { .. }));
+    if is_standby
+        && server.promote(*now, rng)
+        && let Some(process) = &mut server.process
+    {
+        match writes {
+            TestWrites::None => process.next_write = Duration::MAX,
+            TestWrites::Few => {}
+            TestWrites::Bulk => process.bulk_load = BULK_LOAD,
+        }
+        checker.made_by_hand.insert(node);
+        checker.chosen.insert(node);
+    }
 }
 
 /// `pg_ctl stop`, in maintenance mode only.
 pub(crate) fn stop(sim: &Simulation, node: Name) {
-    by_hand(sim, node, |server, rng, now| server.stop(StopMode::Fast, now, rng));
+    let Inner { servers, rng, now, checker, .. } = &mut *sim.world.lock();
+    if let Some(server) = servers.get_mut(node).filter(|_| checker.is_paused()) {
+        server.stop(StopMode::Fast, *now, rng);
+    }
 }
 
-fn by_hand(sim: &Simulation, node: Name, act: impl FnOnce(&mut crate::model::server::Server, &mut Rng, Duration)) {
-    let mut world = sim.world.lock();
-    let Inner { servers, rng, now, checker, .. } = &mut *world;
-    if let Some(server) = servers.get_mut(node).filter(|_| checker.is_paused()) {
-        act(server, rng, *now);
-        checker.take_into_own_hands(node);
+/// `quoratectl reinit`. An operator who `insists` adds `--force --from-leader`.
+pub(crate) fn reinitialize(sim: &mut Simulation, node: Name, insists: bool) {
+    sim.world.lock().checker.reinitialized.insert(node);
+    if let Some(handle) = sim.host(node).handle() {
+        sim.host(node).spawn(async move { drop(handle.reinitialize(insists, insists).await) });
     }
 }
 
@@ -169,7 +206,6 @@ pub(crate) fn fail_over_to(sim: &Simulation, candidate: Name) {
     let request = json!({"member": candidate}).to_string();
     world.change_store(|state, _| drop(state.put(&crate::key("failover"), request.as_bytes(), Expect::Any)));
     world.checker.requested_at = Some(world.now);
-    world.checker.forget_what_is_protected();
 }
 
 /// What `POST /switchover` on the leader does, or `POST /failover` unless the request is `planned`.

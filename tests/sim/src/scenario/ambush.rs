@@ -24,9 +24,10 @@ pub enum Transition {
     StartBegun,
     /// The actor asks the others whether it may lead without the store.
     FailsafeRequest,
+    RewindBegun,
 }
 
-pub(crate) const TRANSITIONS: [Transition; 11] = [
+pub(crate) const TRANSITIONS: [Transition; 12] = [
     Transition::LockFreed,
     Transition::Polls,
     Transition::LockTaken,
@@ -38,6 +39,7 @@ pub(crate) const TRANSITIONS: [Transition; 11] = [
     Transition::StopBegun,
     Transition::StartBegun,
     Transition::FailsafeRequest,
+    Transition::RewindBegun,
 ];
 
 /// A fault that waits for a transition.

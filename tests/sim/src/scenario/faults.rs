@@ -130,6 +130,8 @@ pub enum What {
     Paused,
     /// In maintenance mode somebody promotes the node by hand.
     PromotedByHand(Whom),
+    /// Somebody promotes a standby while another node leads, in or out of maintenance mode.
+    PromotedByMistake(Whom, TestWrites),
     /// In maintenance mode somebody stops the node's PostgreSQL by hand.
     StoppedByHand(Whom),
     /// The dynamic configuration says something else.
@@ -138,6 +140,16 @@ pub enum What {
     KeyDeleted(StoreKey),
     /// Somebody writes nonsense into a key of the store.
     KeyDamaged(StoreKey),
+}
+
+/// What is written to a standby that was promoted by mistake.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TestWrites {
+    None,
+    /// As much as to the leader.
+    Few,
+    /// So much that its position stays the highest.
+    Bulk,
 }
 
 /// Whether agents are able to notice a store rollback.
@@ -211,6 +223,7 @@ impl What {
             | Self::Restart(whom)
             | Self::Reinitialize(whom)
             | Self::PromotedByHand(whom)
+            | Self::PromotedByMistake(whom, _)
             | Self::StoppedByHand(whom) => Some(whom),
             Self::StoreSilent
             | Self::StoreRefuses

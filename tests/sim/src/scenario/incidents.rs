@@ -49,8 +49,6 @@ const INCIDENTS: [Incident; 24] = [
 ];
 
 /// The incident of a seed. A seed without one keeps its own number of nodes and its own tags.
-///
-/// Regression tests name seeds, so a new incident needs a remainder that none of them has.
 fn of_seed(seed: u64) -> Option<Incident> {
     match seed % 64 {
         24 => Some(former_leader_overtakes_an_election),
@@ -66,7 +64,9 @@ fn of_seed(seed: u64) -> Option<Incident> {
 pub(crate) fn add(rng: &mut Rng, scenario: &mut Scenario) -> Duration {
     let Some(incident) = of_seed(scenario.seed) else { return Duration::ZERO };
     (scenario.nodes, scenario.count) = (3, 1);
-    scenario.setup = Setup { permanent_slot: scenario.setup.permanent_slot, ..Setup::default() };
+    // A profile keeps its lease guard.
+    let lease_guard = scenario.setup.lease_guard && !scenario.reinitializes;
+    scenario.setup = Setup { permanent_slot: scenario.setup.permanent_slot, lease_guard, ..Setup::default() };
     let (one, other) = if rng.bool() { ("b", "c") } else { ("c", "b") };
     let mut draft = Draft { rng, scenario, one, other, calm_until: None };
     incident(&mut draft);
@@ -187,6 +187,7 @@ fn former_primary_has_a_long_tail(d: &mut Draft<'_>) {
 /// Without a lease guard the primary outlives its agent. The successor fails before or after it has written `/history`.
 fn unfenced_primary_returns(d: &mut Draft<'_>) {
     let (one, other) = d.standbys();
+    d.scenario.setup.lease_guard = false;
     d.at(1, 90, [What::AgentDies(A), What::CutReplication(A)]);
     let delay = d.either(&[0, 3_000]);
     d.on(1, Transition::Promoted, delay, 90, What::AgentDies(Actor));
@@ -299,6 +300,7 @@ fn leader_restarts_without_a_member(d: &mut Draft<'_>) {
 fn former_leader_overtakes_an_election(d: &mut Draft<'_>) {
     d.scenario.setup.tags.extend([(d.other, Tag::NoFailover), (d.other, Tag::NoSync)]);
     d.scenario.maximum_lag = if d.scenario.mode == Mode::Async { 4_000 } else { 1 << 20 };
+    d.scenario.setup.lease_guard = false;
     let ttl = d.scenario.ttl().as_secs();
     d.at(1, ttl + 6, [What::AgentDies(A)]);
     d.on(1, Transition::Polls, 0, ttl + 60, What::AgentStalls(Actor));

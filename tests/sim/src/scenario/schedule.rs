@@ -6,7 +6,7 @@ use fastrand::Rng;
 
 use super::ambush::{Ambush, TRANSITIONS, Transition};
 use super::changes::{Change, StoreKey};
-use super::faults::{Fault, What, Whom, millis};
+use super::faults::{Fault, TestWrites, What, Whom, millis};
 use super::{Scenario, incidents};
 use crate::Name;
 use crate::model::network::PLANES;
@@ -14,6 +14,7 @@ use crate::model::network::PLANES;
 /// Gives `scenario` its faults: the [incident](incidents) that its seed stands for, then faults at random times and in transitions.
 pub(crate) fn schedule(rng: &mut Rng, scenario: &mut Scenario) {
     let begin = incidents::add(rng, scenario);
+    let begin = add_stray(rng, scenario, begin);
     let nodes = scenario.names();
     for fault in random_faults(rng, nodes, scenario.span) {
         let at = begin + fault.at;
@@ -23,6 +24,35 @@ pub(crate) fn schedule(rng: &mut Rng, scenario: &mut Scenario) {
     }
     add_sickness(rng, scenario, begin);
     scenario.faults.sort_by_key(|fault| fault.at);
+}
+
+/// A standby may be promoted by mistake, and some time later the leader changes. Returns when other faults may begin.
+fn add_stray(rng: &mut Rng, scenario: &mut Scenario, begin: Duration) -> Duration {
+    // Such a standby matters most where nothing repairs it.
+    let quarters = if scenario.use_pg_rewind || scenario.reinitializes { 1 } else { 3 };
+    if rng.u8(0..4) >= quarters {
+        return begin;
+    }
+    let comes_first = rng.bool();
+    let [stray, candidate] = [(); 2].map(|()| Whom::Node(scenario.names()[rng.usize(..scenario.nodes)]));
+    let mut at = begin + if comes_first { millis(rng, 1_000..20_000) } else { scenario.span.mul_f64(rng.f64() / 2.0) };
+    if rng.bool() {
+        scenario.faults.push(Fault { at, lasts: millis(rng, 15_000..30_000), what: What::Paused });
+        at += Duration::from_secs(12);
+    }
+    let writes = [TestWrites::None, TestWrites::Few, TestWrites::Bulk][rng.usize(..3)];
+    let what = What::PromotedByMistake(if rng.bool() { stray } else { Whom::Replica }, writes);
+    scenario.faults.push(Fault { at, lasts: Duration::ZERO, what });
+    let what = match rng.u8(0..8) {
+        0..3 => What::Switchover,
+        3 => What::SwitchoverTo(candidate),
+        4 => What::Failover(candidate),
+        5 => What::AgentEnds(Whom::Leader),
+        _ => What::MachineDies(Whom::Leader),
+    };
+    at += millis(rng, 5_000..50_000);
+    scenario.faults.push(Fault { at, lasts: millis(rng, 30_000..80_000), what });
+    if comes_first { at + scenario.ttl() } else { begin }
 }
 
 /// Gives half of the histories servers that run and cannot serve.

@@ -73,12 +73,13 @@ pub fn step(world: &mut Inner) {
         if let Some(log) = archive.beyond(&data.wal) {
             if !data.wal.agrees_with(log) {
                 damaged.push(server.name);
+                continue;
             }
             data.wal.receive(log, log.end());
             data.known_timeline = data.known_timeline.max(data.wal.timeline);
         }
     }
     for name in damaged {
-        world.violation(format!("SAF12: {name} restores the log of another history than its own"));
+        world.report(world.checker.unchecked_divergence, format!("SAF12: {name} restores the log of another history than its own"));
     }
 }

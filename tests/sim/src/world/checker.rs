@@ -1,11 +1,15 @@
 //! What must hold, in every moment of every history.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::Inner;
+use super::exemption::{Exemption, Used};
 use super::health::{Lasting, Liveness};
+use super::rows::Acknowledged;
+use super::switchover::Handover;
 use crate::Name;
+use crate::model::network::Plane;
 use crate::model::server::Phase;
 use crate::scenario::ambush::Transition;
 use crate::scenario::changes::StoreKey;
@@ -56,18 +60,6 @@ impl AgentState {
     }
 }
 
-/// What a client was told.
-#[derive(Clone, Copy, Debug)]
-pub struct Acknowledged {
-    pub row: u64,
-    pub end: u64,
-    pub hash: u64,
-    pub node: Name,
-    pub at: Duration,
-    /// Synchronous mode had been established: it must survive.
-    pub protected: bool,
-}
-
 /// What is remembered, and what was found.
 #[derive(Debug, Default)]
 pub struct Checker {
@@ -80,15 +72,28 @@ pub struct Checker {
     pub agents: BTreeMap<Name, AgentState>,
     pub acknowledged: Vec<Acknowledged>,
     pub violations: Vec<String>,
-    /// Until when agents may believe something wrong that people made them believe: a key was deleted, maintenance mode has
-    /// ended.
-    pub waived_until: Duration,
+    pub(crate) used: Used,
+    /// The last node that held the lock and accepted writes, with its timeline.
+    pub(crate) last_leader: Option<(Name, u32)>,
+    /// The acknowledged rows in that node's history, oldest first.
+    pub(crate) leaders_rows: Vec<Acknowledged>,
+    /// The flushed positions of the fit nodes in the last few seconds.
+    pub(crate) positions: VecDeque<BTreeMap<Name, u64>>,
+    /// The node that took the lock last, if the stored request named it.
+    pub(crate) named: Option<Name>,
+    /// The shortest `ttl` that has been configured.
+    pub(crate) shortest_ttl: Duration,
+    /// Set if the settings turn divergence checks off.
+    pub(crate) unchecked_divergence: Option<Exemption>,
+    /// Until when at most an operator may have misled agents about the lock, and how.
+    pub(crate) waived: Option<(Duration, Exemption)>,
+    /// When an operator last interfered, or the cluster was last out of order.
+    pub(crate) disturbed_at: Duration,
     /// Until when the store's content may be that of a rollback.
     pub(crate) stale_until: Duration,
     /// There was a rollback that no agent may have noticed: no row is protected any more.
     pub(crate) blind: bool,
-    /// The leader that has released the lock for a switchover, and when.
-    pub(crate) stepped_down: Option<(Name, Duration)>,
+    pub(crate) handover: Option<Handover>,
     /// The nodes that, in this step, fed a watchdog that would outlast their lock.
     pub(crate) fed_late: BTreeSet<Name>,
     /// Who was promoted when, to which timeline.
@@ -97,7 +102,7 @@ pub struct Checker {
     pub maximum_lag: u64,
     /// Nodes that must never lead.
     pub never_lead: BTreeSet<Name>,
-    /// Nodes that people have laid hands on: they know better than a tag who may lead.
+    /// Nodes that people have promoted or failed over to: they know better than a tag who may lead.
     pub(crate) chosen: BTreeSet<Name>,
     /// Nobody may lead without a watchdog.
     pub watchdog_required: bool,
@@ -105,19 +110,19 @@ pub struct Checker {
     pub requested_at: Option<Duration>,
     /// Nodes that somebody has asked to be built anew.
     pub(crate) reinitialized: BTreeSet<Name>,
-    /// Keys that somebody has deleted or damaged.
+    /// Keys that somebody has deleted or damaged at any time.
+    pub(crate) ever_tampered: Vec<StoreKey>,
+    /// How many faults are tampering with keys now.
+    pub(crate) tampering: u32,
+    /// The keys whose loss may still mislead agents.
     pub(crate) tampered: Vec<StoreKey>,
     pub(crate) paused: bool,
-    /// Servers that people have promoted or stopped, as long as they may become a primary of which lock and `/sync` do not know.
+    /// Servers that people have promoted, as long as they may become a primary of which lock and `/sync` do not know.
     pub(crate) made_by_hand: BTreeSet<Name>,
-    /// People have promoted or stopped servers themselves since maintenance mode began.
-    pub(crate) by_hand: bool,
     /// The protected row that lies furthest.
     pub(crate) frontier: Option<Acknowledged>,
     /// What the state of the store and the frontier were when `/sync` was last looked at.
     pub(crate) looked: (u64, u64),
-    /// When somebody was last writable.
-    pub(crate) last_writable: Duration,
     pub(crate) owner: Option<String>,
     /// Agents whose server is writable while somebody else has the lock.
     pub(crate) without_lock: Lasting,
@@ -136,6 +141,8 @@ const MARGIN: Duration = Duration::from_secs(5);
 pub(crate) const COMES_TO: Duration = Duration::from_secs(3);
 /// How long something may go on that was begun, or asked for, before maintenance mode.
 const BEGUN: Duration = Duration::from_secs(90);
+/// After the cluster has been in order for this long, every agent has rewritten its keys and read the others'.
+const RECOVERED: Duration = Duration::from_secs(30);
 
 impl Checker {
     /// Whether there is maintenance mode.
@@ -147,38 +154,94 @@ impl Checker {
     pub(crate) fn pause(&mut self, begins: bool, now: Duration, settling: Duration) {
         self.paused = begins;
         if !begins {
-            self.waived_until = self.waived_until.max(now + settling);
-            if std::mem::take(&mut self.by_hand) {
-                self.forget_what_is_protected();
-            }
+            self.waive(Exemption::Maintenance, now, settling);
         }
     }
 
-    /// People do what agents would not: what is lost by that is lost.
-    pub(crate) fn take_into_own_hands(&mut self, node: Name) {
-        (self.by_hand, self.strict) = (true, false);
-        self.made_by_hand.insert(node);
-        self.chosen.insert(node);
-        self.forget_what_is_protected();
+    /// Suspends the invariants about the lock until the cluster is in order again, for `limit` at most.
+    pub(crate) fn waive(&mut self, exemption: Exemption, now: Duration, limit: Duration) {
+        self.waived = self.waived.max(Some((now + limit, exemption)));
+        self.disturbed_at = now;
     }
 
-    /// Nothing that was acknowledged until now must survive any more.
-    pub(crate) fn forget_what_is_protected(&mut self) {
-        self.acknowledged.iter_mut().for_each(|row| row.protected = false);
-        self.frontier = None;
+    pub(crate) fn tamper_with(&mut self, key: StoreKey, now: Duration) {
+        self.tampered.push(key);
+        self.ever_tampered.push(key);
+        self.disturbed_at = now;
     }
 
-    /// Whether rows that `node` acknowledges now must survive.
-    pub(crate) fn protects(&self, node: Name) -> bool {
-        self.synchronous && !self.blind && !self.by_hand && !self.made_by_hand.contains(node)
-    }
-
-    pub(crate) fn is_waived(&self, now: Duration) -> bool {
-        self.paused || now < self.waived_until
+    /// The rows that were acknowledged until now and that `matches` selects may be lost.
+    pub(crate) fn give_up_rows(&mut self, exemption: Exemption, matches: impl Fn(&Acknowledged) -> bool) {
+        for row in self.acknowledged.iter_mut().filter(|row| row.is_protected() && matches(row)) {
+            row.exemption = Some(exemption);
+        }
+        self.frontier = self.acknowledged.iter().copied().filter(Acknowledged::is_protected).max_by_key(|row| row.end);
     }
 }
 
 impl Inner {
+    /// Why the invariants about the lock are suspended.
+    pub(crate) fn lock_waiver(&self) -> Option<Exemption> {
+        let waived = self.checker.waived.filter(|(until, _)| self.now < *until);
+        Exemption::Maintenance.when(self.checker.paused).or(waived.map(|(_, exemption)| exemption))
+    }
+
+    pub(crate) fn stale_store(&self) -> Option<Exemption> {
+        Exemption::StaleStore.when(self.now < self.checker.stale_until)
+    }
+
+    /// Why nothing can be expected to stop the server of `node` before the lock expires.
+    pub(crate) fn beyond_control(&self, node: Name) -> Option<Exemption> {
+        let agent = self.checker.agents.get(node).copied().unwrap_or_default();
+        let is_covered = (agent.runs && agent.responsible) || self.is_fenced(node);
+        Exemption::ManualPromotion
+            .when(self.checker.made_by_hand.contains(node))
+            .or(Exemption::Maintenance.when(!is_covered && agent.sees.paused))
+            .or(Exemption::Unfenced.when(!is_covered))
+            .or(self.unstoppable(node))
+    }
+
+    /// The agent of a server that ignores signals must not release the lock, but only a watchdog can act before it expires.
+    fn unstoppable(&self, node: Name) -> Option<Exemption> {
+        let has_watchdog = self.fencing.get(node).is_some_and(|fencing| fencing.device.fed_at.is_some() && !fencing.slept);
+        Exemption::Unstoppable.when((self.servers[node].unstoppable || self.checker.was_unstoppable.contains(node)) && !has_watchdog)
+    }
+
+    /// Ends the exemptions that an operator has caused, once only the lock holder is a primary and every agent is at work.
+    fn end_exemptions(&mut self, writable: &[Name], owner: Option<Name>) {
+        if self.checker.waived.is_none() && self.checker.tampered.is_empty() && !self.checker.blind {
+            return;
+        }
+        let works = |(name, agent): (&Name, &AgentState)| {
+            let has_store = self.store_mode == super::StoreMode::Up && self.network.is_reliable(Plane::Store, name, crate::STORE);
+            agent.decides && !agent.sees.paused && has_store && !self.servers[name].hangs && self.is_member(name)
+        };
+        let is_led = owner.is_some_and(|owner| writable == [if self.follows_another() { crate::REMOTE } else { owner }]);
+        if !is_led || self.checker.tampering > 0 || !self.checker.agents.iter().all(works) {
+            self.checker.disturbed_at = self.now;
+        } else if self.now >= self.checker.disturbed_at + RECOVERED {
+            (self.checker.waived, self.checker.blind) = (None, false);
+            self.checker.tampered.clear();
+        }
+    }
+
+    /// The lock has gone from `former` to `next`.
+    fn lock_changed(&mut self, former: Option<Name>, next: Option<Name>) -> Option<String> {
+        if let Some(former) = former {
+            self.transition(Transition::LockFreed, former);
+            self.checker.liveness.note_release(former, self.now);
+            self.begin_handover(former);
+        }
+        let next = next?;
+        self.transition(Transition::LockTaken, next);
+        self.checker.named = self.json("failover").filter(|request| request["member"] == next).map(|_| next);
+        if self.is_failover_candidate(next) {
+            self.checker.chosen.insert(next);
+            self.give_up_rows_missing_on(next, Exemption::NamedCandidate);
+        }
+        self.check_acquisition(next)
+    }
+
     /// The invariants of every moment.
     pub fn check(&mut self) {
         let now = self.now;
@@ -197,6 +260,26 @@ impl Inner {
             }
         }
         let owner = self.lock_owner();
+        let holder = owner.as_deref().and_then(crate::name_of);
+        let leader = holder.filter(|holder| self.servers[holder].is_writable(now));
+        let mut found = self.check_primaries(&writable, owner.as_deref());
+        let has_changed = self.checker.owner != owner;
+        if has_changed {
+            self.trace.note(now, "store", &format!("the leader lock is with {}", owner.as_deref().unwrap_or("nobody")));
+            found.extend(self.lock_changed(self.checker.owner.as_deref().and_then(crate::name_of), holder));
+        }
+        found.extend(self.check_handover(holder.filter(|_| has_changed), leader));
+        if let Some(chosen) = holder.filter(|holder| self.is_operators_choice(holder)) {
+            self.checker.strict = false;
+            self.give_up_rows_missing_on(chosen, Exemption::ManualPromotion);
+        }
+        if let Some(leader) = leader {
+            self.note_leader(leader);
+        }
+        if now.subsec_nanos() == 0 {
+            self.sample_positions();
+            self.end_exemptions(&writable, holder);
+        }
         let becomes_primary = |name: &Name| {
             let process = self.servers.get(name).and_then(|server| server.process.as_ref());
             process.is_some_and(|process| matches!(process.phase, Phase::Promoting { .. } | Phase::Production))
@@ -211,24 +294,11 @@ impl Inner {
             |name: Name| writable.contains(&name) && has_its_names(name) && owner.as_deref() == Some(name) && is_in_sync_key(name);
         self.checker.made_by_hand =
             self.checker.made_by_hand.iter().copied().filter(|name| becomes_primary(name) && !is_adopted(name)).collect();
-        let mut found = if self.checker.is_waived(now) { Vec::new() } else { self.check_primaries(&writable, owner.as_deref()) };
         for node in self.checker.agents.keys().copied().collect::<Vec<_>>() {
             found.extend(self.check_duties(node, writable.contains(&node), owner.as_deref()));
             found.extend(self.check_service(node, owner.as_deref()));
         }
-        if self.checker.owner != owner {
-            let (former, next) = (self.checker.owner.as_deref().and_then(crate::name_of), owner.as_deref().and_then(crate::name_of));
-            self.transitions.extend(former.map(|node| (Transition::LockFreed, node)));
-            self.transitions.extend(next.map(|node| (Transition::LockTaken, node)));
-            former.into_iter().for_each(|node| self.checker.liveness.note_release(node, now));
-            found.extend(self.check_handover(former, next));
-            found.extend(next.and_then(|next| self.check_acquisition(next)));
-            self.trace.note(now, "store", &format!("the leader lock is with {}", owner.as_deref().unwrap_or("nobody")));
-        }
         self.checker.owner = owner;
-        if !writable.is_empty() {
-            self.checker.last_writable = now;
-        }
         found.extend(self.overlong_lease());
         let fed_late =
             std::mem::take(&mut self.checker.fed_late).into_iter().filter(|node| self.checker.agents[node].has_word_until <= now);
@@ -246,29 +316,27 @@ impl Inner {
     /// Who can write, and who may.
     fn check_primaries(&self, writable: &[Name], owner: Option<&str>) -> Vec<String> {
         let mut found = Vec::new();
-        if self.follows_another()
-            && let Some(name) = writable.iter().find(|name| **name != crate::REMOTE)
-        {
-            found.push(format!("SAF19: {name} is a primary in a standby cluster"));
+        let stands = |exemption: Option<Exemption>| self.checker.used.unless(self.lock_waiver().or(exemption));
+        let writable = || writable.iter().copied().filter(|name| *name != crate::REMOTE);
+        if writable().count() > 1 {
+            let answerable: Vec<Name> = writable().filter(|name| stands(self.beyond_control(name))).collect();
+            if answerable.len() > 1 {
+                found.push(format!("SAF1: {answerable:?} are writable, and an agent, a guard or a watchdog should prevent that"));
+            }
         }
-        let agent = |name: &Name| self.checker.agents.get(name).copied().unwrap_or_default();
-        let acts = |name: &Name| agent(name).runs && agent(name).responsible;
-        // The agent of a server that ignores signals must not release the lock, but cannot keep it from expiring.
-        let unstoppable = |name: &Name| self.servers[name].unstoppable || self.checker.was_unstoppable.contains(name);
-        let answerable: Vec<Name> =
-            writable.iter().copied().filter(|name| (acts(name) || self.is_fenced(name)) && !unstoppable(name)).collect();
-        if answerable.len() > 1 {
-            found.push(format!("SAF1: {answerable:?} are writable, and an agent, a guard or a watchdog should prevent that"));
-        }
-        if self.now < self.checker.stale_until {
-            return found;
-        }
-        for name in answerable.into_iter().filter(|name| owner != Some(*name) && agent(name).has_word_until <= self.now) {
-            // The lock was let go, and its former owner can still write.
-            if self.checker.owner.as_deref() == Some(name) {
+        for name in writable() {
+            let agent = self.checker.agents[name];
+            if self.follows_another() && stands(Exemption::ManualPromotion.when(self.checker.made_by_hand.contains(name))) {
+                found.push(format!("SAF19: {name} is a primary in a standby cluster"));
+            }
+            if owner == Some(name) || self.now < agent.has_word_until {
+                continue;
+            }
+            let exemption = self.beyond_control(name).or(self.stale_store());
+            if self.checker.owner.as_deref() == Some(name) && stands(exemption) {
                 found.push(format!("SAF2: the lock of {name} is gone while its server is writable"));
             }
-            if acts(&name) && !agent(&name).sees.lease_left.is_zero() {
+            if !agent.sees.lease_left.is_zero() && stands(exemption.or(Exemption::Unfenced.when(!agent.responsible))) {
                 found.push(format!("SAF15: {name} is writable and believes that its lease is valid, and the lock is with {owner:?}"));
             }
         }
@@ -277,7 +345,7 @@ impl Inner {
 
     /// What an agent must have seen to after a while.
     fn check_duties(&mut self, node: Name, writable: bool, owner: Option<&str>) -> Option<String> {
-        let (now, waived) = (self.now, self.checker.is_waived(self.now));
+        let now = self.now;
         let agent = self.checker.agents[node];
         let server = &self.servers[node];
         if server.unstoppable {
@@ -285,17 +353,25 @@ impl Inner {
         } else if !writable || (owner == Some(node) && agent.sees.lease_left > GUARD) {
             self.checker.was_unstoppable.remove(node);
         }
-        let helpless = (server.hangs && !agent.responsible) || self.checker.was_unstoppable.contains(node);
-        let runs = agent.runs && writable && !waived && !helpless && now >= self.checker.stale_until;
+        let is_surprised = !agent.responsible || self.checker.made_by_hand.contains(node);
+        let exemption = || {
+            self.lock_waiver()
+                .or(Exemption::Maintenance.when(agent.sees.paused))
+                .or(Exemption::Unfenced.when(!agent.runs || (server.hangs && is_surprised)))
+                .or(self.unstoppable(node))
+                .or(self.stale_store())
+        };
         // An agent that came to with a writable server must have settled what it may do, also if it only waits for the store. Any other has
         // no such server, whoever started it.
-        let without_lock = runs && !agent.sees.paused && agent.has_word_until <= now && owner.is_some_and(|owner| owner != node);
-        let patience = if agent.responsible { COMES_TO } else { COMES_TO + Duration::from_secs(20) };
+        let without_lock = writable && agent.has_word_until <= now && owner.is_some_and(|owner| owner != node);
+        let without_lock = without_lock && self.checker.used.unless(exemption());
+        let patience = if is_surprised { COMES_TO + Duration::from_secs(20) } else { COMES_TO };
+        let armed = self.fencing.get(node).is_some_and(|fencing| fencing.device.fed_at.is_some());
+        let unarmed = writable && agent.decides && self.checker.watchdog_required && owner == Some(node) && !armed;
+        let unarmed = unarmed && self.checker.used.unless(exemption());
         if self.checker.without_lock.note(node, without_lock, now) > patience {
             return Some(format!("SAF2: {node} has been running for a while and its server is writable without the lock"));
         }
-        let armed = self.fencing.get(node).is_some_and(|fencing| fencing.device.fed_at.is_some());
-        let unarmed = runs && agent.decides && self.checker.watchdog_required && !agent.sees.paused && owner == Some(node) && !armed;
         (self.checker.unarmed.note(node, unarmed, now) > Duration::from_secs(45))
             .then(|| format!("SAF20: {node} has been leading for a while without the watchdog that is required"))
     }
@@ -303,8 +379,7 @@ impl Inner {
     /// When the lock of `node` expires in the store, and its ttl. Nothing if `node` is entitled to rely on more than that.
     fn expiry_of_lock(&self, node: Name) -> Option<(Duration, Duration)> {
         let lock = self.store.get(&crate::key("leader")).filter(|lock| lock.value == node.as_bytes())?;
-        let excused = self.checker.is_waived(self.now) || self.now < self.checker.stale_until;
-        self.expiries.of(&lock.handle?).filter(|_| !excused && self.checker.agents[node].has_word_until <= self.now)
+        self.expiries.of(&lock.handle?).filter(|_| self.checker.agents[node].has_word_until <= self.now)
     }
 
     /// SAF15: a lease, less the drift allowance, ends before the lock.
@@ -313,13 +388,16 @@ impl Inner {
         let agent = self.checker.agents.get(node).filter(|agent| agent.runs)?;
         let (expires, ttl) = self.expiry_of_lock(node)?;
         let believed = self.now + agent.sees.lease_left;
-        (believed > expires + ttl / 100).then(|| format!("SAF15: the lease of {node} ends {:?} after its lock", believed - expires))
+        (believed > expires + ttl / 100 && self.checker.used.unless(self.lock_waiver().or(self.stale_store())))
+            .then(|| format!("SAF15: the lease of {node} ends {:?} after its lock", believed - expires))
     }
 
     /// An agent feeds a watchdog that has this timeout. The verdict waits for the end of the step, which shows a failsafe extension.
     pub(crate) fn check_fed(&mut self, node: Name, timeout: Duration) {
         // After a change of the ttl, the timeout follows the next feed.
-        if self.expiry_of_lock(node).is_some_and(|(expires, ttl)| timeout + MARGIN == ttl && self.now + timeout > expires + ttl / 100) {
+        if self.expiry_of_lock(node).is_some_and(|(expires, ttl)| timeout + MARGIN == ttl && self.now + timeout > expires + ttl / 100)
+            && self.checker.used.unless(self.lock_waiver().or(self.stale_store()))
+        {
             self.checker.fed_late.insert(node);
         }
     }
@@ -327,8 +405,8 @@ impl Inner {
     /// An agent lets its watchdog go.
     pub(crate) fn check_disarmed(&mut self, node: Name) {
         let paused = self.checker.agents.get(node).is_some_and(|agent| agent.sees.paused) || self.checker.paused;
-        if !paused && self.servers.get(node).is_some_and(|server| server.can_commit(self.now)) {
-            self.violation(format!("SAF20: {node} lets its watchdog go while clients can write"));
+        if self.servers.get(node).is_some_and(|server| server.can_commit(self.now)) {
+            self.report(Exemption::Maintenance.when(paused), format!("SAF20: {node} lets its watchdog go while clients can write"));
         }
     }
 
@@ -337,26 +415,27 @@ impl Inner {
         if let Some(what) = self.lossy_release(node) {
             self.violation(what);
         }
-        if !self.checker.is_waived(self.now) && !self.checker.agents[node].sees.paused && self.servers[node].can_commit(self.now) {
-            self.violation(format!("SAF2: {node} releases the lock while its server can commit"));
+        if self.servers[node].can_commit(self.now) {
+            let exemption = self.lock_waiver().or(Exemption::Maintenance.when(self.checker.agents[node].sees.paused));
+            self.report(exemption, format!("SAF2: {node} releases the lock while its server can commit"));
         }
     }
 
     /// An agent starts, stops or promotes its server, or drops slots.
     pub(crate) fn check_act(&mut self, node: Name, what: &str) {
         let long_ago = |at: Duration| self.now.saturating_sub(at) > BEGUN;
-        let believed = self.checker.agents.get(node).and_then(|agent| agent.paused_since).is_some_and(long_ago);
-        // A replica whose leader was promoted by hand is rewound also then.
-        let paused = self.checker.paused && !self.checker.by_hand && believed;
-        let request =
-            self.store.get(&crate::key("failover")).and_then(|entry| serde_json::from_slice::<serde_json::Value>(&entry.value).ok());
-        let is_named = request.is_some_and(|request| request["member"] == node) && what == "requests its promotion";
+        let Some(since) = self.checker.agents.get(node).and_then(|agent| agent.paused_since).filter(|_| self.checker.paused) else {
+            return;
+        };
+        let is_named = self.json("failover").is_some_and(|request| request["member"] == node) && what == "requests its promotion";
         // As under Patroni, a diverged standby is rewound in maintenance mode. That begins with a stop and ends with a start.
         let server = &self.servers[node];
         let stops_standby = what == "stops (Fast)" && server.data.as_ref().is_some_and(|data| data.standby);
         let rejoins = server.found_diverged && (stops_standby || server.built && what == "starts as a standby");
-        if paused && !is_named && !rejoins && self.checker.requested_at.is_none_or(long_ago) {
-            self.violation(format!("SAF18: in maintenance mode, and unasked, {node} {what}"));
+        if !is_named {
+            let is_under_way = !long_ago(since) || !self.checker.requested_at.is_none_or(long_ago);
+            let exemption = Exemption::RepairInMaintenance.when(rejoins).or(Exemption::ActionUnderWay.when(is_under_way));
+            self.report(exemption, format!("SAF18: in maintenance mode, and unasked, {node} {what}"));
         }
     }
 }

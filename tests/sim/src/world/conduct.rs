@@ -4,6 +4,7 @@ use dcs_core::Expect;
 use serde_json::Value;
 
 use super::Inner;
+use super::exemption::Exemption;
 use crate::Name;
 use crate::model::data::{ControlState, Data};
 use crate::scenario::Scenario;
@@ -19,7 +20,7 @@ impl Inner {
     /// An agent sends a write; an empty `value` deletes. `leads`: the last that it has heard from the store is that it has the lock.
     pub(crate) fn check_write(&mut self, node: Name, leads: bool, key: &str, value: &[u8], expect: Expect<'_>) {
         if key == crate::key("sync") {
-            self.transitions.push((Transition::SyncKeyWritten, node));
+            self.transition(Transition::SyncKeyWritten, node);
             if !leads {
                 self.violation(format!("SAF10: {node} writes /sync without the lock"));
             }
@@ -27,13 +28,13 @@ impl Inner {
                 self.violation(format!("SAF10: {node} writes /sync whatever is there"));
             }
         }
-        let is_paused_primary = self.checker.is_waived(self.now) && self.servers[node].is_writable(self.now);
         let request = self.store.get(key).and_then(|entry| serde_json::from_slice::<Value>(&entry.value).ok());
         let withdraws = self.lock_owner().is_none()
             && request.is_some_and(|request| request["member"] == node)
             && matches!(expect, Expect::Revision(_));
-        if key == crate::key("failover") && !is_a_request(value) && !leads && !is_paused_primary && !withdraws {
-            self.violation(format!("SAF17: {node} clears a request without the lock"));
+        if key == crate::key("failover") && !is_a_request(value) && !leads && !withdraws {
+            let exemption = self.lock_waiver().filter(|_| self.servers[node].is_writable(self.now));
+            self.report(exemption, format!("SAF17: {node} clears a request without the lock"));
         }
     }
 
@@ -59,8 +60,11 @@ impl Inner {
         let has_an_end = |data: &Data| data.control.state == ControlState::ShutDown || data.control.minimum > 0;
         let server = &self.servers[node];
         let is_whole = server.data.as_ref().is_some_and(|data| !data.torn && has_an_end(data));
-        if is_whole && !server.found_diverged && !self.checker.reinitialized.contains(node) {
-            self.violation(format!("SAF14: {node} discards its data unasked, and they have not diverged"));
+        if server.data.is_some() && !server.found_diverged && !self.checker.reinitialized.contains(node) {
+            self.report(
+                Exemption::UnknownWalEnd.when(!is_whole),
+                format!("SAF14: {node} discards its data unasked, and they have not diverged"),
+            );
         }
     }
 
@@ -68,8 +72,8 @@ impl Inner {
     pub(crate) fn check_identity(&mut self, node: Name) {
         let stored = self.store.get(&crate::key("initialize")).and_then(|entry| String::from_utf8_lossy(&entry.value).parse::<u64>().ok());
         let own = self.servers[node].data.as_ref().map(|data| data.system_id);
-        if own.zip(stored).is_some_and(|(own, stored)| own != stored) && !self.checker.is_waived(self.now) {
-            self.violation(format!("SAF16: {node} takes part with the data of another cluster"));
+        if own.zip(stored).is_some_and(|(own, stored)| own != stored) {
+            self.report(self.lock_waiver(), format!("SAF16: {node} takes part with the data of another cluster"));
         }
     }
 
@@ -77,9 +81,9 @@ impl Inner {
     pub(crate) fn check_slot_dropped(&mut self, node: Name, slot: &str) {
         let is_needed = slot != node && !self.servers.get(slot).is_some_and(|server| server.restores);
         // That key is where the cluster remembers absent members.
-        let is_remembered = !self.checker.tampered.contains(&StoreKey::Status);
-        if !self.checker.never_lead.contains(node) && is_remembered && is_needed {
-            self.violation(format!("SAF21: {node} drops the slot {slot}"));
+        let exemption = Exemption::KeyTampered.when(self.checker.tampered.contains(&StoreKey::Status));
+        if !self.checker.never_lead.contains(node) && is_needed {
+            self.report(exemption, format!("SAF21: {node} drops the slot {slot}"));
         }
     }
 

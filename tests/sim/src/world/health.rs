@@ -6,6 +6,7 @@ use std::time::Duration;
 use dcs_core::model::Lsn;
 use ha_engine::health::{Probe, Probes, Stage};
 
+use super::exemption::Exemption;
 use super::{Inner, StoreMode};
 use crate::Name;
 use crate::model::network::{PLANES, Plane, Weather};
@@ -13,6 +14,8 @@ use crate::model::server::{Phase, Server};
 
 /// Added to half of `ttl`, the default `hang_timeout`: two rounds of probes, a period of the loop, and the kill.
 const REACTION: Duration = Duration::from_secs(15);
+/// The lower limit of the default `hang_timeout`.
+const SHORTEST_HANG: Duration = Duration::from_secs(10);
 /// The default `primary_start_timeout`, which bounds every state that has no shorter deadline.
 const START_TIMEOUT: Duration = Duration::from_secs(300);
 /// The longest `ttl` of any history. A node that could not be promoted stays out of elections for one `ttl`.
@@ -86,12 +89,22 @@ impl Inner {
     /// LIV11: a node that holds the lock and does not serve makes progress, or gives the lock up in time, if another could take over.
     pub(crate) fn check_service(&mut self, node: Name, owner: Option<&str>) -> Option<String> {
         let (now, server, agent) = (self.now, &self.servers[node], self.checker.agents[node]);
-        let can_act = agent.decides && !agent.ends && !agent.sees.paused && !server.unstoppable && !server.hangs;
-        let may_hand_over = owner == Some(node) && can_act && !self.checker.is_waived(now) && !self.follows_another();
+        let can_act = agent.decides && !agent.ends && !server.hangs;
+        let may_hand_over = owner == Some(node) && can_act && !self.follows_another();
         let stuck = may_hand_over && is_stuck(server, now);
         let awaits_command = server.pre_promote_hangs || server.ailments.slow_command;
         let unserved = may_hand_over && (stuck || !(server.is_writable(now) || awaits_command));
         let has_successor = unserved && self.has_successor(node);
+        let exemption = self
+            .lock_waiver()
+            .or(Exemption::Maintenance.when(agent.sees.paused))
+            .or(Exemption::Unstoppable.when(server.unstoppable))
+            .or(self.stale_store())
+            .or(Exemption::KeyTampered.when(!self.checker.tampered.is_empty()));
+        if stuck && has_successor {
+            self.checker.used.unless(exemption);
+        }
+        let has_successor = has_successor && exemption.is_none();
         let liveness = &mut self.checker.liveness;
         let (stuck, unserved) = (liveness.stuck.note(node, stuck && has_successor, now), liveness.unserved.note(node, has_successor, now));
         if !has_successor {
@@ -100,7 +113,7 @@ impl Inner {
         // Each earlier hand-over of the node doubles its wait.
         let factor = 1 << liveness.releases.get(node).map_or(0, |(_, count)| (*count).min(4));
         let (_, ttl) = self.expiries.of(&self.store.get(&crate::key("leader"))?.handle?)?;
-        let limit = ttl / 2 * factor + REACTION;
+        let limit = (ttl / 2).max(SHORTEST_HANG) * factor + REACTION;
         (stuck > limit || unserved > START_TIMEOUT + limit).then(|| {
             format!("LIV11: {node} has held the lock for {} s without serving, and another node could take over", unserved.as_secs())
         })
@@ -115,7 +128,7 @@ impl Inner {
             let runs = runs && !other.ailments.overloaded;
             let has_data = other.data.as_ref().is_some_and(|data| {
                 let is_close = own.wal.end().saturating_sub(data.wal.end()) <= self.checker.maximum_lag;
-                data.standby && !data.copied && data.wal.timeline == own.wal.timeline && is_close
+                data.standby && !data.copied && data.wal.timeline == own.wal.timeline && data.wal.agrees_with(&own.wal) && is_close
             });
             let has_led = self.checker.liveness.has_led(other.name, self.now);
             let has_watchdog = self.fencing.get(other.name).is_none_or(|fencing| !fencing.device.broken);
@@ -129,11 +142,7 @@ impl Inner {
         let quorum = self.sync_key().and_then(|sync| sync["quorum"].as_u64()).unwrap_or(0);
         let may_win =
             |other: &Server| !self.checker.never_lead.contains(other.name) && (!self.checker.synchronous || listed.contains(&other.name));
-        let is_intact = self.checker.tampered.is_empty() && self.now >= self.checker.stale_until;
-        is_intact
-            && is_calm(node)
-            && others().all(|other| is_healthy(other))
-            && others().filter(|other| may_win(other)).count() as u64 > quorum
+        is_calm(node) && others().all(|other| is_healthy(other)) && others().filter(|other| may_win(other)).count() as u64 > quorum
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::Inner;
 use crate::Name;
+use crate::event::Event;
 use crate::model::data::{ControlState, Data};
 use crate::model::network::Plane;
 use crate::model::server::{Phase, Process, Program, Server};
@@ -34,6 +35,9 @@ pub fn step(world: &mut Inner) {
             continue;
         }
         let built = goes_on && if program.rewinds { rewind_to(world, node, source) } else { copy_from(world, node, source) };
+        if built {
+            world.record(if program.rewinds { Event::Rewound(node) } else { Event::Cloned(node) });
+        }
         if let Some(server) = world.servers.get_mut(node) {
             if built {
                 server.program = None;
@@ -50,6 +54,7 @@ fn copy_from(world: &mut Inner, me: Name, source: Name) -> bool {
     let copy = reach(world, me, source, |_, data| Data::copy_of(data));
     let Some(server) = world.servers.get_mut(me) else { return false };
     server.data = copy;
+    world.checker.reinitialized.remove(me);
     server.data.is_some()
 }
 

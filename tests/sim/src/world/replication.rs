@@ -34,7 +34,7 @@ pub fn step(world: &mut Inner) {
         }
         world.servers.insert(*name, standby);
         if let Some(damage) = damage {
-            world.violation(format!("SAF12: {name}: {damage}"));
+            world.report(world.checker.unchecked_divergence, format!("SAF12: {name}: {damage}"));
         }
     }
     for name in &names {

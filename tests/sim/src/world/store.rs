@@ -193,7 +193,7 @@ impl Client {
             let (key, owner, judge) = (key.to_owned(), owner.to_owned(), judge.clone());
             let expiries = self.world.lock().expiries.clone();
             if renew {
-                self.world.lock().transitions.push((Transition::Renews, self.me));
+                self.world.lock().transition(Transition::Renews, self.me);
             }
             let transaction = move |state: &mut State, now: Moment| {
                 if renew {

@@ -1,0 +1,29 @@
+//! What happened in a history, in a form that tests can assert on.
+
+use ha_engine::decide::journal::Rule;
+
+use crate::Name;
+use crate::scenario::ambush::Transition;
+use crate::scenario::faults::What;
+
+/// Something that happened after the cluster was complete.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Event {
+    /// A fault began. Its victim is given by name.
+    Began(What),
+    Ended(What),
+    Did(Name, Transition),
+    /// An agent added an entry to its journal.
+    Noted(Name, Rule),
+    /// A server started this timeline.
+    Timeline(Name, u32),
+    /// A server acknowledged a row, and the previous row was another server's or is older than two seconds.
+    Commits(Name),
+    /// An agent started its server as a primary.
+    StartedAsPrimary(Name),
+    Rewound(Name),
+    /// A base backup was completed.
+    Cloned(Name),
+    /// The last fault has ended.
+    Healed,
+}

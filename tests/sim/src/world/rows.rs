@@ -1,0 +1,142 @@
+//! The rows that clients were told are safe, and which of them must survive.
+//!
+//! A row is identified by a hash of all WAL up to it, so neither timeline IDs nor positions can make a fork look complete.
+
+use std::time::Duration;
+
+use serde_json::Value;
+
+use super::Inner;
+use super::exemption::Exemption;
+use crate::Name;
+use crate::event::Event;
+use crate::model::server::Server;
+use crate::model::wal::Wal;
+
+/// What a client was told.
+#[derive(Clone, Copy, Debug)]
+pub struct Acknowledged {
+    pub row: u64,
+    pub end: u64,
+    pub hash: u64,
+    pub node: Name,
+    pub at: Duration,
+    /// It was acknowledged in a synchronous mode.
+    pub synchronous: bool,
+    /// Why it may be lost even so.
+    pub exemption: Option<Exemption>,
+}
+
+impl Acknowledged {
+    /// Whether it must survive every failover.
+    pub(crate) fn is_protected(&self) -> bool {
+        self.synchronous && self.exemption.is_none()
+    }
+
+    pub(crate) fn is_in(&self, wal: &Wal) -> bool {
+        wal.hash_at(self.end) == Some(self.hash)
+    }
+}
+
+impl Inner {
+    pub(crate) fn wal_of(&self, node: Name) -> Option<&Wal> {
+        Some(&self.servers.get(node)?.data.as_ref()?.wal)
+    }
+
+    /// A client was told that its row is safe.
+    pub(crate) fn check_acknowledgement(&mut self, node: Name, row: u64, end: u64) {
+        let Some(hash) = self.wal_of(node).and_then(|wal| wal.hash_at(end)) else { return };
+        let synchronous = self.checker.synchronous && node != crate::REMOTE;
+        let exemption = if synchronous { self.exemption_of_rows(node) } else { None };
+        let acknowledged = Acknowledged { row, end, hash, node, at: self.now, synchronous, exemption };
+        if self.checker.acknowledged.last().is_none_or(|last| last.node != node || last.at + Duration::from_secs(2) < self.now) {
+            self.record(Event::Commits(node));
+        }
+        self.checker.acknowledged.push(acknowledged);
+        if self.checker.last_leader == self.wal_of(node).map(|wal| (node, wal.timeline)) {
+            self.checker.leaders_rows.push(acknowledged);
+        }
+        if acknowledged.is_protected() {
+            self.check_copies(node, row, end);
+            if self.checker.frontier.is_none_or(|known| known.end < end) {
+                self.checker.frontier = Some(acknowledged);
+            }
+        }
+    }
+
+    /// Why the synchronous commits of `node` may be lost now.
+    fn exemption_of_rows(&self, node: Name) -> Option<Exemption> {
+        let Some(sync) = self.sync_key().filter(|sync| sync.get("leader").is_some_and(Value::is_string)) else {
+            return Some(Exemption::NotSynchronous);
+        };
+        // A voter that has elected another node continues to confirm what a primary without the lock sends.
+        let may_be_outvoted = self.lock_owner().as_deref() != Some(node) && (self.counts_votes() || sync["leader"] != node);
+        Exemption::BlindRollback
+            .when(self.checker.blind)
+            .or(Exemption::ManualPromotion.when(self.checker.made_by_hand.contains(node)))
+            .or(self.beyond_control(node).filter(|_| may_be_outvoted))
+    }
+
+    /// The rows that `node` lacks may be lost.
+    pub(crate) fn give_up_rows_missing_on(&mut self, node: Name, exemption: Exemption) {
+        if let Some(data) = &self.servers[node].data {
+            self.checker.give_up_rows(exemption, |row| !row.is_in(&data.wal));
+        }
+    }
+
+    /// The acknowledged rows that `node` lacks.
+    pub(crate) fn missing_on(&self, node: Name) -> impl Iterator<Item = Acknowledged> {
+        let wal = self.wal_of(node);
+        self.checker.acknowledged.iter().copied().filter(move |row| wal.is_some_and(|wal| !row.is_in(wal)))
+    }
+
+    /// The rows that must have survived and that `node` lacks.
+    pub(crate) fn lost_on(&self, node: Name) -> Vec<Acknowledged> {
+        self.missing_on(node).filter(|row| row.synchronous && self.checker.used.unless(row.exemption)).collect()
+    }
+
+    /// The oldest row in the last leader's history that `node` lacks.
+    pub(crate) fn first_missing_row(&self, node: Name) -> Option<Acknowledged> {
+        let wal = self.wal_of(node)?;
+        self.checker.leaders_rows.iter().copied().find(|row| !row.is_in(wal))
+    }
+
+    /// `node` holds the lock and accepts writes. If that is new, its history becomes the one by which elections are judged.
+    pub(crate) fn note_leader(&mut self, node: Name) {
+        let Some(Server { data: Some(data), process: Some(process), .. }) = self.servers.get_mut(node).map(Box::as_mut) else { return };
+        let (checker, leader) = (&mut self.checker, (node, data.wal.timeline));
+        if checker.last_leader.replace(leader) != Some(leader) {
+            // Clients find a primary that was promoted by mistake once it leads.
+            process.next_write = process.next_write.min(self.now + Duration::from_secs(1));
+            checker.leaders_rows = checker.acknowledged.iter().copied().filter(|row| row.is_in(&data.wal)).collect();
+        }
+    }
+
+    /// SAF9: whoever may win by what `/sync` says now has every row that was acknowledged, or somebody it must ask has.
+    pub(crate) fn unsafe_sync_key(&mut self) -> Option<String> {
+        let frontier = self.checker.frontier?;
+        let look = (self.store.revision(), frontier.end);
+        if std::mem::replace(&mut self.checker.looked, look) == look {
+            return None;
+        }
+        let sync = self.sync_key()?;
+        let leader = crate::name_of(sync.get("leader")?.as_str()?)?;
+        let voters = self.synchronous_standbys();
+        // Without data there is nothing to win with, and with a marked copy a node counts as not listed.
+        let lacks = |name: &Name| {
+            let data = self.servers.get(name).and_then(|server| server.data.as_ref()).filter(|data| !data.copied);
+            data.is_some_and(|data| data.wal.flushed < frontier.end || !frontier.is_in(&data.wal))
+        };
+        let without: Vec<Name> = voters.iter().copied().filter(lacks).collect();
+        let quorum = sync.get("quorum").and_then(Value::as_u64).unwrap_or(0);
+        let row = frontier.row;
+        let found = if lacks(&leader) {
+            format!("SAF9: /sync says that {leader} may win alone, and it does not have row {row}")
+        } else if without.len() as u64 > quorum {
+            format!("SAF9: /sync says {voters:?} with quorum {quorum}, and {without:?} do not have row {row}")
+        } else {
+            return None;
+        };
+        self.checker.used.unless(self.stale_store()).then_some(found)
+    }
+}
