@@ -71,7 +71,7 @@ pub enum Asked {
 /// What they say.
 #[derive(Debug)]
 pub enum Told {
-    State(PeerAnswer),
+    State(PeerAnswer, Option<ha_engine::ports::Standing>),
     Health(Level),
     /// The word, with the position of who gives it if that is known; nothing: no.
     Word(Option<Option<Lsn>>),
