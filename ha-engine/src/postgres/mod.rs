@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | `process` | the postmaster, its children, callbacks and external programs |
 //! | `client` | SQL and replication connections, connection strings, TLS |
-//! | `datadir` | the data directory and the control file |
+//! | `datadir` | the data directory, the control file and the marker files |
 //! | `config` | parameters, recovery settings and configuration files |
 //! | `state` | cached state of the server |
 //! | `timeline` | timeline histories, divergence and `pg_rewind` |
@@ -47,6 +47,7 @@ pub use self::client::user_query as inquiry;
 use self::client::walsender;
 pub use self::config::catalog;
 use self::config::files;
+use self::datadir::markers::{self, Marker};
 use self::datadir::{control, data_dir, volumes};
 pub use self::monitor::inspect as survey;
 use self::monitor::{own_timeline, probes, status};
@@ -488,11 +489,13 @@ impl Postgres for LocalPostgres {
     }
 
     async fn read_store_marker(&self) -> Option<String> {
-        self.load_store_marker().await
+        let data_dir = self.data_dir();
+        blocking(move || markers::store::read(&data_dir)).await
     }
 
     async fn write_store_marker(&self, text: String) -> Result<(), OperationFailed> {
-        self.save_store_marker(text).await
+        let data_dir = self.data_dir();
+        blocking(move || Marker::Store.write(&data_dir, &text)).await.map_err(|error| OperationFailed(format!("cannot write {error}")))
     }
 
     async fn set_synchronous_names(&self, text: Option<&str>, deadline: Deadline) -> Result<Option<SyncSample>, OperationFailed> {

@@ -3,19 +3,18 @@
 //! Each file is written under a temporary name and renamed, so a crash or a full disk leaves the previous version. Symbolic links are
 //! followed, not replaced. All functions block.
 
-use std::fs::{self, OpenOptions, Permissions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 pub(crate) use self::directories::ensure_directories;
 use super::render;
 use crate::postgres::datadir::data_dir;
-use crate::postgres::datadir::layout::sync_directory;
+use crate::postgres::datadir::durable::{self, about};
 use crate::settings::PostgresSettings;
 
 mod directories;
-pub(crate) mod unfinished;
 
 /// Where the files are.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -133,56 +132,7 @@ impl Modes {
 pub(crate) fn write(paths: &Paths, modes: Modes, path: &Path, content: &[u8]) -> io::Result<()> {
     let target = link_target(path)?;
     let mode = modes.for_content(content).of(&paths.data_dir, &target);
-    let written = match replace(&target, content, &mode) {
-        Err(error) if may_overwrite(&error) => overwrite(&target, content, &mode),
-        written => written,
-    };
-    written.map_err(|error| about(path, &error))
-}
-
-/// Adds the file's path to an error.
-fn about(path: &Path, error: &io::Error) -> io::Error {
-    io::Error::new(error.kind(), format!("`{}`: {error}", path.display()))
-}
-
-/// Whether a failed replacement says nothing about writing to the file itself.
-fn may_overwrite(error: &io::Error) -> bool {
-    use io::ErrorKind::{CrossesDevices, PermissionDenied, ReadOnlyFilesystem, ResourceBusy};
-    matches!(error.kind(), PermissionDenied | ReadOnlyFilesystem | ResourceBusy | CrossesDevices)
-}
-
-fn replace(target: &Path, content: &[u8], mode: &Permissions) -> io::Result<()> {
-    let mut name = target.file_name().unwrap_or_default().to_owned();
-    name.push(".quorate.tmp");
-    let temporary = target.with_file_name(name);
-    let written = write_beside(target, &temporary, content, mode);
-    if written.is_err() {
-        // Remove the partial file on a best-effort basis.
-        let _ = fs::remove_file(&temporary);
-    }
-    written
-}
-
-fn write_beside(target: &Path, temporary: &Path, content: &[u8], mode: &Permissions) -> io::Result<()> {
-    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(temporary)?;
-    file.set_permissions(mode.clone())?;
-    let (new, old) = (file.metadata()?, fs::metadata(target).ok());
-    if old.is_some_and(|old| (old.uid(), old.gid()) != (new.uid(), new.gid())) {
-        // Replacing it would change its owner.
-        return Err(io::ErrorKind::PermissionDenied.into());
-    }
-    file.write_all(content)?;
-    file.sync_all()?;
-    fs::rename(temporary, target)?;
-    sync_directory(target)
-}
-
-fn overwrite(target: &Path, content: &[u8], mode: &Permissions) -> io::Result<()> {
-    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(mode.mode()).open(target)?;
-    // Leave the mode of another user's file alone.
-    let _ = file.set_permissions(mode.clone());
-    file.write_all(content)?;
-    file.sync_all()
+    durable::write(&target, content, &mode).map_err(|error| about(path, &error))
 }
 
 /// The file that `path` stands for: at the end of all links, even if it does not exist yet.
@@ -314,32 +264,6 @@ pub(crate) fn remove_recovery_files(paths: &Paths) -> io::Result<()> {
     // The first is of version 11 and older; later versions refuse to start with it.
     let old = paths.data_dir.join("recovery.conf");
     [&old, &paths.standby_signal, &paths.recovery_signal].into_iter().try_for_each(|path| remove_file(path))
-}
-
-/// The clone marker. Every copy of the data directory inherits it.
-const COPIED: &str = "quorate.copied";
-
-/// Marks the data as a copy.
-///
-/// # Errors
-///
-/// The mark could not be written.
-pub(crate) fn mark_copy(paths: &Paths, modes: Modes) -> io::Result<()> {
-    write(paths, modes, &paths.data_dir.join(COPIED), b"")
-}
-
-/// Whether the data are marked as a copy.
-pub(crate) fn is_marked_copy(data_dir: &Path) -> bool {
-    data_dir.join(COPIED).exists()
-}
-
-/// Removes the clone marker.
-///
-/// # Errors
-///
-/// It is there and could not be removed.
-pub(crate) fn unmark_copy(data_dir: &Path) -> io::Result<()> {
-    remove_file(&data_dir.join(COPIED))
 }
 
 /// Removes the file whose appearance promotes a standby, so that a copied one does not.

@@ -5,11 +5,11 @@ use std::io;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 
-use super::layout::{self, LABEL, beside, without_trailing_slash};
-use super::rewind_mark;
+use super::layout::{self, LABEL, LOST_AND_FOUND, beside, without_trailing_slash};
+pub(crate) use super::layout::{file_mode, has_label_of_copy, has_recovery_file, is_empty, lacks_control_file};
+use super::markers;
 pub(crate) use super::version::major_version;
-use super::volumes::{self, LOST_AND_FOUND, tablespace_links, wal_link};
-use crate::postgres::process::umask::is_group_readable;
+use super::volumes::{self, tablespace_links, wal_link};
 use crate::types::observation::DataDir;
 
 /// Looks at the data directory.
@@ -23,7 +23,7 @@ pub(crate) fn observe(data_dir: &Path) -> DataDir {
         Ok(false) => DataDir::Present {
             recovery_file: has_recovery_file(data_dir),
             backup_label: has_label_of_copy(data_dir),
-            half_rewound: rewind_mark::is_half_rewound(data_dir),
+            half_rewound: markers::rewind::is_half_rewound(data_dir),
         },
         Err(error) => DataDir::Inaccessible(error.to_string()),
     }
@@ -36,41 +36,6 @@ fn readable(data_dir: &Path) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error),
     }
-}
-
-/// Whether there is nothing to lose: the directory is missing, or has only dot-files and `lost+found`. With a control file it
-/// is never empty.
-///
-/// # Errors
-///
-/// The directory cannot be read.
-pub(crate) fn is_empty(data_dir: &Path) -> io::Result<bool> {
-    if data_dir.join("global/pg_control").is_file() {
-        return Ok(false);
-    }
-    let entries = match fs::read_dir(data_dir) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(true),
-        Err(error) => return Err(error),
-    };
-    for entry in entries {
-        let name = entry?.file_name();
-        if !(name.as_encoded_bytes().starts_with(b".") || name == LOST_AND_FOUND) {
-            return Ok(false);
-        }
-    }
-    Ok(true)
-}
-
-/// Whether the next start is a recovery: a signal file exists.
-pub(crate) fn has_recovery_file(data_dir: &Path) -> bool {
-    ["standby.signal", "recovery.signal"].iter().any(|name| data_dir.join(name).exists())
-}
-
-/// Whether the cluster is a copy that was never started: it has the label of its backup. Before PostgreSQL 15 a primary may have one too,
-/// of a backup that is made of itself; that one names its method.
-pub(crate) fn has_label_of_copy(data_dir: &Path) -> bool {
-    fs::read(data_dir.join("backup_label")).is_ok_and(|label| !String::from_utf8_lossy(&label).contains("BACKUP METHOD: pg_start_backup"))
 }
 
 /// Whether the directory holds an agent's interrupted base backup, for example after a crash. Other tools' backups have another label.
@@ -101,14 +66,6 @@ pub(crate) fn secure_label(data_dir: &Path) -> io::Result<bool> {
     layout::sync_directory(&label)?;
     layout::sync_directory(data_dir)?;
     Ok(true)
-}
-
-/// Whether the control file is missing or empty, as after a power loss. An inaccessible file counts as present.
-pub(crate) fn lacks_control_file(data_dir: &Path) -> bool {
-    match fs::metadata(data_dir.join("global/pg_control")) {
-        Ok(found) => found.len() == 0,
-        Err(error) => error.kind() == io::ErrorKind::NotFound,
-    }
 }
 
 /// Removes the cluster: the contents of the data directory, and its files on other volumes. A symbolic link, a mount point and `lost+found`
@@ -201,11 +158,6 @@ fn rename_target(link: &Path, target: &Path) -> io::Result<()> {
 
 fn failed_name(path: &Path) -> PathBuf {
     beside(path, "failed")
-}
-
-/// The mode of files in the data directory.
-pub(crate) fn file_mode(data_dir: &Path) -> Permissions {
-    Permissions::from_mode(if is_group_readable(data_dir) { 0o640 } else { 0o600 })
 }
 
 #[cfg(test)]

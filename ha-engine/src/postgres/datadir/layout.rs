@@ -1,8 +1,14 @@
-//! Paths in and beside a data directory.
+//! PostgreSQL's files in a data directory, and paths beside it.
 
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
 use std::io;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
+
+use crate::postgres::process::umask::is_group_readable;
+
+/// The directory at the root of a file system that belongs to `fsck`.
+pub(super) const LOST_AND_FOUND: &str = "lost+found";
 
 /// The label of the agent's base backups. It stays in `backup_label` until the clone first starts.
 pub(crate) const LABEL: &str = "replica made by quorate";
@@ -43,4 +49,52 @@ pub(super) fn remove(path: &Path) -> io::Result<()> {
         Err(error) => Err(error),
     };
     removed.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
+}
+
+/// The mode of files in the data directory.
+pub(crate) fn file_mode(data_dir: &Path) -> Permissions {
+    Permissions::from_mode(if is_group_readable(data_dir) { 0o640 } else { 0o600 })
+}
+
+/// Whether the cluster is a copy that was never started: it has the label of its backup. Before PostgreSQL 15 a primary may have one too,
+/// of a backup that is made of itself; that one names its method.
+pub(crate) fn has_label_of_copy(data_dir: &Path) -> bool {
+    fs::read(data_dir.join("backup_label")).is_ok_and(|label| !String::from_utf8_lossy(&label).contains("BACKUP METHOD: pg_start_backup"))
+}
+
+/// Whether the next start is a recovery: a signal file exists.
+pub(crate) fn has_recovery_file(data_dir: &Path) -> bool {
+    ["standby.signal", "recovery.signal"].iter().any(|name| data_dir.join(name).exists())
+}
+
+/// Whether there is nothing to lose: the directory is missing, or has only dot-files and `lost+found`. With a control file it
+/// is never empty.
+///
+/// # Errors
+///
+/// The directory cannot be read.
+pub(crate) fn is_empty(data_dir: &Path) -> io::Result<bool> {
+    if data_dir.join("global/pg_control").is_file() {
+        return Ok(false);
+    }
+    let entries = match fs::read_dir(data_dir) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(true),
+        Err(error) => return Err(error),
+    };
+    for entry in entries {
+        let name = entry?.file_name();
+        if !(name.as_encoded_bytes().starts_with(b".") || name == LOST_AND_FOUND) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Whether the control file is missing or empty, as after a power loss. An inaccessible file counts as present.
+pub(crate) fn lacks_control_file(data_dir: &Path) -> bool {
+    match fs::metadata(data_dir.join("global/pg_control")) {
+        Ok(found) => found.len() == 0,
+        Err(error) => error.kind() == io::ErrorKind::NotFound,
+    }
 }

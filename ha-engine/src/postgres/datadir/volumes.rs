@@ -11,11 +11,9 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 use std::{fs, io};
 
-use super::layout;
+use super::layout::{self, LOST_AND_FOUND};
+use super::markers::Marker;
 use crate::types::diagnosis::Space;
-
-/// The directory at the root of a file system that belongs to `fsck`.
-pub(super) const LOST_AND_FOUND: &str = "lost+found";
 
 /// How many seconds after its start a base backup may create a directory.
 const LONGEST_BACKUP: u64 = 24 * 60 * 60;
@@ -128,12 +126,8 @@ fn version_directories(tablespace: &Path, major: Option<u32>) -> Vec<PathBuf> {
     major.map(|major| entries(tablespace, |name| name.starts_with(&format!("PG_{}_", major / 10_000)))).unwrap_or_default()
 }
 
-fn list(data_dir: &Path) -> PathBuf {
-    layout::beside(data_dir, "volumes")
-}
-
 fn listed(data_dir: &Path) -> Vec<Volume> {
-    fs::read_to_string(list(data_dir)).unwrap_or_default().lines().filter_map(Volume::parse).collect()
+    Marker::Volumes.read(data_dir).unwrap_or_default().lines().filter_map(Volume::parse).collect()
 }
 
 fn write_list(data_dir: &Path, volumes: &[Volume]) {
@@ -141,13 +135,9 @@ fn write_list(data_dir: &Path, volumes: &[Volume]) {
         return;
     }
     let text: String = volumes.iter().filter_map(Volume::line).collect();
-    let path = list(data_dir);
-    let written = if volumes.is_empty() { layout::remove(&path) } else { fs::write(&path, text) };
+    let written = if volumes.is_empty() { forget(data_dir) } else { Marker::Volumes.write(data_dir, &text) };
     if let Err(error) = written {
-        tracing::warn!(
-            "cannot write {}: {error}; files that a lost data directory leaves on other volumes must be removed manually",
-            path.display()
-        );
+        tracing::warn!("cannot write {error}; files that a lost data directory leaves on other volumes must be removed manually");
     }
 }
 
@@ -209,7 +199,7 @@ impl Claim {
 
 /// Removes the list.
 pub(super) fn forget(data_dir: &Path) -> io::Result<()> {
-    layout::remove(&list(data_dir))
+    Marker::Volumes.remove(data_dir)
 }
 
 /// The cluster's entries on its linked and its listed volumes.

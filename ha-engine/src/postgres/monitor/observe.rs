@@ -10,10 +10,9 @@ use super::query;
 use crate::cancel::Cancel;
 use crate::postgres::client::connection::SqlError;
 use crate::postgres::client::walsender::{Readiness, probe};
-use crate::postgres::config::files;
 use crate::postgres::datadir::control::Identity;
+use crate::postgres::datadir::markers;
 use crate::postgres::datadir::{data_dir, volumes};
-use crate::postgres::process::promotion_mark;
 use crate::postgres::process::runner::Program;
 use crate::postgres::state::Pending;
 use crate::postgres::timeline::history;
@@ -89,7 +88,7 @@ impl LocalPostgres {
         let path = self.data_dir();
         let look = blocking(move || {
             let tablespaces = std::fs::metadata(path.join("pg_tblspc")).and_then(|found| found.modified()).ok();
-            (data_dir::observe(&path), Identity::of_control_file(&path), files::is_marked_copy(&path), tablespaces)
+            (data_dir::observe(&path), Identity::of_control_file(&path), markers::is_copied(&path), tablespaces)
         });
         match deadline.bound("the data directory", look).await {
             Ok((seen, control_file, copied, tablespaces)) => {
@@ -121,7 +120,7 @@ impl LocalPostgres {
     /// Whether an agent was killed here during a bootstrap. Returns `false` if the disk does not respond in time.
     async fn has_half_a_cluster(&self, system_id: Option<SystemId>, deadline: Deadline) -> bool {
         let path = self.data_dir();
-        let look = blocking(move || files::unfinished::is_here(&path, system_id.as_ref()));
+        let look = blocking(move || markers::bootstrap::is_here(&path, system_id.as_ref()));
         deadline.bound("the data directory", look).await.unwrap_or(false)
     }
 
@@ -240,7 +239,7 @@ impl LocalPostgres {
             return true;
         };
         let (path, postmaster) = (self.data_dir(), process.clone());
-        let is_promoting = role != Role::Primary && blocking(move || promotion_mark::names(&path, &postmaster)).await;
+        let is_promoting = role != Role::Primary && blocking(move || markers::promotion::names(&path, &postmaster)).await;
         self.state.send_modify(|local| local.role = if is_promoting { Role::Promoted } else { role });
         {
             let mut cached = self.cached();

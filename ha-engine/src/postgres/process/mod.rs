@@ -6,7 +6,6 @@ pub(super) mod options;
 pub(super) mod polling;
 pub(super) mod postmaster;
 pub(super) mod processes;
-pub(super) mod promotion_mark;
 pub(super) mod runner;
 pub(super) mod server_processes;
 pub mod umask;

@@ -12,6 +12,7 @@ use crate::cancel::Cancel;
 use crate::postgres::client::connection::{Connection, PATIENT_OPTIONS, SqlError};
 use crate::postgres::client::conninfo::ConnInfo;
 use crate::postgres::config::{files, recovery};
+use crate::postgres::datadir::markers::{self, Marker};
 use crate::postgres::process::options::{self, MethodContext};
 use crate::postgres::process::runner::Program;
 use crate::postgres::server::start::{Callback, Start};
@@ -171,8 +172,8 @@ impl LocalPostgres {
 
     /// Writes the bootstrap marker for the next agent.
     pub(crate) async fn mark_unfinished(&self) {
-        let (paths, modes) = (self.paths(), self.modes);
-        if let Err(error) = blocking(move || files::unfinished::begin(&paths, modes)).await {
+        let path = self.data_dir();
+        if let Err(error) = blocking(move || markers::bootstrap::begin(&path)).await {
             tracing::warn!("could not write the bootstrap marker; an interrupted bootstrap will not be detected: {error}");
         }
     }
@@ -180,7 +181,7 @@ impl LocalPostgres {
     /// Removes the bootstrap marker.
     pub(crate) async fn unmark_unfinished(&self) -> Result<(), OperationFailed> {
         let path = self.data_dir();
-        let ended = blocking(move || files::unfinished::end(&path)).await;
+        let ended = blocking(move || Marker::Bootstrap.remove(&path)).await;
         ended.map_err(|error| failed(format!("could not remove the bootstrap marker: {error}")))
     }
 

@@ -14,7 +14,8 @@ use crate::postgres::client::libpq_env::Handover;
 use crate::postgres::client::walsender::{Readiness, probe};
 use crate::postgres::config::files;
 use crate::postgres::datadir::layout::{self, LABEL};
-use crate::postgres::datadir::{data_dir, rewind_mark, volumes};
+use crate::postgres::datadir::markers::Marker;
+use crate::postgres::datadir::{data_dir, volumes};
 use crate::postgres::process::options::{self, MethodContext};
 use crate::postgres::process::runner::Program;
 use crate::postgres::{LocalPostgres, PROGRAM, blocking, shown};
@@ -307,7 +308,7 @@ impl LocalPostgres {
         }
         self.state.send_modify(|local| local.role = Role::Uninitialized);
         let path = self.data_dir();
-        let removed = blocking(move || data_dir::remove(&path).and_then(|()| rewind_mark::remove(&path))).await;
+        let removed = blocking(move || data_dir::remove(&path).and_then(|()| Marker::Rewind.remove(&path))).await;
         self.after_removal();
         removed.map_err(|error| OperationFailed(format!("the data directory could not be removed: {error}")))
     }
@@ -317,7 +318,7 @@ impl LocalPostgres {
             return Err(OperationFailed("the data directory of a running server is not renamed".to_owned()));
         }
         let path = self.data_dir();
-        let moved = blocking(move || data_dir::move_aside(&path).and_then(|()| rewind_mark::remove(&path))).await;
+        let moved = blocking(move || data_dir::move_aside(&path).and_then(|()| Marker::Rewind.remove(&path))).await;
         self.after_removal();
         moved.map_err(|error| OperationFailed(format!("the data directory could not be renamed: {error}")))?;
         self.unmark_unfinished().await

@@ -5,20 +5,19 @@ use dcs_core::model::{Lsn, Timeline};
 use dcs_core::{Deadline, chain};
 
 use crate::postgres::client::walsender::Walsender;
-use crate::postgres::config::files;
 use crate::postgres::datadir::data_dir;
+use crate::postgres::datadir::markers::Marker;
 use crate::postgres::{LocalPostgres, blocking};
 use crate::types::observation::{DataDir, Upstream};
 use crate::types::server::OperationFailed;
 
 impl LocalPostgres {
-    /// Writes the clone marker, which the next agent relies on.
-    pub(crate) async fn note_copy(&self) {
+    /// Writes the clone marker, which the next agent relies on. Returns whether it succeeded.
+    pub(crate) async fn note_copy(&self) -> bool {
         self.cached().copied = true;
-        let (paths, modes) = (self.paths(), self.modes);
-        if let Err(error) = blocking(move || files::mark_copy(&paths, modes)).await {
-            tracing::error!("could not write the clone marker in the data directory: {error}");
-        }
+        let path = self.data_dir();
+        let written = blocking(move || Marker::Clone.write(&path, "")).await;
+        written.inspect_err(|error| tracing::error!("could not write the clone marker in the data directory: {error}")).is_ok()
     }
 
     /// Before a start: detects a clone made outside the agent. PostgreSQL removes the backup label that reveals it.
@@ -27,7 +26,11 @@ impl LocalPostgres {
         match blocking(move || data_dir::observe(&path)).await {
             DataDir::HalfCopy => Err("cannot start PostgreSQL: the base backup is incomplete; reinitialize this node".to_owned()),
             DataDir::Present { backup_label: true, .. } => {
-                self.note_copy().await;
+                if !self.note_copy().await {
+                    return Err(
+                        "cannot start PostgreSQL without the clone marker; check the data directory's space and permissions".to_owned()
+                    );
+                }
                 // The first node of a standby cluster keeps its bootstrap marker until here.
                 if let Err(error) = self.unmark_unfinished().await {
                     tracing::warn!("{error}");
@@ -51,7 +54,7 @@ impl LocalPostgres {
     /// Removes the clone marker once the data has caught up.
     pub(crate) async fn forget_copy(&self) -> Result<(), OperationFailed> {
         let path = self.data_dir();
-        let unmarked = blocking(move || files::unmark_copy(&path)).await;
+        let unmarked = blocking(move || Marker::Clone.remove(&path)).await;
         unmarked.map_err(|error| OperationFailed(format!("could not remove the clone marker: {error}")))?;
         self.cached().copied = false;
         Ok(())

@@ -15,9 +15,10 @@ use crate::cancel::Cancel;
 use crate::postgres::client::connection::{Connection, PATIENT_OPTIONS};
 use crate::postgres::datadir::control::ClusterState;
 use crate::postgres::datadir::data_dir;
+use crate::postgres::datadir::markers;
+use crate::postgres::process::polling;
 use crate::postgres::process::postmaster::{Process, Signalled};
 use crate::postgres::process::runner::Program;
-use crate::postgres::process::{polling, promotion_mark};
 use crate::postgres::{LocalPostgres, PROGRAM, blocking};
 use crate::types::observation::Monitor;
 use crate::types::server::{CallbackEvent, PromoteOutcome};
@@ -79,12 +80,12 @@ impl LocalPostgres {
                 Some(_) => return Err(io::Error::other("it is not in standby mode")),
             }
             create_promote_file(&path)?;
-            promotion_mark::put(&path, &process);
+            markers::promotion::put(&path, &process);
             match process.signal(Signal::SIGUSR1) {
                 Signalled::Yes => Ok(()),
                 Signalled::Gone | Signalled::No => {
                     let _ = fs::remove_file(path.join("promote"));
-                    promotion_mark::remove(&path);
+                    markers::promotion::remove(&path);
                     Err(io::Error::other("the postmaster could not be signalled"))
                 }
             }

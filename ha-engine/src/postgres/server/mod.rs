@@ -5,5 +5,4 @@ pub(super) mod orphans;
 pub(super) mod single_user;
 pub(super) mod start;
 pub(super) mod stop;
-pub(super) mod store_marker;
 pub(super) mod write_config;

@@ -20,7 +20,7 @@ use crate::types::server::{CallbackEvent, StartOutcome, StopHook, StopMode, Stop
 const POLL: Duration = Duration::from_millis(25);
 
 /// How often a server is probed while its pid file does not report it ready. Every probe adds a line to its log.
-const KNOCK: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a postmaster that was launched during a stop request may take to exit.
 const UNWANTED: Duration = Duration::from_secs(5);
@@ -212,7 +212,7 @@ impl LocalPostgres {
 
     async fn wait_for_start(&self, process: &Process, timeout: Duration, cancel: &Cancel) -> StartOutcome {
         let until = Deadline::after(timeout);
-        let mut knocked = Instant::now();
+        let mut probed = Instant::now();
         let data_dir = self.data_dir();
         let mut ended = std::pin::pin!(process.ended());
         let mut port_open = false;
@@ -221,8 +221,8 @@ impl LocalPostgres {
             port_open |= open.is_some();
             // `standby` means that the server accepts no connections until it is promoted.
             let ready = open.as_deref() == Some("ready");
-            if ready || knocked.elapsed() >= KNOCK {
-                knocked = Instant::now();
+            if ready || probed.elapsed() >= PROBE_INTERVAL {
+                probed = Instant::now();
                 match self.look_at_start(process).await {
                     Looked::Running => return StartOutcome::Running,
                     Looked::Failed => return StartOutcome::Failed,

@@ -11,7 +11,8 @@ use crate::cancel::Cancel;
 use crate::postgres::client::connection::{Connection, NEUTRAL_OPTIONS, PATIENT_OPTIONS, SHORT_OPTIONS};
 use crate::postgres::client::walsender::{Walsender, WalsenderError};
 use crate::postgres::datadir::control::{ClusterState, ReadError};
-use crate::postgres::datadir::{rewind_mark, volumes};
+use crate::postgres::datadir::markers::{self, Marker};
+use crate::postgres::datadir::volumes;
 use crate::postgres::process::archive_commands::missing_segment;
 use crate::postgres::process::runner::{Program, RunError};
 use crate::postgres::process::{options, processes};
@@ -133,7 +134,7 @@ impl LocalPostgres {
     /// its own, which the next control file change would make look interrupted.
     pub(crate) async fn is_half_rewound(&self) -> bool {
         let path = self.data_dir();
-        let half_rewound = blocking(move || rewind_mark::is_half_rewound(&path)).await;
+        let half_rewound = blocking(move || markers::rewind::is_half_rewound(&path)).await;
         if !half_rewound {
             self.remove_rewind_mark().await;
         }
@@ -143,14 +144,14 @@ impl LocalPostgres {
     /// Removes the marker once the data is fully rewound or replaced.
     pub(crate) async fn remove_rewind_mark(&self) {
         let path = self.data_dir();
-        if let Err(error) = blocking(move || rewind_mark::remove(&path)).await {
+        if let Err(error) = blocking(move || Marker::Rewind.remove(&path)).await {
             tracing::error!("could not remove the rewind marker, which may prevent PostgreSQL from starting: {error}");
         }
     }
 
     async fn put_rewind_mark(&self, timelines: &[String]) {
         let (path, source) = (self.data_dir(), timelines.last().cloned().unwrap_or_default());
-        if let Err(error) = blocking(move || rewind_mark::put(&path, &source)).await {
+        if let Err(error) = blocking(move || markers::rewind::put(&path, &source)).await {
             // Without a rewind the node would never come back.
             tracing::warn!("cannot create the rewind marker beside the data directory: {error}; an interrupted rewind will go undetected");
         }
@@ -179,14 +180,14 @@ impl LocalPostgres {
     /// Whether this history includes the one from which an interrupted rewind copied pages. Pages of another history would go undetected.
     async fn was_rewound_to(&self, timelines: &[String]) -> bool {
         let path = self.data_dir();
-        blocking(move || rewind_mark::source(&path)).await.is_some_and(|source| timelines.contains(&source))
+        blocking(move || markers::rewind::source(&path)).await.is_some_and(|source| timelines.contains(&source))
     }
 
     /// Whether the source has started a timeline with the ID `local` since the interrupted rewind. `pg_rewind` would take it for ours,
     /// report that there is nothing to do, and leave the mixed pages in place.
     async fn has_reused_timeline(&self, timelines: &[String], local: Timeline) -> bool {
         let path = self.data_dir();
-        let marked = blocking(move || rewind_mark::source(&path)).await;
+        let marked = blocking(move || markers::rewind::source(&path)).await;
         let mut later = timelines.iter().skip_while(|timeline| Some(*timeline) != marked.as_ref()).skip(1);
         later.any(|timeline| timeline.starts_with(&format!("{} ", local.0)))
     }

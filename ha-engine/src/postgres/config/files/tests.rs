@@ -1,4 +1,4 @@
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{MetadataExt as _, symlink};
 
 use tempfile::TempDir;
 
@@ -235,17 +235,6 @@ fn auto_conf_is_rewritten_only_if_something_had_to_go() {
 }
 
 #[test]
-fn the_mark_of_a_copy_comes_and_goes() {
-    let node = node(false);
-    let data_dir = &node.paths.data_dir;
-    unmark_copy(data_dir).expect("nothing to do");
-    mark_copy(&node.paths, node.modes).expect("a file");
-    assert!(is_marked_copy(data_dir));
-    unmark_copy(data_dir).expect("removed");
-    assert!(!is_marked_copy(data_dir));
-}
-
-#[test]
 fn a_trigger_file_is_removed_under_its_configured_name() {
     let node = node(false);
     let data_dir = &node.paths.data_dir;
@@ -294,27 +283,4 @@ fn nothing_is_made_inside_an_empty_data_directory() {
     let parameters: Parameters = [("unix_socket_directories", "sockets")].into_iter().collect();
     ensure_directories(&node.paths.data_dir, &parameters, None).expect("skipped");
     assert!(!node.paths.data_dir.join("sockets").exists());
-}
-
-#[test]
-fn a_file_that_cannot_be_replaced_is_overwritten_where_it_is() {
-    let node = node(true);
-    let file = &node.paths.pg_hba;
-    fs::write(file, "a longer former content").expect("a file");
-    let before = fs::metadata(file).expect("a file").ino();
-    overwrite(file, b"new", &Permissions::from_mode(0o640)).expect("written");
-    assert_eq!((text(file).as_str(), mode(file)), ("new", 0o640));
-    assert_eq!(fs::metadata(file).expect("a file").ino(), before);
-    for kind in [io::ErrorKind::PermissionDenied, io::ErrorKind::ResourceBusy] {
-        assert!(may_overwrite(&kind.into()));
-    }
-    assert!(!may_overwrite(&io::ErrorKind::StorageFull.into()), "the former content must survive a full disk");
-}
-
-#[test]
-fn a_clone_marker_in_the_released_format_is_found() {
-    let data_dir = tempfile::tempdir().unwrap();
-    assert!(!is_marked_copy(data_dir.path()));
-    fs::write(data_dir.path().join("quorate.copied"), "").unwrap();
-    assert!(is_marked_copy(data_dir.path()));
 }

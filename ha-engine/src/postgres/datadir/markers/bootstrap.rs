@@ -6,55 +6,33 @@
 //!                                 ├─► base backup of a remote cluster ─► remove the marker, start
 //!                                 └─► remove the marker, run the custom method (it may outlive the agent unobserved)
 //! ```
-//!
-//! The file lies next to the data directory, because `initdb` requires that to be empty.
 
-use std::path::{Path, PathBuf};
+use std::io;
+use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use std::{fs, io};
 
 use dcs_core::model::SystemId;
 
-use super::{Modes, Paths, about, write};
-use crate::postgres::datadir::data_dir;
-use crate::postgres::datadir::layout::{self, sync_directory};
+use super::{Marker, modified};
+use crate::postgres::datadir::layout;
 
 /// The file's content, for operators who find it.
-const TEXT: &[u8] = b"A new PostgreSQL cluster is being made in the directory of this name. This file goes away when it is complete.\n";
+const TEXT: &str = "A new PostgreSQL cluster is being made in the directory of this name. This file goes away when it is complete.\n";
 
 /// Data written this long after the marker is no longer a partial cluster: it is being restored or used, for example by Patroni.
 const IN_USE: Duration = Duration::from_secs(60 * 60);
 
-/// Writes the marker.
-///
-/// # Errors
-///
-/// It could not be written.
-pub(crate) fn begin(paths: &Paths, modes: Modes) -> io::Result<()> {
-    write(paths, modes, &place(&paths.data_dir), TEXT)
-}
-
-/// Durably removes the marker.
-///
-/// # Errors
-///
-/// It may still be there.
-pub(crate) fn end(data_dir: &Path) -> io::Result<()> {
-    let path = place(data_dir);
-    match fs::remove_file(&path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed.and_then(|()| sync_directory(&path)).map_err(|error| about(&path, &error)),
-    }
+pub(crate) fn begin(data_dir: &Path) -> io::Result<()> {
+    Marker::Bootstrap.write(data_dir, TEXT)
 }
 
 /// Whether the marker exists and refers to the cluster in the data directory, if there is one.
 pub(crate) fn is_here(data_dir: &Path, system_id: Option<&SystemId>) -> bool {
-    let modified = |path: &Path| fs::metadata(path).and_then(|found| found.modified()).ok();
-    let Some(begun) = modified(&place(data_dir)) else { return false };
-    if data_dir::is_empty(data_dir).unwrap_or(false) {
+    let Some(begun) = modified(&Marker::Bootstrap.path(data_dir)) else { return false };
+    if layout::is_empty(data_dir).unwrap_or(false) {
         return true;
     }
-    let (is_new, written) = if data_dir::lacks_control_file(data_dir) {
+    let (is_new, written) = if layout::lacks_control_file(data_dir) {
         (true, modified(data_dir))
     } else {
         // A cluster that was moved there instead is older than the marker.
@@ -70,16 +48,11 @@ fn made_at(system_id: &SystemId) -> Option<SystemTime> {
     Some(UNIX_EPOCH + Duration::from_secs(identifier >> 32))
 }
 
-fn place(data_dir: &Path) -> PathBuf {
-    let data_dir = std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.to_owned());
-    layout::beside(&data_dir, "unfinished")
-}
-
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
-    use crate::postgres::testing;
-    use crate::settings::PostgresSettings;
 
     fn made(at: SystemTime) -> SystemId {
         let seconds = at.duration_since(UNIX_EPOCH).expect("a time after the epoch").as_secs();
@@ -90,9 +63,8 @@ mod tests {
     fn half_a_cluster_is_told_from_what_was_made_before_or_is_in_use() {
         let root = tempfile::tempdir().expect("a directory");
         let data_dir = root.path().join("data");
-        let paths = Paths::new(&PostgresSettings { data_dir: data_dir.clone(), ..testing::settings() });
         assert!(!is_here(&data_dir, None), "nobody has left word");
-        begin(&paths, Modes::from_umask(0o022)).expect("written");
+        begin(&data_dir).expect("written");
         assert!(is_here(&data_dir, None), "initdb has not come to anything");
 
         fs::create_dir_all(data_dir.join("global")).expect("a directory");
@@ -108,8 +80,8 @@ mod tests {
         assert!(!is_here(&data_dir, Some(&ours)), "somebody works with it");
 
         fs::remove_dir_all(&data_dir).expect("removed");
-        end(&data_dir).expect("removed");
+        Marker::Bootstrap.remove(&data_dir).expect("removed");
         assert!(!is_here(&data_dir, None));
-        end(&data_dir).expect("nothing to do");
+        Marker::Bootstrap.remove(&data_dir).expect("nothing to do");
     }
 }

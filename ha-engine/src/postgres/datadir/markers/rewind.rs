@@ -1,15 +1,13 @@
 //! The rewind marker: a file next to the data directory that exists from before `pg_rewind` changes anything until it succeeds. If the
 //! marker exists and no rewind is running, the data mixes two histories.
-//!
-//! It cannot be inside the data directory, because `pg_rewind` removes files that the source lacks. All functions block.
 
-use std::fs::{self, File};
-use std::io::{self, Write as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
+use std::{fs, io};
 
-use super::control::ClusterState;
-use super::layout;
+use super::{Marker, modified};
+use crate::postgres::datadir::control::ClusterState;
+use crate::postgres::datadir::layout;
 
 /// The kernel's boot ID.
 const BOOT: &str = "/proc/sys/kernel/random/boot_id";
@@ -18,48 +16,27 @@ const BOOT: &str = "/proc/sys/kernel/random/boot_id";
 /// marker, may have rewound or replaced it.
 const IN_USE: Duration = Duration::from_secs(24 * 60 * 60);
 
-fn path(data_dir: &Path) -> PathBuf {
-    layout::beside(data_dir, "rewinding")
-}
-
 /// Durably writes the marker. `source` is the history that the data is rewound to.
 ///
 /// # Errors
 ///
 /// The parent of the data directory is not writable.
 pub(crate) fn put(data_dir: &Path, source: &str) -> io::Result<()> {
-    let path = path(data_dir);
-    let mut file = File::create(&path)?;
     // Without the boot ID, a reboot cannot be ruled out later.
     let boot = fs::read_to_string(BOOT).unwrap_or_default();
-    let data_dir = data_dir.display();
-    writeln!(file, "{}\n{source}\npg_rewind has begun to change {data_dir} and has not ended.", boot.trim())?;
-    writeln!(file, "Remove this file if you have put other data there since. Otherwise PostgreSQL must not be started on them.")?;
-    file.sync_all()?;
-    layout::sync_directory(&path)
-}
-
-/// Durably removes the marker.
-///
-/// # Errors
-///
-/// It is there and could not be removed.
-pub(crate) fn remove(data_dir: &Path) -> io::Result<()> {
-    let path = path(data_dir);
-    match fs::remove_file(&path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed.and_then(|()| layout::sync_directory(&path)),
-    }
+    let what = format!("pg_rewind has begun to change {} and has not ended.", data_dir.display());
+    let remedy = "Remove this file if you have put other data there since. Otherwise PostgreSQL must not be started on them.";
+    Marker::Rewind.write(data_dir, &format!("{}\n{source}\n{what}\n{remedy}\n", boot.trim()))
 }
 
 /// The history that the data were being rewound to.
 pub(crate) fn source(data_dir: &Path) -> Option<String> {
-    fs::read_to_string(path(data_dir)).ok()?.lines().nth(1).map(str::to_owned)
+    Marker::Rewind.read(data_dir).ok()?.lines().nth(1).map(str::to_owned)
 }
 
 /// Whether an interrupted rewind left this data. Valid only while no rewind is running.
 pub(crate) fn is_half_rewound(data_dir: &Path) -> bool {
-    match fs::read_to_string(path(data_dir)) {
+    match Marker::Rewind.read(data_dir) {
         Ok(text) => !has_ended_by_itself(data_dir, &text) && !layout::is_base_backup(data_dir) && !is_in_use(data_dir),
         Err(error) => error.kind() != io::ErrorKind::NotFound,
     }
@@ -74,8 +51,7 @@ fn has_ended_by_itself(data_dir: &Path, mark: &str) -> bool {
 }
 
 fn is_in_use(data_dir: &Path) -> bool {
-    let modified = |path: &Path| fs::metadata(path).and_then(|found| found.modified()).ok();
-    let (mark, control_file) = (modified(&path(data_dir)), modified(&data_dir.join("global/pg_control")));
+    let (mark, control_file) = (modified(&Marker::Rewind.path(data_dir)), modified(&data_dir.join("global/pg_control")));
     mark.zip(control_file).is_some_and(|(mark, control_file)| control_file > mark + IN_USE)
 }
 
@@ -99,14 +75,14 @@ mod tests {
         fs::create_dir_all(data_dir.join("global")).expect("a directory");
         write_control_file(&data_dir, SHUT_DOWN);
         assert!(!is_half_rewound(&data_dir));
-        remove(&data_dir).expect("nothing to do");
+        Marker::Rewind.remove(&data_dir).expect("nothing to do");
 
         put(&data_dir, "2 0/3000148").expect("written");
         assert!(root.path().join("data.rewinding").is_file() && is_half_rewound(&data_dir));
         assert_eq!(source(&data_dir).as_deref(), Some("2 0/3000148"));
         write_control_file(&data_dir, IN_ARCHIVE_RECOVERY);
         assert!(!is_half_rewound(&data_dir), "the control file comes last");
-        fs::write(path(&data_dir), "another time\n").expect("written");
+        fs::write(Marker::Rewind.path(&data_dir), "another time\n").expect("written");
         assert!(is_half_rewound(&data_dir), "the machine has gone down, and not all may have been on disk");
 
         let label = |method: &str| fs::write(data_dir.join("backup_label"), format!("BACKUP METHOD: {method}\n")).expect("written");
@@ -114,12 +90,12 @@ mod tests {
         assert!(!is_half_rewound(&data_dir), "somebody has put a base backup there");
         label("pg_rewind");
         assert!(is_half_rewound(&data_dir));
-        let control = File::options().write(true).open(data_dir.join("global/pg_control")).expect("it is there");
+        let control = fs::File::options().write(true).open(data_dir.join("global/pg_control")).expect("it is there");
         control.set_modified(std::time::SystemTime::now() + IN_USE + Duration::from_secs(60)).expect("a later checkpoint");
         assert!(!is_half_rewound(&data_dir), "somebody works with them");
         write_control_file(&data_dir, SHUT_DOWN);
         assert!(is_half_rewound(&data_dir));
-        remove(&data_dir).expect("removed");
+        Marker::Rewind.remove(&data_dir).expect("removed");
         assert!(!is_half_rewound(&data_dir));
     }
 

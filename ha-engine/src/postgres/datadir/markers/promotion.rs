@@ -1,14 +1,12 @@
 //! The file `quorate.promoting`, which tells the next agent that a promotion was requested. All functions block.
 //!
 //! PostgreSQL removes its own request file when it begins the promotion, and can then take arbitrarily long to finish. The mark names the
-//! postmaster, so it needs no sync and becomes meaningless when that process exits.
+//! postmaster, so it becomes meaningless when that process exits.
 
-use std::fs;
 use std::path::Path;
 
-use super::postmaster::Process;
-
-const FILE: &str = "quorate.promoting";
+use super::Marker;
+use crate::postgres::process::postmaster::Process;
 
 fn text(postmaster: &Process) -> String {
     format!("{} {}\n", postmaster.pid(), postmaster.start_ticks())
@@ -16,17 +14,17 @@ fn text(postmaster: &Process) -> String {
 
 /// A full disk must not prevent the promotion, so a failure is only logged.
 pub(crate) fn put(data_dir: &Path, postmaster: &Process) {
-    if let Err(error) = fs::write(data_dir.join(FILE), text(postmaster)) {
-        tracing::warn!("cannot write {FILE}: {error}; an agent that starts during this promotion will not know of it");
+    if let Err(error) = Marker::Promotion.write(data_dir, &text(postmaster)) {
+        tracing::warn!("cannot write {error}; an agent that starts during this promotion will not know of it");
     }
 }
 
 pub(crate) fn remove(data_dir: &Path) {
-    let _ = fs::remove_file(data_dir.join(FILE));
+    let _ = Marker::Promotion.remove(data_dir);
 }
 
 pub(crate) fn names(data_dir: &Path, postmaster: &Process) -> bool {
-    fs::read_to_string(data_dir.join(FILE)).is_ok_and(|found| found == text(postmaster))
+    Marker::Promotion.read(data_dir).is_ok_and(|found| found == text(postmaster))
 }
 
 #[cfg(test)]
@@ -38,7 +36,7 @@ mod tests {
         let data_dir = tempfile::tempdir().unwrap();
         let process = Process::of(std::process::id().cast_signed()).unwrap();
         for (ticks, expected) in [(process.start_ticks(), true), (process.start_ticks() + 1, false)] {
-            fs::write(data_dir.path().join("quorate.promoting"), format!("{} {ticks}\n", process.pid())).unwrap();
+            std::fs::write(data_dir.path().join("quorate.promoting"), format!("{} {ticks}\n", process.pid())).unwrap();
             assert_eq!(names(data_dir.path(), &process), expected);
         }
     }

@@ -3,20 +3,15 @@
 use std::fs;
 use std::path::Path;
 
-use crate::postgres::config::files;
-use crate::postgres::datadir::data_dir;
-use crate::postgres::{LocalPostgres, blocking};
-use crate::types::server::OperationFailed;
-
-const FILE: &str = "quorate.store";
+use super::{Marker, modified};
+use crate::postgres::datadir::layout;
 
 /// How PostgreSQL's history files describe the recovery targets of a point-in-time recovery.
 const TARGETS: [&str; 4] = ["before ", "after ", "at restore point ", "reached consistency"];
 
 /// The marker, unless it came with a backup or a copy. It then describes another node, or this node's past.
-fn read(data_dir: &Path) -> Option<String> {
-    let path = data_dir.join(FILE);
-    let written = fs::metadata(&path).and_then(|file| file.modified()).ok()?;
+pub(crate) fn read(data_dir: &Path) -> Option<String> {
+    let written = modified(&Marker::Store.path(data_dir))?;
     // PostgreSQL never replaces the control file, and backup tools create it last or preserve modification times.
     let is_copied = fs::metadata(data_dir.join("global/pg_control")).and_then(|file| file.created()).is_ok_and(|at| at >= written);
     let is_later_recovery = |entry: fs::DirEntry| {
@@ -25,35 +20,19 @@ fn read(data_dir: &Path) -> Option<String> {
             && fs::read_to_string(entry.path()).is_ok_and(|history| ends_at_target(&history))
     };
     // A file system snapshot keeps all times. On a standby, a new history file may just have come from the archive again.
-    let is_recovered = !data_dir::has_recovery_file(data_dir)
-        && fs::read_dir(data_dir.join("pg_wal")).is_ok_and(|wal| wal.flatten().any(is_later_recovery));
+    let is_recovered =
+        !layout::has_recovery_file(data_dir) && fs::read_dir(data_dir.join("pg_wal")).is_ok_and(|wal| wal.flatten().any(is_later_recovery));
     let awaits_recovery = data_dir.join("recovery.signal").exists() && !data_dir.join("standby.signal").exists();
-    if is_copied || is_recovered || awaits_recovery || data_dir::has_label_of_copy(data_dir) {
-        tracing::info!("ignoring {FILE}: the data directory was restored or copied after that file was written");
+    if is_copied || is_recovered || awaits_recovery || layout::has_label_of_copy(data_dir) {
+        tracing::info!("ignoring quorate.store: the data directory was restored or copied after that file was written");
         return None;
     }
-    fs::read(path).ok().map(|content| String::from_utf8_lossy(&content).into_owned())
+    Marker::Store.read(data_dir).ok()
 }
 
 fn ends_at_target(history: &str) -> bool {
     let reason = history.lines().rev().find_map(|line| line.splitn(3, '\t').nth(2));
     reason.is_some_and(|reason| TARGETS.iter().any(|target| reason.starts_with(target)))
-}
-
-impl LocalPostgres {
-    pub(crate) async fn load_store_marker(&self) -> Option<String> {
-        let data_dir = self.data_dir();
-        blocking(move || read(&data_dir)).await
-    }
-
-    pub(crate) async fn save_store_marker(&self, text: String) -> Result<(), OperationFailed> {
-        let (paths, modes, path) = (self.paths(), self.modes, self.data_dir().join(FILE));
-        blocking(move || {
-            let written = files::write(&paths, modes, &path, text.as_bytes());
-            written.map_err(|error| OperationFailed(format!("cannot write {}: {error}", path.display())))
-        })
-        .await
-    }
 }
 
 #[cfg(test)]
@@ -76,7 +55,7 @@ mod tests {
             ("a backup that was never started", 2, ("backup_label", "", 2), false),
         ] {
             let (root, origin) = (tempfile::tempdir().unwrap(), SystemTime::now() - Duration::from_secs(60));
-            for (file, content, minute) in [("global/pg_control", "", 4), (FILE, "text", marker_minute), other] {
+            for (file, content, minute) in [("global/pg_control", "", 4), ("quorate.store", "text", marker_minute), other] {
                 let path = root.path().join(file);
                 fs::create_dir_all(path.parent().unwrap()).unwrap();
                 fs::write(&path, content).unwrap();

@@ -1,0 +1,79 @@
+//! Replaces a file so that a crash or a full disk leaves the previous version. All functions block.
+
+use std::fs::{self, OpenOptions, Permissions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::path::Path;
+
+use super::layout::sync_directory;
+
+/// Where the file cannot be replaced (no right to the directory, a bind mount, another owner), it is overwritten in place.
+pub(crate) fn write(target: &Path, content: &[u8], mode: &Permissions) -> io::Result<()> {
+    match replace(target, content, mode) {
+        Err(error) if may_overwrite(&error) => overwrite(target, content, mode),
+        written => written,
+    }
+}
+
+/// Adds the file's path to an error.
+pub(crate) fn about(path: &Path, error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("`{}`: {error}", path.display()))
+}
+
+/// Whether a failed replacement says nothing about writing to the file itself.
+fn may_overwrite(error: &io::Error) -> bool {
+    use io::ErrorKind::{CrossesDevices, PermissionDenied, ReadOnlyFilesystem, ResourceBusy};
+    matches!(error.kind(), PermissionDenied | ReadOnlyFilesystem | ResourceBusy | CrossesDevices)
+}
+
+fn replace(target: &Path, content: &[u8], mode: &Permissions) -> io::Result<()> {
+    let mut name = target.file_name().unwrap_or_default().to_owned();
+    name.push(".quorate.tmp");
+    let temporary = target.with_file_name(name);
+    let written = write_beside(target, &temporary, content, mode);
+    if written.is_err() {
+        // Remove the partial file on a best-effort basis.
+        let _ = fs::remove_file(&temporary);
+    }
+    written
+}
+
+fn write_beside(target: &Path, temporary: &Path, content: &[u8], mode: &Permissions) -> io::Result<()> {
+    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(temporary)?;
+    file.set_permissions(mode.clone())?;
+    let (new, old) = (file.metadata()?, fs::metadata(target).ok());
+    if old.is_some_and(|old| (old.uid(), old.gid()) != (new.uid(), new.gid())) {
+        // Replacing it would change its owner.
+        return Err(io::ErrorKind::PermissionDenied.into());
+    }
+    file.write_all(content)?;
+    file.sync_all()?;
+    fs::rename(temporary, target)?;
+    sync_directory(target)
+}
+
+fn overwrite(target: &Path, content: &[u8], mode: &Permissions) -> io::Result<()> {
+    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(mode.mode()).open(target)?;
+    // Leave the mode of another user's file alone.
+    let _ = file.set_permissions(mode.clone());
+    file.write_all(content)?;
+    file.sync_all()
+}
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_that_cannot_be_replaced_is_overwritten_where_it_is() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&file, "a longer former content").unwrap();
+        let before = fs::metadata(&file).unwrap().ino();
+        overwrite(file.path(), b"new", &Permissions::from_mode(0o640)).unwrap();
+        let after = fs::metadata(&file).unwrap();
+        assert_eq!((fs::read_to_string(&file).unwrap().as_str(), after.mode() & 0o777, after.ino()), ("new", 0o640, before));
+        for kind in [io::ErrorKind::PermissionDenied, io::ErrorKind::ResourceBusy] {
+            assert!(may_overwrite(&kind.into()));
+        }
+        assert!(!may_overwrite(&io::ErrorKind::StorageFull.into()), "the former content must survive a full disk");
+    }
+}

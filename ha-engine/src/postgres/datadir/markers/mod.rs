@@ -1,0 +1,106 @@
+//! The marker files, in which an agent tells its successor about the data. All functions block.
+//!
+//! Only this module names, writes and removes them. Each submodule decides when its marker is stale.
+
+pub(crate) mod bootstrap;
+pub(crate) mod promotion;
+pub(crate) mod rewind;
+pub(crate) mod store;
+
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+use std::{fs, io};
+
+use super::durable::{self, about};
+use super::layout;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Marker {
+    Bootstrap,
+    Rewind,
+    /// Lists the cluster's directories on other volumes.
+    Volumes,
+    /// The data are a clone that may not have caught up. Every copy of the data directory inherits it.
+    Clone,
+    Store,
+    Promotion,
+}
+
+impl Marker {
+    /// Three lie beside the data directory: `initdb` needs it empty, `pg_rewind` deletes unknown files in it, and volumes outlive it.
+    pub(super) fn path(self, data_dir: &Path) -> PathBuf {
+        let data_dir = std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.to_owned());
+        match self {
+            Self::Bootstrap => layout::beside(&data_dir, "unfinished"),
+            Self::Rewind => layout::beside(&data_dir, "rewinding"),
+            Self::Volumes => layout::beside(&data_dir, "volumes"),
+            Self::Clone => data_dir.join("quorate.copied"),
+            Self::Store => data_dir.join("quorate.store"),
+            Self::Promotion => data_dir.join("quorate.promoting"),
+        }
+    }
+
+    /// The promotion marker names a process, so it need not survive a power loss, and a sync would delay the promotion.
+    fn is_durable(self) -> bool {
+        self != Self::Promotion
+    }
+
+    pub(super) fn read(self, data_dir: &Path) -> io::Result<String> {
+        fs::read(self.path(data_dir)).map(|content| String::from_utf8_lossy(&content).into_owned())
+    }
+
+    pub(crate) fn write(self, data_dir: &Path, text: &str) -> io::Result<()> {
+        let path = self.path(data_dir);
+        let written =
+            if self.is_durable() { durable::write(&path, text.as_bytes(), &layout::file_mode(data_dir)) } else { fs::write(&path, text) };
+        written.map_err(|error| about(&path, &error))
+    }
+
+    /// Succeeds if there is no marker.
+    pub(crate) fn remove(self, data_dir: &Path) -> io::Result<()> {
+        let path = self.path(data_dir);
+        let removed = match fs::remove_file(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            Ok(()) if self.is_durable() => layout::sync_directory(&path),
+            other => other,
+        };
+        removed.map_err(|error| about(&path, &error))
+    }
+}
+
+fn modified(path: &Path) -> Option<SystemTime> {
+    fs::metadata(path).and_then(|found| found.modified()).ok()
+}
+
+pub(crate) fn is_copied(data_dir: &Path) -> bool {
+    Marker::Clone.path(data_dir).exists()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn markers_in_the_released_format_are_found_replaced_and_removed() {
+        let root = tempfile::tempdir().unwrap();
+        let data_dir = root.path().join("data/");
+        fs::create_dir(&data_dir).unwrap();
+        for (marker, file) in [
+            (Marker::Bootstrap, "data.unfinished"),
+            (Marker::Rewind, "data.rewinding"),
+            (Marker::Volumes, "data.volumes"),
+            (Marker::Clone, "data/quorate.copied"),
+            (Marker::Store, "data/quorate.store"),
+            (Marker::Promotion, "data/quorate.promoting"),
+        ] {
+            let file = root.path().join(file);
+            marker.remove(&data_dir).unwrap();
+            fs::write(&file, "").unwrap();
+            assert_eq!(is_copied(&data_dir), marker == Marker::Clone);
+            marker.write(&data_dir, "new").unwrap();
+            assert_eq!([fs::read_to_string(&file).unwrap(), marker.read(&data_dir).unwrap()], ["new", "new"]);
+            marker.remove(&data_dir).unwrap();
+            assert!(!file.exists());
+        }
+    }
+}
