@@ -284,7 +284,7 @@ fn note_change_of_leader(c: &mut Cycle<'_>) {
             c.note(record);
         }
         (Some(leader), former) if former.as_ref() != Some(&leader) => {
-            // Rule X25. A cascading standby keeps its upstream, so nothing else makes it compare.
+            // A cascading standby keeps its upstream, so nothing else makes it compare.
             if former.is_some() && leader != *c.me() && c.obs.tags.replicatefrom().is_some() && c.cfg.standby_cluster.is_none() {
                 c.arm_rewind_check();
             }

@@ -122,7 +122,7 @@ pub(crate) fn plan_nobody() -> FollowPlan {
     FollowPlan { upstream: None, slot: None, role: Role::Replica, overrides: Vec::new() }
 }
 
-/// Rule X25: whether unchecked data must wait for the leader's promotion. It may hold an unpublished timeline whose ID the new
+/// Whether unchecked data must wait for the leader's promotion. It may hold an unpublished timeline whose ID the new
 /// leader is about to reuse.
 pub(crate) fn awaits_promotion(c: &Cycle<'_>) -> bool {
     let is_no_primary_yet = c.view.leader_member().is_some_and(|leader| leader.record.role() != Some(Role::Primary));

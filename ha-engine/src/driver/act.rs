@@ -11,7 +11,7 @@ use crate::decide::events::Event;
 use crate::decide::state::action::{Command, Decision, DemoteKind, Task};
 use crate::decide::{Follower, plan_nobody};
 use crate::types::observation::Observation;
-use crate::types::server::{StopHook, StopMode, StopOutcome, StopRequest};
+use crate::types::server::{StopHook, StopOutcome, StopRequest};
 use crate::types::severity::Severity;
 
 impl Engine {
@@ -117,8 +117,7 @@ impl Engine {
             }
             Command::WriteStatus(status) => {
                 let legacy = self.has_legacy_member();
-                let outcome = self.dcs.write_status(&status, legacy, self.short_write()).await;
-                log_failure("write the status to the store", outcome);
+                log_failure("write the status to the store", self.dcs.write_status(&status, legacy, self.short_write()).await);
             }
             Command::WriteFailsafe(map) => self.write_failsafe(map).await,
             Command::WriteHistory(history) => {
@@ -176,13 +175,12 @@ impl Engine {
             }
         }
         match self.dcs.release_leader(last_lsn, self.store_deadline_without_lease()).await {
-            Ok(true) => {
-                self.exclusion.let_go();
-                tracing::info!("Leader key released");
-            }
-            Ok(false) => {
-                self.exclusion.let_go();
-                tracing::info!("not releasing the leader key: this node does not hold it");
+            Ok(was_held) => {
+                self.exclusion.lock().let_go();
+                tracing::info!(
+                    "{}",
+                    if was_held { "Leader key released" } else { "not releasing the leader key: this node does not hold it" }
+                );
             }
             Err(error) => tracing::error!("could not release the leader key: {}", error.chain()),
         }
@@ -200,25 +198,14 @@ impl Engine {
     async fn demote(&mut self, kind: DemoteKind, obs: &Observation) {
         tracing::info!("Demoting self ({})", kind.as_str());
         let request = match kind {
-            DemoteKind::Offline => StopRequest {
-                mode: StopMode::Fast,
-                checkpoint_first: false,
-                hook: StopHook::RunUntil(self.store_deadline()),
-                timeout: self.settings.global.stop_timeout(),
-                part_of_restart: false,
-            },
-            _ => StopRequest {
-                mode: StopMode::Immediate,
-                checkpoint_first: false,
-                // Hardening rule X12: nothing precedes the stop signal.
-                hook: StopHook::Skip,
-                timeout: Some(self.settings.global.retry_timeout),
-                part_of_restart: false,
-            },
+            DemoteKind::Offline => {
+                StopRequest { hook: StopHook::RunUntil(self.store_deadline()), ..StopRequest::fast(self.settings.global.stop_timeout()) }
+            }
+            _ => StopRequest::immediate(self.settings.global.retry_timeout),
         };
         let outcome = self.stop_and_disarm(request).await;
         let Some(fenced) = Fenced::by_stop(outcome) else {
-            // Hardening rule X19: a server that is still there keeps its lock and its fence.
+            // A server that is still there keeps its lock and its fence.
             tracing::error!("PostgreSQL could not be stopped; keeping the leader key until it is");
             return;
         };

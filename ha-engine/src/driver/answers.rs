@@ -64,13 +64,7 @@ impl Engine {
         match ask {
             Ask::Word(appeal) => self.ask_for_word(appeal).await,
             Ask::Divergence(leader) => Answer::Divergence(self.compare_with(leader).await),
-            Ask::RenewLock => {
-                let view = self.view.clone();
-                Answer::Renewal(match view {
-                    Some(view) => self.renew(&view).await,
-                    None => Err(StoreFailed),
-                })
-            }
+            Ask::RenewLock => Answer::Renewal(if let Some(view) = self.view.clone() { self.renew(&view).await } else { Err(StoreFailed) }),
             Ask::AcquireLock | Ask::TakeLock => {
                 let request = match self.begin(Wanted::New) {
                     Ok(request) => request,
@@ -81,7 +75,7 @@ impl Engine {
                     Ask::TakeLock => self.dcs.take_leader(deadline).await,
                     _ => self.dcs.attempt_to_acquire_leader(deadline).await,
                 };
-                self.exclusion.settle(request, settled_by_acquisition(&outcome));
+                self.exclusion.lock().settle(request, settled_by_acquisition(&outcome));
                 if let Ok(Acquisition::Won(lease)) = outcome {
                     self.acquired = Some(lease);
                     self.report(Event::LockAcquired);
@@ -97,7 +91,7 @@ impl Engine {
                 // releases it.
                 self.postgres.note_bootstrap(true).await;
                 let outcome = self.dcs.initialize(InitializeWrite::CreateOnly, "", self.store_deadline()).await;
-                let answer = self.written("claim the bootstrap", outcome);
+                let answer = written("claim the bootstrap", outcome.map(|write| write.is_applied()));
                 if !matches!(answer, Answer::Written(true)) {
                     // Also when the owner is unknown: two nodes that both assume ownership would create two clusters.
                     self.postgres.note_bootstrap(false).await;
@@ -106,15 +100,9 @@ impl Engine {
             }
             Ask::WriteFailover(request, expected) => {
                 let outcome = self.dcs.set_failover(request, expected.as_ref(), self.short_write()).await;
-                self.written("write the failover key", outcome)
+                written("write the failover key", outcome.map(|write| write.is_applied()))
             }
-            Ask::DeleteSync(expected) => match self.dcs.delete_sync(expected.as_ref(), self.short_write()).await {
-                Ok(deleted) => Answer::Written(deleted),
-                Err(error) => {
-                    tracing::error!("{}", error.chain());
-                    Answer::Written(false)
-                }
-            },
+            Ask::DeleteSync(expected) => written("clear /sync", self.dcs.delete_sync(expected.as_ref(), self.short_write()).await),
             Ask::WriteSync(record, expected) => {
                 let deadline = self.deadline_before_renewal(self.clock.now());
                 Answer::SyncWritten(match write_sync(&*self.dcs, record, expected.as_ref(), deadline).await {
@@ -140,30 +128,22 @@ impl Engine {
                 }
                 Answer::Written(claimed.is_ok())
             }
-            Ask::UseConfiguredNames => {
-                let deadline = self.within_lease(Deadline::after(SET_NAMES));
-                match self.renewing(postgres.set_synchronous_names(None, deadline)).await {
-                    Ok(sample) => Answer::NamesSet { done: true, sample },
-                    Err(error) => {
-                        tracing::warn!("the configured synchronous_standby_names has not taken effect yet: {error}");
-                        Answer::NamesSet { done: false, sample: None }
-                    }
-                }
-            }
-            Ask::SetSynchronousNames { text, .. } => {
-                let deadline = self.within_lease(Deadline::after(SET_NAMES));
-                match self.renewing(postgres.set_synchronous_names(Some(text), deadline)).await {
-                    Ok(sample) => Answer::NamesSet { done: true, sample },
-                    Err(error) => {
-                        tracing::warn!("synchronous_standby_names could not be set to '{text}': {error}");
-                        Answer::NamesSet { done: false, sample: None }
-                    }
-                }
-            }
+            Ask::UseConfiguredNames => self.set_names(None).await,
+            Ask::SetSynchronousNames { text, .. } => self.set_names(Some(text)).await,
             Ask::ActivateWatchdog => Answer::WatchdogActivated(self.arm_watchdog().await),
             // The remaining requests are read-only.
             _ => Answer::Waited,
         }
+    }
+
+    /// Sets `synchronous_standby_names`, or restores the configured value.
+    async fn set_names(&mut self, text: Option<&str>) -> Answer {
+        let (postgres, deadline) = (Arc::clone(&self.postgres), self.within_lease(Deadline::after(SET_NAMES)));
+        let set = self.renewing(postgres.set_synchronous_names(text, deadline)).await.inspect_err(|error| match text {
+            Some(text) => tracing::warn!("synchronous_standby_names could not be set to '{text}': {error}"),
+            None => tracing::warn!("the configured synchronous_standby_names has not taken effect yet: {error}"),
+        });
+        Answer::NamesSet { done: set.is_ok(), sample: set.unwrap_or_default() }
     }
 
     /// Arms the watchdog. Its timeout starts now, so a lock that was last refreshed earlier is renewed: it would expire first.
@@ -179,16 +159,11 @@ impl Engine {
             _ => may_lead,
         }
     }
+}
 
-    fn written(&self, what: &str, outcome: Result<Write, dcs_core::Error>) -> Answer {
-        Answer::Written(match outcome {
-            Ok(write) => write.is_applied(),
-            Err(error) => {
-                tracing::error!("could not {what}: {}", error.chain());
-                false
-            }
-        })
-    }
+/// An error counts as "not written".
+fn written(what: &str, outcome: Result<bool, dcs_core::Error>) -> Answer {
+    Answer::Written(outcome.inspect_err(|error| tracing::error!("could not {what}: {}", error.chain())).unwrap_or(false))
 }
 
 /// `None` if `ask` changes anything.
@@ -214,14 +189,9 @@ async fn read(dcs: &dyn Dcs, postgres: &dyn Postgres, peers: &dyn Peers, ask: &A
     })
 }
 
-/// Rule X22: creates a missing `/sync` empty, and then updates it. A delayed request to create the key succeeds whenever the key has
+/// Creates a missing `/sync` empty, and then updates it. A delayed request to create the key succeeds whenever the key has
 /// been deleted again, so it must name no node.
-async fn write_sync<D: Dcs + ?Sized>(
-    dcs: &D,
-    record: &SyncRecord,
-    expected: Option<&Revision>,
-    deadline: Deadline,
-) -> Result<Write, dcs_core::Error> {
+async fn write_sync(dcs: &dyn Dcs, record: &SyncRecord, expected: Option<&Revision>, deadline: Deadline) -> Result<Write, dcs_core::Error> {
     if expected.is_some() {
         return dcs.set_sync(record, expected, deadline).await;
     }

@@ -16,7 +16,7 @@ use crate::decide::state::action::Task;
 use crate::decide::{Follower, reinitialize_source};
 use crate::settings::{EffectiveSettings, GlobalConfig, SettingsError, by_role};
 use crate::types::observation::Postmaster;
-use crate::types::restart::ScheduledRestart;
+use crate::types::restart::{RestartRequest, ScheduledRestart};
 
 /// How long the loop waits for the local configuration files to be read.
 const READING: Duration = Duration::from_secs(1);
@@ -38,8 +38,9 @@ impl Engine {
                 Next::Run
             }
             Command::Restart(request, reply) => {
-                let answer = self.refuse_restart(&request).await.or_else(|| self.refuse_to_start_leftovers());
-                if let Some(answer) = answer {
+                if let Some((answer, reason)) = self.refuse_restart(&request).await {
+                    tracing::info!("not proceeding with the restart: {reason}");
+                    self.note(Record::new(Rule::RestartRefused, format!("a restart request was refused: {reason}")));
                     // The requester may be gone.
                     let _ = reply.send(answer);
                     return Next::SleepOn;
@@ -53,8 +54,7 @@ impl Engine {
                 let free = self.state.scheduled_restart().is_none();
                 if !free {
                     self.note(Record::new(Rule::RestartRefused, "another restart is already scheduled").fact("asked_for", at));
-                }
-                if free {
+                } else {
                     self.note(Record::new(Rule::RestartScheduled, format!("a restart is scheduled at {at}")));
                     // A restart that began before the request does not replace it, so the postmaster on its way out is not recorded.
                     let current = self.server.as_ref().filter(|server| self.job.is_none() && server.since == self.postgres.local().since);
@@ -91,32 +91,16 @@ impl Engine {
         }
     }
 
-    async fn refuse_restart(&mut self, request: &crate::types::restart::RestartRequest) -> Option<RestartAnswer> {
-        // Check the filters first: a request that does not match this node need not be refused as busy.
-        let unmet = self.unmet_condition(request).await;
-        if let (None, Some(job)) = (unmet, &self.job) {
-            let task = job.name().to_owned();
-            self.note_refused_restart(&format!("{task} is in progress"));
-            return Some(RestartAnswer::Busy(task));
-        }
-        let reason = unmet?;
-        tracing::info!("not proceeding with the restart: {reason}");
-        self.note_refused_restart(reason);
-        Some(RestartAnswer::ConditionsNotMet)
-    }
-
-    fn note_refused_restart(&mut self, reason: &str) {
-        self.note(Record::new(Rule::RestartRefused, format!("a restart request was refused: {reason}")));
-    }
-
-    async fn unmet_condition(&self, request: &crate::types::restart::RestartRequest) -> Option<&'static str> {
+    /// The answer and the reason, if the request is refused. One whose filters do not match this node is not refused as busy.
+    async fn refuse_restart(&self, request: &RestartRequest) -> Option<(RestartAnswer, String)> {
         // Use the published state: settings are applied after a cycle has observed the server.
         let server = self.current_server()?;
-        let version = match request.postgres_version {
-            Some(_) => self.server_version().await,
-            None => None,
-        };
-        refusal(request, &server, version.or(server.major_version))
+        let version = if request.postgres_version.is_some() { self.server_version().await } else { None };
+        match (refusal(request, &server, version.or(server.major_version)), &self.job) {
+            (Some(unmet), _) => Some((RestartAnswer::ConditionsNotMet, unmet.to_owned())),
+            (None, Some(job)) => Some((RestartAnswer::Busy(job.name().to_owned()), format!("{} is in progress", job.name()))),
+            (None, None) => unstartable(&self.state, &server).map(|reason| (RestartAnswer::StaysOut(reason), reason.to_owned())),
+        }
     }
 
     /// The version of the running server, e.g. 150018, or `None` if it does not respond.
@@ -151,14 +135,6 @@ impl Engine {
         let follow = Follower::of(&self.settings).plan(&view);
         self.start_task(Task::Reinitialize { name: "reinitialize".to_owned(), source, follow }, None);
         None
-    }
-
-    /// A restart must not start a data directory that the loop would refuse to start.
-    fn refuse_to_start_leftovers(&mut self) -> Option<RestartAnswer> {
-        let reason = unstartable(&self.state, &self.current_server()?)?;
-        tracing::info!("not proceeding with the restart: {reason}");
-        self.note_refused_restart(reason);
-        Some(RestartAnswer::StaysOut(reason))
     }
 
     /// Applies the configuration of a loaded view: global settings immediately, the others after the cycle.

@@ -11,7 +11,7 @@ use super::{Engine, STORE_ELECTION};
 use crate::decide::events::Event;
 use crate::decide::state::action::Answer;
 use crate::decide::state::failsafe::{Appeal, Extension};
-use crate::types::exclusion::{Claimed, Exclusion, FailsafeCall, Promise, Request, Settled, Wanted};
+use crate::types::exclusion::{Exclusion, FailsafeCall, Promise, Request, Settled, Wanted};
 
 /// Time reserved at the end of a lease for the failsafe check if the store fails: two requests of two seconds each.
 const FOR_THE_OTHERS: Duration = Duration::from_secs(4);
@@ -25,39 +25,9 @@ const FOR_THE_STOP: Duration = Duration::from_secs(2);
 pub(crate) struct SharedExclusion(Arc<Mutex<Exclusion>>);
 
 impl SharedExclusion {
-    fn hold(&self) -> MutexGuard<'_, Exclusion> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, Exclusion> {
         // Every operation leaves the value consistent.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// See [`Exclusion::answer`].
-    pub(crate) fn answer(&self, call: FailsafeCall, ttl: Duration, now: Moment) -> Result<(), Claimed> {
-        self.hold().answer(call, ttl, now)
-    }
-
-    /// See [`Exclusion::promise`].
-    pub(crate) fn promise(&self, ttl: Duration, now: Moment) -> Option<Promise> {
-        self.hold().promise(ttl, now).cloned()
-    }
-
-    /// See [`Exclusion::begin`].
-    pub(super) fn begin(&self, wanted: Wanted, ttl: Duration, now: Moment) -> Result<Request, Promise> {
-        self.hold().begin(wanted, ttl, now)
-    }
-
-    /// See [`Exclusion::settle`].
-    pub(super) fn settle(&self, request: Request, outcome: Settled) {
-        self.hold().settle(request, outcome);
-    }
-
-    /// See [`Exclusion::see`].
-    pub(super) fn see(&self, is_ours: bool, ttl: Duration, now: Moment) {
-        self.hold().see(is_ours, ttl, now);
-    }
-
-    /// See [`Exclusion::let_go`].
-    pub(super) fn let_go(&self) {
-        self.hold().let_go();
     }
 }
 
@@ -73,12 +43,12 @@ pub(super) fn settled_by_acquisition(outcome: &Result<Acquisition, Error>) -> Se
 impl Engine {
     /// The failsafe acknowledgement that currently binds this node.
     pub(super) fn promise(&self) -> Option<Promise> {
-        self.exclusion.promise(self.settings.global.ttl, self.clock.now())
+        self.exclusion.lock().promise(self.settings.global.ttl, self.clock.now()).cloned()
     }
 
     /// Permission to request the lock from the store.
     pub(super) fn begin(&self, wanted: Wanted) -> Result<Request, Promise> {
-        self.exclusion.begin(wanted, self.settings.global.ttl, self.clock.now())
+        self.exclusion.lock().begin(wanted, self.settings.global.ttl, self.clock.now())
     }
 
     /// The leader's deadline for store calls. In failsafe mode it leaves time to contact all other members.
@@ -92,7 +62,7 @@ impl Engine {
         Some(stop_at.saturating_sub(FOR_THE_OTHERS.min(left.saturating_sub(STORE_ELECTION).clamp(left / 3, left / 2))))
     }
 
-    /// Sends a failsafe request to all other members, waiting at most until this server must be stopped (hardening rule X7).
+    /// Sends a failsafe request to all other members, waiting at most until this server must be stopped.
     pub(super) async fn ask_for_word(&self, appeal: &Appeal) -> Answer {
         let known = self.state.lease();
         let started = self.clock.now();

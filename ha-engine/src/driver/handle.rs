@@ -87,8 +87,8 @@ impl Snapshot {
     }
 
     /// Whether this standby may report its position. In a synchronous mode other members count it as a vote that nothing later was
-    /// acknowledged here. It is withheld while the server may have more WAL than it has replayed (hardening rule X26), or less than this
-    /// node has acknowledged (X27).
+    /// acknowledged here. It is withheld while the server may have more WAL than it has replayed, or less than this
+    /// node has acknowledged.
     pub fn may_vote(&self, standby: &StandbyMonitor) -> bool {
         self.settings.global.synchronous_mode == SyncMode::Off || (self.sync_applies && !standby.replays_own_log)
     }
@@ -351,7 +351,7 @@ impl EngineHandle {
         if may_write(&local) || call.name == self.me {
             return Err(NoWord::RunningAsLeader);
         }
-        self.exclusion.answer(call, global.ttl, self.clock.now()).map_err(|_| NoWord::RunningAsLeader)?;
+        self.exclusion.lock().answer(call, global.ttl, self.clock.now()).map_err(|_| NoWord::RunningAsLeader)?;
         Ok(snapshot.last_wal_lsn)
     }
 
@@ -359,7 +359,7 @@ impl EngineHandle {
     pub fn failsafe_is_active(&self) -> bool {
         let (snapshot, now) = (self.snapshot(), self.clock.now());
         let ttl = snapshot.settings.global.ttl;
-        snapshot.failsafe.is_active(ttl, now) || self.exclusion.promise(ttl, now).is_some()
+        snapshot.failsafe.is_active(ttl, now) || self.exclusion.lock().promise(ttl, now).is_some()
     }
 
     /// Sends a command.

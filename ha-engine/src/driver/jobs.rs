@@ -13,7 +13,7 @@ mod tasks;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dcs_core::model::{FailoverRequest, Lsn, Role, Timeline};
+use dcs_core::model::{FailoverRequest, Lsn, Timeline};
 use dcs_core::{Clock, Dcs, LeaderLease, Moment};
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -198,8 +198,8 @@ impl Engine {
             tokio::select! {
                 biased;
                 // The task may be blocked on sending events. Drain them without granting its requests.
-                Some((teller, event)) = self.job_events.recv() => {
-                    if teller == number && matches!(event, TaskEvent::Ended(_)) {
+                Some((sender, event)) = self.job_events.recv() => {
+                    if sender == number && matches!(event, TaskEvent::Ended(_)) {
                         break true;
                     }
                 }
@@ -255,77 +255,53 @@ impl Engine {
         self.job.as_ref().is_some_and(|job| matches!(job.kind, TaskKind::Promote { .. }))
     }
 
-    pub(super) async fn on_task_event(&mut self, teller: u64, event: TaskEvent) -> Next {
-        if self.job.as_ref().is_none_or(|job| job.number != teller) {
+    /// A reply fails only if the task has been cancelled meanwhile.
+    pub(super) async fn on_task_event(&mut self, sender: u64, event: TaskEvent) -> Next {
+        let Some(job) = self.job.as_mut().filter(|job| job.number == sender) else {
             tracing::debug!(?event, "ignoring an event from a finished task");
             return Next::SleepOn;
-        }
+        };
         match event {
             TaskEvent::ConfirmElection(reply) => {
-                if let Some(job) = &mut self.job {
-                    job.confirmation = Some(reply);
-                }
-                Next::Run
+                job.confirmation = Some(reply);
+                return Next::Run;
             }
             TaskEvent::PrePromote(ok) => {
+                job.kind = TaskKind::Promote { pre_promote_pending: false };
                 self.report(Event::PrePromoteEnded(ok));
-                if let Some(job) = &mut self.job {
-                    job.kind = TaskKind::Promote { pre_promote_pending: false };
-                }
-                Next::SleepOn
             }
-            TaskEvent::Note(record) => {
-                self.note(record);
-                Next::SleepOn
-            }
-            TaskEvent::Failing(cause) => {
-                if let Some(job) = &mut self.job {
-                    job.cause = Some(cause);
-                }
-                Next::SleepOn
-            }
-            TaskEvent::WalAccountedFor(source) => {
-                self.report(Event::WalAccountedFor(source));
-                Next::SleepOn
-            }
-            TaskEvent::AbortSwitchover(request, reason, reply) => {
-                // The task may have been cancelled meanwhile.
-                let _ = reply.send(self.abort_switchover(&request, &reason).await);
-                Next::SleepOn
-            }
+            TaskEvent::Note(record) => self.note(record),
+            TaskEvent::Failing(cause) => job.cause = Some(cause),
+            TaskEvent::WalAccountedFor(source) => self.report(Event::WalAccountedFor(source)),
+            TaskEvent::AbortSwitchover(request, reason, reply) => _ = reply.send(self.abort_switchover(&request, &reason).await),
             TaskEvent::Release(final_lsn, fenced, reply) => {
-                self.postgres.set_role(Role::Demoted);
                 self.release_lock(final_lsn, fenced).await;
-                // The task may have been cancelled meanwhile.
                 let _ = reply.send(());
                 self.touch_member().await;
-                Next::SleepOn
             }
             TaskEvent::LeaveDuty(reply) => {
                 self.off_duty = true;
                 let published = self.touch_member().await;
                 self.publish();
-                // The task may have been cancelled meanwhile.
                 let _ = reply.send(published);
-                Next::SleepOn
             }
             TaskEvent::Ended(result) => {
-                let answer = match &result {
+                let cause = job.cause.take().map(|cause| format!(": {cause}")).unwrap_or_default();
+                let record = Record::new(Rule::TaskEnded, format!("{}: {}{cause}", job.name, result.in_words()));
+                self.finish_job(match &result {
                     TaskResult::Start(StartOutcome::Running) => RestartAnswer::Restarted,
                     TaskResult::Start(StartOutcome::StillStarting) => RestartAnswer::StillStarting,
                     _ => RestartAnswer::Failed,
-                };
-                let name = self.job.as_ref().map(|job| job.name.clone()).unwrap_or_default();
-                let cause = self.job.as_mut().and_then(|job| job.cause.take()).map(|cause| format!(": {cause}")).unwrap_or_default();
-                self.finish_job(answer);
-                self.note(Record::new(Rule::TaskEnded, format!("{name}: {}{cause}", result.in_words())).fact_if("code", result.code()));
+                });
                 self.report(Event::TaskEnded(&result));
+                self.note(record.fact_if("code", result.code()));
                 self.saved_marker.take_if(|_| result.has_replaced_data());
                 self.settle_rewind_failure(&result).await;
                 self.publish();
-                if result.is_urgent(self.lock_is_mine()) { Next::Run } else { Next::SleepOn }
+                return if result.is_urgent(self.lock_is_mine()) { Next::Run } else { Next::SleepOn };
             }
         }
+        Next::SleepOn
     }
 
     /// After a failed rewind, reinitializes the node if a setting asks for that.

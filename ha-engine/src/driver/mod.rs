@@ -434,20 +434,13 @@ impl Engine {
     async fn wait_once(&mut self, changes: &mut watch::Receiver<LocalState>) -> Next {
         let now = self.clock.now();
         let leads = self.lock_is_mine();
-        let mut remaining = self.next_run.saturating_since(now);
-        if remaining.is_zero() {
+        if self.next_run <= now {
             return Next::PeriodOver;
         }
-        let mut by_timer = false;
         // A short grant, or the drift allowance of a long one, can take up the time that `loop_wait` leaves for a renewal.
         let renew_at = if self.renewal_failed { Some(now) } else { self.renewal_due() };
-        if let Some(at) = self.wake_at.into_iter().chain(renew_at.filter(|at| *at > self.cycle_started)).min() {
-            let until = at.saturating_since(now);
-            if until <= remaining {
-                remaining = until;
-                by_timer = true;
-            }
-        }
+        let timer = self.wake_at.into_iter().chain(renew_at.filter(|at| *at > self.cycle_started)).min().filter(|at| *at <= self.next_run);
+        let remaining = timer.unwrap_or(self.next_run).saturating_since(now);
         let mut interest = if leads { Interest::LEADER } else { Interest::FOLLOWER };
         if self.watch_members {
             interest.members = MemberInterest::Any;
@@ -465,13 +458,14 @@ impl Engine {
                 Some(command) => self.obey(command).await,
                 None => { self.shutting_down = true; Next::Run }
             },
-            finished = finished(&mut self.checkpoint) => {
+            ended = joined(self.checkpoint.as_mut()) => {
+                let finished = ended.unwrap_or(false);
                 self.checkpoint = None;
                 self.on_checkpoint(finished);
                 // The next cycle retries after a failure.
                 if finished { Next::Run } else { Next::SleepOn }
             }
-            ended = reloads::ended(&mut self.applying) => {
+            ended = joined(self.applying.as_mut()) => {
                 self.applying = None;
                 self.settings_are_applied(ended);
                 // Newer settings may be waiting.
@@ -487,7 +481,7 @@ impl Engine {
             }
             wake = dcs.wait(interest, remaining) => match wake {
                 dcs_core::Wake::Changed => Next::Run,
-                dcs_core::Wake::TimedOut if by_timer => Next::Run,
+                dcs_core::Wake::TimedOut if timer.is_some() => Next::Run,
                 dcs_core::Wake::TimedOut => Next::PeriodOver,
             },
         }
@@ -504,10 +498,7 @@ enum Next {
     SleepOn,
 }
 
-/// Waits for background work, if any. Returns `false` if it failed.
-async fn finished(work: &mut Option<tokio::task::JoinHandle<bool>>) -> bool {
-    match work {
-        Some(work) => work.await.unwrap_or(false),
-        None => std::future::pending().await,
-    }
+/// Waits for background work, if any. Safe to cancel.
+async fn joined<T>(work: Option<&mut tokio::task::JoinHandle<T>>) -> Result<T, tokio::task::JoinError> {
+    if let Some(work) = work { work.await } else { std::future::pending().await }
 }

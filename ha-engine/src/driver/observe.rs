@@ -155,7 +155,7 @@ impl Engine {
         self.config_revision.take_if(|_| rolled_back);
         self.take_config(&view);
         self.report(Event::ViewLoaded(&view, self.dcs.sites(), rolled_back));
-        self.exclusion.see(view.leader_name() == Some(&self.me), self.settings.global.ttl, self.clock.now());
+        self.exclusion.lock().see(view.leader_name() == Some(&self.me), self.settings.global.ttl, self.clock.now());
         view
     }
 

@@ -93,7 +93,7 @@ impl Engine {
         }));
     }
 
-    /// Hardening rule X17: a state or role that changes inside a task is published at once.
+    /// A state or role that changes inside a task is published at once.
     pub(super) async fn publish_change(&mut self) {
         self.guard_lease();
         self.time_takeover();

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tokio::task::{JoinError, JoinHandle};
+use tokio::task::JoinError;
 
 use super::Engine;
 
@@ -38,13 +38,5 @@ impl Engine {
         });
         self.forced_reload |= !applied;
         applied
-    }
-}
-
-/// Waits for settings that are being applied in the background, if any.
-pub(super) async fn ended(applying: &mut Option<JoinHandle<bool>>) -> Result<bool, JoinError> {
-    match applying {
-        Some(running) => running.await,
-        None => std::future::pending().await,
     }
 }

@@ -45,7 +45,7 @@ impl Engine {
             Ok(Renewal::Lost) => Settled::NotOurs,
             Ok(Renewal::Renewed(_)) | Err(_) => Settled::Unknown,
         };
-        self.exclusion.settle(request, settled);
+        self.exclusion.lock().settle(request, settled);
         if let Ok(Renewal::Renewed(lease)) = &outcome
             && lease.is_valid(now)
         {

@@ -15,7 +15,7 @@ use crate::decide::election::facts::Election;
 use crate::decide::election::successors::Successors;
 use crate::decide::role::handover::{self, SlowExit};
 use crate::decide::state::action::{AtExit, ExitReason};
-use crate::types::server::{ShutdownPosition, StopEvent, StopHook, StopMode, StopOutcome, StopRequest};
+use crate::types::server::{ShutdownPosition, StopEvent, StopOutcome, StopRequest};
 
 impl Engine {
     /// Exits, and first stops PostgreSQL if the reason requires it.
@@ -54,13 +54,7 @@ impl Engine {
         if !leads {
             self.leave_sync_duty().await;
         }
-        let request = StopRequest {
-            mode: StopMode::Fast,
-            checkpoint_first: false,
-            hook: StopHook::Run,
-            timeout: self.settings.global.stop_timeout(),
-            part_of_restart: false,
-        };
+        let request = StopRequest::fast(self.settings.global.stop_timeout());
         let (events, mut heard) = mpsc::channel(4);
         let postgres = Arc::clone(&self.postgres);
         let mut stop = tokio::spawn(async move { postgres.stop(request, Some(events)).await });
@@ -85,7 +79,7 @@ impl Engine {
                     Some(event @ StopEvent::BackendsGone) => self.watchdog.disable(*sessions_gone.insert(Fenced::by_event(event))).await,
                     None => listening = false,
                 },
-                // Hardening rule X13: keep the lock during a stop that takes longer than `ttl`.
+                // Keep the lock during a stop that takes longer than `ttl`.
                 _ = renewals.tick(), if leads && !released && renewing => {
                     if let Some(view) = &view && self.renew(view).await == Ok(Renewal::Lost) {
                         // Another member may lead now, so this server must acknowledge no more commits.

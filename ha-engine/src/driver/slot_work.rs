@@ -37,16 +37,9 @@ impl SlotWork {
         }
     }
 
-    /// Waits for the work in progress, if any.
-    ///
-    /// # Cancel safety
-    ///
-    /// Nothing is lost by dropping it.
+    /// Waits for the work in progress, if any. Safe to cancel.
     pub(super) async fn ended(&mut self) -> Result<LogicalReport, JoinError> {
-        match &mut self.running {
-            Some((running, _)) => running.await,
-            None => std::future::pending().await,
-        }
+        super::joined(self.running.as_mut().map(|(running, _)| running)).await
     }
 
     /// Stores the report of finished work. Returns whether a cycle should run immediately, to publish a new slot or to copy a broken one.

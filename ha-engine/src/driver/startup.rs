@@ -10,7 +10,7 @@ use crate::cancel::Cancel;
 use crate::decide::events::Event;
 use crate::decide::fencing::abandoned;
 use crate::decide::plan_nobody;
-use crate::types::server::{StopHook, StopMode, StopOutcome, StopRequest};
+use crate::types::server::{StopHook, StopOutcome, StopRequest};
 use crate::types::sync_names::PLACEHOLDER;
 
 /// The initial backoff between attempts to read the store.
@@ -116,13 +116,7 @@ impl Engine {
             "the store does not answer, and PostgreSQL runs as a primary whose leader lock cannot be confirmed: stopping it before \
              another node can be promoted"
         );
-        let request = StopRequest {
-            mode: StopMode::Fast,
-            checkpoint_first: false,
-            hook: StopHook::Skip,
-            timeout: Some(STOP),
-            part_of_restart: false,
-        };
+        let request = StopRequest { hook: StopHook::Skip, ..StopRequest::fast(Some(STOP)) };
         if self.postgres.stop(request, None).await == StopOutcome::Failed {
             return false;
         }

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use dcs_core::model::MemberName;
 use dcs_core::{Dcs, Deadline, Interest};
-use tokio::sync::oneshot;
 
 use super::Engine;
 use super::jobs::{TaskEvent, Tools};
@@ -60,8 +59,7 @@ impl Tools {
         if !should_announce(view.as_ref()) {
             return;
         }
-        let (reply, published) = oneshot::channel();
-        if !self.tell(TaskEvent::LeaveDuty(reply)).await || published.await != Ok(true) {
+        if self.request(TaskEvent::LeaveDuty).await != Some(true) {
             return unpublished();
         }
         wait_for_release(&*self.dcs, &self.me, patience(global), &self.cancel).await;
@@ -70,13 +68,8 @@ impl Tools {
     /// Whether this node and the leader may hold the only copies of some commits. Also true if that is unknown.
     pub(super) async fn may_be_needed(&self) -> bool {
         let global = &self.settings.global;
-        if global.synchronous_mode == SyncMode::Off {
-            return false;
-        }
-        match self.dcs.load(Deadline::after(global.retry_timeout)).await {
-            Ok(view) => handoff::may_be_needed(&view, &self.me),
-            Err(_) => true,
-        }
+        let view = self.dcs.load(Deadline::after(global.retry_timeout));
+        global.synchronous_mode != SyncMode::Off && view.await.ok().is_none_or(|view| handoff::may_be_needed(&view, &self.me))
     }
 }
 

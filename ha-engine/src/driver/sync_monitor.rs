@@ -71,36 +71,19 @@ async fn look_out(
     wakes: mpsc::Sender<()>,
     waits: watch::Sender<Waits>,
 ) {
-    loop {
-        let order = orders.borrow_and_update().clone();
-        if let Some(mut order) = order {
-            loop {
-                tokio::select! {
-                    biased;
-                    changed = orders.changed() => {
-                        if changed.is_err() {
-                            return;
-                        }
-                        break;
-                    }
-                    () = tokio::time::sleep(order.pause(clock.now())) => {}
-                }
-                // Never interrupted: dropping a statement closes its connection.
-                let Some(sample) = postgres.synchronous_replication(Deadline::after(LOOK)).await else { continue };
-                let is_news = order.look(&sample, clock.now());
-                waits.send_replace(order.waits.clone());
-                if is_news {
-                    // If the channel is full, the previous notification is still pending.
-                    let _ = wakes.try_send(());
-                    // One observation triggers one decision.
-                    if orders.changed().await.is_err() {
-                        return;
-                    }
-                    break;
-                }
+    while orders.changed().await.is_ok() {
+        let Some(mut order) = orders.borrow_and_update().clone() else { continue };
+        // A new order ends the pause. It stays unseen for the outer loop.
+        while tokio::time::timeout(order.pause(clock.now()), orders.clone().changed()).await.is_err() {
+            // Never interrupted: dropping a statement closes its connection.
+            let Some(sample) = postgres.synchronous_replication(Deadline::after(LOOK)).await else { continue };
+            let is_news = order.look(&sample, clock.now());
+            waits.send_replace(order.waits.clone());
+            if is_news {
+                // One observation triggers one decision. If the channel is full, the previous notification is still pending.
+                let _ = wakes.try_send(());
+                break;
             }
-        } else if orders.changed().await.is_err() {
-            return;
         }
     }
 }

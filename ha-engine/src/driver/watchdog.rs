@@ -257,7 +257,7 @@ impl Task {
         }
     }
 
-    /// Hardening rule X1: fed only if the device then fires before the lease ends.
+    /// Fed only if the device then fires before the lease ends.
     async fn feed(&mut self, lease: LeaderLease) {
         let Some(active) = &self.active else { return };
         // Use the plan that takes effect with this keepalive.

@@ -56,6 +56,11 @@ impl StopRequest {
         Self { mode: StopMode::Immediate, checkpoint_first: false, hook: StopHook::Skip, timeout: Some(timeout), part_of_restart: false }
     }
 
+    /// A fast shutdown after `before_stop`.
+    pub(crate) const fn fast(timeout: Option<Duration>) -> Self {
+        Self { checkpoint_first: false, ..Self::graceful(timeout) }
+    }
+
     /// A fast shutdown after a checkpoint and `before_stop`.
     pub(crate) const fn graceful(timeout: Option<Duration>) -> Self {
         Self { mode: StopMode::Fast, checkpoint_first: true, hook: StopHook::Run, timeout, part_of_restart: false }

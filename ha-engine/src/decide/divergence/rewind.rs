@@ -37,7 +37,7 @@ pub(crate) fn verdict(facts: &DivergenceFacts) -> Verdict {
         (None, Ordering::Equal) => return Verdict::NotNeed,
         (None, Ordering::Less) => {}
     }
-    // Rule X14: without the leader's history the result is unknown.
+    // Without the leader's history the result is unknown.
     let Some(history) = &facts.leader_history else {
         return Verdict::Inconclusive;
     };
@@ -134,7 +134,7 @@ fn settle_check(c: &mut Cycle<'_>) -> Outcome<Option<Verdict>> {
     let verdict = match verdict(facts) {
         // `pg_rewind` compares the histories itself. Nothing is deleted merely because the end of the WAL could not be read.
         Verdict::Need if !c.obs.rewind_policy.can_rewind && end_is_unknown(facts) => Verdict::Inconclusive,
-        // Rule X32: this crashed standby may have replayed far beyond its checkpoint, into the leader's timeline.
+        // This crashed standby may have replayed far beyond its checkpoint, into the leader's timeline.
         Verdict::Need if checkpoint_precedes_switch(facts) && needs_single_user_recovery(c)? => Verdict::Inconclusive,
         verdict => verdict,
     };
@@ -199,7 +199,7 @@ pub(crate) fn rewind_or_reinitialize(c: &mut Cycle<'_>) -> Outcome<Option<String
     if half_rewound && !c.paused() && c.state.repair.rewind != RewindState::Failed {
         c.state.repair.rewind = RewindState::Need;
     }
-    // Rule X32: single-user recovery writes WAL and makes the standby diverge for certain, so repeat the check first.
+    // Single-user recovery writes WAL and makes the standby diverge for certain, so repeat the check first.
     if c.state.repair.rewind == RewindState::Need && !half_rewound && needs_single_user_recovery(c)? {
         c.state.repair.rewind = RewindState::Check;
     }
@@ -254,7 +254,8 @@ pub(crate) fn rewind_or_reinitialize(c: &mut Cycle<'_>) -> Outcome<Option<String
 /// Whether the data are those of a crashed standby, which `pg_rewind` refuses.
 fn needs_single_user_recovery(c: &mut Cycle<'_>) -> Outcome<bool> {
     let is_down = !c.obs.server.postmaster.is_running() && c.state.server.crash_recovery_started.is_none();
-    Ok(is_down && c.obs.rewind_policy.can_rewind && cluster_state(c)?.as_deref() == Some("in archive recovery"))
+    let is_in_recovery = |answer: &Answer| matches!(answer, Answer::ControlData(Some(data)) if data.cluster_state == "in archive recovery");
+    Ok(is_down && c.obs.rewind_policy.can_rewind && is_in_recovery(c.need(Ask::ControlData)?))
 }
 
 /// Prepares a crashed standby for `pg_rewind`: it starts without an upstream, and the rewind shuts it down cleanly.
@@ -332,14 +333,6 @@ pub(crate) fn stay_out(c: &mut Cycle<'_>) -> String {
         c.release_lock();
     }
     c.noted(Rule::RewindFailed, STAYS_OUT)
-}
-
-/// `Database cluster state` of the control file.
-pub(crate) fn cluster_state(c: &Cycle<'_>) -> Outcome<Option<String>> {
-    match c.need(Ask::ControlData)? {
-        Answer::ControlData(Some(data)) => Ok(Some(data.cluster_state.clone())),
-        _ => Ok(None),
-    }
 }
 
 /// Starts crash recovery in single-user mode.

@@ -1,4 +1,4 @@
-//! Which members are known to be on this standby's timeline (rule X25).
+//! Which members are known to be on this standby's timeline.
 //!
 //! Two nodes that are promoted independently choose the same timeline ID. PostgreSQL then streams one timeline into the other and
 //! corrupts the standby. A standby therefore follows a new leader at once only if both have streamed the same timeline. Otherwise

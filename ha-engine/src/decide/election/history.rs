@@ -71,7 +71,7 @@ pub(crate) fn rebuild(
     Value::Array(entries.into_iter().skip(skip).collect())
 }
 
-/// Rule X28: the highest timeline in the store. A node that has never received it would reuse its ID, and neither a standby nor
+/// The highest timeline in the store. A node that has never received it would reuse its ID, and neither a standby nor
 /// `pg_rewind` could distinguish the two.
 pub(crate) fn highest_timeline(c: &Cycle<'_>) -> Option<Timeline> {
     let views = c.state.cluster.last_locked_view.iter().chain([&c.view]);
@@ -129,7 +129,7 @@ pub(crate) enum Skip {
     Unpublished,
 }
 
-/// Rule X28. Other nodes cannot guess a number that was reached by skipping. Their next timeline could be the same or a lower one, and
+/// Other nodes cannot guess a number that was reached by skipping. Their next timeline could be the same or a lower one, and
 /// this node would then look newer than its successor. So it reserves such a number in `/history` before it promotes.
 pub(crate) fn reserve(c: &mut Cycle<'_>) -> Skip {
     let history = c.view.history.as_ref();
@@ -194,7 +194,7 @@ pub(crate) fn published(view: &ClusterView) -> Timeline {
     view.history.as_ref().and_then(|history| history.lines.last()).map_or(Timeline(1), successor)
 }
 
-/// Rule X28: the highest timeline number that another node has used, or was elected to begin and has not published.
+/// The highest timeline number that another node has used, or was elected to begin and has not published.
 fn taken_timeline(c: &Cycle<'_>) -> Option<Timeline> {
     let is_silent = |member: &MemberName| member != c.me() && answered_timelines(c).all(|(name, _)| name != member);
     let pending = c.state.timelines.pending_promotion.as_ref().filter(|(name, _)| is_silent(name)).map(|(_, timeline)| *timeline);

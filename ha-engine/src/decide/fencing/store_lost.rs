@@ -16,7 +16,7 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Result<String, Vec<Ask>> {
     if c.paused() || c.state.server.bootstrapping || !c.obs.server.postmaster.is_running() {
         return Ok(lost(c));
     }
-    // Rule X10: a promotion in progress counts as a primary.
+    // A promotion in progress counts as a primary.
     if !c.obs.server.is_or_becomes_primary() {
         failsafe::maintain_slots(c);
         return Ok(lost(c));
@@ -33,7 +33,7 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Result<String, Vec<Ask>> {
     match &c.obs.task {
         // Let a demotion in progress continue.
         Some(task) if task.kind == TaskKind::Demote => {}
-        // Rule X9: the task must not restart the server after the demotion.
+        // The task must not restart the server after the demotion.
         Some(_) => {
             c.push(Command::CancelTask);
             c.push(Command::Demote(DemoteKind::Offline));

@@ -42,7 +42,7 @@ impl WatchdogPlan {
         self.timeout() - seconds(self.loop_wait)
     }
 
-    /// How long after sending a renewal the agent may still feed the device (rule X1). Fed later, it could fire after the lock expires.
+    /// How long after sending a renewal the agent may still feed the device. Fed later, it could fire after the lock expires.
     pub fn patience(&self) -> Duration {
         let margin = seconds(self.ttl) - self.timeout();
         Duration::from_secs(u64::try_from(margin).unwrap_or(0)).saturating_sub(drift_allowance(self.ttl)).max(LEAST_PATIENCE)

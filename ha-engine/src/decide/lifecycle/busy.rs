@@ -37,7 +37,7 @@ pub(crate) fn decide(c: &mut Cycle<'_>, task: &RunningTask) -> Outcome {
             c.push(Command::CancelTask);
             return Ok(c.noted(Rule::PromoteCancelled, "lost leader before promote"));
         }
-        // Rule X10: a requested promotion counts as done.
+        // A requested promotion counts as done.
         if primary && task.kind == TaskKind::Demote {
             // The lock is lost, and the shutdown in progress may be waiting for a checkpoint or a hook.
             c.info(format!("Demoting primary during {name}"));

@@ -68,7 +68,7 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome {
     if crashed {
         c.push(Command::SetState(ServerState::Crashed));
     }
-    // Rule X11: with `primary_start_timeout: 0` and no failover candidate, restart the primary.
+    // With `primary_start_timeout: 0` and no failover candidate, restart the primary.
     let mut limit: Option<Option<Duration>> = None;
     if mine && c.renew()? {
         limit = Some(Some(c.cfg.primary_start_timeout));

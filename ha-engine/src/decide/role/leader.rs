@@ -30,7 +30,7 @@ pub(crate) fn race_again(c: &mut Cycle<'_>) -> String {
     c.noted(Rule::PromotePostponed, POSTPONED)
 }
 
-/// Rule X21: whether a former agent of this node took the lock but did not write `/sync`. Another leader may have acknowledged
+/// Whether a former agent of this node took the lock but did not write `/sync`. Another leader may have acknowledged
 /// commits between that agent's election and its acquisition.
 fn is_elected_by_another_key(c: &Cycle<'_>) -> bool {
     let is_promoted = c.is_primary() || matches!(c.role(), Role::Primary | Role::Promoted);
@@ -102,7 +102,7 @@ pub(crate) fn keep(c: &mut Cycle<'_>) -> Outcome {
         return Ok(line);
     }
     c.error("failed to update leader lock");
-    // Rule X10: a requested promotion counts as done.
+    // A requested promotion counts as done.
     if !c.obs.server.is_or_becomes_primary() {
         return Ok(c.noted(Rule::PromoteWithoutLock, "not promoting because failed to update leader lock in DCS"));
     }

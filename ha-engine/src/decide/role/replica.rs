@@ -41,7 +41,7 @@ pub(crate) fn follow(c: &mut Cycle<'_>, demoted: &str, following: &str, reload: 
             demote_cluster(c, section);
             return Ok(demoted.to_owned());
         }
-        // Rule X10: a requested promotion counts as done.
+        // A requested promotion counts as done.
         c.arm_rewind_check();
         c.state.lock.lease = None;
         c.push(Command::Demote(DemoteKind::ImmediateNoLock));
@@ -119,7 +119,7 @@ pub(crate) fn follow(c: &mut Cycle<'_>, demoted: &str, following: &str, reload: 
     Ok(following.to_owned())
 }
 
-/// Rule X25: a standby that can neither follow nor be promoted yet disconnects from its former upstream. That node may be
+/// A standby that can neither follow nor be promoted yet disconnects from its former upstream. That node may be
 /// reinitialized meanwhile, and would then send WAL of an unchecked history.
 pub(super) fn leave_former_upstream(c: &mut Cycle<'_>) -> Outcome<()> {
     let may_leave = !c.paused() && c.obs.rewind_policy.can_act() && !(c.role() == Role::StandbyLeader && c.lock_is_mine());
@@ -154,7 +154,7 @@ fn is_starting_for_long(c: &Cycle<'_>) -> bool {
     c.obs.server.state.is_starting() && periods > 0 && periods.is_multiple_of(STARTING)
 }
 
-/// Rule X25: a standby compares before it follows a leader whose timeline is not newer than its own, or whose history may contain
+/// A standby compares before it follows a leader whose timeline is not newer than its own, or whose history may contain
 /// [another timeline with the same ID](shared_timeline). Returns a status line if the cycle ends here.
 fn compare_before_following(c: &mut Cycle<'_>, plan: &FollowPlan) -> Outcome<Option<String>> {
     if c.cfg.standby_cluster.is_some() || !c.obs.rewind_policy.can_act() {

@@ -23,7 +23,7 @@ const WAIT_FOR_LOCK: Duration = Duration::from_secs(2);
 const FLUSH: Duration = Duration::from_millis(200);
 
 pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome {
-    // Rule X24: the winner writes itself into `/sync` and may then win alone, so its received WAL must survive a power loss.
+    // The winner writes itself into `/sync` and may then win alone, so its received WAL must survive a power loss.
     let appointed = c.failover().is_some_and(|key| key.request.candidate.as_ref() == Some(c.me()));
     let in_memory = matches!(&c.obs.server.monitor, Monitor::Standby(standby) if !standby.is_on_disk());
     // In maintenance mode no other standby takes the lock, which may be free for hours while a primary goes on writing.
@@ -115,7 +115,7 @@ fn acquired(c: &mut Cycle<'_>, appointed: bool) -> Outcome {
     if c.cfg.standby_cluster.is_some() {
         return standby::begin_to_lead(c);
     }
-    // Rule X21: an election result is valid only while `/sync` and its other premises are unchanged.
+    // An election result is valid only while `/sync` and its other premises are unchanged.
     let sync_changed = c.cfg.synchronous_mode != SyncMode::Off && c.view.sync.revision != elected_by;
     if !appointed && (sync_changed || Premises::of(c) != premises) {
         if !c.is_primary() {

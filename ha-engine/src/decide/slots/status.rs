@@ -47,7 +47,7 @@ pub(super) fn status(obs: &Observation, cfg: &GlobalConfig, view: &ClusterView, 
             None => false,
         });
     }
-    // Rule X18: slots that the former leader retained start a new retention period.
+    // Slots that the former leader retained start a new retention period.
     for name in &view.status.retain_slots {
         state.retain_slots_seen.entry(name.clone()).or_insert(now);
     }

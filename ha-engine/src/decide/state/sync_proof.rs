@@ -1,4 +1,4 @@
-//! Tracks which standbys are proven to have every acknowledged commit (rules X4 and X6).
+//! Tracks which standbys are proven to have every acknowledged commit.
 //!
 //! A commit acknowledged under an earlier `synchronous_standby_names` may be missing on the current standbys. After each change,
 //! the primary records its position as the barrier. A standby that has flushed the barrier has all earlier commits, and later
@@ -30,9 +30,9 @@ pub struct Proof {
 pub(crate) enum Retention {
     /// Standbys that remain listed stay proven, if commits always waited for each of them.
     Keep,
-    /// No standby stays proven, because any commit may have skipped any of them (rule X4).
+    /// No standby stays proven, because any commit may have skipped any of them.
     Restart,
-    /// Standbys that remain listed always stay proven. Tests use this to show that rule X4 is needed.
+    /// Standbys that remain listed always stay proven. Tests use this to show that `Restart` is needed.
     #[cfg(test)]
     Careless,
 }
@@ -65,7 +65,7 @@ pub(crate) fn waits_for_each(names: &StandbyNames) -> bool {
 }
 
 impl Evidence<'_> {
-    /// Whether a listing in `/sync` is proof. It is not in quorum mode, or just after it (rule X6).
+    /// Whether a listing in `/sync` is proof. It is not in quorum mode, or just after it.
     fn listing_is_proof(&self) -> bool {
         self.mode == SyncMode::On && self.quorum == 0 && waits_for_each(self.names)
     }

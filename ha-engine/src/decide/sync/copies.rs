@@ -1,4 +1,4 @@
-//! Handles a node that was re-cloned after `/sync` listed it (rule X27).
+//! Handles a node that was re-cloned after `/sync` listed it.
 //!
 //! `/sync` lists names, and vouches for the data that a node had when it was listed. A re-cloned node has only its source's data.
 //! The leader may fail before it removes the name, or never notice. The listing is therefore ignored until the node has flushed a

@@ -27,10 +27,6 @@ impl Electorate {
         Self { without: Some(name.clone()), ..self }
     }
 
-    fn is_about(&self, name: &MemberName) -> bool {
-        self.without.as_ref() != Some(name)
-    }
-
     /// Whether votes are counted.
     pub(crate) fn counts_votes(&self) -> bool {
         self.quorum
@@ -38,7 +34,7 @@ impl Electorate {
 
     /// Whether `name` is the leader that wrote the key, or one of its standbys.
     pub(crate) fn includes(&self, name: &MemberName) -> bool {
-        self.is_about(name) && self.sync.lists_or_leads(name)
+        self.without.as_ref() != Some(name) && self.sync.lists_or_leads(name)
     }
 
     /// The leader that wrote the key.
@@ -48,7 +44,7 @@ impl Electorate {
 
     /// Whether `name` is the leader that wrote the key.
     pub(crate) fn is_led_by(&self, name: &MemberName) -> bool {
-        self.is_about(name) && self.leader().is_some_and(|leader| leader.same_as_standby(name.as_str()))
+        self.without.as_ref() != Some(name) && self.leader().is_some_and(|leader| leader.same_as_standby(name.as_str()))
     }
 
     /// How many others a winner must have seen; 0 where votes are not counted.

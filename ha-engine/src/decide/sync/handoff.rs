@@ -1,4 +1,4 @@
-//! Leaves the synchronous set before a planned stop (rule X16).
+//! Leaves the synchronous set before a planned stop.
 //!
 //! A synchronous standby tags itself `nosync`, and stops once `/sync` no longer lists it:
 //!

@@ -252,7 +252,7 @@ fn hold_commits(c: &mut Cycle<'_>) -> Outcome<Option<SyncSample>> {
     Ok(if let Answer::NamesSet { done: true, sample } = answer { sample.clone() } else { None })
 }
 
-/// Rule X22: rewrites `/sync` unchanged, so that a delayed write for the previous revision is refused. Returns whether it succeeded.
+/// Rewrites `/sync` unchanged, so that a delayed write for the previous revision is refused. Returns whether it succeeded.
 ///
 /// After a store rollback or a manual promotion the listed standbys may lack commits, so the key is written without them.
 fn confirm_key(c: &mut Cycle<'_>, pass: &mut Pass) -> Outcome<bool> {
@@ -341,7 +341,7 @@ pub(super) fn put_back(c: &mut Cycle<'_>, record: &SyncRecord) -> Outcome<bool> 
 
 /// Writes `/sync` and `synchronous_standby_names` before a promotion. `overdue`: earlier attempts to set the latter never took effect.
 pub(super) fn prepare_promotion(c: &mut Cycle<'_>, overdue: bool) -> Outcome<Prepared> {
-    // Rule X27: a winner has every commit, and a named candidate need not. Record that before `/sync` lets this node win alone.
+    // A winner has every commit, and a named candidate need not. Record that before `/sync` lets this node win alone.
     if !c.state.replication.sync_applies && c.obs.server.copied {
         c.state.replication.sync_applies = c.written(Ask::ClaimData)?;
         if !c.state.replication.sync_applies {

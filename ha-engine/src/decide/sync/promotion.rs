@@ -1,4 +1,4 @@
-//! The synchronous state to write before a promotion (rule X5).
+//! The synchronous state to write before a promotion.
 
 use dcs_core::model::{MemberName, SyncRecord};
 

@@ -1,4 +1,4 @@
-//! Quorum mode: the order in which `/sync` and `synchronous_standby_names` change (rule X4).
+//! Quorum mode: the order in which `/sync` and `synchronous_standby_names` change.
 //!
 //! With `ANY n (S)`, a commit is acknowledged when n standbys of S have it. `/sync` holds the leader, the voters V and the quorum
 //! q. A candidate must see q other nodes, among V and the leader, that are not ahead of it. A non-voter needs one more. Every such
@@ -65,7 +65,7 @@ pub(crate) fn is_safe(quorum: usize, voters: &Names, number: usize, names: &Name
     number > 0 && voting + acknowledging > common
 }
 
-/// Takes over a `/sync` that names another leader, because the write before the promotion failed or an agent without rule X5 led.
+/// Takes over a `/sync` that names another leader, because the write before the promotion failed or a Patroni agent led.
 pub(crate) fn take_over(me: &MemberName, record: &SyncRecord, number: usize, names: &Names) -> Option<Transition> {
     let leader = record.leader.as_ref().filter(|leader| !leader.same_as_standby(me.as_str()))?;
     let (quorum, voters) = (quorum_of(record), voters_with(me, leader, record));

@@ -91,8 +91,7 @@ fn report_unusable_names(c: &mut Cycle<'_>) {
         .collect();
     for name in unusable.difference(&c.state.receivers.unusable).iter() {
         let what = format!("{name} cannot be a synchronous standby: PostgreSQL needs a `name` of at most 63 printable ASCII characters");
-        c.warn(what.clone());
-        c.note(Record::new(Rule::SyncRefused, what));
+        c.warned(Rule::SyncRefused, what);
     }
     c.state.receivers.unusable = unusable;
 }
@@ -100,13 +99,8 @@ fn report_unusable_names(c: &mut Cycle<'_>) {
 /// The members, with every name that is distrusted or barred for its site as a member that is tagged `nosync`.
 pub(super) fn members(c: &Cycle<'_>) -> Vec<Member> {
     let distrusted = c.state.receivers.distrusted.union(&second_site::barred(c));
-    let tags = handoff::off_duty(&Default::default());
-    let barred = |name: &MemberName| Member {
-        name: name.clone(),
-        revision: Revision::from(0_i64),
-        handle: None,
-        record: MemberRecord { tags: tags.clone(), ..MemberRecord::default() },
-    };
+    let record = MemberRecord { tags: handoff::off_duty(&Default::default()), ..MemberRecord::default() };
+    let barred = |name: &MemberName| Member { name: name.clone(), revision: Revision::from(0_i64), handle: None, record: record.clone() };
     c.view
         .members
         .iter()

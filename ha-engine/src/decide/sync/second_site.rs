@@ -43,8 +43,7 @@ pub(super) fn report(c: &mut Cycle<'_>) {
         let waits = c.cfg.synchronous_mode != SyncMode::Off && c.cfg.synchronous_mode_strict;
         let effect = if waits { "commits wait" } else { "commits are acknowledged without a second site" };
         let what = format!("quorate.sync_second_site cannot be satisfied: {problem}; {effect}");
-        c.warn(what.clone());
-        c.note(Record::new(Rule::SyncRefused, what));
+        c.warned(Rule::SyncRefused, what);
     }
     c.state.sites.reported = problem;
 }

@@ -34,8 +34,7 @@ pub(super) fn check(c: &mut Cycle<'_>, sample: &SyncSample) {
     let stalled = c.state.stalls.waits.stalled(sample, &able(c), limit_without_replacement(c), c.obs.cycle_started);
     for name in stalled.iter() {
         let what = format!("{name} cannot be a synchronous standby until it has caught up: it stopped acknowledging while commits waited");
-        c.warn(what.clone());
-        c.note(Record::new(Rule::SyncRefused, what));
+        c.warned(Rule::SyncRefused, what);
         c.state.stalls.barred.insert(name.as_str().to_lowercase(), sample.flushed);
     }
 }

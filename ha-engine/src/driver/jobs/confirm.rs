@@ -48,7 +48,6 @@ impl Tools {
 
     /// Leaves the synchronous set. An error ends the task, because this node may hold the only copy of some commits.
     pub(super) async fn confirm_dispensable(&self) -> Result<(), TaskResult> {
-        // Hardening rule X16.
         self.leave_sync_duty().await;
         // A leader that does not release this standby may be down. Then only this node can take over without data loss.
         if self.may_be_needed().await {

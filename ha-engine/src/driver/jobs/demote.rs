@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use dcs_core::model::{ClusterView, FailoverRequest, Lsn, Role};
 use dcs_core::{Deadline, Interest, MemberInterest};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
 use super::{TaskEvent, Tools};
 use crate::decide::election::facts::Election;
@@ -15,7 +15,7 @@ use crate::decide::{Follower, Verdict, plan_nobody, verdict};
 use crate::driver::fenced::Fenced;
 use crate::driver::polling::Polling;
 use crate::routers::Drained;
-use crate::types::server::{FollowPlan, ShutdownPosition, StopEvent, StopHook, StopMode, StopOutcome, StopRequest};
+use crate::types::server::{FollowPlan, ShutdownPosition, StopEvent, StopOutcome, StopRequest};
 
 /// How long the old primary waits for a new leader before it starts as a standby without an upstream.
 const WAIT_FOR_LEADER: Duration = Duration::from_secs(5);
@@ -72,13 +72,7 @@ impl Tools {
     pub(super) async fn demote_cluster(&self, remote: &FollowPlan, leads: bool) -> bool {
         tracing::info!("Demoting self (demote-cluster)");
         let archives = self.postgres.archives_wal().await;
-        let stop = StopRequest {
-            mode: StopMode::Fast,
-            checkpoint_first: false,
-            hook: StopHook::Run,
-            timeout: self.settings.global.stop_timeout().filter(|_| !archives),
-            part_of_restart: false,
-        };
+        let stop = StopRequest::fast(self.settings.global.stop_timeout().filter(|_| !archives));
         let (events, heard) = mpsc::channel(4);
         let view = if leads && !archives { self.dcs.load(self.budget()).await.ok() } else { None };
         let successors = view.as_ref().map(|view| self.successors(view, &FailoverRequest::default()));
@@ -109,16 +103,8 @@ impl Tools {
     /// Whether the local data is known to have diverged from the remote member, and can be rewound.
     async fn has_left(&self, remote: &FollowPlan) -> bool {
         let Some(upstream) = remote.upstream.as_ref().filter(|_| self.settings.postgresql.use_pg_rewind) else { return false };
-        if !self.postgres.can_rewind().await {
-            return false;
-        }
-        match self.postgres.observe_divergence(upstream, self.budget()).await {
-            Ok(facts) => verdict(&facts) == Verdict::Need,
-            Err(reason) => {
-                tracing::info!("{reason}");
-                false
-            }
-        }
+        let compared = async { self.postgres.observe_divergence(upstream, self.budget()).await.inspect_err(|why| tracing::info!("{why}")) };
+        self.postgres.can_rewind().await && compared.await.is_ok_and(|facts| verdict(&facts) == Verdict::Need)
     }
 
     /// The members that may take over from this node under `request`.
@@ -172,11 +158,8 @@ impl Tools {
 
     pub(super) async fn release(&self, final_lsn: Option<Lsn>, fenced: Fenced) {
         self.postgres.set_role(Role::Demoted);
-        let (reply, done) = oneshot::channel();
-        if self.tell(TaskEvent::Release(final_lsn, fenced, reply)).await {
-            // No reply means that the engine is cancelling this task and handles the lock itself.
-            let _ = done.await;
-        }
+        // No reply means that the engine is cancelling this task and handles the lock itself.
+        self.request(|reply| TaskEvent::Release(final_lsn, fenced, reply)).await;
     }
 
     /// Waits briefly until the next leader is promoted and has run its checkpoint, unless its commits may need this node. A standby that

@@ -8,7 +8,7 @@ use super::{TaskEvent, Tools};
 use crate::decide::journal::{Record, Rule};
 use crate::decide::{Verdict, parted_at, thrown_away, upstream, verdict};
 use crate::types::observation::Upstream;
-use crate::types::server::{DivergenceFacts, Inconclusive, StopHook, StopMode, StopOutcome, StopRequest, WalToKeep};
+use crate::types::server::{DivergenceFacts, Inconclusive, StopOutcome, StopRequest, WalToKeep};
 
 /// How long comparing with the leader may take.
 const COMPARE: Duration = Duration::from_secs(10);
@@ -21,12 +21,9 @@ impl Tools {
         if keep.is_some() && !self.stop_cleanly().await {
             return false;
         }
-        let compared = match source {
-            Some(source) => self.compare_with(source).await,
-            None => match self.leader().await {
-                Some(leader) => self.compare_with(&leader).await,
-                None => Err(Inconclusive("there is no leader to compare with".to_owned())),
-            },
+        let compared = match if source.is_some() { source.cloned() } else { self.leader().await } {
+            Some(source) => self.compare_with(&source).await,
+            None => Err(Inconclusive("there is no leader to compare with".to_owned())),
         };
         let since = match &compared {
             // All local WAL also exists elsewhere.
@@ -75,8 +72,7 @@ impl Tools {
 
     /// A fast shutdown, after which the control file is current and no WAL is recycled. Returns whether the server has stopped.
     pub(super) async fn stop_cleanly(&self) -> bool {
-        let request =
-            StopRequest { mode: StopMode::Fast, checkpoint_first: false, hook: StopHook::Run, timeout: None, part_of_restart: false };
+        let request = StopRequest::fast(None);
         let stopped = self.postgres.stop(request, None).await != StopOutcome::Failed;
         if !stopped {
             tracing::error!("PostgreSQL could not be stopped; its data directory is left as it is");

@@ -6,7 +6,7 @@ use dcs_core::Deadline;
 
 use super::Tools;
 use crate::types::observation::Upstream;
-use crate::types::server::{StopHook, StopMode, StopOutcome, StopRequest};
+use crate::types::server::{StopOutcome, StopRequest};
 use crate::types::slots::LogicalSlot;
 
 /// Timeout for reading the leader's slots.
@@ -32,8 +32,7 @@ impl Tools {
             return Vec::new();
         }
         let role = self.postgres.local().role;
-        let request =
-            StopRequest { mode: StopMode::Fast, checkpoint_first: true, hook: StopHook::Run, timeout: None, part_of_restart: false };
+        let request = StopRequest::graceful(None);
         if self.postgres.stop(request, None).await == StopOutcome::Failed {
             tracing::error!("PostgreSQL could not be stopped; no logical slots are copied");
             return Vec::new();

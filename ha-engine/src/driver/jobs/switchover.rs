@@ -2,7 +2,7 @@
 
 use dcs_core::model::{FailoverRequest, Role};
 use dcs_core::{Deadline, Moment, Renewal};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
 use super::{TaskEvent, TaskResult, Tools};
 use crate::decide::election::successors::Successors;
@@ -122,8 +122,7 @@ impl Tools {
 
     /// Reports the aborted switchover to the loop. Returns whether this node may run as the primary.
     async fn abort(&self, request: &FailoverRequest, reason: String) -> bool {
-        let (reply, answer) = oneshot::channel();
-        self.tell(TaskEvent::AbortSwitchover(request.clone(), reason, reply)).await && answer.await == Ok(true)
+        self.request(|reply| TaskEvent::AbortSwitchover(request.clone(), reason, reply)).await == Some(true)
     }
 
     async fn call_off(&self, request: &FailoverRequest, reason: String) -> TaskResult {

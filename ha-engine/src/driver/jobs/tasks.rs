@@ -129,6 +129,13 @@ impl Tools {
         self.events.send((self.number, event)).await.is_ok()
     }
 
+    /// Sends an event to the loop and waits for its reply.
+    pub(in crate::driver) async fn request<T>(&self, event: impl FnOnce(oneshot::Sender<T>) -> TaskEvent) -> Option<T> {
+        let (reply, answer) = oneshot::channel();
+        self.tell(event(reply)).await;
+        answer.await.ok()
+    }
+
     /// Whether the lease on the lock is valid for long enough to act on it. In pause no lease is needed.
     pub(super) fn may_be_primary(&self) -> bool {
         let lease = *self.lease.borrow();
@@ -215,13 +222,11 @@ impl Tools {
     }
 
     async fn is_election_confirmed(&self) -> bool {
-        let (reply, confirmed) = oneshot::channel();
-        self.tell(TaskEvent::ConfirmElection(reply)).await
-            && tokio::select! {
-                biased;
-                confirmed = confirmed => confirmed.is_ok(),
-                () = self.cancel.cancelled() => false,
-            }
+        tokio::select! {
+            biased;
+            confirmed = self.request(TaskEvent::ConfirmElection) => confirmed.is_some(),
+            () = self.cancel.cancelled() => false,
+        }
     }
 
     async fn promote(&self, taken: Option<Timeline>) -> PromoteOutcome {
