@@ -50,10 +50,23 @@ export function leaderChanges(journals, history, outages) {
 function merge(journals) {
   const occurrences = [...journals].flatMap(([member, entries]) =>
     entries.flatMap(({ time, last_time, rule, what, facts = {} }) =>
-      [...new Set([time, last_time])].map((text) => ({ member, time: Date.parse(text), rule, what, facts })),
+      [...new Set([time, last_time])].map((text) => ({ member, time: Date.parse(text), rule, what, facts: withCodes(what, facts) })),
     ),
   );
   return occurrences.sort((a, b) => a.time - b.time);
+}
+
+/**
+ * Adds the facts that an agent of release 0.1.0 states only in its sentences.
+ * @param {string} what
+ * @param {Record<string, string>} facts
+ * @returns {Record<string, string>}
+ */
+function withCodes(what, facts) {
+  const request = what.match(/^(switchover|manual failover):|: a (switchover|manual failover) was requested$/);
+  const code = what === "promote: done" ? "promoted" : what.includes(": called off") ? "switchover_aborted" : "";
+  const former = what.match(/^(?<lock>.*) holds the leader lock now; (?<former_leader>.*) held it before$/)?.groups;
+  return { code, request: request?.[1] ?? request?.[2] ?? "", ...former, ...facts };
 }
 
 /**
@@ -89,7 +102,7 @@ function alreadyLed({ facts }) {
  */
 function showsAcquisition(one, member) {
   if (one.rule === "race.won") return one.member === member && alreadyLed(one);
-  return one.rule === "lock.held" && one.what.startsWith(`${member} holds the leader lock now`);
+  return one.rule === "lock.held" && one.facts.lock === member && one.facts.former_leader !== undefined;
 }
 
 /**
@@ -121,11 +134,11 @@ function explain(takeover, previous, occurrences, outages) {
   const acquired = before.findLast((one) => one.time < time && showsAcquisition(one, from))?.time ?? 0;
   const freed = vacancies.find((one) => one.facts.former_leader === from && one.time > acquired);
   const own = before.filter((one) => one.member === from && (from !== to || one.time <= time));
-  const calledOff = own.findLast((one) => one.rule === "task.ended" && one.what.includes(": called off"))?.time ?? 0;
+  const calledOff = own.findLast((one) => one.facts.code === "switchover_aborted")?.time ?? 0;
   const steppedDown = own.find((one) => STEPS_DOWN.test(one.rule) && one.time > Math.max(calledOff, acquired));
   const outage = outages.find((one) => one.member === from && one.time < time && one.until >= (freed?.time ?? time) - SKEW_MS);
   const promoted = occurrences.find(
-    (one) => one.member === to && one.time >= time && (one.what === "promote: done" || one.rule === "history.key"),
+    (one) => one.member === to && one.time >= time && (one.facts.code === "promoted" || one.rule === "history.key"),
   );
 
   const freedAt = freed && Math.min(freed.time, time);
@@ -155,8 +168,7 @@ function phase(name, start, end) {
  * @param {Occurrence | undefined} freed
  */
 function classify(from, to, steppedDown, freed) {
-  const accepted = steppedDown?.rule === "request.accepted" ? steppedDown.what.split(":")[0] : undefined;
-  const request = accepted ?? freed?.what.match(/: a (switchover|manual failover|failover) was requested$/)?.[1];
+  const request = steppedDown?.rule === "request.accepted" ? steppedDown.facts.request : freed?.facts.request;
   if (request) return { kind: capitalize(request), cause: `A ${request} was requested.` };
   const kind = from === to ? "Re-promotion" : "Failover";
   if (steppedDown) return { kind, cause: `${from}: ${steppedDown.what}.` };
