@@ -178,9 +178,11 @@ impl Election<'_> {
         };
         let has_led = |other: &Node| self.former_leader.as_ref() == Some(&other.name) || self.steps_down(other);
         let ties = |other: &Node| self.is_rival(other) && is_level(other) && other.priority > 0 && !has_led(other) && !self.is_named(node);
+        // A member without a key has lost the store, and cannot carry out a request.
+        let is_registered = |other: &Node| self.view.member(&other.name).is_some();
         vec![
-            (Reason::Candidate, self.find(node, is_candidate)),
-            (Reason::SteppedDown, self.find(node, succeeds)),
+            (Reason::Candidate, self.find(node, |other| is_registered(other) && is_candidate(other))),
+            (Reason::SteppedDown, self.find(node, |other| is_registered(other) && succeeds(other))),
             (Reason::MoreWal, self.rival_ahead_of(node)),
             (Reason::Site, self.find(node, |other| ties(other) && other.site > node.site)),
             (Reason::Priority, self.find(node, |other| ties(other) && other.site == node.site && other.priority > node.priority)),

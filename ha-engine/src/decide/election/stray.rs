@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use dcs_core::model::{ClusterView, MemberName, Timeline};
+use dcs_core::model::{ClusterView, MemberName, Role, Timeline};
 
 use super::lineage::{History, Lineage};
 use super::{history, rollback};
@@ -10,6 +10,7 @@ use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::state::action::{Answer, Ask};
 use crate::decide::state::memory::RewindState;
 use crate::decide::state::standing::Fork;
+use crate::decide::sync::electorate::Electorate;
 use crate::types::observation::{Monitor, STREAMING};
 
 /// The timeline of another member that holds the lock as a primary.
@@ -56,19 +57,24 @@ pub(crate) fn note_own_timeline(c: &mut Cycle<'_>) {
     let published = history::published(&c.view);
     let has_other_leader = c.view.sync.record.leader.as_ref().is_some_and(|leader| !leader.same_as_standby(c.me().as_str()));
     let has_rejoined = c.state.repair.rewind == RewindState::Success || follows_leader(c);
+    let is_manual = c.state.timelines.is_follower && !c.view.is_unlocked();
     let unelected = match &c.obs.server.monitor {
-        Monitor::Primary(own) if has_other_leader && own.timeline > published => Some(own.timeline),
+        Monitor::Primary(own) if (has_other_leader || is_manual) && own.timeline > published => Some(own.timeline),
         _ => c.state.timelines.stray.unelected_timeline.filter(|_| !has_rejoined),
     };
     // A lock holder may commit before it publishes its timeline.
     let may_be_promoted = !c.view.is_unlocked() && !c.paused();
     let is_bypassed = unelected.is_some_and(|own| published == own || leaders.map_or(may_be_promoted, |leaders| leaders <= own));
     let is_stray = match (&c.obs.server.monitor, leaders) {
+        (Monitor::Primary(own), _) if is_manual && own.timeline <= published => true,
         (Monitor::Primary(own), Some(leaders)) => leaders < own.timeline,
         _ => c.state.timelines.stray.lacks_commits && !has_rejoined,
     };
-    // After a rollback the lock may name a leader of the past.
-    let applies = !c.lock_is_mine() && !rollback::is_suspected(c);
+    // A lock holder that never wrote `/sync` has no synchronous commit. After a rollback the lock may name a leader of the past.
+    let still_leads = c.view.is_unlocked() && Electorate::of(&c.view, c.cfg).is_some_and(|electorate| electorate.is_led_by(c.me()));
+    let applies = !c.lock_is_mine() && !still_leads && !rollback::is_suspected(c);
+    c.state.timelines.is_follower |= matches!(c.obs.server.monitor, Monitor::Standby(_)) && c.role() == Role::Replica;
+    c.state.timelines.is_follower &= !c.lock_is_mine();
     c.state.timelines.stray.unelected_timeline = unelected.filter(|_| applies);
     c.state.timelines.stray.lacks_commits = (is_stray || is_bypassed) && applies;
     c.state.timelines.fork.take_if(|_| has_rejoined || !applies);

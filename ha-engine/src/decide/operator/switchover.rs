@@ -96,3 +96,35 @@ fn has_replayed(name: &MemberName, marker: Lsn, sample: &SyncSample, view: &Clus
         (None, None) => false,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::decide::election::facts::Election;
+    use crate::decide::tests::{Situation, global, standby_answer};
+
+    #[test]
+    fn a_stopped_leader_releases_the_lock_only_to_a_candidate_that_can_win() {
+        let (mut view, cfg) = (Situation::primary().led_by("a").view, global(json!({"synchronous_mode": "quorum"})));
+        view.sync.record = SyncRecord { leader: Some("a".into()), standbys: vec!["b".into(), "c".into()], quorum: 1 };
+        let mut election = Election::new(&view, &cfg, "batman");
+        (election.request.leader, election.request.candidate) = (Some("a".into()), Some("b".into()));
+        let successors = Successors::of(election, &"a".into(), None, None);
+        let end = ShutdownPosition { checkpoint: Lsn(900), checkpoint_end: Lsn(1000), final_lsn: Lsn(900) };
+        let certified = SyncRecord { leader: Some("a".into()), standbys: vec!["b".into()], quorum: 0 };
+        for (positions, millis, expected) in [
+            (&[1000, 800][..], 0, Step::Proceed),
+            (&[1000], 0, Step::Wait),
+            (&[1000], 300, Step::Certify(certified)),
+            (&[999, 1000], 11_999, Step::Wait),
+            (&[999, 1000], 12_000, Step::Abort("b has not received the shutdown checkpoint within 12 s".to_owned())),
+        ] {
+            let reports: Vec<_> =
+                ["b", "c"].into_iter().zip(positions).map(|(name, at)| (name.into(), standby_answer(*at)).into()).collect();
+            let progress = Progress { reports: &reports, waited: Duration::from_millis(millis), replay: None };
+            assert_eq!(next(Phase::Final(end), &successors, &progress), expected);
+        }
+    }
+}

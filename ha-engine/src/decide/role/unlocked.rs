@@ -128,7 +128,7 @@ fn acquired(c: &mut Cycle<'_>, appointed: bool) -> Outcome {
         }
     }
     // `/sync` is about to name this node, which must then remain eligible.
-    (c.state.timelines.stray, c.state.timelines.fork) = Default::default();
+    (c.state.timelines.stray, c.state.timelines.fork, c.state.timelines.is_follower) = Default::default();
     let line = leader::enforce_primary(c, "acquired session lock as a leader", "promoted self to leader by acquiring session lock")?;
     if c.is_primary() && c.cfg.synchronous_mode != SyncMode::Off {
         // `/sync` may describe another primary until this leader has sampled its standbys.

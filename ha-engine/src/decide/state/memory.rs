@@ -108,6 +108,8 @@ pub(crate) struct Timelines {
     pub(crate) pending_promotion: Option<(MemberName, Timeline)>,
     /// While the lock is free: a better candidate would defer to this node if it compared only LSNs or timeline IDs.
     pub(crate) misleads_by_position: bool,
+    /// Whether this server has been a standby since the node last held the lock. If it is a primary now, an operator has promoted it.
+    pub(crate) is_follower: bool,
     pub(crate) stray: Stray,
     /// Where this standby's timeline has left the leader's history.
     pub(crate) fork: Option<Fork>,

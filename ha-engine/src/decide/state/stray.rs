@@ -7,6 +7,6 @@ use dcs_core::model::Timeline;
 pub(crate) struct Stray {
     /// Whether this node's timeline lacks a leader's commits although its ID is not lower.
     pub(crate) lacks_commits: bool,
-    /// A timeline beyond `/history` on which this node was a primary while `/sync` named another leader.
+    /// A timeline beyond `/history` on which this node was a primary while `/sync` or the lock named another leader.
     pub(crate) unelected_timeline: Option<Timeline>,
 }

@@ -5,7 +5,7 @@ use dcs_core::model::MemberName;
 use super::eligible::may_have_duty;
 use super::promotion::names_of_nobody;
 use crate::decide::cycle::Cycle;
-use crate::decide::journal::{Record, Rule};
+use crate::decide::journal::Rule;
 use crate::settings::SyncMode;
 use crate::types::sync_names::{self, Names, StandbyNames};
 

@@ -9,7 +9,7 @@ use dcs_core::model::Lsn;
 
 use super::eligible;
 use crate::decide::cycle::Cycle;
-use crate::decide::journal::{Record, Rule};
+use crate::decide::journal::Rule;
 use crate::types::sync_names::Names;
 use crate::types::sync_sample::SyncSample;
 

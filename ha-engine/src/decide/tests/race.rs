@@ -1,7 +1,12 @@
 //! Elections while the lock is free.
 
+mod forks;
+mod incumbents;
+mod properties;
+mod timeline_ids;
+
 use dcs_core::Acquisition;
-use dcs_core::model::{History, HistoryLine, Lsn, MemberName, Role, Timeline};
+use dcs_core::model::{Lsn, MemberName, Role, Timeline};
 use serde_json::json;
 
 use super::{SYSTEM_ID, Situation, deeds, says, standby_answer};
@@ -365,6 +370,27 @@ fn the_leader_that_stepped_down_leaves_it_to_the_others() {
     assert_eq!(situation.line(), NOT_HEALTHIEST);
 }
 
+#[test]
+fn no_node_leaves_a_switchover_to_a_member_that_has_lost_the_store() {
+    for (leader, candidate) in [("a", None), ("b", Some("c"))] {
+        let mut situation =
+            remembered_leader(Situation::replica(), leader).requested(Some(leader), candidate).peer("c", standby_answer(1000));
+        assert_eq!(situation.line(), NOT_HEALTHIEST);
+        situation.view.members.retain(|member| member.name != "c");
+        assert_eq!(situation.line(), PROMOTED);
+    }
+}
+
+#[test]
+fn only_a_clean_handover_shortens_the_poll() {
+    for (leader, role, is_brief) in [(Some("b"), "demoted", true), (Some("b"), "primary", false), (None, "demoted", false)] {
+        let mut situation = Situation::replica().requested(leader, None);
+        situation.view.members[1].record.role = Some(role.to_owned());
+        assert_eq!(situation.line(), PROMOTED);
+        assert_eq!(situation.asked.iter().any(|ask| matches!(ask, Ask::Poll(_))), !is_brief);
+    }
+}
+
 /// Must hold: case 84
 #[test]
 fn it_takes_the_lock_back_if_nobody_else_is_able() {
@@ -427,29 +453,6 @@ fn a_former_leader_that_is_ahead_wins_although_the_request_names_it() {
     assert!(other.asked.contains(&Ask::AcquireLock), "a Patroni agent never takes the lock back");
 }
 
-/// Must hold: X28
-#[test]
-fn a_promotion_after_maintenance_mode_skips_only_a_timeline_that_a_member_has_shown() {
-    for shown in [1, 2].map(Timeline) {
-        let mut paused = Situation::replica().led_by("c").paused();
-        paused.view.members[1].record.timeline = Some(shown);
-        let mut resumed = Situation::replica();
-        resumed.state = paused.decide().state;
-        assert_eq!(resumed.decide_after_reservation().task, Some(Task::Promote { taken: Some(shown) }));
-    }
-}
-
-#[test]
-fn a_renamed_leader_costs_no_timeline_id() {
-    for (last_primary, taken) in [("b", 2), ("x", 3)] {
-        let mut situation = Situation::replica().history(&[(1, 900)]);
-        situation.own_timeline = Some(Timeline(2));
-        situation.view.sync.record.leader = Some("b".into());
-        situation.state.timelines.last_primary = Some((last_primary.into(), Timeline(2)));
-        assert_eq!(situation.decide_after_reservation().task, Some(Task::Promote { taken: Some(Timeline(taken)) }));
-    }
-}
-
 /// Must hold: LIV6
 #[test]
 fn with_an_empty_sync_key_a_request_for_an_unreachable_candidate_does_not_block_the_election() {
@@ -468,17 +471,6 @@ fn a_switchover_whose_leader_has_failed_does_not_lift_the_lag_limit() {
         situation.view.status.last_lsn = Lsn(10_000_000);
         assert_eq!(situation.line(), NOT_HEALTHIEST, "{candidate:?}");
     }
-}
-
-/// Must hold: X28
-#[test]
-fn a_timeline_that_another_node_has_reserved_is_skipped() {
-    let mut situation = Situation::replica();
-    let raw = json!([[0, 0, "timeline 6 is reserved by b"]]);
-    situation.view.history = Some(History { revision: 1_i64.into(), raw, lines: Vec::new() });
-    assert_eq!(situation.decide_after_reservation().task, Some(Task::Promote { taken: Some(Timeline(6)) }));
-    let history = situation.view.history.expect("a history");
-    assert_eq!((history.cluster_timeline(), &history.raw), (Some(Timeline(1)), &json!([[0, 0, "timeline 7 is reserved by a"]])));
 }
 
 /// Must hold: case 11
@@ -544,27 +536,6 @@ fn a_node_that_was_not_the_one_looks_again_soon() {
     let mut situation = Situation::replica().peer("b", standby_answer(1001));
     let decision = situation.decide();
     assert_eq!(decision.wake_at, Some(situation.now + std::time::Duration::from_secs(1)));
-}
-
-/// Must hold: X28
-#[test]
-fn a_promotion_knows_of_the_timeline_of_a_member_that_does_not_answer() {
-    let mut situation = Situation::replica().peer("b", PeerAnswer::Unreachable).peer("c", standby_answer(900));
-    situation.view.members.iter_mut().filter(|member| member.name == "b").for_each(|member| member.record.timeline = Some(Timeline(7)));
-    assert_eq!(situation.decide_after_reservation().task, Some(Task::Promote { taken: Some(Timeline(7)) }));
-}
-
-/// Must hold: X28
-#[test]
-fn a_promotion_skips_a_timeline_that_only_the_history_or_its_memory_shows() {
-    let mut situation = Situation::replica();
-    let reason = "no recovery target specified; continues on timeline 3".to_owned();
-    let lines = vec![HistoryLine { timeline: 1, lsn: Lsn(1000), reason, timestamp: None, new_leader: None }];
-    situation.view.history = Some(History { revision: 1_i64.into(), raw: json!([]), lines });
-    situation.cfg.check_timeline = false;
-    assert_eq!(situation.decide().task, Some(Task::Promote { taken: Some(Timeline(3)) }));
-    situation.state.timelines.highest_seen = Some(Timeline(5));
-    assert_eq!(situation.decide_after_reservation().task, Some(Task::Promote { taken: Some(Timeline(5)) }));
 }
 
 #[test]

@@ -1,0 +1,156 @@
+//! Standbys on a timeline that the cluster has not adopted. Rewinding is off.
+
+use dcs_core::model::{HistoryLine, Tags};
+
+use super::*;
+use crate::decide::election::lineage::{History, Lineage};
+use crate::decide::forecast::{Prospect, forecast_from};
+use crate::decide::state::action::Answer;
+use crate::decide::state::reason::{REASONS, Reason};
+use crate::decide::state::standing::{Fork, PeerReport, Standing};
+
+fn lines(switches: &[(u32, u64)]) -> Vec<HistoryLine> {
+    Situation::replica().history(switches).view.history.expect("a history").lines
+}
+
+fn forked_at(at: Option<u64>) -> Standing {
+    Standing { fork: Some(Fork { at: at.map(Lsn) }), ..Standing::default() }
+}
+
+/// This node at 1000 on timeline 2, which left timeline 1 at 800.
+fn on_second_timeline(streams: bool) -> Situation {
+    let mut situation = Situation::replica();
+    (situation.own_timeline, situation.obs.rewind_policy) = (Some(Timeline(2)), Default::default());
+    situation.files.push((Ask::HistoryFile(Timeline(2)), Answer::HistoryFile(Some((lines(&[(1, 800)]), String::new())))));
+    if let Monitor::Standby(standby) = &mut situation.obs.server.monitor {
+        (standby.received_timeline, standby.replication_state) = (streams.then_some(Timeline(2)), streams.then(|| "streaming".to_owned()));
+    }
+    situation
+}
+
+fn takes_lock(mut situation: Situation) -> bool {
+    situation.decide();
+    situation.asked.contains(&Ask::AcquireLock)
+}
+
+/// Must hold: X2
+#[test]
+fn wal_is_classified_against_a_history_with_a_skipped_id() {
+    let lineage = Lineage::of(&Situation::replica().history(&[(1, 100), (3, 300)]).view, Default::default());
+    let shared = |upto| History::Shared { upto: Lsn(upto) };
+    let classes = [1, 2, 3, 4, 5].map(|timeline| lineage.classify(&"b".into(), Some(Timeline(timeline)), Lsn(200), None));
+    assert_eq!(classes, [shared(100), History::Forked(Fork::default()), shared(200), shared(200), History::Unknown]);
+    for (file, at) in [
+        (&[(1, 90)][..], Some(90)),
+        (&[(1, 110)], Some(100)),
+        (&[(1, 100), (2, 150), (3, 300)], Some(100)),
+        (&[(1, 100), (3, 300), (4, 450), (5, 999)], Some(450)),
+        (&[], None),
+    ] {
+        assert_eq!(lineage.branch_point(&lines(file)), at.map(Lsn), "{file:?}");
+    }
+}
+
+#[test]
+fn a_standby_finds_its_own_fork_and_a_follower_finds_none() {
+    let led_on_second = |switch| {
+        let mut situation = on_second_timeline(false).led_by("b").history(&[(1, switch)]);
+        situation.view.members[1].record.timeline = Some(Timeline(2));
+        situation.view.history.as_mut().expect("a history").lines[0].new_leader = Some("b".to_owned());
+        situation
+    };
+    for (what, mut situation, is_forked) in [
+        ("a leader on a lower timeline", on_second_timeline(false).led_by("b"), true),
+        ("a cascade from a fork", on_second_timeline(true).led_by("b").tagged("replicatefrom", json!("c")), true),
+        ("the same ID with another switch point", led_on_second(900), true),
+        ("a lost connection", led_on_second(800), false),
+        ("an outdated member key", on_second_timeline(true).led_by("b"), false),
+        ("a leader that died before it published", on_second_timeline(false).paused(), false),
+    ] {
+        assert_eq!(situation.decide().state.timelines.fork, is_forked.then_some(Fork { at: Some(Lsn(800)) }), "{what}");
+    }
+}
+
+#[test]
+fn a_manual_promotion_beside_a_lock_holder_is_a_fork_and_an_elected_one_is_not() {
+    for (mut before, is_forked) in [(Situation::replica().led_by("b"), true), (Situation::replica(), false)] {
+        let mut promoted = Situation::primary().led_by("b");
+        (promoted.state, promoted.view.members[1].record.timeline) = (before.decide().state, None);
+        promoted.obs.server.monitor = Monitor::Primary(PrimaryMonitor { timeline: Timeline(2), lsn: Lsn(1000) });
+        assert_eq!(promoted.decide().state.timelines.stray.lacks_commits, is_forked);
+    }
+}
+
+/// Must hold: SAF6
+#[test]
+fn a_fork_counts_only_up_to_its_branch_point() {
+    let against = |position| {
+        let state = on_second_timeline(false).led_by("b").decide().state;
+        Situation { state, ..on_second_timeline(false) }.peer("c", standby_answer(position))
+    };
+    assert_eq!([799, 800, 900].map(against).map(takes_lock), [true, false, false]);
+    assert!(against(2000).decide().state.timelines.misleads_by_position, "an older agent would defer to its timeline ID");
+    assert!(takes_lock(against(900).requested(None, Some("a"))), "an operator may choose it");
+    assert!(!takes_lock(against(700).requested(Some("b"), Some("a"))), "a switchover may not");
+
+    let beside = |standing| {
+        let mut situation = Situation::replica().peer("c", on_timeline(standby_answer(5000), 2));
+        situation.standings.insert("c", standing);
+        takes_lock(situation)
+    };
+    assert_eq!(
+        [forked_at(Some(1000)), forked_at(None), forked_at(Some(1001)), Standing::default()].map(beside),
+        [true, true, false, false]
+    );
+}
+
+#[test]
+fn a_fork_that_its_agent_does_not_report_is_seen_in_the_member_key() {
+    for (replication_state, wins) in [(None, true), (Some("streaming".to_owned()), false)] {
+        let mut before = Situation::replica().led_by("b");
+        (before.view.members[2].record.timeline, before.view.members[2].record.replication_state) = (Some(Timeline(2)), replication_state);
+        let situation = Situation { state: before.decide().state, ..Situation::replica() };
+        assert_eq!(takes_lock(situation.peer("c", on_timeline(standby_answer(5000), 2))), wins);
+    }
+}
+
+#[test]
+fn the_leader_in_the_sync_key_is_not_barred_by_a_lock_holder_that_never_wrote_it() {
+    for (leader, wins) in [("a", true), ("b", false)] {
+        let mut situation = on_second_timeline(false);
+        (situation.cfg.synchronous_mode, situation.state.timelines.stray.lacks_commits) = (crate::settings::SyncMode::On, true);
+        (situation.view.sync.record.leader, situation.view.sync.record.standbys) = (Some(leader.into()), vec!["a".into()]);
+        assert_eq!(takes_lock(situation), wins);
+    }
+}
+
+#[test]
+fn the_leader_and_the_forecast_agree_on_a_member_that_would_refuse() {
+    let failed = Standing { barred: Some(Reason::PromotionFailed), ..Standing::default() };
+    for (standing, refusal) in [(Standing::default(), None), (failed, Some("pre_promote")), (forked_at(Some(900)), Some("diverged"))] {
+        let mut leader = Situation::primary().led_by("a").requested(Some("a"), Some("b")).peer("b", standby_answer(1000));
+        leader.standings.insert("b", standing);
+        assert_eq!(leader.decide().task.is_some(), refusal.is_none());
+        let reports = [PeerReport::new("b".into(), standby_answer(1000), Some(standing)), ("c".into(), standby_answer(1000)).into()];
+        match (&forecast_from(&leader.view, &leader.cfg, "batman", &reports).standbys[0].1, refusal) {
+            (Prospect::Excluded { reason, .. }, Some(word)) => assert!(reason.contains(word), "{reason}"),
+            (prospect, _) => assert_eq!((prospect, refusal), (&Prospect::Wins, None)),
+        }
+    }
+}
+
+#[test]
+fn a_standing_survives_json_and_has_tags_for_older_members() {
+    let manual = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/journal.md")).expect("the manual");
+    for (reason, code, ..) in REASONS {
+        let standing = Standing { barred: Some(*reason), store_rollback: true, ..forked_at(Some(7)) };
+        assert_eq!(Standing::from_json(&standing.to_json()), Some(standing));
+        assert!(manual.contains(&format!("`{code}`")), "docs/journal.md lacks {code}");
+    }
+    let later = Standing::from_json(&json!({"history": "forked", "branch_point": -1, "barred": "new_code"})).expect("a standing");
+    assert_eq!(later, Standing { barred: Some(Reason::Withdrawn), ..forked_at(None) });
+    assert_eq!(json!(later.to_tags(Tags::default(), false).0), json!({"nofailover": true, "stray_timeline": true}));
+    assert_eq!(Standing::from_tags(&later.to_tags(Tags::default(), false)), later);
+    assert_eq!(Standing::default().to_tags(Tags::default(), false), Tags::default());
+    assert_eq!([json!(null), json!([]), json!({"history": 1})].map(|value| Standing::from_json(&value)), [None; 3]);
+}

@@ -1,0 +1,56 @@
+//! When a leader takes its lock back, and when it gives the lock up.
+
+use std::time::Duration;
+
+use super::*;
+use crate::decide::tests::global;
+use crate::types::server::RecoveryDiff;
+
+#[test]
+fn a_leader_that_was_renamed_in_pause_is_not_its_own_successor() {
+    let (own, other) = (Some("http://a.example:8008/patroni"), Some("http://old.example:8008/patroni"));
+    for (what, address, standby, timeline_of_c, leads) in [
+        ("the same address", own, "b", 1, true),
+        ("an expired member key", None, "b", 1, true),
+        ("a new address, with the synchronous standby on this timeline", other, "c", 1, true),
+        ("a successor with a standby", other, "c", 2, false),
+        ("a successor whose standby is silent", other, "b", 1, false),
+        ("a successor that lists this node", None, "a", 1, false),
+    ] {
+        let mut situation = Situation::primary().paused().peer("c", on_timeline(standby_answer(1000), timeline_of_c));
+        situation.cfg.synchronous_mode = crate::settings::SyncMode::On;
+        (situation.view.sync.record.leader, situation.view.sync.record.standbys) = (Some("old".into()), vec![standby.into()]);
+        situation.state.cluster.addresses.extend(address.map(|url| ("old".to_owned(), url.to_owned())));
+        situation.decide();
+        assert_eq!(situation.asked.contains(&Ask::AcquireLock), leads, "{what}");
+    }
+}
+
+#[test]
+fn in_a_paused_standby_cluster_only_the_leader_takes_the_lock_to_restore_the_configuration() {
+    for (role, from_remote, has_config, leads) in [
+        (Role::StandbyLeader, RecoveryDiff::Reload, false, true),
+        (Role::Replica, RecoveryDiff::None, false, true),
+        (Role::Replica, RecoveryDiff::Reload, false, false),
+        (Role::StandbyLeader, RecoveryDiff::None, true, false),
+    ] {
+        let mut situation = Situation { cfg: global(json!({"standby_cluster": {"host": "remote"}})), ..Situation::replica() }.paused();
+        (situation.obs.server.role, situation.recovery_diff) = (role, from_remote);
+        situation.view.config.take_if(|_| !has_config);
+        assert_eq!((situation.decide().task, situation.asked.contains(&Ask::AcquireLock)), (None, leads), "{role:?} {from_remote:?}");
+    }
+}
+
+#[test]
+fn an_unreadable_control_file_costs_the_lock_unless_it_is_brief_or_the_primary_runs() {
+    let stopped = || Situation::stopped(Role::Primary);
+    for (situation, seconds, releases) in
+        [(stopped(), 10, true), (Situation::replica(), 10, true), (stopped(), 5, false), (Situation::primary(), 20, false)]
+    {
+        let mut situation = situation.led_by("a");
+        situation.obs.server.system_id = None;
+        situation.state = situation.decide().state;
+        situation.now = situation.now + Duration::from_secs(seconds);
+        assert_eq!(situation.decide().commands.contains(&Command::ReleaseLock(None)), releases);
+    }
+}

@@ -1,0 +1,72 @@
+//! Properties of the election over random facts.
+
+use dcs_core::model::{FailoverRequest, SyncRecord};
+
+use super::*;
+use crate::decide::election::elect::Verdict;
+use crate::decide::election::facts::{Election, Node};
+use crate::decide::election::lineage::History;
+use crate::decide::state::reason::Reason;
+use crate::decide::state::standing::{Fork, PeerReport, Standing};
+use crate::decide::tests::member;
+use crate::settings::SyncMode;
+
+const NAMES: [&str; 4] = ["a", "b", "c", "d"];
+
+fn random_report(rng: &mut fastrand::Rng, name: &str) -> PeerReport {
+    let PeerAnswer::Status(mut status) = on_timeline(standby_answer(rng.u64(0..5) * 100), rng.u32(1..4)) else { unreachable!() };
+    status.tags.0.insert("failover_priority".to_owned(), json!(rng.u8(1..3)));
+    let fork = (rng.u8(..4) == 0).then(|| Fork { at: rng.bool().then(|| Lsn(rng.u64(1..4) * 100)) });
+    let barred = [Reason::NoFailover, Reason::ServerFailed, Reason::PromotionFailed].get(rng.usize(..16)).copied();
+    let answer = if rng.u8(..8) == 0 { PeerAnswer::Unreachable } else { PeerAnswer::Status(status) };
+    PeerReport::new(name.into(), answer, Some(Standing { fork, barred, store_rollback: false }))
+}
+
+/// Calls `check` for each node of many elections, and returns how often it applied.
+fn for_each_node(check: impl Fn(&Election<'_>, &Node) -> bool) -> usize {
+    let (mut rng, mut applied) = (fastrand::Rng::with_seed(40), 0);
+    let Situation { mut view, mut cfg, .. } = Situation::replica().history(&[(1, 200)]);
+    view.members = NAMES.map(member).into();
+    for _ in 0..20_000 {
+        cfg.synchronous_mode = [SyncMode::Off, SyncMode::On, SyncMode::Quorum][rng.usize(..3)];
+        (cfg.pause, cfg.maximum_lag_on_failover, view.status.last_lsn) = (rng.u8(..10) == 0, rng.i64(100..500), Lsn(rng.u64(..5) * 100));
+        let standbys = NAMES[1..].iter().filter(|_| rng.bool()).map(|name| (*name).into()).collect();
+        view.sync.record = SyncRecord { leader: Some("a".into()), standbys, quorum: rng.u64(..2) };
+        let mut election = Election::new(&view, &cfg, "batman");
+        election.request =
+            FailoverRequest { leader: rng.bool().then(|| "a".into()), candidate: rng.bool().then(|| "b".into()), scheduled_at: None };
+        election.is_recent = rng.bool();
+        election.is_handover = election.is_recent && election.request.leader.is_some();
+        election.add(&NAMES.map(|name| random_report(&mut rng, name)));
+        applied += election.nodes.iter().filter(|node| check(&election, node)).count();
+    }
+    applied
+}
+
+/// Must hold: LIV6
+#[test]
+fn no_node_defers_to_a_barred_node_or_in_a_circle() {
+    let deferrals = for_each_node(|election, node| {
+        let (mut verdict, mut steps) = (election.elect(node), 0);
+        while let Verdict::Defer(_, to) = &verdict {
+            (verdict, steps) = (election.elect(election.nodes.iter().find(|other| other.name == *to).expect("a node")), steps + 1);
+            assert!(!matches!(verdict, Verdict::Barred(_)) && steps < NAMES.len(), "{:#?} {:?}", election.nodes, election.request);
+        }
+        steps > 0
+    });
+    assert!(deferrals > 1000);
+}
+
+/// Must hold: SAF6
+#[test]
+fn however_long_it_waits_a_fork_does_not_beat_a_standby_with_as_much_shared_history() {
+    let forks = for_each_node(|election, node| {
+        let is_standby = |other: &Node| other.name != "a" && election.electorate.as_ref().is_none_or(|it| it.includes(&other.name));
+        let has_as_much = |other: &Node| matches!(other.history, History::Shared { upto } if Some(upto) >= node.counted());
+        let is_matched = election.nodes.iter().any(|other| is_standby(other) && has_as_much(other) && election.bar(other).is_none());
+        let applies = node.is_forked() && is_matched && !election.is_appointed(node);
+        assert!(!applies || election.elect(node) != Verdict::Take, "{:#?}", election.nodes);
+        applies
+    });
+    assert!(forks > 1000);
+}

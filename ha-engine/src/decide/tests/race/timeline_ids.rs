@@ -1,0 +1,60 @@
+//! The timeline ID that the winner chooses.
+
+use dcs_core::model::{History, HistoryLine};
+
+use super::*;
+
+/// Must hold: X28
+#[test]
+fn a_promotion_after_maintenance_mode_skips_only_a_timeline_that_a_member_has_shown() {
+    for shown in [1, 2].map(Timeline) {
+        let mut paused = Situation::replica().led_by("c").paused();
+        paused.view.members[1].record.timeline = Some(shown);
+        let mut resumed = Situation::replica();
+        resumed.state = paused.decide().state;
+        assert_eq!(resumed.decide_after_reservation().task, Some(Task::Promote { taken: Some(shown) }));
+    }
+}
+
+#[test]
+fn a_renamed_leader_costs_no_timeline_id() {
+    for (last_primary, taken) in [("b", 2), ("x", 3)] {
+        let mut situation = Situation::replica().history(&[(1, 900)]);
+        situation.own_timeline = Some(Timeline(2));
+        situation.view.sync.record.leader = Some("b".into());
+        situation.state.timelines.last_primary = Some((last_primary.into(), Timeline(2)));
+        assert_eq!(situation.decide_after_reservation().task, Some(Task::Promote { taken: Some(Timeline(taken)) }));
+    }
+}
+
+/// Must hold: X28
+#[test]
+fn a_timeline_that_another_node_has_reserved_is_skipped() {
+    let mut situation = Situation::replica();
+    let raw = json!([[0, 0, "timeline 6 is reserved by b"]]);
+    situation.view.history = Some(History { revision: 1_i64.into(), raw, lines: Vec::new() });
+    assert_eq!(situation.decide_after_reservation().task, Some(Task::Promote { taken: Some(Timeline(6)) }));
+    let history = situation.view.history.expect("a history");
+    assert_eq!((history.cluster_timeline(), &history.raw), (Some(Timeline(1)), &json!([[0, 0, "timeline 7 is reserved by a"]])));
+}
+
+/// Must hold: X28
+#[test]
+fn a_promotion_knows_of_the_timeline_of_a_member_that_does_not_answer() {
+    let mut situation = Situation::replica().peer("b", PeerAnswer::Unreachable).peer("c", standby_answer(900));
+    situation.view.members.iter_mut().filter(|member| member.name == "b").for_each(|member| member.record.timeline = Some(Timeline(7)));
+    assert_eq!(situation.decide_after_reservation().task, Some(Task::Promote { taken: Some(Timeline(7)) }));
+}
+
+/// Must hold: X28
+#[test]
+fn a_promotion_skips_a_timeline_that_only_the_history_or_its_memory_shows() {
+    let mut situation = Situation::replica();
+    let reason = "no recovery target specified; continues on timeline 3".to_owned();
+    let lines = vec![HistoryLine { timeline: 1, lsn: Lsn(1000), reason, timestamp: None, new_leader: None }];
+    situation.view.history = Some(History { revision: 1_i64.into(), raw: json!([]), lines });
+    situation.cfg.check_timeline = false;
+    assert_eq!(situation.decide().task, Some(Task::Promote { taken: Some(Timeline(3)) }));
+    situation.state.timelines.highest_seen = Some(Timeline(5));
+    assert_eq!(situation.decide_after_reservation().task, Some(Task::Promote { taken: Some(Timeline(5)) }));
+}
