@@ -54,11 +54,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Safety,
         rule: "X1",
         fault: "a renewed lease is counted from the response instead of the request",
-        changes: &[change(
-            "driver/renewal.rs",
-            "memory.lease.map_or(*lease, |known| known.latest(*lease))",
-            "dcs_core::LeaderLease::granted(now, self.settings.global.ttl)",
-        )],
+        changes: &[change("driver/renewal.rs", "Event::LockRenewed(«*lease»,", "LeaderLease::granted(now, self.settings.global.ttl)")],
     },
     Variant {
         name: "no-fence",
@@ -86,7 +82,10 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Safety,
         rule: "X1",
         fault: "a lease keeps its length when `ttl` is reduced",
-        changes: &[change("driver/commands.rs", "lease.shortened_to(settings.global.ttl)", "lease")],
+        changes: &[
+            change("decide/events.rs", "lease.shortened_to(ttl)", "lease"),
+            change("decide/events.rs", "lease.shortened_to(settings.global.ttl)", "lease"),
+        ],
     },
     Variant {
         name: "promotion-without-a-look-at-the-lease",
@@ -115,14 +114,14 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::CoveredBy("the fence"),
         rule: "lock loss",
         fault: "a primary keeps running after its renewal is rejected",
-        changes: &[change("decide/role/leader.rs", "c.push(Effect::Demote(DemoteKind::ImmediateNoLock))", "()")],
+        changes: &[change("decide/role/leader.rs", "c.demote(DemoteKind::ImmediateNoLock)", "()")],
     },
     Variant {
         name: "refused-renewal-counts",
         harm: Harm::CoveredBy("the fence"),
         rule: "lock loss",
         fault: "a rejected renewal counts as successful",
-        changes: &[change("decide/cycle.rs", "self.memory.lease = None;\n                «Ok(false)»", "Ok(true)")],
+        changes: &[change("decide/cycle.rs", "self.state.lock.lease = None;\n                «Ok(false)»", "Ok(true)")],
     },
     Variant {
         name: "task-outlives-the-lock",
@@ -131,7 +130,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         fault: "a primary that loses the lock during a task keeps running",
         changes: &[change(
             "decide/lifecycle/busy.rs",
-            "c.push(Effect::Demote(DemoteKind::ImmediateNoLock));\n            c.push(Effect::CancelTask)",
+            "c.push(Command::Demote(DemoteKind::ImmediateNoLock));\n            c.push(Command::CancelTask)",
             "()",
         )],
     },
@@ -142,8 +141,8 @@ pub(crate) const VARIANTS: &[Variant] = &[
         fault: "a primary that loses the lock finishes its task before it disconnects clients",
         changes: &[change(
             "decide/lifecycle/busy.rs",
-            "c.push(Effect::Demote(DemoteKind::ImmediateNoLock));\n            c.push(Effect::CancelTask)",
-            "c.push(Effect::CancelTask);\n            c.push(Effect::Demote(DemoteKind::ImmediateNoLock))",
+            "c.push(Command::Demote(DemoteKind::ImmediateNoLock));\n            c.push(Command::CancelTask)",
+            "c.push(Command::CancelTask);\n            c.push(Command::Demote(DemoteKind::ImmediateNoLock))",
         )],
     },
     Variant {
@@ -151,14 +150,14 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::CoveredBy("the fence"),
         rule: "lock loss",
         fault: "a primary that loses the lock during startup keeps running",
-        changes: &[change("decide/lifecycle/starting.rs", "c.push(Effect::Demote(DemoteKind::ImmediateNoLock))", "()")],
+        changes: &[change("decide/lifecycle/starting.rs", "c.demote(DemoteKind::ImmediateNoLock)", "()")],
     },
     Variant {
         name: "loop-ignores-a-lost-store",
         harm: Harm::CoveredBy("the fence"),
         rule: "store loss",
         fault: "the HA loop does not stop a primary that has lost the store",
-        changes: &[change("decide/fencing/store_lost.rs", "None => «c.push(Effect::Demote(DemoteKind::Offline))»", "()")],
+        changes: &[change("decide/fencing/store_lost.rs", "None => «c.push(Command::Demote(DemoteKind::Offline))»", "()")],
     },
     Variant {
         name: "nobody-minds-a-lost-store",
@@ -166,7 +165,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         rule: "store loss, X1",
         fault: "neither the HA loop nor the fence stops a primary that has lost the store",
         changes: &[
-            change("decide/fencing/store_lost.rs", "None => «c.push(Effect::Demote(DemoteKind::Offline))»", "()"),
+            change("decide/fencing/store_lost.rs", "None => «c.push(Command::Demote(DemoteKind::Offline))»", "()"),
             change("driver/observe.rs", "self.fence.arm(lease, guard, postmaster)", "()"),
         ],
     },
@@ -187,81 +186,84 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Safety,
         rule: "X2",
         fault: "WAL positions on different timelines are compared directly",
-        changes: &[change(
-            "decide/election/ballot.rs",
-            "ballot.lineage.compare(*position, ballot.mine)",
-            "position.lsn.cmp(&ballot.mine.lsn)",
-        )],
+        changes: &[change("decide/election/facts.rs", "rank(self).cmp(&rank(other))", "self.position.cmp(&other.position)")],
     },
     Variant {
         name: "misleading-position",
         harm: Harm::Availability,
         rule: "X2",
         fault: "a node on an abandoned timeline prevents Patroni agents from promoting",
-        changes: &[change("driver/publish.rs", "self.memory.misleads_by_position", "false")],
+        changes: &[change("driver/publish.rs", "self.state.misleads_by_position()", "false")],
     },
     Variant {
         name: "hidden-primary",
         harm: Harm::Safety,
         rule: "X3",
         fault: "only eligible nodes are asked whether they are a primary",
-        changes: &[change("decide/election/candidates.rs", "if «comparison.look_for_primaries» {", "false")],
+        changes: &[change(
+            "decide/election/race.rs",
+            "let mut members = «peers::known_members(c)»",
+            "peers::known_members(c).into_iter().filter(|member| !member.record.tags.nofailover()).collect()",
+        )],
     },
     Variant {
         name: "living-primary",
         harm: Harm::Safety,
         rule: "election",
         fault: "a running primary does not prevent a promotion",
-        changes: &[change("decide/election/candidates.rs", "Some((name, Said::Primary))", "None")],
+        changes: &[change("decide/election/elect.rs", "self.find(node, |other| other.has(Reason::Primary))", "None")],
     },
     Variant {
         name: "lag-is-no-matter",
         harm: Harm::Safety,
         rule: "election",
         fault: "a node that lags more than `maximum_lag_on_failover` wins",
-        changes: &[change("decide/election/candidates.rs", "lags(c, worth)", "false")],
+        changes: &[change("decide/election/elect.rs", "exceeds_lag(self.cfg, self.lag(node))", "false")],
     },
     Variant {
         name: "positions-are-not-compared",
         harm: Harm::Safety,
         rule: "election",
         fault: "a node wins although others have more WAL",
-        changes: &[change("decide/election/ballot.rs", "if «order == Ordering::Greater»", "false")],
+        changes: &[change("decide/election/elect.rs", "self.is_rival(other) && other.compare(node).is_gt()", "false")],
     },
     Variant {
         name: "votes-are-not-counted",
         harm: Harm::Safety,
         rule: "election",
         fault: "in quorum mode a node wins without votes",
-        changes: &[change("decide/election/ballot.rs", "votes < electorate.quorum()", "false")],
+        changes: &[change("decide/election/elect.rs", "!self.has_quorum(node)", "false")],
     },
     Variant {
         name: "stranger-needs-no-more-votes",
         harm: Harm::Safety,
         rule: "election",
         fault: "in quorum mode a non-voter needs no more votes than a voter",
-        changes: &[change("decide/election/ballot.rs", "if is_voter(ballot.me) { 0 } else { -1 }", "0")],
+        changes: &[change("decide/election/elect.rs", "usize::from(self.is_listed(node))", "1")],
     },
     Variant {
         name: "old-primary-takes-the-lock",
         harm: Harm::Safety,
         rule: "election",
         fault: "a primary on an old timeline reacquires the lock",
-        changes: &[change("decide/election/race.rs", "timeline < *newest", "false")],
+        changes: &[change("decide/election/incumbent.rs", "own < newest", "false")],
     },
     Variant {
         name: "outsiders-race",
         harm: Harm::Safety,
         rule: "election",
         fault: "in synchronous mode nodes outside `/sync` take part in the election",
-        changes: &[change("decide/election/race.rs", "electorate.is_some_and(|electorate| !electorate.lets_race(c.me()))", "false")],
+        changes: &[
+            change("decide/election/elect.rs", "!self.is_listed(node) && !may_get_votes", "false"),
+            change("decide/election/elect.rs", "!self.has_quorum(node)", "self.voters().is_some() && !self.has_quorum(node)"),
+        ],
     },
     Variant {
         name: "damaged-sync-key",
         harm: Harm::Safety,
         rule: "X8",
         fault: "all nodes take part in the election when `/sync` is corrupt",
-        changes: &[change("decide/election/race.rs", "&& «c.view.sync.damaged && !named»", "false")],
+        changes: &[change("decide/election/elect.rs", "self.view.sync.damaged", "false")],
     },
     // ---- stopping and starting ---------------------------------------------------------------------------------------
     Variant {
@@ -269,7 +271,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::CoveredBy("the fence"),
         rule: "X9",
         fault: "a primary that has lost the store stops PostgreSQL without cancelling a task that may start it",
-        changes: &[change("decide/fencing/store_lost.rs", "c.push(Effect::CancelTask)", "()")],
+        changes: &[change("decide/fencing/store_lost.rs", "c.push(Command::CancelTask)", "()")],
     },
     Variant {
         name: "promotion-outlives-the-lock",
@@ -313,8 +315,8 @@ pub(crate) const VARIANTS: &[Variant] = &[
         fault: "a hook runs before an immediate shutdown",
         changes: &[change(
             "driver/act.rs",
-            "// Hardening rule X12: nothing precedes the stop signal.\n                hook: «StopHook::Skip»",
-            "StopHook::Run",
+            "_ => «StopRequest::immediate(self.settings.global.retry_timeout)»",
+            "StopRequest { hook: StopHook::Run, ..StopRequest::immediate(self.settings.global.retry_timeout) }",
         )],
     },
     Variant {
@@ -322,14 +324,14 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Safety,
         rule: "X13",
         fault: "a stopping leader releases the lock to a node that lacks the end of its WAL",
-        changes: &[change("decide/election/candidates.rs", "Some(least) if «position < least»", "false")],
+        changes: &[change("decide/election/successors.rs", "node.position < goal", "false")],
     },
     Variant {
         name: "checkpoint-record-is-missing",
         harm: Harm::Availability,
         rule: "X13",
         fault: "a stopping leader releases the lock to a node that has only the start of its last WAL record",
-        changes: &[change("driver/jobs/switchover.rs", "else { «position.checkpoint_end» }", "position.checkpoint")],
+        changes: &[change("decide/operator/switchover.rs", "end.checkpoint_end", "end.checkpoint")],
     },
     Variant {
         name: "lock-lost-while-stopping",
@@ -378,7 +380,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Availability,
         rule: "X16",
         fault: "a synchronous standby is reinitialized while commits wait for it",
-        changes: &[change("driver/jobs/confirm.rs", "// Hardening rule X16.\n        «self.leave_sync_duty().await»", "()")],
+        changes: &[change("driver/jobs/confirm.rs", "self.leave_sync_duty().await", "()")],
     },
     Variant {
         name: "late-member-key",
@@ -392,7 +394,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Safety,
         rule: "X18",
         fault: "a new leader forgets the slots that its predecessor kept for absent members",
-        changes: &[change("decide/slots/status.rs", "memory.retain_slots_seen.entry(name.clone()).or_insert(now);", "")],
+        changes: &[change("decide/slots/status.rs", "state.retain_slots_seen.entry(name.clone()).or_insert(now);", "")],
     },
     Variant {
         name: "failed-stop",
@@ -457,14 +459,14 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Safety,
         rule: "X20",
         fault: "a restarted agent assumes that it has acknowledged no failsafe request",
-        changes: &[change("decide/election/candidates.rs", "failsafe::may_have_promised(c, answers, comparison.except.as_ref())", "false")],
+        changes: &[change("decide/election/race.rs", "failsafe::may_have_promised(c, reports, election.request.leader.as_ref())", "false")],
     },
     Variant {
         name: "unknown-node-races",
         harm: Harm::Safety,
         rule: "failsafe",
         fault: "a node that is not in `/failsafe` acquires the lock",
-        changes: &[change("decide/election/race.rs", "failsafe::keeps_out(&c.view, c.me())", "false")],
+        changes: &[change("decide/election/elect.rs", "failsafe::keeps_out(self.view, &node.name)", "false")],
     },
     // ---- synchronous modes -------------------------------------------------------------------------------------------
     Variant {
@@ -526,11 +528,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Safety,
         rule: "X21",
         fault: "a primary acquires a free lock although `/sync` names another leader",
-        changes: &[change(
-            "decide/election/race.rs",
-            "Electorate::of(&c.view, c.cfg).filter(|electorate| !electorate.is_led_by(c.me())).and_then(|it| it.leader().cloned())",
-            "None::<MemberName>",
-        )],
+        changes: &[change("decide/election/incumbent.rs", "let successor = «successor(c)?»", "None")],
     },
     Variant {
         name: "commits-in-memory",
@@ -558,11 +556,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Safety,
         rule: "X27",
         fault: "a node that was cloned again after losing its data is elected by its former `/sync` entry",
-        changes: &[change(
-            "decide/election/race.rs",
-            "if c.memory.sync_applies { electorate } else { electorate.without(c.me()) }",
-            "electorate",
-        )],
+        changes: &[change("decide/election/race.rs", "!c.state.replication.sync_applies", "false")],
     },
     Variant {
         name: "timeline-given-twice",
@@ -576,7 +570,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Safety,
         rule: "X22",
         fault: "the leader relies on `/sync` while an earlier write to it may still be in flight",
-        changes: &[change("decide/sync/mod.rs", "if «c.memory.sync.confirmed || pass.record.leader.is_none()»", "true")],
+        changes: &[change("decide/sync/mod.rs", "if «c.state.sync.confirmed || pass.record.leader.is_none()»", "true")],
     },
     Variant {
         name: "early-barrier",
@@ -628,7 +622,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Safety,
         rule: "promotion",
         fault: "a node is promoted although `synchronous_standby_names` could not be set",
-        changes: &[change("decide/sync/mod.rs", "c.memory.sync.decides_names |= done;\n    «Ok(prepared(done))»", "Ok(prepared(true))")],
+        changes: &[change("decide/sync/mod.rs", "c.state.sync.decides_names |= done;\n    «Ok(prepared(done))»", "Ok(prepared(true))")],
     },
     // ---- orphans, rollbacks and torn observations ----------------------------------------------------------------------
     Variant {
@@ -647,27 +641,27 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Safety,
         rule: "X30",
         fault: "a standby is promoted by a lock that it did not win",
-        changes: &[change("decide/election/rollback.rs", "c.context.owns_lock || c.paused()", "true")],
+        changes: &[change("decide/election/inherited.rs", "c.state.lock.is_verified || c.paused()", "true")],
     },
     Variant {
         name: "election-during-a-forgotten-lease",
         harm: Harm::Safety,
         rule: "X30",
         fault: "a standby acquires the lock in a wiped store while the former lease is still valid",
-        changes: &[change("decide/election/race.rs", "rollback::waits_for_former_lease(c)", "false")],
+        changes: &[change("decide/election/backoff.rs", "rollback::former_lease_may_run(c)", "false")],
     },
     Variant {
         name: "restored-sync-key-elects",
         harm: Harm::Safety,
         rule: "X30",
         fault: "an election relies on a restored `/sync`",
-        changes: &[change("decide/election/race.rs", "request.is_none() && «rollback::is_suspected(c)»", "false")],
+        changes: &[change("decide/election/facts.rs", "self.request.leader.is_none()", "false")],
     },
     Variant {
         name: "divergence-is-not-confirmed",
         harm: Harm::Safety,
         rule: "X32",
         fault: "data is discarded without a second comparison",
-        changes: &[change("driver/jobs/confirm.rs", "repair.is_justified_by(&facts)", "true")],
+        changes: &[change("driver/jobs/confirm.rs", "repair.is_justified_by(&facts, self.witness)", "true")],
     },
 ];
