@@ -703,6 +703,15 @@ components:
             version: {type: string}
             started: {$ref: "#/components/schemas/Time", description: When the agent started or was upgraded.}
             health: {$ref: "#/components/schemas/Health"}
+            standing:
+              type: object
+              description: What the node tells the other members about its eligibility.
+              required: [history, branch_point, barred, store_rollback]
+              properties:
+                history: {type: string, enum: [shared, forked]}
+                branch_point: {type: [integer, "null"], description: "Where a fork leaves the leader's history, if known."}
+                barred: {type: [string, "null"], description: The journal code that keeps the node out of elections.}
+                store_rollback: {type: boolean}
 
     Health:
       type: object
