@@ -132,15 +132,7 @@ impl Postgres for LocalServer {
             return Err(none());
         }
         let control = self.look(|server, _| server.data.as_ref().map(|data| data.control.clone())).ok_or_else(none)?;
-        Ok(ControlData {
-            lines: vec![("Database cluster state".to_owned(), control.state.words().to_owned())],
-            cluster_state: control.state.words().to_owned(),
-            checkpoint: Lsn(control.checkpoint),
-            checkpoint_timeline: Timeline::known(control.checkpoint_timeline),
-            minimum_recovery_end: Lsn(control.minimum),
-            minimum_recovery_timeline: Timeline::known(control.minimum_timeline),
-            rewindable: true,
-        })
+        Ok(status::control_data(&control))
     }
 
     async fn history_file(&self, timeline: Timeline) -> Option<(Vec<HistoryLine>, jiff::Zoned)> {

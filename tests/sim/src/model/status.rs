@@ -5,7 +5,7 @@ use std::time::Duration;
 use dcs_core::model::{HistoryLine, Lsn, Timeline};
 use ha_engine::decide::observation::{Monitor, PrimaryMonitor, SlotObservation, StandbyMonitor};
 use ha_engine::decide::sync::sample::Walsender;
-use ha_engine::ports::ShutdownPosition;
+use ha_engine::ports::{ControlData, ShutdownPosition};
 
 use super::data::{Control, Data};
 use super::server::{Phase, Process};
@@ -90,4 +90,17 @@ pub fn walsenders(process: &Process) -> Vec<Walsender> {
         }
     };
     streaming.map(show).collect()
+}
+
+/// What `pg_controldata` prints.
+pub fn control_data(control: &Control) -> ControlData {
+    ControlData {
+        lines: vec![("Database cluster state".to_owned(), control.state.words().to_owned())],
+        cluster_state: control.state.words().to_owned(),
+        checkpoint: Lsn(control.checkpoint),
+        checkpoint_timeline: Timeline::known(control.checkpoint_timeline),
+        minimum_recovery_end: Lsn(control.minimum),
+        minimum_recovery_timeline: Timeline::known(control.minimum_timeline),
+        rewindable: true,
+    }
 }

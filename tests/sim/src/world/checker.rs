@@ -282,7 +282,8 @@ impl Inner {
         }
         let becomes_primary = |name: &Name| {
             let process = self.servers.get(name).and_then(|server| server.process.as_ref());
-            process.is_some_and(|process| matches!(process.phase, Phase::Promoting { .. } | Phase::Production))
+            self.servers[name].orphan.is_some()
+                || process.is_some_and(|process| matches!(process.phase, Phase::Promoting { .. } | Phase::Production))
         };
         let is_in_sync_key = |name: Name| !self.checker.synchronous || self.sync_key().is_some_and(|sync| sync["leader"] == name);
         // A promotion by hand does not wait until the agent has said whom commits wait for.
