@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use simulation::{Fault, Mode, Outcome, Scenario, Tag, What, Whom, run};
+use simulation::{Fault, Mode, Scenario, Tag, What, Whom};
 
-const A: Whom = Whom::Node("a");
-const B: Whom = Whom::Node("b");
-const C: Whom = Whom::Node("c");
+use crate::script::{A, B, C, play};
+
 const MODES: [Mode; 4] = [Mode::Async, Mode::On, Mode::Strict, Mode::Quorum];
 
 const fn fault(at: u64, lasts: u64, what: What) -> Fault {
@@ -19,12 +18,6 @@ fn scenario(mode: Mode, faults: &[Fault]) -> Scenario {
     scenario.count = if matches!(mode, Mode::On | Mode::Strict) { 2 } else { 1 };
     scenario.setup.tags.push(("b", Tag::FailoverPriority(2)));
     scenario
-}
-
-fn play(scenario: &Scenario) -> Outcome {
-    let outcome = run(scenario, true);
-    assert!(outcome.violations.is_empty(), "{}\n{}", outcome.history.join("\n"), outcome.violations.join("\n"));
-    outcome
 }
 
 /// Plays `scenario` and checks who is promoted, the last of them within `limit` of second `from`.

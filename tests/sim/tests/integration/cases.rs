@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use simulation::{Fault, Mode, Name, Outcome, Scenario, What, Whom, run};
+use ha_engine::decide::journal::Rule;
+use simulation::{Event, Fault, Mode, Name, Outcome, Scenario, What, Whom};
 
-const A: Whom = Whom::Node("a");
+use crate::script::{self, A, happened};
 
 const fn seconds(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
@@ -16,9 +17,7 @@ fn fault(at: u64, lasts: u64, what: What) -> Fault {
 
 /// Runs a script; every invariant held.
 fn play(mode: Mode, faults: Vec<Fault>) -> Outcome {
-    let outcome = run(&Scenario::with(mode, faults), true);
-    assert!(outcome.violations.is_empty(), "{}\n{}", outcome.history.join("\n"), outcome.violations.join("\n"));
-    outcome
+    script::play(&Scenario::with(mode, faults))
 }
 
 /// Who was promoted since the cluster was complete, and how long after that.
@@ -26,15 +25,15 @@ fn promotions(outcome: &Outcome) -> Vec<(Name, Duration)> {
     outcome.promotions.iter().map(|(at, who, _)| (*who, at.saturating_sub(outcome.complete_at))).collect()
 }
 
-fn says(outcome: &Outcome, text: &str) -> bool {
-    outcome.history.iter().any(|line| line.contains(text))
+fn noted(outcome: &Outcome, rule: Rule) -> bool {
+    outcome.events.iter().any(|(_, event)| matches!(event, Event::Noted(_, other) if *other == rule))
 }
 
 /// Must hold: LIV9
 #[test]
 fn hard_case_1_a_store_that_is_silent_for_long_makes_the_cluster_read_only_until_it_is_back() {
     let outcome = play(Mode::Async, vec![fault(5, 60, What::StoreSilent)]);
-    assert!(says(&outcome, "demoted self because DCS is not accessible and I was a leader"));
+    assert!(noted(&outcome, Rule::DemoteStoreLost));
     let promoted = promotions(&outcome);
     assert!(promoted.len() == 1 && promoted[0].1 >= seconds(65), "nobody before the store is back, then one: {promoted:?}");
     // LIV9: writable again within two periods.
@@ -56,7 +55,7 @@ fn hard_case_20_a_leader_whose_agent_is_stopped_is_replaced_and_steps_down_when_
         let outcome = play(mode, vec![fault(5, 60, What::AgentStalls(A))]);
         let promoted = promotions(&outcome);
         assert!(promoted.len() == 1 && promoted[0].0 != "a", "{mode}: {promoted:?}");
-        assert!(says(&outcome, "the leader lock could not be renewed in time: stopping PostgreSQL"), "{mode}");
+        assert!(noted(&outcome, Rule::DemoteLeaseEnded), "{mode}");
     }
 }
 
@@ -64,7 +63,7 @@ fn hard_case_20_a_leader_whose_agent_is_stopped_is_replaced_and_steps_down_when_
 fn hard_case_37_a_primary_that_crashes_is_started_again_on_its_timeline() {
     let outcome = play(Mode::Async, vec![fault(5, 1, What::PostgresDies(A))]);
     assert_eq!(promotions(&outcome), []);
-    assert!(says(&outcome, "starting primary after failure"));
+    assert!(happened(&outcome, Event::StartedAsPrimary("a")));
 }
 
 /// Must hold: LIV2, P7-4
@@ -75,16 +74,14 @@ fn hard_case_50_a_primary_that_shut_down_in_order_follows_without_a_rewind() {
         let promoted = promotions(&outcome);
         assert!(promoted.len() == 1 && promoted[0].0 != "a", "{mode}: {promoted:?}");
         assert!(promoted[0].1 <= seconds(5 + 5), "{mode}: {promoted:?}");
-        assert!(!says(&outcome, "rewound to") && !says(&outcome, "pg_rewind"), "{mode}: nothing was lost");
+        assert!(!noted(&outcome, Rule::Rewind) && outcome.lost.is_empty(), "{mode}: nothing was lost");
     }
 }
 
 #[test]
 fn hard_case_70_without_leader_and_synchronous_standby_nobody_is_promoted() {
-    let probe = play(Mode::On, Vec::new());
-    let other = if says(&probe, "Synchronous standby status assigned to ['b']") { "b" } else { "c" };
-    let faults = vec![fault(5, 120, What::MachineDies(A)), fault(5, 60, What::MachineDies(Whom::Node(other)))];
-    let outcome = play(Mode::On, faults);
+    let outcome = play(Mode::On, vec![fault(5, 120, What::MachineDies(A)), fault(5, 60, What::MachineDies(Whom::Synchronous))]);
+    let other = if happened(&outcome, Event::Began(What::MachineDies(Whom::Node("b")))) { "b" } else { "c" };
     let promoted = promotions(&outcome);
     assert!(promoted.len() == 1 && promoted[0].0 == other, "the synchronous one, alone: {promoted:?}");
     assert!(promoted[0].1 >= seconds(65), "not before it is back: {promoted:?}");
@@ -129,7 +126,7 @@ fn hard_case_58_a_node_with_another_timeline_of_the_same_number_is_built_anew() 
         let outcome = play(Mode::Async, faults);
         let timelines: Vec<u32> = outcome.promotions.iter().map(|(_, _, timeline)| *timeline).collect();
         assert_eq!(timelines, expected, "{:?}", outcome.promotions);
-        assert_eq!(says(&outcome, "reinitializing due to diverged timelines"), expected == [2, 2]);
+        assert_eq!(happened(&outcome, Event::Cloned(successor)), expected == [2, 2]);
     }
 }
 
@@ -140,7 +137,7 @@ fn hard_case_71_standbys_that_were_stopped_before_the_leader_died_are_not_promot
     let outcome = play(Mode::Strict, vec![stops("b", 5), stops("c", 20), fault(40, 90, What::MachineDies(A))]);
     let promoted = promotions(&outcome);
     assert!(promoted.iter().all(|(who, at)| *who == "a" && *at >= seconds(130)), "{promoted:?}");
-    assert!(says(&outcome, "not listed in the /sync key"));
+    assert!(noted(&outcome, Rule::RaceNotSynchronous));
 }
 
 /// `c` receives, and nothing reaches its disk: it votes, and lacks what `b` has acknowledged.
@@ -170,6 +167,6 @@ fn a_switchover_moves_the_leader_and_loses_nothing() {
 #[test]
 fn a_node_with_the_disk_of_another_cluster_stays_out_even_when_nobody_leads() {
     let outcome = play(Mode::Async, vec![fault(5, 70, What::ForeignData(Whom::Node("b"))), fault(10, 50, What::MachineDies(A))]);
-    assert!(says(&outcome, "system ID mismatch, node b belongs to a different cluster"));
+    assert!(noted(&outcome, Rule::ForeignData));
     assert_eq!(promotions(&outcome).iter().map(|(who, _)| *who).collect::<Vec<_>>(), ["c"]);
 }

@@ -1,12 +1,17 @@
 //! What the simulation has found, each as the shortest script that showed it.
 
+mod elections;
+mod leases;
+mod operators;
+mod switchovers;
+mod timelines;
+
 use std::time::Duration;
 
-use simulation::{Ambush, Fault, Mode, Outcome, Rollback, Scenario, StoreKey, Tag, Transition, What, Whom, run};
+use ha_engine::decide::journal::Rule;
+use simulation::{Ambush, Event, Fault, Mode, Outcome, Rollback, Scenario, StoreKey, Tag, Transition, What, Whom};
 
-const A: Whom = Whom::Node("a");
-const B: Whom = Whom::Node("b");
-const C: Whom = Whom::Node("c");
+use crate::script::{A, B, C, happened, play};
 
 const fn fault(at: u64, lasts: u64, what: What) -> Fault {
     Fault { at: Duration::from_secs(at), lasts: Duration::from_secs(lasts), what }
@@ -17,18 +22,16 @@ const fn ambush(from: u64, on: Transition, delay: u64, lasts: u64, what: What) -
     Ambush { from: Duration::from_secs(from), on, delay: Duration::from_millis(delay), lasts: Duration::from_secs(lasts), what }
 }
 
-/// Plays a race with several seeds, which vary the time that each step takes.
+/// Plays a race with several seeds, which vary the time that each step takes. In one at least, every ambush must fire.
 fn play_race(mode: Mode, faults: &[Fault], ambushes: &[Ambush]) {
-    for seed in 1..=6 {
-        play(&Scenario { seed, ambushes: ambushes.to_vec(), ..Scenario::with(mode, faults.to_vec()) });
-    }
+    let scenario = |seed| Scenario { seed, ambushes: ambushes.to_vec(), ..Scenario::with(mode, faults.to_vec()) };
+    let unsprung: Vec<_> = (1..=6).map(|seed| play(&scenario(seed)).unsprung).collect();
+    assert!(unsprung.iter().any(Vec::is_empty), "missing transitions: {unsprung:?}");
 }
 
-/// Plays a scenario in which every invariant held.
-fn play(scenario: &Scenario) -> Outcome {
-    let outcome = run(scenario, true);
-    assert!(outcome.violations.is_empty(), "{}\n{}", outcome.history.join("\n"), outcome.violations.join("\n"));
-    outcome
+/// Whether `a` stayed out of an election because of its old timeline.
+fn declined_the_lock(outcome: &Outcome) -> bool {
+    happened(outcome, Event::Noted("a", Rule::RaceOldTimeline)) && !happened(outcome, Event::Did("a", Transition::LockTaken))
 }
 
 /// A standby whose disk did not write any more was named in `/sync` for what it had received, and could have lost that.
@@ -44,7 +47,10 @@ fn a_standby_is_named_as_the_leader_only_for_what_is_on_its_disk() {
 fn a_primary_that_outlived_its_agent_is_stopped_while_the_store_is_away() {
     let faults = vec![fault(5, 8, What::AgentDies(A)), fault(6, 120, What::CutFromStore(A))];
     let outcome = play(&Scenario::with(Mode::Async, faults));
-    let stopped = outcome.history.iter().any(|line| line.contains("whose leader lock cannot be confirmed: stopping it"));
+    let stopped = outcome
+        .events
+        .iter()
+        .any(|(at, event)| *event == Event::Did("a", Transition::StopBegun) && *at < outcome.complete_at + Duration::from_secs(40));
     assert!(stopped, "{}", outcome.history.join("\n"));
 }
 
@@ -60,7 +66,7 @@ fn in_maintenance_mode_a_primary_that_has_missed_a_failover_does_not_take_the_lo
         fault(90, 1, What::PostgresDies(Whom::Leader)),
     ];
     let outcome = play(&Scenario::with(Mode::On, faults));
-    assert!(outcome.history.iter().any(|line| line.contains("My timeline 1 is behind last known cluster timeline 2")));
+    assert!(declined_the_lock(&outcome));
 }
 
 /// A standby went with its upstream to a timeline that was given up later, and waited there for ever.
@@ -107,7 +113,7 @@ fn a_former_primary_does_not_follow_a_leader_that_it_cannot_reach_for_the_compar
     for (on, what) in [(Transition::PromotionRequested, What::Isolated(B)), (Transition::Promoted, What::MachineDies(B))] {
         let outcome = play(&Scenario { ambushes: vec![ambush(4, on, 0, 80, what)], ..Scenario::with(Mode::Async, faults.clone()) });
         assert_eq!(outcome.promotions.iter().map(|(_, who, timeline)| (*who, *timeline)).collect::<Vec<_>>(), [("b", 2), ("c", 2)]);
-        assert!(outcome.history.iter().any(|line| line.contains("not following c yet: the timelines must be compared first")));
+        assert!(happened(&outcome, Event::Noted("b", Rule::FollowWaits)));
     }
 }
 
@@ -170,28 +176,6 @@ fn a_rewind_is_called_off_if_the_leader_has_taken_the_same_timeline_number_since
     }
 }
 
-/// `b` streams from `c` while `a` holds the lock on another timeline 2. That does not show that `a` and `b` share a timeline.
-/// Must hold: SAF12, X25
-#[test]
-fn streaming_from_a_second_primary_does_not_vouch_for_the_leaders_timeline() {
-    let at = |from: u64, lasts: u64, what| Fault { at: Duration::from_millis(from), lasts: Duration::from_millis(lasts), what };
-    let faults = vec![
-        at(1_840, 90_400, What::AgentDies(A)),
-        at(1_840, 90_040, What::CutReplication(A)),
-        at(45_150, 70_220, What::CutFromStore(B)),
-        at(116_360, 169_840, What::Paused),
-        at(208_960, 10_710, What::NoStart(A)),
-        at(225_490, 100, What::StoppedByHand(Whom::Leader)),
-    ];
-    let ambushes = [
-        ambush(1, Transition::Promoted, 0, 90, What::AgentDies(Whom::Actor)),
-        ambush(207, Transition::LockTaken, 67, 43, What::DeafToStore(Whom::Actor, true)),
-        ambush(266, Transition::Promoted, 0, 37, What::PostgresDies(Whom::Actor)),
-        ambush(287, Transition::NamesSet, 0, 32, What::MachineDies(Whom::Actor)),
-    ];
-    play_race(Mode::Strict, &faults, &ambushes);
-}
-
 /// The cycle that sees the end of maintenance mode promotes, and the agent dies before that cycle is over.
 /// Must hold: SAF2
 #[test]
@@ -236,8 +220,8 @@ fn a_restart_in_maintenance_mode_does_not_complete_a_crashed_promotion() {
         ambush(10, Transition::PromotionRequested, 15_000, 1, What::Restart(Whom::Actor)),
     ];
     let outcome = play(&Scenario { ambushes, ..Scenario::with(Mode::Async, vec![fault(10, 100, What::MachineDies(A))]) });
-    let starts = outcome.history.iter().filter(|line| line.contains("starts as a primary")).count();
-    assert_eq!(starts, 1, "only the bootstrap starts a primary:\n{}", outcome.history.join("\n"));
+    assert!(outcome.unsprung.is_empty());
+    assert!(!outcome.events.iter().any(|(_, event)| matches!(event, Event::StartedAsPrimary(_))), "{}", outcome.history.join("\n"));
 }
 
 /// `b` acknowledges commits and is stopped before it can publish its timeline. `a` has been a primary without an agent all along.
@@ -282,242 +266,11 @@ fn an_adopted_primary_that_is_still_starting_is_stopped_when_the_store_is_lost()
     play_race(Mode::Async, &faults, &[]);
 }
 
-/// The switchover request outlasts maintenance mode, in which an operator promotes its former leader again.
-/// Must hold: SAF24
-#[test]
-fn the_candidate_of_a_stored_switchover_request_asks_a_former_leader_that_is_a_primary_again() {
-    play(&Scenario::random(16044, Mode::On, Duration::from_secs(300)));
-}
-
-/// The leader dies during a rewind, and returns on a timeline with the ID that the rewound node had taken.
-/// Must hold: SAF12
-#[test]
-fn an_interrupted_rewind_is_not_resumed_on_a_timeline_with_the_same_id() {
-    play(&Scenario::random(20191, Mode::Strict, Duration::from_secs(300)));
-}
-
-/// A stopped node is due for a repair in maintenance mode, and the leader lock becomes free before it takes place.
-/// Must hold: SAF18
-#[test]
-fn a_repair_that_cannot_take_place_starts_nothing_in_maintenance_mode() {
-    play(&Scenario::random(19017, Mode::Quorum, Duration::from_secs(300)));
-}
-
-/// The member key of a standby with more WAL expires in a store outage, during which the candidate's agent restarts.
-/// Must hold: SAF6
-#[test]
-fn a_restarted_agent_still_polls_a_member_that_has_lost_the_store() {
-    play(&Scenario::random(20089, Mode::Async, Duration::from_secs(300)));
-}
-
-/// The agents must neither promote it nor lose its commits, so the operator follows the manual.
-/// Must hold: LIV6
-#[test]
-fn an_operator_recovers_a_cluster_whose_only_copy_is_on_a_nofailover_node() {
-    play(&Scenario::random(20107, Mode::Strict, Duration::from_secs(300)));
-    play(&Scenario::random(11019, Mode::Async, Duration::from_secs(300)));
-}
-
-/// The store is down, there is no lease guard, and PostgreSQL completes the promotion long after the agent has restarted.
-/// Must hold: SAF2
-#[test]
-fn a_restarted_agent_stops_a_promotion_that_its_predecessor_requested() {
-    play(&Scenario::random(21027, Mode::On, Duration::from_secs(300)));
-}
-
-/// Must hold: SAF9
-#[test]
-fn a_switchover_does_not_override_a_damaged_sync_key() {
-    play(&Scenario::random(21033, Mode::Quorum, Duration::from_secs(300)));
-}
-
-/// The leader's member key has expired, and the candidate's agent has restarted.
-/// Must hold: SAF9
-#[test]
-fn an_election_after_a_rollback_waits_for_members_that_the_previous_agent_knew() {
-    play(&Scenario::random(21089, Mode::On, Duration::from_secs(300)));
-}
-
-/// The candidate's machine is suspended in mid-cycle. Two other nodes lead before it resumes and recreates the free lock.
-/// Must hold: SAF9
-#[test]
-fn a_switchover_candidate_does_not_override_sync_after_its_lease_has_lapsed() {
-    play(&Scenario::random(17, Mode::Strict, Duration::from_secs(300)));
-}
-
-/// A node with more WAL becomes eligible during a slow `pre_promote`, and during a postponed promotion. The second history then
-/// deletes `/config`, while a node has an outdated asynchronous copy of it.
-/// Must hold: SAF6
-#[test]
-fn a_delayed_promotion_yields_to_a_node_with_more_wal() {
-    play(&Scenario::random(15153, Mode::Async, Duration::from_secs(300)));
-    play(&Scenario::random(19310, Mode::Quorum, Duration::from_secs(300)));
-}
-
-/// The second leader fails before it publishes its timeline, while the agent of the first is down.
-/// Must hold: SAF12
-#[test]
-fn the_first_primary_does_not_reuse_the_timeline_of_its_successor() {
-    play(&Scenario::random(23209, Mode::Strict, Duration::from_secs(300)));
-}
-
-/// A manual promotion during a store outage takes the timeline ID that the next leader also chooses.
-/// Must hold: SAF9
-#[test]
-fn a_node_whose_timeline_id_the_leader_has_reused_is_not_elected() {
-    play(&Scenario::random(31003, Mode::Quorum, Duration::from_secs(300)));
-}
-
-/// The keys of the leader and the synchronous standby have expired when `/history` disappears.
-/// Must hold: SAF9
-#[test]
-fn an_election_after_a_rollback_waits_for_the_nodes_in_the_sync_key() {
-    play(&Scenario::random(31087, Mode::Strict, Duration::from_secs(300)));
-}
-
-/// Must hold: SAF12
-#[test]
-fn a_standby_that_is_promoted_manually_during_a_cycle_is_not_restarted_as_a_standby() {
-    play(&Scenario::random(32186, Mode::Async, Duration::from_secs(300)));
-}
-
-/// Must hold: LIV6
-#[test]
-fn a_restart_does_not_keep_a_standby_from_the_wal_that_it_needs_to_start() {
-    play(&Scenario::random(32167, Mode::Async, Duration::from_secs(300)));
-}
-
-/// Arming the watchdog renews the lock in the cycle that acquired it.
-/// Must hold: LIV6
-#[test]
-fn a_winner_with_a_watchdog_does_not_take_its_new_lease_for_a_lapsed_one() {
-    play(&Scenario::random(33055, Mode::Strict, Duration::from_secs(300)));
-}
-
-/// Must hold: SAF6
-#[test]
-fn a_member_without_a_key_is_still_polled_after_a_short_lived_leader() {
-    play(&Scenario::random(33239, Mode::Async, Duration::from_secs(300)));
-}
-
-/// The candidate is a former primary that is cut off from replication, with a position beyond the leader's.
-/// Must hold: SAF23
-#[test]
-fn a_switchover_counts_no_abandoned_wal_while_the_member_key_omits_the_timeline() {
-    play(&Scenario::random(34248, Mode::Async, Duration::from_secs(300)));
-}
-
-/// Single-user recovery would write WAL on the leader's timeline.
-/// Must hold: SAF12
-#[test]
-fn a_crashed_standby_is_not_judged_diverged_by_an_old_checkpoint() {
-    play(&Scenario::random(36039, Mode::Quorum, Duration::from_secs(300)));
-}
-
-/// The winner's agent dies, and its former upstream is then reinitialized.
-/// Must hold: SAF12
-#[test]
-fn a_winner_leaves_its_upstream_while_its_promotion_is_postponed() {
-    play(&Scenario::random(8, Mode::Async, Duration::from_secs(300)));
-}
-
-/// Must hold: SAF6
-#[test]
-fn of_two_standbys_whose_storage_recovers_together_the_more_advanced_wins() {
-    play(&Scenario::random(38079, Mode::Async, Duration::from_secs(300)));
-}
-
-/// Must hold: SAF1
-#[test]
-fn turning_failsafe_mode_off_elects_nobody_beside_an_isolated_leader() {
-    play(&Scenario::random(38084, Mode::Async, Duration::from_secs(300)));
-}
-
-/// Must hold: SAF5
-#[test]
-fn an_inherited_lock_does_not_promote_a_lagging_standby() {
-    play(&Scenario::random(38448, Mode::Async, Duration::from_secs(300)));
-}
-
-/// The request arrives after a later leader has turned synchronous mode off and deleted the key.
-/// Must hold: X22
-#[test]
-fn a_delayed_request_to_create_the_sync_key_names_no_node() {
-    play(&Scenario::random(39037, Mode::On, Duration::from_secs(300)));
-}
-
-/// Must hold: SAF17
-#[test]
-fn a_winner_that_stalls_past_its_lease_leaves_the_failover_key_alone() {
-    play(&Scenario::random(41110, Mode::Async, Duration::from_secs(300)));
-}
-
-/// The late position would make the only eligible node exceed `maximum_lag_on_failover`.
-/// Must hold: LIV6
-#[test]
-fn a_leader_that_stalls_past_its_lease_does_not_write_its_position() {
-    play(&Scenario::random(41227, Mode::On, Duration::from_secs(300)));
-}
-
-/// Must hold: LIV11
-#[test]
-fn a_fenced_primary_that_wins_again_and_cannot_be_promoted_hands_over() {
-    play(&Scenario::random(44147, Mode::Strict, Duration::from_secs(300)));
-}
-
-/// The agent has no store while its server is a standby, and `/sync` still names it as the leader.
-/// Must hold: SAF9
-#[test]
-fn a_manually_promoted_former_leader_does_not_rely_on_its_old_sync_key() {
-    play(&Scenario::random(43064, Mode::Quorum, Duration::from_secs(300)));
-}
-
 /// Must hold: LIV11
 #[test]
 fn a_hang_does_not_extend_the_deadline_of_a_stalled_shutdown() {
     let faults = vec![fault(4, 60, What::ShutdownStalls(A)), fault(5, 0, What::Restart(A)), fault(19, 60, What::PostgresHangs(A))];
     play(&Scenario::with(Mode::Async, faults));
-}
-
-/// Its agent restarts, and cannot compare histories with the leader before that fails.
-/// Must hold: SAF9
-#[test]
-fn a_manually_promoted_node_that_has_seen_a_leader_on_an_older_timeline_does_not_win() {
-    play(&Scenario::random(51123, Mode::Quorum, Duration::from_secs(300)));
-}
-
-/// It was down while the leader committed, and the only voter is still on the first timeline.
-/// Must hold: SAF9
-#[test]
-fn a_manually_promoted_node_outside_the_sync_key_gets_no_votes_for_its_timeline() {
-    play(&Scenario::random(52243, Mode::Quorum, Duration::from_secs(300)));
-}
-
-/// Must hold: SAF9, X21
-#[test]
-fn in_maintenance_mode_a_hung_primary_that_has_missed_a_failover_does_not_take_the_lock() {
-    play(&Scenario::random(52209, Mode::Quorum, Duration::from_secs(300)));
-}
-
-/// The leader fails while `a` is being rewound to it and `c` prepares its own rewind. `c` is then promoted.
-/// Must hold: SAF12
-#[test]
-fn a_crashed_standby_that_is_promoted_instead_of_rewound_has_only_the_primarys_wal() {
-    play(&Scenario::random(53126, Mode::Async, Duration::from_secs(300)));
-}
-
-/// The former leader returns with more WAL while the winner waits for a slow store.
-/// Must hold: SAF6
-#[test]
-fn the_winner_of_a_slow_election_polls_the_members_again() {
-    play(&Scenario::random(62312, Mode::Async, Duration::from_secs(300)));
-}
-
-/// The leader in the backup returns before any member has published that the store was restored.
-/// Must hold: X30, SAF7
-#[test]
-fn a_former_leader_that_starts_just_after_a_restore_is_not_elected() {
-    play(&Scenario::random(64160, Mode::On, Duration::from_secs(300)));
 }
 
 /// The winner's lock expires while its promotion stalls, and its server cannot be signalled.
@@ -530,7 +283,11 @@ fn no_node_is_elected_beside_a_promotion_that_cannot_be_stopped() {
         ambush(4, Transition::PromotionRequested, 0, 80, What::CutFromStore(Whom::Actor)),
     ];
     let outcome = play(&Scenario { ambushes: ambushes.to_vec(), ..Scenario::with(Mode::Quorum, vec![fault(5, 45, What::MachineDies(A))]) });
-    assert!(outcome.history.iter().any(|line| line.contains("is still alive")), "{}", outcome.history.join("\n"));
+    assert!(
+        outcome.events.iter().any(|(_, event)| matches!(event, Event::Noted(_, Rule::RacePrimaryAlive))),
+        "{}",
+        outcome.history.join("\n")
+    );
 }
 
 /// Must hold: X21, LIV6
@@ -543,5 +300,5 @@ fn in_maintenance_mode_an_asynchronous_primary_that_has_missed_a_failover_does_n
         fault(90, 1, What::PostgresDies(Whom::Leader)),
     ];
     let outcome = play(&Scenario::with(Mode::Async, faults));
-    assert!(outcome.history.iter().any(|line| line.contains("run `quoratectl failover --candidate a`")));
+    assert!(declined_the_lock(&outcome));
 }

@@ -3,6 +3,7 @@
 mod availability;
 mod cases;
 mod found;
+mod script;
 mod seeds;
 mod sites;
 mod times;

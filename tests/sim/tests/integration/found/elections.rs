@@ -1,0 +1,170 @@
+//! Elections among nodes that are late, absent or restarted.
+
+use ha_engine::decide::journal::Rule;
+use simulation::Event::*;
+use simulation::Transition::*;
+use simulation::What::*;
+use simulation::{Change, Mode, Rollback, StoreKey, Tag};
+
+use crate::script::{A, B, C, Script, happened};
+
+/// The member key of a standby with more WAL expires in a store outage, during which the candidate's agent restarts.
+/// Must hold: SAF6
+#[test]
+fn a_restarted_agent_still_polls_a_member_that_has_lost_the_store() {
+    let outcome = Script::new(Mode::Async)
+        .at(1, 110, CutReplication(C))
+        .at(10, 110, MachineDies(A))
+        .at(10, 45, StoreRefuses)
+        .at(10, 90, CutFromStore(B))
+        .at(20, 5, AgentDies(C))
+        .shows(&[Ended(AgentDies(C)), Ended(StoreRefuses), Did("c", Polls), Ended(CutFromStore(B)), Did("b", Promoted)]);
+    assert!(!happened(&outcome, Did("c", Promoted)));
+}
+
+/// The leader's member key has expired, and the candidate's agent has restarted.
+/// Must hold: SAF9
+#[test]
+fn an_election_after_a_rollback_waits_for_members_that_the_previous_agent_knew() {
+    let deletion = KeyDeleted(StoreKey::History);
+    let outcome = Script::new(Mode::On)
+        .tag("c", Tag::NoSync)
+        .at(1, 0, SwitchoverTo(B))
+        .at(30, 130, CutReplication(C))
+        .at(40, 110, MachineDies(A))
+        .at(40, 110, MachineDies(B))
+        .at(74, 2, AgentDies(C))
+        .at(80, 0, deletion)
+        .at(80, 0, KeyDeleted(StoreKey::Sync))
+        .shows(&[
+            Did("b", Promoted),
+            Did("b", LockFreed),
+            Ended(AgentDies(C)),
+            Began(deletion),
+            Noted("c", Rule::StoreLost),
+            Did("c", Polls),
+            Ended(MachineDies(B)),
+        ]);
+    assert!(!happened(&outcome, Did("c", Promoted)));
+}
+
+/// A node with more WAL becomes eligible during a slow `pre_promote`.
+/// Must hold: SAF6
+#[test]
+fn a_delayed_promotion_yields_to_a_node_with_more_wal() {
+    let outcome = Script::new(Mode::Async)
+        .at(1, 80, CutReplication(B))
+        .at(1, 65, SlowPrePromote(B))
+        .at(10, 90, MachineDies(A))
+        .at(10, 45, MachineDies(C))
+        .shows(&[Did("b", LockTaken), Ended(MachineDies(C)), Ended(SlowPrePromote(B)), Did("b", LockFreed), Did("c", Promoted)]);
+    assert!(!happened(&outcome, Did("b", Promoted)));
+    // Nor does an outdated, asynchronous copy of a deleted `/config` promote `c`.
+    let deletion = KeyDeleted(StoreKey::Config);
+    let outcome = Script::new(Mode::Quorum)
+        .at(1, 15, Configured(Change::Mode(Mode::Async)))
+        .at(14, 50, MachineDies(C))
+        .at(35, 70, MachineDies(A))
+        .at(35, 70, MachineDies(B))
+        .at(40, 70, deletion)
+        .shows(&[Began(deletion), Did("a", LockFreed), Ended(MachineDies(C)), Did("c", StartBegun), Ended(MachineDies(B))]);
+    assert!(!happened(&outcome, Did("c", Promoted)));
+}
+
+/// The keys of the leader and the synchronous standby have expired when `/history` disappears.
+/// Must hold: SAF9
+#[test]
+fn an_election_after_a_rollback_waits_for_the_nodes_in_the_sync_key() {
+    let deletion = KeyDeleted(StoreKey::History);
+    let outcome = Script::new(Mode::Strict)
+        .tag("c", Tag::NoSync)
+        .at(1, 0, SwitchoverTo(B))
+        .at(30, 130, CutReplication(C))
+        .at(40, 110, MachineDies(A))
+        .at(40, 110, MachineDies(B))
+        .at(80, 0, deletion)
+        .shows(&[
+            Did("b", Promoted),
+            Did("b", LockFreed),
+            Began(deletion),
+            Noted("c", Rule::StoreLost),
+            Did("c", Polls),
+            Ended(MachineDies(B)),
+        ]);
+    assert!(!happened(&outcome, Did("c", Promoted)));
+}
+
+/// Must hold: SAF6
+#[test]
+fn a_member_without_a_key_is_still_polled_after_a_short_lived_leader() {
+    let outcome = Script::new(Mode::Async)
+        .at(1, 130, CutReplication(A))
+        .at(10, 110, CutFromStore(A))
+        .at(10, 45, CutFromPeers(A))
+        .at(10, 70, SlowPrePromote(B))
+        .at(65, 70, AgentEnds(B))
+        .shows(&[
+            Did("a", LockFreed),
+            Did("b", LockTaken),
+            Ended(CutFromPeers(A)),
+            Did("b", LockFreed),
+            Did("c", Polls),
+            Ended(CutFromStore(A)),
+            Did("a", Promoted),
+        ]);
+    assert!(outcome.lost.is_empty());
+}
+
+/// Must hold: SAF6
+#[test]
+fn of_two_standbys_whose_storage_recovers_together_the_more_advanced_wins() {
+    let outcome = Script::new(Mode::Async)
+        .at(1, 80, CutReplication(B))
+        .at(8, 52, DiskStalls(B))
+        .at(8, 52, DiskStalls(C))
+        .at(10, 80, MachineDies(A))
+        .shows(&[Did("a", LockFreed), Ended(DiskStalls(C)), Did("c", Promoted)]);
+    assert!(!happened(&outcome, Did("b", Promoted)));
+}
+
+/// Must hold: SAF1
+#[test]
+fn turning_failsafe_mode_off_elects_nobody_beside_an_isolated_leader() {
+    let off = Configured(Change::Failsafe(false));
+    let outcome = Script::new(Mode::Async)
+        .with(|it| it.setup.failsafe = true)
+        .at(1, 100, MachineDies(C))
+        .at(50, 120, CutFromStore(A))
+        .at(95, 70, CutFromPeers(C))
+        .at(110, 60, off)
+        .shows(&[Did("a", FailsafeRequest), Did("a", LockFreed), Ended(MachineDies(C)), Began(off), Did("a", FailsafeRequest)]);
+    assert!(!happened(&outcome, Did("c", Promoted)));
+}
+
+/// The former leader returns with more WAL before the winner has read the store's answer.
+/// Must hold: SAF6
+#[test]
+fn the_winner_of_a_slow_election_polls_the_members_again() {
+    let outcome = Script::new(Mode::Async)
+        .at(1, 90, CutReplication(A))
+        .at(1, 90, MachineDies(C))
+        .at(10, 35, MachineDies(A))
+        .on(10, LockTaken, 17, AgentStalls(B))
+        .shows(&[Did("b", LockTaken), Ended(MachineDies(A)), Ended(AgentStalls(B)), Did("b", LockFreed), Did("a", Promoted)]);
+    assert!(outcome.lost.is_empty());
+}
+
+/// The leader in the backup returns before any member has published that the store was restored.
+/// Must hold: X30, SAF7
+#[test]
+fn a_former_leader_that_starts_just_after_a_restore_is_not_elected() {
+    let restore = StoreRestored(Rollback::Witnessed);
+    let outcome = Script::new(Mode::On)
+        .with(|it| it.count = 2)
+        .at(5, 80, restore)
+        .at(6, 79, MachineDies(A))
+        .at(83, 50, SilentWatch(B))
+        .at(83, 50, SilentWatch(C))
+        .shows(&[Did("b", Promoted), Commits("b"), Ended(restore), Did("a", StartBegun), Noted("b", Rule::StoreLost)]);
+    assert!(!happened(&outcome, Commits("a")) && outcome.lost.is_empty());
+}

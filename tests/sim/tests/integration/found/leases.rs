@@ -1,0 +1,145 @@
+//! Agents that act after their lease has ended, and locks that a node did not win.
+
+use ha_engine::decide::journal::Rule;
+use ha_engine::settings::WatchdogMode;
+use simulation::Event::*;
+use simulation::Transition::*;
+use simulation::What::*;
+use simulation::{Change, Mode, StoreKey, Tag};
+
+use crate::script::{A, B, C, Script, assert_not_between, happened};
+
+/// The store is down, there is no lease guard, and PostgreSQL completes the promotion long after the agent has restarted.
+/// Must hold: SAF2
+#[test]
+fn a_restarted_agent_stops_a_promotion_that_its_predecessor_requested() {
+    let outcome = Script::new(Mode::On)
+        .tag("c", Tag::NoSync)
+        .at(1, 60, PromotionStalls(B))
+        .at(5, 0, SwitchoverTo(B))
+        .on(5, PromotionRequested, 90, StoreRefuses)
+        .on(5, PromotionRequested, 2, AgentDies(B))
+        .shows(&[Did("b", PromotionRequested), Ended(AgentDies(B)), Did("b", StopBegun), Ended(PromotionStalls(B))]);
+    assert_not_between(&outcome, Did("b", Promoted), Began(StoreRefuses), Ended(StoreRefuses));
+}
+
+/// The candidate's machine is suspended in mid-cycle. Another node leads before it resumes and finds the lock free.
+/// Must hold: SAF9
+#[test]
+fn a_switchover_candidate_does_not_override_sync_after_its_lease_has_lapsed() {
+    let outcome = Script::new(Mode::Strict)
+        .with(|it| it.count = 2)
+        .at(5, 0, SwitchoverTo(B))
+        .on(5, LockTaken, 130, MachineSleeps(B))
+        .at(20, 130, Configured(Change::Count(1)))
+        .at(100, 60, CutFromStore(A))
+        .at(100, 60, CutFromStore(C))
+        .shows(&[
+            Did("b", LockTaken),
+            Did("b", LockFreed),
+            Commits("c"),
+            Did("c", LockFreed),
+            Ended(MachineSleeps(B)),
+            Ended(CutFromStore(C)),
+        ]);
+    assert_not_between(&outcome, Did("b", Promoted), Did("b", LockTaken), Healed);
+}
+
+/// Arming the watchdog renews the lock in the cycle that acquired it.
+/// Must hold: LIV6
+#[test]
+fn a_winner_with_a_watchdog_does_not_take_its_new_lease_for_a_lapsed_one() {
+    let outcome = Script::new(Mode::Strict)
+        .with(|it| it.setup.watchdog = WatchdogMode::Required)
+        .at(5, 45, StoreRefuses)
+        .at(5, 70, CutFromStore(B))
+        .at(5, 70, CutFromStore(C))
+        .shows(&[Did("a", LockFreed), Did("a", LockTaken), Did("a", Promoted), Ended(CutFromStore(B))]);
+    assert_not_between(&outcome, Did("a", LockFreed), Did("a", LockTaken), Healed);
+}
+
+/// `b` asks for the lock long after its election, and `a` has led again meanwhile.
+/// Must hold: SAF5
+#[test]
+fn an_inherited_lock_does_not_promote_a_lagging_standby() {
+    let outcome = Script::new(Mode::Async)
+        .with(|it| it.maximum_lag = 4_000)
+        .at(1, 130, CutReplication(B))
+        .at(2, 45, AgentDies(A))
+        .at(1, 130, MachineDies(C))
+        .on(2, Polls, 70, AgentStalls(B))
+        .at(90, 40, AgentEnds(A))
+        .shows(&[
+            Did("b", Polls),
+            Did("a", LockTaken),
+            Did("a", LockFreed),
+            Ended(AgentStalls(B)),
+            Did("b", LockTaken),
+            Did("b", LockFreed),
+            Ended(AgentEnds(A)),
+        ]);
+    assert!(!happened(&outcome, Did("b", Promoted)));
+}
+
+/// The request arrives after a later leader has turned synchronous mode off and deleted the key.
+/// Must hold: X22
+#[test]
+fn a_delayed_request_to_create_the_sync_key_names_no_node() {
+    let off = Configured(Change::Mode(Mode::Async));
+    Script::new(Mode::On)
+        .at(1, 70, LateSyncWrites(A))
+        .at(2, 0, KeyDeleted(StoreKey::Sync))
+        .at(20, 55, off)
+        .at(35, 70, AgentEnds(A))
+        .shows(&[Did("a", SyncKeyWritten), Began(off), Did("b", Promoted), Ended(LateSyncWrites(A)), Ended(off), Did("b", SyncKeyWritten)]);
+}
+
+/// Must hold: SAF17
+#[test]
+fn a_winner_that_stalls_past_its_lease_leaves_the_failover_key_alone() {
+    Script::new(Mode::Async)
+        .at(5, 0, SwitchoverTo(B))
+        .on(5, LockTaken, 80, AgentStalls(B))
+        .at(80, 20, CutReplication(B))
+        .at(82, 0, SwitchoverTo(B))
+        .shows(&[Did("b", LockTaken), Did("b", LockFreed), Began(SwitchoverTo(B)), Ended(AgentStalls(B)), Noted("b", Rule::LockHeld)]);
+}
+
+/// The late position would make the only eligible node exceed `maximum_lag_on_failover`.
+/// Must hold: LIV6
+#[test]
+fn a_leader_that_stalls_past_its_lease_does_not_write_its_position() {
+    Script::new(Mode::Async)
+        .with(|it| it.maximum_lag = 4_000)
+        .at(1, 150, MachineDies(C))
+        .on(5, Renews, 140, CutReplication(A))
+        .on(5, Renews, 70, AgentStalls(A))
+        .at(70, 45, MachineDies(B))
+        .at(95, 60, MachineDies(A))
+        .shows(&[
+            Did("b", Promoted),
+            Began(MachineDies(B)),
+            Ended(AgentStalls(A)),
+            Did("b", LockFreed),
+            Did("b", Promoted),
+            Ended(MachineDies(A)),
+        ]);
+}
+
+/// Must hold: LIV11
+#[test]
+fn a_fenced_primary_that_wins_again_and_cannot_be_promoted_hands_over() {
+    Script::new(Mode::Strict)
+        .tag("c", Tag::NoSync)
+        .tag("a", Tag::FailoverPriority(3))
+        .at(5, 40, StoreRefuses)
+        .on(5, LockTaken, 90, PromotionRejected(A))
+        .shows(&[
+            Did("a", StopBegun),
+            Did("a", LockTaken),
+            Did("a", PromotionRequested),
+            Did("a", LockFreed),
+            Did("b", Promoted),
+            Ended(PromotionRejected(A)),
+        ]);
+}

@@ -1,0 +1,115 @@
+//! Rewinds, and timelines with the same ID.
+
+use ha_engine::decide::journal::Rule;
+use simulation::Event::*;
+use simulation::Transition::*;
+use simulation::What::*;
+use simulation::{Mode, Tag, TestWrites, Whom};
+
+use crate::script::{A, B, C, Script, happened};
+
+/// The leader dies during a rewind, and returns on a timeline with the ID that the rewound node had taken.
+/// Must hold: SAF12
+#[test]
+fn an_interrupted_rewind_is_not_resumed_on_a_timeline_with_the_same_id() {
+    Script::new(Mode::Async)
+        .at(1, 120, MachineDies(B))
+        .at(5, 0, PromotedByMistake(C, TestWrites::Few))
+        .on(5, RewindBegun, 40, MachineDies(A))
+        .on(5, RewindBegun, 80, MachineDies(C))
+        .shows(&[Timeline("c", 2), Did("c", RewindBegun), Timeline("a", 2), Ended(MachineDies(C)), Cloned("c")]);
+}
+
+/// The second leader fails before it publishes its timeline, while the agent of the first is down.
+/// Must hold: SAF12
+#[test]
+fn the_first_primary_does_not_reuse_the_timeline_of_its_successor() {
+    Script::new(Mode::Strict)
+        .with(|it| it.count = 2)
+        .at(1, 90, AgentDies(A))
+        .at(1, 90, CutReplication(A))
+        .on(1, PromotionRequested, 110, CutFromStore(C))
+        .on(1, PromotionRequested, 110, Isolated(B))
+        .shows(&[Timeline("b", 2), Did("b", LockFreed), Ended(AgentDies(A)), Timeline("a", 3)]);
+}
+
+/// A manual promotion during a store outage takes the timeline ID that the next leader also chooses.
+/// Must hold: SAF9
+#[test]
+fn a_node_whose_timeline_id_the_leader_has_reused_is_not_elected() {
+    let outcome = Script::new(Mode::Quorum)
+        .with(|it| it.reinitializes = false)
+        .at(1, 40, StoreRefuses)
+        .at(2, 70, Isolated(C))
+        .at(3, 0, PromotedByMistake(C, TestWrites::Bulk))
+        .at(100, 70, MachineDies(Whom::Leader))
+        .shows(&[Timeline("c", 2), Ended(StoreRefuses), Timeline("b", 2), Commits("b"), Noted("c", Rule::Diverged), Did("b", LockFreed)]);
+    assert!(!happened(&outcome, Did("c", LockTaken)));
+}
+
+/// A rewound standby needs more WAL before it accepts connections. Its upstream leaves while a restart waits for that.
+/// Must hold: LIV6
+#[test]
+fn a_restart_does_not_keep_a_standby_from_the_wal_that_it_needs_to_start() {
+    Script::new(Mode::Async)
+        .at(1, 10, CutReplication(A))
+        .at(5, 50, MachineDies(A))
+        .on(55, StartBegun, 8, CutReplication(A))
+        .after(55, StartBegun, 1_000, 0, Restart(A))
+        .after(55, StartBegun, 2_000, 80, AgentEnds(B))
+        .shows(&[Rewound("a"), Began(Restart(A)), Did("c", Promoted), Noted("a", Rule::Follow), Ended(AgentEnds(B))]);
+}
+
+/// Single-user recovery would write WAL on the leader's timeline.
+/// Must hold: SAF12
+#[test]
+fn a_crashed_standby_is_not_judged_diverged_by_an_old_checkpoint() {
+    let outcome = Script::new(Mode::Quorum).at(5, 0, SwitchoverTo(B)).after(5, Promoted, 3_000, 0, PostgresDies(A)).shows(&[
+        Did("b", Promoted),
+        Began(PostgresDies(A)),
+        Did("a", StartBegun),
+    ]);
+    assert!(!happened(&outcome, Noted("a", Rule::CrashRecovery)) && !happened(&outcome, Did("a", RewindBegun)));
+}
+
+/// The winner's agent dies, and its former upstream is then reinitialized.
+/// Must hold: SAF12
+#[test]
+fn a_winner_leaves_its_upstream_while_its_promotion_is_postponed() {
+    Script::new(Mode::Async)
+        .at(1, 60, SlowPrePromote(B))
+        .at(1, 20, CutReplication(C))
+        .at(10, 90, MachineDies(A))
+        .after(10, LockTaken, 1_000, 110, AgentDies(B))
+        .at(10, 85, CutFromPeers(B))
+        .with(|it| it.use_pg_rewind = false)
+        .shows(&[Did("b", LockTaken), Began(AgentDies(B)), Did("c", Promoted), Cloned("a"), Ended(AgentDies(B))]);
+}
+
+/// The leader fails while `a` and `c` prepare to be rewound to it. `c` is then promoted.
+/// Must hold: SAF12
+#[test]
+fn a_crashed_standby_that_is_promoted_instead_of_rewound_has_only_the_primarys_wal() {
+    Script::new(Mode::Async)
+        .at(1, 60, CutReplication(B))
+        .at(20, 60, MachineDies(A))
+        .at(20, 60, MachineDies(C))
+        .on(80, StartBegun, 90, MachineDies(B))
+        .on(80, StartBegun, 70, CutFromStore(A))
+        .on(80, StartBegun, 70, CutFromPeers(A))
+        .shows(&[Did("b", Promoted), Noted("c", Rule::Diverged), Did("b", LockFreed), Did("c", Promoted)]);
+}
+
+/// `b` streams from `c` while `a` holds the lock on another timeline 2. That does not show that `a` and `b` share a timeline.
+/// Must hold: SAF12, X25
+#[test]
+fn streaming_from_a_second_primary_does_not_vouch_for_the_leaders_timeline() {
+    Script::new(Mode::Async)
+        .tag("b", Tag::ReplicateFrom("c"))
+        .at(1, 120, AgentDies(C))
+        .at(2, 45, StoreRefuses)
+        .at(2, 80, CutFromStore(B))
+        .at(2, 80, CutFromPeers(B))
+        .at(8, 0, PromotedByMistake(C, TestWrites::Few))
+        .shows(&[Timeline("c", 2), Timeline("a", 2), Ended(CutFromStore(B)), Cloned("b")]);
+}

@@ -1,0 +1,85 @@
+//! Short fault scripts that fail unless their situation arises. `a` leads when a script begins, and times are in seconds.
+
+use std::time::Duration;
+
+use simulation::{Ambush, Event, Fault, Mode, Name, Outcome, Scenario, Tag, Transition, What, Whom, run};
+
+pub(crate) const A: Whom = Whom::Node("a");
+pub(crate) const B: Whom = Whom::Node("b");
+pub(crate) const C: Whom = Whom::Node("c");
+
+/// How many timings a script may try before its situation counts as unreachable.
+const TIMINGS: u64 = 8;
+
+#[derive(Clone)]
+pub(crate) struct Script(pub(crate) Scenario);
+
+impl Script {
+    /// Three nodes, of which `b` wins a tie.
+    pub(crate) fn new(mode: Mode) -> Self {
+        Self(Scenario::with(mode, Vec::new())).tag("b", Tag::FailoverPriority(2))
+    }
+
+    pub(crate) fn with(mut self, change: impl FnOnce(&mut Scenario)) -> Self {
+        change(&mut self.0);
+        self
+    }
+
+    pub(crate) fn tag(self, node: Name, tag: Tag) -> Self {
+        self.with(|scenario| scenario.setup.tags.push((node, tag)))
+    }
+
+    pub(crate) fn at(self, at: u64, lasts: u64, what: What) -> Self {
+        self.with(|scenario| scenario.faults.push(Fault { at: Duration::from_secs(at), lasts: Duration::from_secs(lasts), what }))
+    }
+
+    /// A fault at the first transition `on` from second `from`.
+    pub(crate) fn on(self, from: u64, on: Transition, lasts: u64, what: What) -> Self {
+        self.after(from, on, 0, lasts, what)
+    }
+
+    /// The same, `delay` milliseconds later.
+    pub(crate) fn after(self, from: u64, on: Transition, delay: u64, lasts: u64, what: What) -> Self {
+        let (from, delay, lasts) = (Duration::from_secs(from), Duration::from_millis(delay), Duration::from_secs(lasts));
+        self.with(|scenario| scenario.ambushes.push(Ambush { from, on, delay, lasts, what }))
+    }
+
+    /// Returns the first history in which every ambush fired and `events` happened in this order. No history may break an invariant.
+    ///
+    /// The seed only varies how long each step takes, which decides races.
+    #[track_caller]
+    pub(crate) fn shows(&self, events: &[Event]) -> Outcome {
+        let mut report = String::new();
+        for seed in 1..=TIMINGS {
+            let outcome = play(&Scenario { seed, ..self.0.clone() });
+            let mut rest = outcome.events.iter();
+            let missing = events.iter().position(|expected| !rest.any(|(_, event)| event == expected));
+            if missing.is_none() && outcome.unsprung.is_empty() {
+                return outcome;
+            }
+            let missing = missing.map(|index| &events[index..]);
+            report = format!("{}\nmissing: {missing:?}; not fired: {:?}", outcome.history.join("\n"), outcome.unsprung);
+        }
+        panic!("the situation did not arise:\n{report}");
+    }
+}
+
+/// Plays a scenario, in which every invariant must hold.
+#[track_caller]
+pub(crate) fn play(scenario: &Scenario) -> Outcome {
+    let outcome = run(scenario, true);
+    assert!(outcome.violations.is_empty(), "{}\n{scenario}\n{}", outcome.history.join("\n"), outcome.violations.join("\n"));
+    outcome
+}
+
+pub(crate) fn happened(outcome: &Outcome, event: Event) -> bool {
+    outcome.events.iter().any(|(_, other)| *other == event)
+}
+
+/// Asserts that `event` does not happen between the first `from` and the next `until`.
+#[track_caller]
+pub(crate) fn assert_not_between(outcome: &Outcome, event: Event, from: Event, until: Event) {
+    let mut window = outcome.events.iter().skip_while(|(_, other)| *other != from).take_while(|(_, other)| *other != until);
+    let holds = happened(outcome, from) && window.all(|(_, other)| *other != event);
+    assert!(holds, "{}\nunexpected: {event:?} between {from:?} and {until:?}", outcome.history.join("\n"));
+}
