@@ -12,13 +12,14 @@ use crate::script::{A, B, C, Script, assert_not_between, happened};
 /// Must hold: SAF24
 #[test]
 fn the_candidate_of_a_stored_switchover_request_asks_a_former_leader_that_is_a_primary() {
-    let outcome = Script::new(Mode::Async)
-        .at(4, 20, CutReplication(B))
+    let outcome = Script::new(Mode::On)
+        .tag("c", Tag::NoSync)
+        .at(4, 10, LoopHangs(A))
         .at(5, 0, SwitchoverTo(B))
         .at(6, 8, CutFromStore(A))
         .at(7, 0, KeyDeleted(StoreKey::Leader))
-        .shows(&[Began(SwitchoverTo(B)), Did("a", LockFreed), Noted("b", Rule::RacePrimaryAlive), Ended(CutFromStore(A))]);
-    assert_not_between(&outcome, Did("b", LockTaken), Did("a", LockFreed), Ended(CutFromStore(A)));
+        .shows(&[Began(SwitchoverTo(B)), Did("a", LockFreed), Noted("b", Rule::RacePrimaryAlive), Ended(LoopHangs(A))]);
+    assert_not_between(&outcome, Did("b", LockTaken), Did("a", LockFreed), Ended(LoopHangs(A)));
 }
 
 /// A stopped node is due for a repair in maintenance mode, and the leader lock becomes free before it takes place.
