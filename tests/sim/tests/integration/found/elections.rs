@@ -168,3 +168,16 @@ fn a_former_leader_that_starts_just_after_a_restore_is_not_elected() {
         .shows(&[Did("b", Promoted), Commits("b"), Ended(restore), Did("a", StartBegun), Noted("b", Rule::StoreLost)]);
     assert!(!happened(&outcome, Commits("a")) && outcome.lost.is_empty());
 }
+
+/// The former leader has more rows and becomes reachable while the winner is frozen, but it still has no store.
+/// Must hold: SAF6
+#[test]
+fn the_winner_of_a_slow_election_also_polls_a_member_without_a_key() {
+    Script::new(Mode::Async)
+        .at(1, 80, CutReplication(A))
+        .at(1, 90, MachineDies(C))
+        .at(10, 70, CutFromStore(A))
+        .at(10, 35, CutFromPeers(A))
+        .on(10, Polls, 25, AgentStalls(B))
+        .shows(&[Did("b", Polls), Ended(CutFromPeers(A)), Ended(AgentStalls(B)), Did("a", Promoted)]);
+}
