@@ -62,10 +62,12 @@ impl State {
             Event::Decided(next) => *self = *next,
             // The next renewal may bind the lock to a shorter-lived handle, and its response may be lost.
             Event::TtlChanging(ttl) => self.lock.lease = self.lock.lease.map(|lease| lease.shortened_to(ttl)),
-            Event::MarkerRead(marker) if marker.writer == settings.api_url => {
-                (self.rollback.witness, self.cluster.addresses, self.timelines.stray) = (marker.witness, marker.members, marker.stray);
+            Event::MarkerRead(marker) => {
+                (self.rollback.witness, self.cluster.led_as) = (marker.witness, marker.led_as);
+                if marker.writer == settings.api_url {
+                    (self.cluster.addresses, self.timelines.stray) = (marker.members, marker.stray);
+                }
             }
-            Event::MarkerRead(copied) => self.rollback.witness = copied.witness,
             Event::ViewLoaded(view, sites, rolled_back) => {
                 self.sites.named = sites;
                 return self.see_view(view, rolled_back, settings, now);

@@ -232,6 +232,8 @@ fn remember_view(c: &mut Cycle<'_>) {
     if !c.view.is_unlocked() || c.state.cluster.last_locked_view.is_none() {
         c.state.cluster.last_locked_view = Some(c.view.clone());
     }
+    let led_as = c.view.sync.record.leader.clone().filter(|leader| leader == c.me()).or(c.state.cluster.led_as.take());
+    c.state.cluster.led_as = led_as.filter(|_| c.role() != Role::Replica);
     peers::remember_addresses(c);
     failsafe::note_mode(c);
     history::note_pause(c);

@@ -77,7 +77,7 @@ impl State {
     pub(crate) fn marker(&self, api_url: &str) -> Marker {
         let (members, stray) = (self.cluster.addresses.clone(), self.timelines.stray);
         let writer = if members.is_empty() && stray == Stray::default() { "" } else { api_url };
-        Marker { witness: self.rollback.witness, writer: writer.to_owned(), members, stray }
+        Marker { witness: self.rollback.witness, writer: writer.to_owned(), members, stray, led_as: self.cluster.led_as.clone() }
     }
 
     pub(crate) fn has_complete_data(&self, server: &ServerObservation) -> bool {

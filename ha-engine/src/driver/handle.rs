@@ -17,7 +17,7 @@ use crate::decide::state::failsafe::FailsafeMemory;
 use crate::decide::state::reason::Reason;
 use crate::health::Health;
 use crate::journal::Journal;
-use crate::ports::{Postgres, Standing};
+use crate::ports::{PeerReport, Postgres, Standing};
 use crate::routers::Routers;
 use crate::settings::{EffectiveSettings, SyncMode};
 use crate::timings::Timings;
@@ -300,34 +300,34 @@ impl EngineHandle {
     /// This node's response to a peer's state request (see [`Peers::poll`](crate::ports::Peers::poll)). The agent serves it as `GET
     /// /patroni`.
     pub async fn answer_peer(&self, deadline: Deadline) -> PeerAnswer {
+        self.report_to_peer(deadline).await.answer()
+    }
+
+    /// The same response for [`Peers::reports`](crate::ports::Peers::reports).
+    pub async fn report_to_peer(&self, deadline: Deadline) -> PeerReport {
         let report = self.postgres.report(Duration::ZERO, deadline).await;
         let snapshot = self.snapshot();
         let monitor = report.server.as_ref().map(|server| &server.monitor);
         let tags = snapshot.tags_for_peers(self.postgres.local().role, monitor);
-        let (in_recovery, position, timeline) = match monitor {
-            Some(Monitor::Primary(primary)) => (false, Lsn::ZERO, Some(primary.timeline)),
+        let (in_recovery, position, timeline, replayed) = match monitor {
+            Some(Monitor::Primary(primary)) => (false, Lsn::ZERO, Some(primary.timeline), None),
             Some(Monitor::Standby(standby)) => {
                 let timeline = match standby.received_timeline {
                     Some(timeline) => Some(timeline),
                     None => self.postgres.own_timeline(deadline).await,
                 };
                 let position = if snapshot.may_vote(standby) { standby.received.max(standby.replayed) } else { Lsn::ZERO };
-                (true, position, timeline)
+                (true, position, timeline, Some(standby.replayed))
             }
-            _ => return PeerAnswer::Unreachable,
+            _ => return PeerReport::new(self.me.clone(), PeerAnswer::Unreachable, None),
         };
-        PeerAnswer::Status(PeerStatus {
-            in_recovery,
-            position,
-            timeline,
-            tags,
-            watchdog_failed: snapshot.watchdog_failed,
-            scope: Some(snapshot.settings.scope.clone()),
-            system_id: snapshot.view.as_ref().and_then(|view| view.system_id()).map(|id| id.to_string()),
-        })
+        let (scope, system_id) =
+            (Some(snapshot.settings.scope.clone()), snapshot.view.as_ref().and_then(|view| Some(view.system_id()?.to_string())));
+        let status = PeerStatus { in_recovery, position, timeline, tags, watchdog_failed: snapshot.watchdog_failed, scope, system_id };
+        PeerReport::new(self.me.clone(), PeerAnswer::Status(status), self.standing()).with_replayed(replayed)
     }
 
-    /// The standing to send with that response (see [`Peers::reports`](crate::ports::Peers::reports)). `None` until the engine has started.
+    /// The standing in that response. `None` until the engine has started.
     pub fn standing(&self) -> Option<Standing> {
         // A promotion request cannot be withdrawn, and a hung HA loop publishes no new standing.
         let promoting = (self.postgres.local().role == Role::Promoted).then_some(Reason::Primary);

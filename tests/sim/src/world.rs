@@ -23,8 +23,8 @@ use dcs_core::model::Lsn;
 use dcs_core::{Changes, Cursor, Moment};
 use fastrand::Rng;
 use ha_engine::decide::failsafe::exclusion::FailsafeCall;
-use ha_engine::decide::observation::PeerAnswer;
 use ha_engine::health::Level;
+use ha_engine::ports::PeerReport;
 use serde_json::{Map, Value};
 use tokio::sync::{mpsc, oneshot};
 
@@ -71,7 +71,7 @@ pub enum Asked {
 /// What they say.
 #[derive(Debug)]
 pub enum Told {
-    State(PeerAnswer, Option<ha_engine::ports::Standing>),
+    State(Box<PeerReport>),
     Health(Level),
     /// The word, with the position of who gives it if that is known; nothing: no.
     Word(Option<Option<Lsn>>),

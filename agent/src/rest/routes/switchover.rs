@@ -312,10 +312,10 @@ async fn ask(
     let answers = peers.poll(std::slice::from_ref(&target), deadline).await;
     answers.iter().any(|(_, answer)| match answer {
         PeerAnswer::Status(status) => {
-            // A node behind the newest timeline may report `nofailover` only so that agents that compare bare positions skip it. An
+            // A node on an old or stray timeline may report `nofailover` only so that agents that compare bare positions skip it. An
             // explicit request uses the tag in its member key instead.
             let behind = status.timeline.zip(newest).is_some_and(|(theirs, newest)| theirs < newest);
-            let tags = if behind { published } else { &status.tags };
+            let tags = if behind || status.tags.0.contains_key("stray_timeline") { published } else { &status.tags };
             !tags.nofailover() && !status.watchdog_failed
         }
         PeerAnswer::Unreachable => false,

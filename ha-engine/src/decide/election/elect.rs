@@ -58,6 +58,8 @@ impl Election<'_> {
             Verdict::Wait(why, Some(other))
         } else if let Some((why, other)) = first(self.preferred(node)) {
             Verdict::Defer(why, other)
+        } else if node.is_forked() && self.is_recent && self.may_leader_return(node) && applies(&Reason::Forked) {
+            Verdict::Wait(Reason::Forked, None)
         } else if !self.has_quorum(node) && applies(&Reason::NoQuorum) {
             Verdict::Wait(Reason::NoQuorum, None)
         } else {
@@ -217,6 +219,11 @@ impl Election<'_> {
         let others = self.nodes.iter().filter(|voter| voter.name != node.name && self.votes_for(voter, node)).count();
         let votes = others + usize::from(self.is_listed(node)) + usize::from(self.leader_votes);
         (self.wrote_sync(node) && is_newest) || i64::try_from(votes).is_ok_and(|votes| votes > self.quorum())
+    }
+
+    /// Whether another node has given up the lock but is still a member, as when its agent restarts.
+    fn may_leader_return(&self, node: &Node) -> bool {
+        self.former_leader.as_ref().is_some_and(|leader| *leader != node.name && self.view.member(leader).is_some())
     }
 
     fn is_rival(&self, node: &Node) -> bool {

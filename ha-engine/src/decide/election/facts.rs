@@ -139,8 +139,8 @@ impl<'a> Election<'a> {
         let status = report.status.as_ref().filter(|status| status.is_of(self.scope, self.system_id.as_ref()));
         let record = self.view.member(name).map(|member| &member.record);
         let position = status.map_or(Lsn::ZERO, |status| status.position);
-        // The timelines of a standby cluster are the remote cluster's.
-        let has_timelines = self.cfg.standby_cluster.is_none();
+        // The timelines of a standby cluster are the remote cluster's, once its last primary has stepped down.
+        let has_timelines = self.cfg.standby_cluster.is_none() || self.lineage.ceiling.is_some();
         let timeline = status.and_then(|status| status.timeline).filter(|_| has_timelines);
         // An agent that sends no standing also reports `nofailover` on an old timeline, so that Patroni does not defer to its LSN.
         let is_old = timeline.is_some_and(|timeline| timeline < published(self.view));

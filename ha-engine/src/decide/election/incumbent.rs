@@ -81,10 +81,9 @@ fn successor(c: &Cycle<'_>) -> Outcome<Option<MemberName>> {
         _ if c.view.sync.lists(c.me()) => false,
         Some(url) if *url == c.obs.api_url => true,
         _ if !c.paused() || history::highest_timeline(c) > primary_timeline(&c.obs.server.monitor) => false,
-        // This node would have seen a successor as a member.
-        None => true,
-        // The address may have changed with the name. A successor's synchronous standbys would be on its timeline.
-        Some(_) => {
+        _ if c.state.cluster.led_as.as_ref() == Some(&leader) => true,
+        // An earlier release has recorded no name. A successor's synchronous standbys would be on its timeline.
+        _ => {
             let standbys = &c.view.sync.record.standbys;
             let reports = c.poll(&standbys.iter().filter_map(|name| target(c.view.member(name)?)).collect::<Vec<_>>())?;
             let timelines = reports.iter().filter_map(|report| peers::status(c, report)?.timeline);

@@ -70,6 +70,6 @@ impl Lineage {
                 None => {}
             }
         }
-        common
+        common.or(file.last().map(|line| line.lsn))
     }
 }

@@ -56,7 +56,7 @@ fn hold(c: &mut Cycle<'_>, election: &mut Election<'_>) -> Outcome<(Node, Verdic
     }
     let (everybody, unpolled) = (targets(c, election, &me), election.clone());
     let candidate = everybody.iter().find(|target| election.request.candidate.as_ref() == Some(&target.name));
-    let is_clean = election.is_handover && election.request.leader.as_ref().is_some_and(|leader| !is_listed_as_primary(&c.view, leader));
+    let is_clean = election.is_handover && !c.view.members.iter().any(|member| is_listed_as_primary(&c.view, &member.name));
     let is_preferred =
         |other: &Member| (election.sites.rank(other.record.site()), other.record.tags.failover_priority()) > (me.site, me.priority);
     let limit = if c.view.members.iter().any(is_preferred) && !election.is_named(&me) { BRIEFLY * 2 } else { BRIEFLY };
@@ -90,12 +90,13 @@ pub(super) fn facts<'a>(c: &Cycle<'a>, view: &'a ClusterView) -> Election<'a> {
     let is_due = !request.is_empty() && request.scheduled_at.is_none_or(|at| at.instant() <= c.now.wall);
     // A leader that is still a member has released the lock and not crashed.
     let has_stepped_down = is_due && request.leader.as_ref().is_some_and(|leader| view.member(leader).is_some());
-    let last_holder = c.state.cluster.last_locked_view.as_ref().and_then(|view| view.leader_name());
-    election.former_leader = last_holder.filter(|_| election.electorate.is_none()).cloned();
+    let last = c.state.cluster.last_locked_view.clone().unwrap_or_default();
+    let was_succeeded = last.failover == view.failover && last.leader_name().is_some_and(|holder| request.leader.as_ref() != Some(holder));
+    election.former_leader = last.leader_name().filter(|_| election.electorate.is_none()).cloned();
     election.system_id.clone_from(&c.obs.server.system_id);
     election.lineage = Lineage::of(view, c.state.timelines.forked_members.clone());
     election.is_recent = c.is_in_first_ttl();
-    election.is_handover = has_stepped_down && election.is_recent && last_holder.is_none_or(|last| request.leader.as_ref() == Some(last));
+    election.is_handover = has_stepped_down && election.is_recent && !was_succeeded;
     election.final_timeline = request.leader.as_ref().and_then(|leader| history::last_timeline_of(c, leader));
     election.after_rollback = request.leader.is_some() && c.state.rollback.is_open();
     election.awaits_positions =
@@ -121,7 +122,7 @@ fn own_node(c: &Cycle<'_>, election: &Election<'_>, timeline: Option<Timeline>) 
     let (position, tags, watchdog_failed) = (c.obs.server.monitor.lsn().unwrap_or_default(), c.obs.tags.clone(), !c.obs.watchdog.usable);
     let standing = publication::standing(&c.state, Some(&c.obs.server), &tags, c.cfg, c.now.moment);
     let status = PeerStatus { in_recovery: true, position, timeline, tags, watchdog_failed, scope: None, system_id: None };
-    let mut me = election.node(&PeerReport { name: c.me().clone(), status: Some(status), standing });
+    let mut me = election.node(&PeerReport::new(c.me().clone(), PeerAnswer::Status(status), Some(standing)));
     me.site = election.sites.rank(c.state.sites.own.as_deref());
     me.objections.splice(..0, c.obs.server.state.is_starting().then_some(Reason::Starting));
     // Synchronous mode may have been turned on since this node last read `/config`.

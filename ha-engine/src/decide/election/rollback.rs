@@ -142,6 +142,7 @@ mod tests {
         let witness = Witness { timeline: Some(Timeline(7)), rolled_back: true };
         let stray = Stray { lacks_commits: true, unelected_timeline: Some(Timeline(8)) };
         let marker = Marker {
+            led_as: Some("a".into()),
             witness,
             writer: "http://a/patroni".to_owned(),
             members: [("b".to_owned(), "http://b/patroni".to_owned())].into(),
@@ -168,6 +169,7 @@ mod tests {
         let text =
             r#"{"timeline":7,"rolled_back":true,"writer":"http://a","members":{"b":"http://b"},"stray":true,"unelected_timeline":8}"#;
         let expected = Marker {
+            led_as: None,
             witness: Witness { timeline: Some(Timeline(7)), rolled_back: true },
             writer: "http://a".to_owned(),
             members: [("b".to_owned(), "http://b".to_owned())].into(),

@@ -43,7 +43,10 @@ pub(crate) fn classify(c: &mut Cycle<'_>, own: Timeline) -> Outcome<()> {
     let by_id = lineage.classify(c.me(), Some(own), Default::default(), None);
     let is_leaders_history = leaders.is_some() && c.view.leader_name().and_then(|leader| history::published_by(c, leader)) == leaders;
     let collides = is_leaders_history && matches!(by_id, History::Shared { .. }) && lineage.contradicts(file);
-    let timelines = &mut c.state.timelines;
+    let (timelines, restores) = (&mut c.state.timelines, c.obs.tags.nostream() && c.state.repair.rewind != RewindState::Failed);
+    // A standby that never streams can follow a manual promotion through the archive before the promoted node becomes the leader.
+    timelines.stray.lacks_commits &=
+        !(restores && is_leaders_history && leaders == Some(own) && timelines.stray.unelected_timeline.is_none());
     timelines.stray.lacks_commits |= collides || leaders.is_some_and(|leaders| leaders < own);
     timelines.fork =
         (timelines.stray.lacks_commits || matches!(by_id, History::Forked(_))).then(|| Fork { at: lineage.branch_point(file) });
@@ -59,7 +62,7 @@ pub(crate) fn note_own_timeline(c: &mut Cycle<'_>) {
     let has_rejoined = c.state.repair.rewind == RewindState::Success || follows_leader(c);
     let is_manual = c.state.timelines.is_follower && !c.view.is_unlocked();
     let unelected = match &c.obs.server.monitor {
-        Monitor::Primary(own) if (has_other_leader || is_manual) && own.timeline > published => Some(own.timeline),
+        Monitor::Primary(own) if is_manual || (has_other_leader && own.timeline > published) => Some(own.timeline),
         _ => c.state.timelines.stray.unelected_timeline.filter(|_| !has_rejoined),
     };
     // A lock holder may commit before it publishes its timeline.

@@ -34,6 +34,7 @@ impl<'a> Successors<'a> {
         }
         // The lock holder lists every member in `/failsafe` with each renewal.
         (election.failsafe, election.lineage.ceiling) = (false, timeline);
+        election.former_leader = election.electorate.is_none().then(|| me.clone());
         election.leader_votes |= candidate.is_some() || site.is_some();
         let is_listed = |member: &&Member| election.electorate.as_ref().is_none_or(|electorate| electorate.includes(&member.name));
         let listed = election.view.members.iter().filter(|member| member.name != *me && !member.record.tags.nofailover()).filter(is_listed);

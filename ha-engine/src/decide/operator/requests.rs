@@ -1,15 +1,17 @@
 //! Handles switchover and failover requests on the leader.
 
+use dcs_core::model::{FailoverRequest, MemberName, MemberRecord};
+
 use super::schedule::{Due, due};
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::election::report;
-use crate::decide::election::successors::failover_is_possible;
+use crate::decide::election::successors;
 use crate::decide::journal::{Record, Rule};
-use crate::decide::state::action::Task;
+use crate::decide::state::action::{Ask, Task};
 
 /// Processes `/failover`. Returns a status line if this node steps down.
 pub(crate) fn process(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
-    let Some(request) = c.failover().map(|key| key.request.clone()) else {
+    let Some(mut request) = c.failover().map(|key| key.request.clone()) else {
         return Ok(None);
     };
     if c.paused() && !c.is_primary() {
@@ -54,7 +56,8 @@ pub(crate) fn process(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
         let line = format!("{action}: the leader is not running as a primary, so it cannot hand over its WAL; use failover instead");
         return refuse(c, Rule::RequestImpossible, line);
     }
-    if failover_is_possible(c, Some(&request))? {
+    let eligible = successors::eligible(c, Some(&request), None)?;
+    if !eligible.is_empty() && exclude_forks(c, &mut request, &eligible)? {
         c.arm_rewind_check();
         c.task = Some(Task::Demote { name: format!("{action}: demote"), request });
         let line = format!("{action}: demoting myself");
@@ -62,6 +65,20 @@ pub(crate) fn process(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
         return Ok(Some(line));
     }
     refuse(c, Rule::RequestImpossible, format!("{action}: no healthy members found, {kind} is not possible"))
+}
+
+/// A fork under Patroni or Quorate 0.1.0 would take the lock by its own rules, but leaves it to a named candidate. Names one if such a
+/// member has answered. Returns `false` if the request could not be updated.
+fn exclude_forks(c: &mut Cycle<'_>, request: &mut FailoverRequest, eligible: &[MemberName]) -> Outcome<bool> {
+    let mut unaware =
+        c.answers.polled().filter(|report| report.status.is_some() && report.standing.fork.is_none_or(|fork| fork.at.is_none()));
+    let is_open = request.candidate.is_none() && c.state.sites.named.requested.is_none();
+    if !is_open || !unaware.any(|report| c.state.timelines.forked_members.contains_key(&report.name)) {
+        return Ok(true);
+    }
+    let rank = |key: &MemberRecord| (key.replication_state.is_some(), c.state.sites.rank(key.site()), key.tags.failover_priority());
+    request.candidate = eligible.iter().max_by_key(|name| c.view.member(name).map(|member| rank(&member.record))).cloned();
+    c.written(Ask::WriteFailover(request.clone(), c.failover().map(|key| key.revision.clone())))
 }
 
 fn refuse(c: &mut Cycle<'_>, rule: Rule, why: String) -> Outcome<Option<String>> {

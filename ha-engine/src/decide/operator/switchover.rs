@@ -47,7 +47,7 @@ pub(crate) enum Step {
     /// Wait, and complete the WAL segment so that it is archived.
     SwitchSegment,
     Proceed,
-    /// Write this `/sync` and proceed. It lists the candidates that have all WAL, which then need no vote from an unreachable member.
+    /// Write this `/sync` and proceed. It lists the candidates that have all WAL on disk, which then need no votes.
     Certify(SyncRecord),
     Abort(String),
 }
@@ -69,6 +69,8 @@ pub(crate) fn next(phase: Phase, successors: &Successors<'_>, progress: &Progres
     let replays = |name: &MemberName| replay.as_ref().is_some_and(|(sample, view)| has_replayed(name, goal, sample, view, cfg));
     let (ready, limit, mut unaided) = (successors.ready(reports, goal), time_limit(cfg), successors.clone());
     unaided.election.leader_votes = false;
+    let on_disk = reports.iter().filter(|report| ready.contains(&report.name) && report.replayed >= Some(goal));
+    let (leader, standbys) = (request.leader.clone(), on_disk.map(|report| report.name.clone()).collect::<Vec<_>>());
     let who = request.candidate.as_ref().map_or_else(|| "no candidate has".to_owned(), |name| format!("{name} has not"));
     let late = format!("{who} received {what} within {} s", limit.as_secs());
     match phase {
@@ -78,9 +80,9 @@ pub(crate) fn next(phase: Phase, successors: &Successors<'_>, progress: &Progres
         Phase::Replay(_) if ready.iter().any(replays) => Step::Proceed,
         Phase::Replay(_) if *waited >= limit => Step::Abort("WAL replay on the candidate is stalled or far behind".to_owned()),
         Phase::Final(_) if !unaided.ready(reports, goal).is_empty() => Step::Proceed,
-        Phase::Final(_) if !ready.is_empty() && *waited >= VOTERS => {
-            Step::Certify(SyncRecord { leader: request.leader.clone(), standbys: ready, quorum: 0 })
-        }
+        Phase::Final(_) if !standbys.is_empty() && *waited >= VOTERS => Step::Certify(SyncRecord { leader, standbys, quorum: 0 }),
+        // The former leader votes once it runs as a standby.
+        Phase::Final(_) if !ready.is_empty() && *waited >= STREAMING => Step::Proceed,
         Phase::Final(_) if *waited >= limit => Step::Abort(late),
         _ => Step::Wait,
     }
@@ -114,15 +116,20 @@ mod tests {
         let successors = Successors::of(election, &"a".into(), None, None);
         let end = ShutdownPosition { checkpoint: Lsn(900), checkpoint_end: Lsn(1000), final_lsn: Lsn(900) };
         let certified = SyncRecord { leader: Some("a".into()), standbys: vec!["b".into()], quorum: 0 };
-        for (positions, millis, expected) in [
-            (&[1000, 800][..], 0, Step::Proceed),
-            (&[1000], 0, Step::Wait),
-            (&[1000], 300, Step::Certify(certified)),
-            (&[999, 1000], 11_999, Step::Wait),
-            (&[999, 1000], 12_000, Step::Abort("b has not received the shutdown checkpoint within 12 s".to_owned())),
+        for (positions, replayed, millis, expected) in [
+            (&[1000, 800][..], 1000, 0, Step::Proceed),
+            (&[1000], 1000, 0, Step::Wait),
+            (&[1000], 1000, 300, Step::Certify(certified)),
+            (&[1000], 999, 300, Step::Wait),
+            (&[1000], 999, 1000, Step::Proceed),
+            (&[999, 1000], 1000, 11_999, Step::Wait),
+            (&[999, 1000], 1000, 12_000, Step::Abort("b has not received the shutdown checkpoint within 12 s".to_owned())),
         ] {
-            let reports: Vec<_> =
-                ["b", "c"].into_iter().zip(positions).map(|(name, at)| (name.into(), standby_answer(*at)).into()).collect();
+            let reports: Vec<_> = ["b", "c"]
+                .into_iter()
+                .zip(positions)
+                .map(|(name, at)| PeerReport::new(name.into(), standby_answer(*at), None).with_replayed(Some(Lsn(replayed.min(*at)))))
+                .collect();
             let progress = Progress { reports: &reports, waited: Duration::from_millis(millis), replay: None };
             assert_eq!(next(Phase::Final(end), &successors, &progress), expected);
         }

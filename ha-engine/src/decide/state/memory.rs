@@ -67,6 +67,8 @@ pub(crate) struct Cluster {
     pub(crate) last_locked_view: Option<Arc<ClusterView>>,
     /// The API URLs of the other members. The store marker keeps them for the next agent.
     pub(crate) addresses: BTreeMap<String, String>,
+    /// The name under which this primary last led in `/sync`. The store marker keeps it too.
+    pub(crate) led_as: Option<MemberName>,
     /// When the store first answered this agent.
     pub(crate) store_reached_at: Option<Moment>,
     pub(crate) was_paused: bool,

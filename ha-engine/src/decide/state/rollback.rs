@@ -29,6 +29,7 @@ pub(crate) struct Marker {
     pub(crate) members: BTreeMap<String, String>,
     /// Like `members`, it applies only to the writer.
     pub(crate) stray: Stray,
+    pub(crate) led_as: Option<MemberName>,
 }
 
 impl Marker {
@@ -42,6 +43,7 @@ impl Marker {
         if let Some(unelected) = self.stray.unelected_timeline {
             value["unelected_timeline"] = unelected.0.into();
         }
+        self.led_as.iter().for_each(|name| value["led_as"] = name.as_str().into());
         format!("{value}\n")
     }
 
@@ -53,7 +55,8 @@ impl Marker {
             value["members"].as_object().into_iter().flatten().filter_map(|(name, url)| Some((name.clone(), url.as_str()?.to_owned())));
         let unelected_timeline = value["unelected_timeline"].as_u64().and_then(|id| u32::try_from(id).ok()).map(Timeline);
         let stray = Stray { lacks_commits: value["stray"] == true, unelected_timeline };
-        Some(Self { witness, writer: value["writer"].as_str().unwrap_or_default().to_owned(), members: members.collect(), stray })
+        let led_as = value["led_as"].as_str().map(Into::into);
+        Some(Self { witness, led_as, writer: value["writer"].as_str().unwrap_or_default().to_owned(), members: members.collect(), stray })
     }
 }
 

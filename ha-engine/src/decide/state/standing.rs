@@ -62,13 +62,25 @@ pub struct PeerReport {
     pub(crate) name: MemberName,
     pub(crate) status: Option<PeerStatus>,
     pub(crate) standing: Standing,
+    pub(crate) replayed: Option<Lsn>,
 }
 
 impl PeerReport {
     /// Without a `standing`, the tags in `answer` stand in for it.
     pub fn new(name: MemberName, answer: PeerAnswer, standing: Option<Standing>) -> Self {
-        let PeerAnswer::Status(status) = answer else { return Self { name, status: None, standing: Standing::default() } };
-        Self { name, standing: standing.unwrap_or_else(|| Standing::from_tags(&status.tags)), status: Some(status) }
+        let PeerAnswer::Status(status) = answer else { return Self { name, status: None, standing: Standing::default(), replayed: None } };
+        Self { name, standing: standing.unwrap_or_else(|| Standing::from_tags(&status.tags)), status: Some(status), replayed: None }
+    }
+
+    /// Adds a standby's replay position. Unlike received WAL, replayed WAL is known to be on disk.
+    #[must_use]
+    pub fn with_replayed(self, replayed: Option<Lsn>) -> Self {
+        Self { replayed, ..self }
+    }
+
+    /// The part that [`Peers::poll`](crate::ports::Peers::poll) returns.
+    pub fn answer(&self) -> PeerAnswer {
+        self.status.clone().map_or(PeerAnswer::Unreachable, PeerAnswer::Status)
     }
 }
 

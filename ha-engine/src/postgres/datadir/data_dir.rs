@@ -1,8 +1,8 @@
 //! Inspects, removes and renames the data directory. All functions block.
 
-use std::fs::{self, File, Permissions};
+use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use super::layout::{self, LABEL, LOST_AND_FOUND, beside, without_trailing_slash};

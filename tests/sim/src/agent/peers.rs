@@ -10,7 +10,7 @@ use ha_engine::EngineHandle;
 use ha_engine::decide::failsafe::exclusion::FailsafeCall;
 use ha_engine::decide::observation::{PeerAnswer, PeerTarget};
 use ha_engine::health::Level;
-use ha_engine::ports::{PeerReport, Peers, Standing};
+use ha_engine::ports::{PeerReport, Peers};
 use tokio::task::JoinSet;
 
 use crate::Name;
@@ -32,32 +32,6 @@ impl OtherAgents {
         Self { me, world }
     }
 
-    async fn ask_all(&self, targets: &[PeerTarget], deadline: Deadline) -> Vec<(MemberName, PeerAnswer, Option<Standing>)> {
-        let until = deadline.at_most(PATIENCE);
-        let asked: Vec<_> = targets
-            .iter()
-            .map(|target| (target.name.clone(), node_in(&target.api_url).map(|node| self.world.ask_peer(self.me, node, Asked::State))))
-            .collect();
-        let mut answers = Vec::new();
-        for (name, answer) in asked {
-            let (answer, standing) = match answer {
-                None => (PeerAnswer::Unreachable, None),
-                Some(answer) => match until.bound("ask a member", answer).await {
-                    Ok(Ok(Reply::Answer(Told::State(answer, standing)))) => (answer, standing),
-                    Ok(Ok(_)) | Err(_) => (PeerAnswer::Unreachable, None),
-                    Ok(Err(_)) => {
-                        // Lost on the way: nobody tells.
-                        tokio::time::sleep_until(until.instant()).await;
-                        (PeerAnswer::Unreachable, None)
-                    }
-                },
-            };
-            self.note(&name, &answer);
-            answers.push((name, answer, standing));
-        }
-        answers
-    }
-
     fn note(&self, name: &MemberName, answer: &PeerAnswer) {
         let said = match answer {
             PeerAnswer::Unreachable => "nothing".to_owned(),
@@ -77,11 +51,30 @@ fn node_in(api_url: &str) -> Option<Name> {
 #[async_trait]
 impl Peers for OtherAgents {
     async fn poll(&self, targets: &[PeerTarget], deadline: Deadline) -> Vec<(MemberName, PeerAnswer)> {
-        self.ask_all(targets, deadline).await.into_iter().map(|(name, answer, _)| (name, answer)).collect()
+        targets.iter().zip(self.reports(targets, deadline).await).map(|(target, report)| (target.name.clone(), report.answer())).collect()
     }
 
     async fn reports(&self, targets: &[PeerTarget], deadline: Deadline) -> Vec<PeerReport> {
-        self.ask_all(targets, deadline).await.into_iter().map(|(name, answer, standing)| PeerReport::new(name, answer, standing)).collect()
+        let until = deadline.at_most(PATIENCE);
+        let ask = |target: &PeerTarget| {
+            (target.name.clone(), node_in(&target.api_url).map(|node| self.world.ask_peer(self.me, node, Asked::State)))
+        };
+        let asked: Vec<_> = targets.iter().map(ask).collect();
+        let mut reports = Vec::new();
+        for (name, answer) in asked {
+            let mut report = PeerReport::new(name.clone(), PeerAnswer::Unreachable, None);
+            if let Some(answer) = answer {
+                match until.bound("ask a member", answer).await {
+                    Ok(Ok(Reply::Answer(Told::State(sent)))) => report = *sent,
+                    // The request or the response was lost.
+                    Ok(Err(_)) => tokio::time::sleep_until(until.instant()).await,
+                    Ok(Ok(_)) | Err(_) => {}
+                }
+            }
+            self.note(&name, &report.answer());
+            reports.push(report);
+        }
+        reports
     }
 
     async fn health(&self, targets: &[PeerTarget], deadline: Deadline) -> Option<BTreeMap<MemberName, Level>> {
@@ -139,7 +132,7 @@ pub async fn answer_others(me: Name, world: World, handle: EngineHandle) {
         // Detached: it ends by its deadline.
         drop(tokio::spawn(async move {
             let answer = match &question.asked {
-                Asked::State => Told::State(handle.answer_peer(Deadline::after(PATIENCE)).await, handle.standing()),
+                Asked::State => Told::State(Box::new(handle.report_to_peer(Deadline::after(PATIENCE)).await)),
                 Asked::Health => Told::Health(handle.health().level()),
                 Asked::Word(call) => Told::Word(handle.give_word(call.clone()).ok()),
             };

@@ -59,7 +59,12 @@ fn a_standby_finds_its_own_fork_and_a_follower_finds_none() {
         situation.view.history.as_mut().expect("a history").lines[0].new_leader = Some("b".to_owned());
         situation
     };
+    let once_ahead = |switch| {
+        Situation { state: on_second_timeline(false).led_by("b").decide().state, ..led_on_second(switch) }.tagged("nostream", json!(true))
+    };
     for (what, mut situation, is_forked) in [
+        ("an archive-fed standby whose timeline was adopted", once_ahead(800), false),
+        ("one whose timeline ID was reused", once_ahead(900), true),
         ("a leader on a lower timeline", on_second_timeline(false).led_by("b"), true),
         ("a cascade from a fork", on_second_timeline(true).led_by("b").tagged("replicatefrom", json!("c")), true),
         ("the same ID with another switch point", led_on_second(900), true),
@@ -86,12 +91,16 @@ fn a_manual_promotion_beside_a_lock_holder_is_a_fork_and_an_elected_one_is_not()
 fn a_fork_counts_only_up_to_its_branch_point() {
     let against = |position| {
         let state = on_second_timeline(false).led_by("b").decide().state;
-        Situation { state, ..on_second_timeline(false) }.peer("c", standby_answer(position))
+        let mut situation = Situation { state, ..on_second_timeline(false) }.peer("c", standby_answer(position));
+        situation.view.members.retain(|member| member.name != "b");
+        situation
     };
     assert_eq!([799, 800, 900].map(against).map(takes_lock), [true, false, false]);
     assert!(against(2000).decide().state.timelines.misleads_by_position, "an older agent would defer to its timeline ID");
     assert!(takes_lock(against(900).requested(None, Some("a"))), "an operator may choose it");
-    assert!(!takes_lock(against(700).requested(Some("b"), Some("a"))), "a switchover may not");
+    let leader_is_member = || Situation { view: Situation::replica().view, ..against(700) };
+    assert!(!takes_lock(leader_is_member().requested(Some("b"), Some("a"))), "a switchover may not");
+    assert!(!takes_lock(leader_is_member()), "the leader's agent may only be restarting");
 
     let beside = |standing| {
         let mut situation = Situation::replica().peer("c", on_timeline(standby_answer(5000), 2));
@@ -111,6 +120,20 @@ fn a_fork_that_its_agent_does_not_report_is_seen_in_the_member_key() {
         (before.view.members[2].record.timeline, before.view.members[2].record.replication_state) = (Some(Timeline(2)), replication_state);
         let situation = Situation { state: before.decide().state, ..Situation::replica() };
         assert_eq!(takes_lock(situation.peer("c", on_timeline(standby_answer(5000), 2))), wins);
+    }
+}
+
+#[test]
+fn the_leader_names_a_candidate_only_beside_a_fork_that_would_take_the_lock() {
+    for (timeline, standing, named) in
+        [(2, Standing::default(), Some("b".into())), (2, forked_at(Some(800)), None), (1, Standing::default(), None)]
+    {
+        let leader = Situation::primary().led_by("a").requested(Some("a"), None).peer("b", standby_answer(1000));
+        let mut leader = leader.peer("c", on_timeline(standby_answer(1000), timeline));
+        leader.view.members[2].record.timeline = Some(Timeline(timeline));
+        leader.standings.insert("c", standing);
+        assert!(matches!(leader.decide().task, Some(Task::Demote { request, .. }) if request.candidate == named));
+        assert_eq!(leader.asked.iter().any(|ask| matches!(ask, Ask::WriteFailover(..))), named.is_some());
     }
 }
 

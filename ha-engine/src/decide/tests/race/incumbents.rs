@@ -11,7 +11,8 @@ fn a_leader_that_was_renamed_in_pause_is_not_its_own_successor() {
     let (own, other) = (Some("http://a.example:8008/patroni"), Some("http://old.example:8008/patroni"));
     for (what, address, standby, timeline_of_c, leads) in [
         ("the same address", own, "b", 1, true),
-        ("an expired member key", None, "b", 1, true),
+        ("a recorded name", other, "b", 1, true),
+        ("a successor whose key has expired", None, "b", 1, false),
         ("a new address, with the synchronous standby on this timeline", other, "c", 1, true),
         ("a successor with a standby", other, "c", 2, false),
         ("a successor whose standby is silent", other, "b", 1, false),
@@ -21,6 +22,7 @@ fn a_leader_that_was_renamed_in_pause_is_not_its_own_successor() {
         situation.cfg.synchronous_mode = crate::settings::SyncMode::On;
         (situation.view.sync.record.leader, situation.view.sync.record.standbys) = (Some("old".into()), vec![standby.into()]);
         situation.state.cluster.addresses.extend(address.map(|url| ("old".to_owned(), url.to_owned())));
+        situation.state.cluster.led_as = (what == "a recorded name").then(|| "old".into());
         situation.decide();
         assert_eq!(situation.asked.contains(&Ask::AcquireLock), leads, "{what}");
     }

@@ -1,6 +1,9 @@
 use proptest::prelude::*;
 use tempfile::TempDir;
 
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
+
 use super::*;
 use crate::postgres::datadir::version::parse_major;
 use crate::postgres::datadir::volumes::Kind;
