@@ -708,7 +708,7 @@ components:
               description: What the node tells the other members about its eligibility.
               required: [history, branch_point, barred, store_rollback]
               properties:
-                history: {type: string, enum: [shared, forked]}
+                history: {type: string, enum: [shared, forked, promoted]}
                 branch_point: {type: [integer, "null"], description: "Where a fork leaves the leader's history, if known."}
                 barred: {type: [string, "null"], description: The journal code that keeps the node out of elections.}
                 store_rollback: {type: boolean}

@@ -350,13 +350,12 @@ impl<'a> Cycle<'a> {
 
     /// Polls members for their state. Answers are in order of arrival.
     pub(super) fn poll(&self, targets: &[PeerTarget]) -> Outcome<&'a [PeerReport]> {
-        if targets.is_empty() {
-            return Ok(&[]);
-        }
-        match self.need(Ask::Poll(targets.to_vec()))? {
-            Answer::Peers(answers) => Ok(answers),
-            _ => Ok(&[]),
-        }
+        self.reports(Ask::Poll(targets.to_vec()))
+    }
+
+    pub(super) fn reports(&self, poll: Ask) -> Outcome<&'a [PeerReport]> {
+        let is_empty = matches!(&poll, Ask::Poll(targets) | Ask::PollWithin(targets, _) if targets.is_empty());
+        Ok(if !is_empty && let Answer::Peers(reports) = self.need(poll)? { reports } else { &[] })
     }
 
     /// Writes an empty failover request over the one in the view.

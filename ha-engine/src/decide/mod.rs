@@ -3,28 +3,7 @@
 //! `step` makes one decision. It returns either requests for the driver to answer or the commands to execute. Between decisions the
 //! driver reports `events` and reads the state through `queries`. `compat` offers the released interface, [`decide`], on top.
 //!
-//! # Layers
-//!
-//! A module imports only from modules above it in this table.
-//!
-//! | Module | Contents |
-//! | --- | --- |
-//! | `state` | Requests, answers, commands, and the state kept between cycles |
-//! | `cycle` | `Cycle`, the state of one run, which every rule receives |
-//! | `upstream` | The server to follow or clone from |
-//! | `slots` | Replication slots |
-//! | `failsafe` | Failsafe mode |
-//! | `peers` | The members to poll |
-//! | `sync` | Synchronous replication: `/sync` and `synchronous_standby_names` |
-//! | `fencing` | Store outage, watchdog and lease guard |
-//! | `election` | The leader race, timeline IDs and store rollbacks |
-//! | `forecast` | The election that would follow the loss of the leader |
-//! | `operator` | Switchover, failover and restart requests |
-//! | `divergence` | Rewind and reinitialization |
-//! | `role` | A running server: leader, replica or standby leader |
-//! | `lifecycle` | A server that is empty, stopped, starting or busy |
-//!
-//! `journal` defines the records that rules leave, `limits` has shared retry intervals, and `publication` builds the member key.
+//! `docs/architecture.md` lists the modules and their layers.
 //!
 //! # Order of the rules
 //!
@@ -39,7 +18,7 @@
 //!   last start failed               lifecycle::recovery
 //!   data directory in use           wait for the other process
 //!   no data, or unfinished cluster  lifecycle::bootstrap
-//!   system identifier is wrong      check_identity
+//!   system identifier is wrong      lifecycle::identity
 //!   server stopped                  lifecycle::recovery, divergence
 //!   lock free                       role::unlocked, election
 //!   this node holds the lock        role::leader, operator::requests, sync, election::history
@@ -109,7 +88,9 @@ pub(crate) fn step(input: &Input, cfg: &GlobalConfig, state: &State, now: Now, a
     }
     // Without the store, the rules use the last known view.
     let mut c = Cycle::new(input, cfg, state, now, answers, state.cluster.last_locked_view.clone().unwrap_or_default());
+    c.state.cluster.store_reached_at = None;
     history::note_pause(&mut c);
+    stray::note_manual_promotion(&mut c);
     let message = store_lost::decide(&mut c)?;
     Ok(c.finish(message))
 }
@@ -252,6 +233,7 @@ fn remember_view(c: &mut Cycle<'_>) {
             c.state.server.critical = Critical::Idle;
         }
     }
+    stray::note_manual_promotion(c);
     if !c.obs.server.is_primary() {
         (c.state.replication.pending_names, c.state.stalls) = Default::default();
         // Proofs are valid only while this server is the primary.

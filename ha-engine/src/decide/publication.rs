@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 use super::limits::PROMOTION_ATTEMPTS;
 use super::state::memory::{RewindState, State};
 use super::state::reason::Reason;
-use super::state::standing::{Fork, ROLLBACK_TAG, Standing};
+use super::state::standing::{ROLLBACK_TAG, Standing};
 use crate::settings::{GlobalConfig, SyncMode};
 use crate::types::observation::{DataDir, Monitor, ServerObservation, TaskKind};
 use crate::types::restart::ScheduledRestart;
@@ -98,7 +98,7 @@ pub(crate) fn standing(state: &State, server: Option<&ServerObservation>, tags: 
         None if fitness.health.is_failed() && !cfg.pause => Some(Reason::ServerFailed),
         None => (is_stray && cfg.synchronous_mode != SyncMode::Off).then_some(Reason::Forked),
     };
-    Standing { fork: state.timelines.fork.or(is_stray.then(Fork::default)), barred, store_rollback: state.rollback.is_open() }
+    Standing { fork: state.timelines.fork.or(state.timelines.stray.fork()), barred, store_rollback: state.rollback.is_open() }
 }
 
 /// A scheduled restart as published in the member key.

@@ -40,7 +40,7 @@ fn awaits_primary(c: &Cycle<'_>) -> bool {
     c.free_for() < c.cfg.primary_race_backoff() && (c.free_for() < c.cfg.loop_wait || advances)
 }
 
-/// Member keys expire in a store outage, and an agent that has just started remembers none. If `/status` shows unknown members, they get
+/// Member keys expire in a store outage, and this agent may not remember them all. If `/status` shows unknown members, they get
 /// one `loop_wait` to register, because they may have more WAL.
 fn awaits_members(c: &Cycle<'_>) -> bool {
     let known = known_members(c);

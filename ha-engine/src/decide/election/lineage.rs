@@ -38,7 +38,7 @@ impl Lineage {
 
     /// `fork` is what the node reports of itself.
     pub(crate) fn classify(&self, name: &MemberName, timeline: Option<Timeline>, position: Lsn, fork: Option<Fork>) -> History {
-        let Some(current) = self.current else { return History::Unknown };
+        let Some(current) = self.current else { return fork.filter(|fork| fork.is_manual).map_or(History::Unknown, History::Forked) };
         let is_bypassed = |timeline| self.forked.get(name) == Some(&timeline) || self.ceiling.is_some_and(|ceiling| timeline > ceiling);
         match (fork, timeline) {
             (Some(fork), _) => History::Forked(fork),

@@ -69,7 +69,7 @@ fn hold(c: &mut Cycle<'_>, election: &mut Election<'_>) -> Outcome<(Node, Verdic
         if !everybody.is_empty() {
             c.need_all(&[Ask::OwnTimeline, poll.clone()])?;
         }
-        let reports = if let Some(Answer::Peers(reports)) = c.answer(&poll) { reports.as_slice() } else { &[] };
+        let reports = c.reports(poll)?;
         *election = unpolled.clone();
         let me = classified(c, election)?;
         count(c, election, &me, reports);
@@ -174,14 +174,16 @@ fn count(c: &Cycle<'_>, election: &mut Election<'_>, me: &Node, reports: &[PeerR
     }
 }
 
-/// Before a delayed promotion: a registered member that the election would now prefer for its WAL.
+/// Before a delayed promotion: a member that the election would now prefer for its WAL.
 pub(crate) fn member_with_more_wal(c: &mut Cycle<'_>) -> Outcome<Option<MemberName>> {
     let view = Arc::clone(&c.view);
     let mut election = facts(c, &view);
     let me = classified(c, &election)?;
     // The lock holder lists every member in `/failsafe`.
     (election.failsafe, election.lineage.ceiling) = (false, me.timeline);
-    let others = view.members.iter().filter(|member| member.name != me.name && !member.record.tags.nofailover());
-    election.add(c.poll(&others.filter_map(target).collect::<Vec<_>>())?);
+    let others = targets(c, &election, &me).into_iter();
+    // A member without a key is usually the failed leader, which must not delay the promotion much.
+    let (registered, absent): (Vec<_>, Vec<_>) = others.partition(|target| view.member(&target.name).is_some());
+    election.add(c.poll(&registered)?.iter().chain(c.reports(Ask::PollWithin(absent, BRIEFLY))?));
     Ok(election.rival_ahead_of(&me).map(|rival| rival.name.clone()))
 }

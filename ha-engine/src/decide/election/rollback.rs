@@ -140,7 +140,7 @@ mod tests {
     #[test]
     fn a_store_marker_is_read_back_and_a_damaged_one_is_refused() {
         let witness = Witness { timeline: Some(Timeline(7)), rolled_back: true };
-        let stray = Stray { lacks_commits: true, unelected_timeline: Some(Timeline(8)) };
+        let stray = Stray { lacks_commits: true, unelected_timeline: Some(Timeline(8)), is_manual: true };
         let marker = Marker {
             led_as: Some("a".into()),
             witness,
@@ -173,7 +173,7 @@ mod tests {
             witness: Witness { timeline: Some(Timeline(7)), rolled_back: true },
             writer: "http://a".to_owned(),
             members: [("b".to_owned(), "http://b".to_owned())].into(),
-            stray: Stray { lacks_commits: true, unelected_timeline: Some(Timeline(8)) },
+            stray: Stray { lacks_commits: true, unelected_timeline: Some(Timeline(8)), is_manual: false },
         };
         assert_eq!(Marker::parse(text), Some(expected));
     }

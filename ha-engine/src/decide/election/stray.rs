@@ -8,7 +8,7 @@ use super::lineage::{History, Lineage};
 use super::{history, rollback};
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::state::action::{Answer, Ask};
-use crate::decide::state::memory::RewindState;
+use crate::decide::state::memory::{RewindState, Timelines};
 use crate::decide::state::standing::Fork;
 use crate::decide::sync::electorate::Electorate;
 use crate::types::observation::{Monitor, STREAMING};
@@ -45,12 +45,19 @@ pub(crate) fn classify(c: &mut Cycle<'_>, own: Timeline) -> Outcome<()> {
     let collides = is_leaders_history && matches!(by_id, History::Shared { .. }) && lineage.contradicts(file);
     let (timelines, restores) = (&mut c.state.timelines, c.obs.tags.nostream() && c.state.repair.rewind != RewindState::Failed);
     // A standby that never streams can follow a manual promotion through the archive before the promoted node becomes the leader.
-    timelines.stray.lacks_commits &=
-        !(restores && is_leaders_history && leaders == Some(own) && timelines.stray.unelected_timeline.is_none());
+    timelines.stray.lacks_commits &= !(restores && is_leaders_history && leaders == Some(own) && !timelines.stray.is_manual);
     timelines.stray.lacks_commits |= collides || leaders.is_some_and(|leaders| leaders < own);
-    timelines.fork =
-        (timelines.stray.lacks_commits || matches!(by_id, History::Forked(_))).then(|| Fork { at: lineage.branch_point(file) });
+    let fork = timelines.stray.fork().or(matches!(by_id, History::Forked(_)).then(Fork::default));
+    timelines.fork = fork.map(|fork| Fork { at: lineage.branch_point(file), ..fork });
     Ok(())
+}
+
+/// Notices that an operator has promoted this standby. That needs no store, so it also holds during an outage and after a rollback.
+pub(crate) fn note_manual_promotion(c: &mut Cycle<'_>) {
+    let (monitor, role, leads) = (&c.obs.server.monitor, c.role(), c.state.lock.lease.is_some());
+    let Timelines { is_follower, stray, .. } = &mut c.state.timelines;
+    *is_follower = !leads && (*is_follower || (matches!(monitor, Monitor::Standby(_)) && role == Role::Replica));
+    stray.is_manual = !leads && (stray.is_manual || (*is_follower && matches!(monitor, Monitor::Primary(_))));
 }
 
 /// Tracks a timeline that this node began without becoming its published leader, usually by a manual promotion. If another node leads on
@@ -60,24 +67,21 @@ pub(crate) fn note_own_timeline(c: &mut Cycle<'_>) {
     let published = history::published(&c.view);
     let has_other_leader = c.view.sync.record.leader.as_ref().is_some_and(|leader| !leader.same_as_standby(c.me().as_str()));
     let has_rejoined = c.state.repair.rewind == RewindState::Success || follows_leader(c);
-    let is_manual = c.state.timelines.is_follower && !c.view.is_unlocked();
     let unelected = match &c.obs.server.monitor {
-        Monitor::Primary(own) if is_manual || (has_other_leader && own.timeline > published) => Some(own.timeline),
+        Monitor::Primary(own) if has_other_leader && own.timeline > published => Some(own.timeline),
         _ => c.state.timelines.stray.unelected_timeline.filter(|_| !has_rejoined),
     };
     // A lock holder may commit before it publishes its timeline.
     let may_be_promoted = !c.view.is_unlocked() && !c.paused();
     let is_bypassed = unelected.is_some_and(|own| published == own || leaders.map_or(may_be_promoted, |leaders| leaders <= own));
     let is_stray = match (&c.obs.server.monitor, leaders) {
-        (Monitor::Primary(own), _) if is_manual && own.timeline <= published => true,
         (Monitor::Primary(own), Some(leaders)) => leaders < own.timeline,
         _ => c.state.timelines.stray.lacks_commits && !has_rejoined,
     };
     // A lock holder that never wrote `/sync` has no synchronous commit. After a rollback the lock may name a leader of the past.
     let still_leads = c.view.is_unlocked() && Electorate::of(&c.view, c.cfg).is_some_and(|electorate| electorate.is_led_by(c.me()));
     let applies = !c.lock_is_mine() && !still_leads && !rollback::is_suspected(c);
-    c.state.timelines.is_follower |= matches!(c.obs.server.monitor, Monitor::Standby(_)) && c.role() == Role::Replica;
-    c.state.timelines.is_follower &= !c.lock_is_mine();
+    c.state.timelines.stray.is_manual &= !has_rejoined;
     c.state.timelines.stray.unelected_timeline = unelected.filter(|_| applies);
     c.state.timelines.stray.lacks_commits = (is_stray || is_bypassed) && applies;
     c.state.timelines.fork.take_if(|_| has_rejoined || !applies);

@@ -7,6 +7,7 @@ use dcs_core::model::{ClusterView, FailoverRequest, Lsn, Member, MemberName, Syn
 use super::elect::Verdict;
 use super::facts::{Election, Node};
 use super::lineage::{History, Lineage};
+use super::policy::Policy;
 use super::{report, rollback};
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::peers::target;
@@ -28,10 +29,8 @@ impl<'a> Successors<'a> {
     /// The successors of `me`, a primary on `timeline`. `site` is the one that a request without a candidate asks for.
     pub(crate) fn of(mut election: Election<'a>, me: &MemberName, timeline: Option<Timeline>, site: Option<&str>) -> Self {
         let FailoverRequest { leader, candidate, .. } = &election.request;
-        if leader.is_none() && candidate.is_some() {
-            // The operator has chosen the history, and accepts a loss.
-            (election.lineage, election.electorate) = (Lineage::default(), None);
-        }
+        // A manual failover may lose commits.
+        election.electorate.take_if(|_| leader.is_none() && candidate.is_some());
         // The lock holder lists every member in `/failsafe` with each renewal.
         (election.failsafe, election.lineage.ceiling) = (false, timeline);
         election.former_leader = election.electorate.is_none().then(|| me.clone());
@@ -54,6 +53,8 @@ impl<'a> Successors<'a> {
             let shortfall = match goal {
                 _ if node.is_forked() && (goal.is_some() || election.request.leader.is_some()) => Some(Reason::Forked),
                 Some(goal) => lacks(goal).then_some(Reason::LacksFinalWal),
+                // The operator has chosen the history.
+                None if election.policy(node) == Policy::Manual => election.staleness(&Node { history: History::Unknown, ..node.clone() }),
                 None => election.staleness(node),
             };
             match node.objections.iter().copied().find(|why| *why != Reason::Forked).or(shortfall) {

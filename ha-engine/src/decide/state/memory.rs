@@ -69,7 +69,7 @@ pub(crate) struct Cluster {
     pub(crate) addresses: BTreeMap<String, String>,
     /// The name under which this primary last led in `/sync`. The store marker keeps it too.
     pub(crate) led_as: Option<MemberName>,
-    /// When the store first answered this agent.
+    /// Since when the store has answered this agent without an outage.
     pub(crate) store_reached_at: Option<Moment>,
     pub(crate) was_paused: bool,
     pub(crate) failsafe_usage: Usage,

@@ -37,12 +37,9 @@ impl Marker {
         let Witness { timeline, rolled_back } = self.witness;
         let timeline = timeline.map_or(1, |timeline| timeline.0);
         let mut value = json!({"timeline": timeline, "rolled_back": rolled_back, "writer": self.writer, "members": self.members});
-        if self.stray.lacks_commits {
-            value["stray"] = true.into();
-        }
-        if let Some(unelected) = self.stray.unelected_timeline {
-            value["unelected_timeline"] = unelected.0.into();
-        }
+        let flags = [("stray", self.stray.lacks_commits), ("promoted", self.stray.is_manual)];
+        flags.into_iter().filter(|(_, is_set)| *is_set).for_each(|(name, _)| value[name] = true.into());
+        self.stray.unelected_timeline.iter().for_each(|timeline| value["unelected_timeline"] = timeline.0.into());
         self.led_as.iter().for_each(|name| value["led_as"] = name.as_str().into());
         format!("{value}\n")
     }
@@ -54,7 +51,7 @@ impl Marker {
         let members =
             value["members"].as_object().into_iter().flatten().filter_map(|(name, url)| Some((name.clone(), url.as_str()?.to_owned())));
         let unelected_timeline = value["unelected_timeline"].as_u64().and_then(|id| u32::try_from(id).ok()).map(Timeline);
-        let stray = Stray { lacks_commits: value["stray"] == true, unelected_timeline };
+        let stray = Stray { lacks_commits: value["stray"] == true, unelected_timeline, is_manual: value["promoted"] == true };
         let led_as = value["led_as"].as_str().map(Into::into);
         Some(Self { witness, led_as, writer: value["writer"].as_str().unwrap_or_default().to_owned(), members: members.collect(), stray })
     }

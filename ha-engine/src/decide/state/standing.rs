@@ -15,6 +15,8 @@ const STRAY_TAG: &str = "stray_timeline";
 pub(crate) struct Fork {
     /// The branch point, if it is known.
     pub(crate) at: Option<Lsn>,
+    /// Whether the node has seen the manual promotion itself. Other evidence comes from the store, which may have been rolled back.
+    pub(crate) is_manual: bool,
 }
 
 /// A member's own account of its eligibility. The agent serves it as `quorate.standing` in `GET /patroni`.
@@ -29,13 +31,14 @@ pub struct Standing {
 impl Standing {
     /// The JSON form.
     pub fn to_json(self) -> Value {
-        let (history, at) = self.fork.map_or(("shared", None), |fork| ("forked", fork.at));
+        let (history, at) = self.fork.map_or(("shared", None), |fork| (if fork.is_manual { "promoted" } else { "forked" }, fork.at));
         json!({"history": history, "branch_point": at, "barred": self.barred.map(Reason::code), "store_rollback": self.store_rollback})
     }
 
     /// Reads the JSON form. A code from a later release still bars the member.
     pub fn from_json(value: &Value) -> Option<Self> {
-        let fork = (value["history"].as_str()? == "forked").then(|| Fork { at: value["branch_point"].as_u64().map(Lsn) });
+        let (history, at) = (value["history"].as_str()?, value["branch_point"].as_u64().map(Lsn));
+        let fork = matches!(history, "forked" | "promoted").then_some(Fork { at, is_manual: history == "promoted" });
         let barred = value["barred"].as_str().map(|code| REASONS.iter().find(|row| row.1 == code).map_or(Reason::Withdrawn, |row| row.0));
         Some(Self { fork, barred, store_rollback: value["store_rollback"] == true })
     }

@@ -2,11 +2,21 @@
 
 use dcs_core::model::Timeline;
 
+use super::standing::Fork;
+
 /// It holds until the node leads or rejoins. The store marker keeps it for the next agent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Stray {
     /// Whether this node's timeline lacks a leader's commits although its ID is not lower.
     pub(crate) lacks_commits: bool,
-    /// A timeline beyond `/history` on which this node was a primary while `/sync` or the lock named another leader.
+    /// A timeline beyond `/history` on which this node was a primary while `/sync` named another leader.
     pub(crate) unelected_timeline: Option<Timeline>,
+    /// Whether an operator has promoted this node, and it has not held the lock since.
+    pub(crate) is_manual: bool,
+}
+
+impl Stray {
+    pub(crate) fn fork(self) -> Option<Fork> {
+        (self.lacks_commits || self.is_manual).then_some(Fork { at: None, is_manual: self.is_manual })
+    }
 }

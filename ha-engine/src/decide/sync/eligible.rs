@@ -11,9 +11,7 @@ use crate::types::sync_sample::{SyncSample, SyncWord};
 /// The inputs of the choice besides the server sample.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Choice<'a> {
-    /// The members of the cluster.
     pub(crate) members: &'a [Member],
-    /// This node.
     pub(crate) me: &'a MemberName,
     /// Named standbys or a quorum.
     pub(crate) mode: SyncMode,

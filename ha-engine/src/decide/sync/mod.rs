@@ -77,9 +77,7 @@ impl Wanted {
 pub(crate) struct Scene<'a> {
     /// This node, the primary.
     pub(crate) me: &'a MemberName,
-    /// The members of the cluster.
     pub(crate) members: &'a [Member],
-    /// The configured settings.
     pub(crate) wanted: Wanted,
     /// What `/sync` says.
     pub(crate) record: &'a SyncRecord,
@@ -107,7 +105,6 @@ pub(crate) struct Move {
     pub(crate) proof: Proof,
     /// A barrier was taken: idle standbys need a WAL record to reach it.
     pub(crate) record_needed: bool,
-    /// What comes next.
     pub(crate) next: Next,
     /// Strict mode has no eligible standby, so commits wait.
     pub(crate) none_eligible: bool,

@@ -15,7 +15,6 @@ use crate::types::sync_names::{self, Kind, Names, PLACEHOLDER, StandbyNames};
 /// The current state.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct State<'a> {
-    /// This node.
     pub(crate) me: &'a MemberName,
     /// What `/sync` says.
     pub(crate) record: &'a SyncRecord,
@@ -38,7 +37,6 @@ pub(crate) enum Step {
     Wait(Names),
     /// Write `/sync` with these standbys.
     Write {
-        /// The standbys.
         standbys: Names,
         /// The line to log before the write.
         before: Option<(Severity, String)>,
@@ -47,7 +45,6 @@ pub(crate) enum Step {
     },
     /// Set `synchronous_standby_names` to this text.
     SetNames {
-        /// The text.
         text: String,
         /// The lines to log before the change.
         before: Vec<(Severity, String)>,

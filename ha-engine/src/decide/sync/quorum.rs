@@ -39,19 +39,9 @@ pub(crate) enum Transition {
     /// More standbys must be proven first; these would do.
     Wait(Names),
     /// Wait for `number` of `names` from now on.
-    Sync {
-        /// How many.
-        number: usize,
-        /// Of whom.
-        names: Names,
-    },
+    Sync { number: usize, names: Names },
     /// Write `/sync`, with this node as the leader.
-    Quorum {
-        /// The quorum.
-        quorum: usize,
-        /// The voters.
-        voters: Names,
-    },
+    Quorum { quorum: usize, voters: Names },
 }
 
 /// Whether every winning set of (q, V) meets every acknowledging set of (n, S).

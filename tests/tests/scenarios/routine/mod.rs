@@ -1,5 +1,7 @@
 //! Ordinary events that resemble an incident cause no crash, no failover and no loss.
 
+mod election;
+
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};

@@ -14,7 +14,7 @@ fn lines(switches: &[(u32, u64)]) -> Vec<HistoryLine> {
 }
 
 fn forked_at(at: Option<u64>) -> Standing {
-    Standing { fork: Some(Fork { at: at.map(Lsn) }), ..Standing::default() }
+    Standing { fork: Some(Fork { at: at.map(Lsn), is_manual: false }), ..Standing::default() }
 }
 
 /// This node at 1000 on timeline 2, which left timeline 1 at 800.
@@ -72,17 +72,40 @@ fn a_standby_finds_its_own_fork_and_a_follower_finds_none() {
         ("an outdated member key", on_second_timeline(true).led_by("b"), false),
         ("a leader that died before it published", on_second_timeline(false).paused(), false),
     ] {
-        assert_eq!(situation.decide().state.timelines.fork, is_forked.then_some(Fork { at: Some(Lsn(800)) }), "{what}");
+        assert_eq!(situation.decide().state.timelines.fork, is_forked.then_some(Fork { at: Some(Lsn(800)), is_manual: false }), "{what}");
     }
 }
 
 #[test]
-fn a_manual_promotion_beside_a_lock_holder_is_a_fork_and_an_elected_one_is_not() {
-    for (mut before, is_forked) in [(Situation::replica().led_by("b"), true), (Situation::replica(), false)] {
-        let mut promoted = Situation::primary().led_by("b");
-        (promoted.state, promoted.view.members[1].record.timeline) = (before.decide().state, None);
-        promoted.obs.server.monitor = Monitor::Primary(PrimaryMonitor { timeline: Timeline(2), lsn: Lsn(1000) });
-        assert_eq!(promoted.decide().state.timelines.stray.lacks_commits, is_forked);
+fn a_manual_promotion_is_a_fork_even_without_the_store_and_an_elected_one_is_not() {
+    for store_lost in [false, true] {
+        for (mut before, is_forked) in [(Situation::replica().led_by("b"), true), (Situation::replica(), false)] {
+            let mut promoted = Situation { store_lost, ..Situation::primary().led_by("b") };
+            (promoted.state, promoted.view.members[1].record.timeline) = (before.decide().state, None);
+            promoted.obs.server.monitor = Monitor::Primary(PrimaryMonitor { timeline: Timeline(2), lsn: Lsn(1000) });
+            assert_eq!(promoted.decide().state.timelines.stray.fork().is_some(), is_forked);
+        }
+    }
+}
+
+#[test]
+fn after_a_store_rollback_only_a_manual_promotion_counts_as_a_fork() {
+    for history in ["promoted", "forked"] {
+        let mut situation = Situation::replica().peer("c", on_timeline(standby_answer(5000), 2));
+        situation.standings.extend(Standing::from_json(&json!({"history": history, "store_rollback": true})).map(|it| ("c", it)));
+        assert_eq!(takes_lock(situation), history == "promoted");
+    }
+}
+
+#[test]
+fn after_a_store_outage_unknown_members_get_time_to_register() {
+    for store_lost in [false, true] {
+        let mut before = Situation { store_lost, ..Situation::replica().led_by("b") };
+        before.state.cluster.store_reached_at = Some(dcs_core::Moment::ZERO);
+        let mut situation = Situation { state: before.decide().state, ..Situation::replica() };
+        situation.state.cluster.store_reached_at.get_or_insert(situation.now);
+        situation.view.status.retain_slots.push("d".to_owned());
+        assert_eq!(takes_lock(situation), !store_lost);
     }
 }
 

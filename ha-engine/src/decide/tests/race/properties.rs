@@ -16,7 +16,7 @@ const NAMES: [&str; 4] = ["a", "b", "c", "d"];
 fn random_report(rng: &mut fastrand::Rng, name: &str) -> PeerReport {
     let PeerAnswer::Status(mut status) = on_timeline(standby_answer(rng.u64(0..5) * 100), rng.u32(1..4)) else { unreachable!() };
     status.tags.0.insert("failover_priority".to_owned(), json!(rng.u8(1..3)));
-    let fork = (rng.u8(..4) == 0).then(|| Fork { at: rng.bool().then(|| Lsn(rng.u64(1..4) * 100)) });
+    let fork = (rng.u8(..4) == 0).then(|| Fork { at: rng.bool().then(|| Lsn(rng.u64(1..4) * 100)), is_manual: rng.bool() });
     let barred = [Reason::NoFailover, Reason::ServerFailed, Reason::PromotionFailed].get(rng.usize(..16)).copied();
     let answer = if rng.u8(..8) == 0 { PeerAnswer::Unreachable } else { PeerAnswer::Status(status) };
     PeerReport::new(name.into(), answer, Some(Standing { fork, barred, store_rollback: false }))
