@@ -130,7 +130,9 @@ pub async fn set_read_only(cluster: &Cluster, value: &str) -> Result<()> {
     let (first, patch) = (cluster.node("pg1")?, json!({"postgresql": {"parameters": {"default_transaction_read_only": value}}}));
     ensure!(first.send("PATCH", "/config", &patch).await?.status == 200);
     poll::until("the setting is in force", PATIENCE, async || {
-        ensure!(first.ask("SHOW default_transaction_read_only").await? == value);
+        for node in cluster.nodes().iter().filter(|node| node.is_agent_running()) {
+            ensure!(node.ask("SHOW default_transaction_read_only").await? == value);
+        }
         Ok(())
     })
     .await

@@ -238,7 +238,7 @@ mod tests {
     use crate::client::http::HttpClientSettings;
 
     fn parse(document: &Value) -> Option<PeerStatus> {
-        read_status(&document)
+        read_status(document)
     }
 
     #[test]
