@@ -81,7 +81,9 @@ pub(crate) fn note_own_timeline(c: &mut Cycle<'_>) {
     // A lock holder that never wrote `/sync` has no synchronous commit. After a rollback the lock may name a leader of the past.
     let still_leads = c.view.is_unlocked() && Electorate::of(&c.view, c.cfg).is_some_and(|electorate| electorate.is_led_by(c.me()));
     let applies = !c.lock_is_mine() && !still_leads && !rollback::is_suspected(c);
-    c.state.timelines.stray.is_manual &= !has_rejoined;
+    // A WAL receiver reports `streaming` for a moment before the leader rejects its timeline.
+    let is_elsewhere = matches!(&c.obs.server.monitor, Monitor::Standby(own) if leaders.is_some() && own.received_timeline != leaders);
+    c.state.timelines.stray.is_manual &= !has_rejoined || is_elsewhere;
     c.state.timelines.stray.unelected_timeline = unelected.filter(|_| applies);
     c.state.timelines.stray.lacks_commits = (is_stray || is_bypassed) && applies;
     c.state.timelines.fork.take_if(|_| has_rejoined || !applies);

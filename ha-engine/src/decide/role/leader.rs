@@ -81,6 +81,10 @@ pub(crate) fn keep(c: &mut Cycle<'_>) -> Outcome {
             slots::publish_status(c);
         }
         if let Some(line) = requests::process(c)? {
+            // The candidates must know this primary's timeline, even if it has only just been promoted.
+            if !sync::is_unannounced(c) {
+                history::maintain(c)?;
+            }
             return Ok(line);
         }
         if standby_cluster {

@@ -161,6 +161,15 @@ fn the_leader_names_a_candidate_only_beside_a_fork_that_would_take_the_lock() {
 }
 
 #[test]
+fn a_leader_publishes_its_new_timeline_before_it_steps_down() {
+    let leader = Situation { files: on_second_timeline(false).files, ..Situation::primary() };
+    let mut leader = leader.led_by("a").requested(Some("a"), None).peer("b", on_timeline(standby_answer(1000), 2));
+    leader.obs.server.monitor = Monitor::Primary(PrimaryMonitor { timeline: Timeline(2), lsn: Lsn(1000) });
+    let decision = leader.decide();
+    assert!(decision.task.is_some() && decision.commands.iter().any(|command| matches!(command, Command::WriteHistory(_))));
+}
+
+#[test]
 fn the_leader_in_the_sync_key_is_not_barred_by_a_lock_holder_that_never_wrote_it() {
     for (leader, wins) in [("a", true), ("b", false)] {
         let mut situation = on_second_timeline(false);
