@@ -27,6 +27,27 @@ impl Factory for ConsulFactory {
         "consul"
     }
 
+    fn options(&self) -> Option<&'static [&'static str]> {
+        Some(&[
+            "host",
+            "url",
+            "port",
+            "scheme",
+            "token",
+            "verify",
+            "cacert",
+            "cert",
+            "key",
+            "dc",
+            "consistency",
+            "checks",
+            "register_service",
+            "service_tags",
+            "service_check_interval",
+            "service_check_tls_server_name",
+        ])
+    }
+
     fn check(&self, config: &StoreConfig) -> Result<(), OpenError> {
         Config::from_section(&config.options)?;
         Ok(())

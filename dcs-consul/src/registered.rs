@@ -258,6 +258,18 @@ impl Dcs for Registered {
         self.cluster.announce(announcement, deadline).await
     }
 
+    async fn update_announcement(&self, announcement: &Announcement, deadline: Deadline) -> Result<bool, Error> {
+        self.cluster.update_announcement(announcement, deadline).await
+    }
+
+    fn member_name(&self) -> Option<&MemberName> {
+        self.cluster.member_name()
+    }
+
+    fn has_scope(&self, scope: &str) -> bool {
+        self.cluster.has_scope(scope)
+    }
+
     fn key_value_store(&self) -> Option<Arc<dyn KeyValueStore>> {
         self.cluster.key_value_store()
     }

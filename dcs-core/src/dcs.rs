@@ -313,7 +313,18 @@ pub trait Dcs: Send + Sync + fmt::Debug {
         Err(error.because("this backend does not store sites: name a candidate instead"))
     }
 
-    /// The stored announcement as of the last load. Its leader may have lost the lock since.
+    /// The member that this value was created for, if the backend reports it. Agents and elections refuse another member's.
+    fn member_name(&self) -> Option<&MemberName> {
+        None
+    }
+
+    /// Whether this value was created for the cluster `scope`. The default cannot tell, and returns `true`.
+    fn has_scope(&self, _scope: &str) -> bool {
+        true
+    }
+
+    /// The stored announcement as of the last load. Its leader may have lost the lock since. If it is this member's, a
+    /// [renewal](Dcs::renew_leader) that recreates the lock reads it again, because another member may have led meanwhile.
     fn announcement(&self) -> Option<Announcement> {
         None
     }
@@ -322,7 +333,7 @@ pub trait Dcs: Send + Sync + fmt::Debug {
     /// After a lost response it may be stored although the result is `false`; the caller then takes the next token.
     /// Another member's announcement ends a [`Dcs::wait`], if the store watches more than the lock.
     ///
-    /// Only elections with fencing tokens need this; the engine does not.
+    /// Only fencing tokens need this; the HA loop does not.
     ///
     /// # Errors
     ///
@@ -330,6 +341,16 @@ pub trait Dcs: Send + Sync + fmt::Debug {
     async fn announce(&self, _announcement: &Announcement, _deadline: Deadline) -> Result<bool, Error> {
         let error = Error::new(self.store_name(), "announce the leadership", ErrorKind::Misconfigured, Fate::NotApplied);
         Err(error.because("this backend has no fencing tokens: implement `Dcs::announce`, or use `Election::start`"))
+    }
+
+    /// Like [`Dcs::announce`], but also replaces an announcement of the [same leadership](Announcement::is_same_leadership).
+    ///
+    /// # Errors
+    ///
+    /// As for [`Dcs::announce`].
+    async fn update_announcement(&self, _announcement: &Announcement, _deadline: Deadline) -> Result<bool, Error> {
+        let error = Error::new(self.store_name(), "update the leader's value", ErrorKind::Misconfigured, Fate::NotApplied);
+        Err(error.because("this backend does not implement `Dcs::update_announcement`"))
     }
 
     /// The client below this value, if it is built on one. The conformance kit runs its key-value trials on it.

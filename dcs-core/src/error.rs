@@ -71,6 +71,11 @@ impl Error {
         self
     }
 
+    /// Whether a retry is useless until an operator changes something.
+    pub fn is_permanent(&self) -> bool {
+        matches!(self.kind, ErrorKind::Denied | ErrorKind::Malformed | ErrorKind::Misconfigured)
+    }
+
     /// The whole chain in one line, for a log line that stands alone.
     pub fn chain(&self) -> String {
         chain(self)

@@ -5,9 +5,31 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use dcs_core::Dcs;
 use dcs_core::registry::{Backend, Factory, KeyValueBackend, OpenError, Participant, StoreConfig, StoreUrl};
+use dcs_core::tls::probe::Probe;
 
+use crate::endpoint::Scheme;
 use crate::v2::{self, EtcdV2};
 use crate::{Config, Etcd};
+
+const OPTIONS: &[&str] = &[
+    "host",
+    "hosts",
+    "port",
+    "url",
+    "proxy",
+    "use_proxies",
+    "srv",
+    "discovery_srv",
+    "srv_domain",
+    "srv_suffix",
+    "protocol",
+    "username",
+    "password",
+    "cacert",
+    "cert",
+    "key",
+    "version_prefix",
+];
 
 /// Opens the section `etcd3`, or `etcd3://host:2379,other:2379/namespace`.
 #[derive(Clone, Copy, Debug, Default)]
@@ -25,6 +47,10 @@ impl EtcdFactory {
 impl Factory for EtcdFactory {
     fn section(&self) -> &'static str {
         "etcd3"
+    }
+
+    fn options(&self) -> Option<&'static [&'static str]> {
+        Some(OPTIONS)
     }
 
     fn check(&self, config: &StoreConfig) -> Result<(), OpenError> {
@@ -64,6 +90,10 @@ impl Factory for EtcdV2Factory {
         "etcd"
     }
 
+    fn options(&self) -> Option<&'static [&'static str]> {
+        Some(OPTIONS)
+    }
+
     fn check(&self, config: &StoreConfig) -> Result<(), OpenError> {
         v2::Config::from_section(&config.options)?;
         Ok(())
@@ -90,6 +120,12 @@ fn config_of(url: &StoreUrl) -> StoreConfig {
     }
 }
 
+async fn tls_mismatch(config: &StoreConfig) -> Option<String> {
+    let probe = Probe { request: "GET /version HTTP/1.1\r\nHost: etcd\r\n\r\n", response: "HTTP/1.1 200", option: "protocol" };
+    let servers = Config::from_section(&config.options).ok()?.endpoints.into_iter();
+    probe.mismatch(servers.map(|server| (server.host, server.port, server.scheme == Scheme::Https)).collect()).await
+}
+
 #[derive(Debug)]
 struct Open<C> {
     clusters: KeyValueBackend,
@@ -102,6 +138,10 @@ impl Backend for Open<Etcd> {
         self.clusters.dcs(participant)
     }
 
+    async fn mismatch(&self, config: &StoreConfig) -> Option<String> {
+        tls_mismatch(config).await
+    }
+
     async fn reload(&self, config: &StoreConfig) -> Result<(), OpenError> {
         self.client.set_access(&Config::from_section(&config.options)?).await.map_err(OpenError::caused_by)
     }
@@ -111,6 +151,10 @@ impl Backend for Open<Etcd> {
 impl Backend for Open<EtcdV2> {
     fn dcs(&self, participant: &Participant) -> Arc<dyn Dcs> {
         self.clusters.dcs(participant)
+    }
+
+    async fn mismatch(&self, config: &StoreConfig) -> Option<String> {
+        tls_mismatch(config).await
     }
 
     async fn reload(&self, config: &StoreConfig) -> Result<(), OpenError> {

@@ -28,6 +28,27 @@ impl Factory for KubernetesFactory {
         "kubernetes"
     }
 
+    fn options(&self) -> Option<&'static [&'static str]> {
+        Some(&[
+            "namespace",
+            "labels",
+            "scope_label",
+            "role_label",
+            "leader_label_value",
+            "follower_label_value",
+            "standby_leader_label_value",
+            "tmp_role_label",
+            "bootstrap_labels",
+            "use_endpoints",
+            "pod_ip",
+            "ports",
+            "cacert",
+            "bypass_api_service",
+            "retriable_http_codes",
+            "context",
+        ])
+    }
+
     fn check(&self, config: &StoreConfig) -> Result<(), OpenError> {
         Config::from_section(&options(config))?;
         Ok(())

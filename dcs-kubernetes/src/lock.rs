@@ -331,13 +331,14 @@ impl Kubernetes {
     }
 
     /// Writes the announcement into the lock's object, on the condition of that object's version.
-    pub(crate) async fn write_announcement(&self, announcement: &Announcement, deadline: Deadline) -> Result<bool, Error> {
+    pub(crate) async fn write_announcement(&self, announcement: &Announcement, update: bool, deadline: Deadline) -> Result<bool, Error> {
         let (name, annotations) = (&self.shared.names.leader, vec![(annotation::TERM, Some(announcement.encode()))]);
         let mut tries = self.tries(ANNOUNCE, deadline);
         loop {
             let Some(object) = self.read_lock_object(deadline, ANNOUNCE).await? else { return Ok(false) };
             let stored = object.annotation(annotation::TERM).map(str::as_bytes);
-            if !announcement.supersedes(stored, STORE, &format!("the annotation `term` of {name}"))? {
+            let is_own = stored.and_then(Announcement::decode).is_some_and(|stored| announcement.is_same_leadership(&stored));
+            if !(update && is_own || announcement.supersedes(stored, STORE, &format!("the annotation `term` of {name}"))?) {
                 return Ok(false);
             }
             let ask = self.patch(name, Some(&object), &annotations, Some(&object.metadata.resource_version), None);

@@ -463,7 +463,19 @@ impl Dcs for Kubernetes {
     }
 
     async fn announce(&self, announcement: &Announcement, deadline: Deadline) -> Result<bool, Error> {
-        self.write_announcement(announcement, deadline).await
+        self.write_announcement(announcement, false, deadline).await
+    }
+
+    async fn update_announcement(&self, announcement: &Announcement, deadline: Deadline) -> Result<bool, Error> {
+        self.write_announcement(announcement, true, deadline).await
+    }
+
+    fn member_name(&self) -> Option<&MemberName> {
+        Some(&self.shared.name)
+    }
+
+    fn has_scope(&self, scope: &str) -> bool {
+        Names::new(scope, None, self.shared.paths.use_endpoints).leader == self.shared.names.leader
     }
 
     async fn touch_member(&self, record: &MemberRecord, deadline: Deadline) -> Result<Touched, Error> {

@@ -228,6 +228,12 @@ impl Node {
 pub struct NodeHandle(Arc<Shared>);
 
 impl NodeHandle {
+    /// Why partners refuse this node, if the remaining ones cannot form a majority with it.
+    pub(crate) async fn refusals(&self) -> Option<String> {
+        let survey = self.0.survey().await;
+        (survey.refusals.len() * 2 >= survey.roster.size()).then(|| survey.refusals.join("; "))
+    }
+
     /// How the node is.
     ///
     /// # Errors

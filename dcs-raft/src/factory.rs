@@ -29,6 +29,26 @@ impl Factory for RaftFactory {
         "raft"
     }
 
+    fn options(&self) -> Option<&'static [&'static str]> {
+        Some(&[
+            "self_addr",
+            "bind_addr",
+            "partner_addrs",
+            "data_dir",
+            "password",
+            "heartbeat_ms",
+            "election_ms",
+            "snapshot_entries",
+            "append_entries_period",
+            "min_timeout",
+            "max_timeout",
+            "connection_timeout",
+            "connection_retry_time",
+            "leader_fallback_timeout",
+            "tls",
+        ])
+    }
+
     fn check(&self, config: &StoreConfig) -> Result<(), OpenError> {
         Config::from_section(&config.options)?;
         Ok(())
@@ -83,6 +103,10 @@ impl RaftBackend {
 impl Backend for RaftBackend {
     fn dcs(&self, participant: &Participant) -> Arc<dyn Dcs> {
         self.clusters.dcs(participant)
+    }
+
+    async fn mismatch(&self, _: &StoreConfig) -> Option<String> {
+        self.handle.as_ref()?.refusals().await
     }
 
     async fn reload(&self, config: &StoreConfig) -> Result<(), OpenError> {

@@ -105,6 +105,11 @@ impl Roster {
         &self.partners
     }
 
+    /// The number of configured nodes, including this one.
+    pub(crate) fn size(&self) -> usize {
+        1 + self.partners.len() + self.missing.len()
+    }
+
     /// Whether this node and those that answered are a majority.
     pub(crate) fn has_majority(&self) -> bool {
         1 + self.partners.len() > self.missing.len()

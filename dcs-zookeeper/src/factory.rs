@@ -6,8 +6,10 @@ use async_trait::async_trait;
 use dcs_core::Dcs;
 use dcs_core::options::OptionError;
 use dcs_core::registry::{Backend, Factory, KeyValueBackend, OpenError, Participant, StoreConfig, StoreUrl};
+use dcs_core::tls::probe::Probe;
 use serde_json::{Map, Value};
 
+use crate::config::Source;
 use crate::{Config, ZooKeeper};
 
 /// Opens the section `zookeeper`, or `zookeeper://host:2181,other:2181/namespace`.
@@ -26,6 +28,10 @@ impl ZooKeeperFactory {
 impl Factory for ZooKeeperFactory {
     fn section(&self) -> &'static str {
         "zookeeper"
+    }
+
+    fn options(&self) -> Option<&'static [&'static str]> {
+        Some(&["hosts", "use_ssl", "cacert", "cert", "key", "key_password", "verify", "set_acls", "auth_data", "exhibitor"])
     }
 
     fn check(&self, config: &StoreConfig) -> Result<(), OpenError> {
@@ -62,6 +68,10 @@ impl ExhibitorFactory {
 impl Factory for ExhibitorFactory {
     fn section(&self) -> &'static str {
         "exhibitor"
+    }
+
+    fn options(&self) -> Option<&'static [&'static str]> {
+        Some(&["hosts", "port", "poll_interval", "use_ssl", "cacert", "cert", "key", "key_password", "verify", "set_acls", "auth_data"])
     }
 
     fn check(&self, config: &StoreConfig) -> Result<(), OpenError> {
@@ -105,6 +115,12 @@ struct Open {
 impl Backend for Open {
     fn dcs(&self, participant: &Participant) -> Arc<dyn Dcs> {
         self.clusters.dcs(participant)
+    }
+
+    async fn mismatch(&self, config: &StoreConfig) -> Option<String> {
+        let Config { source: Source::Hosts(hosts), access, .. } = (self.read)(&config.options).ok()? else { return None };
+        let probe = Probe { request: "srvr", response: "Zookeeper version", option: "use_ssl" };
+        probe.mismatch(hosts.into_iter().map(|host| (host.name, host.port, access.tls.is_some())).collect()).await
     }
 
     async fn reload(&self, config: &StoreConfig) -> Result<(), OpenError> {

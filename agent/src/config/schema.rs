@@ -320,4 +320,14 @@ mod tests {
             ["q.yml:2:3: unknown key `postgresql.paramters` is ignored; did you mean `parameters`?"]
         );
     }
+
+    #[test]
+    fn each_store_accepts_exactly_the_keys_of_its_section() {
+        let registry = crate::builtin_stores();
+        for section in registry.sections() {
+            let Some((_, Keys(keys))) = ROOT.iter().find(|(name, _)| *name == section) else { panic!("`{section}` has no keys") };
+            let names: Vec<_> = keys.iter().map(|(name, _)| *name).collect();
+            assert_eq!(registry.factory(section).unwrap().options(), Some(names.as_slice()));
+        }
+    }
 }

@@ -8,8 +8,8 @@ use crate::keys::Key;
 use crate::model::{Leader, Lsn, MemberName, Status};
 use crate::tries::Tries;
 use crate::{
-    Acquisition, Deadline, Deletion, Entry, Error, ErrorKind, Expect, Fate, Grip, KeyValueStore, LeaderLease, LockAttempt, LockRenewal,
-    Moment, Renewal,
+    Acquisition, Dcs as _, Deadline, Deletion, Entry, Error, ErrorKind, Expect, Fate, Grip, KeyValueStore, LeaderLease, LockAttempt,
+    LockRenewal, Moment, Renewal,
 };
 
 /// How the lock may be taken.
@@ -128,6 +128,9 @@ impl KeyValueDcs {
                 Ok(LockRenewal::Kept(grip)) => {
                     // The key was missing or bound to another handle, as it is after a rollback.
                     let repaired = grip.written.is_some() && !self.store.capabilities().liveness_per_key;
+                    if grip.written.is_some() || tries.may_have_been_applied() {
+                        self.reread_announcement(deadline).await?;
+                    }
                     let lease = self.hold(&key, grip, sent_at);
                     if repaired {
                         self.check_for_rollback(deadline).await?;
@@ -141,6 +144,23 @@ impl KeyValueDcs {
                 Err(error) if error.kind == ErrorKind::Denied => tries.again(error, None).await?,
                 // Renewing again is harmless, and says truthfully whose the key is then.
                 Err(error) => tries.after(error).await?,
+            }
+        }
+    }
+
+    /// Reads this member's announcement again after the lock may have been recreated.
+    async fn reread_announcement(&self, deadline: Deadline) -> Result<(), Error> {
+        if self.announcement().is_none_or(|known| known.leader != self.name) {
+            return Ok(());
+        }
+        let (key, mut tries) = (self.path.announcement_key(), self.tries("read the fencing token", deadline));
+        loop {
+            match tries.run(self.store.get(&key, deadline)).await {
+                Ok(stored) => {
+                    stored.into_iter().for_each(|entry| self.known().saw(entry));
+                    return Ok(());
+                }
+                Err(error) => tries.again(Error { fate: Fate::Unknown, ..error }, None).await?,
             }
         }
     }

@@ -230,7 +230,19 @@ impl Dcs for KeyValueDcs {
     }
 
     async fn announce(&self, announcement: &Announcement, deadline: Deadline) -> Result<bool, Error> {
-        self.write_announcement(announcement, deadline).await
+        self.write_announcement(announcement, false, deadline).await
+    }
+
+    async fn update_announcement(&self, announcement: &Announcement, deadline: Deadline) -> Result<bool, Error> {
+        self.write_announcement(announcement, true, deadline).await
+    }
+
+    fn member_name(&self) -> Option<&MemberName> {
+        Some(&self.name)
+    }
+
+    fn has_scope(&self, scope: &str) -> bool {
+        self.path.prefix().ends_with(ClusterPath::new(Some(""), scope).prefix())
     }
 
     fn key_value_store(&self) -> Option<Arc<dyn KeyValueStore>> {

@@ -129,13 +129,15 @@ impl KeyValueDcs {
         Ok(true)
     }
 
-    pub(super) async fn write_announcement(&self, announcement: &Announcement, deadline: Deadline) -> Result<bool, Error> {
+    pub(super) async fn write_announcement(&self, announcement: &Announcement, update: bool, deadline: Deadline) -> Result<bool, Error> {
         let (key, text) = (self.path.announcement_key(), announcement.encode());
         let mut tries = self.tries("announce the leadership", deadline);
         loop {
             let attempt = async {
                 let stored = self.store.get(&key, deadline).await?;
-                if !announcement.supersedes(stored.as_ref().map(|entry| entry.value.as_slice()), self.store.name(), &key)? {
+                let value = stored.as_ref().map(|entry| entry.value.as_slice());
+                let is_own = value.and_then(Announcement::decode).is_some_and(|stored| announcement.is_same_leadership(&stored));
+                if !(update && is_own || announcement.supersedes(value, self.store.name(), &key)?) {
                     return Ok(None);
                 }
                 let expect = stored.as_ref().map_or(Expect::Absent, |entry| Expect::Revision(&entry.revision));

@@ -180,6 +180,9 @@ pub(super) fn all() -> Vec<Case> {
         elections: {
             e01_every_leadership_has_a_higher_token_and_observers_see_its_value,
             e02_a_stalled_leader_cannot_take_the_token_of_its_successor,
+            e03_only_the_current_leader_updates_its_value,
+            e04_a_renewal_reveals_a_leader_that_came_and_went,
+            e05_an_election_refuses_the_name_of_a_database_cluster,
             s01_a_shorter_ttl_on_the_same_client_gives_no_second_leader [Link],
             s02_elections_on_one_client_hand_over_promptly,
             s03_an_abandoned_lock_expires_although_its_client_is_in_use,

@@ -11,7 +11,7 @@ use super::scene::{Actor, eventually, takes_at_most};
 use crate::adapter::KeyValueDcs;
 use crate::election::{Election, Leadership};
 use crate::model::Announcement;
-use crate::{Dcs, Timing};
+use crate::{Dcs, ErrorKind, InitializeWrite, Renewal, Timing};
 
 async fn wins(election: &Election, scene: &Scene) -> Leadership {
     timeout(scene.longest_life() * 3, election.campaign()).await.expect("the lock becomes free").expect("the store can be used")
@@ -56,6 +56,59 @@ pub(super) async fn e02_a_stalled_leader_cannot_take_the_token_of_its_successor(
         let (one, other) = tokio::join!(announces(&a, token), announces(&b, token));
         assert_ne!(one, other, "token {token}");
     }
+}
+
+pub(super) async fn e03_only_the_current_leader_updates_its_value(scene: Scene) {
+    let (a, b) = (scene.member("a").await, scene.member("b").await);
+    let updates = async |member: &Actor, token| {
+        member.dcs.update_announcement(&Announcement::new(token, member.name.clone(), "new"), member.soon()).await
+    };
+    a.wins().await;
+    a.must("announce", a.dcs.announce(&Announcement::new(2, a.name.clone(), "old"), a.soon()).await);
+    match updates(&a, 2).await {
+        // The method is optional.
+        Err(error) if error.kind == ErrorKind::Misconfigured => return,
+        outcome => assert!(a.must("update", outcome)),
+    }
+    assert!(!a.must("update", updates(&a, 1).await) && !b.must("update", updates(&b, 2).await));
+    eventually("the new value", scene.timing.ttl, || async {
+        b.must("load", b.dcs.load(b.soon()).await);
+        let stored = b.dcs.announcement();
+        if stored == Some(Announcement::new(2, a.name.clone(), "new")) { Ok(()) } else { Err(format!("{stored:?}")) }
+    })
+    .await;
+}
+
+pub(super) async fn e04_a_renewal_reveals_a_leader_that_came_and_went(scene: Scene) {
+    let (a, b) = (scene.member("a").await, scene.member("b").await);
+    let leads = async |member: &Actor, token| {
+        member.wins().await;
+        assert!(member.must("announce", member.dcs.announce(&Announcement::new(token, member.name.clone(), ""), member.soon()).await));
+    };
+    leads(&a, 1).await;
+    let seen = eventually("the lock and its token", scene.timing.ttl, || async {
+        a.must("load", a.dcs.load(a.soon()).await).leader.filter(|_| a.dcs.announcement().is_some()).ok_or_else(String::new)
+    })
+    .await;
+    a.must("release", a.dcs.release_leader(None, a.soon()).await);
+    leads(&b, 2).await;
+    b.must("release", b.dcs.release_leader(None, b.soon()).await);
+    if a.must("renew", a.dcs.renew_leader(&seen, a.soon()).await) != Renewal::Lost {
+        // A direct `Dcs` may leave this to the next load.
+        if a.dcs.key_value_store().is_none() {
+            a.must("load", a.dcs.load(a.soon()).await);
+        }
+        assert_eq!(a.dcs.announcement().map(|stored| stored.token), Some(2));
+    }
+}
+
+pub(super) async fn e05_an_election_refuses_the_name_of_a_database_cluster(scene: Scene) {
+    let a = scene.member("a").await;
+    a.must("initialize", a.dcs.initialize(InitializeWrite::CreateOnly, "7710433467121207389", a.soon()).await);
+    eventually("the key", scene.timing.ttl, || async { a.must("load", a.dcs.load(a.soon()).await).initialize.ok_or_else(String::new) })
+        .await;
+    let refusal = with_tokens(&a).campaign().await.expect_err("the lock is the cluster's");
+    assert_eq!(refusal.kind, ErrorKind::Misconfigured, "{}", refusal.chain());
 }
 
 fn adapter(scene: &Scene, client: &Client, election: &str, ttl: Duration) -> (Arc<dyn Dcs>, Timing) {

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Election, Settings};
+use super::term::oversized;
+use super::{Election, Settings, refusal};
 use crate::model::MemberName;
 use crate::registry::{Participant, Store};
 use crate::{BootClock, Clock, Dcs, Timing};
@@ -12,8 +13,6 @@ use crate::{BootClock, Clock, Dcs, Timing};
 const MIN_TTL: Duration = Duration::from_secs(1);
 /// The longest session that Consul grants.
 const MAX_TTL: Duration = Duration::from_secs(24 * 3600);
-/// The longest published value, in bytes. Escaped as JSON it still fits a Kubernetes annotation.
-const MAX_VALUE: usize = 16 << 10;
 
 /// The settings of an election cannot work. The message names the setting.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -95,25 +94,28 @@ impl ElectionBuilder {
     ///
     /// # Errors
     ///
-    /// A name is empty or in use on this [`Store`], the value is too long, or no leader could keep its lock with these timings.
+    /// A name is empty, in use on this [`Store`] or not that of the [`Dcs`], the store is closed, the value is too long, or no leader could
+    /// keep its lock with these timings.
     pub fn start(self) -> Result<Election, InvalidElection> {
         let margin = self.margin.unwrap_or(self.timing.ttl / 10);
         if let Some(problem) = self.problem(margin) {
             return Err(InvalidElection(problem));
         }
         let Self { source, me, clock, timing, value, .. } = self;
-        let (dcs, place) = match source {
+        let (dcs, store, seat) = match source {
             Source::Ready(dcs) => {
+                refusal::of_name(&*dcs, &me).map_or(Ok(()), |problem| Err(InvalidElection(problem)))?;
                 dcs.set_timing(timing);
-                (dcs, None)
+                (dcs, None, None)
             }
+            Source::Scope(store, _) if store.is_closed() => return Err(InvalidElection("the store is closed; open it again".to_owned())),
             Source::Scope(store, scope) => {
                 let taken = || InvalidElection(format!("`{me}` is already a candidate in `{scope}` on this store; choose another name"));
                 let seat = store.seats().take(&scope, &me).ok_or_else(taken)?;
-                (store.dcs(&Participant::new(scope, me.clone(), timing)), Some((store, seat)))
+                (store.dcs(&Participant::new(scope, me.clone(), timing)), Some(store), Some(seat))
             }
         };
-        Ok(Election::spawn(dcs, Settings { me, clock, timing, value: Some(value) }, place).with_margin(margin))
+        Ok(Election::spawn(dcs, Settings { me, clock, timing, value: Some(value), store }, seat).with_margin(margin))
     }
 
     fn problem(&self, margin: Duration) -> Option<String> {
@@ -122,8 +124,8 @@ impl ElectionBuilder {
             "the candidate's name is empty; give each process a name of its own".to_owned()
         } else if matches!(&self.source, Source::Scope(_, scope) if scope.split('/').all(|part| part.trim().is_empty())) {
             "the election's name is empty; give all its candidates the same one".to_owned()
-        } else if self.value.len() > MAX_VALUE {
-            format!("the value has {} bytes; at most {MAX_VALUE} are allowed", self.value.len())
+        } else if let Some(problem) = oversized(&self.value) {
+            problem
         } else if !(MIN_TTL..=MAX_TTL).contains(&ttl) {
             format!("ttl is {ttl:?}; it must be from 1 second to 24 hours")
         } else if loop_wait.is_zero() || retry_timeout.is_zero() {

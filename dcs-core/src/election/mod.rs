@@ -43,6 +43,8 @@
 //! ```
 
 mod builder;
+mod inbox;
+mod refusal;
 mod runner;
 mod term;
 
@@ -57,8 +59,9 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
 pub use self::builder::{ElectionBuilder, InvalidElection};
-use self::runner::{Campaign, Runner, Settings};
-pub use self::term::{Leadership, Lost};
+use self::inbox::{Campaign, Inbox, Stop};
+use self::runner::{Runner, Settings};
+pub use self::term::{Leadership, Lost, UpdateError};
 use crate::model::{Announcement, MemberName};
 use crate::registry::Store;
 use crate::seats::Seat;
@@ -81,7 +84,7 @@ pub enum Seen {
 /// Takes part in an election: as a candidate, an observer, or both.
 ///
 /// A background task runs the election. Once this value and all its leaderships are dropped, the task releases the lock and ends.
-/// [`Election::leave`] waits for that.
+/// [`Election::leave`] and [`Store::close`] also end a leadership that is still held.
 pub struct Election {
     me: MemberName,
     store: &'static str,
@@ -89,6 +92,7 @@ pub struct Election {
     campaigns: mpsc::Sender<Campaign>,
     seen: watch::Receiver<Seen>,
     announced: watch::Receiver<Option<Announcement>>,
+    left: watch::Sender<bool>,
     task: JoinHandle<()>,
     _claim: Option<Arc<()>>,
 }
@@ -100,9 +104,9 @@ impl Election {
     /// host takes part. [Leave](Election::leave) an election before starting another under the same name. `timing` and `clock` must be
     /// those of `dcs`, and `dcs` must not be used for anything else.
     ///
-    /// Nothing is checked, and leaderships have no fencing token; [`Election::builder`] does both.
+    /// The timing is not checked, and leaderships have no fencing token; [`Election::builder`] does both.
     pub fn start(dcs: Arc<dyn Dcs>, me: MemberName, clock: Arc<dyn Clock>, timing: Timing) -> Self {
-        Self::spawn(dcs, Settings { me, clock, timing, value: None }, None)
+        Self::spawn(dcs, Settings { me, clock, timing, value: None, store: None }, None)
     }
 
     /// Prepares to take part in the election that `dcs` is the lock of. `me` is the name that `dcs` was made with, under the rules of
@@ -111,21 +115,17 @@ impl Election {
         ElectionBuilder::on(dcs, me.into())
     }
 
-    fn spawn(dcs: Arc<dyn Dcs>, settings: Settings, place: Option<(Store, Seat)>) -> Self {
+    fn spawn(dcs: Arc<dyn Dcs>, settings: Settings, seat: Option<Seat>) -> Self {
         let (store, me, margin) = (dcs.store_name(), settings.me.clone(), settings.timing.ttl / 10);
         let (campaigns, queue) = mpsc::channel(QUEUE);
-        let runner = Runner::new(dcs, settings, queue);
+        let left = watch::Sender::new(false);
+        let stop = Stop { left: left.subscribe(), closed: settings.store.as_ref().map(Store::closed) };
+        let runner = Runner::new(dcs, settings, Inbox::new(queue));
         let (seen, announced) = runner.subscribe();
-        let (keep_open, claim) = place.map(|(store, seat)| ((store, seat.turn), seat.claim)).unzip();
+        let (turn, claim) = seat.map(|seat| (seat.turn, seat.claim)).unzip();
         // Not aborted on drop: the task still has to release the lock, and then ends by itself.
-        let task = tokio::spawn(async move {
-            let _turn = match &keep_open {
-                Some((_, turn)) => Some(turn.lock().await),
-                None => None,
-            };
-            runner.run().await;
-        });
-        Self { me, store, margin, campaigns, seen, announced, task, _claim: claim }
+        let task = tokio::spawn(runner.run(turn.unwrap_or_default(), stop));
+        Self { me, store, margin, campaigns, seen, announced, left, task, _claim: claim }
     }
 
     /// Sets the margin: how long before the end of its lease a leadership ends. It must be long enough for the work to stop. The default is
@@ -147,18 +147,38 @@ impl Election {
     ///
     /// # Errors
     ///
-    /// The failure is permanent: the store denies access, or its configuration does not allow the request.
+    /// The failure is permanent: the store is closed or denies access, its settings do not match its servers, or a PostgreSQL cluster
+    /// has the name of the election.
     ///
     /// # Cancel safety
     ///
     /// Dropping the future ends the campaign. A lock that was won at that moment is released.
     pub async fn campaign(&self) -> Result<Leadership, Error> {
+        self.request(false).await?.ok_or_else(|| self.ended())
+    }
+
+    /// Makes a single attempt to lead. `None` if the lock is held, or if this election already has a campaign or a leadership.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Election::campaign`], and if the store does not respond within `retry_timeout`.
+    ///
+    /// # Cancel safety
+    ///
+    /// As for [`Election::campaign`].
+    pub async fn try_campaign(&self) -> Result<Option<Leadership>, Error> {
+        self.request(true).await
+    }
+
+    async fn request(&self, once: bool) -> Result<Option<Leadership>, Error> {
         let (reply, outcome) = oneshot::channel();
-        let campaign = Campaign { margin: self.margin, reply };
-        // Both fail only if the task has gone, with its runtime.
-        let ended = || Error::new(self.store, "campaign", ErrorKind::Unavailable, Fate::NotApplied).because("the runtime was shut down");
-        self.campaigns.send(campaign).await.map_err(|_| ended())?;
-        outcome.await.map_err(|_| ended())?.map(Leadership::arrive)
+        self.campaigns.send(Campaign { margin: self.margin, once, reply }).await.map_err(|_| self.ended())?;
+        Ok(outcome.await.map_err(|_| self.ended())??.map(Leadership::arrive))
+    }
+
+    fn ended(&self) -> Error {
+        let error = Error::new(self.store, "campaign", ErrorKind::Unavailable, Fate::NotApplied);
+        error.because("the store is closed, or the runtime was shut down")
     }
 
     /// Returns an observer of the current leader.
@@ -183,14 +203,14 @@ impl Election {
         ))
     }
 
-    /// Leaves the election and waits until no task can touch the lock. Unless the leadership was resigned, this waits for its lease to
-    /// expire.
+    /// Ends the election and its leadership, and waits until no task can touch the lock. Work may rely on a leadership until it is
+    /// resigned or its lease expires, so this takes up to a ttl unless you [resign](Leadership::resign).
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future is dropping the election.
+    /// Once the future has been polled, the election ends without it.
     pub async fn leave(self) {
-        drop(self.campaigns);
+        self.left.send_replace(true);
         if let Err(error) = self.task.await
             && error.is_panic()
         {

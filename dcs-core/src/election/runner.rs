@@ -6,11 +6,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 
 use super::Seen;
-use super::term::{Leadership, Term};
+use super::inbox::{Inbox, Stop};
+use super::refusal;
+use super::term::{Leadership, Term, Update, Updates};
 use crate::model::{Announcement, ClusterView, Leader, MemberName};
+use crate::registry::Store;
 use crate::{Acquisition, Clock, Dcs, Deadline, Error, ErrorKind, Fate, Interest, Moment, Renewal, Timing};
 
 /// How long a candidate that has just let the lock go leaves it to others, unless one of them takes it.
@@ -27,27 +30,26 @@ pub(super) struct Settings {
     pub(super) timing: Timing,
     /// What to announce with each leadership; `None` to announce nothing.
     pub(super) value: Option<String>,
+    /// The store that the `Dcs` came from, which the election keeps open.
+    pub(super) store: Option<Store>,
 }
 
-/// A request to lead.
-pub(super) struct Campaign {
-    pub(super) margin: Duration,
-    pub(super) reply: oneshot::Sender<Result<Leadership, Error>>,
-}
-
-/// A term, and who wants to hear how it ended.
+/// A leadership, until its lock has been released.
 struct ActiveTerm {
     term: Arc<Term>,
+    announcement: Option<Announcement>,
+    updates: Updates,
+    /// Written after the next renewal, so that frequent updates cannot starve the renewals.
+    update: Option<Update>,
     released: oneshot::Sender<Result<(), Error>>,
 }
 
-/// What the task is up to.
-enum Standing {
-    /// No campaign is running.
-    Aside,
-    Candidate(Campaign),
-    /// Until the lock has been released.
-    Leader(ActiveTerm),
+/// What follows a cycle.
+enum Next {
+    /// Wait this long, or for an event.
+    Rest(Duration),
+    /// Try to take the lock, with this margin.
+    Acquire(Duration),
 }
 
 pub(super) struct Runner {
@@ -55,40 +57,43 @@ pub(super) struct Runner {
     me: MemberName,
     clock: Arc<dyn Clock>,
     timing: Timing,
-    campaigns: mpsc::Receiver<Campaign>,
+    store: Option<Store>,
+    inbox: Inbox,
+    active: Option<ActiveTerm>,
     seen: watch::Sender<Seen>,
     value: Option<String>,
     announced: watch::Sender<Option<Announcement>>,
     /// The highest token seen. It survives a store that is restored or wiped.
     last_token: u64,
     /// When the store was read last.
-    seen_at: Moment,
+    seen_at: Option<Moment>,
     /// The lock may be ours: an acquisition was confirmed or got no answer, and no release of it was confirmed since.
     unsettled: bool,
     /// Until then the released lock is left to the others. The former holder would otherwise always win the race.
     courtesy: Moment,
-    /// The last operation failed.
-    failing: bool,
+    /// When a failure was last logged, unless an operation has succeeded since.
+    warned_at: Option<Moment>,
 }
 
 impl Runner {
-    pub(super) fn new(dcs: Arc<dyn Dcs>, settings: Settings, campaigns: mpsc::Receiver<Campaign>) -> Self {
-        let Settings { me, clock, timing, value } = settings;
-        let (seen, announced, seen_at) = (watch::Sender::new(Seen::Unknown), watch::Sender::new(None), clock.now());
+    pub(super) fn new(dcs: Arc<dyn Dcs>, settings: Settings, inbox: Inbox) -> Self {
+        let Settings { me, clock, timing, value, store } = settings;
         Self {
+            courtesy: clock.now(),
             dcs,
             me,
             clock,
             timing,
-            campaigns,
-            seen,
+            store,
+            inbox,
+            active: None,
+            seen: watch::Sender::new(Seen::Unknown),
             value,
-            announced,
+            announced: watch::Sender::new(None),
             last_token: 0,
-            seen_at,
+            seen_at: None,
             unsettled: false,
-            courtesy: seen_at,
-            failing: false,
+            warned_at: None,
         }
     }
 
@@ -96,80 +101,115 @@ impl Runner {
         (self.seen.subscribe(), self.announced.subscribe())
     }
 
-    /// Runs until no further request can arrive.
-    pub(super) async fn run(mut self) {
-        let mut standing = Standing::Aside;
-        loop {
-            let (next, pause) = self.cycle(standing).await;
-            match self.rest(next, pause).await {
-                Some(next) => standing = next,
-                None => break,
-            }
+    /// Runs until `stop`, or until no further request can arrive. An earlier election with the same names holds `turn` until it has ended.
+    pub(super) async fn run(mut self, turn: Arc<tokio::sync::Mutex<()>>, mut stop: Stop) {
+        let _turn = tokio::select! {
+            biased;
+            () = stop.requested() => return,
+            turn = turn.lock() => turn,
+            never = self.inbox.defer() => match never {},
+        };
+        let mut next = stop.or(self.cycle()).await;
+        while let Some(step) = next {
+            next = match step {
+                // Not cancelled: an acquisition in flight could arrive after the final release.
+                Next::Acquire(margin) => Some(Next::Rest(self.attempt(margin).await)),
+                Next::Rest(pause) if stop.or(self.rest(pause)).await == Some(true) => stop.or(self.cycle()).await,
+                Next::Rest(_) => None,
+            };
+        }
+        self.finish(stop).await;
+    }
+
+    /// Ends the campaigns, the observers and the leadership, and releases the lock once no work relies on it.
+    async fn finish(&mut self, stop: Stop) {
+        self.inbox.close();
+        (self.seen, self.announced) = (watch::Sender::new(Seen::Unknown), watch::Sender::new(None));
+        let active = self.active.take().map(|active| (active.term, active.released));
+        if let Some((term, _)) = active.as_ref().filter(|(term, _)| !term.is_vacant()) {
+            term.take_away();
+            // A closing store does not wait for the lease.
+            drop(stop);
+            term.vacant().await;
         }
         if self.unsettled {
-            // The last attempt to let others in; the lock expires all the same.
-            let _ = self.release().await;
+            let outcome = self.release().await;
+            if let Some((_, released)) = active {
+                let _ = released.send(outcome);
+            }
         }
     }
 
-    /// Reads the store and does what is to be done. Returns how long nothing else is.
-    async fn cycle(&mut self, standing: Standing) -> (Standing, Duration) {
-        if let Standing::Leader(reign) = standing {
-            return self.reign(reign).await;
+    /// Reads the store, and renews or releases the lock if that is due.
+    async fn cycle(&mut self) -> Next {
+        if let Some(term) = self.active.as_ref().map(|active| Arc::clone(&active.term)) {
+            return Next::Rest(self.lead(&term).await.unwrap_or_else(|error| self.failed(&error)));
         }
         let view = match self.load(self.soon()).await {
             Ok(view) => view,
-            Err(error) => return self.give_up_or_go_on(standing, error),
+            Err(error) if self.seen_at.is_none() => {
+                let error = refusal::explain(error, self.store.as_ref(), self.soon()).await;
+                return Next::Rest(self.campaign_failed(error));
+            }
+            Err(error) => return Next::Rest(self.campaign_failed(error)),
         };
-        let free_or_mine = view.leader_name().is_none_or(|leader| *leader == self.me);
+        let is_mine = self.leads(&view).is_some();
+        let Some((margin, once)) = self.inbox.current().map(|campaign| (campaign.margin, campaign.once)) else {
+            if !(self.unsettled && is_mine) {
+                return Next::Rest(self.timing.loop_wait);
+            }
+            return Next::Rest(if self.release().await.is_ok() { Duration::ZERO } else { self.short_pause() });
+        };
         let courtesy = self.courtesy.saturating_since(self.clock.now());
-        match standing {
-            Standing::Candidate(campaign) if view.is_unlocked() && !courtesy.is_zero() => (Standing::Candidate(campaign), courtesy),
-            // A name of ours alone does not tell that the lock is: that may be an earlier process, whose lock expires.
-            Standing::Candidate(campaign) if free_or_mine => self.attempt(campaign).await,
-            Standing::Aside if self.unsettled && self.leads(&view).is_some() => match self.release().await {
-                Ok(()) => (Standing::Aside, Duration::ZERO),
-                Err(_) => (Standing::Aside, self.short_pause()),
-            },
-            standing => (standing, self.timing.loop_wait),
+        if let Some(error) = refusal::to_campaign(&*self.dcs, &self.me, &view) {
+            Next::Rest(self.campaign_failed(error))
+        } else if view.is_unlocked() && !courtesy.is_zero() && !once {
+            Next::Rest(courtesy)
+        } else if view.is_unlocked() || is_mine {
+            // A lock with this name may be that of an earlier process. The attempt then loses, and the lock expires.
+            Next::Acquire(margin)
+        } else {
+            self.inbox.lost();
+            Next::Rest(self.timing.loop_wait)
         }
     }
 
-    /// Tries to take the lock.
-    async fn attempt(&mut self, campaign: Campaign) -> (Standing, Duration) {
+    /// Tries to take the lock for the current campaign. Returns the pause before the next cycle.
+    async fn attempt(&mut self, margin: Duration) -> Duration {
         let lease = match self.dcs.attempt_to_acquire_leader(self.soon()).await {
             Ok(Acquisition::Won(lease)) => lease,
             Ok(Acquisition::Lost(_)) => {
                 self.succeeded();
-                return (Standing::Candidate(campaign), self.timing.loop_wait);
+                self.inbox.lost();
+                return self.timing.loop_wait;
             }
             Err(error) => {
                 // Without a response we may hold the lock, but must not act on it. The next cycle finds out.
                 self.unsettled |= error.fate == Fate::Unknown;
-                return self.give_up_or_go_on(Standing::Candidate(campaign), error);
+                return self.campaign_failed(error);
             }
         };
         self.succeeded();
         self.unsettled = true;
-        let Some(term) = Term::begin(Arc::clone(&self.clock), lease, campaign.margin) else {
-            // The answer took as long as the lease. Asking again brings a newer one.
-            return (Standing::Candidate(campaign), self.short_pause());
+        let Some(term) = Term::begin(Arc::clone(&self.clock), lease, margin) else {
+            let error = Error::new(self.dcs.store_name(), "acquire the leader lock", ErrorKind::Unavailable, Fate::Unknown);
+            return self.campaign_failed(error.because("the response took as long as the lease"));
         };
         let announcement = match self.announce(&term).await {
             Ok(announcement) => announcement,
             Err(error) => {
                 // Another candidate may be able to. If this fails too, the next cycle finds the lock.
                 let _ = self.release().await;
-                return self.give_up_or_go_on(Standing::Candidate(campaign), error);
+                return self.campaign_failed(error);
             }
         };
         let (released, outcome) = oneshot::channel();
-        let leadership = Leadership::new(Arc::clone(&term), announcement.as_ref().map(|announcement| announcement.token), outcome);
-        // A leadership that is not delivered is resigned.
-        let _ = campaign.reply.send(Ok(leadership));
-        self.show(Seen::Leader(self.me.clone()), announcement);
+        let (leadership, updates) = Leadership::new(Arc::clone(&term), announcement.as_ref().map(|announced| announced.token), outcome);
+        self.inbox.answer(Ok(Some(leadership)));
+        self.show(Seen::Leader(self.me.clone()), announcement.clone());
         let pause = self.until_renewal(&term);
-        (Standing::Leader(ActiveTerm { term, released }), pause)
+        self.active = Some(ActiveTerm { term, announcement, updates, update: None, released });
+        pause
     }
 
     /// Takes the next fencing token for `term`, if this election announces its leaders.
@@ -193,74 +233,93 @@ impl Runner {
         }
     }
 
-    /// Renews the lock during the term, and releases it once no work relies on it.
-    async fn reign(&mut self, reign: ActiveTerm) -> (Standing, Duration) {
-        if reign.term.is_vacant() {
+    /// Renews the lock during the term, and releases it once no work relies on it. Returns the pause before the next cycle.
+    async fn lead(&mut self, term: &Term) -> Result<Duration, Error> {
+        if term.is_vacant() {
             let outcome = self.release().await;
+            // A failed release is retried while no campaign runs.
             let pause = if outcome.is_ok() { Duration::ZERO } else { self.short_pause() };
-            // A caller that dropped the leadership is not listening. A failed release is retried while no campaign runs.
-            let _ = reign.released.send(outcome);
-            return (Standing::Aside, pause);
-        }
-        let view = match self.load(self.in_time(&reign.term)).await {
-            Ok(view) => view,
-            Err(error) => return self.give_up_or_go_on(Standing::Leader(reign), error),
-        };
-        if reign.term.is_over() {
-            return (Standing::Leader(reign), self.timing.loop_wait);
-        }
-        let Some(leader) = self.leads(&view) else {
-            // The lock was deleted or taken over. Do not retake it even if it is free: another candidate may have led meanwhile.
-            tracing::warn!(leader = ?view.leader_name(), "the leader lock of {} was taken over or deleted", self.me);
-            reign.term.take_away();
-            return (Standing::Leader(reign), Duration::ZERO);
-        };
-        match self.dcs.renew_leader(leader, self.in_time(&reign.term)).await {
-            Ok(Renewal::Renewed(lease)) => {
-                self.succeeded();
-                reign.term.extend(lease);
-                let pause = self.until_renewal(&reign.term);
-                (Standing::Leader(reign), pause)
+            if let Some(active) = self.active.take() {
+                let _ = active.released.send(outcome);
             }
-            Ok(Renewal::Lost) => {
-                tracing::warn!("the leader lock of {} was lost", self.me);
-                reign.term.take_away();
-                (Standing::Leader(reign), Duration::ZERO)
-            }
-            Err(error) => self.give_up_or_go_on(Standing::Leader(reign), error),
+            return Ok(pause);
         }
+        let view = self.load(self.in_time(term)).await?;
+        if term.is_over() {
+            return Ok(self.timing.loop_wait);
+        }
+        let loss = match self.leads(&view) {
+            _ if view.is_database() => refusal::DATABASE,
+            // Do not retake it even if it is free: another candidate may have led meanwhile.
+            None => "the leader lock was taken over or deleted",
+            Some(leader) => match self.dcs.renew_leader(leader, self.in_time(term)).await {
+                // A renewal recreates a lock that was deleted after the load.
+                _ if self.is_superseded() => "another candidate has taken a newer fencing token",
+                Ok(Renewal::Lost) => "the leader lock was lost",
+                Ok(Renewal::Renewed(lease)) => {
+                    self.succeeded();
+                    term.extend(lease);
+                    self.publish(self.in_time(term).at_most(self.timing.loop_wait)).await;
+                    return Ok(self.until_renewal(term));
+                }
+                Err(error) => return Err(error),
+            },
+        };
+        tracing::warn!("the leadership of {} has ended: {loss}", self.me);
+        term.take_away();
+        Ok(Duration::ZERO)
     }
 
-    /// Waits for work. `None` once no further request can arrive.
-    async fn rest(&mut self, standing: Standing, pause: Duration) -> Option<Standing> {
-        let change = self.dcs.wait(Interest::LOCK, pause);
-        match standing {
-            Standing::Aside => tokio::select! {
-                biased;
-                campaign = self.campaigns.recv() => campaign.map(Standing::Candidate),
-                _ = change => Some(Standing::Aside),
-            },
-            Standing::Candidate(mut campaign) => tokio::select! {
-                biased;
-                () = campaign.reply.closed() => Some(Standing::Aside),
-                _ = change => Some(Standing::Candidate(campaign)),
-            },
-            Standing::Leader(reign) => {
-                let ends = async { if reign.term.is_over() { reign.term.vacant().await } else { reign.term.over().await } };
-                tokio::select! {
-                    biased;
-                    () = ends => {}
-                    _ = change => {}
-                }
-                Some(Standing::Leader(reign))
-            }
+    /// Whether a later leadership has begun. A lower stored token is only a stale read or a restored store.
+    fn is_superseded(&self) -> bool {
+        let own = self.active.as_ref().and_then(|active| active.announcement.as_ref());
+        own.zip(self.dcs.announcement()).is_some_and(|(own, stored)| stored.token >= own.token && !own.is_same_leadership(&stored))
+    }
+
+    /// Restores an announcement that the store has lost, and writes a new value.
+    async fn publish(&mut self, deadline: Deadline) {
+        let Some(ActiveTerm { announcement: Some(own), update, .. }) = &mut self.active else { return };
+        if self.dcs.announcement().is_none_or(|stored| stored.token < own.token)
+            && let Err(error) = self.dcs.announce(own, deadline).await
+        {
+            tracing::warn!("cannot restore the fencing token of {}: {}", self.me, error.chain());
         }
+        let Some(Update { value, reply }) = update.take() else { return };
+        let updated = Announcement { value, ..own.clone() };
+        let outcome = self.dcs.update_announcement(&updated, deadline).await;
+        if matches!(outcome, Ok(true)) {
+            own.clone_from(&updated);
+            self.value = Some(updated.value.clone());
+            self.show(Seen::Leader(self.me.clone()), Some(updated));
+        }
+        let _ = reply.send(outcome);
+    }
+
+    /// Waits for work. `false` once no further request can arrive.
+    async fn rest(&mut self, pause: Duration) -> bool {
+        let change = self.dcs.wait(Interest::LOCK, pause);
+        let Some(ActiveTerm { term, updates, update, .. }) = &mut self.active else {
+            return tokio::select! {
+                biased;
+                is_open = self.inbox.changed() => is_open,
+                _ = change => true,
+            };
+        };
+        let ends = async { if term.is_over() { term.vacant().await } else { term.over().await } };
+        tokio::select! {
+            biased;
+            () = ends => {}
+            never = self.inbox.defer() => match never {},
+            Some(next) = updates.recv(), if update.is_none() => *update = Some(next),
+            _ = change => {}
+        }
+        true
     }
 
     async fn load(&mut self, deadline: Deadline) -> Result<ClusterView, Error> {
         let view = self.dcs.load(deadline).await?;
         self.succeeded();
-        self.seen_at = self.clock.now();
+        self.seen_at = Some(self.clock.now());
         let announcement = self.dcs.announcement();
         self.last_token = self.last_token.max(announcement.as_ref().map_or(0, |announcement| announcement.token));
         let current = announcement.filter(|announcement| view.leader_name() == Some(&announcement.leader));
@@ -286,33 +345,30 @@ impl Runner {
         }
     }
 
-    /// After an error: a campaign that cannot succeed ends with it, everything else is tried again soon.
-    fn give_up_or_go_on(&mut self, standing: Standing, error: Error) -> (Standing, Duration) {
-        self.failed(&error);
-        match (standing, error.kind) {
-            (Standing::Candidate(campaign), ErrorKind::Denied | ErrorKind::Malformed | ErrorKind::Misconfigured) => {
-                // The error is logged even if the receiver is gone.
-                let _ = campaign.reply.send(Err(error));
-                (Standing::Aside, self.short_pause())
-            }
-            (standing, _) => (standing, self.short_pause()),
+    /// Ends a single attempt, or a campaign that cannot succeed, with `error`. Returns the pause before the next cycle.
+    fn campaign_failed(&mut self, error: Error) -> Duration {
+        let pause = self.failed(&error);
+        if self.inbox.current().is_some_and(|campaign| campaign.once || error.is_permanent()) {
+            self.inbox.answer(Err(error));
         }
+        pause
     }
 
-    /// Tells about a failure once, until something succeeds.
-    fn failed(&mut self, error: &Error) {
-        if std::mem::replace(&mut self.failing, true) {
-            tracing::debug!(error = error.chain(), "the election of {} is still failing", self.me);
-        } else {
-            tracing::info!(error = error.chain(), "the election of {} failed; retrying", self.me);
+    /// Logs a failure, at most once per ttl while it lasts. Returns the pause before the next cycle.
+    fn failed(&mut self, error: &Error) -> Duration {
+        let now = self.clock.now();
+        if self.warned_at.is_none_or(|at| now >= at + self.timing.ttl) {
+            tracing::warn!(error = error.chain(), "the election of {} cannot use its store", self.me);
+            self.warned_at = Some(now);
         }
-        if self.clock.now() >= self.seen_at + self.timing.ttl {
+        if self.seen_at.is_some_and(|at| now >= at + self.timing.ttl) {
             self.show(Seen::Unknown, None);
         }
+        self.short_pause()
     }
 
     fn succeeded(&mut self) {
-        self.failing = false;
+        self.warned_at = None;
     }
 
     fn show(&self, seen: Seen, announcement: Option<Announcement>) {

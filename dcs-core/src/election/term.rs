@@ -13,12 +13,19 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::{Clock, Error, LeaderLease, Moment};
 
 /// The longest sleep between checks of the clock that counts suspend.
 const LOOK: Duration = Duration::from_secs(1);
+
+/// The longest published value, in bytes. Escaped as JSON it still fits a Kubernetes annotation.
+const MAX_VALUE: usize = 16 << 10;
+
+pub(super) fn oversized(value: &str) -> Option<String> {
+    (value.len() > MAX_VALUE).then(|| format!("the value has {} bytes; at most {MAX_VALUE} are allowed", value.len()))
+}
 
 /// Why a leadership is over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -26,10 +33,33 @@ pub enum Lost {
     /// Its lease is about to end, and could not be renewed in time.
     #[error("the leader lock could not be renewed in time")]
     NotRenewed,
-    /// The store reports that the lock is no longer ours: it was deleted, or it expired early.
+    /// The lock was deleted, expired early or belongs to a PostgreSQL cluster. Also after `Election::leave` and `Store::close`.
     #[error("the leader lock was taken over or deleted")]
     TakenAway,
 }
+
+/// Why [`Leadership::set_value`] failed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum UpdateError {
+    /// The value is too long, or the election publishes no values.
+    #[error("{0}")]
+    Invalid(String),
+    /// The leadership is over.
+    #[error(transparent)]
+    Lost(#[from] Lost),
+    /// The write failed. The leadership continues.
+    #[error(transparent)]
+    Store(#[from] Error),
+}
+
+/// A request to publish another value. The reply is whether the stored token was still that of this leadership.
+pub(super) struct Update {
+    pub(super) value: String,
+    pub(super) reply: oneshot::Sender<Result<bool, Error>>,
+}
+
+pub(super) type Updates = mpsc::Receiver<Update>;
 
 /// State shared by the working task and the renewing task.
 pub(super) struct Term {
@@ -90,7 +120,7 @@ impl Term {
         });
     }
 
-    /// Ends the term because the store reports the lock lost.
+    /// Ends the term before its lease does.
     pub(super) fn take_away(&self) {
         self.state.send_if_modified(|state| {
             let ends = !state.is_over();
@@ -159,6 +189,7 @@ impl Term {
 pub struct Leadership {
     term: Arc<Term>,
     token: Option<u64>,
+    updates: mpsc::Sender<Update>,
     /// The result of releasing the lock.
     released: oneshot::Receiver<Result<(), Error>>,
     /// The caller has received it and may act on it.
@@ -167,8 +198,9 @@ pub struct Leadership {
 
 impl Leadership {
     /// A leadership not yet delivered to the caller. If it is dropped before delivery, it is resigned.
-    pub(super) fn new(term: Arc<Term>, token: Option<u64>, released: oneshot::Receiver<Result<(), Error>>) -> Self {
-        Self { term, token, released, arrived: false }
+    pub(super) fn new(term: Arc<Term>, token: Option<u64>, released: oneshot::Receiver<Result<(), Error>>) -> (Self, Updates) {
+        let (updates, received) = mpsc::channel(1);
+        (Self { term, token, updates, released, arrived: false }, received)
     }
 
     /// Marks it as delivered to the caller.
@@ -195,6 +227,33 @@ impl Leadership {
     /// that the store still holds, so **a candidate that started later may repeat a token**. Raise the stored token first.
     pub fn fencing_token(&self) -> Option<u64> {
         self.token
+    }
+
+    /// Replaces the [published value](super::ElectionBuilder::value), also for this candidate's later leaderships. The token stays.
+    ///
+    /// # Errors
+    ///
+    /// See [`UpdateError`].
+    ///
+    /// # Cancel safety
+    ///
+    /// The value may still be published after the future is dropped.
+    pub async fn set_value(&self, value: impl Into<String>) -> Result<(), UpdateError> {
+        let value = value.into();
+        let unsupported = || "`Election::start` publishes no value; use `Election::builder`".to_owned();
+        if let Some(problem) = oversized(&value).or_else(|| self.token.is_none().then(unsupported)) {
+            return Err(UpdateError::Invalid(problem));
+        }
+        let (reply, outcome) = oneshot::channel();
+        let written = async {
+            self.updates.send(Update { value, reply }).await.ok()?;
+            outcome.await.ok()
+        };
+        if self.hold(written).await?.transpose()? == Some(true) {
+            return Ok(());
+        }
+        self.term.take_away();
+        Err(Lost::TakenAway.into())
     }
 
     /// Completes when the leadership ends: one margin before the lease does, or as soon as the store reports the lock lost.
@@ -266,7 +325,7 @@ mod tests {
         let clock: Arc<dyn Clock> = Arc::new(TokioClock::default());
         let lease = LeaderLease::granted(clock.now(), TTL);
         let term = Term::begin(Arc::clone(&clock), lease, MARGIN).expect("a fresh lease");
-        let leadership = Leadership::new(Arc::clone(&term), None, oneshot::channel().1).arrive();
+        let leadership = Leadership::new(Arc::clone(&term), None, oneshot::channel().1).0.arrive();
         (clock, term, leadership)
     }
 

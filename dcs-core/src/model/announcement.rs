@@ -33,6 +33,11 @@ impl Announcement {
         serde_json::from_slice(stored).ok().filter(|announcement: &Self| announcement.token < u64::MAX)
     }
 
+    /// Whether `other` differs at most in its value.
+    pub fn is_same_leadership(&self, other: &Self) -> bool {
+        self.token == other.token && self.leader == other.leader
+    }
+
     /// Whether this may replace `stored`: its token is higher. An equal one may be that of an earlier leadership of the same
     /// candidate. `store` and `place` are for the error.
     ///

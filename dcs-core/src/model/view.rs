@@ -64,6 +64,12 @@ impl ClusterView {
         self.initialize.as_deref().and_then(SystemId::parse)
     }
 
+    /// Whether these are the keys of a PostgreSQL cluster. An election writes neither `initialize` nor a member with a database address.
+    pub fn is_database(&self) -> bool {
+        let has_server = |member: &Member| member.record.conn_url.as_ref().is_some_and(|url| url.starts_with("postgres"));
+        self.initialize.is_some() || self.members.iter().any(has_server)
+    }
+
     /// Whether nothing at all is stored.
     pub fn is_empty(&self) -> bool {
         *self == Self { damages: self.damages.clone(), ..Self::default() }

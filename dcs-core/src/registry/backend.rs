@@ -17,6 +17,11 @@ pub trait Factory: Send + Sync + 'static {
     /// The name of the section, and the scheme of its URLs. In lower case.
     fn section(&self) -> &'static str;
 
+    /// The names of all options, so that the registry can report misspelled ones. The default, `None`, accepts every name.
+    fn options(&self) -> Option<&'static [&'static str]> {
+        None
+    }
+
     /// Validates the options without opening anything. [`Options`](crate::options::Options) reads them with good errors.
     ///
     /// # Errors
@@ -63,6 +68,12 @@ pub trait Backend: Any + Send + Sync + fmt::Debug {
     /// It cannot be used. The former one must stay in force.
     async fn reload(&self, _config: &StoreConfig) -> Result<(), OpenError> {
         Ok(())
+    }
+
+    /// Probes the servers for a mismatch with `config` that looks like an outage, such as TLS on one side only. Returns the problem and
+    /// its remedy. An election that has never reached the store calls this, with a time limit, and ends its campaign on a finding.
+    async fn mismatch(&self, _config: &StoreConfig) -> Option<String> {
+        None
     }
 
     /// Releases resources that need a graceful shutdown, such as files.

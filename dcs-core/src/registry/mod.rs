@@ -9,19 +9,25 @@
 
 mod backend;
 mod config;
+mod spelling;
 mod url;
 
 use std::any::Any;
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde_json::Value;
+use tokio::sync::watch;
 
 pub use self::backend::{Backend, Factory, KeyValueBackend};
 pub use self::config::{OpenError, Participant, Purpose, StoreConfig};
 pub use self::url::StoreUrl;
 use crate::seats::Seats;
-use crate::{Clock, Dcs};
+use crate::{Clock, Dcs, Deadline};
+
+/// How long a closing store waits for its elections to release the locks that no work relies on.
+const RELEASE: Duration = Duration::from_secs(2);
 
 /// The backends that a program can use, by the name of their section.
 #[derive(Clone, Default)]
@@ -63,10 +69,12 @@ impl Registry {
     ///
     /// # Errors
     ///
-    /// The URL is malformed, its scheme is not registered, or that backend has no URLs.
+    /// The URL is malformed or has an unknown option, its scheme is not registered, or that backend has no URLs.
     pub fn read_url(&self, url: &str) -> Result<StoreConfig, OpenError> {
         let url = StoreUrl::parse(url)?;
-        let mut config = self.factory(&url.scheme)?.read_url(&url)?;
+        let factory = self.factory(&url.scheme)?;
+        let mut config = factory.read_url(&url)?;
+        spelling::check_url(&**factory, &url.parameters)?;
         config.options.extend(url.parameters);
         Ok(config)
     }
@@ -75,15 +83,18 @@ impl Registry {
     ///
     /// # Errors
     ///
-    /// The section is not registered, an option is unusable, or an embedded store cannot start.
+    /// The section is not registered, an option is misspelled or unusable, or an embedded store cannot start.
     pub async fn open(&self, config: StoreConfig) -> Result<Store, OpenError> {
         let factory = Arc::clone(self.factory(&config.section)?);
+        spelling::check_section(&*factory, &config.options)?;
         factory.check(&config)?;
         let backend = factory.open(&config).await?;
         Ok(Store(Arc::new(Opened {
             factory,
             backend,
             seats: Seats::default(),
+            closed: watch::Sender::new(false),
+            namespace: config.namespace.clone(),
             clock: Arc::clone(&config.clock),
             config: tokio::sync::Mutex::new(config),
         })))
@@ -116,6 +127,8 @@ impl fmt::Debug for Registry {
 }
 
 /// An open store. Clones, and all elections and clusters made from it, share its connections.
+///
+/// It stays open until [`Store::close`], or until its last clone and its last election are gone.
 #[derive(Clone)]
 pub struct Store(Arc<Opened>);
 
@@ -123,6 +136,9 @@ struct Opened {
     factory: Arc<dyn Factory>,
     backend: Box<dyn Backend>,
     seats: Seats,
+    /// Each election holds a receiver for as long as it needs the backend.
+    closed: watch::Sender<bool>,
+    namespace: Option<String>,
     clock: Arc<dyn Clock>,
     /// The configuration in force. Locked for the whole of a reload.
     config: tokio::sync::Mutex<StoreConfig>,
@@ -136,6 +152,29 @@ impl Store {
 
     pub(crate) fn seats(&self) -> &Seats {
         &self.0.seats
+    }
+
+    pub(crate) fn closed(&self) -> watch::Receiver<bool> {
+        self.0.closed.subscribe()
+    }
+
+    /// See [`Backend::mismatch`].
+    pub(crate) async fn mismatch(&self, deadline: Deadline) -> Option<String> {
+        let probe = async {
+            let config = self.0.config.lock().await.clone();
+            self.0.backend.mismatch(&config).await
+        };
+        deadline.bound("probe the servers", probe).await.ok()?
+    }
+
+    /// Whether [`Store::close`] has been called.
+    pub fn is_closed(&self) -> bool {
+        *self.0.closed.borrow()
+    }
+
+    /// The configured prefix of all clusters and elections, if any.
+    pub fn namespace(&self) -> Option<&str> {
+        self.0.namespace.as_deref()
     }
 
     /// The clock that leases are counted on.
@@ -162,6 +201,7 @@ impl Store {
         if config.namespace != in_force.namespace {
             return Err(OpenError::new("the namespace cannot change while the store is open; restart to use another"));
         }
+        spelling::check_section(&*self.0.factory, &config.options)?;
         self.0.factory.check(&config)?;
         self.0.backend.reload(&config).await?;
         *in_force = config;
@@ -169,7 +209,13 @@ impl Store {
     }
 
     /// Shuts the store down for all its users. An embedded node transfers Raft leadership and closes its files.
+    ///
+    /// Its [elections](Store::election) end: campaigns fail, observers finish, and leaderships are lost. The lock of a leadership that was
+    /// not resigned stays until its lease expires.
     pub async fn close(&self) {
+        self.0.closed.send_replace(true);
+        // A lock that is not released in time expires.
+        let _ = Deadline::after(RELEASE).bound("end the elections", self.0.closed.closed()).await;
         self.0.backend.close().await;
     }
 }

@@ -34,7 +34,8 @@ impl StoreUrl {
             return Err(OpenError::new("the store's URL needs a scheme, as in `etcd3://host:2379/namespace`"));
         };
         let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-        if authority.contains('@') {
+        // A `/` in `user:password@` ends the authority early.
+        if authority.contains('@') || rest.rsplit_once('@').is_some_and(|(before, _)| before.contains(':')) {
             return Err(OpenError::new("the store's URL takes credentials as parameters, as in `etcd3://host?username=u&password=p`"));
         }
         if authority.contains(['&', '=']) || path.contains('&') {
@@ -80,7 +81,7 @@ fn host_and_port(address: &str, url: &str) -> Result<(String, Option<u16>), Open
     if port.is_empty() {
         return Ok((host, None));
     }
-    // What looks like a port may be the beginning of a password with a `/` in it.
+    // What looks like a port may be the beginning of a password with a `?` in it.
     let place = if url.contains(['@', '=']) { "of the store's URL".to_owned() } else { format!("`{port}` in `{url}`") };
     let number = port.parse().map_err(|_| OpenError::new(format!("The port {place} is not a port")))?;
     Ok((host, Some(number)))

@@ -16,6 +16,8 @@ mod der;
 mod libpq;
 mod p521;
 mod pem;
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
+pub mod probe;
 #[cfg(test)]
 mod tests;
 mod verify;

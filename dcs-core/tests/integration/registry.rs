@@ -24,6 +24,10 @@ impl Factory for InMemory {
         "memory"
     }
 
+    fn options(&self) -> Option<&'static [&'static str]> {
+        Some(&["hosts", "size", "password"])
+    }
+
     fn check(&self, config: &StoreConfig) -> Result<(), OpenError> {
         Options::new("memory", &config.options).number("size", 1)?;
         Ok(())
@@ -80,7 +84,7 @@ async fn what_cannot_be_opened_says_why_and_shows_no_password() {
         ("memory://a:70000", "The port `70000`"),
         ("memory://a:x?password=secret", "is not a port"),
         ("memory://u:secret@a", "credentials as parameters"),
-        ("memory://u:secret/x@a", "is not a port"),
+        ("memory://u:secret/x@a", "credentials as parameters"),
         ("memory://a&password=secret", "begin with `?`"),
         ("memory://a/ns&password=secret", "begin with `?`"),
         ("memory://a?size=https://root:secret@a", "`memory.size`"),
@@ -201,4 +205,52 @@ async fn a_name_is_used_once_on_a_store_and_its_successor_waits_for_the_release(
     let successor = campaign.await.expect("the store works");
     assert_eq!(successor.fencing_token(), Some(2));
     assert!(tokio::time::timeout(secs(120), successor.lost()).await.is_err(), "the first election released the lock of the second");
+}
+
+#[test]
+fn a_password_with_a_slash_does_not_become_the_namespace() {
+    let registry = Registry::new().with(InMemory(server()));
+    for url in ["memory://u:12/secret@a", "memory://u:/secret@a:1/ns", "memory://u/v:secret@a"] {
+        let message = registry.read_url(url).expect_err(url).to_string();
+        assert!(message.contains("credentials as parameters") && !message.contains("secret"), "{message}");
+    }
+    assert_eq!(registry.read_url("memory://a/team@prod").expect("no password").namespace.as_deref(), Some("/team@prod"));
+}
+
+#[tokio::test]
+async fn a_misspelled_option_is_refused_with_the_nearest_name() {
+    let registry = Registry::new().with(InMemory(server()));
+    for (query, expected) in [
+        ("passwd=secret", "unknown option `passwd`; did you mean `password`?"),
+        ("SIZE=1", "did you mean `size`?"),
+        ("pass=secret", "did you mean `password`?"),
+        ("colour=red", "unknown option `colour`; the options are: hosts, size, password"),
+        ("password=a&secret=b", "`%26`"),
+    ] {
+        let message = registry.read_url(&format!("memory://a?{query}")).expect_err(query).to_string();
+        assert!(message.contains(expected) && !message.contains("secret"), "{message}");
+    }
+    let refusal = registry.open_section("memory", json!({"passwd": "x"})).await.expect_err("a typo");
+    assert!(refusal.message.contains("did you mean `password`?"), "{refusal}");
+    registry.open_section("memory", json!({"colour": "red"})).await.expect("a section may hold the host's own keys");
+}
+
+#[tokio::test(start_paused = true)]
+async fn closing_a_store_ends_its_elections_and_no_others() {
+    let server = server();
+    let store = open(&server).await;
+    let [a, b] = ["a", "b"].map(|name| store.election("reports", name).start().expect("valid"));
+    let leadership = a.campaign().await.expect("the store works");
+    let (lease, mut observer) = (leadership.lease().expect("it leads"), a.observe());
+    let closing = async {
+        let (queued, waiting, ()) = tokio::join!(a.campaign(), b.campaign(), store.close());
+        while observer.next().await.is_some() {}
+        [queued, waiting, b.campaign().await]
+    };
+    for campaign in tokio::time::timeout(secs(1), closing).await.expect("everything ends at once") {
+        assert!(campaign.is_err_and(|error| error.chain().contains("the store is closed")));
+    }
+    assert!(leadership.lease().is_err() && store.election("other", "a").start().is_err());
+    assert_eq!(lead_once(&open(&server).await, "c").await, Some(2));
+    assert!(server.clock().now() >= lease.valid_until(), "the work may run until its lease ends");
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dcs_core::model::ClusterView;
-use dcs_core::{Deadline, Error, ErrorKind, Moment, Renewal};
+use dcs_core::{Deadline, Error, Moment, Renewal};
 
 use super::fence::Fence;
 use super::fenced::Fenced;
@@ -169,7 +169,7 @@ impl Engine {
 
     pub(super) fn store_failed(&mut self, error: &Error) -> StoreFailed {
         tracing::error!("Error communicating with DCS: {}", error.chain());
-        self.refused = matches!(error.kind, ErrorKind::Denied | ErrorKind::Malformed | ErrorKind::Misconfigured);
+        self.refused = error.is_permanent();
         self.store_error = Some(error.chain().to_string());
         self.view = None;
         self.view_loaded_at = None;

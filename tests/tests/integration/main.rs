@@ -4,3 +4,4 @@ mod harness;
 mod programs;
 mod released_paths;
 mod singleton;
+mod tls_mismatch;

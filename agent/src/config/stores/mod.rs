@@ -157,6 +157,10 @@ pub(crate) async fn open_for(
 
 fn config(settings: &StoreSettings) -> StoreConfig {
     let mut config = StoreConfig::new(settings.section, settings.options.clone());
+    // An agent only warns of unknown keys, as Patroni ignores them.
+    if let Some(known) = settings.registry().factory(settings.section).ok().and_then(|factory| factory.options()) {
+        config.options.retain(|name, _| known.contains(&name.as_str()));
+    }
     config.namespace.clone_from(&settings.namespace);
     config
 }

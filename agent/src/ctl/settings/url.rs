@@ -25,7 +25,8 @@ pub(super) fn put_into(tree: &mut Map<String, Value>, store: StoreConfig, sectio
 pub(super) fn parse(registry: &Registry, url: &str) -> Result<StoreConfig, Failure> {
     let failure = |error: OpenError| Failure::error(error.message);
     let (scheme, rest) = url.split_once("//").filter(|(scheme, _)| !scheme.contains(['?', '@'])).unwrap_or(("", url));
-    let host_begins = rest.split(['/', '?']).next().and_then(|authority| authority.rfind('@')).map_or(0, |at| at + 1);
+    let address = rest.split('?').next().unwrap_or_default();
+    let host_begins = address.rfind('@').filter(|at| !address[..*at].contains('/')).map_or(0, |at| at + 1);
     let rest = &rest[host_begins..];
     let scheme = match scheme.strip_suffix(':').unwrap_or(scheme) {
         "" => {
@@ -93,6 +94,9 @@ mod tests {
         let message = |url| parse(url).map(|_| ()).map_err(|failure| failure.to_string());
         assert_eq!(message("redis://h"), Err("Unknown dcs scheme: redis".to_owned()));
         assert_eq!(message("etcd3://h:x"), Err("The port `x` in `etcd3://h:x` is not a port".to_owned()));
-        assert_eq!(message("etcd3://u:ge/heim@h"), Err("The port of the store's URL is not a port".to_owned()));
+        for url in ["etcd3://u:ge/heim@h", "etcd3://u:12/heim@h", "etcd3://u:g@e/heim@h"] {
+            assert!(message(url).is_err_and(|text| text.contains("credentials as parameters") && !text.contains("heim")), "{url}");
+        }
+        assert!(message("etcd3://h?protocl=https").is_err_and(|text| text.contains("did you mean `protocol`?")));
     }
 }

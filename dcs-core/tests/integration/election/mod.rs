@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that unwraps nothing fails, as it should")]
 
+mod misuse;
+mod requests;
 mod simulation;
 
 use std::sync::Arc;
