@@ -19,6 +19,8 @@ mod types;
 pub mod watchdog;
 
 pub use crate::cancel::{Cancel, CancelSource};
+pub use crate::driver::handle::fencing_token::WorkError;
 pub use crate::driver::handle::primary_work::NotPrimary;
+pub use crate::driver::handle::reload::{ReloadError, Supervisor};
 pub use crate::driver::handle::{Command, EngineGone, EngineHandle, NoWord, RestartAnswer, Snapshot};
 pub use crate::types::restart::RestartRequest;

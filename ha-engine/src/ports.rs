@@ -123,6 +123,10 @@ pub trait Postgres: Send + Sync + fmt::Debug {
         self.stop(StopRequest::immediate(deadline.remaining()), None).await != StopOutcome::Failed
     }
 
+    /// Stops a primary whose engine has ended abruptly, and starts no server until the next [`Postgres::adopt`]. Blocks until no session
+    /// can commit, and must work without a runtime. The default does nothing, which leaves the server to the lease guard and the watchdog.
+    fn halt(&self) {}
+
     /// Kills backends that have outlived their postmaster. Returns `true` if no server process of the data directory is left.
     /// Leaves a running postmaster alone and returns `false`.
     async fn kill_orphans(&self, deadline: Deadline) -> bool {

@@ -7,6 +7,7 @@ use dcs_core::Deadline;
 use dcs_core::model::{ClusterView, DynamicConfig, Role, ServerState};
 use serde_json::{Map, Value};
 
+use super::handle::reload::ReloadError;
 use super::handle::{Command, RestartAnswer};
 use super::{Engine, Next};
 use crate::decide::events::Event;
@@ -233,9 +234,11 @@ impl Engine {
         };
         let read =
             read.unwrap_or_else(|error| Err(SettingsError { message: format!("the configuration reader ended unexpectedly: {error}") }));
-        if let Err(error) = read.and_then(|changed| self.take_local(changed)) {
+        let failure = read.and_then(|changed| self.take_local(changed)).err();
+        if let Some(error) = &failure {
             tracing::error!("Exception when reloading local configuration, the previous one stays in effect: {error}");
         }
+        self.last_reload.send_replace(failure.map(|error| ReloadError::Rejected(error.message)));
         self.forced_reload = true;
     }
 

@@ -69,6 +69,10 @@ impl Fence {
         self.guard_holds.store(guard, Ordering::Relaxed);
     }
 
+    pub(super) fn lease_guard(&self) -> Arc<dyn LeaseGuard> {
+        Arc::clone(&self.guard)
+    }
+
     /// Whether the lease guard is running and armed.
     pub(super) fn is_guarded(&self) -> bool {
         self.guard_holds.load(Ordering::Relaxed) && self.guard.is_running()

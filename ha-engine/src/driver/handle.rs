@@ -1,6 +1,8 @@
 //! The engine's interface to its host: commands go in through a mailbox, immutable snapshots come out.
 
+pub(crate) mod fencing_token;
 pub(crate) mod primary_work;
+pub(crate) mod reload;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,6 +13,7 @@ use serde_json::{Map, Value};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use self::primary_work::PrimaryWork;
+use self::reload::{ReloadError, Supervisor};
 use super::SharedExclusion;
 use crate::decide::journal::Record;
 use crate::decide::state::failsafe::FailsafeMemory;
@@ -174,6 +177,9 @@ pub enum Command {
 pub struct EngineGone;
 
 /// A cheap handle to the engine.
+///
+/// The engine shuts down gracefully when its last handle is dropped. Dropping the future of a request does not withdraw a command that has
+/// been sent.
 #[derive(Clone, Debug)]
 pub struct EngineHandle {
     /// The name of this node.
@@ -191,6 +197,8 @@ pub struct EngineHandle {
     pub(crate) work: PrimaryWork,
     pub(crate) site: Option<String>,
     pub(crate) routers: Routers,
+    pub(crate) last_reload: watch::Receiver<Option<ReloadError>>,
+    pub(crate) supervisor: Option<Arc<dyn Supervisor>>,
 }
 
 impl EngineHandle {
@@ -219,6 +227,8 @@ impl EngineHandle {
             work: PrimaryWork::default(),
             site: None,
             routers: Routers::default(),
+            last_reload: watch::Sender::default().subscribe(),
+            supervisor: None,
         }
     }
 
@@ -273,6 +283,23 @@ impl EngineHandle {
     /// The store, for requests that need a fresh view or write a key.
     pub fn dcs(&self) -> &Arc<dyn Dcs> {
         &self.dcs
+    }
+
+    /// Reads the cluster from the store. Prefer this to a load through [`EngineHandle::dcs`], which can hide a change from the engine's
+    /// watch until the next cycle.
+    ///
+    /// # Errors
+    ///
+    /// The store could not be read.
+    pub async fn load_view(&self, deadline: Deadline) -> Result<ClusterView, dcs_core::Error> {
+        let view = self.dcs.load(deadline).await?;
+        let differs = |known: &ClusterView| {
+            known.leader_name() != view.leader_name() || known.failover != view.failover || known.config != view.config
+        };
+        if self.snapshot().view.as_deref().is_some_and(differs) {
+            self.wake();
+        }
+        Ok(view)
     }
 
     /// The local PostgreSQL, for its live state and status reports. Requests that change it go through commands.
@@ -416,7 +443,7 @@ impl EngineHandle {
         answer.await.map_err(|_| EngineGone)
     }
 
-    /// Reloads the local configuration. Returns when the reload has finished or failed.
+    /// Reloads the local configuration. Returns when the reload has finished or failed; [`EngineHandle::try_reload`] tells which.
     ///
     /// # Errors
     ///

@@ -15,6 +15,7 @@
 mod act;
 mod answers;
 mod commands;
+mod dead_man;
 mod failsafe;
 mod fence;
 mod fenced;
@@ -47,6 +48,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 pub(crate) use self::failsafe::SharedExclusion;
 pub(crate) use self::fence::Fence;
 use self::handle::primary_work::PrimaryWork;
+use self::handle::reload::ReloadError;
 use self::handle::{Command, EngineHandle, Snapshot};
 use self::jobs::{RunningJob, TaskEvent};
 use self::prober::Prober;
@@ -134,6 +136,8 @@ pub struct Engine {
     reading: Option<tokio::task::JoinHandle<Result<bool, SettingsError>>>,
     /// The requests that wait for that read.
     reloading: Vec<oneshot::Sender<()>>,
+    /// Why the last reload failed.
+    last_reload: watch::Sender<Option<ReloadError>>,
     state: State,
     /// Why the last request to the store failed.
     store_error: Option<String>,
@@ -235,8 +239,10 @@ impl Engine {
         let exclusion = SharedExclusion::default();
         let prober = Prober::start(Arc::clone(&clock), Arc::clone(&postgres), snapshot.subscribe());
         let (last_view, fencing, standing) = (watch::Sender::default(), watch::Sender::default(), watch::Sender::default());
-        let work = PrimaryWork::default();
+        let (work, last_reload) = (PrimaryWork::default(), watch::Sender::default());
         let handle = EngineHandle {
+            last_reload: last_reload.subscribe(),
+            supervisor: None,
             routers: Routers::default(),
             work: work.clone(),
             health: prober.subscribe(),
@@ -283,6 +289,7 @@ impl Engine {
             reloads: Vec::new(),
             reading: None,
             reloading: Vec::new(),
+            last_reload,
             state: State::new(site),
             store_error: None,
             rollbacks: 0,
@@ -341,7 +348,22 @@ impl Engine {
     }
 
     /// Runs the HA loop until a shutdown request or a fatal error. Call [`Engine::start`] first.
-    pub async fn run(mut self) -> Ended {
+    ///
+    /// # Cancel safety
+    ///
+    /// Outside maintenance mode, dropping the future or exiting the process [halts](Postgres::halt) a primary. That blocks the thread until
+    /// its sessions have ended, at most five seconds. The lock then expires. A standby keeps running.
+    pub fn run(mut self) -> impl Future<Output = Ended> + Send {
+        // Armed at once, because a runtime that shuts down may never poll the future.
+        let switch = dead_man::Switch::arm(Arc::clone(&self.postgres), self.fence.lease_guard(), self.snapshot.subscribe());
+        async move {
+            let ended = self.run_cycles().await;
+            switch.release();
+            ended
+        }
+    }
+
+    async fn run_cycles(&mut self) -> Ended {
         while !self.shutting_down {
             self.cycle().await;
             self.timings.cycles.add(self.clock.now().saturating_since(self.cycle_started));

@@ -55,6 +55,7 @@ impl Engine {
             if !is_unbroken {
                 // A running task keeps the lapsed lease, so it neither promotes nor starts a primary.
                 self.lease = watch::Sender::new(None);
+                self.work.cancel();
             }
             self.report(Event::LockRenewed(*lease, is_unbroken));
             self.guard_lease();

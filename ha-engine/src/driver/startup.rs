@@ -59,6 +59,14 @@ impl Engine {
         {
             return Some(format!("Can't start; there is already a node named '{}' running", self.me));
         }
+        // A former member must not be locked out. The election ends when it sees that member's key.
+        if !view.is_database()
+            && !self.source.has_dynamic_cache()
+            && let Some(announced) = self.dcs.announcement().filter(|announced| view.leader_name() == Some(&announced.leader))
+        {
+            let (scope, leader) = (&self.settings.scope, announced.leader);
+            return Some(format!("`{scope}` is the name of an election, which `{leader}` leads; set another `scope` or `namespace`"));
+        }
         if self.config_revision.is_none() {
             let document = self.source.initial_dynamic();
             match self.source.effective(&document) {

@@ -56,7 +56,7 @@ use self::process::postmaster::Process;
 #[doc(hidden)]
 pub use self::process::processes::reap_inherited_children;
 pub use self::process::umask;
-use self::server::start;
+use self::server::{halt, start};
 use self::state::{Addresses, CachedState};
 use crate::cancel::Cancel;
 use crate::health::Probes;
@@ -98,6 +98,7 @@ pub struct LocalPostgres {
     modes: files::Modes,
     /// Held while `postgresql.conf` is written, so that the latest settings are written last.
     writing: tokio::sync::Mutex<()>,
+    launcher: Arc<Mutex<halt::Launcher>>,
 }
 
 impl LocalPostgres {
@@ -128,6 +129,7 @@ impl LocalPostgres {
             probes: probes::InFlight::default(),
             modes: files::Modes::from_umask(umask::inherited()),
             writing: tokio::sync::Mutex::default(),
+            launcher: Arc::default(),
         });
         postgres.assemble_parameters();
         postgres.resolve_addresses();
@@ -339,6 +341,7 @@ impl Postgres for LocalPostgres {
     }
 
     async fn adopt(&self, deadline: Deadline) -> bool {
+        locked(&self.launcher).halted = false;
         self.adopt_server(deadline).await
     }
 
@@ -426,6 +429,10 @@ impl Postgres for LocalPostgres {
 
     async fn fence(&self, deadline: Deadline) -> bool {
         deadline.bound("kill PostgreSQL", self.kill_server(deadline)).await.unwrap_or(false)
+    }
+
+    fn halt(&self) {
+        self.halt_server();
     }
 
     async fn kill_orphans(&self, deadline: Deadline) -> bool {

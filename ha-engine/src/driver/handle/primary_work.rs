@@ -1,9 +1,10 @@
 //! Runs a host's work only while this node is the primary.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use dcs_core::Deadline;
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 
 use super::{EngineGone, EngineHandle};
 use crate::driver::Fence;
@@ -17,23 +18,32 @@ const CHECK: Duration = Duration::from_millis(50);
 #[non_exhaustive]
 pub struct NotPrimary;
 
-/// Links the engine with the work that [`EngineHandle::while_primary`] runs. Each piece of work holds one receiver.
+/// Links the engine with the work that [`EngineHandle::while_primary`] runs.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct PrimaryWork(watch::Sender<()>);
+pub(crate) struct PrimaryWork {
+    /// Changes when a leadership ends. Each piece of work holds one receiver.
+    leadership: watch::Sender<u64>,
+    /// The leadership that last took a fencing token, and that token.
+    pub(super) token: Arc<Mutex<Option<(u64, u64)>>>,
+}
 
 impl PrimaryWork {
     /// Cancels all current work.
     pub(crate) fn cancel(&self) {
-        self.0.send_replace(());
+        self.leadership.send_modify(|leadership| *leadership += 1);
+    }
+
+    pub(super) fn leadership(&self) -> u64 {
+        *self.leadership.borrow()
     }
 
     pub(crate) fn is_running(&self) -> bool {
-        !self.0.is_closed()
+        !self.leadership.is_closed()
     }
 
     /// Waits until all work has been dropped. Returns `false` if `deadline` comes first.
     pub(crate) async fn ended(&self, deadline: Deadline) -> bool {
-        deadline.bound("work in `while_primary`", self.0.closed()).await.is_ok()
+        deadline.bound("work in `while_primary`", self.leadership.closed()).await.is_ok()
     }
 }
 
@@ -51,7 +61,7 @@ impl EngineHandle {
     /// This node is not the primary now, or ceased to be it before `work` had finished.
     pub async fn while_primary<T>(&self, work: impl Future<Output = T>) -> Result<T, NotPrimary> {
         // Registered before the first check, and dropped after `work`.
-        let mut cancelled = self.work.0.subscribe();
+        let mut cancelled = self.work.leadership.subscribe();
         let demoted = async {
             while self.may_work() {
                 tokio::time::sleep(CHECK).await;

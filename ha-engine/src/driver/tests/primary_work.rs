@@ -3,11 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use dcs_core::Deadline;
+use dcs_core::election::Election;
 use dcs_core::fault::Connection;
+use dcs_core::keys::ClusterPath;
 use dcs_core::model::FailoverRequest;
+use dcs_core::{Deadline, Timing};
 
-use super::{Cluster, Node, is_leader};
+use super::{Cluster, Node, is_leader, settings};
 use crate::NotPrimary;
 
 async fn ask_for_switchover(leader: &Node) {
@@ -65,4 +67,42 @@ async fn work_ends_before_the_lease_of_a_partitioned_primary() {
     let lease = a.handle.primary_lease().expect("a is the primary");
     assert_eq!(a.handle.while_primary(std::future::pending::<()>()).await, Err(NotPrimary));
     assert!(lease.is_valid(cluster.clock.now()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_leadership_has_one_token_and_a_later_one_a_higher() {
+    let cluster = Cluster::new();
+    let [a, b, _c] = cluster.of_three().await;
+    let token = async |node: &Node| node.handle.while_primary_with_token(async |token| token).await.ok();
+    assert_eq!(tokio::join!(token(&a), token(&a), token(&b)), (Some(1), Some(1), None));
+    // The interim leader takes no token.
+    for (from, to) in [(&a, &b), (&b, &a)] {
+        let request = FailoverRequest { leader: Some(from.handle.me.clone()), candidate: Some(to.handle.me.clone()), scheduled_at: None };
+        to.handle.dcs().set_failover(&request, None, Deadline::after(Duration::from_secs(5))).await.expect("written");
+        to.handle.until_primary().await.expect("the engine runs");
+        tokio::time::sleep(Duration::from_secs(30)).await;
+    }
+    assert_eq!(token(&a).await, Some(2));
+    ask_for_switchover(&a).await;
+    b.handle.until_primary().await.expect("the engine runs");
+    b.plan.set_connection(Connection::Silent);
+    assert_eq!(token(&b).await, None, "no work starts without a stored token");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_cluster_refuses_the_name_of_a_running_election() {
+    let cluster = Cluster::new();
+    let dcs = cluster.store.dcs(ClusterPath::new(None, "demo"), "job".into(), Timing::default());
+    let election = Election::builder(dcs, "job").clock(Arc::clone(&cluster.clock)).start().expect("valid");
+    let leadership = election.campaign().await.expect("the lock is free");
+    let refusal = cluster.agent(settings("a"), "a").engine.start().await.expect_err("the name is taken");
+    assert!(refusal.contains("`demo` is the name of an election, which `job` leads"), "{refusal}");
+    assert_eq!(leadership.hold(tokio::time::sleep(Duration::from_secs(60))).await, Ok(()));
+
+    // Neither the keys of a former election nor a primary's own token keep a node out.
+    leadership.resign().await.expect("released");
+    let [a, _b, _c] = cluster.of_three().await;
+    assert_eq!(a.handle.while_primary_with_token(async |token| token).await.ok(), Some(2));
+    cluster.agent(settings("d"), "d").engine.start().await.expect("it joins");
+    assert!(election.campaign().await.is_err_and(|error| error.chain().contains("PostgreSQL cluster")));
 }

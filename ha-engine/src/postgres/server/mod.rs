@@ -1,6 +1,7 @@
 //! Operations on the local server: start, stop and reconfigure.
 
 pub(super) mod apply_settings;
+pub(super) mod halt;
 pub(super) mod orphans;
 pub(super) mod single_user;
 pub(super) mod start;

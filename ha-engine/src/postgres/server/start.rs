@@ -1,6 +1,7 @@
 //! Starts and restarts the server.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use dcs_core::Deadline;
@@ -13,7 +14,7 @@ use crate::postgres::config::{files, parameters};
 use crate::postgres::datadir::data_dir;
 use crate::postgres::process::postmaster::{Launch, PidFile, Process};
 use crate::postgres::state::Pending;
-use crate::postgres::{LocalPostgres, PROGRAM, blocking};
+use crate::postgres::{LocalPostgres, PROGRAM, blocking, locked};
 use crate::types::server::{CallbackEvent, StartOutcome, StopHook, StopMode, StopOutcome, StopRequest};
 
 /// How often the pid file of a starting server is read.
@@ -135,7 +136,8 @@ impl LocalPostgres {
             self.enter(ServerState::Stopped);
             return StartOutcome::Failed;
         }
-        let process = match blocking(move || launch.spawn()).await {
+        let launcher = Arc::clone(&self.launcher);
+        let process = match blocking(move || locked(&launcher).launch(&launch)).await {
             Ok(process) => process,
             Err(error) => {
                 tracing::error!("Failed to start PostgreSQL: {error}");
