@@ -160,7 +160,7 @@ check: book check-ui
 	scripts/check-paths
 	scripts/check-layout
 	scripts/ledger check
-	shellcheck --external-sources .ci/run scripts/{check-builds,dependency-cache,package,run-tests,test-compat} tests/package/* packaging/debian/postinst
+	shellcheck --external-sources .ci/run scripts/{check-builds,dependency-cache,package,protoc-shim,run-tests,test-compat} tests/package/* packaging/debian/postinst
 	scripts/check-builds
 	$(CARGO) package --locked --quiet --allow-dirty --no-verify $(LIBRARIES)
 	$(CARGO) check --locked --quiet $(HARNESS)
