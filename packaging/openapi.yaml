@@ -288,10 +288,14 @@ paths:
       tags: [configuration]
       summary: Reread the local configuration
       security: [{basic: []}, {}]
+      parameters:
+        - {name: wait, in: query, description: Respond with the result. Patroni ignores it., schema: {type: boolean, default: false}}
       responses:
+        "200": {description: The configuration is applied., content: {text/html: {}}}
         "202": {description: The reload is scheduled., content: {text/html: {}}}
         "401": {$ref: "#/components/responses/Unauthorized"}
         "403": {$ref: "#/components/responses/Forbidden"}
+        "422": {description: The configuration or a part of it was not applied., content: {text/html: {}}}
         "503": {$ref: "#/components/responses/Unavailable"}
 
   /restart:

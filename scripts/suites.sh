@@ -18,7 +18,7 @@ suite[quick]="
   or binary(conformance) and test(/^on_(Consul|etcd_3_5|Endpoints|raft_embedded|zookeeper_3_8)$/)
   or $(scenario '::(etcd|raft)::(three_empty_nodes|when_the_primary_node_dies)')
   or $(scenario '::raft::(a_switchover_asked_of_a_replica|a_diverged_primary_is_rewound|a_leader_cut_off_from_everybody|a_lost_synchronous_standby)')
-  or $(scenario '^(tools::router|usage::check)::raft::|^tools::maintenance::raft::an_agent_upgrade')
+  or $(scenario '^(tools::router|usage::check)::raft::|^tools::maintenance::raft::an_agent_upgrade|^usage::client::raft::')
   or $(scenario '^(usage::demo::it_(cleans|names)|upgrade::the_stored|interop::log::)')"
 
 # These test what the agent does with PostgreSQL, whatever the store. Each has a twin on etcd.
@@ -35,7 +35,7 @@ suite[safety]="
   or package(simulation) and test(/^sites::|^seeds::(asynchronous_clusters|strictly_synchronous_clusters|clusters_with_quorum)/)
   or $(scenario '^(availability|damage|disk|failover|failsafe|guard|pause|raft|rejoin|rollback|routine|standby|store|switchover|sync)::')
     and not ($other_stores or $raft_twins or test(/_allowed_clock_drift$/))
-  or $(scenario '^partition::|^tools::router::with_etcd::|::when_the_primary_node_dies|logical_slot_loses_no_change')"
+  or $(scenario '^partition::|^usage::host::|^tools::router::with_etcd::|::when_the_primary_node_dies|logical_slot_loses_no_change')"
 
 # These need more than `scripts/install-deps test` installs.
 suite[interop]=$(scenario '^interop::')

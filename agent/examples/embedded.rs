@@ -11,14 +11,17 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use agent::{Agent, Ended, EngineHandle, Environment, LocalConfig};
+use agent::{Agent, BoxError, Ended, EngineHandle, Environment, LocalConfig, WorkError};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Every error ends the program.
-type Outcome<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
+fn main() -> Result<ExitCode, BoxError> {
+    // The lease guard is this program in a second process.
+    agent::run_lease_guard_if_requested();
+    host()
+}
 
 #[tokio::main]
-async fn main() -> Outcome<ExitCode> {
+async fn host() -> Result<ExitCode, BoxError> {
     // The agent logs through the host's `tracing` subscriber.
     tracing_subscriber::fmt().with_ansi(false).with_writer(std::io::stderr).init();
     let file = std::env::args().nth(1).map(PathBuf::from).ok_or("usage: embedded CONFIG")?;
@@ -27,7 +30,7 @@ async fn main() -> Outcome<ExitCode> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut stop = std::pin::pin!(async { terminate.recv().await.unwrap_or_default() });
     // `None` if a stop was requested while the agent waited for the store.
-    let Some(agent) = Agent::builder(config).keep_umask().start(stop.as_mut()).await? else { return Ok(ExitCode::SUCCESS) };
+    let Some(agent) = Agent::builder(config).lease_guard().keep_umask().start(stop.as_mut()).await? else { return Ok(ExitCode::SUCCESS) };
 
     let job = tokio::spawn(do_where_the_primary_is(agent.handle().clone()));
     // Runs until a stop is requested or the engine fails.
@@ -44,14 +47,17 @@ async fn do_where_the_primary_is(engine: EngineHandle) {
     let mut pieces = 0;
     while engine.until_primary().await.is_ok() {
         // Dropped before the lock is released, so it never overlaps with the same loop on another node.
-        let work = engine.while_primary(async {
+        let work = engine.while_primary_with_token(async |token| {
             loop {
                 pieces += 1;
-                println!("{} runs iteration {pieces}", engine.me);
+                println!("{} runs iteration {pieces} with token {token}", engine.me);
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
         });
         let Err(ended): Result<std::convert::Infallible, _> = work.await;
         println!("{} stops: {ended}", engine.me);
+        if let WorkError::Store(_) = ended {
+            return;
+        }
     }
 }

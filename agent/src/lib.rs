@@ -5,6 +5,7 @@ pub mod cli;
 mod client;
 pub mod config;
 mod console;
+pub mod control;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod ctl;
 mod format;
@@ -18,8 +19,22 @@ pub mod supervise;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod telemetry;
 
+// The crates that this API mentions, so that a host needs no other dependency.
+#[cfg(feature = "consul")]
+pub use dcs_consul;
+pub use dcs_core::registry::{Registry, Store};
+pub use dcs_core::{BoxError, Dcs, Timing};
+#[cfg(feature = "etcd")]
+pub use dcs_etcd;
+#[cfg(feature = "kubernetes-unpinned")]
+pub use dcs_kubernetes;
+#[cfg(feature = "raft")]
+pub use dcs_raft;
+#[cfg(feature = "zookeeper")]
+pub use dcs_zookeeper;
 pub use ha_engine::driver::Ended;
-pub use ha_engine::{Command, EngineHandle, NotPrimary};
+pub use ha_engine::{Command, EngineGone, EngineHandle, NotPrimary, ReloadError, RestartAnswer, RestartRequest, Snapshot, WorkError};
+pub use {async_trait, dcs_core, futures, ha_engine, jiff, serde_json, tokio};
 
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub use crate::client::http as http_client;
@@ -50,9 +65,14 @@ pub use crate::raft::controller as raft_controller;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub use crate::raft::recover as raft_recover;
 pub use crate::supervise::builder::AgentBuilder;
+pub use crate::supervise::guard::run_lease_guard_if_requested;
 pub use crate::supervise::{Agent, StartError};
 
 // Compiles the guide's examples, and runs those that need no server.
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/embedding.md")]
 mod embedding_guide {}
+
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/control.md")]
+mod control_guide {}

@@ -6,34 +6,29 @@
 //!   SIGTERM, SIGINT ─► routers drain ─► REST API stops ─► engine stops PostgreSQL and releases the lock
 //! ```
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dcs_core::{Dcs, chain};
+use dcs_core::{Clock, Dcs, chain};
+use ha_engine::EngineHandle;
 use ha_engine::driver::{Ended, Engine, Parts};
-use ha_engine::health::Level;
-use ha_engine::ports::{LeaseGuard, NoLeaseGuard};
-use ha_engine::postgres::lease_guard::{GuardProcess, Relief};
 use ha_engine::postgres::{LocalPostgres, umask};
-use ha_engine::routers::Drained;
-use ha_engine::settings::{EffectiveSettings, LeaseGuardMode, SettingsError, SettingsSource};
+use ha_engine::settings::{EffectiveSettings, SettingsError, SettingsSource};
 use ha_engine::watchdog::MachineWatchdog;
-use ha_engine::{Command, EngineHandle};
-use serde_json::{Map, Value};
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
+use tokio::task::JoinHandle;
 
 use self::builder::{AgentBuilder, Process};
+use self::lifetime::{Lifetime, StopOnDrop};
+use self::reload::{Link, ReloadingSource};
+use self::running::Running;
 use crate::client::http::{HttpClientError, HttpClientSettings};
 use crate::client::peers::HttpPeers;
 use crate::config::{AgentSettings, ConfigError, CtlSettings, LocalConfig, RestApiSettings, stores};
+use crate::control::Client;
 use crate::process::clock::AlarmClock;
-use crate::process::upgrade::{self, Upgrader};
 use crate::rest::{self, RestError, RestServer};
 use crate::telemetry::LogHandle;
-
-/// The limit of the checkpoint before routers are drained at shutdown.
-const SHUTDOWN_CHECKPOINT: Duration = Duration::from_secs(10);
 
 /// Why an agent could not start.
 #[derive(Debug, thiserror::Error)]
@@ -58,71 +53,18 @@ pub enum StartError {
     Refused(String),
 }
 
-/// A settings source that signals when the local files are reloaded.
-#[derive(Debug)]
-struct ReloadingSource {
-    settings: Arc<AgentSettings>,
-    reloads: watch::Sender<u64>,
-}
-
-impl ReloadingSource {
-    fn tell(&self) {
-        self.reloads.send_modify(|count| *count += 1);
-    }
-}
-
-impl SettingsSource for ReloadingSource {
-    fn effective(&self, dynamic: &Map<String, Value>) -> Result<Arc<EffectiveSettings>, SettingsError> {
-        self.settings.effective(dynamic)
-    }
-
-    fn reload_local(&self) -> Result<bool, SettingsError> {
-        let outcome = self.settings.reload_local();
-        // Certificates may have changed even if the configuration has not. A changed configuration is announced when it is applied.
-        if !matches!(outcome, Ok(true)) {
-            self.tell();
-        }
-        outcome
-    }
-
-    fn take_local(&self, dynamic: &Map<String, Value>) -> Result<Arc<EffectiveSettings>, SettingsError> {
-        let outcome = self.settings.take_local(dynamic);
-        self.tell();
-        outcome
-    }
-
-    fn site(&self) -> Option<String> {
-        self.settings.site()
-    }
-
-    fn review(&self, dynamic: &Map<String, Value>) -> Vec<String> {
-        self.settings.review(dynamic)
-    }
-
-    fn initial_dynamic(&self) -> Map<String, Value> {
-        self.settings.initial_dynamic()
-    }
-
-    fn has_dynamic_cache(&self) -> bool {
-        self.settings.has_dynamic_cache()
-    }
-
-    fn store_dynamic_cache(&self, dynamic: &Map<String, Value>) -> Result<(), SettingsError> {
-        self.settings.store_dynamic_cache(dynamic)
-    }
-}
-
 /// A running agent.
+///
+/// It shuts down gracefully, in the background, once this value and every clone of its [handle](Agent::handle) are dropped. If the runtime
+/// or the process ends first, a primary is [halted](Engine::run).
 #[derive(Debug)]
 pub struct Agent {
     handle: EngineHandle,
-    engine: tokio::task::JoinHandle<Ended>,
-    rest: RestServer,
+    client: Client,
+    lifetime: Arc<Lifetime>,
+    task: JoinHandle<Ended>,
+    rest: Arc<RestServer>,
     settings: Arc<AgentSettings>,
-    peers: Arc<HttpPeers>,
-    store: stores::Access,
-    guard: Option<GuardProcess>,
-    upgrader: Option<Upgrader>,
     reloads: watch::Receiver<u64>,
 }
 
@@ -130,18 +72,23 @@ impl Agent {
     /// Starts an agent: waits for the store, adopts a running PostgreSQL, opens the REST API and starts the HA loop. `stop` cancels the
     /// wait. Sets the process umask to the one that PostgreSQL needs.
     ///
-    /// There is no lease guard, whatever is configured: see [`Agent::start_guarded`].
+    /// There is no lease guard, whatever is configured: see [`Agent::start_guarded`]. An agent of the same data directory that is still
+    /// shutting down in this process finishes first.
     ///
     /// # Errors
     ///
-    /// The configuration cannot be used, the REST API cannot be opened, or another agent of this name is running.
+    /// The configuration cannot be used, the REST API cannot be opened, another agent of this name is running, or an election has the
+    /// name of the cluster.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future closes the store and leaves PostgreSQL as it is.
     pub async fn start(local: LocalConfig, stop: impl Future<Output = ()> + Send) -> Result<Option<Self>, StartError> {
         Self::builder(local).start(stop).await
     }
 
-    /// Like [`Agent::start`], with a lease guard. The guard is this program, run with `lease-guard GENERATION DATA_DIR`. Its `main` must
-    /// then call only [`lease_guard::run`](ha_engine::postgres::lease_guard::run), before it starts a thread. Otherwise the program would
-    /// run its own work a second time.
+    /// Like [`Agent::start`], with a lease guard. The guard is this program, run with `lease-guard GENERATION DATA_DIR`, so `main` must
+    /// begin with [`run_lease_guard_if_requested`](crate::run_lease_guard_if_requested).
     ///
     /// # Errors
     ///
@@ -152,7 +99,7 @@ impl Agent {
 
     /// Prepares an agent with other stores, or one that leaves the umask alone. By default it starts as with [`Agent::start`].
     pub fn builder(local: LocalConfig) -> AgentBuilder {
-        AgentBuilder { local, ready: None, lease_guard: false, keep_umask: false, process: Process { on_waiting: || (), upgrader: None } }
+        AgentBuilder { local, store: None, lease_guard: false, keep_umask: false, process: Process { on_waiting: || (), upgrader: None } }
     }
 
     pub(crate) async fn bring_up(
@@ -162,60 +109,80 @@ impl Agent {
         process: Process,
         stop: impl Future<Output = ()> + Send,
     ) -> Result<Option<Self>, StartError> {
-        let clock: Arc<dyn dcs_core::Clock> = Arc::new(AlarmClock);
+        let clock: Arc<dyn Clock> = Arc::new(AlarmClock);
         let settings = Arc::new(AgentSettings::new(local)?);
         let store = settings.local().store()?;
         let effective = settings.effective(&settings.initial_dynamic())?;
         let mut stop = std::pin::pin!(stop);
-        let stores::Opened { dcs, access: store } = tokio::select! {
+        let open = async {
+            let lifetime = Lifetime::begin(effective.postgresql.data_dir.clone()).await;
+            stores::open(&store, effective.global.timing(), Arc::clone(&clock)).await.map(|opened| (lifetime, opened))
+        };
+        let ((lifetime, owner, alive), stores::Opened { dcs, access: mut store }) = tokio::select! {
             biased;
             () = &mut stop => return Ok(None),
-            opened = stores::open(&store, effective.global.timing(), Arc::clone(&clock)) => opened?,
+            opened = open => opened?,
         };
+        let (raft, (started, running), supervised) = (store.raft_node(), oneshot::channel::<Running>(), Arc::clone(&lifetime));
+        // Spawned now, so that the store is also closed after a start that fails or is cancelled.
+        let task = tokio::spawn(async move {
+            let _alive = alive;
+            let ended = match running.await {
+                Ok(running) => running.supervise(&mut store, &supervised).await,
+                Err(_) => Ended::Shutdown,
+            };
+            store.close().await;
+            ended
+        });
         let restrict = if keep_umask { umask::restrict_children } else { umask::restrict };
         restrict(&effective.postgresql.data_dir);
         let begun = tokio::select! {
             biased;
             () = stop => Ok(None),
-            begun = Self::begin(dcs, store.raft_node(), clock, settings, effective, guarded, process) => begun.map(Some),
+            begun = Self::begin(dcs, raft, clock, Arc::clone(&settings), effective, guarded, process) => begun.map(Some),
         };
-        // Release the embedded Raft node's files and address, so that the caller can retry.
-        match begun {
-            Ok(Some(agent_with)) => Ok(Some(agent_with(store))),
-            Ok(None) => {
-                store.close().await;
-                Ok(None)
-            }
-            Err(error) => {
-                store.close().await;
-                Err(error)
-            }
-        }
+        let Ok(Some((running, link))) = begun else {
+            // The caller may retry, which needs the embedded Raft node's files and address.
+            drop(started);
+            let _ = task.await;
+            return begun.map(|_| None);
+        };
+        let (rest, reloads) = (Arc::clone(&running.rest), link.reloads.clone());
+        let client = Client::of_agent(running.handle.clone(), Arc::clone(&running.peers));
+        let handle = running.handle.clone().supervised_by(Arc::new(Link { _owner: Some(owner), ..link }));
+        // The task is gone only if the runtime is shutting down.
+        let _ = started.send(running);
+        Ok(Some(Self { handle, client, lifetime, task, rest, settings, reloads }))
     }
 
     /// The startup steps after the store is open.
     async fn begin(
         dcs: Arc<dyn Dcs>,
         raft: Option<stores::RaftNode>,
-        clock: Arc<dyn dcs_core::Clock>,
+        clock: Arc<dyn Clock>,
         settings: Arc<AgentSettings>,
         effective: Arc<EffectiveSettings>,
         guarded: bool,
         process: Process,
-    ) -> Result<impl FnOnce(stores::Access) -> Self, StartError> {
+    ) -> Result<(Running, Link), StartError> {
         let peers = Arc::new(HttpPeers::new(client(settings.local().ctl()?).await?));
         let postgres = LocalPostgres::new(Arc::clone(&effective), Arc::clone(&clock));
-        let (source, reloads) = {
-            let reloads = watch::Sender::new(0);
-            let receiver = reloads.subscribe();
-            (Arc::new(ReloadingSource { settings: Arc::clone(&settings), reloads }), receiver)
-        };
+        let ((reloaded, reloads), followed) = (watch::channel(0), watch::Sender::default());
+        let source = Arc::new(ReloadingSource { settings: Arc::clone(&settings), reloads: reloaded });
+        let link = Link { reloads: reloads.clone(), followed: followed.subscribe(), _owner: None };
         let watchdog = Arc::new(MachineWatchdog::new(Arc::clone(&clock)));
-        let guard = if guarded { start_lease_guard(&effective, &*clock).await } else { None };
-        let lease_guard = guard.clone().map_or_else(|| relief(&effective, &*clock), |guard| Arc::new(guard) as _);
+        let guard = if guarded { guard::start(&effective, &*clock).await } else { None };
+        if !guarded {
+            tracing::warn!(
+                "running without a lease guard: if this process is killed or frozen, only a watchdog device stops its primary; \
+                 see `AgentBuilder::lease_guard`"
+            );
+        }
+        let lease_guard = guard.clone().map_or_else(|| guard::relief(&effective, &*clock), |guard| Arc::new(guard) as _);
         let peers_of_engine = Arc::clone(&peers) as _;
         let parts = Parts { dcs, postgres, peers: peers_of_engine, watchdog, lease_guard, clock, source, settings: effective };
         let (mut engine, handle) = Engine::new(parts);
+        let handle = handle.supervised_by(Arc::new(link.clone()));
         let (rest_settings, warnings) = settings.local().rest_api()?;
         let started =
             if raft.is_some() { start_with_raft(&mut engine, &rest_settings, process.on_waiting).await } else { engine.start().await };
@@ -224,14 +191,19 @@ impl Agent {
             tracing::warn!("{warning}");
         }
         let host = rest::Host::new(Arc::clone(&peers), Arc::clone(&settings), process.upgrader.clone());
-        let rest = rest::serve_for(Some(host), &rest_settings, handle.clone(), Arc::clone(&peers) as _, raft).await?;
+        let rest = Arc::new(rest::serve_for(Some(host), &rest_settings, handle.clone(), Arc::clone(&peers) as _, raft).await?);
         let engine = tokio::spawn(engine.run());
-        Ok(move |store| Self { handle, engine, rest, settings, peers, store, guard, upgrader: process.upgrader, reloads })
+        Ok((Running { handle, engine, rest, settings, peers, guard, upgrader: process.upgrader, reloads, followed }, link))
     }
 
-    /// A handle to the engine.
+    /// A handle to the engine. A clone keeps the agent running after the `Agent` is dropped, but not after [`Agent::run`] is cancelled.
     pub fn handle(&self) -> &EngineHandle {
         &self.handle
+    }
+
+    /// A client that controls this agent's cluster, with the agent's store and credentials. It does not keep the agent running.
+    pub fn client(&self) -> Client {
+        self.client.clone()
     }
 
     /// Adds the queue length of `log` to the status when it is high.
@@ -241,70 +213,30 @@ impl Agent {
 
     /// Runs until the engine ends or `stop` completes, then shuts down gracefully. After each reload, calls `reloaded` with the local
     /// configuration, for settings outside the agent such as logging.
-    pub async fn run(mut self, stop: impl Future<Output = ()> + Send, mut reloaded: impl FnMut(&LocalConfig) + Send) -> Ended {
-        let mut stop = std::pin::pin!(stop);
-        loop {
-            tokio::select! {
-                ended = &mut self.engine => {
-                    self.rest.shutdown().await;
-                    self.store.close().await;
-                    return ended.unwrap_or_else(|error| Ended::Fatal(format!("the engine ended unexpectedly: {error}")));
-                }
-                () = &mut stop => break,
-                Ok(()) = self.reloads.changed() => {
-                    reloaded(&self.settings.local());
-                    // A reload reads files and resolves names, which may hang. That must not delay shutdown.
-                    tokio::select! {
-                        () = self.follow_reload() => {}
-                        () = &mut stop => break,
-                    }
-                }
-            }
-        }
-        let Self { handle, engine, rest, store, guard, .. } = self;
-        let _held = drain_routers(&handle).await;
-        handle.routers().close();
-        // Clients get "connection refused" while PostgreSQL is being stopped.
-        rest.shutdown().await;
-        // An engine that has exited has nothing to stop.
-        let _ = handle.send(Command::Shutdown).await;
-        let ended = engine.await.unwrap_or_else(|error| Ended::Fatal(format!("the engine ended unexpectedly: {error}")));
-        store.close().await;
-        if let Some(guard) = guard {
-            guard.retire();
-        }
-        ended
-    }
-
-    /// Applies a reload to the components outside the engine.
-    async fn follow_reload(&mut self) {
-        let local = self.settings.local();
-        // Patroni's text comes first, because operators search for it.
-        let file = local.path().map_or_else(|| "None".into(), Path::to_string_lossy);
-        let failed = |consequence: &str, error: &dyn std::error::Error| {
-            tracing::error!("Failed to reload config_file={file}: {consequence}: {}", chain(error));
-        };
-        let store = async { self.store.follow(&local.store()?).await.map_err(StartError::from) };
-        match store.await {
-            Ok(()) => self.upgrader.iter().for_each(|upgrader| upgrader.applied(upgrade::STORE, &local)),
-            Err(error) => failed("keeping the previous store connection settings", &error),
-        }
-        let client = async { Ok::<_, StartError>(client(local.ctl()?).await?) };
-        match client.await {
-            Ok(client) => self.peers.replace(client),
-            Err(error) => failed("keeping the previous HTTP client settings", &error),
-        }
-        match local.rest_api() {
-            Ok((settings, warnings)) => {
-                for warning in warnings {
-                    tracing::warn!("{warning}");
-                }
-                match self.rest.reload(&settings).await {
-                    Ok(()) => self.upgrader.iter().for_each(|upgrader| upgrader.applied(upgrade::LISTEN, &local)),
-                    Err(error) => failed("keeping the previous REST API settings", &error),
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future starts the same shutdown, which finishes in the background.
+    pub fn run(
+        self,
+        stop: impl Future<Output = ()> + Send,
+        mut reloaded: impl FnMut(&LocalConfig) + Send,
+    ) -> impl Future<Output = Ended> + Send {
+        let Self { handle, lifetime, mut task, settings, mut reloads, .. } = self;
+        // Created at once, because the future may be dropped before it is polled.
+        let stopper = StopOnDrop(lifetime);
+        async move {
+            let (_owner, mut stop) = (handle, std::pin::pin!(stop));
+            loop {
+                tokio::select! {
+                    biased;
+                    ended = &mut task => return running::outcome(ended),
+                    () = &mut stop => break,
+                    Ok(()) = reloads.changed() => reloaded(&settings.local()),
                 }
             }
-            Err(error) => failed("keeping the previous REST API settings", &error),
+            drop(stopper);
+            running::outcome(task.await)
         }
     }
 }
@@ -318,16 +250,6 @@ pub(crate) async fn check_configuration(local: LocalConfig) -> Result<(), StartE
     let settings = AgentSettings::new(local)?;
     settings.effective(&settings.initial_dynamic())?;
     Ok(())
-}
-
-/// Has the routers drain before a shutdown stops the primary. They call the REST API, so that must still be open.
-async fn drain_routers(handle: &EngineHandle) -> Option<Drained> {
-    let snapshot = handle.snapshot();
-    // In maintenance mode PostgreSQL keeps running. A failed server would not finish its transactions.
-    if snapshot.is_paused() || handle.health().level() == Level::Failed {
-        return None;
-    }
-    handle.routers().drain(&**handle.postgres(), &snapshot.settings.global, Some(SHUTDOWN_CHECKPOINT)).await
 }
 
 /// Starts the engine of a Raft node. The first node waits for a majority, and the deployment tool may be waiting for the first. So after
@@ -349,42 +271,16 @@ async fn start_with_raft(engine: &mut Engine, rest: &RestApiSettings, on_waiting
     started
 }
 
-/// Starts the lease guard, or defers that until it is enabled. The agent continues if this fails.
-async fn start_lease_guard(settings: &EffectiveSettings, clock: &dyn dcs_core::Clock) -> Option<GuardProcess> {
-    let guard = match GuardProcess::new(&settings.postgresql.data_dir, clock) {
-        Ok(guard) => guard,
-        Err(error) => {
-            tracing::error!("cannot set up the lease guard, running without one: {error}");
-            return None;
-        }
-    };
-    if settings.global.lease_guard != LeaseGuardMode::Off {
-        let starting = guard.clone();
-        let started = tokio::task::spawn_blocking(move || starting.start()).await;
-        if let Err(error) = started.unwrap_or_else(|error| Err(std::io::Error::other(error))) {
-            tracing::error!("cannot start the lease guard: {error}");
-        }
-    }
-    Some(guard)
-}
-
-/// Replaces the lease guard in an agent without one, so that a previous agent's guard does not stop the adopted server.
-fn relief(settings: &EffectiveSettings, clock: &dyn dcs_core::Clock) -> Arc<dyn LeaseGuard> {
-    match Relief::new(&settings.postgresql.data_dir, clock) {
-        Ok(relief) => Arc::new(relief),
-        Err(error) => {
-            tracing::warn!("cannot take over from a lease guard that a previous agent may have left running: {error}");
-            Arc::new(NoLeaseGuard)
-        }
-    }
-}
-
 /// The client for calling other agents.
 async fn client(ctl: CtlSettings) -> Result<reqwest::Client, HttpClientError> {
     HttpClientSettings::for_peers(ctl).load().await
 }
 
 pub(super) mod builder;
+pub(super) mod guard;
+mod lifetime;
+mod reload;
+mod running;
 #[cfg(feature = "raft")]
 #[cfg(test)]
 mod tests;

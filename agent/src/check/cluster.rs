@@ -21,39 +21,60 @@ const NO_STORE: &str = "store.unreachable";
 
 /// The result of a check.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Report {
-    pub(crate) scope: String,
-    pub(crate) time: String,
+#[non_exhaustive]
+pub struct Report {
+    /// The name of the cluster.
+    pub scope: String,
+    /// When the check ended, in ISO 8601.
+    pub time: String,
     /// `ok`, or the highest severity.
     pub(crate) status: String,
-    pub(crate) leader: Option<String>,
-    pub(crate) failover: Failover,
+    /// The holder of the leader lock.
+    pub leader: Option<String>,
+    /// What would happen if the leader failed.
+    pub failover: Failover,
     /// The most severe first.
-    pub(crate) findings: Vec<Finding>,
+    pub findings: Vec<Finding>,
 }
 
 /// What would happen if the leader's machine failed now.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Failover {
-    pub(crate) successor: Option<String>,
+#[non_exhaustive]
+pub struct Failover {
+    /// The member that would take over.
+    pub successor: Option<String>,
     /// The longest wait for the leader lock to expire.
-    pub(crate) within_seconds: Option<u64>,
-    /// `none`, `possible` or `unknown`.
-    pub(crate) loss: String,
+    pub within_seconds: Option<u64>,
+    /// Whether commits would be lost.
+    pub loss: Loss,
     /// The WAL that the successor has not received.
-    pub(crate) lag_bytes: Option<u64>,
-    pub(crate) summary: String,
+    pub lag_bytes: Option<u64>,
+    /// The same in a sentence.
+    pub summary: String,
+}
+
+/// Whether a failover would lose acknowledged commits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum Loss {
+    /// No synchronous commit.
+    None,
+    /// Commits do not wait for the successor.
+    Possible,
+    /// There is no successor, or the leader does not report its position.
+    Unknown,
 }
 
 impl Failover {
     fn none(summary: &str) -> Self {
-        Self { successor: None, within_seconds: None, loss: "unknown".to_owned(), lag_bytes: None, summary: summary.to_owned() }
+        Self { successor: None, within_seconds: None, loss: Loss::Unknown, lag_bytes: None, summary: summary.to_owned() }
     }
 }
 
 impl Report {
-    /// The highest severity.
-    pub(crate) fn severity(&self) -> Severity {
+    /// The highest severity; [`Severity::Info`] for a healthy cluster.
+    pub fn severity(&self) -> Severity {
         self.findings.iter().map(|finding| finding.severity).max().unwrap_or(Info)
     }
 
@@ -196,14 +217,14 @@ impl Cluster<'_> {
         let lag_bytes = received(leader).zip(successor.and_then(received)).map(|(end, received)| end.saturating_sub(received));
         let waits = !self.survey.diagnostics.iter().flat_map(|node| &node.findings).any(|finding| finding.code == "sync.local_commit");
         let (loss, effect) = match lag_bytes {
-            _ if self.election.synchronous && waits => ("none", "No synchronous commit would be lost.".to_owned()),
-            Some(0) => ("possible", "It has all WAL now, but commits do not wait for it.".to_owned()),
-            Some(bytes) => ("possible", format!("The commits in the last {} of WAL would be lost.", size(bytes))),
-            None => ("unknown", "The loss is unknown, because the leader does not report its position.".to_owned()),
+            _ if self.election.synchronous && waits => (Loss::None, "No synchronous commit would be lost.".to_owned()),
+            Some(0) => (Loss::Possible, "It has all WAL now, but commits do not wait for it.".to_owned()),
+            Some(bytes) => (Loss::Possible, format!("The commits in the last {} of WAL would be lost.", size(bytes))),
+            None => (Loss::Unknown, "The loss is unknown, because the leader does not report its position.".to_owned()),
         };
         let (names, seconds) = (winners.join(" or "), self.election.wait.as_secs());
         let summary = format!("If {leader} failed now, {names} would take over within {seconds} s. {effect}");
-        Failover { successor: successor.map(ToString::to_string), within_seconds: Some(seconds), loss: loss.to_owned(), lag_bytes, summary }
+        Failover { successor: successor.map(ToString::to_string), within_seconds: Some(seconds), loss, lag_bytes, summary }
     }
 
     /// The dynamic configuration and the other keys.

@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 /// How much a finding matters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Severity {
+#[non_exhaustive]
+pub enum Severity {
     /// It does not affect the exit status.
     Info,
     /// A failover would work, but something needs attention.
@@ -32,16 +33,21 @@ impl Severity {
 
 /// One problem and its remedy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Finding {
-    pub(crate) severity: Severity,
+#[non_exhaustive]
+pub struct Finding {
+    /// How much it matters.
+    pub severity: Severity,
     /// A stable name for scripts.
-    pub(crate) code: String,
-    pub(crate) member: Option<String>,
+    pub code: String,
+    /// The member that has the problem; `None` for the whole cluster.
+    pub member: Option<String>,
     /// The member that `member` could not use.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) peer: Option<String>,
-    pub(crate) cause: String,
-    pub(crate) fix: String,
+    pub peer: Option<String>,
+    /// What is wrong.
+    pub cause: String,
+    /// What to do.
+    pub fix: String,
 }
 
 impl Finding {

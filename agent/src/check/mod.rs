@@ -15,7 +15,8 @@ mod survey;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use self::cluster::{Report, assess};
-pub(crate) use self::finding::Severity;
+pub(crate) use self::cluster::assess;
+pub use self::cluster::{Failover, Loss, Report};
+pub use self::finding::{Finding, Severity};
 pub(crate) use self::probes::{diagnose, is_needed_for_majority};
 pub(crate) use self::survey::{Reply, Responses, Survey, statuses};

@@ -57,8 +57,8 @@ async fn patroni_members_are_judged_from_outside_and_bad_responses_are_findings(
     ];
     assert_eq!(found, expected);
     assert_eq!(
-        (report.failover.successor.as_deref(), report.failover.loss.as_str(), report.failover.lag_bytes),
-        (Some("pg1"), "possible", Some(24))
+        (report.failover.successor.as_deref(), report.failover.loss, report.failover.lag_bytes),
+        (Some("pg1"), super::Loss::Possible, Some(24))
     );
 
     for body in ["", "[]", "null", r#"{"state": 1, "xlog": [], "quorate": 2, "pending_restart": true, "pending_restart_reason": {"a": 1}}"#]

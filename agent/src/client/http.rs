@@ -12,6 +12,9 @@ use http::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 
 use crate::config::{BasicAuth, CtlSettings};
 
+/// The connect timeout. Without it, a request to a host that is down would take two minutes.
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// HTTP client settings: the `ctl` section, with defaults from `restapi`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HttpClientSettings {
@@ -78,7 +81,7 @@ impl HttpClientSettings {
             cert: ctl.certfile,
             key: ctl.keyfile,
             key_password: ctl.keyfile_password,
-            connect_timeout: None,
+            connect_timeout: Some(CONNECT_TIMEOUT),
         }
     }
 

@@ -62,7 +62,7 @@ impl HttpPeers {
         asked.collect().await
     }
 
-    fn client(&self) -> reqwest::Client {
+    pub(crate) fn client(&self) -> reqwest::Client {
         self.client.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::path::Path;
 
-use dcs_core::registry::Registry;
+use dcs_core::registry::{Registry, StoreConfig};
 use serde_json::{Map, Value};
 
 use super::env::Environment;
@@ -73,6 +73,11 @@ impl LocalConfig {
         Ok(Self::new(loaded.origin, &loaded.tree, loaded.warnings, environment))
     }
 
+    /// No settings at all.
+    pub(crate) fn empty() -> Self {
+        Self::new(Origin::Environment, &Mapping::default(), Vec::new(), Environment::empty())
+    }
+
     fn new(origin: Origin, tree: &Mapping, mut warnings: Vec<String>, environment: Environment) -> Self {
         warnings.extend(schema::unknown_keys(tree));
         let (tree, places) = (tree.to_map(), tree.places());
@@ -106,8 +111,17 @@ impl LocalConfig {
         self
     }
 
+    /// The same configuration with `store` as its only one, whatever the files say now or after a reload. It also sets the namespace, if it
+    /// has one.
+    #[must_use]
+    pub fn with_store(self, store: impl Into<StoreConfig>) -> Self {
+        let (StoreConfig { section, options, namespace, .. }, sections) = (store.into(), self.store_sections());
+        let config = self.without_settings(&sections).with_setting(&[&section], options);
+        namespace.into_iter().fold(config, |config, namespace| config.with_setting(&["namespace"], namespace))
+    }
+
     /// The same configuration without the top-level `keys`, whatever the files say now or after a reload.
-    pub(crate) fn without_settings(mut self, keys: &[&str]) -> Self {
+    fn without_settings(mut self, keys: &[&str]) -> Self {
         keys.iter().for_each(|key| self.overlay.push(vec![(*key).to_owned()], None));
         self.overlay.apply(&mut self.tree);
         self

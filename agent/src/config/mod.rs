@@ -34,6 +34,7 @@ mod source;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod stores;
 mod tree;
+pub mod typed;
 mod validate;
 pub mod yaml;
 

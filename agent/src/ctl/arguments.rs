@@ -31,6 +31,8 @@ pub(crate) struct Extras {
     pub(crate) site: Option<String>,
     /// `--dry-run`
     pub(crate) dry_run: bool,
+    /// `reload --wait`
+    pub(crate) wait: bool,
 }
 
 /// Any command. [`Command`] is public API and cannot grow either.

@@ -2,11 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use async_trait::async_trait;
 use dcs_core::model::{ClusterView, Member};
-use dcs_core::{Dcs, Deadline, Error};
+use dcs_core::{Dcs, Error};
 use http::Method;
 use serde_json::Value;
 
@@ -20,9 +19,11 @@ use super::settings::Settings;
 use super::syntax::usage;
 use super::target::Target;
 use super::time::LocalTime;
-use crate::check;
 use crate::console::failure::Failure;
 use crate::console::prompt::Console;
+use crate::control;
+pub use crate::control::operations::Cluster;
+use crate::control::operations::Operations;
 
 /// Where clusters are found.
 #[async_trait]
@@ -58,19 +59,6 @@ pub struct Context {
     pub databases: Box<dyn Databases>,
     /// Editors and pagers.
     pub programs: Programs,
-}
-
-/// One cluster, opened.
-#[derive(Clone, Debug)]
-pub struct Cluster {
-    /// Its name.
-    pub name: String,
-    /// The Citus group, or that there is no Citus.
-    pub group: Option<u32>,
-    /// Its store.
-    pub dcs: Arc<dyn Dcs>,
-    patience: Duration,
-    servers: String,
 }
 
 impl Context {
@@ -114,13 +102,7 @@ impl Context {
     ///
     /// As for [`Context::open`].
     pub async fn open_group(&self, name: &str, group: Option<u32>) -> Result<Cluster, Failure> {
-        Ok(Cluster {
-            name: name.to_owned(),
-            group,
-            dcs: self.stores.open(name, group).await?,
-            patience: self.settings.patience(),
-            servers: self.settings.servers.clone(),
-        })
+        Ok(Cluster::new(name, group, self.stores.open(name, group).await?, self.settings.clone()))
     }
 
     /// Reads the cluster from the store. With Citus, reads all groups unless one was named.
@@ -161,10 +143,15 @@ impl Context {
         self.agents.call(method, &agents::url(member, endpoint)?, body).await
     }
 
-    /// Fetches `url` from an agent, without a timeout.
-    pub(crate) async fn get(&self, url: String) -> check::Reply {
-        let answer = self.agents.call(Method::GET, &url, None).await.map_err(|error| error.to_string())?;
-        Ok((answer.status, answer.text))
+    /// The operations on `cluster`, whose requests have no timeout.
+    pub(crate) fn on<'a>(&'a self, cluster: &'a Cluster) -> Operations<'a> {
+        Operations { cluster, agents: &*self.agents, limit: None }
+    }
+}
+
+impl From<control::Error> for Failure {
+    fn from(error: control::Error) -> Self {
+        Self::error(error.to_string())
     }
 }
 
@@ -175,7 +162,7 @@ impl Cluster {
     ///
     /// It cannot be read.
     pub async fn load(&self) -> Result<ClusterView, Failure> {
-        self.dcs.load(self.deadline()).await.map_err(|error| self.unusable(&error))
+        Ok(self.view().await?)
     }
 
     /// A view of it, as the member table wants it.
@@ -183,13 +170,8 @@ impl Cluster {
         Groups::one(self.group, view.clone())
     }
 
-    /// The deadline for one store operation.
-    pub fn deadline(&self) -> Deadline {
-        Deadline::after(self.patience)
-    }
-
     /// Converts a store error to a failure.
     pub fn unusable(&self, error: &Error) -> Failure {
-        Failure::error(format!("cluster {}: {} ({})", self.name, error.chain(), self.servers))
+        self.store_error(error).into()
     }
 }

@@ -2,24 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use dcs_core::model::{ClusterView, Member, MemberRecord};
+use dcs_core::model::{ClusterView, Member};
 
 use super::context::{Cluster, Context};
 use super::groups::Groups;
 use super::target::Role;
 use crate::console::failure::Failure;
-
-/// The holder of the lock; one without data if its member key is gone.
-pub fn leader(view: &ClusterView) -> Option<Member> {
-    let leader = view.leader.as_ref()?;
-    let bare = || Member {
-        name: leader.name.clone(),
-        revision: leader.revision.clone(),
-        handle: leader.handle.clone(),
-        record: MemberRecord::default(),
-    };
-    Some(view.leader_member().cloned().unwrap_or_else(bare))
-}
+pub use crate::control::operations::{leader, leader_first};
 
 /// The members of a role, group by group.
 pub fn of_role_anywhere(groups: &Groups, role: Role) -> Vec<Member> {
@@ -52,14 +41,6 @@ pub fn first(groups: &Groups, role: Option<Role>, name: Option<&str>) -> Result<
         (role, None) => of_role_anywhere(groups, role.unwrap_or(Role::Leader)),
     };
     Ok(candidates.into_iter().find(|member| name.is_none_or(|name| member.name == name)))
-}
-
-/// The members that have a REST address, leader first.
-pub fn leader_first(view: &ClusterView) -> Vec<Member> {
-    let reachable = |member: &&Member| member.record.api_url.is_some();
-    let leads = |member: &Member| Some(&member.name) == view.leader_name();
-    let (first, others): (Vec<_>, Vec<_>) = view.members.iter().filter(reachable).cloned().partition(leads);
-    first.into_iter().chain(others).collect()
 }
 
 /// What a selection is for.

@@ -1,8 +1,8 @@
 //! `quoratectl`: inspects and manages clusters.
 //!
 //! ```text
-//!   arguments ──► commands/* ──► Dcs (the store)      no lease, no watch, no key of its own
-//!                     │   └────► agents (REST)
+//!   arguments ──► commands/* ──► control ──► Dcs (the store)      no lease, no watch, no key of its own
+//!                     │             └──────► agents (REST)
 //!                     └── console, render (tables, JSON, YAML)
 //! ```
 //!
@@ -24,7 +24,6 @@ mod parity;
 #[cfg(feature = "raft")]
 pub mod raft_nodes;
 mod render;
-mod rest_client;
 pub mod settings;
 mod stores;
 mod syntax;

@@ -1,19 +1,16 @@
-//! Opens the configured store with a client that only reads and writes single keys.
+//! Keeps the clusters that a command has opened.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use async_trait::async_trait;
-use dcs_core::registry::Purpose;
-use dcs_core::{BootClock, Dcs, Timing};
-use serde_json::Value;
+use dcs_core::Dcs;
 
 use super::context::Stores;
-use super::settings::{self, Settings};
 use crate::config::LocalConfig;
-use crate::config::stores::{self, Opened};
+use crate::config::stores::Opened;
 use crate::console::failure::Failure;
+use crate::control::open;
 
 /// A cluster's name, and the Citus group in it.
 type Address = (String, Option<u32>);
@@ -44,14 +41,7 @@ impl Stores for ConfiguredStores {
         if let Some(opened) = self.opened().get(&address) {
             return Ok(Arc::clone(&opened.dcs));
         }
-        let retry_timeout = Settings::of(&self.config).retry_timeout;
-        let timing = Timing { ttl: Duration::from_secs(30), loop_wait: Duration::from_secs(10), retry_timeout };
-        let config = self.config.clone().changed(|tree| {
-            tree.insert("scope".to_owned(), Value::String(scope.to_owned()));
-        });
-        let store = config.store_for_control_tool().map_err(|error| settings::unusable(&error))?;
-        let opened = stores::open_for(Purpose::Tool, &store, group, timing, Arc::new(BootClock)).await;
-        let opened = opened.map_err(|error| settings::unusable(&error.into()))?;
+        let opened = open::store(&self.config, scope, group).await?;
         let dcs = Arc::clone(&opened.dcs);
         self.opened().insert(address, opened);
         Ok(dcs)

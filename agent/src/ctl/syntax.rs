@@ -299,6 +299,9 @@ pub(crate) struct TypedReload {
     /// Reload only members with this role
     #[arg(short, long, value_enum, default_value = "any")]
     pub(crate) role: Role,
+    /// Wait for the result, and fail if a member cannot apply its files
+    #[arg(long)]
+    pub(crate) wait: bool,
     #[command(flatten)]
     pub(crate) force: Force,
 }

@@ -19,7 +19,7 @@ use serde_json::Value;
 
 use super::agents::{Agents, Answer, Unreachable};
 use super::arguments::Request;
-use super::context::{Context, Stores};
+use super::context::{Cluster, Context, Stores};
 use super::databases::{self, Databases, Question};
 use super::editor::Programs;
 use super::settings::Settings;
@@ -27,6 +27,7 @@ use super::time::LocalTime;
 use super::tool::execute_job;
 use crate::console::failure::Failure;
 use crate::console::prompt::{Answers, Console};
+use crate::control::Client;
 
 /// The view of a cluster whose store holds these keys, relative to its path.
 pub(crate) fn view(keys: &[(&str, &str)]) -> ClusterView {
@@ -182,6 +183,12 @@ impl Tool {
     /// The logins that the servers received.
     pub(crate) fn logins(&self) -> Vec<Login> {
         self.databases.logins.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// The library's client on the same store and agents.
+    pub(crate) fn client(&self) -> Client {
+        let dcs = self.server.dcs(ClusterPath::new(None, "demo"), MemberName::from(""), timing());
+        Client::new(Cluster::new("demo", None, dcs, self.settings.clone()), Arc::new(self.agents.clone()))
     }
 
     /// Runs a command line, without the program's name.

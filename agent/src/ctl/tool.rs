@@ -17,7 +17,6 @@ use super::context::Context;
 use super::databases::Servers;
 use super::editor::Programs;
 use super::log;
-use super::rest_client::RestClient;
 use super::settings::{self, Settings};
 use super::stores::ConfiguredStores;
 use super::target::Global;
@@ -25,6 +24,7 @@ use super::time::LocalTime;
 use crate::config::Environment;
 use crate::console::failure::Failure;
 use crate::console::prompt::Console;
+use crate::control::rest_client::RestClient;
 
 /// Runs the tool with the arguments of this process.
 pub fn main() -> ExitCode {
@@ -146,7 +146,7 @@ pub async fn execute(context: &mut Context, command: Command) -> Result<(), Fail
     execute_with(context, command, Extras::default()).await
 }
 
-async fn execute_with(context: &mut Context, command: Command, Extras { site, dry_run }: Extras) -> Result<(), Failure> {
+async fn execute_with(context: &mut Context, command: Command, Extras { site, dry_run, wait }: Extras) -> Result<(), Failure> {
     match command {
         Command::List(options) => list::run_in_site(context, options, site).await,
         Command::Switchover(options) => switchover::run_in_site(context, options, site).await,
@@ -154,7 +154,7 @@ async fn execute_with(context: &mut Context, command: Command, Extras { site, dr
         Command::Restart(options) => restart::run(context, options).await,
         #[cfg(feature = "raft")]
         Command::Raft(options) => super::commands::raft::run(context, options).await,
-        Command::Reload(options) => reload::run(context, options).await,
+        Command::Reload(options) => reload::run_or_wait(context, options, wait).await,
         Command::Reinit(options) => reinit::run(context, options).await,
         Command::ClusterRole(options) => cluster_role::run(context, options).await,
         Command::Pause(options) => pause::run(context, options).await,

@@ -68,25 +68,7 @@ impl App {
     ///
     /// The error response for an unavailable store.
     pub(super) async fn load(&self, deadline: Deadline) -> Result<Arc<ClusterView>, Reply> {
-        match self.handle.dcs().load(deadline).await {
-            Ok(view) => {
-                self.wake_if_new(&view);
-                Ok(Arc::new(view))
-            }
-            Err(error) => Err(self.store_failed(&error)),
-        }
-    }
-
-    /// Wakes the engine, because its watch does not report a change that a request has already read.
-    pub(super) fn wake_if_new(&self, view: &ClusterView) {
-        let snapshot = self.handle.snapshot();
-        let known = snapshot.view.as_deref();
-        let same = known.is_none_or(|known| {
-            known.leader_name() == view.leader_name() && known.failover == view.failover && known.config == view.config
-        });
-        if !same {
-            self.handle.wake();
-        }
+        self.handle.load_view(deadline).await.map(Arc::new).map_err(|error| self.store_failed(&error))
     }
 
     /// The engine's view, or a fresh read if that is too old.

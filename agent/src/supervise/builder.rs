@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use dcs_core::Dcs;
-use dcs_core::registry::{Backend, Factory, OpenError, Participant, Registry, StoreConfig};
+use dcs_core::registry::{Registry, Store, StoreConfig};
 use serde_json::Map;
 
-use super::{Agent, StartError};
+use super::{Agent, StartError, guard};
 use crate::config::LocalConfig;
+use crate::config::stores::HostStore;
 use crate::process::upgrade::Upgrader;
 
 /// How an [`Agent`] is started, from [`Agent::builder`].
@@ -16,7 +16,7 @@ use crate::process::upgrade::Upgrader;
 #[must_use = "call `start` to run the agent"]
 pub struct AgentBuilder {
     pub(crate) local: LocalConfig,
-    pub(crate) ready: Option<Arc<dyn Dcs>>,
+    pub(crate) store: Option<HostStore>,
     pub(crate) lease_guard: bool,
     pub(crate) keep_umask: bool,
     pub(crate) process: Process,
@@ -36,13 +36,21 @@ impl AgentBuilder {
         Self { local: self.local.with_registry(registry), ..self }
     }
 
-    /// Uses `dcs` as the store, and ignores the configured ones. It must be made for this node's `scope` and `name`, count its leases on
-    /// [`BootClock`](dcs_core::BootClock), and have no other user. The agent sets its timing.
-    pub fn dcs(self, dcs: Arc<dyn Dcs>) -> Self {
-        Self { ready: Some(dcs), ..self }
+    /// Uses `store`, and ignores the configured ones. Elections and other agents can share it. The host reloads it, and closes it after the
+    /// agent has ended.
+    pub fn store(self, store: Store) -> Self {
+        Self { store: Some(HostStore::Store(store)), ..self }
     }
 
-    /// Starts a lease guard. See [`Agent::start_guarded`] for what `main` must do then; [`cli::main`](crate::cli::main) does it.
+    /// Uses `dcs` as the store, and ignores the configured ones. It must be made for this node's `scope` and `name`, count its leases on
+    /// [`BootClock`](dcs_core::BootClock), and have no other user. The agent sets its timing, and refuses to start with another
+    /// member's.
+    pub fn dcs(self, dcs: Arc<dyn Dcs>) -> Self {
+        Self { store: Some(HostStore::Dcs(dcs)), ..self }
+    }
+
+    /// Starts a lease guard. `main` must then begin with [`run_lease_guard_if_requested`](crate::run_lease_guard_if_requested) or
+    /// [`cli::main`](crate::cli::main).
     pub fn lease_guard(self) -> Self {
         Self { lease_guard: true, ..self }
     }
@@ -58,43 +66,21 @@ impl AgentBuilder {
     ///
     /// As for [`Agent::start`].
     pub async fn start(self, stop: impl Future<Output = ()> + Send) -> Result<Option<Agent>, StartError> {
-        Agent::bring_up(self.config(), self.lease_guard, self.keep_umask, self.process, stop).await
+        if guard::requested().is_some() {
+            let problem = "this process was started as a lease guard; call `agent::run_lease_guard_if_requested()` first in `main`";
+            return Err(StartError::Refused(problem.to_owned()));
+        }
+        let local = self.config();
+        if let Some(store) = &self.store {
+            store.admit(&local.store()?)?;
+        }
+        Agent::bring_up(local, self.lease_guard, self.keep_umask, self.process, stop).await
     }
 
-    /// The configuration, with a ready store as its only one.
+    /// The configuration, with the host's store as its only one.
     pub(crate) fn config(&self) -> LocalConfig {
-        let Some(dcs) = self.ready.clone() else { return self.local.clone() };
-        let local = self.local.clone().without_settings(&self.local.store_sections());
-        local.with_registry(Registry::new().with(Ready(dcs))).with_setting(&[Ready::SECTION], Map::new())
-    }
-}
-
-/// A store that the host has opened.
-#[derive(Clone, Debug)]
-struct Ready(Arc<dyn Dcs>);
-
-impl Ready {
-    const SECTION: &str = "host_store";
-}
-
-#[async_trait]
-impl Factory for Ready {
-    fn section(&self) -> &'static str {
-        Self::SECTION
-    }
-
-    fn check(&self, _: &StoreConfig) -> Result<(), OpenError> {
-        Ok(())
-    }
-
-    async fn open(&self, _: &StoreConfig) -> Result<Box<dyn Backend>, OpenError> {
-        Ok(Box::new(self.clone()))
-    }
-}
-
-impl Backend for Ready {
-    fn dcs(&self, participant: &Participant) -> Arc<dyn Dcs> {
-        self.0.set_timing(participant.timing);
-        Arc::clone(&self.0)
+        let Some(store) = self.store.clone() else { return self.local.clone() };
+        let local = self.local.clone().with_store(StoreConfig::new(HostStore::SECTION, Map::new()));
+        local.with_registry(Registry::new().with(store))
     }
 }

@@ -1,7 +1,11 @@
 //! Tests of failed and cancelled starts.
 
+use dcs_core::Timing;
+use dcs_core::registry::Participant;
+
 use super::*;
 use crate::config::Environment;
+use crate::config::typed::Raft;
 use crate::raft::testing::Nodes;
 
 /// A Raft node that kept running would hold the files and the port that the next agent needs.
@@ -32,4 +36,33 @@ postgresql:
     }
     let stopped = Agent::start(local(), std::future::ready(())).await;
     assert!(matches!(stopped, Ok(None)), "{stopped:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_hosts_store_must_fit_the_node_and_outlives_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let free = || std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let (raft, rest) = (free(), free());
+    let store = crate::builtin_stores().open(Raft::new([raft]).node(raft, directory.path().join("raft")).into()).await.unwrap();
+    let node = LocalConfig::builder("demo", "a").postgres(free(), directory.path().join("data")).rest_api(rest).bin_dir("/nonexistent");
+    let node = node.superuser("postgres", "x").replication_user("replicator", "x").pgpass(directory.path().join("pgpass"));
+    // Without this section the node waits for a leader.
+    let local = node.build().unwrap().changed(|tree| drop(tree.remove("bootstrap")));
+    let (builder, dcs) =
+        (|| Agent::builder(local.clone()).keep_umask(), |scope, name| store.dcs(&Participant::new(scope, name, Timing::default())));
+    for (builder, expected) in [
+        (builder().dcs(dcs("demo", "b")), "created for the member `b`"),
+        (builder().dcs(dcs("other", "a")), "not created for the cluster `demo`"),
+        (Agent::builder(local.clone().with_setting(&["namespace"], "/prod")).store(store.clone()), "namespace"),
+    ] {
+        let refusal = builder.start(std::future::pending()).await.unwrap_err().to_string();
+        assert!(refusal.contains(expected), "{refusal}");
+    }
+    // Each start needs the port of the agent that was dropped before it.
+    for builder in [builder().dcs(dcs("demo", "a")), builder().store(store.clone()), builder().store(store.clone())] {
+        let agent = builder.start(std::future::pending()).await.unwrap().unwrap();
+        agent.handle().try_reload().await.unwrap();
+        assert_eq!(agent.client().topology().await.unwrap().members.iter().map(|member| member.name.as_str()).collect::<Vec<_>>(), ["a"]);
+    }
+    store.election("reports", "a").start().unwrap().campaign().await.unwrap().resign().await.unwrap();
 }

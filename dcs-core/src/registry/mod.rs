@@ -79,15 +79,25 @@ impl Registry {
         Ok(config)
     }
 
+    /// Validates `config` without opening anything.
+    ///
+    /// # Errors
+    ///
+    /// The section is not registered, or an option is misspelled or unusable.
+    pub fn check(&self, config: &StoreConfig) -> Result<(), OpenError> {
+        let factory = self.factory(&config.section)?;
+        spelling::check_section(&**factory, &config.options)?;
+        factory.check(config)
+    }
+
     /// Opens the store of `config`. External servers are first contacted when the store is used.
     ///
     /// # Errors
     ///
     /// The section is not registered, an option is misspelled or unusable, or an embedded store cannot start.
     pub async fn open(&self, config: StoreConfig) -> Result<Store, OpenError> {
+        self.check(&config)?;
         let factory = Arc::clone(self.factory(&config.section)?);
-        spelling::check_section(&*factory, &config.options)?;
-        factory.check(&config)?;
         let backend = factory.open(&config).await?;
         Ok(Store(Arc::new(Opened {
             factory,

@@ -1,5 +1,7 @@
 //! A store as a URL.
 
+use std::net::Ipv4Addr;
+
 use percent_encoding::percent_decode_str;
 use serde_json::{Map, Value};
 
@@ -34,8 +36,10 @@ impl StoreUrl {
             return Err(OpenError::new("the store's URL needs a scheme, as in `etcd3://host:2379/namespace`"));
         };
         let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-        // A `/` in `user:password@` ends the authority early.
-        if authority.contains('@') || rest.rsplit_once('@').is_some_and(|(before, _)| before.contains(':')) {
+        // A `/` in `user:password@` ends the authority early. No user is named like an IP address, so then the `@` is the namespace's.
+        let first = authority.split(':').next().unwrap_or_default();
+        let is_address = first == "localhost" || first.starts_with('[') || first.parse::<Ipv4Addr>().is_ok();
+        if authority.contains('@') || (!is_address && rest.rsplit_once('@').is_some_and(|(before, _)| before.contains(':'))) {
             return Err(OpenError::new("the store's URL takes credentials as parameters, as in `etcd3://host?username=u&password=p`"));
         }
         if authority.contains(['&', '=']) || path.contains('&') {

@@ -214,7 +214,9 @@ fn a_password_with_a_slash_does_not_become_the_namespace() {
         let message = registry.read_url(url).expect_err(url).to_string();
         assert!(message.contains("credentials as parameters") && !message.contains("secret"), "{message}");
     }
-    assert_eq!(registry.read_url("memory://a/team@prod").expect("no password").namespace.as_deref(), Some("/team@prod"));
+    for host in ["a", "10.0.0.1:12", "localhost:12", "[::1]:12"] {
+        assert_eq!(registry.read_url(&format!("memory://{host}/team@prod")).expect(host).namespace.as_deref(), Some("/team@prod"));
+    }
 }
 
 #[tokio::test]

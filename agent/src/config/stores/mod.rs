@@ -6,11 +6,14 @@
 //!                                                  └── the engine, or quoratectl
 //! ```
 
+mod host;
+
 use std::sync::Arc;
 
 use dcs_core::registry::{OpenError, Participant, Purpose, Registry, Store, StoreConfig};
 use dcs_core::{Clock, Dcs, Timing};
 
+pub(crate) use self::host::HostStore;
 use super::secrets::hide_in_urls;
 use super::{KeyError, StoreSettings};
 
@@ -88,7 +91,12 @@ impl Access {
     /// This agent's embedded Raft node, if it has one.
     pub fn raft_node(&self) -> Option<RaftNode> {
         #[cfg(feature = "raft")]
-        return self.store.backend::<dcs_raft::RaftBackend>()?.node();
+        return match self.store.backend() {
+            Some(HostStore::Store(store)) => store,
+            _ => &self.store,
+        }
+        .backend::<dcs_raft::RaftBackend>()?
+        .node();
         #[cfg(not(feature = "raft"))]
         None
     }
@@ -110,6 +118,12 @@ pub fn check(settings: &StoreSettings) -> Result<(), KeyError> {
         ..settings.error("", format!("the store `{}` is not built into this program", settings.section))
     })?;
     factory.check(&config(settings)).map_err(|error| located(settings, &error))
+}
+
+/// Like [`check`], and refuses a misspelled option, of which an agent with a file only warns.
+pub(crate) fn check_strictly(settings: &StoreSettings) -> Result<(), KeyError> {
+    let config = StoreConfig::new(settings.section, settings.options.clone());
+    settings.registry().check(&config).map_err(|error| located(settings, &error))
 }
 
 /// Opens the configured store for an agent. An external store is not contacted yet. An embedded Raft node starts and finds its peers in the

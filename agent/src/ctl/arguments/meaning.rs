@@ -76,7 +76,11 @@ impl OnClusters {
             Self::Failover(typed) => typed.site.clone(),
             _ => None,
         };
-        Extras { site: site.filter(|site| !site.is_empty()), dry_run: matches!(self, Self::EditConfig(typed) if typed.dry_run) }
+        Extras {
+            site: site.filter(|site| !site.is_empty()),
+            dry_run: matches!(self, Self::EditConfig(typed) if typed.dry_run),
+            wait: matches!(self, Self::Reload(typed) if typed.wait),
+        }
     }
 
     fn meaning(self, program: &str) -> Result<Job, Failure> {

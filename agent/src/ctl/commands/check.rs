@@ -4,20 +4,16 @@ use std::fmt::Write as _;
 use std::pin::pin;
 use std::time::Duration;
 
-use dcs_core::model::ClusterView;
-use ha_engine::decide::observation::PeerTarget;
 use serde_json::json;
 
-use super::why;
-use crate::check::{self, Report, Severity, Survey};
+use crate::check::{Report, Severity};
 use crate::client::http::endpoint_url;
 use crate::console::failure::Failure;
+use crate::control::check;
 use crate::ctl::context::Context;
 use crate::ctl::target::Target;
 use crate::format::python;
 
-/// The timeout for reading the store.
-const STORE: Duration = Duration::from_secs(5);
 /// How long the local agent has for its report before the command starts its own survey.
 const HEAD_START: Duration = Duration::from_secs(1);
 
@@ -62,7 +58,7 @@ async fn report_of_own_agent(context: &Context, target: &Target, scope: &str) ->
         return None;
     }
     let url = endpoint_url(&context.agents.own_url()?, "check")?;
-    let (_, body) = context.get(format!("{url}?fresh=true")).await.ok()?;
+    let (_, body) = check::get(&*context.agents, format!("{url}?fresh=true")).await.ok()?;
     serde_json::from_str::<Report>(&body).ok().filter(|report| report.scope == scope && report.has_read_the_store())
 }
 
@@ -78,24 +74,8 @@ const fn is_raft_node(_: &Context) -> bool {
 }
 
 async fn survey(context: &Context, target: &Target, scope: &str) -> Report {
-    let survey = Survey::take(scope, load(context, target), known_members(context, scope), |url| context.get(url)).await;
-    let citus = context.settings.citus.then(|| {
-        Severity::Info.finding("migration.blocked", "Quorate's agent does not support Citus", "keep Patroni on the nodes of this cluster")
-    });
-    check::assess(&survey, citus.into_iter().collect(), context.time.instant())
-}
-
-async fn load(context: &Context, target: &Target) -> Result<ClusterView, String> {
-    let load = async {
-        let cluster = context.open_one(target).await?;
-        cluster.dcs.load(cluster.deadline().at_most(STORE)).await.map_err(|error| cluster.unusable(&error))
-    };
-    load.await.map_err(|failure| failure.to_string())
-}
-
-async fn known_members(context: &Context, scope: &str) -> Vec<PeerTarget> {
-    let members = why::members_of_own_agent(context, scope).await.map(|(_, members)| members).unwrap_or_default();
-    ha_engine::decide::forecast::targets(&ClusterView { members, ..ClusterView::default() })
+    let cluster = async { context.open_one(target).await.map_err(|failure| failure.to_string()) };
+    check::report(&*context.agents, scope, cluster, context.settings.citus, || context.time.instant()).await
 }
 
 fn text(report: &Report) -> String {

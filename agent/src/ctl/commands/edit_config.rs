@@ -4,7 +4,6 @@
 
 mod change;
 
-use dcs_core::Write;
 use dcs_core::codec::merge_patch;
 use serde_json::{Map, Value};
 use tokio::fs;
@@ -12,6 +11,7 @@ use tokio::fs;
 use self::change::{assign, parse_object, same_data};
 use crate::config::{review, yaml};
 use crate::console::failure::Failure;
+use crate::control::Config;
 use crate::ctl::context::Context;
 use crate::ctl::render::diff;
 use crate::ctl::target::Target;
@@ -104,9 +104,7 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
 /// Like [`run`]. A `dry_run` changes nothing, and fails if the result has an invalid value.
 pub(crate) async fn run_or_preview(context: &mut Context, options: Options, dry_run: bool) -> Result<(), Failure> {
     let cluster = context.open_one(&options.target).await?;
-    let view = cluster.load().await?;
-    let config = view.config.ok_or_else(|| Failure::error(format!("The config key does not exist in the cluster {}", cluster.name)))?;
-    let data = config.data.unwrap_or_default();
+    let Config { document: data, revision } = context.on(&cluster).config().await?;
     let before = document(&data);
 
     let (after, changed) = if options.requested.is_nothing() {
@@ -140,11 +138,8 @@ pub(crate) async fn run_or_preview(context: &mut Context, options: Options, dry_
             return Ok(());
         }
     }
-    let written = cluster.dcs.set_config(&changed, Some(&config.revision), cluster.deadline()).await;
-    match written.map_err(|error| cluster.unusable(&error))? {
-        Write::Applied(_) => context.console.line("Configuration changed"),
-        Write::Refused => Err(Failure::error("Config modification aborted due to concurrent changes")),
-    }
+    context.on(&cluster).replace_config(&revision, changed).await?;
+    context.console.line("Configuration changed")
 }
 
 fn preview(context: &mut Context, diff: &str, before: &Map<String, Value>, after: &Map<String, Value>) -> Result<(), Failure> {

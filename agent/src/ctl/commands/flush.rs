@@ -53,7 +53,7 @@ pub struct Options {
 pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
     match options.what {
         What::Restart => restarts(context, &options).await,
-        What::Switchover => switchover(context, &options.target).await,
+        What::Switchover => flush_switchover(context, &options.target).await,
     }
 }
 
@@ -87,7 +87,7 @@ async fn restarts(context: &mut Context, options: &Options) -> Result<(), Failur
     unanswered.outcome()
 }
 
-async fn switchover(context: &mut Context, target: &Target) -> Result<(), Failure> {
+async fn flush_switchover(context: &mut Context, target: &Target) -> Result<(), Failure> {
     let cluster = context.open_one(target).await?;
     let view = cluster.load().await?;
     let scheduled = view.failover.as_ref().filter(|failover| failover.request.scheduled_at.is_some());

@@ -24,13 +24,15 @@ pub(crate) mod upgrade_agent;
 pub mod version;
 pub mod why;
 
+use std::fmt::Display;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
-use super::agents::Unreachable;
 use super::context::Context;
 use crate::console::failure::Failure;
+use crate::control::Error;
+use crate::control::operations::Wait;
 
 /// Waits until a round that began at `started` is over.
 async fn next_round(started: Instant, every: Duration) {
@@ -40,12 +42,10 @@ async fn next_round(started: Instant, every: Duration) {
 
 /// Repeats `condition` until it holds. After `limit`, returns the last reason why it does not.
 async fn await_condition<T>(limit: Duration, mut condition: impl AsyncFnMut() -> Result<T, String>) -> Result<T, String> {
-    let deadline = Instant::now() + limit;
+    let wait = Wait::new(limit);
     loop {
-        let started = Instant::now();
         match condition().await {
-            Err(reason) if started >= deadline => return Err(format!("{reason} (waited {} s)", limit.as_secs())),
-            Err(_) => next_round(started, Duration::from_millis(200)).await,
+            Err(reason) => wait.again(reason).await.map_err(|error| error.message)?,
             done => return done,
         }
     }
@@ -56,9 +56,17 @@ async fn await_condition<T>(limit: Duration, mut condition: impl AsyncFnMut() ->
 struct Unanswered(bool);
 
 impl Unanswered {
-    fn tell(&mut self, context: &mut Context, action: &str, member: &str, reason: &Unreachable) -> Result<(), Failure> {
+    fn tell(&mut self, context: &mut Context, action: &str, member: &str, reason: &dyn Display) -> Result<(), Failure> {
         self.0 = true;
         context.console.line(format!("Failed: {action} for member {member}, {reason}"))
+    }
+
+    /// Prints `error`. A rejection by the agent does not make the command fail.
+    fn report(&mut self, context: &mut Context, action: &str, member: &str, error: &Error) -> Result<(), Failure> {
+        match error.status {
+            Some(code) => context.console.line(format!("Failed: {action} for member {member}, status code={code}, ({})", error.message)),
+            None => self.tell(context, action, member, error),
+        }
     }
 
     fn outcome(self) -> Result<(), Failure> {

@@ -3,15 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dcs_core::model::{Member, MemberName, ServerState};
-use http::Method;
-use serde_json::{Value, json};
+use dcs_core::model::{Member, MemberName};
 use tokio::time::{Instant, sleep};
 
 use super::Unanswered;
 use crate::console::failure::Failure;
-use crate::ctl::agents::Unreachable;
-use crate::ctl::context::Context;
+use crate::control::members::is_cloning;
+use crate::control::{ErrorKind, Reinitialize};
+use crate::ctl::context::{Cluster, Context};
 use crate::ctl::members::{self, Action, Wanted};
 use crate::ctl::target::{Role, Target};
 
@@ -19,8 +18,6 @@ use crate::ctl::target::{Role, Target};
 const POLL: Duration = Duration::from_secs(2);
 /// How long to keep waiting for an unreachable member.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// The suffix of the rejection that `force` overrides.
-const IN_PROGRESS: &str = " already in progress";
 
 /// The options of the command.
 #[derive(Clone, Debug, Default)]
@@ -52,51 +49,28 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
     let mut unanswered = Unanswered::default();
     let mut started = Vec::new();
     for member in chosen {
-        match start(context, &member, &options).await? {
-            Start::Accepted => started.push(member),
-            Start::Refused => {}
-            Start::NoAnswer(reason) => unanswered.tell(context, "reinitialize", member.name.as_str(), &reason)?,
+        let (name, mut how) = (member.name.as_str(), Reinitialize { force: options.force, from_leader: options.from_leader });
+        loop {
+            let Err(error) = context.on(&cluster).request_reinitialize(&member, how).await else {
+                context.console.line(format!("Success: reinitialize for member {name}"))?;
+                started.push(member);
+                break;
+            };
+            unanswered.report(context, "reinitialize", name, &error)?;
+            let may_force = !options.force && error.kind == ErrorKind::Busy;
+            if !may_force || !context.console.confirm("Do you want to cancel it and reinitialize anyway?").await? {
+                break;
+            }
+            how.force = true;
         }
     }
     if options.wait {
-        wait(context, started, &mut unanswered).await?;
+        wait(context, &cluster, started, &mut unanswered).await?;
     }
     unanswered.outcome()
 }
 
-/// The result of one request.
-enum Start {
-    Accepted,
-    Refused,
-    NoAnswer(Unreachable),
-}
-
-async fn start(context: &mut Context, member: &Member, options: &Options) -> Result<Start, Failure> {
-    let mut force = options.force;
-    loop {
-        let body = json!({ "force": force, "from_leader": options.from_leader });
-        let answer = match context.call(member, Method::POST, Some("reinitialize"), Some(&body)).await {
-            Ok(answer) => answer,
-            Err(reason) => return Ok(Start::NoAnswer(reason)),
-        };
-        let name = &member.name;
-        if answer.status < 400 {
-            context.console.line(format!("Success: reinitialize for member {name}"))?;
-            return Ok(Start::Accepted);
-        }
-        let refusal = format!("Failed: reinitialize for member {name}, status code={}, ({})", answer.status, answer.text);
-        context.console.line(refusal)?;
-        if options.force || !answer.text.ends_with(IN_PROGRESS) {
-            return Ok(Start::Refused);
-        }
-        if !context.console.confirm("Do you want to cancel it and reinitialize anyway?").await? {
-            return Ok(Start::Refused);
-        }
-        force = true;
-    }
-}
-
-async fn wait(context: &mut Context, mut members: Vec<Member>, unanswered: &mut Unanswered) -> Result<(), Failure> {
+async fn wait(context: &mut Context, cluster: &Cluster, mut members: Vec<Member>, unanswered: &mut Unanswered) -> Result<(), Failure> {
     let mut told = 0;
     let mut silent: BTreeMap<MemberName, Instant> = BTreeMap::new();
     while !members.is_empty() {
@@ -108,7 +82,7 @@ async fn wait(context: &mut Context, mut members: Vec<Member>, unanswered: &mut 
         sleep(POLL).await;
         let mut still_busy = Vec::new();
         for member in members {
-            match is_busy(context, &member).await {
+            match context.on(cluster).status(&member).await.map(|status| is_cloning(&status)) {
                 Ok(true) => {
                     silent.remove(&member.name);
                     still_busy.push(member);
@@ -122,12 +96,4 @@ async fn wait(context: &mut Context, mut members: Vec<Member>, unanswered: &mut 
         members = still_busy;
     }
     Ok(())
-}
-
-/// Whether the member is still reinitializing.
-async fn is_busy(context: &Context, member: &Member) -> Result<bool, Unreachable> {
-    let answer = context.call(member, Method::GET, Some("patroni"), None).await?;
-    let status: Value = serde_json::from_str(&answer.text).unwrap_or_default();
-    let state = status.get("state").and_then(Value::as_str).ok_or_else(|| Unreachable("its response has no `state` field".to_owned()))?;
-    Ok(state == ServerState::CreatingReplica.as_str())
 }

@@ -1,9 +1,8 @@
 //! `reload`: makes agents reload their configuration files.
 
-use http::Method;
-
 use super::Unanswered;
 use crate::console::failure::Failure;
+use crate::control::Reloaded;
 use crate::ctl::context::Context;
 use crate::ctl::members::{self, Action, Wanted};
 use crate::ctl::render::summary;
@@ -28,6 +27,11 @@ pub struct Options {
 ///
 /// No member matches, the prompt is declined, or a member is unreachable. Rejections are printed and are not errors.
 pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
+    run_or_wait(context, options, false).await
+}
+
+/// Like [`run`]. With `wait`, the agents report the result, and every rejection is an error.
+pub(crate) async fn run_or_wait(context: &mut Context, options: Options, wait: bool) -> Result<(), Failure> {
     let cluster = context.open(&options.target).await?;
     let groups = context.load_groups(&cluster).await?;
     let Options { members: names, role, force, .. } = &options;
@@ -39,20 +43,17 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
     let mut unanswered = Unanswered::default();
     for member in chosen {
         let name = member.name.as_str();
-        let line = match context.call(&member, Method::POST, Some("reload"), None).await {
-            Err(reason) => {
-                unanswered.tell(context, "reload", name, &reason)?;
-                continue;
+        match context.on(&cluster).reload(&member, wait).await {
+            Ok(Reloaded::Applied) if wait => context.console.line(format!("Success: reload for member {name}"))?,
+            Ok(Reloaded::Applied) => context.console.line(format!("No changes to apply on member {name}"))?,
+            Ok(Reloaded::Scheduled) => {
+                context
+                    .console
+                    .line(format!("Reload request received for member {name} and will be processed within {loop_wait} seconds"))?;
             }
-            Ok(answer) => match answer.status {
-                200 => format!("No changes to apply on member {name}"),
-                202 => {
-                    format!("Reload request received for member {name} and will be processed within {loop_wait} seconds")
-                }
-                code => format!("Failed: reload for member {name}, status code={code}, ({})", answer.text),
-            },
-        };
-        context.console.line(line)?;
+            Err(error) if wait => unanswered.tell(context, "reload", name, &error)?,
+            Err(error) => unanswered.report(context, "reload", name, &error)?,
+        }
     }
     unanswered.outcome()
 }

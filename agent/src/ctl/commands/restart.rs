@@ -2,11 +2,11 @@
 
 use dcs_core::model::{Member, ScheduledTime};
 use http::Method;
-use serde_json::{Map, Value, json};
 
 use super::Unanswered;
 use crate::console::failure::Failure;
-use crate::ctl::agents::Unreachable;
+use crate::control::members::version_number;
+use crate::control::{Error, Restart};
 use crate::ctl::context::Context;
 use crate::ctl::members::{self, Action, Wanted};
 use crate::ctl::render::summary;
@@ -63,7 +63,7 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
         return Err(Failure::error("Can't schedule restart in the paused state"));
     }
 
-    let body = body(&options, older_than.as_deref(), at);
+    let restart = Restart { pending: options.pending, older_than, timeout: options.timeout.clone() };
     let mut unanswered = Unanswered::default();
     for member in chosen {
         let name = member.name.as_str();
@@ -80,9 +80,14 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
                 }
             }
         }
-        match restart(context, &member, &body).await {
-            Ok(line) => context.console.line(line)?,
-            Err(reason) => unanswered.tell(context, "restart", name, &reason)?,
+        match context.on(&cluster).request_restart(&member, &restart, at).await {
+            Ok(scheduled) => {
+                context.console.line(format!("Success: restart {}on member {name}", if scheduled { "scheduled " } else { "" }))?
+            }
+            Err(Error { status: Some(409), .. }) => {
+                context.console.line(format!("Failed: another restart is already scheduled on member {name}"))?;
+            }
+            Err(error) => unanswered.report(context, "restart", name, &error)?,
         }
     }
     unanswered.outcome()
@@ -128,63 +133,4 @@ async fn older_than(context: &mut Context, options: &Options) -> Result<Option<S
     }
     version_number(&version)?;
     Ok(Some(version))
-}
-
-/// The `server_version` of `X.Y` since 10, or of `X.Y.Z` before.
-pub(super) fn version_number(version: &str) -> Result<u64, Failure> {
-    let parts: Option<Vec<u32>> = version.split('.').map(|part| part.trim().parse().ok()).collect();
-    match parts.as_deref() {
-        None => Err(Failure::error(format!("Invalid PostgreSQL version: {version}"))),
-        Some([major, minor]) if *major >= 10 => Ok(u64::from(*major) * 10_000 + u64::from(*minor)),
-        Some([first, second, minor]) => Ok(u64::from(*first) * 10_000 + u64::from(*second) * 100 + u64::from(*minor)),
-        Some(_) => Err(Failure::error(format!("Invalid PostgreSQL version format: X.Y or X.Y.Z is accepted: {version}"))),
-    }
-}
-
-fn body(options: &Options, older_than: Option<&str>, at: Option<ScheduledTime>) -> Value {
-    let mut body = Map::new();
-    if options.pending {
-        body.insert("restart_pending".to_owned(), json!(true));
-    }
-    if let Some(version) = older_than {
-        body.insert("postgres_version".to_owned(), json!(version));
-    }
-    if let Some(at) = at {
-        body.insert("schedule".to_owned(), json!(at.to_string()));
-    }
-    if let Some(timeout) = &options.timeout {
-        body.insert("timeout".to_owned(), json!(timeout));
-    }
-    Value::Object(body)
-}
-
-async fn restart(context: &Context, member: &Member, body: &Value) -> Result<String, Unreachable> {
-    let name = &member.name;
-    let answer = context.call(member, Method::POST, Some("restart"), Some(body)).await?;
-    Ok(match answer.status {
-        200 => format!("Success: restart on member {name}"),
-        202 => format!("Success: restart scheduled on member {name}"),
-        409 => format!("Failed: another restart is already scheduled on member {name}"),
-        code => format!("Failed: restart for member {name}, status code={code}, ({})", answer.text),
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::version_number;
-
-    #[test]
-    fn versions_have_two_numbers_since_10_and_three_before() {
-        for (good, number) in [("10.1", 100_001), ("17.0", 170_000), ("9.5.2", 90_502)] {
-            assert_eq!(version_number(good).ok(), Some(number), "{good}");
-        }
-        for (bad, message) in [
-            ("a.b", "Invalid PostgreSQL version: a.b"),
-            ("", "Invalid PostgreSQL version: "),
-            ("9.6", "Invalid PostgreSQL version format: X.Y or X.Y.Z is accepted: 9.6"),
-            ("10", "Invalid PostgreSQL version format: X.Y or X.Y.Z is accepted: 10"),
-        ] {
-            assert_eq!(version_number(bad).map_err(|failure| failure.to_string()), Err(message.to_owned()));
-        }
-    }
 }

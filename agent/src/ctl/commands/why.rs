@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use dcs_core::model::{Member, MemberRecord, Revision};
+use dcs_core::model::Member;
 use ha_engine::settings::values;
-use http::Method;
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
 use crate::config::yaml;
 use crate::console::failure::Failure;
+use crate::control::journal;
 use crate::ctl::context::Context;
 use crate::ctl::members;
 use crate::ctl::render::output::{EmptyValues, Format, Listing};
@@ -18,8 +18,6 @@ use crate::ctl::target::{Role, Target};
 use crate::ctl::time::LocalTime;
 use crate::format::python;
 
-/// Timeout for one member, which has its journal in memory.
-const PATIENCE: Duration = Duration::from_secs(5);
 /// The number of entries shown without `--since` or `--limit`.
 const USUAL_LIMIT: usize = 50;
 /// More than a member keeps.
@@ -64,7 +62,7 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
         Some(since) => format!("journal?limit={ALL}&since={since}"),
         None => format!("journal?limit={ALL}"),
     };
-    let answers = futures::future::join_all(asked.iter().map(|member| ask(context, member, &endpoint))).await;
+    let answers = futures::future::join_all(asked.iter().map(|member| journal::read(&*context.agents, member, &endpoint))).await;
     let mut story = Vec::new();
     let (mut answered, mut verdicts) = (0, String::new());
     for (member, answer) in asked.iter().zip(answers) {
@@ -115,34 +113,9 @@ async fn find_members(context: &Context, target: &Target) -> Result<Vec<Member>,
     if target.group.is_some() {
         return Err(failure);
     }
-    let Some((own_name, members)) = members_of_own_agent(context, &name).await else { return Err(failure) };
+    let Some((own_name, members)) = journal::members_of_own_agent(&*context.agents, &name).await else { return Err(failure) };
     tracing::warn!("{failure}; asking the members that {own_name} knows");
     Ok(members)
-}
-
-/// The name of the agent of the configuration file and the members that it last saw, if it belongs to the cluster `scope`.
-pub(super) async fn members_of_own_agent(context: &Context, scope: &str) -> Option<(String, Vec<Member>)> {
-    let own_url = context.agents.own_url()?;
-    let journal = ask(context, &member_at("", &own_url), "journal?limit=0").await.ok()?;
-    let own_name = journal["name"].as_str().filter(|_| journal["scope"] == scope)?;
-    let others = journal["members"].as_object().into_iter().flatten().filter(|(name, _)| *name != own_name);
-    let members = others.filter_map(|(name, url)| Some(member_at(name, url.as_str()?))).chain([member_at(own_name, &own_url)]);
-    Some((own_name.to_owned(), members.collect()))
-}
-
-fn member_at(name: &str, api_url: &str) -> Member {
-    let record = MemberRecord { api_url: Some(api_url.to_owned()), ..MemberRecord::default() };
-    Member { name: name.into(), revision: Revision::from(0_i64), handle: None, record }
-}
-
-/// The journal of a member.
-async fn ask(context: &Context, member: &Member, endpoint: &str) -> Result<Value, String> {
-    let answer = tokio::time::timeout(PATIENCE, context.call(member, Method::GET, Some(endpoint), None))
-        .await
-        .map_err(|_| format!("no response within {} seconds", PATIENCE.as_secs()))?
-        .map_err(|unreachable| unreachable.to_string())?;
-    let journal: Value = serde_json::from_str(&answer.text).unwrap_or_default();
-    if journal["entries"].is_array() { Ok(journal) } else { Err("its agent keeps no journal".to_owned()) }
 }
 
 /// A line about a member that is not healthy now.

@@ -4,8 +4,10 @@ use dcs_core::model::ClusterView;
 use ha_engine::settings::GlobalConfig;
 use serde_json::{Map, Value};
 
+pub use crate::control::config::loop_wait;
 use crate::format::cluster_json::{Modes, cluster_json};
 use crate::format::python;
+use crate::format::status_json::config_of;
 
 /// What is to be shown of one cluster, or of one group of a Citus cluster.
 #[derive(Clone, Debug, Default)]
@@ -144,16 +146,7 @@ fn text(object: &Map<String, Value>, key: &str) -> Option<String> {
     object.get(key).and_then(Value::as_str).map(str::to_owned)
 }
 
-/// The configured `loop_wait` in seconds, for messages. Agents use a shorter one if `ttl` requires it.
-pub fn loop_wait(view: &ClusterView) -> u32 {
-    const USUAL: u32 = 10;
-    let configured = view.config.as_ref().and_then(|config| config.data.as_ref()?.get("loop_wait"));
-    configured.and_then(|value| python::text(value).parse::<u32>().ok()).filter(|seconds| *seconds > 0).unwrap_or(USUAL)
-}
-
 /// The cluster-wide settings; from an unusable configuration, those that can be read.
 pub fn modes(view: &ClusterView) -> GlobalConfig {
-    let document = view.config.as_ref().and_then(|config| config.data.clone()).unwrap_or_default();
-    let read = |document: &Map<String, Value>| GlobalConfig::from_document(document).map(|(config, _)| config);
-    read(&document).unwrap_or_else(|_| read(&Map::new()).expect("an empty document has no unusable value").with_modes_of(&document))
+    config_of(view)
 }

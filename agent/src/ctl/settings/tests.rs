@@ -79,5 +79,5 @@ fn citus_is_noticed_with_its_group_if_the_section_is_complete() {
 #[test]
 fn messages_name_the_store_without_its_password() {
     let tree = serde_json::json!({"etcd3": {"url": "https://root:geheim@h:2379"}});
-    assert_eq!(super::servers(tree.as_object().expect("a mapping"), &["etcd3"]), "etcd3 at https://***@h:2379");
+    assert_eq!(crate::control::settings::servers(tree.as_object().expect("a mapping"), &["etcd3"]), "etcd3 at https://***@h:2379");
 }

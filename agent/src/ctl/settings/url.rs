@@ -1,21 +1,11 @@
 //! `-d [SCHEME://][HOST][:PORT][/NAMESPACE]`: a store on the command line.
 
 use dcs_core::registry::{OpenError, Registry, StoreConfig, StoreUrl};
-use serde_json::{Map, Value};
 
 use crate::console::failure::Failure;
 
 /// Without a scheme the port decides. Any other port means `etcd`, as it does for Patroni.
 const SCHEMES: [(&str, u16); 3] = [("zookeeper", 2181), ("exhibitor", 8181), ("consul", 8500)];
-
-/// Puts `store` in the place of all `sections`.
-pub(super) fn put_into(tree: &mut Map<String, Value>, store: StoreConfig, sections: &[&str]) {
-    tree.retain(|key, _| !sections.contains(&key.as_str()));
-    tree.insert(store.section, Value::Object(store.options));
-    if let Some(namespace) = store.namespace {
-        tree.insert("namespace".to_owned(), Value::String(namespace));
-    }
-}
 
 /// Reads the URL. Unlike a [`StoreUrl`] it may lack the scheme, and credentials before the host are ignored.
 ///
@@ -43,10 +33,10 @@ pub(super) fn parse(registry: &Registry, url: &str) -> Result<StoreConfig, Failu
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Map, Value, json};
+    use serde_json::{Value, json};
 
-    use super::{StoreConfig, put_into};
-    use crate::config::STORES;
+    use super::StoreConfig;
+    use crate::config::LocalConfig;
     use crate::console::failure::Failure;
 
     fn parse(url: &str) -> Result<StoreConfig, Failure> {
@@ -54,9 +44,7 @@ mod tests {
     }
 
     fn tree(url: &str) -> Value {
-        let mut tree = Map::new();
-        put_into(&mut tree, parse(url).expect("a store"), &STORES);
-        Value::Object(tree)
+        LocalConfig::empty().with_store(parse(url).expect("a store")).tree().clone().into()
     }
 
     /// Must hold: T1-2
@@ -83,9 +71,9 @@ mod tests {
 
     #[test]
     fn the_url_takes_the_place_of_all_stores() {
-        let mut tree = json!({"kubernetes": {}, "etcd3": {"host": "x"}, "raft": {}, "namespace": "a", "scope": "s"});
-        let map = tree.as_object_mut().expect("an object");
-        put_into(map, parse("etcd3://y").expect("a store"), &STORES);
+        let file = json!({"kubernetes": {}, "etcd3": {"host": "x"}, "raft": {}, "namespace": "a", "scope": "s"});
+        let config = LocalConfig::empty().changed(|tree| tree.clone_from(file.as_object().expect("an object")));
+        let tree = Value::from(config.with_store(parse("etcd3://y").expect("a store")).tree().clone());
         assert_eq!(tree, json!({"namespace": "a", "scope": "s", "etcd3": {"host": "y:2379"}}));
     }
 

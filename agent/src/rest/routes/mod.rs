@@ -11,6 +11,7 @@ mod health;
 mod journal;
 mod raft;
 mod reinitialize;
+mod reload;
 mod restart;
 mod router;
 mod switchover;
@@ -19,11 +20,9 @@ mod upgrade;
 
 use axum::body::Body;
 use axum::response::Response;
-use ha_engine::{Command, EngineGone};
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, Method, Request, StatusCode};
 use hyper::body::Incoming;
-use tokio::sync::oneshot;
 
 use super::app::App;
 use super::auth::{Caller, Members};
@@ -46,7 +45,7 @@ pub(super) async fn answer(app: &App, caller: Caller, request: Request<Incoming>
                 let snapshot = app.handle.snapshot();
                 let view = snapshot.fresh_view(app.handle.clock().now()).map(AsRef::as_ref);
                 match live.access.check(caller, authorization, action.members(), view).await {
-                    Ok(()) => action.run(app, &parts.headers, Body::new(body)).await,
+                    Ok(()) => action.run(app, &parts.uri, &parts.headers, Body::new(body)).await,
                     Err(refusal) => refusal,
                 }
             }
@@ -140,15 +139,11 @@ impl Action {
         if self == Self::Failsafe { Members::DoNotCount } else { Members::Count }
     }
 
-    async fn run(self, app: &App, headers: &HeaderMap, body: Body) -> Reply {
+    async fn run(self, app: &App, uri: &http::Uri, headers: &HeaderMap, body: Body) -> Reply {
         match self {
             Self::PatchConfig => config::patch(app, headers, body).await,
             Self::PutConfig => config::put(app, headers, body).await,
-            // Wait for room in the mailbox: a reload acknowledged as "scheduled" must not be lost.
-            Self::Reload => match app.handle.send(Command::Reload(oneshot::channel().0)).await {
-                Ok(()) => Reply::text(StatusCode::ACCEPTED, "reload scheduled"),
-                Err(EngineGone) => app.engine_gone(),
-            },
+            Self::Reload => reload::post(app, uri).await,
             Self::Restart => restart::post(app, headers, body).await,
             Self::DeleteRestart => restart::delete(app).await,
             Self::Reinitialize => reinitialize::post(app, headers, body).await,

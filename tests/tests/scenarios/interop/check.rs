@@ -1,4 +1,4 @@
-//! `quoratectl check` on a cluster that Patroni runs.
+//! `quoratectl check` and the control client on a cluster that Patroni runs.
 
 use std::fs;
 
@@ -28,6 +28,17 @@ async fn a_patroni_cluster_is_checked_from_outside() -> Result<()> {
     fs::write(&file, yaml::render(&settings))?;
     let report = cluster.converse(&tool, &file, &["check"], &[]).await?;
     ensure!(report.stdout.contains("migration.blocked"), "{report:?}");
+    cluster.finish_unchecked();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_control_client_operates_a_patroni_cluster() -> Result<()> {
+    if super::is_impossible()? {
+        return Ok(());
+    }
+    let cluster = Cluster::builder().agent(Agent::Patroni).members(2).start().await?;
+    crate::usage::client::operate(&cluster, agent::control::Reloaded::Scheduled).await?;
     cluster.finish_unchecked();
     Ok(())
 }

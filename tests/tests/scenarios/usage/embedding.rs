@@ -5,12 +5,17 @@ use tests::agents::beside_us;
 use tests::poll::{self, PATIENCE};
 use tests::{Cluster, Loss, Node, StoreKind, skip};
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_program_with_an_agent_in_it_does_its_own_work_where_the_primary_is() -> Result<()> {
+on_every_store! {
+    every_store: [
+        a_program_with_an_agent_in_it_does_its_own_work_where_the_primary_is,
+    ]
+}
+
+async fn a_program_with_an_agent_in_it_does_its_own_work_where_the_primary_is(store: StoreKind) -> Result<()> {
     if skip::unless_quorate("it is about our own crate")? {
         return Ok(());
     }
-    let mut cluster = Cluster::builder().store(StoreKind::Raft).unhurried().daemon(&beside_us("examples/embedded")?).assemble().await?;
+    let mut cluster = Cluster::builder().store(store).unhurried().daemon(&beside_us("examples/embedded")?).assemble().await?;
     cluster.start_all()?;
     let first = cluster.eventually_settled().await?.name.clone();
     cluster.begin_checking().await?;
@@ -25,10 +30,8 @@ async fn a_program_with_an_agent_in_it_does_its_own_work_where_the_primary_is() 
     }
     first.start()?;
     cluster.eventually_follows(first, second).await?;
-    // It would be this program once more, which knows nothing of that and would start another agent.
-    for node in cluster.nodes() {
-        ensure!(!node.read_log().contains("lease guard"), "{} was to have a lease guard", node.name);
-    }
+    ensure!(first.read_log().contains("with token 1\n") && second.read_log().contains("with token 2\n"), "the tokens are not 1 and 2");
+    ensure!(second.guards().len() == 1 && !second.read_log().contains("without a lease guard"), "{} is unguarded", second.name);
     cluster.finish(Loss::None).await
 }
 

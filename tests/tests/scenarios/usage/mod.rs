@@ -1,9 +1,11 @@
 //! Scenarios that follow a user through the command lines, the demo and the libraries.
 
 mod check;
+pub(crate) mod client;
 mod control_tool;
 mod demo;
 mod embedding;
+mod host;
 mod status_page;
 mod walkthroughs;
 mod why;

@@ -80,16 +80,13 @@ pub(super) async fn until_done(app: &App, before: Option<MemberName>, candidate:
             continue;
         }
         next_load = Instant::now() + PERIOD;
-        match app.handle.dcs().load(Deadline::at(end.min(next_load + PERIOD))).await {
-            Ok(view) => {
-                app.wake_if_new(&view);
-                match look(&view, before.as_ref()) {
-                    Observation::Led(by) => return Outcome::Led(by),
-                    Observation::Pending => seen = true,
-                    Observation::Gone if seen || started.elapsed() >= PERIOD => return Outcome::Failed,
-                    Observation::Gone => {}
-                }
-            }
+        match app.handle.load_view(Deadline::at(end.min(next_load + PERIOD))).await {
+            Ok(view) => match look(&view, before.as_ref()) {
+                Observation::Led(by) => return Outcome::Led(by),
+                Observation::Pending => seen = true,
+                Observation::Gone if seen || started.elapsed() >= PERIOD => return Outcome::Failed,
+                Observation::Gone => {}
+            },
             Err(error) => tracing::debug!("While waiting for a new leader: {}", error.chain()),
         }
     }

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::RestClient;
 use crate::config::{Environment, LocalConfig};
-use crate::ctl::agents::Agents;
+use crate::control::agents::Agents;
 
 /// An agent that answers every request with 409 `busy`, and remembers what it was asked.
 struct Agent {
@@ -120,6 +120,7 @@ fn certificates_are_taken_as_they_are_by_option_or_setting() {
     for (yaml, option, insecure) in [("{}", true, true), ("ctl: {insecure: on}", false, true), ("ctl: {insecure: off}", false, false)] {
         let environment = Environment::read([("PATRONI_CONFIGURATION", yaml)]);
         let config = LocalConfig::load_unchecked(None, environment).expect("it can be read");
-        assert_eq!(RestClient::new(&config, option).expect("usable settings").settings.insecure, insecure, "{yaml}");
+        let client = RestClient::new(&config, option).expect("usable settings");
+        assert!(matches!(client.http, super::Http::Own(settings, _) if settings.insecure == insecure), "{yaml}");
     }
 }

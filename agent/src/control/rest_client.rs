@@ -1,6 +1,6 @@
 //! The HTTP client for the agents' REST APIs.
 
-use std::time::Duration;
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use dcs_core::chain;
@@ -8,23 +8,28 @@ use http::Method;
 use serde_json::Value;
 
 use super::agents::{Agents, Answer, Unreachable};
-use super::settings;
-use crate::client::http::{BasicCredentials, HttpClientSettings, explain};
+use super::error::Error;
+use super::open;
+use crate::client::http::{BasicCredentials, CONNECT_TIMEOUT, HttpClientSettings, explain};
+use crate::client::peers::HttpPeers;
 use crate::config::{CtlSettings, LocalConfig};
-use crate::console::failure::Failure;
 
 /// The number of connection attempts.
 const ATTEMPTS: usize = 4;
 
-/// The connect timeout. Without it, a host that is down would take two minutes.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Calls agents with the `ctl` settings. The client is built on first use, so commands that only read the store need no valid certificates.
+/// Calls agents over HTTP.
 #[derive(Debug)]
-pub(super) struct RestClient {
-    settings: HttpClientSettings,
-    client: tokio::sync::OnceCell<reqwest::Client>,
+pub(crate) struct RestClient {
+    http: Http,
     own_url: Option<String>,
+}
+
+#[derive(Debug)]
+enum Http {
+    /// Built on first use, so commands that only read the store need no valid certificates.
+    Own(HttpClientSettings, tokio::sync::OnceCell<reqwest::Client>),
+    /// That of an agent, which follows its reloads.
+    Shared(Arc<HttpPeers>),
 }
 
 impl RestClient {
@@ -33,9 +38,9 @@ impl RestClient {
     /// # Errors
     ///
     /// The `ctl` or `restapi` section has an unusable value.
-    pub(super) fn new(config: &LocalConfig, insecure: bool) -> Result<Self, Failure> {
+    pub(crate) fn new(config: &LocalConfig, insecure: bool) -> Result<Self, Error> {
         let CtlSettings { authentication, insecure: configured, cacert, certfile, keyfile, keyfile_password } =
-            config.ctl().map_err(|error| settings::unusable(&error))?;
+            config.ctl().map_err(|error| open::unusable(&error))?;
         let settings = HttpClientSettings {
             credentials: authentication.map(|basic| BasicCredentials { username: basic.username, password: basic.password }),
             ca: cacert,
@@ -46,16 +51,20 @@ impl RestClient {
             connect_timeout: Some(CONNECT_TIMEOUT),
         };
         let own_url = config.rest_api().ok().map(|(rest, _)| rest.api_url());
-        Ok(Self { settings, client: tokio::sync::OnceCell::new(), own_url })
+        Ok(Self { http: Http::Own(settings, tokio::sync::OnceCell::new()), own_url })
     }
 
-    async fn client(&self) -> Result<&reqwest::Client, Unreachable> {
-        let make = || async {
-            let settings = self.settings.clone();
-            let made = tokio::task::spawn_blocking(move || settings.client()).await;
-            made.map_err(|error| Unreachable(error.to_string()))?.map_err(|error| Unreachable(chain(&error)))
-        };
-        self.client.get_or_try_init(make).await
+    pub(super) fn of_agent(peers: Arc<HttpPeers>, own_url: String) -> Self {
+        Self { http: Http::Shared(peers), own_url: Some(own_url) }
+    }
+
+    pub(super) async fn client(&self) -> Result<reqwest::Client, Unreachable> {
+        match &self.http {
+            Http::Own(settings, client) => {
+                client.get_or_try_init(|| settings.clone().load()).await.cloned().map_err(|error| Unreachable(chain(&error)))
+            }
+            Http::Shared(peers) => Ok(peers.client()),
+        }
     }
 }
 

@@ -1,0 +1,151 @@
+//! The configuration of a node, without a file.
+
+use std::path::Path;
+
+use dcs_core::Timing;
+use dcs_core::registry::StoreConfig;
+use serde_json::{Map, Value, json};
+
+use super::{Tls, path, texts};
+use crate::config::{ConfigError, KeyError, KeyPlace, LocalConfig, node, review, stores};
+
+/// Whether commits wait for standbys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Replication {
+    /// They do not, so a failover can lose the last commits.
+    Asynchronous,
+    /// They wait for a standby while there is one.
+    Synchronous,
+    /// They wait for a standby, and block while there is none.
+    StrictSynchronous,
+    /// They wait for any one of the standbys.
+    Quorum,
+}
+
+/// The settings of a node, from [`LocalConfig::builder`]. Those that are marked as initial apply when the cluster is created;
+/// [`Client::patch_config`](crate::control::Client::patch_config) changes them later.
+#[derive(Debug)]
+#[must_use = "call `build` to get the configuration"]
+pub struct NodeBuilder(LocalConfig);
+
+impl LocalConfig {
+    /// Prepares the configuration of the member `name` of the cluster `scope`, in code. It needs at least
+    /// [`postgres`](NodeBuilder::postgres), [`rest_api`](NodeBuilder::rest_api), the two users and a store.
+    pub fn builder(scope: &str, name: &str) -> NodeBuilder {
+        let node = NodeBuilder(Self::empty()).set(&["scope"], scope).set(&["name"], name);
+        // A former primary can then rejoin without a new copy.
+        node.set(&["bootstrap", "initdb"], json!(["data-checksums"])).set(&["bootstrap", "dcs", "postgresql", "use_pg_rewind"], true)
+    }
+}
+
+impl NodeBuilder {
+    fn set(self, path: &[&str], value: impl Into<Value>) -> Self {
+        Self(self.0.with_setting(path, value))
+    }
+
+    fn user(self, path: &[&str], username: &str, password: &str) -> Self {
+        self.set(path, json!({"username": username, "password": password}))
+    }
+
+    /// The store. It is not needed with [`AgentBuilder::store`](crate::AgentBuilder::store).
+    pub fn store(self, store: impl Into<StoreConfig>) -> Self {
+        Self(self.0.with_store(store))
+    }
+
+    /// The `host:port` at which PostgreSQL listens and is reached, and its data directory.
+    pub fn postgres(self, address: impl ToString, data_dir: impl AsRef<Path>) -> Self {
+        let node = self.set(&["postgresql", "listen"], address.to_string()).set(&["postgresql", "connect_address"], address.to_string());
+        node.set(&["postgresql", "data_dir"], path(data_dir.as_ref()))
+    }
+
+    /// The `host:port` at which the REST API listens and is reached.
+    pub fn rest_api(self, address: impl ToString) -> Self {
+        self.set(&["restapi", "listen"], address.to_string()).set(&["restapi", "connect_address"], address.to_string())
+    }
+
+    /// The directory of `initdb` and `postgres`. The default is to search `PATH`.
+    pub fn bin_dir(self, directory: impl AsRef<Path>) -> Self {
+        self.set(&["postgresql", "bin_dir"], path(directory.as_ref()))
+    }
+
+    /// The password file that the agent writes. Nodes that share a user account need one each.
+    pub fn pgpass(self, file: impl AsRef<Path>) -> Self {
+        self.set(&["postgresql", "pgpass"], path(file.as_ref()))
+    }
+
+    /// PostgreSQL's superuser.
+    pub fn superuser(self, username: &str, password: &str) -> Self {
+        self.user(&["postgresql", "authentication", "superuser"], username, password)
+    }
+
+    /// The user that standbys connect as.
+    pub fn replication_user(self, username: &str, password: &str) -> Self {
+        self.user(&["postgresql", "authentication", "replication"], username, password)
+    }
+
+    /// The lines of `pg_hba.conf`. They must admit both users from every node.
+    pub fn pg_hba(self, lines: impl IntoIterator<Item = impl ToString>) -> Self {
+        self.set(&["postgresql", "pg_hba"], texts(lines))
+    }
+
+    /// A parameter of PostgreSQL. One that all members must share, such as `max_connections`, is initial.
+    pub fn parameter(self, name: &str, value: impl Into<Value>) -> Self {
+        let is_shared = ha_engine::settings::cluster_wide::find(name).is_some();
+        self.set(&["bootstrap", "dcs", "postgresql", "parameters", name][if is_shared { 0 } else { 2 }..], value)
+    }
+
+    /// A tag, such as `nofailover`.
+    pub fn tag(self, name: &str, value: impl Into<Value>) -> Self {
+        self.set(&["tags", name], value)
+    }
+
+    /// The site of this node.
+    pub fn site(self, site: &str) -> Self {
+        self.set(&["site"], site)
+    }
+
+    /// The credentials that requests which change something need.
+    pub fn rest_credentials(self, username: &str, password: &str) -> Self {
+        self.user(&["restapi", "authentication"], username, password)
+    }
+
+    /// Serves the REST API with the identity of `tls`, and verifies the other members with its CA.
+    pub fn rest_tls(self, tls: &Tls) -> Self {
+        // Without an identity, `build` then reports the missing file instead of serving plain text.
+        let node = self.set(&["restapi", "certfile"], json!([]));
+        tls.keys(["cafile", "certfile", "keyfile"]).fold(node, |node, (key, file)| node.set(&["restapi", key], file))
+    }
+
+    /// The initial replication mode. The default is asynchronous.
+    pub fn replication(self, mode: Replication) -> Self {
+        let synchronous = if mode == Replication::Quorum { json!("quorum") } else { json!(mode != Replication::Asynchronous) };
+        let node = self.set(&["bootstrap", "dcs", "synchronous_mode"], synchronous);
+        node.set(&["bootstrap", "dcs", "synchronous_mode_strict"], mode == Replication::StrictSynchronous)
+    }
+
+    /// The initial timing, in whole seconds. A `ttl` below 20 seconds selects the fast profile.
+    pub fn timing(self, Timing { ttl, loop_wait, retry_timeout }: Timing) -> Self {
+        let node = self.set(&["bootstrap", "dcs", "quorate", "low_ttl"], ttl.as_secs() < 20);
+        let times = [("ttl", ttl), ("loop_wait", loop_wait), ("retry_timeout", retry_timeout)];
+        times.into_iter().fold(node, |node, (key, time)| node.set(&["bootstrap", "dcs", key], time.as_secs()))
+    }
+
+    /// Checks the settings, without opening anything.
+    ///
+    /// # Errors
+    ///
+    /// A setting is missing or unusable. The error names its key in `patroni.yml`.
+    pub fn build(self) -> Result<LocalConfig, ConfigError> {
+        let local = self.0;
+        let (settings, _) = node::effective(&local, &Map::new())?;
+        let initial = settings.bootstrap.map(|bootstrap| bootstrap.dcs).unwrap_or_default();
+        if let Some(mistake) = review::mistakes(&initial).into_iter().find(|mistake| mistake.is_invalid) {
+            return Err(KeyError { key: "bootstrap.dcs".to_owned(), place: KeyPlace::Unknown, problem: mistake.text, hint: None }.into());
+        }
+        if let Ok(store) = local.store() {
+            stores::check_strictly(&store)?;
+        }
+        Ok(local)
+    }
+}

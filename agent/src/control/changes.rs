@@ -1,0 +1,203 @@
+//! Watches a cluster. A task does that, because a request is in the store only for a moment, and the consumer may be busy.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use dcs_core::model::{self, ClusterView, MemberName};
+use dcs_core::{Interest, MemberInterest};
+use futures::stream::{BoxStream, Stream, StreamExt as _};
+use ha_engine::decide::journal::Rule;
+use serde_json::Value;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use super::agents::Agents;
+use super::error::Error;
+use super::journal;
+use super::operations::{self, Cluster};
+use super::topology::Topology;
+
+/// The longest pause between two reads. Some stores watch only the lock.
+const PERIOD: Duration = Duration::from_secs(1);
+/// The shortest one, so that a large cluster's updates cause few reads.
+const MIN_PAUSE: Duration = Duration::from_millis(20);
+/// How long a former leader that may be dead can delay the report.
+const ASK: Duration = Duration::from_millis(500);
+/// The number of unread items that are kept.
+const BACKLOG: usize = 64;
+
+/// The cluster after a change.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct Change {
+    /// The cluster now.
+    pub topology: Topology,
+    /// Present if another member has become the leader.
+    pub leader: Option<LeaderChange>,
+}
+
+/// Another member has taken the leader lock.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LeaderChange {
+    /// The last leader that the stream has seen.
+    pub old: Option<MemberName>,
+    /// The new leader.
+    pub new: MemberName,
+    /// Why it leads.
+    pub reason: Reason,
+}
+
+/// Why the leader has changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Reason {
+    /// A switchover was requested.
+    Switchover,
+    /// A failover was requested.
+    ManualFailover,
+    /// There was no request: the old leader failed, lost its lock or was shut down.
+    Failover,
+    /// The stream did not see the change: it began without a leader, or could not read the store.
+    Unknown,
+}
+
+type Item = Result<Change, Error>;
+
+/// The changes of a cluster, from [`Client::changes`](super::Client::changes). Dropping it ends the watch.
+pub struct Changes(BoxStream<'static, Item>);
+
+impl Changes {
+    pub(super) fn start(cluster: Cluster, agents: Arc<dyn Agents>) -> Self {
+        let (backlog, unread) = watch::channel(VecDeque::new());
+        let (running, ended) = watch::channel(());
+        let queue = backlog.clone();
+        tokio::spawn(async move {
+            tokio::select! {
+                () = running.closed() => {}
+                () = watch_cluster(&cluster, &*agents, |item| backlog.send_modify(|items| enqueue(items, item))) => {}
+            }
+        });
+        let items = futures::stream::unfold((queue, unread, ended), |(queue, mut unread, mut ended)| async move {
+            tokio::select! {
+                biased;
+                () = async { drop(unread.wait_for(|items| !items.is_empty()).await) } => {}
+                _ = ended.changed() => {}
+            }
+            let mut next = None;
+            queue.send_modify(|items| next = items.pop_front());
+            Some((next?, (queue, unread, ended)))
+        });
+        Self(items.fuse().boxed())
+    }
+
+    /// The next change. An error reports the start of a store outage, and the stream continues after it. `None` once the agent that the
+    /// client came from has ended.
+    ///
+    /// # Cancel safety
+    ///
+    /// No change is lost if the future is dropped.
+    pub async fn next(&mut self) -> Option<Result<Change, Error>> {
+        self.0.next().await
+    }
+}
+
+impl Stream for Changes {
+    type Item = Result<Change, Error>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.0.poll_next_unpin(context)
+    }
+}
+
+impl fmt::Debug for Changes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Changes").finish_non_exhaustive()
+    }
+}
+
+/// Adds `item`. It replaces an unread topology, so that a slow consumer does not act on old ones.
+fn enqueue(items: &mut VecDeque<Item>, item: Item) {
+    match (items.back_mut(), item) {
+        (Some(Ok(last)), Ok(Change { topology, leader: None })) => last.topology = topology,
+        (Some(Ok(last @ Change { leader: None, .. })), Ok(change)) => *last = change,
+        (_, item) => items.push_back(item),
+    }
+    if items.len() > BACKLOG {
+        items.pop_front();
+    }
+}
+
+async fn watch_cluster(cluster: &Cluster, agents: &dyn Agents, report: impl Fn(Item)) {
+    let mut snapshots = cluster.engine.as_ref().map(ha_engine::EngineHandle::subscribe);
+    let (mut shown, mut is_failing) = (None, false);
+    // The last leader, and why the next one would lead according to the last read.
+    let (mut leader, mut expected) = (None::<model::Member>, Reason::Unknown);
+    loop {
+        match cluster.view().await {
+            Ok(view) => {
+                let topology = Topology::of(&view);
+                let old = leader.as_ref().map(|old| old.name.clone());
+                let change = match topology.leader.clone().filter(|new| Some(new) != old.as_ref() && shown.is_some()) {
+                    Some(new) => Some(LeaderChange { old, new, reason: explain(agents, leader.as_ref(), expected).await }),
+                    None => None,
+                };
+                leader = operations::leader(&view).or(leader);
+                expected = match requested(&view, jiff::Timestamp::now()) {
+                    Some(reason) => reason,
+                    None if view.is_unlocked() => expected,
+                    None => Reason::Failover,
+                };
+                if std::mem::take(&mut is_failing) || shown.as_ref() != Some(&topology) {
+                    shown = Some(topology.clone());
+                    report(Ok(Change { topology, leader: change }));
+                }
+            }
+            Err(error) => {
+                expected = Reason::Unknown;
+                if !std::mem::replace(&mut is_failing, true) {
+                    report(Err(error));
+                }
+            }
+        }
+        match &mut snapshots {
+            // Only the engine may wait on its `Dcs`.
+            Some(snapshots) => match timeout(PERIOD, snapshots.changed()).await {
+                Ok(Err(_)) => return,
+                Ok(Ok(())) | Err(_) => {}
+            },
+            None if is_failing => sleep(PERIOD).await,
+            None => drop(cluster.dcs.wait(Interest { members: MemberInterest::Any, ..Interest::LOCK }, PERIOD).await),
+        }
+        sleep(MIN_PAUSE).await;
+    }
+}
+
+/// The request in `view`, if it is due and not yet fulfilled.
+fn requested(view: &ClusterView, now: jiff::Timestamp) -> Option<Reason> {
+    let request = view.failover.as_ref().map(|key| &key.request).filter(|request| !request.is_empty())?;
+    let is_open = view.leader_name().is_none_or(|leader| {
+        request.candidate.as_ref() != Some(leader) && request.leader.as_ref().is_none_or(|stepping_down| stepping_down == leader)
+    });
+    let is_due = request.scheduled_at.is_none_or(|at| at.instant() <= now + PERIOD * 2);
+    (is_open && is_due).then_some(if request.leader.is_some() { Reason::Switchover } else { Reason::ManualFailover })
+}
+
+/// Corrects `expected` if the journal of the `old` leader shows a request that came and went between two reads.
+async fn explain(agents: &dyn Agents, old: Option<&model::Member>, expected: Reason) -> Reason {
+    let Some(old) = old.filter(|_| expected == Reason::Failover) else { return expected };
+    let Ok(Ok(journal)) = timeout(ASK, journal::read(agents, old, "journal")).await else { return expected };
+    let is = |entry: &Value, rule: Rule| entry["rule"] == rule.name();
+    let entries = journal["entries"].as_array().into_iter().flatten();
+    let relevant =
+        entries.filter(|entry| [Rule::RaceWon, Rule::RequestAccepted, Rule::RequestImpossible].iter().any(|rule| is(entry, *rule)));
+    match relevant.max_by_key(|entry| entry["last_time"].as_str()).filter(|entry| is(entry, Rule::RequestAccepted)) {
+        Some(entry) if entry["facts"]["request"] == "switchover" => Reason::Switchover,
+        Some(_) => Reason::ManualFailover,
+        None => expected,
+    }
+}

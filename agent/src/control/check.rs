@@ -1,0 +1,44 @@
+//! Runs a check from outside the agents.
+
+use std::time::Duration;
+
+use dcs_core::model::ClusterView;
+use ha_engine::decide::forecast::targets;
+use http::Method;
+
+use super::agents::Agents;
+use super::journal;
+use super::operations::Cluster;
+use crate::check::{self, Reply, Report, Severity, Survey};
+
+/// The timeout for reading the store.
+const STORE: Duration = Duration::from_secs(5);
+
+/// Checks the cluster `scope`. The members' probes begin while `cluster` is still being opened.
+pub(crate) async fn report(
+    agents: &dyn Agents,
+    scope: &str,
+    cluster: impl Future<Output = Result<Cluster, String>>,
+    is_citus: bool,
+    now: impl FnOnce() -> jiff::Timestamp,
+) -> Report {
+    let view = async {
+        let cluster = cluster.await?;
+        cluster.view_by(cluster.deadline().at_most(STORE)).await.map_err(|error| error.message)
+    };
+    let known = async {
+        let members = journal::members_of_own_agent(agents, scope).await.map(|(_, members)| members).unwrap_or_default();
+        targets(&ClusterView { members, ..ClusterView::default() })
+    };
+    let survey = Survey::take(scope, view, known, |url| get(agents, url)).await;
+    let citus = is_citus.then(|| {
+        Severity::Info.finding("migration.blocked", "Quorate's agent does not support Citus", "keep Patroni on the nodes of this cluster")
+    });
+    check::assess(&survey, citus.into_iter().collect(), now())
+}
+
+/// Fetches `url` from an agent, without a timeout.
+pub(crate) async fn get(agents: &dyn Agents, url: String) -> Reply {
+    let answer = agents.call(Method::GET, &url, None).await.map_err(|error| error.to_string())?;
+    Ok((answer.status, answer.text))
+}

@@ -1,0 +1,260 @@
+//! The public client: each method runs one operation to its end.
+
+use std::fmt;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use dcs_core::model::MemberName;
+use dcs_core::registry::{OpenError, StoreConfig};
+use ha_engine::EngineHandle;
+use serde_json::{Value, json};
+
+use super::agents::Agents;
+use super::changes::Changes;
+use super::config::Config;
+use super::error::{Error, ErrorKind};
+use super::handover::{Handover, Kind, Request, Switchover};
+use super::members::{Reinitialize, Reloaded, Restart};
+use super::operations::{Cluster, Operations, STEP};
+use super::rest_client::RestClient;
+use super::rolling::Step;
+use super::settings::Settings;
+use super::topology::Topology;
+use super::{check, open};
+use crate::check::Report;
+use crate::client::peers::HttpPeers;
+use crate::config::typed::Tls;
+use crate::config::{ConfigError, Environment, LocalConfig};
+
+/// Observes and controls one cluster. Clones share the connections.
+///
+/// Every operation returns when it has ended, or with an [`Error`] that tells a refusal from a failure. Dropping its future stops the wait;
+/// a request that has been sent still takes effect. A rolling restart stops after its current step.
+#[derive(Clone)]
+pub struct Client {
+    cluster: Cluster,
+    agents: Arc<dyn Agents>,
+    timeout: Duration,
+}
+
+/// The settings of a [`Client`], from [`Client::builder`].
+#[derive(Debug)]
+#[must_use = "call `open` to get the client"]
+pub struct ClientBuilder(Result<LocalConfig, Error>);
+
+impl ClientBuilder {
+    fn with(self, change: impl FnOnce(LocalConfig) -> LocalConfig) -> Self {
+        Self(self.0.map(change))
+    }
+
+    fn refused(error: OpenError) -> Self {
+        Self(Err(Error::new(ErrorKind::Settings, error.message)))
+    }
+
+    /// The store, from one of the [typed builders](crate::config::typed).
+    pub fn store(self, store: impl Into<StoreConfig>) -> Self {
+        let store = store.into();
+        match crate::builtin_stores().check(&store) {
+            Ok(()) => self.with(|config| config.with_store(store)),
+            Err(error) => Self::refused(error),
+        }
+    }
+
+    /// The store, as a URL such as `etcd3://host:2379/namespace`.
+    pub fn url(self, url: &str) -> Self {
+        crate::builtin_stores().read_url(url).map_or_else(Self::refused, |store| self.store(store))
+    }
+
+    /// The credentials of the agents' REST API.
+    pub fn credentials(self, username: &str, password: &str) -> Self {
+        self.with(|config| config.with_setting(&["ctl", "authentication"], json!({"username": username, "password": password})))
+    }
+
+    /// The CA of the agents' REST API, and the client's certificate.
+    pub fn tls(self, tls: &Tls) -> Self {
+        self.with(|config| {
+            tls.keys(["cacert", "certfile", "keyfile"]).fold(config, |config, (key, file)| config.with_setting(&["ctl", key], file))
+        })
+    }
+
+    /// Opens the client without contacting a server.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Settings`].
+    pub async fn open(self) -> Result<Client, Error> {
+        Client::from_config(self.0?).await
+    }
+}
+
+impl Client {
+    /// Prepares a client of the cluster `scope`.
+    pub fn builder(scope: &str) -> ClientBuilder {
+        ClientBuilder(Ok(LocalConfig::empty().with_setting(&["scope"], scope)))
+    }
+
+    /// Opens the cluster `scope` in the store at `url`. Agents that require credentials or TLS need [`Client::builder`].
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Settings`].
+    pub async fn from_url(url: &str, scope: &str) -> Result<Self, Error> {
+        Self::builder(scope).url(url).open().await
+    }
+
+    /// Opens the cluster of a node's or `quoratectl`'s configuration file. The `PATRONI_*` variables override the file.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Settings`].
+    pub async fn from_file(path: impl AsRef<Path>) -> Result<Self, Error> {
+        let path = path.as_ref().to_owned();
+        let load = move || match path.metadata() {
+            Ok(_) => LocalConfig::load(Some(&path), Environment::of_this_process()),
+            Err(error) => Err(ConfigError::Unreadable { path, error }),
+        };
+        let loaded = tokio::task::spawn_blocking(load).await.map_err(|error| Error::new(ErrorKind::Settings, error.to_string()))?;
+        Self::from_config(loaded.map_err(|error| open::unusable(&error))?).await
+    }
+
+    /// Opens the cluster of `config`, with its `scope`, store, `ctl` section and [registry](LocalConfig::with_registry).
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Settings`].
+    pub async fn from_config(config: LocalConfig) -> Result<Self, Error> {
+        let settings = Settings::of(&config);
+        let scope =
+            settings.scope.clone().ok_or_else(|| Error::new(ErrorKind::Settings, "`scope` is missing; set it to the cluster's name"))?;
+        let agents = RestClient::new(&config, false)?;
+        // Otherwise a bad certificate file would look like unreachable agents.
+        agents.client().await.map_err(|error| Error::new(ErrorKind::Settings, error.0))?;
+        let group = settings.citus_group.or(settings.citus.then_some(0));
+        let opened = open::store(&config, &scope, group).await?;
+        let cluster = Cluster { _store: Some(Arc::new(opened.access)), ..Cluster::new(&scope, group, opened.dcs, settings) };
+        Ok(Self::new(cluster, Arc::new(agents)))
+    }
+
+    pub(crate) fn of_agent(engine: EngineHandle, peers: Arc<HttpPeers>) -> Self {
+        let (node, dcs) = (Arc::clone(&engine.snapshot().settings), Arc::clone(engine.dcs()));
+        let settings = Settings { servers: dcs.store_name().to_owned(), ..Settings::default() };
+        let cluster = Cluster { engine: Some(engine), ..Cluster::new(&node.scope, None, dcs, settings) };
+        Self::new(cluster, Arc::new(RestClient::of_agent(peers, node.api_url.clone())))
+    }
+
+    pub(crate) fn new(cluster: Cluster, agents: Arc<dyn Agents>) -> Self {
+        Self { cluster, agents, timeout: STEP }
+    }
+
+    /// The same client with another limit for each request and each wait. The default is 10 minutes.
+    #[must_use]
+    pub fn with_timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
+    }
+
+    fn operations(&self) -> Operations<'_> {
+        Operations { cluster: &self.cluster, agents: &*self.agents, limit: Some(self.timeout) }
+    }
+
+    /// The members and their roles.
+    pub async fn topology(&self) -> Result<Topology, Error> {
+        let view = self.cluster.view().await?;
+        if view.is_empty() {
+            let problem = format!("the store has no cluster `{}`; check the scope and the namespace", self.cluster.name);
+            return Err(Error::new(ErrorKind::NoCluster, problem));
+        }
+        Ok(Topology::of(&view))
+    }
+
+    /// Watches the cluster. The first item is the current topology, and each later one differs from it in some field.
+    ///
+    /// A slow consumer skips to the newest topology, and still gets the last 64 leader changes.
+    pub fn changes(&self) -> Changes {
+        Changes::start(self.cluster.clone(), Arc::clone(&self.agents))
+    }
+
+    /// Moves the leader, and waits until the new one accepts writes. If the leader's agent is unreachable, the request goes into the store.
+    pub async fn switchover(&self, switchover: Switchover) -> Result<Handover, Error> {
+        let Switchover { leader, candidate, site } = switchover;
+        self.operations().hand_over(Request { kind: Kind::Switchover, leader, candidate, site, at: None }, false).await
+    }
+
+    /// Promotes `candidate`, with or without a current leader. In a synchronous mode it must be a synchronous standby.
+    pub async fn failover(&self, candidate: &str) -> Result<Handover, Error> {
+        self.promote(candidate, false).await
+    }
+
+    /// Like [`Client::failover`], even if that loses acknowledged commits.
+    pub async fn force_failover(&self, candidate: &str) -> Result<Handover, Error> {
+        self.promote(candidate, true).await
+    }
+
+    async fn promote(&self, candidate: &str, may_lose_commits: bool) -> Result<Handover, Error> {
+        let request = Request { kind: Kind::Failover, leader: None, candidate: Some(candidate.to_owned()), site: None, at: None };
+        self.operations().hand_over(request, may_lose_commits).await
+    }
+
+    /// Restarts the server of `member`, and waits until it runs.
+    pub async fn restart(&self, member: &str, restart: Restart) -> Result<(), Error> {
+        self.operations().restart(&self.operations().member(member).await?, &restart).await
+    }
+
+    /// Restarts the members that meet the conditions, one at a time, with a switchover for the leader. Returns the leader at the end.
+    pub async fn rolling_restart(&self, restart: Restart, mut progress: impl FnMut(Step) + Send) -> Result<MemberName, Error> {
+        let report = |step| {
+            progress(step);
+            Ok(())
+        };
+        self.operations().rolling_restart(self.cluster.view().await?, restart, report).await
+    }
+
+    /// Replaces the data of the replica `member` with a new copy, and waits until its server runs. The copy itself has no time limit.
+    pub async fn reinitialize(&self, member: &str, how: Reinitialize) -> Result<(), Error> {
+        self.operations().reinitialize(&self.operations().member(member).await?, how).await
+    }
+
+    /// Has the agent of `member` read its files again. Fails with [`ErrorKind::Invalid`] if it cannot apply them.
+    pub async fn reload(&self, member: &str) -> Result<Reloaded, Error> {
+        self.operations().reload(&self.operations().member(member).await?, true).await
+    }
+
+    /// Enters maintenance mode, and waits until the members have applied it.
+    pub async fn pause(&self) -> Result<(), Error> {
+        self.set_pause(true).await
+    }
+
+    /// Leaves maintenance mode, and waits until the members have applied that.
+    pub async fn resume(&self) -> Result<(), Error> {
+        self.set_pause(false).await
+    }
+
+    async fn set_pause(&self, pause: bool) -> Result<(), Error> {
+        let view = self.cluster.view().await?;
+        self.operations().request_pause(&view, pause).await?;
+        self.operations().await_pause(&view, pause).await
+    }
+
+    /// The dynamic configuration.
+    pub async fn config(&self) -> Result<Config, Error> {
+        self.operations().config().await
+    }
+
+    /// Merges `patch` into the dynamic configuration if that is still `base`; `null` removes a key. Fails with [`ErrorKind::Conflict`] if it
+    /// has changed, and with [`ErrorKind::Invalid`] if the agents would not use a value as written.
+    pub async fn patch_config(&self, base: &Config, patch: &Value) -> Result<Config, Error> {
+        self.operations().patch_config(base, patch).await
+    }
+
+    /// Whether the cluster would survive the loss of its primary. An unreachable store or member is a finding.
+    pub async fn check(&self) -> Report {
+        let (cluster, is_citus) = (std::future::ready(Ok(self.cluster.clone())), self.cluster.settings.citus);
+        check::report(&*self.agents, &self.cluster.name, cluster, is_citus, jiff::Timestamp::now).await
+    }
+}
+
+impl fmt::Debug for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Client").field("cluster", &self.cluster.name).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,114 @@
+//! The dynamic configuration, and maintenance mode.
+
+use std::time::Duration;
+
+use dcs_core::Write;
+use dcs_core::codec::merge_patch;
+use dcs_core::model::{ClusterView, Member, MemberName, Revision};
+use http::Method;
+use serde_json::{Map, Value, json};
+use tokio::time::{Instant, sleep};
+
+use super::error::{Error, ErrorKind};
+use super::operations::{self, Operations};
+use crate::config::review;
+use crate::format::python;
+use crate::format::status_json::config_of;
+
+/// The interval for polling the members' modes.
+const POLL: Duration = Duration::from_secs(1);
+
+/// The dynamic configuration at one revision.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Config {
+    /// The document, as `quoratectl show-config` prints it.
+    pub document: Map<String, Value>,
+    /// Its revision in the store.
+    pub revision: Revision,
+}
+
+/// The configured `loop_wait` in seconds, for messages. Agents use a shorter one if `ttl` requires it.
+pub fn loop_wait(view: &ClusterView) -> u32 {
+    const USUAL: u32 = 10;
+    let configured = view.config.as_ref().and_then(|config| config.data.as_ref()?.get("loop_wait"));
+    configured.and_then(|value| python::text(value).parse::<u32>().ok()).filter(|seconds| *seconds > 0).unwrap_or(USUAL)
+}
+
+impl Operations<'_> {
+    pub(crate) async fn config(self) -> Result<Config, Error> {
+        let missing = || Error::new(ErrorKind::NoCluster, format!("The config key does not exist in the cluster {}", self.cluster.name));
+        let stored = self.cluster.view().await?.config.ok_or_else(missing)?;
+        Ok(Config { document: stored.data.unwrap_or_default(), revision: stored.revision })
+    }
+
+    /// Stores `document` if the configuration still has `revision`.
+    pub(crate) async fn replace_config(self, revision: &Revision, document: Map<String, Value>) -> Result<Config, Error> {
+        let written = self.cluster.dcs.set_config(&document, Some(revision), self.cluster.deadline()).await;
+        self.cluster.wake_engine();
+        match written.map_err(|error| self.cluster.store_error(&error))? {
+            Write::Applied(revision) => Ok(Config { document, revision }),
+            Write::Refused => Err(Error::new(ErrorKind::Conflict, "Config modification aborted due to concurrent changes")),
+        }
+    }
+
+    /// Merges `patch` into `base`, and stores the result unless the patch adds an invalid value or `base` is outdated.
+    pub(super) async fn patch_config(self, base: &Config, patch: &Value) -> Result<Config, Error> {
+        let patch = patch.as_object().ok_or_else(|| Error::new(ErrorKind::Invalid, "the patch must be a JSON object"))?;
+        let (mut document, known) = (base.document.clone(), review::mistakes(&base.document));
+        merge_patch(&mut document, patch);
+        let mut invalid = Vec::new();
+        for mistake in review::mistakes(&document).into_iter().filter(|mistake| !known.contains(mistake)) {
+            if mistake.is_invalid {
+                invalid.push(mistake.text);
+            } else {
+                tracing::warn!("{}", mistake.text);
+            }
+        }
+        if !invalid.is_empty() {
+            return Err(Error::new(ErrorKind::Invalid, format!("the patch was not applied: {}", invalid.join("; "))));
+        }
+        self.replace_config(&base.revision, document).await
+    }
+
+    /// Has the first reachable member enter or leave maintenance mode.
+    pub(crate) async fn request_pause(self, view: &ClusterView, pause: bool) -> Result<(), Error> {
+        if config_of(view).pause == pause {
+            return Err(Error::new(ErrorKind::AlreadySet, format!("Cluster is {} paused", if pause { "already" } else { "not" })));
+        }
+        let body = json!({ "pause": pause.then_some(true) });
+        for member in operations::leader_first(view) {
+            match self.send(&member, Method::PATCH, "config", Some(&body)).await {
+                Err(error) if error.kind == ErrorKind::Unreachable => {
+                    tracing::warn!("{error}");
+                    tracing::warn!("Member {} is not accessible", member.name);
+                }
+                outcome => return outcome.map(drop),
+            }
+        }
+        Err(Error::new(ErrorKind::Unreachable, "Can not find accessible cluster member"))
+    }
+
+    /// Waits until every member of `before` publishes the mode. A member that does not refresh its key is considered dead.
+    pub(crate) async fn await_pause(self, before: &ClusterView, pause: bool) -> Result<(), Error> {
+        let known = |name: &MemberName| before.member(name).filter(|member| member.record.api_url.is_some());
+        let loop_wait = loop_wait(before);
+        let end = Instant::now() + Duration::from_secs(loop_wait.into());
+        loop {
+            let view = self.cluster.view().await?;
+            let is_late = Instant::now() >= end;
+            let is_missing = |member: &&Member| {
+                member.record.pause != pause && known(&member.name).is_some_and(|known| !is_late || known.revision != member.revision)
+            };
+            let missing: Vec<_> = view.members.iter().filter(is_missing).map(|member| member.name.as_str()).collect();
+            if missing.is_empty() {
+                return Ok(());
+            }
+            if is_late {
+                let problem = format!("{} members didn't recognized pause state after {loop_wait} seconds", missing.join(", "));
+                return Err(Error::new(ErrorKind::Unfinished, problem));
+            }
+            sleep(POLL).await;
+        }
+    }
+}

@@ -1,0 +1,226 @@
+//! Switchover and failover: the checks, the request, and the wait for the new leader.
+
+use std::time::Duration;
+
+use dcs_core::model::{ClusterView, FailoverRequest, MemberName, Role, ScheduledTime};
+use ha_engine::settings::SyncMode;
+use http::Method;
+use serde_json::{Value, json};
+
+use super::error::{Error, ErrorKind};
+use super::operations::{self, Operations};
+use crate::format::status_json::config_of;
+
+/// What an agent that is too old for `/switchover` answers.
+const NOT_SUPPORTED: &str = "Server does not support this operation";
+/// How long a read of the store may predate the request.
+const STALE: Duration = Duration::from_secs(2);
+
+/// A planned change of the leader. The default lets the cluster choose the successor.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+#[must_use]
+pub struct Switchover {
+    pub(super) leader: Option<String>,
+    pub(super) candidate: Option<String>,
+    pub(super) site: Option<String>,
+}
+
+impl Switchover {
+    /// To this member.
+    pub fn to(candidate: impl ToString) -> Self {
+        Self { candidate: Some(candidate.to_string()), ..Self::default() }
+    }
+
+    /// To any member of this site.
+    pub fn to_site(site: impl ToString) -> Self {
+        Self { site: Some(site.to_string()), ..Self::default() }
+    }
+
+    /// Only if this member is still the leader.
+    pub fn if_led_by(self, leader: impl ToString) -> Self {
+        Self { leader: Some(leader.to_string()), ..self }
+    }
+}
+
+/// A completed switchover or failover.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Handover {
+    /// The leader at the time of the request.
+    pub old_leader: Option<MemberName>,
+    /// The leader now, whose server is running in that role. It differs from the candidate if that failed meanwhile.
+    pub new_leader: MemberName,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Switchover,
+    Failover,
+}
+
+impl Kind {
+    pub(crate) fn word(self) -> &'static str {
+        match self {
+            Self::Switchover => "switchover",
+            Self::Failover => "failover",
+        }
+    }
+}
+
+/// The request to send.
+#[derive(Clone, Debug)]
+pub(crate) struct Request {
+    pub(crate) kind: Kind,
+    pub(crate) leader: Option<String>,
+    pub(crate) candidate: Option<String>,
+    /// A candidate overrides it.
+    pub(crate) site: Option<String>,
+    pub(crate) at: Option<ScheduledTime>,
+}
+
+impl Request {
+    fn site(&self) -> Option<&str> {
+        self.site.as_deref().filter(|_| self.candidate.is_none())
+    }
+
+    fn body(&self) -> Value {
+        let mut body = json!({ "candidate": self.candidate });
+        let optional =
+            [("leader", self.leader.clone()), ("site", self.site().map(str::to_owned)), ("scheduled_at", self.at.map(|at| at.to_string()))];
+        for (key, value) in optional.into_iter().filter(|(_, value)| value.is_some()) {
+            body[key] = json!(value);
+        }
+        body
+    }
+}
+
+/// The checks that need only the store's view. The agent makes the others.
+pub(crate) struct Checks<'a> {
+    pub(crate) cluster: &'a str,
+    pub(crate) view: &'a ClusterView,
+    pub(crate) kind: Kind,
+    pub(crate) site: Option<&'a str>,
+}
+
+impl<'a> Checks<'a> {
+    /// The current leader, which must be `expected` if that is given.
+    pub(crate) fn leader(&self, expected: Option<&str>) -> Result<&'a str, Error> {
+        let current = self.view.leader_name().ok_or_else(|| Error::new(ErrorKind::NoLeader, "This cluster has no leader"))?.as_str();
+        match expected.filter(|expected| *expected != current) {
+            Some(other) => Err(Error::new(ErrorKind::NotLeader, format!("Member {other} is not the leader of cluster {}", self.cluster))),
+            None => Ok(current),
+        }
+    }
+
+    fn in_site(&self) -> String {
+        self.site.map(|site| format!(" in site {site}")).unwrap_or_default()
+    }
+
+    /// The members that may be named, sorted.
+    pub(crate) fn candidates(&self) -> Result<Vec<&'a str>, Error> {
+        let others = self.view.members.iter().filter(|member| Some(&member.name) != self.view.leader_name());
+        let others = others.filter(|member| self.site.is_none() || member.record.site() == self.site);
+        let mut names: Vec<&str> = others.filter(|member| !member.record.tags.nofailover()).map(|member| member.name.as_str()).collect();
+        names.sort_unstable();
+        if names.is_empty() {
+            return Err(Error::new(ErrorKind::NoCandidate, format!("No candidates found to {} to{}", self.kind.word(), self.in_site())));
+        }
+        Ok(names)
+    }
+
+    pub(crate) fn candidate(&self, named: Option<&str>) -> Result<(), Error> {
+        let (names, cluster) = (self.candidates()?, self.cluster);
+        Err(match named {
+            None if self.kind == Kind::Failover => {
+                Error::new(ErrorKind::Invalid, "Failover could be performed only to a specific candidate")
+            }
+            Some(named) if self.leader(Some(named)).is_ok() => {
+                Error::new(ErrorKind::IsLeader, format!("Member {named} is already the leader of cluster {cluster}"))
+            }
+            Some(named) if !names.contains(&named) => Error::new(
+                if self.view.member(&named.into()).is_some() { ErrorKind::NoCandidate } else { ErrorKind::UnknownMember },
+                format!("Member {named} does not exist in cluster {cluster}{} or is tagged as nofailover", self.in_site()),
+            ),
+            _ => return Ok(()),
+        })
+    }
+
+    /// Whether this is a failover to a node that may lack acknowledged commits.
+    pub(crate) fn may_lose_commits(&self, candidate: &str) -> bool {
+        let (modes, sync) = (config_of(self.view), &self.view.sync);
+        let synchronous = modes.synchronous_mode != SyncMode::Off && modes.standby_cluster.is_none();
+        self.kind == Kind::Failover && synchronous && !sync.is_empty() && !sync.lists_or_leads(&candidate.into())
+    }
+}
+
+impl Operations<'_> {
+    /// Sends the request to the leader, or to the candidate if there is none. Returns the agent's text.
+    pub(crate) async fn request_handover(self, view: &ClusterView, request: &Request) -> Result<String, Error> {
+        let member = operations::leader(view).or_else(|| view.member(&request.candidate.as_deref()?.into()).cloned());
+        let (member, body) = (member.ok_or_else(|| Error::new(ErrorKind::Unreachable, "no leader or candidate found"))?, request.body());
+        let answer = match self.send(&member, Method::POST, request.kind.word(), Some(&body)).await {
+            Err(error) if request.kind == Kind::Switchover && error.status == Some(501) && error.message.contains(NOT_SUPPORTED) => {
+                self.send(&member, Method::POST, "failover", Some(&body)).await
+            }
+            answer => answer,
+        };
+        Ok(answer?.text)
+    }
+
+    /// Writes the request into the store, for a cluster whose agent cannot be reached.
+    pub(crate) async fn store_handover(self, request: &Request) -> Result<(), Error> {
+        let name = |name: &Option<String>| name.as_deref().filter(|name| !name.is_empty()).map(MemberName::from);
+        let key = FailoverRequest { leader: name(&request.leader), candidate: name(&request.candidate), scheduled_at: request.at };
+        let written = match request.site() {
+            Some(site) => self.cluster.dcs.set_failover_to_site(&key, site, self.cluster.deadline()).await,
+            None => self.cluster.dcs.set_failover(&key, None, self.cluster.deadline()).await,
+        };
+        self.cluster.wake_engine();
+        written.map(drop).map_err(|error| self.cluster.store_error(&error))
+    }
+
+    /// Checks and sends the request, and waits until the new leader serves.
+    pub(super) async fn hand_over(self, mut request: Request, may_lose_commits: bool) -> Result<Handover, Error> {
+        let view = self.cluster.view().await?;
+        let checks = Checks { cluster: &self.cluster.name, view: &view, kind: request.kind, site: request.site.as_deref() };
+        if request.kind == Kind::Switchover {
+            request.leader = Some(checks.leader(request.leader.as_deref())?.to_owned());
+        }
+        checks.candidate(request.candidate.as_deref())?;
+        if let Some(candidate) = request.candidate.as_deref().filter(|name| !may_lose_commits && checks.may_lose_commits(name)) {
+            let problem = format!("{candidate} is not a synchronous standby and may lack commits; choose another, or use `force_failover`");
+            return Err(Error::new(ErrorKind::MayLoseCommits, problem));
+        }
+        match self.request_handover(&view, &request).await {
+            Err(error) if error.kind == ErrorKind::Unreachable => {
+                tracing::warn!("{error}; writing the {} request into the store", request.kind.word());
+                self.store_handover(&request).await?;
+            }
+            // The agent stops waiting after two cycles.
+            Err(error) if error.kind != ErrorKind::Unfinished || error.status.is_none() => return Err(error),
+            _ => {}
+        }
+        self.await_successor(view.leader_name()).await
+    }
+
+    async fn await_successor(self, old: Option<&MemberName>) -> Result<Handover, Error> {
+        let wait = self.wait();
+        loop {
+            let reason = match self.cluster.view().await {
+                Ok(view) if view.leader_name() == old && view.failover.is_none() && wait.elapsed() >= STALE => {
+                    return Err(Error::new(ErrorKind::Failed, "the cluster dropped the request; `quoratectl why` shows the reason"));
+                }
+                Ok(view) => match view.leader_member().filter(|leader| Some(&leader.name) != old) {
+                    Some(new) if new.record.is_running() && matches!(new.record.role(), Some(Role::Primary | Role::StandbyLeader)) => {
+                        return Ok(Handover { old_leader: old.cloned(), new_leader: new.name.clone() });
+                    }
+                    Some(new) => format!("{} is still being promoted", new.name),
+                    None => "no other member has taken over".to_owned(),
+                },
+                Err(error) => error.message,
+            };
+            wait.again(reason).await?;
+        }
+    }
+}

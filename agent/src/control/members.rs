@@ -1,0 +1,185 @@
+//! Operations on one member: restart, reinitialize and reload.
+
+use std::time::Duration;
+
+use dcs_core::model::{Member, Role, ScheduledTime, ServerState};
+use http::Method;
+use serde_json::{Map, Value, json};
+
+use super::error::{Error, ErrorKind};
+use super::operations::{Operations, POLL};
+use crate::format::status_json::Status;
+
+/// A member that spends this long without data and without a running copy has failed to clone. It is brief after a successful copy.
+const WITHOUT_DATA: Duration = Duration::from_secs(30);
+
+/// The conditions of a restart. The default has none.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+#[must_use]
+pub struct Restart {
+    pub(crate) pending: bool,
+    pub(crate) older_than: Option<String>,
+    pub(crate) timeout: Option<String>,
+}
+
+impl Restart {
+    /// Only if a changed parameter waits for a restart.
+    pub fn if_pending(self) -> Self {
+        Self { pending: true, ..self }
+    }
+
+    /// Only if the running server is older than `version`, such as `17.4`.
+    pub fn if_older_than(self, version: impl Into<String>) -> Self {
+        Self { older_than: Some(version.into()), ..self }
+    }
+
+    /// Fails over if a primary takes longer than this to start. The default is `primary_start_timeout`.
+    pub fn start_timeout(self, timeout: Duration) -> Self {
+        Self { timeout: Some(timeout.as_secs().max(1).to_string()), ..self }
+    }
+}
+
+/// How to reinitialize a replica.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+#[must_use]
+pub struct Reinitialize {
+    pub(crate) force: bool,
+    pub(crate) from_leader: bool,
+}
+
+impl Reinitialize {
+    /// Cancels a task that the member is running.
+    pub fn cancel_running_task(self) -> Self {
+        Self { force: true, ..self }
+    }
+
+    /// Copies the leader with `pg_basebackup`, whatever methods are configured.
+    pub fn copy_leader(self) -> Self {
+        Self { from_leader: true, ..self }
+    }
+}
+
+/// The result of a reload.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Reloaded {
+    /// The agent has applied its files.
+    Applied,
+    /// The agent will read its files and does not report the result: it is Patroni or an older Quorate.
+    Scheduled,
+}
+
+/// The `server_version` of `X.Y` since 10, or of `X.Y.Z` before.
+pub(crate) fn version_number(version: &str) -> Result<u64, Error> {
+    let parts: Option<Vec<u32>> = version.split('.').map(|part| part.trim().parse().ok()).collect();
+    let problem = match parts.as_deref() {
+        None => format!("Invalid PostgreSQL version: {version}"),
+        Some([major, minor]) if *major >= 10 => return Ok(u64::from(*major) * 10_000 + u64::from(*minor)),
+        Some([first, second, minor]) => return Ok(u64::from(*first) * 10_000 + u64::from(*second) * 100 + u64::from(*minor)),
+        Some(_) => format!("Invalid PostgreSQL version format: X.Y or X.Y.Z is accepted: {version}"),
+    };
+    Err(Error::new(ErrorKind::Invalid, problem))
+}
+
+/// Whether the member with this status is copying its data.
+pub(crate) fn is_cloning(status: &Value) -> bool {
+    Status(status).state() == ServerState::CreatingReplica.as_str()
+}
+
+impl Operations<'_> {
+    pub(super) async fn member(self, name: &str) -> Result<Member, Error> {
+        let unknown = || Error::new(ErrorKind::UnknownMember, format!("{name} is not a member of cluster {}", self.cluster.name));
+        self.cluster.view().await?.member(&name.into()).cloned().ok_or_else(unknown)
+    }
+
+    /// Restarts the member's server, or schedules that for `at`. Returns whether it was scheduled.
+    pub(crate) async fn request_restart(self, member: &Member, restart: &Restart, at: Option<ScheduledTime>) -> Result<bool, Error> {
+        let fields = [
+            ("restart_pending", json!(restart.pending.then_some(true))),
+            ("postgres_version", json!(restart.older_than)),
+            ("schedule", json!(at.map(|at| at.to_string()))),
+            ("timeout", json!(restart.timeout)),
+        ];
+        let body: Map<_, _> =
+            fields.into_iter().filter(|(_, value)| !value.is_null()).map(|(key, value)| (key.to_owned(), value)).collect();
+        Ok(self.send(member, Method::POST, "restart", Some(&body.into())).await?.status == 202)
+    }
+
+    /// Restarts the member's server and waits until it runs.
+    pub(super) async fn restart(self, member: &Member, restart: &Restart) -> Result<(), Error> {
+        match self.request_restart(member, restart, None).await {
+            Err(error) if error.kind == ErrorKind::Unfinished && error.status.is_some() => self.await_server(member, None).await,
+            outcome => outcome.map(drop),
+        }
+    }
+
+    pub(crate) async fn request_reinitialize(self, member: &Member, how: Reinitialize) -> Result<(), Error> {
+        let body = json!({ "force": how.force, "from_leader": how.from_leader });
+        self.send(member, Method::POST, "reinitialize", Some(&body)).await.map(drop)
+    }
+
+    /// Reinitializes the member and waits until its new server runs.
+    pub(super) async fn reinitialize(self, member: &Member, how: Reinitialize) -> Result<(), Error> {
+        let before = self.status(member).await?;
+        self.request_reinitialize(member, how).await?;
+        self.await_server(member, Some(&before["postmaster_start_time"])).await
+    }
+
+    /// Waits until the member runs a server other than the one started at `former`. A running copy has no time limit.
+    async fn await_server(self, member: &Member, former: Option<&Value>) -> Result<(), Error> {
+        let (name, mut wait, mut without_data) = (&member.name, self.wait(), Duration::ZERO);
+        let failed = |what: &str| Error::new(ErrorKind::Failed, format!("{name} {what}; read its log"));
+        loop {
+            let status = match self.status(member).await {
+                Ok(status) => status,
+                // Its agent may be restarting.
+                Err(error) => {
+                    wait.again(error).await?;
+                    continue;
+                }
+            };
+            match Status(&status).state().parse() {
+                Ok(ServerState::Running) if Some(&status["postmaster_start_time"]) != former => return Ok(()),
+                Ok(ServerState::CreatingReplica) => wait = self.wait(),
+                // Before a reinitialization this may be the state of the old server.
+                Ok(ServerState::StartFailed | ServerState::RestartFailed) if former.is_none() => {
+                    return Err(failed("could not start PostgreSQL"));
+                }
+                _ if status["role"] == Role::Uninitialized.as_str() => without_data += POLL,
+                _ => {}
+            }
+            if without_data >= WITHOUT_DATA {
+                return Err(failed("could not copy the data, and keeps trying"));
+            }
+            wait.again(format!("{name} is in the state `{}`", Status(&status).state())).await?;
+        }
+    }
+
+    /// Has the member's agent read its files again. With `wait`, an agent that can do so reports the result.
+    pub(crate) async fn reload(self, member: &Member, wait: bool) -> Result<Reloaded, Error> {
+        let answer = self.send(member, Method::POST, if wait { "reload?wait=true" } else { "reload" }, None).await?;
+        Ok(if answer.status == 202 { Reloaded::Scheduled } else { Reloaded::Applied })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::version_number;
+
+    #[test]
+    fn versions_have_two_numbers_since_10_and_three_before() {
+        for (good, number) in [("10.1", 100_001), ("17.0", 170_000), ("9.5.2", 90_502)] {
+            assert_eq!(version_number(good).ok(), Some(number), "{good}");
+        }
+        for (bad, message) in [
+            ("a.b", "Invalid PostgreSQL version: a.b"),
+            ("", "Invalid PostgreSQL version: "),
+            ("9.6", "Invalid PostgreSQL version format: X.Y or X.Y.Z is accepted: 9.6"),
+            ("10", "Invalid PostgreSQL version format: X.Y or X.Y.Z is accepted: 10"),
+        ] {
+            assert_eq!(version_number(bad).map_err(|failure| failure.to_string()), Err(message.to_owned()));
+        }
+    }
+}

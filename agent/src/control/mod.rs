@@ -1,0 +1,42 @@
+//! Observes and controls a cluster, as `quoratectl` does. The agents may be Quorate's or Patroni's.
+//!
+//! ```no_run
+//! use agent::control::{Client, Switchover};
+//!
+//! # async fn example() -> Result<(), agent::control::Error> {
+//! let client = Client::from_url("etcd3://10.0.0.1,10.0.0.2,10.0.0.3", "demo").await?;
+//! let moved = client.switchover(Switchover::to("node2")).await?;
+//! println!("{} is the primary", moved.new_leader);
+//! # Ok(())
+//! # }
+//! ```
+
+// `Client` and `quoratectl` both run `Operations`. The former waits for the result; the latter adds prompts and output.
+
+pub(crate) mod agents;
+mod changes;
+pub(crate) mod check;
+mod client;
+pub(crate) mod config;
+mod error;
+pub(crate) mod handover;
+pub(crate) mod journal;
+pub(crate) mod members;
+pub(crate) mod open;
+pub(crate) mod operations;
+pub(crate) mod rest_client;
+pub(crate) mod rolling;
+pub(crate) mod settings;
+#[cfg(test)]
+mod tests;
+mod topology;
+
+pub use self::changes::{Change, Changes, LeaderChange, Reason};
+pub use self::client::{Client, ClientBuilder};
+pub use self::config::Config;
+pub use self::error::{Error, ErrorKind};
+pub use self::handover::{Handover, Switchover};
+pub use self::members::{Reinitialize, Reloaded, Restart};
+pub use self::rolling::Step;
+pub use self::topology::{Member, Role, Topology};
+pub use crate::check::{Failover, Finding, Loss, Report, Severity};

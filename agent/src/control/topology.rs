@@ -1,0 +1,112 @@
+//! The members of a cluster and their roles.
+
+use dcs_core::model::{self, ClusterView, Lsn, MemberName, ServerState, Tags, Timeline};
+use ha_engine::decide::observation::STREAMING;
+
+use crate::format::cluster_json::{self, Modes};
+
+/// A cluster, as its members last published it. They do so every `loop_wait`.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct Topology {
+    /// The holder of the leader lock. Its server may still be being promoted.
+    pub leader: Option<MemberName>,
+    /// Whether the cluster is in maintenance mode.
+    pub paused: bool,
+    /// The members, sorted by name.
+    pub members: Vec<Member>,
+}
+
+/// One member.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct Member {
+    /// Its name.
+    pub name: MemberName,
+    /// Its role.
+    pub role: Role,
+    /// The state of its server, if it is a known one.
+    pub state: Option<ServerState>,
+    /// Whether it receives WAL by streaming replication.
+    pub streaming: bool,
+    /// Its timeline.
+    pub timeline: Option<Timeline>,
+    /// The bytes of the leader's WAL that it has not replayed. `None` for the leader, and if unknown.
+    pub lag: Option<u64>,
+    /// Whether a changed parameter waits for a restart.
+    pub pending_restart: bool,
+    /// Its site.
+    pub site: Option<String>,
+    /// Its tags.
+    pub tags: Tags,
+    /// The URL of its PostgreSQL, without credentials.
+    pub conn_url: Option<String>,
+    /// The URL of its REST API.
+    pub api_url: Option<String>,
+}
+
+/// The role of a member, as `quoratectl list` shows it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Role {
+    /// It holds the leader lock.
+    Leader,
+    /// It holds the leader lock of a standby cluster.
+    StandbyLeader,
+    /// Commits wait for it.
+    SyncStandby,
+    /// It counts towards the quorum that commits wait for.
+    QuorumStandby,
+    /// Any other member.
+    Replica,
+}
+
+impl Topology {
+    pub(super) fn of(view: &ClusterView) -> Self {
+        let modes = Modes::of_view(view, Modes::default());
+        let members = view.members.iter().map(|member| Member::of(view, modes, member)).collect();
+        Self { leader: view.leader_name().cloned(), paused: modes.pause, members }
+    }
+
+    /// The member called `name`.
+    pub fn member(&self, name: &str) -> Option<&Member> {
+        self.members.iter().find(|member| member.name == name)
+    }
+
+    /// Whether `name` streams on the leader's timeline, at most `max_lag` bytes behind.
+    pub fn has_caught_up(&self, name: &str, max_lag: u64) -> bool {
+        let leader = self.leader.as_ref().and_then(|leader| self.member(leader.as_str()));
+        self.member(name).zip(leader).is_some_and(|(member, leader)| {
+            member.streaming
+                && member.timeline.is_some()
+                && member.timeline == leader.timeline
+                && member.lag.is_some_and(|lag| lag <= max_lag)
+        })
+    }
+}
+
+impl Member {
+    fn of(view: &ClusterView, modes: Modes, member: &model::Member) -> Self {
+        let (record, follows) = (&member.record, view.leader_name() != Some(&member.name));
+        let replayed = record.replay_lsn.or(record.xlog_location).filter(|lsn| follows && *lsn != Lsn::ZERO);
+        Self {
+            name: member.name.clone(),
+            role: match cluster_json::role(view, modes, member) {
+                "leader" => Role::Leader,
+                "standby_leader" => Role::StandbyLeader,
+                "sync_standby" => Role::SyncStandby,
+                "quorum_standby" => Role::QuorumStandby,
+                _ => Role::Replica,
+            },
+            state: record.state.as_deref().and_then(|state| state.parse().ok()),
+            streaming: record.is_running() && record.replication_state.as_deref() == Some(STREAMING),
+            timeline: record.timeline,
+            lag: replayed.map(|lsn| view.status.last_lsn.saturating_sub(lsn)),
+            pending_restart: record.pending_restart.is_some(),
+            site: record.site().map(str::to_owned),
+            tags: record.tags.clone(),
+            conn_url: record.conn_url.clone(),
+            api_url: record.api_url.clone(),
+        }
+    }
+}

@@ -1,0 +1,22 @@
+//! `POST /reload`.
+
+use ha_engine::{Command, ReloadError};
+use http::{StatusCode, Uri};
+use tokio::sync::oneshot;
+
+use crate::rest::app::App;
+use crate::rest::query::Query;
+use crate::rest::reply::Reply;
+
+pub(super) async fn post(app: &App, uri: &Uri) -> Reply {
+    if Query::parse(uri.query()).get("wait") != Some("true") {
+        // Wait for room in the mailbox: a reload acknowledged as "scheduled" must not be lost.
+        let sent = app.handle.send(Command::Reload(oneshot::channel().0)).await;
+        return sent.map_or_else(|_| app.engine_gone(), |()| Reply::text(StatusCode::ACCEPTED, "reload scheduled"));
+    }
+    match app.handle.try_reload().await {
+        Ok(()) => Reply::text(StatusCode::OK, "reloaded"),
+        Err(ReloadError::Gone(_)) => app.engine_gone(),
+        Err(error) => Reply::text(StatusCode::UNPROCESSABLE_ENTITY, error.to_string()),
+    }
+}

@@ -1,0 +1,91 @@
+//! Passes the engine's reloads to the rest of the agent, and their results back.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use ha_engine::settings::{EffectiveSettings, SettingsError, SettingsSource};
+use ha_engine::{EngineGone, ReloadError, Supervisor};
+use serde_json::{Map, Value};
+use tokio::sync::watch;
+
+use super::lifetime::Token;
+use crate::config::AgentSettings;
+
+/// The last reload that the components outside the engine have applied.
+#[derive(Debug, Default)]
+pub(super) struct Followed {
+    pub(super) count: u64,
+    pub(super) failures: Vec<String>,
+}
+
+/// What an [`EngineHandle`](ha_engine::EngineHandle) knows of its agent.
+#[derive(Clone, Debug)]
+pub(super) struct Link {
+    pub(super) reloads: watch::Receiver<u64>,
+    pub(super) followed: watch::Receiver<Followed>,
+    /// Only the host's handles keep the agent running.
+    pub(super) _owner: Option<Token>,
+}
+
+#[async_trait]
+impl Supervisor for Link {
+    async fn reloaded(&self) -> Result<(), ReloadError> {
+        let (count, mut followed) = (*self.reloads.borrow(), self.followed.clone());
+        let failures = followed.wait_for(|followed| followed.count >= count).await.map_err(|_| EngineGone)?.failures.join("; ");
+        if failures.is_empty() { Ok(()) } else { Err(ReloadError::Rejected(failures)) }
+    }
+}
+
+/// A settings source that signals when the local files are reloaded.
+#[derive(Debug)]
+pub(super) struct ReloadingSource {
+    pub(super) settings: Arc<AgentSettings>,
+    pub(super) reloads: watch::Sender<u64>,
+}
+
+impl ReloadingSource {
+    fn tell(&self) {
+        self.reloads.send_modify(|count| *count += 1);
+    }
+}
+
+impl SettingsSource for ReloadingSource {
+    fn effective(&self, dynamic: &Map<String, Value>) -> Result<Arc<EffectiveSettings>, SettingsError> {
+        self.settings.effective(dynamic)
+    }
+
+    fn reload_local(&self) -> Result<bool, SettingsError> {
+        let outcome = self.settings.reload_local();
+        // Certificates may have changed even if the configuration has not. A changed configuration is announced when it is applied.
+        if !matches!(outcome, Ok(true)) {
+            self.tell();
+        }
+        outcome
+    }
+
+    fn take_local(&self, dynamic: &Map<String, Value>) -> Result<Arc<EffectiveSettings>, SettingsError> {
+        let outcome = self.settings.take_local(dynamic);
+        self.tell();
+        outcome
+    }
+
+    fn site(&self) -> Option<String> {
+        self.settings.site()
+    }
+
+    fn review(&self, dynamic: &Map<String, Value>) -> Vec<String> {
+        self.settings.review(dynamic)
+    }
+
+    fn initial_dynamic(&self) -> Map<String, Value> {
+        self.settings.initial_dynamic()
+    }
+
+    fn has_dynamic_cache(&self) -> bool {
+        self.settings.has_dynamic_cache()
+    }
+
+    fn store_dynamic_cache(&self, dynamic: &Map<String, Value>) -> Result<(), SettingsError> {
+        self.settings.store_dynamic_cache(dynamic)
+    }
+}

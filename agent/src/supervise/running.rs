@@ -1,0 +1,116 @@
+//! The task that owns a started agent: it applies reloads, and shuts the parts down in order.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use dcs_core::chain;
+use ha_engine::driver::Ended;
+use ha_engine::health::Level;
+use ha_engine::postgres::lease_guard::GuardProcess;
+use ha_engine::routers::Drained;
+use ha_engine::{Command, EngineHandle};
+use tokio::sync::watch;
+use tokio::task::{JoinError, JoinHandle};
+
+use super::lifetime::Lifetime;
+use super::reload::Followed;
+use super::{StartError, client};
+use crate::client::peers::HttpPeers;
+use crate::config::{AgentSettings, stores};
+use crate::process::upgrade::{self, Upgrader};
+use crate::rest::RestServer;
+
+/// The limit of the checkpoint before routers are drained at shutdown.
+const SHUTDOWN_CHECKPOINT: Duration = Duration::from_secs(10);
+
+/// The parts of a started agent, except its store.
+pub(super) struct Running {
+    pub(super) handle: EngineHandle,
+    pub(super) engine: JoinHandle<Ended>,
+    pub(super) rest: Arc<RestServer>,
+    pub(super) settings: Arc<AgentSettings>,
+    pub(super) peers: Arc<HttpPeers>,
+    pub(super) guard: Option<GuardProcess>,
+    pub(super) upgrader: Option<Upgrader>,
+    pub(super) reloads: watch::Receiver<u64>,
+    pub(super) followed: watch::Sender<Followed>,
+}
+
+impl Running {
+    /// Runs until the engine or `lifetime` ends.
+    pub(super) async fn supervise(mut self, store: &mut stores::Access, lifetime: &Lifetime) -> Ended {
+        let mut stop = std::pin::pin!(lifetime.ending());
+        loop {
+            tokio::select! {
+                ended = &mut self.engine => {
+                    self.rest.shutdown().await;
+                    return outcome(ended);
+                }
+                () = &mut stop => break,
+                Ok(()) = self.reloads.changed() => {
+                    let count = *self.reloads.borrow_and_update();
+                    // A reload reads files and resolves names, which may hang. That must not delay shutdown.
+                    tokio::select! {
+                        failures = self.follow_reload(store) => drop(self.followed.send_replace(Followed { count, failures })),
+                        () = &mut stop => break,
+                    }
+                }
+            }
+        }
+        let _held = drain_routers(&self.handle).await;
+        self.handle.routers().close();
+        // Clients get "connection refused" while PostgreSQL is being stopped.
+        self.rest.shutdown().await;
+        // An engine that has exited has nothing to stop.
+        let _ = self.handle.send(Command::Shutdown).await;
+        let ended = outcome(self.engine.await);
+        self.guard.iter().for_each(GuardProcess::retire);
+        ended
+    }
+
+    /// Applies a reload to the components outside the engine. Returns the failures.
+    async fn follow_reload(&self, store: &mut stores::Access) -> Vec<String> {
+        let (local, mut failures) = (self.settings.local(), Vec::new());
+        let file = local.path().map_or_else(|| "None".into(), Path::to_string_lossy);
+        let mut failed = |part: &str, error: StartError| {
+            let failure = format!("keeping the previous {part} settings: {}", chain(&error));
+            // Patroni's text comes first, because operators search for it.
+            tracing::error!("Failed to reload config_file={file}: {failure}");
+            failures.push(failure);
+        };
+        let applied = |key| self.upgrader.iter().for_each(|upgrader| upgrader.applied(key, &local));
+        match async { Ok(store.follow(&local.store()?).await?) }.await {
+            Ok(()) => applied(upgrade::STORE),
+            Err(error) => failed("store connection", error),
+        }
+        match async { Ok(client(local.ctl()?).await?) }.await {
+            Ok(client) => self.peers.replace(client),
+            Err(error) => failed("HTTP client", error),
+        }
+        let rest = async {
+            let (settings, warnings) = local.rest_api()?;
+            warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+            Ok(self.rest.reload(&settings).await?)
+        };
+        match rest.await {
+            Ok(()) => applied(upgrade::LISTEN),
+            Err(error) => failed("REST API", error),
+        }
+        failures
+    }
+}
+
+pub(super) fn outcome(joined: Result<Ended, JoinError>) -> Ended {
+    joined.unwrap_or_else(|error| Ended::Fatal(format!("the engine ended unexpectedly: {error}")))
+}
+
+/// Has the routers drain before a shutdown stops the primary. They call the REST API, so that must still be open.
+async fn drain_routers(handle: &EngineHandle) -> Option<Drained> {
+    let snapshot = handle.snapshot();
+    // In maintenance mode PostgreSQL keeps running. A failed server would not finish its transactions.
+    if snapshot.is_paused() || handle.health().level() == Level::Failed {
+        return None;
+    }
+    handle.routers().drain(&**handle.postgres(), &snapshot.settings.global, Some(SHUTDOWN_CHECKPOINT)).await
+}

@@ -1,0 +1,146 @@
+//! The control client and its example on real clusters.
+
+use agent::control::{Changes, Client, ErrorKind, Reason, Reinitialize, Reloaded, Restart, Severity, Step, Switchover};
+use anyhow::{Context, Result, ensure};
+use serde_json::json;
+use tests::agents::{beside_us, runnable_by_all};
+use tests::poll::{self, PATIENCE};
+use tests::{Cluster, Loss, Node, StoreKind, skip};
+use tokio::time::timeout;
+
+on_every_store! {
+    every_store: [
+        the_primary_moves_back_to_the_preferred_member,
+    ]
+    etcd_and_raft: [
+        every_operation_runs_to_its_end,
+    ]
+}
+
+async fn next_leader(changes: &mut Changes, old: &Node, new: &Node, reason: Reason) -> Result<()> {
+    loop {
+        if let Some(change) = timeout(PATIENCE, changes.next()).await?.context("the stream has ended")??.leader {
+            let expected = (Some(old.name.as_str().into()), new.name.as_str().into(), reason);
+            ensure!((change.old.clone(), change.new.clone(), change.reason) == expected, "{change:?}");
+            return Ok(());
+        }
+    }
+}
+
+fn is<T>(outcome: Result<T, agent::control::Error>, kind: ErrorKind) -> Result<()> {
+    let error = outcome.err().with_context(|| format!("expected {kind:?}"))?;
+    ensure!(error.kind == kind, "expected {kind:?}: {error:?}");
+    Ok(())
+}
+
+/// Each effect is checked once, without polling: the client must have waited for it.
+pub(crate) async fn operate(cluster: &Cluster, reloaded: Reloaded) -> Result<()> {
+    let (a, client) = (cluster.leader().await?, Client::from_file(cluster.nodes()[0].file()).await?.with_timeout(PATIENCE));
+    let (b, mut changes) = (cluster.another(a)?, client.changes());
+    let caught_up = async |node: &Node| {
+        poll::until("the standby catches up", PATIENCE, async || {
+            let topology = client.topology().await?;
+            ensure!(topology.has_caught_up(&node.name, 1 << 20), "{topology:?}");
+            Ok(())
+        })
+        .await
+    };
+    caught_up(b).await?;
+    let report = client.check().await;
+    ensure!(report.severity() < Severity::Critical && report.failover.successor.is_some(), "{report:?}");
+
+    ensure!(client.switchover(Switchover::to(&b.name)).await?.new_leader == b.name.as_str());
+    b.execute("CREATE TABLE moved ()").await?;
+    next_leader(&mut changes, a, b, Reason::Switchover).await?;
+    caught_up(a).await?;
+    client.failover(&a.name).await?;
+    a.execute("CREATE TABLE moved_back ()").await?;
+    next_leader(&mut changes, b, a, Reason::ManualFailover).await?;
+    caught_up(b).await?;
+
+    let (postmaster, born) = (b.postmaster(), b.data_born()?);
+    is(client.restart(&b.name, Restart::default().if_pending()).await, ErrorKind::ConditionsNotMet)?;
+    client.restart(&b.name, Restart::default()).await?;
+    ensure!(b.postmaster() != postmaster);
+    is(client.reinitialize(&a.name, Reinitialize::default()).await, ErrorKind::IsLeader)?;
+    client.reinitialize(&b.name, Reinitialize::default().cancel_running_task()).await?;
+    ensure!(b.data_born()? > born && b.ask("SELECT count(*) FROM moved_back").await? == "0");
+
+    client.pause().await?;
+    ensure!(client.topology().await?.paused);
+    is(client.rolling_restart(Restart::default(), |_| ()).await, ErrorKind::Paused)?;
+    client.resume().await?;
+    ensure!(client.reload(&b.name).await? == reloaded);
+
+    let base = client.config().await?;
+    client.patch_config(&base, &json!({"postgresql": {"parameters": {"max_connections": 61}}})).await?;
+    is(client.patch_config(&base, &json!({"ttl": 60})).await, ErrorKind::Conflict)?;
+    poll::until("a restart is pending", PATIENCE, async || {
+        ensure!(client.topology().await?.members.iter().all(|member| member.pending_restart));
+        Ok(())
+    })
+    .await?;
+    let mut steps = Vec::new();
+    ensure!(client.rolling_restart(Restart::default().if_pending(), |step| steps.push(step)).await? == b.name.as_str());
+    ensure!(steps[0] == Step::Restarting(b.name.as_str().into()), "{steps:?}");
+    ensure!(a.ask("SHOW max_connections").await? == "61" && b.ask("SHOW max_connections").await? == "61");
+    next_leader(&mut changes, a, b, Reason::Switchover).await
+}
+
+async fn every_operation_runs_to_its_end(store: StoreKind) -> Result<()> {
+    if skip::unless_quorate("`interop` runs this on Patroni")? {
+        return Ok(());
+    }
+    let secured = json!({"restapi": {"authentication": {"username": "ops", "password": "api-secret"}}});
+    let builder = Cluster::builder().store(store).members(2).unhurried().local(&secured);
+    let cluster = if store == StoreKind::Raft { builder.with_witness() } else { builder }.start().await?;
+    if store == StoreKind::Raft {
+        cluster.eventually_all_vote().await?;
+    }
+    operate(&cluster, Reloaded::Applied).await?;
+
+    let node = cluster.leader().await?;
+    let (client, good) = (Client::from_file(node.file()).await?, node.settings());
+    // The engine finds the first mistake, and the REST server the second.
+    for (section, key, value) in [("postgresql", "listen", "a:b"), ("restapi", "certfile", "/nonexistent.pem")] {
+        node.change_file(|file| file[section][key] = value.into())?;
+        let error = client.reload(&node.name).await.err().context("the reload succeeded")?;
+        ensure!(error.kind == ErrorKind::Invalid && error.message.contains(value), "{error:?}");
+        node.change_file(|file| file.clone_from(&good))?;
+        ensure!(client.reload(&node.name).await? == Reloaded::Applied);
+    }
+    // A manual failover of an asynchronous cluster may lose the last commits.
+    cluster.finish(Loss::SUDDEN_DEATH).await
+}
+
+async fn the_primary_moves_back_to_the_preferred_member(store: StoreKind) -> Result<()> {
+    if skip::unless_quorate("it is about our own crate")? {
+        return Ok(());
+    }
+    let cluster = Cluster::builder().store(store).members(3).unhurried().start().await?;
+    let (preferred, other) = (cluster.leader().await?, cluster.another(cluster.leader().await?)?);
+    let example = runnable_by_all(&beside_us("examples/preferred_primary")?, &other.directory)?;
+    let log = other.directory.join("example.log");
+    let _example = other.program(&example).arguments([other.file().into_os_string(), preferred.name.as_str().into()]).spawn(&log)?;
+    let printed = async |line: String| {
+        poll::until(&line, PATIENCE, async || {
+            let text = std::fs::read_to_string(&log)?;
+            ensure!(text.contains(&line), "{text}");
+            Ok(())
+        })
+        .await
+    };
+    // The example undoes this, which also shows that it is watching.
+    cluster.switchover(preferred, &preferred.name, Some(&other.name)).await?;
+    printed(format!("{} leads after {}: Switchover", preferred.name, other.name)).await?;
+    cluster.eventually_settled().await?;
+    std::fs::write(&log, "")?;
+
+    preferred.stop().await?;
+    let interim = cluster.eventually_leader_other_than(preferred).await?;
+    printed(format!("{} leads after {}: Failover", interim.name, preferred.name)).await?;
+    preferred.start()?;
+    printed(format!("{} leads after {}: Switchover", preferred.name, interim.name)).await?;
+    cluster.eventually_follows(interim, preferred).await?;
+    cluster.finish(Loss::None).await
+}

@@ -1,0 +1,130 @@
+//! An embedded agent whose host exits, panics, or drops it without a shutdown.
+
+use anyhow::{Result, ensure};
+use nix::sys::signal::Signal;
+use serde_json::json;
+use tests::agents::beside_us;
+use tests::poll::{self, PATIENCE};
+use tests::{Cluster, Loss, Node, StoreKind, skip};
+
+async fn hosted(store: StoreKind, members: u8) -> Result<Option<Cluster>> {
+    if skip::unless_quorate("it is about our own crate")? {
+        return Ok(None);
+    }
+    Cluster::builder().store(store).members(members).daemon(&beside_us("examples/careless_host")?).start().await.map(Some)
+}
+
+/// Returns when the host has read the order.
+async fn order(node: &Node, ending: &str) -> Result<()> {
+    let file = node.file().with_file_name("ending");
+    std::fs::write(&file, ending)?;
+    poll::until("the host reads its order", PATIENCE, async || {
+        ensure!(!file.exists(), "`{ending}` is unread");
+        Ok(())
+    })
+    .await
+}
+
+async fn eventually_stopped(node: &Node, ending: &str) -> Result<()> {
+    poll::until(&format!("the node stops after `{ending}`"), PATIENCE, async || {
+        ensure!(node.postmaster().is_none(), "PostgreSQL is running");
+        ensure!(node.get("/liveness").await.is_err(), "the REST API is open");
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_host_that_ends_abruptly_fences_its_primary_and_loses_no_row() -> Result<()> {
+    let Some(cluster) = hosted(StoreKind::Etcd, 2).await? else { return Ok(()) };
+    for ending in ["error", "panic", "exit", "runtime", "background"] {
+        let old = cluster.eventually_settled().await?;
+
+        order(old, ending).await?;
+        let new = cluster.eventually_leader_other_than(old).await?;
+        ensure!(old.ask("SELECT 1").await.is_err(), "split brain after `{ending}`");
+        eventually_stopped(old, ending).await?;
+        if old.is_agent_running() {
+            old.kill_agent().await?;
+        }
+        old.start()?;
+        cluster.eventually_follows(old, new).await?;
+        cluster.eventually_writes().await?;
+    }
+    ensure!(cluster.nodes().iter().all(|node| node.read_log().contains("running without a lease guard")), "no warning");
+    cluster.finish(Loss::None).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_host_that_exits_kills_a_primary_that_ignores_its_signals() -> Result<()> {
+    let Some(cluster) = hosted(StoreKind::Etcd, 1).await? else { return Ok(()) };
+    let node = cluster.leader().await?;
+    let backend = node.busy_backend(std::time::Duration::from_secs(10)).await?;
+    node.signal_postmaster(Signal::SIGSTOP)?;
+    order(node, "exit").await?;
+    node.eventually_ended(PATIENCE).await?;
+    ensure!(!backend.await?, "a session has committed after its host exited");
+    cluster.finish_unchecked();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_host_that_ends_abruptly_leaves_a_standby_and_a_paused_primary_running() -> Result<()> {
+    let Some(cluster) = hosted(StoreKind::Etcd, 2).await? else { return Ok(()) };
+    let leader = cluster.leader().await?;
+    let survives = async |node: &Node, ending| {
+        let postmaster = node.postmaster();
+        order(node, ending).await?;
+        node.eventually_ended(PATIENCE).await?;
+        node.ask("SELECT 1").await?;
+        node.start()?;
+        cluster.eventually_settled().await?;
+        ensure!(node.postmaster() == postmaster, "`{ending}` stopped {}", node.name);
+        Ok(())
+    };
+    survives(cluster.another(leader)?, "exit").await?;
+    cluster.patch_config(&json!({"pause": true})).await?;
+    poll::until("the leader is paused", PATIENCE, async || {
+        ensure!(leader.read_log().contains("PAUSE: no action") && leader.status().await?["pause"] == true);
+        Ok(())
+    })
+    .await?;
+    for ending in ["error", "panic", "exit"] {
+        survives(leader, ending).await?;
+    }
+    cluster.finish(Loss::None).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dropped_or_cancelled_agent_stops_and_frees_its_ports() -> Result<()> {
+    let Some(cluster) = hosted(StoreKind::Raft, 1).await? else { return Ok(()) };
+    let node = cluster.leader().await?;
+    for ending in ["drop", "abort", "cancel", "replace"] {
+        let postmaster = node.postmaster();
+        order(node, ending).await?;
+        if ending != "replace" {
+            eventually_stopped(node, ending).await?;
+            order(node, "start").await?;
+        }
+        poll::until("another agent runs on the same ports and files", PATIENCE, async || {
+            ensure!(node.postmaster().is_some_and(|new| Some(new) != postmaster), "no new server after `{ending}`");
+            Ok(())
+        })
+        .await?;
+        cluster.eventually_leads(node).await?;
+    }
+    cluster.finish(Loss::None).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dropped_agent_keeps_running_while_the_host_has_its_handle() -> Result<()> {
+    let Some(cluster) = hosted(StoreKind::Raft, 3).await? else { return Ok(()) };
+    for node in cluster.nodes() {
+        order(node, "detach").await?;
+    }
+    let old = cluster.leader().await?;
+    let new = cluster.another(old)?;
+    cluster.switchover(old, &old.name, Some(&new.name)).await?;
+    cluster.eventually_follows(old, new).await?;
+    cluster.finish(Loss::None).await
+}
