@@ -248,6 +248,10 @@ impl Places {
         }
     }
 
+    pub(crate) fn contains(&self, path: &str) -> bool {
+        self.0.contains_key(path)
+    }
+
     /// The location of `path`, or of its nearest ancestor that has one.
     pub fn nearest(&self, path: &str) -> Option<&Place> {
         let mut path = path;

@@ -166,10 +166,11 @@ async fn watch_cluster(cluster: &Cluster, agents: &dyn Agents, report: impl Fn(I
         }
         match &mut snapshots {
             // Only the engine may wait on its `Dcs`.
-            Some(snapshots) => match timeout(PERIOD, snapshots.changed()).await {
-                Ok(Err(_)) => return,
-                Ok(Ok(())) | Err(_) => {}
-            },
+            Some(snapshots) => {
+                if let Ok(Err(_)) = timeout(PERIOD, snapshots.changed()).await {
+                    return;
+                }
+            }
             None if is_failing => sleep(PERIOD).await,
             None => drop(cluster.dcs.wait(Interest { members: MemberInterest::Any, ..Interest::LOCK }, PERIOD).await),
         }

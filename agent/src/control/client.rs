@@ -14,7 +14,7 @@ use super::agents::Agents;
 use super::changes::Changes;
 use super::config::Config;
 use super::error::{Error, ErrorKind};
-use super::handover::{Handover, Kind, Request, Switchover};
+use super::handover::{Handover, Kind, Latitude, Request, Switchover};
 use super::members::{Reinitialize, Reloaded, Restart};
 use super::operations::{Cluster, Operations, STEP};
 use super::rest_client::RestClient;
@@ -177,22 +177,22 @@ impl Client {
     /// Moves the leader, and waits until the new one accepts writes. If the leader's agent is unreachable, the request goes into the store.
     pub async fn switchover(&self, switchover: Switchover) -> Result<Handover, Error> {
         let Switchover { leader, candidate, site } = switchover;
-        self.operations().hand_over(Request { kind: Kind::Switchover, leader, candidate, site, at: None }, false).await
+        self.operations().hand_over(Request { kind: Kind::Switchover, leader, candidate, site, at: None }, Latitude::Store).await
     }
 
     /// Promotes `candidate`, with or without a current leader. In a synchronous mode it must be a synchronous standby.
     pub async fn failover(&self, candidate: &str) -> Result<Handover, Error> {
-        self.promote(candidate, false).await
+        self.promote(candidate, Latitude::Store).await
     }
 
     /// Like [`Client::failover`], even if that loses acknowledged commits.
     pub async fn force_failover(&self, candidate: &str) -> Result<Handover, Error> {
-        self.promote(candidate, true).await
+        self.promote(candidate, Latitude::DataLoss).await
     }
 
-    async fn promote(&self, candidate: &str, may_lose_commits: bool) -> Result<Handover, Error> {
+    async fn promote(&self, candidate: &str, latitude: Latitude) -> Result<Handover, Error> {
         let request = Request { kind: Kind::Failover, leader: None, candidate: Some(candidate.to_owned()), site: None, at: None };
-        self.operations().hand_over(request, may_lose_commits).await
+        self.operations().hand_over(request, latitude).await
     }
 
     /// Restarts the server of `member`, and waits until it runs.

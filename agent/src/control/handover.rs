@@ -68,6 +68,17 @@ impl Kind {
     }
 }
 
+/// What a handover may resort to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Latitude {
+    /// Only the agent takes the request.
+    None,
+    /// The store takes it if the agent is unreachable.
+    Store,
+    /// In addition, the candidate may lack acknowledged commits.
+    DataLoss,
+}
+
 /// The request to send.
 #[derive(Clone, Debug)]
 pub(crate) struct Request {
@@ -181,19 +192,20 @@ impl Operations<'_> {
     }
 
     /// Checks and sends the request, and waits until the new leader serves.
-    pub(super) async fn hand_over(self, mut request: Request, may_lose_commits: bool) -> Result<Handover, Error> {
+    pub(super) async fn hand_over(self, mut request: Request, latitude: Latitude) -> Result<Handover, Error> {
         let view = self.cluster.view().await?;
         let checks = Checks { cluster: &self.cluster.name, view: &view, kind: request.kind, site: request.site.as_deref() };
         if request.kind == Kind::Switchover {
             request.leader = Some(checks.leader(request.leader.as_deref())?.to_owned());
         }
         checks.candidate(request.candidate.as_deref())?;
-        if let Some(candidate) = request.candidate.as_deref().filter(|name| !may_lose_commits && checks.may_lose_commits(name)) {
+        if let Some(candidate) = request.candidate.as_deref().filter(|name| latitude < Latitude::DataLoss && checks.may_lose_commits(name))
+        {
             let problem = format!("{candidate} is not a synchronous standby and may lack commits; choose another, or use `force_failover`");
             return Err(Error::new(ErrorKind::MayLoseCommits, problem));
         }
         match self.request_handover(&view, &request).await {
-            Err(error) if error.kind == ErrorKind::Unreachable => {
+            Err(error) if error.kind == ErrorKind::Unreachable && latitude >= Latitude::Store => {
                 tracing::warn!("{error}; writing the {} request into the store", request.kind.word());
                 self.store_handover(&request).await?;
             }

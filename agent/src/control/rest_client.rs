@@ -27,7 +27,7 @@ pub(crate) struct RestClient {
 #[derive(Debug)]
 enum Http {
     /// Built on first use, so commands that only read the store need no valid certificates.
-    Own(HttpClientSettings, tokio::sync::OnceCell<reqwest::Client>),
+    Own(Box<HttpClientSettings>, tokio::sync::OnceCell<reqwest::Client>),
     /// That of an agent, which follows its reloads.
     Shared(Arc<HttpPeers>),
 }
@@ -51,7 +51,7 @@ impl RestClient {
             connect_timeout: Some(CONNECT_TIMEOUT),
         };
         let own_url = config.rest_api().ok().map(|(rest, _)| rest.api_url());
-        Ok(Self { http: Http::Own(settings, tokio::sync::OnceCell::new()), own_url })
+        Ok(Self { http: Http::Own(Box::new(settings), tokio::sync::OnceCell::new()), own_url })
     }
 
     pub(super) fn of_agent(peers: Arc<HttpPeers>, own_url: String) -> Self {

@@ -14,7 +14,7 @@ use ha_engine::settings::values;
 
 use super::check::get;
 use super::error::{Error, ErrorKind};
-use super::handover::{Kind, Request};
+use super::handover::{Kind, Latitude, Request};
 use super::members::{Restart, version_number};
 use super::operations::{Operations, STEP, Wait};
 use crate::check::{self, Responses};
@@ -143,7 +143,7 @@ impl Run<'_> {
             wait.again(reason).await?;
         }
         let request = Request { kind: Kind::Switchover, leader: Some(old.name.to_string()), candidate: None, site: None, at: None };
-        let moved = operations.hand_over(request, false).await.map_err(|error| failed("switchover", &old, error))?;
+        let moved = operations.hand_over(request, Latitude::None).await.map_err(|error| failed("switchover", &old, error))?;
         self.has_begun = true;
         self.plan.leader = operations.member(moved.new_leader.as_str()).await?;
         let now = self.catch_up().await?;

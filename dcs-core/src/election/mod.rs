@@ -161,7 +161,7 @@ impl Election {
     ///
     /// # Errors
     ///
-    /// As for [`Election::campaign`], and if the store does not respond within `retry_timeout`.
+    /// As for [`Election::campaign`], and if the store does not respond. Each request to it may take `retry_timeout`.
     ///
     /// # Cancel safety
     ///

@@ -36,10 +36,8 @@ impl StoreUrl {
             return Err(OpenError::new("the store's URL needs a scheme, as in `etcd3://host:2379/namespace`"));
         };
         let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-        // A `/` in `user:password@` ends the authority early. No user is named like an IP address, so then the `@` is the namespace's.
-        let first = authority.split(':').next().unwrap_or_default();
-        let is_address = first == "localhost" || first.starts_with('[') || first.parse::<Ipv4Addr>().is_ok();
-        if authority.contains('@') || (!is_address && rest.rsplit_once('@').is_some_and(|(before, _)| before.contains(':'))) {
+        // A `/` in `user:password@` ends the authority early.
+        if authority.contains('@') || (rest.rsplit_once('@').is_some_and(|(before, _)| before.contains(':')) && !is_server(authority)) {
             return Err(OpenError::new("the store's URL takes credentials as parameters, as in `etcd3://host?username=u&password=p`"));
         }
         if authority.contains(['&', '=']) || path.contains('&') {
@@ -75,6 +73,15 @@ impl std::fmt::Debug for StoreUrl {
             .field("path", &self.path)
             .finish_non_exhaustive()
     }
+}
+
+/// Whether `authority` cannot be a user name and the beginning of a password: it has an IP address or the usual port of a store.
+fn is_server(authority: &str) -> bool {
+    let (host, port) = authority.split(',').next().unwrap_or_default().split_once(':').unwrap_or_default();
+    host == "localhost"
+        || host.starts_with('[')
+        || host.parse::<Ipv4Addr>().is_ok()
+        || ["2181", "2222", "2379", "8181", "8500"].contains(&port)
 }
 
 fn host_and_port(address: &str, url: &str) -> Result<(String, Option<u16>), OpenError> {

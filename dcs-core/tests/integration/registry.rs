@@ -214,7 +214,7 @@ fn a_password_with_a_slash_does_not_become_the_namespace() {
         let message = registry.read_url(url).expect_err(url).to_string();
         assert!(message.contains("credentials as parameters") && !message.contains("secret"), "{message}");
     }
-    for host in ["a", "10.0.0.1:12", "localhost:12", "[::1]:12"] {
+    for host in ["a", "a:2379,b:2379", "10.0.0.1:12", "localhost:12", "[::1]:12"] {
         assert_eq!(registry.read_url(&format!("memory://{host}/team@prod")).expect(host).namespace.as_deref(), Some("/team@prod"));
     }
 }

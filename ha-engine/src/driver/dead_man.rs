@@ -9,8 +9,9 @@ use std::time::Duration;
 use dcs_core::model::Role;
 use tokio::sync::watch;
 
+use super::Engine;
 use super::handle::Snapshot;
-use crate::ports::{LeaseGuard, Postgres};
+use crate::ports::{Fencing, LeaseGuard, Postgres};
 
 /// The longest wait for a halt. A hung disk must not keep the process from exiting.
 const LIMIT: Duration = Duration::from_secs(5);
@@ -24,6 +25,7 @@ static PROCESS: AtomicU32 = AtomicU32::new(0);
 struct Node {
     postgres: Arc<dyn Postgres>,
     guard: Arc<dyn LeaseGuard>,
+    fencing: watch::Receiver<Fencing>,
     snapshot: watch::Receiver<Arc<Snapshot>>,
 }
 
@@ -32,10 +34,15 @@ struct Node {
 pub(super) struct Switch(Arc<Node>);
 
 impl Switch {
-    pub(super) fn arm(postgres: Arc<dyn Postgres>, guard: Arc<dyn LeaseGuard>, snapshot: watch::Receiver<Arc<Snapshot>>) -> Self {
+    pub(super) fn arm(engine: &Engine) -> Self {
         static HOOKS: Once = Once::new();
         HOOKS.call_once(install_hooks);
-        let node = Arc::new(Node { postgres, guard, snapshot });
+        let node = Arc::new(Node {
+            postgres: Arc::clone(&engine.postgres),
+            guard: engine.fence.lease_guard(),
+            fencing: engine.fencing.subscribe(),
+            snapshot: engine.snapshot.subscribe(),
+        });
         running().push(Arc::clone(&node));
         Self(node)
     }
@@ -73,8 +80,8 @@ fn install_hooks() {
         let report = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
             report(panic);
-            // Under a lease guard, a restarted agent can still adopt the primary.
-            halt(|node| !node.guard.is_running());
+            // Under an armed lease guard, a restarted agent can still adopt the primary.
+            halt(|node| !(node.fencing.borrow().lease_guard && node.guard.is_running()));
         }));
     }
 }

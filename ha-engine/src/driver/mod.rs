@@ -355,7 +355,7 @@ impl Engine {
     /// its sessions have ended, at most five seconds. The lock then expires. A standby keeps running.
     pub fn run(mut self) -> impl Future<Output = Ended> + Send {
         // Armed at once, because a runtime that shuts down may never poll the future.
-        let switch = dead_man::Switch::arm(Arc::clone(&self.postgres), self.fence.lease_guard(), self.snapshot.subscribe());
+        let switch = dead_man::Switch::arm(&self);
         async move {
             let ended = self.run_cycles().await;
             switch.release();

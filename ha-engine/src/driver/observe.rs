@@ -145,6 +145,7 @@ impl Engine {
     pub(super) fn take_view(&mut self, view: ClusterView) -> Arc<ClusterView> {
         let view = Arc::new(view);
         self.report_damages(&view);
+        self.work.see(self.dcs.announcement());
         self.view_loaded_at = Some(self.clock.now());
         self.dcs_last_seen = self.clock.wall().as_second();
         self.view = Some(Arc::clone(&view));

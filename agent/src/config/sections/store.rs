@@ -124,6 +124,11 @@ impl StoreSettings {
         &self.stores.0
     }
 
+    /// Whether a file or a variable sets `key`, in a section that Patroni knows.
+    pub(crate) fn is_in_patronis_section(&self, key: &str) -> bool {
+        STORES.contains(&self.section) && self.places.contains(&join(self.section, key))
+    }
+
     /// An error about `key` of the section, or about the section as a whole if it is empty.
     pub fn error(&self, key: &str, problem: impl Into<String>) -> KeyError {
         let key = if key.is_empty() { self.section.to_owned() } else { join(self.section, key) };

@@ -113,17 +113,11 @@ pub fn available() -> Vec<&'static str> {
 ///
 /// The section names a store that is not built in, or has an unusable value.
 pub fn check(settings: &StoreSettings) -> Result<(), KeyError> {
-    let factory = settings.registry().factory(settings.section).map_err(|_| KeyError {
+    settings.registry().factory(settings.section).map_err(|_| KeyError {
         hint: Some(format!("configure one of: {}", settings.registry().sections().join(", "))),
         ..settings.error("", format!("the store `{}` is not built into this program", settings.section))
     })?;
-    factory.check(&config(settings)).map_err(|error| located(settings, &error))
-}
-
-/// Like [`check`], and refuses a misspelled option, of which an agent with a file only warns.
-pub(crate) fn check_strictly(settings: &StoreSettings) -> Result<(), KeyError> {
-    let config = StoreConfig::new(settings.section, settings.options.clone());
-    settings.registry().check(&config).map_err(|error| located(settings, &error))
+    settings.registry().check(&config(settings)).map_err(|error| located(settings, &error))
 }
 
 /// Opens the configured store for an agent. An external store is not contacted yet. An embedded Raft node starts and finds its peers in the
@@ -171,9 +165,9 @@ pub(crate) async fn open_for(
 
 fn config(settings: &StoreSettings) -> StoreConfig {
     let mut config = StoreConfig::new(settings.section, settings.options.clone());
-    // An agent only warns of unknown keys, as Patroni ignores them.
+    // Patroni ignores unknown keys in its files, and loading has warned of them. The registry judges those that were set in code.
     if let Some(known) = settings.registry().factory(settings.section).ok().and_then(|factory| factory.options()) {
-        config.options.retain(|name, _| known.contains(&name.as_str()));
+        config.options.retain(|name, _| known.contains(&name.as_str()) || !settings.is_in_patronis_section(name));
     }
     config.namespace.clone_from(&settings.namespace);
     config

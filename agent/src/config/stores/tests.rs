@@ -118,3 +118,13 @@ async fn a_ready_store_replaces_the_configured_ones() {
     assert_eq!(opened.dcs.store_name(), "memory");
     opened.access.follow(&settings).await.expect("nothing changed");
 }
+
+#[test]
+fn a_misspelled_option_is_refused_in_code_and_a_warning_in_a_file() {
+    let file = Environment::read([("PATRONI_CONFIGURATION", "{scope: demo, name: n1, etcd3: {host: h, protocl: https}}")]);
+    let local = LocalConfig::load(None, file).expect("YAML");
+    check(&local.store().expect("a store")).expect("Patroni accepts this file");
+    assert!(local.warnings()[0].contains("did you mean `protocol`?"), "{:?}", local.warnings());
+    let refusal = check(&local.with_setting(&["etcd3", "passwd"], "x").store().expect("a store")).expect_err("a typo");
+    assert!(refusal.problem.contains("did you mean `password`?"), "{refusal}");
+}

@@ -144,7 +144,7 @@ impl NodeBuilder {
             return Err(KeyError { key: "bootstrap.dcs".to_owned(), place: KeyPlace::Unknown, problem: mistake.text, hint: None }.into());
         }
         if let Ok(store) = local.store() {
-            stores::check_strictly(&store)?;
+            stores::check(&store)?;
         }
         Ok(local)
     }

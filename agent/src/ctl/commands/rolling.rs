@@ -20,8 +20,11 @@ pub(crate) async fn run(context: &mut Context, options: Options) -> Result<(), F
     let Context { console, time, agents, .. } = context;
     let restart = Restart { pending: options.pending, older_than: options.pg_version, timeout: options.timeout };
     let mut print = |line: String| console.line(format!("{} {line}", time.event()));
-    let progress = |step: Step| print(step.to_string()).map_err(|failure| Error::new(ErrorKind::Failed, failure.to_string()));
+    let mut unprinted = None;
+    let progress =
+        |step: Step| print(step.to_string()).map_err(|failure| Error::new(ErrorKind::Failed, unprinted.insert(failure).to_string()));
     let outcome = Operations { cluster: &cluster, agents: &**agents, limit: None }.rolling_restart(view, restart, progress).await;
+    unprinted.map_or(Ok(()), Err)?;
     let leader =
         outcome.map_err(|reason| Failure::error(format!("the rolling restart stopped: {reason}. Correct that and run it again")))?;
     print(format!("Rolling restart finished; {leader} is the leader"))

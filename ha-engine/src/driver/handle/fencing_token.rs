@@ -41,7 +41,7 @@ impl EngineHandle {
             if let Some((_, token)) = last.filter(|(taken_in, _)| *taken_in == leadership) {
                 return Ok(token);
             }
-            match self.take_token(last.map_or(0, |(_, token)| token)).await {
+            match self.take_token().await {
                 Ok(Some(token)) => *last = Some((leadership, token)),
                 Err(error) if error.is_permanent() => return Err(error),
                 Ok(None) | Err(_) => tokio::time::sleep(RETRY).await,
@@ -51,15 +51,18 @@ impl EngineHandle {
 
     /// The token follows one that was read together with this node's lock, and the store refuses it if a successor has taken it. So a node
     /// that stalls here cannot outbid its successor.
-    async fn take_token(&self, known: u64) -> Result<Option<u64>, Error> {
+    async fn take_token(&self) -> Result<Option<u64>, Error> {
         let deadline = Deadline::after(self.snapshot().settings.global.retry_timeout);
         self.load_view(deadline).await?;
         // Read before the lock: a concurrent load can replace it with a successor's.
-        let stored = self.dcs.announcement().map_or(0, |stored| stored.token);
+        let token = self.work.see(self.dcs.announcement()).saturating_add(1);
         if self.load_view(deadline).await?.leader_name() != Some(&self.me) {
             return Ok(None);
         }
-        let announcement = Announcement::new(stored.max(known).saturating_add(1), self.me.clone(), "");
-        Ok(self.dcs.announce(&announcement, deadline).await?.then_some(announcement.token))
+        let announcement = Announcement::new(token, self.me.clone(), "");
+        Ok(self.dcs.announce(&announcement, deadline).await?.then(|| {
+            self.work.see(Some(announcement));
+            token
+        }))
     }
 }

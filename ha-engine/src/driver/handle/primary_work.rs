@@ -1,9 +1,11 @@
 //! Runs a host's work only while this node is the primary.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use dcs_core::Deadline;
+use dcs_core::model::Announcement;
 use tokio::sync::{Mutex, watch};
 
 use super::{EngineGone, EngineHandle};
@@ -25,12 +27,20 @@ pub(crate) struct PrimaryWork {
     leadership: watch::Sender<u64>,
     /// The leadership that last took a fencing token, and that token.
     pub(super) token: Arc<Mutex<Option<(u64, u64)>>>,
+    /// The highest token that this node has seen. It survives a store that is restored or wiped.
+    highest: Arc<AtomicU64>,
 }
 
 impl PrimaryWork {
     /// Cancels all current work.
     pub(crate) fn cancel(&self) {
         self.leadership.send_modify(|leadership| *leadership += 1);
+    }
+
+    /// Notes the token of `announcement`, and returns the highest so far.
+    pub(crate) fn see(&self, announcement: Option<Announcement>) -> u64 {
+        let token = announcement.map_or(0, |announcement| announcement.token);
+        self.highest.fetch_max(token, Ordering::Relaxed).max(token)
     }
 
     pub(super) fn leadership(&self) -> u64 {

@@ -106,3 +106,16 @@ async fn a_new_cluster_refuses_the_name_of_a_running_election() {
     cluster.agent(settings("d"), "d").engine.start().await.expect("it joins");
     assert!(election.campaign().await.is_err_and(|error| error.chain().contains("PostgreSQL cluster")));
 }
+
+#[tokio::test(start_paused = true)]
+async fn tokens_keep_increasing_after_the_store_is_wiped() {
+    let cluster = Cluster::new();
+    let [a, b, _c] = cluster.of_three().await;
+    assert_eq!(a.handle.while_primary_with_token(async |token| token).await.ok(), Some(1));
+    tokio::time::sleep(Duration::from_secs(11)).await;
+    cluster.store.wipe();
+    tokio::time::sleep(Duration::from_secs(90)).await;
+    ask_for_switchover(&a).await;
+    b.handle.until_primary().await.expect("the engine runs");
+    assert_eq!(b.handle.while_primary_with_token(async |token| token).await.ok(), Some(2));
+}
