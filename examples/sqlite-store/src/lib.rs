@@ -35,6 +35,10 @@ impl Factory for SqliteFactory {
         SECTION
     }
 
+    fn options(&self) -> Option<&'static [&'static str]> {
+        Some(&["path"])
+    }
+
     fn check(&self, config: &StoreConfig) -> Result<(), OpenError> {
         path(config).map(drop)
     }
