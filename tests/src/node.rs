@@ -432,6 +432,13 @@ pub(crate) fn client() -> Result<reqwest::Client> {
     Ok(reqwest::Client::builder().no_proxy().tls_certs_only([]).build()?)
 }
 
+/// Prints the end of a log, without the writes that the checker has tried on a standby.
+pub(crate) fn report_tail(log: &Path, lines: usize) {
+    let text = tail(log, usize::MAX);
+    let kept: Vec<&str> = text.lines().filter(|line| !line.contains("INTO probes") && !line.contains("read-only transaction")).collect();
+    eprintln!("---- the end of {}\n{}", log.display(), kept[kept.len().saturating_sub(lines)..].join("\n"));
+}
+
 /// The last lines of a file.
 #[must_use]
 pub fn tail(path: &Path, lines: usize) -> String {

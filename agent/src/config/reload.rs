@@ -9,6 +9,7 @@ use tracing::{Level, error, info, warn};
 use super::error::{ConfigError, KeyPlace};
 use super::local::LocalConfig;
 use super::sections::bootstrap;
+use super::sections::rest_api::RestApiSettings;
 use super::tree::{deep_equal, join};
 use super::{cache, node};
 
@@ -85,6 +86,42 @@ impl AgentSettings {
     /// The current local configuration, for the components outside the engine.
     pub fn local(&self) -> Arc<LocalConfig> {
         Arc::clone(&self.lock().local)
+    }
+
+    /// [`SettingsSource::reload_local`]. If the published URL would change, `can_serve` gets the current and the new REST settings, and
+    /// its error rejects the files: the other members must not get a URL that the server does not answer.
+    pub(crate) fn reload_if_served(
+        &self,
+        can_serve: impl FnOnce(&RestApiSettings, &RestApiSettings) -> Result<(), String>,
+    ) -> Result<bool, SettingsError> {
+        let current = self.local();
+        let Some(next) = current.read_again().map_err(|error| settings_error(&error))? else { return Ok(false) };
+        if next.says_the_same_as(&current) {
+            return Ok(false);
+        }
+        let check = || -> Result<_, ConfigError> {
+            let dynamic = self.lock().dynamic.clone();
+            let (settings, _) = node::effective(&next, &dynamic)?;
+            next.log()?;
+            next.ctl()?;
+            node::check_watchdog(&next)?;
+            node::check_passfile(&next, &settings.postgresql.pgpass)?;
+            Ok((current.rest_api()?.0, next.rest_api()?.0))
+        };
+        let (served, wanted) = check().map_err(|error| settings_error(&error))?;
+        if served.api_url() != wanted.api_url() {
+            can_serve(&served, &wanted).map_err(|message| SettingsError { message })?;
+        }
+        let (next, waiting) = bound(next, &current);
+        if !waiting.is_empty() {
+            warn!("`{}`: the change takes effect when the agent is restarted", waiting.join("`, `"));
+        }
+        if next.says_the_same_as(&current) {
+            return Ok(false);
+        }
+        log_remarks(&next);
+        self.lock().next = Some(Arc::new(next));
+        Ok(true)
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, State> {
@@ -208,31 +245,7 @@ impl SettingsSource for AgentSettings {
     }
 
     fn reload_local(&self) -> Result<bool, SettingsError> {
-        let current = self.local();
-        let Some(next) = current.read_again().map_err(|error| settings_error(&error))? else { return Ok(false) };
-        if next.says_the_same_as(&current) {
-            return Ok(false);
-        }
-        let check = || -> Result<(), ConfigError> {
-            let dynamic = self.lock().dynamic.clone();
-            let (settings, _) = node::effective(&next, &dynamic)?;
-            next.log()?;
-            next.ctl()?;
-            node::check_watchdog(&next)?;
-            node::check_passfile(&next, &settings.postgresql.pgpass)?;
-            Ok(())
-        };
-        check().map_err(|error| settings_error(&error))?;
-        let (next, waiting) = bound(next, &current);
-        if !waiting.is_empty() {
-            warn!("`{}`: the change takes effect when the agent is restarted", waiting.join("`, `"));
-        }
-        if next.says_the_same_as(&current) {
-            return Ok(false);
-        }
-        log_remarks(&next);
-        self.lock().next = Some(Arc::new(next));
-        Ok(true)
+        self.reload_if_served(|_, _| Ok(()))
     }
 
     fn take_local(&self, dynamic: &Map<String, Value>) -> Result<Arc<EffectiveSettings>, SettingsError> {

@@ -36,5 +36,5 @@ mod timing_metrics;
 mod tls;
 
 pub(crate) use self::host::Host;
-pub(crate) use self::server::{Placeholder, check_certificates, serve_for};
+pub(crate) use self::server::{Placeholder, check_certificates, check_change, serve_for};
 pub use self::server::{RestError, RestServer, serve};

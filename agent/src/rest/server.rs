@@ -95,6 +95,17 @@ pub(crate) async fn check_certificates(settings: &RestApiSettings) -> Result<(),
     Ok(tls::config(settings).await.map(drop)?)
 }
 
+/// Checks that a server with the `current` settings could [reload](RestServer::reload) the `next` ones.
+pub(crate) async fn check_change(current: &RestApiSettings, next: &RestApiSettings) -> Result<(), RestError> {
+    check_certificates(next).await?;
+    let listener = socket::listen(&next.listen, next.request_queue_size).await;
+    match listener.map_err(|source| RestError::Listen { address: next.listen.clone(), source }) {
+        // The server's own listener is in the way, and a reload closes it first.
+        Err(problem) if problem.is_in_use() && next.listen.port == current.listen.port => Ok(()),
+        outcome => outcome.map(drop),
+    }
+}
+
 /// Answers `/liveness`, and everything else with 503, until it is stopped or dropped.
 #[derive(Debug)]
 pub(crate) struct Placeholder(Listening);

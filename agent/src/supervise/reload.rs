@@ -3,13 +3,16 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use dcs_core::chain;
 use ha_engine::settings::{EffectiveSettings, SettingsError, SettingsSource};
 use ha_engine::{EngineGone, ReloadError, Supervisor};
 use serde_json::{Map, Value};
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use super::lifetime::Token;
 use crate::config::AgentSettings;
+use crate::rest;
 
 /// The last reload that the components outside the engine have applied.
 #[derive(Debug, Default)]
@@ -55,7 +58,10 @@ impl SettingsSource for ReloadingSource {
     }
 
     fn reload_local(&self) -> Result<bool, SettingsError> {
-        let outcome = self.settings.reload_local();
+        // The engine calls this on a blocking thread.
+        let outcome = self.settings.reload_if_served(|current, next| {
+            Handle::current().block_on(rest::check_change(current, next)).map_err(|error| chain(&error))
+        });
         // Certificates may have changed even if the configuration has not. A changed configuration is announced when it is applied.
         if !matches!(outcome, Ok(true)) {
             self.tell();

@@ -578,7 +578,7 @@ impl Drop for Cluster {
         let witness = self.witness.iter().map(|witness| witness.log().to_owned());
         for log in agents.chain(self.store.logs()).chain(witness) {
             let lines = if log.ends_with("agent.log") { 80 } else { 5 };
-            eprintln!("---- the end of {}\n{}", log.display(), node::tail(&log, lines));
+            node::report_tail(&log, lines);
         }
     }
 }

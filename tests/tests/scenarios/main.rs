@@ -10,7 +10,8 @@ macro_rules! on {
                     if tests::skip::unless_there(tests::StoreKind::$kind)? {
                         return Ok(());
                     }
-                    super::$scenario(tests::StoreKind::$kind).await
+                    // The runner shows standard output first. The returned error follows all the logs, where a CI report may cut it off.
+                    super::$scenario(tests::StoreKind::$kind).await.inspect_err(|error| println!("{error:#}"))
                 }
             )*
         }

@@ -5,8 +5,10 @@ use anyhow::{Context, Result, ensure};
 use serde_json::json;
 use tests::agents::{beside_us, runnable_by_all};
 use tests::poll::{self, PATIENCE};
-use tests::{Cluster, Loss, Node, StoreKind, skip};
+use tests::{Cluster, Loss, Node, StoreKind, settings, skip};
 use tokio::time::timeout;
+
+use crate::store::eventually_has_read_the_store_for;
 
 on_every_store! {
     every_store: [
@@ -101,11 +103,19 @@ async fn every_operation_runs_to_its_end(store: StoreKind) -> Result<()> {
 
     let node = cluster.leader().await?;
     let (client, good) = (Client::from_file(node.file()).await?, node.settings());
-    // The engine finds the first mistake, and the REST server the second.
-    for (section, key, value) in [("postgresql", "listen", "a:b"), ("restapi", "certfile", "/nonexistent.pem")] {
-        node.change_file(|file| file[section][key] = value.into())?;
+    // The REST server finds the last mistake. The two before it would change the published URL.
+    let occupied = node.postgres.address.to_string();
+    for (patch, cause) in [
+        (json!({"postgresql": {"listen": "a:b"}}), "a:b"),
+        (json!({"restapi": {"certfile": "/nonexistent.pem"}}), "/nonexistent.pem"),
+        (json!({"restapi": {"listen": occupied, "connect_address": occupied}}), &occupied),
+        (json!({"restapi": {"listen": occupied}}), &occupied),
+    ] {
+        node.change_file(|file| settings::merge(file, &patch))?;
         let error = client.reload(&node.name).await.err().context("the reload succeeded")?;
-        ensure!(error.kind == ErrorKind::Invalid && error.message.contains(value), "{error:?}");
+        ensure!(error.kind == ErrorKind::Invalid && error.message.contains(cause), "{error:?}");
+        // The client finds the agent through the member key that these cycles publish.
+        eventually_has_read_the_store_for(node, 2).await?;
         node.change_file(|file| file.clone_from(&good))?;
         ensure!(client.reload(&node.name).await? == Reloaded::Applied);
     }
