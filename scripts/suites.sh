@@ -35,7 +35,8 @@ suite[safety]="
   or package(simulation) and test(/^sites::|^seeds::(asynchronous_clusters|strictly_synchronous_clusters|clusters_with_quorum)/)
   or $(scenario '^(availability|damage|disk|failover|failsafe|guard|pause|raft|rejoin|rollback|routine|standby|store|switchover|sync)::')
     and not ($other_stores or $raft_twins or test(/_allowed_clock_drift$/))
-  or $(scenario '^partition::|^usage::host::|^tools::router::with_etcd::|::when_the_primary_node_dies|logical_slot_loses_no_change')"
+  or $(scenario '^partition::|^usage::host::|^tools::router::with_etcd::|::when_the_primary_node_dies|logical_slot_loses_no_change')
+  or $(scenario '^slots::continuity::|^backup::archive::etcd::(a_new_primary|a_standby_follows)')"
 
 # These need more than `scripts/install-deps test` installs.
 suite[interop]=$(scenario '^interop::')

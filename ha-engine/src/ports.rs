@@ -24,6 +24,7 @@ pub use crate::types::server::{
 };
 use crate::types::slots::{LogicalSlot, LogicalWork, SlotPlan};
 use crate::types::sync_sample::SyncSample;
+pub use crate::types::wal::{ArchiveProgress, ArchiveReport, ArchiveWork, MISSING_WAL, MissingSegment, SlotCondition, WalStatus};
 
 /// The local PostgreSQL: the sole owner of the data directory and the postmaster.
 ///
@@ -91,6 +92,22 @@ pub trait Postgres: Send + Sync + fmt::Debug {
     /// Whether this member's slot exists on `upstream`, so that a standby does not start too early.
     async fn slot_exists_on(&self, upstream: &Upstream, slot: &str, deadline: Deadline) -> Option<bool>;
 
+    /// Where the WAL that this server has without a hole up to `position` begins. The default is unknown.
+    async fn oldest_wal(&self, _position: Lsn) -> Option<Lsn> {
+        None
+    }
+
+    /// The segment with the WAL after `position`, if neither `upstream` nor the archive has it and this standby has not diverged. Without
+    /// a position, the server is a clone that is not consistent yet. The default finds none.
+    async fn missing_segment(
+        &self,
+        _upstream: &Upstream,
+        _position: Option<Lsn>,
+        _cancel: &Cancel,
+    ) -> Result<Option<MissingSegment>, OperationFailed> {
+        Ok(None)
+    }
+
     // ---- bookkeeping -----------------------------------------------------------------------------------------------
 
     /// Records the role without touching the server.
@@ -98,6 +115,9 @@ pub trait Postgres: Send + Sync + fmt::Debug {
 
     /// Records the state without touching the server.
     fn set_state(&self, state: ServerState);
+
+    /// Records the timeline that the store shows for the cluster. A standby does not follow the archive beyond it.
+    fn set_cluster_timeline(&self, _timeline: Option<Timeline>) {}
 
     /// Runs the callback for `event` in the background.
     fn call(&self, event: CallbackEvent);
@@ -187,6 +207,11 @@ pub trait Postgres: Send + Sync + fmt::Debug {
         Vec::new()
     }
 
+    /// The slots that have `failover` (PostgreSQL 17 and later). No observation lists them.
+    async fn failover_slots(&self, _deadline: Deadline) -> Vec<String> {
+        Vec::new()
+    }
+
     /// What [`Postgres::write_store_marker`] last wrote for this data directory.
     async fn read_store_marker(&self) -> Option<String> {
         None
@@ -245,6 +270,12 @@ pub trait Postgres: Send + Sync + fmt::Debug {
     /// Runs `archive_command` for the WAL file with the shutdown checkpoint of a stopped server. The archiver skips incomplete files.
     async fn archive_shutdown_checkpoint(&self, cancel: &Cancel) -> Result<(), OperationFailed>;
 
+    /// Reports how far WAL is archived. If `work` allows it, a primary also archives what its predecessors have not, and a standby clears
+    /// the archive status that it has inherited. `None`, the default, means that the running postmaster needs none of this.
+    async fn tend_archive(&self, _work: &ArchiveWork, _cancel: &Cancel) -> Result<Option<ArchiveReport>, OperationFailed> {
+        Ok(None)
+    }
+
     /// Removes the data directory. Used only to reinitialize or clone, or when a setting asks for it.
     async fn remove_data_directory(&self) -> Result<(), OperationFailed>;
 
@@ -257,6 +288,9 @@ pub trait Postgres: Send + Sync + fmt::Debug {
     async fn apply_slots(&self, plan: &SlotPlan, deadline: Deadline) -> Vec<SlotObservation>;
 
     /// Works on logical slots without a time limit. Cancellation takes effect between two slots. Failures are logged.
+    ///
+    /// A slot to create replaces one of that name with another database or plugin, if the new one can be created. Before it queries the
+    /// leader, a standby fetches the WAL that its slots lack.
     async fn tend_logical_slots(&self, work: &LogicalWork, cancel: &Cancel) -> LogicalReport;
 
     /// Reads the state of logical slots on `leader`. Missing and mismatched slots are omitted.

@@ -10,6 +10,7 @@ use serde_json::{Map, Value};
 
 use super::finding::Severity::{self, Critical, Info, Warning};
 use super::finding::{Finding, size};
+use super::node::MISSING_WAL;
 use super::survey::Survey;
 use crate::config::review;
 use crate::format::status_json::{Status, config_of};
@@ -107,6 +108,9 @@ pub(crate) fn assess(survey: &Survey, extra: Vec<Finding>, now: jiff::Timestamp)
             Failover::none("The store does not respond, so no member could take over.")
         }
     };
+    // Waiting does not help a standby whose WAL is gone, so its other findings would give the wrong advice.
+    let stuck: Vec<_> = findings.iter().filter(|finding| finding.code == MISSING_WAL).map(|finding| finding.member.clone()).collect();
+    findings.retain(|finding| !(stuck.contains(&finding.member) && ["replication.stopped", "failover.excluded"].contains(&&*finding.code)));
     findings.sort_by(|one, other| other.severity.cmp(&one.severity).then_with(|| one.member.cmp(&other.member)));
     let leader = survey.view.as_ref().ok().and_then(ClusterView::leader_name).map(ToString::to_string);
     let mut report = Report { scope: survey.scope.clone(), time: format!("{now:.3}"), status: "ok".to_owned(), leader, failover, findings };

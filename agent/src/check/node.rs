@@ -4,11 +4,14 @@ use std::ops::Range;
 use std::path::PathBuf;
 
 use ha_engine::Snapshot;
-use ha_engine::ports::Diagnosis;
+use ha_engine::ports::{Diagnosis, SlotCondition, WalStatus};
 use ha_engine::settings::SyncMode;
 
 use super::finding::Severity::{Critical, Info, Warning};
 use super::finding::{Finding, size};
+
+/// The code of the finding that a standby can never catch up.
+pub(super) const MISSING_WAL: &str = "replication.missing_wal";
 
 const DAY: i64 = 24 * 60 * 60;
 
@@ -19,6 +22,7 @@ pub(super) struct Node<'a> {
     /// Whether PostgreSQL should accept connections.
     pub(super) is_running: bool,
     pub(super) diagnosis: Diagnosis,
+    pub(super) wal: &'a WalStatus,
     pub(super) peer_faults: Vec<(String, PeerFault)>,
     pub(super) alarms: Vec<String>,
     pub(super) can_rewind: bool,
@@ -45,6 +49,7 @@ pub(super) fn findings(node: &Node<'_>) -> Vec<Finding> {
     found.extend(store(node));
     found.extend(rewind(node));
     found.extend(server(node));
+    found.extend(wal(node));
     found.extend(node.diagnosis.volumes.iter().filter_map(|volume| disk(&volume.path, volume.used, volume.available)));
     found.extend(node.certificates.iter().filter_map(|file| certificate(file, node.now)));
     found
@@ -118,7 +123,7 @@ fn server(node: &Node<'_>) -> Vec<Finding> {
         let cause = format!("the slot {slot} has no consumer and keeps {} of WAL", size(*bytes));
         Warning.finding("slot.retaining", cause, "start its consumer, drop the slot, or set `max_slot_wal_keep_size`")
     });
-    let lost = lost_slots.iter().map(|slot| {
+    let lost = lost_slots.iter().filter(|slot| node.wal.logical_slots.get(*slot) != Some(&SlotCondition::Lost)).map(|slot| {
         Warning.finding(
             "slot.lost",
             format!("the WAL that the slot {slot} needs was removed"),
@@ -141,6 +146,36 @@ fn server(node: &Node<'_>) -> Vec<Finding> {
         Warning.finding("login.local", format!("the agent cannot open a new session on its server: {error}"), fix)
     });
     hoarding.chain(lost).chain(archiver).chain(commit).chain(query).collect()
+}
+
+/// The archive, this standby's supply of WAL, and the permanent logical slots.
+fn wal(node: &Node<'_>) -> Vec<Finding> {
+    let (wal, settings) = (node.wal, &node.snapshot.settings);
+    let gap = wal.archive_gap.iter().map(|gap| {
+        let cause = format!("the archive lacks WAL between {} and {}, so a restore of an older backup ends there", gap.start, gap.end);
+        Critical.finding("archive.gap", cause, "take a new backup on the primary")
+    });
+    let pending = wal.archive_failing.then(|| {
+        let cause = format!("{} WAL files from before its promotion are not archived", wal.archive_pending);
+        Warning.finding("archive.pending", cause, "make `archive_command` succeed; the agent keeps trying")
+    });
+    let missing = wal.missing_wal.iter().map(|segment| {
+        let cause = format!("it cannot catch up: neither its upstream nor the archive has the WAL file {segment}");
+        let fix = format!("run `quoratectl reinit {} {}`, or set `quorate.reinit_on_missing_wal: true`", settings.scope, settings.name);
+        Warning.finding(MISSING_WAL, cause, fix)
+    });
+    let slots = wal.logical_slots.iter().filter(|(_, condition)| condition.is_broken()).map(|(slot, condition)| {
+        let what = format!("the logical slot {slot} {}", condition.description());
+        let (code, action) = if *condition == SlotCondition::Missing { ("slot.missing", "create") } else { ("slot.lost", "drop") };
+        if wal.is_primary {
+            let fix = format!("stop the consumer, {action} the slot on the primary, and give the consumer a new copy of the data");
+            Critical.finding(code, format!("{what}, so its consumer cannot continue"), fix)
+        } else {
+            let cause = format!("{what}, so its consumer would fail if this member took over");
+            Warning.finding("slot.unusable", cause, "wait until its agent has copied the slot and its WAL; its log shows what fails")
+        }
+    });
+    gap.chain(pending).chain(missing).chain(slots).collect()
 }
 
 pub(super) fn disk(path: &std::path::Path, used: u64, available: u64) -> Option<Finding> {

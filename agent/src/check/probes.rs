@@ -38,12 +38,13 @@ pub(crate) async fn diagnose(handle: &EngineHandle, peers: &HttpPeers, local: &L
     let mut files = certificate_files(local);
     files.extend(of_logins.filter(|(key, _)| ["sslcert", "sslrootcert"].contains(&key.as_str())).map(|(_, path)| path.into()));
     files.extend(diagnosis.certificate.clone());
-    let now = handle.clock().wall();
+    let (now, wal) = (handle.clock().wall(), handle.wal_status());
     let node = Node {
         snapshot: &snapshot,
         is_leader: snapshot.is_leader(handle.clock().now()),
         is_running: handle.postgres().local().state == dcs_core::model::ServerState::Running,
         diagnosis,
+        wal: &wal,
         peer_faults: peer_faults.into_iter().flatten().collect(),
         // A store that does not respond has its own finding.
         alarms: alarms.unwrap_or_default().into_iter().chain(raft_problem).collect(),

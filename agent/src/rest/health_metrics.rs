@@ -1,6 +1,7 @@
-//! The metrics of the health verdict, the lease margin and the readiness for a failover.
+//! The metrics of the health verdict, the lease margin, the readiness for a failover, the archive and the logical slots.
 
 use ha_engine::health::Level;
+use ha_engine::ports::WalStatus;
 use ha_engine::{EngineHandle, Snapshot};
 
 use super::metrics::Page;
@@ -30,5 +31,33 @@ pub(super) fn metrics_text(handle: &EngineHandle, snapshot: &Snapshot, successor
     if let Some(successors) = successors {
         page.sample("quorate_eligible_successors", "", successors);
     }
+    about_wal(&mut page, &handle.wal_status());
     page.text
+}
+
+fn about_wal(page: &mut Page, wal: &WalStatus) {
+    let broken = wal.logical_slots.values().filter(|condition| condition.is_broken()).count();
+    let (lost, unusable) = if wal.is_primary { (broken, 0) } else { (0, broken) };
+    for (metric, help, value) in [
+        (
+            "quorate_archive_gap",
+            "Value is 1 if a failover has left a gap in the WAL archive since the last backup, 0 otherwise.",
+            usize::from(wal.archive_gap.is_some()),
+        ),
+        (
+            "quorate_archive_pending_files",
+            "Number of WAL files from before this primary's promotion that wait for the archive.",
+            wal.archive_pending,
+        ),
+        (
+            "quorate_missing_wal",
+            "Value is 1 if this standby cannot catch up because the WAL that it needs is gone, 0 otherwise.",
+            usize::from(wal.missing_wal.is_some()),
+        ),
+        ("quorate_logical_slots_lost", "Number of permanent logical slots that are invalid or missing on this primary.", lost),
+        ("quorate_logical_slots_unusable", "Number of permanent logical slots that would be lost if this standby took over.", unusable),
+    ] {
+        page.head("gauge", metric, help);
+        page.sample(metric, "", value);
+    }
 }

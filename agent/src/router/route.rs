@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use dcs_core::model::{ClusterView, Member, MemberName, Role};
 use ha_engine::endpoint::ConnUrl;
+use ha_engine::ports::MISSING_WAL;
 use tokio::time::Instant;
 
 /// How long a new router keeps the pause of its predecessor while it learns the state of the cluster.
@@ -127,11 +128,13 @@ fn route_of(view: &ClusterView, reports: &Reports) -> Option<Route> {
     Some(Route { leader: leader.name.clone(), replicas: replicas(view, &leader.name).unwrap_or_else(|| primary.clone()), primary })
 }
 
-/// The running replicas without `noloadbalance`. An entry of PgBouncer has one port, so those with the most common port are chosen.
+/// The running replicas that can catch up and lack `noloadbalance`. An entry of PgBouncer has one port, so those with the most common port
+/// are chosen.
 fn replicas(view: &ClusterView, leader: &MemberName) -> Option<Address> {
     let is_usable = |member: &&Member| {
         let record = &member.record;
-        member.name != *leader && record.is_running() && record.role() == Some(Role::Replica) && !record.tags.noloadbalance()
+        let serves = record.is_running() && !record.other.contains_key(MISSING_WAL);
+        member.name != *leader && serves && record.role() == Some(Role::Replica) && !record.tags.noloadbalance()
     };
     let mut by_port: BTreeMap<u16, Vec<String>> = BTreeMap::new();
     for address in view.members.iter().filter(is_usable).filter_map(Address::of) {

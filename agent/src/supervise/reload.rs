@@ -59,9 +59,9 @@ impl SettingsSource for ReloadingSource {
 
     fn reload_local(&self) -> Result<bool, SettingsError> {
         // The engine calls this on a blocking thread.
-        let outcome = self.settings.reload_if_served(|current, next| {
-            Handle::current().block_on(rest::check_change(current, next)).map_err(|error| chain(&error))
-        });
+        let outcome = self
+            .settings
+            .reload_if_served(|current, next| Handle::current().block_on(rest::check_change(current, next)).map_err(|error| chain(&error)));
         // Certificates may have changed even if the configuration has not. A changed configuration is announced when it is applied.
         if !matches!(outcome, Ok(true)) {
             self.tell();

@@ -38,7 +38,7 @@ pub(super) fn component(target: &str) -> String {
 /// The component of `ha_engine::postgres::{group}::{module}`.
 fn postgres_component(group: &str, module: &str) -> &'static str {
     match (group, module) {
-        ("provision", "bootstrap" | "clone") => "patroni.postgresql.bootstrap",
+        ("provision", "bootstrap" | "clone" | "restored") => "patroni.postgresql.bootstrap",
         ("process", "callbacks") => "patroni.postgresql.callback_executor",
         ("process", "processes" | "runner") => "patroni.postgresql.cancellable",
         // `report` logs the findings of pure functions, under the name of `gucs` if they concern a value.
@@ -46,7 +46,7 @@ fn postgres_component(group: &str, module: &str) -> &'static str {
         ("client", "connection" | "walsender" | "tls") => "patroni.postgresql.connection",
         ("process", "postmaster") => "patroni.postgresql.postmaster",
         ("timeline", "divergence" | "rewind") | ("process", "archive_commands") | ("server", "single_user") => "patroni.postgresql.rewind",
-        ("replication", "logical_slots" | "slots") => "patroni.postgresql.slots",
+        ("replication", "logical_slots" | "slot_wal" | "slots") => "patroni.postgresql.slots",
         ("replication", "synchronous") => "patroni.postgresql.sync",
         ("config", "gucs") => "patroni.postgresql.validator",
         _ => "patroni.postgresql",

@@ -9,11 +9,11 @@ pub(crate) mod record;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dcs_core::model::{ClusterView, FailoverKey, FailoverRequest, MemberName, Role, Timeline};
+use dcs_core::model::{ClusterView, FailoverKey, FailoverRequest, Lsn, MemberName, Role, Timeline};
 use dcs_core::{Acquisition, Moment, Renewal};
 
 use super::journal::{Candidate, Record, Rule};
-use super::state::action::{Answer, Answers, Ask, Command, Decision, DemoteKind, Reload, Task};
+use super::state::action::{Answer, Answers, Ask, Chores, Command, Decision, DemoteKind, Reload, Task};
 use super::state::memory::{RewindState, State};
 use super::state::reason::Reason;
 use super::state::standing::PeerReport;
@@ -22,6 +22,7 @@ use crate::settings::{GlobalConfig, SyncMode};
 use crate::types::exclusion::Promise;
 use crate::types::observation::{Observation, PeerTarget, StandbyMonitor};
 use crate::types::severity::Severity;
+use crate::types::wal::{ArchiveReport, MissingSegment};
 
 /// The current time, passed in to keep decisions pure.
 #[derive(Clone, Copy, Debug)]
@@ -46,6 +47,15 @@ pub(crate) struct Input {
     pub(crate) settings_pending: bool,
     /// The failover slots that this standby has from its time as a primary.
     pub(crate) leftover_slots: Vec<String>,
+    /// The slots of this primary that PostgreSQL manages, if a configured logical slot seems to be absent.
+    pub(crate) failover_slots: Vec<String>,
+    /// On a node with logical slots: where its WAL begins.
+    pub(crate) oldest_wal: Option<Lsn>,
+    /// The result of [`Chores::archive`]; see [`Postgres::tend_archive`](crate::ports::Postgres::tend_archive).
+    pub(crate) archive_report: Option<Option<ArchiveReport>>,
+    pub(crate) archive_is_busy: bool,
+    /// The result of [`Chores::wal_probe`].
+    pub(crate) missing_segment: Option<Option<MissingSegment>>,
 }
 
 /// Why a run was interrupted.
@@ -79,6 +89,7 @@ pub(crate) struct Cycle<'a> {
     pub(super) watch_members: bool,
     pub(super) sync_watch: Option<SyncWatch>,
     pub(super) journal: Vec<Record>,
+    pub(super) chores: Chores,
     /// The members last polled. The next record includes them.
     pub(super) asked: Vec<Candidate>,
 }
@@ -107,13 +118,14 @@ impl<'a> Cycle<'a> {
             watch_members: false,
             sync_watch: None,
             journal: Vec::new(),
+            chores: Chores::default(),
             asked: Vec::new(),
         }
     }
 
     pub(super) fn finish(self, message: String) -> Decision {
-        let Self { state, commands, task, wake_at, watch_members, sync_watch, journal, .. } = self;
-        Decision { state, commands, task, message, wake_at, watch_members, sync_watch, journal }
+        let Self { state, commands, task, wake_at, watch_members, sync_watch, journal, chores, .. } = self;
+        Decision { state, commands, task, message, wake_at, watch_members, sync_watch, journal, chores }
     }
 
     // ---- state ---------------------------------------------------------------------------------------------------

@@ -64,8 +64,11 @@ impl State {
             Event::TtlChanging(ttl) => self.lock.lease = self.lock.lease.map(|lease| lease.shortened_to(ttl)),
             Event::MarkerRead(marker) => {
                 (self.rollback.witness, self.cluster.led_as) = (marker.witness, marker.led_as);
+                (self.archive.progress, self.logical.known) = (marker.archive, marker.logical_slots);
                 if marker.writer == settings.api_url {
                     (self.cluster.addresses, self.timelines.stray) = (marker.members, marker.stray);
+                } else {
+                    self.disown_wal();
                 }
             }
             Event::ViewLoaded(view, sites, rolled_back) => {
@@ -98,8 +101,12 @@ impl State {
             Event::RestartingAsStandby => self.server.recovering = true,
             Event::CheckpointedAfterPromotion => self.repair.rewind = RewindState::Checkpoint,
             Event::TaskStarted(Task::Restart { timeout }) => (self.server.recovering, self.server.start_timeout) = (true, Some(*timeout)),
-            // The clone will accept connections before the next cycle observes it.
-            Event::TaskStarted(Task::Clone { .. } | Task::Reinitialize { .. }) => self.replication.sync_applies = false,
+            Event::TaskStarted(Task::Clone { source, .. } | Task::Reinitialize { source, .. }) => {
+                // The clone will accept connections before the next cycle observes it.
+                self.replication.sync_applies = false;
+                let methods = if source.methods.is_empty() { &settings.postgresql.create_replica_methods } else { &source.methods };
+                self.missing_wal.cloning_with.clone_from(methods);
+            }
             Event::TaskStarted(_) => {}
             Event::PrePromoteEnded(ok) => self.server.critical = Critical::Done(ok),
             Event::WalAccountedFor(source) => self.repair.wal_accounted_for = Some(source),
@@ -145,6 +152,15 @@ impl State {
         }
         if result.has_replaced_data() {
             (self.rollback, self.timelines.stray, self.timelines.fork) = Default::default();
+            let missing = &mut self.missing_wal;
+            (missing.reached, missing.segment) = (None, None);
+            missing.cloned_with = (*result == TaskResult::Clone(true)).then(|| std::mem::take(&mut missing.cloning_with));
+            self.disown_wal();
         }
+    }
+
+    /// The data are a copy of another node's, so their archive status does not show what this node's archiver has done.
+    fn disown_wal(&mut self) {
+        self.archive.progress.iter_mut().for_each(|progress| (progress.own_since, progress.handed_over) = (None, false));
     }
 }

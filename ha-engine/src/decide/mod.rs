@@ -25,8 +25,8 @@
 //!   another node holds the lock     role::replica or role::standby, divergence
 //! ```
 //!
-//! After the last three, the cycle maintains slots and helps replicas reach consistency, unless it stops the server or starts a
-//! task other than a promotion. After the last two, it first checks for a scheduled restart.
+//! After the last three, the cycle maintains slots and the archive and helps replicas reach consistency, unless it stops the server
+//! or starts a task other than a promotion. After the last two, it first checks for a scheduled restart.
 
 mod compat;
 mod cycle;
@@ -66,7 +66,7 @@ use self::journal::{Record, Rule};
 use self::lifecycle::{bootstrap, busy, identity, recovery, starting};
 pub use self::operator::restart;
 pub(crate) use self::peers::target;
-use self::role::{consistency, handover, leader, replica, standby, unlocked};
+use self::role::{archive, consistency, handover, leader, missing_wal, replica, standby, unlocked};
 use self::state::action::{Answers, Ask, Command, Decision, Task};
 use self::state::memory::{Critical, RewindState, State};
 use self::state::sync::SyncMemory;
@@ -91,6 +91,7 @@ pub(crate) fn step(input: &Input, cfg: &GlobalConfig, state: &State, now: Now, a
     c.state.cluster.store_reached_at = None;
     history::note_pause(&mut c);
     stray::note_manual_promotion(&mut c);
+    missing_wal::observe(&mut c);
     let message = store_lost::decide(&mut c)?;
     Ok(c.finish(message))
 }
@@ -107,6 +108,7 @@ fn conclude(mut c: Cycle<'_>, message: String) -> Decision {
         c.push(Command::TouchMember);
     }
     c.state.timelines.highest_seen = history::highest_seen(&c);
+    c.state.timelines.cluster = history::of_cluster(&c).filter(|_| !rollback::is_suspected(&c));
     record::complete(&mut c, &message);
     c.finish(message)
 }
@@ -245,6 +247,9 @@ fn remember_view(c: &mut Cycle<'_>) {
         c.state.timelines.last_primary = Some(seen);
     }
     shared_timeline::observe(c);
+    archive::observe(c);
+    missing_wal::observe(c);
+    slots::continuity::remember(c);
 }
 
 /// Records a change of the lock holder in the journal.
@@ -305,6 +310,7 @@ fn look_after(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     c.state.server.last_wal_lsn = c.obs.server.monitor.lsn().or(c.state.server.last_wal_lsn);
     let missing = slots::maintain(c);
     consistency::help_waiting_members(c);
+    archive::tend(c);
     Ok(slots::copy(c, missing))
 }
 

@@ -8,9 +8,11 @@ use super::limits::PROMOTION_ATTEMPTS;
 use super::state::memory::{RewindState, State};
 use super::state::reason::Reason;
 use super::state::standing::{ROLLBACK_TAG, Standing};
+use super::state::wal::{self, ARCHIVE, AUTO_REINIT, LOGICAL_SLOTS};
 use crate::settings::{GlobalConfig, SyncMode};
 use crate::types::observation::{DataDir, Monitor, ServerObservation, TaskKind};
 use crate::types::restart::ScheduledRestart;
+use crate::types::wal::{MISSING_WAL, WalStatus};
 
 /// The Patroni version that this agent reports. Other agents compare it.
 pub const COMPATIBLE_VERSION: &str = "4.1.4";
@@ -58,12 +60,41 @@ pub(crate) fn record(server: &ServerObservation, state: &State, about: &Publicat
     }
     record.tags.0.extend(state.rollback.is_open().then(|| (ROLLBACK_TAG.to_owned(), true.into())));
     record.other.extend(state.sites.own.clone().map(|site| ("site".to_owned(), site.into())));
+    add_wal_fields(&mut record, server, state);
     let undisturbed = matches!(about.task, None | Some(TaskKind::Promote { .. }));
     let has_positions = matches!(server.state, ServerState::Running | ServerState::Restarting | ServerState::Starting);
     if undisturbed && has_positions {
         add_positions(&mut record, server, state);
     }
     record
+}
+
+/// Each field is absent where it does not apply.
+fn add_wal_fields(record: &mut MemberRecord, server: &ServerObservation, state: &State) {
+    let conditions = &state.logical.conditions;
+    let slots = || conditions.iter().map(|(name, condition)| (name.clone(), Value::from(condition.as_str()))).collect::<Map<_, _>>().into();
+    let fields = [
+        (ARCHIVE, state.archive.progress.as_ref().filter(|_| server.role == Role::Primary).map(wal::published)),
+        (LOGICAL_SLOTS, (!conditions.is_empty()).then(slots)),
+        (MISSING_WAL, state.missing_wal.segment.as_ref().map(|(segment, _)| segment.as_str().into())),
+        (AUTO_REINIT, state.missing_wal.claims_turn.then_some(true.into())),
+    ];
+    record.other.extend(fields.into_iter().filter_map(|(field, value)| Some((field.to_owned(), value?))));
+}
+
+/// The status for health checks, findings and metrics.
+pub(crate) fn wal_status(state: &State, server: Option<&ServerObservation>) -> WalStatus {
+    let is_primary = server.is_some_and(|server| matches!(server.monitor, Monitor::Primary(_)) && server.role == Role::Primary);
+    let (archive, positions) = (&state.archive, state.last_locked_view().and_then(|view| view.status.slots.as_ref()));
+    let matters = |name: &String| is_primary || positions.and_then(|positions| positions.get(name)).is_some_and(|lsn| !lsn.is_zero());
+    WalStatus {
+        is_primary,
+        archive_gap: archive.progress.as_ref().filter(|_| is_primary).and_then(|progress| progress.gap.clone()),
+        archive_pending: archive.pending.filter(|_| is_primary).map_or(0, |(_, pending)| pending),
+        archive_failing: is_primary && archive.has_failed,
+        missing_wal: state.missing_wal.segment.clone().map(|(segment, _)| segment),
+        logical_slots: state.logical.conditions.clone().into_iter().filter(|(name, _)| matters(name)).collect(),
+    }
 }
 
 fn add_positions(record: &mut MemberRecord, server: &ServerObservation, state: &State) {

@@ -34,6 +34,15 @@ impl State {
         self.cluster.last_locked_view.as_deref()
     }
 
+    /// Whether a logical consumer may have received WAL that this standby lacks. In a switchover the standby gets all of it.
+    pub(crate) fn may_trail_consumers(&self) -> bool {
+        !self.logical.known.is_empty() && !self.logical.is_switchover
+    }
+
+    pub(crate) fn cluster_timeline(&self) -> Option<Timeline> {
+        self.timelines.cluster
+    }
+
     pub(crate) fn last_wal_lsn(&self) -> Option<Lsn> {
         self.server.last_wal_lsn
     }
@@ -76,8 +85,9 @@ impl State {
     /// What the store marker should contain.
     pub(crate) fn marker(&self, api_url: &str) -> Marker {
         let (members, stray) = (self.cluster.addresses.clone(), self.timelines.stray);
-        let writer = if members.is_empty() && stray == Stray::default() { "" } else { api_url };
-        Marker { witness: self.rollback.witness, writer: writer.to_owned(), members, stray, led_as: self.cluster.led_as.clone() }
+        let (archive, logical_slots) = (self.archive.progress.clone(), self.logical.known.clone());
+        let writer = if members.is_empty() && stray == Stray::default() && archive.is_none() { "" } else { api_url }.to_owned();
+        Marker { witness: self.rollback.witness, writer, members, stray, led_as: self.cluster.led_as.clone(), archive, logical_slots }
     }
 
     pub(crate) fn has_complete_data(&self, server: &ServerObservation) -> bool {

@@ -16,7 +16,7 @@ use crate::types::severity::Severity;
 
 impl Engine {
     pub(super) async fn act(&mut self, decision: Decision, obs: &Observation) {
-        let Decision { state, commands, task, message, wake_at, watch_members, sync_watch, journal } = decision;
+        let Decision { state, commands, task, message, wake_at, watch_members, sync_watch, journal, chores } = decision;
         let lease = state.lease();
         self.report(Event::Decided(Box::new(state)));
         self.guard_lease();
@@ -27,6 +27,7 @@ impl Engine {
             self.journal.take(journal, self.clock.wall());
             self.publish();
         }
+        self.postgres.set_cluster_timeline(self.state.cluster_timeline());
         self.wake_at = wake_at;
         self.watch_members = watch_members;
         self.sync_monitor.watch_for(sync_watch);
@@ -50,6 +51,7 @@ impl Engine {
                 self.renew_if_due().await;
             }
         }
+        self.workers.begin(&self.postgres, chores);
         let became_primary = matches!(self.postgres.local().role, Role::Primary | Role::Promoted);
         if cancels_promotion && !demotes && became_primary && !self.is_paused() {
             // The request had been sent before the promotion could be cancelled.
@@ -136,7 +138,7 @@ impl Engine {
             Command::MaintainSlots(plan) => {
                 self.renewing(postgres.apply_slots(&plan, self.short_write())).await;
             }
-            Command::TendLogicalSlots(work) => self.slot_work.begin(&self.postgres, work),
+            Command::TendLogicalSlots(work) => self.workers.tend_slots(&self.postgres, work),
             Command::EnforceFeedback(on) => self.enforce_feedback(on).await,
             Command::CheckpointAfterPromotion => self.checkpoint_after_promotion(),
             Command::WriteWalRecord => self.write_wal_record(),

@@ -29,6 +29,7 @@ use crate::types::exclusion::FailsafeCall;
 use crate::types::observation::{Monitor, PROMOTING, PeerAnswer, PeerStatus, PeerTarget, ServerObservation, StandbyMonitor};
 use crate::types::restart::{RestartRequest, ScheduledRestart};
 use crate::types::server::LocalState;
+use crate::types::wal::WalStatus;
 
 /// The engine's state at one point in time. Only the engine writes it.
 #[derive(Clone, Debug)]
@@ -194,6 +195,7 @@ pub struct EngineHandle {
     pub(crate) last_view: watch::Receiver<Option<Arc<ClusterView>>>,
     pub(crate) fencing: watch::Receiver<Fencing>,
     pub(crate) standing: watch::Receiver<Option<Standing>>,
+    pub(crate) wal_status: watch::Receiver<Arc<WalStatus>>,
     pub(crate) work: PrimaryWork,
     pub(crate) site: Option<String>,
     pub(crate) routers: Routers,
@@ -224,6 +226,7 @@ impl EngineHandle {
             last_view: watch::Sender::default().subscribe(),
             fencing: watch::Sender::default().subscribe(),
             standing: watch::Sender::default().subscribe(),
+            wal_status: watch::Sender::default().subscribe(),
             work: PrimaryWork::default(),
             site: None,
             routers: Routers::default(),
@@ -261,6 +264,11 @@ impl EngineHandle {
     /// What would stop this node's primary if the agent hung or died, as of the last cycle.
     pub fn fencing(&self) -> Fencing {
         *self.fencing.borrow()
+    }
+
+    /// The state of the archive, of this standby's supply of WAL and of the logical slots, as of the last cycle.
+    pub fn wal_status(&self) -> Arc<WalStatus> {
+        Arc::clone(&self.wal_status.borrow())
     }
 
     /// Runs [`Postgres::diagnose`] against the members that were running in the last view.

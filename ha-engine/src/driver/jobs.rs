@@ -103,6 +103,8 @@ pub(super) struct Tools {
     witness: Witness,
     /// See [`Engine::timeline_as_primary`].
     timeline: Option<Timeline>,
+    /// See [`State::may_trail_consumers`](crate::decide::state::memory::State::may_trail_consumers).
+    may_trail_consumers: bool,
     /// The start of the last cycle before the task.
     cycle_started: Moment,
     settled: watch::Receiver<bool>,
@@ -122,8 +124,11 @@ impl Engine {
         self.next_job += 1;
         self.report(Event::TaskStarted(&task));
         if matches!(task, Task::Promote { .. } | Task::CopyLogicalSlots { .. }) {
-            self.slot_work.stop();
+            self.workers.slots.stop();
         }
+        // The task may change the server's role or its data.
+        self.workers.archive.abandon();
+        self.workers.wal_probe.abandon();
         let cancel = CancelSource::new();
         let (done, ended) = watch::channel(false);
         let tools = Tools {
@@ -138,6 +143,7 @@ impl Engine {
             routers: self.routers.clone(),
             witness: self.state.marker(&self.settings.api_url).witness,
             timeline: self.timeline_as_primary(),
+            may_trail_consumers: self.state.may_trail_consumers(),
             cycle_started: self.cycle_started,
             settled: self.settled.subscribe(),
             events: self.job_sender.clone(),

@@ -14,6 +14,7 @@
 
 mod act;
 mod answers;
+mod chores;
 mod commands;
 mod dead_man;
 mod failsafe;
@@ -29,7 +30,6 @@ mod reloads;
 mod renewal;
 mod rollback;
 mod shutdown;
-mod slot_work;
 mod startup;
 mod sync_handoff;
 mod sync_monitor;
@@ -42,9 +42,11 @@ use std::time::Duration;
 
 use dcs_core::model::{ClusterView, MemberName, Revision};
 use dcs_core::{Clock, Dcs, Deadline, Interest, LeaderLease, MemberInterest, Moment};
+use futures::FutureExt as _;
 use serde_json::{Map, Value};
 use tokio::sync::{mpsc, oneshot, watch};
 
+use self::chores::Workers;
 pub(crate) use self::failsafe::SharedExclusion;
 pub(crate) use self::fence::Fence;
 use self::handle::primary_work::PrimaryWork;
@@ -52,7 +54,6 @@ use self::handle::reload::ReloadError;
 use self::handle::{Command, EngineHandle, Snapshot};
 use self::jobs::{RunningJob, TaskEvent};
 use self::prober::Prober;
-use self::slot_work::SlotWork;
 use self::sync_monitor::SyncMonitor;
 use self::watchdog::Keeper;
 use crate::decide::events::Event;
@@ -69,6 +70,7 @@ use crate::timings::Timings;
 use crate::types::diagnosis::Fencing;
 use crate::types::observation::ServerObservation;
 use crate::types::server::LocalState;
+use crate::types::wal::WalStatus;
 
 /// Capacity of the command mailbox: more than an operator and a few tools send at once.
 const MAILBOX: usize = 64;
@@ -170,8 +172,7 @@ pub struct Engine {
     settled: watch::Sender<bool>,
     /// The role whose own settings were last applied.
     role_applied: Option<&'static str>,
-    /// Background work on logical slots.
-    slot_work: SlotWork,
+    workers: Workers,
     /// The background write of a WAL record for waiting members.
     wal_record: Option<tokio::task::JoinHandle<()>>,
     fence: Fence,
@@ -184,6 +185,7 @@ pub struct Engine {
     last_view: watch::Sender<Option<Arc<ClusterView>>>,
     fencing: watch::Sender<Fencing>,
     standing: watch::Sender<Option<Standing>>,
+    wal_status: watch::Sender<Arc<WalStatus>>,
     lease: watch::Sender<Option<LeaderLease>>,
     routers: Routers,
     work: PrimaryWork,
@@ -239,7 +241,7 @@ impl Engine {
         let exclusion = SharedExclusion::default();
         let prober = Prober::start(Arc::clone(&clock), Arc::clone(&postgres), snapshot.subscribe());
         let (last_view, fencing, standing) = (watch::Sender::default(), watch::Sender::default(), watch::Sender::default());
-        let (work, last_reload) = (PrimaryWork::default(), watch::Sender::default());
+        let (work, last_reload, wal_status) = (PrimaryWork::default(), watch::Sender::default(), watch::Sender::default());
         let handle = EngineHandle {
             last_reload: last_reload.subscribe(),
             supervisor: None,
@@ -249,6 +251,7 @@ impl Engine {
             last_view: last_view.subscribe(),
             fencing: fencing.subscribe(),
             standing: standing.subscribe(),
+            wal_status: wal_status.subscribe(),
             site: source.site(),
             me: settings.name.clone(),
             mailbox: commands,
@@ -275,6 +278,7 @@ impl Engine {
             last_view,
             fencing,
             standing,
+            wal_status,
             dcs,
             peers,
             clock,
@@ -311,7 +315,7 @@ impl Engine {
             applying: None,
             settled: watch::Sender::new(true),
             role_applied: None,
-            slot_work: SlotWork::default(),
+            workers: Workers::default(),
             wal_record: None,
             lease: watch::Sender::new(None),
             mailbox,
@@ -376,7 +380,9 @@ impl Engine {
             self.apply_changed_settings().await;
             self.sleep().await;
         }
+        self.workers.archive.stop();
         self.shut_down().await;
+        self.workers.finish().await;
         Ended::Shutdown
     }
 
@@ -443,6 +449,14 @@ impl Engine {
 
     /// Handles everything that is already queued, without waiting.
     async fn hear_what_waits(&mut self) {
+        if let Some(ended) = self.checkpoint.as_mut().and_then(|checkpoint| checkpoint.now_or_never()) {
+            self.checkpoint = None;
+            self.on_checkpoint(ended.unwrap_or(false));
+        }
+        if let Some(ended) = self.applying.as_mut().and_then(|applying| applying.now_or_never()) {
+            self.applying = None;
+            self.settings_are_applied(ended);
+        }
         while let Ok((job, event)) = self.job_events.try_recv() {
             self.on_task_event(job, event).await;
         }
@@ -493,7 +507,7 @@ impl Engine {
                 // Newer settings may be waiting.
                 Next::Run
             }
-            report = self.slot_work.ended() => if self.slot_work.keep(report) { Next::Run } else { Next::SleepOn },
+            is_news = self.workers.ended() => if is_news { Next::Run } else { Next::SleepOn },
             () = postgres.postmaster_ended(), if watch_postmaster => Next::Run,
             () = self.sync_monitor.has_seen_something() => Next::Run,
             () = self.prober.has_failed(), if !self.refused => Next::Run,

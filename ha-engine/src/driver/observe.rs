@@ -256,6 +256,20 @@ impl Engine {
             Monitor::Standby(_) if with_slots => self.renewing(postgres.leftover_failover_slots(deadline)).await,
             _ => Vec::new(),
         };
+        let is_absent = |name: &String| server.slots.as_ref().is_some_and(|seen| seen.iter().all(|slot| slot.name != *name));
+        let lacks_slot = self.settings.global.slots.iter().any(|(name, entry)| entry.get("plugin").is_some() && is_absent(name));
+        let failover_slots = match &server.monitor {
+            Monitor::Primary(_) if lacks_slot => self.renewing(postgres.failover_slots(deadline)).await,
+            _ => Vec::new(),
+        };
+        let position = match &server.monitor {
+            Monitor::Standby(standby) => Some(standby.replayed),
+            monitor => monitor.lsn(),
+        };
+        let oldest_wal = match position.filter(|_| server.slots.iter().flatten().any(|slot| slot.logical)) {
+            Some(position) => self.renewing(deadline.bound("pg_wal", postgres.oldest_wal(position))).await.ok().flatten(),
+            None => None,
+        };
         let watchdog = self.watchdog.observe().await;
         self.watchdog_failed = !watchdog.usable;
         let settings = Arc::clone(&self.settings);
@@ -273,7 +287,7 @@ impl Engine {
             task: self.job.as_ref().map(|job| job.describe()),
             watchdog,
             synchronous,
-            slot_report: self.slot_work.take_report(),
+            slot_report: self.workers.slots.take(),
             server_version: match self.state.scheduled_restart() {
                 Some(_) => self.server_version().await,
                 None => None,
@@ -286,7 +300,19 @@ impl Engine {
                 .iter()
                 .any(|method| matches!(method, ReplicaMethod::Custom { no_leader: true, .. })),
         };
-        Input { obs, store_hosts, store_error: None, promotion_waits: self.awaits_confirmation(), settings_pending, leftover_slots }
+        Input {
+            obs,
+            store_hosts,
+            store_error: None,
+            promotion_waits: self.awaits_confirmation(),
+            settings_pending,
+            leftover_slots,
+            failover_slots,
+            oldest_wal,
+            archive_report: self.workers.archive.take(),
+            archive_is_busy: self.workers.archive.is_busy(),
+            missing_segment: self.workers.wal_probe.take(),
+        }
     }
 
     async fn rewind_policy(&mut self, settings: &EffectiveSettings) -> RewindPolicy {

@@ -71,6 +71,7 @@ impl Engine {
         let timeline = server.as_ref().and_then(|server| self.state.timeline(server));
         let standing = publication::standing(&self.state, server.as_deref(), &self.settings.tags, &self.settings.global, self.clock.now());
         self.standing.send_replace(Some(standing));
+        self.wal_status.send_replace(Arc::new(publication::wal_status(&self.state, server.as_deref())));
         self.snapshot.send_replace(Arc::new(Snapshot {
             view: self.view.clone(),
             view_loaded_at: self.view_loaded_at,

@@ -9,6 +9,7 @@
 //! | `state` | cached state of the server |
 //! | `timeline` | timeline histories, divergence and `pg_rewind` |
 //! | `monitor` | the monitoring query, status reports and health probes |
+//! | `archive` | the WAL that an earlier primary has not archived |
 //! | `server` | start, stop, crash recovery and applying settings |
 //! | `replication` | following, promotion, synchronous replication and slots |
 //! | `provision` | bootstrap, cloning and roles |
@@ -19,10 +20,12 @@
 
 pub mod lease_guard;
 
+mod archive;
 mod client;
 mod config;
 mod datadir;
 mod monitor;
+mod port;
 mod process;
 mod provision;
 mod replication;
@@ -37,17 +40,15 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use async_trait::async_trait;
-use dcs_core::model::{HistoryLine, Lsn, Role, ServerState, Timeline};
+use dcs_core::model::{Role, ServerState};
 use dcs_core::{Clock, Deadline};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 
 use self::client::connection::{Session, Target};
 pub use self::client::user_query as inquiry;
-use self::client::walsender;
 pub use self::config::catalog;
 use self::config::files;
-use self::datadir::markers::{self, Marker};
+use self::datadir::wal::Segments;
 use self::datadir::{control, data_dir, volumes};
 pub use self::monitor::inspect as survey;
 use self::monitor::{own_timeline, probes, status};
@@ -56,22 +57,11 @@ use self::process::postmaster::Process;
 #[doc(hidden)]
 pub use self::process::processes::reap_inherited_children;
 pub use self::process::umask;
-use self::server::{halt, start};
+use self::server::halt;
 use self::state::{Addresses, CachedState};
-use crate::cancel::Cancel;
-use crate::health::Probes;
-use crate::ports::Postgres;
-use crate::settings::{BootstrapSettings, EffectiveSettings};
+use crate::settings::EffectiveSettings;
 pub use crate::settings::{cluster_wide, shell_words as words, value};
-use crate::types::diagnosis::Diagnosis;
-use crate::types::observation::{LogicalReport, ServerObservation, SlotObservation, Upstream};
-use crate::types::server::{
-    CallbackEvent, CloneSource, ControlData, DivergenceFacts, FollowPlan, Inconclusive, KeptWal, LocalState, OperationFailed,
-    PromoteOutcome, RecoveryDiff, ReplicationConnection, RewindOutcome, SlotState, StartOutcome, StatusReport, StopEvent, StopOutcome,
-    StopRequest, WalToKeep,
-};
-use crate::types::slots::{LogicalSlot, LogicalWork, SlotPlan};
-use crate::types::sync_sample::SyncSample;
+use crate::types::server::{CallbackEvent, LocalState, OperationFailed};
 
 /// Timeout for a short read-only program when the caller has no deadline.
 const PROGRAM: Duration = Duration::from_secs(10);
@@ -102,7 +92,7 @@ pub struct LocalPostgres {
 }
 
 impl LocalPostgres {
-    /// Creates the port without touching the server or its files; [`Postgres::adopt`] inspects them.
+    /// Creates the port without touching the server or its files; [`Postgres::adopt`](crate::ports::Postgres::adopt) inspects them.
     ///
     /// Configuration files outside the data directory get their permissions from the umask that the process started with.
     pub fn new(settings: Arc<EffectiveSettings>, clock: Arc<dyn Clock>) -> Arc<Self> {
@@ -247,10 +237,21 @@ impl LocalPostgres {
         major
     }
 
+    /// The size of the WAL segments, read from the control file if it is not known.
+    async fn segments(&self) -> Result<Segments, OperationFailed> {
+        let known = self.cached().segments;
+        if let Some(segments) = known {
+            return Ok(segments);
+        }
+        let segments = Segments::of(&self.read_control_data(Deadline::after(PROGRAM)).await?);
+        self.cached().segments = segments;
+        segments.ok_or_else(|| OperationFailed("pg_controldata shows no WAL segment size".to_owned()))
+    }
+
     /// Clears what was cached about a data directory that has been created or replaced.
     fn forget_version(&self) {
         let mut cached = self.cached();
-        (cached.major, cached.running_version) = (None, None);
+        (cached.major, cached.running_version, cached.segments) = (None, None, None);
         (cached.system_id, cached.data_dir, cached.current_recovery) = (None, None, None);
     }
 
@@ -322,277 +323,4 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
 /// `path` as text, for arguments that are made of several parts.
 fn shown(path: &Path) -> String {
     path.to_string_lossy().into_owned()
-}
-
-#[async_trait]
-impl Postgres for LocalPostgres {
-    fn local(&self) -> LocalState {
-        self.state.borrow().clone()
-    }
-
-    fn subscribe(&self) -> watch::Receiver<LocalState> {
-        self.state.subscribe()
-    }
-
-    async fn postmaster_ended(&self) {
-        if let Some(process) = self.postmaster().await {
-            process.ended().await;
-        }
-    }
-
-    async fn adopt(&self, deadline: Deadline) -> bool {
-        locked(&self.launcher).halted = false;
-        self.adopt_server(deadline).await
-    }
-
-    async fn observe(&self, with_slots: bool, deadline: Deadline) -> ServerObservation {
-        self.observe_server(with_slots, deadline).await
-    }
-
-    async fn report(&self, max_age: Duration, deadline: Deadline) -> Arc<StatusReport> {
-        self.shared_report(max_age, deadline).await
-    }
-
-    async fn control_data(&self, deadline: Deadline) -> Result<ControlData, OperationFailed> {
-        self.read_control_data(deadline).await
-    }
-
-    async fn history_file(&self, timeline: Timeline) -> Option<(Vec<HistoryLine>, jiff::Zoned)> {
-        self.read_history_file(timeline).await
-    }
-
-    async fn own_timeline(&self, deadline: Deadline) -> Option<Timeline> {
-        self.shared_own_timeline(deadline).await
-    }
-
-    async fn diagnose(&self, others: &[Upstream], deadline: Deadline) -> Diagnosis {
-        self.run_diagnosis(others, deadline).await
-    }
-
-    async fn can_rewind(&self) -> bool {
-        self.rewind_possible().await
-    }
-
-    async fn observe_divergence(&self, leader: &Upstream, deadline: Deadline) -> Result<DivergenceFacts, Inconclusive> {
-        self.compare_histories(leader, deadline).await
-    }
-
-    async fn recovery_diff(&self, plan: &FollowPlan, deadline: Deadline) -> RecoveryDiff {
-        self.compare_recovery(plan, deadline).await
-    }
-
-    async fn position_of(&self, leader: &Upstream, deadline: Deadline) -> Option<(Timeline, Lsn)> {
-        self.ask_for_position(leader, deadline).await
-    }
-
-    async fn accepts_connections(&self, upstream: &Upstream, deadline: Deadline) -> bool {
-        walsender::probe(&self.leader_target(upstream), deadline).await == walsender::Readiness::Accepting
-    }
-
-    async fn slot_exists_on(&self, upstream: &Upstream, slot: &str, deadline: Deadline) -> Option<bool> {
-        self.find_slot_on(upstream, slot, deadline).await
-    }
-
-    fn set_role(&self, role: Role) {
-        self.state.send_if_modified(|local| std::mem::replace(&mut local.role, role) != role);
-    }
-
-    fn set_state(&self, state: ServerState) {
-        if self.server_state() != state {
-            self.enter(state);
-        }
-    }
-
-    fn call(&self, event: CallbackEvent) {
-        self.notify(event);
-    }
-
-    async fn apply_settings(&self, settings: Arc<EffectiveSettings>, force_reload: bool) -> bool {
-        self.adopt_settings(settings, force_reload).await
-    }
-
-    async fn start(&self, role: Role, timeout: Option<Duration>, cancel: &Cancel) -> StartOutcome {
-        self.start_server(start::Start { role: Some(role), timeout, callback: start::Callback::OnStart }, cancel).await
-    }
-
-    async fn start_as_primary(&self, timeout: Option<Duration>, cancel: &Cancel) -> StartOutcome {
-        self.start_server(start::Start { role: Some(Role::Primary), timeout, callback: start::Callback::OnStart }, cancel).await
-    }
-
-    async fn stop(&self, request: StopRequest, events: Option<mpsc::Sender<StopEvent>>) -> StopOutcome {
-        self.stop_server(request, events).await
-    }
-
-    async fn probe(&self, deadline: Deadline) -> Option<Probes> {
-        self.run_probes(deadline).await
-    }
-
-    async fn fence(&self, deadline: Deadline) -> bool {
-        deadline.bound("kill PostgreSQL", self.kill_server(deadline)).await.unwrap_or(false)
-    }
-
-    fn halt(&self) {
-        self.halt_server();
-    }
-
-    async fn kill_orphans(&self, deadline: Deadline) -> bool {
-        self.kill_orphaned_backends(deadline).await
-    }
-
-    async fn restart(&self, timeout: Duration, cancel: &Cancel) -> StartOutcome {
-        // For a stopped server, the data directory determines the role, not the state before the stop.
-        let role = Some(self.role()).filter(|role| !matches!(role, Role::Demoted | Role::Uninitialized));
-        self.restart_server(start::Start { role, timeout: Some(timeout), callback: start::Callback::OnRestart }, cancel).await
-    }
-
-    async fn follow(&self, plan: &FollowPlan, reload_only: bool, timeout: Option<Duration>, cancel: &Cancel) -> StartOutcome {
-        self.follow_plan(plan, reload_only, timeout, cancel).await
-    }
-
-    async fn run_pre_promote(&self, cancel: &Cancel) -> bool {
-        self.call_pre_promote(cancel).await
-    }
-
-    async fn skip_timelines(&self, taken: Timeline, deadline: Deadline) {
-        self.place_history_files(taken, deadline).await;
-    }
-
-    async fn promote(&self, limit: Duration, cancel: &Cancel) -> PromoteOutcome {
-        self.promote_server(limit, cancel).await
-    }
-
-    async fn resume_replay(&self, deadline: Deadline) {
-        self.resume_wal_replay(deadline).await;
-    }
-
-    async fn checkpoint(&self, cancel: &Cancel) -> bool {
-        self.archive_placeholders();
-        self.checkpoint_after_promotion(cancel).await
-    }
-
-    async fn flush_buffers(&self, limit: Option<Duration>) -> bool {
-        self.checkpoint_before_stop(limit).await;
-        true
-    }
-
-    async fn write_wal_record(&self, deadline: Deadline) {
-        self.write_small_record(deadline).await;
-    }
-
-    async fn synchronous_replication(&self, deadline: Deadline) -> Option<SyncSample> {
-        self.sample_synchronous_replication(deadline).await
-    }
-
-    async fn write_wal_marker(&self, switch_segment: bool, deadline: Deadline) -> Option<Lsn> {
-        self.write_marker_record(switch_segment, deadline).await
-    }
-
-    async fn replication_connections(&self, deadline: Deadline) -> Option<Vec<ReplicationConnection>> {
-        self.list_replication_connections(deadline).await
-    }
-
-    async fn leftover_failover_slots(&self, deadline: Deadline) -> Vec<String> {
-        self.find_leftover_failover_slots(deadline).await
-    }
-
-    async fn read_store_marker(&self) -> Option<String> {
-        let data_dir = self.data_dir();
-        blocking(move || markers::store::read(&data_dir)).await
-    }
-
-    async fn write_store_marker(&self, text: String) -> Result<(), OperationFailed> {
-        let data_dir = self.data_dir();
-        blocking(move || Marker::Store.write(&data_dir, &text)).await.map_err(|error| OperationFailed(format!("cannot write {error}")))
-    }
-
-    async fn set_synchronous_names(&self, text: Option<&str>, deadline: Deadline) -> Result<Option<SyncSample>, OperationFailed> {
-        self.decide_synchronous_names(text, deadline).await
-    }
-
-    async fn nudge(&self) {
-        self.signal_reload().await;
-    }
-
-    async fn end_wal_receiver(&self) {
-        if let Some(process) = self.postmaster().await {
-            blocking(move || process.end_wal_receiver()).await;
-        }
-    }
-
-    async fn note_bootstrap(&self, begins: bool) {
-        if begins {
-            self.mark_unfinished().await;
-        } else if let Err(error) = self.unmark_unfinished().await {
-            tracing::warn!("{error}");
-        }
-    }
-
-    async fn bootstrap(&self, how: &BootstrapSettings, cancel: &Cancel) -> Result<(), OperationFailed> {
-        self.make_cluster(how, cancel).await
-    }
-
-    async fn post_bootstrap(&self, how: &BootstrapSettings, cancel: &Cancel) -> Result<(), OperationFailed> {
-        self.finish_cluster(how, cancel).await
-    }
-
-    async fn clone_from(&self, source: &CloneSource, cancel: &Cancel) -> Result<(), OperationFailed> {
-        self.copy_from(source, cancel).await
-    }
-
-    async fn claim_data(&self) -> Result<(), OperationFailed> {
-        self.forget_copy().await
-    }
-
-    async fn rewind(&self, source: &Upstream, source_checkpointed: bool, cancel: &Cancel) -> RewindOutcome {
-        self.rewind_to(source, source_checkpointed, cancel).await
-    }
-
-    async fn keep_wal(&self, wal: &WalToKeep, cancel: &Cancel) -> Result<KeptWal, OperationFailed> {
-        self.copy_wal(wal, cancel).await
-    }
-
-    async fn single_user_recovery(&self, cancel: &Cancel) -> Result<(), OperationFailed> {
-        self.recover_in_single_user_mode(cancel).await
-    }
-
-    async fn archives_wal(&self) -> bool {
-        self.archive_command().await.is_some()
-    }
-
-    async fn archive_shutdown_checkpoint(&self, cancel: &Cancel) -> Result<(), OperationFailed> {
-        self.archive_checkpoint(cancel).await
-    }
-
-    async fn remove_data_directory(&self) -> Result<(), OperationFailed> {
-        self.discard_data_directory().await
-    }
-
-    async fn move_data_directory_aside(&self) -> Result<(), OperationFailed> {
-        self.set_data_directory_aside().await
-    }
-
-    async fn apply_slots(&self, plan: &SlotPlan, deadline: Deadline) -> Vec<SlotObservation> {
-        self.maintain_slots(plan, deadline).await
-    }
-
-    async fn tend_logical_slots(&self, work: &LogicalWork, cancel: &Cancel) -> LogicalReport {
-        self.work_on_logical_slots(work, cancel).await
-    }
-
-    async fn read_logical_slots(
-        &self,
-        leader: &Upstream,
-        slots: &[LogicalSlot],
-        deadline: Deadline,
-    ) -> Result<Vec<SlotState>, OperationFailed> {
-        self.read_slots_of(leader, slots, deadline).await
-    }
-
-    async fn write_logical_slots(&self, slots: Vec<SlotState>) -> Result<(), OperationFailed> {
-        self.write_slot_states(slots).await
-    }
-
-    async fn enforce_feedback(&self, on: bool) -> Result<(), OperationFailed> {
-        self.force_feedback(on).await
-    }
 }

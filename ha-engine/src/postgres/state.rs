@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use dcs_core::model::SystemId;
+use dcs_core::model::{SystemId, Timeline};
 
 use super::config::parameters::Parameters;
 use super::config::recovery::Recovery;
 use super::datadir::control::Identity;
+use super::datadir::wal::Segments;
 use super::process::postmaster::Process;
-use crate::types::observation::DataDir;
+use crate::types::observation::{DataDir, Upstream};
 use crate::types::server::CallbackEvent;
 
 /// The callback to run when a start has finished.
@@ -100,6 +101,13 @@ pub(super) struct CachedState {
     pub(super) recovery_conf: BTreeMap<String, String>,
     /// Recovery settings as last decided; stay after a promotion, where PostgreSQL ignores them.
     pub(super) recovery: Option<Recovery>,
+    /// The server that this standby follows.
+    pub(super) upstream: Option<Upstream>,
+    /// The cluster's timeline, as the store shows it.
+    pub(super) cluster_timeline: Option<Timeline>,
+    /// The standby's `recovery_target_timeline`, if that is a number.
+    pub(super) pinned_timeline: Option<Timeline>,
+    pub(super) segments: Option<Segments>,
     /// Where the agent's connections go.
     pub(super) addresses: Addresses,
     /// The callback to run when the current start has finished.

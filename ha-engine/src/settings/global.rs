@@ -12,6 +12,7 @@ pub use self::parse::UnusableDocument;
 use super::drain::DrainPolicy;
 use super::health::HealthPolicy;
 use super::values;
+use super::wal::WalPolicy;
 
 /// Whether and how commits wait for standbys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -128,6 +129,10 @@ impl GlobalConfig {
 
     pub(crate) fn drain(&self) -> DrainPolicy {
         DrainPolicy::read(&self.document).0
+    }
+
+    pub(crate) fn wal(&self) -> WalPolicy {
+        WalPolicy::read(&self.document).0
     }
 
     pub(crate) fn health(&self) -> HealthPolicy {

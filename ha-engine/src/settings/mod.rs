@@ -16,6 +16,7 @@ mod postgresql;
 pub mod shell_words;
 pub mod value;
 pub mod values;
+mod wal;
 mod watchdog;
 
 use std::fmt;
@@ -32,6 +33,7 @@ pub use self::global::{GlobalConfig, LeaseGuardMode, StandbyCluster, SyncMode, U
 pub(crate) use self::health::HealthPolicy;
 pub use self::in_code::InCode;
 pub use self::postgresql::{BinaryNames, PostgresSettings, ReplicaMethod, ServerAddress};
+pub(crate) use self::wal::WalPolicy;
 pub use self::watchdog::{WatchdogDriver, WatchdogMode, WatchdogSettings};
 
 /// Everything that is configured for this node, with the dynamic configuration applied.

@@ -9,3 +9,4 @@ pub(crate) mod severity;
 pub(crate) mod slots;
 pub mod sync_names;
 pub mod sync_sample;
+pub(crate) mod wal;

@@ -52,7 +52,7 @@ pub struct LogicalSlot {
 /// Work on logical slots that may take longer than a cycle.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogicalWork {
-    /// Slots to create, on a primary.
+    /// Slots to create or replace, on a primary.
     pub create: Vec<LogicalSlot>,
     /// Slots to move forward, on a standby.
     pub advance: Vec<(LogicalSlot, Lsn)>,

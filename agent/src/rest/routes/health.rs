@@ -23,7 +23,9 @@ fn code(app: &App, uri: &Uri, status: &Status) -> StatusCode {
     let query = Query::parse(uri.query());
     let state = status.server().and_then(standby).and_then(|standby| standby.replication_state.as_deref());
     let healthy = health::is_healthy(path, &query, node) && health::has_replication_state(path, &query, state);
-    code_of(healthy && !health::cannot_serve(path, node, has_failed(app)))
+    // A standby whose WAL is gone runs, but its data never change again.
+    let is_stale = !node.is_leader && !path.contains("health") && app.handle.wal_status().missing_wal.is_some();
+    code_of(healthy && !is_stale && !health::cannot_serve(path, node, has_failed(app)))
 }
 
 /// A leader with stalled storage passes until it hands over. A load balancer would close sessions that have nowhere else to go.

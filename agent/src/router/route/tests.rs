@@ -94,6 +94,9 @@ fn the_route_follows_the_lock_only_to_a_primary() {
 fn reads_go_to_usable_replicas_or_else_to_the_primary() {
     let mut view = view(Some("a"), "a");
     let hosts = |view: &ClusterView| route_of(view, &Reports::new()).unwrap().replicas.hosts;
+    view.members[2].record.other.insert(MISSING_WAL.to_owned(), "000000010000000000000003".into());
+    assert_eq!(hosts(&view), "b");
+    view.members[2].record.other.clear();
     view.members[1].record.tags.0.insert("noloadbalance".to_owned(), true.into());
     assert_eq!(hosts(&view), "c");
     view.members[2].record.state = Some("starting".to_owned());

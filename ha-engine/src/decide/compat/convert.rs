@@ -68,7 +68,7 @@ impl From<&Answers> for working::Answers {
 
 impl From<working::Decision> for Decision {
     fn from(decision: working::Decision) -> Self {
-        let working::Decision { state, commands, task, message, wake_at, watch_members, sync_watch, journal } = decision;
+        let working::Decision { state, commands, task, message, wake_at, watch_members, sync_watch, journal, .. } = decision;
         let effects = commands.into_iter().map(Into::into).collect();
         Self { memory: state.into(), effects, task, message, wake_at, watch_members, sync_watch, journal }
     }
@@ -76,6 +76,18 @@ impl From<working::Decision> for Decision {
 
 impl From<Observation> for Input {
     fn from(obs: Observation) -> Self {
-        Self { obs, store_hosts: 0, store_error: None, promotion_waits: false, settings_pending: false, leftover_slots: Vec::new() }
+        Self {
+            obs,
+            store_hosts: 0,
+            store_error: None,
+            promotion_waits: false,
+            settings_pending: false,
+            leftover_slots: Vec::new(),
+            failover_slots: Vec::new(),
+            oldest_wal: None,
+            archive_report: None,
+            archive_is_busy: false,
+            missing_segment: None,
+        }
     }
 }

@@ -19,6 +19,7 @@ use crate::types::observation::Observation;
 ///
 /// - this process won a lock that names this node, and a free lock has just become free;
 /// - the server is healthy and has no site, the store was never rolled back, and no two timelines share an ID;
+/// - no WAL is archived or missing, and a logical slot has existed only if `/status` or the server has it;
 /// - a crashed standby has already failed to start, so it gets single-user recovery before a rewind.
 pub fn decide(obs: &Observation, cfg: &GlobalConfig, memory: &Memory, now: Now, answers: &Answers) -> Step {
     let (input, state, mut known) = (obs.clone().into(), memory.clone().into(), answers.into());

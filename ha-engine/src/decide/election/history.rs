@@ -194,6 +194,14 @@ pub(crate) fn published(view: &ClusterView) -> Timeline {
     view.history.as_ref().and_then(|history| history.lines.last()).map_or(Timeline(1), successor)
 }
 
+/// The timeline that a standby should end up on. `None` if the store has never had a leader, or only the remote cluster knows.
+pub(crate) fn of_cluster(c: &Cycle<'_>) -> Option<Timeline> {
+    if c.cfg.standby_cluster.is_some() {
+        return c.state.timelines.leader.filter(|_| !c.lock_is_mine());
+    }
+    primarys_timeline(&c.view).or_else(|| (!c.view.status.last_lsn.is_zero()).then(|| published(&c.view)))
+}
+
 /// The highest timeline number that another node has used, or was elected to begin and has not published.
 fn taken_timeline(c: &Cycle<'_>) -> Option<Timeline> {
     let is_silent = |member: &MemberName| member != c.me() && answered_timelines(c).all(|(name, _)| name != member);

@@ -136,6 +136,7 @@ mod tests {
     use super::*;
     use crate::decide::state::rollback::{Marker, Witness};
     use crate::decide::state::stray::Stray;
+    use crate::decide::state::wal;
 
     #[test]
     fn a_store_marker_is_read_back_and_a_damaged_one_is_refused() {
@@ -147,12 +148,15 @@ mod tests {
             writer: "http://a/patroni".to_owned(),
             members: [("b".to_owned(), "http://b/patroni".to_owned())].into(),
             stray,
+            archive: wal::read_progress(&serde_json::json!({"next": 9, "gap": [3, 5], "own_since": 7, "handed_over": true})),
+            logical_slots: ["orders".to_owned()].into(),
         };
+        assert_eq!(marker.archive.as_ref().map(|archive| (archive.gap.is_some(), archive.own_since)), Some((true, Some(Timeline(7)))));
         for (text, expected) in [
             (marker.to_text(), Some(marker.clone())),
             (Marker::default().to_text(), Some(Marker::default())),
             (
-                "\u{feff}{\"timeline\": 7, \"rolled_back\": true, \"later\": 1}\r\n".to_owned(),
+                "\u{feff}{\"timeline\": 7, \"rolled_back\": true, \"later\": 1, \"archive\": [], \"logical_slots\": 1}\r\n".to_owned(),
                 Some(Marker { witness, ..Marker::default() }),
             ),
             (String::new(), None),
@@ -174,6 +178,7 @@ mod tests {
             writer: "http://a".to_owned(),
             members: [("b".to_owned(), "http://b".to_owned())].into(),
             stray: Stray { lacks_commits: true, unelected_timeline: Some(Timeline(8)), is_manual: false },
+            ..Marker::default()
         };
         assert_eq!(Marker::parse(text), Some(expected));
     }

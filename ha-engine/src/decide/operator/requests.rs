@@ -7,6 +7,7 @@ use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::election::report;
 use crate::decide::election::successors;
 use crate::decide::journal::{Record, Rule};
+use crate::decide::slots::continuity::{self, Preference};
 use crate::decide::state::action::{Ask, Task};
 
 /// Processes `/failover`. Returns a status line if this node steps down.
@@ -57,7 +58,17 @@ pub(crate) fn process(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
         return refuse(c, Rule::RequestImpossible, line);
     }
     let eligible = successors::eligible(c, Some(&request), None)?;
-    if !eligible.is_empty() && exclude_forks(c, &mut request, &eligible)? {
+    let choice = match continuity::prefer(c, &request, &eligible) {
+        Preference::Any => must_exclude_forks(c, &request).then(|| eligible.clone()),
+        Preference::Among(preferred) => Some(preferred),
+        Preference::Wait => return Ok(None),
+        Preference::Refuse(reason) => {
+            let remedy = "retry when `quoratectl check` reports no unusable slot, or use `quoratectl failover`, which breaks the consumers";
+            let record = Record::new(Rule::RequestImpossible, format!("switchover is not possible: {reason}; {remedy}"));
+            return reject(c, record.fact("reason", reason));
+        }
+    };
+    if !eligible.is_empty() && choice.map_or(Ok(true), |among| name_candidate(c, &mut request, &among))? {
         c.arm_rewind_check();
         c.task = Some(Task::Demote { name: format!("{action}: demote"), request });
         let line = format!("{action}: demoting myself");
@@ -67,24 +78,30 @@ pub(crate) fn process(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     refuse(c, Rule::RequestImpossible, format!("{action}: no healthy members found, {kind} is not possible"))
 }
 
-/// A fork under Patroni or Quorate 0.1.0 would take the lock by its own rules, but leaves it to a named candidate. Names one if such a
-/// member has answered. Returns `false` if the request could not be updated.
-fn exclude_forks(c: &mut Cycle<'_>, request: &mut FailoverRequest, eligible: &[MemberName]) -> Outcome<bool> {
+/// A fork under Patroni or Quorate 0.1.0 would take the lock by its own rules, but leaves it to a named candidate. Whether such a
+/// member has answered, and the request names none.
+fn must_exclude_forks(c: &Cycle<'_>, request: &FailoverRequest) -> bool {
     let mut unaware =
         c.answers.polled().filter(|report| report.status.is_some() && report.standing.fork.is_none_or(|fork| fork.at.is_none()));
     let is_open = request.candidate.is_none() && c.state.sites.named.requested.is_none();
-    if !is_open || !unaware.any(|report| c.state.timelines.forked_members.contains_key(&report.name)) {
-        return Ok(true);
-    }
+    is_open && unaware.any(|report| c.state.timelines.forked_members.contains_key(&report.name))
+}
+
+/// Names the best of `eligible` in the request. Returns `false` if the request could not be updated.
+fn name_candidate(c: &mut Cycle<'_>, request: &mut FailoverRequest, eligible: &[MemberName]) -> Outcome<bool> {
     let rank = |key: &MemberRecord| (key.replication_state.is_some(), c.state.sites.rank(key.site()), key.tags.failover_priority());
     request.candidate = eligible.iter().max_by_key(|name| c.view.member(name).map(|member| rank(&member.record))).cloned();
     c.written(Ask::WriteFailover(request.clone(), c.failover().map(|key| key.revision.clone())))
 }
 
 fn refuse(c: &mut Cycle<'_>, rule: Rule, why: String) -> Outcome<Option<String>> {
+    reject(c, Record::new(rule, why))
+}
+
+fn reject(c: &mut Cycle<'_>, record: Record) -> Outcome<Option<String>> {
     let candidate = c.failover().and_then(|key| key.request.candidate.clone());
-    c.warn(why.clone());
-    c.note(Record::new(rule, why).fact_if("candidate", candidate));
+    c.warn(record.what.clone());
+    c.note(record.fact_if("candidate", candidate));
     c.info("Cleaning up failover key");
     c.clean_failover(true)?;
     Ok(None)

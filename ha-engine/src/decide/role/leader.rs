@@ -172,7 +172,7 @@ pub(crate) fn enforce_primary(c: &mut Cycle<'_>, as_primary: &str, promoting: &s
         return Ok(c.noted(Rule::PromotePostponed, "postponing promotion until the store shows the timeline number that it reserves"));
     };
     c.state.failsafe.extension = None;
-    slots::warn_before_promotion(c);
+    slots::prepare_promotion(c);
     c.state.timelines.own = None;
     c.state.server.critical = Critical::Pending;
     // This promotion needs its own checkpoint.

@@ -1,8 +1,10 @@
 //! Rules for a running server, by its role: leader, replica or standby leader.
 
+pub(super) mod archive;
 pub(super) mod consistency;
 pub(crate) mod handover;
 pub(super) mod leader;
+pub(super) mod missing_wal;
 pub(super) mod reconnect;
 pub(super) mod replica;
 pub(super) mod standby;

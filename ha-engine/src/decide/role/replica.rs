@@ -2,7 +2,7 @@
 
 use dcs_core::model::{MemberName, Role, ServerState, Timeline};
 
-use super::reconnect;
+use super::{missing_wal, reconnect};
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::divergence::{rewind, shared_timeline};
 use crate::decide::journal::{Record, Rule};
@@ -112,6 +112,9 @@ pub(crate) fn follow(c: &mut Cycle<'_>, demoted: &str, following: &str, reload: 
                 if let Some(line) = rewind::rewind_or_reinitialize(c)? {
                     return Ok(line);
                 }
+            }
+            if let Some(line) = missing_wal::decide(c, &plan) {
+                return Ok(line);
             }
             reconnect::nudge_if_upstream_is_back(c, &plan);
         }

@@ -8,6 +8,7 @@ use dcs_core::model::{ClusterView, Lsn, Member, MemberName, Tags};
 use super::permanent::{Kind, is_valid_name, permanent};
 use crate::settings::GlobalConfig;
 use crate::types::observation::SlotObservation;
+use crate::types::slots::LogicalSlot;
 
 /// The properties of a node that determine its slots.
 #[derive(Clone, Copy, Debug)]
@@ -52,6 +53,49 @@ pub(super) struct Wanted {
     pub(super) slots: BTreeMap<String, Desired>,
     /// Errors to log.
     pub(super) errors: Vec<String>,
+    /// The existing slots that are wanted as they are, although the configuration does not describe them.
+    pub(super) held: BTreeSet<String>,
+    /// The new definitions of the held logical slots whose database or plugin has changed.
+    pub(super) replacements: Vec<LogicalSlot>,
+    /// Whether a mistake in the configuration hides which slots are meant to exist.
+    pub(super) is_incomplete: bool,
+}
+
+impl Wanted {
+    /// The logical slots, each with its consumer's position.
+    pub(super) fn logical(&self) -> impl Iterator<Item = (LogicalSlot, Option<Lsn>)> {
+        self.slots.iter().filter_map(|(name, desired)| Some((logical_slot(name, &desired.kind)?, desired.feedback)))
+    }
+}
+
+fn logical_slot(name: &str, kind: &Kind) -> Option<LogicalSlot> {
+    let Kind::Logical { database, plugin } = kind else { return None };
+    Some(LogicalSlot { name: name.to_owned(), database: database.clone(), plugin: plugin.clone() })
+}
+
+/// The slots that should exist on `site`, which has those in `seen`. An existing slot is held, and managed as before, if:
+///
+/// - its entry is invalid, or the configuration is too damaged to show whether it has one;
+/// - it is logical and so is its entry. A new database or plugin replaces it only once a slot of that kind could be created.
+pub(super) fn wanted_with(site: Site<'_>, cfg: &GlobalConfig, view: &ClusterView, seen: &[SlotObservation]) -> Wanted {
+    let (mut wanted, configured) = (wanted(site, cfg, view), permanent(cfg));
+    wanted.is_incomplete = configured.is_unreadable;
+    let may_decode = site.leads || slot_on_primary(site.me, site.tags, view).is_some();
+    for slot in seen.iter().filter(|slot| (site.leads || !site.tags.nofailover()) && (may_decode || !slot.logical)) {
+        let (name, kind) = (&slot.name, Kind::of(slot));
+        let entry = configured.slots.get(name).filter(|_| site.use_slots);
+        let is_published = view.status.slots.as_ref().is_some_and(|slots| slots.contains_key(name));
+        let is_in_doubt = configured.is_in_doubt(name) || (configured.is_unreadable && !site.use_slots);
+        let stays_logical = slot.logical && matches!(entry, Some(Kind::Logical { .. }));
+        let is_held = stays_logical || (is_in_doubt && (is_published || cfg.slots.contains_key(name)));
+        if !is_held || wanted.slots.get(name).is_some_and(|desired| desired.is(slot)) {
+            continue;
+        }
+        wanted.replacements.extend(entry.filter(|entry| stays_logical && **entry != kind).and_then(|entry| logical_slot(name, entry)));
+        wanted.slots.insert(name.clone(), Desired { kind, active: (!slot.logical).then_some(site.leads), feedback: told(view, name) });
+        wanted.held.insert(name.clone());
+    }
+    wanted
 }
 
 /// The slots that should exist on `site`.
@@ -119,9 +163,14 @@ fn add_members(wanted: &mut Wanted, site: Site<'_>, cfg: &GlobalConfig, view: &C
     }
 }
 
+/// Whether the leader has published position 0, which means that its logical slot `name` is invalid or missing.
+pub(super) fn is_withdrawn(view: &ClusterView, name: &str) -> bool {
+    view.status.slots.as_ref().and_then(|slots| slots.get(name)).is_some_and(|lsn| lsn.is_zero())
+}
+
 /// The position of slot `name` that the leader has published.
-fn told(view: &ClusterView, name: &str) -> Option<Lsn> {
-    view.status.slots.as_ref()?.get(name).copied()
+pub(super) fn told(view: &ClusterView, name: &str) -> Option<Lsn> {
+    view.status.slots.as_ref()?.get(name).copied().filter(|lsn| !lsn.is_zero())
 }
 
 fn add_retained(wanted: &mut Wanted, site: Site<'_>, view: &ClusterView) {

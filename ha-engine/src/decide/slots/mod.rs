@@ -5,10 +5,14 @@
 //!                                        slots seen ─────┼─► logical   create, advance, prove, copy: in the background
 //!                                                        └─► status    their positions, for the others
 //!   permanent logical slots, cascade ──► feedback        hot_standby_feedback
+//!   logical slots that have existed ──► continuity       never a silent gap
+//!   the primary's archiver ──► archive                   one more desired slot
 //! ```
 //!
 //! Slots with `failover` (PostgreSQL 17 and later) are managed by PostgreSQL. Only those that a former primary has left are dropped here.
 
+mod archive;
+pub(super) mod continuity;
 mod desired;
 mod feedback;
 mod logical;
@@ -16,6 +20,7 @@ mod permanent;
 mod plan;
 mod status;
 
+use dcs_core::keys::slot_name_from_member;
 use dcs_core::model::Role;
 
 use super::cycle::Cycle;
@@ -27,6 +32,7 @@ use crate::types::observation::Monitor;
 pub use crate::types::observation::{LeaderSlots, LogicalReport};
 use crate::types::severity::Severity;
 pub use crate::types::slots::{LeaderLook, LogicalSlot, LogicalWork, SlotDrop, SlotPlan};
+use crate::types::wal::ARCHIVE_SLOT;
 
 /// Orders the status write that follows a renewal.
 pub(super) fn publish_status(c: &mut Cycle<'_>) {
@@ -50,7 +56,10 @@ pub(super) fn enforce_feedback(c: &mut Cycle<'_>) {
     if c.view.config.is_none() {
         return;
     }
-    let needed = feedback::is_needed(c.me(), &c.obs.tags, c.obs.use_slots, c.cfg, &c.view);
+    let configured = permanent::permanent(c.cfg);
+    let holds_slots = c.state.logical.known.iter().any(|name| configured.is_unreadable || configured.is_in_doubt(name));
+    let needed = feedback::is_needed(c.me(), &c.obs.tags, c.obs.use_slots, c.cfg, &c.view)
+        || (holds_slots && (c.state.slots.enforces_feedback || !c.obs.tags.nofailover()));
     if c.state.slots.enforces_feedback != needed {
         c.state.slots.enforces_feedback = needed;
         c.push(Command::EnforceFeedback(needed));
@@ -66,11 +75,15 @@ pub(super) fn maintain(c: &mut Cycle<'_>) -> Vec<LogicalSlot> {
     if c.view.config.is_none() {
         return Vec::new();
     }
-    let wanted = desired::wanted(plan::site(c.obs), c.cfg, &c.view);
+    let mut wanted = desired::wanted_with(plan::site(c.obs), c.cfg, &c.view, seen);
+    archive::add(c, seen, &mut wanted);
     let mut plan = plan::plan(c.obs, c.cfg, &c.view, seen, &wanted);
     let inventory = &mut c.state.slot_inventory;
     inventory.see(c.obs.server.postmaster, seen);
-    plan.drop.retain(|drop| wanted.slots.contains_key(&drop.name) || inventory.may_drop(&drop.name));
+    let members = c.view.members.iter().map(|member| slot_name_from_member(member.name.as_str()));
+    inventory.see_members(members.chain(c.view.status.retain_slots.iter().cloned()), seen);
+    let is_obsolete = |name: &str| inventory.may_drop(name) && (!wanted.is_incomplete || inventory.is_of_member(name));
+    plan.drop.retain(|drop| wanted.slots.contains_key(&drop.name) || drop.name == ARCHIVE_SLOT || is_obsolete(&drop.name));
     inventory.keep(wanted.slots.keys().chain(plan.drop.iter().map(|drop| &drop.name)).cloned());
     // Until another member has taken over, this node may be promoted again and need them.
     let leader_role = c.view.leader_member().and_then(|leader| leader.record.role());
@@ -79,8 +92,11 @@ pub(super) fn maintain(c: &mut Cycle<'_>) -> Vec<LogicalSlot> {
         let reason = format!("Dropping the leftover failover slot '{name}', so that PostgreSQL can synchronize it from the primary");
         plan.drop.push(SlotDrop { name: name.clone(), severity: Severity::Info, reason });
     }
-    let wishes = logical::look_after(c.obs, &c.view, &mut c.state.slots, seen, &wanted, c.now.moment);
-    if !plan.create.is_empty() || !wishes.work.create.is_empty() {
+    continuity::see(c, seen, &plan);
+    let (work, copy) = logical::look_after(c, seen, &wanted);
+    continuity::assess(c, seen, &wanted);
+    // The archive slot causes no inventory, because Patroni would take none.
+    if plan.create.iter().any(|name| name != ARCHIVE_SLOT) || !work.create.is_empty() {
         c.state.slot_inventory.invalidate();
     }
     for error in wanted.errors {
@@ -89,11 +105,10 @@ pub(super) fn maintain(c: &mut Cycle<'_>) -> Vec<LogicalSlot> {
     if !plan.is_empty() {
         c.push(Command::MaintainSlots(plan));
     }
-    c.commands.extend(wishes.commands);
-    if !wishes.work.is_empty() {
-        c.push(Command::TendLogicalSlots(wishes.work));
+    if !work.is_empty() {
+        c.push(Command::TendLogicalSlots(work));
     }
-    wishes.copy
+    copy
 }
 
 /// Starts copying `slots` from the leader. Returns a status line if it does.
@@ -108,8 +123,9 @@ pub(super) fn copy(c: &mut Cycle<'_>, slots: Vec<LogicalSlot>) -> Option<String>
     Some(format!("Copying logical slots [{}] from the primary", names.join(", ")))
 }
 
-/// Logs the logical slots that might be unsafe after the promotion.
-pub(super) fn warn_before_promotion(c: &mut Cycle<'_>) {
+/// Drops the logical slots that would skip changes after the promotion, and logs those that might be unsafe.
+pub(super) fn prepare_promotion(c: &mut Cycle<'_>) {
+    continuity::drop_overtaken(c);
     let names: Vec<String> = c.state.slots.unproven.keys().map(|name| format!("'{name}'")).collect();
     if !names.is_empty() {
         c.warn(format!("Logical replication slots that might be unsafe to use after promote: {{{}}}", names.join(", ")));

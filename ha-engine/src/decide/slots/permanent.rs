@@ -1,6 +1,6 @@
 //! Parses the permanent slots in the dynamic configuration.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value};
 
@@ -25,6 +25,12 @@ pub(super) enum Kind {
 }
 
 impl Kind {
+    /// The kind of an existing slot.
+    pub(super) fn of(slot: &SlotObservation) -> Self {
+        let text = |value: &Option<String>| value.clone().unwrap_or_default();
+        if slot.logical { Self::Logical { database: text(&slot.database), plugin: text(&slot.plugin) } } else { Self::Physical }
+    }
+
     /// As log lines show it.
     pub(super) fn shown(&self) -> String {
         match self {
@@ -41,6 +47,31 @@ pub(super) struct Permanent {
     pub(super) slots: BTreeMap<String, Kind>,
     /// Errors to log.
     pub(super) errors: Vec<String>,
+    /// The entries that are invalid, or have only one of `database` and `plugin`.
+    doubtful: BTreeSet<String>,
+    /// Whether a mistake hides which slots are meant to exist.
+    pub(super) is_unreadable: bool,
+}
+
+impl Permanent {
+    /// Whether the configuration fails to say what becomes of the slot `name`. An existing one then stays as it is.
+    pub(super) fn is_in_doubt(&self, name: &str) -> bool {
+        self.doubtful.contains(name) || (self.is_unreadable && !self.slots.contains_key(name))
+    }
+}
+
+/// Whether `slots`, `ignore_slots` or `postgresql.use_slots` has a value of the wrong type.
+fn has_unreadable_section(document: &Map<String, Value>) -> bool {
+    let section = |key: &str| document.get(key).filter(|value| values::is_set(value));
+    let use_slots = document.get("postgresql").and_then(|section| section.get("use_slots")).filter(|value| !value.is_null());
+    section("slots").is_some_and(|slots| !slots.is_object())
+        || section("ignore_slots").is_some_and(|list| !list.as_array().is_some_and(|list| list.iter().all(Value::is_object)))
+        || use_slots.is_some_and(|value| values::bool_word(value).is_none())
+}
+
+/// Whether the attributes describe a logical slot.
+pub(super) fn is_logical(value: &Value) -> bool {
+    matches!(kind(value), Some(Kind::Logical { .. }))
 }
 
 /// Whether PostgreSQL accepts `name`.
@@ -50,13 +81,18 @@ pub(super) fn is_valid_name(name: &str) -> bool {
 
 /// Parses the configured slots. Honours both values of `cluster_type`.
 pub(super) fn permanent(cfg: &GlobalConfig) -> Permanent {
-    let mut permanent = Permanent::default();
+    let mut permanent = Permanent { is_unreadable: has_unreadable_section(&cfg.document), ..Permanent::default() };
     let standby_cluster = cfg.standby_cluster.is_some();
     for (name, value) in &cfg.slots {
         if !is_valid_name(name) {
             permanent.errors.push(format!("Invalid permanent replication slot name '{name}'"));
             permanent.errors.push("Slot name may only contain lower case letters, numbers, and the underscore chars".to_owned());
+            permanent.is_unreadable = true;
             continue;
+        }
+        let is_half_logical = value.get("type").is_none() && value.get("database").is_some() != value.get("plugin").is_some();
+        if is_half_logical || kind(value).is_none() {
+            permanent.doubtful.insert(name.clone());
         }
         match kind(value) {
             Some(Kind::Physical) if value.get("cluster_type").is_some_and(|word| excludes(word, standby_cluster)) => {}

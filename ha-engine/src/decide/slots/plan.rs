@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dcs_core::model::{ClusterView, Lsn, Role};
 
-use super::desired::{Desired, Site, Wanted};
+use super::desired::{Desired, Site, Wanted, is_withdrawn};
 use super::permanent::{Kind, is_ignored};
 use crate::settings::GlobalConfig;
 use crate::types::observation::{Monitor, Observation, SlotObservation};
 use crate::types::severity::Severity;
 use crate::types::slots::SlotPlan;
+use crate::types::wal::ARCHIVE_SLOT;
 
 /// This node.
 pub(super) fn site(obs: &Observation) -> Site<'_> {
@@ -23,25 +24,36 @@ pub(super) fn plan(obs: &Observation, cfg: &GlobalConfig, view: &ClusterView, se
     let mut plan = SlotPlan::default();
     // During a failover, the owner of a slot with `xmin` may still reconnect to it.
     let may_touch_xmin = !view.is_unlocked() && (view.leader_name() != Some(&obs.me) || obs.server.is_primary());
+    let follows = !obs.server.is_primary() && view.leader_name().is_some_and(|leader| *leader != obs.me);
     let reached = match &obs.server.monitor {
         Monitor::Primary(primary) => primary.lsn,
         Monitor::Standby(standby) => standby.replayed,
         Monitor::NotAsked | Monitor::Failed => Lsn::ZERO,
     };
     for slot in seen {
-        let may_drop = !cfg.pause && !is_ignored(slot, &cfg.ignore_slots);
+        let is_ours = slot.name == ARCHIVE_SLOT && !slot.logical;
+        let may_drop = is_ours || (!cfg.pause && !is_ignored(slot, &cfg.ignore_slots));
         match wanted.slots.get(&slot.name) {
+            None if is_ours => {
+                plan.drop(slot, Severity::Info, format!("Dropping the slot '{ARCHIVE_SLOT}', which keeps WAL for the archive"))
+            }
             None if may_drop => {
                 plan.drop(slot, Severity::Info, format!("Trying to drop unknown replication slot '{}'", slot.name));
             }
             None => {}
+            // This copy would never advance, and its consumer may be ahead of the cluster's history.
+            Some(desired) if slot.logical && desired.is(slot) && follows && may_drop && is_withdrawn(view, &slot.name) => {
+                plan.drop(slot, Severity::Warning, format!("Dropping the logical slot '{}': the leader has no valid slot", slot.name));
+            }
+            // An invalid slot gives its consumer an error. Only a standby replaces it, with a copy of the leader's valid one.
+            Some(desired) if slot.lost && slot.logical && desired.is(slot) && !(follows && desired.feedback.is_some()) => {}
             Some(desired) if slot.lost && may_drop => {
                 plan.drop(slot, Severity::Info, format!("Trying to drop replication slot '{}' with wal_status=lost", slot.name));
                 plan.create_physical(&slot.name, desired);
             }
             Some(_) if slot.lost => {}
             Some(desired) if !desired.is(slot) => {
-                let (from, to) = (shown(slot), desired.kind.shown());
+                let (from, to) = (Kind::of(slot).shown(), desired.kind.shown());
                 let reason = format!("Trying to drop replication slot '{}' because value is changing from {from} to {to}", slot.name);
                 plan.drop(slot, Severity::Info, reason);
                 plan.create_physical(&slot.name, desired);
@@ -58,15 +70,6 @@ pub(super) fn plan(obs: &Observation, cfg: &GlobalConfig, view: &ClusterView, se
     let restart: BTreeMap<&str, Option<Lsn>> = seen.iter().map(|slot| (slot.name.as_str(), slot.restart_lsn)).collect();
     plan.advance.sort_by_key(|(name, _)| restart.get(name.as_str()).copied());
     plan
-}
-
-/// The kind of `slot`, as log lines show it.
-fn shown(slot: &SlotObservation) -> String {
-    let text = |value: &Option<String>| value.clone().unwrap_or_default();
-    match slot.logical {
-        true => Kind::Logical { database: text(&slot.database), plugin: text(&slot.plugin) }.shown(),
-        false => Kind::Physical.shown(),
-    }
 }
 
 /// The slots among `seen` that are what is wanted, by name.

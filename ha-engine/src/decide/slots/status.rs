@@ -6,7 +6,7 @@ use dcs_core::Moment;
 use dcs_core::keys::slot_name_from_member;
 use dcs_core::model::{ClusterView, Lsn, Status};
 
-use super::desired::wanted;
+use super::desired::wanted_with;
 use super::permanent::{Kind, permanent};
 use super::plan::{matching, site};
 use crate::decide::state::memory::State;
@@ -24,15 +24,22 @@ pub(super) fn status(obs: &Observation, cfg: &GlobalConfig, view: &ClusterView, 
         status.retain_slots = view.status.retain_slots.clone();
         return (status, Vec::new());
     };
-    let wanted = wanted(site(obs), cfg, view);
+    let wanted = wanted_with(site(obs), cfg, view, seen);
     let mine = slot_name_from_member(obs.me.as_str());
     let mut slots: BTreeMap<String, Lsn> = matching(seen, &wanted)
         .into_iter()
         .filter_map(|(name, slot)| {
             let position = if slot.logical { slot.confirmed_flush_lsn } else { slot.restart_lsn };
-            Some((name.to_owned(), position?))
+            Some((name.to_owned(), position.filter(|_| !(slot.logical && slot.lost))?))
         })
         .collect();
+    // Position 0 tells the next leader that the slot has existed, and the standbys to drop their copies.
+    for name in state.logical.known.iter().filter(|_| obs.server.is_primary()) {
+        let will_be_created = state.logical.seen_on_primary.1.contains(name);
+        if seen.iter().find(|slot| slot.name == *name).map_or(!will_be_created, |slot| slot.lost || !slot.logical) {
+            slots.entry(name.clone()).or_insert(Lsn::ZERO);
+        }
+    }
     slots.insert(mine.clone(), lsn);
     let permanent = permanent(cfg).slots;
     let members = || view.members.iter().filter(|member| !member.record.tags.nostream());
@@ -44,7 +51,7 @@ pub(super) fn status(obs: &Observation, cfg: &GlobalConfig, view: &ClusterView, 
         slots.retain(|name, _| match permanent.get(name) {
             Some(Kind::Physical) => true,
             Some(Kind::Logical { .. }) => !present.contains(name),
-            None => false,
+            None => wanted.held.contains(name) || state.logical.known.contains(name),
         });
     }
     // Slots that the former leader retained start a new retention period.

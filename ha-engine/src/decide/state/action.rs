@@ -17,6 +17,7 @@ use crate::types::server::{CallbackEvent, CloneSource, ControlData, DivergenceFa
 use crate::types::severity::Severity;
 use crate::types::slots::{LogicalSlot, LogicalWork, SlotPlan};
 use crate::types::sync_sample::SyncSample;
+use crate::types::wal::ArchiveWork;
 
 /// What to do, and what to remember.
 #[derive(Clone, Debug)]
@@ -35,6 +36,15 @@ pub(crate) struct Decision {
     /// On a leader in synchronous mode: what to monitor among the standbys until the next cycle.
     pub(crate) sync_watch: Option<SyncWatch>,
     pub(crate) journal: Vec<Record>,
+    pub(crate) chores: Chores,
+}
+
+/// Background work that runs beside the loop. The next observation has its results.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Chores {
+    pub(crate) archive: Option<ArchiveWork>,
+    /// Ask whether this upstream or the archive has the WAL after this position.
+    pub(crate) wal_probe: Option<(Upstream, Option<Lsn>)>,
 }
 
 /// Distinguishes the reloads of the view within one cycle.

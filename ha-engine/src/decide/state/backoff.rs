@@ -41,6 +41,11 @@ impl Backoff {
 
     /// Records an attempt at `now`.
     pub(crate) fn done(self, now: Moment) -> Self {
-        Self { due: now + self.pause, pause: self.pause.saturating_mul(2) }
+        self.done_within(now, Duration::MAX)
+    }
+
+    /// The same with a limit for the delay.
+    pub(crate) fn done_within(self, now: Moment, longest: Duration) -> Self {
+        Self { due: now + self.pause, pause: self.pause.saturating_mul(2).min(longest) }
     }
 }

@@ -17,6 +17,7 @@ use super::slot_inventory::SlotInventory;
 use super::standing::Fork;
 use super::stray::Stray;
 use super::sync::{Goal, SyncMemory};
+use super::wal::{Archive, LogicalSlots, MissingWal};
 use super::walsenders::{Receivers, Stalls};
 use crate::types::observation::{Postmaster, TransactionId};
 use crate::types::restart::ScheduledRestart;
@@ -39,6 +40,9 @@ pub(crate) struct State {
     pub(in crate::decide) stalls: Stalls,
     pub(in crate::decide) slots: SlotMemory,
     pub(in crate::decide) slot_inventory: SlotInventory,
+    pub(in crate::decide) logical: LogicalSlots,
+    pub(in crate::decide) archive: Archive,
+    pub(in crate::decide) missing_wal: MissingWal,
     /// When each retained slot was last seen for a present member.
     pub(in crate::decide) retain_slots_seen: BTreeMap<String, Moment>,
 }
@@ -100,6 +104,8 @@ pub(crate) struct Timelines {
     pub(crate) leader: Option<Timeline>,
     /// The last leader seen as a primary, and its timeline. A member stops publishing the timeline when its server stops.
     pub(crate) last_primary: Option<(MemberName, Timeline)>,
+    /// The timeline that the cluster is on, if the store shows it.
+    pub(crate) cluster: Option<Timeline>,
     /// This node's last timeline as a standby.
     pub(crate) own: Option<Timeline>,
     /// Like `own`, but not cleared by a promotion. Published when the WAL receiver reports no timeline.

@@ -16,4 +16,5 @@ pub(crate) mod sync;
 pub mod sync_proof;
 pub mod sync_watch;
 pub(crate) mod task_result;
+pub(crate) mod wal;
 pub(crate) mod walsenders;

@@ -1,14 +1,16 @@
 //! Evidence that the store was rolled back.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use dcs_core::Moment;
 use dcs_core::model::{ClusterView, Member, MemberName, Revision, Timeline};
 use serde_json::{Value, json};
 
 use super::stray::Stray;
+use super::wal;
 use crate::settings::GlobalConfig;
 use crate::types::server::DivergenceFacts;
+use crate::types::wal::ArchiveProgress;
 
 /// What a node knows about the store's past. It is kept in the data directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -30,6 +32,9 @@ pub(crate) struct Marker {
     /// Like `members`, it applies only to the writer.
     pub(crate) stray: Stray,
     pub(crate) led_as: Option<MemberName>,
+    pub(crate) archive: Option<ArchiveProgress>,
+    /// The permanent logical slots that have existed.
+    pub(crate) logical_slots: BTreeSet<String>,
 }
 
 impl Marker {
@@ -41,6 +46,10 @@ impl Marker {
         flags.into_iter().filter(|(_, is_set)| *is_set).for_each(|(name, _)| value[name] = true.into());
         self.stray.unelected_timeline.iter().for_each(|timeline| value["unelected_timeline"] = timeline.0.into());
         self.led_as.iter().for_each(|name| value["led_as"] = name.as_str().into());
+        self.archive.iter().for_each(|progress| value["archive"] = wal::stored(progress));
+        if !self.logical_slots.is_empty() {
+            value["logical_slots"] = json!(self.logical_slots);
+        }
         format!("{value}\n")
     }
 
@@ -53,7 +62,9 @@ impl Marker {
         let unelected_timeline = value["unelected_timeline"].as_u64().and_then(|id| u32::try_from(id).ok()).map(Timeline);
         let stray = Stray { lacks_commits: value["stray"] == true, unelected_timeline, is_manual: value["promoted"] == true };
         let led_as = value["led_as"].as_str().map(Into::into);
-        Some(Self { witness, led_as, writer: value["writer"].as_str().unwrap_or_default().to_owned(), members: members.collect(), stray })
+        let (writer, archive) = (value["writer"].as_str().unwrap_or_default().to_owned(), wal::read_progress(&value["archive"]));
+        let slots = value["logical_slots"].as_array().into_iter().flatten().filter_map(|name| Some(name.as_str()?.to_owned()));
+        Some(Self { witness, led_as, writer, members: members.collect(), stray, archive, logical_slots: slots.collect() })
     }
 }
 

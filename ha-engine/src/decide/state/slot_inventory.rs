@@ -11,6 +11,8 @@ pub(crate) struct SlotInventory {
     /// The postmaster that `names` applies to. `None` if a new inventory is due.
     server: Option<Postmaster>,
     names: BTreeSet<String>,
+    /// The existing slots that belong or belonged to members.
+    of_members: BTreeSet<String>,
 }
 
 impl SlotInventory {
@@ -19,6 +21,16 @@ impl SlotInventory {
         if self.server.replace(server) != Some(server) {
             self.names = seen.iter().map(|slot| slot.name.clone()).collect();
         }
+    }
+
+    /// Records which of the slots in `seen` have one of the `names` of members.
+    pub(crate) fn see_members(&mut self, names: impl Iterator<Item = String>, seen: &[SlotObservation]) {
+        self.of_members.extend(names);
+        self.of_members.retain(|name| seen.iter().any(|slot| !slot.logical && slot.name == *name));
+    }
+
+    pub(crate) fn is_of_member(&self, name: &str) -> bool {
+        self.of_members.contains(name)
     }
 
     /// Keeps only `names`: the slots that are managed or still to be dropped.

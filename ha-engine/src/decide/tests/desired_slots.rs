@@ -10,7 +10,7 @@ use crate::types::observation::{Monitor, SlotObservation, TransactionId};
 use crate::types::severity::Severity;
 use crate::types::slots::{LogicalWork, SlotPlan};
 
-pub(super) fn slot(name: &str) -> SlotObservation {
+pub(in crate::decide) fn slot(name: &str) -> SlotObservation {
     SlotObservation {
         name: name.to_owned(),
         logical: false,
@@ -25,7 +25,7 @@ pub(super) fn slot(name: &str) -> SlotObservation {
     }
 }
 
-pub(super) fn logical(name: &str) -> SlotObservation {
+pub(in crate::decide) fn logical(name: &str) -> SlotObservation {
     SlotObservation {
         logical: true,
         database: Some("postgres".to_owned()),
@@ -36,7 +36,7 @@ pub(super) fn logical(name: &str) -> SlotObservation {
     }
 }
 
-pub(super) fn plan(decision: &Decision) -> SlotPlan {
+pub(in crate::decide) fn plan(decision: &Decision) -> SlotPlan {
     let plan = decision.commands.iter().find_map(|command| match command {
         Command::MaintainSlots(plan) => Some(plan.clone()),
         _ => None,
@@ -44,7 +44,7 @@ pub(super) fn plan(decision: &Decision) -> SlotPlan {
     plan.unwrap_or_default()
 }
 
-pub(super) fn work(decision: &Decision) -> LogicalWork {
+pub(in crate::decide) fn work(decision: &Decision) -> LogicalWork {
     let work = decision.commands.iter().find_map(|command| match command {
         Command::TendLogicalSlots(work) => Some(work.clone()),
         _ => None,
@@ -262,7 +262,9 @@ fn an_unknown_slot_is_dropped_unless_in_pause_or_ignored() {
         (slot("foreign"), json!([{"name": "other"}, {"type": "physical"}]), true),
         (slot("foreign"), json!([{"name": "foreign", "type": "logical"}]), false),
         (slot("foreign"), json!([{"name": null, "database": ""}]), true),
-        (slot("foreign"), json!([{"name": 5}, {"name": ""}, "foreign", null]), false),
+        (slot("foreign"), json!([{"name": 5}, {"name": ""}]), false),
+        // A mistake hides which slots are meant.
+        (slot("foreign"), json!(["foreign"]), true),
         (decoding.clone(), json!([{"type": "logical", "database": "postgres", "plugin": "test_decoding"}]), true),
         (decoding.clone(), json!([{"plugin": "pgoutput"}, {"database": "app"}]), false),
         (decoding, json!([{"database": "postgres"}]), true),
@@ -387,16 +389,7 @@ fn a_permanent_physical_slot_is_moved_on_replicas_and_on_the_leader_only_for_a_c
 
 #[test]
 fn a_slot_of_another_kind_is_replaced_also_in_pause_and_if_it_is_ignored() {
-    let mut other_plugin = logical("ls");
-    other_plugin.plugin = Some("test_decoding".to_owned());
     for (found, attributes, made, line) in [
-        (
-            other_plugin,
-            ls(),
-            Vec::new(),
-            "Trying to drop replication slot 's' because value is changing from {'type': 'logical', 'database': 'postgres', \
-             'plugin': 'test_decoding'} to {'type': 'logical', 'database': 'postgres', 'plugin': 'pgoutput'}",
-        ),
         (
             logical("ls"),
             json!(null),

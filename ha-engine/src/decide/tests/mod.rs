@@ -3,7 +3,7 @@
 mod busy;
 mod compat;
 mod consistency;
-mod desired_slots;
+pub(super) mod desired_slots;
 mod empty_nodes;
 mod failsafe;
 mod journal;

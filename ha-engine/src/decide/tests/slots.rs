@@ -147,7 +147,7 @@ fn the_leader_tells_of_the_slots_that_it_manages_and_of_its_own() {
     let decision = situation.decide();
     let status = written(&decision);
     assert_eq!(status.last_lsn, Lsn(1000));
-    assert_eq!(names(status), [("a", 1000), ("b", 500), ("gone", 500), ("ls", 600), ("ps", 500)]);
+    assert_eq!(names(status), [("a", 1000), ("b", 500), ("gone", 500), ("ls", 600), ("other", 600), ("ps", 500)]);
     assert_eq!(status.retain_slots, ["a", "b", "c", "gone"], "a slot that is just not there is still its member's");
 }
 

@@ -22,6 +22,8 @@ use crate::types::server::{
 const WAIT_FOR_SLOT: Duration = Duration::from_secs(5);
 /// How often it checks for the slot.
 const LOOK_FOR_SLOT: Duration = Duration::from_millis(100);
+/// How long a new primary may take to switch WAL segments for its logical consumers.
+const SKIP_WAL: Duration = Duration::from_secs(2);
 /// How long a restart waits for a slow reload.
 const WAIT_FOR_SETTINGS: Duration = Duration::from_secs(60);
 /// After a `pre_promote` that takes longer, an asynchronous cluster polls its members again.
@@ -247,6 +249,15 @@ impl Tools {
             tracing::warn!("not promoting: the leader lock was not confirmed in time");
             return PromoteOutcome::Cancelled;
         }
-        self.postgres.promote(self.settings.global.loop_wait, &self.while_leading()).await
+        let outcome = self.postgres.promote(self.settings.global.loop_wait, &self.while_leading()).await;
+        if outcome == PromoteOutcome::Promoted && self.may_trail_consumers {
+            // A consumer skips the commits before the position that it reached on the old timeline. Leave a whole segment of positions
+            // unused, for the WAL that it received after the last published position.
+            let deadline = Deadline::after(SKIP_WAL);
+            for _ in 0..2 {
+                self.postgres.write_wal_marker(true, deadline).await;
+            }
+        }
+        outcome
     }
 }

@@ -94,3 +94,23 @@ async fn a_slot_that_vanished_everywhere_is_made_again_and_copied_with_one_resta
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert_eq!(starts(&cluster), [before[0], before[1] + 1, before[2]]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn logical_slots_advance_in_failsafe_mode_although_every_cycle_is_late() {
+    let (cluster, nodes) = with_a_slot().await;
+    let mut document = nodes[0].handle.snapshot().settings.global.document.clone();
+    document.extend([("failsafe_mode".to_owned(), json!(true)), ("loop_wait".to_owned(), json!(2))]);
+    nodes[0].handle.dcs().set_config(&document, None, Deadline::after(Duration::from_secs(5))).await.expect("written");
+    tokio::time::sleep(Duration::from_secs(60)).await;
+
+    // Each request to the store now takes longer than `loop_wait`.
+    nodes.iter().for_each(|node| node.plan.set_connection(dcs_core::fault::Connection::Silent));
+
+    for _ in 0..3 {
+        for name in ["a", "b", "c"] {
+            cluster.world.change(name, |server| server.lsn += 1000);
+        }
+        cluster.world.change("a", |server| server.logical_slots.insert("ls".to_owned(), server.lsn - 100));
+        cluster.until(PATIENCE, "they go with the consumer", || position(&cluster, "b") == position(&cluster, "a")).await;
+    }
+}

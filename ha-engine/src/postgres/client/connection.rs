@@ -302,6 +302,18 @@ pub(crate) fn text_array<S: AsRef<str>>(items: impl IntoIterator<Item = S>) -> S
     format!("ARRAY[{}]::text[]", items.join(","))
 }
 
+/// The bytes that `encode(…, 'hex')` has returned. It decodes whole WAL segments, so it avoids calls that an unoptimized build would keep.
+pub(crate) fn from_hex(text: &str) -> Option<Vec<u8>> {
+    let digits: [u8; 256] = std::array::from_fn(|byte| char::from(byte as u8).to_digit(16).map_or(u8::MAX, |value| value as u8));
+    let (mut rest, mut bytes) = (text.as_bytes(), Vec::with_capacity(text.len() / 2));
+    while let [high, low, more @ ..] = rest {
+        let (high @ 0..16, low @ 0..16) = (digits[*high as usize], digits[*low as usize]) else { return None };
+        bytes.push(high << 4 | low);
+        rest = more;
+    }
+    rest.is_empty().then_some(bytes)
+}
+
 #[cfg(test)]
 mod tests {
     use super::{text_array, version_of};

@@ -1,4 +1,4 @@
-//! A minimal replication protocol client for `IDENTIFY_SYSTEM` and `TIMELINE_HISTORY`, and the readiness probe.
+//! A minimal replication protocol client for questions about a server's timelines and WAL, and the readiness probe.
 
 use std::io;
 
@@ -14,6 +14,9 @@ use super::wire::{Trouble, Wire};
 
 /// The server is starting up, shutting down or recovering.
 const CANNOT_CONNECT_NOW: &str = "57P03";
+
+/// The WAL sender cannot open a segment.
+const UNDEFINED_FILE: &str = "58P01";
 
 /// An error on a replication connection.
 #[derive(Debug, thiserror::Error)]
@@ -125,11 +128,33 @@ impl Walsender {
             .map(|content| String::from_utf8_lossy(&content).into_owned()))
     }
 
+    /// Whether the server is a standby.
+    pub(crate) async fn is_in_recovery(&mut self, deadline: Deadline) -> Result<bool, WalsenderError> {
+        bounded(&self.target, deadline, is_in_recovery(&mut self.wire)).await
+    }
+
+    /// Whether the server can stream from `lsn` on `timeline`. It starts to, and the connection is closed after the first message.
+    pub(crate) async fn has_wal(mut self, timeline: u32, lsn: Lsn, deadline: Deadline) -> Result<bool, WalsenderError> {
+        let command = format!("START_REPLICATION PHYSICAL {lsn} TIMELINE {timeline}");
+        let stream = async {
+            self.wire.say(|output| frontend::query(&command, output)).await?;
+            match self.wire.read().await {
+                Err(Trouble::Refused { code, .. }) if code == UNDEFINED_FILE => Ok(false),
+                first => first.map(|_| true),
+            }
+        };
+        bounded(&self.target, deadline, stream).await
+    }
+
     async fn ask(&mut self, command: &str, deadline: Deadline) -> Result<Option<RowValues>, WalsenderError> {
-        match deadline.bound("a response from the WAL sender", run(&mut self.wire, command)).await {
-            Ok(answer) => answer.map_err(|trouble| about(trouble, &self.target)),
-            Err(_) => Err(WalsenderError::Late(self.target.clone())),
-        }
+        bounded(&self.target, deadline, run(&mut self.wire, command)).await
+    }
+}
+
+async fn bounded<T>(target: &str, deadline: Deadline, exchange: impl Future<Output = Result<T, Trouble>>) -> Result<T, WalsenderError> {
+    match deadline.bound("a response from the WAL sender", exchange).await {
+        Ok(answer) => answer.map_err(|trouble| about(trouble, target)),
+        Err(_) => Err(WalsenderError::Late(target.to_owned())),
     }
 }
 

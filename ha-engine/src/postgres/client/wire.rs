@@ -28,6 +28,9 @@ const KEEPALIVE: TcpKeepalive =
 /// The encoded `AuthenticationOk` message.
 const AUTHENTICATION_OK: &[u8] = b"R\0\0\0\x08\0\0\0\0";
 
+/// The encoded `CopyBothResponse` with which a WAL sender begins to stream.
+const COPY_BOTH: &[u8] = b"W\0\0\0\x07\0\0\0";
+
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
@@ -90,6 +93,10 @@ impl Wire {
     /// The next message; errors of the server are errors, notices are skipped.
     pub(super) async fn read(&mut self) -> Result<Message, Trouble> {
         loop {
+            if self.input.starts_with(COPY_BOTH) {
+                let _ = self.input.split_to(COPY_BOTH.len());
+            }
+            // The parser does not know that message, and waits for the rest of a partial one before it looks at the tag.
             match Message::parse(&mut self.input)? {
                 Some(Message::ErrorResponse(body)) => return Err(refusal(&body)?),
                 Some(Message::NoticeResponse(_) | Message::ParameterStatus(_) | Message::BackendKeyData(_)) => {}

@@ -29,6 +29,9 @@ pub(crate) struct Recovery {
     pub(crate) settings: BTreeMap<String, String>,
 }
 
+pub(crate) const TARGET_TIMELINE: &str = "recovery_target_timeline";
+pub(crate) const LATEST: &str = "latest";
+
 /// Targets are set to nothing, so that a leftover in an included file does not pause or promote a standby.
 const TARGETS: [&str; 5] =
     ["recovery_target", "recovery_target_name", "recovery_target_time", "recovery_target_xid", "recovery_target_lsn"];
@@ -47,7 +50,7 @@ impl Recovery {
             |name: &str| name.starts_with("recovery_target") || matches!(name, "primary_conninfo" | "primary_slot_name" | "standby_mode");
         let mut wanted: BTreeMap<String, String> =
             recovery_conf.iter().map(|(name, value)| (name.to_ascii_lowercase(), value.clone())).filter(|(name, _)| !ours(name)).collect();
-        wanted.insert("recovery_target_timeline".to_owned(), "latest".to_owned());
+        wanted.insert(TARGET_TIMELINE.to_owned(), LATEST.to_owned());
         wanted.extend(TARGETS.map(|name| (name.to_owned(), String::new())));
         let primary_conninfo = plan.upstream.as_ref().map(|upstream| ConnInfo::primary(settings, upstream, name, major));
         if let Some(slot) = plan.slot.as_ref().filter(|_| primary_conninfo.is_some()) {
@@ -181,6 +184,10 @@ impl Current {
         });
         let conninfo = recovery.primary_conninfo.as_ref();
         Self { settings: settings.collect(), primary_conninfo: conninfo.map(|info| with_passfile(info, passfile)).unwrap_or_default() }
+    }
+
+    pub(crate) fn target_timeline(&self) -> Option<&str> {
+        self.settings.get(TARGET_TIMELINE).map(|setting| setting.value.as_str())
     }
 
     /// The password file that the server uses now: a change of it matters as much as one of the configuration.

@@ -8,3 +8,4 @@ pub(super) mod layout;
 pub(super) mod markers;
 mod version;
 pub(super) mod volumes;
+pub(super) mod wal;

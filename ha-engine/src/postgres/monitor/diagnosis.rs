@@ -29,7 +29,7 @@ const REWIND_FUNCTIONS: [&str; 4] = [
 const FAULTS: &str = "\
     WITH slots AS (SELECT slot_name::text, active, wal_status, pg_wal_lsn_diff(\
         CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_lsn() END, restart_lsn)::bigint AS kept \
-        FROM pg_replication_slots) \
+        FROM pg_replication_slots WHERE slot_name <> 'quorate_archive') \
     SELECT 'lost', slot_name, 0 FROM slots WHERE wal_status = 'lost' \
     UNION ALL SELECT 'hoarding', slot_name, kept FROM slots \
         WHERE NOT active AND wal_status <> 'lost' AND kept > pg_size_bytes(current_setting('max_wal_size')) \

@@ -1,14 +1,15 @@
-//! Runs `archive_command` and `restore_command` while the server is down.
+//! Runs `archive_command` and `restore_command` in place of the server.
 
 use std::path::Path;
+use std::time::Duration;
 
 use dcs_core::{Deadline, chain};
 
 use super::runner::Program;
 use crate::cancel::Cancel;
 use crate::postgres::{LocalPostgres, PROGRAM, blocking};
-use crate::settings::shell_words;
 use crate::types::server::OperationFailed;
+use crate::types::wal::is_segment;
 
 /// What `%r` stands for, the oldest file that a recovery still needs: the first there can be.
 const OLDEST: &str = "000000010000000000000001";
@@ -53,7 +54,7 @@ impl LocalPostgres {
             if cancel.is_cancelled() {
                 return;
             }
-            let text = substitute(&command, &wal, &segment);
+            let text = substitute(&command, &wal.join(&segment), &segment);
             tracing::info!("Trying to archive {segment}: {text}");
             let program = Program::new("/bin/sh").arg("-c").arg(&text);
             let archived = program.run(cancel, None).await.is_ok_and(|done| done.success());
@@ -75,7 +76,7 @@ impl LocalPostgres {
         let data = self.read_control_data(Deadline::after(PROGRAM)).await?;
         let file = data.lines.iter().find(|(label, _)| label == "Latest checkpoint's REDO WAL file").map(|(_, value)| value.as_str());
         let segment = file.filter(|name| is_segment(name)).ok_or_else(|| failed("pg_controldata shows no REDO WAL file"))?;
-        let text = substitute(&command, &self.data_dir().join("pg_wal"), segment);
+        let text = substitute(&command, &self.data_dir().join("pg_wal").join(segment), segment);
         tracing::info!("Trying to archive {segment}: {text}");
         match Program::new("/bin/sh").arg("-c").arg(&text).run(cancel, None).await {
             Ok(done) if done.success() => Ok(()),
@@ -84,14 +85,42 @@ impl LocalPostgres {
         }
     }
 
-    /// Fetches `segment` with `restore_command`, which is split into words and not given to a shell.
-    pub(crate) async fn restore_segment(&self, command: &str, segment: &str, cancel: &Cancel) -> bool {
-        let text = substitute(command, &self.data_dir().join("pg_wal"), segment);
-        tracing::info!("Trying to fetch the missing wal: {text}");
-        let Ok(words) = shell_words::split(&text) else { return false };
-        let Some((program, arguments)) = words.split_first() else { return false };
-        Program::new(program).args(arguments).run(cancel, None).await.is_ok_and(|done| done.success())
+    /// The `restore_command` of `standby_cluster` and that of `recovery_conf`, in their order of precedence.
+    pub(crate) fn restore_commands(&self) -> Vec<String> {
+        let remote = self.settings().global.standby_cluster.as_ref().and_then(|section| section.restore_command.clone());
+        let own = self.cached().recovery_conf.get("restore_command").cloned();
+        remote.into_iter().chain(own).filter(|command| !command.is_empty()).collect()
     }
+
+    /// Fetches `segment` into `pg_wal` with `restore_command`.
+    pub(crate) async fn restore_segment(&self, command: &str, segment: &str, cancel: &Cancel) -> bool {
+        let program = wal_command(command, &self.data_dir(), &format!("pg_wal/{segment}"), segment);
+        tracing::info!("Trying to fetch the missing wal: {program}");
+        program.run(cancel, None).await.is_ok_and(|done| done.success())
+    }
+
+    /// The archived file `name`, or `None` if `restore_command` fails. It is an error if the command does not end within `limit`.
+    pub(crate) async fn fetch_from_archive(
+        &self,
+        command: &str,
+        name: &str,
+        cancel: &Cancel,
+        limit: Duration,
+    ) -> Result<Option<Vec<u8>>, OperationFailed> {
+        // Fixed names, so that an agent that is killed leaves no more than one of each.
+        let relative = if is_segment(name) { "pg_wal/RECOVERYXLOG.quorate" } else { "pg_wal/RECOVERYHISTORY.quorate" };
+        let (data_dir, path) = (self.data_dir(), self.data_dir().join(relative));
+        let _ = tokio::fs::remove_file(&path).await;
+        let done = wal_command(command, &data_dir, relative, name).run(cancel, Some(Deadline::after(limit))).await;
+        let content = tokio::fs::read(&path).await;
+        let _ = tokio::fs::remove_file(&path).await;
+        Ok(done.map_err(|error| OperationFailed(chain(&error)))?.success().then_some(content).and_then(Result::ok))
+    }
+}
+
+/// An archive or restore command for the file `name` at `path`, as PostgreSQL runs it: by the shell, in the data directory.
+pub(crate) fn wal_command(command: &str, data_dir: &Path, path: &str, name: &str) -> Program {
+    Program::new("/bin/sh").arg("-c").arg(substitute(command, Path::new(path), name)).in_directory(data_dir)
 }
 
 /// Segments that are marked as ready and still there, oldest first.
@@ -106,12 +135,8 @@ fn ready_segments(status: &Path, wal: &Path) -> std::io::Result<Vec<String>> {
     Ok(found)
 }
 
-fn is_segment(name: &str) -> bool {
-    name.len() == 24 && name.bytes().all(|byte| byte.is_ascii_digit() || (b'A'..=b'F').contains(&byte))
-}
-
-/// Puts `segment` into an archive or restore command.
-pub(crate) fn substitute(command: &str, wal: &Path, segment: &str) -> String {
+/// Puts `segment` and its `path` into an archive or restore command.
+fn substitute(command: &str, path: &Path, segment: &str) -> String {
     let mut text = String::with_capacity(command.len());
     let mut letters = command.chars();
     while let Some(letter) = letters.next() {
@@ -120,7 +145,7 @@ pub(crate) fn substitute(command: &str, wal: &Path, segment: &str) -> String {
             continue;
         }
         match letters.next() {
-            Some('p') => text.push_str(&wal.join(segment).to_string_lossy()),
+            Some('p') => text.push_str(&path.to_string_lossy()),
             Some('f') => text.push_str(segment),
             Some('r') => text.push_str(OLDEST),
             Some('%') | None => text.push('%'),
@@ -133,6 +158,9 @@ pub(crate) fn substitute(command: &str, wal: &Path, segment: &str) -> String {
 /// The segment that `pg_rewind` complains about, in any of its output.
 pub(crate) fn missing_segment(output: &str) -> Option<String> {
     output.lines().find_map(|line| {
+        if let Some((_, rest)) = line.split_once("could not restore file \"") {
+            return rest.get(..24).filter(|name| is_segment(name)).map(str::to_owned);
+        }
         let (_, rest) = line.split_once("could not open file \"")?;
         let (path, _) = rest.split_once("\": ")?;
         let (directory, name) = path.rsplit_once('/')?;
@@ -148,7 +176,7 @@ mod tests {
 
     #[test]
     fn placeholders_are_replaced_and_others_left() {
-        let text = substitute("cp %p /a/%f %r 100%% %x %", Path::new("/d/pg_wal"), "000000010000000000000003");
+        let text = substitute("cp %p /a/%f %r 100%% %x %", Path::new("/d/pg_wal/000000010000000000000003"), "000000010000000000000003");
         assert_eq!(text, "cp /d/pg_wal/000000010000000000000003 /a/000000010000000000000003 000000010000000000000001 100% %x %");
     }
 
@@ -158,6 +186,8 @@ mod tests {
         let output = "pg_rewind: servers diverged\npg_rewind: error: could not open file \
                       \"/d/pg_wal/0000000A00006AA100000068\": No such file or directory\n";
         assert_eq!(missing_segment(output).as_deref(), Some("0000000A00006AA100000068"));
+        let output = "pg_rewind: error: could not restore file \"000000010000000000000006\" from archive";
+        assert_eq!(missing_segment(output).as_deref(), Some("000000010000000000000006"));
         assert_eq!(missing_segment("could not open file \"/d/global/pg_control\": gone"), None);
     }
 

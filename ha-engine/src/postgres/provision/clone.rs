@@ -102,7 +102,7 @@ impl LocalPostgres {
                 },
                 ReplicaMethod::Custom { name, command, no_params, keep_data, parameters, .. } => {
                     let method = Custom { name, command, no_params: *no_params, keep_data: *keep_data, parameters };
-                    (name.as_str(), self.custom_copy(&prepared, &method, cancel).await)
+                    (name.as_str(), self.custom_copy(source.node.as_ref(), &prepared, &method, cancel).await)
                 }
             };
             match copied {
@@ -257,7 +257,7 @@ impl LocalPostgres {
         }
     }
 
-    async fn custom_copy(&self, source: &Source, method: &Custom<'_>, cancel: &Cancel) -> Result<(), String> {
+    async fn custom_copy(&self, node: Option<&Upstream>, source: &Source, method: &Custom<'_>, cancel: &Cancel) -> Result<(), String> {
         // The command may outlive the agent, so what it writes must not be taken for an unfinished bootstrap.
         self.unmark_unfinished().await.map_err(|error| error.to_string())?;
         if method.keep_data {
@@ -272,14 +272,22 @@ impl LocalPostgres {
         let context = MethodContext { scope: &settings.scope, data_dir: &data_dir, connstring: &source.handover.connstring };
         let arguments = options::replica_method(method.command, method.parameters, method.no_params, context);
         let program = source.handover.give_to(Program::new(&method.command.program).args(arguments).loud());
+        let mut keeps_data = method.keep_data;
         // A script may print secrets, so its output stays out of the journal.
         let cause = match program.run(cancel, None).await {
-            Ok(done) if done.success() => return Ok(()),
+            Ok(done) if done.success() => {
+                let Some(node) = node else { return Ok(()) };
+                let Some(obstacle) = self.why_cannot_follow(node, cancel).await else { return Ok(()) };
+                // A restored backup that stays would be started as this node's data.
+                let path = self.data_dir();
+                keeps_data &= !blocking(move || data_dir::has_label_of_copy(&path)).await;
+                obstacle
+            }
             Ok(done) => format!("{} exited with code={}", method.command.program, done.code()),
             Err(error) => dcs_core::chain(&error),
         };
         tracing::error!("Error creating replica using method {}: {cause}", method.name);
-        if !method.keep_data {
+        if !keeps_data {
             self.empty_data_directory().await;
         }
         Err(cause)

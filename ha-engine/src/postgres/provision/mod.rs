@@ -3,5 +3,6 @@
 pub(super) mod bootstrap;
 pub(super) mod clone;
 pub(super) mod clone_marker;
+mod restored;
 pub(super) mod roles;
 mod targets;

@@ -4,12 +4,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use dcs_core::Deadline;
-use dcs_core::model::Role;
+use dcs_core::model::{Role, Timeline};
 
 use crate::cancel::Cancel;
 use crate::postgres::client::connection::{SqlError, text_array};
 use crate::postgres::config::gucs;
-use crate::postgres::config::recovery::{self, Comparison, Current, CurrentRecovery, ReadUnder, Receiver, Recovery};
+use crate::postgres::config::recovery::{
+    self, Comparison, Current, CurrentRecovery, LATEST, ReadUnder, Receiver, Recovery, TARGET_TIMELINE,
+};
 use crate::postgres::config::reload::SettingRow;
 use crate::postgres::server::start::{Callback, Start};
 use crate::postgres::{LocalPostgres, blocking};
@@ -19,7 +21,14 @@ impl LocalPostgres {
     fn wanted_recovery(&self, plan: &FollowPlan, major: u32) -> Recovery {
         let settings = self.settings();
         let recovery_conf = self.cached().recovery_conf.clone();
-        Recovery::for_plan(plan, &settings.postgresql, &recovery_conf, settings.name.as_str(), major)
+        let mut recovery = Recovery::for_plan(plan, &settings.postgresql, &recovery_conf, settings.name.as_str(), major);
+        // The target changes only with a start.
+        if let (Some(pinned), Some(target)) = (self.cached().pinned_timeline, recovery.settings.get_mut(TARGET_TIMELINE))
+            && target == LATEST
+        {
+            *target = pinned.to_string();
+        }
+        recovery
     }
 
     pub(crate) async fn compare_recovery(&self, plan: &FollowPlan, deadline: Deadline) -> RecoveryDiff {
@@ -39,6 +48,15 @@ impl LocalPostgres {
                 Err(Unreadable::Unknown) => return RecoveryDiff::Restart,
             }
         };
+        if let Some(target) = current.as_ref().and_then(Current::target_timeline) {
+            self.cached().pinned_timeline = target.parse().ok().and_then(Timeline::known);
+        }
+        if plan.upstream.is_some() {
+            self.cached().upstream.clone_from(&plan.upstream);
+        }
+        if self.has_outdated_target(plan.upstream.as_ref(), deadline).await {
+            return RecoveryDiff::Restart;
+        }
         // The caller may decide not to follow yet, so only a write clears this.
         let first_look = !starting && self.cached().reload_after_adoption;
         let wanted = self.wanted_recovery(plan, major);
@@ -165,6 +183,7 @@ impl LocalPostgres {
             tracing::error!("cannot follow another node: the version of the data directory is unknown");
             return StartOutcome::Failed;
         };
+        self.cached().upstream.clone_from(&plan.upstream);
         if let Err(error) = self.set_recovery(self.wanted_recovery(plan, major)).await {
             tracing::error!("recovery settings could not be written: {error}");
             return StartOutcome::Failed;

@@ -12,8 +12,11 @@ use std::time::Duration;
 use dcs_core::Deadline;
 use dcs_core::model::Lsn;
 
+use super::slot_wal::Incomplete;
 use crate::cancel::Cancel;
-use crate::postgres::client::connection::{CONNECT_TIMEOUT, Connection, PATIENT_OPTIONS, SHORT_OPTIONS, SqlError, literal, text_array};
+use crate::postgres::client::connection::{
+    CONNECT_TIMEOUT, Connection, PATIENT_OPTIONS, SHORT_OPTIONS, SqlError, from_hex, literal, text_array,
+};
 use crate::postgres::datadir::data_dir;
 use crate::postgres::process::umask;
 use crate::postgres::{LocalPostgres, blocking};
@@ -33,6 +36,9 @@ const ADVANCE: Duration = Duration::from_secs(3600);
 /// The name that these connections have.
 const APPLICATION: &str = "Patroni heartbeat";
 
+/// The temporary slot that tries a new definition.
+const TRIAL: &str = "quorate_trial";
+
 /// The WAL that a slot needs is gone.
 const UNDEFINED_FILE: &str = "58P01";
 
@@ -47,9 +53,16 @@ fn is_broken(error: &SqlError) -> bool {
 impl LocalPostgres {
     pub(crate) async fn work_on_logical_slots(&self, work: &LogicalWork, cancel: &Cancel) -> LogicalReport {
         let mut report = LogicalReport::default();
+        let mut incomplete = Incomplete::default();
         if let Some(look) = &work.look {
-            report.leader = self.look_at_leader(look).await;
+            // A slot is proven only after its files have been fetched.
+            match self.fetch_slot_files(&look.leader, cancel).await {
+                Ok(left) => (incomplete, report.leader) = (left, self.look_at_leader(look).await),
+                Err(error) => tracing::error!("Failed to fetch the files of logical slots from {}: {error}", look.leader.name),
+            }
+            report.broken.clone_from(&incomplete.outdated);
         }
+        let has_wal = |name: &String| !incomplete.unfinished.contains(name) && !incomplete.outdated.contains(name);
         let mut creations: BTreeMap<&str, Vec<&LogicalSlot>> = BTreeMap::new();
         for slot in &work.create {
             creations.entry(&slot.database).or_default().push(slot);
@@ -60,7 +73,7 @@ impl LocalPostgres {
             }
         }
         let mut moves: BTreeMap<&str, Vec<(&LogicalSlot, Lsn)>> = BTreeMap::new();
-        for (slot, target) in &work.advance {
+        for (slot, target) in work.advance.iter().filter(|(slot, _)| has_wal(&slot.name)) {
             moves.entry(&slot.database).or_default().push((slot, *target));
         }
         for (database, slots) in moves {
@@ -82,15 +95,9 @@ impl LocalPostgres {
         };
         for slot in slots {
             let (name, plugin) = (&slot.name, &slot.plugin);
-            let sql = format!(
-                "SELECT pg_catalog.pg_create_logical_replication_slot({quoted}, {}) WHERE NOT EXISTS \
-                 (SELECT 1 FROM pg_catalog.pg_replication_slots WHERE slot_type = 'logical' AND slot_name = {quoted})",
-                literal(plugin),
-                quoted = literal(name),
-            );
-            match connection.query(&sql, Deadline::after(CREATE)).await {
-                Ok(rows) if rows.is_empty() => {}
-                Ok(_) => {
+            match create_slot(&mut connection, slot).await {
+                Ok(false) => {}
+                Ok(true) => {
                     tracing::info!("Created logical replication slot '{name}' plugin='{plugin}'");
                     report.created.push(name.clone());
                 }
@@ -237,6 +244,22 @@ impl LocalPostgres {
     }
 }
 
+/// Creates `slot` unless it exists. One of that name with another database or plugin is dropped only once a temporary slot has shown that
+/// the new definition works. Returns whether the slot is new.
+async fn create_slot(connection: &mut Connection, slot: &LogicalSlot) -> Result<bool, SqlError> {
+    let (name, plugin, deadline) = (literal(&slot.name), literal(&slot.plugin), Deadline::after(CREATE));
+    let sql = format!("SELECT plugin = {plugin} AND database = current_database() FROM pg_replication_slots WHERE slot_name = {name}");
+    let sql = match connection.query(&sql, deadline).await?.first().map(|row| row.flag(0)) {
+        Some(true) => return Ok(false),
+        None => format!("SELECT pg_create_logical_replication_slot({name}, {plugin})"),
+        Some(false) => format!(
+            "SELECT pg_create_logical_replication_slot('{TRIAL}', {plugin}, true); SELECT pg_drop_replication_slot({name}); \
+             SELECT pg_copy_logical_replication_slot('{TRIAL}', {name}, false); SELECT pg_drop_replication_slot('{TRIAL}')"
+        ),
+    };
+    connection.query(&sql, deadline).await.map(|_| true)
+}
+
 /// Puts one slot in its place. The server removes what is left of an interrupted attempt when it starts.
 fn write_slot(data_dir: &Path, directory: &Path, slot: &SlotState) -> io::Result<()> {
     let (place, temporary) = (directory.join(&slot.name), directory.join(format!("{}.tmp", slot.name)));
@@ -258,13 +281,6 @@ fn remove_if_there(directory: &Path) -> io::Result<()> {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
-}
-
-/// Bytes in hexadecimal form.
-fn from_hex(text: &str) -> Option<Vec<u8>> {
-    let digits: Option<Vec<u8>> = text.chars().map(|digit| digit.to_digit(16).and_then(|value| u8::try_from(value).ok())).collect();
-    let digits = digits.filter(|digits| digits.len().is_multiple_of(2))?;
-    Some(digits.chunks_exact(2).filter_map(|pair| Some(pair.first()? << 4 | pair.last()?)).collect())
 }
 
 #[cfg(test)]

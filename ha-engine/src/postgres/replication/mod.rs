@@ -2,7 +2,9 @@
 
 pub(super) mod follow;
 pub(super) mod logical_slots;
+mod missing_wal;
 pub(super) mod promote;
+mod slot_wal;
 pub(super) mod slots;
 pub(super) mod synchronous;
 pub(super) mod wal_record;

@@ -47,6 +47,14 @@ impl LocalPostgres {
         rows.iter().filter(|row| row.flag(1)).filter_map(|row| row.value(0)).collect()
     }
 
+    pub(crate) async fn find_failover_slots(&self, deadline: Deadline) -> Vec<String> {
+        if self.major().await < Some(170_000) {
+            return Vec::new();
+        }
+        let rows = self.run("SELECT slot_name FROM pg_catalog.pg_replication_slots WHERE failover", deadline).await;
+        rows.unwrap_or_default().iter().filter_map(|row| row.value(0)).collect()
+    }
+
     async fn run(&self, sql: &str, deadline: Deadline) -> Result<Vec<crate::postgres::client::connection::Row>, SqlError> {
         self.heartbeat.query(&self.target(), sql, deadline).await.map(|(rows, _)| rows)
     }

@@ -123,7 +123,7 @@ impl LocalPostgres {
             (local.state, local.since, local.role) = (state, now, role);
             local.pending_restart.clear();
         });
-        let launch = match self.prepare_start(role).await {
+        let launch = match self.prepare_start(role, cancel).await {
             Ok(launch) => launch,
             Err(reason) => {
                 tracing::error!("{reason}");
@@ -168,7 +168,7 @@ impl LocalPostgres {
     }
 
     /// Everything before the launch: values, directories, files.
-    async fn prepare_start(&self, role: Role) -> Result<Launch, String> {
+    async fn prepare_start(&self, role: Role, cancel: &Cancel) -> Result<Launch, String> {
         let Some(major) = self.major().await else {
             return Err("cannot start PostgreSQL: the version of the data directory is unknown".to_owned());
         };
@@ -194,6 +194,9 @@ impl LocalPostgres {
         }
         self.check_directories(&parameters).await?;
         self.write_configuration_for_start(&parameters).await?;
+        if role != Role::Primary && self.choose_target_timeline(cancel).await {
+            self.write_configuration_for_start(&parameters).await?;
+        }
         // A standby that needs its upstream to become consistent stays in the starting state until it gets another upstream.
         self.remember_written(major).await;
         let paths = self.paths();

@@ -7,24 +7,16 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
-use dcs_core::Deadline;
 use dcs_core::model::{Lsn, Timeline};
 
 use crate::cancel::Cancel;
+use crate::postgres::datadir::wal::Segments;
 use crate::postgres::{LocalPostgres, blocking};
 use crate::types::server::{KeptWal, OperationFailed, WalToKeep};
 
-/// The size of a segment, if the control file cannot be read: PostgreSQL's own default.
-const USUAL_SEGMENT: u64 = 16 << 20;
-/// How long reading the control file may take.
-const LOOK: std::time::Duration = std::time::Duration::from_secs(10);
-
 impl LocalPostgres {
     pub(crate) async fn copy_wal(&self, wal: &WalToKeep, cancel: &Cancel) -> Result<KeptWal, OperationFailed> {
-        let size = match self.read_control_data(Deadline::after(LOOK)).await {
-            Ok(data) => segment_size(&data.lines).unwrap_or(USUAL_SEGMENT),
-            Err(_) => USUAL_SEGMENT,
-        };
+        let size = self.segments().await.unwrap_or(Segments::USUAL);
         let (from, wal, cancel) = (self.data_dir().join("pg_wal"), wal.clone(), cancel.clone());
         let (name, now) = (dcs_core::keys::slot_name_from_member(self.settings().name.as_str()), jiff::Timestamp::now());
         let made = format!("{name}-{}{:03}Z", now.strftime("%Y%m%dT%H%M%S"), now.subsec_millisecond());
@@ -34,12 +26,7 @@ impl LocalPostgres {
     }
 }
 
-/// `Bytes per WAL segment` of the control file.
-fn segment_size(lines: &[(String, String)]) -> Option<u64> {
-    lines.iter().find(|(label, _)| label == "Bytes per WAL segment")?.1.parse().ok().filter(|size| *size > 0)
-}
-
-fn copy(from: &Path, into: &Path, wal: &WalToKeep, size: u64, cancel: &Cancel) -> io::Result<KeptWal> {
+fn copy(from: &Path, into: &Path, wal: &WalToKeep, size: Segments, cancel: &Cancel) -> io::Result<KeptWal> {
     let mut unfinished = into.as_os_str().to_owned();
     unfinished.push(".unfinished");
     let unfinished = PathBuf::from(unfinished);
@@ -59,7 +46,7 @@ fn copy(from: &Path, into: &Path, wal: &WalToKeep, size: u64, cancel: &Cancel) -
     }
 }
 
-fn copy_files(from: &Path, into: &Path, wal: &WalToKeep, size: u64, cancel: &Cancel) -> io::Result<usize> {
+fn copy_files(from: &Path, into: &Path, wal: &WalToKeep, size: Segments, cancel: &Cancel) -> io::Result<usize> {
     let mut segments = 0;
     for entry in fs::read_dir(from)? {
         let entry = entry?;
@@ -86,19 +73,9 @@ fn copy_files(from: &Path, into: &Path, wal: &WalToKeep, size: u64, cancel: &Can
 
 /// Whether `name` is a segment to keep: on the abandoned timeline from the divergence point on, or on a later timeline. If the divergence
 /// point is unknown, all segments are kept.
-fn belongs(name: &str, since: Option<(Timeline, Lsn)>, size: u64) -> bool {
-    let Some((timeline, segment)) = parse(name.strip_suffix(".partial").unwrap_or(name), size) else { return false };
-    since.is_none_or(|(left, lsn)| timeline > left.0 || (timeline == left.0 && segment >= lsn.0 / size))
-}
-
-/// The timeline and the number of a segment file.
-fn parse(name: &str, size: u64) -> Option<(u32, u64)> {
-    if name.len() != 24 || !name.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-        return None;
-    }
-    let part = |from: usize| u32::from_str_radix(name.get(from..from + 8)?, 16).ok();
-    let per_file_group = (1u64 << 32) / size;
-    Some((part(0)?, u64::from(part(8)?) * per_file_group + u64::from(part(16)?)))
+fn belongs(name: &str, since: Option<(Timeline, Lsn)>, size: Segments) -> bool {
+    let Some((timeline, segment)) = size.parse(name.strip_suffix(".partial").unwrap_or(name)) else { return false };
+    since.is_none_or(|(left, lsn)| timeline > left.0 || (timeline == left.0 && segment >= size.number(lsn)))
 }
 
 #[cfg(test)]
@@ -106,7 +83,7 @@ mod tests {
     use super::*;
     use crate::cancel::CancelSource;
 
-    const SIZE: u64 = 16 << 20;
+    const SIZE: Segments = Segments::USUAL;
 
     fn wal(directory: &Path, since: Option<(u32, u64)>) -> WalToKeep {
         let since = since.map(|(timeline, lsn)| (Timeline(timeline), Lsn(lsn)));
@@ -137,11 +114,9 @@ mod tests {
 
     #[test]
     fn segments_of_another_size_are_counted_rightly() {
-        let since = Some((Timeline(1), Lsn(0x1_4000_0000)));
-        assert!(belongs("000000010000000100000001", since, 1 << 30));
-        assert!(!belongs("000000010000000100000000", since, 1 << 30));
-        let lines = [("Bytes per WAL segment".to_owned(), "1073741824".to_owned())];
-        assert_eq!(segment_size(&lines), Some(1 << 30));
+        let (since, size) = (Some((Timeline(1), Lsn(0x1_4000_0000))), Segments::of_size(1 << 30).unwrap());
+        assert!(belongs("000000010000000100000001", since, size));
+        assert!(!belongs("000000010000000100000000", since, size));
     }
 
     #[test]
@@ -153,7 +128,7 @@ mod tests {
             fs::write(from.join(name), name).expect("written");
         }
         let kept = dir.path().join("kept");
-        let made = copy(&from, &kept.join("a-1"), &wal(&kept, Some((1, 4 * SIZE))), SIZE, &Cancel::never()).expect("copied");
+        let made = copy(&from, &kept.join("a-1"), &wal(&kept, Some((1, 4 * SIZE.size()))), SIZE, &Cancel::never()).expect("copied");
         assert_eq!(made, KeptWal { directory: kept.join("a-1"), segments: 1 });
         let mut names: Vec<_> = fs::read_dir(&made.directory).expect("there").map(|entry| entry.expect("one").file_name()).collect();
         names.sort();

@@ -4,6 +4,8 @@ pub(super) mod collision;
 pub(super) mod divergence;
 pub(super) mod history;
 pub(super) mod keep_wal;
+pub(super) mod lineage;
 pub(super) mod rewind;
 pub(super) mod skipped_timelines;
+mod target;
 pub(super) mod waldump;

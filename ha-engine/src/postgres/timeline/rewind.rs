@@ -4,9 +4,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use dcs_core::Deadline;
-use dcs_core::model::{HistoryLine, Lsn, Timeline};
+use dcs_core::model::{HistoryLine, Timeline};
 
 use super::history;
+use super::lineage::Lineage;
 use crate::cancel::Cancel;
 use crate::postgres::client::connection::{Connection, NEUTRAL_OPTIONS, PATIENT_OPTIONS, SHORT_OPTIONS};
 use crate::postgres::client::walsender::{Walsender, WalsenderError};
@@ -274,6 +275,31 @@ impl LocalPostgres {
         }
     }
 
+    /// The restore commands that may have this node's WAL. The first is in `postgresql.conf` afterwards, where `pg_rewind` looks for it. A
+    /// former primary has none there.
+    async fn restore_commands_for_rewind(&self) -> Vec<String> {
+        let mut commands = self.restore_commands();
+        if let Some(command) = commands.first() {
+            self.cached().recovery.get_or_insert_default().settings.insert("restore_command".to_owned(), command.clone());
+            if let Err(error) = self.write_postgresql_conf(None).await {
+                tracing::warn!("pg_rewind may run without a restore_command: postgresql.conf could not be written: {error}");
+            }
+        }
+        let configured = self.configured_value("restore_command").await.filter(|command| !command.is_empty());
+        commands.splice(..0, configured);
+        commands.dedup();
+        commands
+    }
+
+    async fn restore_with_any(&self, commands: &[String], segment: &str, cancel: &Cancel) -> bool {
+        for command in commands {
+            if self.restore_segment(command, segment, cancel).await {
+                return true;
+            }
+        }
+        false
+    }
+
     /// Runs `pg_rewind`, fetching WAL that it misses and cannot fetch itself. `half_rewound`: an earlier attempt has changed the data already.
     async fn run_rewind(&self, source: &Upstream, timelines: &[String], half_rewound: bool, cancel: &Cancel) -> Attempt {
         let settings = self.settings();
@@ -285,12 +311,13 @@ impl LocalPostgres {
         let handover = self.hand_over(conninfo, major).await;
         tracing::info!("running pg_rewind from {}", handover.connstring);
 
-        let restore_command = self.configured_value("restore_command").await.filter(|command| !command.is_empty());
+        let mut restore_commands = self.restore_commands_for_rewind().await;
         // Before 15 it looked for the configuration in the data directory only.
         let restores_itself =
-            restore_command.is_some() && (major >= 150_000 || (major >= 130_000 && settings.config_dir == settings.data_dir));
+            !restore_commands.is_empty() && (major >= 150_000 || (major >= 130_000 && settings.config_dir == settings.data_dir));
         let mut program = Program::new(self.program("pg_rewind"));
         if restores_itself {
+            restore_commands.remove(0);
             program = program.arg("--restore-target-wal");
             if major >= 150_000 && settings.config_dir != settings.data_dir {
                 program = program.arg(format!("--config-file={}", shown(&self.paths().postgresql_conf)));
@@ -343,12 +370,10 @@ impl LocalPostgres {
             if done.success() {
                 return Attempt::Done;
             }
-            let (Some(command), false) = (&restore_command, restores_itself) else { return Attempt::Failed { begun } };
-            let Some(missing) = missing_segment(&done.stderr).or_else(|| missing_segment(&done.stdout)) else {
-                return Attempt::Failed { begun };
-            };
+            let missing = missing_segment(&done.stderr).or_else(|| missing_segment(&done.stdout));
+            let Some(missing) = missing.filter(|_| !restore_commands.is_empty()) else { return Attempt::Failed { begun } };
             // A segment that is still reported missing after a fetch would be fetched forever.
-            if !fetched.insert(missing.clone()) || !self.restore_segment(command, &missing, cancel).await {
+            if !fetched.insert(missing.clone()) || !self.restore_with_any(&restore_commands, &missing, cancel).await {
                 tracing::info!("Failed to fetch WAL segment {missing} required for pg_rewind");
                 return Attempt::Failed { begun };
             }
@@ -358,9 +383,7 @@ impl LocalPostgres {
 
 /// The timelines that lead to `current`, with their start positions. An ID alone may have been used twice.
 fn timelines(current: Timeline, history: &[HistoryLine]) -> Vec<String> {
-    let begins = std::iter::once(Lsn::ZERO).chain(history.iter().map(|line| line.lsn));
-    let numbers = history.iter().map(|line| line.timeline).chain([current.0]);
-    numbers.zip(begins).map(|(number, begin)| format!("{number} {begin}")).collect()
+    Lineage::new(current, history).timelines().iter().map(|(number, begin)| format!("{number} {begin}")).collect()
 }
 
 /// Whether `pg_rewind` may have changed something. It prints the common checkpoint, reads both directories and the local WAL, and then begins
@@ -388,6 +411,8 @@ fn lacking_space(data_dir: &Path, mebibytes: u64) -> Option<PathBuf> {
 
 #[cfg(test)]
 mod tests {
+    use dcs_core::model::Lsn;
+
     use super::*;
 
     #[test]

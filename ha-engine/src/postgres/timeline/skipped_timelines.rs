@@ -18,8 +18,7 @@ use crate::cancel::Cancel;
 use crate::ports::Postgres;
 use crate::postgres::client::connection::{Session, Target};
 use crate::postgres::config::files;
-use crate::postgres::process::archive_commands::substitute;
-use crate::postgres::process::runner::Program;
+use crate::postgres::process::archive_commands::wal_command;
 use crate::postgres::{LocalPostgres, PROGRAM, blocking};
 
 /// The content of a placeholder.
@@ -104,7 +103,7 @@ async fn archive_when_due(data_dir: PathBuf, session: Weak<Session>, target: Tar
 /// Runs `archive_command` for a placeholder as PostgreSQL would. Returns whether it succeeded.
 async fn archive(data_dir: &Path, command: &str, timeline: u32) -> bool {
     let name = file_name(timeline);
-    let program = Program::new("/bin/sh").arg("-c").arg(substitute(command, Path::new("pg_wal"), &name)).in_directory(data_dir);
+    let program = wal_command(command, data_dir, &format!("pg_wal/{name}"), &name);
     let is_archived = program.run(&Cancel::never(), Some(Deadline::after(ARCHIVE))).await.is_ok_and(|done| done.success());
     if is_archived {
         tracing::info!("archived {name}, the history file of a skipped timeline ID");

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 
 use super::{GlobalConfig, LeaseGuardMode, StandbyCluster, SyncMode};
-use crate::settings::{DrainPolicy, HealthPolicy, values};
+use crate::settings::{DrainPolicy, HealthPolicy, WalPolicy, values};
 
 /// The document cannot be used; the former configuration stays in effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -66,6 +66,7 @@ impl GlobalConfig {
         }
         warnings.extend(HealthPolicy::read(document, config.ttl).1);
         warnings.extend(DrainPolicy::read(document).1);
+        warnings.extend(WalPolicy::read(document).1);
         Ok((config, warnings))
     }
 

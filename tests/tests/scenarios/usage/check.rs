@@ -35,7 +35,7 @@ fn has(report: &Value, code: &str, member: Option<&Node>) -> bool {
 }
 
 /// Waits for the finding `code`, about `member` if one is given. Returns the report.
-async fn finds(cluster: &Cluster, code: &str, member: Option<&Node>) -> Result<Value> {
+pub(crate) async fn finds(cluster: &Cluster, code: &str, member: Option<&Node>) -> Result<Value> {
     poll::until(&format!("the check finds {code}"), PATIENCE, async || {
         let report = check(cluster).await?;
         ensure!(has(&report, code, member), "{report}");
@@ -44,7 +44,7 @@ async fn finds(cluster: &Cluster, code: &str, member: Option<&Node>) -> Result<V
     .await
 }
 
-async fn is_sound(cluster: &Cluster) -> Result<Value> {
+pub(crate) async fn is_sound(cluster: &Cluster) -> Result<Value> {
     poll::until("the check finds nothing", PATIENCE, async || {
         let report = check(cluster).await?;
         ensure!(report["status"] == "ok", "{report}");

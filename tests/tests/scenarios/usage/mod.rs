@@ -1,6 +1,6 @@
 //! Scenarios that follow a user through the command lines, the demo and the libraries.
 
-mod check;
+pub(crate) mod check;
 pub(crate) mod client;
 mod control_tool;
 mod demo;

@@ -1,6 +1,8 @@
 //! Clusters with a backup tool: replicas that are restored from the repository instead of copied from the primary, and a new cluster that
 //! begins where an old one was at some point.
 
+pub(crate) mod archive;
+
 use std::path::Path;
 
 use anyhow::{Result, bail, ensure};
@@ -9,7 +11,20 @@ use tests::poll::{self, PATIENCE};
 use tests::{Cluster, Loss, Node, StoreKind, pgbackrest, settings, skip};
 
 // What is done with backups does not depend on the store.
-on!(etcd, Etcd, a_replica_and_a_new_cluster_are_restored_by_pgbackrest,);
+on!(
+    etcd,
+    Etcd,
+    a_replica_and_a_new_cluster_are_restored_by_pgbackrest,
+    a_recovery_in_place_keeps_the_configuration_and_gets_its_replica_back,
+);
+
+fn lacks_pgbackrest() -> bool {
+    let lacks = store_servers::on_the_path("pgbackrest").is_none();
+    if lacks {
+        skip::report("pgBackRest is not installed (hint: `apt-get install pgbackrest`)");
+    }
+    lacks
+}
 
 /// A node that archives its WAL, and is restored from the repository if there is a backup in it.
 fn with_backups(node: &Node) -> Value {
@@ -26,8 +41,7 @@ fn with_backups(node: &Node) -> Value {
 
 /// Must hold: P9-7, P10-4, G1, G2, G3
 async fn a_replica_and_a_new_cluster_are_restored_by_pgbackrest(store: StoreKind) -> Result<()> {
-    if store_servers::on_the_path("pgbackrest").is_none() {
-        skip::report("pgBackRest is not installed (hint: `apt-get install pgbackrest`)");
+    if lacks_pgbackrest() {
         return Ok(());
     }
     let mut cluster = Cluster::builder().store(store).members(2).unhurried().assemble().await?;
@@ -63,6 +77,48 @@ async fn a_replica_and_a_new_cluster_are_restored_by_pgbackrest(store: StoreKind
     restore_to_a_point(store, &repository, by_the_tool).await?;
     restore_to_a_point(store, &repository, by_recovery_conf).await?;
     restore_without_a_leader(&cluster, first, second).await?;
+    cluster.begin_checking().await?;
+    cluster.finish(Loss::None).await
+}
+
+/// The procedure of `docs/bootstrap.md`, to a point before the latest backup.
+async fn a_recovery_in_place_keeps_the_configuration_and_gets_its_replica_back(store: StoreKind) -> Result<()> {
+    if lacks_pgbackrest() || skip::unless_quorate("Patroni's replica never starts")? {
+        return Ok(());
+    }
+    let mut cluster = Cluster::builder().store(store).members(2).unhurried().assemble().await?;
+    let repository = cluster.sandbox().make("repository")?;
+    for node in cluster.nodes() {
+        pgbackrest::configure(node, &repository)?;
+        node.change_file(|settings| settings::merge(settings, &with_backups(node)))?;
+    }
+    let [first, second] = cluster.nodes() else { bail!("two nodes were asked for") };
+    first.start()?;
+    cluster.leader().await?;
+    cluster.patch_config(&json!({"synchronous_mode": true})).await?;
+    first.execute("CREATE TABLE story ()").await?;
+    pgbackrest::run(first, "--compress-type=lz4 backup").await?;
+    first.execute("SELECT pg_create_restore_point('good')").await?;
+    let backup = std::fs::read_dir(repository.join("backup/demo"))?.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned());
+    let set = backup.filter(|label| label.ends_with('F')).collect::<String>();
+    first.execute("DROP TABLE story").await?;
+    pgbackrest::run(first, "--compress-type=lz4 --type=incr backup").await?;
+
+    let saved: Value = serde_saphyr::from_str(&cluster.ctl(&["show-config"]).await?.success()?)?;
+    first.stop().await?;
+    std::fs::rename(&first.data_dir, first.directory.join("before"))?;
+    cluster.ctl_with(&first.file(), &["remove", &cluster.scope], &[&cluster.scope, "Yes I am aware"]).await?.success()?;
+    let mut method = by_the_tool(first);
+    method["command"] = format!("{} --set={set}", method["command"].as_str().unwrap_or_default()).into();
+    first.change_file(|file| settings::merge(file, &json!({"bootstrap": {"method": "pgbackrest", "pgbackrest": method, "dcs": saved}})))?;
+    first.start()?;
+    cluster.leader().await?;
+    second.start()?;
+
+    cluster.eventually_follows(second, first).await?;
+    second.execute("TABLE story").await?;
+    ensure!(second.read_log().contains("which is not in the history of") && second.read_log().contains("created using basebackup"));
+    ensure!(first.get("/config").await?.json()?["synchronous_mode"] == true);
     cluster.begin_checking().await?;
     cluster.finish(Loss::None).await
 }

@@ -1,6 +1,8 @@
 //! Replication slots: consumers of permanent ones lose nothing when the primary changes, and what is kept for absent members is dropped
 //! in time.
 
+mod continuity;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 

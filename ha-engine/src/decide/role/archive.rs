@@ -1,0 +1,115 @@
+//! Keeps the WAL archive free of gaps across a change of primary.
+//!
+//! ```text
+//!   primary       publishes the oldest segment that its archiver has not archived
+//!   standby       remembers that position, and keeps the WAL after it with a slot
+//!   new primary   archives the WAL from there up to its own timeline, in the background
+//! ```
+
+use std::time::Duration;
+
+use dcs_core::model::{Role, ServerState};
+
+use crate::decide::cycle::Cycle;
+use crate::decide::journal::{Record, Rule};
+use crate::decide::state::backoff::Backoff;
+use crate::decide::state::wal::{ARCHIVE, Archive, read_progress};
+use crate::types::observation::Monitor;
+use crate::types::wal::{ArchiveProgress, ArchiveReport, ArchiveWork};
+
+/// The longest pause between two attempts.
+const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+/// How long a new primary leaves the files to a member that is shutting down, whose archiver is still at work.
+const SHUTDOWN: Duration = Duration::from_secs(60);
+/// How often it looks meanwhile.
+const LOOK_AGAIN: Duration = Duration::from_secs(1);
+
+/// Takes in the last report and the leader's progress.
+pub(crate) fn observe(c: &mut Cycle<'_>) {
+    let is_primary = c.is_primary();
+    match &c.input.archive_report {
+        Some(Some(report)) => take_report(c, report),
+        Some(None) => c.state.archive = Archive { off_for: c.state.archive.asked, ..Archive::default() },
+        None => {}
+    }
+    let archive = &mut c.state.archive;
+    if archive.pending.take_if(|(of_primary, _)| *of_primary != is_primary).is_some() {
+        (archive.retry, archive.has_failed, archive.pending_since) = (None, false, None);
+    }
+    if !is_primary && archive.off_for != Some(c.obs.server.postmaster) {
+        follow_leader(c);
+    }
+    if let Some(progress) = &mut c.state.archive.progress {
+        progress.gap.take_if(|gap| Some(gap.end) <= c.cfg.wal().last_backup_lsn);
+    }
+}
+
+fn take_report(c: &mut Cycle<'_>, report: &ArchiveReport) {
+    let (is_primary, now) = (c.is_primary(), c.now.moment);
+    let archive = &mut c.state.archive;
+    let was_attempt = std::mem::take(&mut archive.is_attempting);
+    archive.slot_capacity = Some(report.slot_capacity);
+    if report.progress.is_some() != is_primary {
+        return;
+    }
+    archive.pending = Some((is_primary, report.pending));
+    archive.pending_since = (report.pending > 0).then(|| archive.pending_since.unwrap_or(now));
+    archive.has_failed = report.pending > 0 && (archive.has_failed || was_attempt);
+    let Some(progress) = &report.progress else { return };
+    let known_gap = archive.progress.replace(progress.clone()).and_then(|known| known.gap);
+    match &progress.gap {
+        Some(gap) if known_gap.as_ref() != Some(gap) && Some(gap.end) > c.cfg.wal().last_backup_lsn => {
+            let what = format!("the archive lacks WAL between {} and {}: take a new backup", gap.start, gap.end);
+            c.error(what.clone());
+            c.note(Record::new(Rule::Effect, what).fact("code", "archive_gap"));
+        }
+        None if known_gap.is_some() => c.info("the gap in the archive is closed, or a later backup exists"),
+        _ => {}
+    }
+}
+
+fn follow_leader(c: &mut Cycle<'_>) {
+    let Some(leader) = c.view.leader_member() else { return };
+    match leader.record.role() {
+        Some(Role::Primary) if leader.name != *c.me() => {}
+        Some(Role::StandbyLeader) => {}
+        _ => return,
+    }
+    let (archive, now) = (&mut c.state.archive, c.now.moment);
+    let told = leader.record.other.get(ARCHIVE).and_then(read_progress);
+    archive.unpublished_since = told.is_none().then(|| archive.unpublished_since.unwrap_or(now));
+    // The leader does not archive, is a standby, or runs another agent. A position from an earlier leader would later look like a gap.
+    let is_outdated = archive.unpublished_since.is_some_and(|since| now >= since + c.cfg.ttl);
+    let progress = told.or(archive.progress.take()).filter(|_| !is_outdated);
+    archive.progress = progress.map(|progress| ArchiveProgress { own_since: None, handed_over: false, ..progress });
+}
+
+/// Orders this cycle's work, unless the last one is still running.
+pub(crate) fn tend(c: &mut Cycle<'_>) {
+    let (timeline, flushed) = match (&c.obs.server.monitor, c.state.timelines.own) {
+        (Monitor::Primary(primary), _) => (primary.timeline, Some(primary.lsn)),
+        (Monitor::Standby(_), Some(timeline)) if c.task.is_none() => (timeline, None),
+        _ => return,
+    };
+    let (archive, now) = (&mut c.state.archive, c.now.moment);
+    if archive.off_for == Some(c.obs.server.postmaster) || c.input.archive_is_busy {
+        return;
+    }
+    let has_gap = flushed.is_some() && archive.progress.as_ref().is_some_and(|progress| progress.gap.is_some());
+    let has_work = archive.pending.is_some_and(|(_, pending)| pending > 0 || has_gap);
+    let is_stopping = c.view.members.iter().any(|member| member.record.state.as_deref() == Some(ServerState::Stopping.as_str()));
+    let waits = is_stopping && archive.pending_since.is_some_and(|since| now < since + SHUTDOWN);
+    archive.retry.take_if(|_| !has_work);
+    archive.is_attempting = has_work && !waits && archive.retry.is_none_or(|retry| retry.is_due(now));
+    if archive.is_attempting {
+        archive.retry = Some(archive.retry.unwrap_or(Backoff::at(now)).done_within(now, LONGEST_PAUSE));
+    }
+    archive.asked = Some(c.obs.server.postmaster);
+    c.chores.archive = Some(ArchiveWork { timeline, flushed, known: archive.progress.clone(), may_archive: archive.is_attempting });
+    if waits {
+        c.wake_at(now + LOOK_AGAIN);
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,168 @@
+//! Runs slow routine work beside the loop: logical slots, the archive and the search for missing WAL.
+//!
+//! Each kind has at most one task. The cycle after its end gets the result, and requests what remains.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use tokio::task::{JoinError, JoinHandle};
+
+use super::Engine;
+use crate::cancel::{Cancel, CancelSource};
+use crate::decide::events::Event;
+use crate::decide::state::action::Chores;
+use crate::ports::Postgres;
+use crate::types::observation::LogicalReport;
+use crate::types::server::OperationFailed;
+use crate::types::slots::LogicalWork;
+use crate::types::wal::{ArchiveReport, MissingSegment};
+
+/// How long an agent that shuts down waits for a running `archive_command`.
+const LAST_FILE: Duration = Duration::from_secs(10);
+
+/// A task's result, and whether a cycle should see it immediately. `None` if the task has failed.
+type Ended<R> = Option<(R, bool)>;
+
+/// One kind of work.
+#[derive(Debug)]
+pub(super) struct Worker<R> {
+    running: Option<(JoinHandle<Ended<R>>, CancelSource)>,
+    /// Whether the result of the running task is outdated.
+    is_abandoned: bool,
+    result: Option<R>,
+}
+
+impl<R> Default for Worker<R> {
+    fn default() -> Self {
+        Self { running: None, is_abandoned: false, result: None }
+    }
+}
+
+impl<R: Send + 'static> Worker<R> {
+    /// Starts `work` unless a task is running.
+    fn begin<F: Future<Output = Ended<R>> + Send + 'static>(&mut self, work: impl FnOnce(Cancel) -> F) {
+        if self.running.is_none() {
+            let source = CancelSource::new();
+            (self.running, self.is_abandoned) = (Some((tokio::spawn(work(source.token())), source)), false);
+        }
+    }
+
+    pub(super) fn is_busy(&self) -> bool {
+        self.running.is_some()
+    }
+
+    /// Cancels the task without waiting for it.
+    pub(super) fn stop(&self) {
+        self.running.iter().for_each(|(_, cancel)| cancel.cancel());
+    }
+
+    /// Like [`stop`](Self::stop), and discards any result.
+    pub(super) fn abandon(&mut self) {
+        self.stop();
+        (self.is_abandoned, self.result) = (true, None);
+    }
+
+    /// Waits for the task, if any. Returns whether a cycle should run now. Safe to cancel.
+    async fn ended(&mut self) -> bool {
+        let ended = super::joined(self.running.as_mut().map(|(running, _)| running)).await;
+        self.keep(ended)
+    }
+
+    fn keep(&mut self, ended: Result<Ended<R>, JoinError>) -> bool {
+        self.running = None;
+        let ended = ended.inspect_err(|error| tracing::error!("background work ended unexpectedly: {error}"));
+        let Some((result, is_news)) = ended.ok().flatten().filter(|_| !self.is_abandoned) else { return false };
+        self.result = Some(result);
+        is_news
+    }
+
+    /// Takes the last result. A loop whose cycles are all late never waits, so this collects a finished task too.
+    pub(super) fn take(&mut self) -> Option<R> {
+        if let Some(ended) = self.running.as_mut().and_then(|(running, _)| running.now_or_never()) {
+            self.keep(ended);
+        }
+        self.result.take()
+    }
+}
+
+impl<R> Drop for Worker<R> {
+    fn drop(&mut self) {
+        self.running.iter().for_each(|(running, _)| running.abort());
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Workers {
+    pub(super) slots: Worker<LogicalReport>,
+    pub(super) archive: Worker<Option<ArchiveReport>>,
+    pub(super) wal_probe: Worker<Option<MissingSegment>>,
+}
+
+impl Workers {
+    pub(super) fn tend_slots(&mut self, postgres: &Arc<dyn Postgres>, work: LogicalWork) {
+        let postgres = Arc::clone(postgres);
+        self.slots.begin(|cancel| async move {
+            let report = postgres.tend_logical_slots(&work, &cancel).await;
+            // A new slot is published, and a broken one is copied.
+            let is_news = !(report.created.is_empty() && report.broken.is_empty());
+            Some((report, is_news))
+        });
+    }
+
+    pub(super) fn begin(&mut self, postgres: &Arc<dyn Postgres>, chores: Chores) {
+        let log = |error: &OperationFailed| tracing::info!("a check of the WAL has failed and will be repeated: {error}");
+        if let Some(work) = chores.archive {
+            let postgres = Arc::clone(postgres);
+            self.archive.begin(|cancel| async move {
+                let report = postgres.tend_archive(&work, &cancel).await.inspect_err(log).ok()?;
+                // The position changes all the time, and waits for the next cycle.
+                let is_news = report.as_ref().and_then(|report| report.progress.as_ref()).is_some_and(|new| {
+                    work.known.is_none_or(|old| (&old.gap, old.own_since, old.handed_over) != (&new.gap, new.own_since, new.handed_over))
+                });
+                Some((report, is_news))
+            });
+        }
+        if let Some((upstream, position)) = chores.wal_probe {
+            let postgres = Arc::clone(postgres);
+            self.wal_probe.begin(|cancel| async move {
+                let segment = postgres.missing_segment(&upstream, position, &cancel).await.inspect_err(log).ok()?;
+                let is_news = segment.is_some();
+                Some((segment, is_news))
+            });
+        }
+    }
+
+    /// Lets a running `archive_command` finish, because killing it can leave a truncated file in the archive.
+    pub(super) async fn finish(&mut self) {
+        self.archive.stop();
+        if self.archive.is_busy() {
+            let _ = tokio::time::timeout(LAST_FILE, self.archive.ended()).await;
+        }
+    }
+
+    /// Waits until a task ends. Returns whether a cycle should run now. Safe to cancel.
+    pub(super) async fn ended(&mut self) -> bool {
+        tokio::select! {
+            biased;
+            is_news = self.slots.ended() => is_news,
+            is_news = self.archive.ended() => is_news,
+            is_news = self.wal_probe.ended() => is_news,
+        }
+    }
+}
+
+impl Engine {
+    /// Starts or stops forcing `hot_standby_feedback` on. The next cycle retries after a failure.
+    pub(super) async fn enforce_feedback(&mut self, on: bool) {
+        let patience = self.deadline_before_renewal(self.clock.now());
+        let outcome = match patience.bound("a new hot_standby_feedback", self.postgres.enforce_feedback(on)).await {
+            Ok(outcome) => outcome.map_err(|error| error.to_string()),
+            Err(late) => Err(late.to_string()),
+        };
+        if let Err(error) = outcome {
+            tracing::warn!("hot_standby_feedback could not be changed: {error}");
+            self.report(Event::FeedbackUnchanged);
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! Archives the WAL that an earlier primary has not, and keeps duplicates from blocking PostgreSQL's archiver.
+
+mod backlog;
+mod offer;
+
+use std::ops::Range;
+
+use dcs_core::Deadline;
+use dcs_core::model::{Lsn, Timeline};
+
+use self::backlog::Listing;
+use self::offer::{Archived, Archiver};
+use super::datadir::layout::LABEL;
+use super::datadir::wal::{self, Status, timeline_of};
+use super::monitor::query;
+use super::{LocalPostgres, PROGRAM, blocking};
+use crate::cancel::Cancel;
+use crate::types::server::OperationFailed;
+use crate::types::wal::{ArchiveProgress, ArchiveReport, ArchiveWork};
+
+/// No row unless `archive_mode` is `on`. With `always`, each standby archives its own WAL.
+fn survey_sql(major: u32) -> String {
+    format!(
+        "SELECT pg_catalog.pg_is_in_recovery(), pg_catalog.current_setting('archive_command'), last_failed_wal, \
+         pg_catalog.current_setting('max_replication_slots')::integer - (SELECT pg_catalog.count(*) FROM pg_catalog.pg_replication_slots) \
+         + (SELECT pg_catalog.count(*) FROM ({}) AS s) \
+         FROM pg_catalog.pg_stat_archiver WHERE pg_catalog.current_setting('archive_mode') = 'on'",
+        query::slots_sql(major)
+    )
+}
+
+/// Extends `gap` to cover `more`.
+fn widen(gap: &mut Option<Range<Lsn>>, more: Range<Lsn>) {
+    *gap = Some(gap.take().map_or(more.clone(), |gap| gap.start.min(more.start)..gap.end.max(more.end)));
+}
+
+impl LocalPostgres {
+    pub(super) async fn work_on_archive(&self, work: &ArchiveWork, cancel: &Cancel) -> Result<Option<ArchiveReport>, OperationFailed> {
+        let sql = survey_sql(self.major().await.unwrap_or_default());
+        let asked = self.heartbeat.query(&self.target(), &sql, Deadline::after(PROGRAM)).await;
+        let (rows, _) = asked.map_err(|error| OperationFailed(error.to_string()))?;
+        let Some(row) = rows.first() else { return Ok(None) };
+        if row.flag(0) == work.flushed.is_some() {
+            return Err(OperationFailed("the server's role has changed".to_owned()));
+        }
+        let mut archiver = Archiver {
+            postgres: self,
+            timeline: work.timeline,
+            segments: self.segments().await?,
+            command: row.text(1).filter(|command| !command.is_empty()).map(str::to_owned),
+            restore_command: self.cached().recovery_conf.get("restore_command").filter(|command| !command.is_empty()).cloned(),
+            damaged: Vec::new(),
+            cancel,
+        };
+        let mut report = ArchiveReport { slot_capacity: row.value(3).unwrap_or_default(), ..ArchiveReport::default() };
+        match (work.flushed, &work.known) {
+            (Some(flushed), _) => {
+                let (progress, pending) = self.archive_as_primary(&mut archiver, work, flushed, row.text(2)).await?;
+                (report.progress, report.pending) = (Some(progress), pending);
+            }
+            (None, Some(known)) => report.pending = self.clear_stale_marks(&archiver, known, work.may_archive).await?,
+            (None, None) => {}
+        }
+        Ok(Some(report))
+    }
+
+    async fn list_wal(&self, timeline: Timeline) -> Result<Listing, OperationFailed> {
+        let lineage = self.lineage(timeline).await.ok_or_else(|| OperationFailed(format!("cannot read {}", timeline.history_file())))?;
+        let data_dir = self.data_dir();
+        let listed = blocking(move || Ok::<_, std::io::Error>((wal::ready(&data_dir)?, wal::files(&data_dir)?))).await;
+        let (ready, files) = listed.map_err(|error| OperationFailed(error.to_string()))?;
+        Ok(Listing { segments: self.segments().await?, lineage, files, ready })
+    }
+
+    /// Returns the new progress and the number of pending files. `failed` is the file on which PostgreSQL's archiver last failed.
+    async fn archive_as_primary(
+        &self,
+        archiver: &mut Archiver<'_>,
+        work: &ArchiveWork,
+        flushed: Lsn,
+        failed: Option<&str>,
+    ) -> Result<(ArchiveProgress, usize), OperationFailed> {
+        let mut listing = self.list_wal(work.timeline).await?;
+        // Without the former primary's progress, any file could be a duplicate that blocks an archiver under another agent.
+        let mut progress = work.known.clone().unwrap_or(ArchiveProgress { handed_over: true, ..ArchiveProgress::default() });
+        let own = progress.own_since.filter(|own| listing.lineage.begin(own.0).is_some()).unwrap_or(work.timeline);
+        progress.own_since = Some(own);
+        let backlog = if progress.handed_over { backlog::Backlog::default() } else { listing.backlog(progress.next, own) };
+        progress.handed_over = backlog.len() == 0;
+        let is_blocking = |listing: &Listing, name: &str| listing.ready.contains(name) && timeline_of(name) < Some(work.timeline.0);
+        if work.may_archive {
+            archiver.close(&mut progress.gap, &listing).await;
+            if let Some(failed) = failed.filter(|failed| is_blocking(&listing, failed)) {
+                let others = listing.ready.iter().filter(|name| *name != failed && is_blocking(&listing, name)).cloned();
+                archiver.unblock(&std::iter::once(failed.to_owned()).chain(others).collect::<Vec<_>>(), own).await;
+            }
+            if !progress.handed_over && archiver.hand_over(&backlog.files).await {
+                progress.handed_over = true;
+                // An archiver works in order, so the last segment shows whether the former primary got further than it published.
+                let (missing, segments) = (&backlog.missing, listing.segments);
+                if !missing.is_empty() && archiver.find(&listing.lineage.file(segments, missing.end - 1)).await != Some(Archived::Yes) {
+                    widen(&mut progress.gap, segments.start(missing.start)..segments.start(missing.end));
+                }
+            }
+            for number in archiver.damaged.drain(..) {
+                widen(&mut progress.gap, listing.segments.start(number)..listing.segments.start(number + 1));
+            }
+            listing = self.list_wal(work.timeline).await?;
+        }
+        if let Some(gap) = &progress.gap
+            && self.has_backup_among(listing.backups_since(gap.end)).await
+        {
+            progress.gap = None;
+        }
+        if progress.handed_over {
+            progress.next = listing.next(&progress, flushed);
+        }
+        let blocking = usize::from(failed.is_some_and(|failed| is_blocking(&listing, failed)));
+        let pending = blocking + if progress.handed_over { 0 } else { backlog.len() };
+        Ok((progress, pending))
+    }
+
+    /// Whether one of these backup history files belongs to a backup, and not to the clone of a replica.
+    async fn has_backup_among(&self, names: Vec<String>) -> bool {
+        let wal = self.data_dir().join("pg_wal");
+        blocking(move || names.iter().any(|name| std::fs::read_to_string(wal.join(name)).is_ok_and(|text| !text.contains(LABEL)))).await
+    }
+
+    /// A former primary keeps its `.ready` marks, and `pg_rewind` copies those of its source. After a promotion they would be duplicates.
+    /// Each file is offered once more, in case the leader did not have it. Returns the number of files that are left.
+    async fn clear_stale_marks(
+        &self,
+        archiver: &Archiver<'_>,
+        known: &ArchiveProgress,
+        may_archive: bool,
+    ) -> Result<usize, OperationFailed> {
+        let stale = self.list_wal(archiver.timeline).await?.stale(known.next);
+        let mut left = stale.len();
+        for (name, position) in stale.iter().filter(|_| may_archive) {
+            let is_in_gap = known.gap.as_ref().is_some_and(|gap| gap.contains(position));
+            let is_settled = archiver.push(name).await == Some(true) || !(is_in_gap || archiver.cancel.is_cancelled());
+            left -= usize::from(is_settled && archiver.mark(name, Status::Done).await);
+        }
+        Ok(left)
+    }
+}

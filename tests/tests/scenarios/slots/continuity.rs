@@ -1,0 +1,184 @@
+//! The consumer of a permanent logical slot receives every change or gets an error.
+
+use anyhow::{Result, ensure};
+use serde_json::json;
+use tests::poll::{self, PATIENCE};
+use tests::settings::Times;
+use tests::{Cluster, Loss, Node, StoreKind, skip};
+
+use super::{consume, decoding, eventually_has, eventually_safe, rows, slot};
+use crate::backup::archive::metric;
+use crate::pause::eventually_known;
+use crate::store::eventually_has_read_the_store_for;
+use crate::usage::check::{finds, is_sound};
+
+on!(
+    etcd,
+    Etcd,
+    an_invalidated_slot_stays_invalid_until_an_operator_drops_it,
+    a_slot_that_the_new_primary_never_received_is_not_created,
+    a_switchover_to_a_new_replica_waits_for_its_slot_and_keeps_pending_changes,
+    only_a_valid_entry_changes_an_existing_slot,
+    only_a_failover_leaves_wal_positions_unused_for_a_consumer_that_is_ahead,
+);
+
+const PATRONI: &str = "Patroni recreates the slot";
+
+/// Must hold: quorate_logical_slots_lost
+async fn an_invalidated_slot_stays_invalid_until_an_operator_drops_it(store: StoreKind) -> Result<()> {
+    if skip::unless_quorate(PATRONI)? {
+        return Ok(());
+    }
+    let limited = json!({"postgresql": {"parameters": {"max_slot_wal_keep_size": "16MB", "wal_keep_size": "16MB"}}});
+    let cluster = Cluster::builder().store(store).members(1).unhurried().dynamic(&decoding()).dynamic(&limited).start().await?;
+    let primary = cluster.leader().await?;
+    eventually_has(primary, "ls").await?;
+    for _ in 0..4 {
+        primary.execute("SELECT pg_logical_emit_message(false, 'filler', ''), pg_switch_wal()").await?;
+    }
+
+    primary.execute("CHECKPOINT").await?;
+
+    finds(&cluster, "slot.lost", Some(primary)).await?;
+    primary.stop().await?;
+    primary.start()?;
+    cluster.eventually_leads(primary).await?;
+    let report = finds(&cluster, "slot.lost", Some(primary)).await?;
+    eventually_has_read_the_store_for(primary, 3).await?;
+    ensure!(consume(primary).await.is_err() && metric(primary, "quorate_logical_slots_lost").await? == "1", "{report}");
+
+    primary.execute("SELECT pg_drop_replication_slot('ls')").await?;
+    poll::until("the new slot decodes", PATIENCE, async || consume(primary).await).await?;
+    cluster.finish(Loss::None).await
+}
+
+async fn a_slot_that_the_new_primary_never_received_is_not_created(store: StoreKind) -> Result<()> {
+    if skip::unless_quorate(PATRONI)? {
+        return Ok(());
+    }
+    let without = json!({"slots": null, "maximum_lag_on_failover": 1 << 30});
+    let cluster = Cluster::builder().store(store).members(2).unhurried().dynamic(&decoding()).dynamic(&without).start().await?;
+    let old = cluster.leader().await?;
+    let new = cluster.another(old)?;
+    new.stop().await?;
+    old.send("PATCH", "/config", &decoding()).await?;
+    eventually_has(old, "ls").await?;
+    eventually_has_read_the_store_for(old, 2).await?;
+    old.stop().await?;
+
+    new.start()?;
+
+    finds(&cluster, "slot.missing", Some(new)).await?;
+    eventually_has_read_the_store_for(new, 3).await?;
+    ensure!(slot(new, "ls").await?.is_none(), "its consumer would miss changes");
+    new.execute("SELECT pg_create_logical_replication_slot('ls', 'test_decoding')").await?;
+    old.start()?;
+    is_sound(&cluster).await?;
+    // The standby was down on purpose, so any number of rows may be lost.
+    cluster.finish(Loss::UnreplicatedTail(PATIENCE)).await
+}
+
+/// Must hold: quorate_logical_slots_unusable
+async fn a_switchover_to_a_new_replica_waits_for_its_slot_and_keeps_pending_changes(store: StoreKind) -> Result<()> {
+    if skip::unless_quorate("Patroni's copy of the slot lacks its WAL")? {
+        return Ok(());
+    }
+    let builder = Cluster::builder().store(store).members(2).times(Times::steady()).dynamic(&decoding());
+    let mut cluster = builder.local_of(1, json!({"tags": {"nofailover": true}})).assemble().await?;
+    cluster.nodes()[0].start()?;
+    eventually_has(cluster.leader().await?, "ls").await?;
+    cluster.begin_checking().await?;
+    let (old, new) = (&cluster.nodes()[0], &cluster.nodes()[1]);
+    cluster.eventually_writes().await?;
+    new.start()?;
+    cluster.eventually_follows(new, old).await?;
+    // In maintenance mode it copies no slot.
+    cluster.patch_config(&json!({"pause": true})).await?;
+    eventually_known(&cluster, true).await?;
+    new.change_file(|file| file["tags"] = json!({}))?;
+    new.send("POST", "/reload", &json!({})).await?;
+    finds(&cluster, "slot.unusable", Some(new)).await?;
+    ensure!(metric(new, "quorate_logical_slots_unusable").await? == "1");
+
+    let answer = cluster.switchover(old, &old.name, Some(&new.name)).await?;
+    ensure!(answer.status == 412 && answer.body.contains(&format!("the logical slot ls is missing on {}", new.name)), "{answer:?}");
+
+    cluster.patch_config(&json!({"pause": null})).await?;
+    eventually_safe(new, 1).await?;
+    let answer = cluster.switchover(old, &old.name, None).await?;
+    ensure!(answer.status == 200, "{answer:?}");
+    cluster.eventually_leads(new).await?;
+    let written = rows(new).await?;
+    ensure!(written.is_subset(&consume(new).await?), "the consumer has lost rows");
+    cluster.finish(Loss::None).await
+}
+
+async fn only_a_valid_entry_changes_an_existing_slot(store: StoreKind) -> Result<()> {
+    if skip::unless_quorate(PATRONI)? {
+        return Ok(());
+    }
+    let cluster = Cluster::builder().store(store).members(2).unhurried().dynamic(&decoding()).start().await?;
+    let leader = cluster.leader().await?;
+    let standby = cluster.another(leader)?;
+    eventually_safe(standby, 1).await?;
+    let (skipped, postmaster) = (rows(leader).await?, standby.postmaster());
+    let mut decoded = consume(leader).await?;
+    let entry = |key: &str, value: &str| json!({"ls": {"type": "logical", "database": "postgres", "plugin": "test_decoding", key: value}});
+
+    for slots in [entry("type", "logcal"), entry("plugin", "test_decodnig"), entry("database", "postgers"), json!(["ls"])] {
+        cluster.patch_config(&json!({"slots": slots})).await?;
+        eventually_has_read_the_store_for(standby, 2).await?;
+        let written = rows(leader).await?;
+        decoded.extend(consume(leader).await?);
+        ensure!(written.iter().all(|row| skipped.contains(row) || decoded.contains(row)), "{slots}: the consumer has lost rows");
+        let position = slot(leader, "ls").await?;
+        poll::until("the standby's copy advances", PATIENCE, async || {
+            ensure!(slot(standby, "ls").await? == position && standby.ask("SHOW hot_standby_feedback").await? == "on", "{slots}");
+            Ok(())
+        })
+        .await?;
+    }
+    ensure!(standby.postmaster() == postmaster, "the standby has restarted");
+
+    cluster.patch_config(&json!({"slots": entry("plugin", "pgoutput")})).await?;
+    let has_new_plugin = async |node: &Node| {
+        ensure!(node.ask("SELECT string_agg(slot_name || plugin, ',') FROM pg_replication_slots").await? == "lspgoutput");
+        Ok(())
+    };
+    for node in cluster.nodes() {
+        poll::until(&format!("{} has replaced the slot", node.name), PATIENCE, async || has_new_plugin(node).await).await?;
+    }
+    cluster.finish(Loss::None).await
+}
+
+async fn only_a_failover_leaves_wal_positions_unused_for_a_consumer_that_is_ahead(store: StoreKind) -> Result<()> {
+    if skip::unless_quorate("Patroni reuses the positions")? {
+        return Ok(());
+    }
+    let cluster = Cluster::builder().store(store).members(2).times(Times::steady()).dynamic(&decoding()).start().await?;
+    let first = cluster.leader().await?;
+    let second = cluster.another(first)?;
+    let has_skipped_a_segment = async |node: &Node| {
+        let history = format!("pg_read_file('pg_wal/{:08X}.history')", node.timeline().await?);
+        let branch = format!("substring({history} FROM '([0-9A-F]+/[0-9A-F]+)[^/]*$')::pg_lsn");
+        anyhow::Ok(node.ask(&format!("SELECT pg_current_wal_lsn() - {branch} >= 16777216")).await? == "t")
+    };
+    eventually_safe(second, 1).await?;
+
+    let answer = cluster.switchover(first, &first.name, Some(&second.name)).await?;
+
+    ensure!(answer.status == 200, "{answer:?}");
+    cluster.eventually_follows(first, second).await?;
+    eventually_has_read_the_store_for(first, 3).await?;
+    ensure!(!has_skipped_a_segment(second).await?, "a switchover has wasted WAL");
+
+    second.kill().await?;
+
+    cluster.eventually_leads(first).await?;
+    poll::until("the new primary has skipped a segment", PATIENCE, async || {
+        ensure!(has_skipped_a_segment(first).await?);
+        Ok(())
+    })
+    .await?;
+    cluster.finish(Loss::SUDDEN_DEATH).await
+}
