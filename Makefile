@@ -28,7 +28,8 @@
 # make chaos   real clusters in network namespaces under faults (MINUTES=10: how long; SEED=7: which faults; STORE=raft or etcd3;
 #              MODE=async, on, strict or quorum)
 # make drills  routine operations on a cluster like a production one (MINUTES=20: how long; SEED=7: which operations; STORE=raft or
-#              etcd3; PROFILE=defaults or sample: those settings alone; AGENT=patroni: the same on Patroni 4.1.6)
+#              etcd3; PROFILE=defaults, sample or failovers: that part alone; POSTGRESQL=18: that version; AGENT=patroni: the same on
+#              Patroni 4.1.6)
 # make mutations   breaks every rule of the HA loop in turn, and shows which history and which tests notice (SEEDS=0..20;
 #              RULES="word-broken no-fence": those only)
 # make build   compiles everything, unoptimized
@@ -229,12 +230,15 @@ chaos:
 drills: AGENT ?= quorate
 drills: STORE ?= $(if $(filter patroni,$(AGENT)),etcd3,raft)
 drills: MINUTES ?= 20
-drills: export QUORATE_TEST_PATRONI ?= $(or $(QUORATE_SERVERS),/var/tmp/quorate-servers)/patroni-4.1.6/bin
+drills: SERVERS = $(or $(QUORATE_SERVERS),/var/tmp/quorate-servers)
+drills: export QUORATE_TEST_PATRONI ?= $(SERVERS)/patroni-4.1.6/bin
 drills:
 	@scripts/install-deps drills
 	@$(if $(filter patroni,$(AGENT)),scripts/install-servers patroni-4.1.6)
+	@$(if $(POSTGRESQL),scripts/install-servers postgresql-$(POSTGRESQL) pgbackrest)
 	@$(CARGO) build $(HARNESS)
-	@$(TARGET)/debug/drills --minutes $(MINUTES) --store $(STORE) --agent $(AGENT) $(if $(SEED),--seed $(SEED)) $(if $(PROFILE),--profile $(PROFILE))
+	@$(if $(POSTGRESQL),QUORATE_TEST_PG_BIN=$(SERVERS)/postgresql-$(POSTGRESQL)/bin PATH="$(SERVERS)/pgbackrest/bin:$$PATH") \
+		$(TARGET)/debug/drills --minutes $(MINUTES) --store $(STORE) --agent $(AGENT) $(if $(SEED),--seed $(SEED)) $(if $(PROFILE),--profile $(PROFILE))
 
 fmt:
 	$(CARGO) fmt --all

@@ -1,5 +1,5 @@
-//! `make drills`: seeded sequences of routine operations on a cluster like a production one. No fault is injected, so any lost row,
-//! failover or crash is the agent's doing.
+//! `make drills`: seeded sequences of routine operations on a cluster like a production one, and of switchovers and failovers.
+//! The only fault is the loss of the primary's node in a failover, so any other lost row, failover or crash is the agent's doing.
 
 mod operations;
 mod production;
@@ -12,15 +12,19 @@ use anyhow::{Context, Result};
 use tests::{Agent, Loss, StoreKind, poll};
 use tokio::time::Instant;
 
-use crate::operations::{Operation, Steps};
+use crate::operations::Steps;
 use crate::production::{Production, Profile};
 use crate::verify::Baseline;
 
-const USAGE: &str = "usage: drills [--minutes N] [--seed N] [--store raft|etcd3] [--agent quorate|patroni] [--profile defaults|sample]";
+const USAGE: &str =
+    "usage: drills [--minutes N] [--seed N] [--store raft|etcd3] [--agent quorate|patroni] [--profile defaults|sample|failovers]";
+
+/// The length of the profile `failovers`.
+const CHANGES_OF_PRIMARY: usize = 20;
 
 #[derive(Debug)]
 struct Options {
-    /// The profiles share this time.
+    /// The profiles of routine operations share this time.
     span: Duration,
     seed: u64,
     store: StoreKind,
@@ -30,7 +34,7 @@ struct Options {
 
 impl Options {
     fn parse(mut arguments: impl Iterator<Item = String>) -> Option<Self> {
-        let (span, seed, profiles) = (Duration::from_secs(1200), fastrand::u64(0..1_000_000), vec![Profile::Defaults, Profile::Sample]);
+        let (span, seed, profiles) = (Duration::from_secs(1200), fastrand::u64(0..1_000_000), Profile::ALL.to_vec());
         let mut options = Self { span, seed, store: StoreKind::Raft, agent: Agent::Quorate, profiles };
         while let Some(name) = arguments.next() {
             match (name.as_str(), arguments.next()?.as_str()) {
@@ -40,8 +44,7 @@ impl Options {
                 ("--store", "etcd3") => options.store = StoreKind::Etcd,
                 ("--agent", "quorate") => options.agent = Agent::Quorate,
                 ("--agent", "patroni") => options.agent = Agent::Patroni,
-                ("--profile", "defaults") => options.profiles = vec![Profile::Defaults],
-                ("--profile", "sample") => options.profiles = vec![Profile::Sample],
+                ("--profile", name) => options.profiles = vec![Profile::ALL.into_iter().find(|profile| profile.name() == name)?],
                 _ => return None,
             }
         }
@@ -77,14 +80,16 @@ async fn main() -> ExitCode {
 /// Returns the numbers of operations and of acknowledged rows.
 async fn drill(options: &Options, profile: Profile) -> Result<(usize, usize)> {
     let mut site = Production::start(options.agent, options.store, profile).await.context("setup")?;
-    let (began, span) = (Instant::now(), options.span / u32::try_from(options.profiles.len())?);
+    let routine = options.profiles.iter().filter(|profile| **profile != Profile::Failovers).count();
+    let (began, span) = (Instant::now(), options.span / u32::try_from(routine.max(1))?);
+    let goes_on = |count| if profile == Profile::Failovers { count < CHANGES_OF_PRIMARY } else { began.elapsed() < span };
     let mut count = 0;
-    for step in Steps::new(options.seed.wrapping_mul(2).wrapping_add(profile as u64)).take_while(|_| began.elapsed() < span) {
+    for (_, step) in Steps::new(options.seed, profile).enumerate().take_while(|(count, _)| goes_on(*count)) {
         let (baseline, started) = (Baseline::take(&site.cluster).await?, Instant::now());
         let run = async {
             let successor = step.run(&mut site).await?;
             site.settle().await?;
-            baseline.compare(&site.cluster, successor, step.operation == Operation::Reinitialize).await?;
+            baseline.compare(&site.cluster, successor, step.operation).await?;
             verify::subscriber(&site).await
         };
         run.await.with_context(|| step.to_string())?;

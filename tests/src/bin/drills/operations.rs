@@ -1,4 +1,4 @@
-//! The routine operations, and the order in which a seed draws them.
+//! The operations, and the order in which a seed draws them.
 
 use std::time::Duration;
 use std::{fmt, fs};
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tests::poll::{self, PATIENCE};
 use tests::{Node, pgbackrest, postgres};
 
-use crate::production::{Production, Profile, SLOW, slow_flag};
+use crate::production::{Production, Profile, SLOW, outage_flag, slow_flag};
 use crate::verify;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,6 +20,8 @@ pub(crate) enum Operation {
     /// Pauses, restarts the leader's agent and resumes.
     Pause,
     Switchover,
+    /// Kills the primary's node while its archiver is behind. It returns after the failover, with its data or without.
+    Failover,
     Reinitialize,
     /// Removes a standby, or adds one if the cluster has only three members.
     RemoveOrAdd,
@@ -75,12 +77,17 @@ pub(crate) struct Step {
 #[derive(Debug)]
 pub(crate) struct Steps {
     rng: Rng,
+    operations: &'static [Operation],
     round: Vec<Operation>,
 }
 
 impl Steps {
-    pub(crate) fn new(seed: u64) -> Self {
-        Self { rng: Rng::with_seed(seed), round: Vec::new() }
+    pub(crate) fn new(seed: u64, profile: Profile) -> Self {
+        let operations: &[Operation] = match profile {
+            Profile::Failovers => &[Operation::Switchover, Operation::Switchover, Operation::Failover, Operation::Failover],
+            Profile::Defaults | Profile::Sample => &ROUND,
+        };
+        Self { rng: Rng::with_seed(seed.wrapping_mul(2).wrapping_add(profile as u64)), operations, round: Vec::new() }
     }
 }
 
@@ -89,7 +96,7 @@ impl Iterator for Steps {
 
     fn next(&mut self) -> Option<Step> {
         if self.round.is_empty() {
-            self.round = ROUND.to_vec();
+            self.round = self.operations.to_vec();
             self.rng.shuffle(&mut self.round);
         }
         let slow = self.rng.choice([None, Some(Slow::Archiver), Some(Slow::Session), Some(Slow::Hook)])?;
@@ -105,7 +112,7 @@ impl fmt::Display for Step {
 }
 
 impl Step {
-    /// Returns the member that was asked to become the leader, if any.
+    /// Returns the member that is meant to have become the leader, if any.
     pub(crate) async fn run(self, site: &mut Production) -> Result<Option<String>> {
         site.members().try_for_each(|node| self.slow_down(node))?;
         let successor = self.operate(site).await?;
@@ -141,6 +148,7 @@ impl Step {
             Operation::Reload => reload(site, leader, self.draw).await?,
             Operation::Pause => pause(site, leader).await?,
             Operation::Switchover => return switch_over(site, leader, standby).await.map(Some),
+            Operation::Failover => return fail_over(site, leader, self.draw.is_multiple_of(3)).await.map(Some),
             Operation::Reinitialize => reinitialize(standby).await?,
             Operation::RemoveOrAdd if standbys.len() < 3 => site.cluster.start_all()?,
             Operation::RemoveOrAdd => remove(site, standby, self.draw).await?,
@@ -202,17 +210,40 @@ async fn set_pause(site: &Production, paused: bool) -> Result<()> {
     Ok(())
 }
 
-async fn switch_over(site: &Production, leader: &Node, standby: &Node) -> Result<String> {
-    let role = if site.profile == Profile::Sample { "sync_standby" } else { "replica" };
-    let is_candidate = |member: &&Value| {
-        member["role"] == role && member["state"] == "streaming" && (site.profile == Profile::Sample || member["name"] == standby.name)
+/// Waits until the synchronous standby, or else `standby`, can take over. Returns its name.
+async fn candidate(site: &Production, leader: &Node, standby: Option<&Node>) -> Result<String> {
+    let is_candidate = |member: &&Value| match standby.filter(|_| site.profile == Profile::Defaults) {
+        Some(standby) => member["role"] == "replica" && member["name"] == standby.name,
+        None => member["role"] == "sync_standby",
     };
-    let name = poll::until("the cluster shows a candidate", PATIENCE, async || {
+    poll::until("the cluster shows a candidate", PATIENCE, async || {
         let cluster = leader.get("/cluster").await?.json()?;
-        let Some(member) = cluster["members"].as_array().into_iter().flatten().find(is_candidate) else { bail!("{cluster}") };
+        let mut streaming = cluster["members"].as_array().into_iter().flatten().filter(|member| member["state"] == "streaming");
+        let Some(member) = streaming.find(is_candidate) else { bail!("{cluster}") };
         Ok(member["name"].as_str().context("a name")?.to_owned())
     })
-    .await?;
+    .await
+}
+
+async fn fail_over(site: &Production, leader: &Node, loses_data: bool) -> Result<String> {
+    fs::write(outage_flag(leader), "")?;
+    for _ in 0..2 {
+        site.cluster.eventually_writes().await?;
+        leader.execute("SELECT pg_switch_wal()").await?;
+    }
+    let name = candidate(site, leader, None).await?;
+    leader.kill().await?;
+    site.cluster.eventually_leads(site.cluster.node(&name)?).await?;
+    if loses_data {
+        fs::remove_dir_all(&leader.data_dir)?;
+    }
+    fs::remove_file(outage_flag(leader))?;
+    leader.start()?;
+    Ok(name)
+}
+
+async fn switch_over(site: &Production, leader: &Node, standby: &Node) -> Result<String> {
+    let name = candidate(site, leader, Some(standby)).await?;
     let answer = site.cluster.switchover(leader, &leader.name, Some(&name)).await?;
     // The API stops waiting for a slow switchover.
     ensure!(answer.status == 200 || answer.body.contains("status unknown"), "{answer:?}");

@@ -21,13 +21,18 @@ pub(crate) enum Profile {
     Defaults,
     /// That of the shipped `patroni.yml`, with `restore_command`.
     Sample,
+    /// The same with shorter timings, for switchovers and failovers alone.
+    Failovers,
 }
 
 impl Profile {
+    pub(crate) const ALL: [Self; 3] = [Self::Defaults, Self::Sample, Self::Failovers];
+
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Defaults => "defaults",
             Self::Sample => "sample",
+            Self::Failovers => "failovers",
         }
     }
 
@@ -35,11 +40,22 @@ impl Profile {
         Ok(match self {
             Self::Defaults => json!({"postgresql": {"use_pg_rewind": false}}),
             Self::Sample => serde_saphyr::from_str::<Value>(include_str!("../../../../packaging/patroni.yml"))?["bootstrap"]["dcs"].take(),
+            Self::Failovers => {
+                let mut dynamic = Self::Sample.dynamic()?;
+                settings::merge(&mut dynamic, &json!({"ttl": 20, "loop_wait": 2, "retry_timeout": 5}));
+                dynamic
+            }
         })
     }
 
     fn local(self, node: &Node) -> Value {
-        let archive = format!("{}; {}", delay(node, "archiver"), pgbackrest::command(node, "--compress-type=lz4 archive-push %p"));
+        let outage = outage_flag(node);
+        let archive = format!(
+            "{}; test ! -e {} && {}",
+            delay(node, "archiver"),
+            outage.display(),
+            pgbackrest::command(node, "--compress-type=lz4 archive-push %p")
+        );
         let mut local = json!({
             "bootstrap": {"post_bootstrap": format!("sh -c '{}'", pgbackrest::command(node, "stanza-create"))},
             "postgresql": {
@@ -48,7 +64,7 @@ impl Profile {
                 "pre_promote": format!("sh -c '{}'", delay(node, "hook")),
             },
         });
-        if self == Self::Sample {
+        if self != Self::Defaults {
             local["postgresql"]["recovery_conf"] = json!({"restore_command": pgbackrest::command(node, "archive-get %f %p")});
         }
         local
@@ -58,6 +74,11 @@ impl Profile {
 /// The file that makes the next call of `command` on `node` slow.
 pub(crate) fn slow_flag(node: &Node, command: &str) -> PathBuf {
     node.directory.join(format!("slow-{command}"))
+}
+
+/// The file that makes `archive_command` fail on `node`.
+pub(crate) fn outage_flag(node: &Node) -> PathBuf {
+    node.directory.join("archive-outage")
 }
 
 fn delay(node: &Node, command: &str) -> String {

@@ -8,6 +8,7 @@ use tests::poll::{self, PATIENCE};
 use tests::postgres::{self, Server};
 use tests::{Cluster, Loss, Node, pgbackrest};
 
+use crate::operations::Operation;
 use crate::production::{self, Production};
 
 /// PostgreSQL's log lines about a crash.
@@ -34,8 +35,9 @@ impl Baseline {
         Ok(Self { leader: leader.name.clone(), timeline: leader.timeline().await?, crashes: cluster.nodes().iter().map(crashes).collect() })
     }
 
-    /// `successor` is the requested leader. An operation that `discards_a_standby` may stop that one immediately.
-    pub(crate) async fn compare(&self, cluster: &Cluster, successor: Option<String>, discards_a_standby: bool) -> Result<()> {
+    /// `successor` is the expected leader.
+    pub(crate) async fn compare(&self, cluster: &Cluster, successor: Option<String>, operation: Operation) -> Result<()> {
+        let discards_a_server = matches!(operation, Operation::Reinitialize | Operation::Failover);
         cluster.check_so_far(Loss::None).await?;
         let leader = cluster.leader().await?;
         let found = (&leader.name, leader.timeline().await?);
@@ -48,7 +50,7 @@ impl Baseline {
             .filter(|(node, before)| crashes(node) > **before)
             .map(|(node, _)| &node.name)
             .collect();
-        ensure!(crashed.len() <= usize::from(discards_a_standby), "PostgreSQL crashed or was killed on {crashed:?}");
+        ensure!(crashed.len() <= usize::from(discards_a_server), "PostgreSQL crashed or was killed on {crashed:?}");
         ensure!(successor.is_some() || leader.ask("SELECT count(*) FROM staging").await? == "1000", "the unlogged table lost its rows");
         Ok(())
     }
@@ -81,6 +83,12 @@ pub(crate) async fn first_backup(site: &Production) -> Result<()> {
     let (query, expected) = fingerprint(leader).await?;
     // This completes the current segment and waits until it is archived.
     pgbackrest::run(leader, "check").await?;
+    poll::until("the leader has archived the WAL of its predecessors", PATIENCE, async || {
+        let metrics = leader.get("/metrics").await?.body;
+        ensure!(metrics.lines().filter(|line| line.starts_with("quorate_archive_")).all(|line| line.ends_with(" 0")), "{metrics}");
+        Ok(())
+    })
+    .await?;
     let labels = fs::read_dir(site.repository.join("backup/demo"))?.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     let first = labels.filter(|label| label.ends_with('F')).min().context("the repository has no full backup")?;
     let directory = cluster.sandbox().make("restored")?;
