@@ -345,3 +345,69 @@ tests:
     exp_alerts:
     - exp_labels: {severity: info, scope: pending, name: a}
       exp_annotations: {summary: "a of pending has a pending restart"}
+
+- name: a gap in the archive outlasts a switchover
+  interval: 1m
+  input_series:
+  - {series: 'quorate_archive_gap{scope="healthy", name="a"}', values: 0x10}
+  - {series: 'quorate_archive_gap{scope="gap", name="a"}', values: 0 1 1 0x7}
+  - {series: 'quorate_archive_gap{scope="gap", name="b"}', values: 0 0 0 1x7}
+  alert_rule_test:
+  - {eval_time: 0m, alertname: ArchiveGap, exp_alerts: []}
+  - eval_time: 5m
+    alertname: ArchiveGap
+    exp_alerts:
+    - exp_labels: {severity: critical, scope: gap}
+      exp_annotations: {summary: "the WAL archive of gap has a gap: take a new backup"}
+
+- name: a lost logical slot
+  interval: 1m
+  input_series:
+  - {series: 'quorate_logical_slots_lost{scope="healthy", name="a"}', values: 0x10}
+  - {series: 'quorate_logical_slots_lost{scope="lost", name="a"}', values: 0 2x9}
+  alert_rule_test:
+  - {eval_time: 1m, alertname: LogicalSlotLost, exp_alerts: []}
+  - eval_time: 2m
+    alertname: LogicalSlotLost
+    exp_alerts:
+    - exp_labels: {severity: critical, scope: lost}
+      exp_annotations: {summary: "the primary of lost has lost a logical slot"}
+
+- name: a handover of the archive that does not end
+  interval: 1m
+  input_series:
+  - {series: 'quorate_archive_pending_files{scope="healthy", name="a"}', values: 60 30 0x18}
+  - {series: 'quorate_archive_pending_files{scope="stuck", name="a"}', values: 3x20}
+  alert_rule_test:
+  - {eval_time: 14m, alertname: ArchivePending, exp_alerts: []}
+  - eval_time: 15m
+    alertname: ArchivePending
+    exp_alerts:
+    - exp_labels: {severity: warning, scope: stuck}
+      exp_annotations: {summary: "3 WAL files from a former primary of stuck are not archived"}
+
+- name: a replica that does not get its logical slot
+  interval: 1m
+  input_series:
+  - {series: 'quorate_logical_slots_unusable{scope="new", name="a"}', values: 1 1 0x18}
+  - {series: 'quorate_logical_slots_unusable{scope="stuck", name="a"}', values: 1x20}
+  alert_rule_test:
+  - {eval_time: 14m, alertname: LogicalSlotUnusable, exp_alerts: []}
+  - eval_time: 15m
+    alertname: LogicalSlotUnusable
+    exp_alerts:
+    - exp_labels: {severity: warning, scope: stuck, name: a}
+      exp_annotations: {summary: "a failover to a of stuck would lose a logical slot"}
+
+- name: a standby whose WAL is gone
+  interval: 1m
+  input_series:
+  - {series: 'quorate_missing_wal{scope="healthy", name="a"}', values: 0x10}
+  - {series: 'quorate_missing_wal{scope="stuck", name="a"}', values: 0 1x9}
+  alert_rule_test:
+  - {eval_time: 1m, alertname: MissingWal, exp_alerts: []}
+  - eval_time: 2m
+    alertname: MissingWal
+    exp_alerts:
+    - exp_labels: {severity: warning, scope: stuck, name: a}
+      exp_annotations: {summary: "a of stuck cannot catch up: reinitialize it"}

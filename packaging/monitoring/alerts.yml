@@ -17,6 +17,37 @@ groups:
     labels: {severity: critical}
     annotations: {summary: "{{ $labels.scope }} has {{ $value }} running primaries"}
 
+  # Aggregated, because the gap outlasts a change of leader.
+  - alert: ArchiveGap
+    expr: max by (scope) (quorate_archive_gap) == 1
+    labels: {severity: critical}
+    annotations: {summary: "the WAL archive of {{ $labels.scope }} has a gap: take a new backup"}
+
+  - alert: LogicalSlotLost
+    expr: max by (scope) (quorate_logical_slots_lost) > 0
+    for: 1m
+    labels: {severity: critical}
+    annotations: {summary: "the primary of {{ $labels.scope }} has lost a logical slot"}
+
+  - alert: ArchivePending
+    expr: max by (scope) (quorate_archive_pending_files) > 0
+    for: 15m
+    labels: {severity: warning}
+    annotations: {summary: "{{ $value }} WAL files from a former primary of {{ $labels.scope }} are not archived"}
+
+  # A new replica needs some time to copy its slots.
+  - alert: LogicalSlotUnusable
+    expr: quorate_logical_slots_unusable > 0
+    for: 15m
+    labels: {severity: warning}
+    annotations: {summary: "a failover to {{ $labels.name }} of {{ $labels.scope }} would lose a logical slot"}
+
+  - alert: MissingWal
+    expr: quorate_missing_wal == 1
+    for: 1m
+    labels: {severity: warning}
+    annotations: {summary: "{{ $labels.name }} of {{ $labels.scope }} cannot catch up: reinitialize it"}
+
   # Aggregated, so that a change of leader does not restart the timer.
   - alert: NoEligibleSuccessor
     expr: max by (scope) (quorate_eligible_successors unless patroni_is_paused == 1) == 0
