@@ -36,7 +36,7 @@ impl State {
 
     /// Whether a logical consumer may have received WAL that this standby lacks. In a switchover the standby gets all of it.
     pub(crate) fn may_trail_consumers(&self) -> bool {
-        !self.logical.known.is_empty() && !self.logical.is_switchover
+        !self.logical.known.is_empty() && !self.lock.in_switchover
     }
 
     pub(crate) fn cluster_timeline(&self) -> Option<Timeline> {

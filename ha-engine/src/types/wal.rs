@@ -41,7 +41,9 @@ pub struct ArchiveWork {
     pub flushed: Option<Lsn>,
     /// The progress as last reported by this node or by its leader.
     pub known: Option<ArchiveProgress>,
-    /// Whether `archive_command` and `restore_command` may run. Otherwise the work only reports.
+    /// Whether a failover has promoted this node. Without a known progress, the work then looks for the end of the archive.
+    pub after_failover: bool,
+    /// Whether a known backlog may be archived. Otherwise the work only reports it.
     pub may_archive: bool,
 }
 

@@ -105,7 +105,8 @@ pub(crate) fn tend(c: &mut Cycle<'_>) {
         archive.retry = Some(archive.retry.unwrap_or(Backoff::at(now)).done_within(now, LONGEST_PAUSE));
     }
     archive.asked = Some(c.obs.server.postmaster);
-    c.chores.archive = Some(ArchiveWork { timeline, flushed, known: archive.progress.clone(), may_archive: archive.is_attempting });
+    let (known, after_failover) = (archive.progress.clone(), archive.after_failover);
+    c.chores.archive = Some(ArchiveWork { timeline, flushed, known, after_failover, may_archive: archive.is_attempting });
     if waits {
         c.wake_at(now + LOOK_AGAIN);
     }

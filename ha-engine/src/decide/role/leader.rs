@@ -138,7 +138,7 @@ pub(crate) fn enforce_primary(c: &mut Cycle<'_>, as_primary: &str, promoting: &s
     }
     if c.is_primary() {
         c.set_role(Role::Primary);
-        c.state.sync.appointed = false;
+        (c.state.sync.appointed, c.state.lock.in_switchover) = (false, false);
         c.state.fitness.crashed_promotions = 0;
         sync::maintain(c)?;
         if !sync::is_unannounced(c) {
@@ -173,6 +173,7 @@ pub(crate) fn enforce_primary(c: &mut Cycle<'_>, as_primary: &str, promoting: &s
     };
     c.state.failsafe.extension = None;
     slots::prepare_promotion(c);
+    c.state.archive.after_failover = !c.state.lock.in_switchover;
     c.state.timelines.own = None;
     c.state.server.critical = Critical::Pending;
     // This promotion needs its own checkpoint.

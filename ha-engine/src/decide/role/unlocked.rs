@@ -87,7 +87,7 @@ impl Premises {
 /// Runs after this node has taken the lock.
 fn acquired(c: &mut Cycle<'_>, appointed: bool) -> Outcome {
     let has_lease = c.state.lock.lease.is_some_and(|lease| lease.is_valid(c.now.moment));
-    c.state.logical.is_switchover = c
+    c.state.lock.in_switchover = c
         .failover()
         .is_some_and(|key| key.request.leader.is_some() && key.request.scheduled_at.is_none_or(|at| at.instant() <= c.now.wall));
     if has_lease && let Some(key) = c.view.failover.clone() {

@@ -28,7 +28,6 @@ const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
 /// Updates the slots that are known to have existed. Removing an entry from the configuration forgets its slot.
 pub(crate) fn remember(c: &mut Cycle<'_>) {
-    c.state.logical.is_switchover &= !c.is_primary();
     if c.view.config.is_none() {
         return;
     }

@@ -55,6 +55,8 @@ pub(crate) struct Lock {
     pub(crate) is_verified: bool,
     /// The end of maintenance mode restarts this time.
     pub(crate) free_since: Option<Moment>,
+    /// Whether this node has taken the lock in a switchover, until it is the primary.
+    pub(crate) in_switchover: bool,
     /// When a failed promotion made this node release the lock.
     pub(crate) released_at: Option<Moment>,
 }

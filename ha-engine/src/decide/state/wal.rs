@@ -22,6 +22,8 @@ pub(crate) const AUTO_REINIT: &str = "auto_reinit";
 pub(crate) struct Archive {
     /// The store marker keeps it too.
     pub(crate) progress: Option<ArchiveProgress>,
+    /// Whether this agent's last promotion was a failover.
+    pub(crate) after_failover: bool,
     /// The postmaster that the last work was ordered for.
     pub(crate) asked: Option<Postmaster>,
     /// The postmaster whose `archive_mode` is not `on`.
@@ -95,8 +97,6 @@ pub(crate) struct LogicalSlots {
     pub(crate) next_replacement: Option<Backoff>,
     /// When a standby next looks whether the WAL for its slots has arrived.
     pub(crate) next_wal_check: Option<Backoff>,
-    /// Whether this node has taken the lock in a switchover, until it is the primary.
-    pub(crate) is_switchover: bool,
     /// The switchover request that waits for usable slots, and since when.
     pub(crate) waiting_switchover: Option<(Revision, Moment)>,
 }

@@ -81,8 +81,8 @@ impl LocalPostgres {
         failed: Option<&str>,
     ) -> Result<(ArchiveProgress, usize), OperationFailed> {
         let mut listing = self.list_wal(work.timeline).await?;
-        // Without the former primary's progress, any file could be a duplicate that blocks an archiver under another agent.
-        let mut progress = work.known.clone().unwrap_or(ArchiveProgress { handed_over: true, ..ArchiveProgress::default() });
+        let inferred = if work.known.is_none() && work.after_failover { archiver.infer_progress(&listing).await } else { None };
+        let mut progress = work.known.clone().or(inferred).unwrap_or(ArchiveProgress { handed_over: true, ..ArchiveProgress::default() });
         let own = progress.own_since.filter(|own| listing.lineage.begin(own.0).is_some()).unwrap_or(work.timeline);
         progress.own_since = Some(own);
         let backlog = if progress.handed_over { backlog::Backlog::default() } else { listing.backlog(progress.next, own) };

@@ -15,7 +15,7 @@ use crate::cancel::Cancel;
 use crate::postgres::datadir::wal::{self, Segments, Status, timeline_of};
 use crate::postgres::process::archive_commands::wal_command;
 use crate::postgres::{LocalPostgres, PROGRAM, blocking};
-use crate::types::wal::is_segment;
+use crate::types::wal::{ArchiveProgress, is_segment};
 
 /// How long one call of a command may take, and PostgreSQL's archiver for one file.
 const ONE_FILE: Duration = Duration::from_secs(600);
@@ -108,6 +108,27 @@ impl Archiver<'_> {
             self.confirm_duplicates(&rejected).await;
         }
         self.wake_archiver().await;
+    }
+
+    /// Looks for the end of the archive after a primary that published no progress. `None` if `restore_command` finds nothing.
+    pub(super) async fn infer_progress(&self, listing: &Listing) -> Option<ArchiveProgress> {
+        let (segments, file) = (self.segments, |number| listing.lineage.file(self.segments, number));
+        let end = segments.number(listing.lineage.begin(self.timeline.0)?);
+        let oldest = (0..end).rev().take_while(|number| listing.files.contains(&file(*number))).last().unwrap_or(end);
+        let older = (0..u64::BITS).map_while(|power| oldest.checked_sub(1 << power));
+        for number in (oldest..end).rev().chain(older) {
+            if self.find(&file(number)).await? != Archived::Yes {
+                continue;
+            }
+            // The former primary still has the later files marked as ready, and its agent does not clear duplicates. They are archived
+            // only if the archive accepts duplicates.
+            let (next, end) = (segments.start(number + 1), segments.start(end));
+            return Some(match next == end || (number >= oldest && self.push(&file(number)).await == Some(true)) {
+                true => ArchiveProgress { next, ..ArchiveProgress::default() },
+                false => ArchiveProgress { next: end, gap: Some(next..end), handed_over: true, own_since: None },
+            });
+        }
+        None
     }
 
     /// Removes the leading segments from `gap` that have reached the archive, for example from the former primary.

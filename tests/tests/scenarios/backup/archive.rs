@@ -6,9 +6,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
+use tests::cluster::Builder;
 use tests::poll::{self, PATIENCE};
 use tests::settings::{self, Times};
-use tests::{Cluster, Loss, Node, StoreKind, pgbackrest, skip};
+use tests::{Agent, Cluster, Loss, Node, StoreKind, pgbackrest, skip};
 
 use super::lacks_pgbackrest;
 use crate::store::eventually_has_read_the_store_for;
@@ -20,6 +21,7 @@ on!(
     a_new_primary_archives_what_its_predecessor_had_not_with_cp,
     a_new_primary_archives_what_its_predecessor_had_not_with_pgbackrest,
     a_gap_is_critical_until_the_next_backup,
+    a_failover_from_patroni_closes_or_reports_the_gap,
     a_standby_follows_its_leader_and_not_a_foreign_history_file,
     a_rewind_uses_the_restore_command_of_recovery_conf,
     standbys_whose_wal_is_gone_leave_the_load_balancer_and_are_reinitialized_in_turn,
@@ -42,9 +44,16 @@ fn outage(node: &Node) -> PathBuf {
 
 /// Starts a cluster with segments of 1 MB whose standbys keep little WAL by themselves. Returns it with the archive's directory.
 async fn archiving(store: StoreKind, members: u8, tool: Tool, dynamic: &Value) -> Result<(Cluster, PathBuf)> {
+    let (mut cluster, archive) = assemble(Cluster::builder().store(store).members(members).dynamic(dynamic), tool).await?;
+    cluster.start_all()?;
+    cluster.eventually_settled().await?;
+    cluster.begin_checking().await?;
+    Ok((cluster, archive))
+}
+
+async fn assemble(builder: Builder, tool: Tool) -> Result<(Cluster, PathBuf)> {
     let little = json!({"member_slots_ttl": 0, "postgresql": {"parameters": {"wal_keep_size": "16MB", "archive_mode": "on"}}});
-    let builder = Cluster::builder().store(store).members(members).times(Times::steady());
-    let mut cluster = builder.dynamic(&little).dynamic(dynamic).assemble().await?;
+    let cluster = builder.times(Times::steady()).dynamic(&little).assemble().await?;
     let archive = cluster.sandbox().make("archive")?;
     for node in cluster.nodes() {
         let file = format!("{}/%f", archive.display());
@@ -66,9 +75,6 @@ async fn archiving(store: StoreKind, members: u8, tool: Tool, dynamic: &Value) -
             file["bootstrap"]["initdb"].as_array_mut().into_iter().for_each(|options| options.push(json!({"wal-segsize": "1"})));
         })?;
     }
-    cluster.start_all()?;
-    cluster.eventually_settled().await?;
-    cluster.begin_checking().await?;
     Ok((cluster, archive))
 }
 
@@ -233,6 +239,48 @@ async fn a_gap_is_critical_until_the_next_backup(store: StoreKind) -> Result<()>
 
     is_sound(&cluster).await?;
     cluster.finish(Loss::SUDDEN_DEATH).await
+}
+
+async fn a_failover_from_patroni_closes_or_reports_the_gap(store: StoreKind) -> Result<()> {
+    if lacks_pgbackrest() || skip::unless_quorate("this test has both agents")? || skip::unless_patroni_is_there() {
+        return Ok(());
+    }
+    for (tool, unarchived) in [(Tool::PgBackRest, 2), (Tool::CopyAndRestore, 2), (Tool::CopyAndRestore, 0)] {
+        let (mut cluster, archive) = assemble(Cluster::builder().store(store).members(2).agent_of(0, Agent::Patroni), tool).await?;
+        cluster.nodes()[0].start()?;
+        cluster.eventually_leads(&cluster.nodes()[0]).await?;
+        cluster.nodes()[1].start()?;
+        cluster.eventually_settled().await?;
+        cluster.begin_checking().await?;
+        let (old, new) = (&cluster.nodes()[0], &cluster.nodes()[1]);
+        eventually_archived(&archive, &write_segments(old, 1).await?).await?;
+        fs::write(outage(old), "")?;
+        let backlog = write_segments(old, unarchived).await?;
+        recycle_wal(old, new).await?;
+
+        old.kill().await?;
+
+        cluster.eventually_leads(new).await?;
+        eventually_archived(&archive, &write_segments(new, 1).await?).await?;
+        if tool == Tool::PgBackRest {
+            eventually_archived(&archive, &backlog).await?;
+        } else if unarchived > 0 {
+            finds(&cluster, "archive.gap", Some(new)).await?;
+            ensure!(!archived(&archive).contains(&backlog[0]), "this duplicate would block the archiver under Patroni");
+            for name in &backlog {
+                new.execute(&format!("COPY (SELECT) TO PROGRAM 'cp pg_wal/{name} {}'", archive.display())).await?;
+            }
+        }
+        eventually_has_read_the_store_for(new, 3).await?;
+        poll::until("no gap is reported", PATIENCE, async || {
+            ensure!(metric(new, "quorate_archive_gap").await? == "0");
+            Ok(())
+        })
+        .await?;
+        ensure!(new.read_log().contains("take a new backup") == (tool != Tool::PgBackRest && unarchived > 0), "{tool:?} {unarchived}");
+        cluster.finish(Loss::SUDDEN_DEATH).await?;
+    }
+    Ok(())
 }
 
 async fn a_standby_follows_its_leader_and_not_a_foreign_history_file(store: StoreKind) -> Result<()> {
