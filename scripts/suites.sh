@@ -36,7 +36,7 @@ suite[safety]="
   or $(scenario '^(availability|damage|disk|failover|failsafe|guard|pause|raft|rejoin|rollback|routine|standby|store|switchover|sync)::')
     and not ($other_stores or $raft_twins or test(/_allowed_clock_drift$/))
   or $(scenario '^partition::|^usage::host::|^tools::router::with_etcd::|::when_the_primary_node_dies|logical_slot_loses_no_change')
-  or $(scenario '^slots::continuity::|^backup::archive::etcd::(a_new_primary|a_standby_follows)')"
+  or $(scenario '^slots::continuity::|^backup::archive::etcd::(a_new_primary|a_standby_follows|a_diverged_standby)')"
 
 # These need more than `scripts/install-deps test` installs.
 suite[interop]=$(scenario '^interop::')

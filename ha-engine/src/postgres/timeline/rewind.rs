@@ -308,10 +308,11 @@ impl LocalPostgres {
         let conninfo =
             crate::postgres::client::conninfo::ConnInfo::for_upstream(source, settings.authentication.rewind(), &settings.database)
                 .with("target_session_attrs", "read-write");
+        // This comes first, because a standby's configuration puts the replication user into the password file.
+        let mut restore_commands = self.restore_commands_for_rewind().await;
         let handover = self.hand_over(conninfo, major).await;
         tracing::info!("running pg_rewind from {}", handover.connstring);
 
-        let mut restore_commands = self.restore_commands_for_rewind().await;
         // Before 15 it looked for the configuration in the data directory only.
         let restores_itself =
             !restore_commands.is_empty() && (major >= 150_000 || (major >= 130_000 && settings.config_dir == settings.data_dir));

@@ -24,6 +24,7 @@ on!(
     a_failover_from_patroni_closes_or_reports_the_gap,
     a_standby_follows_its_leader_and_not_a_foreign_history_file,
     a_rewind_uses_the_restore_command_of_recovery_conf,
+    a_diverged_standby_with_a_restore_command_is_rewound,
     standbys_whose_wal_is_gone_leave_the_load_balancer_and_are_reinitialized_in_turn,
     a_standby_that_is_only_late_keeps_its_data_and_its_clients,
     a_clone_whose_wal_is_gone_is_made_again_by_the_next_method,
@@ -344,6 +345,34 @@ async fn a_rewind_uses_the_restore_command_of_recovery_conf(store: StoreKind) ->
 
     cluster.eventually_follows(old, new).await?;
     ensure!(old.data_born()? == born && old.read_log().contains("pg_rewind exit code=0"));
+    // The standby was down on purpose, so any number of rows may be lost.
+    cluster.finish(Loss::UnreplicatedTail(PATIENCE)).await
+}
+
+async fn a_diverged_standby_with_a_restore_command_is_rewound(store: StoreKind) -> Result<()> {
+    let (cluster, _) = archiving(store, 3, Tool::CopyAndRestore, &json!({"maximum_lag_on_failover": 1 << 30})).await?;
+    let old = cluster.leader().await?;
+    let [new, ahead] = cluster.others(old).collect::<Vec<_>>()[..] else { bail!("three nodes were asked for") };
+    ahead.change_file(|file| file["tags"] = json!({"nofailover": true}))?;
+    ahead.send("POST", "/reload", &json!({})).await?;
+    fs::write(outage(old), "")?;
+    new.stop().await?;
+    write_segments(old, 1).await?;
+    recycle_wal(old, ahead).await?;
+    let born = ahead.data_born()?;
+    old.kill().await?;
+
+    new.start()?;
+
+    cluster.eventually_leads(new).await?;
+    poll::until("pg_rewind has ended", PATIENCE, async || {
+        ensure!(ahead.read_log().contains("pg_rewind exit code="));
+        Ok(())
+    })
+    .await?;
+    ensure!(ahead.read_log().contains("pg_rewind exit code=0"), "the rewind has failed");
+    cluster.eventually_follows(ahead, new).await?;
+    ensure!(ahead.data_born()? == born);
     // The standby was down on purpose, so any number of rows may be lost.
     cluster.finish(Loss::UnreplicatedTail(PATIENCE)).await
 }
