@@ -1,4 +1,4 @@
-//! Stops the primary when the engine ends without a shutdown: its task is dropped, or the process exits.
+//! Stops the primary when the engine ends without a shutdown: its task is dropped, its own stop fails, or the process exits.
 //!
 //! The fence is a task and ends with the runtime, so this uses neither. A killed or frozen process needs the lease guard.
 

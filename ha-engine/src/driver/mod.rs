@@ -361,29 +361,33 @@ impl Engine {
         // Armed at once, because a runtime that shuts down may never poll the future.
         let switch = dead_man::Switch::arm(&self);
         async move {
-            let ended = self.run_cycles().await;
-            switch.release();
+            let (ended, is_in_order) = self.run_cycles().await;
+            // A runtime that shuts down can cancel the stop and still poll this future to its end.
+            if is_in_order {
+                switch.release();
+            }
             ended
         }
     }
 
-    async fn run_cycles(&mut self) -> Ended {
+    /// Also returns `false` if PostgreSQL had to be stopped and was not.
+    async fn run_cycles(&mut self) -> (Ended, bool) {
         while !self.shutting_down {
             self.cycle().await;
             self.timings.cycles.add(self.clock.now().saturating_since(self.cycle_started));
             if let Some(exit) = self.exit.take() {
                 tracing::error!(critical = true, "{}", exit.message);
-                self.leave(&exit).await;
-                return Ended::Fatal(exit.message);
+                let is_in_order = self.leave(&exit).await;
+                return (Ended::Fatal(exit.message), is_in_order);
             }
             self.confirm_election();
             self.apply_changed_settings().await;
             self.sleep().await;
         }
         self.workers.archive.stop();
-        self.shut_down().await;
+        let has_stopped = self.shut_down().await;
         self.workers.finish().await;
-        Ended::Shutdown
+        (Ended::Shutdown, has_stopped)
     }
 
     fn is_paused(&self) -> bool {

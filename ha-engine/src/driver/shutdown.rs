@@ -18,8 +18,8 @@ use crate::decide::state::action::{AtExit, ExitReason};
 use crate::types::server::{ShutdownPosition, StopEvent, StopOutcome, StopRequest};
 
 impl Engine {
-    /// Exits, and first stops PostgreSQL if the reason requires it.
-    pub(super) async fn leave(&mut self, exit: &ExitReason) {
+    /// Exits, and first stops PostgreSQL if the reason requires it. Returns `false` if that stop has failed.
+    pub(super) async fn leave(&mut self, exit: &ExitReason) -> bool {
         let fenced = match exit.postgres {
             AtExit::GoesOn => match self.server.clone() {
                 Some(server) => self.confirm_fenced(&server).await,
@@ -33,20 +33,20 @@ impl Engine {
             self.watchdog.disable(fenced).await;
             self.fence.disarm(fenced);
         }
+        fenced.is_some() || matches!(exit.postgres, AtExit::GoesOn)
     }
 
-    /// Shuts down in this order: background work, PostgreSQL, the lock, the member key.
-    pub(super) async fn shut_down(&mut self) {
+    /// Shuts down in this order: background work, PostgreSQL, the lock, the member key. Returns `false` if the stop has failed.
+    pub(super) async fn shut_down(&mut self) -> bool {
         self.cancel_task().await;
         if let Some(paused) = Fenced::by_pause(&self.settings.global) {
             tracing::info!("Leader key is not deleted and Postgresql is not stopped due paused state");
             self.watchdog.disable(paused).await;
             self.fence.disarm(paused);
-            return;
+            return true;
         }
         if self.state.is_bootstrapping() {
-            self.abandon_bootstrap().await;
-            return;
+            return self.abandon_bootstrap().await;
         }
         let view = self.view.clone();
         // After a failed load there is no view, but this node may still hold the lock.
@@ -120,10 +120,12 @@ impl Engine {
                     self.release_lock(position.map(|position| position.final_lsn), fenced).await;
                 }
                 self.touch_stopped_member().await;
+                true
             }
             _ => {
                 let watchdog = if self.watchdog.is_running() { " Leaving watchdog running." } else { "" };
-                tracing::error!("PostgreSQL shutdown failed, leader key not removed.{watchdog}")
+                tracing::error!("PostgreSQL shutdown failed, leader key not removed.{watchdog}");
+                false
             }
         }
     }
@@ -150,15 +152,16 @@ impl Engine {
         }
     }
 
-    /// Undoes an unfinished bootstrap, so that another node can create the cluster.
-    async fn abandon_bootstrap(&mut self) {
+    /// Undoes an unfinished bootstrap, so that another node can create the cluster. Returns whether the server has stopped.
+    async fn abandon_bootstrap(&mut self) -> bool {
         tracing::info!("removing initialize key after failed attempt to bootstrap the cluster");
-        self.stop_immediately().await;
+        let stopped = self.stop_immediately().await;
         let deadline = Deadline::after(self.settings.global.retry_timeout);
         if let Err(error) = self.dcs.cancel_initialization(deadline).await {
             tracing::error!("could not remove the initialize key: {}", error.chain());
         }
         self.move_data_aside().await;
+        Fenced::by_stop(stopped).is_some()
     }
 
     /// Also publishes that this node is empty, because no other node bootstraps beside a member with data.

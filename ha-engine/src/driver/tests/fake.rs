@@ -277,6 +277,10 @@ impl Postgres for FakePostgres {
         self.launch(true, Role::Primary).await
     }
 
+    fn halt(&self) {
+        self.world.change(&self.name, |server| server.halted = true);
+    }
+
     async fn stop(&self, request: StopRequest, events: Option<mpsc::Sender<StopEvent>>) -> StopOutcome {
         let mut before = self.server();
         if let Some(lsn) = before.late_lsn {

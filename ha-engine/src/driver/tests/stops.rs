@@ -83,6 +83,19 @@ async fn hard_case_107_a_primary_that_cannot_be_stopped_keeps_its_lock_and_its_w
     cluster.until(SECOND * 11, "b leads", || cluster.world.writable() == ["b"] && is_leader(&b)).await;
 }
 
+/// A stop also fails when the host's runtime shuts down and cancels it.
+#[tokio::test(start_paused = true)]
+async fn an_engine_halts_its_primary_only_if_its_own_shutdown_has_failed() {
+    for fails in [false, true] {
+        let cluster = Cluster::new();
+        let [a, _b, _c] = cluster.of_three().await;
+        cluster.world.change("a", |server| server.unstoppable = fails);
+        a.handle.send(crate::driver::handle::Command::Shutdown).await.expect("it runs");
+        assert_eq!(a.task.await.expect("it ends"), Ended::Shutdown);
+        assert_eq!(cluster.world.server("a").halted, fails);
+    }
+}
+
 /// The leader `a`, which requires its watchdog, and `b`.
 pub(super) async fn watched() -> (Cluster, [Node; 2]) {
     let cluster = Cluster::new();

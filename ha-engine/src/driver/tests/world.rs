@@ -65,6 +65,8 @@ pub(super) struct Server {
     pub(super) has_namesake: bool,
     /// Its postmaster does not end, whatever is tried.
     pub(super) unstoppable: bool,
+    /// The dead man's switch has acted.
+    pub(super) halted: bool,
     /// Its clients keep writing until they are disconnected: a clean stop waits for them.
     pub(super) clients_stay: bool,
     /// How long the archiver keeps the postmaster from ending after a clean stop.
