@@ -39,17 +39,23 @@ fn with_backups(node: &Node) -> Value {
     })
 }
 
-/// Must hold: P9-7, P10-4, G1, G2, G3
-async fn a_replica_and_a_new_cluster_are_restored_by_pgbackrest(store: StoreKind) -> Result<()> {
-    if lacks_pgbackrest() {
-        return Ok(());
-    }
-    let mut cluster = Cluster::builder().store(store).members(2).unhurried().assemble().await?;
+/// A cluster that is not started yet, and its repository.
+async fn two_nodes_with_backups(store: StoreKind) -> Result<(Cluster, std::path::PathBuf)> {
+    let cluster = Cluster::builder().store(store).members(2).unhurried().assemble().await?;
     let repository = cluster.sandbox().make("repository")?;
     for node in cluster.nodes() {
         pgbackrest::configure(node, &repository)?;
         node.change_file(|settings| settings::merge(settings, &with_backups(node)))?;
     }
+    Ok((cluster, repository))
+}
+
+/// Must hold: P9-7, P10-4, G1, G2, G3
+async fn a_replica_and_a_new_cluster_are_restored_by_pgbackrest(store: StoreKind) -> Result<()> {
+    if lacks_pgbackrest() {
+        return Ok(());
+    }
+    let (mut cluster, repository) = two_nodes_with_backups(store).await?;
     let [first, second] = cluster.nodes() else { bail!("two nodes were asked for") };
     first.start()?;
     cluster.leader().await?;
@@ -86,12 +92,7 @@ async fn a_recovery_in_place_keeps_the_configuration_and_gets_its_replica_back(s
     if lacks_pgbackrest() || skip::unless_quorate("Patroni's replica never starts")? {
         return Ok(());
     }
-    let mut cluster = Cluster::builder().store(store).members(2).unhurried().assemble().await?;
-    let repository = cluster.sandbox().make("repository")?;
-    for node in cluster.nodes() {
-        pgbackrest::configure(node, &repository)?;
-        node.change_file(|settings| settings::merge(settings, &with_backups(node)))?;
-    }
+    let (mut cluster, repository) = two_nodes_with_backups(store).await?;
     let [first, second] = cluster.nodes() else { bail!("two nodes were asked for") };
     first.start()?;
     cluster.leader().await?;

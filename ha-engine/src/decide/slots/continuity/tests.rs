@@ -149,9 +149,9 @@ fn the_slot_of_an_absent_member_expires_despite_a_mistake() {
 
 #[test]
 fn neither_a_member_of_its_name_nor_the_tag_nofailover_drops_the_leaders_slot() {
-    let mut namesake = primary(Some(logical("ls")), Some(600));
-    namesake.view.members.push(crate::decide::tests::member("ls"));
-    for mut situation in [namesake, primary(Some(logical("ls")), Some(600)).tagged("nofailover", json!(true))] {
+    let mut same_name = primary(Some(logical("ls")), Some(600));
+    same_name.view.members.push(crate::decide::tests::member("ls"));
+    for mut situation in [same_name, primary(Some(logical("ls")), Some(600)).tagged("nofailover", json!(true))] {
         let decision = situation.decide();
         assert_eq!((plan(&decision).drop, published(&decision)), (Vec::new(), Some(600)));
     }
