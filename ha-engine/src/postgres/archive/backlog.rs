@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use dcs_core::model::{Lsn, Timeline};
 
-use crate::postgres::datadir::wal::{Segments, timeline_of};
+use crate::postgres::datadir::wal::{Segments, first_consecutive, timeline_of};
 use crate::postgres::timeline::lineage::Lineage;
 use crate::types::wal::ArchiveProgress;
 
@@ -40,7 +40,7 @@ impl Listing {
         let Self { segments, lineage, .. } = self;
         let (first, end) = (segments.number(next), segments.number(lineage.begin(own.0).unwrap_or_default()));
         let file = |number| lineage.file(*segments, number);
-        let oldest = (first..end).rev().take_while(|number| self.files.contains(&file(*number))).last().unwrap_or(end);
+        let oldest = first_consecutive(first..end, |number| self.files.contains(&file(*number)));
         // A restore needs the history files of skipped IDs too.
         let is_due =
             |id: u32| lineage.timelines().iter().find(|(real, _)| *real >= id).is_some_and(|(real, at)| *real < own.0 && *at >= next);

@@ -114,7 +114,7 @@ impl Archiver<'_> {
     pub(super) async fn infer_progress(&self, listing: &Listing) -> Option<ArchiveProgress> {
         let (segments, file) = (self.segments, |number| listing.lineage.file(self.segments, number));
         let end = segments.number(listing.lineage.begin(self.timeline.0)?);
-        let oldest = (0..end).rev().take_while(|number| listing.files.contains(&file(*number))).last().unwrap_or(end);
+        let oldest = wal::first_consecutive(0..end, |number| listing.files.contains(&file(*number)));
         let older = (0..u64::BITS).map_while(|power| oldest.checked_sub(1 << power));
         for number in (oldest..end).rev().chain(older) {
             if self.find(&file(number)).await? != Archived::Yes {

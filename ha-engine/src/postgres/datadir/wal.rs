@@ -58,6 +58,12 @@ impl Segments {
     }
 }
 
+/// The first of the consecutive segments at the end of `numbers` that are present, or that end if there are none.
+pub(crate) fn first_consecutive(numbers: std::ops::Range<u64>, is_present: impl FnMut(&u64) -> bool) -> u64 {
+    let end = numbers.end;
+    numbers.rev().take_while(is_present).last().unwrap_or(end)
+}
+
 /// The timeline with which the name of a segment, history, partial or backup file begins.
 pub(crate) fn timeline_of(name: &str) -> Option<u32> {
     u32::from_str_radix(name.get(..8)?, 16).ok()

@@ -40,7 +40,7 @@ fn failed(error: impl ToString) -> OperationFailed {
 /// The first of the consecutive segments that end with the one before `position`.
 fn first_segment(segments: Segments, files: &std::collections::BTreeSet<String>, position: Lsn) -> u64 {
     let (present, current) = (segments.numbers(files), segments.number(position));
-    (0..current).rev().take_while(|number| present.contains(number)).last().unwrap_or(current)
+    wal::first_consecutive(0..current, |number| present.contains(number))
 }
 
 /// A file of the leader's data directory. `None` if it does not exist, or is removed meanwhile.
