@@ -1,5 +1,6 @@
 //! The PostgreSQL port against real servers.
 
+mod archiving;
 mod building;
 mod changing;
 mod embedding;

@@ -7,12 +7,16 @@ use dcs_core::{Deadline, chain};
 
 use super::runner::Program;
 use crate::cancel::Cancel;
+use crate::postgres::datadir::wal::{self, Status};
 use crate::postgres::{LocalPostgres, PROGRAM, blocking};
 use crate::types::server::OperationFailed;
 use crate::types::wal::is_segment;
 
 /// What `%r` stands for, the oldest file that a recovery still needs: the first there can be.
 const OLDEST: &str = "000000010000000000000001";
+
+/// How long a cancelled `archive_command` may continue. Terminating it can leave a truncated file, but a failover may be waiting.
+const LAST_SEGMENT: Duration = Duration::from_secs(3);
 
 impl LocalPostgres {
     /// A server parameter as the server would have it if it were started; for servers that are down.
@@ -46,24 +50,18 @@ impl LocalPostgres {
     /// recycled its copies.
     pub(crate) async fn archive_ready_wal(&self, cancel: &Cancel) {
         let Some(command) = self.archive_command().await else { return };
-        let wal = self.data_dir().join("pg_wal");
-        let status = wal.join("archive_status");
-        let (directory, files) = (status.clone(), wal.clone());
-        let ready = blocking(move || ready_segments(&directory, &files)).await;
-        for segment in ready.unwrap_or_default() {
+        let data_dir = self.data_dir();
+        let ready = blocking(move || ready_segments(&data_dir)).await;
+        for segment in ready.inspect_err(|error| tracing::error!("Unable to list {error}")).unwrap_or_default() {
             if cancel.is_cancelled() {
                 return;
             }
-            let text = substitute(&command, &wal.join(&segment), &segment);
-            tracing::info!("Trying to archive {segment}: {text}");
-            let program = Program::new("/bin/sh").arg("-c").arg(&text);
-            let archived = program.run(cancel, None).await.is_ok_and(|done| done.success());
-            if !archived {
+            if self.archive_segment(&command, &segment, cancel).await.is_err() {
                 tracing::info!("Failed to archive WAL segment {segment}");
                 continue;
             }
-            let (from, to) = (status.join(format!("{segment}.ready")), status.join(format!("{segment}.done")));
-            if let Err(error) = blocking(move || std::fs::rename(from, to)).await {
+            let (data_dir, name) = (self.data_dir(), segment.clone());
+            if let Err(error) = blocking(move || wal::mark(&data_dir, &name, Status::Done)).await {
                 tracing::error!("Unable to mark {segment} as archived: {error}");
             }
         }
@@ -76,9 +74,14 @@ impl LocalPostgres {
         let data = self.read_control_data(Deadline::after(PROGRAM)).await?;
         let file = data.lines.iter().find(|(label, _)| label == "Latest checkpoint's REDO WAL file").map(|(_, value)| value.as_str());
         let segment = file.filter(|name| is_segment(name)).ok_or_else(|| failed("pg_controldata shows no REDO WAL file"))?;
-        let text = substitute(&command, &self.data_dir().join("pg_wal").join(segment), segment);
+        self.archive_segment(&command, segment, cancel).await
+    }
+
+    async fn archive_segment(&self, command: &str, segment: &str, cancel: &Cancel) -> Result<(), OperationFailed> {
+        let path = format!("pg_wal/{segment}");
+        let text = substitute(command, Path::new(&path), segment);
         tracing::info!("Trying to archive {segment}: {text}");
-        match Program::new("/bin/sh").arg("-c").arg(&text).run(cancel, None).await {
+        match wal_command(command, &self.data_dir(), &path, segment).finishing_within(LAST_SEGMENT).run(cancel, None).await {
             Ok(done) if done.success() => Ok(()),
             Ok(done) => Err(OperationFailed(format!("`{text}` exited with code={}", done.code()))),
             Err(error) => Err(OperationFailed(chain(&error))),
@@ -124,15 +127,9 @@ pub(crate) fn wal_command(command: &str, data_dir: &Path, path: &str, name: &str
 }
 
 /// Segments that are marked as ready and still there, oldest first.
-fn ready_segments(status: &Path, wal: &Path) -> std::io::Result<Vec<String>> {
-    let mut found: Vec<String> = std::fs::read_dir(status)
-        .inspect_err(|error| tracing::error!("Unable to list {}: {error}", status.display()))?
-        .flatten()
-        .filter_map(|entry| entry.file_name().to_str()?.strip_suffix(".ready").map(str::to_owned))
-        .filter(|name| is_segment(name.strip_suffix(".partial").unwrap_or(name)) && wal.join(name).is_file())
-        .collect();
-    found.sort();
-    Ok(found)
+fn ready_segments(data_dir: &Path) -> std::io::Result<Vec<String>> {
+    let (ready, files) = (wal::ready(data_dir)?, wal::files(data_dir)?);
+    Ok(ready.intersection(&files).filter(|name| is_segment(name.strip_suffix(".partial").unwrap_or(name))).cloned().collect())
 }
 
 /// Puts `segment` and its `path` into an archive or restore command.
@@ -194,18 +191,15 @@ mod tests {
     #[test]
     fn only_segments_that_are_still_there_are_archived() {
         let dir = tempfile::tempdir().expect("a directory");
-        let status = dir.path().join("archive_status");
-        std::fs::create_dir(&status).expect("a directory");
+        let status = dir.path().join("pg_wal/archive_status");
+        std::fs::create_dir_all(&status).expect("a directory");
         for name in ["000000010000000000000004", "000000010000000000000003.partial"] {
-            std::fs::write(dir.path().join(name), "").expect("a segment");
+            std::fs::write(dir.path().join("pg_wal").join(name), "").expect("a segment");
             std::fs::write(status.join(format!("{name}.ready")), "").expect("a mark");
         }
         for name in ["000000010000000000000005.ready", "00000002.history.ready", "000000010000000000000004.done"] {
             std::fs::write(status.join(name), "").expect("a mark");
         }
-        assert_eq!(
-            ready_segments(&status, dir.path()).expect("it can be read"),
-            ["000000010000000000000003.partial", "000000010000000000000004"]
-        );
+        assert_eq!(ready_segments(dir.path()).expect("it can be read"), ["000000010000000000000003.partial", "000000010000000000000004"]);
     }
 }

@@ -49,6 +49,8 @@ pub(crate) struct Program {
     patience: Option<Duration>,
     /// Whether it goes on when its run is dropped.
     outlives: bool,
+    /// How long it may continue after a cancellation.
+    time_to_finish: Option<Duration>,
 }
 
 /// How a program ended.
@@ -119,6 +121,7 @@ impl Program {
             loud: false,
             patience: None,
             outlives: false,
+            time_to_finish: None,
         }
     }
 
@@ -167,6 +170,12 @@ impl Program {
     /// The program goes on by itself when its run is dropped, which happens when the agent ends. For work that must not be left half done.
     pub(crate) fn outliving(mut self) -> Self {
         self.outlives = true;
+        self
+    }
+
+    /// A cancellation terminates the program only if it has not ended within `limit`.
+    pub(crate) fn finishing_within(mut self, limit: Duration) -> Self {
+        self.time_to_finish = Some(limit);
         self
     }
 
@@ -223,12 +232,18 @@ impl Program {
                 Some(deadline) => deadline.bound("the end of a program", child.wait()).await,
             }
         };
+        let cancelled = async {
+            cancel.cancelled().await;
+            if let Some(limit) = self.time_to_finish {
+                tokio::time::sleep(limit).await;
+            }
+        };
         let result = tokio::select! {
             ended = ended => match ended {
                 Ok(status) => status.map_err(io),
                 Err(_) => Err(RunError::Late(name.clone())),
             },
-            () = cancel.cancelled() => Err(RunError::Cancelled(name.clone())),
+            () = cancelled => Err(RunError::Cancelled(name.clone())),
             patience = stalled(child_id, self.patience) => Err(RunError::Stalled(name.clone(), patience)),
         };
         let status = match result {

@@ -20,6 +20,10 @@ impl LocalPostgres {
             return Err(OperationFailed("crash recovery is not possible after an interrupted pg_rewind".to_owned()));
         }
         self.archive_ready_wal(cancel).await;
+        // The next attempt needs the marks of the remaining segments.
+        if cancel.is_cancelled() {
+            return Err(OperationFailed("crash recovery was cancelled".to_owned()));
+        }
         let (data_dir, paths) = (self.data_dir(), self.paths());
         let options = blocking(move || {
             clear_archive_status(&data_dir.join("pg_wal").join("archive_status"));
