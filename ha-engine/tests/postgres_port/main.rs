@@ -12,6 +12,7 @@ mod replication;
 mod running;
 mod surroundings;
 mod synchronous;
+mod timeouts;
 mod waiting;
 
 /// Declares tests that get a lab, each under its own name.

@@ -12,6 +12,10 @@ use crate::types::observation::Monitor;
 /// Checks that the data directory belongs to this cluster. Returns a status line if the cycle ends here.
 pub(crate) fn check(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     let Some(own) = c.obs.server.system_id.clone() else {
+        if c.obs.server.is_or_becomes_primary() && !c.paused() && !c.view.is_unlocked() && !c.lock_is_mine() {
+            c.push(Command::StopImmediately);
+            return Ok(Some(c.warned(Rule::DemoteNoLock, "stopping this primary because another node holds the leader lock")));
+        }
         // No rule starts or promotes this server. A slow or briefly failing read of the control file gets `retry_timeout`.
         let is_overdue = c.state.fitness.unserved.is_some_and(|(since, _)| c.now.moment >= since + c.cfg.retry_timeout);
         if is_overdue && !c.obs.server.is_or_becomes_primary() {

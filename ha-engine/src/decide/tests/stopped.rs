@@ -508,6 +508,20 @@ fn data_without_identity_is_reported_and_left_alone() {
     assert!(deeds(&decision).is_empty() && decision.task.is_none());
 }
 
+#[test]
+fn a_primary_without_identity_is_stopped_only_if_another_node_leads() {
+    for (mut situation, is_stopped) in [
+        (Situation::primary().led_by("b"), true),
+        (Situation::primary().led_by("b").paused(), false),
+        (Situation::primary().led_by("a"), false),
+        (Situation::replica().led_by("b"), false),
+    ] {
+        situation.obs.server.system_id = None;
+        let decision = situation.decide();
+        assert_eq!(deeds(&decision).contains(&&Command::StopImmediately), is_stopped, "{decision:?}");
+    }
+}
+
 /// The machine crashed during a base backup. The node must recover without a manual reinitialization.
 #[test]
 fn half_a_copy_is_made_anew_once_there_is_a_leader() {

@@ -69,6 +69,11 @@ impl SqlError {
         matches!(self, Self::Refused { code, .. } if code == QUERY_CANCELED)
     }
 
+    /// Whether the server did not respond to a call that has `waited` for so long.
+    pub(crate) fn is_timeout(&self, waited: std::time::Duration) -> bool {
+        matches!(self, Self::Late) || (matches!(self, Self::Connect { code: None, .. }) && waited >= CONNECT_TIMEOUT)
+    }
+
     /// Whether trying again on a new connection may help.
     pub(crate) fn is_connection_problem(&self) -> bool {
         !matches!(self, Self::Refused { .. })

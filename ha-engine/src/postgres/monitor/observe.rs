@@ -13,7 +13,8 @@ use crate::postgres::client::walsender::{Readiness, probe};
 use crate::postgres::datadir::control::Identity;
 use crate::postgres::datadir::markers;
 use crate::postgres::datadir::{data_dir, volumes};
-use crate::postgres::process::runner::Program;
+use crate::postgres::process::postmaster::Process;
+use crate::postgres::process::runner::{Program, RunError};
 use crate::postgres::state::Pending;
 use crate::postgres::timeline::history;
 use crate::postgres::{LocalPostgres, PROGRAM, blocking};
@@ -26,22 +27,16 @@ pub(crate) const MONITOR: Duration = Duration::from_secs(3);
 impl LocalPostgres {
     pub(crate) async fn observe_server(&self, with_slots: bool, deadline: Deadline) -> ServerObservation {
         let process = self.postmaster().await;
-        if self.server_state().is_starting() {
-            self.check_startup(process.as_ref(), deadline).await;
-        }
-        let (monitor, slots) = match &process {
-            Some(process) if !process.single_user && !self.server_state().is_starting() => {
-                self.monitor_with_retry(with_slots, deadline).await
-            }
-            _ => (Monitor::NotAsked, None),
+        let on_disk = async {
+            let data_dir = self.look_at_data_dir(process.as_ref().is_some_and(|process| !process.single_user), deadline).await;
+            let major_version = self.major().await;
+            let system_id = if matches!(data_dir, DataDir::Present { .. }) { self.system_id(deadline).await } else { None };
+            let unfinished = self.has_half_a_cluster(system_id.clone(), deadline).await;
+            (data_dir, major_version, system_id, unfinished)
         };
-        if matches!(monitor, Monitor::Primary(_) | Monitor::Standby(_)) {
-            self.believe_the_answer();
-        }
-        let data_dir = self.look_at_data_dir(deadline).await;
-        let major_version = self.major().await;
-        let system_id = if matches!(data_dir, DataDir::Present { .. }) { self.system_id(deadline).await } else { None };
-        let unfinished = self.has_half_a_cluster(system_id.clone(), deadline).await;
+        // Concurrently, so that neither uses up the other's time.
+        let ((monitor, slots), (data_dir, major_version, system_id, unfinished)) =
+            tokio::join!(self.query_server(process.as_ref(), with_slots, deadline), on_disk);
         let local = self.state.borrow().clone();
         ServerObservation {
             state: local.state,
@@ -61,6 +56,25 @@ impl LocalPostgres {
             major_version,
             pending_restart: local.pending_restart,
         }
+    }
+
+    async fn query_server(
+        &self,
+        process: Option<&Process>,
+        with_slots: bool,
+        deadline: Deadline,
+    ) -> (Monitor, Option<Vec<SlotObservation>>) {
+        if self.server_state().is_starting() {
+            self.check_startup(process, deadline).await;
+        }
+        if process.is_none_or(|process| process.single_user) || self.server_state().is_starting() {
+            return (Monitor::NotAsked, None);
+        }
+        let (monitor, slots) = self.monitor_with_retry(with_slots, deadline).await;
+        if matches!(monitor, Monitor::Primary(_) | Monitor::Standby(_)) {
+            self.believe_the_answer();
+        }
+        (monitor, slots)
     }
 
     /// Marks a responding server as running, whatever an earlier start or stop concluded. States of operations in progress are kept.
@@ -83,8 +97,8 @@ impl LocalPostgres {
         });
     }
 
-    /// Inspects the data directory. Returns the last result if the disk does not respond in time.
-    async fn look_at_data_dir(&self, deadline: Deadline) -> DataDir {
+    /// Inspects the data directory. A timeout never yields a result that stops a running server or replaces its data.
+    async fn look_at_data_dir(&self, is_running: bool, deadline: Deadline) -> DataDir {
         let path = self.data_dir();
         let look = blocking(move || {
             let tablespaces = std::fs::metadata(path.join("pg_tblspc")).and_then(|found| found.modified()).ok();
@@ -113,7 +127,12 @@ impl LocalPostgres {
                 cached.data_dir = Some(seen.clone());
                 seen
             }
-            Err(late) => self.cached().data_dir.clone().unwrap_or_else(|| DataDir::Inaccessible(late.to_string())),
+            Err(late) => match self.cached().data_dir.clone() {
+                Some(last @ DataDir::Present { half_rewound: false, .. }) => last,
+                // Assuming a signal file would count as proof that the server accepts no writes.
+                _ if is_running => DataDir::Present { recovery_file: false, backup_label: false, half_rewound: false },
+                _ => DataDir::Inaccessible(late.to_string()),
+            },
         }
     }
 
@@ -203,6 +222,12 @@ impl LocalPostgres {
         read.map_err(|error| OperationFailed(error.to_string()))
     }
 
+    /// Whether the control file is unreadable or fails `test`. A timeout shows neither.
+    pub(crate) async fn control_file_fails(&self, test: impl FnOnce(ControlData) -> bool) -> bool {
+        let deadline = Deadline::after(PROGRAM);
+        self.read_control_data(deadline).await.map_or_else(|_| !deadline.has_passed(), |data| !test(data))
+    }
+
     pub(crate) async fn read_history_file(&self, timeline: Timeline) -> Option<(Vec<HistoryLine>, jiff::Zoned)> {
         let path: PathBuf = self.data_dir().join("pg_wal").join(timeline.history_file());
         let (text, written) = blocking(move || {
@@ -214,18 +239,20 @@ impl LocalPostgres {
         Some((history::parse(&text), written))
     }
 
+    /// After a timeout `pg_rewind` gets its attempt, because the alternative may be to remove the data directory.
     pub(crate) async fn rewind_possible(&self) -> bool {
         let known = self.cached().rewind_program;
         let program = match known {
             Some(works) => works,
             None => {
                 let help = Program::new(self.program("pg_rewind")).arg("--help");
-                let works = help.run(&Cancel::never(), Some(Deadline::after(PROGRAM))).await.is_ok_and(|done| done.success());
+                let ended = help.run(&Cancel::never(), Some(Deadline::after(PROGRAM))).await;
+                let works = ended.map_or_else(|error| matches!(error, RunError::Late(_)), |done| done.success());
                 self.cached().rewind_program = Some(works);
                 works
             }
         };
-        program && self.read_control_data(Deadline::after(PROGRAM)).await.is_ok_and(|data| data.rewindable)
+        program && !self.control_file_fails(|data| data.rewindable).await
     }
 
     /// Adopts a running postmaster, and sets state and role. Returns `false` if the settings still have to be applied.
@@ -249,7 +276,13 @@ impl LocalPostgres {
         }
         self.enter(ServerState::Starting);
         self.check_startup(Some(&process), deadline).await;
-        self.server_state() != ServerState::Running || self.take_over_running_server(deadline).await
+        if self.server_state() == ServerState::Running {
+            return self.take_over_running_server(deadline).await;
+        }
+        // A primary that is slow or recovering must keep its `synchronous_standby_names`. A standby may need new settings to start.
+        let unread = role == Role::Primary && self.server_state().is_starting();
+        self.cached().unread = unread;
+        !unread
     }
 
     /// Adopts the parameter values of a running server. Returns `false` if they cannot be read.

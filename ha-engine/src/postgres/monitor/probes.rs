@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use self::activity::Activity;
 use crate::health::{Probe, Probes, Stage};
 use crate::postgres::LocalPostgres;
-use crate::postgres::client::connection::{CONNECT_TIMEOUT, Place, Row, Session, SqlError, Target};
+use crate::postgres::client::connection::{Place, Row, Session, Target};
 
 /// After this time a query or a connection is given up and tried again.
 const ATTEMPT: Duration = Duration::from_secs(6);
@@ -157,8 +157,7 @@ async fn query(session: Arc<Session>, target: Target) -> (Probe, Option<Row>) {
     let began = Instant::now();
     match session.query(&target, SAMPLE, Deadline::after(ATTEMPT)).await {
         Ok((rows, _)) => (Probe::Passed, rows.into_iter().next()),
-        Err(SqlError::Late) => (Probe::Silent, None),
-        Err(SqlError::Connect { code: None, .. }) if began.elapsed() >= CONNECT_TIMEOUT => (Probe::Silent, None),
+        Err(error) if error.is_timeout(began.elapsed()) => (Probe::Silent, None),
         Err(error) => (Probe::Error(error.to_string()), None),
     }
 }

@@ -109,10 +109,10 @@ impl LocalPostgres {
         {
             return Ok(known.current.clone());
         }
-        let paths = self.paths();
+        let (paths, began) = (self.paths(), tokio::time::Instant::now());
         let rows = match self.setting_rows(&recovery::compared_names(), deadline).await {
             Ok(rows) => rows,
-            Err(SqlError::Late) => return Err(Unreadable::Late),
+            Err(error) if error.is_timeout(began.elapsed()) || error.is_cancelled() => return Err(Unreadable::Late),
             Err(error) => {
                 tracing::debug!("recovery settings could not be read: {error}");
                 let same_files = known.is_some_and(|known| ReadUnder { postmaster: under.postmaster, ..known.under } == under);
@@ -242,7 +242,7 @@ impl LocalPostgres {
 
 /// Why the current values are not known.
 enum Unreadable {
-    /// The deadline passed, perhaps because this process was stalled. That is no reason to restart the server.
+    /// The login or the query timed out, perhaps because this process was stalled. That is no reason to restart the server.
     Late,
     /// The connection was lost, and nothing but the server's start time changed: the values are what they were.
     PostgresRestarted,

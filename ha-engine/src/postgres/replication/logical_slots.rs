@@ -235,6 +235,9 @@ impl LocalPostgres {
             // The next start writes it.
             return Ok(());
         }
+        if self.has_unread_parameters().await {
+            return Err(OperationFailed("the parameters of the already running server have not been read yet".to_owned()));
+        }
         let written = self.write_postgresql_conf(None).await;
         written.map_err(|error| OperationFailed(format!("postgresql.conf could not be written: {error}")))?;
         if !self.reload_server(true).await {

@@ -43,10 +43,11 @@ impl LocalPostgres {
         let command = match self.heartbeat.query(&self.target(), sql, deadline).await {
             Ok((rows, _)) => rows.first().and_then(|row| row.text(0)).map(str::to_owned),
             Err(_) => self.configured_value("restore_command").await,
-        };
-        let Some(command) = command.filter(|command| !command.is_empty()) else {
+        }
+        .ok_or_else(|| OperationFailed("cannot read restore_command".to_owned()))?;
+        if command.is_empty() {
             return Ok(Some(MissingSegment { name, archive_is_silent: false }));
-        };
+        }
         let has = async |name: &str| self.fetch_from_archive(&command, name, cancel, RESTORE).await.map(|content| content.is_some());
         if has(&name).await? {
             return Ok(None);

@@ -78,6 +78,9 @@ impl LocalPostgres {
             tracing::info!("Skipping PostgreSQL configuration update while in custom bootstrap.");
             return true;
         }
+        if self.has_unread_parameters().await {
+            return false;
+        }
         let known = self.cached().major.is_some();
         if !known || !(running || force_reload) {
             // No data directory or no running server: the next start writes everything.
@@ -205,6 +208,12 @@ impl LocalPostgres {
         let (pending, line) = reload::after_reload(&found, planned);
         line.iter().for_each(Line::emit);
         Ok(pending)
+    }
+
+    /// Whether an adopted server runs with values that a rewrite of its files would lose.
+    pub(crate) async fn has_unread_parameters(&self) -> bool {
+        let unread = self.cached().unread;
+        unread && self.postmaster().await.is_some()
     }
 
     /// Reads an adopted server's parameters if that has not succeeded yet. Writing its files first would lose them.

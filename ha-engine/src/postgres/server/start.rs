@@ -146,6 +146,7 @@ impl LocalPostgres {
             }
         };
         self.cached().postmaster = Some(process.clone());
+        self.cached().unread = false;
         if !self.is_still_wanted(begun, cancel) {
             // The stop came while the postmaster was being launched and could not see it.
             tracing::info!("PostgreSQL start cancelled.");
@@ -315,7 +316,7 @@ impl LocalPostgres {
     pub(crate) async fn role_from_data_directory(&self) -> Role {
         let path = self.data_dir();
         let (empty, recovery) = blocking(move || (data_dir::is_empty(&path).unwrap_or(true), data_dir::has_recovery_file(&path))).await;
-        if empty || self.read_control_data(Deadline::after(PROGRAM)).await.is_err() {
+        if empty || self.control_file_fails(|_| true).await {
             Role::Uninitialized
         } else if recovery {
             Role::Replica

@@ -101,6 +101,8 @@ impl LocalPostgres {
         };
         let version = ask("--version").await.and_then(|text| parameters::parse_version_output(&text));
         let described = ask("--describe-config").await.map(|text| parameters::parse_describe_config(&text));
+        // Without a file the next call asks again.
+        let file = file.filter(|_| described.is_some());
         let binary = Arc::new(Binary { file, version, described: described.unwrap_or_default() });
         self.cached().binary = Some(Arc::clone(&binary));
         binary

@@ -24,6 +24,7 @@ on!(
     an_exiting_agent_waits_for_a_session_and_keeps_the_lock,
     a_promotion_waits_for_restore_command,
     a_primary_that_commits_survives_the_loss_of_the_agents_connections,
+    restarted_agents_leave_servers_with_slow_logins_running,
     a_standby_with_a_temporary_slot_becomes_synchronous,
     a_former_primary_keeps_a_failover_slot_that_nothing_synchronizes,
     a_crash_does_not_kill_other_programs_in_the_data_directory,
@@ -75,6 +76,37 @@ async fn a_restart_waits_for_a_session_a_standby_and_the_archiver(store: StoreKi
     tokio::try_join!(restart(leader), release_in_turn)?;
 
     ensure!(leader.ask("SELECT count(*) FROM staging").await? == "1000");
+    cluster.finish(Loss::None).await
+}
+
+async fn restarted_agents_leave_servers_with_slow_logins_running(store: StoreKind) -> Result<()> {
+    let cluster = pair(store, json!({"ttl": 120})).await?;
+    let postmasters = || cluster.nodes().iter().map(Node::postmaster).collect::<Vec<_>>();
+    let set = |node: &Node, text: &str| {
+        std::fs::write(node.data_dir.join("postgresql.auto.conf"), text)?;
+        node.signal_postmaster(Signal::SIGHUP)
+    };
+    let cycles = |node: &Node| node.read_log().matches("no action. I am").count();
+    let (before, mut earlier_cycles) = (postmasters(), Vec::new());
+
+    for node in cluster.nodes() {
+        node.kill_agent().await?;
+        earlier_cycles.push(cycles(node));
+        set(node, "post_auth_delay = 4\n")?;
+        node.start()?;
+    }
+    for (node, earlier) in cluster.nodes().iter().zip(earlier_cycles) {
+        poll::until(&format!("{} has completed a cycle", node.name), PATIENCE, async || {
+            ensure!(cycles(node) > earlier || postmasters() != before);
+            Ok(())
+        })
+        .await?;
+    }
+    ensure!(postmasters() == before, "an agent stopped PostgreSQL");
+
+    cluster.nodes().iter().try_for_each(|node| set(node, ""))?;
+    cluster.eventually_settled().await?;
+    ensure!(postmasters() == before, "an agent restarted PostgreSQL");
     cluster.finish(Loss::None).await
 }
 
