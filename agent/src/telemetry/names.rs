@@ -45,7 +45,9 @@ fn postgres_component(group: &str, module: &str) -> &'static str {
         ("config", "files" | "report") | ("server", "write_config" | "apply_settings") => "patroni.postgresql.config",
         ("client", "connection" | "walsender" | "tls") => "patroni.postgresql.connection",
         ("process", "postmaster") => "patroni.postgresql.postmaster",
-        ("timeline", "divergence" | "rewind") | ("process", "archive_commands") | ("server", "single_user") => "patroni.postgresql.rewind",
+        ("timeline", "divergence" | "rewind") | ("process", "archive_commands") | ("archive", "stopped") | ("server", "single_user") => {
+            "patroni.postgresql.rewind"
+        }
         ("replication", "logical_slots" | "slot_wal" | "slots") => "patroni.postgresql.slots",
         ("replication", "synchronous") => "patroni.postgresql.sync",
         ("config", "gucs") => "patroni.postgresql.validator",

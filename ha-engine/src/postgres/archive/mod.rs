@@ -2,6 +2,7 @@
 
 mod backlog;
 mod offer;
+mod stopped;
 
 use std::ops::Range;
 

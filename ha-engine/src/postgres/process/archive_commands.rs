@@ -7,16 +7,12 @@ use dcs_core::{Deadline, chain};
 
 use super::runner::Program;
 use crate::cancel::Cancel;
-use crate::postgres::datadir::wal::{self, Status};
-use crate::postgres::{LocalPostgres, PROGRAM, blocking};
+use crate::postgres::{LocalPostgres, PROGRAM};
 use crate::types::server::OperationFailed;
 use crate::types::wal::is_segment;
 
 /// What `%r` stands for, the oldest file that a recovery still needs: the first there can be.
 const OLDEST: &str = "000000010000000000000001";
-
-/// How long a cancelled `archive_command` may continue. Terminating it can leave a truncated file, but a failover may be waiting.
-const LAST_SEGMENT: Duration = Duration::from_secs(3);
 
 impl LocalPostgres {
     /// A server parameter as the server would have it if it were started; for servers that are down.
@@ -44,48 +40,6 @@ impl LocalPostgres {
             return None;
         }
         self.configured_value("archive_command").await.filter(|command| !command.is_empty())
-    }
-
-    /// Archives the segments that are ready. A server that becomes a standby would no longer archive them, and the promoted node may have
-    /// recycled its copies.
-    pub(crate) async fn archive_ready_wal(&self, cancel: &Cancel) {
-        let Some(command) = self.archive_command().await else { return };
-        let data_dir = self.data_dir();
-        let ready = blocking(move || ready_segments(&data_dir)).await;
-        for segment in ready.inspect_err(|error| tracing::error!("Unable to list {error}")).unwrap_or_default() {
-            if cancel.is_cancelled() {
-                return;
-            }
-            if self.archive_segment(&command, &segment, cancel).await.is_err() {
-                tracing::info!("Failed to archive WAL segment {segment}");
-                continue;
-            }
-            let (data_dir, name) = (self.data_dir(), segment.clone());
-            if let Err(error) = blocking(move || wal::mark(&data_dir, &name, Status::Done)).await {
-                tracing::error!("Unable to mark {segment} as archived: {error}");
-            }
-        }
-    }
-
-    /// Archives the WAL file in which the latest checkpoint begins.
-    pub(crate) async fn archive_checkpoint(&self, cancel: &Cancel) -> Result<(), OperationFailed> {
-        let failed = |reason: &str| OperationFailed(reason.to_owned());
-        let command = self.archive_command().await.ok_or_else(|| failed("there is no archive_command"))?;
-        let data = self.read_control_data(Deadline::after(PROGRAM)).await?;
-        let file = data.lines.iter().find(|(label, _)| label == "Latest checkpoint's REDO WAL file").map(|(_, value)| value.as_str());
-        let segment = file.filter(|name| is_segment(name)).ok_or_else(|| failed("pg_controldata shows no REDO WAL file"))?;
-        self.archive_segment(&command, segment, cancel).await
-    }
-
-    async fn archive_segment(&self, command: &str, segment: &str, cancel: &Cancel) -> Result<(), OperationFailed> {
-        let path = format!("pg_wal/{segment}");
-        let text = substitute(command, Path::new(&path), segment);
-        tracing::info!("Trying to archive {segment}: {text}");
-        match wal_command(command, &self.data_dir(), &path, segment).finishing_within(LAST_SEGMENT).run(cancel, None).await {
-            Ok(done) if done.success() => Ok(()),
-            Ok(done) => Err(OperationFailed(format!("`{text}` exited with code={}", done.code()))),
-            Err(error) => Err(OperationFailed(chain(&error))),
-        }
     }
 
     /// The `restore_command` of `standby_cluster` and that of `recovery_conf`, in their order of precedence.
@@ -126,14 +80,8 @@ pub(crate) fn wal_command(command: &str, data_dir: &Path, path: &str, name: &str
     Program::new("/bin/sh").arg("-c").arg(substitute(command, Path::new(path), name)).in_directory(data_dir)
 }
 
-/// Segments that are marked as ready and still there, oldest first.
-fn ready_segments(data_dir: &Path) -> std::io::Result<Vec<String>> {
-    let (ready, files) = (wal::ready(data_dir)?, wal::files(data_dir)?);
-    Ok(ready.intersection(&files).filter(|name| is_segment(name.strip_suffix(".partial").unwrap_or(name))).cloned().collect())
-}
-
 /// Puts `segment` and its `path` into an archive or restore command.
-fn substitute(command: &str, path: &Path, segment: &str) -> String {
+pub(crate) fn substitute(command: &str, path: &Path, segment: &str) -> String {
     let mut text = String::with_capacity(command.len());
     let mut letters = command.chars();
     while let Some(letter) = letters.next() {
@@ -169,7 +117,7 @@ pub(crate) fn missing_segment(output: &str) -> Option<String> {
 mod tests {
     use std::path::Path;
 
-    use super::{missing_segment, ready_segments, substitute};
+    use super::{missing_segment, substitute};
 
     #[test]
     fn placeholders_are_replaced_and_others_left() {
@@ -186,20 +134,5 @@ mod tests {
         let output = "pg_rewind: error: could not restore file \"000000010000000000000006\" from archive";
         assert_eq!(missing_segment(output).as_deref(), Some("000000010000000000000006"));
         assert_eq!(missing_segment("could not open file \"/d/global/pg_control\": gone"), None);
-    }
-
-    #[test]
-    fn only_segments_that_are_still_there_are_archived() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let status = dir.path().join("pg_wal/archive_status");
-        std::fs::create_dir_all(&status).expect("a directory");
-        for name in ["000000010000000000000004", "000000010000000000000003.partial"] {
-            std::fs::write(dir.path().join("pg_wal").join(name), "").expect("a segment");
-            std::fs::write(status.join(format!("{name}.ready")), "").expect("a mark");
-        }
-        for name in ["000000010000000000000005.ready", "00000002.history.ready", "000000010000000000000004.done"] {
-            std::fs::write(status.join(name), "").expect("a mark");
-        }
-        assert_eq!(ready_segments(dir.path()).expect("it can be read"), ["000000010000000000000003.partial", "000000010000000000000004"]);
     }
 }

@@ -1,0 +1,86 @@
+//! Archives the WAL of a former primary whose server is stopped.
+
+use std::path::Path;
+use std::time::Duration;
+
+use dcs_core::{Deadline, chain};
+
+use crate::cancel::Cancel;
+use crate::postgres::datadir::wal::{self, Status};
+use crate::postgres::process::archive_commands::{substitute, wal_command};
+use crate::postgres::{LocalPostgres, PROGRAM, blocking};
+use crate::types::server::OperationFailed;
+use crate::types::wal::is_segment;
+
+/// How long a cancelled `archive_command` may continue. Terminating it can leave a truncated file, but a failover may be waiting.
+const LAST_SEGMENT: Duration = Duration::from_secs(3);
+
+impl LocalPostgres {
+    /// Archives the segments that are ready. A server that becomes a standby would no longer archive them, and the promoted node may have
+    /// recycled its copies.
+    pub(crate) async fn archive_ready_wal(&self, cancel: &Cancel) {
+        let Some(command) = self.archive_command().await else { return };
+        let data_dir = self.data_dir();
+        let ready = blocking(move || ready_segments(&data_dir)).await;
+        for segment in ready.inspect_err(|error| tracing::error!("Unable to list {error}")).unwrap_or_default() {
+            if cancel.is_cancelled() {
+                return;
+            }
+            if self.archive_segment(&command, &segment, cancel).await.is_err() {
+                tracing::info!("Failed to archive WAL segment {segment}");
+                continue;
+            }
+            let (data_dir, name) = (self.data_dir(), segment.clone());
+            if let Err(error) = blocking(move || wal::mark(&data_dir, &name, Status::Done)).await {
+                tracing::error!("Unable to mark {segment} as archived: {error}");
+            }
+        }
+    }
+
+    /// Archives the WAL file in which the latest checkpoint begins.
+    pub(crate) async fn archive_checkpoint(&self, cancel: &Cancel) -> Result<(), OperationFailed> {
+        let failed = |reason: &str| OperationFailed(reason.to_owned());
+        let command = self.archive_command().await.ok_or_else(|| failed("there is no archive_command"))?;
+        let data = self.read_control_data(Deadline::after(PROGRAM)).await?;
+        let file = data.lines.iter().find(|(label, _)| label == "Latest checkpoint's REDO WAL file").map(|(_, value)| value.as_str());
+        let segment = file.filter(|name| is_segment(name)).ok_or_else(|| failed("pg_controldata shows no REDO WAL file"))?;
+        self.archive_segment(&command, segment, cancel).await
+    }
+
+    async fn archive_segment(&self, command: &str, segment: &str, cancel: &Cancel) -> Result<(), OperationFailed> {
+        let path = format!("pg_wal/{segment}");
+        let text = substitute(command, Path::new(&path), segment);
+        tracing::info!("Trying to archive {segment}: {text}");
+        match wal_command(command, &self.data_dir(), &path, segment).finishing_within(LAST_SEGMENT).run(cancel, None).await {
+            Ok(done) if done.success() => Ok(()),
+            Ok(done) => Err(OperationFailed(format!("`{text}` exited with code={}", done.code()))),
+            Err(error) => Err(OperationFailed(chain(&error))),
+        }
+    }
+}
+
+/// Segments that are marked as ready and still there, oldest first.
+fn ready_segments(data_dir: &Path) -> std::io::Result<Vec<String>> {
+    let (ready, files) = (wal::ready(data_dir)?, wal::files(data_dir)?);
+    Ok(ready.intersection(&files).filter(|name| is_segment(name.strip_suffix(".partial").unwrap_or(name))).cloned().collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::ready_segments;
+
+    #[test]
+    fn only_segments_that_are_still_there_are_archived() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let status = dir.path().join("pg_wal/archive_status");
+        std::fs::create_dir_all(&status).expect("a directory");
+        for name in ["000000010000000000000004", "000000010000000000000003.partial"] {
+            std::fs::write(dir.path().join("pg_wal").join(name), "").expect("a segment");
+            std::fs::write(status.join(format!("{name}.ready")), "").expect("a mark");
+        }
+        for name in ["000000010000000000000005.ready", "00000002.history.ready", "000000010000000000000004.done"] {
+            std::fs::write(status.join(name), "").expect("a mark");
+        }
+        assert_eq!(ready_segments(dir.path()).expect("it can be read"), ["000000010000000000000003.partial", "000000010000000000000004"]);
+    }
+}
