@@ -220,6 +220,28 @@ async fn a_request_that_the_leader_throws_away_has_failed() {
 }
 
 #[tokio::test]
+async fn the_leader_reports_a_failure_only_after_its_engine_could_record_the_reason() {
+    let (node, [a, _b, _c]) = cluster().await;
+    node.cycle().await;
+    let mut response = std::pin::pin!(post(&node, "/switchover", r#"{"leader": "a"}"#));
+    let refuse = async {
+        wait_for_request(&node).await;
+        a.set_failover(&FailoverRequest::default(), None, deadline()).await.unwrap();
+        // One wake-up follows the request, and one its disappearance.
+        let mut wakes = 0;
+        while wakes < 2 {
+            wakes += node.heard().len();
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::select! {
+        early = &mut response => panic!("{early:?}"),
+        () = refuse => node.cycle().await,
+    }
+    assert_eq!(response.await.0, 503);
+}
+
+#[tokio::test]
 async fn errors_of_the_store_while_waiting_do_not_matter() {
     let (node, [a, b, _c]) = cluster().await;
     let winner = async {

@@ -14,6 +14,9 @@ use crate::rest::app::App;
 /// The polling interval, and how long the store may still return data from before the write.
 const PERIOD: Duration = Duration::from_secs(1);
 
+/// How long the response to a failed request waits for the engine.
+const NEXT_CYCLE: Duration = Duration::from_secs(3);
+
 /// The outcome of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
@@ -84,12 +87,24 @@ pub(super) async fn until_done(app: &App, before: Option<MemberName>, candidate:
             Ok(view) => match look(&view, before.as_ref()) {
                 Observation::Led(by) => return Outcome::Led(by),
                 Observation::Pending => seen = true,
-                Observation::Gone if seen || started.elapsed() >= PERIOD => return Outcome::Failed,
+                Observation::Gone if seen || started.elapsed() >= PERIOD => {
+                    if before.as_ref() == Some(&app.handle.me) {
+                        await_journal(app).await;
+                    }
+                    return Outcome::Failed;
+                }
                 Observation::Gone => {}
             },
             Err(error) => tracing::debug!("While waiting for a new leader: {}", error.chain()),
         }
     }
+}
+
+/// Waits until the engine has loaded the cluster again. A cycle that refuses a request clears the key before it publishes the reason.
+async fn await_journal(app: &App) {
+    let (now, mut snapshots) = (app.handle.clock().now(), app.handle.subscribe());
+    app.handle.wake();
+    let _ = tokio::time::timeout(NEXT_CYCLE, snapshots.wait_for(|snapshot| snapshot.view_loaded_at > Some(now))).await;
 }
 
 #[cfg(test)]
