@@ -1,5 +1,6 @@
 //! Passes the engine's reloads to the rest of the agent, and their results back.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -11,8 +12,14 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use super::lifetime::Token;
-use crate::config::AgentSettings;
+use crate::config::{AgentSettings, LocalConfig};
 use crate::rest;
+
+/// Patroni's text comes first, because operators search for it.
+pub(super) fn log_failure(local: &LocalConfig, failure: &str) {
+    let file = local.path().map_or_else(|| "None".into(), Path::to_string_lossy);
+    tracing::error!("Failed to reload config_file={file}: {failure}");
+}
 
 /// The last reload that the components outside the engine have applied.
 #[derive(Debug, Default)]
@@ -59,9 +66,10 @@ impl SettingsSource for ReloadingSource {
 
     fn reload_local(&self) -> Result<bool, SettingsError> {
         // The engine calls this on a blocking thread.
-        let outcome = self
-            .settings
-            .reload_if_served(|current, next| Handle::current().block_on(rest::check_change(current, next)).map_err(|error| chain(&error)));
+        let outcome = self.settings.reload_if_served(|current, next| {
+            let checked = Handle::current().block_on(rest::check_change(current, next)).map_err(|error| chain(&error));
+            checked.inspect_err(|error| log_failure(&self.settings.local(), &format!("keeping all previous settings: {error}")))
+        });
         // Certificates may have changed even if the configuration has not. A changed configuration is announced when it is applied.
         if !matches!(outcome, Ok(true)) {
             self.tell();

@@ -1,6 +1,5 @@
 //! The task that owns a started agent: it applies reloads, and shuts the parts down in order.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +13,7 @@ use tokio::sync::watch;
 use tokio::task::{JoinError, JoinHandle};
 
 use super::lifetime::Lifetime;
-use super::reload::Followed;
+use super::reload::{Followed, log_failure};
 use super::{StartError, client};
 use crate::client::peers::HttpPeers;
 use crate::config::{AgentSettings, stores};
@@ -72,11 +71,9 @@ impl Running {
     /// Applies a reload to the components outside the engine. Returns the failures.
     async fn follow_reload(&self, store: &mut stores::Access) -> Vec<String> {
         let (local, mut failures) = (self.settings.local(), Vec::new());
-        let file = local.path().map_or_else(|| "None".into(), Path::to_string_lossy);
         let mut failed = |part: &str, error: StartError| {
             let failure = format!("keeping the previous {part} settings: {}", chain(&error));
-            // Patroni's text comes first, because operators search for it.
-            tracing::error!("Failed to reload config_file={file}: {failure}");
+            log_failure(&local, &failure);
             failures.push(failure);
         };
         let applied = |key| self.upgrader.iter().for_each(|upgrader| upgrader.applied(key, &local));
