@@ -60,6 +60,10 @@ pub(crate) async fn made_of_it(cluster: &Cluster, node: &Node, settings: &str) -
         status.remove("quorate");
     }
     let mut member: Value = serde_json::from_str(&member)?;
+    if let Some(member) = member.as_object_mut() {
+        // A documented addition, which Patroni ignores.
+        member.remove("archive");
+    }
     for changing in [
         "postmaster_start_time",
         "database_system_identifier",
