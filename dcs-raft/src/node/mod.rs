@@ -4,6 +4,7 @@
 //! crate needs three precautions: it never forwards followers' proposals, reads are confirmed by a majority, and election timeouts are
 //! derived from seed and term so that simulations are reproducible.
 
+mod contacts;
 mod convert;
 mod log;
 mod logger;
@@ -16,6 +17,8 @@ use std::collections::BTreeMap;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, Entry, EntryType, MessageType};
 use raft::{Config, ProgressState, RawNode, ReadOnlyOption, Ready, SnapshotStatus, StateRole};
 
+use self::contacts::Contacts;
+pub(crate) use self::contacts::Liveness;
 use self::log::Log;
 use crate::command::MembershipChange;
 use crate::identity::NodeId;
@@ -33,6 +36,10 @@ const INFLIGHT: usize = 128;
 
 /// A tick is one heartbeat.
 const HEARTBEAT_TICKS: usize = 1;
+
+/// The messages that show that a peer receives this node's requests.
+const RESPONSES: [MessageType; 3] =
+    [MessageType::MsgRequestVoteResponse, MessageType::MsgAppendResponse, MessageType::MsgHeartbeatResponse];
 
 /// How long a follower waits for its leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,13 +98,15 @@ pub(crate) struct Committed {
 pub(crate) struct PeerProgress {
     pub(crate) matched: u64,
     pub(crate) next: u64,
-    /// It was heard of within the last election timeout.
-    pub(crate) active: bool,
+    pub(crate) liveness: Liveness,
+    /// The ticks since its last response.
+    pub(crate) silent_ticks: usize,
 }
 
 pub(crate) struct Node {
     raw: RawNode<Log>,
     pace: Pace,
+    contacts: Contacts,
     /// For how many ticks each of these nodes has been about to receive a snapshot.
     receiving: BTreeMap<u64, usize>,
     /// How many messages were dropped because no node would send them.
@@ -128,13 +137,14 @@ impl Node {
             ..Config::default()
         };
         let raw = RawNode::new(&config, log, &logger::into_tracing()).map_err(|error| NodeError(error.to_string()))?;
-        let mut node = Self { raw, pace, receiving: BTreeMap::new(), refused: 0 };
+        let mut node = Self { raw, pace, contacts: Contacts::default(), receiving: BTreeMap::new(), refused: 0 };
         node.set_timeout();
         Ok(node)
     }
 
     /// One heartbeat's time has passed.
     pub(crate) fn tick(&mut self) {
+        self.contacts.tick(self.term(), self.raw.raft.prs().iter().map(|(id, _)| *id));
         self.raw.tick();
         self.notice_lost_snapshots();
         self.set_timeout();
@@ -179,6 +189,9 @@ impl Node {
                 );
             }
             return;
+        }
+        if RESPONSES.contains(&message.msg_type) && message.term == self.term() {
+            self.contacts.record_response(message.term, message.from);
         }
         if let Err(error) = self.raw.step(message) {
             tracing::trace!("rejected a Raft message: {error}");
@@ -351,7 +364,9 @@ impl Node {
             return None;
         }
         let progress = self.raw.raft.prs().get(node.0)?;
-        Some(PeerProgress { matched: progress.matched, next: progress.next_idx, active: progress.recent_active })
+        let contact = self.contacts.get(self.term(), node.0);
+        let liveness = contact.liveness(self.pace.election_ticks);
+        Some(PeerProgress { matched: progress.matched, next: progress.next_idx, liveness, silent_ticks: contact.silent_ticks })
     }
 
     pub(crate) fn hard_state(&self) -> HardState {

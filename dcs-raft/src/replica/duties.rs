@@ -1,12 +1,14 @@
 //! The leader's tasks: expiring leases, promoting learners and changing the membership.
 
+use std::cmp::Reverse;
+
 use dcs_core::Moment;
 
 use super::Replica;
 use crate::command::{Command, Member, MembershipChange};
 use crate::identity::NodeId;
 use crate::message::Response;
-use crate::node::Role;
+use crate::node::{Liveness, Role};
 use crate::storage::Storage;
 
 /// A new node votes when it lacks fewer entries than this.
@@ -38,7 +40,8 @@ impl<S: Storage> Replica<S> {
         }
         let last = self.node.last_index();
         let ready = self.node.configuration().learners.into_iter().map(NodeId).find(|id| {
-            self.node.progress(*id).is_some_and(|progress| progress.active && progress.matched + CAUGHT_UP > last && progress.matched > 0)
+            self.is_active(*id)
+                && self.node.progress(*id).is_some_and(|progress| progress.matched + CAUGHT_UP > last && progress.matched > 0)
         });
         let Some(member) = ready.and_then(|id| self.state.members().get(&id)) else { return };
         let instead_of = self.others_at(member).next();
@@ -62,13 +65,12 @@ impl<S: Storage> Replica<S> {
             let text = format!("{address} was removed from the cluster; to rejoin, stop it and move its data directory away");
             return Err(Response::Refused(text));
         }
-        let taken = self
-            .state
-            .members()
-            .values()
-            .find(|member| member.address == address && !member.absent && (member.id == self.id || self.is_active(member.id)));
-        if taken.is_some() {
+        let holders = || self.state.members().values().filter(|member| member.address == address && !member.absent).map(|member| member.id);
+        if holders().any(|id| self.is_active(id)) {
             return Err(Response::Refused(format!("{address} is the address of an active member")));
+        }
+        if let Some(retry) = self.defer_for(holders()) {
+            return Err(retry);
         }
         self.change_members(now, MembershipChange::Add(Member { id, address: address.clone(), absent: false }))?;
         tracing::info!("{address} joins the Raft cluster");
@@ -83,10 +85,10 @@ impl<S: Storage> Replica<S> {
             return Err(Response::Refused(format!("{address} is not a member; members are {}", known.join(", "))));
         };
         let left: Vec<NodeId> = configuration.voters.iter().copied().map(NodeId).filter(|id| *id != member.id).collect();
-        let active = left.iter().filter(|id| **id == self.id || self.is_active(**id)).count();
+        let active = left.iter().filter(|id| self.is_active(**id)).count();
         if active <= left.len() / 2 {
             let text = format!("without {address} only {active} of {} voters would be active, which is not a majority", left.len());
-            return Err(Response::Refused(text));
+            return Err(self.defer_for(left).unwrap_or(Response::Refused(text)));
         }
         if member.id == self.id {
             self.hand_over(None);
@@ -107,25 +109,30 @@ impl<S: Storage> Replica<S> {
         }
     }
 
-    /// Transfers leadership to `to`, or to the voter with the longest log.
+    /// Transfers leadership to `to`, or to the voter with the longest log. The latest response breaks a tie.
     pub(super) fn hand_over(&mut self, to: Option<NodeId>) -> Response {
         let voters = self.node.configuration().voters;
-        let best = voters
-            .into_iter()
-            .map(NodeId)
-            .filter(|id| *id != self.id && to.is_none_or(|to| to == *id) && self.is_active(*id))
-            .max_by_key(|id| self.node.progress(*id).map(|progress| progress.matched));
-        match best {
-            Some(node) => {
-                self.node.transfer_to(node);
-                Response::Done
-            }
-            None => Response::Refused("there is no other voter to transfer leadership to".to_owned()),
-        }
+        let candidates = || voters.iter().copied().map(NodeId).filter(|id| *id != self.id && to.is_none_or(|to| to == *id));
+        let rank = |id: &NodeId| self.node.progress(*id).map(|progress| (progress.matched, Reverse(progress.silent_ticks)));
+        let Some(best) = candidates().filter(|id| self.is_active(*id)).max_by_key(rank) else {
+            let refusal = || Response::Refused("there is no other voter to transfer leadership to".to_owned());
+            return self.defer_for(candidates()).unwrap_or_else(refusal);
+        };
+        self.node.transfer_to(best);
+        Response::Done
     }
 
-    /// Whether the leader heard of a node lately.
+    /// A response that makes the client retry, if one of `nodes` has not had time to respond.
+    fn defer_for(&self, nodes: impl IntoIterator<Item = NodeId>) -> Option<Response> {
+        let unknown = nodes.into_iter().any(|id| self.liveness(id) == Liveness::Unknown);
+        unknown.then(|| Response::Unknown("the leader is waiting for a member's first response".to_owned()))
+    }
+
     pub(super) fn is_active(&self, node: NodeId) -> bool {
-        self.node.progress(node).is_some_and(|progress| progress.active)
+        self.liveness(node) == Liveness::Active
+    }
+
+    fn liveness(&self, node: NodeId) -> Liveness {
+        if node == self.id { Liveness::Active } else { self.node.progress(node).map_or(Liveness::Down, |progress| progress.liveness) }
     }
 }

@@ -39,7 +39,7 @@ impl<S: Storage> Replica<S> {
                 Role::Candidate => NodeRole::Candidate,
             }
         };
-        let active = configuration.voters.iter().filter(|id| **id == self.id.0 || self.is_active(crate::identity::NodeId(**id))).count();
+        let active = configuration.voters.iter().filter(|id| self.is_active(crate::identity::NodeId(**id))).count();
         let leader = self.node.leader().filter(|_| takes_part);
         let has_quorum = takes_part
             && match self.node.role() {

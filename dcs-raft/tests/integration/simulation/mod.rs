@@ -7,6 +7,8 @@ mod campaign;
 mod clients;
 mod election_time;
 mod linearizable;
+mod liveness;
+mod lockstep;
 mod network;
 mod world;
 
