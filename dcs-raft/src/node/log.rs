@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use raft::eraftpb::{ConfState, Entry, Snapshot};
+use raft::eraftpb::{ConfState, Entry, EntryType, Snapshot};
 use raft::{Error, GetEntriesContext, RaftState, Ready, Result, Storage, StorageError};
 
 use super::convert;
@@ -22,8 +22,12 @@ impl Log {
     pub(super) fn new(remembered: &Remembered, configuration: &Configuration) -> Self {
         let snapshot = remembered.snapshot.as_ref().map(convert::snapshot_to_raft).unwrap_or_default();
         let behind = snapshot.get_metadata().index;
-        let entries = remembered.entries.iter().filter(|entry| entry.index > behind).cloned().filter_map(convert::entry_to_raft).collect();
-        let commit = remembered.hard_state.commit.max(behind);
+        let entries: VecDeque<Entry> =
+            remembered.entries.iter().filter(|entry| entry.index > behind).cloned().filter_map(convert::entry_to_raft).collect();
+        // Version 0.1.0 could leave the commit index several configuration changes behind. A leader appends a change only after the
+        // previous one has committed, so all but the last are committed.
+        let implied = entries.iter().rev().filter(|entry| is_change(entry)).nth(1).map_or(behind, |entry| entry.index);
+        let commit = remembered.hard_state.commit.max(implied);
         let hard_state = HardState { commit, ..remembered.hard_state };
         Self { hard_state, configuration: convert::configuration_to_raft(configuration), snapshot, entries }
     }
@@ -59,10 +63,6 @@ impl Log {
         }
     }
 
-    pub(super) fn set_commit(&mut self, commit: u64) {
-        self.hard_state.commit = commit;
-    }
-
     pub(super) fn set_configuration(&mut self, configuration: ConfState) {
         self.configuration = configuration;
     }
@@ -78,6 +78,11 @@ impl Log {
     fn position(&self, index: u64) -> Option<usize> {
         index.checked_sub(self.snapshot_index() + 1).and_then(|position| usize::try_from(position).ok())
     }
+}
+
+/// Whether the entry changes the voters or learners.
+pub(super) fn is_change(entry: &Entry) -> bool {
+    entry.entry_type != EntryType::EntryNormal
 }
 
 impl Storage for Log {

@@ -107,6 +107,8 @@ pub(crate) struct Node {
     raw: RawNode<Log>,
     pace: Pace,
     contacts: Contacts,
+    /// The commit index that a restart finds once the pending [`Work`] is written.
+    durable_commit: u64,
     /// For how many ticks each of these nodes has been about to receive a snapshot.
     receiving: BTreeMap<u64, usize>,
     /// How many messages were dropped because no node would send them.
@@ -137,7 +139,8 @@ impl Node {
             ..Config::default()
         };
         let raw = RawNode::new(&config, log, &logger::into_tracing()).map_err(|error| NodeError(error.to_string()))?;
-        let mut node = Self { raw, pace, contacts: Contacts::default(), receiving: BTreeMap::new(), refused: 0 };
+        let durable_commit = raw.raft.raft_log.committed;
+        let mut node = Self { raw, pace, contacts: Contacts::default(), durable_commit, receiving: BTreeMap::new(), refused: 0 };
         node.set_timeout();
         Ok(node)
     }
@@ -253,10 +256,13 @@ impl Node {
         }
         let mut ready = self.raw.ready();
         let snapshot = (!ready.snapshot().is_empty()).then(|| convert::snapshot_from_raft(ready.snapshot()));
+        // A restarted node takes its voters from the committed entries, so the commit of a change must be durable before it applies.
+        let changes_voters = ready.committed_entries().iter().any(|entry| log::is_change(entry) && entry.index > self.durable_commit);
         let mut batch = None;
-        if ready.must_sync() || snapshot.is_some() {
+        if ready.must_sync() || snapshot.is_some() || changes_voters {
+            self.durable_commit = self.commit();
             batch = Some(Batch {
-                hard_state: ready.hs().map(convert::hard_state_from_raft),
+                hard_state: Some(self.hard_state()),
                 forget_through: snapshot.as_ref().map(|_| u64::MAX),
                 snapshot: snapshot.clone(),
                 entries: ready.entries().iter().cloned().map(convert::entry_from_raft).collect(),
@@ -270,14 +276,11 @@ impl Node {
     pub(crate) fn written(&mut self, work: Work) -> Written {
         let mut ready = work.ready;
         self.raw.mut_store().take(&ready);
-        let mut messages = convert::messages(ready.take_persisted_messages());
-        let mut committed = ready.take_committed_entries();
-        let mut light = self.raw.advance_append(ready);
-        if let Some(commit) = light.commit_index() {
-            self.raw.mut_store().set_commit(commit);
-        }
-        messages.extend(convert::messages(light.take_messages()));
-        committed.extend(light.take_committed_entries());
+        let messages = convert::messages(ready.take_persisted_messages());
+        let (committed, number) = (ready.take_committed_entries(), ready.number());
+        // Unlike `advance_append`, this leaves newly committed entries to the next `work`, which persists the commit index if necessary.
+        self.raw.advance_append_async(ready);
+        self.raw.on_persist_ready(number);
         self.set_timeout();
         Written { messages, committed: committed.into_iter().map(read_entry).collect() }
     }

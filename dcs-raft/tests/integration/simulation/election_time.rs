@@ -5,7 +5,7 @@ use dcs_raft::command::Transaction;
 use dcs_raft::identity::ProposalId;
 use dcs_raft::message::{Request, Response};
 
-use super::lockstep::{found, leader, tick};
+use super::lockstep::{found, leader, run};
 use super::world::Wishes;
 
 /// Eight ticks are 1.6 s, and the fast profile allows the store 1.8 s.
@@ -13,18 +13,18 @@ use super::world::Wishes;
 fn requests_to_a_frozen_leader_end_within_eight_ticks() {
     for seed in 0..20 {
         let mut nodes = found(seed);
-        (0..100).for_each(|_| drop(tick(&mut nodes)));
+        run(&mut nodes, 100);
         for _ in 0..5 {
             let frozen = nodes.remove(leader(&nodes).expect("a leader"));
             let write = Request::Propose { proposal: ProposalId { client: 1, number: 1 }, transaction: Transaction::default() };
             for (token, request) in [(1, Request::Read { prefix: String::new() }), (2, write)] {
                 nodes[0].1.request(Moment::ZERO, token, request, &mut Wishes::default());
             }
-            let mut answers: Vec<_> = (0..8).flat_map(|_| tick(&mut nodes)).collect();
+            let mut answers = run(&mut nodes, 8);
             answers.sort_by_key(|(token, _)| *token);
             assert!(matches!(answers[..], [(1, Response::Keys { .. }), (2, Response::Unknown(_))]), "seed {seed}: {answers:?}");
             nodes.push(frozen);
-            (0..20).for_each(|_| drop(tick(&mut nodes)));
+            run(&mut nodes, 20);
         }
     }
 }

@@ -4,7 +4,7 @@ use dcs_core::Moment;
 use dcs_raft::identity::NodeId;
 use dcs_raft::message::{Request, Response};
 
-use super::lockstep::{Node, found, leader, tick, tick_until};
+use super::lockstep::{Node, found, leader, run, tick_until};
 use super::world::Wishes;
 
 /// A cluster at the moment of its election: the leader, the node whose vote it has, and a node that has not responded yet.
@@ -16,10 +16,6 @@ fn just_elected() -> Vec<Node> {
     });
     nodes[..=elected.expect("a leader")].rotate_right(1);
     nodes
-}
-
-fn run(nodes: &mut [Node], ticks: usize) {
-    (0..ticks).for_each(|_| drop(tick(nodes)));
 }
 
 /// Healthy clusters, leader first, with a heartbeat in transit. They cover every phase of the leader's quorum check.

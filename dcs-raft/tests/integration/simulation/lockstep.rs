@@ -1,4 +1,4 @@
-//! Three replicas that tick together, on a network without delay.
+//! Replicas that tick together, on a network without delay.
 
 use std::collections::VecDeque;
 
@@ -15,25 +15,37 @@ use super::world::Wishes;
 
 pub(super) type Node = (NodeId, Replica<MemoryStorage>);
 
-/// Three nodes with the default election timeout of five ticks.
+/// Three nodes.
 pub(super) fn found(seed: u64) -> Vec<Node> {
-    let members: Vec<Member> = (1..=3).map(|id| Member { id: NodeId(id), address: format!("node{id}:2222"), absent: false }).collect();
-    let start = |member: &Member| {
-        let disk = MemoryDisk::new(member.id);
-        disk.open().0.found(&Foundation { cluster: ClusterId(1), members: members.clone() }).expect("a foundation");
-        let (storage, remembered) = disk.open();
-        let options = Options { address: member.address.clone(), election_ticks: 5, snapshot_entries: 1000, seed: seed << 8 };
-        (member.id, Replica::new(remembered, storage, options, Moment::ZERO).expect("a replica"))
-    };
-    members.iter().map(start).collect()
+    (1..=3).map(|id| start(&disk(id, 3), seed)).collect()
 }
 
-/// Ticks all nodes at once, which is the worst case for split votes, and delivers their frames. Returns the responses to clients.
-pub(super) fn tick(nodes: &mut [Node]) -> Vec<(u64, Response)> {
-    tick_until(nodes, |_| false)
+pub(super) fn address(id: u64) -> String {
+    format!("node{id}:2222")
 }
 
-/// Like [`tick`], but evaluates `stop` after each input. Once it holds, the frames in transit are lost.
+/// The storage of a new node, in a cluster that the nodes 1 to `founders` founded.
+pub(super) fn disk(id: u64, founders: u64) -> MemoryDisk {
+    let members = (1..=founders).map(|id| Member { id: NodeId(id), address: address(id), absent: false }).collect();
+    let disk = MemoryDisk::new(NodeId(id));
+    disk.open().0.found(&Foundation { cluster: ClusterId(1), members }).expect("a foundation");
+    disk
+}
+
+/// Starts a node with the default election timeout of five ticks.
+pub(super) fn start(disk: &MemoryDisk, seed: u64) -> Node {
+    let (storage, remembered) = disk.open();
+    let options = Options { address: address(remembered.id.0), election_ticks: 5, snapshot_entries: 1000, seed: seed << 8 };
+    (remembered.id, Replica::new(remembered, storage, options, Moment::ZERO).expect("a replica"))
+}
+
+/// Runs for some ticks. Returns the responses to clients.
+pub(super) fn run(nodes: &mut [Node], ticks: usize) -> Vec<(u64, Response)> {
+    (0..ticks).flat_map(|_| tick_until(nodes, |_| false)).collect()
+}
+
+/// Ticks all nodes at once, which is the worst case for split votes, and delivers their frames. If `stop` holds after an input, the frames
+/// in transit are lost.
 pub(super) fn tick_until(nodes: &mut [Node], stop: impl Fn(&[Node]) -> bool) -> Vec<(u64, Response)> {
     let mut inputs: VecDeque<_> = nodes.iter().map(|(id, _)| (*id, None)).collect();
     let mut wishes = Wishes::default();

@@ -9,6 +9,7 @@ mod election_time;
 mod linearizable;
 mod liveness;
 mod lockstep;
+mod membership;
 mod network;
 mod world;
 
