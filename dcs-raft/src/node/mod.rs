@@ -327,6 +327,12 @@ impl Node {
         (self.raw.raft.leader_id != raft::INVALID_ID).then_some(NodeId(self.raw.raft.leader_id))
     }
 
+    /// Whether the longest election timeout has passed without a message from the leader. A voter campaigns before that, but a learner or a
+    /// removed node keeps its last leader indefinitely.
+    pub(crate) fn is_leader_silent(&self) -> bool {
+        self.raw.raft.election_elapsed >= 2 * self.pace.election_ticks
+    }
+
     pub(crate) fn term(&self) -> u64 {
         self.raw.raft.term
     }

@@ -139,7 +139,7 @@ impl<S: Storage> Replica<S> {
         };
         let pace = Pace { election_ticks: options.election_ticks.max(2) as usize, seed: options.seed ^ remembered.id.0 };
         let mut node = Node::new(&remembered, &configuration, pace)?;
-        // No other vote is needed, so the election can start now.
+        // No other vote is needed, so the election can start now. The `raft` crate refuses if a committed change of voters awaits replay.
         if configuration.voters == [remembered.id.0] && configuration.voters_outgoing.is_empty() {
             node.campaign();
         }

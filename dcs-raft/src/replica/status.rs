@@ -40,11 +40,11 @@ impl<S: Storage> Replica<S> {
             }
         };
         let active = configuration.voters.iter().filter(|id| self.is_active(crate::identity::NodeId(**id))).count();
-        let leader = self.node.leader().filter(|_| takes_part);
+        let leader = self.node.leader().filter(|_| takes_part && !self.node.is_leader_silent());
         let has_quorum = takes_part
             && match self.node.role() {
                 Role::Leader => active > configuration.voters.len() / 2,
-                Role::Follower => self.node.leader().is_some(),
+                Role::Follower => leader.is_some(),
                 Role::Candidate => false,
             };
         let peers = self.state.members().values().filter(|member| member.id != self.id).map(|member| {

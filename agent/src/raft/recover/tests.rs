@@ -23,7 +23,9 @@ async fn a_node_goes_on_alone_only_when_it_is_stopped_nobody_leads_and_the_id_is
     assert!(ended.is_err_and(|problem| problem.contains("the majority is not lost")), "{printed}");
 
     nodes.stop_node(1).await;
-    nodes.until("the last one misses the others", |statuses| statuses.iter().all(|status| status.leader.is_none())).await;
+    // A vote that is still in transit could make the last node the leader for one election timeout.
+    let silent = |peer: &dcs_raft::status::PeerStatus| peer.last_contact_ms.is_none_or(|ago| ago > 1_000);
+    nodes.until("the last one misses the others", |last| last[0].leader.is_none() && last[0].peers.iter().all(silent)).await;
     let (_, ended) = recover(&nodes, 0, true, &[]).await;
     let both = format!("This node with {} is a majority of the 3 members", nodes.addresses[2]);
     assert!(ended.as_ref().is_err_and(|problem| problem.starts_with(&both)), "{ended:?}");

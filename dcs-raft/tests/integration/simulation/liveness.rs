@@ -1,10 +1,11 @@
-//! The leader distinguishes a peer that is down from one whose response is in transit.
+//! A node distinguishes a peer that is down from one whose response is in transit.
 
 use dcs_core::Moment;
 use dcs_raft::identity::NodeId;
 use dcs_raft::message::{Request, Response};
+use dcs_raft::status::NodeRole;
 
-use super::lockstep::{Node, found, leader, run, tick_until};
+use super::lockstep::{Node, address, disk, found, leader, run, start, tick_until};
 use super::world::Wishes;
 
 /// A cluster at the moment of its election: the leader, the node whose vote it has, and a node that has not responded yet.
@@ -115,5 +116,25 @@ fn a_transfer_avoids_a_peer_that_has_just_stopped() {
             run(&mut nodes, 1);
             assert_eq!(leader(&nodes), Some(1));
         }
+    }
+}
+
+#[test]
+fn a_node_without_a_vote_stops_reporting_a_leader_that_is_gone() {
+    let mut nodes = just_elected();
+    run(&mut nodes, 10);
+    assert_eq!(ask(&mut nodes, remove_second), None);
+    run(&mut nodes, 10);
+    assert_eq!(ask(&mut nodes, |_| Request::Join { id: NodeId(4), address: address(4) }), None);
+    run(&mut nodes, 1);
+    nodes.insert(1, start(&disk(4, 3), 0));
+    // The new node stays a learner, because the other voter is not there to commit its promotion.
+    run(&mut nodes[..2], 2);
+    assert!(has_quorum(&nodes[1..]));
+
+    run(&mut nodes[1..], 10);
+    for ((_, node), role) in nodes[1..].iter().zip([NodeRole::Learner, NodeRole::Removed]) {
+        let status = node.status(Moment::ZERO);
+        assert_eq!((status.role, status.leader, status.has_quorum), (role, None, false));
     }
 }
