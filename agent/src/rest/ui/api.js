@@ -72,6 +72,27 @@
 /** @typedef {[timeline: number, lsn: number, reason: string, time?: string, leader?: string]} HistoryLine */
 /** @typedef {{history: HistoryLine[] | null, journals: Record<string, JournalEntry[]>}} Events `GET /ui/events`. */
 
+/** @typedef {{ttl?: unknown, quorate?: {low_ttl?: unknown, hang_timeout?: unknown}}} Config `GET /config`. */
+/** @typedef {{ttl: number, hang: number}} Timings `ttl` and `hang_timeout` in milliseconds. */
+
+/** @type {Record<string, number>} */
+const UNIT_MS = { ms: 1, s: 1_000, min: 60_000, h: 3_600_000, d: 86_400_000 };
+
+/**
+ * The timings in effect, with the agent's defaults and minimums.
+ * @param {Config} config
+ * @returns {Timings}
+ */
+export function timingsOf({ ttl, quorate }) {
+  /** @type {(setting: unknown) => number} */
+  const ms = (setting) => {
+    const [, amount, unit = "s"] = String(setting).match(/^([\d.]+)\s*([a-z]+)?$/) ?? [];
+    return Number(amount) * (UNIT_MS[unit] ?? 0);
+  };
+  const lease = Math.max(ms(ttl) || 30_000, /^(true|on|yes|1)$/i.test(String(quorate?.low_ttl)) ? 5_000 : 20_000);
+  return { ttl: lease, hang: ms(quorate?.hang_timeout) || Math.max(lease / 2, 10_000) };
+}
+
 /** Longer than the agent needs to give up on the store and on members that are down. */
 const TIMEOUT_MS = 30_000;
 /** How late a response may be before the previous one counts as stale. */
@@ -97,7 +118,7 @@ export class Feed {
   /**
    * @param {string} path
    * @param {number} intervalMs
-   * @param {keyof T & string} field A field of every valid response. An older agent answers an unknown path with its status.
+   * @param {keyof T & string} [field] A field of every valid response. An older agent answers an unknown path with its status.
    */
   constructor(path, intervalMs, field) {
     this.path = path;
@@ -140,7 +161,7 @@ export class Feed {
     const url = new URL(this.path, location.origin + location.pathname);
     const response = await fetch(url, { cache: "no-store", signal: AbortSignal.timeout(TIMEOUT_MS) });
     const body = await response.json().catch(() => null);
-    if (body?.[this.field]) return body;
+    if (this.field ? body?.[this.field] : response.ok && body) return body;
     throw new ResponseError(response.ok ? "unexpected response" : `HTTP ${response.status}`);
   }
 }

@@ -1,17 +1,17 @@
 // The status page: polls the serving agent, remembers what an outage would erase, and renders the panels.
 
-/** @import { Check, Events, HistoryLine, JournalEntry, State } from "./api.js" */
+/** @import { Check, Config, Events, HistoryLine, JournalEntry, State } from "./api.js" */
 /** @import { Child } from "./dom.js" */
-import { Feed } from "./api.js";
+import { Feed, timingsOf } from "./api.js";
 import { badge, clock, find, note, show } from "./dom.js";
 import { renderBanners, renderFindings, renderRaft, renderSummary, verdict } from "./panels.js";
 import { HISTORY_MS, renderPlot } from "./plot.js";
 import { leaderChanges, renderTimeline } from "./timeline.js";
-import { lagOf, leaderOf, renderTopology, updateMembers } from "./topology.js";
+import { lagOf, leaderOf, leads, renderTopology, updateMembers } from "./topology.js";
 
 const TICK_MS = 500;
 const MAX_JOURNAL_ENTRIES = 1024;
-const MAX_OUTAGES = 100;
+const MAX_SIGHTINGS = 100;
 
 /** @type {Feed<State>} */
 const state = new Feed("ui/state", 1_500, "store");
@@ -19,30 +19,56 @@ const state = new Feed("ui/state", 1_500, "store");
 const check = new Feed("check", 10_000, "findings");
 /** @type {Feed<Events>} */
 const events = new Feed("ui/events", 10_000, "journals");
+/** @type {Feed<Config>} */
+const config = new Feed("config", 60_000);
 
 /** @type {import("./topology.js").Member[]} */
 let members = [];
 /** @type {import("./plot.js").Sample[]} */
 let samples = [];
-/** @type {import("./timeline.js").Outage[]} */
-let outages = [];
+/** @type {import("./timeline.js").Sighting[]} */
+let sightings = [];
 /** @type {import("./timeline.js").Change[]} */
 let changes = [];
 /** @type {Map<string, JournalEntry[]>} */
 const journals = new Map();
 /** @type {HistoryLine[]} */
 let history = [];
+/** @type {import("./api.js").Timings | null} */
+let timings = null;
+/** @type {Check | null} The last check that found a leader. Without one, a check names no successor. */
+let forecast = null;
 
 /** @param {State} response */
 function onState(response) {
   const before = fingerprint();
+  const leaders = members.filter(({ status }) => leads(status));
   members = updateMembers(members, response);
   if (before !== "" && before !== fingerprint()) {
     check.hurry();
     events.hurry();
   }
   recordLag();
-  recordOutages(Date.parse(response.time));
+  recordSightings(leaders);
+}
+
+/** @param {Check} response */
+function onCheck(response) {
+  if (response.leader !== null) forecast = response;
+}
+
+/** @param {Config} response */
+function onConfig(response) {
+  timings = timingsOf(response);
+  explainChanges();
+}
+
+function hasPrimary() {
+  return members.some(({ status }) => leads(status));
+}
+
+function explainChanges() {
+  changes = leaderChanges(journals, history, sightings, timings);
 }
 
 /** Differs when the findings or the timeline have probably changed. */
@@ -62,15 +88,14 @@ function recordLag() {
 }
 
 /**
- * A leader that dies leaves no journal entry, so only these observations date the start of its failover.
- * @param {number} now
+ * A leader that dies leaves no journal entry, so these observations date the start of its failover best.
+ * @param {import("./topology.js").Member[]} leaders Those of the previous poll.
  */
-function recordOutages(now) {
-  for (const { name, lostAt } of members) {
-    if (lostAt === null) continue;
-    const known = outages.find(({ member, time }) => member === name && time === lostAt);
-    if (known) known.until = now;
-    else outages = [...outages, { member: name, time: lostAt, until: now }].slice(-MAX_OUTAGES);
+function recordSightings(leaders) {
+  for (const { name, status, ledAt, time } of members) {
+    if (leads(status) || !leaders.some((leader) => leader.name === name)) continue;
+    sightings = [...sightings, { member: name, time: ledAt, next: time }].slice(-MAX_SIGHTINGS);
+    explainChanges();
   }
 }
 
@@ -85,7 +110,7 @@ function onEvents(response) {
     journals.set(name, [...lost, ...entries].slice(-MAX_JOURNAL_ENTRIES));
   }
   history = response.history?.filter(Array.isArray) ?? history;
-  changes = leaderChanges(journals, history, outages);
+  explainChanges();
 }
 
 function render() {
@@ -96,7 +121,7 @@ function render() {
   if (state.data) {
     show("#scope", state.data.scope);
     show("#source", `Served by ${state.data.name} · updated ${clock(state.receivedAt)}`);
-    show("#summary", ...renderSummary(state.data, check, members));
+    show("#summary", ...renderSummary(state.data, check, members, { stale: state.stale, timings, forecast, journals }));
   }
   find("#summary").classList.toggle("stale", state.stale);
   find("#raft").hidden = !state.data?.raft;
@@ -140,7 +165,10 @@ let renderedHealth = "";
 function tick() {
   if (document.hidden) return;
   void refresh(state, onState);
-  void refresh(check);
+  void refresh(check, onCheck);
+  if (!timings && config.error) config.hurry();
+  // This request can read the store, so it is not repeated during an outage.
+  if (state.data?.store.reachable && (!timings || hasPrimary())) void refresh(config, onConfig);
   void refresh(events, onEvents);
   // A feed can fail or become stale without a response.
   const health = [state, check, events].map(({ stale, error }) => [stale, error]).join();

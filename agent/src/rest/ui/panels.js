@@ -1,12 +1,31 @@
 // The banners, the summary tiles, the findings and the Raft members.
 
-/** @import { Check, Feed, Raft, State } from "./api.js" */
+/** @import { Check, Feed, JournalEntry, Raft, State, Timings } from "./api.js" */
 /** @import { Child, Tone } from "./dom.js" */
 /** @import { Member } from "./topology.js" */
 import { badge, capitalize, clock, element, indicator, note, prose, table } from "./dom.js";
-import { holdsLock, leaderOf, runsAsPrimary } from "./topology.js";
+import { pendingChange } from "./timeline.js";
+import { holdsLock, leaderOf, leads, MAX_POLL_GAP_MS, runsAsPrimary } from "./topology.js";
+
+/**
+ * What the page knows besides the last state.
+ * @typedef {object} Evidence
+ * @property {boolean} stale Whether that state is out of date.
+ * @property {Timings | null} timings
+ * @property {Check | null} forecast The last check that found a leader.
+ * @property {Map<string, JournalEntry[]>} journals
+ */
+/** @typedef {[tone: Tone, label: string, headline: string, detail: string]} Incident */
 
 const SEVERITIES = ["critical", "warning", "info"];
+const FAILOVER = "Failover in progress";
+/** The unanswered polls after which a leader counts as down. Replicas keep their connections to a frozen node, which takes more. */
+const POLLS_UNTIL_DEAD = 2;
+const POLLS_UNTIL_FROZEN = 3;
+/** How long after `ttl` a lock may still be listed. */
+const EXPIRY_GRACE_MS = 5_000;
+/** How long an election may take before the page stops expecting a winner. */
+const ELECTION_MS = 15_000;
 
 /**
  * The overall status. What the page sees itself can only make the result of the check worse.
@@ -78,8 +97,11 @@ function link({ name, listing }) {
  * @param {State} state
  * @param {Feed<Check>} check
  * @param {Member[]} members
+ * @param {Evidence} evidence
  */
-export function renderSummary({ store }, check, members) {
+export function renderSummary(state, check, members, evidence) {
+  const { store } = state;
+  const incident = incidentOf(state, members, evidence);
   const leader = leaderOf(members);
   const responding = members.filter(({ status }) => status).length;
   const lastSeen = store.last_seen ? `Last read ${clock(store.last_seen * 1000)}` : "Never read";
@@ -87,8 +109,119 @@ export function renderSummary({ store }, check, members) {
     tile("leader", "Leader", leader?.name ?? (store.reachable ? "None" : "Unknown"), leader && leaderDetail(leader)),
     tile("members", "Members", `${responding} of ${members.length}`, "Responding"),
     tile("store", "Store", store.reachable ? "Reachable" : "Unreachable", lastSeen),
-    successorTile(check, members),
+    incident ? incidentTile(incident) : successorTile(check, members),
   ];
+}
+
+/** @param {Incident} incident */
+function incidentTile([tone, label, headline, detail]) {
+  return tile(`successor incident ${tone}`, label, headline, ...prose(detail));
+}
+
+/**
+ * What is happening, if no leader serves.
+ * @param {State} state
+ * @param {Member[]} members
+ * @param {Evidence} evidence
+ * @returns {Incident | null}
+ */
+function incidentOf(state, members, evidence) {
+  const holder = members.find(holdsLock);
+  if (evidence.stale) return ["neutral", "Primary state unknown", "No current data", `${state.name} does not respond to this page.`];
+  if (leads(leaderOf(members)?.status ?? null)) return null;
+  if (!state.store.reachable) return ["warning", "Primary state unknown", "No primary responds", "A failover needs the store."];
+
+  const formerLeaders = members.filter(({ ledAt, listed, listing }) => ledAt > 0 || (!listed && listing?.role === "leader"));
+  const lastSeen = formerLeaders.sort((a, b) => b.ledAt - a.ledAt)[0];
+  const pending = pendingChange(evidence.journals, lastSeen?.ledAt ?? 0);
+  const former = pending?.facts.former_leader ?? pending?.member ?? lastSeen?.name;
+  const request = pending?.facts.request;
+  if (state.cluster?.pause && !request) return ["warning", "Maintenance mode", "No primary responds", "Automatic failover is disabled."];
+  if (holder && !holder.status) return silentLeader(state, holder, members, evidence);
+  const promoting = holder?.status?.state === "running" && holder.status.role === "replica" && holder.name !== former;
+  if (holder && !promoting && !request && (!former || holder.name === former)) return ailingLeader(holder, evidence);
+  const stalled = pending?.rule === "lock.free" && Date.parse(state.time) - pending.time > ELECTION_MS;
+  if (!holder && (!former || stalled)) {
+    return [
+      "critical",
+      "No leader",
+      former ? `No member has replaced ${former}` : "The lock is free",
+      "`quoratectl why` shows the reasons.",
+    ];
+  }
+
+  const step = !holder
+    ? "The members are electing a leader."
+    : holder.name === former
+      ? "It is shutting down."
+      : `${holder.name} is being promoted.`;
+  if (request) return ["info", `${capitalize(request)} in progress`, `${former} steps down`, step];
+  // The journals arrive after the state. Until then, a former leader that is still registered may be in a switchover.
+  const departed = lastSeen && (!lastSeen.listed || (lastSeen.silence?.polls ?? 0) >= POLLS_UNTIL_DEAD);
+  if (!pending && !departed) return ["warning", "Leader change in progress", "No primary yet", step];
+  return ["critical", FAILOVER, `${former} is down`, holder ? step : `${step} ${outlook(former, evidence).text}`];
+}
+
+/**
+ * A lock holder whose agent does not respond.
+ * @param {State} state
+ * @param {Member} holder
+ * @param {Member[]} members
+ * @param {Evidence} evidence
+ * @returns {Incident}
+ */
+function silentLeader(state, { name, silence, ledAt, time }, members, evidence) {
+  /** @type {(detail: string) => Incident} */
+  const unconfirmed = (detail) => ["warning", "Primary not responding", `${name} holds the lock`, detail];
+  const { since, polls } = silence ?? { since: time, polls: 0 };
+  const ttl = evidence.timings?.ttl;
+  const peers = members.filter((member) => member.listed && member.name !== name && member.name !== state.name);
+  const connected = members.filter(({ status }) => status?.replication_state === "streaming" && !status.tags?.replicatefrom);
+  if (connected.some(({ receivedWalAt }) => receivedWalAt > Math.max(since, time - MAX_POLL_GAP_MS)))
+    return unconfirmed("Its replicas still receive WAL.");
+  if (name === state.name || (peers.length > 0 && peers.every(({ status }) => !status)))
+    return unconfirmed(`The fault may be in the connections of ${state.name}.`);
+  if (ttl && time - since > ttl + EXPIRY_GRACE_MS)
+    return unconfirmed("The lock has outlasted `ttl`, so its agent may still be renewing it.");
+  if (state.cluster?.pause || polls < (connected.length > 0 ? POLLS_UNTIL_FROZEN : POLLS_UNTIL_DEAD))
+    return unconfirmed("A failure is not confirmed.");
+
+  const watched = since - ledAt <= MAX_POLL_GAP_MS;
+  const left = ttl && Math.ceil(((watched ? ledAt : since) + ttl - time) / 1000);
+  const when = left === undefined ? "within `ttl`" : left > 0 ? `in ${watched ? "about" : "at most"} ${left}\u00a0s` : "at any moment";
+  const { label, text } = outlook(name, evidence);
+  const headline = connected.length > 0 ? `${name} does not respond` : `${name} is down`;
+  return ["critical", label, headline, `Unless renewed, its lock expires ${when}. ${text}`];
+}
+
+/**
+ * A lock holder whose agent responds, but whose PostgreSQL does not serve.
+ * @param {Member} holder
+ * @param {Evidence} evidence
+ * @returns {Incident}
+ */
+function ailingLeader({ name, status }, evidence) {
+  if (status?.state === "restarting") return ["info", "Restart in progress", `${name} is restarting`, "It keeps the leader lock."];
+  if (status?.quorate?.health?.status === "failed" && status.state !== "stopping") {
+    const { label, text } = outlook(name, evidence);
+    return ["critical", label, `PostgreSQL has failed on ${name}`, text];
+  }
+  const condition = status?.state === "running" ? "in recovery" : (status?.state ?? "unknown");
+  return ["warning", "Primary not serving", `${name} holds the lock`, `State of PostgreSQL: ${condition}.`];
+}
+
+/**
+ * Who is expected to replace a failed leader.
+ * @param {string | undefined} leader
+ * @param {Evidence} evidence
+ */
+function outlook(leader, { forecast }) {
+  if (!forecast || forecast.leader !== leader) return { label: FAILOVER, text: "The successor is not known yet." };
+  const { successor, summary } = forecast.failover;
+  if (successor === null) return { label: "Primary down", text: "No member is expected to take over. See the findings." };
+  // Only the sentence names all members that are level.
+  const names = summary.match(/ failed now, (.+) would take over /)?.[1] ?? successor;
+  return { label: FAILOVER, text: `${names} is expected to take over.` };
 }
 
 /** @param {Member} leader */

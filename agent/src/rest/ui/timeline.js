@@ -1,20 +1,23 @@
 // Reconstructs the leader changes from the members' journals and the timeline history.
 //
-//   former leader   request.accepted, demote.*, release.* ─┐ handover
+//   former leader         its failure, see `failureStart` ─┐ detection
+//   former leader   request.accepted, demote.*, release.* ─┤ handover
 //   any member                                  lock.free ─┤ election
 //   new leader                                   race.won ─┤ promotion
 //   new leader                               promote: done ─┘
 //
 // A journal is lost with its agent, so any of these can be missing. The history survives, but has only the time and the new leader.
 
-/** @import { HistoryLine, JournalEntry } from "./api.js" */
+/** @import { HistoryLine, JournalEntry, Timings } from "./api.js" */
 import { badge, capitalize, clock, duration, element, note, prose } from "./dom.js";
+import { MAX_POLL_GAP_MS } from "./topology.js";
 
 /** @typedef {{member: string, time: number, rule: string, what: string, facts: Record<string, string>}} Occurrence */
 /** @typedef {{time: number, to: string | undefined, elected: boolean, timeline?: number}} Takeover */
-/** @typedef {{member: string, time: number, until: number}} Outage A period in which the page saw a member not respond. */
+/** @typedef {{member: string, time: number, next: number}} Sighting The last poll at which a leader served, and the poll after it. */
+/** @typedef {{time: number, bound: "at least" | "up to about", basis: string}} Start The estimated start of an outage. */
 /** @typedef {{name: string, ms: number}} Phase */
-/** @typedef {Takeover & {from: string | undefined, kind: string, cause: string, phases: Phase[], partial: boolean}} Change */
+/** @typedef {Takeover & {from: string | undefined, kind: string, cause: string, phases: Phase[], partial: boolean, start?: Start}} Change */
 
 /** The tolerated difference between the members' clocks. */
 const SKEW_MS = 5_000;
@@ -23,23 +26,49 @@ const FILE_TIME_MS = 1_000;
 const MAX_SHOWN = 20;
 /** The rules by which a leader gives up the lock. */
 const STEPS_DOWN = /^(request\.accepted|release\..*|demote\.(?!paused|nobody_else).*|promote\.script_failed)$/;
+/** Those that follow the end of the lease. A frozen node records them when it resumes, so they do not date its failure. */
+const OVERDUE = /^demote\.(lease_ended|lock_lost|no_lock)$/;
+/** The rules that show that the leader's PostgreSQL is down. */
+const SERVER_DOWN = /^(start\.(primary|read_only|crash_recovery|failed)|demote\.crashed|restart\.(asked|due))$/;
 
 /**
  * The leader changes, newest first.
  * @param {Map<string, JournalEntry[]>} journals
  * @param {HistoryLine[]} history
- * @param {Outage[]} outages
+ * @param {Sighting[]} sightings
+ * @param {Timings | null} timings
  */
-export function leaderChanges(journals, history, outages) {
+export function leaderChanges(journals, history, sightings, timings = null) {
   const occurrences = merge(journals);
   const all = takeovers(occurrences, history);
   const first = Math.max(all.length - MAX_SHOWN, 0);
   const changes = all.slice(first).map((takeover, index) => {
     const [previous, next] = [all[first + index - 1], all[first + index + 1]];
     const between = occurrences.filter(({ time }) => time > (previous?.time ?? 0) && time < (next?.time ?? Number.POSITIVE_INFINITY));
-    return explain(takeover, previous, between, outages);
+    return explain(takeover, previous, between, sightings, timings);
   });
   return changes.reverse();
+}
+
+/**
+ * The first record of a leader change that has not ended: an accepted request, or the free lock.
+ * @param {Map<string, JournalEntry[]>} journals
+ * @param {number} ledAt When the page last saw a leader serve.
+ */
+export function pendingChange(journals, ledAt) {
+  const all = merge(journals);
+  const ended = all.findLastIndex(
+    (one) => ["promoted", "switchover_aborted"].includes(one.facts.code ?? "") || (one.rule === "race.won" && alreadyLed(one)),
+  );
+  const rest = all.slice(ended + 1);
+  // A new lock holder also ends the change, unless its own journal shows a promotion that has yet to finish.
+  const winner = rest.findLast(({ rule }) => rule === "race.won")?.member;
+  const held = rest.findLastIndex(
+    ({ rule, facts }) => rule === "lock.held" && (facts.lock !== winner || facts.my_role === "standby_leader"),
+  );
+  const open = rest.slice(held + 1).filter(({ time }) => time > ledAt - SKEW_MS);
+  const last = open.findLast(({ rule }) => rule === "lock.free" || rule === "request.accepted");
+  return open.find(({ rule, facts }) => rule === last?.rule && facts.former_leader === last.facts.former_leader);
 }
 
 /**
@@ -118,10 +147,11 @@ function timelineAfter(ended, history) {
  * @param {Takeover} takeover
  * @param {Takeover | undefined} previous
  * @param {Occurrence[]} occurrences Those between the previous takeover and the next.
- * @param {Outage[]} outages
+ * @param {Sighting[]} sightings
+ * @param {Timings | null} timings
  * @returns {Change}
  */
-function explain(takeover, previous, occurrences, outages) {
+function explain(takeover, previous, occurrences, sightings, timings) {
   const { time, to } = takeover;
   const before = occurrences.filter((one) => one.time <= time + SKEW_MS);
   // A slow member reports the previous vacancy late, and one with a slow clock reports the next vacancy early.
@@ -136,18 +166,86 @@ function explain(takeover, previous, occurrences, outages) {
   const own = before.filter((one) => one.member === from && (from !== to || one.time <= time));
   const calledOff = own.findLast((one) => one.facts.code === "switchover_aborted")?.time ?? 0;
   const steppedDown = own.find((one) => STEPS_DOWN.test(one.rule) && one.time > Math.max(calledOff, acquired));
-  const outage = outages.find((one) => one.member === from && one.time < time && one.until >= (freed?.time ?? time) - SKEW_MS);
   const promoted = occurrences.find(
     (one) => one.member === to && one.time >= time && (one.facts.code === "promoted" || one.rule === "history.key"),
   );
 
   const freedAt = freed && Math.min(freed.time, time);
   const wonAt = takeover.elected ? time : undefined;
-  const handover = phase("Handover", steppedDown?.time, freedAt ?? wonAt);
-  const opening = handover.length > 0 ? handover : phase("Detection", outage?.time, freedAt);
-  const phases = [...opening, ...phase("Election", freedAt, wonAt), ...phase("Promotion", wonAt, promoted?.time)];
-  const partial = opening.length === 0 || wonAt === undefined || promoted === undefined;
-  return { ...takeover, from, ...classify(from, to, steppedDown, freed), phases, partial };
+  const cause = classify(from, to, steppedDown, freed);
+  const handedOver = steppedDown && !OVERDUE.test(steppedDown.rule) ? steppedDown : undefined;
+  const ledSince = Math.max(acquired, previous?.time ?? 0);
+  const sighting = sightings.findLast((one) => one.member === from && one.time > ledSince && one.time <= time + SKEW_MS);
+  // A leader that published its shutdown, or was asked to switch over, did not wait for the lock to expire.
+  const stopped = vacancies.some((one) => one.time > acquired && one.time <= time && one.facts.its_state === "stopped");
+  const planned = cause.kind === "Switchover";
+  let start;
+  if (handedOver && !planned) {
+    start = failureStart(
+      own.filter((one) => one.time > ledSince && one.time <= handedOver.time),
+      handedOver,
+      timings,
+    );
+  } else if (!handedOver && freedAt !== undefined) {
+    start = silenceStart(freedAt, ledSince, sighting, planned || stopped ? undefined : timings?.ttl);
+  }
+  const phases = [
+    ...phase("Detection", start?.time, handedOver?.time ?? freedAt),
+    ...phase("Handover", handedOver?.time, freedAt ?? wonAt),
+    ...phase("Election", freedAt, wonAt),
+    ...phase("Promotion", wonAt, promoted?.time),
+  ];
+  const partial = !(start || handedOver) || wonAt === undefined || promoted === undefined;
+  return { ...takeover, from, ...cause, phases, partial, start };
+}
+
+/**
+ * When PostgreSQL failed on a leader whose agent then gave up the lock.
+ * @param {Occurrence[]} own Its journal, from taking the lock to giving it up.
+ * @param {Occurrence} handedOver
+ * @param {Timings | null} timings
+ * @returns {Start | undefined}
+ */
+function failureStart(own, handedOver, timings) {
+  if (handedOver.rule === "demote.store_lost") return undefined;
+  const recovered = own.findLastIndex(
+    ({ facts, what }) => facts.health === "healthy" || facts.code === "promoted" || what.endsWith(": PostgreSQL runs"),
+  );
+  const signs = own.slice(recovered + 1).filter(({ rule, facts }) => SERVER_DOWN.test(rule) || facts.health === "failed");
+  // The success of a slow start is not recorded, so only the last sign surely belongs to this failure.
+  const sign = signs.at(-1);
+  if (!sign) return undefined;
+  const hung = timings && sign.facts.health === "failed" && !/crashes|storage probe failed/.test(sign.what);
+  if (hung)
+    return {
+      time: sign.time - timings.hang,
+      bound: "at least",
+      basis: "The start is estimated: `hang_timeout` before the agent declared the failure.",
+    };
+  return { time: sign.time, bound: "at least", basis: "Counted from when the agent found PostgreSQL down." };
+}
+
+/**
+ * When a leader failed that left no record. The journals do not tell an expired lock from a released one, so this is a bound.
+ * @param {number} freedAt
+ * @param {number} ledSince
+ * @param {Sighting | undefined} sighting
+ * @param {number | undefined} ttl Undefined if it is unknown, or the lock was released.
+ * @returns {Start | undefined}
+ */
+function silenceStart(freedAt, ledSince, sighting, ttl) {
+  const bound = "up to about";
+  if (sighting) {
+    const age = freedAt - sighting.time;
+    const watched = sighting.next - sighting.time <= MAX_POLL_GAP_MS;
+    // An election in the store can restart the lease. A leader that was silent for even longer was still renewing it.
+    const plausible = ttl === undefined ? watched : age <= (watched ? 2 * ttl : ttl);
+    if (plausible) return { time: sighting.time, bound, basis: "Counted from when this page last saw the former leader serve." };
+  }
+  if (ttl === undefined) return undefined;
+  const basis =
+    "The start is estimated: one `ttl` before the lock was free. If the agent was shut down and released the lock, the outage was shorter.";
+  return { time: Math.max(freedAt - ttl, ledSince), bound, basis };
 }
 
 /**
@@ -182,7 +280,7 @@ export function renderTimeline(changes) {
 }
 
 /** @param {Change} change */
-function entry({ kind, from, to, time, timeline, cause, phases, partial }) {
+function entry({ kind, from, to, time, timeline, cause, phases, partial, start }) {
   const total = phases.reduce((sum, { ms }) => sum + ms, 0);
   const bar = phases.map(({ name, ms }) => {
     const segment = element("span", name.toLowerCase());
@@ -192,7 +290,8 @@ function entry({ kind, from, to, time, timeline, cause, phases, partial }) {
   const legend = phases.map(({ name, ms }) =>
     element("li", `indicator ${name.toLowerCase()}`, name, element("span", "muted", duration(ms))),
   );
-  const sum = element("li", "total", partial ? "Other phases not recorded" : `Total ${duration(total)}`);
+  const recorded = `${capitalize(start?.bound ?? "at least")} ${duration(total)}; other phases not recorded`;
+  const sum = element("li", "total", partial ? recorded : `Total ${start ? `${start.bound} ` : ""}${duration(total)}`);
   const tone = kind === "Switchover" ? "info" : kind === "Promotion" ? "neutral" : "warning";
   const heading = element(
     "div",
@@ -202,5 +301,12 @@ function entry({ kind, from, to, time, timeline, cause, phases, partial }) {
     element("span", "aside", timeline !== undefined && `timeline ${timeline} · `, clock(time)),
   );
   const details = total > 0 ? [element("div", "bar", ...bar), element("ul", "legend", ...legend, sum)] : [];
-  return element("li", "", heading, element("p", "", ...prose(cause)), ...details);
+  return element(
+    "li",
+    "",
+    heading,
+    element("p", "", ...prose(cause)),
+    ...details,
+    total > 0 && start && element("small", "", ...prose(start.basis)),
+  );
 }

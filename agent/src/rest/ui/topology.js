@@ -14,12 +14,16 @@ import { badge, bytes, capitalize, clock, element, indicator, note, table } from
  * @property {number} knownAt When the agent last mentioned it, by the browser's clock.
  * @property {number} polledAt When the page last received the state, by the same clock.
  * @property {number | null} lostAt When it stopped responding, by the agent's clock, if the page saw that happen.
+ * @property {number} time The time of the last poll. This and the following times are by the agent's clock.
+ * @property {{since: number, polls: number} | null} silence The consecutive polls that it has not answered.
+ * @property {number} ledAt The last poll at which it served as the leader, or 0.
+ * @property {number} receivedWalAt The last poll at which it had received new WAL, or 0.
  */
 
 /** How long a member stays on the page after its key has expired. */
 const KEEP_DEPARTED_MS = 3_600_000;
 /** The longest gap between two polls that still dates the loss of a member. */
-const MAX_POLL_GAP_MS = 8_000;
+export const MAX_POLL_GAP_MS = 8_000;
 
 /** @type {Record<string, [Tone, string]>} */
 const ROLES = {
@@ -37,6 +41,7 @@ const ROLES = {
  */
 export function updateMembers(previous, state) {
   const now = Date.now();
+  const time = Date.parse(state.time);
   const listings = new Map(state.cluster?.members.map((listing) => [listing.name, listing]));
   const polls = new Map(Object.entries(state.members));
   const kept = new Map(previous.filter((member) => now - member.knownAt < KEEP_DEPARTED_MS).map((member) => [member.name, member]));
@@ -45,7 +50,10 @@ export function updateMembers(previous, state) {
   return names.map((name) => {
     const before = kept.get(name);
     const status = polls.get(name)?.status ?? null;
-    const lostAt = before?.status ? Date.parse(state.time) : (before?.lostAt ?? null);
+    const lostAt = before?.status ? time : (before?.lostAt ?? null);
+    // After a gap in polling, the member may have left or returned at any time.
+    const recent = before && now - before.polledAt <= MAX_POLL_GAP_MS ? before : undefined;
+    const receivedWal = Number(status?.xlog?.received_location) > Number(recent?.status?.xlog?.received_location);
     return {
       name,
       listing: listings.get(name) ?? before?.listing ?? null,
@@ -54,10 +62,22 @@ export function updateMembers(previous, state) {
       error: polls.get(name)?.error ?? null,
       knownAt: listings.has(name) || polls.has(name) ? now : (before?.knownAt ?? now),
       polledAt: now,
-      // After a gap in polling, the member may have left or returned at any time.
-      lostAt: status || now - (before?.polledAt ?? 0) > MAX_POLL_GAP_MS ? null : lostAt,
+      lostAt: status || !recent ? null : lostAt,
+      time,
+      silence: status ? null : { since: recent?.silence?.since ?? time, polls: (recent?.silence?.polls ?? 0) + 1 },
+      ledAt: leads(status) ? time : (before?.ledAt ?? 0),
+      receivedWalAt: receivedWal ? time : (before?.receivedWalAt ?? 0),
     };
   });
+}
+
+/**
+ * Whether a server works as a primary or as a standby leader.
+ * @param {Status | null} status
+ */
+export function leads(status) {
+  const failed = status?.quorate?.health?.status === "failed";
+  return status?.state === "running" && !failed && ["primary", "master", "standby_leader"].includes(status.role ?? "");
 }
 
 /** @param {Member} member */

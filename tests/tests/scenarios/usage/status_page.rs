@@ -52,6 +52,7 @@ async fn the_page_follows_a_failover_and_stays_useful_while_the_cluster_falls_ap
     fits_dark_and_narrow_screens(&browser).await?;
     polls_modestly(&browser).await?;
     explains_leader_changes_from_incomplete_journals(&browser).await?;
+    browser.assert_no_faults(include_str!("status_page_cases.js")).await?;
     browser.assert_no_errors().await?;
     cluster.check_so_far(Loss::SUDDEN_DEATH).await?;
 
@@ -101,6 +102,10 @@ async fn shows_a_failover(browser: &Browser, old: &Node, new: &Node, server: &No
     old.kill().await?;
 
     browser.eventually_shows(&row(old), &["Unreachable"]).await?;
+    let successor = format!("{} is expected to take over", new.name);
+    browser.eventually_shows("#summary .successor", &["Failover in progress", &old.name, &successor]).await?;
+    browser.screenshot("failing-over", PHONE).await?;
+    browser.assert_no_faults(include_str!("status_page_words.js")).await?;
     browser.eventually_shows(&row(new), &["Leader"]).await?;
     let change = format!("{} → {}", old.name, new.name);
     let cause = format!("{} did not renew the leader lock", old.name);
@@ -117,7 +122,11 @@ async fn shows_a_failover(browser: &Browser, old: &Node, new: &Node, server: &No
         Ok(())
     })
     .await?;
-    browser.screenshot("failover", DESKTOP).await
+    browser.screenshot("failover", DESKTOP).await?;
+
+    // A page that did not see the failure.
+    browser.command("refresh", json!({})).await?;
+    browser.eventually_shows("#timeline li", &["Detection", "Total up to about", "The start is estimated"]).await
 }
 
 async fn shows_a_switchover(browser: &Browser, cluster: &Cluster, from: &Node, to: &Node) -> Result<()> {
@@ -270,6 +279,13 @@ impl Browser {
             Ok(())
         })
         .await
+    }
+
+    /// Runs a script that consists of one expression: a list of faults.
+    async fn assert_no_faults(&self, script: &str) -> Result<()> {
+        let faults = self.evaluate(&format!("({})", script.trim_end().trim_end_matches(';'))).await?;
+        ensure!(faults == json!([]), "{faults:#}");
+        Ok(())
     }
 
     /// Fails after an uncaught exception, a failed request or a violation of the content security policy.
