@@ -192,6 +192,9 @@ impl Agent {
         }
         let host = rest::Host::new(Arc::clone(&peers), Arc::clone(&settings), process.upgrader.clone());
         let rest = Arc::new(rest::serve_for(Some(host), &rest_settings, handle.clone(), Arc::clone(&peers) as _, raft).await?);
+        // Routers retry twice a second. One in this process has to open the store first.
+        let has_router = settings.local().router().is_ok_and(|router| router.is_some());
+        handle.routers().await_calls(Duration::from_millis(if has_router { 5000 } else { 1500 }));
         let engine = tokio::spawn(engine.run());
         Ok((Running { handle, engine, rest, settings, peers, guard, upgrader: process.upgrader, reloads, followed }, link))
     }

@@ -1,10 +1,10 @@
-//! The routers that an agent knows, and its requests that they hold their clients during a planned stop of the primary.
+//! The routers that an agent knows, and its requests that they hold or move their clients before a planned stop.
 //!
 //! ```text
 //!   CHECKPOINT ─► announce a hold ─► every router has drained, or `drain_timeout` ─► stop PostgreSQL ─► withdraw the hold
 //! ```
 //!
-//! Routers call the agent, so they need no listener and no key in the store. They affect only when a primary stops, never whether.
+//! Routers call the agent, so they need no listener and no key in the store. They affect only when a server stops, never whether.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -48,6 +48,8 @@ struct Router {
     called_at: Instant,
     /// The newest hold for which it has drained; 0 if none.
     drained: u64,
+    /// Whether it drains standbys too.
+    reads: bool,
 }
 
 impl Router {
@@ -61,6 +63,8 @@ struct Notice {
     hold: Option<Hold>,
     last_id: u64,
     closed: bool,
+    /// Until then, the routers of the previous agent process may not have called.
+    complete_at: Option<Instant>,
 }
 
 /// The routers of one agent. Clones share their state.
@@ -77,6 +81,24 @@ impl Routers {
     ///
     /// The router is new, and the limit is reached.
     pub fn register(&self, name: &str, drained: Option<u64>) -> Result<(), TooManyRouters> {
+        self.record_call(name, drained, false)
+    }
+
+    /// Like [`Routers::register`], for a router that also sends clients to standbys. A standby waits only for such routers.
+    ///
+    /// # Errors
+    ///
+    /// The router is new, and the limit is reached.
+    pub fn register_reader(&self, name: &str, drained: Option<u64>) -> Result<(), TooManyRouters> {
+        self.record_call(name, drained, true)
+    }
+
+    /// Delays drains for `time`, in which routers find an agent that has just begun to listen.
+    pub fn await_calls(&self, time: Duration) {
+        self.notice.send_modify(|notice| notice.complete_at = Some(Instant::now() + time));
+    }
+
+    fn record_call(&self, name: &str, drained: Option<u64>, reads: bool) -> Result<(), TooManyRouters> {
         let now = Instant::now();
         // An ID from the previous agent process must not confirm a later hold.
         let drained = drained.filter(|id| self.hold().is_some_and(|hold| hold.id == *id)).unwrap_or_default();
@@ -89,7 +111,7 @@ impl Routers {
                 return;
             }
             is_new = before.is_none();
-            known.insert(name.to_owned(), Router { called_at: now, drained: drained.max(before.unwrap_or_default()) });
+            known.insert(name.to_owned(), Router { called_at: now, drained: drained.max(before.unwrap_or_default()), reads });
         });
         if is_new {
             tracing::info!("router {name} connected");
@@ -128,33 +150,42 @@ impl Routers {
         self.notice.borrow().closed
     }
 
-    /// Prepares a planned stop: runs a checkpoint of at most `checkpoint_limit`, then has all routers drain and hold. Returns `None`
-    /// immediately if `postgres` is not a running primary, there is no router, or `quorate.drain_timeout` is 0.
+    /// Prepares a planned stop. A leader runs a checkpoint of at most `checkpoint_limit`, then has all routers drain and hold. A replica has
+    /// them move its clients. Returns `None` if `postgres` is not running, there is no such router, or `quorate.drain_timeout` is 0.
     ///
     /// # Cancel safety
     ///
     /// Dropping the future withdraws the hold.
     pub async fn drain(&self, postgres: &dyn Postgres, config: &GlobalConfig, checkpoint_limit: Option<Duration>) -> Option<Drained> {
         let (policy, local) = (config.drain(), postgres.local());
-        let serves = matches!(local.role, Role::Primary | Role::StandbyLeader) && local.state == ServerState::Running;
-        if !serves || policy.drain_timeout.is_zero() || self.pending(u64::MAX).is_empty() {
+        let leads = matches!(local.role, Role::Primary | Role::StandbyLeader);
+        if !(leads || local.role == Role::Replica) || local.state != ServerState::Running || policy.drain_timeout.is_zero() {
             return None;
         }
-        let checkpointed = postgres.flush_buffers(checkpoint_limit).await;
-        Some(self.hold_clients(policy.drain_timeout, policy.hold_timeout, checkpointed).await)
+        let complete_at = self.notice.borrow().complete_at;
+        if let Some(moment) = complete_at {
+            tokio::time::sleep_until(moment).await;
+        }
+        if self.pending(u64::MAX, leads).is_empty() {
+            return None;
+        }
+        let checkpointed = leads && postgres.flush_buffers(checkpoint_limit).await;
+        let mut drained = self.hold_clients(policy.drain_timeout, policy.hold_timeout, leads).await;
+        drained.checkpointed = checkpointed;
+        Some(drained)
     }
 
-    async fn hold_clients(&self, drain_timeout: Duration, hold_timeout: Duration, checkpointed: bool) -> Drained {
+    async fn hold_clients(&self, drain_timeout: Duration, hold_timeout: Duration, leads: bool) -> Drained {
         let (began, mut id) = (Instant::now(), 0);
         self.notice.send_modify(|notice| {
             notice.last_id += 1;
             id = notice.last_id;
             notice.hold = Some(Hold { id, drain_by: began + drain_timeout, until: began + drain_timeout + hold_timeout });
         });
-        let mut drained = Drained { routers: self.clone(), id, checkpointed, took: Duration::ZERO, late: Vec::new() };
+        let mut drained = Drained { routers: self.clone(), id, checkpointed: false, took: Duration::ZERO, late: Vec::new() };
         let (deadline, mut calls) = (Deadline::at(began + drain_timeout), self.known.subscribe());
         let late = loop {
-            let pending = self.pending(id);
+            let pending = self.pending(id, leads);
             match pending.iter().map(|(_, expires_at)| *expires_at).min() {
                 Some(expiry) if !deadline.has_passed() => {
                     drop(deadline.earlier(Deadline::at(expiry)).bound("routers", calls.changed()).await)
@@ -172,9 +203,9 @@ impl Routers {
     }
 
     /// The live routers that have not drained for the hold `id`, and when each would be forgotten.
-    fn pending(&self, id: u64) -> Vec<(String, Instant)> {
+    fn pending(&self, id: u64, leads: bool) -> Vec<(String, Instant)> {
         let (known, now) = (self.known.borrow(), Instant::now());
-        let pending = known.iter().filter(|(_, router)| router.drained < id && now < router.expires_at());
+        let pending = known.iter().filter(|(_, router)| (leads || router.reads) && router.drained < id && now < router.expires_at());
         pending.map(|(name, router)| (name.clone(), router.expires_at())).collect()
     }
 }
@@ -257,6 +288,13 @@ mod tests {
         let routers = Routers::default();
         routers.register("a", Some(7)).unwrap();
         assert_eq!(drain(&routers, &[]).await.late, ["a"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_replica_waits_only_for_routers_that_send_it_clients() {
+        let routers = with(&["older or without readers"]);
+        routers.register_reader("reader", None).unwrap();
+        assert_eq!(routers.hold_clients(DRAIN, HOLD, false).await.late, ["reader"]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -11,6 +11,7 @@ use serde_json::{Map, Value};
 use super::finding::Severity::{self, Critical, Info, Warning};
 use super::finding::{Finding, size};
 use super::node::MISSING_WAL;
+use super::routers::{self, Route};
 use super::survey::Survey;
 use crate::config::review;
 use crate::format::status_json::{Status, config_of};
@@ -36,6 +37,9 @@ pub struct Report {
     pub failover: Failover,
     /// The most severe first.
     pub findings: Vec<Finding>,
+    /// The route of each router.
+    #[serde(default)]
+    pub routers: Vec<Route>,
 }
 
 /// What would happen if the leader's machine failed now.
@@ -108,12 +112,14 @@ pub(crate) fn assess(survey: &Survey, extra: Vec<Finding>, now: jiff::Timestamp)
             Failover::none("The store does not respond, so no member could take over.")
         }
     };
+    let routers = survey.view.as_ref().map(|view| routers::assess(view, &survey.diagnostics, &mut findings)).unwrap_or_default();
     // Waiting does not help a standby whose WAL is gone, so its other findings would give the wrong advice.
     let stuck: Vec<_> = findings.iter().filter(|finding| finding.code == MISSING_WAL).map(|finding| finding.member.clone()).collect();
     findings.retain(|finding| !(stuck.contains(&finding.member) && ["replication.stopped", "failover.excluded"].contains(&&*finding.code)));
     findings.sort_by(|one, other| other.severity.cmp(&one.severity).then_with(|| one.member.cmp(&other.member)));
     let leader = survey.view.as_ref().ok().and_then(ClusterView::leader_name).map(ToString::to_string);
-    let mut report = Report { scope: survey.scope.clone(), time: format!("{now:.3}"), status: "ok".to_owned(), leader, failover, findings };
+    let mut report =
+        Report { scope: survey.scope.clone(), time: format!("{now:.3}"), status: "ok".to_owned(), leader, failover, findings, routers };
     if report.severity() > Info {
         report.severity().as_str().clone_into(&mut report.status);
     }

@@ -3,6 +3,8 @@
 use ha_engine::ports::Fencing;
 use serde::{Deserialize, Serialize};
 
+use crate::format::router_json;
+
 /// How much a finding matters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -70,6 +72,20 @@ pub(crate) struct Diagnostics {
     pub(super) fenced: bool,
     /// Absent unless the agent is a node of the embedded store.
     pub(super) raft: Option<Voters>,
+    /// Whether it held the leader lock and ran the primary.
+    #[serde(default)]
+    pub(super) leads: bool,
+    #[serde(default)]
+    pub(super) routers: Vec<HeardRouter>,
+}
+
+/// A router, as one agent knows it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct HeardRouter {
+    pub(super) name: String,
+    /// Whether it still calls.
+    pub(super) is_live: bool,
+    pub(super) state: Option<router_json::State>,
 }
 
 pub(super) fn is_fenced(fencing: Fencing) -> bool {

@@ -11,6 +11,7 @@ mod cluster;
 mod finding;
 mod node;
 mod probes;
+mod routers;
 mod survey;
 #[cfg(test)]
 mod tests;
@@ -19,4 +20,6 @@ pub(crate) use self::cluster::assess;
 pub use self::cluster::{Failover, Loss, Report};
 pub use self::finding::{Finding, Severity};
 pub(crate) use self::probes::{diagnose, is_needed_for_majority};
+pub use self::routers::Route;
+pub(crate) use self::routers::RouterLog;
 pub(crate) use self::survey::{Reply, Responses, Survey, statuses};

@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use dcs_core::model::Role;
 use dcs_core::{Deadline, chain};
 use futures::future::join_all;
 use ha_engine::EngineHandle;
@@ -12,6 +13,7 @@ use http::Method;
 
 use super::finding::{Diagnostics, Voters, is_fenced};
 use super::node::{self, Certificate, Node, PeerFault};
+use super::routers::RouterLog;
 use crate::client::http::endpoint_url;
 use crate::client::peers::HttpPeers;
 use crate::config::LocalConfig;
@@ -21,11 +23,18 @@ use crate::config::stores::RaftNode;
 const LIMIT: Duration = Duration::from_millis(2500);
 
 /// Runs the probes and judges them.
-pub(crate) async fn diagnose(handle: &EngineHandle, peers: &HttpPeers, local: &LocalConfig, raft: Option<&RaftNode>) -> Diagnostics {
+pub(crate) async fn diagnose(
+    handle: &EngineHandle,
+    peers: &HttpPeers,
+    local: &LocalConfig,
+    raft: Option<&RaftNode>,
+    routers: &RouterLog,
+) -> Diagnostics {
     let (deadline, snapshot) = (Deadline::after(LIMIT), handle.snapshot());
     let settings = &snapshot.settings;
     let mut others = handle.known_members();
     others.retain(|member| member.name != handle.me);
+    let leads = snapshot.is_leader(handle.clock().now()) && matches!(handle.postgres().local().role, Role::Primary | Role::StandbyLeader);
     let (diagnosis, peer_faults, alarms, can_rewind, (voters, raft_problem)) = tokio::join!(
         handle.diagnose(deadline),
         join_all(others.iter().map(|peer| call(peers, peer, settings.global.failsafe_mode, deadline))),
@@ -53,7 +62,15 @@ pub(crate) async fn diagnose(handle: &EngineHandle, peers: &HttpPeers, local: &L
         now: now.as_second(),
     };
     let findings = node::findings(&node).into_iter().map(|finding| finding.on(handle.me.as_str())).collect();
-    Diagnostics { name: handle.me.to_string(), time: format!("{now:.3}"), findings, fenced: is_fenced(handle.fencing()), raft: voters }
+    Diagnostics {
+        name: handle.me.to_string(),
+        time: format!("{now:.3}"),
+        findings,
+        fenced: is_fenced(handle.fencing()),
+        raft: voters,
+        leads,
+        routers: routers.heard(),
+    }
 }
 
 /// Whether voters of the embedded store are down, and the rest have no majority without this node.

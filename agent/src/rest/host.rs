@@ -7,7 +7,7 @@ use bytes::Bytes;
 use http::Method;
 
 use super::throttle::Throttle;
-use crate::check::Reply;
+use crate::check::{Reply, RouterLog};
 use crate::client::peers::HttpPeers;
 use crate::config::AgentSettings;
 use crate::process::upgrade::Upgrader;
@@ -21,6 +21,7 @@ pub(crate) struct Host {
     pub(super) settings: Arc<AgentSettings>,
     /// Present if the agent is the whole process.
     pub(super) upgrader: Option<Upgrader>,
+    pub(super) routers: RouterLog,
     pub(super) diagnostics: Throttle<Bytes>,
     pub(super) check: Throttle<Bytes>,
     pub(super) fresh_check: Throttle<Bytes>,
@@ -36,6 +37,7 @@ impl Host {
             peers,
             settings,
             upgrader,
+            routers: RouterLog::default(),
             diagnostics: Throttle::new(seconds(1)),
             check: Throttle::new(seconds(5)),
             fresh_check: Throttle::new(Duration::from_millis(250)),

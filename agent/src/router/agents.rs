@@ -11,14 +11,16 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::route::{Heard, Reports, Request};
+use super::route::{Drain, Heard, Reports, Request};
 use crate::client::http::{endpoint_url, explain};
-use crate::format::router_json::{Call, Report};
+use crate::format::router_json::{Call, Reads, Report, State};
 
 /// The time limit of a request, besides the time that the agent waits for news.
 const LIMIT: Duration = Duration::from_secs(2);
 /// The pause before an unreachable agent is called again.
 const RETRY: Duration = Duration::from_millis(500);
+/// An agent that has been unreachable for longer is not just being upgraded.
+const RESTART: Duration = Duration::from_secs(2);
 /// The longest valid response, in bytes.
 const MAX_RESPONSE: u64 = 4096;
 /// The longest lease that the settings allow.
@@ -46,8 +48,12 @@ impl Drop for Link {
 }
 
 impl Agents {
-    pub(super) fn new(client: reqwest::Client, name: String) -> Self {
-        Self { caller: Caller { client, name }, links: BTreeMap::new(), reports: watch::Sender::default() }
+    pub(super) fn new(client: reqwest::Client, name: String, reads: Option<Reads>) -> Self {
+        Self {
+            caller: Caller { client, name, reads, state: watch::Sender::default() },
+            links: BTreeMap::new(),
+            reports: watch::Sender::default(),
+        }
     }
 
     /// Links to the members of `view`, and to no others.
@@ -70,10 +76,15 @@ impl Agents {
         }
     }
 
-    /// Confirms a hold to the member that requested it, and stops confirming any other.
-    pub(super) fn confirm(&self, request: Option<&(MemberName, u64)>) {
+    /// Tells the agents what PgBouncer is doing. While clients are held, that waits for the next call.
+    pub(super) fn publish(&self, state: &State) {
+        self.caller.state.send_if_modified(|known| known.replace(state.clone()).as_ref() != Some(state) && !state.is_holding);
+    }
+
+    /// Confirms these drains, and stops confirming any other.
+    pub(super) fn confirm(&self, drained: &[&Drain]) {
         for (member, link) in &self.links {
-            let id = request.filter(|(requester, _)| requester == member).map(|(_, id)| *id);
+            let id = drained.iter().find(|drain| drain.member == *member).map(|drain| drain.id);
             link.drained.send_if_modified(|drained| std::mem::replace(drained, id) != id && id.is_some());
         }
     }
@@ -98,22 +109,32 @@ enum Failure {
 struct Caller {
     client: reqwest::Client,
     name: String,
+    reads: Option<Reads>,
+    state: watch::Sender<Option<State>>,
 }
 
 impl Caller {
     async fn listen(self, member: MemberName, url: String, mut drained: watch::Receiver<Option<u64>>, reports: watch::Sender<Reports>) {
-        let (mut seen, mut last_failure) = (None, None);
+        let (mut seen, mut last_failure, mut states) = (None, None, self.state.subscribe());
+        // When an agent that had been reporting became unreachable.
+        let mut lost_at: Option<Instant> = None;
         loop {
-            let call = Call { name: self.name.clone(), seen, drained: *drained.borrow_and_update(), leaving: false };
+            let (name, state) = (self.name.clone(), states.borrow_and_update().clone());
+            let call = Call { name, seen, drained: *drained.borrow_and_update(), leaving: false, reads: self.reads, state };
             let answer = tokio::select! {
                 answer = self.post(&url, &call, if seen.is_some() { HEARTBEAT + LIMIT } else { LIMIT }) => answer,
                 Ok(()) = drained.changed() => continue,
+                Ok(()) = states.changed(), if seen.is_some() => continue,
             };
+            let is_away = matches!(answer, Err(Failure::Unreachable(_) | Failure::Refused(StatusCode::SERVICE_UNAVAILABLE)));
+            lost_at = lost_at.or(seen.map(|_| Instant::now())).filter(|_| is_away);
+            let unheard = if lost_at.is_some_and(|at| at.elapsed() >= RESTART) { Heard::Silence } else { Heard::Nothing };
             seen = answer.as_ref().ok().copied();
-            let heard = seen.map_or(Heard::Nothing, |Report { serving, hold }| {
+            let heard = seen.map_or(unheard, |Report { serving, hold, readable }| {
                 let until = |millis: u32| Instant::now() + Duration::from_millis(millis.into()).min(MAX_HOLD);
                 Heard::Report {
                     serving,
+                    readable,
                     hold: hold.map(|hold| Request { id: hold.id, drain_by: until(hold.drain_ms), until: until(hold.remaining_ms) }),
                 }
             });
@@ -122,10 +143,8 @@ impl Caller {
             if failure != last_failure || (failure.is_none() && call.seen.is_none()) {
                 log_link(&member, failure.as_ref());
             }
-            match &failure {
-                Some(Failure::Unreachable(_) | Failure::Refused(StatusCode::SERVICE_UNAVAILABLE)) => tokio::time::sleep(RETRY).await,
-                Some(Failure::Refused(_)) => tokio::time::sleep(HEARTBEAT).await,
-                None => {}
+            if failure.is_some() {
+                tokio::time::sleep(if is_away { RETRY } else { HEARTBEAT }).await;
             }
             last_failure = failure;
         }
@@ -142,7 +161,7 @@ impl Caller {
 }
 
 fn log_link(member: &MemberName, failure: Option<&Failure>) {
-    const EFFECT: &str = "clients are not held when its primary stops";
+    const EFFECT: &str = "clients are not held when its server stops";
     match failure {
         None => tracing::info!("connected to the agent of {member}"),
         Some(Failure::Unreachable(reason)) => tracing::info!("cannot reach the agent of {member}: {reason}"),

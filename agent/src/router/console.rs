@@ -1,21 +1,23 @@
 //! PgBouncer's admin console.
 
-use std::error::Error as _;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::MetadataExt as _;
+use std::net::SocketAddr;
 use std::time::Duration;
 
-use dcs_core::{Deadline, chain};
-use tokio::task::JoinHandle;
-use tokio_postgres::config::Host;
-use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage, SimpleQueryRow};
+use dcs_core::chain;
+use ha_engine::postgres::pipeline::{Endpoint, Pipeline, Response};
 
 use super::route::Address;
-use super::steps::{Pool, Pools};
+use super::steps::{Names, Pool, Pools, Server};
+use crate::config::Database;
 
 /// The time limit of a login or a command.
 const LIMIT: Duration = Duration::from_secs(2);
-const POLL: Duration = Duration::from_millis(1);
+/// The most commands in one write. PgBouncer closes the session if a command is split between two reads.
+const BATCH: usize = 16;
+/// The error of `PAUSE` and `KILL` during a pause of all databases.
+pub(super) const ALL_PAUSED: &str = "already suspended/paused";
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ConsoleError {
@@ -23,110 +25,151 @@ pub(super) enum ConsoleError {
     Down(String),
     #[error("cannot use PgBouncer's admin console: {0}")]
     Failed(String),
-    /// The command has had no effect, and the connection is still usable.
-    #[error("PgBouncer refused `{command}`: {message}")]
-    Refused { command: String, message: String },
 }
 
-impl ConsoleError {
-    /// Whether the operator has paused all of PgBouncer.
-    pub(super) fn is_global_pause(&self) -> bool {
-        matches!(self, Self::Refused { message, .. } if message == "already suspended/paused")
+/// PgBouncer's version and settings.
+#[derive(Debug, Default)]
+pub(super) struct Setup {
+    version: Vec<u32>,
+    settings: BTreeMap<String, String>,
+}
+
+impl Setup {
+    pub(super) fn get(&self, key: &str) -> &str {
+        self.settings.get(key).map_or("", String::as_str)
     }
 
-    fn late() -> Self {
-        Self::Failed(format!("no response within {} s", LIMIT.as_secs()))
+    /// Whether a reload closes the server connections of unchanged databases too.
+    pub(super) fn reload_affects_all(&self) -> bool {
+        self.version[..] < [1, 24][..] && self.get("server_tls_sslmode") != "disable"
+    }
+
+    pub(super) fn can_kill_clients(&self) -> bool {
+        self.version[..] >= [1, 24][..]
+    }
+
+    pub(super) fn shares_port(&self) -> bool {
+        self.get("so_reuseport") == "1"
     }
 }
 
-/// A session on the console.
+/// The sessions on one PgBouncer process.
 #[derive(Debug)]
 pub(super) struct Console {
-    client: Client,
-    driver: JoinHandle<()>,
+    queries: Pipeline,
+    /// PgBouncer could send the late response to a `PAUSE` in the middle of a long result, so commands have their own session. There is
+    /// none if it might reach another process.
+    commands: Option<Pipeline>,
+    pub(super) setup: Setup,
 }
 
 impl Console {
-    pub(super) async fn open(config: &Config) -> Result<Self, ConsoleError> {
-        let connected = Deadline::after(LIMIT).bound("a login", config.connect(NoTls)).await.map_err(|_| ConsoleError::late())?;
-        let (client, connection) =
-            connected.map_err(|error| match error.source().and_then(|source| source.downcast_ref::<io::Error>()) {
-                Some(cause) if matches!(cause.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) => {
-                    ConsoleError::Down(cause.to_string())
-                }
-                _ => ConsoleError::Failed(chain(&error)),
-            })?;
-        // The next command reports a lost connection.
-        Ok(Self { client, driver: tokio::spawn(async move { drop(connection.await) }) })
+    pub(super) async fn open(endpoint: &Endpoint) -> Result<Self, ConsoleError> {
+        let mut console = Self { queries: bounded(Pipeline::open(endpoint)).await?, commands: None, setup: Setup::default() };
+        console.read_setup().await?;
+        if endpoint.socket().is_some() || !console.setup.shares_port() {
+            console.commands = Some(bounded(Pipeline::open(endpoint)).await?);
+        }
+        Ok(console)
     }
 
-    /// Identifies the running PgBouncer by its Unix socket, which each start creates again. `None` over TCP.
-    pub(super) async fn instance(config: &Config) -> Option<String> {
-        let (Host::Unix(directory), port) = (config.get_hosts().first()?, config.get_ports().first()?) else { return None };
-        let socket = Deadline::after(LIMIT).bound("a socket", tokio::fs::metadata(directory.join(format!(".s.PGSQL.{port}")))).await;
-        socket.ok()?.ok().map(|socket| format!("{}:{}.{}", socket.ino(), socket.mtime(), socket.mtime_nsec()))
+    pub(super) async fn read_setup(&mut self) -> Result<(), ConsoleError> {
+        let version = self.show("VERSION", ["version"]).await?.concat().concat();
+        let version = version.split(|letter: char| !letter.is_ascii_digit()).filter_map(|number| number.parse().ok()).collect();
+        self.setup = Setup { version, settings: self.show("CONFIG", ["key", "value"]).await?.into_iter().map(Into::into).collect() };
+        Ok(())
     }
 
-    /// The databases. Their server connections are counted only if `with_servers` is set.
-    pub(super) async fn pools(&self, with_servers: bool) -> Result<Pools, ConsoleError> {
-        let mut pools = Pools::new();
-        for row in self.run("SHOW DATABASES").await? {
-            let address = column(&row, "port").parse().ok().map(|port| Address { hosts: column(&row, "host").to_owned(), port });
-            pools.insert(column(&row, "name").to_owned(), Pool { address, paused: column(&row, "paused") == "1", ..Pool::default() });
-        }
-        for row in if with_servers { self.run("SHOW SERVERS").await? } else { Vec::new() } {
-            if let Some(pool) = pools.get_mut(column(&row, "database")) {
-                pool.servers += 1;
-            }
-        }
-        Ok(pools)
-    }
-
-    /// Pauses a database without waiting for its transactions. `PAUSE` blocks its session until they end, so it gets its own.
-    ///
-    /// PgBouncer counts a server login that `PAUSE` aborts as a failure, and rejects clients after the resume because of it. So logins may
-    /// finish first, until `logins_by`.
-    pub(super) async fn pause(&self, config: &Config, database: &str, logins_by: Deadline) -> Result<(), ConsoleError> {
-        let session = Self::open(config).await?;
-        let logs_in = |row: &SimpleQueryRow| column(row, "database") == database && column(row, "state") == "new";
-        while !logins_by.has_passed() && session.run("SHOW SERVERS").await?.iter().any(logs_in) {
-            tokio::time::sleep(POLL).await;
-        }
-        let is_paused = async {
-            while !self.pools(false).await?.get(database).is_some_and(|pool| pool.paused) {
-                tokio::time::sleep(POLL).await;
-            }
-            Ok(())
+    pub(super) async fn pools(&mut self) -> Result<Pools, ConsoleError> {
+        let rows = self.show("DATABASES", ["name", "host", "port", "paused", "max_connections", "pool_mode"]).await?;
+        let pool = |[name, hosts, port, paused, limit, mode]: [String; 6]| {
+            let address = port.parse().ok().filter(|_| !hosts.is_empty()).map(|port| Address { hosts, port });
+            (name, Pool { address, paused: paused == "1", limit: limit.parse().unwrap_or_default(), mode })
         };
-        tokio::select! {
-            biased;
-            ended = session.run_on("PAUSE", database) => ended,
-            paused = is_paused => paused,
+        Ok(rows.into_iter().map(pool).collect())
+    }
+
+    /// The server connections.
+    pub(super) async fn servers(&mut self) -> Result<Vec<Server>, ConsoleError> {
+        let rows = self.show("SERVERS", ["database", "addr", "port", "close_needed", "ptr"]).await?;
+        let server = |[database, ip, port, obsolete, id]: [String; 5]| {
+            Some(Server { database, peer: SocketAddr::new(ip.parse().ok()?, port.parse().ok()?), is_obsolete: obsolete == "1", id })
+        };
+        Ok(rows.into_iter().filter_map(server).collect())
+    }
+
+    /// The host names that PgBouncer has resolved.
+    pub(super) async fn names(&mut self) -> Result<Names, ConsoleError> {
+        let ips = |list: &str| list.split(',').filter_map(|address| Some(address.parse::<SocketAddr>().ok()?.ip())).collect();
+        Ok(self.show("DNS_HOSTS", ["hostname", "addrs"]).await?.into_iter().map(|[name, list]| (name, ips(&list))).collect())
+    }
+
+    /// The databases that are logging in to a server. One look could fall between two logins of a growing pool, so there are two.
+    pub(super) async fn logins(&mut self) -> Result<BTreeSet<String>, ConsoleError> {
+        let columns = ["database", "state", "ptr"];
+        let before = self.show("SERVERS", columns).await?;
+        let known: BTreeSet<&String> = before.iter().filter(|[_, state, _]| state != "new").map(|[_, _, id]| id).collect();
+        let after = self.show("SERVERS", columns).await?.into_iter();
+        Ok(after.filter(|[_, state, id]| state == "new" || !known.contains(id)).map(|[database, ..]| database).collect())
+    }
+
+    /// The ID of each client, by its server connection.
+    pub(super) async fn clients(&mut self) -> Result<BTreeMap<String, u64>, ConsoleError> {
+        Ok(self.show("CLIENTS", ["link", "id"]).await?.into_iter().filter_map(|[server, id]| Some((server, id.parse().ok()?))).collect())
+    }
+
+    /// Whether all databases are paused. Version 1.18 has no `SHOW STATE`, but refuses this command with one of two messages.
+    pub(super) async fn is_all_paused(&mut self) -> Result<bool, ConsoleError> {
+        Ok(self.run(&["PAUSE pgbouncer".to_owned()]).await?.contains(ALL_PAUSED))
+    }
+
+    /// Runs `commands`, without waiting for the transactions of a paused database. Returns PgBouncer's error messages.
+    pub(super) async fn run(&mut self, commands: &[String]) -> Result<BTreeSet<String>, ConsoleError> {
+        let (session, mut errors) = (self.commands.as_mut().unwrap_or(&mut self.queries), BTreeSet::new());
+        for batch in commands.chunks(BATCH) {
+            let exchange = async {
+                session.send(&batch.iter().map(String::as_str).chain(["SHOW VERSION"]).collect::<Vec<_>>()).await?;
+                while let Err(error) = next_table(session).await? {
+                    errors.insert(error);
+                }
+                Ok(())
+            };
+            bounded(exchange).await?;
+        }
+        Ok(errors)
+    }
+
+    /// These `columns` of a `SHOW` command. One that this version lacks is empty.
+    async fn show<const N: usize>(&mut self, what: &str, columns: [&str; N]) -> Result<Vec<[String; N]>, ConsoleError> {
+        let exchange = async {
+            self.queries.send(&[&format!("SHOW {what}")]).await?;
+            next_table(&mut self.queries).await
+        };
+        let table = bounded(exchange).await?.map_err(ConsoleError::Failed)?;
+        let places = columns.map(|wanted| table.columns.iter().position(|name| name == wanted));
+        let select = |mut row: Vec<String>| places.map(|at| at.and_then(|at| row.get_mut(at)).map(std::mem::take).unwrap_or_default());
+        Ok(table.rows.into_iter().map(select).collect())
+    }
+}
+
+/// `verb` for one database, or for all of them.
+pub(super) fn command(verb: &str, database: &str) -> String {
+    if database == Database::ANY { verb.to_owned() } else { format!("{verb} \"{}\"", database.replace('"', "\"\"")) }
+}
+
+async fn next_table(session: &mut Pipeline) -> io::Result<Result<Response, String>> {
+    loop {
+        match session.receive().await? {
+            Ok(response) if response.tag != "SHOW" => {}
+            outcome => return Ok(outcome),
         }
     }
-
-    pub(super) async fn run_on(&self, command: &str, database: &str) -> Result<(), ConsoleError> {
-        self.run(&format!("{command} \"{}\"", database.replace('"', "\"\""))).await.map(drop)
-    }
-
-    pub(super) async fn run(&self, command: &str) -> Result<Vec<SimpleQueryRow>, ConsoleError> {
-        let answer =
-            Deadline::after(LIMIT).bound("a command", self.client.simple_query(command)).await.map_err(|_| ConsoleError::late())?;
-        let messages = answer.map_err(|error| match error.as_db_error() {
-            Some(refusal) => ConsoleError::Refused { command: command.to_owned(), message: refusal.message().to_owned() },
-            None => ConsoleError::Failed(chain(&error)),
-        })?;
-        Ok(messages.into_iter().filter_map(|message| if let SimpleQueryMessage::Row(row) = message { Some(row) } else { None }).collect())
-    }
 }
 
-impl Drop for Console {
-    fn drop(&mut self) {
-        // The driver would otherwise wait for the response to a `PAUSE`.
-        self.driver.abort();
-    }
-}
-
-fn column<'a>(row: &'a SimpleQueryRow, name: &str) -> &'a str {
-    row.try_get(name).ok().flatten().unwrap_or_default()
+async fn bounded<T>(exchange: impl Future<Output = io::Result<T>>) -> Result<T, ConsoleError> {
+    let late = |_| ConsoleError::Failed(format!("no response within {} s", LIMIT.as_secs()));
+    tokio::time::timeout(LIMIT, exchange).await.map_err(late)?.map_err(|error| match error.kind() {
+        ErrorKind::NotFound | ErrorKind::ConnectionRefused => ConsoleError::Down(error.to_string()),
+        _ => ConsoleError::Failed(chain(&error)),
+    })
 }

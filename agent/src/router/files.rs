@@ -1,5 +1,6 @@
-//! The router's files: the include file, and beside it a lock and the record of the router's pauses.
+//! The router's files: the include file, and beside it a lock, the last working entries and the records of the router's pauses.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
@@ -9,12 +10,15 @@ use std::time::Duration;
 
 use dcs_core::Deadline;
 
-use super::steps::{Entry, Pauses};
+use super::steps::{Entries, Pauses, Wanted};
+use crate::config::Database;
 
 /// The beginning of the include file. The router overwrites no file without it.
 const HEADER: &str = "; Written by the Quorate router, which overwrites any change.\n[databases]\n";
 /// The time limit of a file operation.
 const LIMIT: Duration = Duration::from_secs(2);
+/// The files are not public, because options may contain passwords.
+const MODE: u32 = 0o640;
 /// No more of a file is read.
 const MAX_SIZE: u64 = 16 << 20;
 
@@ -32,6 +36,8 @@ pub(crate) enum FileError {
 #[derive(Clone, Debug)]
 pub(super) struct Files {
     pub(super) include: PathBuf,
+    /// The name of the last entry. It differs between the routers of one PgBouncer.
+    pub(super) marker: String,
     _lock: Arc<File>,
 }
 
@@ -47,23 +53,20 @@ impl Files {
                 TryLockError::Error(error) => failed(&path)(error),
             })?;
             if is_empty {
-                replace(include, HEADER)?;
+                replace(include, HEADER, MODE)?;
             }
-            Ok(Self { include: include.to_owned(), _lock: Arc::new(lock) })
+            let marker = format!("quorate_router_{:08x}", crc32fast::hash(include.as_os_str().as_encoded_bytes()));
+            Ok(Self { include: include.to_owned(), marker, _lock: Arc::new(lock) })
         })
         .await
     }
 
-    /// Makes the include file list `entries`, and returns whether it changed. Without a route the file stays as it is.
-    pub(super) async fn ensure_entries(&self, entries: &[Entry<'_>]) -> Result<bool, FileError> {
-        // For `min_pool_size`, a paused PgBouncer starts logins and aborts them, and after the resume rejects clients because of them.
-        let line =
-            |entry: &Entry<'_>| Some(format!("{} = {} min_pool_size=0 {}", entry.database.name, entry.address?, entry.database.options));
-        let lines: Option<String> = entries.iter().map(|entry| Some(format!("{}\n", line(entry)?.trim_end()))).collect();
-        let Some(text) = lines.map(|lines| format!("{HEADER}{lines}")) else { return Ok(false) };
+    /// Makes the include file list the wanted entries, and returns whether it changed. Without a route the file stays as it is.
+    pub(super) async fn ensure_entries(&self, wanted: Wanted<'_>) -> Result<bool, FileError> {
+        let Some(text) = render(wanted) else { return Ok(false) };
         blocking(
             &self.include,
-            move |include| if read_include(include)? == text { Ok(false) } else { replace(include, &text).map(|()| true) },
+            move |include| if read_include(include)? == text { Ok(false) } else { replace(include, &text, MODE).map(|()| true) },
         )
         .await
     }
@@ -74,9 +77,48 @@ impl Files {
         blocking(&self.include, move |include| include.ancestors().take(2).try_for_each(sync)).await
     }
 
-    pub(super) async fn pauses(&self) -> Result<Pauses, FileError> {
-        let path = beside(&self.include, "pauses");
-        let text = blocking(&path, read).await?;
+    /// The entries that PgBouncer has last loaded. Without a record, those of `configured` that are in the file or suit every version.
+    pub(super) async fn working_entries(&self, configured: &[Database]) -> Result<Entries, FileError> {
+        let recorded = serde_json::from_str::<Vec<Database>>(&blocking(&beside(&self.include, "working"), read).await?);
+        if let Some(recorded) = recorded.ok().filter(|recorded| recorded.iter().all(|entry| entry.problem().is_none())) {
+            return Ok(recorded.into_iter().collect());
+        }
+        let text = blocking(&self.include, read).await?;
+        let lines: BTreeMap<&str, &str> = text.lines().filter_map(|line| line.split_once(" = ")).collect();
+        let is_written = |entry: &Database| lines.get(entry.name.as_str()).is_some_and(|line| line.ends_with(entry.options.trim_end()));
+        Ok(configured.iter().filter(|entry| entry.is_portable() || is_written(entry)).cloned().collect())
+    }
+
+    pub(super) async fn save_working_entries(&self, entries: &Entries) -> Result<(), FileError> {
+        let text = serde_json::json!(entries.by_name.values().collect::<Vec<_>>()).to_string();
+        blocking(&beside(&self.include, "working"), move |path| replace(path, &text, 0o600)).await
+    }
+
+    /// The record for the console with this index.
+    pub(super) fn pauses(&self, number: usize) -> PauseFile {
+        PauseFile(beside(&self.include, &if number == 0 { "pauses".to_owned() } else { format!("pauses.{number}") }))
+    }
+}
+
+fn render(wanted: Wanted<'_>) -> Option<String> {
+    wanted.routing.route.as_ref()?;
+    // For `min_pool_size`, a paused PgBouncer starts logins and aborts them, and after the resume rejects clients because of them.
+    let value = |entry: &Database| Some(format!("{} min_pool_size=0 {}", wanted.address(entry)?, entry.options).trim_end().to_owned());
+    let (entries, marker) = (&wanted.entries.by_name, wanted.marker);
+    let (writes, reads): (Vec<_>, Vec<_>) = entries.values().partition(|entry| !entry.read_only);
+    let lines: Option<String> = writes.iter().chain(&reads).map(|entry| Some(format!("{} = {}\n", entry.name, value(entry)?))).collect();
+    // PgBouncer neither checks nor shows the value of `*`, so the marker repeats it.
+    let any = entries.get(Database::ANY).and_then(value).unwrap_or_else(|| "min_pool_size=0".to_owned());
+    Some(format!("{HEADER}{}{marker} = {any} dbname={marker} max_db_connections={}\n", lines?, wanted.entries.checksum))
+}
+
+/// The record of the router's pauses in one PgBouncer process.
+#[derive(Debug)]
+pub(super) struct PauseFile(PathBuf);
+
+impl PauseFile {
+    pub(super) async fn read(&self) -> Result<Pauses, FileError> {
+        let (path, text) = (&self.0, blocking(&self.0, read).await?);
         if text.is_empty() {
             return Ok(Pauses::default());
         }
@@ -87,10 +129,10 @@ impl Files {
     }
 
     /// Needs no fsync: a crash of the machine ends PgBouncer's pauses too.
-    pub(super) async fn record(&self, pauses: &Pauses) -> Result<(), FileError> {
+    pub(super) async fn write(&self, pauses: &Pauses) -> Result<(), FileError> {
         let text = (!pauses.paused.is_empty()).then(|| serde_json::json!(pauses).to_string());
-        blocking(&beside(&self.include, "pauses"), move |path| match text {
-            Some(text) => replace(path, &text),
+        blocking(&self.0, move |path| match text {
+            Some(text) => replace(path, &text, MODE),
             None => {
                 fs::remove_file(path).or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(failed(path)(error)) })
             }
@@ -136,15 +178,15 @@ fn read_include(path: &Path) -> Result<String, FileError> {
     text.filter(|text| text.is_empty() || text.starts_with(HEADER)).ok_or_else(|| FileError::Foreign(path.to_owned()))
 }
 
-/// Replaces a file atomically. It keeps its mode and, if permitted, its group. A new file is not public: options may contain passwords.
-fn replace(path: &Path, text: &str) -> Result<(), FileError> {
+/// Replaces a file atomically. It keeps its mode and, if permitted, its group. A new file gets `mode`.
+fn replace(path: &Path, text: &str, mode: u32) -> Result<(), FileError> {
     let write = || {
         let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
         let former = fs::metadata(&target).ok();
         let mut file = tempfile::NamedTempFile::new_in(target.parent().unwrap_or(&target))?;
         file.write_all(text.as_bytes())?;
         let _ = std::os::unix::fs::fchown(&file, None, former.as_ref().map(fs::Metadata::gid));
-        file.as_file().set_permissions(former.map_or_else(|| Permissions::from_mode(0o640), |former| former.permissions()))?;
+        file.as_file().set_permissions(former.map_or_else(|| Permissions::from_mode(mode), |former| former.permissions()))?;
         file.persist(target).map(drop).map_err(io::Error::from)
     };
     write().map_err(failed(path))
@@ -174,10 +216,10 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let files = Files::open(&directory.path().join("q.ini")).await.unwrap();
         let pauses = Pauses { pgbouncer: Some("1".to_owned()), paused: ["app".to_owned()].into(), ..Pauses::default() };
-        files.record(&pauses).await.unwrap();
-        assert_eq!(files.pauses().await.unwrap(), pauses);
+        files.pauses(0).write(&pauses).await.unwrap();
+        assert_eq!(files.pauses(0).read().await.unwrap(), pauses);
         fs::write(directory.path().join("q.ini.pauses"), b"{\"paused\": \xff").unwrap();
-        assert_eq!(files.pauses().await.unwrap(), Pauses::default());
+        assert_eq!(files.pauses(0).read().await.unwrap(), Pauses::default());
     }
 
     #[tokio::test]
@@ -187,7 +229,7 @@ mod tests {
         let route = "; Written by the Quorate router, which overwrites any change.\n[databases]\napp = host=a port=5432 min_pool_size=0\n";
         fs::write(&include, route).unwrap();
         fs::write(directory.path().join("q.ini.pauses"), r#"{"pgbouncer":"1","paused":["app"],"moved":["app"]}"#).unwrap();
-        let pauses = Files::open(&include).await.unwrap().pauses().await.unwrap();
+        let pauses = Files::open(&include).await.unwrap().pauses(0).read().await.unwrap();
         let app = || ["app".to_owned()].into();
         assert_eq!(pauses, Pauses { pgbouncer: Some("1".to_owned()), paused: app(), moved: app() });
         assert_eq!(fs::read_to_string(&include).unwrap(), route);

@@ -1,4 +1,4 @@
-//! The router: keeps a PgBouncer pointed at the primary, and holds its clients while the primary stops on purpose.
+//! The router: keeps a PgBouncer pointed at the primary and the replicas, and holds or moves its clients before a planned stop.
 //!
 //! ```text
 //!   store ──► view ────┐
@@ -14,6 +14,8 @@ mod agents;
 mod console;
 mod files;
 mod pooler;
+mod probes;
+mod process;
 mod route;
 mod steps;
 
@@ -30,10 +32,12 @@ use tokio::time::Instant;
 
 use self::agents::Agents;
 use self::files::{FileError, Files};
-use self::pooler::{Pass, Pooler};
+use self::pooler::Pooler;
+use self::process::Pass;
 use self::route::{Address, Heard, Routing};
 use crate::client::http::{HttpClientError, HttpClientSettings};
 use crate::config::{ConfigError, KeyError, LocalConfig, stores};
+use crate::format::router_json::Reads;
 
 /// The time between two passes if nothing happens.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -67,6 +71,7 @@ pub(crate) struct Router {
     agents: Agents,
     pooler: Pooler,
     routing: Routing,
+    reads: Option<Reads>,
 }
 
 impl Router {
@@ -81,7 +86,8 @@ impl Router {
         let former = former.filter(|former| former.pooler.files.include == settings.include);
         let store = stores::open_for(Purpose::Tool, &local.store_for_control_tool()?, None, Timing::default(), Arc::new(BootClock)).await?;
         let client = HttpClientSettings::for_peers(local.ctl()?).load().await?;
-        let agents = Agents::new(client, name_of(&settings.include).await);
+        let reads = settings.databases.iter().any(|entry| entry.read_only).then_some(Reads { max_lag: settings.max_replica_lag });
+        let agents = Agents::new(client, name_of(&settings.include).await, reads);
         let files = match former {
             Some(former) => former.pooler.files.clone(),
             None => Files::open(&settings.include).await?,
@@ -91,7 +97,7 @@ impl Router {
         let (loaded, views) = watch::channel(former.map(|former| Arc::clone(&former.views.borrow())).unwrap_or_default());
         let mut loader = JoinSet::new();
         loader.spawn(load_views(Arc::clone(&store.dcs), loaded));
-        Ok(Some(Self { store, views, _loader: loader, agents, pooler, routing }))
+        Ok(Some(Self { store, views, _loader: loader, agents, pooler, routing, reads }))
     }
 
     /// Runs passes until `event` completes between two of them, or `is_done` holds after one.
@@ -102,11 +108,12 @@ impl Router {
             let view = Arc::clone(&self.views.borrow_and_update());
             self.agents.follow(&view);
             let heard = reports.borrow_and_update().clone();
-            let next = self.routing.next(&view, &heard, Instant::now());
+            let next = self.routing.next(&view, &heard, self.reads, Instant::now());
             log_routing(&self.routing, &next, Instant::now());
             self.routing = next;
-            let pass = self.pooler.reconcile(&self.routing).await;
-            self.agents.confirm(self.routing.hold.as_ref().and_then(|hold| hold.request.as_ref()).filter(|_| pass == Pass::Settled));
+            let (pass, drained) = self.pooler.reconcile(&self.routing).await;
+            self.agents.publish(&self.pooler.state);
+            self.agents.confirm(&drained);
             if is_done(self) {
                 return None;
             }
@@ -137,9 +144,9 @@ impl Router {
     async fn stop(mut self) {
         self.run_until(tokio::time::sleep(STOP_GRACE), |router| router.routing.hold.is_none() && !router.pooler.is_paused()).await;
         if self.pooler.is_paused() {
-            self.routing.hold = None;
+            (self.routing.hold, self.routing.drains) = (None, Vec::new());
             let deadline = Deadline::after(PERIOD);
-            while self.pooler.reconcile(&self.routing).await == Pass::Waiting && !deadline.has_passed() {
+            while self.pooler.reconcile(&self.routing).await.0 == Pass::Waiting && !deadline.has_passed() {
                 tokio::time::sleep(SHORT_PERIOD).await;
             }
         }

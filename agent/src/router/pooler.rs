@@ -1,179 +1,173 @@
-//! Brings one PgBouncer to the wanted state: observes it, and runs the [steps] that follow.
+//! One include file and the PgBouncer processes that read it. New options stay in the file only if every process loads them.
 
-use std::time::Duration;
+use std::collections::BTreeSet;
 
-use dcs_core::Deadline;
+use futures::future::join_all;
 
-use super::console::{Console, ConsoleError};
 use super::files::{FileError, Files};
-use super::route::{Hold, Routing};
-use super::steps::{self, Entry, Pauses, Progress, Step};
-use crate::config::RouterSettings;
+use super::process::{Pass, Process};
+use super::route::{Drain, Routing};
+use super::steps::{Entries, Wanted};
+use crate::config::{Database, RouterSettings};
+use crate::format::router_json::State;
 
-/// How long connections to the old primary may take to close before all connections of their database are dropped.
-const CLOSE_GRACE: Duration = Duration::from_millis(500);
-/// The longest wait for server logins before a pause.
-const LONGEST_LOGIN: Duration = Duration::from_secs(10);
+/// The most names in one message.
+const LISTED: usize = 5;
 
-/// How a pass ended.
+/// What PgBouncer has made of the configured entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Pass {
-    /// PgBouncer is as wanted, or has stopped. In a hold, no transaction can reach the primary.
-    Settled,
-    /// Server connections have yet to close.
-    Waiting,
-    /// Something failed.
-    Failed,
+enum Trial {
+    Pending,
+    Accepted,
+    Rejected,
+    /// It has not loaded the working entries either, so the cause is elsewhere. The trial is repeated when it does.
+    Void,
 }
 
-/// One PgBouncer.
 #[derive(Debug)]
 pub(super) struct Pooler {
-    settings: RouterSettings,
     pub(super) files: Files,
-    console: Option<Console>,
-    pauses: Pauses,
-    progress: Progress,
-    /// A console that has never answered may be misconfigured, and proves no drain.
-    has_connected: bool,
+    processes: Vec<Process>,
+    configured: Entries,
+    /// The last entries that PgBouncer has loaded.
+    working: Entries,
+    trial: Trial,
     needs_sync: bool,
-    kill_at: Option<Deadline>,
-    /// The problems of the last pass. Each is logged when it appears.
-    problems: Vec<String>,
+    /// As of the last pass. Each problem is logged when it appears.
+    pub(super) state: State,
 }
 
 impl Pooler {
     pub(super) async fn new(settings: RouterSettings, files: Files) -> Result<Self, FileError> {
-        let pauses = files.pauses().await?;
-        Ok(Self {
-            settings,
-            files,
-            console: None,
-            pauses,
-            progress: Progress::default(),
-            has_connected: false,
-            needs_sync: false,
-            kill_at: None,
-            problems: Vec::new(),
-        })
+        let mut processes = Vec::new();
+        for (number, console) in settings.consoles.into_iter().enumerate() {
+            processes.push(Process::new(console, files.pauses(number)).await?);
+        }
+        let working = files.working_entries(&settings.databases).await?;
+        let configured = settings.databases.into_iter().collect();
+        Ok(Self { files, processes, configured, working, trial: Trial::Pending, needs_sync: false, state: State::default() })
     }
 
     /// Whether the router has paused any database.
     pub(super) fn is_paused(&self) -> bool {
-        !self.pauses.paused.is_empty()
+        self.processes.iter().any(Process::is_paused)
     }
 
-    /// Runs one pass.
-    pub(super) async fn reconcile(&mut self, routing: &Routing) -> Pass {
-        let databases = self.settings.databases.clone();
-        let entries: Vec<_> = databases.iter().map(|database| Entry::of(database, routing)).collect();
-        let mut problems = Vec::new();
-        match self.files.ensure_entries(&entries).await {
-            Ok(true) => (self.progress, self.needs_sync) = (Progress { file_changed: true, ..Progress::default() }, true),
+    /// Runs one pass. Also returns the drains that are complete.
+    pub(super) async fn reconcile<'a>(&mut self, routing: &'a Routing) -> (Pass, Vec<&'a Drain>) {
+        let tries = self.may_try();
+        let entries = if tries { &self.configured } else { &self.working };
+        let (wanted, mut problems) = (Wanted { entries, marker: &self.files.marker, routing }, Vec::new());
+        match self.files.ensure_entries(wanted).await {
+            Ok(true) => {
+                self.needs_sync = true;
+                self.processes.iter_mut().for_each(Process::note_new_file);
+            }
             Ok(false) => {}
             Err(error) => problems.push(error.to_string()),
         }
-        let pass = self.drive(&entries, routing.hold.as_ref(), &mut problems).await.unwrap_or_else(|error| {
-            problems.push(error.to_string());
-            if self.has_connected && matches!(error, ConsoleError::Down(_)) { Pass::Settled } else { Pass::Failed }
-        });
-        if pass != Pass::Waiting && std::mem::take(&mut self.needs_sync) {
+        let is_trial = entries.checksum != self.working.checksum;
+        let passes = join_all(self.processes.iter_mut().map(|process| process.reconcile(wanted, is_trial))).await;
+        if passes.contains(&Pass::Rejected) {
+            self.trial = Trial::Rejected;
+            return Box::pin(self.reconcile(routing)).await;
+        }
+        let is_drained = |drain: &&Drain| self.processes.iter().all(|process| wanted.is_drained(&process.seen, &drain.address));
+        let (drained, busy): (Vec<_>, Vec<_>) = routing.drains.iter().filter(|_| !passes.contains(&Pass::Failed)).partition(is_drained);
+        let is_ignored = self.processes.iter().any(|process| process.ignored().contains(wanted.marker));
+        let is_loaded = !is_ignored && routing.route.is_some() && self.is_connected();
+        let mut state = self.describe(wanted);
+        match self.trial {
+            Trial::Pending if tries && is_loaded => {
+                (self.trial, self.working) = (Trial::Accepted, self.configured.clone());
+                problems.extend(self.files.save_working_entries(&self.working).await.err().map(|error| error.to_string()));
+            }
+            Trial::Rejected if is_ignored => self.trial = Trial::Void,
+            Trial::Rejected => problems.push(self.rejection()),
+            Trial::Void if is_loaded => self.trial = Trial::Pending,
+            _ => {}
+        }
+        if !self.is_paused() && std::mem::take(&mut self.needs_sync) {
             problems.extend(self.files.sync().await.err().map(|error| error.to_string()));
         }
-        for problem in problems.iter().filter(|problem| !self.problems.contains(problem)) {
-            tracing::warn!("{problem}");
-        }
-        if problems.is_empty() && !self.problems.is_empty() {
-            tracing::info!("PgBouncer follows the router again");
-        }
-        self.problems = problems;
-        pass
+        state.problems.extend(problems);
+        log_problems(&self.state.problems, &state.problems);
+        self.state = state;
+        (passes.into_iter().chain(busy.first().map(|_| Pass::Waiting)).max().unwrap_or(Pass::Settled), drained)
     }
 
-    async fn drive(&mut self, entries: &[Entry<'_>], hold: Option<&Hold>, problems: &mut Vec<String>) -> Result<Pass, ConsoleError> {
-        let console = match self.console.take() {
-            Some(console) => console,
-            None => self.connect(problems).await?,
-        };
-        (self.progress.cannot_pause, self.progress.may_kill) = (false, self.kill_at.is_some_and(Deadline::has_passed));
-        // Half of the drain's time is left for transactions.
-        let for_logins = hold.map_or(Duration::ZERO, |hold| Deadline::at(hold.drain_by).remaining() / 2);
-        let logins_by = Deadline::after(for_logins.min(LONGEST_LOGIN));
-        let (mut failed, mut reloaded) = (false, false);
-        let last = loop {
-            let pools = console.pools(hold.is_some() || self.is_paused()).await?;
-            let misrouted = entries.iter().filter(|entry| entry.is_misrouted(&pools)).map(|entry| entry.database.name.clone());
-            self.progress.ignored = misrouted.filter(|name| reloaded || self.progress.ignored.contains(name)).collect();
-            match steps::next(entries, &pools, &self.pauses, &self.progress) {
-                Step::Pause(name) => {
-                    if let Err(problem) = self.pause(&console, &name, logins_by).await? {
-                        (self.progress.cannot_pause, failed) = (true, problem.is_some());
-                        problems.extend(problem);
-                    }
-                }
-                Step::MarkMoved(name) => {
-                    self.pauses.moved.insert(name);
-                    problems.extend(self.record().await.err());
-                }
-                Step::Reload => {
-                    match console.run("RELOAD").await {
-                        Err(refusal @ ConsoleError::Refused { .. }) => problems.push(refusal.to_string()),
-                        outcome => drop(outcome?),
-                    }
-                    (reloaded, self.progress.file_changed) = (true, false);
-                }
-                Step::Kill(name) => {
-                    tracing::warn!("dropping all connections of database {name}, because some still lead to the old primary");
-                    console.run_on("KILL", &name).await?;
-                }
-                Step::Resume(name) => console.run_on("RESUME", &name).await?,
-                Step::Forget(name) => {
-                    self.pauses.paused.remove(&name);
-                    self.pauses.moved.remove(&name);
-                    problems.extend(self.record().await.err());
-                }
-                last @ (Step::AwaitDrain | Step::AwaitClose | Step::Done) => break last,
+    fn is_connected(&self) -> bool {
+        self.processes.iter().any(|process| process.setup().is_some())
+    }
+
+    /// Whether the file gets the configured entries. Options that could prevent PgBouncer's start wait until it can verify them.
+    fn may_try(&self) -> bool {
+        match self.trial {
+            Trial::Pending => self.is_connected() || self.changed().all(Database::is_portable),
+            Trial::Accepted => true,
+            Trial::Rejected | Trial::Void => false,
+        }
+    }
+
+    fn changed(&self) -> impl Iterator<Item = &Database> {
+        self.configured.by_name.values().filter(|entry| self.working.by_name.get(&entry.name) != Some(entry))
+    }
+
+    fn rejection(&self) -> String {
+        let names = list(self.changed().map(|entry| &entry.name));
+        format!("PgBouncer rejected the new options of {names} and keeps the last working entries; read its log, correct them, and reload")
+    }
+
+    /// What the consoles showed in this pass.
+    fn describe(&self, wanted: Wanted<'_>) -> State {
+        let mut state = State { is_holding: self.is_paused() || wanted.routing.hold.is_some(), ..State::default() };
+        let (mut in_session_mode, consoles) = (BTreeSet::new(), self.processes.len());
+        for process in &self.processes {
+            let mut problems = process.problems.clone();
+            if !process.ignored().is_empty() {
+                let (names, include) = (list(process.ignored().iter()), self.files.include.display());
+                let remedy = format!("add `%include {include}`, remove other entries with these names, and reload it");
+                problems.push(format!("PgBouncer did not load the route of {names}: {remedy}"));
             }
-        };
-        self.console = Some(console);
-        self.kill_at = (last == Step::AwaitClose).then(|| self.kill_at.unwrap_or_else(|| Deadline::after(CLOSE_GRACE)));
-        let include = self.files.include.display();
-        problems.extend(self.progress.ignored.iter().map(|name| {
-            format!("PgBouncer did not load the route of {name}: add `%include {include}`, remove any other entry {name}, and reload it")
-        }));
-        Ok(match last {
-            _ if failed => Pass::Failed,
-            Step::Done => Pass::Settled,
-            _ => Pass::Waiting,
-        })
-    }
-
-    /// Logs in. After a restart of PgBouncer, any pause is the operator's.
-    async fn connect(&mut self, problems: &mut Vec<String>) -> Result<Console, ConsoleError> {
-        let console = Console::open(&self.settings.console).await?;
-        let pgbouncer = Console::instance(&self.settings.console).await;
-        if pgbouncer.is_some() && self.pauses.pgbouncer.is_some() && pgbouncer != self.pauses.pgbouncer && self.is_paused() {
-            self.pauses = Pauses::default();
-            problems.extend(self.record().await.err());
+            let is_ambiguous = process.endpoint.socket().is_none() && process.setup().is_some_and(|setup| setup.shares_port());
+            if process.listeners > consoles || (is_ambiguous && process.listeners != 1) {
+                let remedy = "give each its own `unix_socket_dir`, and list those in `quorate.router.console`";
+                problems
+                    .push(format!("the router cannot reach every PgBouncer process that shares the port with `so_reuseport`: {remedy}"));
+            }
+            let place = if consoles > 1 { format!("{}: ", process.endpoint) } else { String::new() };
+            state.problems.extend(problems.iter().map(|problem| format!("{place}{problem}")));
+            let Some(setup) = process.setup() else { continue };
+            let retry = setup.get("server_login_retry").parse::<f64>().unwrap_or_default();
+            state.login_retry_seconds = state.login_retry_seconds.max(retry.ceil() as u64);
+            let mut routes = BTreeSet::new();
+            for (entry, pool) in wanted.entries.by_name.values().filter_map(|entry| Some((entry, process.seen.pools.get(&entry.name)?))) {
+                routes.extend(pool.address.as_ref().map(|address| (entry.read_only, address)));
+                if pool.mode == "session" || (pool.mode.is_empty() && setup.get("pool_mode") == "session") {
+                    in_session_mode.insert(&entry.name);
+                }
+            }
+            for (read_only, address) in routes {
+                if read_only { &mut state.reads } else { &mut state.writes }.extend(address.servers());
+            }
         }
-        (self.pauses.pgbouncer, self.has_connected) = (pgbouncer, true);
-        self.progress.ignored.clear();
-        Ok(console)
+        State { in_session_mode: list(in_session_mode.into_iter()), ..state }
     }
+}
 
-    async fn record(&self) -> Result<(), String> {
-        self.files.record(&self.pauses).await.map_err(|error| error.to_string())
+fn list<'a>(mut names: impl Iterator<Item = &'a String>) -> String {
+    let first = names.by_ref().take(LISTED).map(String::as_str).collect::<Vec<_>>().join(", ");
+    match names.count() {
+        0 => first,
+        more => format!("{first} and {more} more"),
     }
+}
 
-    /// Records a pause, then makes it. The inner error is a refusal, with the problem unless the operator has paused everything.
-    async fn pause(&mut self, console: &Console, name: &str, logins_by: Deadline) -> Result<Result<(), Option<String>>, ConsoleError> {
-        self.pauses.paused.insert(name.to_owned());
-        if let Err(problem) = self.record().await {
-            return Ok(Err(Some(problem)));
-        }
-        match console.pause(&self.settings.console, name, logins_by).await {
-            Err(refusal @ ConsoleError::Refused { .. }) => Ok(Err((!refusal.is_global_pause()).then(|| refusal.to_string()))),
-            outcome => outcome.map(Ok),
-        }
+fn log_problems(before: &[String], now: &[String]) {
+    for problem in now.iter().filter(|problem| !before.contains(problem)) {
+        tracing::warn!("{problem}");
+    }
+    if now.is_empty() && !before.is_empty() {
+        tracing::info!("PgBouncer follows the router again");
     }
 }

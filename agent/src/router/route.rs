@@ -9,15 +9,19 @@ use ha_engine::endpoint::ConnUrl;
 use ha_engine::ports::MISSING_WAL;
 use tokio::time::Instant;
 
+use crate::format::router_json::{Reads, server_name};
+
 /// How long a new router keeps the pause of its predecessor while it learns the state of the cluster.
 const INHERITED: Duration = Duration::from_secs(2);
+/// How long a replica must be fit before it returns to the route. Each change of the route closes server connections.
+const PROBATION: Duration = Duration::from_secs(2);
 /// The longest DNS name.
 const MAX_HOST: usize = 253;
 /// The most replicas in one entry.
 const MAX_REPLICAS: usize = 16;
 
 /// The address of one server, or of several with the same port.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Address {
     /// Separated by commas.
     pub(super) hosts: String,
@@ -31,6 +35,11 @@ impl Address {
         let ConnUrl { host, port, .. } = ConnUrl::parse(member.record.conn_url.as_deref()?)?;
         let is_plain = host.chars().all(|letter| letter.is_ascii_alphanumeric() || matches!(letter, '.' | '-' | '_' | ':'));
         (is_plain && (1..=MAX_HOST).contains(&host.len()) && port != 0).then_some(Self { hosts: host, port })
+    }
+
+    /// `HOST:PORT` of each server.
+    pub(super) fn servers(&self) -> impl Iterator<Item = String> {
+        self.hosts.split(',').map(|host| server_name(host, self.port))
     }
 }
 
@@ -54,10 +63,12 @@ pub(super) struct Route {
 pub(super) enum Heard {
     /// The first request has not ended.
     NotYet,
-    /// It is unreachable, refuses the router, or is Patroni.
+    /// It is restarting, has never been reachable, refuses the router, or is Patroni.
     Nothing,
-    /// Whether it runs a primary, and the hold that it requests.
-    Report { serving: bool, hold: Option<Request> },
+    /// It has stopped responding.
+    Silence,
+    /// Whether it runs a primary, whether it can serve reads (older agents do not say), and the hold that it requests.
+    Report { serving: bool, readable: Option<bool>, hold: Option<Request> },
 }
 
 /// An agent's request for a hold.
@@ -73,10 +84,19 @@ pub(super) type Reports = BTreeMap<MemberName, Heard>;
 /// A leased pause.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Hold {
-    /// Who requested it, and its ID there; `None` for a pause of the previous router process.
-    pub(super) request: Option<(MemberName, u64)>,
-    pub(super) drain_by: Instant,
+    /// `None` for a pause of the previous router process.
+    requester: Option<MemberName>,
     pub(super) until: Instant,
+}
+
+/// A member that stops when its connections have closed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Drain {
+    pub(super) member: MemberName,
+    pub(super) address: Address,
+    /// The ID of its request.
+    pub(super) id: u64,
+    pub(super) by: Instant,
 }
 
 /// What PgBouncer should be doing.
@@ -85,60 +105,110 @@ pub(super) struct Routing {
     /// The last leader that accepted writes. It stays while there is no other.
     pub(super) route: Option<Route>,
     pub(super) hold: Option<Hold>,
+    pub(super) drains: Vec<Drain>,
+    /// The members that are known not to run a primary.
+    pub(super) standbys: Vec<Address>,
+    /// The replicas that may serve reads.
+    readers: BTreeMap<MemberName, Address>,
+    /// The members that may not, and until when.
+    barred: BTreeMap<MemberName, Instant>,
 }
 
 impl Routing {
     pub(super) fn at_start(inherits_a_pause: bool, now: Instant) -> Self {
-        Self { route: None, hold: inherits_a_pause.then(|| Hold { request: None, drain_by: now, until: now + INHERITED }) }
+        Self { hold: inherits_a_pause.then(|| Hold { requester: None, until: now + INHERITED }), ..Self::default() }
     }
 
     /// The routing after `view`, the last one that could be loaded, and `reports`.
-    pub(super) fn next(&self, view: &ClusterView, reports: &Reports, now: Instant) -> Self {
-        let ready = route_of(view, reports);
-        let is_over = |hold: &Hold| match (&ready, &hold.request) {
+    pub(super) fn next(&self, view: &ClusterView, reports: &Reports, reads: Option<Reads>, now: Instant) -> Self {
+        // The first route waits for all reports, so that it includes no unfit replica.
+        let is_informed = self.route.is_some() || reads.is_none() || !reports.values().any(|heard| *heard == Heard::NotYet);
+        let ready = view.leader_member().filter(|leader| is_informed && is_primary(leader, reports) == Some(true));
+        let ready = ready.and_then(|leader| Some((leader.name.clone(), Address::of(leader)?)));
+        let is_over = |hold: &Hold| match (&ready, &hold.requester) {
             _ if now >= hold.until => true,
             (None, _) => false,
             // The member key of a stopping primary is stale, so only its agent can withdraw the hold.
-            (Some(route), Some((member, _))) if route.leader == *member => matches!(reports.get(member), Some(Heard::Report { .. })),
+            (Some((leader, _)), Some(member)) if leader == member => matches!(reports.get(member), Some(Heard::Report { .. })),
             (Some(_), _) => true,
         };
-        let kept = self.hold.clone().filter(|hold| !is_over(hold));
-        let route = ready.or_else(|| self.route.clone());
-        let requested = route.iter().map(|route| &route.leader).chain(view.leader_name()).find_map(|member| match reports.get(member)? {
-            Heard::Report { hold: Some(Request { id, drain_by, until }), .. } if now < *until => {
-                Some(Hold { request: Some((member.clone(), *id)), drain_by: *drain_by, until: *until })
+        let primary = ready.clone().or_else(|| self.route.clone().map(|route| (route.leader, route.primary)));
+        let requested = (primary.iter().map(|(leader, _)| leader).chain(view.leader_name()))
+            .find_map(|member| Some(Hold { requester: Some(member.clone()), until: request_of(member, reports, now)?.until }));
+        let drain = |member: &Member| {
+            let request =
+                request_of(&member.name, reports, now).filter(|_| primary.is_some() || view.leader_name() == Some(&member.name))?;
+            Some(Drain { member: member.name.clone(), address: Address::of(member)?, id: request.id, by: request.drain_by })
+        };
+        let (drains, barred) = (view.members.iter().filter_map(drain).collect(), self.barred(reports, now));
+        // Without a primary, the store may be empty or a replica in promotion. Only its agent then takes a reader off the route.
+        let mut readers = if ready.is_some() { BTreeMap::new() } else { self.readers.clone() };
+        let fit = view.members.iter().filter(|member| self.is_fit(member, view, reports, reads.unwrap_or_default()));
+        readers.extend(fit.filter_map(|member| Some((member.name.clone(), Address::of(member)?))));
+        readers.retain(|member, _| !barred.contains_key(member) && primary.as_ref().is_some_and(|(leader, _)| leader != member));
+        Self {
+            route: primary.map(|(leader, primary)| Route {
+                leader,
+                replicas: joined(&readers).unwrap_or_else(|| primary.clone()),
+                primary,
+            }),
+            hold: requested.or_else(|| self.hold.clone().filter(|hold| !is_over(hold))),
+            standbys: view.members.iter().filter(|member| is_primary(member, reports) == Some(false)).filter_map(Address::of).collect(),
+            drains,
+            readers,
+            barred,
+        }
+    }
+
+    /// An agent that exits after a drain leaves a stale member key, so its request bars it until it reports again.
+    fn barred(&self, reports: &Reports, now: Instant) -> BTreeMap<MemberName, Instant> {
+        let mut barred = self.barred.clone();
+        for (member, heard) in reports {
+            match (heard, request_of(member, reports, now)) {
+                (_, Some(request)) => drop(barred.insert(member.clone(), request.until)),
+                (Heard::Silence | Heard::Report { readable: Some(false), .. }, _) => drop(barred.insert(member.clone(), now + PROBATION)),
+                (Heard::Report { .. }, _) => drop(barred.entry(member.clone()).and_modify(|until| *until = (now + PROBATION).min(*until))),
+                (Heard::NotYet | Heard::Nothing, _) => {}
             }
-            _ => None,
-        });
-        Self { route, hold: requested.or(kept) }
+        }
+        barred.retain(|_, until| now < *until);
+        barred
+    }
+
+    /// Whether `member` is a running replica that keeps up and lacks `noloadbalance`.
+    fn is_fit(&self, member: &Member, view: &ClusterView, reports: &Reports, reads: Reads) -> bool {
+        let record = &member.record;
+        let lag = view.status.last_lsn.0.saturating_sub(record.replay_lsn.or(record.xlog_location).unwrap_or_default().0);
+        let keeps_up = match reports.get(&member.name) {
+            Some(Heard::NotYet) => self.readers.contains_key(&member.name),
+            Some(Heard::Report { serving: true, .. }) => false,
+            Some(Heard::Report { readable: Some(readable), .. }) => *readable,
+            _ => reads.max_lag.is_none_or(|limit| lag <= limit),
+        };
+        let serves = record.is_running() && record.role() == Some(Role::Replica) && !record.other.contains_key(MISSING_WAL);
+        keeps_up && serves && !record.tags.noloadbalance()
     }
 }
 
-/// The route to the lock holder, if it accepts writes.
-fn route_of(view: &ClusterView, reports: &Reports) -> Option<Route> {
-    let leader = view.leader_member()?;
-    let serving = match reports.get(&leader.name) {
-        Some(Heard::Report { serving, .. }) => *serving,
-        Some(Heard::NotYet) => false,
-        Some(Heard::Nothing) | None => {
-            leader.record.is_running() && matches!(leader.record.role(), Some(Role::Primary | Role::StandbyLeader))
-        }
-    };
-    let primary = Address::of(leader).filter(|_| serving)?;
-    Some(Route { leader: leader.name.clone(), replicas: replicas(view, &leader.name).unwrap_or_else(|| primary.clone()), primary })
+fn request_of(member: &MemberName, reports: &Reports, now: Instant) -> Option<Request> {
+    let Heard::Report { hold, .. } = reports.get(member)? else { return None };
+    hold.filter(|request| now < request.until)
 }
 
-/// The running replicas that can catch up and lack `noloadbalance`. An entry of PgBouncer has one port, so those with the most common port
-/// are chosen.
-fn replicas(view: &ClusterView, leader: &MemberName) -> Option<Address> {
-    let is_usable = |member: &&Member| {
-        let record = &member.record;
-        let serves = record.is_running() && !record.other.contains_key(MISSING_WAL);
-        member.name != *leader && serves && record.role() == Some(Role::Replica) && !record.tags.noloadbalance()
-    };
-    let mut by_port: BTreeMap<u16, Vec<String>> = BTreeMap::new();
-    for address in view.members.iter().filter(is_usable).filter_map(Address::of) {
-        by_port.entry(address.port).or_default().push(address.hosts);
+/// Whether `member` runs a primary or a standby leader, if that is known.
+fn is_primary(member: &Member, reports: &Reports) -> Option<bool> {
+    match reports.get(&member.name) {
+        Some(Heard::Report { serving, .. }) => Some(*serving),
+        Some(Heard::NotYet) => None,
+        _ => member.record.is_running().then(|| matches!(member.record.role(), Some(Role::Primary | Role::StandbyLeader))),
+    }
+}
+
+/// An entry of PgBouncer has one port, so the readers with the most common port are chosen.
+fn joined(readers: &BTreeMap<MemberName, Address>) -> Option<Address> {
+    let mut by_port: BTreeMap<u16, Vec<&str>> = BTreeMap::new();
+    for address in readers.values() {
+        by_port.entry(address.port).or_default().push(&address.hosts);
     }
     let (port, mut hosts) = by_port.into_iter().max_by_key(|(_, hosts)| hosts.len())?;
     hosts.truncate(MAX_REPLICAS);

@@ -1,12 +1,14 @@
-//! Chooses the next console command from what PgBouncer is doing and what it should be doing. Pure.
+//! Chooses the next console commands from what PgBouncer is doing and what it should be doing. Pure.
 //!
 //! ```text
-//!   PAUSE ─► (the hold lasts) ─► RELOAD ─► KILL, if connections to the old primary remain ─► RESUME
+//!   PAUSE ─► (the hold lasts) ─► RELOAD ─► drop the connections to a lost server ─► RESUME
 //! ```
 //!
-//! Each command names one database. A `PAUSE` without a name therefore always belongs to the operator.
+//! A reload aborts server logins, and PgBouncer rejects clients after an aborted login. So every database that a reload affects is paused
+//! around it. The entry `*` is paused by a `PAUSE` without a name.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
@@ -18,31 +20,125 @@ use crate::config::Database;
 pub(super) struct Pool {
     pub(super) address: Option<Address>,
     pub(super) paused: bool,
-    /// Its open server connections.
-    pub(super) servers: usize,
+    /// Its `max_db_connections`.
+    pub(super) limit: u32,
+    /// Its own `pool_mode`, or nothing.
+    pub(super) mode: String,
 }
 
 pub(super) type Pools = BTreeMap<String, Pool>;
+pub(super) type Names = BTreeMap<String, Vec<IpAddr>>;
 
-/// One database, as it should be.
-#[derive(Clone, Debug)]
-pub(super) struct Entry<'a> {
-    pub(super) database: &'a Database,
-    /// `None` until a primary is known.
-    pub(super) address: Option<&'a Address>,
-    held: bool,
+/// One server connection.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Server {
+    pub(super) id: String,
+    pub(super) database: String,
+    pub(super) peer: SocketAddr,
+    /// It predates a reload, and closes after its transaction.
+    pub(super) is_obsolete: bool,
 }
 
-impl<'a> Entry<'a> {
-    pub(super) fn of(database: &'a Database, routing: &'a Routing) -> Self {
-        let route = routing.route.as_ref();
-        let on_primary = !database.read_only || route.is_some_and(|route| route.replicas == route.primary);
-        let address = route.map(|route| if database.read_only { &route.replicas } else { &route.primary });
-        Self { database, address, held: on_primary && routing.hold.is_some() }
+/// The result of probing a server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Liveness {
+    Accepting,
+    /// It has closed its connections. PgBouncer notices that when the client has read what was sent.
+    Stopped,
+    Silent,
+}
+
+/// What one PgBouncer process is doing.
+#[derive(Debug, Default)]
+pub(super) struct Observed {
+    /// `*` has the address of the marker, and is paused if all databases are.
+    pub(super) pools: Pools,
+    pub(super) servers: Vec<Server>,
+    pub(super) names: Names,
+    pub(super) probes: BTreeMap<SocketAddr, Liveness>,
+    pub(super) reload_affects_all: bool,
+}
+
+impl Observed {
+    pub(super) fn address(&self, name: &str) -> Option<&Address> {
+        self.pools.get(name)?.address.as_ref()
     }
 
-    pub(super) fn is_misrouted(&self, pools: &Pools) -> bool {
-        self.address.is_some() && self.address != pools.get(&self.database.name).and_then(|pool| pool.address.as_ref())
+    pub(super) fn is_paused(&self, name: &str) -> bool {
+        self.pools.get(name).is_some_and(|pool| pool.paused)
+    }
+
+    /// A name that PgBouncer is resolving again may stand for any address.
+    fn leads_to(&self, server: &Server, address: &Address) -> bool {
+        let ip = server.peer.ip();
+        let is_host = |host: &str| host.parse() == Ok(ip) || self.names.get(host).is_some_and(|ips| ips.is_empty() || ips.contains(&ip));
+        server.peer.port() == address.port && address.hosts.split(',').any(is_host)
+    }
+}
+
+/// The entries of the include file, by name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Entries {
+    pub(super) by_name: BTreeMap<String, Database>,
+    /// A positive checksum of the names and options.
+    pub(super) checksum: u32,
+}
+
+impl FromIterator<Database> for Entries {
+    fn from_iter<I: IntoIterator<Item = Database>>(databases: I) -> Self {
+        let by_name: BTreeMap<_, _> = databases.into_iter().map(|database| (database.name.clone(), database)).collect();
+        let text: String = by_name.values().flat_map(|database| [&database.name, "=", &database.options, "\n"]).collect();
+        Self { checksum: (crc32fast::hash(text.as_bytes()) >> 2) + 1, by_name }
+    }
+}
+
+/// What PgBouncer should be doing.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Wanted<'a> {
+    pub(super) entries: &'a Entries,
+    /// The file's last entry, which carries the checksum. PgBouncer stops reading at an error, so it shows that the whole file was loaded.
+    pub(super) marker: &'a str,
+    pub(super) routing: &'a Routing,
+}
+
+impl Wanted<'_> {
+    /// `None` until a primary is known.
+    pub(super) fn address(&self, entry: &Database) -> Option<&Address> {
+        self.routing.route.as_ref().map(|route| if entry.read_only { &route.replicas } else { &route.primary })
+    }
+
+    fn is_held(&self, entry: &Database) -> bool {
+        self.routing.hold.is_some() && (!entry.read_only || self.routing.route.as_ref().is_none_or(|route| route.replicas == route.primary))
+    }
+
+    /// The entries that PgBouncer has not loaded as they are, including the marker.
+    pub(super) fn outdated(&self, seen: &Observed) -> BTreeSet<String> {
+        let misrouted = self.entries.by_name.values().filter(|entry| self.address(entry) != seen.address(&entry.name));
+        let marker = Some(self.marker).filter(|marker| seen.pools.get(*marker).is_none_or(|pool| pool.limit != self.entries.checksum));
+        misrouted.map(|entry| entry.name.as_str()).chain(marker).filter(|_| self.routing.route.is_some()).map(str::to_owned).collect()
+    }
+
+    /// The server connections of these entries. Other databases with the address of `*` were created from it.
+    fn servers<'s>(&'s self, seen: &'s Observed) -> impl Iterator<Item = (&'s Database, &'s Server)> {
+        seen.servers.iter().filter_map(|server| {
+            let any = || self.entries.by_name.get(Database::ANY).filter(|any| seen.address(&any.name) == seen.address(&server.database));
+            Some((self.entries.by_name.get(&server.database).or_else(any)?, server))
+        })
+    }
+
+    /// The connections to servers that have left the route, and whether each may lead to a second primary.
+    pub(super) fn stranded<'s>(&'s self, seen: &'s Observed, pauses: &Pauses) -> Vec<(&'s Database, &'s Server, bool)> {
+        let is_routed = |server: &Server| seen.address(&server.database).is_none_or(|address| seen.leads_to(server, address));
+        let is_standby = |server: &Server| self.routing.standbys.iter().any(|standby| seen.leads_to(server, standby));
+        let stranded = self.servers(seen).filter(|(_, server)| server.is_obsolete && !is_routed(server));
+        stranded.map(|(entry, server)| (entry, server, pauses.moved.contains(&entry.name) && !is_standby(server))).collect()
+    }
+
+    /// Whether no connection leads to the server at `address`.
+    pub(super) fn is_drained(&self, seen: &Observed, address: &Address) -> bool {
+        !self.servers(seen).any(|(entry, server)| {
+            seen.leads_to(server, address) || (!server.is_obsolete && self.is_held(entry) && self.address(entry) == Some(address))
+        })
     }
 }
 
@@ -60,129 +156,75 @@ pub(super) struct Pauses {
 /// What the router remembers about PgBouncer besides its pauses.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Progress {
-    /// PgBouncer has not read the current include file.
-    pub(super) file_changed: bool,
-    /// The databases that a reload did not correct. Until the file changes, another reload would only disturb clients.
+    /// The entries that a reload did not correct. Until the file changes, another reload would only disturb clients.
     pub(super) ignored: BTreeSet<String>,
     /// PgBouncer has refused a pause in this pass.
     pub(super) cannot_pause: bool,
-    /// Connections to the old primary have had their time to close.
-    pub(super) may_kill: bool,
+    /// Connections were dropped in this pass.
+    pub(super) has_dropped: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    Pause(String),
-    /// Record that the connections of this paused database lead to a former primary.
-    MarkMoved(String),
+    /// Pause these entries. Those that `abandon` a primary do not wait for their logins to it.
+    Pause {
+        names: BTreeSet<String>,
+        abandon: BTreeSet<String>,
+    },
+    /// Record that the connections of these paused entries lead to a former primary.
+    MarkMoved(BTreeSet<String>),
     Reload,
-    Kill(String),
-    Resume(String),
-    /// The router's pause no longer exists.
-    Forget(String),
-    /// Transactions of a held database are still open.
-    AwaitDrain,
-    /// Connections to the old primary are still open.
-    AwaitClose,
+    Drop(Vec<Server>),
+    Resume(BTreeSet<String>),
+    /// These pauses of the router no longer exist.
+    Forget(BTreeSet<String>),
+    /// Clients are held until the probe of the old primary ends.
+    AwaitProbe,
     Done,
 }
 
 /// The next step.
-pub(super) fn next(entries: &[Entry<'_>], pools: &Pools, pauses: &Pauses, progress: &Progress) -> Step {
-    let pool = |name: &str| pools.get(name).cloned().unwrap_or_default();
-    if let Some(name) = pauses.paused.iter().find(|name| !pool(name).paused) {
-        return Step::Forget(name.clone());
+pub(super) fn next(wanted: Wanted<'_>, seen: &Observed, pauses: &Pauses, progress: &Progress) -> Step {
+    if let Some(names) = any(pauses.paused.iter().filter(|name| !seen.is_paused(name))) {
+        return Step::Forget(names);
     }
-    let must_move = |entry: &Entry<'_>| entry.is_misrouted(pools) && !progress.ignored.contains(&entry.database.name);
-    for entry in entries {
-        let (name, moves_writes) = (&entry.database.name, must_move(entry) && !entry.database.read_only);
-        if (entry.held || moves_writes) && !progress.cannot_pause && pools.get(name).is_some_and(|pool| !pool.paused) {
-            return Step::Pause(name.clone());
-        }
-        if moves_writes && pauses.paused.contains(name) && !pauses.moved.contains(name) && pool(name).servers > 0 {
-            return Step::MarkMoved(name.clone());
-        }
+    let (entries, due) = (&wanted.entries.by_name, &wanted.outdated(seen) - &progress.ignored);
+    let affects_all = due.contains(wanted.marker) || (seen.reload_affects_all && !due.is_empty());
+    let moves_writes = |name: &&String| due.contains(*name) && entries.get(*name).is_some_and(|entry| !entry.read_only);
+    let can_pause = |name: &&String| !progress.cannot_pause && seen.pools.get(*name).is_some_and(|pool| !pool.paused);
+    let affected = entries.values().filter(|entry| affects_all || wanted.is_held(entry) || due.contains(&entry.name));
+    if let Some(names) = any(affected.map(|entry| &entry.name).filter(can_pause)).filter(|_| !seen.is_paused(Database::ANY)) {
+        return Step::Pause { abandon: names.iter().filter(moves_writes).cloned().collect(), names };
     }
-    if progress.file_changed || entries.iter().any(must_move) {
+    let busy = wanted.servers(seen).map(|(entry, _)| &entry.name).filter(moves_writes);
+    if let Some(names) = any(busy.filter(|name| pauses.paused.contains(*name) && !pauses.moved.contains(*name))) {
+        return Step::MarkMoved(names);
+    }
+    if !due.is_empty() {
         return Step::Reload;
     }
-    let mut last = Step::Done;
-    for name in &pauses.paused {
-        let is_stale = pauses.moved.contains(name) && !progress.ignored.contains(name) && pool(name).servers > 0;
-        match entries.iter().any(|entry| entry.held && entry.database.name == *name) {
-            true => {}
-            false if is_stale && progress.may_kill => return Step::Kill(name.clone()),
-            false if is_stale => last = Step::AwaitClose,
-            false => return Step::Resume(name.clone()),
+    let (mut lost, mut undecided) = (Vec::new(), BTreeSet::new());
+    for (entry, server, may_write) in wanted.stranded(seen, pauses) {
+        match (seen.probes.get(&server.peer), may_write) {
+            (Some(Liveness::Silent), _) | (Some(Liveness::Accepting), true) => lost.push(server.clone()),
+            (None, true) => drop(undecided.insert(&entry.name)),
+            _ => {}
         }
     }
-    let is_busy = |entry: &Entry<'_>| entry.held && pool(&entry.database.name).servers > 0;
-    if entries.iter().any(is_busy) { Step::AwaitDrain } else { last }
+    if !lost.is_empty() && !progress.has_dropped {
+        return Step::Drop(lost);
+    }
+    let stays = |name: &String| undecided.contains(name) || entries.get(name).is_some_and(|entry| wanted.is_held(entry));
+    match any(pauses.paused.iter().filter(|name| !stays(name))) {
+        Some(names) => Step::Resume(names),
+        None if undecided.is_empty() => Step::Done,
+        None => Step::AwaitProbe,
+    }
+}
+
+fn any<'a>(names: impl Iterator<Item = &'a String>) -> Option<BTreeSet<String>> {
+    Some(names.cloned().collect()).filter(|names: &BTreeSet<String>| !names.is_empty())
 }
 
 #[cfg(test)]
-mod tests {
-    use tokio::time::Instant;
-
-    use super::*;
-    use crate::router::route::Route;
-
-    fn address(host: &str) -> Address {
-        Address { hosts: host.to_owned(), port: 5432 }
-    }
-
-    /// The step for `app`, which leads to `host` and should lead to the primary `new` or the replica `replica`. `facts` lists what holds.
-    fn step(host: &str, facts: &str) -> Step {
-        let has = |fact: &str| facts.split(' ').any(|word| word == fact);
-        let app_if = |fact: &str| has(fact).then(|| "app".to_owned()).into_iter().collect();
-        let database = Database { name: "app".to_owned(), options: String::new(), read_only: has("read-only") };
-        let route = Route { leader: "new".into(), primary: address("new"), replicas: address("replica") };
-        let routing = Routing { route: Some(route), ..Routing::at_start(has("hold"), Instant::now()) };
-        let pool = Pool { address: Some(address(host)), paused: has("paused"), servers: has("busy").into() };
-        let pools = [("app".to_owned(), pool), ("other".to_owned(), Pool { paused: true, ..Pool::default() })].into();
-        let pauses = Pauses { pgbouncer: None, paused: app_if("ours"), moved: app_if("moved") };
-        let progress =
-            Progress { file_changed: has("changed"), ignored: app_if("ignored"), cannot_pause: has("global"), may_kill: has("late") };
-        next(&[Entry::of(&database, &routing)], &pools, &pauses, &progress)
-    }
-
-    /// A router may die after any step, so each row is also a state in which its successor starts.
-    #[test]
-    fn every_state_of_pgbouncer_has_a_step_towards_the_wanted_one() {
-        let app = || "app".to_owned();
-        for (host, facts, expected) in [
-            ("new", "busy", Step::Done),
-            ("new", "busy changed", Step::Reload),
-            // A switchover.
-            ("new", "hold busy", Step::Pause(app())),
-            ("new", "hold busy ours", Step::Forget(app())),
-            ("new", "hold busy ours paused", Step::AwaitDrain),
-            ("new", "hold ours paused", Step::Done),
-            ("old", "ours paused", Step::Reload),
-            ("new", "ours paused", Step::Resume(app())),
-            ("new", "ours", Step::Forget(app())),
-            // The lease ends while a transaction is open.
-            ("new", "busy ours paused late", Step::Resume(app())),
-            // A failover.
-            ("old", "busy", Step::Pause(app())),
-            ("old", "busy ours paused", Step::MarkMoved(app())),
-            ("old", "busy ours paused moved", Step::Reload),
-            ("new", "busy ours paused moved", Step::AwaitClose),
-            ("new", "busy ours paused moved late", Step::Kill(app())),
-            ("new", "ours paused moved late", Step::Resume(app())),
-            // The operator's pauses.
-            ("new", "paused", Step::Done),
-            ("old", "busy paused", Step::Reload),
-            ("old", "global", Step::Reload),
-            ("new", "hold global", Step::Done),
-            // PgBouncer does not read the file.
-            ("old", "busy ours paused moved ignored late", Step::Resume(app())),
-            ("old", "busy ignored", Step::Done),
-            // Clients of replicas are not held.
-            ("replica", "read-only hold busy", Step::Done),
-            ("old", "read-only busy", Step::Reload),
-        ] {
-            assert_eq!(step(host, facts), expected, "{host}: {facts}");
-        }
-    }
-}
+mod tests;

@@ -102,7 +102,7 @@ pub(super) fn outcome(joined: Result<Ended, JoinError>) -> Ended {
     joined.unwrap_or_else(|error| Ended::Fatal(format!("the engine ended unexpectedly: {error}")))
 }
 
-/// Has the routers drain before a shutdown stops the primary. They call the REST API, so that must still be open.
+/// Has the routers drain before a shutdown stops PostgreSQL. They call the REST API, so that must still be open.
 async fn drain_routers(handle: &EngineHandle) -> Option<Drained> {
     let snapshot = handle.snapshot();
     // In maintenance mode PostgreSQL keeps running. A failed server would not finish its transactions.

@@ -45,6 +45,8 @@ use dcs_core::{Clock, Deadline};
 use tokio::sync::watch;
 
 use self::client::connection::{Session, Target};
+#[doc(hidden)]
+pub use self::client::pipeline;
 pub use self::client::user_query as inquiry;
 pub use self::config::catalog;
 use self::config::files;

@@ -57,6 +57,7 @@ pub fn validate(local: &LocalConfig, options: ValidateOptions) -> Vec<String> {
             findings.push(text);
         }
     }
+    findings.extend(router_doubts(local));
     findings
 }
 
@@ -72,7 +73,11 @@ fn validate_witness(local: &LocalConfig) -> Vec<String> {
 fn validate_router(local: &LocalConfig) -> Vec<String> {
     let store = local.store_for_control_tool().and_then(|store| Ok(super::stores::check(&store)?));
     let problems = [local.router().err(), store.err(), local.ctl().err(), local.log().err()];
-    problems.into_iter().flatten().map(|problem| problem.to_string()).collect()
+    problems.into_iter().flatten().map(|problem| problem.to_string()).chain(router_doubts(local)).collect()
+}
+
+fn router_doubts(local: &LocalConfig) -> Vec<String> {
+    local.router().ok().flatten().map(|router| router.doubts()).unwrap_or_default()
 }
 
 /// Whether `path` is `outer` or lies below it.

@@ -80,6 +80,11 @@ async fn survey(context: &Context, target: &Target, scope: &str) -> Report {
 
 fn text(report: &Report) -> String {
     let mut text = format!("Cluster {}: {}\n{}\n", report.scope, report.status, report.failover.summary);
+    for route in &report.routers {
+        let targets = [("writes", &route.writes), ("reads", &route.reads)].into_iter().filter(|(_, members)| !members.is_empty());
+        let targets: Vec<String> = targets.map(|(what, members)| format!("{what} go to {}", members.join(", "))).collect();
+        let _ = writeln!(text, "Router {}: {}", route.name, if targets.is_empty() { "no route".to_owned() } else { targets.join("; ") });
+    }
     for finding in &report.findings {
         let (severity, member) = (finding.severity.as_str().to_uppercase(), finding.member.as_deref().unwrap_or("cluster"));
         let _ = write!(text, "\n{severity} {member}: {} [{}]\n  Fix: {}\n", one_line(&finding.cause), finding.code, one_line(&finding.fix));

@@ -19,7 +19,8 @@ const STORE: Duration = Duration::from_secs(3);
 const SCRAPE: Duration = Duration::from_millis(700);
 
 pub(super) async fn diagnostics(app: &App, host: &Host) -> Reply {
-    let work = async { rendered(&check::diagnose(&app.handle, &host.peers, &host.settings.local(), app.raft.as_ref()).await) };
+    let work =
+        async { rendered(&check::diagnose(&app.handle, &host.peers, &host.settings.local(), app.raft.as_ref(), &host.routers).await) };
     Reply::rendered_json(StatusCode::OK, host.diagnostics.get(work).await)
 }
 

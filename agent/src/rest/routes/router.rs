@@ -1,18 +1,26 @@
 //! `POST /router`: registers a router, and responds when there is news for it.
 
+use std::time::Duration;
+
 use axum::body::Body;
 use dcs_core::Deadline;
 use dcs_core::model::{Role, ServerState};
-use ha_engine::routers::HEARTBEAT;
+use ha_engine::health::Level;
+use ha_engine::routers::{HEARTBEAT, Routers};
 use http::{HeaderMap, StatusCode};
 use serde_json::{Value, json};
 
-use crate::format::router_json::{Call, HoldRequest, Report};
+use crate::format::router_json::{Call, HoldRequest, Reads, Report};
 use crate::rest::app::App;
 use crate::rest::body::{Presence, read_object};
+use crate::rest::cache;
 use crate::rest::reply::Reply;
 
 const MAX_NAME: usize = 512;
+/// The time between two health checks of a replica.
+const CHECK_PERIOD: Duration = Duration::from_millis(2500);
+/// How long a router's first call waits for that check.
+const FIRST_CHECK: Duration = Duration::from_secs(1);
 
 pub(super) async fn post(app: &App, headers: &HeaderMap, body: Body) -> Reply {
     let call: Call = match read_object(headers, body, Presence::Required).await.map(|call| serde_json::from_value(Value::Object(call))) {
@@ -24,34 +32,63 @@ pub(super) async fn post(app: &App, headers: &HeaderMap, body: Body) -> Reply {
         return Reply::error_page(StatusCode::BAD_REQUEST, format!("`name` must have 1 to {MAX_NAME} bytes and no control characters"));
     }
     let routers = app.handle.routers();
+    let register = if call.reads.is_some() { Routers::register_reader } else { Routers::register };
     if call.leaving {
         routers.unregister(&call.name);
-    } else if let Err(error) = routers.register(&call.name, call.drained) {
+    } else if let Err(error) = register(routers, &call.name, call.drained) {
         return Reply::text(StatusCode::TOO_MANY_REQUESTS, error.to_string());
     }
+    if let Some(host) = &app.host {
+        host.routers.record(&call);
+    }
     let (deadline, mut server) = (Deadline::after(HEARTBEAT), app.handle.postgres().subscribe());
+    let mut readable = match (call.reads, call.seen) {
+        (None, _) => None,
+        (Some(_), Some(seen)) => seen.readable,
+        (Some(reads), None) => Some(tokio::time::timeout(FIRST_CHECK, is_readable(app, reads)).await.unwrap_or_default()),
+    };
     loop {
         let notice = routers.changed();
         if routers.is_closed() {
             return app.engine_gone();
         }
-        let report = report(app);
+        let report = report(app, readable);
         if deadline.has_passed() || !call.seen.is_some_and(|seen| seen.matches(&report)) {
             return Reply::json(StatusCode::OK, &json!(report));
         }
         tokio::select! {
             () = notice => {}
             Ok(()) = server.changed() => {}
+            now = readability_other_than(app, call.reads.unwrap_or_default(), readable), if call.reads.is_some() => readable = Some(now),
             () = tokio::time::sleep_until(deadline.instant()) => {}
         }
     }
 }
 
-fn report(app: &App) -> Report {
+async fn readability_other_than(app: &App, reads: Reads, known: Option<bool>) -> bool {
+    loop {
+        match is_readable(app, reads).await {
+            now if Some(now) != known => return now,
+            _ => tokio::time::sleep(CHECK_PERIOD).await,
+        }
+    }
+}
+
+async fn is_readable(app: &App, reads: Reads) -> bool {
+    let local = app.handle.postgres().local();
+    if local.role != Role::Replica {
+        return local.state == ServerState::Running;
+    }
+    let facts = &app.cache.status(cache::Report::Persistent).await.facts;
+    let lag = if facts.role == Role::Replica { facts.leader_position.0.saturating_sub(facts.replayed.0) } else { 0 };
+    facts.is_running() && app.handle.health().level() != Level::Failed && reads.max_lag.is_none_or(|limit| lag <= limit)
+}
+
+fn report(app: &App, readable: Option<bool>) -> Report {
     // The hold is read first: after its withdrawal, a state from before the stop would resume the routers too early.
     let hold = app.handle.routers().hold();
     let millis = |until| u32::try_from(Deadline::at(until).remaining().as_millis()).unwrap_or(u32::MAX);
     let hold = hold.map(|hold| HoldRequest { id: hold.id, drain_ms: millis(hold.drain_by), remaining_ms: millis(hold.until) });
     let local = app.handle.postgres().local();
-    Report { serving: matches!(local.role, Role::Primary | Role::StandbyLeader) && local.state == ServerState::Running, hold }
+    Report { serving: matches!(local.role, Role::Primary | Role::StandbyLeader) && local.state == ServerState::Running, hold, readable }
 }

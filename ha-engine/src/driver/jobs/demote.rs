@@ -58,6 +58,11 @@ impl Tools {
         Some(drained)
     }
 
+    /// The same for a task that may find a primary, whose stop must not wait.
+    pub(super) async fn drain_standby(&self) -> Option<Drained> {
+        if self.postgres.local().role == Role::Primary { None } else { self.drain_routers().await }
+    }
+
     /// Drains the routers, and returns the stop request with their hold.
     pub(super) async fn prepare_graceful_stop(&self) -> (StopRequest, Option<Drained>) {
         let drained = self.drain_routers().await;
@@ -71,6 +76,7 @@ impl Tools {
     /// without a time limit, and this node keeps the lock. Otherwise the lock goes to a member that has all WAL.
     pub(super) async fn demote_cluster(&self, remote: &FollowPlan, leads: bool) -> bool {
         tracing::info!("Demoting self (demote-cluster)");
+        let _held = if leads { self.drain_routers().await } else { None };
         let archives = self.postgres.archives_wal().await;
         let stop = StopRequest::fast(self.settings.global.stop_timeout().filter(|_| !archives));
         let (events, heard) = mpsc::channel(4);

@@ -26,6 +26,7 @@ impl Tools {
         if states.is_empty() || self.cancel.is_cancelled() {
             return Vec::new();
         }
+        let _held = self.drain_standby().await;
         // Commits must not wait for a standby that restarts.
         self.leave_sync_duty().await;
         if self.cancel.is_cancelled() {

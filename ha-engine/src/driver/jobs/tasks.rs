@@ -59,6 +59,7 @@ impl Tools {
                 {
                     return result;
                 }
+                let held = self.drain_standby().await;
                 if let Err(result) = self.confirm_dispensable().await {
                     return result;
                 }
@@ -67,6 +68,7 @@ impl Tools {
                     tracing::error!("PostgreSQL could not be stopped; its data directory is left as it is");
                     return TaskResult::Clone(false);
                 }
+                drop(held);
                 if !self.account_for_wal("reinitializing this node", None).await {
                     return TaskResult::Clone(false);
                 }
@@ -214,6 +216,7 @@ impl Tools {
 
     /// Starts or restarts the server as a standby. One that was promoted since the decision has a timeline that was never compared.
     async fn follow(&self, plan: &FollowPlan) -> StartOutcome {
+        let _held = self.drain_standby().await;
         if self.postgres.local().state == ServerState::Running
             && matches!(self.postgres.observe(false, self.budget()).await.monitor, Monitor::Primary(_))
         {

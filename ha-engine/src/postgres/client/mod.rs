@@ -4,6 +4,7 @@ pub(super) mod connection;
 pub(super) mod conninfo;
 pub(super) mod libpq_env;
 mod login;
+pub mod pipeline;
 mod scram;
 mod target;
 pub(super) mod tls;

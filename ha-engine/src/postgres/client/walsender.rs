@@ -8,7 +8,7 @@ use postgres_protocol::message::backend::Message;
 use postgres_protocol::message::frontend;
 
 use super::login::{Failures, log_in};
-use super::target::{CONNECT_TIMEOUT, Target};
+use super::target::{CONNECT_TIMEOUT, Place, Target};
 use super::tls::Attempt;
 use super::wire::{Trouble, Wire};
 
@@ -173,24 +173,29 @@ pub(crate) enum Readiness {
 pub(crate) async fn probe(target: &Target, deadline: Deadline) -> Readiness {
     let mut readiness = Readiness::Silent;
     for place in target.places() {
-        let knocking = async {
-            let mut wire = Wire::open(&place, target, &Attempt::Plain).await?;
-            let user = target.user_name();
-            wire.say(|output| frontend::startup_message([("user", &*user), ("database", &*target.dbname)], output)).await?;
-            wire.read().await
-        };
-        readiness = match deadline.at_most(CONNECT_TIMEOUT).bound("a response to the readiness probe", knocking).await {
-            Ok(Ok(_)) => Readiness::Accepting,
-            Ok(Err(Trouble::Refused { code, .. })) if code == CANNOT_CONNECT_NOW => Readiness::Rejecting,
-            // Any other error shows that the server is ready to authenticate clients.
-            Ok(Err(Trouble::Refused { .. })) => Readiness::Accepting,
-            Ok(Err(Trouble::Io(_))) | Err(_) => Readiness::Silent,
-        };
+        let response = deadline.at_most(CONNECT_TIMEOUT).bound("a response to the readiness probe", knock(&place, target)).await;
+        readiness = response.ok().and_then(Result::ok).unwrap_or(Readiness::Silent);
         if readiness != Readiness::Silent {
             break;
         }
     }
     readiness
+}
+
+/// Sends a startup message to one address, and reads the response.
+pub(super) async fn knock(place: &Place, target: &Target) -> io::Result<Readiness> {
+    let exchange = async {
+        let mut wire = Wire::open(place, target, &Attempt::Plain).await?;
+        let user = target.user_name();
+        wire.say(|output| frontend::startup_message([("user", &*user), ("database", &*target.dbname)], output)).await?;
+        wire.read().await
+    };
+    match exchange.await {
+        Err(Trouble::Refused { code, .. }) if code == CANNOT_CONNECT_NOW => Ok(Readiness::Rejecting),
+        // Any other error shows that the server is ready to authenticate clients.
+        Ok(_) | Err(Trouble::Refused { .. }) => Ok(Readiness::Accepting),
+        Err(Trouble::Io(error)) => Err(error),
+    }
 }
 
 type RowValues = Vec<Option<Vec<u8>>>;
@@ -217,7 +222,7 @@ async fn run(wire: &mut Wire, command: &str) -> Result<Option<RowValues>, Troubl
 }
 
 /// Reads until the server is ready for a command.
-async fn last_row(wire: &mut Wire) -> Result<Option<RowValues>, Trouble> {
+pub(super) async fn last_row(wire: &mut Wire) -> Result<Option<RowValues>, Trouble> {
     let mut last = None;
     loop {
         match wire.read().await? {

@@ -31,8 +31,8 @@ const AUTHENTICATION_OK: &[u8] = b"R\0\0\0\x08\0\0\0\0";
 /// The encoded `CopyBothResponse` with which a WAL sender begins to stream.
 const COPY_BOTH: &[u8] = b"W\0\0\0\x07\0\0\0";
 
-trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
+trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
+impl<S: AsyncRead + AsyncWrite + Send + Sync + Unpin> Stream for S {}
 
 /// Why an exchange with the server failed.
 #[derive(Debug)]

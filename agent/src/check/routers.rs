@@ -1,0 +1,110 @@
+//! What the routers have told an agent, and the findings about it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use dcs_core::model::{ClusterView, Member};
+use ha_engine::endpoint::ConnUrl;
+use ha_engine::routers::HEARTBEAT;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use super::finding::Severity::{Critical, Info, Warning};
+use super::finding::{Diagnostics, Finding, HeardRouter};
+use crate::format::router_json::{Call, server_name};
+
+/// How long a router that vanished without unregistering is reported.
+const MEMORY: Duration = Duration::from_secs(30 * 60);
+/// The most routers that are remembered, and the most bytes of JSON for each.
+const MAX_ROUTERS: usize = 512;
+const MAX_STATE: usize = 64 << 10;
+/// A longer `server_login_retry` prolongs a failover noticeably.
+const LONGEST_LOGIN_RETRY: u64 = 3;
+
+/// Where one PgBouncer sends its clients, as its console shows.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Route {
+    /// The router, as `HOST/ID:FILE`.
+    pub name: String,
+    /// The members that get the writes. A server that is no member is listed by its address.
+    pub writes: Vec<String>,
+    /// The same for the reads.
+    pub reads: Vec<String>,
+}
+
+/// The last call of each router.
+#[derive(Debug, Default)]
+pub(crate) struct RouterLog(Mutex<BTreeMap<String, (Instant, HeardRouter)>>);
+
+impl RouterLog {
+    pub(crate) fn record(&self, call: &Call) {
+        let state = call.state.clone().filter(|state| serde_json::to_vec(state).is_ok_and(|text| text.len() <= MAX_STATE));
+        let mut calls = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        // A reboot changes a router's name.
+        let place = without_boot_id(&call.name);
+        calls.retain(|name, (at, _)| *name != call.name && at.elapsed() < MEMORY && (is_live(*at) || without_boot_id(name) != place));
+        if !call.leaving && calls.len() < MAX_ROUTERS {
+            calls.insert(call.name.clone(), (Instant::now(), HeardRouter { name: call.name.clone(), is_live: true, state }));
+        }
+    }
+
+    pub(super) fn heard(&self) -> Vec<HeardRouter> {
+        let calls = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let recent = calls.values().filter(|(at, _)| at.elapsed() < MEMORY);
+        recent.map(|(at, router)| HeardRouter { is_live: is_live(*at), ..router.clone() }).collect()
+    }
+}
+
+fn is_live(called_at: Instant) -> bool {
+    called_at.elapsed() < 2 * HEARTBEAT
+}
+
+fn without_boot_id(name: &str) -> (&str, &str) {
+    (name.split('/').next().unwrap_or_default(), name.split_once(':').unwrap_or_default().1)
+}
+
+/// The routes of all routers that any member knows. The leader's account counts most.
+pub(super) fn assess(view: &ClusterView, nodes: &[Diagnostics], findings: &mut Vec<Finding>) -> Vec<Route> {
+    let mut accounts: Vec<_> = nodes.iter().flat_map(|node| node.routers.iter().map(move |router| (node, router))).collect();
+    accounts.sort_by_key(|(node, router)| (&router.name, !router.is_live, !node.leads));
+    accounts.dedup_by_key(|(_, router)| &router.name);
+    let mut routes = Vec::new();
+    for (node, HeardRouter { name, is_live, state }) in accounts {
+        let about = |text: &str| format!("the router {name} {text}");
+        if !is_live {
+            let fix = "start it; if you removed it, this finding ends after 30 minutes";
+            let cause = about("has stopped calling, so its clients would not follow a failover");
+            findings.extend(node.leads.then(|| Warning.finding("router.lost", cause, fix)));
+            continue;
+        }
+        let Some(state) = state else {
+            findings.push(Info.finding("router.unchecked", about("does not report its route"), "upgrade it"));
+            continue;
+        };
+        let route = Route { name: name.clone(), writes: members_at(view, &state.writes), reads: members_at(view, &state.reads) };
+        if node.leads && !state.is_holding && route.writes.iter().any(|member| *member != node.name) {
+            let cause = about(&format!("sends writes to {}, but {} is the leader", route.writes.join(", "), node.name));
+            findings.push(Critical.finding("router.misrouted", cause, "read the router's log"));
+        }
+        let failing = |problem| Warning.finding("router.failing", about(&format!("reports: {problem}")), "read its log and PgBouncer's");
+        findings.extend(state.problems.iter().map(failing));
+        if !state.in_session_mode.is_empty() {
+            let cause = about(&format!("cannot drain {}: in session mode, a planned stop disconnects the clients", state.in_session_mode));
+            findings.push(Warning.finding("router.session_mode", cause, "set `pool_mode = transaction` in PgBouncer"));
+        }
+        if state.login_retry_seconds > LONGEST_LOGIN_RETRY {
+            let cause = about(&format!("has a PgBouncer that rejects clients for up to {} s after a failover", state.login_retry_seconds));
+            findings.push(Warning.finding("router.login_retry", cause, "set `server_login_retry = 1` in PgBouncer"));
+        }
+        routes.push(route);
+    }
+    routes
+}
+
+fn members_at(view: &ClusterView, servers: &BTreeSet<String>) -> Vec<String> {
+    let server_of = |member: &Member| ConnUrl::parse(member.record.conn_url.as_deref()?).map(|url| server_name(&url.host, url.port));
+    let names: BTreeMap<_, _> = view.members.iter().filter_map(|member| Some((server_of(member)?, member.name.to_string()))).collect();
+    servers.iter().map(|server| names.get(server).unwrap_or(server).clone()).collect()
+}

@@ -1,0 +1,279 @@
+//! Brings one PgBouncer process to the wanted state: observes it, and runs the [steps] that follow.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use dcs_core::Deadline;
+use ha_engine::postgres::pipeline::Endpoint;
+
+use super::console::{ALL_PAUSED, Console, ConsoleError, Setup, command};
+use super::files::{FileError, PauseFile};
+use super::probes::{self, Prober};
+use super::steps::{self, Observed, Pauses, Pool, Progress, Server, Step, Wanted};
+use crate::config::Database;
+
+/// The longest wait for server logins before a pause: in a drain, while writers wait for a new route, and otherwise.
+const LOGINS_IN_DRAIN: Duration = Duration::from_secs(10);
+const LOGINS_WHILE_HELD: Duration = Duration::from_secs(1);
+const LOGINS: Duration = Duration::from_secs(5);
+const POLL: Duration = Duration::from_millis(1);
+/// The time between two readings of PgBouncer's settings.
+const SETUP_PERIOD: Duration = Duration::from_secs(3);
+/// After a change, a console that several processes share is opened this often for each of them, to reach all by chance.
+const VISITS: usize = 16;
+
+/// How a pass ended, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Pass {
+    /// PgBouncer is as wanted, or has stopped.
+    Settled,
+    /// Something failed.
+    Failed,
+    /// The next pass should come soon.
+    Waiting,
+    /// PgBouncer has not loaded new options. Its databases are still paused.
+    Rejected,
+}
+
+/// One PgBouncer process.
+#[derive(Debug)]
+pub(super) struct Process {
+    pub(super) endpoint: Endpoint,
+    console: Option<Console>,
+    record: PauseFile,
+    pauses: Pauses,
+    progress: Progress,
+    prober: Prober,
+    is_all_paused: bool,
+    /// A console that has never answered may be misconfigured, and proves no drain.
+    has_connected: bool,
+    /// Whether any connection may lead to a server that has left the route.
+    may_be_stranded: bool,
+    next_setup: Deadline,
+    /// The sessions since the file changed.
+    visits: usize,
+    /// The processes that listen on its port with `so_reuseport`.
+    pub(super) listeners: usize,
+    /// The last observation; empty if the console failed.
+    pub(super) seen: Observed,
+    /// The problems of the last pass.
+    pub(super) problems: Vec<String>,
+}
+
+impl Process {
+    pub(super) async fn new(endpoint: Endpoint, record: PauseFile) -> Result<Self, FileError> {
+        Ok(Self {
+            endpoint,
+            console: None,
+            pauses: record.read().await?,
+            record,
+            progress: Progress::default(),
+            prober: Prober::default(),
+            is_all_paused: false,
+            has_connected: false,
+            may_be_stranded: true,
+            next_setup: Deadline::after(Duration::ZERO),
+            visits: 0,
+            listeners: 0,
+            seen: Observed::default(),
+            problems: Vec::new(),
+        })
+    }
+
+    /// Whether the router has paused any database.
+    pub(super) fn is_paused(&self) -> bool {
+        !self.pauses.paused.is_empty()
+    }
+
+    /// `None` without a session.
+    pub(super) fn setup(&self) -> Option<&Setup> {
+        self.console.as_ref().map(|console| &console.setup)
+    }
+
+    /// The entries that PgBouncer has not loaded.
+    pub(super) fn ignored(&self) -> &BTreeSet<String> {
+        &self.progress.ignored
+    }
+
+    pub(super) fn note_new_file(&mut self) {
+        (self.progress, self.visits) = (Progress::default(), 0);
+    }
+
+    /// Runs one pass. `is_trial` says that the caller has other options to fall back to.
+    pub(super) async fn reconcile(&mut self, wanted: Wanted<'_>, is_trial: bool) -> Pass {
+        self.problems.clear();
+        self.drive(wanted, is_trial).await.unwrap_or_else(|error| {
+            self.problems.push(error.to_string());
+            self.seen = Observed::default();
+            if self.has_connected && matches!(error, ConsoleError::Down(_)) { Pass::Settled } else { Pass::Failed }
+        })
+    }
+
+    async fn drive(&mut self, wanted: Wanted<'_>, is_trial: bool) -> Result<Pass, ConsoleError> {
+        let is_calm = !self.is_paused() && wanted.routing.hold.is_none();
+        let roams = is_calm && self.endpoint.socket().is_none() && self.listeners > 1 && self.visits < VISITS * self.listeners;
+        let mut console = match self.console.take().filter(|_| !roams) {
+            Some(console) => console,
+            None => self.connect().await?,
+        };
+        if is_calm && self.next_setup.has_passed() {
+            console.read_setup().await?;
+            let shared = console.setup.get("listen_port").parse().ok().filter(|_| console.setup.shares_port());
+            self.listeners = if let Some(port) = shared { probes::listeners(port).await } else { 0 };
+            self.next_setup = Deadline::after(SETUP_PERIOD);
+        }
+        (self.progress.cannot_pause, self.progress.has_dropped) = (false, false);
+        let mut has_reloaded = false;
+        let pass = loop {
+            self.observe(&mut console, wanted, has_reloaded).await?;
+            if is_trial && self.progress.ignored.contains(wanted.marker) {
+                break Pass::Rejected;
+            }
+            match steps::next(wanted, &self.seen, &self.pauses, &self.progress) {
+                Step::Pause { names, abandon } => self.pause(&mut console, wanted, names, &abandon).await?,
+                Step::MarkMoved(names) => {
+                    self.pauses.moved.extend(names);
+                    self.save().await;
+                }
+                Step::Reload => {
+                    self.run(&mut console, &["RELOAD".to_owned()]).await?;
+                    (has_reloaded, self.may_be_stranded) = (true, true);
+                }
+                Step::Drop(servers) => self.drop_connections(&mut console, &servers).await?,
+                Step::Resume(names) => {
+                    let commands: Vec<String> = names.iter().map(|name| command("RESUME", name)).collect();
+                    if let Some(refusal) = console.run(&commands).await?.pop_first() {
+                        return Err(ConsoleError::Failed(refusal));
+                    }
+                    self.is_all_paused &= !names.contains(Database::ANY);
+                }
+                Step::Forget(names) => {
+                    (self.pauses.paused, self.pauses.moved) = (&self.pauses.paused - &names, &self.pauses.moved - &names);
+                    self.save().await;
+                }
+                Step::Done if self.progress.cannot_pause && !self.problems.is_empty() => break Pass::Failed,
+                Step::Done if !roams => break Pass::Settled,
+                Step::Done | Step::AwaitProbe => break Pass::Waiting,
+            }
+        };
+        self.console = Some(console);
+        Ok(pass)
+    }
+
+    async fn observe(&mut self, console: &mut Console, wanted: Wanted<'_>, has_reloaded: bool) -> Result<(), ConsoleError> {
+        let mut seen =
+            Observed { pools: console.pools().await?, reload_affects_all: console.setup.reload_affects_all(), ..Observed::default() };
+        let any = Pool { paused: self.is_all_paused, ..seen.pools.get(wanted.marker).cloned().unwrap_or_default() };
+        seen.pools.insert(Database::ANY.to_owned(), any);
+        if self.may_be_stranded || self.is_paused() || !wanted.routing.drains.is_empty() {
+            seen.servers = console.servers().await?;
+        }
+        if !seen.servers.is_empty() {
+            seen.names = console.names().await?;
+        }
+        let mut peers = BTreeMap::new();
+        for (_, server, may_write) in wanted.stranded(&seen, &self.pauses) {
+            *peers.entry(server.peer).or_default() |= may_write;
+        }
+        (seen.probes, self.may_be_stranded) = (self.prober.results(&peers), seen.servers.iter().any(|server| server.is_obsolete));
+        let outdated = wanted.outdated(&seen);
+        self.progress.ignored = if has_reloaded { outdated } else { &outdated & &self.progress.ignored };
+        self.seen = seen;
+        Ok(())
+    }
+
+    /// Logs in. After a restart of PgBouncer, any pause is the operator's.
+    async fn connect(&mut self) -> Result<Console, ConsoleError> {
+        let mut console = Console::open(&self.endpoint).await?;
+        let pgbouncer = probes::instance(&self.endpoint).await;
+        if pgbouncer.is_some() && self.pauses.pgbouncer.is_some() && pgbouncer != self.pauses.pgbouncer && self.is_paused() {
+            self.pauses = Pauses::default();
+            self.save().await;
+        }
+        self.is_all_paused = self.pauses.paused.contains(Database::ANY) && console.is_all_paused().await?;
+        (self.pauses.pgbouncer, self.has_connected, self.may_be_stranded) = (pgbouncer, true, true);
+        self.visits += 1;
+        self.progress.ignored.clear();
+        Ok(console)
+    }
+
+    async fn save(&mut self) -> bool {
+        self.record.write(&self.pauses).await.map_err(|error| self.problems.push(error.to_string())).is_ok()
+    }
+
+    /// Returns whether PgBouncer accepted all `commands`. The operator's pause of all databases is no problem.
+    async fn run(&mut self, console: &mut Console, commands: &[String]) -> Result<bool, ConsoleError> {
+        let refusals = console.run(commands).await?;
+        let refusal = refusals.iter().find(|refusal| *refusal != ALL_PAUSED).zip(commands.first());
+        self.problems.extend(refusal.map(|(refusal, command)| format!("PgBouncer refused `{command}`: {refusal}")));
+        Ok(refusals.is_empty())
+    }
+
+    /// Records pauses, then makes them. PgBouncer rejects clients after a server login that `PAUSE` aborted, so logins may finish first.
+    async fn pause(
+        &mut self,
+        console: &mut Console,
+        wanted: Wanted<'_>,
+        mut names: BTreeSet<String>,
+        abandon: &BTreeSet<String>,
+    ) -> Result<(), ConsoleError> {
+        let logins_by = Deadline::after(match wanted.routing.drains.iter().map(|drain| Deadline::at(drain.by).remaining()).max() {
+            _ if self.is_paused() || !abandon.is_empty() => LOGINS_WHILE_HELD,
+            // Half of the drain's time is left for transactions.
+            Some(left) => (left / 2).clamp(LOGINS_WHILE_HELD, LOGINS_IN_DRAIN),
+            None => LOGINS,
+        });
+        // A pause of the operator must not enter the record.
+        if names.contains(Database::ANY) && console.is_all_paused().await? {
+            self.progress.cannot_pause = true;
+            return Ok(());
+        }
+        self.pauses.paused.extend(names.iter().cloned());
+        self.progress.cannot_pause = !self.save().await;
+        // Logins that were in progress at the start. Nothing is paused until they end, so a slow one holds no other client.
+        let mut slow = names.clone();
+        while !names.is_empty() && !self.progress.cannot_pause {
+            let entry_of = |database| if wanted.entries.by_name.contains_key(&database) { database } else { Database::ANY.to_owned() };
+            let logins = if logins_by.has_passed() { BTreeSet::new() } else { console.logins().await? };
+            let busy: BTreeSet<String> = logins.into_iter().map(entry_of).filter(|name| !abandon.contains(name)).collect();
+            slow.retain(|name| busy.contains(name));
+            // PgBouncer refuses any other pause after that of all databases. Small groups keep the observation fresh.
+            let is_ready = |name: &&String| slow.is_empty() && !busy.contains(*name) && (*name != Database::ANY || names.len() == 1);
+            let ready: Vec<String> = names.iter().filter(is_ready).take(128).cloned().collect();
+            if ready.is_empty() {
+                tokio::time::sleep(POLL).await;
+            } else if self.run(console, &ready.iter().map(|name| command("PAUSE", name)).collect::<Vec<_>>()).await? {
+                self.is_all_paused |= ready == [Database::ANY];
+                ready.iter().for_each(|name| _ = names.remove(name));
+            } else {
+                self.progress.cannot_pause = true;
+            }
+        }
+        Ok(())
+    }
+
+    /// Disconnects the clients of `servers`. Before version 1.24 that takes all clients of their databases.
+    async fn drop_connections(&mut self, console: &mut Console, servers: &[Server]) -> Result<(), ConsoleError> {
+        self.progress.has_dropped = true;
+        let clients = if console.setup.can_kill_clients() { console.clients().await? } else { BTreeMap::new() };
+        let commands: Vec<String> =
+            servers.iter().filter_map(|server| clients.get(&server.id)).map(|id| format!("KILL_CLIENT {id}")).collect();
+        if !commands.is_empty() {
+            tracing::warn!("disconnecting {} clients whose transactions are on a lost server", commands.len());
+            // A client may have left meanwhile.
+            console.run(&commands).await?;
+        }
+        let others = servers.iter().filter(|server| !clients.contains_key(&server.id));
+        for (database, peer) in others.map(|server| (&server.database, server.peer)).collect::<BTreeMap<_, _>>() {
+            // `KILL` is refused while all databases are paused, and pauses its own. PgBouncer serves no client within one batch.
+            let around = |verb: &str| self.is_all_paused.then(|| verb.to_owned());
+            let resume = (!self.seen.is_paused(database)).then(|| command("RESUME", database));
+            let commands: Vec<String> =
+                [around("RESUME"), Some(command("KILL", database)), resume, around("PAUSE")].into_iter().flatten().collect();
+            if self.run(console, &commands).await? {
+                tracing::warn!("dropped all connections of database {database}, because some led to the lost server {peer}");
+            }
+        }
+        Ok(())
+    }
+}
