@@ -231,7 +231,12 @@ paths:
       operationId: getDiagnostics
       tags: [internal]
       summary: This member's probes for `GET /check`
-      description: The result is cached for a few seconds.
+      description: The result is cached for 1 s.
+      parameters:
+      - name: fresh
+        in: query
+        description: Waits for probes that start after the request.
+        schema: {type: boolean, default: false}
       responses:
         "200":
           description: The results of the probes.
@@ -281,6 +286,26 @@ paths:
         "413": {$ref: "#/components/responses/TooLarge"}
         "502": {description: The write failed or its outcome is unknown., content: {text/html: {}}}
         "503": {$ref: "#/components/responses/Unavailable"}
+
+  /validate:
+    post:
+      operationId: validateConfig
+      tags: [configuration]
+      summary: Try a dynamic configuration on this member without installing it
+      description: The body is the whole dynamic configuration. The agent merges it with its local one and has PostgreSQL try the result.
+      security: [{basic: []}, {}]
+      requestBody: {$ref: "#/components/requestBodies/Config"}
+      responses:
+        "200":
+          description: The result, even if PostgreSQL rejects a value.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Validation"}}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthorized"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "408": {$ref: "#/components/responses/Timeout"}
+        "411": {$ref: "#/components/responses/LengthRequired"}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "422": {description: The agent cannot derive its settings from the configuration., content: {text/plain: {}}}
 
   /reload:
     post:
@@ -515,6 +540,12 @@ paths:
                 seen: {description: The previous response., oneOf: [{$ref: "#/components/schemas/RouterReport"}, {type: "null"}]}
                 drained: {type: [integer, "null"], description: The `id` of the hold for which the router has drained.}
                 leaving: {type: boolean, default: false, description: Unregisters the router.}
+                reads:
+                  type: [object, "null"]
+                  description: Set if the router sends clients to replicas. A replica waits only for such routers before a planned stop.
+                  properties:
+                    max_lag: {type: [integer, "null"], format: int64, minimum: 0, description: The limit of replay lag in bytes.}
+                state: {$ref: "#/components/schemas/RouterState"}
       responses:
         "200":
           description: The report.
@@ -902,10 +933,31 @@ components:
             id: {type: integer}
             drain_ms: {type: integer, description: The time that is left for draining.}
             remaining_ms: {type: integer, description: The time until the hold expires.}
+        readable: {type: boolean, description: The member is healthy and within `reads.max_lag`. Present only for a request with `reads`.}
+
+    RouterState:
+      type: [object, "null"]
+      description: What a router has seen on PgBouncer's console. Older routers send none.
+      properties:
+        writes: {type: array, description: "The servers of `databases`, as `HOST:PORT`.", items: {type: string}}
+        reads: {type: array, description: The servers of `replica_databases`., items: {type: string}}
+        is_holding: {type: boolean}
+        in_session_mode: {type: string, description: "The first entries with `pool_mode = session`, as text. Empty if there are none."}
+        login_retry_seconds: {type: integer, minimum: 0, description: PgBouncer's `server_login_retry`.}
+        problems: {type: array, items: {type: string}}
+
+    Validation:
+      type: object
+      required: [rejected, warnings, unchecked, uncatalogued]
+      properties:
+        rejected: {type: array, description: "The settings that PostgreSQL rejects, with its errors.", items: {type: string}}
+        warnings: {type: array, description: "Other faults, such as a missing program.", items: {type: string}}
+        unchecked: {type: array, description: What could not be checked., items: {type: string}}
+        uncatalogued: {type: array, description: The parameters that PostgreSQL accepts and Quorate's table lacks., items: {type: string}}
 
     Check:
       type: object
-      required: [scope, time, status, leader, failover, findings]
+      required: [scope, time, status, leader, failover, findings, routers]
       properties:
         scope: {type: string}
         time: {$ref: "#/components/schemas/Time"}
@@ -922,6 +974,16 @@ components:
             lag_bytes: {type: [integer, "null"], format: int64}
             summary: {type: string}
         findings: {type: array, items: {$ref: "#/components/schemas/Finding"}}
+        routers:
+          type: array
+          description: Where each router's PgBouncer sends its clients. A server that is not a member is listed by its address.
+          items:
+            type: object
+            required: [name, writes, reads]
+            properties:
+              name: {type: string}
+              writes: {type: array, description: The members that get the writes., items: {type: string}}
+              reads: {type: array, description: The members that get the reads., items: {type: string}}
 
     Finding:
       type: object
@@ -936,7 +998,7 @@ components:
 
     Diagnostics:
       type: object
-      required: [name, time, findings, fenced, raft]
+      required: [name, time, findings, fenced, raft, leads, routers, offer, uncatalogued]
       properties:
         name: {type: string}
         time: {$ref: "#/components/schemas/Time"}
@@ -951,6 +1013,40 @@ components:
             votes: {type: boolean, description: This node is a voter.}
             total: {type: integer}
             unreachable: {type: array, description: The addresses of the voters that do not respond., items: {type: string}}
+        leads: {type: boolean, description: This member holds the leader lock and runs as a primary or a standby leader.}
+        routers:
+          type: array
+          description: The routers that have called within 30 minutes and have not unregistered.
+          items:
+            type: object
+            required: [name, is_live, state]
+            properties:
+              name: {type: string}
+              is_live: {type: boolean, description: The router has called within 10 s.}
+              state: {$ref: "#/components/schemas/RouterState"}
+        offer:
+          type: [object, "null"]
+          description: What the check compares between the leader and a standby. Null if PostgreSQL could not be queried.
+          required: [hba, collations, logical_slots, features]
+          properties:
+            hba:
+              type: [array, "null"]
+              description: The rules of `pg_hba.conf`, except those for one member's address. Null if they depend on the role.
+              items:
+                type: object
+                required: [line, checksum, is_for_replication, rejects]
+                properties:
+                  line: {type: integer}
+                  checksum: {type: integer, format: int64, description: The CRC-32 of the rule without its options.}
+                  is_for_replication: {type: boolean}
+                  rejects: {type: boolean}
+            collations: {type: object, description: The system's version of each collation in use., additionalProperties: {type: string}}
+            logical_slots:
+              type: object
+              description: The logical slots that are not permanent, and whether `ignore_slots` lists them.
+              additionalProperties: {type: boolean}
+            features: {type: array, description: "`archive_mode` and `ssl` if on, and each preloaded library.", items: {type: string}}
+        uncatalogued: {type: array, description: The parameters that PostgreSQL accepts and Quorate's table lacks., items: {type: string}}
 
     PageState:
       type: object
