@@ -107,7 +107,7 @@ test-scenarios:
 	-@[ -x /usr/lib/postgresql/15/bin/pg_upgrade ] || scripts/install-servers postgresql-15
 	-@scripts/install-deps browser
 	-@scripts/install-servers openapi-tools
-	scripts/run-tests scenarios
+	scripts/run-tests scenarios pgbouncer-newest
 
 test-doc test-stores test-backends: test-%:
 	@scripts/install-deps test

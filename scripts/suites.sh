@@ -35,7 +35,7 @@ suite[safety]="
   or package(simulation) and test(/^sites::|^seeds::(asynchronous_clusters|strictly_synchronous_clusters|clusters_with_quorum)/)
   or $(scenario '^(availability|damage|disk|failover|failsafe|guard|pause|raft|rejoin|rollback|routine|standby|store|switchover|sync)::')
     and not ($other_stores or $raft_twins or test(/_allowed_clock_drift$/))
-  or $(scenario '^partition::|^usage::host::|^tools::router::with_etcd::|::when_the_primary_node_dies|logical_slot_loses_no_change')
+  or $(scenario '^partition::|^usage::host::|^tools::router::(production|with_etcd)::|::when_the_primary_node_dies|logical_slot_loses_no_change')
   or $(scenario '^slots::continuity::|^backup::archive::etcd::(a_new_primary|a_standby_follows|a_diverged_standby)')"
 
 # These need more than `scripts/install-deps test` installs.
@@ -50,6 +50,9 @@ suite[stores]="$other_stores and not ${suite[interop]}"
 rest="not (${suite[quick]} or ${suite[safety]} or ${suite[interop]} or ${suite[compat]} or ${suite[watchdog]} or ${suite[stores]})"
 suite[scenarios]="$rest and (package(tests) or package(simulation))"
 suite[backends]="$rest and not (package(tests) or package(simulation))"
+
+# What depends on the version of PgBouncer.
+suite[router]=$(scenario '^tools::router::(production|raft|with_etcd)::')
 
 # What depends on the version of PostgreSQL.
 suite[versions]="

@@ -17,6 +17,7 @@ use crate::settings::{BootstrapSettings, EffectiveSettings, WatchdogSettings};
 pub use crate::types::diagnosis::{Diagnosis, Fencing, Space};
 use crate::types::exclusion::FailsafeCall;
 use crate::types::observation::{LogicalReport, PeerAnswer, PeerTarget, ServerObservation, SlotObservation, Upstream};
+pub use crate::types::preflight::{Fault, HbaRule, Preflight, Rejection, Service};
 pub use crate::types::server::{
     CallbackEvent, CloneSource, ControlData, DivergenceFacts, FollowPlan, Inconclusive, KeptWal, LocalState, Namesake, OperationFailed,
     PromoteOutcome, RecoveryDiff, ReplicationConnection, RewindOutcome, ServerStatus, ShutdownPosition, SlotState, StartOutcome,
@@ -65,6 +66,22 @@ pub trait Postgres: Send + Sync + fmt::Debug {
     /// fault.
     async fn diagnose(&self, _others: &[Upstream], _deadline: Deadline) -> Diagnosis {
         Diagnosis::default()
+    }
+
+    /// Finds out whether this server would start, could be promoted, and would serve its clients. Changes nothing, and runs no configured
+    /// command. The default reports that nothing was checked.
+    async fn preflight(&self, _deadline: Deadline) -> Preflight {
+        Preflight::unsupported()
+    }
+
+    /// The same for `settings` that are not in effect: the values that would be rejected, and the programs that are missing.
+    async fn preview_settings(&self, _settings: Arc<EffectiveSettings>, _deadline: Deadline) -> Preflight {
+        Preflight::unsupported()
+    }
+
+    /// The configured values that are not installed because the server rejects them.
+    fn rejected_settings(&self) -> Vec<Rejection> {
+        Vec::new()
     }
 
     /// Reads the control file.

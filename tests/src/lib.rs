@@ -33,6 +33,7 @@ pub mod settings;
 pub mod shared_memory;
 pub mod skip;
 pub mod stores;
+pub mod tls;
 pub mod yaml;
 
 pub use agents::Agent;

@@ -25,8 +25,12 @@ pub fn settings(scale: u32) -> Value {
 
 /// pgbench with these arguments, against the server at `address`.
 pub fn program(cluster: &Cluster, address: SocketAddr, arguments: &[&str]) -> Result<Program> {
+    program_on(cluster, address, "postgres", arguments)
+}
+
+fn program_on(cluster: &Cluster, address: SocketAddr, database: &str, arguments: &[&str]) -> Result<Program> {
     let program = Program::new(&postgres::bin_dir()?.join("pgbench"), &cluster.sandbox().make("pgbench")?, cluster.sandbox().account());
-    Ok(program.arguments(arguments).arguments([postgres::conninfo(address)]))
+    Ok(program.arguments(arguments).arguments([format!("{} dbname={database}", postgres::conninfo(address))]))
 }
 
 /// Creates and fills the tables.
@@ -58,9 +62,14 @@ pub struct Outcome {
 impl Load {
     /// Starts it, and waits for its first transactions.
     pub async fn start(cluster: &Cluster, address: SocketAddr, clients: usize) -> Result<Self> {
+        Self::start_on(cluster, address, "postgres", &[&format!("--client={clients}")]).await
+    }
+
+    /// The same on this database, with these options.
+    pub async fn start_on(cluster: &Cluster, address: SocketAddr, database: &str, options: &[&str]) -> Result<Self> {
         // `--time` installs the handler for the SIGALRM that `finish` sends. `--no-vacuum` keeps the rows of `pgbench_history`.
-        let pgbench = program(cluster, address, &["--no-vacuum", "--time=86400", "--log", &format!("--client={clients}")])?;
-        let output = pgbench.directory.join(format!("{address}.out"));
+        let pgbench = program_on(cluster, address, database, &[&["--no-vacuum", "--time=86400", "--log"], options].concat())?;
+        let output = pgbench.directory.join(format!("{address}-{database}.out"));
         let child = pgbench.spawn(&output)?;
         let pid = Pid::from_raw(child.id().context("pgbench has exited")?.cast_signed());
         let load = Self { child, pid, log: pgbench.directory.join(format!("pgbench_log.{pid}")), output };

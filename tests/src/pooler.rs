@@ -20,7 +20,7 @@ use crate::agents::{self, Agent};
 use crate::cluster::Cluster;
 use crate::node::{self, Node, lock};
 use crate::poll::{self, PATIENCE};
-use crate::postgres::{self, SUPERUSER};
+use crate::postgres::SUPERUSER;
 use crate::process::Program;
 use crate::{settings, yaml};
 
@@ -60,7 +60,8 @@ impl Pooler {
         let first = cluster.nodes().first().context("a cluster has nodes")?;
         let name = format!("pgbouncer{number}");
         let directory = sandbox.make(&name)?;
-        let pgbouncer = on_the_path("pgbouncer").context("`pgbouncer` is not installed\n\nhint: `apt-get install pgbouncer`")?;
+        let pgbouncer = std::env::var_os("QUORATE_TEST_PGBOUNCER").map(PathBuf::from).or_else(|| on_the_path("pgbouncer"));
+        let pgbouncer = pgbouncer.context("`pgbouncer` is not installed\n\nhint: `apt-get install pgbouncer`")?;
         let quorate = agents::runnable_by_all(&Agent::Quorate.daemon()?, &sandbox.make("bin")?)?;
         let program = |path: &Path| Program::new(path, &directory, account);
         let ini = directory.join("pgbouncer.ini");
@@ -93,16 +94,35 @@ impl Pooler {
     /// If that does not happen in time.
     pub async fn start(cluster: &Cluster, number: u8) -> Result<Self> {
         let pooler = Self::prepare(cluster, number)?;
-        pooler.start_pgbouncer().await?;
-        pooler.start_router()?;
-        pooler.eventually_routes_to(cluster.leader().await?).await?;
+        pooler.start_both(cluster).await.map(|()| pooler)
+    }
+
+    /// The same for a prepared pooler.
+    ///
+    /// # Errors
+    ///
+    /// If that does not happen in time.
+    pub async fn start_both(&self, cluster: &Cluster) -> Result<()> {
+        self.start_pgbouncer().await?;
+        self.start_router()?;
+        self.eventually_routes_to(cluster.leader().await?).await?;
         for node in cluster.nodes().iter().filter(|node| node.is_agent_running()) {
-            pooler.eventually_known_to(node).await?;
+            self.eventually_known_to(node).await?;
         }
-        Ok(pooler)
+        Ok(())
     }
 
     // ---- the files
+
+    /// Appends `lines` to `pgbouncer.ini`.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be written.
+    pub fn add_settings(&self, lines: &str) -> Result<()> {
+        let ini = self.directory.join("pgbouncer.ini");
+        Ok(fs::write(&ini, format!("{}{lines}\n", fs::read_to_string(&ini)?))?)
+    }
 
     fn ini(&self) -> String {
         let (include, directory) = (self.include.display(), self.directory.display());
@@ -207,14 +227,14 @@ impl Pooler {
 
     // ---- clients
 
-    /// Logs in to an entry of PgBouncer as the superuser.
+    /// Logs in to an entry of PgBouncer as the superuser, over its Unix socket, which needs no TLS.
     ///
     /// # Errors
     ///
     /// If PgBouncer refuses, or takes longer than ten seconds.
     pub async fn connect(&self, database: &str) -> Result<Client> {
-        let mut config: Config = postgres::conninfo(self.address).parse()?;
-        config.dbname(database);
+        let mut config = Config::new();
+        config.host_path(&self.directory).port(self.address.port()).user(SUPERUSER.0).password(SUPERUSER.1).dbname(database);
         let login = timeout(ANSWER, config.connect(NoTls)).await;
         let (client, link) = login.with_context(|| format!("no session on {} in {ANSWER:?}", self.address))??;
         tokio::spawn(link);

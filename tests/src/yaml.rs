@@ -17,6 +17,7 @@ fn block(value: &Value, indent: usize, out: &mut String) {
         Value::Object(entries) => {
             for (key, value) in entries {
                 // Writing to a string cannot fail.
+                let key = if key == "*" { "'*'" } else { key };
                 let _ = write!(out, "{:indent$}{key}:", "");
                 nested(value, indent + 2, out);
             }

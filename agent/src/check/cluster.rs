@@ -1,5 +1,7 @@
 //! Judges a survey of the cluster.
 
+use std::collections::BTreeMap;
+
 use dcs_core::keys::slot_name_from_member;
 use dcs_core::model::{ClusterView, Member, MemberName};
 use ha_engine::decide::forecast::{Forecast, Prospect, forecast_from};
@@ -11,8 +13,10 @@ use serde_json::{Map, Value};
 use super::finding::Severity::{self, Critical, Info, Warning};
 use super::finding::{Finding, size};
 use super::node::MISSING_WAL;
+use super::preflight::{RECOVERY, SKIPPED, skipped};
 use super::routers::{self, Route};
-use super::survey::Survey;
+use super::service;
+use super::survey::{Responses, Survey};
 use crate::config::review;
 use crate::format::status_json::{Status, config_of};
 
@@ -104,7 +108,7 @@ pub(crate) fn assess(survey: &Survey, extra: Vec<Finding>, now: jiff::Timestamp)
     let failover = match &survey.view {
         Ok(view) => {
             let cfg = config_of(view);
-            let election = forecast_from(view, &cfg, &survey.scope, &survey.statuses.reports());
+            let election = forecast_from(view, &cfg, &survey.scope, &without_unfit(survey, &cfg).reports());
             Cluster { survey, view, cfg, election }.assess(&mut findings)
         }
         Err(error) => {
@@ -116,6 +120,7 @@ pub(crate) fn assess(survey: &Survey, extra: Vec<Finding>, now: jiff::Timestamp)
     // Waiting does not help a standby whose WAL is gone, so its other findings would give the wrong advice.
     let stuck: Vec<_> = findings.iter().filter(|finding| finding.code == MISSING_WAL).map(|finding| finding.member.clone()).collect();
     findings.retain(|finding| !(stuck.contains(&finding.member) && ["replication.stopped", "failover.excluded"].contains(&&*finding.code)));
+    merge_skipped(&mut findings, survey.diagnostics.len());
     findings.sort_by(|one, other| other.severity.cmp(&one.severity).then_with(|| one.member.cmp(&other.member)));
     let leader = survey.view.as_ref().ok().and_then(ClusterView::leader_name).map(ToString::to_string);
     let mut report =
@@ -124,6 +129,30 @@ pub(crate) fn assess(survey: &Survey, extra: Vec<Finding>, now: jiff::Timestamp)
         report.severity().as_str().clone_into(&mut report.status);
     }
     report
+}
+
+/// The statuses as they would be in the election. A standby whose recovery fails is down. One whose promotion fails still votes, like one
+/// without its watchdog.
+fn without_unfit(survey: &Survey, cfg: &GlobalConfig) -> Responses {
+    let mut statuses = survey.statuses.clone();
+    for (name, status) in &mut statuses.0 {
+        match (survey.diagnostics_of(name).and_then(|node| node.promotion_obstacle(cfg)), &mut *status) {
+            (Some(obstacle), _) if obstacle.code == RECOVERY => *status = Err(obstacle.cause.clone()),
+            (Some(_), Ok(status)) => status["watchdog_failed"] = true.into(),
+            _ => {}
+        }
+    }
+    statuses
+}
+
+/// Lists once what all of several members have skipped.
+fn merge_skipped(findings: &mut Vec<Finding>, members: usize) {
+    let mut counts = BTreeMap::<String, usize>::new();
+    findings.iter().filter(|finding| finding.code == SKIPPED).for_each(|finding| *counts.entry(finding.cause.clone()).or_default() += 1);
+    for (cause, _) in counts.into_iter().filter(|(_, count)| *count == members && members > 1) {
+        findings.retain(|finding| finding.cause != cause);
+        findings.push(Finding { cause: format!("on every member, {cause}"), ..skipped("") });
+    }
 }
 
 /// What a member's own status shows.
@@ -153,15 +182,17 @@ fn member(survey: &Survey, name: &MemberName, status: &Result<Value, String>) ->
     if status.flag("failsafe_mode_is_active") {
         found.push(Critical.finding("failsafe.active", "the leader runs without the store", "restore the leader's access to the store"));
     }
-    if !survey.diagnostics.iter().any(|diagnostics| name == diagnostics.name.as_str()) {
-        found.extend(unprobed(status));
+    match survey.diagnostics_of(name) {
+        None => found.extend(unprobed(status)),
+        Some(node) if node.uncatalogued.is_none() => found.push(skipped("its configuration and programs, because its agent is too old")),
+        Some(_) => {}
     }
     found.into_iter().map(|finding| finding.on(name.as_str())).collect()
 }
 
 /// The findings for a member that sent no diagnostics.
 fn unprobed(status: Status<'_>) -> Vec<Finding> {
-    const UNCHECKED: &str = "so its logins, disks, slots, certificates and fencing were not checked";
+    const UNCHECKED: &str = "so its configuration, programs, logins, disks, slots, certificates and fencing were not checked";
     if status.0.get("quorate").is_some() {
         let cause = format!("its agent sent no diagnostics, {UNCHECKED}");
         return vec![Warning.finding("member.unchecked", cause, "upgrade its agent, or run the check again")];
@@ -196,6 +227,7 @@ impl Cluster<'_> {
             findings.push(Critical.finding("cluster.paused", "maintenance mode turns automatic failover off", "run `quoratectl resume`"));
             return Failover::none(&format!("If {leader} failed now, no member would take over: the cluster is in maintenance mode."));
         }
+        findings.extend(self.differences(leader));
         findings.extend(self.excluded());
         findings.extend(self.synchronous_standbys());
         let quorum = self.quorum(leader);
@@ -237,6 +269,14 @@ impl Cluster<'_> {
         Failover { successor: successor.map(ToString::to_string), within_seconds: Some(seconds), loss, lag_bytes, summary }
     }
 
+    /// How the standbys that may lead differ from the leader.
+    fn differences(&self, leader: &MemberName) -> Vec<Finding> {
+        let offer = |name| self.survey.diagnostics_of(name)?.offer.as_ref();
+        let candidates = self.view.members.iter().filter(|member| !member.record.tags.nofailover());
+        let compared = candidates.filter_map(|member| Some((&member.name, service::differences(offer(leader)?, offer(&member.name)?))));
+        compared.flat_map(|(name, found)| found.into_iter().map(|finding| finding.on(name.as_str()))).collect()
+    }
+
     /// The dynamic configuration and the other keys.
     fn keys(&self) -> Vec<Finding> {
         let empty = Map::new();
@@ -247,7 +287,8 @@ impl Cluster<'_> {
             let cause = format!("the key `{}` is damaged: {}", damage.key, damage.problem);
             Warning.finding("store.damaged", cause, "delete the key from the store, and the leader writes it again")
         });
-        review::mistakes(document).into_iter().map(mistake).chain(damages).collect()
+        let accepted: Vec<_> = self.survey.diagnostics.iter().filter_map(|node| node.uncatalogued.as_ref()).collect();
+        review::mistakes_given(document, &accepted).into_iter().map(mistake).chain(damages).collect()
     }
 
     /// A dead member has no key, but `/status` lists it for `member_slots_ttl`.
@@ -287,8 +328,9 @@ impl Cluster<'_> {
             let Prospect::Excluded { rule, reason } = prospect else { return None };
             let tags = &self.view.member(name)?.record.tags;
             let is_intended = tags.nofailover() || *rule == Some(Rule::RaceNotSynchronous);
+            let has_own_finding = self.survey.diagnostics_of(name).is_some_and(|node| node.promotion_obstacle(&self.cfg).is_some());
             // Listing these on every sound cluster would be noise.
-            if self.status(name)?.is_primary() || (is_intended && self.election.eligible() > 0) {
+            if self.status(name)?.is_primary() || has_own_finding || (is_intended && self.election.eligible() > 0) {
                 return None;
             }
             let fix = match rule {
@@ -338,7 +380,7 @@ impl Cluster<'_> {
     }
 
     fn fencing(&self, leader: &MemberName) -> Option<Finding> {
-        let node = self.survey.diagnostics.iter().find(|node| leader == node.name.as_str())?;
+        let node = self.survey.diagnostics_of(leader)?;
         (!node.fenced && self.status(leader)?.is_primary()).then(|| {
             let cause = "nothing would stop its primary if its agent hung, which would cause a split brain";
             Warning.finding("fencing.none", cause, "set `quorate.lease_guard: automatic`, or configure a watchdog").on(leader.as_str())

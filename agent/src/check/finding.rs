@@ -1,5 +1,7 @@
 //! The results of a check, as they are sent and printed.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use ha_engine::ports::Fencing;
 use serde::{Deserialize, Serialize};
 
@@ -77,6 +79,29 @@ pub(crate) struct Diagnostics {
     pub(super) leads: bool,
     #[serde(default)]
     pub(super) routers: Vec<HeardRouter>,
+    pub(super) offer: Option<Offer>,
+    /// The configured parameters that its PostgreSQL accepts, and the catalog lacks. An agent without a preflight sends none.
+    pub(super) uncatalogued: Option<Vec<String>>,
+}
+
+/// What a server offers its clients.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Offer {
+    pub(super) hba: Option<Vec<RuleDigest>>,
+    /// With their versions.
+    pub(super) collations: BTreeMap<String, String>,
+    /// Those that are not permanent, and whether `ignore_slots` lists them.
+    pub(super) logical_slots: BTreeMap<String, bool>,
+    pub(super) features: BTreeSet<String>,
+}
+
+/// A rule of `pg_hba.conf` without its text, because `GET /diagnostics` needs no credentials.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct RuleDigest {
+    pub(super) line: u32,
+    pub(super) checksum: u32,
+    pub(super) is_for_replication: bool,
+    pub(super) rejects: bool,
 }
 
 /// A router, as one agent knows it.

@@ -5,20 +5,25 @@
 //!   the caller:  the store's view, GET /patroni of each member ────┴─► survey ─► cluster ─► Report
 //! ```
 //!
-//! `probes` and `survey` only observe. `node` and `cluster` are pure functions.
+//! `probes` and `survey` only observe. The other modules judge, in pure functions.
 
 mod cluster;
 mod finding;
+mod logins;
 mod node;
+mod preflight;
 mod probes;
 mod routers;
+mod service;
 mod survey;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use self::cluster::assess;
 pub use self::cluster::{Failover, Loss, Report};
+pub(crate) use self::finding::Diagnostics;
 pub use self::finding::{Finding, Severity};
+pub(crate) use self::preflight::rejection_text;
 pub(crate) use self::probes::{diagnose, is_needed_for_majority};
 pub use self::routers::Route;
 pub(crate) use self::routers::RouterLog;

@@ -1,23 +1,30 @@
 //! The probes that an agent runs on its own node.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
-use dcs_core::model::Role;
+use dcs_core::model::{ClusterView, Role};
 use dcs_core::{Deadline, chain};
 use futures::future::join_all;
 use ha_engine::EngineHandle;
 use ha_engine::decide::observation::PeerTarget;
+use ha_engine::endpoint::ConnUrl;
+use ha_engine::ports::{Diagnosis, Fault};
 use http::Method;
 
-use super::finding::{Diagnostics, Voters, is_fenced};
+use super::finding::Severity::Warning;
+use super::finding::{Diagnostics, Finding, Voters, is_fenced};
 use super::node::{self, Certificate, Node, PeerFault};
 use super::routers::RouterLog;
+use super::{logins, preflight, service, survey};
 use crate::client::http::endpoint_url;
 use crate::client::peers::HttpPeers;
-use crate::config::LocalConfig;
 use crate::config::stores::RaftNode;
+use crate::config::{AgentSettings, ConfigError, LocalConfig};
+use crate::format::status_json::Status;
 
 /// The timeout of all probes, which run concurrently.
 const LIMIT: Duration = Duration::from_millis(2500);
@@ -26,7 +33,7 @@ const LIMIT: Duration = Duration::from_millis(2500);
 pub(crate) async fn diagnose(
     handle: &EngineHandle,
     peers: &HttpPeers,
-    local: &LocalConfig,
+    source: &Arc<AgentSettings>,
     raft: Option<&RaftNode>,
     routers: &RouterLog,
 ) -> Diagnostics {
@@ -35,8 +42,12 @@ pub(crate) async fn diagnose(
     let mut others = handle.known_members();
     others.retain(|member| member.name != handle.me);
     let leads = snapshot.is_leader(handle.clock().now()) && matches!(handle.postgres().local().role, Role::Primary | Role::StandbyLeader);
-    let (diagnosis, peer_faults, alarms, can_rewind, (voters, raft_problem)) = tokio::join!(
-        handle.diagnose(deadline),
+    let view = handle.last_view().unwrap_or_default();
+    let ((diagnosis, untried), flight, own_file, hosts, peer_faults, alarms, can_rewind, (voters, raft_problem)) = tokio::join!(
+        try_logins(handle, peers, &view, deadline),
+        handle.postgres().preflight(deadline),
+        deadline.bound("the agent's file", check_own_file(handle, source, deadline)),
+        hosts_of(&view, deadline),
         join_all(others.iter().map(|peer| call(peers, peer, settings.global.failsafe_mode, deadline))),
         handle.dcs().alarms(deadline),
         deadline.bound("pg_rewind's prerequisites", handle.postgres().can_rewind()),
@@ -44,7 +55,7 @@ pub(crate) async fn diagnose(
     );
     let logins = &settings.postgresql.authentication;
     let of_logins = [&logins.superuser, &logins.replication, logins.rewind()].into_iter().flat_map(|login| &login.options);
-    let mut files = certificate_files(local);
+    let mut files = certificate_files(&source.local());
     files.extend(of_logins.filter(|(key, _)| ["sslcert", "sslrootcert"].contains(&key.as_str())).map(|(_, path)| path.into()));
     files.extend(diagnosis.certificate.clone());
     let (now, wal) = (handle.clock().wall(), handle.wal_status());
@@ -61,7 +72,9 @@ pub(crate) async fn diagnose(
         certificates: read_certificates(files).await,
         now: now.as_second(),
     };
-    let findings = node::findings(&node).into_iter().map(|finding| finding.on(handle.me.as_str())).collect();
+    let own_file = own_file.unwrap_or_else(|_| Some(preflight::skipped("its agent's file, which took too long")));
+    let all = [node::findings(&node), preflight::findings(&flight, node.is_leader), untried].concat();
+    let findings = all.into_iter().chain(own_file).map(|finding| finding.on(handle.me.as_str())).collect();
     Diagnostics {
         name: handle.me.to_string(),
         time: format!("{now:.3}"),
@@ -70,12 +83,77 @@ pub(crate) async fn diagnose(
         raft: voters,
         leads,
         routers: routers.heard(),
+        offer: flight.service.map(|service| service::offer(&service, &hosts, &wal)),
+        uncatalogued: Some(flight.uncatalogued),
     }
 }
 
-/// Whether voters of the embedded store are down, and the rest have no majority without this node.
+/// Diagnoses the node, with logins to those neighbours that have WAL senders to spare. The findings are about the others.
+async fn try_logins(handle: &EngineHandle, peers: &HttpPeers, view: &ClusterView, deadline: Deadline) -> (Diagnosis, Vec<Finding>) {
+    let (neighbours, mut polled) = (logins::neighbours(view, &handle.me), handle.known_members());
+    polled.retain(|peer| neighbours.iter().any(|member| member.name == peer.name));
+    let statuses = survey::statuses(&polled, async |url: String| peers.request(Method::GET, &url, LIMIT / 3).await).await;
+    let limit = handle.snapshot().settings.postgresql.parameters.get("max_wal_senders").and_then(|limit| limit.parse().ok());
+    let (mut chosen, mut findings) = (Vec::new(), Vec::new());
+    for (index, name) in neighbours.iter().map(|member| &member.name).enumerate() {
+        match statuses.of(name).map(|status| logins::free_senders(view, name, Status(status), limit.unwrap_or_default())) {
+            Some(free) if logins::may_try(index, free) => chosen.push(name.clone()),
+            Some(0) if index == 0 => {
+                let cause = format!("{name} has no free WAL sender for a standby that reconnects or is reinitialized");
+                findings.push(Warning.finding("login.replication", cause, "raise `max_wal_senders`").towards(name.as_str()));
+            }
+            _ => findings.push(preflight::skipped(&format!("its logins to {name}, which may need its WAL senders")).towards(name.as_str())),
+        }
+    }
+    if neighbours.len() + 1 < view.members.len() {
+        findings.push(preflight::skipped(&format!("its logins to all but the next {} members by name", neighbours.len())));
+    }
+    (handle.diagnose_towards(&chosen, deadline).await, findings)
+}
+
+/// Why the agent or its server would not start with the files as they are on disk.
+async fn check_own_file(handle: &EngineHandle, source: &Arc<AgentSettings>, deadline: Deadline) -> Option<Finding> {
+    let source = Arc::clone(source);
+    let read = move || {
+        let (local, changed) = source.on_disk()?;
+        local.router()?;
+        let keys = [local.rest_api()?.0.tls.and_then(|tls| tls.keyfile), local.ctl()?.keyfile].into_iter().flatten();
+        let unreadable =
+            keys.filter_map(|path| std::fs::File::open(&path).err().map(|error| ConfigError::Unreadable { path, error })).next();
+        unreadable.map_or(Ok(changed), Err)
+    };
+    let error = match tokio::task::spawn_blocking(read).await.ok()? {
+        // The other lines quote the file.
+        Err(error) => error.to_string().lines().next()?.to_owned(),
+        Ok(changed) => {
+            let found = handle.postgres().preview_settings(changed?, deadline).await;
+            let fault = found.faults.into_iter().find(|(fault, _)| *fault != Fault::Program).map(|(_, error)| error);
+            fault.or_else(|| found.rejected.into_iter().find(|it| it.is_fatal).map(|it| it.error))?
+        }
+    };
+    let fix = "correct it before the agent restarts; `quorate --validate-config -i` has the details";
+    Some(Warning.finding("agent.config", format!("its agent's configuration on disk does not work: {error}"), fix))
+}
+
+/// The names and IP addresses of the members' servers.
+async fn hosts_of(view: &ClusterView, deadline: Deadline) -> BTreeSet<String> {
+    let names: Vec<String> =
+        view.members.iter().filter_map(|member| Some(ConnUrl::parse(member.record.conn_url.as_deref()?)?.host)).collect();
+    let resolved = join_all(names.iter().map(|name| deadline.bound("a host name", tokio::net::lookup_host((name.clone(), 0))))).await;
+    resolved.into_iter().flatten().flatten().flatten().map(|address| address.ip().to_string()).chain(names).collect()
+}
+
+/// Whether voters of the embedded store are down, and the rest have no majority without this node. The links to agents that were just
+/// upgraded may still be in their reconnect backoff, so a voter counts as down only after a while.
 pub(crate) async fn is_needed_for_majority(raft: Option<&RaftNode>) -> bool {
-    voters(raft, Deadline::after(LIMIT)).await.0.is_some_and(|voters| !voters.unreachable.is_empty() && !voters.survive(voters.votes))
+    let reconnected_by = Deadline::after(Duration::from_secs(5));
+    while voters(raft, Deadline::after(LIMIT)).await.0.is_some_and(|it| !it.unreachable.is_empty() && !it.survive(it.votes)) {
+        if reconnected_by.has_passed() {
+            return true;
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    false
 }
 
 /// Calls `peer` as an election would, and as a leader in failsafe mode would.

@@ -62,6 +62,10 @@ pub(crate) struct Survey {
 }
 
 impl Survey {
+    pub(super) fn diagnostics_of(&self, member: &MemberName) -> Option<&Diagnostics> {
+        self.diagnostics.iter().find(|node| member == node.name.as_str())
+    }
+
     /// Asks the members of `view`, or the `known` ones without a view.
     ///
     /// The known members start their probes while the store is read, because a client of embedded Raft first derives its key.

@@ -31,6 +31,7 @@ mod section;
 mod sections;
 mod security;
 mod source;
+mod spelling;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod stores;
 mod tree;

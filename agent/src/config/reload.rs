@@ -100,12 +100,7 @@ impl AgentSettings {
             return Ok(false);
         }
         let check = || -> Result<_, ConfigError> {
-            let dynamic = self.lock().dynamic.clone();
-            let (settings, _) = node::effective(&next, &dynamic)?;
-            next.log()?;
-            next.ctl()?;
-            node::check_watchdog(&next)?;
-            node::check_passfile(&next, &settings.postgresql.pgpass)?;
+            self.check(&next)?;
             Ok((current.rest_api()?.0, next.rest_api()?.0))
         };
         let (served, wanted) = check().map_err(|error| settings_error(&error))?;
@@ -122,6 +117,30 @@ impl AgentSettings {
         log_remarks(&next);
         self.lock().next = Some(Arc::new(next));
         Ok(true)
+    }
+
+    /// The settings under a dynamic configuration that is not in effect.
+    pub(crate) fn preview(&self, dynamic: &Map<String, Value>) -> Result<Arc<EffectiveSettings>, ConfigError> {
+        Ok(Arc::new(node::effective(&self.local(), dynamic)?.0))
+    }
+
+    /// The files that the next agent would read, and its settings if they differ from those in effect. Blocks.
+    pub(crate) fn on_disk(&self) -> Result<(Arc<LocalConfig>, Option<Arc<EffectiveSettings>>), ConfigError> {
+        let current = self.local();
+        let Some(next) = current.read_again()?.filter(|next| !next.says_the_same_as(&current)) else { return Ok((current, None)) };
+        super::stores::check(&next.store()?)?;
+        let settings = Arc::new(self.check(&next)?);
+        Ok((Arc::new(next), Some(settings)))
+    }
+
+    fn check(&self, next: &LocalConfig) -> Result<EffectiveSettings, ConfigError> {
+        let dynamic = self.lock().dynamic.clone();
+        let (settings, _) = node::effective(next, &dynamic)?;
+        next.log()?;
+        next.ctl()?;
+        node::check_watchdog(next)?;
+        node::check_passfile(next, &settings.postgresql.pgpass)?;
+        Ok(settings)
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, State> {

@@ -7,7 +7,7 @@ use ha_engine::postgres::{catalog, cluster_wide};
 use ha_engine::settings::{GlobalConfig, values};
 use serde_json::{Map, Value};
 
-use super::{merge, schema, secrets};
+use super::{merge, schema, secrets, spelling};
 
 /// The limit of mistakes in one review.
 const MOST: usize = 50;
@@ -101,6 +101,11 @@ fn at<'a>(document: &'a Map<String, Value>, path: &str) -> Option<&'a Value> {
 
 /// The invalid values and probable typos in `document`.
 pub(crate) fn mistakes(document: &Map<String, Value>) -> Vec<Mistake> {
+    mistakes_given(document, &[])
+}
+
+/// The same, given the parameters outside the catalog that each member's PostgreSQL accepts.
+pub(crate) fn mistakes_given(document: &Map<String, Value>, accepted: &[&Vec<String>]) -> Vec<Mistake> {
     const UNUSABLE: &str = "the agents keep their previous timings and PostgreSQL settings until it is corrected";
     let timings = GlobalConfig::from_document(document).map_or_else(|error| vec![format!("{error}: {UNUSABLE}")], |(_, warnings)| warnings);
     let merged = merge::effective(document, &Map::new())
@@ -118,9 +123,25 @@ pub(crate) fn mistakes(document: &Map<String, Value>) -> Vec<Mistake> {
     let local_only = merge::LOCAL_ONLY.iter().filter(|key| at(document, &format!("postgresql.{key}")).is_some());
     let local_only = local_only.map(|key| format!("`postgresql.{key}` is ignored here: it belongs in each node's own file"));
     let values = timings.into_iter().chain(merged).chain(by_rule).map(invalid);
-    let keys = schema::misspelt_dynamic_keys(document).into_iter().chain(local_only).map(unknown);
-    let all = values.chain(keys).chain(parameters(document).filter_map(|(name, value)| parameter(name, value)));
+    let keys = schema::misspelt_dynamic_keys(document).into_iter().chain(local_only).chain(misplaced_parameters(document)).map(unknown);
+    let is_accepted = |name: &str| !accepted.is_empty() && accepted.iter().all(|names| names.contains(&name.to_ascii_lowercase()));
+    let all = values
+        .chain(keys)
+        .chain(parameters(document).filter(|(name, _)| !is_accepted(name)).filter_map(|(name, value)| parameter(name, value)));
     all.take(MOST).map(|mistake| Mistake { text: secrets::hide_in_urls(&mistake.text), ..mistake }).collect()
+}
+
+/// The server parameters outside `postgresql.parameters`, where `edit-config -s` puts them.
+fn misplaced_parameters(document: &Map<String, Value>) -> impl Iterator<Item = String> {
+    let below = |key: &str| document.get(key).and_then(Value::as_object);
+    [("", Some(document)), ("postgresql.", below("postgresql")), ("parameters.", below("parameters"))].into_iter().flat_map(
+        |(prefix, keys)| {
+            let names = keys.into_iter().flatten().filter(|(name, value)| !value.is_object() && catalog::is_known(name));
+            names.map(move |(name, _)| {
+                format!("`{prefix}{name}` is ignored: it belongs in `postgresql.parameters`; use `-p {name}=...`, not `-s`")
+            })
+        },
+    )
 }
 
 /// The server parameters of all roles.
@@ -140,9 +161,14 @@ fn parameter(name: &str, value: &Value) -> Option<Mistake> {
         let effect = catalog::effect_of_invalid(name, &guc_text(value)?)?;
         return Some(invalid(format!("the parameter `{name}` = {} {effect}", quoted(value))));
     }
-    let guess = schema::nearest(&name.to_ascii_lowercase(), catalog::names(), 2).map(|near| format!("; did you mean `{near}`?"));
+    let guess = spelling::nearest(&name.to_ascii_lowercase(), catalog::names(), 2).map(|near| format!("; did you mean `{near}`?"));
     let name = secrets::hide(name);
     Some(unknown(format!("unknown parameter `{name}` is left out unless the installed PostgreSQL has it{}", guess.unwrap_or_default())))
+}
+
+/// Whether a change from `before` to `after` needs a review by the servers.
+pub(crate) fn concerns_servers(before: &Map<String, Value>, after: &Map<String, Value>) -> bool {
+    ["postgresql", "standby_cluster"].into_iter().any(|key| before.get(key) != after.get(key))
 }
 
 /// The parameters whose change from `before` to `after` needs a restart of PostgreSQL.
@@ -177,6 +203,8 @@ mod tests {
             (parameter("work_mem", json!("lots")), true, "left out of postgresql.conf"),
             (parameter("work_mem", json!(1)), true, "64 is used"),
             (parameter("work_meme", json!("1MB")), false, "did you mean `work_mem`?"),
+            (json!({"max_connections": 200}), false, "use `-p max_connections=...`"),
+            (json!({"postgresql": {"work_mem": "8MB"}}), false, "`postgresql.work_mem` is ignored"),
             (json!({"synchronus_mode": true}), false, "unknown key `synchronus_mode` is ignored; did you mean `synchronous_mode`?"),
             (json!({"postgresql": {"use_pg_rewnid": true}}), false, "did you mean `use_pg_rewind`?"),
             (json!({"postgresql": {"listen": "x"}}), false, "each node's own file"),
@@ -184,6 +212,13 @@ mod tests {
             let found = mistakes(document.as_object().unwrap());
             assert!(matches!(&found[..], [one] if one.is_invalid == is_invalid && one.text.contains(words)), "{document}: {found:?}");
         }
+    }
+
+    #[test]
+    fn a_parameter_that_every_server_accepts_is_no_mistake() {
+        let (document, knows) = (json!({"postgresql": {"parameters": {"Brand_New": 1}}}), vec!["brand_new".to_owned()]);
+        assert_eq!(mistakes_given(document.as_object().unwrap(), &[&knows, &knows]), []);
+        assert_eq!(mistakes_given(document.as_object().unwrap(), &[&knows, &Vec::new()]).len(), 1);
     }
 
     #[test]

@@ -9,6 +9,7 @@ use Below::{Anything, Credentials, Keys, KeysAndMethods, Postgresql};
 use super::env::AUTHENTICATION_KEYS;
 use super::secrets;
 use super::sections::postgresql;
+use super::spelling::nearest;
 use super::tree::{Content, Entry, Mapping, Node, Place, Source, join};
 
 /// What a key may contain.
@@ -187,18 +188,6 @@ fn warning(entry: &Entry, path: &str, near: Option<&str>) -> String {
 /// Whether `warning` reports the top-level key `key` as unknown.
 pub(super) fn is_about_unknown_key(warning: &str, key: &str) -> bool {
     warning.contains(&format!(": unknown key `{key}` is ignored"))
-}
-
-/// The known name that `key` is probably a typo of: at most `allowed` edits away.
-pub(super) fn nearest<'a>(key: &str, known: impl Iterator<Item = &'a str>, allowed: usize) -> Option<&'a str> {
-    // Each letter that only one of them has costs an edit. That rules out most names cheaply.
-    let missing = |from: &str, other: &str| from.chars().filter(|letter| !other.contains(*letter)).count();
-    known
-        .filter(|name| name.len().abs_diff(key.chars().count()) <= allowed && missing(key, name).max(missing(name, key)) <= allowed)
-        .map(|name| (strsim::damerau_levenshtein(key, name), name))
-        .filter(|(distance, _)| *distance <= allowed)
-        .min()
-        .map(|(_, name)| name)
 }
 
 #[cfg(test)]

@@ -55,10 +55,13 @@ impl Operations<'_> {
     /// Merges `patch` into `base`, and stores the result unless the patch adds an invalid value or `base` is outdated.
     pub(super) async fn patch_config(self, base: &Config, patch: &Value) -> Result<Config, Error> {
         let patch = patch.as_object().ok_or_else(|| Error::new(ErrorKind::Invalid, "the patch must be a JSON object"))?;
-        let (mut document, known) = (base.document.clone(), review::mistakes(&base.document));
+        let mut document = base.document.clone();
         merge_patch(&mut document, patch);
+        let with_servers = review::concerns_servers(&base.document, &document);
+        let found = self.review(&document, with_servers).await?.mistakes;
+        let known = self.review(&base.document, with_servers && !found.is_empty()).await?.mistakes;
         let mut invalid = Vec::new();
-        for mistake in review::mistakes(&document).into_iter().filter(|mistake| !known.contains(mistake)) {
+        for mistake in found.into_iter().filter(|mistake| !known.contains(mistake)) {
             if mistake.is_invalid {
                 invalid.push(mistake.text);
             } else {

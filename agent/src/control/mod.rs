@@ -24,6 +24,7 @@ pub(crate) mod journal;
 pub(crate) mod members;
 pub(crate) mod open;
 pub(crate) mod operations;
+pub(crate) mod preflight;
 pub(crate) mod rest_client;
 pub(crate) mod rolling;
 pub(crate) mod settings;

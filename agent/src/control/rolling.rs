@@ -1,9 +1,9 @@
 //! The rolling restart: restarts one member at a time, and waits for the cluster to recover after each.
 //!
 //! The standbys restart first, and the primary then moves by a switchover. If a parameter that standbys must match is being lowered, a
-//! promoted standby would keep the old value. The primary then restarts in place, and the standbys after it.
+//! promoted standby would keep the old value. The primary then restarts in place, and the standbys after it. Any other change is
+//! still tried on the standbys first.
 
-use std::cmp::Ordering;
 use std::fmt;
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use super::error::{Error, ErrorKind};
 use super::handover::{Kind, Latitude, Request};
 use super::members::{Restart, version_number};
 use super::operations::{Operations, STEP, Wait};
-use crate::check::{self, Responses};
+use crate::check::{self, Diagnostics, Responses};
 use crate::format::status_json::{Status, config_of};
 
 /// How long the cluster may take to be ready before the first step.
@@ -94,13 +94,19 @@ impl Run<'_> {
 
     async fn run_steps(&mut self) -> Result<MemberName, Error> {
         let mut now = self.plan.settle(READY.min(self.plan.limit)).await?;
-        let raises = self.plan.standbys().any(|standby| changes(&now, standby, Ordering::Greater));
-        if raises || !changes(&now, &self.plan.leader, Ordering::Less) {
+        let due: Vec<Member> = self.plan.members.iter().filter(|member| self.plan.is_due(&now, member)).cloned().collect();
+        self.plan.operations.preflight(&due, Diagnostics::restart_obstacle).await?;
+        if self.plan.standbys().any(|standby| lowerings(&now, standby).contains(&false))
+            || !lowerings(&now, &self.plan.leader).contains(&true)
+        {
             now = self.restart_standbys(now).await?;
         }
         // Read again: the leader may have noticed a new configuration only now.
         let leader = self.plan.leader.clone();
-        if changes(&now, &leader, Ordering::Less) && self.plan.is_due(&now, &leader) {
+        if self.plan.is_due(&now, &leader) {
+            self.plan.operations.preflight(std::slice::from_ref(&leader), Diagnostics::restart_obstacle).await?;
+        }
+        if lowerings(&now, &leader).contains(&true) && self.plan.is_due(&now, &leader) {
             (self.progress)(Step::LeaderFirst)?;
             now = self.restart(&leader).await?;
             now = self.restart_standbys(now).await?;
@@ -127,7 +133,9 @@ impl Run<'_> {
     async fn restart(&mut self, member: &Member) -> Result<Responses, Error> {
         (self.progress)(Step::Restarting(member.name.clone()))?;
         let restart = Restart { timeout: self.plan.restart.timeout.clone(), ..Restart::default() };
-        self.plan.operations.restart(member, &restart).await.map_err(|error| failed("restart", member, error))?;
+        if let Err(error) = self.plan.operations.restart(member, &restart).await {
+            return Err(failed("restart", member, self.plan.operations.explained(member, error).await));
+        }
         self.catch_up().await
     }
 
@@ -137,6 +145,9 @@ impl Run<'_> {
         if self.plan.standbys().all(|standby| standby.record.tags.nofailover()) {
             return self.restart(&old).await;
         }
+        let cfg = config_of(&operations.cluster.view().await?);
+        let candidates: Vec<Member> = self.plan.standbys().filter(|standby| !standby.record.tags.nofailover()).cloned().collect();
+        operations.preflight(&candidates, |node| node.promotion_obstacle(&cfg)).await?;
         (self.progress)(Step::SwitchingOver(old.name.clone()))?;
         let wait = Wait::new(READY.min(self.plan.limit));
         while let Err(reason) = self.plan.has_successor().await {
@@ -185,6 +196,11 @@ impl Plan<'_> {
             let observed = self.observe().await;
             if let Some(obstacle) = observed.as_ref().ok().and_then(|(view, _)| self.obstacle(view)) {
                 return Err(obstacle);
+            }
+            let status = |member: &Member| observed.as_ref().ok().and_then(|(_, now)| now.of(&member.name)).map(Status);
+            if let Some(member) = self.members.iter().find(|member| status(member).is_some_and(Status::has_failed_to_start)) {
+                let error = Error::new(ErrorKind::Failed, format!("{} is in the state `start failed`", member.name));
+                return Err(self.operations.explained(member, error).await);
             }
             let settled = observed.and_then(|(_, now)| {
                 let goal = *goal.get_or_insert(running(&now, &self.leader.name)?.received());
@@ -236,11 +252,11 @@ fn has_caught_up(standby: &Member, status: Status<'_>, goal: u64) -> Result<(), 
     }
 }
 
-/// Whether `member` waits to change a parameter that standbys must match, in this direction.
-fn changes(now: &Responses, member: &Member, direction: Ordering) -> bool {
-    let mut pending = now.of(&member.name).into_iter().flat_map(|status| Status(status).pending());
-    pending.any(|(name, old, new)| {
+/// For each change that `member` waits for, whether it lowers a parameter that standbys must match.
+fn lowerings(now: &Responses, member: &Member) -> Vec<bool> {
+    let lowers = |(name, old, new)| {
         let numbers = values::int(new, None).zip(values::int(old, None));
-        AT_LEAST_THE_PRIMARYS.iter().any(|(known, _)| *known == name) && numbers.is_some_and(|(new, old)| new.cmp(&old) == direction)
-    })
+        AT_LEAST_THE_PRIMARYS.iter().any(|(known, _)| *known == name) && numbers.is_some_and(|(new, old)| new < old)
+    };
+    now.of(&member.name).into_iter().flat_map(|status| Status(status).pending()).map(lowers).collect()
 }

@@ -6,3 +6,4 @@ pub mod python;
 pub mod raft_json;
 pub(crate) mod router_json;
 pub(crate) mod status_json;
+pub(crate) mod validation_json;

@@ -18,6 +18,10 @@ impl<'a> Status<'a> {
         self.state() == "running"
     }
 
+    pub(crate) fn has_failed_to_start(self) -> bool {
+        matches!(self.state(), "start failed" | "restart failed")
+    }
+
     pub(crate) fn is_primary(self) -> bool {
         matches!(self.0["role"].as_str(), Some("primary" | "master"))
     }

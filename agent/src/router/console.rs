@@ -48,6 +48,11 @@ impl Setup {
         self.version[..] >= [1, 24][..]
     }
 
+    /// Before version 1.25, PgBouncer compares a certificate with the whole list of hosts.
+    pub(super) fn needs_one_host(&self) -> bool {
+        self.version[..] < [1, 25][..] && self.get("server_tls_sslmode") == "verify-full"
+    }
+
     pub(super) fn shares_port(&self) -> bool {
         self.get("so_reuseport") == "1"
     }

@@ -108,6 +108,7 @@ impl Router {
             let view = Arc::clone(&self.views.borrow_and_update());
             self.agents.follow(&view);
             let heard = reports.borrow_and_update().clone();
+            self.routing.needs_one_host = self.pooler.needs_one_host().unwrap_or(self.routing.needs_one_host);
             let next = self.routing.next(&view, &heard, self.reads, Instant::now());
             log_routing(&self.routing, &next, Instant::now());
             self.routing = next;

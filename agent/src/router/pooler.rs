@@ -44,13 +44,21 @@ impl Pooler {
             processes.push(Process::new(console, files.pauses(number)).await?);
         }
         let working = files.working_entries(&settings.databases).await?;
-        let configured = settings.databases.into_iter().collect();
+        let configured: Entries = settings.databases.into_iter().collect();
+        if working.by_name.contains_key(Database::ANY) && !configured.by_name.contains_key(Database::ANY) {
+            tracing::warn!("the entry `*` was removed: restart PgBouncer, which otherwise keeps its last address for unlisted databases");
+        }
         Ok(Self { files, processes, configured, working, trial: Trial::Pending, needs_sync: false, state: State::default() })
     }
 
     /// Whether the router has paused any database.
     pub(super) fn is_paused(&self) -> bool {
         self.processes.iter().any(Process::is_paused)
+    }
+
+    /// Whether an entry may list only one server; `None` if no console is open.
+    pub(super) fn needs_one_host(&self) -> Option<bool> {
+        self.processes.iter().filter_map(|process| Some(process.setup()?.needs_one_host())).max()
     }
 
     /// Runs one pass. Also returns the drains that are complete.

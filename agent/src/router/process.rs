@@ -238,7 +238,9 @@ impl Process {
             let busy: BTreeSet<String> = logins.into_iter().map(entry_of).filter(|name| !abandon.contains(name)).collect();
             slow.retain(|name| busy.contains(name));
             // PgBouncer refuses any other pause after that of all databases. Small groups keep the observation fresh.
-            let is_ready = |name: &&String| slow.is_empty() && !busy.contains(*name) && (*name != Database::ANY || names.len() == 1);
+            let is_ready = |name: &&String| {
+                slow.is_empty() && !busy.contains(*name) && (*name != Database::ANY || (names.len() == 1 && busy.is_empty()))
+            };
             let ready: Vec<String> = names.iter().filter(is_ready).take(128).cloned().collect();
             if ready.is_empty() {
                 tokio::time::sleep(POLL).await;

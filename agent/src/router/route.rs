@@ -108,6 +108,8 @@ pub(super) struct Routing {
     pub(super) drains: Vec<Drain>,
     /// The members that are known not to run a primary.
     pub(super) standbys: Vec<Address>,
+    /// PgBouncer cannot use an entry with several servers.
+    pub(super) needs_one_host: bool,
     /// The replicas that may serve reads.
     readers: BTreeMap<MemberName, Address>,
     /// The members that may not, and until when.
@@ -149,11 +151,12 @@ impl Routing {
         Self {
             route: primary.map(|(leader, primary)| Route {
                 leader,
-                replicas: joined(&readers).unwrap_or_else(|| primary.clone()),
+                replicas: joined(&readers, self.needs_one_host).unwrap_or_else(|| primary.clone()),
                 primary,
             }),
             hold: requested.or_else(|| self.hold.clone().filter(|hold| !is_over(hold))),
             standbys: view.members.iter().filter(|member| is_primary(member, reports) == Some(false)).filter_map(Address::of).collect(),
+            needs_one_host: self.needs_one_host,
             drains,
             readers,
             barred,
@@ -205,13 +208,13 @@ fn is_primary(member: &Member, reports: &Reports) -> Option<bool> {
 }
 
 /// An entry of PgBouncer has one port, so the readers with the most common port are chosen.
-fn joined(readers: &BTreeMap<MemberName, Address>) -> Option<Address> {
+fn joined(readers: &BTreeMap<MemberName, Address>, only_one: bool) -> Option<Address> {
     let mut by_port: BTreeMap<u16, Vec<&str>> = BTreeMap::new();
     for address in readers.values() {
         by_port.entry(address.port).or_default().push(&address.hosts);
     }
     let (port, mut hosts) = by_port.into_iter().max_by_key(|(_, hosts)| hosts.len())?;
-    hosts.truncate(MAX_REPLICAS);
+    hosts.truncate(if only_one { 1 } else { MAX_REPLICAS });
     Some(Address { hosts: hosts.join(","), port })
 }
 

@@ -194,7 +194,9 @@ pub(super) fn next(wanted: Wanted<'_>, seen: &Observed, pauses: &Pauses, progres
     let can_pause = |name: &&String| !progress.cannot_pause && seen.pools.get(*name).is_some_and(|pool| !pool.paused);
     let affected = entries.values().filter(|entry| affects_all || wanted.is_held(entry) || due.contains(&entry.name));
     if let Some(names) = any(affected.map(|entry| &entry.name).filter(can_pause)).filter(|_| !seen.is_paused(Database::ANY)) {
-        return Step::Pause { abandon: names.iter().filter(moves_writes).cloned().collect(), names };
+        let former_primary = names.iter().filter(moves_writes).find_map(|name| seen.address(name));
+        let abandons = |name: &&String| due.contains(*name) && former_primary.is_some_and(|former| seen.address(name) == Some(former));
+        return Step::Pause { abandon: names.iter().filter(abandons).cloned().collect(), names };
     }
     let busy = wanted.servers(seen).map(|(entry, _)| &entry.name).filter(moves_writes);
     if let Some(names) = any(busy.filter(|name| pauses.paused.contains(*name) && !pauses.moved.contains(*name))) {

@@ -214,6 +214,7 @@ fn remember_view(c: &mut Cycle<'_>) {
     history::note_pending_promotion(c);
     if !c.view.is_unlocked() || c.state.cluster.last_locked_view.is_none() {
         c.state.cluster.last_locked_view = Some(c.view.clone());
+        c.state.cluster.last_locked_at = Some(c.now.moment);
     }
     let led_as = c.view.sync.record.leader.clone().filter(|leader| leader == c.me()).or(c.state.cluster.led_as.take());
     c.state.cluster.led_as = led_as.filter(|_| c.role() != Role::Replica);
@@ -257,16 +258,21 @@ fn note_change_of_leader(c: &mut Cycle<'_>) {
     let former = c.state.cluster.last_locked_view.as_ref().and_then(|view| view.leader_name().cloned());
     match (c.view.leader_name().cloned(), former) {
         (None, Some(former)) => {
-            let request = c.failover().map(|key| report::action(&key.request).0);
+            let due = c.failover().filter(|key| key.request.scheduled_at.is_none_or(|at| at.instant() <= c.now.wall));
+            let request = due.map(|key| report::action(&key.request).0);
             let why = match request {
                 Some(action) => format!("a {action} was requested"),
                 None => "it released the lock or did not renew it in time".to_owned(),
             };
             let known = c.state.cluster.last_locked_view.as_ref().and_then(|view| view.leader_member());
             let published = c.view.member(&former).or(known).map(|member| member.record.clone());
+            // A leader publishes its position only with a fresh lease, and once more when it releases the lock.
+            let is_recent = c.state.cluster.last_locked_at.is_some_and(|at| c.now.moment + c.cfg.retry_timeout < at + c.cfg.ttl);
+            let has_published = c.state.last_locked_view().is_some_and(|view| view.status.last_lsn < c.view.status.last_lsn);
             let record = Record::new(Rule::LockFree, format!("the leader lock is free; {former} held it before: {why}"))
                 .fact("former_leader", &former)
                 .fact_if("request", request)
+                .fact_if("released", (is_recent && has_published).then_some(true))
                 .fact_if("its_state", published.as_ref().and_then(|record| record.state.clone()))
                 .fact_if("its_role", published.as_ref().and_then(|record| record.role.clone()))
                 .fact("last_known_leader_position", c.view.status.last_lsn);

@@ -273,8 +273,15 @@ impl EngineHandle {
 
     /// Runs [`Postgres::diagnose`] against the members that were running in the last view.
     pub async fn diagnose(&self, deadline: Deadline) -> Diagnosis {
+        let all: Vec<_> = self.last_view().unwrap_or_default().members.iter().map(|member| member.name.clone()).collect();
+        self.diagnose_towards(&all, deadline).await
+    }
+
+    /// The same, with logins to `members` only. Each login briefly takes one of that member's WAL senders.
+    pub async fn diagnose_towards(&self, members: &[MemberName], deadline: Deadline) -> Diagnosis {
         let view = self.last_view().unwrap_or_default();
-        let others = view.members.iter().filter(|member| member.name != self.me && member.record.is_running());
+        let others =
+            view.members.iter().filter(|member| member.name != self.me && members.contains(&member.name) && member.record.is_running());
         self.postgres.diagnose(&others.filter_map(crate::decide::upstream::of_member).collect::<Vec<_>>(), deadline).await
     }
 

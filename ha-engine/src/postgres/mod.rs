@@ -10,6 +10,7 @@
 //! | `timeline` | timeline histories, divergence and `pg_rewind` |
 //! | `monitor` | the monitoring query, status reports and health probes |
 //! | `archive` | the WAL that an earlier primary has not archived |
+//! | `preflight` | trial starts, and the checks of programs and catalogs |
 //! | `server` | start, stop, crash recovery and applying settings |
 //! | `replication` | following, promotion, synchronous replication and slots |
 //! | `provision` | bootstrap, cloning and roles |
@@ -26,6 +27,7 @@ mod config;
 mod datadir;
 mod monitor;
 mod port;
+mod preflight;
 mod process;
 mod provision;
 mod replication;
@@ -61,7 +63,7 @@ pub use self::process::processes::reap_inherited_children;
 pub use self::process::umask;
 use self::server::halt;
 use self::state::{Addresses, CachedState};
-use crate::settings::EffectiveSettings;
+use crate::settings::{EffectiveSettings, PostgresSettings};
 pub use crate::settings::{cluster_wide, shell_words as words, value};
 use crate::types::server::{CallbackEvent, LocalState, OperationFailed};
 
@@ -155,10 +157,7 @@ impl LocalPostgres {
 
     /// A PostgreSQL program, by its usual name.
     fn program(&self, name: &str) -> PathBuf {
-        let settings = self.settings();
-        let settings = &settings.postgresql;
-        let file = settings.bin_name.0.get(name).map_or(name, String::as_str);
-        if settings.bin_dir.as_os_str().is_empty() { PathBuf::from(file) } else { settings.bin_dir.join(file) }
+        program_of(&self.settings().postgresql, name)
     }
 
     /// The local server, as the superuser.
@@ -305,6 +304,10 @@ impl fmt::Debug for LocalPostgres {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("LocalPostgres").field("state", &*self.state.borrow()).finish_non_exhaustive()
     }
+}
+
+fn program_of(settings: &PostgresSettings, name: &str) -> PathBuf {
+    settings.bin_dir.join(settings.bin_name.0.get(name).map_or(name, String::as_str))
 }
 
 /// Locks; a panic elsewhere does not make the value unusable.

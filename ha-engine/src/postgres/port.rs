@@ -15,9 +15,11 @@ use super::{LocalPostgres, blocking, locked};
 use crate::cancel::Cancel;
 use crate::health::Probes;
 use crate::ports::Postgres;
+use crate::postgres::state::AccessFiles;
 use crate::settings::{BootstrapSettings, EffectiveSettings};
 use crate::types::diagnosis::Diagnosis;
 use crate::types::observation::{LogicalReport, ServerObservation, SlotObservation, Upstream};
+use crate::types::preflight::{Preflight, Rejection};
 use crate::types::server::{
     CallbackEvent, CloneSource, ControlData, DivergenceFacts, FollowPlan, Inconclusive, KeptWal, LocalState, OperationFailed,
     PromoteOutcome, RecoveryDiff, ReplicationConnection, RewindOutcome, SlotState, StartOutcome, StatusReport, StopEvent, StopOutcome,
@@ -66,6 +68,18 @@ impl Postgres for LocalPostgres {
 
     async fn own_timeline(&self, deadline: Deadline) -> Option<Timeline> {
         self.shared_own_timeline(deadline).await
+    }
+
+    async fn preflight(&self, deadline: Deadline) -> Preflight {
+        self.run_preflight(deadline).await
+    }
+
+    async fn preview_settings(&self, settings: Arc<EffectiveSettings>, deadline: Deadline) -> Preflight {
+        self.run_preview(&settings, deadline).await
+    }
+
+    fn rejected_settings(&self) -> Vec<Rejection> {
+        self.cached().rejections()
     }
 
     async fn diagnose(&self, others: &[Upstream], deadline: Deadline) -> Diagnosis {
@@ -260,7 +274,9 @@ impl Postgres for LocalPostgres {
     }
 
     async fn clone_from(&self, source: &CloneSource, cancel: &Cancel) -> Result<(), OperationFailed> {
-        self.copy_from(source, cancel).await
+        let outcome = self.copy_from(source, cancel).await;
+        self.cached().access_files = AccessFiles::Copied;
+        outcome
     }
 
     async fn claim_data(&self) -> Result<(), OperationFailed> {
@@ -268,7 +284,9 @@ impl Postgres for LocalPostgres {
     }
 
     async fn rewind(&self, source: &Upstream, source_checkpointed: bool, cancel: &Cancel) -> RewindOutcome {
-        self.rewind_to(source, source_checkpointed, cancel).await
+        let outcome = self.rewind_to(source, source_checkpointed, cancel).await;
+        self.cached().access_files = AccessFiles::Copied;
+        outcome
     }
 
     async fn keep_wal(&self, wal: &WalToKeep, cancel: &Cancel) -> Result<KeptWal, OperationFailed> {

@@ -1,16 +1,17 @@
 //! Cached state of the server.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use dcs_core::model::{SystemId, Timeline};
 
-use super::config::parameters::Parameters;
+use super::config::parameters::{Parameters, Substitute};
 use super::config::recovery::Recovery;
 use super::datadir::control::Identity;
 use super::datadir::wal::Segments;
 use super::process::postmaster::Process;
 use crate::types::observation::{DataDir, Upstream};
+use crate::types::preflight::Rejection;
 use crate::types::server::CallbackEvent;
 
 /// The callback to run when a start has finished.
@@ -72,6 +73,28 @@ pub(super) struct Binary {
     pub(super) version: Option<u32>,
     /// Names that `--describe-config` knows, in lower case.
     pub(super) described: BTreeSet<String>,
+    /// The last value that it was asked about for each uncatalogued parameter, and whether it accepts that.
+    pub(super) asked: Mutex<BTreeMap<String, (String, bool)>>,
+}
+
+/// Whose rules `pg_hba.conf` and `pg_ident.conf` have.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) enum AccessFiles {
+    /// They are as the previous agent left them.
+    #[default]
+    Found,
+    OfRole(&'static str),
+    /// A clone or a rewind has brought another member's.
+    Copied,
+}
+
+/// What one database needs from the system.
+#[derive(Clone, Debug, Default)]
+pub(super) struct DatabaseNeeds {
+    pub(super) libraries: Vec<String>,
+    /// With the versions that the system provides.
+    pub(super) collations: Vec<(String, String)>,
+    pub(super) locale_error: Option<String>,
 }
 
 /// Everything that changes without the settings changing. Guarded by one lock that is never held across an await.
@@ -139,4 +162,22 @@ pub(super) struct CachedState {
     pub(super) reported_stop: Option<(i32, i64)>,
     /// Whether `pg_rewind` runs, once tried.
     pub(super) rewind_program: Option<bool>,
+    /// The configured values that must not be installed.
+    pub(super) substitutes: Vec<Substitute>,
+    pub(super) access_files: AccessFiles,
+    /// Why the last start failed, if that is known.
+    pub(super) start_error: Option<String>,
+    /// When a preflight last tried each database, and what it found.
+    pub(super) databases: BTreeMap<String, (tokio::time::Instant, Option<DatabaseNeeds>)>,
+}
+
+impl CachedState {
+    pub(super) fn rejections(&self) -> Vec<Rejection> {
+        self.substitutes.iter().map(|substitute| substitute.rejection.clone()).collect()
+    }
+
+    /// Whether the configured `text` of this access file must not be installed.
+    pub(super) fn rejects(&self, file: &str, text: &str) -> bool {
+        self.substitutes.iter().any(|substitute| substitute.rejection.setting == file && substitute.rejected.as_deref() == Some(text))
+    }
 }

@@ -43,6 +43,14 @@ pub(crate) fn resolve(settings: &Arc<EffectiveSettings>, role: Role) -> Arc<Effe
     Arc::new(resolved)
 }
 
+/// `settings` as they apply in each role that a member of this cluster can have, without repetitions.
+pub(crate) fn variants(settings: &Arc<EffectiveSettings>) -> Vec<Arc<EffectiveSettings>> {
+    let leader = if settings.global.standby_cluster.is_some() { Role::StandbyLeader } else { Role::Primary };
+    let mut all = vec![resolve(settings, leader), resolve(settings, Role::Replica)];
+    all.dedup_by(|one, other| one.postgresql == other.postgresql);
+    all
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;

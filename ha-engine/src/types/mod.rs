@@ -3,6 +3,7 @@
 pub(crate) mod diagnosis;
 pub mod exclusion;
 pub mod observation;
+pub(crate) mod preflight;
 pub(crate) mod restart;
 pub(crate) mod server;
 pub(crate) mod severity;

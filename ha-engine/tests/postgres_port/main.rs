@@ -8,6 +8,7 @@ mod lab;
 mod lifecycle;
 mod logical_slots;
 mod logins;
+mod preflight;
 mod replication;
 mod running;
 mod surroundings;

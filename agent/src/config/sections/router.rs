@@ -8,8 +8,8 @@ use ha_engine::settings::values;
 use serde::{Deserialize, Serialize};
 
 use crate::config::error::KeyError;
-use crate::config::schema::nearest;
 use crate::config::section::Section;
+use crate::config::spelling::nearest;
 
 /// The console of Debian's PgBouncer.
 const DEFAULT_CONSOLE: &str = "host=/run/postgresql";

@@ -4,6 +4,8 @@
 
 mod change;
 
+use std::collections::BTreeSet;
+
 use dcs_core::codec::merge_patch;
 use serde_json::{Map, Value};
 use tokio::fs;
@@ -12,6 +14,7 @@ use self::change::{assign, parse_object, same_data};
 use crate::config::{review, yaml};
 use crate::console::failure::Failure;
 use crate::control::Config;
+use crate::control::preflight::Review;
 use crate::ctl::context::Context;
 use crate::ctl::render::diff;
 use crate::ctl::target::Target;
@@ -113,9 +116,10 @@ pub(crate) async fn run_or_preview(context: &mut Context, options: Options, dry_
         let changed = options.requested.apply_to(context, &data).await?;
         (document(&changed), changed)
     };
+    let found = context.on(&cluster).review(&changed, review::concerns_servers(&data, &changed)).await?;
     if dry_run {
         let diff = (!options.quiet).then(|| diff::unified(&before, &after));
-        return preview(context, diff.as_deref().unwrap_or_default(), &data, &changed);
+        return preview(context, diff.as_deref().unwrap_or_default(), &found, review::restarts(&data, &changed));
     }
     if same_data(&data, &changed) {
         return if options.quiet { Ok(()) } else { context.console.line("Not changed") };
@@ -123,7 +127,7 @@ pub(crate) async fn run_or_preview(context: &mut Context, options: Options, dry_
     if !options.quiet {
         show(context, &diff::unified(&before, &after)).await?;
     }
-    for mistake in review::mistakes(&changed) {
+    for mistake in found.mistakes {
         if options.force {
             tracing::warn!("{}", mistake.text);
         } else {
@@ -142,13 +146,15 @@ pub(crate) async fn run_or_preview(context: &mut Context, options: Options, dry_
     context.console.line("Configuration changed")
 }
 
-fn preview(context: &mut Context, diff: &str, before: &Map<String, Value>, after: &Map<String, Value>) -> Result<(), Failure> {
+fn preview(context: &mut Context, diff: &str, Review { mistakes, unchecked }: &Review, restarts: BTreeSet<String>) -> Result<(), Failure> {
     context.console.write(diff)?;
-    let mistakes = review::mistakes(after);
-    for mistake in &mistakes {
+    for mistake in mistakes {
         context.console.line(format!("{}: {}", if mistake.is_invalid { "Invalid" } else { "Warning" }, mistake.text))?;
     }
-    let restarts = Vec::from_iter(review::restarts(before, after));
+    for what in unchecked {
+        context.console.line(format!("Not checked on {what}"))?;
+    }
+    let restarts = Vec::from_iter(restarts);
     if !restarts.is_empty() {
         context.console.line(format!("Needs a restart of PostgreSQL: {}", restarts.join(", ")))?;
     }

@@ -7,10 +7,13 @@ use http::Method;
 use serde_json::Value;
 
 use super::await_condition;
+use crate::check::Diagnostics;
 use crate::console::failure::Failure;
+use crate::control::{Error, ErrorKind};
 use crate::ctl::context::{Cluster, Context};
 use crate::ctl::members;
 use crate::ctl::target::Target;
+use crate::format::status_json::Status;
 
 /// How long a new agent may take to respond.
 const RETURN: Duration = Duration::from_secs(60);
@@ -42,6 +45,8 @@ pub(crate) async fn run(context: &mut Context, options: Options) -> Result<(), F
     if !options.force && !context.console.confirm(&question).await? {
         return Err(Failure::error("Aborted upgrade"));
     }
+    let preflight = context.on(&cluster).preflight(&chosen, Diagnostics::restart_obstacle).await;
+    preflight.map_err(|obstacle| Failure::error(format!("no agent was upgraded, because of {obstacle}")))?;
     for member in &chosen {
         let outcome = upgrade(context, &cluster, member).await;
         let line = outcome.map_err(|reason| Failure::error(format!("the upgrade stopped at {}: {reason}", member.name)))?;
@@ -52,6 +57,7 @@ pub(crate) async fn run(context: &mut Context, options: Options) -> Result<(), F
 
 async fn upgrade(context: &Context, cluster: &Cluster, member: &Member) -> Result<String, String> {
     let (_, before) = get(context, member, "patroni").await?;
+    ensure_started(context, cluster, member, &before).await?;
     let leads = cluster.load().await.map_err(|failure| failure.to_string())?.leader_name() == Some(&member.name);
     let answer = tokio::time::timeout(REQUEST, context.call(member, Method::POST, Some("upgrade"), None)).await;
     let answer = answer.map_err(|_| "its agent does not respond".to_owned())?.map_err(|error| error.to_string())?;
@@ -65,14 +71,25 @@ async fn upgrade(context: &Context, cluster: &Cluster, member: &Member) -> Resul
         if after["quorate"]["started"] == before["quorate"]["started"] {
             return Err("the old agent is still running; read its log".to_owned());
         }
+        if Status(&after).has_failed_to_start() {
+            return Ok(after);
+        }
         if after["state"] != before["state"] || (leads && get(context, member, "leader").await?.0 != 200) {
             return Err("the new agent has not taken over; read its log".to_owned());
         }
         Ok(after)
     })
     .await?;
+    ensure_started(context, cluster, member, &after).await?;
     let version = |status: &Value| status["quorate"]["version"].as_str().unwrap_or("unknown").to_owned();
     Ok(format!("Success: upgraded the agent of {} from version {} to {}", member.name, version(&before), version(&after)))
+}
+
+async fn ensure_started(context: &Context, cluster: &Cluster, member: &Member, status: &Value) -> Result<(), String> {
+    if !Status(status).has_failed_to_start() {
+        return Ok(());
+    }
+    Err(context.on(cluster).explained(member, Error::new(ErrorKind::Failed, "it is in the state `start failed`")).await.to_string())
 }
 
 /// The status code and the JSON of a health check.

@@ -18,10 +18,10 @@ const STORE: Duration = Duration::from_secs(3);
 /// How long a member that is down may delay a scrape of the metrics.
 const SCRAPE: Duration = Duration::from_millis(700);
 
-pub(super) async fn diagnostics(app: &App, host: &Host) -> Reply {
-    let work =
-        async { rendered(&check::diagnose(&app.handle, &host.peers, &host.settings.local(), app.raft.as_ref(), &host.routers).await) };
-    Reply::rendered_json(StatusCode::OK, host.diagnostics.get(work).await)
+pub(super) async fn diagnostics(app: &App, host: &Host, uri: &Uri) -> Reply {
+    let work = async { rendered(&check::diagnose(&app.handle, &host.peers, &host.settings, app.raft.as_ref(), &host.routers).await) };
+    let is_fresh = Query::parse(uri.query()).get("fresh") == Some("true");
+    Reply::rendered_json(StatusCode::OK, if is_fresh { host.diagnostics.get_fresh(work).await } else { host.diagnostics.get(work).await })
 }
 
 pub(super) async fn cluster(app: &App, host: &Host, uri: &Uri) -> Reply {

@@ -17,6 +17,7 @@ mod router;
 mod switchover;
 mod ui;
 mod upgrade;
+mod validate;
 
 use axum::body::Body;
 use axum::response::Response;
@@ -82,7 +83,7 @@ async fn read(app: &App, element: &str, uri: &http::Uri) -> Reply {
         "failsafe" => failsafe::get(app),
         "raft" => raft::get(app).await,
         "check" => with_host(app, |host| check::cluster(app, host, uri)).await,
-        "diagnostics" => with_host(app, |host| check::diagnostics(app, host)).await,
+        "diagnostics" => with_host(app, |host| check::diagnostics(app, host, uri)).await,
         "ui" => with_host(app, |host| ui::get(app, host, uri.path())).await,
         _ => health::with_body(app, uri).await,
     }
@@ -96,7 +97,7 @@ async fn with_host<'a, F: Future<Output = Reply>>(app: &'a App, route: impl FnOn
 }
 
 /// Every request that changes something, by its method and the first element of its path. All of them are subject to access control.
-pub(super) const ACTIONS: [(&str, &str, Action); 13] = [
+pub(super) const ACTIONS: [(&str, &str, Action); 14] = [
     ("PATCH", "config", Action::PatchConfig),
     ("PUT", "config", Action::PutConfig),
     ("POST", "reload", Action::Reload),
@@ -110,6 +111,7 @@ pub(super) const ACTIONS: [(&str, &str, Action); 13] = [
     ("POST", "router", Action::Router),
     ("POST", "sigterm", Action::Sigterm),
     ("POST", "upgrade", Action::Upgrade),
+    ("POST", "validate", Action::Validate),
 ];
 
 /// A modifying request.
@@ -128,6 +130,7 @@ pub(super) enum Action {
     Router,
     Sigterm,
     Upgrade,
+    Validate,
 }
 
 impl Action {
@@ -153,6 +156,7 @@ impl Action {
             Self::Failsafe => failsafe::post(app, headers, body).await,
             Self::Router => router::post(app, headers, body).await,
             Self::Upgrade => upgrade::post(app).await,
+            Self::Validate => with_host(app, |host| validate::post(app, host, headers, body)).await,
             // Patroni obeys only in tests on Windows.
             Self::Sigterm => Reply::text(StatusCode::ACCEPTED, "shutdown scheduled"),
         }

@@ -177,7 +177,8 @@ function explain(takeover, previous, occurrences, sightings, timings) {
   const ledSince = Math.max(acquired, previous?.time ?? 0);
   const sighting = sightings.findLast((one) => one.member === from && one.time > ledSince && one.time <= time + SKEW_MS);
   // A leader that published its shutdown, or was asked to switch over, did not wait for the lock to expire.
-  const stopped = vacancies.some((one) => one.time > acquired && one.time <= time && one.facts.its_state === "stopped");
+  const recent = vacancies.filter((one) => one.time > acquired && one.time <= time);
+  const stopped = recent.some((one) => one.facts.its_state === "stopped" || one.facts.released);
   const planned = cause.kind === "Switchover";
   let start;
   if (handedOver && !planned) {

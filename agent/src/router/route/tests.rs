@@ -94,6 +94,8 @@ fn the_route_follows_the_lock_only_to_a_primary() {
 fn reads_go_to_usable_replicas_or_else_to_the_primary() {
     let mut view = view(Some("a"), "a");
     let hosts = |view: &ClusterView| Routing::default().next(view, &Reports::new(), None, Instant::now()).route.unwrap().replicas.hosts;
+    let limited = Routing { needs_one_host: true, ..Routing::default() }.next(&view, &Reports::new(), None, Instant::now());
+    assert_eq!(limited.route.unwrap().replicas.hosts, "b");
     view.members[2].record.other.insert(MISSING_WAL.to_owned(), "000000010000000000000003".into());
     assert_eq!(hosts(&view), "b");
     view.members[2].record.other.clear();

@@ -127,22 +127,3 @@ fn kind(value: &Value) -> Option<Kind> {
         },
     }
 }
-
-/// Whether an entry of `ignore_slots` matches: every attribute that it has must be equal.
-pub(super) fn is_ignored(slot: &SlotObservation, entries: &[Value]) -> bool {
-    let kind = if slot.logical { "logical" } else { "physical" };
-    let attributes = [
-        ("name", Some(slot.name.as_str())),
-        ("type", Some(kind)),
-        ("database", slot.database.as_deref()),
-        ("plugin", slot.plugin.as_deref()),
-    ];
-    let matches = |entry: &Map<String, Value>| {
-        attributes.iter().all(|(attribute, have)| match entry.get(*attribute) {
-            None | Some(Value::Null) => true,
-            Some(Value::String(wanted)) => (wanted.is_empty() && *attribute != "name") || Some(wanted.as_str()) == *have,
-            Some(_) => false,
-        })
-    };
-    entries.iter().filter_map(Value::as_object).any(matches)
-}

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use dcs_core::model::{ClusterView, Lsn, Role};
 
 use super::desired::{Desired, Site, Wanted, is_withdrawn};
-use super::permanent::{Kind, is_ignored};
-use crate::settings::GlobalConfig;
+use super::permanent::Kind;
+use crate::settings::{GlobalConfig, is_ignored_slot};
 use crate::types::observation::{Monitor, Observation, SlotObservation};
 use crate::types::severity::Severity;
 use crate::types::slots::SlotPlan;
@@ -32,7 +32,8 @@ pub(super) fn plan(obs: &Observation, cfg: &GlobalConfig, view: &ClusterView, se
     };
     for slot in seen {
         let is_ours = slot.name == ARCHIVE_SLOT && !slot.logical;
-        let may_drop = is_ours || (!cfg.pause && !is_ignored(slot, &cfg.ignore_slots));
+        let is_ignored = is_ignored_slot(&cfg.ignore_slots, &slot.name, slot.logical, slot.database.as_deref(), slot.plugin.as_deref());
+        let may_drop = is_ours || (!cfg.pause && !is_ignored);
         match wanted.slots.get(&slot.name) {
             None if is_ours => {
                 plan.drop(slot, Severity::Info, format!("Dropping the slot '{ARCHIVE_SLOT}', which keeps WAL for the archive"))

@@ -71,6 +71,7 @@ impl Lock {
 pub(crate) struct Cluster {
     /// The last view that had a leader, or the first view. Elections poll its members too, because member keys can expire or be wiped.
     pub(crate) last_locked_view: Option<Arc<ClusterView>>,
+    pub(crate) last_locked_at: Option<Moment>,
     /// The API URLs of the other members. The store marker keeps them for the next agent.
     pub(crate) addresses: BTreeMap<String, String>,
     /// The name under which this primary last led in `/sync`. The store marker keeps it too.

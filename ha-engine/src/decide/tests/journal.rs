@@ -198,6 +198,22 @@ fn a_rewind_tells_where_the_histories_parted_and_how_much_is_given_up() {
 }
 
 #[test]
+fn a_vacancy_is_a_release_if_the_leader_has_just_published_its_position() {
+    for (advance, is_recent, expected) in [(1, true, true), (0, true, false), (1, false, false)] {
+        let mut situation = Situation::replica().led_by("b");
+        situation.state.cluster.last_locked_view = Some(std::sync::Arc::new(situation.view.clone()));
+        situation.state.cluster.last_locked_at = is_recent.then_some(situation.now);
+        situation.view.leader = None;
+        situation.view.status.last_lsn.0 += advance;
+        assert_eq!(
+            format!("{:?}", record(&situation.decide(), Rule::LockFree)).contains("\"released\""),
+            expected,
+            "{advance} {is_recent}"
+        );
+    }
+}
+
+#[test]
 fn an_idle_node_has_nothing_to_tell() {
     for mut situation in [Situation::primary().led_by("a"), Situation::replica().led_by("b")] {
         situation.state.cluster.last_locked_view = Some(std::sync::Arc::new(situation.view.clone()));

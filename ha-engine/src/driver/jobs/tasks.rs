@@ -216,10 +216,16 @@ impl Tools {
 
     /// Starts or restarts the server as a standby. One that was promoted since the decision has a timeline that was never compared.
     async fn follow(&self, plan: &FollowPlan) -> StartOutcome {
-        let _held = self.drain_standby().await;
-        if self.postgres.local().state == ServerState::Running
-            && matches!(self.postgres.observe(false, self.budget()).await.monitor, Monitor::Primary(_))
-        {
+        let monitor = async || match self.postgres.local().state {
+            ServerState::Running => self.postgres.observe(false, self.budget()).await.monitor,
+            _ => Monitor::NotAsked,
+        };
+        // A standby that has lost its upstream does not wait for its readers: commits may be waiting for it.
+        let (_held, seen) = match monitor().await {
+            Monitor::Standby(own) if own.is_streaming() => (self.drain_routers().await, monitor().await),
+            other => (None, other),
+        };
+        if matches!(seen, Monitor::Primary(_)) {
             self.succeeded(Err(OperationFailed("not restarting as a standby: the server has been promoted".to_owned()))).await;
             return StartOutcome::Failed;
         }

@@ -22,7 +22,9 @@ pub fn effect_of_invalid(name: &str, value: &str) -> Option<String> {
     let effects = gucs::definitions(name).iter().map(|guc| match guc.check(name, value) {
         Checked::Kept => None,
         Checked::Clamped { value, .. } => Some(format!("is out of range; {value} is used")),
-        Checked::Dropped(_) => Some("is not valid for PostgreSQL; the parameter is left out of postgresql.conf".to_owned()),
+        Checked::Dropped(_) => {
+            Some("is not valid for PostgreSQL; the last working value stays, or the parameter is left out of postgresql.conf".to_owned())
+        }
     });
     effects.collect::<Option<Vec<_>>>()?.pop()
 }

@@ -67,6 +67,12 @@ impl Paths {
         }
     }
 
+    /// The file that `postgresql.conf` includes, or will include after [`keep_original_conf`].
+    pub(crate) fn first_file(&self) -> PathBuf {
+        let is_original = !self.custom_conf && !self.base_conf.exists() && !is_generated(&self.postgresql_conf);
+        if is_original { self.postgresql_conf.clone() } else { self.config_dir.join(&self.include) }
+    }
+
     /// Whether an `hba_file` parameter points away from ours.
     pub(crate) fn hba_redirected(&self, hba_file: Option<&str>) -> bool {
         hba_file.is_some_and(|path| Path::new(path) != self.pg_hba)

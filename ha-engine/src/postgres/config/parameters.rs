@@ -13,6 +13,7 @@ use super::gucs::{self, Checked};
 use super::report::Line;
 use crate::settings::{EffectiveSettings, PostgresSettings, SyncMode, value};
 use crate::types::observation::PendingRestarts;
+use crate::types::preflight::Rejection;
 use crate::types::server::ControlData;
 use crate::types::sync_names::{PLACEHOLDER, StandbyNames};
 
@@ -35,6 +36,23 @@ impl Parameters {
     pub(crate) fn insert(&mut self, name: impl Into<String>, value: impl Into<String>) {
         let name = name.into();
         self.0.insert(name.to_ascii_lowercase(), (name, value.into()));
+    }
+
+    /// Sets or removes `name`.
+    pub(crate) fn set(&mut self, name: &str, value: Option<&str>) {
+        match value {
+            Some(value) => self.insert(name, value),
+            None => drop(self.remove(name)),
+        }
+    }
+
+    /// Replaces each rejected value by the last working one. Without one, [`validate`] drops and logs what it can recognize.
+    pub(crate) fn substitute(&mut self, substitutes: &[Substitute]) {
+        for Substitute { rejection, rejected, kept } in substitutes {
+            if self.get(&rejection.setting) == rejected.as_deref() && (rejection.is_fatal || kept.is_some()) {
+                self.set(&rejection.setting, kept.as_deref());
+            }
+        }
     }
 
     /// Takes `name` out.
@@ -93,11 +111,16 @@ impl SyncNames {
             Self::Decided(names) => Some(names.as_str()),
             Self::Undecided { wait_for_all } => wait_for_all.then_some(PLACEHOLDER),
         };
-        match value {
-            Some(value) => parameters.insert(Self::PARAMETER, value),
-            None => drop(parameters.remove(Self::PARAMETER)),
-        }
+        parameters.set(Self::PARAMETER, value);
     }
+}
+
+/// A value that the server rejects, and the installed one that stays. `None` means unset.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Substitute {
+    pub(crate) rejection: Rejection,
+    pub(crate) rejected: Option<String>,
+    pub(crate) kept: Option<String>,
 }
 
 /// What the settings say, in the terms of one major.
@@ -196,8 +219,7 @@ impl Validated {
     }
 }
 
-/// Validates server parameters for `version`. `described` holds the lower-case names from `postgres --describe-config`. A parameter that is
-/// listed there but not in the table passes unchecked.
+/// Validates server parameters for `version`. `described` has the lower-case names that the table lacks and the server accepts.
 pub(crate) fn validate(version: u32, parameters: &Parameters, described: &BTreeSet<String>) -> Validated {
     let mut validated = Validated::default();
     for (name, value) in parameters.iter().filter(|(name, _)| !gucs::is_recovery(name)) {
@@ -219,7 +241,7 @@ pub(crate) fn unexpected(name: &str, value: &str) -> Checked {
 
 /// Whether `name` can stand in a configuration file: anything else would be a syntax error there, and the server would not
 /// start.
-fn is_identifier(name: &str) -> bool {
+pub(crate) fn is_identifier(name: &str) -> bool {
     name.split('.').all(|part| {
         part.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_' || !c.is_ascii())
             && part.chars().all(|c| c.is_ascii_alphanumeric() || c == '_' || c == '$' || !c.is_ascii())

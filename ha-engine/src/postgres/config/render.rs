@@ -49,6 +49,15 @@ pub(crate) fn render(conf: &PostgresqlConf<'_>) -> String {
     text
 }
 
+/// The server parameters in a file that Quorate or Patroni has rendered. Any other file has none.
+pub(crate) fn parameters_of(text: &str) -> impl Iterator<Item = (&str, String)> {
+    text.strip_prefix(HEADER_MARK).unwrap_or_default().lines().filter_map(|line| {
+        let (name, value) = line.strip_suffix('\'')?.split_once(" = '").filter(|(name, _)| !gucs::is_recovery(name))?;
+        let parts: Vec<String> = value.split("\\\\").map(|part| part.replace("\\n", "\n").replace("''", "'")).collect();
+        Some((name, parts.join("\\")))
+    })
+}
+
 fn setting(text: &mut String, name: &str, value: &str) {
     let _ = writeln!(text, "{name} = '{}'", escape(value));
 }
@@ -171,6 +180,7 @@ mod tests {
             };
             let text = render(&conf);
             prop_assert_eq!(text.matches('\n').count(), 5, "{}", text);
+            prop_assert_eq!(parameters_of(&text).collect::<Vec<_>>(), [("x", parameters[0].1.clone())]);
         }
     }
 }

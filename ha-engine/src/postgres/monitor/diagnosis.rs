@@ -2,7 +2,6 @@
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
-use std::time::Duration;
 
 use dcs_core::{Deadline, chain};
 use futures::future::join_all;
@@ -13,9 +12,6 @@ use crate::postgres::datadir::volumes;
 use crate::postgres::{LocalPostgres, blocking};
 use crate::types::diagnosis::{Diagnosis, Space};
 use crate::types::observation::Upstream;
-
-/// How long a probe waits for a free WAL sender. All members probe at the same time.
-const WALSENDER_WAIT: Duration = Duration::from_millis(1200);
 
 /// The functions that `pg_rewind` calls on its source.
 const REWIND_FUNCTIONS: [&str; 4] = [
@@ -62,15 +58,8 @@ impl LocalPostgres {
 
     async fn try_replication_login(&self, other: &Upstream, deadline: Deadline) -> Result<(), String> {
         let target = self.upstream_target(other, &self.settings().postgresql.authentication.replication);
-        let retries = deadline.at_most(WALSENDER_WAIT);
-        loop {
-            let login = async { Walsender::open(&target, deadline).await?.identify(deadline).await };
-            match login.await.map(drop).map_err(|error| chain(&error)) {
-                Err(error) if error.contains("max_wal_senders") && !retries.has_passed() => {}
-                outcome => return outcome,
-            }
-            tokio::time::sleep(Duration::from_millis(fastrand::u64(10..100))).await;
-        }
+        let login = async { Walsender::open(&target, deadline).await?.identify(deadline).await };
+        login.await.map(drop).map_err(|error| chain(&error))
     }
 
     async fn try_rewind_login(&self, other: &Upstream, deadline: Deadline) -> Result<(), String> {

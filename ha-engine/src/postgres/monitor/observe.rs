@@ -298,7 +298,7 @@ impl LocalPostgres {
             }
         };
         self.state.send_modify(|local| local.role = role);
-        let configured = self.take_settings_of_role();
+        let configured = self.take_settings_of_role().await;
         if let Err(error) = self.load_running_parameters(role, deadline).await {
             // Writing the files now would lose its current values.
             tracing::warn!("could not read the parameters of the already running server: {error}");

@@ -141,6 +141,8 @@ impl LocalPostgres {
             let mut cached = self.cached();
             cached.synchronous_names = text.map(str::to_owned);
             names.apply(&mut cached.parameters, &settings.postgresql);
+            let cached = &mut *cached;
+            cached.parameters.substitute(&cached.substitutes);
             cached.parameters.get(SyncNames::PARAMETER).unwrap_or_default().to_owned()
         };
         if self.server_state() != ServerState::Running {

@@ -43,9 +43,11 @@ impl LocalPostgres {
             *locked(&self.settings) = settings;
             return false;
         }
+        let has_new_verdict = self.vet(&settings).await;
         // Separate statements: both lock the cached state.
         let major = self.cached().major;
-        let assembled = parameters::assemble(&settings.postgresql, major, &self.sync_names(&settings));
+        let mut assembled = parameters::assemble(&settings.postgresql, major, &self.sync_names(&settings));
+        assembled.parameters.substitute(&self.cached().substitutes);
         let custom = self.cached().stage.is_custom();
         let running = self.server_state() == ServerState::Running && !custom;
         let plan = if running {
@@ -63,10 +65,13 @@ impl LocalPostgres {
         *locked(&self.settings) = Arc::clone(&settings);
         let mut plan = plan;
         plan.conf_changed |= former.manages_standby_slots() != settings.manages_standby_slots();
+        plan.hba_changed |= has_new_verdict;
+        plan.ident_changed |= has_new_verdict;
         // The value may have changed during the query.
         self.sync_names(&settings).apply(&mut plan.parameters, &settings.postgresql);
         {
             let mut cached = self.cached();
+            plan.parameters.substitute(&cached.substitutes);
             (cached.parameters, cached.recovery_conf) = (plan.parameters.clone(), assembled.recovery_conf);
             // The `postgres` binary may have changed.
             cached.rewind_program = None;
@@ -91,11 +96,11 @@ impl LocalPostgres {
     }
 
     /// Switches to the settings of the current role, without touching the files. Returns the settings for all roles.
-    pub(crate) fn take_settings_of_role(&self) -> Arc<EffectiveSettings> {
+    pub(crate) async fn take_settings_of_role(&self) -> Arc<EffectiveSettings> {
         let configured = Arc::clone(&locked(&self.configured));
         let settings = by_role::resolve(&configured, self.role());
         let former = std::mem::replace(&mut *locked(&self.settings), Arc::clone(&settings));
-        if former.postgresql.parameters != settings.postgresql.parameters {
+        if self.vet(&settings).await || former.postgresql.parameters != settings.postgresql.parameters {
             let names = self.cached().parameters.get(SyncNames::PARAMETER).map(str::to_owned);
             self.assemble_parameters();
             if let Some(names) = names.filter(|_| settings.global.synchronous_mode != SyncMode::Off) {

@@ -127,6 +127,7 @@ impl LocalPostgres {
             Ok(launch) => launch,
             Err(reason) => {
                 tracing::error!("{reason}");
+                self.cached().start_error = Some(reason);
                 self.enter(ServerState::StartFailed);
                 return StartOutcome::Failed;
             }
@@ -182,7 +183,7 @@ impl LocalPostgres {
         }
         self.look_for_copy().await?;
         self.record_volumes().await;
-        self.take_settings_of_role();
+        self.take_settings_of_role().await;
         let mut parameters = self.cached().parameters.clone();
         if role != Role::Primary {
             if let Ok(data) = self.read_control_data(Deadline::after(PROGRAM)).await {
@@ -246,6 +247,12 @@ impl LocalPostgres {
             tokio::select! {
                 () = &mut ended => {
                     tracing::error!("postmaster is not running");
+                    if !port_open {
+                        tokio::select! {
+                            () = self.explain_failed_start() => {}
+                            () = cancel.cancelled() => {}
+                        }
+                    }
                     self.leave_starting(ServerState::StartFailed);
                     self.save_backups().await;
                     return StartOutcome::Failed;
@@ -292,6 +299,7 @@ impl LocalPostgres {
         if !self.leave_starting(ServerState::Running) {
             return;
         }
+        self.cached().start_error = None;
         let pending = std::mem::take(&mut self.cached().pending);
         match pending {
             Pending::Unset => self.notify(CallbackEvent::Start),

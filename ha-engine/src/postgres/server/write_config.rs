@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use dcs_core::Deadline;
 use dcs_core::model::{Role, ServerState};
@@ -15,11 +15,12 @@ use crate::postgres::config::parameters::{self, Parameters, SyncNames};
 use crate::postgres::config::recovery::Recovery;
 use crate::postgres::config::render::{self, PostgresqlConf};
 use crate::postgres::config::report::Line;
-use crate::postgres::config::{files, hba, local_address};
+use crate::postgres::config::{files, gucs, hba, local_address};
 use crate::postgres::datadir::control::Identity;
+use crate::postgres::preflight::trial::{HBA, IDENT};
 use crate::postgres::process::runner::Program;
 use crate::postgres::state::{Addresses, Binary, Stage};
-use crate::postgres::{LocalPostgres, PROGRAM, blocking};
+use crate::postgres::{LocalPostgres, PROGRAM, blocking, locked};
 use crate::settings::{EffectiveSettings, SyncMode};
 
 impl LocalPostgres {
@@ -27,8 +28,9 @@ impl LocalPostgres {
     pub(crate) fn assemble_parameters(&self) {
         let settings = self.settings();
         let major = self.cached().major;
-        let assembled = parameters::assemble(&settings.postgresql, major, &self.sync_names(&settings));
+        let mut assembled = parameters::assemble(&settings.postgresql, major, &self.sync_names(&settings));
         let mut cached = self.cached();
+        assembled.parameters.substitute(&cached.substitutes);
         (cached.parameters, cached.recovery_conf) = (assembled.parameters, assembled.recovery_conf);
     }
 
@@ -103,9 +105,30 @@ impl LocalPostgres {
         let described = ask("--describe-config").await.map(|text| parameters::parse_describe_config(&text));
         // Without a file the next call asks again.
         let file = file.filter(|_| described.is_some());
-        let binary = Arc::new(Binary { file, version, described: described.unwrap_or_default() });
+        let binary = Arc::new(Binary { file, version, described: described.unwrap_or_default(), asked: Mutex::default() });
         self.cached().binary = Some(Arc::clone(&binary));
         binary
+    }
+
+    /// The lower-case names of those `parameters` that the table lacks for `version` and the installed binary accepts.
+    /// `--describe-config` omits some, so the binary is asked about each of the others.
+    pub(crate) async fn uncatalogued(&self, version: u32, parameters: &Parameters) -> BTreeSet<String> {
+        let (binary, mut accepted) = (self.binary().await, BTreeSet::new());
+        let is_unknown = |name: &str| !name.contains('.') && gucs::server(version, name).is_none() && parameters::is_identifier(name);
+        let unknown: Vec<_> = parameters.iter().filter(|(name, _)| is_unknown(name)).collect();
+        for (name, value) in unknown {
+            let name = name.to_ascii_lowercase();
+            let remembered = locked(&binary.asked).get(&name).filter(|(asked, _)| asked == value).map(|(_, accepts)| *accepts);
+            let mut accepts = binary.described.contains(&name).then_some(true).or(remembered);
+            if accepts.is_none() {
+                let program = Program::new(self.program("postgres")).args(["-C", &name, "-D/", "--config-file=/dev/null"]);
+                let done = program.arg(format!("--{name}={value}")).run(&Cancel::never(), Some(Deadline::after(PROGRAM))).await;
+                accepts = done.ok().map(|done| done.success());
+                locked(&binary.asked).extend(accepts.map(|accepts| (name.clone(), (value.to_owned(), accepts))));
+            }
+            accepted.extend(accepts.unwrap_or_default().then_some(name));
+        }
+        accepted
     }
 
     /// Writes `postgresql.conf` with these parameters, or those in effect.
@@ -118,6 +141,7 @@ impl LocalPostgres {
         let (parameters, recovery, stage) = {
             let cached = self.cached();
             let mut parameters = parameters.unwrap_or(&cached.parameters).clone();
+            parameters.substitute(&cached.substitutes);
             if cached.feedback_enforced {
                 parameters.insert("hot_standby_feedback", "on");
             }
@@ -126,7 +150,7 @@ impl LocalPostgres {
             }
             (parameters, cached.recovery.clone(), cached.stage)
         };
-        let validated = parameters::validate(version, &parameters, described);
+        let validated = parameters::validate(version, &parameters, &self.uncatalogued(version, &parameters).await);
         validated.lines.iter().for_each(Line::emit);
         let passfile = match &recovery {
             Some(Recovery { primary_conninfo: Some(conninfo), .. }) => self.write_passfile(conninfo).await,
@@ -174,6 +198,9 @@ impl LocalPostgres {
         } else {
             return Ok(false);
         };
+        if self.cached().rejects(HBA, &text) {
+            return Ok(false);
+        }
         blocking(move || files::write(&paths, modes, &paths.pg_hba, text.as_bytes())).await.map(|()| true)
     }
 
@@ -199,6 +226,9 @@ impl LocalPostgres {
         }
         let Some(lines) = settings.postgresql.pg_ident.as_deref().filter(|lines| !lines.is_empty()) else { return Ok(false) };
         let text = hba::render_lines(lines);
+        if self.cached().rejects(IDENT, &text) {
+            return Ok(false);
+        }
         blocking(move || files::write(&paths, modes, &paths.pg_ident, text.as_bytes())).await.map(|()| true)
     }
 

@@ -280,6 +280,7 @@ impl LocalPostgres {
     async fn restore_commands_for_rewind(&self) -> Vec<String> {
         let mut commands = self.restore_commands();
         if let Some(command) = commands.first() {
+            self.vet(&self.settings()).await;
             self.cached().recovery.get_or_insert_default().settings.insert("restore_command".to_owned(), command.clone());
             if let Err(error) = self.write_postgresql_conf(None).await {
                 tracing::warn!("pg_rewind may run without a restore_command: postgresql.conf could not be written: {error}");

@@ -1,4 +1,4 @@
-//! Switchovers as applications see them: pgbench without retries, through two PgBouncers in transaction mode.
+//! Switchovers as applications see them: pgbench without retries, through two PgBouncers in transaction mode, with TLS.
 //!
 //! A hold is the longest time in which no transaction completed on one PgBouncer, from the start of one switchover to the start of the
 //! next. It includes any stall while the standbys rejoin.
@@ -13,6 +13,7 @@ use tests::cluster::Builder;
 use tests::pgbench::{self, Load};
 use tests::poll::{self, PATIENCE};
 use tests::pooler::Pooler;
+use tests::tls::ServerKeys;
 use tests::{Agent, Cluster, Node};
 use tokio::time::timeout;
 use tokio_postgres::Client;
@@ -23,6 +24,8 @@ use crate::table;
 
 const POOLERS: u8 = 2;
 const CLIENTS_PER_POOLER: usize = 8;
+/// The readers of each PgBouncer.
+const READERS: [&str; 3] = ["--select-only", "--client=4", "--rate=200"];
 const SCALE: u32 = 10;
 
 /// The most switchovers by hand. The floor needs only a median.
@@ -32,6 +35,7 @@ const FLOOR_ROUNDS: usize = 15;
 struct Seen {
     switchovers: usize,
     acknowledged: usize,
+    reads: usize,
     failed: usize,
     /// The rows of `pgbench_history`: one for each committed transaction.
     rows: usize,
@@ -51,10 +55,10 @@ impl Seen {
     }
 
     fn print(&self, name: &str) {
-        let Self { switchovers, acknowledged, failed, rows, holds, aborted } = self;
+        let Self { switchovers, acknowledged, reads, failed, rows, holds, aborted } = self;
         let (lost, longest) = (acknowledged.saturating_sub(*rows), holds.iter().max().copied().unwrap_or_default());
         println!("{name}: {switchovers} switchovers, {failed} failed transactions, {lost} lost rows");
-        println!("  {acknowledged} transactions acknowledged, {rows} rows");
+        println!("  {acknowledged} transactions acknowledged, {rows} rows, {reads} reads");
         println!("  hold: median {} ms, longest {} ms", self.median_hold().as_millis(), longest.as_millis());
         for output in aborted {
             println!("  pgbench aborted:\n{output}");
@@ -65,14 +69,15 @@ impl Seen {
 /// Prints the results. A client error or a lost row is an error; a missed aim is not.
 pub(crate) async fn run(plan: &Plan) -> Result<()> {
     println!("pgbench at scale {SCALE} without retries, {CLIENTS_PER_POOLER} clients on each of {POOLERS} PgBouncers in transaction mode.");
+    println!("TLS on both sides of PgBouncer. Each also has readers: {}.", READERS.join(" "));
     println!("Three nodes, ttl 30, loop_wait 1, one etcd, loopback, fsync on. The floors are asynchronous.\n");
-    let mut modes = Vec::new();
+    let (mut modes, keys) = (Vec::new(), ServerKeys::create()?);
     for (mode, synchronous) in [("asynchronous", false), ("synchronous", true)] {
-        let seen = with_routers(synchronous, plan.through_poolers).await?;
+        let seen = with_routers(&keys, synchronous, plan.through_poolers).await?;
         seen.print(mode);
         modes.push((mode, seen));
     }
-    let by_hand = by_hand(plan.through_poolers.min(FLOOR_ROUNDS)).await?;
+    let by_hand = by_hand(&keys, plan.through_poolers.min(FLOOR_ROUNDS)).await?;
     by_hand.print("floor, by hand under the same load");
     let unloaded = floor::unloaded(plan.switchovers).await?;
 
@@ -86,16 +91,19 @@ pub(crate) async fn run(plan: &Plan) -> Result<()> {
 }
 
 /// A short `loop_wait` keeps the time between two switchovers short.
-fn builder() -> Builder {
-    measure::builder(Agent::Quorate).unhurried().dynamic(&pgbench::settings(SCALE))
+fn builder(keys: &ServerKeys) -> Builder {
+    measure::builder(Agent::Quorate).unhurried().dynamic(&pgbench::settings(SCALE)).dynamic(&keys.dynamic())
 }
 
-async fn with_routers(synchronous: bool, switchovers: usize) -> Result<Seen> {
-    let cluster = measure::with_tables(builder().dynamic(&json!({"synchronous_mode": synchronous})), SCALE).await?;
-    let mut poolers = Vec::new();
-    for number in 1..=POOLERS {
-        poolers.push(Pooler::start(&cluster, number).await?);
-    }
+fn poolers(cluster: &Cluster, keys: &ServerKeys) -> Result<Vec<Pooler>> {
+    let with_tls = |pooler: Pooler| pooler.add_settings(&keys.for_pgbouncer()).map(|()| pooler);
+    (1..=POOLERS).map(|number| with_tls(Pooler::prepare(cluster, number)?)).collect()
+}
+
+async fn with_routers(keys: &ServerKeys, synchronous: bool, switchovers: usize) -> Result<Seen> {
+    let cluster = measure::with_tables(builder(keys).dynamic(&json!({"synchronous_mode": synchronous})), SCALE).await?;
+    let poolers = poolers(&cluster, keys)?;
+    try_join_all(poolers.iter().map(|pooler| pooler.start_both(&cluster))).await?;
     let mut clients = Clients::start(&cluster, &poolers).await?;
     let mut leader = eventually_has_candidate(&cluster, synchronous).await?;
     while clients.begin_round(switchovers) {
@@ -130,10 +138,11 @@ async fn eventually_has_candidate(cluster: &Cluster, synchronous: bool) -> Resul
     Ok(leader)
 }
 
-/// CHECKPOINT, PAUSE, stop, promote, RELOAD and RESUME, on plain servers and over console sessions that are already open.
-async fn by_hand(switchovers: usize) -> Result<Seen> {
-    let mut servers = Servers::with_tables(builder(), SCALE).await?;
-    let poolers = (1..=POOLERS).map(|number| Pooler::prepare(&servers.cluster, number)).collect::<Result<Vec<_>>>()?;
+/// CHECKPOINT, PAUSE, stop, promote, RELOAD and RESUME, on plain servers and over console sessions that are already open. The readers
+/// follow the primary, which needs no second reload.
+async fn by_hand(keys: &ServerKeys, switchovers: usize) -> Result<Seen> {
+    let mut servers = Servers::with_tables(builder(keys), SCALE).await?;
+    let poolers = poolers(&servers.cluster, keys)?;
     write_routes(&poolers, servers.primary())?;
     let mut consoles = Vec::new();
     for pooler in &poolers {
@@ -143,11 +152,11 @@ async fn by_hand(switchovers: usize) -> Result<Seen> {
     let mut clients = Clients::start(&servers.cluster, &poolers).await?;
     while clients.begin_round(switchovers) {
         servers.primary().execute("CHECKPOINT").await?;
-        on_all(&consoles, "PAUSE postgres").await?;
+        on_all(&consoles, "PAUSE").await?;
         servers.stop_and_promote().await?;
         write_routes(&poolers, servers.primary())?;
         on_all(&consoles, "RELOAD").await?;
-        on_all(&consoles, "RESUME postgres").await?;
+        on_all(&consoles, "RESUME").await?;
         clients.eventually_progress().await?;
         servers.rejoin().await?;
     }
@@ -158,8 +167,9 @@ async fn by_hand(switchovers: usize) -> Result<Seen> {
 
 fn write_routes(poolers: &[Pooler], primary: &Node) -> Result<()> {
     let address = primary.postgres.address;
+    let route = format!("host={} port={} dbname=postgres", address.ip(), address.port());
     for pooler in poolers {
-        fs::write(&pooler.include, format!("[databases]\npostgres = host={} port={}\n", address.ip(), address.port()))?;
+        fs::write(&pooler.include, format!("[databases]\npostgres = {route}\nreadonly = {route}\n"))?;
     }
     Ok(())
 }
@@ -169,16 +179,18 @@ async fn on_all(consoles: &[Client], command: &str) -> Result<()> {
     Ok(())
 }
 
-/// One pgbench on each PgBouncer, and the start of each switchover.
+/// A writing and a reading pgbench on each PgBouncer, and the start of each switchover.
 struct Clients {
     loads: Vec<Load>,
+    readers: Vec<Load>,
     starts: Vec<SystemTime>,
 }
 
 impl Clients {
     async fn start(cluster: &Cluster, poolers: &[Pooler]) -> Result<Self> {
         let loads = try_join_all(poolers.iter().map(|pooler| Load::start(cluster, pooler.address, CLIENTS_PER_POOLER))).await?;
-        Ok(Self { loads, starts: Vec::new() })
+        let readers = try_join_all(poolers.iter().map(|pooler| Load::start_on(cluster, pooler.address, "readonly", &READERS))).await?;
+        Ok(Self { loads, readers, starts: Vec::new() })
     }
 
     /// Records the start of a switchover. Returns false instead after `rounds` of them, or when a pgbench has exited.
@@ -191,20 +203,22 @@ impl Clients {
     }
 
     async fn eventually_progress(&self) -> Result<()> {
-        try_join_all(self.loads.iter().map(Load::eventually_progresses)).await?;
+        try_join_all(self.loads.iter().chain(&self.readers).map(Load::eventually_progresses)).await?;
         Ok(())
     }
 
     async fn finish(self, primary: &Node) -> Result<Seen> {
-        let Self { loads, starts } = self;
+        let Self { loads, readers, starts } = self;
+        let reads = try_join_all(readers.into_iter().map(Load::finish)).await?;
         let outcomes = try_join_all(loads.into_iter().map(Load::finish)).await?;
         Ok(Seen {
             switchovers: starts.len(),
             acknowledged: outcomes.iter().map(|outcome| outcome.completed.len()).sum(),
-            failed: outcomes.iter().map(|outcome| outcome.failed).sum(),
+            reads: reads.iter().map(|outcome| outcome.completed.len()).sum(),
+            failed: outcomes.iter().chain(&reads).map(|outcome| outcome.failed).sum(),
             rows: primary.ask("SELECT count(*) FROM pgbench_history").await?.parse()?,
             holds: outcomes.iter().flat_map(|outcome| outcome.holds(&starts)).collect(),
-            aborted: outcomes.into_iter().filter_map(|outcome| outcome.aborted).collect(),
+            aborted: outcomes.into_iter().chain(reads).filter_map(|outcome| outcome.aborted).collect(),
         })
     }
 }

@@ -6,6 +6,7 @@
 //! time. One agent's cluster runs after the other's, so that neither takes the processor from the other.
 
 mod clients;
+mod databases;
 mod elections;
 mod floor;
 mod incidents;
@@ -111,6 +112,7 @@ async fn compare(wanted: &Wanted) -> Result<()> {
     }
     if parts.contains(&"clients") {
         clients::run(plan).await?;
+        databases::run().await?;
     }
     if parts.contains(&"stores") {
         compare_stores(plan).await?;

@@ -148,6 +148,7 @@ async fn change_leader(api: &mut Api, cluster: &Cluster) -> Result<()> {
 
 async fn configure(api: &mut Api, node: &Node) -> Result<()> {
     let config = api.call(node, "PATCH /config", Some(json!({"postgresql": {"parameters": {"max_connections": 60}}})), 200).await?;
+    api.call(node, "POST /validate", Some(config.clone()), 200).await?;
     api.call(node, "PUT /config", Some(config), 200).await?;
     api.call(node, "PUT /config", Some(json!([])), 400).await?;
     api.call(node, "POST /reload", None, 202).await?;

@@ -1,5 +1,7 @@
 //! `quorate router` with a real PgBouncer.
 
+mod production;
+
 use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -160,14 +162,10 @@ async fn a_hold_during_a_server_login_does_not_count_as_a_failed_login(store: St
     let dynamic = json!({"quorate": {"drain_timeout": 30}});
     let cluster = Cluster::builder().store(store).times(Times::steady()).dynamic(&dynamic).start().await?;
     let (old, pooler) = (cluster.leader().await?, Pooler::prepare(&cluster, 1)?);
-    let ini = pooler.directory.join("pgbouncer.ini");
-    fs::write(&ini, fs::read_to_string(&ini)? + "server_login_retry = 3600\nserver_connect_timeout = 3600\nmin_pool_size = 5\n")?;
+    pooler.add_settings("server_login_retry = 3600\nserver_connect_timeout = 3600\nmin_pool_size = 5")?;
     let options = "connect_query='SELECT pg_advisory_xact_lock(1)'";
     pooler.change_router_file(|file| file["quorate"]["router"]["databases"]["postgres"] = options.into())?;
-    pooler.start_pgbouncer().await?;
-    pooler.start_router()?;
-    pooler.eventually_routes_to(old).await?;
-    pooler.eventually_known_to(old).await?;
+    pooler.start_both(&cluster).await?;
     let (busy, waiting) = (pooler.connect("postgres").await?, pooler.connect("postgres").await?);
     // The only server connection is taken, and the login of a second one waits for this lock.
     let locker = postgres::connect(&old.postgres, TargetSessionAttrs::Any, PATIENCE).await?;
@@ -372,23 +370,30 @@ struct Clients {
 }
 
 impl Clients {
+    const WRITE: &'static str = "INSERT INTO routed DEFAULT VALUES";
+
     async fn start(poolers: &[Pooler]) -> Result<Self> {
         let mut clients = Self { tasks: JoinSet::new(), committed: Vec::new(), stop: Arc::default() };
         for pooler in poolers.iter().chain(poolers) {
-            let (session, committed, stop) = (pooler.connect("postgres").await?, Arc::<AtomicU64>::default(), Arc::clone(&clients.stop));
-            clients.committed.push(Arc::clone(&committed));
-            clients.tasks.spawn(async move {
-                while !stop.load(Ordering::Relaxed) {
-                    // A transaction is open most of the time.
-                    for statement in ["BEGIN", "INSERT INTO routed DEFAULT VALUES", "SELECT pg_sleep(0.05)", "COMMIT"] {
-                        session.batch_execute(statement).await.context(statement)?;
-                    }
-                    committed.fetch_add(1, Ordering::Relaxed);
-                }
-                Ok(())
-            });
+            clients.add(pooler, "postgres", Self::WRITE).await?;
         }
         Ok(clients)
+    }
+
+    async fn add(&mut self, pooler: &Pooler, database: &str, work: &'static str) -> Result<()> {
+        let (session, committed, stop) = (pooler.connect(database).await?, Arc::<AtomicU64>::default(), Arc::clone(&self.stop));
+        self.committed.push(Arc::clone(&committed));
+        self.tasks.spawn(async move {
+            while !stop.load(Ordering::Relaxed) {
+                // A transaction is open most of the time.
+                for statement in ["BEGIN", work, "SELECT pg_sleep(0.05)", "COMMIT"] {
+                    session.batch_execute(statement).await.context(statement)?;
+                }
+                committed.fetch_add(1, Ordering::Relaxed);
+            }
+            Ok(())
+        });
+        Ok(())
     }
 
     /// Waits until each client has committed again.

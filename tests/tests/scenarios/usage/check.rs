@@ -10,7 +10,7 @@ use tests::poll::{self, PATIENCE};
 use tests::settings::{self, Times};
 use tests::{Cluster, Link, Loss, Node, StoreKind, process, skip};
 
-on!(raft, Raft, the_predicted_successor_takes_over_and_the_store_is_judged,);
+on!(raft, Raft, the_predicted_successor_takes_over_and_the_store_is_judged, a_typo_disables_nothing_and_an_unfit_successor_is_found,);
 on!(
     etcd,
     Etcd,
@@ -75,7 +75,7 @@ async fn write_wal(primary: &Node, mebibytes: u32) -> Result<()> {
 
 /// Must hold: quorate_eligible_successors, quorate_fencing_armed
 async fn the_predicted_successor_takes_over_and_the_store_is_judged(store: StoreKind) -> Result<()> {
-    // The primary has one WAL sender for the probes of both standbys.
+    // The primary has no WAL sender to spare for a probe.
     let dynamic = json!({"synchronous_mode": true, "postgresql": {"parameters": {"max_wal_senders": 3}}});
     let cluster = Cluster::builder().store(store).times(Times::steady()).dynamic(&dynamic).start().await?;
     let old = cluster.leader().await?;
@@ -112,6 +112,52 @@ async fn the_predicted_successor_takes_over_and_the_store_is_judged(store: Store
     finds(&cluster, "store.unreachable", None).await?;
     old.start()?;
     third.start()?;
+    is_sound(&cluster).await?;
+    cluster.finish(Loss::None).await
+}
+
+/// Must hold: quorate_rejected_settings
+async fn a_typo_disables_nothing_and_an_unfit_successor_is_found(store: StoreKind) -> Result<()> {
+    let dynamic = json!({"synchronous_mode": true, "postgresql": {"use_slots": false, "parameters": {"wal_level": "logical"}}});
+    let cluster = Cluster::builder().store(store).times(Times::steady()).dynamic(&dynamic).start().await?;
+    let (leader, report) = (cluster.leader().await?, is_sound(&cluster).await?);
+    let successor = cluster.node(report["failover"]["successor"].as_str().context("a successor")?)?;
+    let fails = async |arguments: &[&str], words: &str| {
+        let finished = cluster.ctl(arguments).await?;
+        ensure!(
+            finished.code == Some(1) && format!("{finished:?}").contains(words) && !finished.stdout.contains("Restarting"),
+            "{finished:?}"
+        );
+        Ok(())
+    };
+
+    configure(successor, &json!({"postgresql": {"pre_promote": "/nonexistent/fence"}}))?;
+    let report = finds(&cluster, "promotion.failing", Some(successor)).await?;
+    ensure!(report["failover"]["successor"].is_null() && has(&report, "failover.none", None), "{report}");
+    configure(successor, &json!({"postgresql": {"pre_promote": null}}))?;
+    let rules = leader.settings()["postgresql"]["pg_hba"].clone();
+    let wider: Vec<Value> = rules.as_array().into_iter().flatten().cloned().chain(["host app app 127.9.0.0/16 md5".into()]).collect();
+    configure(leader, &json!({"postgresql": {"pg_hba": wider}}))?;
+    leader.execute("SELECT pg_create_logical_replication_slot('cdc', 'pgoutput')").await?;
+    finds(&cluster, "hba.differs", Some(successor)).await?;
+    finds(&cluster, "slot.unreplicated", Some(successor)).await?;
+    leader.execute("SELECT pg_drop_replication_slot('cdc')").await?;
+    let bin_dir = leader.settings()["postgresql"]["bin_dir"].clone();
+    leader.change_file(|file| file["postgresql"]["bin_dir"] = "/nonexistent".into())?;
+    finds(&cluster, "agent.config", Some(leader)).await?;
+    configure(leader, &json!({"postgresql": {"pg_hba": rules, "bin_dir": bin_dir}}))?;
+
+    fails(&["edit-config", "--dry-run", "-p", "timezone=Europe/Berlim"], "invalid value for parameter").await?;
+    cluster.ctl(&["edit-config", "--dry-run", "-p", "timezone=Europe/Berlin"]).await?.success()?;
+    cluster.ctl(&["edit-config", "--force", "-p", "timezone=Europe/Berlim"]).await?.success()?;
+    finds(&cluster, "config.rejected", Some(leader)).await?;
+    let metrics = leader.get("/metrics").await?.body;
+    ensure!(metrics.lines().any(|line| line.starts_with("quorate_rejected_settings{") && line.ends_with(" 1")), "{metrics}");
+    fails(&["restart", &cluster.scope, "--rolling", "--force"], "Europe/Berlim").await?;
+    fails(&["upgrade-agent", &cluster.scope, "--force"], "Europe/Berlim").await?;
+    let answer = leader.send("POST", "/restart", &json!({})).await?;
+    ensure!(answer.status == 200, "{answer:?}");
+    cluster.patch_config(&json!({"postgresql": {"parameters": {"timezone": null}}})).await?;
     is_sound(&cluster).await?;
     cluster.finish(Loss::None).await
 }

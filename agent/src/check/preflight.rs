@@ -1,0 +1,67 @@
+//! Judges a node's preflight, and says which of its findings prevent a restart or a promotion.
+
+use ha_engine::ports::{Fault, Preflight, Rejection};
+use ha_engine::settings::{GlobalConfig, SyncMode};
+
+use super::finding::Severity::{Critical, Info, Warning};
+use super::finding::{Diagnostics, Finding};
+
+pub(super) const SKIPPED: &str = "check.skipped";
+pub(super) const RECOVERY: &str = "recovery.failing";
+const START: &str = "start.failing";
+const RELOAD: &str = "reload.failing";
+const PROMOTION: &str = "promotion.failing";
+const REJECTED: &str = "config.rejected";
+
+pub(super) fn findings(preflight: &Preflight, is_leader: bool) -> Vec<Finding> {
+    let fault = |(fault, error): &(Fault, String)| {
+        let (code, effect, fix) = match fault {
+            Fault::Start => (START, "its PostgreSQL would not start: ", "correct that before it restarts"),
+            Fault::Reload => {
+                (RELOAD, "its PostgreSQL ignores every reload, so it cannot change its role or its standbys: ", "correct the file")
+            }
+            Fault::Promotion => (PROMOTION, "it could not be promoted: ", "restore the program or the permissions"),
+            Fault::Recovery => (RECOVERY, "as a standby, its PostgreSQL would exit on losing the primary: ", "install the program"),
+            Fault::Program => ("program.missing", "", "install the program, or correct the setting"),
+            Fault::Archive => ("archiver.backlog", "", "see PostgreSQL's log for the archiver's error"),
+            _ => ("sessions.failing", "some of its sessions would fail: ", "install what is missing, or correct the setting"),
+        };
+        (if is_leader && *fault == Fault::Reload { Critical } else { Warning }).finding(code, format!("{effect}{error}"), fix)
+    };
+    let rejected = |rejection: &Rejection| {
+        let fix = "correct it with `quoratectl edit-config` or in the member's file, or install what is missing and reload";
+        Warning.finding(if rejection.is_fatal { REJECTED } else { "config.invalid" }, rejection_text(rejection), fix)
+    };
+    let unchecked = preflight.unchecked.iter().map(|what| skipped(what));
+    preflight.faults.iter().map(fault).chain(preflight.rejected.iter().map(rejected)).chain(unchecked).collect()
+}
+
+pub(crate) fn rejection_text(Rejection { setting, error, .. }: &Rejection) -> String {
+    format!("PostgreSQL rejects the configured `{setting}`, so the last working one stays: {error}")
+}
+
+pub(super) fn skipped(what: &str) -> Finding {
+    Info.finding(SKIPPED, format!("not checked: {what}"), "verify that yourself if it matters")
+}
+
+impl Diagnostics {
+    /// Why its PostgreSQL should not be restarted.
+    pub(crate) fn restart_obstacle(&self) -> Option<&Finding> {
+        self.first_of(&[START, RELOAD, RECOVERY, REJECTED])
+    }
+
+    /// Why its trial start has no result.
+    pub(crate) fn untried_start(&self) -> Option<&Finding> {
+        self.findings.iter().find(|finding| finding.code == SKIPPED && finding.cause.contains("would start"))
+    }
+
+    /// Why it could not take over. In strict and in quorum mode, a promotion waits for a reload.
+    pub(crate) fn promotion_obstacle(&self, cfg: &GlobalConfig) -> Option<&Finding> {
+        let reloads = cfg.synchronous_mode == SyncMode::Quorum || (cfg.synchronous_mode == SyncMode::On && cfg.synchronous_mode_strict);
+        self.first_of(&[RECOVERY, PROMOTION]).or_else(|| self.first_of(&[RELOAD]).filter(|_| reloads))
+    }
+
+    fn first_of(&self, codes: &[&str]) -> Option<&Finding> {
+        codes.iter().find_map(|code| self.findings.iter().find(|finding| finding.code == *code))
+    }
+}

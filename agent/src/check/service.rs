@@ -1,0 +1,89 @@
+//! Compares what a standby would offer its clients with what the leader does. Pure.
+
+use std::collections::BTreeSet;
+
+use ha_engine::ports::{HbaRule, Service, WalStatus};
+
+use super::finding::Severity::{Info, Warning};
+use super::finding::{Finding, Offer, RuleDigest};
+
+/// What a node publishes of `service`. Members may list each other, so their `hosts` count as one. Permanent slots have other findings.
+pub(super) fn offer(service: &Service, hosts: &BTreeSet<String>, wal: &WalStatus) -> Offer {
+    let text =
+        |rule: &HbaRule| rule.host.iter().filter(|host| hosts.contains(*host)).fold(rule.text.clone(), |text, host| text.replace(host, ""));
+    let digest = |rule: &HbaRule| RuleDigest {
+        line: rule.line,
+        checksum: crc32fast::hash(text(rule).as_bytes()),
+        is_for_replication: rule.is_for_replication,
+        rejects: rule.rejects,
+    };
+    let mut seen = BTreeSet::new();
+    let modes = [("`archive_mode`", service.archives), ("`ssl`", service.has_tls)].into_iter().filter(|(_, is_on)| *is_on);
+    let libraries = service.preloaded.iter().map(|name| format!("the preloaded library {name}"));
+    Offer {
+        hba: service.hba.as_ref().map(|rules| rules.iter().map(digest).filter(|rule| seen.insert(rule.checksum)).collect()),
+        collations: service.collations.clone(),
+        logical_slots: service.logical_slots.clone().into_iter().filter(|(slot, _)| !wal.logical_slots.contains_key(slot)).collect(),
+        features: modes.map(|(name, _)| name.to_owned()).chain(libraries).collect(),
+    }
+}
+
+pub(super) fn differences(leader: &Offer, standby: &Offer) -> Vec<Finding> {
+    let access = leader.hba.as_ref().zip(standby.hba.as_ref()).and_then(|(leader, standby)| hba(leader, standby));
+    let collation = leader.collations.iter().find_map(|(name, theirs)| {
+        let own = standby.collations.get(name).filter(|own| *own != theirs)?;
+        let cause = format!("it has version {own} of a collation ({name}) and the leader {theirs}, so its indexes may give wrong results");
+        Some(Warning.finding("collation.differs", cause, "install the leader's C library and ICU, or reindex after a switchover"))
+    });
+    let features = leader.features.difference(&standby.features).map(|feature| {
+        Warning.finding("feature.missing", format!("the leader runs with {feature}, and it does not"), "configure it alike, and restart it")
+    });
+    let slots = leader.logical_slots.iter().filter(|(slot, _)| !standby.logical_slots.contains_key(*slot)).map(|(slot, is_ignored)| {
+        let cause = format!("it lacks the leader's logical slot {slot}, so that consumer would fail if it took over");
+        let fix = "list the slot under `slots` to have it copied, or under `ignore_slots` to accept that";
+        (if *is_ignored { Info } else { Warning }).finding("slot.unreplicated", cause, fix)
+    });
+    access.into_iter().chain(collation).chain(features).chain(slots).collect()
+}
+
+/// The first match decides a login, so the order counts. The login probes test the rules for replication.
+fn hba(leader: &[RuleDigest], standby: &[RuleDigest]) -> Option<Finding> {
+    let mut rest = standby.iter();
+    let lacking = leader.iter().find(|rule| !rule.is_for_replication && !rest.any(|own| own.checksum == rule.checksum));
+    let is_among = |rule: &RuleDigest, rules: &[RuleDigest]| rules.iter().any(|other| other.checksum == rule.checksum);
+    let extra = standby.iter().filter(|rule| !is_among(rule, leader)).min_by_key(|rule| !rule.rejects);
+    let (severity, cause) = match (lacking, extra) {
+        (Some(rule), _) => (Warning, format!("line {} of the leader's pg_hba.conf is missing from its own, or out of order", rule.line)),
+        (None, Some(rule)) => {
+            (if rule.rejects { Warning } else { Info }, format!("the leader lacks line {} of its pg_hba.conf", rule.line))
+        }
+        (None, None) => {
+            (Info, format!("it lacks line {} of the leader's pg_hba.conf", leader.iter().find(|rule| !is_among(rule, standby))?.line))
+        }
+    };
+    Some(severity.finding("hba.differs", cause, "give all members the same `pg_hba`, so that the same clients can log in after a failover"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_differences_that_can_lock_a_client_out_are_warnings() {
+        let rule =
+            |letter: char| RuleDigest { line: 1, checksum: letter.into(), is_for_replication: letter == 'r', rejects: letter == 'x' };
+        let rules = |letters: &str| letters.chars().map(rule).collect::<Vec<_>>();
+        let cases = [("abr", None), ("rab", None), ("ab", Some(Info)), ("acbr", Some(Info)), ("br", Some(Warning)), ("bar", Some(Warning))];
+        for (standby, expected) in cases.into_iter().chain([("cxabr", Some(Warning))]) {
+            assert_eq!(hba(&rules("abr"), &rules(standby)).map(|finding| finding.severity), expected, "{standby}");
+        }
+    }
+
+    #[test]
+    fn a_collation_differs_only_if_both_members_report_it() {
+        let with = |version: &str| Offer { collations: [("en_US".to_owned(), version.to_owned())].into(), ..Offer::default() };
+        for (standby, count) in [(with("2.28"), 0), (Offer::default(), 0), (with("2.17"), 1)] {
+            assert_eq!(differences(&with("2.28"), &standby).len(), count, "{standby:?}");
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! Asks the members whether an operation or a configuration would work, before anything changes.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use dcs_core::model::Member;
+use futures::future::join_all;
+use http::Method;
+use serde_json::{Map, Value};
+
+use super::agents::{self, Answer};
+use super::error::{Error, ErrorKind};
+use super::operations::Operations;
+use crate::check::{Diagnostics, Finding};
+use crate::config::review::{self, Mistake};
+use crate::format::validation_json::Validation;
+
+/// A fresh diagnosis may have to wait for one that is running.
+const DIAGNOSIS: Duration = Duration::from_secs(10);
+const VALIDATION: Duration = Duration::from_secs(5);
+
+/// The review of a proposed dynamic configuration.
+#[derive(Debug)]
+pub(crate) struct Review {
+    pub(crate) mistakes: Vec<Mistake>,
+    pub(crate) unchecked: Vec<String>,
+}
+
+impl Operations<'_> {
+    /// Fails with the first `obstacle` on any of `members`. Patroni and older agents report none.
+    pub(crate) async fn preflight(self, members: &[Member], obstacle: impl Fn(&Diagnostics) -> Option<&Finding>) -> Result<(), Error> {
+        let answers = join_all(members.iter().map(|member| self.diagnostics(member))).await;
+        for (member, diagnostics) in members.iter().zip(answers) {
+            let untried = diagnostics.as_ref().map_or(Some("its agent sent no preflight"), |node| Some(&node.untried_start()?.cause));
+            untried.iter().for_each(|reason| tracing::warn!("{}: {}", member.name, printable(reason)));
+            if let Some(finding) = diagnostics.as_ref().and_then(&obstacle) {
+                return Err(Error::new(ErrorKind::Invalid, format!("{}: {}", member.name, printable(&finding.cause))));
+            }
+        }
+        Ok(())
+    }
+
+    async fn diagnostics(self, member: &Member) -> Option<Diagnostics> {
+        let url = format!("{}?fresh=true", agents::url(member, Some("diagnostics")).ok()?);
+        let answer = tokio::time::timeout(DIAGNOSIS, self.agents.call(Method::GET, &url, None)).await.ok()?.ok()?;
+        serde_json::from_str(&answer.text).ok()
+    }
+
+    /// `error`, with PostgreSQL's reason if `member` cannot start.
+    pub(crate) async fn explained(self, member: &Member, error: Error) -> Error {
+        match self.preflight(std::slice::from_ref(member), Diagnostics::restart_obstacle).await {
+            Ok(()) => error,
+            Err(reason) => Error { message: format!("{}; {}", error.message, reason.message), ..error },
+        }
+    }
+
+    /// Reviews `document`. If `with_servers` is set, each member's PostgreSQL tries it too.
+    pub(crate) async fn review(self, document: &Map<String, Value>, with_servers: bool) -> Result<Review, Error> {
+        let members = if with_servers { self.cluster.view().await?.members } else { Vec::new() };
+        let (asking, body) = (Self { limit: Some(VALIDATION), ..self }, Value::Object(document.clone()));
+        let answers = join_all(members.iter().map(|member| asking.send(member, Method::POST, "validate", Some(&body)))).await;
+        let validation = |answer: Result<Answer, Error>| {
+            let parsed = answer.ok().and_then(|answer| serde_json::from_str::<Validation>(&answer.text).ok());
+            let reason = "whether PostgreSQL accepts the settings: the agent is unreachable or too old, or refuses the request";
+            parsed.unwrap_or_else(|| Validation { unchecked: vec![reason.to_owned()], ..Validation::default() })
+        };
+        let validations: Vec<Validation> = answers.into_iter().map(validation).collect();
+        // Each text appears once, after the members that report it.
+        let merged = |part: fn(&Validation) -> &Vec<String>| {
+            let mut reporters = BTreeMap::<&String, Vec<&str>>::new();
+            for (member, validation) in members.iter().zip(&validations) {
+                part(validation).iter().for_each(|text| reporters.entry(text).or_default().push(member.name.as_str()));
+            }
+            reporters.into_iter().map(|(text, names)| printable(&format!("{}: {text}", names.join(", "))))
+        };
+        let mut mistakes = review::mistakes_given(document, &validations.iter().map(|it| &it.uncatalogued).collect::<Vec<_>>());
+        mistakes.extend(merged(|it| &it.rejected).map(|text| Mistake { text, is_invalid: true }));
+        mistakes.extend(merged(|it| &it.warnings).map(|text| Mistake { text, is_invalid: false }));
+        Ok(Review { mistakes, unchecked: merged(|it| &it.unchecked).collect() })
+    }
+}
+
+fn printable(text: &str) -> String {
+    text.replace(char::is_control, " ")
+}

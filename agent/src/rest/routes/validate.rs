@@ -1,0 +1,35 @@
+//! `POST /validate`: has this member's PostgreSQL try a dynamic configuration without installing it.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use dcs_core::Deadline;
+use ha_engine::ports::Fault;
+use http::{HeaderMap, StatusCode};
+use serde_json::json;
+
+use crate::check::rejection_text;
+use crate::format::validation_json::Validation;
+use crate::rest::app::App;
+use crate::rest::body::{Presence, read_object};
+use crate::rest::host::Host;
+use crate::rest::reply::Reply;
+
+const LIMIT: Duration = Duration::from_secs(4);
+
+pub(super) async fn post(app: &App, host: &Host, headers: &HeaderMap, body: Body) -> Reply {
+    let settings = match read_object(headers, body, Presence::Required).await.map(|document| host.settings.preview(&document)) {
+        Ok(Ok(settings)) => settings,
+        Ok(Err(error)) => return Reply::plain(StatusCode::UNPROCESSABLE_ENTITY, error.to_string()),
+        Err(reply) => return reply,
+    };
+    let found = app.handle.postgres().preview_settings(settings, Deadline::after(LIMIT)).await;
+    let faults = |fatal| found.faults.iter().filter(move |(fault, _)| (*fault == Fault::Start) == fatal).map(|(_, error)| error.clone());
+    let validation = Validation {
+        rejected: found.rejected.iter().filter(|rejection| rejection.is_fatal).map(rejection_text).chain(faults(true)).collect(),
+        warnings: faults(false).collect(),
+        unchecked: found.unchecked,
+        uncatalogued: found.uncatalogued,
+    };
+    Reply::json(StatusCode::OK, &json!(validation))
+}

@@ -1,0 +1,161 @@
+//! Asks the running server about its files, its archive and its databases.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use dcs_core::Deadline;
+use tokio::time::Instant;
+
+use crate::postgres::LocalPostgres;
+use crate::postgres::client::connection::{Connection, Row, SHORT_OPTIONS, SqlError, Target};
+use crate::postgres::config::parameters::Parameters;
+use crate::postgres::state::DatabaseNeeds;
+use crate::settings::is_ignored_slot;
+use crate::types::preflight::{Fault, HbaRule, Preflight, Service};
+
+/// How many databases one preflight visits at most, and for how long. The others count as they were last seen.
+const VISITS: usize = 8;
+const VISITING: Duration = Duration::from_millis(700);
+
+/// The values that the next start would read. Later rows win.
+const VALUES: &str = "SELECT name, setting FROM pg_file_settings WHERE name IS NOT NULL AND setting IS NOT NULL ORDER BY seqno";
+
+/// A value that cannot be applied affects only its parameter. After any other error, a reload applies nothing.
+const RELOAD_ERRORS: &str = "SELECT concat_ws(': ', sourcefile || ', line ' || sourceline, error) FROM pg_file_settings \
+    WHERE error <> 'setting could not be applied' AND error NOT LIKE '%without restarting%' ORDER BY seqno LIMIT 1";
+
+/// A backlog counts when its oldest file is a minute old, and the archiver has stalled or is more than `max_wal_size` behind.
+const BACKLOG: &str = "SELECT count(*), min(name) FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready' \
+    AND (current_setting('archive_mode') = 'always' OR current_setting('archive_mode') = 'on' AND NOT pg_is_in_recovery()) \
+    HAVING min(modification) < now() - interval '1 min' \
+    AND ((SELECT coalesce(last_archived_time, '-infinity') FROM pg_stat_archiver) < now() - interval '1 min' \
+    OR count(*) * pg_size_bytes(current_setting('wal_segment_size')) > pg_size_bytes(current_setting('max_wal_size')))";
+
+const HBA_RULES: &str = "SELECT line_number, concat_ws(' ', type, database, user_name, address, netmask, auth_method, \
+    ARRAY(SELECT o FROM unnest(options) o WHERE o ~ '^(map|clientcert|clientname)=')), \
+    CASE WHEN netmask IS NULL OR netmask LIKE '%.255' OR netmask LIKE '%:ffff' THEN address END, \
+    database = '{replication}', auth_method = 'reject' FROM pg_hba_file_rules WHERE type IS NOT NULL";
+
+/// The slots of a subscription's initial copy last only as long as that.
+const SLOTS: &str = "SELECT slot_name, database, plugin FROM pg_replication_slots \
+    WHERE slot_type = 'logical' AND NOT temporary AND slot_name !~ '^pg_[0-9]+_sync_'";
+
+const MODES: &str =
+    "SELECT current_setting('archive_mode') <> 'off', current_setting('ssl')::boolean, current_setting('shared_preload_libraries')";
+
+/// A session in a template would make `CREATE DATABASE` wait.
+const DATABASES: &str = "SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2";
+
+const LIBRARIES: &str = "SELECT DISTINCT probin FROM pg_proc WHERE oid >= 16384 AND probin IS NOT NULL";
+
+/// The collations of columns and indexes, and the one with the database's locale.
+const COLLATIONS: &str = "SELECT collname::text, pg_collation_actual_version(oid) FROM pg_collation WHERE collprovider <> 'd' \
+    AND (oid IN (SELECT refobjid FROM pg_depend WHERE refclassid = 'pg_collation'::regclass) \
+    OR lower(collname) = (SELECT lower(replace(datcollate, '-', '')) FROM pg_database WHERE datname = current_database()))";
+/// Since PostgreSQL 15 the database's locale may be ICU's.
+const DEFAULT_COLLATION: &str = " UNION ALL SELECT 'the default of ' || datname, pg_database_collation_actual_version(oid) \
+    FROM pg_database WHERE datname = current_database()";
+
+/// The SQLSTATE of a locale that the system lacks.
+const INVALID_PARAMETER: &str = "22023";
+
+impl LocalPostgres {
+    /// Adds the files' parameters to `values`, and returns the libraries that the databases and slots need.
+    pub(super) async fn query_catalogs(
+        &self,
+        values: &mut Parameters,
+        found: &mut Preflight,
+        deadline: Deadline,
+    ) -> Result<BTreeSet<String>, SqlError> {
+        let (settings, mut service, mut libraries) = (self.settings(), Service::default(), BTreeSet::new());
+        let mut session = Connection::open(&self.target(), "Patroni", SHORT_OPTIONS, deadline).await?;
+        session.query(VALUES, deadline).await?.iter().for_each(|row| values.insert(text(row, 0), text(row, 1)));
+        found.faults.extend(session.query(RELOAD_ERRORS, deadline).await?.iter().map(|row| (Fault::Reload, text(row, 0))));
+        for row in session.query(BACKLOG, deadline).await? {
+            let oldest = text(&row, 1).replace(".ready", "");
+            found.faults.push((Fault::Archive, format!("{} WAL files wait for the archiver, {oldest} for over a minute", text(&row, 0))));
+        }
+        if settings.postgresql.replica_method_sections.keys().any(|key| key.starts_with("pg_hba_")) {
+            found.unchecked.push("whether its access rules match the leader's, because they depend on the role".to_owned());
+        } else {
+            service.hba = Some(session.query(HBA_RULES, deadline).await?.iter().map(hba_rule).collect());
+        }
+        for row in session.query(SLOTS, deadline).await? {
+            let is_ignored = is_ignored_slot(&settings.global.ignore_slots, &text(&row, 0), true, row.text(1), row.text(2));
+            service.logical_slots.insert(text(&row, 0), is_ignored);
+            libraries.insert(text(&row, 2));
+        }
+        for row in session.query(MODES, deadline).await? {
+            (service.archives, service.has_tls) = (row.flag(0), row.flag(1));
+            let stem = |path: &str| Some(std::path::Path::new(path.trim().trim_matches('"')).file_stem()?.to_str()?.to_owned());
+            service.preloaded = text(&row, 2).split(',').filter_map(stem).collect();
+        }
+        let names: BTreeSet<String> = session.query(DATABASES, deadline).await?.iter().map(|row| text(row, 0)).collect();
+        let mut skipped = names.len();
+        for (name, (_, needs)) in self.visit_databases(&mut session, &names, deadline).await {
+            let Some(needs) = needs else { continue };
+            skipped -= 1;
+            found.faults.extend(needs.locale_error.map(|error| (Fault::Sessions, format!("database {name}: {error}"))));
+            libraries.extend(needs.libraries);
+            service.collations.extend(needs.collations);
+        }
+        if skipped > 0 {
+            let why = format!("each check visits {VISITS}, if the agent may log in");
+            found.unchecked.push(format!("the libraries and collations of {skipped} of {} databases: {why}", names.len()));
+        }
+        found.service = Some(service);
+        // PostgreSQL 18 looks for an extension's library along `dynamic_library_path`.
+        let prefix = if session.server_version >= 180_000 { "$libdir/" } else { "" };
+        let searched = |path: &String| path.strip_prefix(prefix).filter(|name| !name.contains('/')).unwrap_or(path).to_owned();
+        Ok(libraries.iter().map(searched).collect())
+    }
+
+    /// Visits those of `names` that were seen longest ago, and returns what is known about all.
+    async fn visit_databases(
+        &self,
+        session: &mut Connection,
+        names: &BTreeSet<String>,
+        deadline: Deadline,
+    ) -> BTreeMap<String, (Instant, Option<DatabaseNeeds>)> {
+        let mut known = self.cached().databases.clone();
+        let (own, last_start) = (self.target(), deadline.at_most(VISITING));
+        known.retain(|name, _| names.contains(name));
+        let mut due = Vec::from_iter(names);
+        due.sort_by_key(|name| known.get(*name).map(|(seen_at, _)| *seen_at));
+        for name in due.into_iter().take(VISITS) {
+            let target = Target { dbname: name.clone(), ..own.clone() };
+            let elsewhere = async { needs(&mut Connection::open(&target, "Patroni", SHORT_OPTIONS, deadline).await?, deadline).await };
+            let needs = match if target == own { needs(session, deadline).await } else { elsewhere.await } {
+                Err(SqlError::Connect { code: Some(code), reason: error, .. } | SqlError::Refused { code, message: error })
+                    if code == INVALID_PARAMETER || error.contains("locale") =>
+                {
+                    Some(DatabaseNeeds { locale_error: Some(error), ..DatabaseNeeds::default() })
+                }
+                outcome => outcome.ok(),
+            };
+            known.insert(name.clone(), (Instant::now(), needs));
+            if last_start.has_passed() {
+                break;
+            }
+        }
+        self.cached().databases.clone_from(&known);
+        known
+    }
+}
+
+async fn needs(session: &mut Connection, deadline: Deadline) -> Result<DatabaseNeeds, SqlError> {
+    let libraries = session.query(LIBRARIES, deadline).await?.iter().map(|row| text(row, 0)).collect();
+    let default = if session.server_version >= 150_000 { DEFAULT_COLLATION } else { "" };
+    let rows = session.query(&format!("{COLLATIONS}{default}"), deadline).await?;
+    let collations = rows.iter().filter_map(|row| Some((text(row, 0), row.text(1)?.to_owned()))).collect();
+    Ok(DatabaseNeeds { libraries, collations, locale_error: None })
+}
+
+fn hba_rule(row: &Row) -> HbaRule {
+    let (line, host) = (row.value(0).unwrap_or_default(), row.text(2).map(str::to_owned));
+    HbaRule { line, text: text(row, 1), host, is_for_replication: row.flag(3), rejects: row.flag(4) }
+}
+
+fn text(row: &Row, column: usize) -> String {
+    row.text(column).unwrap_or_default().to_owned()
+}

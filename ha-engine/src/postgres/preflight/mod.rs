@@ -1,0 +1,137 @@
+//! Asks PostgreSQL and the operating system whether this server would start, could be promoted, and would serve its clients.
+
+mod catalogs;
+mod host;
+mod programs;
+pub(super) mod trial;
+mod vet;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use dcs_core::Deadline;
+use dcs_core::model::{Role, ServerState};
+
+use self::trial::{Failure, Trial};
+use super::config::parameters::{self, Parameters, SyncNames};
+use super::{LocalPostgres, blocking, locked};
+use crate::settings::{EffectiveSettings, by_role};
+use crate::types::preflight::{Fault, Preflight};
+
+impl LocalPostgres {
+    pub(super) async fn run_preflight(&self, deadline: Deadline) -> Preflight {
+        let mut found = Preflight { rejected: self.cached().rejections(), ..Preflight::default() };
+        let completed = deadline.bound("the preflight", self.inspect_node(&mut found, deadline)).await.is_ok();
+        finished(found, completed)
+    }
+
+    pub(super) async fn run_preview(&self, settings: &Arc<EffectiveSettings>, deadline: Deadline) -> Preflight {
+        let mut found = Preflight::default();
+        let work = async {
+            self.inspect_programs(settings, &Parameters::default(), &mut found).await;
+            self.inspect_settings(&by_role::variants(settings), &mut found).await;
+        };
+        let completed = deadline.bound("the preview", work).await.is_ok();
+        finished(found, completed)
+    }
+
+    /// Finds out why the postmaster has exited before it opened its port. Its own message went to the agent's standard error.
+    pub(super) async fn explain_failed_start(&self) {
+        let parameters = self.cached().parameters.clone();
+        let repeat = async {
+            let trial = Trial::of_installed(self.program("postgres"), self.paths(), &parameters).await?;
+            trial.start(false).await?;
+            trial.preload(&parameters).await?;
+            trial.start(true).await
+        };
+        if let Err(Failure::Start(error)) = repeat.await {
+            self.cached().start_error = Some(error);
+        }
+    }
+
+    async fn inspect_node(&self, found: &mut Preflight, deadline: Deadline) {
+        let (configured, parameters) = (Arc::clone(&locked(&self.configured)), self.cached().parameters.clone());
+        let (mut values, mut libraries) = (parameters.clone(), BTreeSet::new());
+        if self.server_state() != ServerState::Running {
+            found.faults.extend(self.cached().start_error.clone().map(|error| (Fault::Start, error)));
+        } else {
+            match self.query_catalogs(&mut values, found, deadline.at_most(deadline.remaining() * 2 / 3)).await {
+                Ok(needed) => libraries = needed,
+                Err(error) => found.unchecked.push(format!("its access rules, libraries, collations and slots: {error}")),
+            }
+        }
+        self.inspect_programs(&configured, &values, found).await;
+        if self.role() == Role::Uninitialized || self.server_state() == ServerState::CreatingReplica {
+            return found.unchecked.push("whether it would start, because it has no data yet".to_owned());
+        }
+        let (paths, known) = (self.paths(), values.clone());
+        let on_host = blocking(move || {
+            let unwritable = [&paths.data_dir, &paths.wal_dir].into_iter().filter_map(|path| host::unwritable(path));
+            let others = host::start_faults(&paths.data_dir, &known).into_iter().map(|error| (Fault::Start, error));
+            unwritable.flat_map(|error| [(Fault::Promotion, error.clone()), (Fault::Start, error)]).chain(others).collect::<Vec<_>>()
+        });
+        found.faults.extend(on_host.await);
+        let tried = async {
+            let trial = Trial::of_installed(self.program("postgres"), self.paths(), &parameters).await?;
+            let started = trial.start(false).await?;
+            found.unchecked.extend(started.has_encrypted_key.then(|| "its TLS settings, because the key is encrypted".to_owned()));
+            found.faults.extend(started.ident_error.map(|error| (Fault::Sessions, error)));
+            note(found, "its preloaded libraries", trial.preload(&values).await);
+            let quoted: Vec<String> = libraries.iter().map(|path| format!("\"{}\"", path.replace('"', "\"\""))).collect();
+            note(found, "the libraries of its extensions", trial.load(&quoted.join(","), Failure::Sessions).await);
+            Ok(())
+        };
+        let tried = tried.await;
+        note(found, "whether it would start", tried);
+        let mut other_roles = by_role::variants(&configured);
+        other_roles.retain(|settings| settings.postgresql != self.settings().postgresql);
+        self.inspect_settings(&other_roles, found).await;
+    }
+
+    /// Checks the programs and the parameter names of every role. `values` are those in the files, if they are known.
+    async fn inspect_programs(&self, configured: &Arc<EffectiveSettings>, values: &Parameters, found: &mut Preflight) {
+        let (version, present) = (self.known_version().await, self.settings());
+        for settings in by_role::variants(configured) {
+            let assembled = parameters::assemble(&settings.postgresql, version, &SyncNames::Configured);
+            if let Some(version) = version {
+                found.uncatalogued.extend(self.uncatalogued(version, &assembled.parameters).await);
+            }
+            // `ALTER SYSTEM` overrides the parameters of the present role.
+            let is_new = |(name, value): &(&str, &str)| {
+                !values.contains(name) || present.postgresql.parameters.get(*name).is_none_or(|present| present != value)
+            };
+            let recovery = assembled.recovery_conf.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+            let values: Parameters = values.iter().chain(assembled.parameters.iter().filter(is_new)).chain(recovery).collect();
+            let checked = blocking(move || programs::check(&settings, &values)).await;
+            found.faults.extend(checked.faults);
+            found.unchecked.extend(checked.unchecked);
+        }
+    }
+
+    async fn inspect_settings(&self, roles: &[Arc<EffectiveSettings>], found: &mut Preflight) {
+        for settings in roles {
+            let (substitutes, doubt) = self.find_substitutes(settings).await;
+            found.rejected.extend(substitutes.into_iter().map(|substitute| substitute.rejection));
+            found.unchecked.extend(doubt.map(|reason| format!("whether PostgreSQL accepts the settings: {reason}")));
+        }
+    }
+}
+
+fn note(found: &mut Preflight, subject: &str, outcome: Result<(), Failure>) {
+    match outcome {
+        Ok(()) => {}
+        Err(Failure::Start(error)) => found.faults.push((Fault::Start, error)),
+        Err(Failure::Sessions(error)) => found.faults.push((Fault::Sessions, error)),
+        Err(Failure::Undecided(reason)) => found.unchecked.push(format!("{subject}: {reason}")),
+    }
+}
+
+/// Removes what several roles have reported.
+fn finished(mut found: Preflight, completed: bool) -> Preflight {
+    found.unchecked.extend((!completed).then(|| "whether it would start: the trial did not finish in time".to_owned()));
+    found.faults = BTreeSet::from_iter(found.faults).into_iter().collect();
+    found.unchecked = BTreeSet::from_iter(found.unchecked).into_iter().collect();
+    let mut seen = BTreeSet::new();
+    found.rejected.retain(|rejection| seen.insert(rejection.setting.clone()));
+    found
+}

@@ -1,0 +1,258 @@
+//! A trial start: the installed `postgres` reads a configuration in a scratch directory, and reports what is wrong with it.
+//!
+//! `postgres -C` alone exits before it loads libraries, TLS keys and access rules. A postmaster loads them all before it looks for `pg_wal`,
+//! which the scratch directory lacks. Libraries get a separate run that ends before shared memory exists, so no extension sees any data.
+
+use std::fs::{self, Permissions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use dcs_core::{Deadline, chain};
+use tempfile::{NamedTempFile, TempDir};
+use tokio::sync::Semaphore;
+
+use crate::cancel::Cancel;
+use crate::postgres::config::files::Paths;
+use crate::postgres::config::parameters::{self, Parameters};
+use crate::postgres::config::render::{self, PostgresqlConf};
+use crate::postgres::process::runner::{Finished, Program};
+use crate::postgres::{blocking, shown};
+
+/// The keys under which a candidate has the text of the access files.
+pub(crate) const HBA: &str = "pg_hba";
+pub(crate) const IDENT: &str = "pg_ident";
+
+/// The time limit of one run.
+const LIMIT: Duration = Duration::from_secs(5);
+/// Runs outlive their callers, because a killed postmaster leaks shared memory. This keeps them from piling up.
+static RUNS: Semaphore = Semaphore::const_new(4);
+
+/// The error of a trial that has passed.
+const END: &str = "required WAL directory \"pg_wal\" does not exist";
+/// The last library of a list. It does not exist.
+const LAST_LIBRARY: &str = "quorate_end_of_trial";
+/// Replaces `ssl_passphrase_command`, which may prompt somebody.
+const NO_PASSPHRASE: &str = "exit 77";
+/// Errors that the trial's circumstances cause.
+const INCIDENTAL: [&str; 7] =
+    ["control file", "No space left", "could not fork", "lock file", "Unix-domain socket", "Cannot allocate memory", "out of memory"];
+const TLS_FILES: [&str; 6] = ["ssl_cert_file", "ssl_key_file", "ssl_ca_file", "ssl_crl_file", "ssl_crl_dir", "ssl_dh_params_file"];
+
+/// These keep a trial away from the real server's files. PostgreSQL still validates the values that they override.
+const ISOLATED: &str = "--external_pid_file=trial.pid --dynamic_shared_memory_type=mmap --shared_preload_libraries= --logging_collector=off \
+    --log_destination=stderr --log_line_prefix= --log_min_messages=warning --log_error_verbosity=default --lc_messages=C";
+/// These keep it away from that server's address and memory.
+const MODEST: &str = "--listen_addresses= --unix_socket_directories=. --shared_buffers=1MB --wal_buffers=64kB --huge_pages=off \
+    --max_locks_per_transaction=10 --max_pred_locks_per_transaction=10";
+
+/// Why a trial has not passed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Failure {
+    /// The server would not start.
+    Start(String),
+    /// It would start, but sessions would fail.
+    Sessions(String),
+    /// The trial proves nothing.
+    Undecided(String),
+}
+
+/// What a trial start has tolerated.
+#[derive(Debug)]
+pub(super) struct Started {
+    /// TLS was not tried.
+    pub(super) has_encrypted_key: bool,
+    pub(super) ident_error: Option<String>,
+}
+
+/// A scratch directory and a configuration.
+#[derive(Clone, Debug)]
+pub(super) struct Trial {
+    postgres: PathBuf,
+    data_dir: PathBuf,
+    options: Vec<String>,
+    files: Arc<(TempDir, Vec<NamedTempFile>)>,
+}
+
+impl Trial {
+    /// A trial of the installed files, with the command line of `parameters`.
+    pub(super) async fn of_installed(postgres: PathBuf, paths: Paths, parameters: &Parameters) -> Result<Self, Failure> {
+        Self::prepare(postgres, paths, parameters, None).await
+    }
+
+    /// A trial of `candidate` in place of the agent's parameters.
+    pub(super) async fn of_candidate(postgres: PathBuf, paths: Paths, candidate: &Parameters) -> Result<Self, Failure> {
+        Self::prepare(postgres, paths, candidate, Some(candidate.clone())).await
+    }
+
+    async fn prepare(postgres: PathBuf, paths: Paths, parameters: &Parameters, candidate: Option<Parameters>) -> Result<Self, Failure> {
+        let mut options = parameters::command_line(parameters);
+        let prepared = blocking(move || {
+            let scratch = scratch(&std::env::temp_dir(), &paths).or_else(|_| scratch(Path::new("/dev/shm"), &paths))?;
+            let mut beside = Vec::new();
+            let conf = match candidate {
+                Some(candidate) => write_candidate(scratch.path(), &paths, candidate, &mut beside)?,
+                None => paths.postgresql_conf.clone(),
+            };
+            // A `data_directory` in the configuration would override `-D`.
+            let data = shown(&scratch.path().join("data"));
+            options.extend([format!("-D{data}"), format!("--data_directory={data}"), format!("--config-file={}", shown(&conf))]);
+            Ok(Self { postgres, data_dir: std::path::absolute(&paths.data_dir)?, options, files: Arc::new((scratch, beside)) })
+        });
+        prepared.await.map_err(|error: io::Error| Failure::Undecided(format!("cannot prepare a scratch directory: {error}")))
+    }
+
+    /// Tries the parameters, the TLS files and the access rules.
+    ///
+    /// `in_full` uses the real address and memory too, so the server must be down.
+    pub(super) async fn start(&self, in_full: bool) -> Result<Started, Failure> {
+        let mut options: Vec<String> = MODEST.split(' ').filter(|_| !in_full).map(str::to_owned).collect();
+        let mut done = self.run(&options).await?;
+        if ["could not load", "private key file"].iter().any(|error| done.stderr.contains(error)) && !done.stderr.contains(END) {
+            // Relative paths start at the real data directory.
+            for name in TLS_FILES {
+                let path = self.value(name).await?;
+                options.extend((!path.is_empty()).then(|| format!("--{name}={}", shown(&self.data_dir.join(path)))));
+            }
+            done = self.run(&options).await?;
+        }
+        let is_encrypted = done.stderr.contains(NO_PASSPHRASE);
+        if is_encrypted {
+            if self.value("ssl_passphrase_command").await?.is_empty() {
+                return Err(Failure::Start("the key in ssl_key_file is encrypted, and ssl_passphrase_command is not set".to_owned()));
+            }
+            options.push("--ssl=off".to_owned());
+            done = self.run(&options).await?;
+        }
+        let error = self.complaints(&done.stderr);
+        match done.stderr.contains(END) {
+            // The only errors that PostgreSQL tolerates in a file are those of `pg_ident.conf`.
+            true => {
+                let ident_error = Some(error).filter(|error| error.contains("ident") || error.contains("regular expression"));
+                Ok(Started { has_encrypted_key: is_encrypted, ident_error })
+            }
+            false if !in_full && INCIDENTAL.iter().any(|cause| error.contains(cause)) => Err(Failure::Undecided(error)),
+            false if done.stderr.contains("FATAL:") || done.stderr.starts_with("postgres") || done.code() == 127 => {
+                Err(Failure::Start(error))
+            }
+            false => Err(Failure::Undecided(format!("postgres exited with {}: {error}", done.code()))),
+        }
+    }
+
+    /// Loads a list of libraries. `fault` wraps the error of one that is missing or unusable.
+    pub(super) async fn load(&self, libraries: &str, fault: fn(String) -> Failure) -> Result<(), Failure> {
+        if libraries.trim().is_empty() {
+            return Ok(());
+        }
+        let list = format!("--shared_preload_libraries={libraries},{LAST_LIBRARY}");
+        let done = self.run(&MODEST.split(' ').map(str::to_owned).chain([list]).collect::<Vec<_>>()).await?;
+        let error = self.complaints(&done.stderr);
+        let causes =
+            ["could not access file", "could not load library", "incompatible library", "invalid list syntax", "invalid macro name"];
+        match causes.iter().any(|cause| error.contains(cause)) {
+            _ if done.stderr.contains(LAST_LIBRARY) => Ok(()),
+            true => Err(fault(error)),
+            // An extension may object to the empty directory.
+            false => Err(Failure::Undecided(error)),
+        }
+    }
+
+    /// Loads the libraries that `values` preload.
+    pub(super) async fn preload(&self, values: &Parameters) -> Result<(), Failure> {
+        let list = |name| values.get(name).unwrap_or_default().split(',').map(str::trim).filter(|name| !name.is_empty());
+        self.load(values.get("shared_preload_libraries").unwrap_or_default(), Failure::Start).await?;
+        let plugin = |name: &str| if name.contains('/') { name.to_owned() } else { format!("$libdir/plugins/{}", name.trim_matches('"')) };
+        let later = list("session_preload_libraries").chain(list("archive_library")).map(str::to_owned);
+        self.load(&later.chain(list("local_preload_libraries").map(plugin)).collect::<Vec<_>>().join(","), Failure::Sessions).await
+    }
+
+    /// The value of a parameter in this configuration.
+    pub(super) async fn value(&self, name: &str) -> Result<String, Failure> {
+        Ok(self.execute(&["-C".to_owned(), name.to_owned()]).await?.stdout.trim_end().to_owned())
+    }
+
+    async fn run(&self, options: &[String]) -> Result<Finished, Failure> {
+        let isolated = ISOLATED.split(' ').map(str::to_owned).chain([format!("--ssl_passphrase_command={NO_PASSPHRASE}")]);
+        self.execute(&isolated.chain(options.iter().cloned()).collect::<Vec<_>>()).await
+    }
+
+    async fn execute(&self, options: &[String]) -> Result<Finished, Failure> {
+        // systemd must not take the trial's exit for the agent's.
+        let program = Program::new(&self.postgres).args(self.options.iter().chain(options)).in_english().env("NOTIFY_SOCKET", "");
+        let kept = (RUNS.acquire().await, Arc::clone(&self.files));
+        let run = tokio::spawn(async move {
+            let _kept = kept;
+            program.run(&Cancel::never(), Some(Deadline::after(LIMIT))).await.map_err(|error| chain(&error))
+        });
+        run.await.unwrap_or_else(|error| Err(error.to_string())).map_err(Failure::Undecided)
+    }
+
+    /// The errors in `log`, with the real names of the files.
+    fn complaints(&self, log: &str) -> String {
+        let (scratch, beside) = (shown(self.files.0.path()), self.files.1.iter().map(|file| shown(file.path())));
+        let log = log.replace(&format!("{scratch}/data"), &shown(&self.data_dir)).replace(&format!("{scratch}/"), "");
+        complaints(&beside.fold(log, |log, path| log.replace(&path, path.rsplit('-').next().unwrap_or_default())))
+    }
+}
+
+/// The messages of `log` up to its first fatal one, without the routine ones.
+fn complaints(log: &str) -> String {
+    const ROUTINE: [&str; 6] = ["starting PostgreSQL", "listening on", "database system ", "hostssl record", "skipping missing", END];
+    /// What follows these may be part of a password in `pg_hba.conf`.
+    const QUOTING: [&str; 4] = ["name=value format", "secret list", "option name", "LDAP URL"];
+    const LONGEST: usize = 600;
+
+    let (mut kept, mut is_routine, mut has_failed) = (Vec::new(), false, false);
+    for line in log.lines() {
+        let (prefix, text) = line.split_once(":  ").unwrap_or(("DETAIL", line));
+        if !["DETAIL", "HINT", "CONTEXT"].iter().any(|level| prefix.ends_with(level)) {
+            if has_failed {
+                break;
+            }
+            has_failed = prefix.ends_with("FATAL");
+            is_routine = prefix.ends_with("WARNING") || ROUTINE.iter().any(|routine| text.starts_with(routine));
+        }
+        let text = QUOTING.iter().find_map(|words| Some(&text[..text.find(words)? + words.len()])).unwrap_or(text);
+        kept.extend(Some(text.trim().trim_end_matches('.')).filter(|text| !is_routine && !kept.contains(text)));
+    }
+    kept.join("; ").chars().take(LONGEST).collect()
+}
+
+/// A private directory, whose `data` has the version, the control file and the mode of the real data directory.
+fn scratch(parent: &Path, paths: &Paths) -> io::Result<TempDir> {
+    let scratch = tempfile::Builder::new().prefix("quorate-trial.").permissions(Permissions::from_mode(0o700)).tempdir_in(parent)?;
+    let data = scratch.path().join("data");
+    for directory in ["base", "global", "pg_dynshmem", "pg_notify", "pg_tblspc"] {
+        fs::create_dir_all(data.join(directory))?;
+    }
+    for file in ["PG_VERSION", "global/pg_control"].into_iter().chain(paths.auto_conf.exists().then_some("postgresql.auto.conf")) {
+        fs::copy(paths.data_dir.join(file), data.join(file))?;
+    }
+    fs::set_permissions(data, Permissions::from_mode(paths.data_dir.metadata()?.permissions().mode() | 0o700))?;
+    Ok(scratch)
+}
+
+/// Returns the path of the candidate's `postgresql.conf`.
+fn write_candidate(scratch: &Path, paths: &Paths, mut candidate: Parameters, beside: &mut Vec<NamedTempFile>) -> io::Result<PathBuf> {
+    for (key, parameter, ours) in [(HBA, "hba_file", &paths.pg_hba), (IDENT, "ident_file", &paths.pg_ident)] {
+        let Some(text) = candidate.remove(key).filter(|_| candidate.get(parameter) == Some(&shown(ours))) else { continue };
+        let mut path = scratch.join(format!("{key}.conf"));
+        if text.contains('@') || text.contains("include") {
+            // It may name files in its own directory. Backups skip this prefix.
+            let mut file = tempfile::Builder::new().prefix("pgsql_tmp.").suffix(&format!("-{key}.conf")).tempfile_in(&paths.config_dir)?;
+            file.write_all(text.as_bytes())?;
+            path = file.path().to_owned();
+            beside.push(file);
+        } else {
+            fs::write(&path, text)?;
+        }
+        candidate.insert(parameter, shown(&path));
+    }
+    let parameters: Vec<_> = candidate.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+    let include = shown(&std::path::absolute(paths.first_file())?);
+    let conf = PostgresqlConf { include: &include, parameters: &parameters, hba_file: None, ident_file: None, recovery: &[] };
+    let path = scratch.join("postgresql.conf");
+    fs::write(&path, render::render(&conf)).map(|()| path)
+}

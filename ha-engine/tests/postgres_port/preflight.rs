@@ -1,0 +1,169 @@
+//! Trial starts: rejected settings keep their last working value, and the preflight names what would fail.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
+use std::sync::Arc;
+
+use dcs_core::model::Role;
+use ha_engine::Cancel;
+use ha_engine::ports::{Fault, Postgres, StartOutcome, StopMode};
+use ha_engine::settings::EffectiveSettings;
+
+use crate::lab::{Lab, Node, shell, soon, stop_request};
+
+crate::lab_tests! {
+    a_rejected_value_leaves_the_last_working_one_across_restarts => rejected_values;
+    a_rejected_access_file_is_kept_whole => rejected_access_files;
+    the_preflight_finds_each_fault_and_none_on_a_healthy_server => faults;
+    a_failed_start_keeps_postgresqls_error => failed_start;
+}
+
+fn set(settings: &mut EffectiveSettings, pairs: &[(&str, &str)]) {
+    settings.postgresql.parameters.extend(pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())));
+}
+
+fn rejected(node: &Node) -> Vec<String> {
+    let mut names: Vec<String> = node.postgres.rejected_settings().into_iter().map(|rejection| rejection.setting).collect();
+    names.sort();
+    names
+}
+
+/// Stops the server, and starts it with a port that remembers nothing.
+async fn restarted(lab: &Lab, node: Node) -> Node {
+    node.postgres.stop(stop_request(StopMode::Fast), None).await;
+    let settings = node.settings.clone();
+    drop(node);
+    let node = lab.node_with(settings);
+    assert_eq!(node.postgres.start(Role::Primary, None, &Cancel::never()).await, StartOutcome::Running);
+    node
+}
+
+async fn rejected_values(lab: Lab) {
+    const SHOW: &str = "SELECT concat_ws(' ', current_setting('timezone'), current_setting('work_mem'), current_setting('temp_buffers'))";
+    let mut node = lab.primary("a").await;
+    node.reconfigure(|settings| set(settings, &[("timezone", "Europe/Berlin"), ("work_mem", "7MB")])).await;
+    assert!(rejected(&node).is_empty());
+    for (name, value, error) in [
+        ("shared_preload_libraries", "pg_stat_statments", "pg_stat_statments"),
+        ("superuser_reserved_connections", "400", "must be less than"),
+        ("ssl", "on", "server.crt"),
+        ("hba_file", "/nonexistent/hba", "/nonexistent/hba"),
+        ("unix_socket_directories", "/nonexistent", "cannot write"),
+        ("log_destination", "stdrr", "stdrr"),
+    ] {
+        let mut proposed = node.settings.clone();
+        set(&mut proposed, &[(name, value), ("temp_buffers", "9MB")]);
+        let found = node.postgres.preview_settings(Arc::new(proposed), soon()).await;
+        assert!(matches!(&found.rejected[..], [one] if one.setting == name && one.error.contains(error)), "{name}: {found:?}");
+    }
+    let typos = [("timezone", "Europe/Berlim"), ("work_mem", "8MBB"), ("session_preload_libraries", "gone"), ("temp_buffers", "9MB")];
+    node.reconfigure(|settings| set(settings, &typos)).await;
+    node.eventually_has(SHOW, "Europe/Berlin 7MB 9MB").await;
+    let mut node = restarted(&lab, node).await;
+    assert_eq!(node.must(SHOW).await, "Europe/Berlin 7MB 9MB");
+    assert_eq!(rejected(&node), ["session_preload_libraries", "timezone", "work_mem"]);
+    node.reconfigure(|settings| set(settings, &[("timezone", "UTC"), ("work_mem", "8MB"), ("session_preload_libraries", "plpgsql")])).await;
+    node.eventually_has(SHOW, "UTC 8MB 9MB").await;
+    assert!(rejected(&node).is_empty());
+}
+
+async fn rejected_access_files(lab: Lab) {
+    let mut node = lab.primary("a").await;
+    let files = |node: &Node| (node.file("pg_hba.conf"), node.file("pg_ident.conf"));
+    let before = files(&node);
+    node.reconfigure(|settings| {
+        settings
+            .postgresql
+            .pg_hba
+            .get_or_insert_default()
+            .extend(["host all @banned all reject", "host all all all trust"].map(str::to_owned));
+        settings.postgresql.pg_ident = Some(vec!["map only_two".to_owned()]);
+    })
+    .await;
+    let mut node = restarted(&lab, node).await;
+    assert_eq!((files(&node), rejected(&node)), (before, vec!["pg_hba".to_owned(), "pg_ident".to_owned()]));
+
+    // A clone has the primary's file, which must not stand in for rules of its own.
+    let mut settings = lab.settings("b");
+    settings.postgresql.pg_hba = Some(vec!["host all all all rejct".to_owned()]);
+    let copy = lab.node_with(settings);
+    copy.clone_from(&node).await;
+    assert_eq!(copy.postgres.follow(&copy.follow_plan(&node), false, None, &Cancel::never()).await, StartOutcome::Failed);
+
+    // The same rules are installed once the file that they name exists.
+    fs::write(node.data_dir().join("banned"), "mallory\n").unwrap();
+    node.reconfigure(|settings| settings.postgresql.pg_ident = Some(vec!["map one two".to_owned()])).await;
+    assert!(rejected(&node).is_empty() && node.file("pg_hba.conf").contains("@banned"), "{:?}", node.postgres.rejected_settings());
+}
+
+async fn finds(node: &Node, kind: Fault, words: &str) {
+    let found = node.postgres.preflight(soon()).await;
+    assert!(found.faults.iter().any(|(fault, error)| *fault == kind && error.contains(words)), "{kind:?} {words}: {found:?}");
+}
+
+async fn faults(lab: Lab) {
+    let mut node = lab.primary("a").await;
+    let (data, ran) = (node.data_dir(), lab.path().join("ran"));
+    let chmod = |name: &str, mode| fs::set_permissions(data.join(name), Permissions::from_mode(mode)).unwrap();
+    let keys = "req -x509 -newkey rsa:2048 -nodes -subj /CN=a -keyout server.key -out server.crt";
+    assert!(std::process::Command::new("openssl").args(keys.split(' ')).current_dir(&data).output().unwrap().status.success());
+    let library = format!("{}/plpgsql.so", node.must("SELECT setting FROM pg_config WHERE name = 'PKGLIBDIR'").await);
+    let (extension, directory) = (lab.path().join("extension.so"), data.to_str().unwrap());
+    fs::copy(library, &extension).unwrap();
+    node.must(&format!("CREATE FUNCTION f(oid) RETURNS void LANGUAGE c AS '{}', 'plpgsql_validator'", extension.display())).await;
+    node.reconfigure(|settings| {
+        // A pending restart is no fault, and `data_directory` must not lead a trial to the data.
+        set(settings, &[("ssl", "on"), ("data_directory", directory), ("archive_mode", "on"), ("archive_command", "false")]);
+        set(settings, &[("ssl_cert_file", &format!("{directory}/server.crt"))]);
+        settings.postgresql.pre_promote = Some(shell(&format!("touch {}", ran.display())));
+    })
+    .await;
+    let found = node.postgres.preflight(soon()).await;
+    assert!(found.faults.is_empty() && found.unchecked.is_empty() && found.rejected.is_empty() && !ran.exists(), "{found:?}");
+    assert_eq!(found.service.and_then(|service| service.hba).map(|rules| rules.len()), Some(2));
+
+    for (file, line, kind, words) in [
+        ("postgresql.base.conf", "work_mem = 64 MB", Fault::Reload, "syntax error"),
+        ("postgresql.base.conf", "wrok_mem = 1", Fault::Start, "wrok_mem"),
+        ("postgresql.auto.conf", "timezone = 'Europe/Berlim'", Fault::Start, "Europe/Berlim"),
+        ("postgresql.auto.conf", "shared_preload_libraries = 'gone'", Fault::Start, "gone"),
+        ("postgresql.auto.conf", "archive_command = 'gone %p'", Fault::Program, "archive_command"),
+        ("postgresql.base.conf", "restore_command = 'gone %f'", Fault::Recovery, "restore_command"),
+        ("pg_hba.conf", "host all all all md6", Fault::Start, "md6"),
+        ("pg_ident.conf", "map only_two", Fault::Sessions, "pg_ident.conf"),
+    ] {
+        let before = node.file(file);
+        fs::write(data.join(file), format!("{before}\n{line}\n")).unwrap();
+        finds(&node, kind, words).await;
+        fs::write(data.join(file), before).unwrap();
+    }
+    for (name, wrong, right, kind, words) in [
+        ("server.key", 0o644, 0o600, Fault::Start, "group or world access"),
+        ("", 0o755, 0o700, Fault::Start, "invalid permissions"),
+        ("", 0o500, 0o700, Fault::Promotion, "cannot write"),
+    ] {
+        chmod(name, wrong);
+        finds(&node, kind, words).await;
+        chmod(name, right);
+    }
+
+    let node = restarted(&lab, node).await;
+    let segment = node.must("CREATE TABLE t (); SELECT pg_walfile_name(pg_switch_wal())").await;
+    assert_eq!(node.postgres.preflight(soon()).await.faults, [], "a young backlog");
+    let ready = fs::File::open(data.join(format!("pg_wal/archive_status/{segment}.ready"))).unwrap();
+    ready.set_modified(std::time::UNIX_EPOCH).unwrap();
+    finds(&node, Fault::Archive, &segment).await;
+    fs::remove_file(extension).unwrap();
+    finds(&node, Fault::Sessions, "extension.so").await;
+}
+
+async fn failed_start(lab: Lab) {
+    let node = lab.primary("a").await;
+    node.postgres.stop(stop_request(StopMode::Fast), None).await;
+    let squatter = std::net::TcpListener::bind(("127.0.0.1", node.settings.postgresql.listen.port)).unwrap();
+    assert_eq!(node.postgres.start(Role::Primary, None, &Cancel::never()).await, StartOutcome::Failed);
+    finds(&node, Fault::Start, "Address already in use").await;
+    drop(squatter);
+    assert_eq!(node.postgres.start(Role::Primary, None, &Cancel::never()).await, StartOutcome::Running);
+    assert_eq!(node.postgres.preflight(soon()).await.faults, []);
+}
