@@ -118,7 +118,7 @@ impl Drop for Load {
 /// When the transaction in this line of the log completed, unless it failed.
 fn completion(line: &str) -> Result<Option<SystemTime>> {
     let fields: Vec<&str> = line.split(' ').collect();
-    let [_client, _number, latency, _script, seconds, micros] = fields[..] else { bail!("unexpected line in pgbench's log: {line:?}") };
+    let [_client, _number, latency, _script, seconds, micros, ..] = fields[..] else { bail!("unexpected line in pgbench's log: {line:?}") };
     let time = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds.parse()?) + Duration::from_micros(micros.parse()?);
     Ok(latency.parse::<u64>().is_ok().then_some(time))
 }

@@ -109,13 +109,10 @@ impl Console {
         Ok(self.show("DNS_HOSTS", ["hostname", "addrs"]).await?.into_iter().map(|[name, list]| (name, ips(&list))).collect())
     }
 
-    /// The databases that are logging in to a server. One look could fall between two logins of a growing pool, so there are two.
+    /// The databases that are logging in to a server.
     pub(super) async fn logins(&mut self) -> Result<BTreeSet<String>, ConsoleError> {
-        let columns = ["database", "state", "ptr"];
-        let before = self.show("SERVERS", columns).await?;
-        let known: BTreeSet<&String> = before.iter().filter(|[_, state, _]| state != "new").map(|[_, _, id]| id).collect();
-        let after = self.show("SERVERS", columns).await?.into_iter();
-        Ok(after.filter(|[_, state, id]| state == "new" || !known.contains(id)).map(|[database, ..]| database).collect())
+        let rows = self.show("SERVERS", ["database", "state"]).await?;
+        Ok(rows.into_iter().filter(|[_, state]| state == "new").map(|[database, _]| database).collect())
     }
 
     /// The ID of each client, by its server connection.

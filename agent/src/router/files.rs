@@ -231,7 +231,7 @@ mod tests {
         fs::write(directory.path().join("q.ini.pauses"), r#"{"pgbouncer":"1","paused":["app"],"moved":["app"]}"#).unwrap();
         let pauses = Files::open(&include).await.unwrap().pauses(0).read().await.unwrap();
         let app = || ["app".to_owned()].into();
-        assert_eq!(pauses, Pauses { pgbouncer: Some("1".to_owned()), paused: app(), moved: app() });
+        assert_eq!(pauses, Pauses { pgbouncer: Some("1".to_owned()), paused: app(), moved: app(), limit: None });
         assert_eq!(fs::read_to_string(&include).unwrap(), route);
     }
 }

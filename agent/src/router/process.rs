@@ -15,7 +15,9 @@ use crate::config::Database;
 /// The longest wait for server logins before a pause: in a drain, while writers wait for a new route, and otherwise.
 const LOGINS_IN_DRAIN: Duration = Duration::from_secs(10);
 const LOGINS_WHILE_HELD: Duration = Duration::from_secs(1);
-const LOGINS: Duration = Duration::from_secs(5);
+const LOGINS: Duration = Duration::from_secs(2);
+/// With this setting at 1, a busy pool begins no login, and keeps its connections.
+const LIMIT: &str = "max_db_connections";
 const POLL: Duration = Duration::from_millis(1);
 /// The time between two readings of PgBouncer's settings.
 const SETUP_PERIOD: Duration = Duration::from_secs(3);
@@ -125,6 +127,10 @@ impl Process {
         (self.progress.cannot_pause, self.progress.has_dropped) = (false, false);
         let mut has_reloaded = false;
         let pass = loop {
+            if let Some(limit) = self.pauses.limit {
+                self.run(&mut console, &[format!("SET {LIMIT} = {limit}")]).await?;
+                self.pauses.limit = None;
+            }
             self.observe(&mut console, wanted, has_reloaded).await?;
             if is_trial && self.progress.ignored.contains(wanted.marker) {
                 break Pass::Rejected;
@@ -209,7 +215,8 @@ impl Process {
         Ok(refusals.is_empty())
     }
 
-    /// Records pauses, then makes them. PgBouncer rejects clients after a server login that `PAUSE` aborted, so logins may finish first.
+    /// Records pauses, then makes them. PgBouncer rejects clients after a server login that `PAUSE` aborted, so the pools stop growing
+    /// and their logins finish first. The caller restores the limit.
     async fn pause(
         &mut self,
         console: &mut Console,
@@ -229,7 +236,12 @@ impl Process {
             return Ok(());
         }
         self.pauses.paused.extend(names.iter().cloned());
+        console.read_setup().await?;
+        self.pauses.limit = console.setup.get(LIMIT).parse().ok().filter(|limit| *limit >= 0);
         self.progress.cannot_pause = !self.save().await;
+        if self.pauses.limit.is_some() && !self.progress.cannot_pause {
+            self.run(console, &[format!("SET {LIMIT} = 1")]).await?;
+        }
         // Logins that were in progress at the start. Nothing is paused until they end, so a slow one holds no other client.
         let mut slow = names.clone();
         while !names.is_empty() && !self.progress.cannot_pause {

@@ -151,6 +151,9 @@ pub(super) struct Pauses {
     /// Those of them whose remaining server connections lead to a former primary.
     #[serde(default)]
     pub(super) moved: BTreeSet<String>,
+    /// PgBouncer's `max_db_connections`, which the router lowers while it pauses.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) limit: Option<i32>,
 }
 
 /// What the router remembers about PgBouncer besides its pauses.

@@ -10,7 +10,8 @@ use crate::types::observation::PeerTarget;
 
 /// Timeout for a peer's response.
 pub(super) const PEER: Duration = Duration::from_secs(2);
-/// The pause between two polls of a member.
+/// The pause between two polls of a member doubles from the first to the second. Clients wait for the last phase of a handover.
+const FIRST_INTERVAL: Duration = Duration::from_millis(4);
 pub(super) const INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) struct Polling<'a> {
@@ -23,7 +24,7 @@ impl<'a> Polling<'a> {
         let repeat = move |target: &'a [PeerTarget]| {
             stream::unfold(Duration::ZERO, move |pause| async move {
                 tokio::time::sleep(pause).await;
-                Some((peers.reports(target, Deadline::after(PEER)).await, INTERVAL))
+                Some((peers.reports(target, Deadline::after(PEER)).await, (pause * 2).clamp(FIRST_INTERVAL, INTERVAL)))
             })
         };
         Self { polls: targets.chunks(1).map(|target| repeat(target).boxed()).collect(), latest: Vec::new() }

@@ -41,7 +41,7 @@ fn with<T>(name: &str, host: &str, facts: &str, judge: impl FnOnce(Wanted<'_>, &
         names: HOSTS.map(|host| (host.to_owned(), vec![server("", host, false).peer.ip()])).into(),
         reload_affects_all: has("tls"),
     };
-    let pauses = Pauses { pgbouncer: None, paused: name_if("ours"), moved: name_if("moved") };
+    let pauses = Pauses { pgbouncer: None, paused: name_if("ours"), moved: name_if("moved"), limit: None };
     let progress = Progress { ignored: name_if("ignored"), cannot_pause: has("global"), has_dropped: has("dropped") };
     judge(Wanted { entries: &entries, marker: "marker", routing: &routing }, &seen, &pauses, &progress)
 }

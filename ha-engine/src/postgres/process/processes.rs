@@ -132,7 +132,7 @@ pub(crate) fn descendants(pid: i32) -> Vec<Stat> {
 
 /// How much `pid` has read and written so far; `None` if that cannot be seen.
 pub(crate) fn bytes_moved(pid: i32) -> Option<u64> {
-    let text = fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
+    let text = read_entry(pid, "io")?;
     let count = |label: &str| text.lines().find_map(|line| line.strip_prefix(label))?.trim().parse::<u64>().ok();
     Some(count("rchar:")?.wrapping_add(count("wchar:")?))
 }
@@ -149,9 +149,14 @@ pub(crate) fn traffic(pid: i32) -> Option<Vec<(i32, u64)>> {
 
 /// The command line of a process, as PostgreSQL rewrites it: its first argument.
 pub(crate) fn title(pid: i32) -> Option<String> {
-    let raw = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
-    let first = raw.split(|byte| *byte == 0).next()?;
-    Some(String::from_utf8_lossy(first).trim_end().to_owned())
+    Some(read_entry(pid, "cmdline")?.split('\0').next()?.trim_end().to_owned())
+}
+
+/// The first page of a process's file in `/proc`. The health probes read dozens in each round, and this takes a single `read`.
+pub(crate) fn read_entry(pid: i32, name: &str) -> Option<String> {
+    let mut page = [0; 4096];
+    let length = std::io::Read::read(&mut fs::File::open(format!("/proc/{pid}/{name}")).ok()?, &mut page).ok()?;
+    Some(String::from_utf8_lossy(&page[..length]).into_owned())
 }
 
 /// Stops `pid` so that it makes no more children, then kills its descendants and itself. Returns those that were killed.

@@ -162,7 +162,7 @@ async fn a_hold_during_a_server_login_does_not_count_as_a_failed_login(store: St
     let dynamic = json!({"quorate": {"drain_timeout": 30}});
     let cluster = Cluster::builder().store(store).times(Times::steady()).dynamic(&dynamic).start().await?;
     let (old, pooler) = (cluster.leader().await?, Pooler::prepare(&cluster, 1)?);
-    pooler.add_settings("server_login_retry = 3600\nserver_connect_timeout = 3600\nmin_pool_size = 5")?;
+    pooler.add_settings("server_login_retry = 3600\nserver_connect_timeout = 3600\nmin_pool_size = 5\nmax_db_connections = 77")?;
     let options = "connect_query='SELECT pg_advisory_xact_lock(1)'";
     pooler.change_router_file(|file| file["quorate"]["router"]["databases"]["postgres"] = options.into())?;
     pooler.start_both(&cluster).await?;
@@ -179,8 +179,13 @@ async fn a_hold_during_a_server_login_does_not_count_as_a_failed_login(store: St
         .await?;
         let commit = async {
             eventually_logs(&pooler, "holding clients").await?;
+            // The limit that stops further logins is restored, also by the router's successor.
+            eventually_limits_connections(&pooler, "1").await?;
+            pooler.kill_router().await?;
+            pooler.start_router()?;
             locker.batch_execute("SELECT pg_advisory_unlock(1)").await?;
             eventually_paused(&pooler, true).await?;
+            eventually_limits_connections(&pooler, "77").await?;
             Ok(busy.batch_execute("COMMIT").await?)
         };
         tokio::try_join!(switch_over(&cluster, old), commit)
@@ -318,6 +323,14 @@ async fn eventually_paused(pooler: &Pooler, paused: bool) -> Result<()> {
         Ok(())
     });
     wait.await.with_context(|| pooler.router_log())
+}
+
+async fn eventually_limits_connections(pooler: &Pooler, limit: &str) -> Result<()> {
+    poll::until(&format!("max_db_connections is {limit}"), PATIENCE, async || {
+        ensure!(pooler.console("SHOW CONFIG").await?.iter().any(|row| row["key"] == "max_db_connections" && row["value"] == limit));
+        Ok(())
+    })
+    .await
 }
 
 /// Waits for the address alone, paused or not.

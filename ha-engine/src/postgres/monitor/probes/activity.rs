@@ -142,12 +142,12 @@ fn is_in(pid: i32, state: State) -> bool {
 
 fn is_blocked(pid: i32) -> bool {
     is_in(pid, State::Stopped)
-        || fs::read_to_string(format!("/proc/{pid}/wchan")).is_ok_and(|function| BLOCKED_IN.iter().any(|part| function.contains(part)))
+        || processes::read_entry(pid, "wchan").is_some_and(|function| BLOCKED_IN.iter().any(|part| function.contains(part)))
 }
 
 /// The state of a process, and its CPU time in clock ticks.
 fn stat(pid: i32) -> Option<(State, u64)> {
-    let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    let text = processes::read_entry(pid, "stat")?;
     let fields: Vec<&str> = text.get(text.rfind(')')? + 1..)?.split_ascii_whitespace().collect();
     let ticks = |index: usize| fields.get(index)?.parse::<u64>().ok();
     let state = match *fields.first()? {
