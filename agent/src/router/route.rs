@@ -85,7 +85,7 @@ pub(super) type Reports = BTreeMap<MemberName, Heard>;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Hold {
     /// `None` for a pause of the previous router process.
-    requester: Option<MemberName>,
+    pub(super) requester: Option<MemberName>,
     pub(super) until: Instant,
 }
 
@@ -102,7 +102,7 @@ pub(super) struct Drain {
 /// What PgBouncer should be doing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Routing {
-    /// The last leader that accepted writes. It stays while there is no other.
+    /// The last leader that accepted writes, or its successor during a hold. It stays while there is no other.
     pub(super) route: Option<Route>,
     pub(super) hold: Option<Hold>,
     pub(super) drains: Vec<Drain>,
@@ -134,7 +134,12 @@ impl Routing {
             (Some((leader, _)), Some(member)) if leader == member => matches!(reports.get(member), Some(Heard::Report { .. })),
             (Some(_), _) => true,
         };
-        let primary = ready.clone().or_else(|| self.route.clone().map(|route| (route.leader, route.primary)));
+        let kept = self.hold.clone().filter(|hold| !is_over(hold));
+        // While clients are held, PgBouncer loads the successor's route during its promotion.
+        let has_stopped = |member: &MemberName| matches!(reports.get(member), Some(Heard::Report { serving: false, .. }));
+        let successor = view.leader_member().filter(|_| kept.as_ref().and_then(|hold| hold.requester.as_ref()).is_some_and(has_stopped));
+        let primary = ready.clone().or_else(|| successor.and_then(|leader| Some((leader.name.clone(), Address::of(leader)?))));
+        let primary = primary.or_else(|| self.route.clone().map(|route| (route.leader, route.primary)));
         let requested = (primary.iter().map(|(leader, _)| leader).chain(view.leader_name()))
             .find_map(|member| Some(Hold { requester: Some(member.clone()), until: request_of(member, reports, now)?.until }));
         let drain = |member: &Member| {
@@ -154,7 +159,7 @@ impl Routing {
                 replicas: joined(&readers, self.needs_one_host).unwrap_or_else(|| primary.clone()),
                 primary,
             }),
-            hold: requested.or_else(|| self.hold.clone().filter(|hold| !is_over(hold))),
+            hold: requested.or(kept),
             standbys: view.members.iter().filter(|member| is_primary(member, reports) == Some(false)).filter_map(Address::of).collect(),
             needs_one_host: self.needs_one_host,
             drains,

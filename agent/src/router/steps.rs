@@ -12,7 +12,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-use super::route::{Address, Routing};
+use super::route::{Address, Route, Routing};
 use crate::config::Database;
 
 /// One database of PgBouncer, as observed.
@@ -108,7 +108,9 @@ impl Wanted<'_> {
     }
 
     fn is_held(&self, entry: &Database) -> bool {
-        self.routing.hold.is_some() && (!entry.read_only || self.routing.route.as_ref().is_none_or(|route| route.replicas == route.primary))
+        let Routing { hold: Some(hold), route, .. } = self.routing else { return false };
+        let stops = |route: &Route| route.replicas == route.primary && hold.requester.as_ref().is_none_or(|member| *member == route.leader);
+        !entry.read_only || route.as_ref().is_none_or(stops)
     }
 
     /// The entries that PgBouncer has not loaded as they are, including the marker.

@@ -89,7 +89,10 @@ impl Case {
         write("etc/postgresql.conf", "");
         write("data/global/pg_control", "");
         write("data/PG_VERSION", version.split('.').next().expect("a major"));
-        write("bin/postgres", &format!("#!/bin/sh\n[ \"$1\" = --describe-config ] || echo 'postgres (PostgreSQL) {version}'\n"));
+        write(
+            "bin/postgres",
+            &format!("#!/bin/sh\n[ \"$1\" != -C ] || exit 1\n[ \"$1\" = --describe-config ] || echo 'postgres (PostgreSQL) {version}'\n"),
+        );
         fs::set_permissions(self.dir.path().join("bin/postgres"), fs::Permissions::from_mode(0o755)).expect("ours");
     }
 

@@ -98,7 +98,9 @@ async fn converse(situation: &Situation, recorded: &str) -> String {
     let mut lines: Vec<String> = typed.into_iter().map(str::to_owned).collect();
     lines.extend(marked('|', &outcome.printed));
     lines.extend(marked('!', &outcome.failure.as_ref().and_then(Failure::report).unwrap_or_default()));
-    lines.extend(outcome.requests.iter().map(|request| format!("> {}", sorted(request))));
+    // Patroni has no trial of a configuration, which changes nothing.
+    let requests = outcome.requests.iter().filter(|request| !request.contains("/validate {"));
+    lines.extend(requests.map(|request| format!("> {}", sorted(request))));
     lines.extend(changes(&situation.without_the_tool(&outcome.requests), &tool.everything_about_the_cluster()));
     lines.extend(Some(status(&outcome)).filter(|status| *status != 0).map(|status| format!("= {status}")));
     lines.join("\n")

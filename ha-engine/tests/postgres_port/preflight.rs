@@ -49,6 +49,7 @@ async fn rejected_values(lab: Lab) {
         ("ssl", "on", "server.crt"),
         ("hba_file", "/nonexistent/hba", "/nonexistent/hba"),
         ("unix_socket_directories", "/nonexistent", "cannot write"),
+        ("unix_socket_group", "postgers", "postgers"),
         ("log_destination", "stdrr", "stdrr"),
     ] {
         let mut proposed = node.settings.clone();
@@ -91,7 +92,7 @@ async fn rejected_access_files(lab: Lab) {
     assert_eq!(copy.postgres.follow(&copy.follow_plan(&node), false, None, &Cancel::never()).await, StartOutcome::Failed);
 
     // The same rules are installed once the file that they name exists.
-    fs::write(node.data_dir().join("banned"), "mallory\n").unwrap();
+    fs::write(node.data_dir().join("banned"), "mallory\n").expect("the directory is writable");
     node.reconfigure(|settings| settings.postgresql.pg_ident = Some(vec!["map one two".to_owned()])).await;
     assert!(rejected(&node).is_empty() && node.file("pg_hba.conf").contains("@banned"), "{:?}", node.postgres.rejected_settings());
 }
@@ -104,12 +105,14 @@ async fn finds(node: &Node, kind: Fault, words: &str) {
 async fn faults(lab: Lab) {
     let mut node = lab.primary("a").await;
     let (data, ran) = (node.data_dir(), lab.path().join("ran"));
-    let chmod = |name: &str, mode| fs::set_permissions(data.join(name), Permissions::from_mode(mode)).unwrap();
+    let chmod = |name: &str, mode| fs::set_permissions(data.join(name), Permissions::from_mode(mode)).expect("the file exists");
     let keys = "req -x509 -newkey rsa:2048 -nodes -subj /CN=a -keyout server.key -out server.crt";
-    assert!(std::process::Command::new("openssl").args(keys.split(' ')).current_dir(&data).output().unwrap().status.success());
+    assert!(
+        std::process::Command::new("openssl").args(keys.split(' ')).current_dir(&data).output().expect("openssl runs").status.success()
+    );
     let library = format!("{}/plpgsql.so", node.must("SELECT setting FROM pg_config WHERE name = 'PKGLIBDIR'").await);
-    let (extension, directory) = (lab.path().join("extension.so"), data.to_str().unwrap());
-    fs::copy(library, &extension).unwrap();
+    let (extension, directory) = (lab.path().join("extension.so"), data.to_str().expect("a readable path"));
+    fs::copy(library, &extension).expect("the directory is writable");
     node.must(&format!("CREATE FUNCTION f(oid) RETURNS void LANGUAGE c AS '{}', 'plpgsql_validator'", extension.display())).await;
     node.reconfigure(|settings| {
         // A pending restart is no fault, and `data_directory` must not lead a trial to the data.
@@ -133,9 +136,9 @@ async fn faults(lab: Lab) {
         ("pg_ident.conf", "map only_two", Fault::Sessions, "pg_ident.conf"),
     ] {
         let before = node.file(file);
-        fs::write(data.join(file), format!("{before}\n{line}\n")).unwrap();
+        fs::write(data.join(file), format!("{before}\n{line}\n")).expect("the directory is writable");
         finds(&node, kind, words).await;
-        fs::write(data.join(file), before).unwrap();
+        fs::write(data.join(file), before).expect("the directory is writable");
     }
     for (name, wrong, right, kind, words) in [
         ("server.key", 0o644, 0o600, Fault::Start, "group or world access"),
@@ -150,17 +153,17 @@ async fn faults(lab: Lab) {
     let node = restarted(&lab, node).await;
     let segment = node.must("CREATE TABLE t (); SELECT pg_walfile_name(pg_switch_wal())").await;
     assert_eq!(node.postgres.preflight(soon()).await.faults, [], "a young backlog");
-    let ready = fs::File::open(data.join(format!("pg_wal/archive_status/{segment}.ready"))).unwrap();
-    ready.set_modified(std::time::UNIX_EPOCH).unwrap();
+    let ready = fs::File::open(data.join(format!("pg_wal/archive_status/{segment}.ready"))).expect("the file exists");
+    ready.set_modified(std::time::UNIX_EPOCH).expect("the file exists");
     finds(&node, Fault::Archive, &segment).await;
-    fs::remove_file(extension).unwrap();
+    fs::remove_file(extension).expect("the file exists");
     finds(&node, Fault::Sessions, "extension.so").await;
 }
 
 async fn failed_start(lab: Lab) {
     let node = lab.primary("a").await;
     node.postgres.stop(stop_request(StopMode::Fast), None).await;
-    let squatter = std::net::TcpListener::bind(("127.0.0.1", node.settings.postgresql.listen.port)).unwrap();
+    let squatter = std::net::TcpListener::bind(("127.0.0.1", node.settings.postgresql.listen.port)).expect("the port is free");
     assert_eq!(node.postgres.start(Role::Primary, None, &Cancel::never()).await, StartOutcome::Failed);
     finds(&node, Fault::Start, "Address already in use").await;
     drop(squatter);

@@ -272,13 +272,13 @@ async fn a_start_that_cannot_work(lab: Lab) {
     node.observe().await;
     assert_eq!(node.postgres.local().state, ServerState::Running);
     // A directory that cannot be made is fatal for a start, and says so.
-    node.postgres.stop(stop_request(StopMode::Fast), None).await;
-    std::fs::write(lab.path().join("file"), "").expect("a file");
     let sockets = lab.path().join("file").join("sockets").display().to_string();
     node.reconfigure(|settings| {
         settings.postgresql.parameters.insert("unix_socket_directories".to_owned(), sockets);
     })
     .await;
+    node.postgres.stop(stop_request(StopMode::Fast), None).await;
+    std::fs::write(lab.path().join("file"), "").expect("a file");
     assert_eq!(node.postgres.start_as_primary(None, &Cancel::never()).await, StartOutcome::Failed);
 }
 

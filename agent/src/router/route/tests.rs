@@ -43,7 +43,8 @@ fn a_hold_ends_when_a_primary_accepts_writes_or_its_lease_expires() {
     for (case, leader, a, b, later, expected) in [
         ("a stops", Some("a"), asking(false), STANDBY, 0, ("a", true)),
         ("the lock is free", None, asking(false), STANDBY, 0, ("a", true)),
-        ("b is being promoted", Some("b"), STANDBY, STANDBY, 0, ("a", true)),
+        ("b is being promoted", Some("b"), STANDBY, STANDBY, 0, ("b", true)),
+        ("b has the lock, and a has not stopped", Some("b"), asking(true), STANDBY, 0, ("a", true)),
         ("b is the primary, and a still asks", Some("b"), asking(false), SERVING, 0, ("b", false)),
         ("b serves without the lock", None, STANDBY, SERVING, 0, ("a", true)),
         ("a has restarted", Some("a"), SERVING, STANDBY, 0, ("a", false)),

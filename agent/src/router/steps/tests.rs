@@ -1,7 +1,6 @@
 use tokio::time::Instant;
 
 use super::*;
-use crate::router::route::Route;
 
 const HOSTS: [&str; 3] = ["old", "new", "replica"];
 

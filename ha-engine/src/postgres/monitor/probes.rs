@@ -65,7 +65,12 @@ impl<T: Send + 'static> Slot<T> {
         ended.ok()
     }
 
+    /// Spawns `probe` only if it outlasts the deadline, because a spawn wakes another worker thread.
     async fn task(&self, deadline: Deadline, probe: impl Future<Output = T> + Send + 'static) -> Option<T> {
+        let (mut probe, is_free) = (Box::pin(probe), self.running.lock().await.is_none());
+        if is_free && let Ok(result) = deadline.bound("a probe", &mut probe).await {
+            return Some(result);
+        }
         self.poll(deadline, |result| drop(tokio::spawn(async move { drop(result.send(probe.await)) }))).await
     }
 

@@ -37,8 +37,7 @@ const LAST_LIBRARY: &str = "quorate_end_of_trial";
 /// Replaces `ssl_passphrase_command`, which may prompt somebody.
 const NO_PASSPHRASE: &str = "exit 77";
 /// Errors that the trial's circumstances cause.
-const INCIDENTAL: [&str; 7] =
-    ["control file", "No space left", "could not fork", "lock file", "Unix-domain socket", "Cannot allocate memory", "out of memory"];
+const INCIDENTAL: [&str; 6] = ["control file", "No space left", "could not fork", "lock file", "Cannot allocate memory", "out of memory"];
 const TLS_FILES: [&str; 6] = ["ssl_cert_file", "ssl_key_file", "ssl_ca_file", "ssl_crl_file", "ssl_crl_dir", "ssl_dh_params_file"];
 
 /// These keep a trial away from the real server's files. PostgreSQL still validates the values that they override.

@@ -184,7 +184,12 @@ async fn culprits<F: Future<Output = Result<(), Failure>>>(
             let mut next = candidate.clone();
             next.set(&changed[at], installed.get(&changed[at]));
             failure = try_out(next.clone()).await.err();
-            if !matches!(&failure, Some(Failure::Start(other) | Failure::Sessions(other)) if other.contains(first)) {
+            let is_cause = match &failure {
+                None => true,
+                Some(Failure::Undecided(_)) => is_named(&changed[at], &error),
+                Some(Failure::Start(other) | Failure::Sessions(other)) => !other.contains(first),
+            };
+            if is_cause {
                 undone.push((changed.remove(at), error));
                 candidate = next;
                 continue 'errors;

@@ -18,7 +18,7 @@ use tests::{Agent, Cluster, Node};
 use tokio::time::timeout;
 use tokio_postgres::Client;
 
-use crate::floor::{self, Servers};
+use crate::floor::Servers;
 use crate::measure::{self, Plan};
 use crate::table;
 
@@ -79,10 +79,9 @@ pub(crate) async fn run(plan: &Plan) -> Result<()> {
     }
     let by_hand = by_hand(&keys, plan.through_poolers.min(FLOOR_ROUNDS)).await?;
     by_hand.print("floor, by hand under the same load");
-    let unloaded = floor::unloaded(plan.switchovers).await?;
 
     let holds: Vec<_> = modes.iter().map(|(mode, seen)| (*mode, seen.median_hold())).collect();
-    print!("\n{}", table::holds(&holds, by_hand.median_hold(), unloaded.switchover.gap));
+    print!("\n{}", table::holds(&holds, by_hand.median_hold()));
     for (mode, seen) in &modes {
         ensure!(seen.is_clean(), "clients saw errors or lost rows in {mode} mode");
     }

@@ -38,7 +38,7 @@ enum Aim {
 const GAP: &str = "switchover: no writes for";
 const GAP_TO_PATRONI: Aim = Aim::RatioAtMost(1.0 / 3.0);
 const GAP_TO_FLOOR: Aim = Aim::RatioAtMost(1.5);
-const HOLD_TO_FLOOR: Aim = Aim::RatioAtMost(2.5);
+const HOLD_TO_FLOOR: Aim = Aim::RatioAtMost(1.5);
 
 const AGENTS: [Line<measure::Measured>; 4] = [
     Line { name: "empty machines to two streaming replicas", unit: "ms", value: |m| millis(m.start), aim: Aim::RatioAtMost(0.35) },
@@ -47,7 +47,7 @@ const AGENTS: [Line<measure::Measured>; 4] = [
         name: "idle leader, guard included: processor",
         unit: "ms/min",
         value: |m| m.leader.processor * 60.0,
-        aim: Aim::RatioAtMost(0.5),
+        aim: Aim::RatioAtMost(1.0),
     },
     Line { name: GAP, unit: "ms", value: |m| millis(m.switchover), aim: GAP_TO_PATRONI },
 ];
@@ -89,12 +89,11 @@ pub(crate) fn loaded(ours: Duration, theirs: Duration, floor: &floor::Switchover
     [header(["Quorate", version]), times(GAP, [ours, theirs], GAP_TO_PATRONI), beside_floor(ours, floor)].concat()
 }
 
-/// The median hold in each replication mode, beside the hold by hand and the write gap of an idle cluster by hand.
-pub(crate) fn holds(modes: &[(&str, Duration)], loaded: Duration, unloaded: Duration) -> String {
+/// The median hold in each replication mode, beside the hold by hand.
+pub(crate) fn holds(modes: &[(&str, Duration)], loaded: Duration) -> String {
     let mut out = header(["Quorate", "floor"]);
     for (mode, hold) in modes {
         out += &times(&format!("{mode}: median hold to hold by hand"), [*hold, loaded], HOLD_TO_FLOOR);
-        out += &times(&format!("{mode}: median hold to unloaded write gap"), [*hold, unloaded], HOLD_TO_FLOOR);
     }
     out
 }

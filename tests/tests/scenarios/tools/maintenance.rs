@@ -79,8 +79,16 @@ async fn a_rolling_restart_stops_at_a_failure_and_resumes(store: StoreKind) -> R
     let before = [leader.postmaster(), first.postmaster()];
 
     let overrides = second.data_dir.join("postgresql.auto.conf");
-    fs::write(&overrides, "shared_preload_libraries = 'missing'\n")?;
+    // The fault arises after the preflight.
+    let hook = format!("sh -c 'echo shared_preload_libraries=missing >{}'", overrides.display());
+    let set_hook = async |hook: Option<&str>| {
+        second.change_file(|file| tests::settings::merge(file, &json!({"postgresql": {"before_stop": hook}})))?;
+        second.send("POST", "/reload", &json!({})).await
+    };
+    set_hook(Some(&hook)).await?;
     let stopped = roll().await?;
+    set_hook(None).await?;
+    ensure!(stopped.stderr.contains("could not access file"), "{stopped:?}");
     ensure!(stopped.code == Some(1) && stopped.stderr.contains(&format!("the restart of {} failed", second.name)), "{stopped:?}");
     ensure!(leader.postmaster() == before[0] && first.postmaster() != before[1], "{stopped:?}");
 
