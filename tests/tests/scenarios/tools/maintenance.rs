@@ -82,7 +82,7 @@ async fn a_rolling_restart_stops_at_a_failure_and_resumes(store: StoreKind) -> R
     // The fault arises after the preflight.
     let hook = format!("sh -c 'echo shared_preload_libraries=missing >{}'", overrides.display());
     let set_hook = async |hook: Option<&str>| {
-        second.change_file(|file| tests::settings::merge(file, &json!({"postgresql": {"before_stop": hook}})))?;
+        second.change_file(|file| settings::merge(file, &json!({"postgresql": {"before_stop": hook}})))?;
         second.send("POST", "/reload", &json!({})).await
     };
     set_hook(Some(&hook)).await?;
