@@ -158,10 +158,10 @@ impl Trial {
         }
     }
 
-    /// Loads the libraries that `values` preload.
+    /// Loads the libraries that the postmaster preloads, and those that `values` name for other processes.
     pub(super) async fn preload(&self, values: &Parameters) -> Result<(), Failure> {
         let list = |name| values.get(name).unwrap_or_default().split(',').map(str::trim).filter(|name| !name.is_empty());
-        self.load(values.get("shared_preload_libraries").unwrap_or_default(), Failure::Start).await?;
+        self.load(&self.value("shared_preload_libraries").await?, Failure::Start).await?;
         let plugin = |name: &str| if name.contains('/') { name.to_owned() } else { format!("$libdir/plugins/{}", name.trim_matches('"')) };
         let later = list("session_preload_libraries").chain(list("archive_library")).map(str::to_owned);
         self.load(&later.chain(list("local_preload_libraries").map(plugin)).collect::<Vec<_>>().join(","), Failure::Sessions).await
