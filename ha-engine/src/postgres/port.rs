@@ -15,7 +15,6 @@ use super::{LocalPostgres, blocking, locked};
 use crate::cancel::Cancel;
 use crate::health::Probes;
 use crate::ports::Postgres;
-use crate::postgres::state::AccessFiles;
 use crate::settings::{BootstrapSettings, EffectiveSettings};
 use crate::types::diagnosis::Diagnosis;
 use crate::types::observation::{LogicalReport, ServerObservation, SlotObservation, Upstream};
@@ -275,7 +274,7 @@ impl Postgres for LocalPostgres {
 
     async fn clone_from(&self, source: &CloneSource, cancel: &Cancel) -> Result<(), OperationFailed> {
         let outcome = self.copy_from(source, cancel).await;
-        self.cached().access_files = AccessFiles::Copied;
+        self.note_copied_access_files();
         outcome
     }
 
@@ -285,7 +284,7 @@ impl Postgres for LocalPostgres {
 
     async fn rewind(&self, source: &Upstream, source_checkpointed: bool, cancel: &Cancel) -> RewindOutcome {
         let outcome = self.rewind_to(source, source_checkpointed, cancel).await;
-        self.cached().access_files = AccessFiles::Copied;
+        self.note_copied_access_files();
         outcome
     }
 

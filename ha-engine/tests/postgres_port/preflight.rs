@@ -15,6 +15,8 @@ crate::lab_tests! {
     a_rejected_value_leaves_the_last_working_one_across_restarts => rejected_values;
     a_rejected_access_file_is_kept_whole => rejected_access_files;
     the_preflight_finds_each_fault_and_none_on_a_healthy_server => faults;
+    a_recovery_command_without_its_program_is_not_installed => rejected_commands;
+    a_library_that_objects_hides_no_fault => objecting_library;
     a_failed_start_keeps_postgresqls_error => failed_start;
 }
 
@@ -57,6 +59,13 @@ async fn rejected_values(lab: Lab) {
         let found = node.postgres.preview_settings(Arc::new(proposed), soon()).await;
         assert!(matches!(&found.rejected[..], [one] if one.setting == name && one.error.contains(error)), "{name}: {found:?}");
     }
+    let may_refuse = fs::read_to_string("/proc/sys/vm/overcommit_memory").is_ok_and(|mode| mode.trim() != "1");
+    if may_refuse && node.sql("SHOW shared_memory_size").await.is_ok() {
+        let mut proposed = node.settings.clone();
+        set(&mut proposed, &[("max_pred_locks_per_transaction", "64000000"), ("shared_buffers", "33MB")]);
+        let found = node.postgres.preview_settings(Arc::new(proposed), soon()).await;
+        assert!(matches!(&found.rejected[..], [one] if one.setting == "max_pred_locks_per_transaction"), "{found:?}");
+    }
     let typos = [("timezone", "Europe/Berlim"), ("work_mem", "8MBB"), ("session_preload_libraries", "gone"), ("temp_buffers", "9MB")];
     node.reconfigure(|settings| set(settings, &typos)).await;
     node.eventually_has(SHOW, "Europe/Berlin 7MB 9MB").await;
@@ -87,14 +96,55 @@ async fn rejected_access_files(lab: Lab) {
     // A clone has the primary's file, which must not stand in for rules of its own.
     let mut settings = lab.settings("b");
     settings.postgresql.pg_hba = Some(vec!["host all all all rejct".to_owned()]);
-    let copy = lab.node_with(settings);
+    let mut copy = lab.node_with(settings);
     copy.clone_from(&node).await;
+    copy.reconfigure(|settings| set(settings, &[("work_mem", "5MB")])).await;
     assert_eq!(copy.postgres.follow(&copy.follow_plan(&node), false, None, &Cancel::never()).await, StartOutcome::Failed);
 
     // The same rules are installed once the file that they name exists.
     fs::write(node.data_dir().join("banned"), "mallory\n").expect("the directory is writable");
     node.reconfigure(|settings| settings.postgresql.pg_ident = Some(vec!["map one two".to_owned()])).await;
     assert!(rejected(&node).is_empty() && node.file("pg_hba.conf").contains("@banned"), "{:?}", node.postgres.rejected_settings());
+}
+
+async fn rejected_commands(lab: Lab) {
+    let primary = lab.primary("a").await;
+    let mut standby = lab.standby("b", &primary).await;
+    // A command that fails, or that only the shell can resolve, is no typo.
+    for (command, expected) in [("flase %f", ""), ("false %f", "false %f"), ("flase %f", "false %f"), ("cd / && false", "cd / && false")] {
+        standby.postgres.stop(stop_request(StopMode::Fast), None).await;
+        let mut settings = standby.settings.clone();
+        set(&mut settings, &[("restore_command", command)]);
+        standby = lab.node_with(settings);
+        standby.follow(&primary).await;
+        standby.eventually_streams().await;
+        assert_eq!(standby.must("SHOW restore_command").await, expected);
+        let found = standby.postgres.preflight(soon()).await;
+        assert!(found.faults.is_empty() && found.rejected.len() == usize::from(command != expected), "{command}: {found:?}");
+    }
+}
+
+/// A wrapper around `postgres` stands in for `auto_explain` as an extension that must be loaded after `plpgsql`.
+async fn objecting_library(lab: Lab) {
+    let node = lab.primary("a").await;
+    let (wrapper, real) = (lab.path().join("postgres"), lab.bin_dir().join("postgres"));
+    let objection = "echo 'FATAL:  put plpgsql first in shared_preload_libraries' >&2; exit 1";
+    let script = format!("#!/bin/sh\ncase $* in *libraries=auto_explain*) {objection};; esac\nexec {} \"$@\"\n", real.display());
+    fs::write(&wrapper, script).expect("the directory is writable");
+    fs::set_permissions(&wrapper, Permissions::from_mode(0o755)).expect("the file exists");
+    for (shared, session, expected) in [
+        ("plpgsql,auto_explain", "", ""),
+        ("auto_explain,plpgsql", "", "shared_preload_libraries"),
+        ("plpgsql", "auto_explain", ""),
+        ("plpgsql", "auto_explain,gone", "session_preload_libraries"),
+    ] {
+        let mut proposed = node.settings.clone();
+        lab.path().clone_into(&mut proposed.postgresql.bin_dir);
+        set(&mut proposed, &[("shared_preload_libraries", shared), ("session_preload_libraries", session)]);
+        let found = node.postgres.preview_settings(Arc::new(proposed), soon()).await;
+        let names: String = found.rejected.iter().map(|rejection| &*rejection.setting).collect();
+        assert!(names == expected && found.unchecked.is_empty(), "{shared} and {session}: {found:?}");
+    }
 }
 
 async fn finds(node: &Node, kind: Fault, words: &str) {

@@ -140,7 +140,7 @@ impl fmt::Debug for Pipeline {
 /// No server responded.
 pub async fn is_ready(address: SocketAddr) -> io::Result<bool> {
     let target = Target { port: address.port(), user: Some("postgres".to_owned()), dbname: "postgres".to_owned(), ..Target::default() };
-    Ok(walsender::knock(&Place::Host(address.ip().to_string()), &target).await? == Readiness::Accepting)
+    Ok(walsender::probe_address(&Place::Host(address.ip().to_string()), &target).await? == Readiness::Accepting)
 }
 
 fn into_io(trouble: Trouble) -> io::Error {

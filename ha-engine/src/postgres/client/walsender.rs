@@ -173,7 +173,7 @@ pub(crate) enum Readiness {
 pub(crate) async fn probe(target: &Target, deadline: Deadline) -> Readiness {
     let mut readiness = Readiness::Silent;
     for place in target.places() {
-        let response = deadline.at_most(CONNECT_TIMEOUT).bound("a response to the readiness probe", knock(&place, target)).await;
+        let response = deadline.at_most(CONNECT_TIMEOUT).bound("a response to the readiness probe", probe_address(&place, target)).await;
         readiness = response.ok().and_then(Result::ok).unwrap_or(Readiness::Silent);
         if readiness != Readiness::Silent {
             break;
@@ -183,7 +183,7 @@ pub(crate) async fn probe(target: &Target, deadline: Deadline) -> Readiness {
 }
 
 /// Sends a startup message to one address, and reads the response.
-pub(super) async fn knock(place: &Place, target: &Target) -> io::Result<Readiness> {
+pub(super) async fn probe_address(place: &Place, target: &Target) -> io::Result<Readiness> {
     let exchange = async {
         let mut wire = Wire::open(place, target, &Attempt::Plain).await?;
         let user = target.user_name();

@@ -12,7 +12,7 @@ use std::time::SystemTime;
 
 use super::files::Paths;
 use super::gucs::{self, Checked};
-use super::parameters::{self, Validated};
+use super::parameters::{self, Parameters, Substitute, Validated};
 use super::reload::SettingRow;
 use crate::postgres::client::conninfo::ConnInfo;
 use crate::settings::{PostgresSettings, value};
@@ -75,6 +75,14 @@ impl Recovery {
         let conf = rows.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
         let recovery = Self::from_recovery_conf(&conf);
         Self { standby: true, primary_conninfo: recovery.primary_conninfo.filter(|info| !info.is_empty()), ..recovery }
+    }
+
+    /// The same, with the last working commands in place of rejected ones.
+    pub(crate) fn substituted(self, substitutes: &[Substitute]) -> Self {
+        let own: Vec<Substitute> = substitutes.iter().filter(|it| gucs::is_recovery(&it.rejection.setting)).cloned().collect();
+        let mut settings: Parameters = self.settings.iter().collect();
+        settings.substitute(&own);
+        Self { settings: settings.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect(), ..self }
     }
 
     /// Whether recovery ends in a promotion. It could not get there as a hot standby if a parameter was raised on the

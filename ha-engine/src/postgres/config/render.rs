@@ -49,10 +49,10 @@ pub(crate) fn render(conf: &PostgresqlConf<'_>) -> String {
     text
 }
 
-/// The server parameters in a file that Quorate or Patroni has rendered. Any other file has none.
+/// The parameters in a file that Quorate or Patroni has rendered. Any other file has none.
 pub(crate) fn parameters_of(text: &str) -> impl Iterator<Item = (&str, String)> {
     text.strip_prefix(HEADER_MARK).unwrap_or_default().lines().filter_map(|line| {
-        let (name, value) = line.strip_suffix('\'')?.split_once(" = '").filter(|(name, _)| !gucs::is_recovery(name))?;
+        let (name, value) = line.strip_suffix('\'')?.split_once(" = '")?;
         let parts: Vec<String> = value.split("\\\\").map(|part| part.replace("\\n", "\n").replace("''", "'")).collect();
         Some((name, parts.join("\\")))
     })

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use nix::unistd::{AccessFlags, access};
 
+use super::trial::MEMORY_SIZE;
 use crate::postgres::config::parameters::Parameters;
 use crate::settings::value::{bool_word, parse_int};
 
@@ -22,22 +23,24 @@ pub(super) fn start_faults(data_dir: &Path, values: &Parameters) -> Vec<String> 
     });
     let read = |path| fs::read_to_string(path).unwrap_or_default();
     let overcommits = read("/proc/sys/vm/overcommit_memory").trim() == "1";
-    let buffers = values.get("shared_buffers").and_then(|value| parse_int(value, Some("8kB"))).filter(|_| !overcommits);
+    let size = |name, unit, kilobytes| Some(parse_int(values.get(name)?, Some(unit))?.saturating_mul(kilobytes));
+    let shared = size(MEMORY_SIZE, "MB", 1024).or_else(|| size("shared_buffers", "8kB", 8)).filter(|_| !overcommits);
     let has_none =
         || ["/proc/sys/vm/nr_hugepages", "/proc/sys/vm/nr_overcommit_hugepages"].into_iter().all(|path| read(path).trim() == "0");
     let pages =
         (is_on("huge_pages") && !values.contains("huge_page_size") && has_none()).then_some("huge_pages is on, but vm.nr_hugepages is 0");
     directories
         .chain(pages.map(str::to_owned))
-        .chain(buffers.and_then(|blocks| exceeds_memory(blocks.saturating_mul(8), &read("/proc/meminfo"))))
+        .chain(shared.and_then(|kilobytes| exceeds_memory(kilobytes, &read("/proc/meminfo"))))
         .collect()
 }
 
+/// The text omits the requested size, so that it stays the same when an unrelated setting changes.
 fn exceeds_memory(kilobytes: i64, meminfo: &str) -> Option<String> {
     let field = |name: &str| meminfo.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse::<i64>().ok());
     let memory = field("MemTotal:")?.saturating_add(field("SwapTotal:")?);
     (kilobytes > memory)
-        .then(|| format!("shared_buffers is {} MB, but this machine has {} MB of memory and swap", kilobytes >> 10, memory >> 10))
+        .then(|| format!("shared_buffers and the other shared memory exceed this machine's {} MB of memory and swap", memory >> 10))
 }
 
 /// Why no file can be created in `directory`. The kernel accounts for read-only mounts.

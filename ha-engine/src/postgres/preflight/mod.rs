@@ -64,6 +64,10 @@ impl LocalPostgres {
         if self.role() == Role::Uninitialized || self.server_state() == ServerState::CreatingReplica {
             return found.unchecked.push("whether it would start, because it has no data yet".to_owned());
         }
+        let trial = Trial::of_installed(self.program("postgres"), self.paths(), &parameters).await;
+        if let Ok(trial) = &trial {
+            trial.add_memory_size(&mut values).await;
+        }
         let (paths, known) = (self.paths(), values.clone());
         let on_host = blocking(move || {
             let unwritable = [&paths.data_dir, &paths.wal_dir].into_iter().filter_map(|path| host::unwritable(path));
@@ -72,13 +76,13 @@ impl LocalPostgres {
         });
         found.faults.extend(on_host.await);
         let tried = async {
-            let trial = Trial::of_installed(self.program("postgres"), self.paths(), &parameters).await?;
+            let trial = trial?;
             let started = trial.start(false).await?;
             found.unchecked.extend(started.has_encrypted_key.then(|| "its TLS settings, because the key is encrypted".to_owned()));
             found.faults.extend(started.ident_error.map(|error| (Fault::Sessions, error)));
             note(found, "its preloaded libraries", trial.preload(&values).await);
             let quoted: Vec<String> = libraries.iter().map(|path| format!("\"{}\"", path.replace('"', "\"\""))).collect();
-            note(found, "the libraries of its extensions", trial.load(&quoted.join(","), Failure::Sessions).await);
+            note(found, "the libraries of its extensions", trial.load_for_sessions(&quoted).await);
             Ok(())
         };
         let tried = tried.await;
@@ -129,6 +133,8 @@ fn note(found: &mut Preflight, subject: &str, outcome: Result<(), Failure>) {
 /// Removes what several roles have reported.
 fn finished(mut found: Preflight, completed: bool) -> Preflight {
     found.unchecked.extend((!completed).then(|| "whether it would start: the trial did not finish in time".to_owned()));
+    // A rejected command is not installed.
+    found.faults.retain(|(fault, error)| *fault == Fault::Start || found.rejected.iter().all(|rejection| rejection.error != *error));
     found.faults = BTreeSet::from_iter(found.faults).into_iter().collect();
     found.unchecked = BTreeSet::from_iter(found.unchecked).into_iter().collect();
     let mut seen = BTreeSet::new();

@@ -16,7 +16,8 @@ use crate::types::preflight::{Fault, Preflight};
 /// Built-in commands that run nothing else.
 const BUILT_IN: &str = ": [ echo exit false printf set test true umask";
 /// Shell words after which only the shell knows what runs.
-const OPAQUE: &str = "! . [[ case cd command eval export for if source trap ulimit unset until while";
+const OPAQUE: &str = "! . [[ alias break builtin case cd command continue declare eval export for function getopts hash if kill let local \
+    popd pushd read readonly return shift shopt source time trap type typeset ulimit unset until wait while";
 /// Programs that run a command among their arguments.
 const WRAPPERS: &str = "chronic doas env flock ionice nice nohup setsid ssh stdbuf su sudo systemd-run taskset time timeout envdir xargs";
 const SHELLS: &str = "bash dash ksh sh zsh";
@@ -33,7 +34,7 @@ pub(super) fn check(settings: &EffectiveSettings, values: &Parameters) -> Prefli
     let (postgresql, remote) = (&settings.postgresql, settings.global.standby_cluster.as_ref());
     let mut note = |fault, setting: &str, outcome| match outcome {
         Ok(()) => {}
-        Err(Problem::Unusable(error)) => found.faults.push((fault, format!("`{setting}` cannot run: {error}"))),
+        Err(Problem::Unusable(error)) => found.faults.push((fault, cannot_run(setting, &error))),
         Err(Problem::Unresolved) => found.unchecked.push(format!("the programs of `{setting}`, which only running it would show")),
     };
     let here = Path::new("");
@@ -67,10 +68,26 @@ pub(super) fn check(settings: &EffectiveSettings, values: &Parameters) -> Prefli
         (Fault::Program, "ssl_passphrase_command", values.get("ssl_passphrase_command").filter(|_| is_set("ssl"))),
     ] {
         let text = text.unwrap_or_default();
-        // Another command may hide the exit status.
-        note(if text.contains(['|', ';']) { Fault::Program } else { fault }, name, script(text, &postgresql.data_dir));
+        note(if may_hide_status(text) { Fault::Program } else { fault }, name, script(text, &postgresql.data_dir));
     }
     found
+}
+
+/// Why PostgreSQL would exit on running the recovery command `text`.
+pub(super) fn fatal_error(setting: &str, text: &str, data_dir: &Path) -> Option<String> {
+    match script(text, data_dir) {
+        Err(Problem::Unusable(error)) if !may_hide_status(text) => Some(cannot_run(setting, &error)),
+        _ => None,
+    }
+}
+
+fn cannot_run(setting: &str, error: &str) -> String {
+    format!("`{setting}` cannot run: {error}")
+}
+
+/// Whether a later command may replace the exit status of a missing program.
+fn may_hide_status(text: &str) -> bool {
+    text.contains(['|', ';', '\n'])
 }
 
 /// Checks each simple command of a shell script that runs in `directory`.
@@ -184,8 +201,17 @@ mod tests {
         let fine = ["", "test ! -f /a/%f && cp %p /a/%f", "A=1 ./good 'x; gone' 2>&1 | cat", "sh plain", "exit 0 # a; b", "cp %p $HOME"];
         let unusable =
             ["gone %p", "./plain", "./dos", "/", "true && ./gone", "sh gone", "sh -c 'gone %p'", "timeout 5 gone", "gone $(date)"];
-        let unresolved =
-            ["$TOOL %p", "cd /a && ./gone", "PATH=/a gone", "env -i gone", "A=$(gone x) cp", "(gone)", "if gone; then :; fi", "'"];
+        let unresolved = [
+            "type cp && cp",
+            "$TOOL %p",
+            "cd /a && ./gone",
+            "PATH=/a gone",
+            "env -i gone",
+            "A=$(gone x) cp",
+            "(gone)",
+            "if gone; then :; fi",
+            "'",
+        ];
         for (texts, expected) in [(&fine[..], "Ok"), (&unusable[..], "Err(Unusable"), (&unresolved[..], "Err(Unresolved")] {
             for text in texts {
                 let outcome = format!("{:?}", script(text, home.path()));

@@ -24,6 +24,8 @@ use crate::postgres::{blocking, shown};
 /// The keys under which a candidate has the text of the access files.
 pub(crate) const HBA: &str = "pg_hba";
 pub(crate) const IDENT: &str = "pg_ident";
+/// In megabytes.
+pub(super) const MEMORY_SIZE: &str = "shared_memory_size";
 
 /// The time limit of one run.
 const LIMIT: Duration = Duration::from_secs(5);
@@ -34,7 +36,7 @@ static RUNS: Semaphore = Semaphore::const_new(4);
 const END: &str = "required WAL directory \"pg_wal\" does not exist";
 /// The last library of a list. It does not exist.
 const LAST_LIBRARY: &str = "quorate_end_of_trial";
-/// Replaces `ssl_passphrase_command`, which may prompt somebody.
+/// Replaces `ssl_passphrase_command`, which may be interactive.
 const NO_PASSPHRASE: &str = "exit 77";
 /// Errors that the trial's circumstances cause.
 const INCIDENTAL: [&str; 6] = ["control file", "No space left", "could not fork", "lock file", "Cannot allocate memory", "out of memory"];
@@ -141,7 +143,7 @@ impl Trial {
     }
 
     /// Loads a list of libraries. `fault` wraps the error of one that is missing or unusable.
-    pub(super) async fn load(&self, libraries: &str, fault: fn(String) -> Failure) -> Result<(), Failure> {
+    async fn load(&self, libraries: &str, fault: fn(String) -> Failure) -> Result<(), Failure> {
         if libraries.trim().is_empty() {
             return Ok(());
         }
@@ -158,13 +160,44 @@ impl Trial {
         }
     }
 
+    /// Loads libraries that sessions need. If one objects to the trial, each is tried alone, and then after the preloaded ones.
+    pub(super) async fn load_for_sessions(&self, libraries: &[String]) -> Result<(), Failure> {
+        match self.load(&libraries.join(","), Failure::Sessions).await {
+            Err(Failure::Undecided(_)) => {}
+            decided => return decided,
+        }
+        let (preloaded, mut outcome) = (self.value("shared_preload_libraries").await?, Ok(()));
+        for library in libraries {
+            match self.load(library, Failure::Sessions).await {
+                Err(Failure::Undecided(_)) => {
+                    let list = format!("{preloaded},{library}");
+                    outcome = outcome.and(self.load(list.trim_start_matches(','), Failure::Undecided).await);
+                }
+                decided => decided?,
+            }
+        }
+        outcome
+    }
+
+    /// Adds `shared_memory_size`, which PostgreSQL 15 and later compute without allocating it.
+    pub(super) async fn add_memory_size(&self, values: &mut Parameters) {
+        let done = self.run(&["-C".to_owned(), MEMORY_SIZE.to_owned()]).await.ok().filter(Finished::success);
+        values.set(MEMORY_SIZE, done.as_ref().map(|done| done.stdout.trim()));
+    }
+
     /// Loads the libraries that the postmaster preloads, and those that `values` name for other processes.
     pub(super) async fn preload(&self, values: &Parameters) -> Result<(), Failure> {
         let list = |name| values.get(name).unwrap_or_default().split(',').map(str::trim).filter(|name| !name.is_empty());
-        self.load(&self.value("shared_preload_libraries").await?, Failure::Start).await?;
+        match self.load(&self.value("shared_preload_libraries").await?, Failure::Start).await {
+            // The list is the real one but for its last entry, so an extension's objection to the order is real too.
+            Err(Failure::Undecided(error)) if error.contains("shared_preload_libraries") && !error.contains("last") => {
+                return Err(Failure::Start(error));
+            }
+            outcome => outcome?,
+        }
         let plugin = |name: &str| if name.contains('/') { name.to_owned() } else { format!("$libdir/plugins/{}", name.trim_matches('"')) };
         let later = list("session_preload_libraries").chain(list("archive_library")).map(str::to_owned);
-        self.load(&later.chain(list("local_preload_libraries").map(plugin)).collect::<Vec<_>>().join(","), Failure::Sessions).await
+        self.load_for_sessions(&later.chain(list("local_preload_libraries").map(plugin)).collect::<Vec<_>>()).await
     }
 
     /// The value of a parameter in this configuration.

@@ -1,6 +1,6 @@
 //! Tries new settings before they are installed. The installed files are the record of the last working values, so these survive restarts.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use dcs_core::Deadline;
 
-use super::host;
 use super::trial::{Failure, HBA, IDENT, Trial};
+use super::{host, programs};
 use crate::postgres::config::files::Paths;
-use crate::postgres::config::parameters::{self, Parameters, Substitute, SyncNames};
+use crate::postgres::config::parameters::{self, Assembled, Parameters, Substitute, SyncNames};
 use crate::postgres::config::{gucs, hba, render};
 use crate::postgres::state::AccessFiles;
 use crate::postgres::{LocalPostgres, blocking, program_of, shown};
@@ -42,8 +42,12 @@ impl LocalPostgres {
             found.extend(known);
         }
         let role = by_role::suffix(self.role());
-        let origin = std::mem::replace(&mut self.cached().access_files, role.map_or(AccessFiles::Found, AccessFiles::OfRole));
+        let (origin, count) = (self.cached().access_files, found.len());
         found.retain(|substitute| may_stand_in(&substitute.rejection.setting, origin, role, settings));
+        // Files that must not stand in keep their origin until a start has replaced them.
+        if found.len() == count && !matches!(origin, AccessFiles::Copied) {
+            self.own_access_files();
+        }
         let former = std::mem::replace(&mut self.cached().substitutes, found.clone());
         for Substitute { rejection, .. } in
             found.iter().filter(|new| !former.contains(new) && (new.rejection.is_fatal || new.kept.is_some()))
@@ -53,19 +57,36 @@ impl LocalPostgres {
         former != found
     }
 
+    /// Records that the access files are those of the present role.
+    pub(crate) fn own_access_files(&self) {
+        let role = by_role::suffix(self.role());
+        self.cached().access_files = role.map_or(AccessFiles::Found, AccessFiles::OfRole);
+    }
+
+    /// Records a clone or a rewind. Neither touches files outside the data directory.
+    pub(crate) fn note_copied_access_files(&self) {
+        let paths = self.paths();
+        if paths.config_dir.starts_with(&paths.data_dir) {
+            self.cached().access_files = AccessFiles::Copied;
+        }
+    }
+
     /// The values of `settings` that the server rejects, each with the installed one, and why there may be more. Changes nothing.
     pub(super) async fn find_substitutes(&self, settings: &Arc<EffectiveSettings>) -> (Vec<Substitute>, Option<String>) {
         let Some(version) = self.known_version().await else {
             return (Vec::new(), Some("the version of PostgreSQL is unknown".to_owned()));
         };
         let (postgresql, paths) = (&settings.postgresql, Paths::new(&settings.postgresql));
-        let mut configured = parameters::assemble(postgresql, Some(version), &SyncNames::of_standby(settings)).parameters;
+        let Assembled { parameters: mut configured, recovery_conf } =
+            parameters::assemble(postgresql, Some(version), &SyncNames::of_standby(settings));
         let mut wanted = self.writable(version, &configured).await;
         let read = paths.clone();
         let [conf, hba, ident] =
             blocking(move || [read.postgresql_conf, read.pg_hba, read.pg_ident].map(|path| fs::read_to_string(path).ok())).await;
-        let mut installed = self.writable(version, &render::parameters_of(&conf.unwrap_or_default()).collect()).await;
-        let mut found = Vec::new();
+        let written: Parameters = render::parameters_of(&conf.unwrap_or_default()).collect();
+        let mut installed = self.writable(version, &written.iter().filter(|(name, _)| !gucs::is_recovery(name)).collect()).await;
+        let shared = Arc::clone(settings);
+        let mut found = blocking(move || fatal_commands(&shared, &recovery_conf, &written)).await;
         for (name, value) in configured.iter() {
             let kept = installed.get(name);
             if !wanted.contains(name) && (kept.is_some() || gucs::server(version, name).is_some()) {
@@ -115,6 +136,20 @@ impl LocalPostgres {
     }
 }
 
+/// The changed recovery commands that would make a standby exit. Blocks.
+fn fatal_commands(settings: &EffectiveSettings, recovery_conf: &BTreeMap<String, String>, installed: &Parameters) -> Vec<Substitute> {
+    let own = |name| Some((name, name, recovery_conf.get(name)?));
+    let remote = settings.global.standby_cluster.as_ref().and_then(|remote| remote.restore_command.as_ref());
+    let restore = remote.map(|text| ("standby_cluster.restore_command", "restore_command", text)).or_else(|| own("restore_command"));
+    let changed = restore.into_iter().chain(own("recovery_end_command")).filter(|(_, name, text)| installed.get(name) != Some(text));
+    let substitutes = changed.filter_map(|(setting, name, text)| {
+        let error = programs::fatal_error(setting, text, &settings.postgresql.data_dir)?;
+        let rejection = Rejection { setting: name.to_owned(), error, is_fatal: true };
+        Some(Substitute { rejection, rejected: Some(text.clone()), kept: installed.get(name).map(str::to_owned) })
+    });
+    substitutes.collect()
+}
+
 fn is_configured(substitute: &Substitute, settings: &EffectiveSettings) -> bool {
     let postgresql = &settings.postgresql;
     let mut configured: Parameters = postgresql.parameters.iter().collect();
@@ -149,6 +184,7 @@ async fn try_candidate(postgres: PathBuf, paths: Paths, mut candidate: Parameter
             candidate.insert(name, trial.value(name).await?);
         }
     }
+    trial.add_memory_size(&mut candidate).await;
     let on_host = blocking(move || host::start_faults(&paths.data_dir, &candidate).pop()).await.map(Failure::Start);
     let tls = (started.has_encrypted_key && changes_tls).then(|| Failure::Undecided("the TLS key is encrypted".to_owned()));
     let failures = [on_host, preloaded.err(), started.ident_error.map(Failure::Sessions), tls];

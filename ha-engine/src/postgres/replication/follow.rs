@@ -21,7 +21,8 @@ impl LocalPostgres {
     fn wanted_recovery(&self, plan: &FollowPlan, major: u32) -> Recovery {
         let settings = self.settings();
         let recovery_conf = self.cached().recovery_conf.clone();
-        let mut recovery = Recovery::for_plan(plan, &settings.postgresql, &recovery_conf, settings.name.as_str(), major);
+        let mut recovery = Recovery::for_plan(plan, &settings.postgresql, &recovery_conf, settings.name.as_str(), major)
+            .substituted(&self.cached().substitutes);
         // The target changes only with a start.
         if let (Some(pinned), Some(target)) = (self.cached().pinned_timeline, recovery.settings.get_mut(TARGET_TIMELINE))
             && target == LATEST

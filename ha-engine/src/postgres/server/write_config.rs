@@ -148,7 +148,7 @@ impl LocalPostgres {
             if manages_slots {
                 parameters::hold_logical_slots_back(&mut parameters);
             }
-            (parameters, cached.recovery.clone(), cached.stage)
+            (parameters, cached.recovery.clone().map(|recovery| recovery.substituted(&cached.substitutes)), cached.stage)
         };
         let validated = parameters::validate(version, &parameters, &self.uncatalogued(version, &parameters).await);
         validated.lines.iter().for_each(Line::emit);
@@ -265,6 +265,7 @@ impl LocalPostgres {
         self.resolve_addresses();
         self.write_hba().await.map_err(|error| written("pg_hba.conf", error))?;
         self.write_ident().await.map_err(|error| written("pg_ident.conf", error))?;
+        self.own_access_files();
         Ok(())
     }
 
