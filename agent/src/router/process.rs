@@ -237,7 +237,8 @@ impl Process {
         }
         self.pauses.paused.extend(names.iter().cloned());
         console.read_setup().await?;
-        self.pauses.limit = console.setup.get(LIMIT).parse().ok().filter(|limit| *limit >= 0);
+        // A limit of 1 may be that of another cluster's router, which restores the real one.
+        self.pauses.limit = console.setup.get(LIMIT).parse().ok().filter(|limit| *limit >= 0 && *limit != 1);
         self.progress.cannot_pause = !self.save().await;
         if self.pauses.limit.is_some() && !self.progress.cannot_pause {
             self.run(console, &[format!("SET {LIMIT} = 1")]).await?;

@@ -66,6 +66,8 @@ pub(super) async fn post(app: &App, headers: &HeaderMap, body: Body) -> Reply {
 }
 
 async fn readability_other_than(app: &App, reads: Reads, known: Option<bool>) -> bool {
+    // Each change of the route closes server connections, so a replica near the limit must not flap.
+    let reads = Reads { max_lag: reads.max_lag.map(|limit| if known == Some(false) { limit / 2 } else { limit }) };
     loop {
         match is_readable(app, reads).await {
             now if Some(now) != known => return now,
