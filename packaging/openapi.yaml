@@ -969,6 +969,7 @@ components:
           required: [successor, within_seconds, loss, lag_bytes, summary]
           properties:
             successor: {type: [string, "null"]}
+            candidates: {type: array, items: {type: string}, description: The successor and all members that are equally good.}
             within_seconds: {type: [number, "null"]}
             loss: {type: string, enum: [none, possible, unknown], description: Whether acknowledged commits would be lost.}
             lag_bytes: {type: [integer, "null"], format: int64}
@@ -1031,7 +1032,7 @@ components:
           properties:
             hba:
               type: [array, "null"]
-              description: The rules of `pg_hba.conf`, except those for one member's address. Null if they depend on the role.
+              description: The rules of `pg_hba.conf`, without the members' addresses. Null if they depend on the role.
               items:
                 type: object
                 required: [line, checksum, is_for_replication, rejects]
@@ -1040,6 +1041,7 @@ components:
                   checksum: {type: integer, format: int64, description: The CRC-32 of the rule without its options.}
                   is_for_replication: {type: boolean}
                   rejects: {type: boolean}
+            hba_checksum: {type: [integer, "null"], format: int64, description: "The CRC-32 of all rules, with the members' addresses."}
             collations: {type: object, description: The system's version of each collation in use., additionalProperties: {type: string}}
             logical_slots:
               type: object

@@ -6,6 +6,7 @@ use dcs_core::keys::slot_name_from_member;
 use dcs_core::model::{ClusterView, Member, MemberName};
 use ha_engine::decide::forecast::{Forecast, Prospect, forecast_from};
 use ha_engine::decide::journal::Rule;
+use ha_engine::ports::PeerReport;
 use ha_engine::settings::{GlobalConfig, SyncMode};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -16,7 +17,7 @@ use super::node::MISSING_WAL;
 use super::preflight::{RECOVERY, SKIPPED, skipped};
 use super::routers::{self, Route};
 use super::service;
-use super::survey::{Responses, Survey};
+use super::survey::Survey;
 use crate::config::review;
 use crate::format::status_json::{Status, config_of};
 
@@ -52,6 +53,9 @@ pub struct Report {
 pub struct Failover {
     /// The member that would take over.
     pub successor: Option<String>,
+    /// That member and all that are equally good.
+    #[serde(default)]
+    pub(crate) candidates: Vec<String>,
     /// The longest wait for the leader lock to expire.
     pub within_seconds: Option<u64>,
     /// Whether commits would be lost.
@@ -77,7 +81,8 @@ pub enum Loss {
 
 impl Failover {
     fn none(summary: &str) -> Self {
-        Self { successor: None, within_seconds: None, loss: Loss::Unknown, lag_bytes: None, summary: summary.to_owned() }
+        let summary = summary.to_owned();
+        Self { successor: None, candidates: Vec::new(), within_seconds: None, loss: Loss::Unknown, lag_bytes: None, summary }
     }
 }
 
@@ -108,7 +113,7 @@ pub(crate) fn assess(survey: &Survey, extra: Vec<Finding>, now: jiff::Timestamp)
     let failover = match &survey.view {
         Ok(view) => {
             let cfg = config_of(view);
-            let election = forecast_from(view, &cfg, &survey.scope, &without_unfit(survey, &cfg).reports());
+            let election = forecast_from(view, &cfg, &survey.scope, &expected_reports(survey, &cfg));
             Cluster { survey, view, cfg, election }.assess(&mut findings)
         }
         Err(error) => {
@@ -131,18 +136,16 @@ pub(crate) fn assess(survey: &Survey, extra: Vec<Finding>, now: jiff::Timestamp)
     report
 }
 
-/// The statuses as they would be in the election. A standby whose recovery fails is down. One whose promotion fails still votes, like one
-/// without its watchdog.
-fn without_unfit(survey: &Survey, cfg: &GlobalConfig) -> Responses {
-    let mut statuses = survey.statuses.clone();
-    for (name, status) in &mut statuses.0 {
-        match (survey.diagnostics_of(name).and_then(|node| node.promotion_obstacle(cfg)), &mut *status) {
-            (Some(obstacle), _) if obstacle.code == RECOVERY => *status = Err(obstacle.cause.clone()),
-            (Some(_), Ok(status)) => status["watchdog_failed"] = true.into(),
-            _ => {}
-        }
-    }
-    statuses
+/// The members' reports as they would be in the election. A standby whose recovery fails would be down by then.
+fn expected_reports(survey: &Survey, cfg: &GlobalConfig) -> Vec<PeerReport> {
+    let obstacle = |name| survey.diagnostics_of(name)?.promotion_obstacle(cfg);
+    let reports = survey.statuses.0.iter().zip(survey.statuses.reports());
+    let expected = reports.filter_map(|((name, _), report)| match obstacle(name) {
+        Some(obstacle) if obstacle.code == RECOVERY => None,
+        Some(_) => Some(report.with_failed_promotion()),
+        None => Some(report),
+    });
+    expected.collect()
 }
 
 /// Lists once what all of several members have skipped.
@@ -223,9 +226,10 @@ impl Cluster<'_> {
             findings.push(Critical.finding("leader.none", "no member holds the leader lock", "run `quoratectl why` to see each reason"));
             return Failover::none("The cluster has no leader.");
         };
+        let premise = self.premise(leader);
         if self.cfg.pause {
             findings.push(Critical.finding("cluster.paused", "maintenance mode turns automatic failover off", "run `quoratectl resume`"));
-            return Failover::none(&format!("If {leader} failed now, no member would take over: the cluster is in maintenance mode."));
+            return Failover::none(&format!("{premise}, no member would take over: the cluster is in maintenance mode."));
         }
         findings.extend(self.differences(leader));
         findings.extend(self.excluded());
@@ -236,7 +240,7 @@ impl Cluster<'_> {
         if self.election.eligible() == 0 {
             let fix = "correct the findings about the standbys, or add a standby";
             findings.push(Critical.finding("failover.none", "no member could win an election", fix));
-            return Failover::none(&format!("If {leader} failed now, no member would take over."));
+            return Failover::none(&format!("{premise}, no member would take over."));
         }
         findings.extend(self.fencing(leader));
         findings.extend(self.strict_mode());
@@ -252,8 +256,16 @@ impl Cluster<'_> {
         self.survey.statuses.of(member).map(Status).filter(|status| status.is_running())
     }
 
+    /// The start of the summary.
+    fn premise(&self, leader: &MemberName) -> String {
+        match self.survey.statuses.of(leader) {
+            Some(_) => format!("If {leader} failed now"),
+            None => format!("The leader {leader} does not respond. If it has failed"),
+        }
+    }
+
     fn failover(&self, leader: &MemberName) -> Failover {
-        let winners: Vec<&str> = self.election.winners().map(MemberName::as_str).collect();
+        let candidates: Vec<String> = self.election.winners().map(ToString::to_string).collect();
         let successor = self.election.winners().next();
         let received = |member| self.status(member).map(Status::received);
         let lag_bytes = received(leader).zip(successor.and_then(received)).map(|(end, received)| end.saturating_sub(received));
@@ -264,9 +276,9 @@ impl Cluster<'_> {
             Some(bytes) => (Loss::Possible, format!("The commits in the last {} of WAL would be lost.", size(bytes))),
             None => (Loss::Unknown, "The loss is unknown, because the leader does not report its position.".to_owned()),
         };
-        let (names, seconds) = (winners.join(" or "), self.election.wait.as_secs());
-        let summary = format!("If {leader} failed now, {names} would take over within {seconds} s. {effect}");
-        Failover { successor: successor.map(ToString::to_string), within_seconds: Some(seconds), loss, lag_bytes, summary }
+        let (names, seconds) = (candidates.join(" or "), self.election.wait.as_secs());
+        let summary = format!("{}, {names} would take over within {seconds} s. {effect}", self.premise(leader));
+        Failover { successor: successor.map(ToString::to_string), candidates, within_seconds: Some(seconds), loss, lag_bytes, summary }
     }
 
     /// How the standbys that may lead differ from the leader.

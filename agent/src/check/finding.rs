@@ -88,6 +88,8 @@ pub(crate) struct Diagnostics {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Offer {
     pub(super) hba: Option<Vec<RuleDigest>>,
+    /// Of all rules as they are written. Members that resolve each other's names differently make different digests of the same rules.
+    pub(super) hba_checksum: Option<u32>,
     /// With their versions.
     pub(super) collations: BTreeMap<String, String>,
     /// Those that are not permanent, and whether `ignore_slots` lists them.

@@ -51,8 +51,9 @@ impl Diagnostics {
     }
 
     /// Why its trial start has no result.
-    pub(crate) fn untried_start(&self) -> Option<&Finding> {
-        self.findings.iter().find(|finding| finding.code == SKIPPED && finding.cause.contains("would start"))
+    pub(crate) fn untried_start(&self) -> Option<&str> {
+        let skipped = self.findings.iter().find(|finding| finding.code == SKIPPED && finding.cause.contains("would start"));
+        skipped.map(|finding| finding.cause.as_str()).or(self.uncatalogued.is_none().then_some("its agent is too old for a preflight"))
     }
 
     /// Why it could not take over. In strict and in quorum mode, a promotion waits for a reload.

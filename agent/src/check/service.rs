@@ -22,6 +22,10 @@ pub(super) fn offer(service: &Service, hosts: &BTreeSet<String>, wal: &WalStatus
     let libraries = service.preloaded.iter().map(|name| format!("the preloaded library {name}"));
     Offer {
         hba: service.hba.as_ref().map(|rules| rules.iter().map(digest).filter(|rule| seen.insert(rule.checksum)).collect()),
+        hba_checksum: service
+            .hba
+            .as_ref()
+            .map(|rules| crc32fast::hash(rules.iter().map(|rule| &*rule.text).collect::<String>().as_bytes())),
         collations: service.collations.clone(),
         logical_slots: service.logical_slots.clone().into_iter().filter(|(slot, _)| !wal.logical_slots.contains_key(slot)).collect(),
         features: modes.map(|(name, _)| name.to_owned()).chain(libraries).collect(),
@@ -29,7 +33,8 @@ pub(super) fn offer(service: &Service, hosts: &BTreeSet<String>, wal: &WalStatus
 }
 
 pub(super) fn differences(leader: &Offer, standby: &Offer) -> Vec<Finding> {
-    let access = leader.hba.as_ref().zip(standby.hba.as_ref()).and_then(|(leader, standby)| hba(leader, standby));
+    let rules = leader.hba.as_ref().zip(standby.hba.as_ref()).filter(|_| leader.hba_checksum != standby.hba_checksum);
+    let access = rules.and_then(|(leader, standby)| hba(leader, standby));
     let collation = leader.collations.iter().find_map(|(name, theirs)| {
         let own = standby.collations.get(name).filter(|own| *own != theirs)?;
         let cause = format!("it has version {own} of a collation ({name}) and the leader {theirs}, so its indexes may give wrong results");
@@ -77,6 +82,15 @@ mod tests {
         for (standby, expected) in cases.into_iter().chain([("cxabr", Some(Warning))]) {
             assert_eq!(hba(&rules("abr"), &rules(standby)).map(|finding| finding.severity), expected, "{standby}");
         }
+    }
+
+    #[test]
+    fn identical_files_never_differ() {
+        let with = |checksum, file| {
+            let rule = RuleDigest { line: 1, checksum, is_for_replication: false, rejects: false };
+            Offer { hba: Some(vec![rule]), hba_checksum: Some(file), ..Offer::default() }
+        };
+        assert_eq!([7, 8].map(|file| differences(&with(1, 7), &with(2, file)).len()), [0, 1]);
     }
 
     #[test]

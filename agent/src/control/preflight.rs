@@ -31,7 +31,7 @@ impl Operations<'_> {
     pub(crate) async fn preflight(self, members: &[Member], obstacle: impl Fn(&Diagnostics) -> Option<&Finding>) -> Result<(), Error> {
         let answers = join_all(members.iter().map(|member| self.diagnostics(member))).await;
         for (member, diagnostics) in members.iter().zip(answers) {
-            let untried = diagnostics.as_ref().map_or(Some("its agent sent no preflight"), |node| Some(&node.untried_start()?.cause));
+            let untried = diagnostics.as_ref().map_or(Some("its agent sent no preflight"), Diagnostics::untried_start);
             untried.iter().for_each(|reason| tracing::warn!("{}: {}", member.name, printable(reason)));
             if let Some(finding) = diagnostics.as_ref().and_then(&obstacle) {
                 return Err(Error::new(ErrorKind::Invalid, format!("{}: {}", member.name, printable(&finding.cause))));

@@ -64,7 +64,7 @@
  * @typedef {object} Check
  * @property {"ok" | "warning" | "critical"} status
  * @property {string | null} leader
- * @property {{successor: string | null, summary: string}} failover
+ * @property {{successor: string | null, candidates?: string[], summary: string}} failover
  * @property {{severity: "info" | "warning" | "critical", code: string, member: string | null, cause: string, fix: string}[]} findings
  */
 

@@ -217,11 +217,9 @@ function ailingLeader({ name, status }, evidence) {
  */
 function outlook(leader, { forecast }) {
   if (!forecast || forecast.leader !== leader) return { label: FAILOVER, text: "The successor is not known yet." };
-  const { successor, summary } = forecast.failover;
+  const { successor, candidates } = forecast.failover;
   if (successor === null) return { label: "Primary down", text: "No member is expected to take over. See the findings." };
-  // Only the sentence names all members that are level.
-  const names = summary.match(/ failed now, (.+) would take over /)?.[1] ?? successor;
-  return { label: FAILOVER, text: `${names} is expected to take over.` };
+  return { label: FAILOVER, text: `${candidates?.join(" or ") ?? successor} is expected to take over.` };
 }
 
 /** @param {Member} leader */

@@ -81,6 +81,13 @@ impl PeerReport {
         Self { replayed, ..self }
     }
 
+    /// The report that the member would send after a failed promotion. It then votes, but does not compete.
+    #[must_use]
+    pub fn with_failed_promotion(mut self) -> Self {
+        self.standing.barred.get_or_insert(Reason::PromotionFailed);
+        self
+    }
+
     /// The part that [`Peers::poll`](crate::ports::Peers::poll) returns.
     pub fn answer(&self) -> PeerAnswer {
         self.status.clone().map_or(PeerAnswer::Unreachable, PeerAnswer::Status)

@@ -59,6 +59,23 @@ async fn a_rolling_restart_and_an_agent_upgrade_fail_no_transaction(store: Store
     cluster.finish(Loss::None).await
 }
 
+/// The other nodes reconnect to a restarted voter only after a backoff.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_agent_upgrade_waits_for_a_voter_that_has_just_returned() -> Result<()> {
+    let mut cluster = Cluster::builder().store(StoreKind::Raft).unhurried().start_led_by_the_first().await?;
+    cluster.begin_checking().await?;
+    let [_, returning, upgraded] = cluster.nodes() else { unreachable!("three nodes") };
+    returning.kill_agent().await?;
+    crate::usage::check::finds(&cluster, "store.quorum", None).await?;
+    let refusal = upgraded.send("POST", "/upgrade", &json!({})).await?;
+    ensure!(refusal.status == 409 && refusal.body.contains("Raft voter"), "{refusal:?}");
+    returning.start()?;
+    poll::until("the agent responds", PATIENCE, async || returning.status().await).await?;
+    let answer = upgraded.send("POST", "/upgrade", &json!({})).await?;
+    ensure!(answer.status == 202, "{answer:?}");
+    cluster.finish(Loss::None).await
+}
+
 async fn eventually_pending(cluster: &Cluster) -> Result<()> {
     poll::until("every member has a pending restart", PATIENCE, async || {
         for node in cluster.nodes() {

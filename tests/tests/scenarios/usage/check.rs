@@ -17,6 +17,7 @@ on!(
     wrong_settings_and_logins_are_found,
     accumulating_wal_and_a_full_disk_are_found,
     impaired_members_are_found,
+    a_standby_that_cannot_be_promoted_still_counts_for_the_quorum,
     impaired_links_and_a_thin_lease_margin_are_found,
 );
 
@@ -113,6 +114,27 @@ async fn the_predicted_successor_takes_over_and_the_store_is_judged(store: Store
     old.start()?;
     third.start()?;
     is_sound(&cluster).await?;
+    cluster.finish(Loss::None).await
+}
+
+async fn a_standby_that_cannot_be_promoted_still_counts_for_the_quorum(store: StoreKind) -> Result<()> {
+    let dynamic = json!({"synchronous_mode": "quorum"});
+    let mut cluster = Cluster::builder().store(store).times(Times::steady()).dynamic(&dynamic).start_led_by_the_first().await?;
+    cluster.begin_checking().await?;
+    let [leader, unfit, fit] = cluster.nodes() else { unreachable!("three nodes") };
+    configure(unfit, &json!({"postgresql": {"pre_promote": "/nonexistent/fence"}, "tags": {"failover_priority": 2}}))?;
+    poll::until("both standbys are in the quorum, and the fit one is the successor", PATIENCE, async || {
+        ensure!(leader.ask("SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'").await? == "2");
+        let report = check(&cluster).await?;
+        ensure!(has(&report, "promotion.failing", Some(unfit)) && report["failover"]["candidates"] == json!([fit.name]), "{report}");
+        Ok(())
+    })
+    .await?;
+    leader.kill().await?;
+    let text = cluster.ctl(&["check"]).await?.stdout;
+    ensure!(text.contains("critical") && !text.contains("failed now"), "{text}");
+    cluster.eventually_leads(fit).await?;
+    leader.start()?;
     cluster.finish(Loss::None).await
 }
 

@@ -41,7 +41,7 @@
   const primary = { state: "running", role: "primary" };
   const replica = { state: "running", role: "replica" };
   const streaming = { ...replica, replication_state: "streaming" };
-  const forecast = { successor: "b", summary: "If a failed now, b or c would take over within 20 s." };
+  const forecast = { successor: "b", candidates: ["b", "c"], summary: "If a failed now, b or c would take over within 20 s." };
   const summary = (name, pattern, polls, { journals = {}, pause = false, stale = false, reachable = true, failover = forecast } = {}) => {
     let members = [];
     let state;
