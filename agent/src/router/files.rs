@@ -79,9 +79,12 @@ impl Files {
 
     /// The entries that PgBouncer has last loaded. Without a record, those of `configured` that are in the file or suit every version.
     pub(super) async fn working_entries(&self, configured: &[Database]) -> Result<Entries, FileError> {
-        let recorded = serde_json::from_str::<Vec<Database>>(&blocking(&beside(&self.include, "working"), read).await?);
-        if let Some(recorded) = recorded.ok().filter(|recorded| recorded.iter().all(|entry| entry.problem().is_none())) {
-            return Ok(recorded.into_iter().collect());
+        let path = beside(&self.include, "working");
+        let record = blocking(&path, read).await?;
+        match serde_json::from_str::<Vec<Database>>(&record) {
+            Ok(recorded) if recorded.iter().all(|entry| entry.problem().is_none()) => return Ok(recorded.into_iter().collect()),
+            _ if record.is_empty() => {}
+            _ => tracing::warn!("ignoring the damaged `{}`; the router replaces it once PgBouncer has loaded the entries", path.display()),
         }
         let text = blocking(&self.include, read).await?;
         let lines: BTreeMap<&str, &str> = text.lines().filter_map(|line| line.split_once(" = ")).collect();

@@ -108,6 +108,20 @@ async fn a_lagging_replica_keeps_its_clients_and_a_frozen_one_loses_them(store: 
     .await?;
     leader.execute("SELECT pg_logical_emit_message(true, 'filler', repeat('x', 1 << 20)) FROM generate_series(1, 4)").await?;
     eventually_reads_from(&pooler, leader).await?;
+    // A lag of 4 MB under a limit of 6 MB neither removes a replica from the route nor returns it.
+    let stays = async |readable: bool| {
+        let seen = json!({"serving": false, "hold": null, "readable": readable});
+        let report =
+            replica.send("POST", "/router", &json!({"name": "other", "reads": {"max_lag": 6 << 20}, "seen": seen})).await?.json()?;
+        ensure!(report["readable"] == readable, "{report}");
+        Ok(())
+    };
+    poll::until("the replica knows its whole lag", PATIENCE, async || {
+        ensure!(replica.get("/replica?lag=4MB").await?.status == 503);
+        Ok(())
+    })
+    .await?;
+    tokio::try_join!(stays(true), stays(false))?;
     cluster.patch_config(&delay(None)).await?;
     eventually_reads_from(&pooler, replica).await?;
     session.batch_execute("SELECT").await?;
