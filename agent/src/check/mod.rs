@@ -5,12 +5,13 @@
 //!   the caller:  the store's view, GET /patroni of each member ────┴─► survey ─► cluster ─► Report
 //! ```
 //!
-//! `probes` and `survey` only observe. The other modules judge, in pure functions.
+//! `probes`, `own_file` and `survey` only observe. The other modules judge, in pure functions.
 
 mod cluster;
 mod finding;
 mod logins;
 mod node;
+mod own_file;
 mod preflight;
 mod probes;
 mod routers;

@@ -8,6 +8,7 @@ use super::finding::{Diagnostics, Finding};
 
 pub(super) const SKIPPED: &str = "check.skipped";
 pub(super) const RECOVERY: &str = "recovery.failing";
+pub(super) const OWN_FILE: &str = "agent.config";
 const START: &str = "start.failing";
 const RELOAD: &str = "reload.failing";
 const PROMOTION: &str = "promotion.failing";
@@ -17,9 +18,7 @@ pub(super) fn findings(preflight: &Preflight, is_leader: bool) -> Vec<Finding> {
     let fault = |(fault, error): &(Fault, String)| {
         let (code, effect, fix) = match fault {
             Fault::Start => (START, "its PostgreSQL would not start: ", "correct that before it restarts"),
-            Fault::Reload => {
-                (RELOAD, "its PostgreSQL ignores every reload, so it cannot change its role or its standbys: ", "correct the file")
-            }
+            Fault::Reload => (RELOAD, "no reload takes effect, so it cannot change its role or its standbys: ", "correct the file"),
             Fault::Promotion => (PROMOTION, "it could not be promoted: ", "restore the program or the permissions"),
             Fault::Recovery => (RECOVERY, "as a standby, its PostgreSQL would exit on losing the primary: ", "install the program"),
             Fault::Program => ("program.missing", "", "install the program, or correct the setting"),
@@ -48,6 +47,11 @@ impl Diagnostics {
     /// Why its PostgreSQL should not be restarted.
     pub(crate) fn restart_obstacle(&self) -> Option<&Finding> {
         self.first_of(&[START, RELOAD, RECOVERY, REJECTED])
+    }
+
+    /// Why its agent should not be replaced by one that reads the file again.
+    pub(crate) fn upgrade_obstacle(&self) -> Option<&Finding> {
+        self.restart_obstacle().or_else(|| self.first_of(&[OWN_FILE]))
     }
 
     /// Why its trial start has no result.

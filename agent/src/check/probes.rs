@@ -12,18 +12,18 @@ use futures::future::join_all;
 use ha_engine::EngineHandle;
 use ha_engine::decide::observation::PeerTarget;
 use ha_engine::endpoint::ConnUrl;
-use ha_engine::ports::{Diagnosis, Fault};
+use ha_engine::ports::Diagnosis;
 use http::Method;
 
 use super::finding::Severity::Warning;
 use super::finding::{Diagnostics, Finding, Voters, is_fenced};
 use super::node::{self, Certificate, Node, PeerFault};
 use super::routers::RouterLog;
-use super::{logins, preflight, service, survey};
+use super::{logins, own_file, preflight, service, survey};
 use crate::client::http::endpoint_url;
 use crate::client::peers::HttpPeers;
 use crate::config::stores::RaftNode;
-use crate::config::{AgentSettings, ConfigError, LocalConfig};
+use crate::config::{AgentSettings, LocalConfig};
 use crate::format::status_json::Status;
 
 /// The timeout of all probes, which run concurrently.
@@ -46,7 +46,7 @@ pub(crate) async fn diagnose(
     let ((diagnosis, untried), flight, own_file, hosts, peer_faults, alarms, can_rewind, (voters, raft_problem)) = tokio::join!(
         try_logins(handle, peers, &view, deadline),
         handle.postgres().preflight(deadline),
-        deadline.bound("the agent's file", check_own_file(handle, source, deadline)),
+        deadline.bound("the agent's file", own_file::check(handle, source, deadline)),
         hosts_of(&view, deadline),
         join_all(others.iter().map(|peer| call(peers, peer, settings.global.failsafe_mode, deadline))),
         handle.dcs().alarms(deadline),
@@ -109,30 +109,6 @@ async fn try_logins(handle: &EngineHandle, peers: &HttpPeers, view: &ClusterView
         findings.push(preflight::skipped(&format!("its logins to all but the next {} members by name", neighbours.len())));
     }
     (handle.diagnose_towards(&chosen, deadline).await, findings)
-}
-
-/// Why the agent or its server would not start with the files as they are on disk.
-async fn check_own_file(handle: &EngineHandle, source: &Arc<AgentSettings>, deadline: Deadline) -> Option<Finding> {
-    let source = Arc::clone(source);
-    let read = move || {
-        let (local, changed) = source.on_disk()?;
-        local.router()?;
-        let keys = [local.rest_api()?.0.tls.and_then(|tls| tls.keyfile), local.ctl()?.keyfile].into_iter().flatten();
-        let unreadable =
-            keys.filter_map(|path| std::fs::File::open(&path).err().map(|error| ConfigError::Unreadable { path, error })).next();
-        unreadable.map_or(Ok(changed), Err)
-    };
-    let error = match tokio::task::spawn_blocking(read).await.ok()? {
-        // The other lines quote the file.
-        Err(error) => error.to_string().lines().next()?.to_owned(),
-        Ok(changed) => {
-            let found = handle.postgres().preview_settings(changed?, deadline).await;
-            let fault = found.faults.into_iter().find(|(fault, _)| *fault != Fault::Program).map(|(_, error)| error);
-            fault.or_else(|| found.rejected.into_iter().find(|it| it.is_fatal).map(|it| it.error))?
-        }
-    };
-    let fix = "correct it before the agent restarts; `quorate --validate-config -i` has the details";
-    Some(Warning.finding("agent.config", format!("its agent's configuration on disk does not work: {error}"), fix))
 }
 
 /// The names and IP addresses of the members' servers.

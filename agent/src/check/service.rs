@@ -18,7 +18,13 @@ pub(super) fn offer(service: &Service, hosts: &BTreeSet<String>, wal: &WalStatus
         rejects: rule.rejects,
     };
     let mut seen = BTreeSet::new();
-    let modes = [("`archive_mode`", service.archives), ("`ssl`", service.has_tls)].into_iter().filter(|(_, is_on)| *is_on);
+    let modes = [
+        ("`archive_mode`", service.archives),
+        ("an `archive_command` or `archive_library`", service.archives && !service.lacks_archive_command),
+        ("`default_transaction_read_only` off", !service.is_read_only),
+        ("`ssl`", service.has_tls),
+    ];
+    let modes = modes.into_iter().filter(|(_, is_on)| *is_on);
     let libraries = service.preloaded.iter().map(|name| format!("the preloaded library {name}"));
     Offer {
         hba: service.hba.as_ref().map(|rules| rules.iter().map(digest).filter(|rule| seen.insert(rule.checksum)).collect()),
@@ -41,7 +47,7 @@ pub(super) fn differences(leader: &Offer, standby: &Offer) -> Vec<Finding> {
         Some(Warning.finding("collation.differs", cause, "install the leader's C library and ICU, or reindex after a switchover"))
     });
     let features = leader.features.difference(&standby.features).map(|feature| {
-        Warning.finding("feature.missing", format!("the leader runs with {feature}, and it does not"), "configure it alike, and restart it")
+        Warning.finding("feature.missing", format!("the leader runs with {feature}, and it does not"), "configure it like the leader")
     });
     let slots = leader.logical_slots.iter().filter(|(slot, _)| !standby.logical_slots.contains_key(*slot)).map(|(slot, is_ignored)| {
         let cause = format!("it lacks the leader's logical slot {slot}, so that consumer would fail if it took over");

@@ -176,8 +176,8 @@ impl CachedState {
         self.substitutes.iter().map(|substitute| substitute.rejection.clone()).collect()
     }
 
-    /// Whether the configured `text` of this access file or command must not be installed.
-    pub(super) fn rejects(&self, setting: &str, text: &str) -> bool {
-        self.substitutes.iter().any(|substitute| substitute.rejection.setting == setting && substitute.rejected.as_deref() == Some(text))
+    /// What replaces the configured `text` of `setting`, if that must not be installed.
+    pub(super) fn substitute_for(&self, setting: &str, text: &str) -> Option<&Substitute> {
+        self.substitutes.iter().find(|substitute| substitute.rejection.setting == setting && substitute.rejected.as_deref() == Some(text))
     }
 }

@@ -30,7 +30,7 @@ impl Preflight {
 pub enum Fault {
     /// The server would not start.
     Start,
-    /// It ignores reloads.
+    /// It ignores reloads, or the agent cannot write its configuration.
     Reload,
     /// It could not be promoted.
     Promotion,
@@ -48,7 +48,7 @@ pub enum Fault {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Rejection {
-    /// A parameter, `pg_hba` or `pg_ident`.
+    /// A parameter, `pg_hba`, `pg_ident` or `custom_conf`.
     pub setting: String,
     /// The error.
     pub error: String,
@@ -70,6 +70,10 @@ pub struct Service {
     pub preloaded: BTreeSet<String>,
     /// Whether `archive_mode` is on.
     pub archives: bool,
+    /// Whether it would have neither `archive_command` nor `archive_library` as a primary.
+    pub lacks_archive_command: bool,
+    /// Whether it would run with `default_transaction_read_only` as a primary.
+    pub is_read_only: bool,
     /// Whether `ssl` is on.
     pub has_tls: bool,
 }

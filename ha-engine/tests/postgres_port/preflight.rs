@@ -1,13 +1,13 @@
 //! Trial starts: rejected settings keep their last working value, and the preflight names what would fail.
 
 use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::sync::Arc;
 
 use dcs_core::model::Role;
 use ha_engine::Cancel;
 use ha_engine::ports::{Fault, Postgres, StartOutcome, StopMode};
-use ha_engine::settings::EffectiveSettings;
+use ha_engine::settings::{EffectiveSettings, PostgresSettings};
 
 use crate::lab::{Lab, Node, shell, soon, stop_request};
 
@@ -17,6 +17,8 @@ crate::lab_tests! {
     the_preflight_finds_each_fault_and_none_on_a_healthy_server => faults;
     a_recovery_command_without_its_program_is_not_installed => rejected_commands;
     a_library_that_objects_hides_no_fault => objecting_library;
+    a_rejected_custom_conf_leaves_the_included_file => rejected_include;
+    settings_that_name_another_installation_are_tried => other_installation;
     a_failed_start_keeps_postgresqls_error => failed_start;
 }
 
@@ -53,6 +55,7 @@ async fn rejected_values(lab: Lab) {
         ("unix_socket_directories", "/nonexistent", "cannot write"),
         ("unix_socket_group", "postgers", "postgers"),
         ("log_destination", "stdrr", "stdrr"),
+        ("data_directory", "/nonexistent", "postgresql.data_dir"),
     ] {
         let mut proposed = node.settings.clone();
         set(&mut proposed, &[(name, value), ("temp_buffers", "9MB")]);
@@ -124,6 +127,48 @@ async fn rejected_commands(lab: Lab) {
     }
 }
 
+async fn rejected_include(lab: Lab) {
+    let mut node = lab.primary("a").await;
+    let [good, bad, gone] = ["good", "bad", "gone"].map(|name| lab.path().join(name).display().to_string());
+    fs::write(&good, "work_mem = '7MB'\n").and(fs::write(&bad, "wrok_mem = 1\n")).expect("the directory is writable");
+    for (file, expected, is_rejected) in
+        [(Some(&gone), "4MB", true), (Some(&good), "7MB", false), (Some(&bad), "7MB", true), (None, "4MB", false)]
+    {
+        node.reconfigure(|settings| settings.postgresql.custom_conf = file.cloned()).await;
+        node = restarted(&lab, node).await;
+        assert_eq!((&*node.must("SHOW work_mem").await, rejected(&node) == ["custom_conf"]), (expected, is_rejected), "{file:?}");
+    }
+}
+
+async fn other_installation(lab: Lab) {
+    let node = lab.primary("a").await;
+    let (copy, newer) = (lab.path().join("copy"), lab.path().join("newer"));
+    for directory in [&copy, &newer] {
+        fs::create_dir(directory).expect("the directory is writable");
+        symlink(lab.bin_dir().join("pg_controldata"), directory.join("pg_controldata")).expect("the directory is writable");
+    }
+    symlink(lab.bin_dir().join("postgres"), copy.join("postgres")).expect("the directory is writable");
+    let script = "#!/bin/sh\necho 'FATAL:  database files are incompatible with server' >&2; exit 1\n";
+    fs::write(newer.join("postgres"), script).expect("the directory is writable");
+    fs::set_permissions(newer.join("postgres"), Permissions::from_mode(0o755)).expect("the file exists");
+    let preview = async |kind: Fault, change: &dyn Fn(&mut PostgresSettings)| {
+        let mut proposed = node.settings.clone();
+        change(&mut proposed.postgresql);
+        let found = node.postgres.preview_settings(Arc::new(proposed), soon()).await.faults;
+        found.into_iter().filter(|(fault, _)| *fault == kind).map(|(_, error)| error).collect::<String>()
+    };
+    assert_eq!(preview(Fault::Start, &|it| it.bin_dir.clone_from(&copy)).await, "");
+    for (error, words) in [
+        (preview(Fault::Start, &|it| it.bin_dir.clone_from(&newer)).await, "incompatible"),
+        (preview(Fault::Start, &|it| it.data_dir.clone_from(&copy)).await, "no database cluster"),
+        (preview(Fault::Start, &|it| "gone".clone_into(&mut it.config_base_name)).await, "gone.conf"),
+        (preview(Fault::Start, &|it| it.pgpass = "/nonexistent/pgpass".into()).await, "postgresql.pgpass"),
+        (preview(Fault::Program, &|it| (it.bin_dir, it.use_pg_rewind) = (copy.clone(), true)).await, "pg_rewind"),
+    ] {
+        assert!(error.contains(words), "{words}: {error}");
+    }
+}
+
 /// A wrapper around `postgres` stands in for `auto_explain` as an extension that must be loaded after `plpgsql`.
 async fn objecting_library(lab: Lab) {
     let node = lab.primary("a").await;
@@ -182,6 +227,7 @@ async fn faults(lab: Lab) {
         ("postgresql.auto.conf", "shared_preload_libraries = 'gone'", Fault::Start, "gone"),
         ("postgresql.auto.conf", "archive_command = 'gone %p'", Fault::Program, "archive_command"),
         ("postgresql.base.conf", "restore_command = 'gone %f'", Fault::Recovery, "restore_command"),
+        ("postgresql.conf", "data_directory = '/'", Fault::Start, "postgresql.data_dir"),
         ("pg_hba.conf", "host all all all md6", Fault::Start, "md6"),
         ("pg_ident.conf", "map only_two", Fault::Sessions, "pg_ident.conf"),
     ] {
@@ -199,6 +245,12 @@ async fn faults(lab: Lab) {
         finds(&node, kind, words).await;
         chmod(name, right);
     }
+    // The agent replaces a read-only file of its own, unless the directory is read-only too.
+    chmod("postgresql.conf", 0o400);
+    assert_eq!(node.postgres.preflight(soon()).await.faults, []);
+    chmod("", 0o500);
+    finds(&node, Fault::Reload, "postgresql.conf").await;
+    chmod("", 0o700);
 
     let node = restarted(&lab, node).await;
     let segment = node.must("CREATE TABLE t (); SELECT pg_walfile_name(pg_switch_wal())").await;

@@ -45,7 +45,7 @@ pub(crate) async fn run(context: &mut Context, options: Options) -> Result<(), F
     if !options.force && !context.console.confirm(&question).await? {
         return Err(Failure::error("Aborted upgrade"));
     }
-    let preflight = context.on(&cluster).preflight(&chosen, Diagnostics::restart_obstacle).await;
+    let preflight = context.on(&cluster).preflight(&chosen, Diagnostics::upgrade_obstacle).await;
     preflight.map_err(|obstacle| Failure::error(format!("no agent was upgraded, because of {obstacle}")))?;
     for member in &chosen {
         let outcome = upgrade(context, &cluster, member).await;

@@ -53,9 +53,17 @@ pub(crate) fn render(conf: &PostgresqlConf<'_>) -> String {
 pub(crate) fn parameters_of(text: &str) -> impl Iterator<Item = (&str, String)> {
     text.strip_prefix(HEADER_MARK).unwrap_or_default().lines().filter_map(|line| {
         let (name, value) = line.strip_suffix('\'')?.split_once(" = '")?;
-        let parts: Vec<String> = value.split("\\\\").map(|part| part.replace("\\n", "\n").replace("''", "'")).collect();
-        Some((name, parts.join("\\")))
+        Some((name, unescape(value)))
     })
+}
+
+/// The file that such a file includes.
+pub(crate) fn include_of(text: &str) -> Option<String> {
+    text.strip_prefix(HEADER_MARK)?.lines().find_map(|line| line.strip_prefix("include '")?.strip_suffix('\'')).map(unescape)
+}
+
+fn unescape(value: &str) -> String {
+    value.split("\\\\").map(|part| part.replace("\\n", "\n").replace("''", "'")).collect::<Vec<_>>().join("\\")
 }
 
 fn setting(text: &mut String, name: &str, value: &str) {

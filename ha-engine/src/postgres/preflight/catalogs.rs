@@ -10,7 +10,8 @@ use crate::postgres::LocalPostgres;
 use crate::postgres::client::connection::{Connection, Row, SHORT_OPTIONS, SqlError, Target};
 use crate::postgres::config::parameters::Parameters;
 use crate::postgres::state::DatabaseNeeds;
-use crate::settings::is_ignored_slot;
+use crate::settings::value::bool_word;
+use crate::settings::{by_role, is_ignored_slot};
 use crate::types::preflight::{Fault, HbaRule, Preflight, Service};
 
 /// How many databases one preflight visits at most, and for how long. The others count as they were last seen.
@@ -89,6 +90,12 @@ impl LocalPostgres {
             (service.archives, service.has_tls) = (row.flag(0), row.flag(1));
             let stem = |path: &str| Some(std::path::Path::new(path.trim().trim_matches('"')).file_stem()?.to_str()?.to_owned());
             service.preloaded = text(&row, 2).split(',').filter_map(stem).collect();
+        }
+        // A setting that depends on the role may change with the promotion.
+        if !by_role::is_used(&settings.postgresql) {
+            let is_empty = |name| values.get(name).is_none_or(str::is_empty);
+            service.lacks_archive_command = is_empty("archive_command") && is_empty("archive_library");
+            service.is_read_only = values.get("default_transaction_read_only").and_then(bool_word) == Some(true);
         }
         let names: BTreeSet<String> = session.query(DATABASES, deadline).await?.iter().map(|row| text(row, 0)).collect();
         let mut skipped = names.len();

@@ -1,13 +1,34 @@
-//! Asks the operating system what a trial start leaves out: directories and memory. All functions block.
+//! Asks the operating system what a trial start leaves out: directories, memory and the files that the agent writes. All functions block.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use nix::unistd::{AccessFlags, access};
+use nix::unistd::{AccessFlags, access, geteuid};
 
 use super::trial::MEMORY_SIZE;
+use crate::postgres::config::files::Paths;
 use crate::postgres::config::parameters::Parameters;
+use crate::settings::PostgresSettings;
 use crate::settings::value::{bool_word, parse_int};
+use crate::types::preflight::Fault;
+
+/// The directories and files that the server or the agent could not write. A start writes the configuration files first.
+pub(super) fn write_faults(settings: &PostgresSettings, values: &Parameters) -> Vec<(Fault, String)> {
+    let paths = Paths::new(settings);
+    let is_set = |lines: &Option<Vec<String>>| lines.as_ref().is_some_and(|lines| !lines.is_empty());
+    let access_files = [
+        (&paths.pg_hba, is_set(&settings.pg_hba) && !paths.hba_redirected(values.get("hba_file"))),
+        (&paths.pg_ident, is_set(&settings.pg_ident) && !paths.ident_redirected(values.get("ident_file"))),
+    ];
+    let access_files = access_files.into_iter().filter(|(_, is_written)| *is_written).filter_map(|(path, _)| irreplaceable(path));
+    let passfile = settings.pgpass.parent().filter(|_| settings.krbsrvname.is_none());
+    let passfile = passfile.and_then(|directory| uncreatable("postgresql.pgpass", &paths.data_dir.join(directory), usize::MAX));
+    let directories = [&paths.data_dir, &paths.wal_dir].into_iter().filter_map(|path| Some((Fault::Promotion, unwritable(path)?)));
+    let conf = irreplaceable(&paths.postgresql_conf).map(|error| (Fault::Reload, error));
+    let twice = directories.chain(conf).flat_map(|(fault, error)| [(fault, error.clone()), (Fault::Start, error)]);
+    twice.chain(access_files.chain(passfile).map(|error| (Fault::Start, error))).collect()
+}
 
 /// Why a server with these `values` would not start here.
 pub(super) fn start_faults(data_dir: &Path, values: &Parameters) -> Vec<String> {
@@ -17,10 +38,9 @@ pub(super) fn start_faults(data_dir: &Path, values: &Parameters) -> Vec<String> 
     let sockets =
         sockets.filter(|name| !name.is_empty() && !name.starts_with('@')).map(|name| ("unix_socket_directories", name, usize::MAX));
     let log = values.get("log_directory").filter(|_| is_on("logging_collector")).map(|name| ("log_directory", name, 2));
-    let directories = sockets.chain(log).filter_map(|(parameter, name, levels)| {
-        let path = data_dir.join(name);
-        Some(format!("{parameter}: {}", unwritable(path.ancestors().take(levels).find(|path| path.exists()).unwrap_or(&path))?))
-    });
+    let directories = sockets.chain(log).filter_map(|(parameter, name, levels)| uncreatable(parameter, &data_dir.join(name), levels));
+    // A trial overrides this parameter, so that it never reaches any data.
+    let elsewhere = values.get("data_directory").filter(|path| fs::canonicalize(path).ok() != fs::canonicalize(data_dir).ok());
     let read = |path| fs::read_to_string(path).unwrap_or_default();
     let overcommits = read("/proc/sys/vm/overcommit_memory").trim() == "1";
     let size = |name, unit, kilobytes| Some(parse_int(values.get(name)?, Some(unit))?.saturating_mul(kilobytes));
@@ -30,6 +50,7 @@ pub(super) fn start_faults(data_dir: &Path, values: &Parameters) -> Vec<String> 
     let pages =
         (is_on("huge_pages") && !values.contains("huge_page_size") && has_none()).then_some("huge_pages is on, but vm.nr_hugepages is 0");
     directories
+        .chain(elsewhere.map(|path| format!("data_directory is {path}, which differs from `postgresql.data_dir`")))
         .chain(pages.map(str::to_owned))
         .chain(shared.and_then(|kilobytes| exceeds_memory(kilobytes, &read("/proc/meminfo"))))
         .collect()
@@ -43,8 +64,21 @@ fn exceeds_memory(kilobytes: i64, meminfo: &str) -> Option<String> {
         .then(|| format!("shared_buffers and the other shared memory exceed this machine's {} MB of memory and swap", memory >> 10))
 }
 
+/// Why `directory` is not writable and cannot be created. The nearest existing one is searched among `levels` ancestors, including itself.
+fn uncreatable(setting: &str, directory: &Path, levels: usize) -> Option<String> {
+    Some(format!("{setting}: {}", unwritable(directory.ancestors().take(levels).find(|path| path.exists()).unwrap_or(directory))?))
+}
+
+/// Why the agent can neither overwrite nor replace `file`. It replaces only files of its own user.
+fn irreplaceable(file: &Path) -> Option<String> {
+    let Ok(target) = fs::canonicalize(file) else { return unwritable(file.parent()?) };
+    let error = access(&target, AccessFlags::W_OK).err()?;
+    let is_own = target.metadata().is_ok_and(|metadata| metadata.uid() == geteuid().as_raw());
+    (!is_own || unwritable(target.parent()?).is_some()).then(|| format!("the agent cannot write {}: {}", file.display(), error.desc()))
+}
+
 /// Why no file can be created in `directory`. The kernel accounts for read-only mounts.
-pub(super) fn unwritable(directory: &Path) -> Option<String> {
+fn unwritable(directory: &Path) -> Option<String> {
     let error = access(directory, AccessFlags::W_OK | AccessFlags::X_OK).err()?;
     Some(format!("cannot write to {}: {}", directory.display(), error.desc()))
 }

@@ -13,9 +13,10 @@ use dcs_core::Deadline;
 use dcs_core::model::{Role, ServerState};
 
 use self::trial::{Failure, Trial};
+use super::config::files::Paths;
 use super::config::parameters::{self, Parameters, SyncNames};
-use super::{LocalPostgres, blocking, locked};
-use crate::settings::{EffectiveSettings, by_role};
+use super::{LocalPostgres, blocking, locked, program_of};
+use crate::settings::{EffectiveSettings, PostgresSettings, by_role};
 use crate::types::preflight::{Fault, Preflight};
 
 impl LocalPostgres {
@@ -29,6 +30,7 @@ impl LocalPostgres {
         let mut found = Preflight::default();
         let work = async {
             self.inspect_programs(settings, &Parameters::default(), &mut found).await;
+            self.inspect_installation(settings, &mut found).await;
             self.inspect_settings(&by_role::variants(settings), &mut found).await;
         };
         let completed = deadline.bound("the preview", work).await.is_ok();
@@ -68,11 +70,10 @@ impl LocalPostgres {
         if let Ok(trial) = &trial {
             trial.add_memory_size(&mut values).await;
         }
-        let (paths, known) = (self.paths(), values.clone());
+        let (settings, known) = (self.settings(), values.clone());
         let on_host = blocking(move || {
-            let unwritable = [&paths.data_dir, &paths.wal_dir].into_iter().filter_map(|path| host::unwritable(path));
-            let others = host::start_faults(&paths.data_dir, &known).into_iter().map(|error| (Fault::Start, error));
-            unwritable.flat_map(|error| [(Fault::Promotion, error.clone()), (Fault::Start, error)]).chain(others).collect::<Vec<_>>()
+            let others = host::start_faults(&settings.postgresql.data_dir, &known).into_iter().map(|error| (Fault::Start, error));
+            host::write_faults(&settings.postgresql, &known).into_iter().chain(others).collect::<Vec<_>>()
         });
         found.faults.extend(on_host.await);
         let tried = async {
@@ -110,6 +111,27 @@ impl LocalPostgres {
             found.faults.extend(checked.faults);
             found.unchecked.extend(checked.unchecked);
         }
+    }
+
+    /// Tries the programs and files of `settings` if they are not those in use. The agent cannot keep a working value for these.
+    async fn inspect_installation(&self, settings: &Arc<EffectiveSettings>, found: &mut Preflight) {
+        let place = |settings: &PostgresSettings| {
+            let Paths { data_dir, postgresql_conf, .. } = Paths::new(settings);
+            (program_of(settings, "postgres"), data_dir, postgresql_conf, settings.pgpass.clone())
+        };
+        if place(&settings.postgresql) == place(&self.settings().postgresql) || self.major().await.is_none() {
+            return;
+        }
+        let (proposed, parameters) = (&settings.postgresql, self.cached().parameters.clone());
+        let (shared, values) = (Arc::clone(settings), parameters.clone());
+        let on_host = blocking(move || match &shared.postgresql.data_dir {
+            path if path.join("PG_VERSION").exists() => host::write_faults(&shared.postgresql, &values),
+            path => vec![(Fault::Start, format!("`postgresql.data_dir` is {}, which contains no database cluster", path.display()))],
+        });
+        found.faults.extend(on_host.await);
+        let tried =
+            async { Trial::of_installed(program_of(proposed, "postgres"), Paths::new(proposed), &parameters).await?.start(false).await };
+        note(found, "whether it would start", tried.await.map(drop));
     }
 
     async fn inspect_settings(&self, roles: &[Arc<EffectiveSettings>], found: &mut Preflight) {

@@ -43,6 +43,9 @@ pub(super) fn check(settings: &EffectiveSettings, values: &Parameters) -> Prefli
     for name in ["postgres", "pg_controldata"] {
         note(Fault::Start, name, binary(name));
     }
+    for name in ["pg_rewind", "pg_waldump"].into_iter().filter(|_| postgresql.use_pg_rewind) {
+        note(Fault::Program, name, binary(name));
+    }
     postgresql.pre_promote.iter().for_each(|line| note(Fault::Promotion, "pre_promote", command(line)));
     postgresql.before_stop.iter().for_each(|line| note(Fault::Program, "before_stop", command(line)));
     postgresql.callbacks.iter().for_each(|(event, line)| note(Fault::Program, &format!("callbacks.{event}"), command(line)));

@@ -24,6 +24,8 @@ use crate::postgres::{blocking, shown};
 /// The keys under which a candidate has the text of the access files.
 pub(crate) const HBA: &str = "pg_hba";
 pub(crate) const IDENT: &str = "pg_ident";
+/// The key under which it has the file that `postgresql.conf` includes.
+pub(crate) const INCLUDE: &str = "custom_conf";
 /// In megabytes.
 pub(super) const MEMORY_SIZE: &str = "shared_memory_size";
 
@@ -282,8 +284,9 @@ fn write_candidate(scratch: &Path, paths: &Paths, mut candidate: Parameters, bes
         }
         candidate.insert(parameter, shown(&path));
     }
+    let former = candidate.remove(INCLUDE).filter(|name| *name != paths.include).map(|name| paths.config_dir.join(name));
+    let include = shown(&std::path::absolute(former.unwrap_or_else(|| paths.first_file()))?);
     let parameters: Vec<_> = candidate.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-    let include = shown(&std::path::absolute(paths.first_file())?);
     let conf = PostgresqlConf { include: &include, parameters: &parameters, hba_file: None, ident_file: None, recovery: &[] };
     let path = scratch.join("postgresql.conf");
     fs::write(&path, render::render(&conf)).map(|()| path)

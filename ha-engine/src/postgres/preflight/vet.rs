@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use dcs_core::Deadline;
 
-use super::trial::{Failure, HBA, IDENT, Trial};
+use super::trial::{Failure, HBA, IDENT, INCLUDE, Trial};
 use super::{host, programs};
 use crate::postgres::config::files::Paths;
 use crate::postgres::config::parameters::{self, Assembled, Parameters, Substitute, SyncNames};
@@ -83,7 +83,8 @@ impl LocalPostgres {
         let read = paths.clone();
         let [conf, hba, ident] =
             blocking(move || [read.postgresql_conf, read.pg_hba, read.pg_ident].map(|path| fs::read_to_string(path).ok())).await;
-        let written: Parameters = render::parameters_of(&conf.unwrap_or_default()).collect();
+        let conf = conf.unwrap_or_default();
+        let written: Parameters = render::parameters_of(&conf).collect();
         let mut installed = self.writable(version, &written.iter().filter(|(name, _)| !gucs::is_recovery(name)).collect()).await;
         let shared = Arc::clone(settings);
         let mut found = blocking(move || fatal_commands(&shared, &recovery_conf, &written)).await;
@@ -113,6 +114,11 @@ impl LocalPostgres {
                 configured.insert(key, text.clone());
                 wanted.insert(key, text);
             }
+        }
+        if let Some(name) = postgresql.custom_conf.as_ref().filter(|name| !name.is_empty()) {
+            installed.insert(INCLUDE, render::include_of(&conf).unwrap_or_else(|| name.clone()));
+            configured.insert(INCLUDE, name);
+            wanted.insert(INCLUDE, name);
         }
         let needs_tls = wanted.get(HBA).is_some_and(|text| text.contains("hostssl")) && wanted.get(HBA) != installed.get(HBA);
         let tls = |parameters: &Parameters| parameters.iter().filter(|(name, _)| name.starts_with("ssl")).collect::<Parameters>();
@@ -156,6 +162,7 @@ fn is_configured(substitute: &Substitute, settings: &EffectiveSettings) -> bool 
     for (key, lines) in [(HBA, &postgresql.pg_hba), (IDENT, &postgresql.pg_ident)] {
         configured.set(key, lines.as_deref().map(hba::render_lines).as_deref());
     }
+    configured.set(INCLUDE, postgresql.custom_conf.as_deref());
     configured.get(&substitute.rejection.setting) == substitute.rejected.as_deref()
 }
 

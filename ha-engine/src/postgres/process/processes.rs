@@ -31,7 +31,7 @@ pub(crate) struct Stat {
 impl Stat {
     /// Looks a process up.
     pub(crate) fn of(pid: i32) -> Option<Self> {
-        Self::parse(pid, &fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
+        Self::parse(pid, &read_entry(pid, "stat")?)
     }
 
     /// The second field is the program's name in parentheses and may contain anything, so fields are counted from the last

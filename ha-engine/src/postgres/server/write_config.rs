@@ -17,7 +17,7 @@ use crate::postgres::config::render::{self, PostgresqlConf};
 use crate::postgres::config::report::Line;
 use crate::postgres::config::{files, gucs, hba, local_address};
 use crate::postgres::datadir::control::Identity;
-use crate::postgres::preflight::trial::{HBA, IDENT};
+use crate::postgres::preflight::trial::{HBA, IDENT, INCLUDE};
 use crate::postgres::process::runner::Program;
 use crate::postgres::state::{Addresses, Binary, Stage};
 use crate::postgres::{LocalPostgres, PROGRAM, blocking, locked};
@@ -159,11 +159,12 @@ impl LocalPostgres {
         let recovery = recovery.map(|recovery| recovery.render(version, described, passfile.as_deref())).unwrap_or_default();
         recovery.lines.iter().for_each(Line::emit);
         let (paths, modes) = (self.paths(), self.modes);
+        let working_include = self.cached().substitute_for(INCLUDE, &paths.include).and_then(|substitute| substitute.kept.clone());
         let keeps_recovery = matches!(stage, Stage::Custom { keep_existing_recovery_conf: true });
         let decided = (self.settings().global.synchronous_mode != SyncMode::Off).then_some(SyncNames::PARAMETER);
         blocking(move || {
             let text = render::render(&PostgresqlConf {
-                include: &paths.include,
+                include: working_include.as_ref().unwrap_or(&paths.include),
                 parameters: &validated.kept,
                 hba_file: (stage.is_custom() || !parameters.contains("hba_file")).then_some(&*paths.pg_hba),
                 ident_file: (!parameters.contains("ident_file")).then_some(&*paths.pg_ident),
@@ -198,7 +199,7 @@ impl LocalPostgres {
         } else {
             return Ok(false);
         };
-        if self.cached().rejects(HBA, &text) {
+        if self.cached().substitute_for(HBA, &text).is_some() {
             return Ok(false);
         }
         blocking(move || files::write(&paths, modes, &paths.pg_hba, text.as_bytes())).await.map(|()| true)
@@ -226,7 +227,7 @@ impl LocalPostgres {
         }
         let Some(lines) = settings.postgresql.pg_ident.as_deref().filter(|lines| !lines.is_empty()) else { return Ok(false) };
         let text = hba::render_lines(lines);
-        if self.cached().rejects(IDENT, &text) {
+        if self.cached().substitute_for(IDENT, &text).is_some() {
             return Ok(false);
         }
         blocking(move || files::write(&paths, modes, &paths.pg_ident, text.as_bytes())).await.map(|()| true)

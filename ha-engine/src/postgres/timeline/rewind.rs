@@ -287,7 +287,7 @@ impl LocalPostgres {
             }
         }
         let configured = self.configured_value("restore_command").await.filter(|command| !command.is_empty());
-        commands.retain(|command| !self.cached().rejects("restore_command", command));
+        commands.retain(|command| self.cached().substitute_for("restore_command", command).is_none());
         commands.splice(..0, configured);
         commands.dedup();
         commands

@@ -164,10 +164,29 @@ async fn a_typo_disables_nothing_and_an_unfit_successor_is_found(store: StoreKin
     finds(&cluster, "hba.differs", Some(successor)).await?;
     finds(&cluster, "slot.unreplicated", Some(successor)).await?;
     leader.execute("SELECT pg_drop_replication_slot('cdc')").await?;
-    let bin_dir = leader.settings()["postgresql"]["bin_dir"].clone();
-    leader.change_file(|file| file["postgresql"]["bin_dir"] = "/nonexistent".into())?;
-    finds(&cluster, "agent.config", Some(leader)).await?;
-    configure(leader, &json!({"postgresql": {"pg_hba": rules, "bin_dir": bin_dir}}))?;
+    configure(leader, &json!({"postgresql": {"pg_hba": rules}}))?;
+    configure(successor, &json!({"postgresql": {"parameters": {"default_transaction_read_only": "on"}}}))?;
+    finds(&cluster, "feature.missing", Some(successor)).await?;
+    configure(successor, &json!({"postgresql": {"parameters": {"default_transaction_read_only": null}}}))?;
+
+    // The tool itself reads the first node's file.
+    let second = cluster.node("pg2")?;
+    let working = second.settings();
+    for (patch, words) in [
+        (json!({"restapi": {"certfile": "/nonexistent/certificate"}}), "/nonexistent/certificate"),
+        (json!({"log": {"dir": "/nonexistent/log"}}), "/nonexistent/log"),
+        (json!({"watchdog": {"mode": "required", "device": "/nonexistent/watchdog"}}), "/nonexistent/watchdog"),
+        (json!({"postgresql": {"bin_dir": "/nonexistent/bin"}}), "/nonexistent/bin"),
+    ] {
+        second.change_file(|file| settings::merge(file, &patch))?;
+        ensure!(finds(&cluster, "agent.config", Some(second)).await?.to_string().contains(words), "{patch}");
+        fails(&["upgrade-agent", &cluster.scope, "--force"], "no agent was upgraded").await?;
+        second.change_file(|file| file.clone_from(&working))?;
+        is_sound(&cluster).await?;
+    }
+    // A valid edit that awaits a reload is no fault.
+    second.change_file(|file| settings::merge(file, &json!({"log": {"dir": second.directory}})))?;
+    cluster.ctl(&["upgrade-agent", &cluster.scope, "pg2", "--force"]).await?.success()?;
 
     fails(&["edit-config", "--dry-run", "-p", "timezone=Europe/Berlim"], "invalid value for parameter").await?;
     cluster.ctl(&["edit-config", "--dry-run", "-p", "timezone=Europe/Berlin"]).await?.success()?;

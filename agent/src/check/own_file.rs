@@ -1,0 +1,72 @@
+//! Finds out whether the agent and its server would start with the agent's file as it is on disk. Changes nothing.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use dcs_core::Deadline;
+use ha_engine::EngineHandle;
+use ha_engine::ports::Fault;
+use ha_engine::settings::{WatchdogMode, WatchdogSettings};
+use nix::unistd::{AccessFlags, access};
+
+use super::finding::Finding;
+use super::finding::Severity::Warning;
+use super::preflight::OWN_FILE;
+use crate::client::http::HttpClientSettings;
+use crate::config::{AgentSettings, LocalConfig};
+use crate::rest;
+use crate::telemetry::rolling::FILE_NAME;
+
+pub(super) async fn check(handle: &EngineHandle, source: &Arc<AgentSettings>, deadline: Deadline) -> Option<Finding> {
+    let error = format!("{:#}", try_out(handle, Arc::clone(source), deadline).await.err()?);
+    // The other lines quote the file.
+    let cause = format!("its agent's configuration on disk does not work: {}", error.lines().next()?);
+    Some(Warning.finding(OWN_FILE, cause, "correct it before the agent restarts; `quorate --validate-config -i` has the details"))
+}
+
+async fn try_out(handle: &EngineHandle, source: Arc<AgentSettings>, deadline: Deadline) -> anyhow::Result<()> {
+    let present_watchdog = handle.snapshot().settings.watchdog.clone();
+    let read = move || {
+        let (local, changed) = source.on_disk()?;
+        local.router()?;
+        check_named_files(&local)?;
+        // The member's status already reports on the watchdog in use.
+        changed.iter().map(|settings| &settings.watchdog).filter(|next| **next != present_watchdog).try_for_each(check_watchdog)?;
+        anyhow::Ok((local.rest_api()?.0, changed))
+    };
+    let (mut rest, changed) = tokio::task::spawn_blocking(read).await??;
+    // Each check would otherwise log that they are ignored.
+    rest.tls.iter_mut().for_each(|tls| tls.ciphers = None);
+    rest::check_certificates(&rest).await?;
+    let Some(settings) = changed else { return Ok(()) };
+    let found = handle.postgres().preview_settings(settings, deadline).await;
+    let fault = found.faults.into_iter().find(|(fault, _)| *fault != Fault::Program).map(|(_, error)| error);
+    let error = fault.or_else(|| found.rejected.into_iter().find(|it| it.is_fatal).map(|it| it.error));
+    error.map_or(Ok(()), |error| Err(anyhow::Error::msg(error)))
+}
+
+/// Checks the client certificates and the log file. Blocks.
+fn check_named_files(local: &LocalConfig) -> anyhow::Result<()> {
+    let ctl = local.ctl()?;
+    if ctl.certfile.is_some() || ctl.cacert.is_some() {
+        HttpClientSettings::for_peers(ctl).client()?;
+    }
+    if let Some(key) = local.store().ok().and_then(|store| store.options.get("key")?.as_str().map(str::to_owned)) {
+        allows(Path::new(&key), AccessFlags::R_OK, "read the store's key")?;
+    }
+    let Some(log) = local.log()?.0.file else { return Ok(()) };
+    match log.dir.join(FILE_NAME) {
+        file if file.exists() => allows(&file, AccessFlags::W_OK, "write the log file"),
+        _ => allows(&log.dir, AccessFlags::W_OK | AccessFlags::X_OK, "create the log file in"),
+    }
+}
+
+/// Opening the device would arm it. Blocks.
+fn check_watchdog(watchdog: &WatchdogSettings) -> anyhow::Result<()> {
+    if watchdog.mode == WatchdogMode::Required { allows(&watchdog.device, AccessFlags::W_OK, "use the required watchdog") } else { Ok(()) }
+}
+
+fn allows(path: &Path, mode: AccessFlags, action: &str) -> anyhow::Result<()> {
+    access(path, mode).map_err(std::io::Error::from).with_context(|| format!("cannot {action} `{}`", path.display()))
+}
