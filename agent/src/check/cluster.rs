@@ -14,7 +14,7 @@ use serde_json::{Map, Value};
 use super::finding::Severity::{self, Critical, Info, Warning};
 use super::finding::{Finding, size};
 use super::node::MISSING_WAL;
-use super::preflight::{RECOVERY, SKIPPED, skipped};
+use super::preflight::{RECOVERY, SKIPPED, promotion_awaits_reload, skipped};
 use super::routers::{self, Route};
 use super::service;
 use super::survey::Survey;
@@ -113,7 +113,12 @@ pub(crate) fn assess(survey: &Survey, extra: Vec<Finding>, now: jiff::Timestamp)
     let failover = match &survey.view {
         Ok(view) => {
             let cfg = config_of(view);
-            let election = forecast_from(view, &cfg, &survey.scope, &expected_reports(survey, &cfg));
+            let forecast = |awaits_reload| forecast_from(view, &cfg, &survey.scope, &expected_reports(survey, awaits_reload));
+            let mut election = forecast(promotion_awaits_reload(&cfg));
+            // Outside strict mode, a winner stops waiting if no other member can take over.
+            if election.eligible() == 0 && !cfg.synchronous_mode_strict {
+                election = forecast(false);
+            }
             Cluster { survey, view, cfg, election }.assess(&mut findings)
         }
         Err(error) => {
@@ -137,8 +142,8 @@ pub(crate) fn assess(survey: &Survey, extra: Vec<Finding>, now: jiff::Timestamp)
 }
 
 /// The members' reports as they would be in the election. A standby whose recovery fails would be down by then.
-fn expected_reports(survey: &Survey, cfg: &GlobalConfig) -> Vec<PeerReport> {
-    let obstacle = |name| survey.diagnostics_of(name)?.promotion_obstacle(cfg);
+fn expected_reports(survey: &Survey, awaits_reload: bool) -> Vec<PeerReport> {
+    let obstacle = |name| survey.diagnostics_of(name)?.promotion_obstacle(awaits_reload);
     let reports = survey.statuses.0.iter().zip(survey.statuses.reports());
     let expected = reports.filter_map(|((name, _), report)| match obstacle(name) {
         Some(obstacle) if obstacle.code == RECOVERY => None,
@@ -340,7 +345,8 @@ impl Cluster<'_> {
             let Prospect::Excluded { rule, reason } = prospect else { return None };
             let tags = &self.view.member(name)?.record.tags;
             let is_intended = tags.nofailover() || *rule == Some(Rule::RaceNotSynchronous);
-            let has_own_finding = self.survey.diagnostics_of(name).is_some_and(|node| node.promotion_obstacle(&self.cfg).is_some());
+            let has_own_finding =
+                self.survey.diagnostics_of(name).is_some_and(|node| node.promotion_obstacle(promotion_awaits_reload(&self.cfg)).is_some());
             // Listing these on every sound cluster would be noise.
             if self.status(name)?.is_primary() || has_own_finding || (is_intended && self.election.eligible() > 0) {
                 return None;

@@ -24,7 +24,7 @@ pub(crate) use self::cluster::assess;
 pub use self::cluster::{Failover, Loss, Report};
 pub(crate) use self::finding::Diagnostics;
 pub use self::finding::{Finding, Severity};
-pub(crate) use self::preflight::rejection_text;
+pub(crate) use self::preflight::{promotion_awaits_reload, rejection_text};
 pub(crate) use self::probes::{diagnose, is_needed_for_majority};
 pub use self::routers::Route;
 pub(crate) use self::routers::RouterLog;

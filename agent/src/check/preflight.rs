@@ -43,6 +43,11 @@ pub(super) fn skipped(what: &str) -> Finding {
     Info.finding(SKIPPED, format!("not checked: {what}"), "verify that yourself if it matters")
 }
 
+/// Whether a promotion waits for PostgreSQL to load a new `synchronous_standby_names`.
+pub(crate) fn promotion_awaits_reload(cfg: &GlobalConfig) -> bool {
+    cfg.synchronous_mode == SyncMode::Quorum || (cfg.synchronous_mode == SyncMode::On && cfg.synchronous_mode_strict)
+}
+
 impl Diagnostics {
     /// Why its PostgreSQL should not be restarted.
     pub(crate) fn restart_obstacle(&self) -> Option<&Finding> {
@@ -60,10 +65,9 @@ impl Diagnostics {
         skipped.map(|finding| finding.cause.as_str()).or(self.uncatalogued.is_none().then_some("its agent is too old for a preflight"))
     }
 
-    /// Why it could not take over. In strict and in quorum mode, a promotion waits for a reload.
-    pub(crate) fn promotion_obstacle(&self, cfg: &GlobalConfig) -> Option<&Finding> {
-        let reloads = cfg.synchronous_mode == SyncMode::Quorum || (cfg.synchronous_mode == SyncMode::On && cfg.synchronous_mode_strict);
-        self.first_of(&[RECOVERY, PROMOTION]).or_else(|| self.first_of(&[RELOAD]).filter(|_| reloads))
+    /// Why it could not take over.
+    pub(crate) fn promotion_obstacle(&self, awaits_reload: bool) -> Option<&Finding> {
+        self.first_of(&[RECOVERY, PROMOTION]).or_else(|| self.first_of(&[RELOAD]).filter(|_| awaits_reload))
     }
 
     fn first_of(&self, codes: &[&str]) -> Option<&Finding> {

@@ -147,7 +147,7 @@ impl Run<'_> {
         }
         let cfg = config_of(&operations.cluster.view().await?);
         let candidates: Vec<Member> = self.plan.standbys().filter(|standby| !standby.record.tags.nofailover()).cloned().collect();
-        operations.preflight(&candidates, |node| node.promotion_obstacle(&cfg)).await?;
+        operations.preflight(&candidates, |node| node.promotion_obstacle(check::promotion_awaits_reload(&cfg))).await?;
         (self.progress)(Step::SwitchingOver(old.name.clone()))?;
         let wait = Wait::new(READY.min(self.plan.limit));
         while let Err(reason) = self.plan.has_successor().await {

@@ -240,6 +240,7 @@ async fn faults(lab: Lab) {
         ("server.key", 0o644, 0o600, Fault::Start, "group or world access"),
         ("", 0o755, 0o700, Fault::Start, "invalid permissions"),
         ("", 0o500, 0o700, Fault::Promotion, "cannot write"),
+        ("global/pg_control", 0o400, 0o600, Fault::Promotion, "pg_control"),
     ] {
         chmod(name, wrong);
         finds(&node, kind, words).await;

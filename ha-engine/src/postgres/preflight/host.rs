@@ -24,9 +24,12 @@ pub(super) fn write_faults(settings: &PostgresSettings, values: &Parameters) -> 
     let access_files = access_files.into_iter().filter(|(_, is_written)| *is_written).filter_map(|(path, _)| irreplaceable(path));
     let passfile = settings.pgpass.parent().filter(|_| settings.krbsrvname.is_none());
     let passfile = passfile.and_then(|directory| uncreatable("postgresql.pgpass", &paths.data_dir.join(directory), usize::MAX));
-    let directories = [&paths.data_dir, &paths.wal_dir].into_iter().filter_map(|path| Some((Fault::Promotion, unwritable(path)?)));
+    let control = paths.data_dir.join("global/pg_control");
+    let control = access(&control, AccessFlags::W_OK).err().map(|error| format!("cannot write to {}: {}", control.display(), error.desc()));
+    let data =
+        [unwritable(&paths.data_dir), unwritable(&paths.wal_dir), control].into_iter().flatten().map(|error| (Fault::Promotion, error));
     let conf = irreplaceable(&paths.postgresql_conf).map(|error| (Fault::Reload, error));
-    let twice = directories.chain(conf).flat_map(|(fault, error)| [(fault, error.clone()), (Fault::Start, error)]);
+    let twice = data.chain(conf).flat_map(|(fault, error)| [(fault, error.clone()), (Fault::Start, error)]);
     twice.chain(access_files.chain(passfile).map(|error| (Fault::Start, error))).collect()
 }
 

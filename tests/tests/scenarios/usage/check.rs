@@ -18,6 +18,7 @@ on!(
     accumulating_wal_and_a_full_disk_are_found,
     impaired_members_are_found,
     a_standby_that_cannot_be_promoted_still_counts_for_the_quorum,
+    a_standby_that_ignores_reloads_succeeds_only_outside_strict_mode,
     impaired_links_and_a_thin_lease_margin_are_found,
 );
 
@@ -134,6 +135,30 @@ async fn a_standby_that_cannot_be_promoted_still_counts_for_the_quorum(store: St
     let text = cluster.ctl(&["check"]).await?.stdout;
     ensure!(text.contains("critical") && !text.contains("failed now"), "{text}");
     cluster.eventually_leads(fit).await?;
+    leader.start()?;
+    cluster.finish(Loss::None).await
+}
+
+async fn a_standby_that_ignores_reloads_succeeds_only_outside_strict_mode(store: StoreKind) -> Result<()> {
+    let dynamic = json!({"synchronous_mode": "quorum", "synchronous_mode_strict": true});
+    let cluster = Cluster::builder().store(store).members(2).times(Times::steady()).dynamic(&dynamic).start().await?;
+    let leader = cluster.leader().await?;
+    let standby = cluster.another(leader)?;
+    finds(&cluster, "sync.no_spare", None).await?;
+    let file = standby.data_dir.join("postgresql.base.conf");
+    let working = std::fs::read_to_string(&file)?;
+    std::fs::write(&file, format!("{working}\nwork_mem = 64 MB\n"))?;
+    ensure!(has(&finds(&cluster, "reload.failing", Some(standby)).await?, "failover.none", None));
+    cluster.patch_config(&json!({"synchronous_mode_strict": null})).await?;
+    poll::until("the standby is the successor", PATIENCE, async || {
+        let report = check(&cluster).await?;
+        ensure!(has(&report, "reload.failing", Some(standby)) && report["failover"]["successor"] == standby.name.as_str(), "{report}");
+        Ok(())
+    })
+    .await?;
+    leader.kill().await?;
+    cluster.eventually_leads(standby).await?;
+    std::fs::write(&file, working)?;
     leader.start()?;
     cluster.finish(Loss::None).await
 }
