@@ -15,7 +15,6 @@ use super::finding::Severity::Warning;
 use super::preflight::OWN_FILE;
 use crate::client::http::HttpClientSettings;
 use crate::config::{AgentSettings, LocalConfig};
-use crate::rest;
 use crate::telemetry::rolling::FILE_NAME;
 
 pub(super) async fn check(handle: &EngineHandle, source: &Arc<AgentSettings>, deadline: Deadline) -> Option<Finding> {
@@ -33,21 +32,20 @@ async fn try_out(handle: &EngineHandle, source: Arc<AgentSettings>, deadline: De
         check_named_files(&local)?;
         // The member's status already reports on the watchdog in use.
         changed.iter().map(|settings| &settings.watchdog).filter(|next| **next != present_watchdog).try_for_each(check_watchdog)?;
-        anyhow::Ok((local.rest_api()?.0, changed))
+        anyhow::Ok(changed)
     };
-    let (mut rest, changed) = tokio::task::spawn_blocking(read).await??;
-    // Each check would otherwise log that they are ignored.
-    rest.tls.iter_mut().for_each(|tls| tls.ciphers = None);
-    rest::check_certificates(&rest).await?;
-    let Some(settings) = changed else { return Ok(()) };
+    let Some(settings) = tokio::task::spawn_blocking(read).await?? else { return Ok(()) };
     let found = handle.postgres().preview_settings(settings, deadline).await;
     let fault = found.faults.into_iter().find(|(fault, _)| *fault != Fault::Program).map(|(_, error)| error);
     let error = fault.or_else(|| found.rejected.into_iter().find(|it| it.is_fatal).map(|it| it.error));
     error.map_or(Ok(()), |error| Err(anyhow::Error::msg(error)))
 }
 
-/// Checks the client certificates and the log file. Blocks.
+/// Checks the certificates and the log file. Blocks.
 fn check_named_files(local: &LocalConfig) -> anyhow::Result<()> {
+    if let Some(tls) = local.rest_api()?.0.server_tls() {
+        tls.config().context("the certificates of the REST API cannot be used")?;
+    }
     let ctl = local.ctl()?;
     if ctl.certfile.is_some() || ctl.cacert.is_some() {
         HttpClientSettings::for_peers(ctl).client()?;

@@ -4,32 +4,21 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use dcs_core::tls::{ClientCertificates, ServerTls, TlsError};
+use dcs_core::tls::{ServerTls, TlsError};
 use tokio::task::JoinHandle;
 
 use super::connection::Acceptor;
-use crate::config::{RestApiSettings, VerifyClient};
+use crate::config::RestApiSettings;
 
 /// The interval for checking the files.
 pub(super) const PERIOD: Duration = Duration::from_secs(10);
 
 /// The TLS settings; `None` for plain HTTP.
 fn server_tls(settings: &RestApiSettings) -> Option<ServerTls> {
-    let tls = settings.tls.as_ref()?;
-    if tls.ciphers.is_some() {
+    if settings.tls.as_ref()?.ciphers.is_some() {
         tracing::warn!("restapi.ciphers is ignored: the cipher suites are those of TLS 1.3 and the safe ones of TLS 1.2");
     }
-    Some(ServerTls {
-        cert: tls.certfile.clone(),
-        key: tls.keyfile.clone(),
-        key_password: tls.keyfile_password.as_ref().map(|password| password.expose().to_owned()),
-        ca: tls.cafile.clone(),
-        clients: match settings.verify_client {
-            VerifyClient::None => ClientCertificates::Ignored,
-            VerifyClient::Optional => ClientCertificates::Optional,
-            VerifyClient::Required => ClientCertificates::Required,
-        },
-    })
+    settings.server_tls()
 }
 
 /// Reads the certificates; `None` for plain HTTP.

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use dcs_core::tls::{ClientCertificates, ServerTls};
 use ha_engine::settings::{Secret, values};
 use serde_json::Value;
 
@@ -101,6 +102,22 @@ pub struct RestApiSettings {
 }
 
 impl RestApiSettings {
+    /// The server's TLS settings; `None` for plain HTTP.
+    pub(crate) fn server_tls(&self) -> Option<ServerTls> {
+        let tls = self.tls.as_ref()?;
+        Some(ServerTls {
+            cert: tls.certfile.clone(),
+            key: tls.keyfile.clone(),
+            key_password: tls.keyfile_password.as_ref().map(|password| password.expose().to_owned()),
+            ca: tls.cafile.clone(),
+            clients: match self.verify_client {
+                VerifyClient::None => ClientCertificates::Ignored,
+                VerifyClient::Optional => ClientCertificates::Optional,
+                VerifyClient::Required => ClientCertificates::Required,
+            },
+        })
+    }
+
     /// The published URL: `http(s)://HOST:PORT/patroni`.
     pub fn api_url(&self) -> String {
         let scheme = if self.tls.is_some() { "https" } else { "http" };
