@@ -43,7 +43,7 @@ async fn try_out(handle: &EngineHandle, source: Arc<AgentSettings>, deadline: De
 
 /// Checks the certificates and the log file. Blocks.
 fn check_named_files(local: &LocalConfig) -> anyhow::Result<()> {
-    if let Some(tls) = local.rest_api()?.0.server_tls() {
+    if let Some(tls) = local.rest_api()?.0.to_server_tls() {
         tls.config().context("the certificates of the REST API cannot be used")?;
     }
     let ctl = local.ctl()?;

@@ -18,7 +18,7 @@ fn server_tls(settings: &RestApiSettings) -> Option<ServerTls> {
     if settings.tls.as_ref()?.ciphers.is_some() {
         tracing::warn!("restapi.ciphers is ignored: the cipher suites are those of TLS 1.3 and the safe ones of TLS 1.2");
     }
-    settings.server_tls()
+    settings.to_server_tls()
 }
 
 /// Reads the certificates; `None` for plain HTTP.

@@ -103,7 +103,7 @@ pub struct RestApiSettings {
 
 impl RestApiSettings {
     /// The server's TLS settings; `None` for plain HTTP.
-    pub(crate) fn server_tls(&self) -> Option<ServerTls> {
+    pub(crate) fn to_server_tls(&self) -> Option<ServerTls> {
         let tls = self.tls.as_ref()?;
         Some(ServerTls {
             cert: tls.certfile.clone(),
