@@ -79,7 +79,8 @@ impl App {
     pub(super) async fn view(&self) -> Result<Arc<ClusterView>, Reply> {
         let snapshot = self.handle.snapshot();
         match snapshot.fresh_view(self.handle.clock().now()) {
-            Some(view) => Ok(Arc::clone(view)),
+            // A cycle applies the view that it has loaded before it publishes a snapshot.
+            Some(view) => Ok(self.handle.last_view().unwrap_or_else(|| Arc::clone(view))),
             None => self.load(self.store_deadline()).await,
         }
     }

@@ -80,6 +80,18 @@ async fn settings_change(cluster: &Cluster) -> Result<()> {
         let request = ["-s", "-w", "%{http_code}", "-o", "/dev/null", "-X", method, "-d", body, url.as_str()];
         first.program(&installed("curl")?).arguments(request).arguments(more).run().await?.success()
     };
+    // A node that has applied a change must show it, or a client that edits the whole document would undo it.
+    for size in (20..30).map(|megabytes| format!("{megabytes}MB")) {
+        let patch = format!(r#"{{"postgresql":{{"parameters":{{"work_mem":"{size}"}}}}}}"#);
+        ensure!(curl("PATCH", &patch, &["-u", LOGIN]).await? == "200");
+        poll::every(std::time::Duration::from_millis(1), "the value is written", PATIENCE, async || {
+            ensure!(std::fs::read_to_string(second.data_dir.join("postgresql.conf"))?.contains(&format!("\nwork_mem = '{size}'")));
+            Ok(())
+        })
+        .await?;
+        let shown = second.get("/config").await?.body;
+        ensure!(shown.contains(&format!("\"{size}\"")), "{shown}");
+    }
     let patch = r#"{"postgresql":{"parameters":{"work_mem":"9MB"}}}"#;
     ensure!(curl("PATCH", patch, &[]).await? == "401", "somebody without a password has changed the configuration");
     ensure!(curl("PATCH", patch, &["-u", LOGIN]).await? == "200", "the password is not taken");
