@@ -19,6 +19,7 @@ crate::lab_tests! {
     a_library_that_objects_hides_no_fault => objecting_library;
     a_rejected_custom_conf_leaves_the_included_file => rejected_include;
     settings_that_name_another_installation_are_tried => other_installation;
+    a_read_only_default_counts_unless_it_depends_on_the_role => read_only_default;
     a_failed_start_keeps_postgresqls_error => failed_start;
 }
 
@@ -158,12 +159,18 @@ async fn other_installation(lab: Lab) {
         found.into_iter().filter(|(fault, _)| *fault == kind).map(|(_, error)| error).collect::<String>()
     };
     assert_eq!(preview(Fault::Start, &|it| it.bin_dir.clone_from(&copy)).await, "");
+    let link = lab.path().join("link");
+    symlink(node.data_dir(), &link).expect("the directory is writable");
+    let mut linked = node.settings.clone();
+    set(&mut linked, &[("data_directory", &link.display().to_string())]);
+    assert_eq!(node.postgres.preview_settings(Arc::new(linked), soon()).await.rejected, [], "another name of the same directory");
     for (error, words) in [
         (preview(Fault::Start, &|it| it.bin_dir.clone_from(&newer)).await, "incompatible"),
         (preview(Fault::Start, &|it| it.data_dir.clone_from(&copy)).await, "no database cluster"),
         (preview(Fault::Start, &|it| "gone".clone_into(&mut it.config_base_name)).await, "gone.conf"),
         (preview(Fault::Start, &|it| it.pgpass = "/nonexistent/pgpass".into()).await, "postgresql.pgpass"),
         (preview(Fault::Program, &|it| (it.bin_dir, it.use_pg_rewind) = (copy.clone(), true)).await, "pg_rewind"),
+        (preview(Fault::Program, &|it| (it.bin_dir, it.use_pg_rewind) = (copy.clone(), true)).await, "pg_waldump"),
     ] {
         assert!(error.contains(words), "{words}: {error}");
     }
@@ -261,6 +268,16 @@ async fn faults(lab: Lab) {
     finds(&node, Fault::Archive, &segment).await;
     fs::remove_file(extension).expect("the file exists");
     finds(&node, Fault::Sessions, "extension.so").await;
+}
+
+async fn read_only_default(lab: Lab) {
+    let mut node = lab.primary("a").await;
+    let is_read_only = async |node: &Node| node.postgres.preflight(soon()).await.service.map(|service| service.is_read_only);
+    node.reconfigure(|settings| set(settings, &[("default_transaction_read_only", "on")])).await;
+    assert_eq!(is_read_only(&node).await, Some(true));
+    let of_role = serde_json::json!({"default_transaction_read_only": "on"});
+    node.reconfigure(|settings| settings.postgresql.replica_method_sections.extend([("parameters_replica".to_owned(), of_role)])).await;
+    assert_eq!(is_read_only(&node).await, Some(false));
 }
 
 async fn failed_start(lab: Lab) {

@@ -156,7 +156,7 @@ async fn an_agent_upgrade_keeps_the_server_the_lock_and_the_guard(store: StoreKi
         refused(reason).await?;
         // The command's preflight may have refused before the new binary was asked.
         let answer = leader.send("POST", "/upgrade", &json!({})).await?;
-        ensure!(answer.status >= 400 && answer.body.contains(reason), "{answer:?}");
+        ensure!(answer.status == 422 && answer.body.contains(reason), "{answer:?}");
         leader.change_file(|changed| changed.clone_from(&file))?;
     }
     leader.change_file(|file| settings::exchange_store(file, "etcd3", json!({"hosts": leader.rest.to_string()})))?;
