@@ -231,10 +231,9 @@ drills: AGENT ?= quorate
 drills: STORE ?= $(if $(filter patroni,$(AGENT)),etcd3,raft)
 drills: MINUTES ?= 20
 drills: SERVERS = $(or $(QUORATE_SERVERS),/var/tmp/quorate-servers)
-drills: export QUORATE_TEST_PATRONI ?= $(SERVERS)/patroni-4.1.6/bin
 drills:
 	@scripts/install-deps drills
-	@$(if $(filter patroni,$(AGENT)),scripts/install-servers patroni-4.1.6)
+	@$(if $(filter patroni,$(AGENT)),scripts/install-servers patroni)
 	@$(if $(POSTGRESQL),scripts/install-servers postgresql-$(POSTGRESQL) pgbackrest)
 	@$(CARGO) build $(HARNESS)
 	@$(if $(POSTGRESQL),QUORATE_TEST_PG_BIN=$(SERVERS)/postgresql-$(POSTGRESQL)/bin PATH="$(SERVERS)/pgbackrest/bin:$$PATH") \
