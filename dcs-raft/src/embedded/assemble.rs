@@ -8,12 +8,13 @@ use std::time::Duration;
 use dcs_core::{Deadline, chain};
 use tokio::time::{Instant, sleep};
 
-use super::discover::Survey;
+use super::discover::{ASK, Survey};
 use super::{Membership, STOP, Shared, blocking};
 use crate::command::{Foundation, Member};
 use crate::driver::Driver;
 use crate::identity::{ClusterId, NodeId};
 use crate::membership::{self, Roster, Step};
+use crate::message::Request;
 use crate::replica::{Options, Replica, ReplicaError};
 use crate::status::{NodeRole, Status};
 use crate::storage::{HardState, OpenError, RedbStorage, Remembered, Storage as _, WriteError};
@@ -28,7 +29,7 @@ const WAIT_FOR_ALL: Duration = Duration::from_secs(5);
 /// How often the log repeats that a node has no cluster.
 const SAY_AGAIN: Duration = Duration::from_secs(10);
 
-/// How often a member checks for an unusable foundation and for duplicate placeholders.
+/// How often a member checks for an unusable foundation, changed addresses and duplicate placeholders.
 const REPAIR: Duration = Duration::from_secs(2);
 
 /// How often a member checks that the others list it correctly.
@@ -55,6 +56,14 @@ enum AssembleError {
 /// its foundation.
 fn is_unused(remembered: &Remembered) -> bool {
     remembered.hard_state == HardState::default() && remembered.snapshot.is_none() && remembered.entries.is_empty()
+}
+
+/// Points the links at the addresses where the members have just identified themselves.
+fn locate_peers(member: &Membership, roster: &Roster) {
+    let partners = roster.partners().iter().map(|partner| &partner.identity);
+    for partner in partners.filter(|partner| partner.cluster == Some(member.foundation.cluster)) {
+        member.links.introduce(partner.id, &partner.address);
+    }
 }
 
 impl Shared {
@@ -204,8 +213,14 @@ impl Shared {
             sleep(REPAIR).await;
             let Some(status) = member.status().await else { continue };
             let is_unused = status.term == 0 && status.last_index == 0;
-            if is_unused && let Some(objection) = self.survey().await.roster.objection(&member.foundation) {
-                return objection;
+            if is_unused || (status.leader.is_none() && status.role != NodeRole::Removed) {
+                let Survey { roster, .. } = self.survey().await;
+                if is_unused && let Some(objection) = roster.objection(&member.foundation) {
+                    return objection;
+                }
+                locate_peers(member, &roster);
+            } else {
+                self.record_address(member).await;
             }
             if status.role == NodeRole::Leader {
                 self.remove_duplicate_placeholders(member, &status).await;
@@ -215,6 +230,16 @@ impl Shared {
                 self.check_membership(member, &status).await;
             }
         }
+    }
+
+    /// Has the leader update this node's address in the member list, if it has changed.
+    async fn record_address(&self, member: &Membership) {
+        let address = self.address.to_string();
+        let Some(former) = member.driver.members().remove(&self.id).filter(|listed| listed.address != address) else { return };
+        tracing::info!("this Raft node has moved from {} to {address}", former.address);
+        let recorded =
+            Deadline::after(ASK).bound("record the address", member.driver.request(Request::Join { id: self.id, address })).await;
+        tracing::debug!("the response to the new address: {recorded:?}");
     }
 
     /// A node without a leader may have been removed, or the others may list it under a former address.
@@ -236,7 +261,8 @@ impl Shared {
         let Survey { roster, .. } = self.survey().await;
         let partners = roster.partners().iter().map(|partner| &partner.identity);
         for partner in partners.filter(|partner| partner.cluster == Some(member.foundation.cluster)) {
-            if partner.members.contains(&address) {
+            // After a move, the address in that list may be another node's former one.
+            if known_here && partner.members.contains(&address) {
                 return;
             }
             if known_here {

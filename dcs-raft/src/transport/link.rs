@@ -66,11 +66,12 @@ pub struct PeerLinks {
 
 #[derive(Debug)]
 struct Link {
+    /// The address that the link connects to.
     address: String,
     queue: Arc<Queue>,
     state: Arc<Mutex<State>>,
-    /// It is no peer, as far as this node knows, and has introduced itself.
-    stranger: bool,
+    /// The node's address in the member list, which lags behind `address` after a move. `None` if the list lacks the node.
+    listed: Option<String>,
     _task: Task,
 }
 
@@ -89,38 +90,36 @@ impl PeerLinks {
     /// Sets the peers and their addresses. Unchanged links stay connected. This node may be listed, and gets no link.
     pub fn set_peers(&self, peers: &BTreeMap<NodeId, String>) {
         let mut links = lock(&self.links);
-        links.retain(|node, link| peers.contains_key(node) || link.stranger);
-        for (&node, address) in peers {
-            let (queue, state) = match links.remove(&node) {
-                Some(link) if link.address == *address => {
-                    links.insert(node, Link { stranger: false, ..link });
-                    continue;
-                }
-                // What waits is for the node, wherever it is.
-                Some(Link { queue, state, .. }) => {
-                    let heard = lock(&state).heard;
-                    (queue, Arc::new(Mutex::new(State { connected: false, heard })))
-                }
-                None if node == self.local.id => continue,
-                None => Default::default(),
+        links.retain(|node, link| peers.contains_key(node) || link.listed.is_none());
+        for (&node, address) in peers.iter().filter(|(node, _)| **node != self.local.id) {
+            let link = match links.remove(&node) {
+                Some(link) if link.address == *address || link.listed.as_ref() == Some(address) => link,
+                former => self.link(node, address.clone(), former),
             };
-            links.insert(node, self.link(node, address.clone(), queue, state));
+            links.insert(node, Link { listed: Some(address.clone()), ..link });
         }
     }
 
-    /// A node has said who and where it is. If it is no peer yet, this node has not heard of everything: the others may have
-    /// let it in, and it may even lead them. Without an answer it could not tell this node of itself.
+    /// Connects to a node at the address that it has reported, unless it is a peer that is connected already.
+    ///
+    /// The member list may be outdated: it may lack a new node, which may even be the leader, or have a node's former address. Updating
+    /// the list needs a majority, and therefore these links.
     pub fn introduce(&self, node: NodeId, address: &str) {
         let mut links = lock(&self.links);
-        if node == self.local.id || links.get(&node).is_some_and(|link| !link.stranger || link.address == address) {
+        let stays = |link: &Link| link.address == address || (link.listed.is_some() && lock(&link.state).connected);
+        if node == self.local.id || links.get(&node).is_some_and(stays) {
             return;
         }
-        let state = State { connected: false, heard: Some(Instant::now()) };
-        let link = self.link(node, address.to_owned(), Arc::default(), Arc::new(Mutex::new(state)));
-        links.insert(node, Link { stranger: true, ..link });
+        let link = self.link(node, address.to_owned(), links.remove(&node));
+        lock(&link.state).heard = Some(Instant::now());
+        links.insert(node, link);
     }
 
-    fn link(&self, peer: NodeId, address: String, queue: Arc<Queue>, state: Arc<Mutex<State>>) -> Link {
+    /// A new link, which takes over the queued frames of the `former` link to the same node.
+    fn link(&self, peer: NodeId, address: String, former: Option<Link>) -> Link {
+        let heard = former.as_ref().and_then(|link| lock(&link.state).heard);
+        let state = Arc::new(Mutex::new(State { connected: false, heard }));
+        let (queue, listed) = former.map(|link| (link.queue, link.listed)).unwrap_or_default();
         let run = Run {
             peer,
             address: address.clone(),
@@ -131,7 +130,7 @@ impl PeerLinks {
             quiet: Quiet::new(LOG_EVERY),
             told: String::new(),
         };
-        Link { address, queue, state, stranger: false, _task: Task(self.runtime.spawn(run.forever())) }
+        Link { address, queue, state, listed, _task: Task(self.runtime.spawn(run.forever())) }
     }
 
     /// Sends a frame, sooner or later or never. Does not wait: what cannot be sent is lost.
@@ -161,7 +160,7 @@ impl PeerLinks {
     pub fn take_reports(&self) -> Vec<(NodeId, LinkReport)> {
         let mut links = lock(&self.links);
         let was_heard = |link: &Link| lock(&link.state).heard.is_some_and(|heard| heard.elapsed() < STRANGER);
-        links.retain(|_, link| !link.stranger || was_heard(link));
+        links.retain(|_, link| link.listed.is_some() || was_heard(link));
         links.iter().flat_map(|(&node, link)| link.queue.reports().map(move |report| (node, report))).collect()
     }
 }

@@ -307,3 +307,28 @@ async fn hosts_are_the_reachable_nodes_without_witnesses() {
     cluster.stop_node(2).await;
     counts(cluster.store(0), 1).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_that_all_return_on_other_addresses_find_each_other() {
+    let mut cluster = Cluster::start(3).await;
+    put(&cluster.store(0), "/moved/key", "kept").await;
+    let ids = |statuses: Vec<Option<Status>>| statuses.into_iter().flatten().map(|status| status.id).collect::<Vec<_>>();
+    let before = ids(cluster.until("all nodes vote", |statuses| voters(statuses, 3)).await);
+    let [a, b, c] = [10, 11, 12].map(|node| address(&cluster.network, node));
+    // First new addresses, then each other's.
+    for addresses in [[&a, &b, &c], [&b, &c, &a]] {
+        for position in 0..3 {
+            cluster.stop_node(position).await;
+        }
+        cluster.addresses = addresses.into_iter().cloned().collect();
+        cluster.start_node(0).await;
+        cluster.start_node(1).await;
+        assert_eq!(read(&cluster.store(0), "/moved/").await, [pair("/moved/key", "kept")], "a majority is enough");
+        cluster.start_node(2).await;
+        let is_current = |status: &Status| {
+            status.peers.iter().all(|peer| peer.connected && before.iter().zip(addresses).any(|known| known == (&peer.id, &peer.address)))
+        };
+        let recorded = |statuses: &[Option<Status>]| voters(statuses, 3) && statuses.iter().flatten().all(is_current);
+        assert_eq!(ids(cluster.until("every node lists the new addresses", recorded).await), before);
+    }
+}
