@@ -431,6 +431,12 @@ pub trait Peers: Send + Sync + fmt::Debug {
     /// that they reported. An unreachable target is retried once within the deadline. A rejection ends the call immediately.
     async fn ask_for_word(&self, targets: &[PeerTarget], call: &FailsafeCall, deadline: Deadline) -> Option<BTreeMap<MemberName, Lsn>>;
 
-    /// Whether anything answers `GET /liveness` at `api_url`, with any status (the duplicate name check).
+    /// Whether anything answers `GET /liveness` at `api_url`, with any status.
     async fn is_alive(&self, api_url: &str, deadline: Deadline) -> bool;
+
+    /// The duplicate name check: whether an agent with the name of `target`, in the cluster with this scope and system identifier, runs
+    /// at its URL. Another program or member may have received that address. The default takes any response for that agent's.
+    async fn is_running(&self, target: &PeerTarget, _scope: &str, _system_id: Option<&str>, deadline: Deadline) -> bool {
+        self.is_alive(&target.api_url, deadline).await
+    }
 }

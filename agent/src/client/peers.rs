@@ -29,6 +29,9 @@ const LIVENESS_LIMIT: Duration = Duration::from_secs(3);
 /// The header of an agent that has not joined its cluster yet. It may be this agent itself, so the duplicate name check ignores it.
 pub(crate) const STARTING: &str = "x-quorate-starting";
 
+/// The header that names the member for which a failsafe request is meant.
+pub(crate) const RECIPIENT: &str = "x-quorate-recipient";
+
 /// The largest accepted response body.
 const MAX_BODY: usize = 4 << 20;
 
@@ -104,6 +107,45 @@ impl Peers for HttpPeers {
         let limit = LIVENESS_LIMIT.min(deadline.remaining());
         self.client().get(url).timeout(limit).send().await.is_ok_and(|response| !response.headers().contains_key(STARTING))
     }
+
+    async fn is_running(&self, target: &PeerTarget, scope: &str, system_id: Option<&str>, deadline: Deadline) -> bool {
+        if !self.is_alive(&target.api_url, deadline).await {
+            return false;
+        }
+        // The status of an agent whose PostgreSQL hangs may time out.
+        let Ok(body) = fetch(&self.client(), &target.api_url, deadline.remaining()).await else { return true };
+        let status: Value = serde_json::from_slice(&body).unwrap_or_default();
+        let is_other = !status["patroni"].is_object()
+            || differs(&status["patroni"]["name"], target.name.as_str())
+            || differs(&status["patroni"]["scope"], scope)
+            || system_id.is_some_and(|ours| differs(&status["database_system_identifier"], ours));
+        if is_other {
+            tracing::info!("another member or program now responds at {}", target.api_url);
+        }
+        !is_other
+    }
+}
+
+/// Whether a field of a status is present and not `expected`. Old versions of Patroni report no name.
+fn differs(reported: &Value, expected: &str) -> bool {
+    reported.as_str().is_some_and(|reported| !reported.is_empty() && reported != expected)
+}
+
+/// Parses the status of `target`. It is null if a standby of another name has received the address, because that node would vote twice.
+/// A primary counts under any name.
+fn status_of(target: &PeerTarget, body: &[u8]) -> Value {
+    let status: Value = serde_json::from_slice(body).unwrap_or_default();
+    let responder = &status["patroni"]["name"];
+    if differs(responder, target.name.as_str()) && read_status(&status).is_none_or(|status| status.in_recovery) {
+        tracing::warn!("Request failed to {}: GET {} (the member {responder} has this address)", target.name, target.api_url);
+        return Value::Null;
+    }
+    status
+}
+
+/// The value of the header [`RECIPIENT`] for this member.
+pub(crate) fn recipient(name: &MemberName) -> String {
+    form_urlencoded::byte_serialize(name.as_str().as_bytes()).collect()
 }
 
 /// Sends a failsafe request to one member, and returns its acknowledgement with its position, if any. An unreachable member is retried with
@@ -120,9 +162,9 @@ async fn ask_one_for_word(
         return (name.clone(), None);
     };
     let first = WORD_LIMIT.max(deadline.remaining() / 2);
-    let mut answer = post(client, &url, body, first.min(deadline.remaining())).await;
+    let mut answer = post(client, name, &url, body, first.min(deadline.remaining())).await;
     if answer.is_err() && !deadline.has_passed() {
-        answer = post(client, &url, body, deadline.remaining()).await;
+        answer = post(client, name, &url, body, deadline.remaining()).await;
     }
     match answer {
         Ok((accepted, position, text)) => {
@@ -137,9 +179,15 @@ async fn ask_one_for_word(
 }
 
 /// Returns whether the member accepted, its position, and the response text.
-async fn post(client: &reqwest::Client, url: &str, body: &str, limit: Duration) -> Result<(bool, Option<Lsn>, String), String> {
+async fn post(
+    client: &reqwest::Client,
+    to: &MemberName,
+    url: &str,
+    body: &str,
+    limit: Duration,
+) -> Result<(bool, Option<Lsn>, String), String> {
     let request = client.post(url).header(http::header::CONTENT_TYPE, "application/json").body(body.to_owned());
-    let mut response = request.timeout(limit).send().await.map_err(explain)?;
+    let mut response = request.header(RECIPIENT, recipient(to)).timeout(limit).send().await.map_err(explain)?;
     let position = response.headers().get("lsn").and_then(|lsn| lsn.to_str().ok()?.trim().parse().ok()).map(Lsn);
     let text = read(&mut response).await?;
     Ok((response.status() == http::StatusCode::OK && text == b"Accepted", position, String::from_utf8_lossy(&text).into_owned()))
@@ -150,7 +198,7 @@ async fn ask(client: &reqwest::Client, target: &PeerTarget, deadline: Deadline) 
     let answer = match fetch(client, api_url, STATUS_LIMIT.min(deadline.remaining())).await {
         Ok(body) => {
             tracing::info!("Got response from {name} {api_url}: {}", String::from_utf8_lossy(&body));
-            serde_json::from_slice(&body).unwrap_or_default()
+            status_of(target, &body)
         }
         Err(problem) => {
             tracing::warn!("Request failed to {name}: GET {api_url} ({problem})");
@@ -162,7 +210,7 @@ async fn ask(client: &reqwest::Client, target: &PeerTarget, deadline: Deadline) 
 
 async fn ask_for_health(client: &reqwest::Client, target: &PeerTarget, deadline: Deadline) -> Option<(MemberName, Level)> {
     let body = fetch(client, &target.api_url, STATUS_LIMIT.min(deadline.remaining())).await.ok()?;
-    let status: Value = serde_json::from_slice(&body).ok()?;
+    let status = status_of(target, &body);
     let is_reported = |level: &Level| status["quorate"]["health"]["status"] == level.as_str();
     Some((target.name.clone(), [Level::Healthy, Level::Degraded, Level::Failed].into_iter().find(is_reported)?))
 }
@@ -417,5 +465,36 @@ mod tests {
         assert!(peers.is_alive(&server(Some("HTTP/1.0 503 no\r\n\r\n")).await, long).await);
         assert!(!peers.is_alive(&server(None).await, short).await);
         assert!(!peers.is_alive("", long).await);
+    }
+
+    async fn responder(body: &Value) -> PeerTarget {
+        target("a", server(Some(format!("HTTP/1.0 200 OK\r\n\r\n{body}").leak())).await)
+    }
+
+    #[tokio::test]
+    async fn only_an_agent_with_the_same_identity_is_a_duplicate() {
+        let peers = HttpPeers::new(HttpClientSettings::default().client().unwrap());
+        for (status, expected) in [
+            (json!({"patroni": {"scope": "s", "name": "a"}, "database_system_identifier": "1"}), true),
+            (json!({"patroni": {"scope": "s", "name": "a"}}), true),
+            (json!({"patroni": {"scope": "s"}}), true),
+            (json!({"patroni": {"scope": "s", "name": "b"}}), false),
+            (json!({"patroni": {"scope": "t", "name": "a"}}), false),
+            (json!({"patroni": {"scope": "s", "name": "a"}, "database_system_identifier": "2"}), false),
+            (json!("a web server"), false),
+        ] {
+            let found = peers.is_running(&responder(&status).await, "s", Some("1"), Deadline::after(Duration::from_secs(60))).await;
+            assert_eq!(found, expected, "{status}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_standby_at_another_members_address_does_not_respond_for_it() {
+        let peers = HttpPeers::new(HttpClientSettings::default().client().unwrap());
+        for (name, position, counts) in [("a", "replayed_location", true), ("b", "replayed_location", false), ("b", "location", true)] {
+            let asked = responder(&json!({"patroni": {"name": name}, "xlog": {position: 5}})).await;
+            let answers = peers.poll(&[asked], Deadline::after(Duration::from_secs(60))).await;
+            assert_eq!(answers[0].1 != PeerAnswer::Unreachable, counts, "{name} {position}");
+        }
     }
 }

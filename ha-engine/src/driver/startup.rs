@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use dcs_core::Deadline;
-use dcs_core::model::Role;
+use dcs_core::model::{Role, SystemId};
 
 use super::Engine;
 use crate::cancel::Cancel;
 use crate::decide::events::Event;
 use crate::decide::fencing::abandoned;
 use crate::decide::plan_nobody;
+use crate::types::observation::PeerTarget;
 use crate::types::server::{StopHook, StopOutcome, StopRequest};
 use crate::types::sync_names::PLACEHOLDER;
 
@@ -55,7 +56,7 @@ impl Engine {
             pause = (pause * 2).min(LAST_RETRY);
         };
         if let Some(api_url) = view.member(&self.me).and_then(|member| member.record.api_url.clone())
-            && self.peers.is_alive(&api_url, Deadline::after(NAMESAKE)).await
+            && self.has_duplicate(api_url, view.system_id()).await
         {
             return Some(format!("Can't start; there is already a node named '{}' running", self.me));
         }
@@ -87,6 +88,12 @@ impl Engine {
         None
     }
 
+    /// Whether another agent with this node's identity runs at `api_url`.
+    async fn has_duplicate(&self, api_url: String, system_id: Option<SystemId>) -> bool {
+        let target = PeerTarget { name: self.me.clone(), api_url };
+        self.peers.is_running(&target, &self.settings.scope, system_id.as_ref().map(SystemId::as_str), Deadline::after(NAMESAKE)).await
+    }
+
     /// Waits, and returns `true` if a shutdown was requested meanwhile.
     async fn stopped_while_waiting(&mut self, pause: Duration) -> bool {
         let until = tokio::time::Instant::now() + pause;
@@ -110,7 +117,7 @@ impl Engine {
             self.postgres.adopt(Deadline::after(LOOK)).await;
             self.postgres.observe(false, Deadline::after(LOOK)).await
         };
-        let (server, namesake) = tokio::join!(look, self.peers.is_alive(&self.settings.api_url, Deadline::after(NAMESAKE)));
+        let (server, namesake) = tokio::join!(look, self.has_duplicate(self.settings.api_url.clone(), None));
         // For an unresponsive server, the data directory determines the role.
         if !server.is_or_becomes_primary() {
             // A dead postmaster may have left backends.

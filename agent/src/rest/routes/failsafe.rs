@@ -9,6 +9,7 @@ use ha_engine::decide::failsafe::exclusion::FailsafeCall;
 use http::{HeaderMap, StatusCode};
 use serde_json::{Map, Value, json};
 
+use crate::client::peers::{RECIPIENT, recipient};
 use crate::rest::app::App;
 use crate::rest::body::{Presence, read_object};
 use crate::rest::reply::Reply;
@@ -36,6 +37,10 @@ pub(super) async fn post(app: &App, headers: &HeaderMap, body: Body) -> Reply {
         return Reply::error_page(StatusCode::BAD_REQUEST, "The body lacks `name`, `conn_url` or `api_url`");
     };
     let name = call.name.clone();
+    if headers.get(RECIPIENT).is_some_and(|meant| *meant != recipient(&app.handle.snapshot().settings.name)) {
+        tracing::warn!("rejected failsafe request from {name}: it is meant for the member that had this address before");
+        return Reply::text(StatusCode::INTERNAL_SERVER_ERROR, "Another member has this address");
+    }
     match app.handle.give_word(call) {
         Ok(position) => {
             tracing::debug!("accepted failsafe request from {name}");
