@@ -9,12 +9,14 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 pub(crate) use self::directories::ensure_directories;
+pub(crate) use self::includes::names_other_data;
 use super::render;
 use crate::postgres::datadir::data_dir;
 use crate::postgres::datadir::durable::{self, about};
 use crate::settings::PostgresSettings;
 
 mod directories;
+mod includes;
 
 /// Where the files are.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -213,6 +215,9 @@ pub(crate) fn save_backups(paths: &Paths, modes: Modes, hba_redirected: bool, id
             tracing::error!("unable to create backup copies of configuration files: {error}");
         }
     }
+    if let Err(error) = includes::save(paths, modes) {
+        tracing::error!("unable to create backup copies of included configuration files: {error}");
+    }
 }
 
 /// Puts missing configuration files back from their copies. `pg_ident.conf` is created empty if there is no copy. Failures
@@ -223,6 +228,7 @@ pub(crate) fn restore_backups(paths: &Paths, modes: Modes, hba_redirected: bool,
             continue;
         }
         let restored = match fs::read(&backup) {
+            Ok(content) if file == paths.postgresql_conf || file == paths.base_conf => includes::restore(paths, modes, file, &content),
             Ok(content) => write(paths, modes, file, &content),
             Err(error) if error.kind() == io::ErrorKind::NotFound && file == paths.pg_ident => write(paths, modes, file, b""),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

@@ -49,6 +49,11 @@ pub(crate) fn render(conf: &PostgresqlConf<'_>) -> String {
     text
 }
 
+/// A last line that overrides any other `data_directory`. Its comment keeps it out of [`parameters_of`].
+pub(crate) fn own_data_directory(path: &Path) -> String {
+    format!("\ndata_directory = '{}' # postgresql.data_dir\n", escape(&path.to_string_lossy()))
+}
+
 /// The parameters in a file that Quorate or Patroni has rendered. Any other file has none.
 pub(crate) fn parameters_of(text: &str) -> impl Iterator<Item = (&str, String)> {
     text.strip_prefix(HEADER_MARK).unwrap_or_default().lines().filter_map(|line| {
@@ -84,7 +89,7 @@ pub(crate) fn without_our_settings(auto_conf: &[u8], decided: Option<&str>) -> O
     (kept.len() != auto_conf.len()).then_some(kept)
 }
 
-fn parameter_set_by(line: &[u8]) -> Option<&str> {
+pub(super) fn parameter_set_by(line: &[u8]) -> Option<&str> {
     let line = line.trim_ascii();
     let end = line.iter().position(|byte| !(byte.is_ascii_alphanumeric() || *byte == b'_')).unwrap_or(line.len());
     let (name, rest) = line.split_at(end);

@@ -163,7 +163,7 @@ impl LocalPostgres {
         let keeps_recovery = matches!(stage, Stage::Custom { keep_existing_recovery_conf: true });
         let decided = (self.settings().global.synchronous_mode != SyncMode::Off).then_some(SyncNames::PARAMETER);
         blocking(move || {
-            let text = render::render(&PostgresqlConf {
+            let mut text = render::render(&PostgresqlConf {
                 include: working_include.as_ref().unwrap_or(&paths.include),
                 parameters: &validated.kept,
                 hba_file: (stage.is_custom() || !parameters.contains("hba_file")).then_some(&*paths.pg_hba),
@@ -171,6 +171,10 @@ impl LocalPostgres {
                 recovery: &recovery.kept,
             });
             files::keep_original_conf(&paths, modes)?;
+            // A clone or a rewind copies the source's files, and their `data_directory` would override `-D`.
+            if files::names_other_data(&paths, text.as_bytes()) {
+                text.push_str(&render::own_data_directory(&paths.data_dir));
+            }
             files::write(&paths, modes, &paths.postgresql_conf, text.as_bytes())?;
             if !keeps_recovery {
                 files::clean_auto_conf(&paths, modes, decided);
@@ -262,6 +266,11 @@ impl LocalPostgres {
     /// Everything that is written before a start.
     pub(crate) async fn write_configuration_for_start(&self, parameters: &Parameters) -> Result<(), String> {
         let written = |file: &str, error: io::Error| format!("cannot start PostgreSQL: {file} could not be written: {error}");
+        // The configuration directory may not have been writable after the clone.
+        let conf = self.paths().postgresql_conf;
+        if !blocking(move || conf.exists()).await {
+            self.restore_backups().await;
+        }
         self.write_postgresql_conf(Some(parameters)).await.map_err(|error| written("postgresql.conf", error))?;
         self.resolve_addresses();
         self.write_hba().await.map_err(|error| written("pg_hba.conf", error))?;

@@ -284,3 +284,44 @@ fn nothing_is_made_inside_an_empty_data_directory() {
     ensure_directories(&node.paths.data_dir, &parameters, None).expect("skipped");
     assert!(!node.paths.data_dir.join("sockets").exists());
 }
+
+#[test]
+fn a_standby_gets_the_included_settings_but_not_the_paths_of_its_source() {
+    let source = node(true);
+    let etc = &source.paths.config_dir;
+    let data = source.paths.data_dir.display();
+    let original = format!("Data_Directory '{data}' # here\ninclude_dir = 'conf.d'\ninclude_dir empty\ninclude '/nonexistent.conf'\n");
+    source.write(&source.paths.postgresql_conf, &original);
+    fs::create_dir(etc.join("conf.d")).unwrap();
+    for (name, content) in [("a.conf", "include 'it''s'\n"), ("it's", "work_mem = 7MB\n"), ("own.conf", "theirs"), ("removed.conf", "")] {
+        source.write(&etc.join("conf.d").join(name), content);
+    }
+    save_backups(&source.paths, source.modes, false, false);
+    fs::remove_file(etc.join("conf.d/removed.conf")).unwrap();
+    save_backups(&source.paths, source.modes, false, false);
+    assert!(!names_other_data(&source.paths, original.as_bytes()));
+    assert_eq!(text(&source.paths.postgresql_conf), original);
+
+    let (data_dir, config_dir) = (etc.with_file_name("clone"), etc.with_file_name("etc2"));
+    fs::rename(&source.paths.data_dir, &data_dir).unwrap();
+    let standby = Paths::new(&PostgresSettings { data_dir, config_dir: config_dir.clone(), ..testing::settings() });
+    fs::create_dir_all(config_dir.join("conf.d")).unwrap();
+    fs::write(config_dir.join("conf.d/own.conf"), "ours").unwrap();
+    restore_backups(&standby, source.modes, false, false);
+    let restored = text(&standby.postgresql_conf);
+    assert_eq!(restored.lines().filter(|line| !line.starts_with('#')).collect::<Vec<_>>(), ["include_dir = 'conf.d'", "include_dir empty"]);
+    let included = ["a.conf", "it's", "own.conf"].map(|name| text(&config_dir.join("conf.d").join(name)));
+    assert_eq!(included, ["include 'it''s'\n", "work_mem = 7MB\n", "ours"]);
+    assert!(config_dir.join("empty").is_dir() && !config_dir.join("conf.d/removed.conf").exists());
+}
+
+#[test]
+fn another_data_directory_is_found_at_any_depth() {
+    let node = node(false);
+    node.write(&node.paths.base_conf, "include_if_exists 'more'\ninclude 'postgresql.base.conf'\n");
+    for (line, expected) in [("data_directory='/other'\r\n", true), ("#data_directory = '/other'", false), ("data_directory_mode 1", false)]
+    {
+        node.write(&node.paths.config_dir.join("more"), line);
+        assert_eq!(names_other_data(&node.paths, b"include 'postgresql.base.conf'"), expected, "{line}");
+    }
+}
