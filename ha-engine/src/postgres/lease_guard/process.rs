@@ -92,7 +92,8 @@ impl GuardProcess {
             "" => return Err(io::Error::other("it exited immediately")),
             LOCKED => tracing::info!("lease guard started, locked in memory (pid {pid})"),
             why => tracing::info!(
-                "lease guard started (pid {pid}), not locked in memory: {why}; set `LimitMEMLOCK=infinity` so that swapping cannot delay it"
+                "lease guard started (pid {pid}), not locked in memory: {why}; if this machine swaps, raise the memlock limit \
+                 (`LimitMEMLOCK=infinity` under systemd, or the container runtime's setting)"
             ),
         }
         Ok(())

@@ -214,8 +214,9 @@ impl LocalPostgres {
     }
 
     pub(crate) async fn read_control_data(&self, deadline: Deadline) -> Result<ControlData, OperationFailed> {
-        // During a clone the control file is not yet this node's.
-        if self.server_state() == ServerState::CreatingReplica || self.major().await.is_none() {
+        // While a program fills the data directory, the control file is missing or not yet this node's.
+        let filling = [ServerState::CreatingReplica, ServerState::InitializingNewCluster, ServerState::RunningCustomBootstrap];
+        if filling.contains(&self.server_state()) || self.major().await.is_none() {
             return Err(OperationFailed("there is no control file to read".to_owned()));
         }
         let read = self.control.read(self.program("pg_controldata"), &self.data_dir(), deadline).await;
