@@ -7,7 +7,7 @@ use ha_engine::settings::values;
 use serde_json::Value;
 
 use super::error::{KeyError, KeyPlace};
-use super::tree::{Content, Entry, Mapping, Place};
+use super::tree::{Entry, Mapping, Place};
 
 const NO_REST_PASSWORD: &str = "the REST API requires no password";
 const NO_SSLMODE: &str = "the PostgreSQL server's certificate is not verified";
@@ -68,7 +68,7 @@ impl Blanks {
     /// Records the empty security settings of `document`, which was parsed from `text`.
     pub(super) fn add_document(&mut self, document: &Mapping, text: &str) {
         for (path, _) in PROTECTIONS {
-            let Some(entry) = find(document, path).filter(|entry| is_blank(path, &entry.node.to_value())) else { continue };
+            let Some(entry) = document.find(path).filter(|entry| is_blank(path, &entry.node.to_value())) else { continue };
             let is_lost = matches!(path, "raft.password" | "restapi.auth") && has_unquoted_value(entry, text);
             self.add(path, entry.place.clone(), is_lost.then_some(Lost::Unquoted));
         }
@@ -80,7 +80,7 @@ impl Blanks {
     ///
     /// A value was lost.
     pub(super) fn check(&self, merged: &Mapping) -> Result<Vec<String>, KeyError> {
-        let is_set = |path: &str| find(merged, path).is_some_and(|entry| !is_blank(path, &entry.node.to_value()));
+        let is_set = |path: &str| merged.find(path).is_some_and(|entry| !is_blank(path, &entry.node.to_value()));
         let is_protected = |blank: &Blank| PROTECTIONS.iter().any(|(path, effect)| is_set(path) && blank.is_covered_by(path, effect));
         let mut warnings = Vec::new();
         for Blank { path, effect, place, lost } in self.0.iter().filter(|blank| !is_protected(blank)) {
@@ -112,14 +112,6 @@ impl Blank {
     /// The REST API's password has several spellings, and any one of them is enough.
     fn is_covered_by(&self, path: &str, effect: &str) -> bool {
         path == self.path || (effect == NO_REST_PASSWORD && self.effect == NO_REST_PASSWORD)
-    }
-}
-
-fn find<'a>(mapping: &'a Mapping, path: &str) -> Option<&'a Entry> {
-    let Some((section, rest)) = path.split_once('.') else { return mapping.get(path) };
-    match &mapping.get(section)?.node.content {
-        Content::Mapping(inner) => find(inner, rest),
-        _ => None,
     }
 }
 

@@ -18,7 +18,7 @@ use super::sections::store::{StoreSettings, Stores};
 use super::source::{self, Origin};
 use super::stores::builtin_stores;
 use super::tree::{Mapping, Places, deep_equal};
-use super::{merge, schema, security};
+use super::{files, merge, schema, security};
 
 /// The local configuration of one node: files or variables, with the environment laid over.
 #[derive(Clone)]
@@ -156,12 +156,14 @@ impl LocalConfig {
     ///
     /// They cannot be read or parsed, or have vanished.
     pub fn read_again(&self) -> Result<Option<Self>, ConfigError> {
-        let Origin::Path(path) = &self.origin else { return Ok(None) };
-        if !path.exists() {
-            let error = std::io::Error::from(std::io::ErrorKind::NotFound);
-            return Err(ConfigError::Unreadable { path: path.clone(), error });
+        match self.path() {
+            Some(path) if !path.exists() => {
+                return Err(ConfigError::Unreadable { path: path.to_owned(), error: std::io::ErrorKind::NotFound.into() });
+            }
+            None if !self.places.contains(files::SECRET_FILES) => return Ok(None),
+            _ => {}
         }
-        let mut next = Self::load(Some(path), self.environment.clone())?.with_stores(self.stores.clone());
+        let mut next = Self::load(self.path(), self.environment.clone())?.with_stores(self.stores.clone());
         self.overlay.apply(&mut next.tree);
         Ok(Some(Self { overlay: self.overlay.clone(), ..next }))
     }
@@ -182,6 +184,13 @@ impl LocalConfig {
     /// The merged tree, as `--validate-config --print` shows it. Contains credentials.
     pub fn tree(&self) -> &Map<String, Value> {
         &self.tree
+    }
+
+    /// The value at a dotted path.
+    pub(super) fn value(&self, path: &str) -> Option<&Value> {
+        let mut keys = path.split('.');
+        let first = self.tree.get(keys.next()?)?;
+        keys.try_fold(first, |value, key| value.get(key))
     }
 
     /// The section `citus`, if it is complete. An incomplete one, a variable alone for example, counts as none.

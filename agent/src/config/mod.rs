@@ -15,6 +15,7 @@ mod cluster_wide;
 mod commands;
 mod env;
 mod error;
+pub(crate) mod files;
 mod generate;
 mod local;
 mod merge;

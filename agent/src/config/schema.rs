@@ -92,7 +92,7 @@ const STANDBY_CLUSTER: &[(&str, Below)] = keys![
 ];
 const QUORATE: &[(&str, Below)] = keys![
     "low_ttl" "lease_guard" "keep_divergent_wal" "hang_timeout" "max_crashes" "failover_on_full_disk" "sync_second_site"
-    "drain_timeout" "hold_timeout" "archive_keep_size" "last_backup_lsn" "reinit_on_missing_wal",
+    "drain_timeout" "hold_timeout" "archive_keep_size" "last_backup_lsn" "reinit_on_missing_wal" "secret_files" "relative_paths",
     "router": Keys(keys!["include" "console" "databases" "replica_databases" "max_replica_lag"]),
 ];
 const ETCD: &[(&str, Below)] = keys![
@@ -138,14 +138,28 @@ pub(super) fn misspelt_dynamic_keys(document: &Map<String, Value>) -> Vec<String
     warnings.iter().filter(|warning| warning.ends_with("`?")).map(|warning| warning.trim_start_matches(": ").to_owned()).collect()
 }
 
-fn check(path: &str, mapping: &Mapping, allowed: Below, warnings: &mut Vec<String>) {
-    let (known, methods): (Vec<(&str, Below)>, bool) = match allowed {
-        Anything => return,
+/// Whether `path` leads to a value in a section. A store that a program adds may have any keys.
+pub(super) fn is_setting(path: &[&str]) -> bool {
+    let step = |below, (depth, key): (usize, &&str)| {
+        let Some((known, _)) = keys_of(below) else { return Some(Anything) };
+        known.into_iter().find(|(name, _)| name == key).map(|(_, below)| below).or((depth == 0).then_some(Anything))
+    };
+    (2..=8).contains(&path.len()) && !path.contains(&"") && matches!(path.iter().enumerate().try_fold(Keys(ROOT), step), Some(Anything))
+}
+
+/// The keys of a section, and whether it may also hold sections of commands. `None` if its keys are free.
+fn keys_of(section: Below) -> Option<(Vec<(&'static str, Below)>, bool)> {
+    Some(match section {
+        Anything => return None,
         Keys(keys) => (keys.to_vec(), false),
         KeysAndMethods(keys) => (keys.to_vec(), true),
         Credentials => (AUTHENTICATION_KEYS.iter().map(|key| (*key, Anything)).collect(), false),
         Postgresql => (postgresql_keys(), true),
-    };
+    })
+}
+
+fn check(path: &str, mapping: &Mapping, allowed: Below, warnings: &mut Vec<String>) {
+    let Some((known, methods)) = keys_of(allowed) else { return };
     for entry in mapping.entries() {
         let path = join(path, &entry.key);
         match known.iter().find(|(name, _)| *name == entry.key) {

@@ -5,7 +5,7 @@
 use ha_engine::settings::values;
 use serde_json::{Map, Value};
 
-use super::tree::Places;
+use super::tree::{Places, join};
 
 /// One warning for each such setting, beginning with its place.
 pub(super) fn ineffective_settings(tree: &Map<String, Value>, places: &Places) -> Vec<String> {
@@ -13,7 +13,32 @@ pub(super) fn ineffective_settings(tree: &Map<String, Value>, places: &Places) -
     audit.rest_server();
     audit.rest_client();
     audit.stores();
-    audit.warnings
+    [audit.warnings, placeholders(tree, places)].concat()
+}
+
+/// One line for each password or token that still has the value of a sample configuration.
+pub(super) fn placeholders(tree: &Map<String, Value>, places: &Places) -> Vec<String> {
+    let line = |path: String| {
+        let place = places.nearest(&path).map(|place| format!("{place}: ")).unwrap_or_default();
+        format!("{place}`{path}` is a placeholder; set a random value, such as the output of `openssl rand -hex 24`")
+    };
+    placeholders_in("", tree).into_iter().map(line).collect()
+}
+
+fn placeholders_in(section: &str, tree: &Map<String, Value>) -> Vec<String> {
+    let is_placeholder = |text: &str| {
+        let letters: String = text.chars().filter(|letter| letter.is_alphanumeric()).collect();
+        ["changeme", "replaceme", "fixme"].iter().any(|word| letters.eq_ignore_ascii_case(word))
+    };
+    let found = tree.iter().flat_map(|(key, value)| {
+        let secret = match value {
+            Value::Object(inner) => return placeholders_in(&join(section, key), inner),
+            Value::String(text) if key == "auth" => text.split_once(':').map(|(_, password)| password),
+            _ => value.as_str().filter(|_| key.ends_with("password") || key == "token"),
+        };
+        Vec::from_iter(secret.is_some_and(is_placeholder).then(|| join(section, key)))
+    });
+    found.collect()
 }
 
 struct Audit<'a> {

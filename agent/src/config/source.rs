@@ -9,7 +9,7 @@ use super::blanks::Blanks;
 use super::env::{CONFIGURATION, Environment};
 use super::error::ConfigError;
 use super::tree::{Content, Mapping, Source};
-use super::yaml;
+use super::{files, yaml};
 
 /// What the local configuration was made of.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,7 +57,9 @@ struct Findings {
 }
 
 impl Findings {
-    fn finish(mut self, origin: Origin, tree: Mapping) -> Result<Loaded, ConfigError> {
+    fn finish(mut self, origin: Origin, mut tree: Mapping) -> Result<Loaded, ConfigError> {
+        files::resolve_paths(&mut tree)?;
+        self.warnings.extend(files::read_secrets(&mut tree)?);
         self.warnings.extend(self.blanks.check(&tree)?);
         Ok(Loaded { origin, tree, warnings: self.warnings })
     }

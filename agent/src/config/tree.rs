@@ -150,6 +150,15 @@ impl Mapping {
         self.entries.get(*self.index.get(key)?)
     }
 
+    /// The entry at a dotted path.
+    pub(super) fn find(&self, path: &str) -> Option<&Entry> {
+        let Some((section, rest)) = path.split_once('.') else { return self.get(path) };
+        match &self.get(section)?.node.content {
+            Content::Mapping(inner) => inner.find(rest),
+            _ => None,
+        }
+    }
+
     /// Adds `entry`, or puts it where an entry of the same key was, and returns that one.
     pub fn insert(&mut self, entry: Entry) -> Option<Entry> {
         match self.index.get(&entry.key) {

@@ -75,6 +75,14 @@ pub(super) fn reachable_list(value: &Value, context: &Context) -> Result<(), Str
     items.iter().try_for_each(|item| reachable(item, context))
 }
 
+/// Raft partners need not be running: one node has to start first.
+pub(super) fn resolvable_list(value: &Value, _: &Context) -> Result<(), String> {
+    value.as_array().into_iter().flatten().try_for_each(|item| {
+        let (host, port) = host_port(item)?;
+        resolve(&host, port).map(drop).map_err(|error| format!("{host}: {error}"))
+    })
+}
+
 fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, String> {
     (host, port).to_socket_addrs().map(Iterator::collect).map_err(|error| error.to_string())
 }

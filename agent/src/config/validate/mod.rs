@@ -10,12 +10,13 @@ use std::path::Path;
 use std::process::Command;
 
 use ha_engine::settings::values;
+use nix::unistd::{AccessFlags, access};
 use serde_json::{Map, Value};
 
 use super::error::ConfigError;
 use super::local::LocalConfig;
 use super::tree::join;
-use super::{STORES, node, secrets, yaml};
+use super::{STORES, files, node, secrets, security, yaml};
 
 /// Options of `--validate-config`.
 #[derive(Clone, Copy, Debug, Default)]
@@ -26,6 +27,28 @@ pub struct ValidateOptions {
 
 /// Every finding, one line each. Empty means that an agent would start with this configuration.
 pub fn validate(local: &LocalConfig, options: ValidateOptions) -> Vec<String> {
+    [validate_settings(local, options), unreadable_files(local), security::placeholders(local.tree(), local.places())].concat()
+}
+
+/// The findings for certificates and keys that this user cannot read.
+fn unreadable_files(local: &LocalConfig) -> Vec<String> {
+    let ssl = ["postgresql.parameters.ssl", "bootstrap.dcs.postgresql.parameters.ssl"].into_iter().find_map(|key| local.value(key));
+    let finding = |key: String| {
+        let value = local.value(&key)?;
+        let path = files::path_in(&key, value)?;
+        // PostgreSQL's relative paths start at the data directory, which may not exist yet.
+        let is_skipped = key.contains(".parameters.") && (path.is_relative() || ssl.and_then(values::bool_word) == Some(false));
+        if is_skipped || key.strip_prefix("bootstrap.dcs.").is_some_and(|overriding| local.value(overriding).is_some()) {
+            return None;
+        }
+        let error = access(path, AccessFlags::R_OK).err()?;
+        let reason = format!("cannot be read: {}; correct the path or the file's permissions", error.desc());
+        line(local, Outcome::wrong(Some(value), reason, Severity::Value).below(&key))
+    };
+    files::tls_settings().filter_map(finding).collect()
+}
+
+fn validate_settings(local: &LocalConfig, options: ValidateOptions) -> Vec<String> {
     let has = |key: &str| local.tree().contains_key(key);
     let has_router = local.tree().get("quorate").is_some_and(|section| section.get("router").is_some());
     if has_router && !["postgresql", "bootstrap"].into_iter().any(has) {

@@ -212,7 +212,7 @@ fn stores() -> Vec<(&'static str, Rule)> {
     let raft = Rule::Keys(vec![
         required("self_addr", passes(Text, checks::connect_address)),
         optional("bind_addr", passes(Text, checks::listen)),
-        required("partner_addrs", passes(List, checks::reachable_list)),
+        required("partner_addrs", passes(List, checks::resolvable_list)),
         optional("data_dir", text()),
         optional("password", text()),
         optional("tls", Rule::Keys(vec![required("cert", text()), optional("key", text()), required("ca", text())])),

@@ -307,3 +307,31 @@ fn the_printed_configuration_is_the_same_configuration() {
         text.lines().filter(|line| !line.starts_with([' ', '-'])).map(|line| line.split(':').next().expect("a key")).collect();
     assert_eq!(tops, ["etcd3", "name", "postgresql", "restapi", "scope"]);
 }
+
+#[test]
+fn the_first_raft_node_passes_before_its_partners_run() {
+    let findings = Setup::new().with("raft: {self_addr: '127.0.1.1:1', partner_addrs: ['127.0.1.1:1', '127.0.1.2:1']}");
+    assert_eq!(findings, Vec::<String>::new());
+}
+
+#[test]
+fn missing_certificates_and_placeholder_passwords_are_findings() {
+    let setup = Setup::new();
+    for (more, expected) in [
+        ("restapi: {certfile: /nonexistent}", Some("restapi.certfile /nonexistent cannot be read")),
+        ("etcd3: {cacert: /nonexistent}", Some("etcd3.cacert /nonexistent cannot be read")),
+        ("postgresql: {parameters: {ssl_key_file: /nonexistent}}", Some("ssl_key_file /nonexistent cannot be read")),
+        ("postgresql: {authentication: {superuser: {sslrootcert: /nonexistent}}}", Some("sslrootcert /nonexistent cannot be read")),
+        ("postgresql: {authentication: {superuser: {password: CHANGE-ME}}}", Some("superuser.password` is a placeholder")),
+        ("restapi: {auth: 'admin:#FIXME'}", Some("`restapi.auth` is a placeholder")),
+        ("postgresql: {parameters: {ssl_key_file: server.key}}", None),
+        ("postgresql: {parameters: {ssl: off, ssl_key_file: /nonexistent}}", None),
+        ("postgresql: {authentication: {superuser: {sslrootcert: system, password: exchange-me-7f3a}}}", None),
+    ] {
+        let findings = setup.with(more).join("\n");
+        assert!(expected.map_or(findings.is_empty(), |text| findings.contains(text)), "{more}: {findings}");
+    }
+    let witness = "raft: {self_addr: '127.0.1.1:1', password: change-me, tls: {cert: /nonexistent, ca: /nonexistent}}";
+    assert_eq!(setup.findings(witness).len(), 3);
+    assert!(setup.load(witness).warnings()[0].contains("`raft.password` is a placeholder"));
+}

@@ -1,0 +1,141 @@
+//! Settings that name files: `quorate.secret_files` and `quorate.relative_paths`.
+
+use std::fs::{self, File};
+use std::io::{self, Read as _};
+use std::path::{Path, PathBuf};
+
+use ha_engine::settings::values;
+use serde_json::Value;
+
+use super::error::{KeyError, KeyPlace};
+use super::schema;
+use super::tree::{Content, Entry, Mapping, Place, Source};
+
+pub(super) const SECRET_FILES: &str = "quorate.secret_files";
+const RELATIVE_PATHS: &str = "quorate.relative_paths";
+
+/// The largest secret file, in bytes.
+const MAX_SECRET: u64 = 64 << 10;
+
+/// The settings that name certificates, keys and revocation lists, as sections and their keys.
+const TLS_FILES: [(&[&str], &[&str]); 6] = [
+    (&["restapi"], &["certfile", "keyfile", "cafile"]),
+    (&["ctl"], &["certfile", "keyfile", "cacert"]),
+    (&["raft.tls"], &["cert", "key", "ca"]),
+    (&["consul", "etcd", "etcd3", "exhibitor", "kubernetes", "zookeeper"], &["cert", "key", "cacert"]),
+    (
+        &["postgresql.authentication.superuser", "postgresql.authentication.replication", "postgresql.authentication.rewind"],
+        &["sslcert", "sslkey", "sslrootcert", "sslcrl"],
+    ),
+    (&["postgresql.parameters", "bootstrap.dcs.postgresql.parameters"], &["ssl_cert_file", "ssl_key_file", "ssl_ca_file", "ssl_crl_file"]),
+];
+
+/// The other settings to which `quorate.relative_paths` applies.
+const OTHER_PATHS: [&str; 7] = [
+    "log.dir",
+    "postgresql.bin_dir",
+    "postgresql.config_dir",
+    "postgresql.data_dir",
+    "postgresql.pgpass",
+    "quorate.router.include",
+    "raft.data_dir",
+];
+
+/// The dotted paths of the settings that name TLS files.
+pub(super) fn tls_settings() -> impl Iterator<Item = String> {
+    TLS_FILES.into_iter().flat_map(|(sections, keys)| sections.iter().flat_map(move |at| keys.iter().map(move |key| format!("{at}.{key}"))))
+}
+
+/// The path that the setting `key` holds, if any. `sslrootcert: system` means the operating system's CAs.
+pub(super) fn path_in<'a>(key: &str, value: &'a Value) -> Option<&'a Path> {
+    value.as_str().filter(|text| !(text.is_empty() || (*text == "system" && key.ends_with("sslrootcert")))).map(Path::new)
+}
+
+/// Applies `quorate.relative_paths`: makes each path absolute, starting at the file that sets it.
+pub(super) fn resolve_paths(tree: &mut Mapping) -> Result<(), KeyError> {
+    let Some(switch) = tree.find(RELATIVE_PATHS) else { return Ok(()) };
+    let invalid = || error(RELATIVE_PATHS, switch, "it is not a boolean", "write `true` or `false`");
+    if !values::bool_word(&switch.node.to_value()).ok_or_else(invalid)? {
+        return Ok(());
+    }
+    // The dynamic configuration is for all nodes.
+    for key in tls_settings().filter(|key| !key.starts_with("bootstrap.")).chain(OTHER_PATHS.map(str::to_owned)) {
+        let Some((value, place)) = tree.find(&key).map(|entry| (entry.node.to_value(), entry.place.clone())) else { continue };
+        if let Some(path) = path_in(&key, &value).filter(|path| path.is_relative()) {
+            tree.insert_at(&Vec::from_iter(key.split('.')), beside(&place, path).to_string_lossy().into(), &place);
+        }
+    }
+    Ok(())
+}
+
+/// Applies `quorate.secret_files`: sets each listed setting to the content of its file. Returns warnings.
+pub(super) fn read_secrets(tree: &mut Mapping) -> Result<Vec<String>, KeyError> {
+    let example = "write a setting and its file on each line, as in `raft.password: /run/secrets/raft`";
+    let entries = match tree.find(SECRET_FILES).map(|section| (section, &section.node.content)) {
+        None | Some((_, Content::Scalar(Value::Null))) => return Ok(Vec::new()),
+        Some((_, Content::Mapping(entries))) => entries.entries().to_vec(),
+        Some((section, _)) => return Err(error(SECRET_FILES, section, "it is not a mapping", example)),
+    };
+    let mut warnings = Vec::new();
+    for entry in &entries {
+        let Entry { key, place, node } = entry;
+        let refuse = |problem: String, hint: &str| error(SECRET_FILES, entry, &problem, hint);
+        let (path, value) = (Vec::from_iter(key.split('.')), node.to_value());
+        let file = path_in(key, &value).ok_or_else(|| refuse(format!("`{key}` has no file name"), example))?;
+        // A typo must neither leave a protection off nor select another store.
+        if !schema::is_setting(&path) {
+            return Err(refuse(format!("`{key}` is not a setting"), example));
+        }
+        if path[0] != "ctl" && tree.get(path[0]).is_none() {
+            return Err(refuse(format!("`{key}` is in no configured section"), "correct or remove the entry"));
+        }
+        match tree.find(key).filter(|set| values::is_set(&set.node.to_value())).map(|set| &set.place) {
+            Some(other) if matches!(other.source(), Source::Variable(_)) && other.source() != place.source() => {
+                warnings.push(format!("{place}: the file for `{key}` is ignored, because {other} is set"));
+            }
+            Some(other) => return Err(refuse(format!("`{key}` is also set at {other}"), "remove one of the two")),
+            None => {
+                let file = beside(place, file);
+                let hint = "the file must hold the value on one line, and this user must be able to read it";
+                let secret =
+                    read_secret(&file).map_err(|why| refuse(format!("cannot read `{key}` from {}: {why}", file.display()), hint))?;
+                tree.insert_at(&path, secret.into(), place);
+            }
+        }
+    }
+    Ok(warnings)
+}
+
+/// The one line of `file`, without a byte order mark and line ending.
+pub(crate) fn read_secret(file: &Path) -> io::Result<String> {
+    // Opening a FIFO would block.
+    if !fs::metadata(file)?.is_file() {
+        return Err(io::Error::other("it is not a regular file"));
+    }
+    let mut text = String::new();
+    if File::open(file)?.take(MAX_SECRET + 1).read_to_string(&mut text)? as u64 > MAX_SECRET {
+        return Err(io::Error::other("it is larger than 64 KiB"));
+    }
+    match text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']) {
+        secret if secret.trim().is_empty() => Err(io::Error::other("it is empty")),
+        secret if secret.contains(['\r', '\n', '\0']) => Err(io::Error::other("it has several lines or a NUL byte")),
+        secret => Ok(secret.to_owned()),
+    }
+}
+
+/// `path`, starting at the directory of the file that `place` is in, or else at the working directory.
+fn beside(place: &Place, path: &Path) -> PathBuf {
+    let joined = match place.source() {
+        Source::File(file) => file.with_file_name("").join(path),
+        Source::Variable(_) => path.to_owned(),
+    };
+    std::path::absolute(&joined).unwrap_or(joined)
+}
+
+fn error(key: &str, entry: &Entry, problem: &str, hint: &str) -> KeyError {
+    let place = KeyPlace::Local(entry.place.clone());
+    KeyError { key: key.to_owned(), place, problem: format!("`{key}`: {problem}"), hint: Some(hint.to_owned()) }
+}
+
+#[cfg(test)]
+mod tests;

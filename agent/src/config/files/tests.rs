@@ -1,0 +1,76 @@
+use std::fs;
+use std::path::Path;
+
+use serde_json::json;
+
+use crate::config::{Environment, LocalConfig};
+
+const RAFT: &str = "raft: {self_addr: 'a:1'}\nquorate: {secret_files: {raft.password: secret}}";
+
+fn load(directory: &Path, text: &str, secret: &[u8], environment: Environment) -> Result<LocalConfig, String> {
+    fs::write(directory.join("q.yml"), text).unwrap();
+    fs::write(directory.join("secret"), secret).unwrap();
+    LocalConfig::load(Some(&directory.join("q.yml")), environment).map_err(|error| error.to_string())
+}
+
+#[test]
+fn every_secret_can_come_from_a_file_that_a_reload_reads_again() {
+    let directory = tempfile::tempdir().unwrap();
+    let keys = "restapi.authentication.password restapi.auth restapi.keyfile_password ctl.authentication.password ctl.keyfile_password \
+        postgresql.authentication.superuser.password postgresql.authentication.rewind.sslpassword etcd.password etcd3.password \
+        consul.token raft.password zookeeper.key_password zookeeper.auth_data.digest bootstrap.users.app.password \
+        quorate.router.console mystore.token";
+    for key in keys.split(' ') {
+        let mut document = json!({key.split('.').next().unwrap(): {}});
+        document["quorate"] = json!({"secret_files": {key: directory.path().join("secret")}});
+        let text = document.to_string();
+        let of_file = load(directory.path(), &text, b"007\n", Environment::empty()).unwrap();
+        let of_variable = LocalConfig::load(None, Environment::read([("PATRONI_CONFIGURATION", text.as_str())])).unwrap();
+        fs::write(directory.path().join("secret"), "\u{feff}#a: 'b' \r\n").unwrap();
+        for local in [of_file, of_variable] {
+            assert_eq!(local.value(key), Some(&json!("007")), "{key}");
+            assert_eq!(local.read_again().unwrap().unwrap().value(key), Some(&json!("#a: 'b' ")), "{key}");
+        }
+    }
+}
+
+#[test]
+fn an_unusable_secret_file_is_an_error_with_its_place() {
+    let directory = tempfile::tempdir().unwrap();
+    for (from, to, secret, expected) in [
+        ("", "", &b"\n"[..], "it is empty"),
+        ("", "", b"geheim\nmore", "several lines"),
+        ("", "", b"\xff", "UTF-8"),
+        ("", "", &[b'x'; 65_537], "larger than 64 KiB"),
+        (": secret", ": absent", b"geheim", "absent: No such file"),
+        (": secret", ": .", b"geheim", "not a regular file"),
+        (": secret", ": null", b"geheim", "has no file name"),
+        ("raft.password", "raft.pasword", b"geheim", "is not a setting"),
+        ("raft.password", "raft.tls", b"geheim", "is not a setting"),
+        ("raft.password", "etcd.password", b"geheim", "no configured section"),
+        ("self_addr", "password", b"geheim", "is also set at"),
+        ("{raft.password: secret}", "[secret]", b"geheim", "not a mapping"),
+    ] {
+        let error = load(directory.path(), &RAFT.replace(from, to), secret, Environment::empty()).unwrap_err();
+        assert!(error.contains("q.yml:2:") && error.contains(expected) && !error.contains("geheim"), "{expected}: {error}");
+    }
+}
+
+#[test]
+fn a_variable_overrides_a_secret_file_with_a_warning() {
+    let directory = tempfile::tempdir().unwrap();
+    let local = load(directory.path(), RAFT, b"file", Environment::read([("PATRONI_RAFT_PASSWORD", "variable")])).unwrap();
+    assert_eq!(local.value("raft.password"), Some(&json!("variable")));
+    assert!(local.warnings()[0].contains("because PATRONI_RAFT_PASSWORD is set"), "{:?}", local.warnings());
+}
+
+#[test]
+fn relative_paths_start_at_the_file_only_on_request() {
+    let directory = tempfile::tempdir().unwrap();
+    let paths = "raft: {data_dir: r, tls: {ca: /ca}}\npostgresql: {authentication: {rewind: {sslrootcert: system}}}\n";
+    for (more, expected) in [("", json!("r")), ("quorate: {relative_paths: true}", json!(directory.path().join("r")))] {
+        let local = load(directory.path(), &format!("{paths}{more}"), b"", Environment::empty()).unwrap();
+        assert_eq!(local.value("raft"), Some(&json!({"data_dir": expected, "tls": {"ca": "/ca"}})));
+        assert_eq!(local.value("postgresql.authentication.rewind.sslrootcert"), Some(&json!("system")));
+    }
+}
