@@ -1,6 +1,7 @@
 //! Entry points of `quorate` and `quoratectl`, also for programs that add their own stores.
 
 mod demo;
+mod programs;
 mod serve;
 
 use std::ffi::OsString;
