@@ -1,6 +1,7 @@
 //! Entry points of `quorate` and `quoratectl`, also for programs that add their own stores.
 
 mod demo;
+mod init;
 mod programs;
 mod serve;
 
@@ -70,6 +71,8 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// Write the configuration, passwords and certificates of a new cluster, add a member to it, or renew its certificates.
+    Init(Box<init::Options>),
     /// Start a temporary three-node cluster on this machine, kill its primary, and show the failover.
     Demo(demo::Options),
     /// Clean up after the demo that started this process.
@@ -160,11 +163,11 @@ fn parse(typed: impl IntoIterator<Item = OsString>) -> Result<Arguments, clap::E
     Ok(arguments)
 }
 
-/// Whether a first argument `demo` or `router` is a configuration in `cwd` rather than the subcommand: it is followed by options of the
+/// Whether a first argument `demo`, `init` or `router` is a configuration in `cwd` rather than the subcommand: it is followed by options of the
 /// agent, or stands alone and names a file or a directory of YAML files.
 fn command_names_a_configuration(arguments: &[OsString], cwd: &Path) -> bool {
     let [program, first, options @ ..] = arguments else { return false };
-    if first != "demo" && first != "router" {
+    if first != "demo" && first != "init" && first != "router" {
         return false;
     }
     if !options.is_empty() {
@@ -206,6 +209,7 @@ pub fn main(registry: Registry) -> ExitCode {
     match arguments.command {
         None => serve(Service::Agent, arguments.config.as_deref(), environment, registry),
         Some(Command::Demo(options)) => act_as_init().unwrap_or_else(|| demo::run(&options)),
+        Some(Command::Init(options)) => init::run(&options, &registry),
         Some(Command::Router { config }) => serve(Service::Router, Some(&config), environment, registry),
         Some(Command::DemoJanitor) => demo::janitor(),
         Some(Command::LeaseGuard { generation, data_dir }) => match lease_guard::run(generation, data_dir) {
@@ -297,7 +301,9 @@ mod tests {
 
     #[test]
     fn a_configuration_named_demo_is_still_a_configuration() {
-        for line in ["quorate demo.yml", "quorate --validate-config demo", "quorate demo --validate-config", "quorate router -i"] {
+        for line in
+            ["quorate demo.yml", "quorate --validate-config demo", "quorate demo --validate-config", "quorate router -i", "quorate init -i"]
+        {
             assert!(parse(line).config.is_some(), "{line}");
         }
         for (file, expected) in [("other", false), ("demo", true), ("demo/node.yml", true), ("demo/notes.txt", false)] {

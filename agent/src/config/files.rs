@@ -107,7 +107,7 @@ pub(super) fn read_secrets(tree: &mut Mapping) -> Result<Vec<String>, KeyError> 
 }
 
 /// The one line of `file`, without a byte order mark and line ending.
-pub(crate) fn read_secret(file: &Path) -> io::Result<String> {
+fn read_secret(file: &Path) -> io::Result<String> {
     // Opening a FIFO would block.
     if !fs::metadata(file)?.is_file() {
         return Err(io::Error::other("it is not a regular file"));

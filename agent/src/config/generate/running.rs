@@ -37,7 +37,7 @@ const PLACE: [(&str, &str); 3] = [("host", "PGHOST"), ("port", "PGPORT"), ("dbna
 const IMPLIED: [(&str, &str); 4] =
     [("sslmode", "prefer"), ("gssencmode", "prefer"), ("channel_binding", "prefer"), ("sslnegotiation", "postgres")];
 /// Parameters that stay local: file locations, and commands, which editors of the dynamic configuration should not be able to set.
-const OWN_PARAMETERS: [&str; 8] = [
+pub(crate) const OWN_PARAMETERS: [&str; 8] = [
     "archive_command",
     "restore_command",
     "archive_cleanup_command",
@@ -52,15 +52,15 @@ const HBA_WORDS: [&str; 9] =
     ["local", "host", "hostssl", "hostnossl", "hostgssenc", "hostnogssenc", "include", "include_if_exists", "include_dir"];
 
 /// The settings read from the server.
-pub(in crate::config) struct RunningServer {
-    survey: Survey,
+pub(crate) struct RunningServer {
+    pub(crate) survey: Survey,
     /// libpq's keywords of the connection that was used.
     connection: BTreeMap<String, String>,
     /// The lines of `pg_hba.conf`, if it is in the default location.
     pg_hba: Option<Vec<String>>,
     /// The lines of `pg_ident.conf`, likewise.
     pg_ident: Option<Vec<String>>,
-    bin_dir: String,
+    pub(crate) bin_dir: String,
 }
 
 impl RunningServer {
@@ -69,7 +69,7 @@ impl RunningServer {
     /// # Errors
     ///
     /// The server cannot be inspected.
-    pub(in crate::config) async fn find(
+    pub(crate) async fn find(
         dsn: Option<&str>,
         environment: &Environment,
         variable: impl Fn(&str) -> Option<String>,

@@ -1,0 +1,313 @@
+//! The description of a cluster, which `cluster.json` keeps between runs. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::IpAddr;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use dcs_core::host_port::Bracketed;
+use rustls::pki_types::DnsName;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+/// The version of `cluster.json`.
+pub(super) const FORMAT: u32 = 1;
+pub(super) const CA_CERT: &str = "ca.crt";
+/// The name of the administrator's certificate, and the REST API's user.
+pub(super) const ADMIN: &str = "admin";
+pub(super) const PGBOUNCER_PORT: u16 = 6432;
+const MOST_MEMBERS: usize = 100;
+
+#[derive(Clone, Debug, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Cluster {
+    pub(super) format: u32,
+    pub(super) name: String,
+    /// Whether all members are on loopback addresses, and so run where their files are.
+    pub(super) is_local: bool,
+    pub(super) ports: Ports,
+    pub(super) bin_dir: String,
+    pub(super) data_dir: Option<String>,
+    pub(super) client_networks: Vec<String>,
+    /// Absent with embedded Raft.
+    pub(super) store: Option<Store>,
+    pub(super) adopted: Option<Adopted>,
+    pub(super) members: Vec<Member>,
+}
+
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+pub(super) struct Ports {
+    pub(super) postgresql: u16,
+    pub(super) rest: u16,
+    pub(super) raft: u16,
+}
+
+/// An external store.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(super) struct Store {
+    pub(super) section: String,
+    pub(super) namespace: Option<String>,
+    /// Without the secrets.
+    pub(super) options: Map<String, Value>,
+    /// The file of each secret option.
+    pub(super) secrets: BTreeMap<String, String>,
+    /// The certificates and keys that the options name.
+    pub(super) files: Vec<String>,
+}
+
+/// The server that existed before the cluster.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(super) struct Adopted {
+    pub(super) node: String,
+    pub(super) port: u16,
+    pub(super) listen_addresses: String,
+    pub(super) bin_dir: String,
+    pub(super) data_dir: String,
+    pub(super) config_dir: String,
+    pub(super) socket_dirs: Option<String>,
+    /// The parameters for the dynamic configuration.
+    pub(super) shared: BTreeMap<String, String>,
+    /// The parameters for each node's file.
+    pub(super) local: BTreeMap<String, String>,
+    pub(super) pg_hba: Vec<String>,
+    pub(super) pg_ident: Vec<String>,
+    pub(super) slots: Vec<String>,
+}
+
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(super) struct Member {
+    pub(super) kind: Kind,
+    pub(super) name: String,
+    pub(super) host: String,
+    /// Added to each port, so that members can share a host.
+    offset: u16,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Kind {
+    Node,
+    Witness,
+    Router,
+}
+
+/// A member on the command line.
+#[derive(Clone, Debug)]
+pub(super) struct NamedHost {
+    pub(super) name: String,
+    pub(super) host: String,
+}
+
+/// The names of the agent's PostgreSQL users.
+pub(super) struct Roles {
+    pub(super) superuser: &'static str,
+    pub(super) replication: &'static str,
+    pub(super) rewind: &'static str,
+}
+
+impl Cluster {
+    pub(super) fn parse(text: &str) -> Result<Self> {
+        let text = text.trim_start_matches('\u{feff}');
+        let format = serde_json::from_str::<Value>(text)?["format"].as_u64();
+        ensure!(format.is_none_or(|format| format == u64::from(FORMAT)), "a later version of Quorate wrote it; use that version");
+        let cluster: Self = serde_json::from_str(text)?;
+        cluster.check()?;
+        Ok(cluster)
+    }
+
+    pub(super) fn to_json(&self) -> Result<String> {
+        Ok(serde_json::to_string_pretty(self)? + "\n")
+    }
+
+    /// Adds the members that the cluster does not have yet, and returns them.
+    pub(super) fn add<'a>(&mut self, wanted: impl Iterator<Item = (Kind, &'a NamedHost)>) -> Result<Vec<Member>> {
+        let known = self.members.len();
+        for (kind, NamedHost { name, host }) in wanted {
+            if let Some(member) = self.members[..known].iter().find(|member| member.name == *name) {
+                ensure!(
+                    (member.kind, &member.host) == (kind, host),
+                    "`{name}` is already a {} at {}\n\nhint: choose another name, or pass --renew if it has moved",
+                    member.kind,
+                    member.host
+                );
+                continue;
+            }
+            let neighbours = self.members.iter().filter(|it| it.host == *host && (it.kind == Kind::Router) == (kind == Kind::Router));
+            let offset = neighbours.map(|member| member.offset.saturating_add(1)).max().unwrap_or(0);
+            self.members.push(Member { kind, name: name.clone(), host: host.clone(), offset });
+            self.check()?;
+        }
+        Ok(self.members[known..].to_vec())
+    }
+
+    /// Records the present hosts of existing members. Returns whether one has changed.
+    pub(super) fn relocate<'a>(&mut self, wanted: impl Iterator<Item = (Kind, &'a NamedHost)>) -> Result<bool> {
+        let mut has_moved = false;
+        for (kind, NamedHost { name, host }) in wanted {
+            let member = self.members.iter_mut().find(|member| (member.kind, &member.name) == (kind, name));
+            let member = member.with_context(|| format!("the cluster has no {kind} `{name}`\n\nhint: omit --renew to add it"))?;
+            has_moved |= std::mem::replace(&mut member.host, host.clone()) != *host;
+        }
+        self.check()?;
+        Ok(has_moved)
+    }
+
+    fn check(&self) -> Result<()> {
+        ensure!(self.members.len() <= MOST_MEMBERS, "a cluster may have at most {MOST_MEMBERS} members");
+        self.shared_files(Kind::Node).iter().try_for_each(|name| checked_name(name).map(drop))?;
+        let (mut slots, mut sockets) = (BTreeMap::new(), BTreeSet::new());
+        for member @ Member { kind, name, host, .. } in &self.members {
+            checked_name(name).and(checked_host(host)).with_context(|| format!("the {kind} {name:?} is invalid"))?;
+            ensure!(*kind != Kind::Witness || self.store.is_none(), "a witness is only for embedded Raft\n\nhint: omit --witness");
+            // A replication slot is named after its node in this way.
+            if let Some(other) = slots.insert(name.to_lowercase().replace(['-', '.'], "_"), name) {
+                bail!("the names `{other}` and `{name}` must differ in more than case and punctuation");
+            }
+            ensure!(
+                host.parse::<IpAddr>().ok().is_none_or(|address| address.is_loopback() == self.is_local),
+                "members on loopback addresses and on other hosts cannot reach each other, and `{name}` is at {host}\n\n\
+                 hint: use each host's network address"
+            );
+            for port in self.ports_of(*kind).into_iter().map(|port| member.port(port)) {
+                ensure!(
+                    u16::try_from(port).is_ok() && sockets.insert((host, port)),
+                    "`{name}` cannot have port {port} on {host}\n\nhint: choose another --pg-port, --rest-port or --raft-port"
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// The ports on which the first such member of a host listens.
+    pub(super) fn ports_of(&self, kind: Kind) -> Vec<u16> {
+        match kind {
+            Kind::Node => {
+                [self.ports.postgresql, self.ports.rest].into_iter().chain(self.store.is_none().then_some(self.ports.raft)).collect()
+            }
+            Kind::Witness => vec![self.ports.raft],
+            Kind::Router => vec![PGBOUNCER_PORT],
+        }
+    }
+
+    pub(super) fn of_kind(&self, kind: Kind) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(move |member| member.kind == kind)
+    }
+
+    /// The members that run a Raft node.
+    pub(super) fn voters(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(|member| self.store.is_none() && member.kind != Kind::Router)
+    }
+
+    /// An adopted server's users keep their passwords, so the agent gets users of its own there.
+    pub(super) fn roles(&self) -> Roles {
+        match self.adopted {
+            None => Roles { superuser: "postgres", replication: "replicator", rewind: "rewinder" },
+            Some(_) => Roles { superuser: "quorate_superuser", replication: "quorate_replication", rewind: "quorate_rewind" },
+        }
+    }
+
+    /// The secret settings that such a member needs, each with its file.
+    pub(super) fn secrets(&self, kind: Kind) -> Vec<(String, String)> {
+        let password = |section: &str, file: &str| (format!("{section}.password"), format!("{file}.password"));
+        let mut secrets = match &self.store {
+            None => vec![password("raft", "raft")],
+            Some(store) => store.secrets.iter().map(|(option, file)| (format!("{}.{option}", store.section), file.clone())).collect(),
+        };
+        match kind {
+            Kind::Node => {
+                secrets.push(password("restapi.authentication", "rest"));
+                secrets.extend(
+                    ["superuser", "replication", "rewind"].map(|user| password(&format!("postgresql.authentication.{user}"), user)),
+                );
+            }
+            Kind::Router => secrets.push(password("ctl.authentication", "rest")),
+            Kind::Witness => {}
+        }
+        secrets
+    }
+
+    /// The files of which such a member gets a copy.
+    pub(super) fn shared_files(&self, kind: Kind) -> Vec<String> {
+        let of_store = self.store.iter().flat_map(|store| store.files.clone());
+        self.secrets(kind).into_iter().map(|(_, file)| file).chain(of_store).chain([CA_CERT.to_owned()]).collect()
+    }
+
+    /// The directory below which `member` writes, unless that is the directory of its configuration.
+    pub(super) fn home_of(&self, member: &Member) -> Option<String> {
+        let postgres = if self.bin_dir.starts_with("/usr/pgsql-") { "/var/lib/pgsql" } else { "/var/lib/postgresql" };
+        match (&self.data_dir, member.kind) {
+            (Some(parent), Kind::Node | Kind::Witness) => Some(format!("{parent}/{}", member.name)),
+            _ if self.is_local => None,
+            (_, Kind::Node) => Some(format!("{postgres}/quorate-{}/{}", self.name, member.name)),
+            (_, kind) => Some(format!("/var/lib/quorate-{kind}")),
+        }
+    }
+
+    pub(super) fn adopted_by(&self, member: &Member) -> Option<&Adopted> {
+        self.adopted.as_ref().filter(|server| server.node == member.name)
+    }
+}
+
+impl Member {
+    pub(super) fn port(&self, first: u16) -> u32 {
+        u32::from(first) + u32::from(self.offset)
+    }
+
+    pub(super) fn address(&self, first_port: u16) -> String {
+        format!("{}:{}", Bracketed(&self.host), self.port(first_port))
+    }
+}
+
+impl Kind {
+    /// The file that its systemd unit reads.
+    pub(super) fn configuration(self) -> String {
+        if self == Self::Node { "patroni.yml".to_owned() } else { format!("{self}.yml") }
+    }
+
+    /// The name of its copy of a shared file. A witness runs as another user than a router in the same `/etc/quorate`.
+    pub(super) fn copy_of(self, file: &str) -> String {
+        if self == Self::Witness { format!("witness-{file}") } else { file.to_owned() }
+    }
+}
+
+impl fmt::Display for Kind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Node => "node",
+            Self::Witness => "witness",
+            Self::Router => "router",
+        })
+    }
+}
+
+impl NamedHost {
+    pub(super) fn parse(text: &str) -> Result<Self> {
+        let (name, host) = text.split_once('=').context("write NAME=HOST, as in n1=10.0.0.1")?;
+        Ok(Self { name: checked_name(name)?, host: checked_host(host)? })
+    }
+}
+
+pub(super) fn checked_name(name: &str) -> Result<String> {
+    let is_allowed = |(at, letter): (usize, char)| letter.is_ascii_alphanumeric() || (at > 0 && "-_.".contains(letter));
+    ensure!(
+        (1..=63).contains(&name.len()) && name.char_indices().all(is_allowed),
+        "a name has 1 to 63 ASCII letters, digits, `-`, `_` or `.`, and begins with a letter or digit"
+    );
+    Ok(name.to_owned())
+}
+
+fn checked_host(host: &str) -> Result<String> {
+    if let Ok(address) = host.strip_prefix('[').and_then(|inner| inner.strip_suffix(']')).unwrap_or(host).parse::<IpAddr>() {
+        ensure!(!address.is_unspecified() && !address.is_multicast(), "other members cannot connect to {address}; name the host itself");
+        return Ok(address.to_canonical().to_string());
+    }
+    ensure!(
+        DnsName::try_from(host).is_ok(),
+        "a host is an IP address or a DNS name; set ports with --pg-port, --rest-port and --raft-port"
+    );
+    Ok(host.trim_end_matches('.').to_ascii_lowercase())
+}
+
+pub(super) fn is_address(host: &str) -> bool {
+    host.parse::<IpAddr>().is_ok()
+}

@@ -1,0 +1,104 @@
+//! The command line of `quorate init`.
+
+use std::net::IpAddr;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use clap::{ValueHint, value_parser};
+use ipnet::IpNet;
+
+use super::cluster::{Kind, NamedHost, checked_name};
+
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct Options {
+    /// The cluster's name.
+    #[arg(value_parser = checked_name)]
+    pub(super) name: String,
+
+    /// A PostgreSQL node, and the IP address or DNS name at which the others reach it. Repeat it for each node.
+    #[arg(long = "node", value_name = "NAME=HOST", value_parser = NamedHost::parse)]
+    pub(super) nodes: Vec<NamedHost>,
+
+    /// A Raft voter without PostgreSQL, for a cluster with two nodes.
+    #[arg(long = "witness", value_name = "NAME=HOST", value_parser = NamedHost::parse)]
+    witnesses: Vec<NamedHost>,
+
+    /// A PgBouncer with a router, which holds clients during a switchover.
+    #[arg(long = "router", value_name = "NAME=HOST", value_parser = NamedHost::parse)]
+    routers: Vec<NamedHost>,
+
+    /// The directory to write. If it holds this cluster already, the named members are added [default: ./NAME]
+    #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath, value_parser = absolute)]
+    pub(super) out: Option<String>,
+
+    /// The parent of each node's directories on its host [default: /var/lib/postgresql/quorate-NAME; --out on loopback addresses]
+    #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath, value_parser = absolute)]
+    pub(super) data_dir: Option<String>,
+
+    /// The directory of `initdb` on the nodes [default: as on this machine]
+    #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath, value_parser = absolute)]
+    pub(super) bin_dir: Option<String>,
+
+    /// A network from which clients may log in, with TLS and a password. Repeat it for each network.
+    #[arg(long = "client-network", value_name = "CIDR", value_delimiter = ',', value_parser = network)]
+    pub(super) client_networks: Vec<IpNet>,
+
+    /// An external store instead of embedded Raft, such as `etcd3://a,b,c?protocol=https&cacert=ca.crt`.
+    #[arg(long, value_name = "URL")]
+    pub(super) store: Option<String>,
+
+    /// Make the server that runs on this machine the first --node. DSN is its superuser's connection string.
+    #[arg(long, value_name = "DSN", num_args = 0..=1, default_missing_value = "host=/var/run/postgresql")]
+    pub(super) adopt: Option<String>,
+
+    /// PostgreSQL's port [default: 5432]
+    #[arg(long, value_name = "PORT", value_parser = value_parser!(u16).range(1..))]
+    pub(super) pg_port: Option<u16>,
+
+    /// The REST API's port [default: 8008]
+    #[arg(long, value_name = "PORT", value_parser = value_parser!(u16).range(1..))]
+    pub(super) rest_port: Option<u16>,
+
+    /// Raft's port [default: 2222]
+    #[arg(long, value_name = "PORT", value_parser = value_parser!(u16).range(1..))]
+    pub(super) raft_port: Option<u16>,
+
+    /// Renew all certificates in --out. Name a member as well if its host has changed.
+    #[arg(long, conflicts_with_all = ["data_dir", "bin_dir"])]
+    pub(super) renew: bool,
+
+    /// How many days new certificates are valid.
+    #[arg(long, default_value_t = 730, value_parser = value_parser!(u16).range(1..=3650))]
+    pub(super) days: u16,
+}
+
+impl Options {
+    pub(super) fn members(&self) -> impl Iterator<Item = (Kind, &NamedHost)> {
+        let lists = [(Kind::Node, &self.nodes), (Kind::Witness, &self.witnesses), (Kind::Router, &self.routers)];
+        lists.into_iter().flat_map(|(kind, list)| list.iter().map(move |member| (kind, member)))
+    }
+
+    /// Refuses the options that would have to change the files of existing members.
+    pub(super) fn ensure_no_cluster_settings(&self) -> Result<()> {
+        let given = [
+            ("--client-network", !self.client_networks.is_empty()),
+            ("--store", self.store.is_some()),
+            ("--adopt", self.adopt.is_some()),
+            ("--pg-port", self.pg_port.is_some()),
+            ("--rest-port", self.rest_port.is_some()),
+            ("--raft-port", self.raft_port.is_some()),
+        ];
+        let Some((option, _)) = given.into_iter().find(|(_, is_given)| *is_given) else { return Ok(()) };
+        bail!("the cluster already exists, and {option} applies only to a new one\n\nhint: omit it to use the recorded value")
+    }
+}
+
+fn absolute(text: &str) -> Result<String> {
+    ensure!(!text.contains(char::is_control), "a path must not contain control characters");
+    let path: std::path::PathBuf = std::path::absolute(text)?.components().collect();
+    Ok(path.to_str().context("the path is not UTF-8")?.to_owned())
+}
+
+fn network(text: &str) -> Result<IpNet> {
+    let parsed = text.trim().parse().or_else(|_| text.trim().parse::<IpAddr>().map(IpNet::from));
+    Ok(parsed.context("write a network as in 10.0.0.0/24, or one IP address")?.trunc())
+}

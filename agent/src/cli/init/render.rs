@@ -1,0 +1,257 @@
+//! The text of the configuration files. Pure.
+
+use dcs_core::host_port::Bracketed;
+use serde_json::json;
+
+use super::Files;
+use super::cluster::{ADMIN, CA_CERT, Cluster, Kind, Member, PGBOUNCER_PORT, Roles, is_address};
+use crate::config::yaml;
+
+/// Where the systemd units read their files.
+pub(super) const INSTALLED: &str = "/etc/quorate";
+
+/// The configuration files of `member`, whose directory is written to `path`. Only a founder may create the database.
+pub(super) fn files(cluster: &Cluster, member: &Member, is_founder: bool, path: &str) -> Files {
+    let Member { kind, name, .. } = member;
+    let head = format!("# The {kind} {name} of the cluster {}. Relative paths start at this file.\n", cluster.name);
+    let (store, quorate) = (store(cluster, Some(member)), quorate(cluster, *kind));
+    let mut files = Files::new();
+    let sections = match kind {
+        Kind::Node => {
+            let identity = format!("{head}{}name: {}\n", scope(cluster), text(name));
+            let bootstrap =
+                if is_founder { bootstrap(cluster) } else { "# Without `bootstrap`, this node never creates a cluster.\n".to_owned() };
+            vec![identity, rest_api(cluster, member), store, bootstrap, postgresql(cluster, member), quorate]
+        }
+        Kind::Witness => vec![head + &store, quorate],
+        Kind::Router => {
+            let (section, of_pgbouncer) = router(cluster, member, path);
+            files = of_pgbouncer;
+            vec![head + &scope(cluster), store, client("router"), quorate + &section]
+        }
+    };
+    files.insert(kind.configuration(), sections.join("\n"));
+    files
+}
+
+pub(super) fn control_tool(cluster: &Cluster) -> String {
+    let head = format!("# For `quoratectl -c`. Relative paths start at this file.\n{}", scope(cluster));
+    [head, store(cluster, None), client(ADMIN), quorate(cluster, Kind::Router)].join("\n")
+}
+
+/// `value` as a YAML string on one line.
+fn text(value: &str) -> String {
+    let list = yaml::flow(&json!([value]));
+    let item = list.strip_prefix('[').and_then(|rest| rest.strip_suffix("]\n")).filter(|item| !item.contains('\n'));
+    item.map_or_else(|| json!(value).to_string(), str::to_owned)
+}
+
+/// One indented line for each item.
+fn lines(indent: usize, items: impl IntoIterator<Item = String>) -> String {
+    items.into_iter().map(|item| " ".repeat(indent) + &item + "\n").collect()
+}
+
+fn list(indent: usize, key: &str, items: &[String]) -> String {
+    let head = (!items.is_empty()).then(|| format!("{key}:"));
+    lines(indent, head.into_iter().chain(items.iter().map(|item| format!("  - {}", text(item)))))
+}
+
+fn pair((key, value): (&String, &String)) -> String {
+    format!("{}: {}", text(key), text(value))
+}
+
+fn scope(cluster: &Cluster) -> String {
+    let namespace = cluster.store.iter().flat_map(|store| &store.namespace).map(|namespace| format!("namespace: {}", text(namespace)));
+    format!("scope: {}\n{}", text(&cluster.name), lines(0, namespace))
+}
+
+/// The path of `name` among what `member` writes.
+fn in_home(cluster: &Cluster, member: &Member, name: &str) -> String {
+    text(&cluster.home_of(member).map_or_else(|| name.to_owned(), |home| format!("{home}/{name}")))
+}
+
+/// A host may resolve its own name to a loopback address, so a member with a DNS name listens on all addresses.
+fn listen_host<'a>(cluster: &Cluster, member: &'a Member) -> &'a str {
+    if cluster.is_local || is_address(&member.host) { &member.host } else { "0.0.0.0" }
+}
+
+fn listen(cluster: &Cluster, member: &Member, port: u16) -> String {
+    format!("{}:{}", Bracketed(listen_host(cluster, member)), member.port(port))
+}
+
+fn rest_api(cluster: &Cluster, member: &Member) -> String {
+    let (listen, address) = (text(&listen(cluster, member, cluster.ports.rest)), text(&member.address(cluster.ports.rest)));
+    format!(
+        "restapi:
+  listen: {listen}
+  connect_address: {address}
+  certfile: node.crt
+  keyfile: node.key
+  cafile: ca.crt
+  verify_client: optional  # a change needs a certificate and the password; a health check needs neither
+  authentication: {{username: {ADMIN}}}
+ctl: {{cacert: ca.crt, certfile: node.crt, keyfile: node.key}}
+"
+    )
+}
+
+fn client(stem: &str) -> String {
+    format!("ctl: {{cacert: ca.crt, certfile: {stem}.crt, keyfile: {stem}.key, authentication: {{username: {ADMIN}}}}}\n")
+}
+
+/// The store's section for a member, or for the administrator.
+fn store(cluster: &Cluster, member: Option<&Member>) -> String {
+    if let Some(store) = &cluster.store {
+        return yaml::block(&json!({&store.section: store.options}));
+    }
+    let (port, mut keys) = (cluster.ports.raft, Vec::new());
+    if let Some(voter) = member.filter(|member| member.kind != Kind::Router) {
+        let (address, listen) = (voter.address(port), listen(cluster, voter, port));
+        keys.push(format!("self_addr: {}", text(&address)));
+        keys.extend((listen != address).then(|| format!("bind_addr: {}", text(&listen))));
+        keys.push(format!("data_dir: {}", in_home(cluster, voter, "raft")));
+    }
+    let (stem, ca) =
+        member.map_or((ADMIN.to_owned(), CA_CERT.to_owned()), |member| (member.kind.to_string(), member.kind.copy_of(CA_CERT)));
+    keys.push(format!("partner_addrs: [{}]", Vec::from_iter(cluster.voters().map(|voter| text(&voter.address(port)))).join(", ")));
+    keys.push(format!("tls: {{cert: {stem}.crt, key: {stem}.key, ca: {ca}}}"));
+    format!("raft:  # the store of the leader lock\n{}", lines(2, keys))
+}
+
+fn bootstrap(cluster: &Cluster) -> String {
+    let rest = match &cluster.adopted {
+        None => format!(
+            "      parameters: {{password_encryption: scram-sha-256}}\n{}  \
+             initdb: [data-checksums, {{encoding: UTF8}}, {{auth-host: scram-sha-256}}, {{auth-local: peer}}]\n",
+            access_rules(6, cluster)
+        ),
+        Some(server) => {
+            let slots = Vec::from_iter(server.slots.iter().map(|name| format!("{{name: {}}}", text(name)))).join(", ");
+            let parameters = lines(8, server.shared.iter().map(pair));
+            format!("      parameters:\n{parameters}    ignore_slots: [{slots}]  # the agent drops other unknown slots\n")
+        }
+    };
+    format!(
+        "bootstrap:  # read once; afterwards change `dcs` with `quoratectl edit-config`
+  dcs:
+    synchronous_mode: true  # a failover loses no commit
+    postgresql:
+      use_pg_rewind: true  # a former primary rejoins without a base backup
+{rest}"
+    )
+}
+
+fn client_rules(cluster: &Cluster) -> impl Iterator<Item = String> {
+    cluster.client_networks.iter().map(|network| format!("hostssl all all {network} scram-sha-256"))
+}
+
+/// Members are recognized by their certificates, so a new or moved member needs no new rule.
+fn access_rules(indent: usize, cluster: &Cluster) -> String {
+    let Roles { superuser, replication, rewind } = cluster.roles();
+    let of_members = |database: &str, users: &str| format!("hostssl {database} {users} all scram-sha-256 clientcert=verify-ca");
+    let (internal, former) = match &cluster.adopted {
+        None => {
+            (format!("{replication},{rewind}"), ["local all all peer", "hostssl all all samehost scram-sha-256"].map(String::from).to_vec())
+        }
+        Some(server) => (format!("{superuser},{replication},{rewind}"), server.pg_hba.clone()),
+    };
+    let own = vec![of_members("replication", replication), of_members("all", &internal)];
+    let rules = [own, former, client_rules(cluster).collect(), vec![of_members("all", "all")]].concat();
+    lines(indent, ["# `clientcert` admits only holders of this cluster's certificates. Add clients before the last rule.".to_owned()])
+        + &list(indent, "pg_hba", &rules)
+}
+
+fn postgresql(cluster: &Cluster, member: &Member) -> String {
+    let (port, Roles { superuser, replication, rewind }) = (cluster.ports.postgresql, cluster.roles());
+    let mut listen = listen(cluster, member, port);
+    let mut directories = format!("data_dir: {}", in_home(cluster, member, "data"));
+    let has_own_socket = cluster.is_local || cluster.data_dir.is_some();
+    let mut socket = has_own_socket.then(|| "'..'  # beside the data directory; remove this line for the system's default".to_owned());
+    if let Some(server) = cluster.adopted_by(member) {
+        listen = format!("{}:{port}", widened(&server.listen_addresses, listen_host(cluster, member)));
+        directories = format!("data_dir: {}\n  config_dir: {}", text(&server.data_dir), text(&server.config_dir));
+        socket = server.socket_dirs.as_deref().map(text);
+    }
+    let mut rest = lines(4, socket.map(|socket| format!("unix_socket_directories: {socket}")));
+    if let Some(server) = &cluster.adopted {
+        // These may hold passwords, and the dynamic configuration is public.
+        rest += &[lines(4, server.local.iter().map(pair)), access_rules(2, cluster), list(2, "pg_ident", &server.pg_ident)].concat();
+    }
+    let [listen, address, bin_dir] = [&listen, &member.address(port), &cluster.bin_dir].map(|value| text(value));
+    let pgpass = in_home(cluster, member, "pgpass");
+    let tls = "sslmode: verify-full, sslrootcert: ca.crt, sslcert: node.crt, sslkey: node.key";
+    format!(
+        "postgresql:
+  listen: {listen}
+  connect_address: {address}
+  bin_dir: {bin_dir}
+  {directories}
+  pgpass: {pgpass}
+  authentication:
+    superuser: {{username: {superuser}, {tls}}}
+    replication: {{username: {replication}, {tls}}}
+    rewind: {{username: {rewind}, {tls}}}
+  parameters:
+    ssl: 'on'
+    ssl_cert_file: node.crt
+    ssl_key_file: node.key
+    ssl_ca_file: ca.crt
+{rest}"
+    )
+}
+
+/// A server's `listen_addresses` with `host` added. It comes first, because the certificate names it.
+fn widened(addresses: &str, host: &str) -> String {
+    let others = addresses.split(',').map(str::trim).filter(|other| !other.is_empty() && *other != host);
+    let all = Vec::from_iter([host].into_iter().chain(others));
+    if all.iter().any(|host| ["*", "0.0.0.0", "::"].contains(host)) {
+        return "*".to_owned();
+    }
+    Vec::from_iter(all.into_iter().map(|host| Bracketed(host).to_string())).join(",")
+}
+
+fn quorate(cluster: &Cluster, kind: Kind) -> String {
+    let files = lines(4, cluster.secrets(kind).iter().map(|(key, file)| pair((key, &kind.copy_of(file)))));
+    format!("quorate:\n  relative_paths: true\n  secret_files:  # read again on reload\n{files}")
+}
+
+/// The section `quorate.router`, and PgBouncer's files, in which paths must be absolute.
+fn router(cluster: &Cluster, member: &Member, path: &str) -> (String, Files) {
+    let (etc, sockets) = if cluster.is_local { (path, path) } else { (INSTALLED, "/run/postgresql") };
+    let include = format!("{}/databases.ini", cluster.home_of(member).as_deref().unwrap_or(path));
+    let (host, port) = (listen_host(cluster, member), member.port(PGBOUNCER_PORT));
+    let console = text(&format!("host={} port={port}", conninfo_value(sockets)));
+    let section = format!("  router:\n    include: {}\n    console: {console}\n    databases: {{'*': ''}}\n", text(&include));
+    let ini = format!(
+        "; The router writes the databases.
+%include {include}
+
+[pgbouncer]
+listen_addr = {host}
+listen_port = {port}
+unix_socket_dir = {sockets}
+pool_mode = transaction
+server_login_retry = 1
+auth_type = hba
+auth_hba_file = {etc}/pgbouncer_hba.conf
+auth_file = {etc}/userlist.txt
+client_tls_sslmode = require
+client_tls_cert_file = {etc}/router.crt
+client_tls_key_file = {etc}/router.key
+server_tls_sslmode = verify-full
+server_tls_ca_file = {etc}/ca.crt
+server_tls_cert_file = {etc}/router.crt
+server_tls_key_file = {etc}/router.key
+"
+    );
+    let own = member.host.parse::<std::net::IpAddr>().map(|address| ipnet::IpNet::from(address).to_string());
+    let own = ["127.0.0.0/8".to_owned()].into_iter().chain(own).map(|network| format!("hostssl all all {network} scram-sha-256"));
+    let files =
+        [("pgbouncer.ini", ini), ("pgbouncer_hba.conf", lines(0, own.chain(client_rules(cluster)))), ("userlist.txt", String::new())];
+    (section, files.map(|(name, content)| (name.to_owned(), content)).into())
+}
+
+/// `value` in a libpq connection string.
+pub(super) fn conninfo_value(value: &str) -> String {
+    if value.contains([' ', '\'', '\\']) { format!("'{}'", value.replace('\\', "\\\\").replace('\'', "\\'")) } else { value.to_owned() }
+}
