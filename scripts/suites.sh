@@ -19,7 +19,7 @@ suite[quick]="
   or $(scenario '::(etcd|raft)::(three_empty_nodes|when_the_primary_node_dies)')
   or $(scenario '::raft::(a_switchover_asked_of_a_replica|a_diverged_primary_is_rewound|a_leader_cut_off_from_everybody|a_lost_synchronous_standby)')
   or $(scenario '^(tools::router|usage::check)::raft::|^tools::maintenance::raft::an_agent_upgrade|^usage::client::raft::')
-  or $(scenario '^(usage::demo::it_(cleans|names)|upgrade::the_stored|interop::log::)')"
+  or $(scenario '^(usage::demo::it_(cleans|names)|usage::init::(the_quick|copied|passwords|a_debian)|upgrade::the_stored|interop::log::)')"
 
 # These test what the agent does with PostgreSQL, whatever the store. Each has a twin on etcd.
 raft_twins="

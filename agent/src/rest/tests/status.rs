@@ -552,6 +552,10 @@ async fn a_leader_without_the_store_gets_this_nodes_word_as_patroni_would_give_i
     assert_eq!(is_active().await, None, "nothing was promised");
 
     node.postgres.change(|local| (local.state, local.role) = (ServerState::Running, Role::Replica));
+    let head = format!("POST /failsafe HTTP/1.0\r\ncontent-length: {}\r\nx-quorate-recipient", CALL.len());
+    assert!(node.raw(&format!("{head}: c\r\n\r\n{CALL}")).await.ends_with("Another member has this address"));
+    assert_eq!(is_active().await, None);
+    assert!(node.raw(&format!("{head}: a\r\n\r\n{CALL}")).await.ends_with("Accepted"));
     let accepted = node.send("POST", "/failsafe", Some(CALL)).await;
     assert_eq!((accepted.said(), accepted.header("lsn")), ((200, "Accepted"), None));
     assert_eq!(is_active().await, Some(json!(true)));

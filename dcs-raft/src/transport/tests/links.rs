@@ -211,3 +211,22 @@ async fn a_port_that_is_in_use_is_an_error_that_names_it() {
     let error = Listener::start(&house.address(), plain, door, Limits::default()).await.unwrap_err();
     assert!(error.to_string().contains(&house.address().to_string()), "{error}");
 }
+
+#[tokio::test]
+async fn only_a_disconnected_link_follows_a_reported_address() {
+    let plain = plain().await;
+    let (mut listed, mut moved) = (House::open(&plain).await, House::open(&plain).await);
+    let members = BTreeMap::from([(NodeId(2), listed.address().to_string())]);
+    let links = links_to(&listed.address(), &plain);
+    eventually("a connection", || is_connected(&links)).await;
+    links.introduce(NodeId(2), &moved.address().to_string());
+    links.send(NodeId(2), raft(1));
+    assert_eq!(listed.next_frame().await, (NodeId(1), raft(1)));
+
+    listed.listener.stop().await;
+    eventually("the end of the connection", || !is_connected(&links)).await;
+    links.introduce(NodeId(2), &moved.address().to_string());
+    links.set_peers(&members);
+    links.send(NodeId(2), raft(2));
+    assert_eq!(moved.next_frame().await, (NodeId(1), raft(2)));
+}

@@ -6,6 +6,7 @@ mod control_tool;
 mod demo;
 mod embedding;
 mod host;
+mod init;
 mod status_page;
 mod walkthroughs;
 mod why;

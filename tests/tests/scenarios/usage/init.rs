@@ -1,0 +1,241 @@
+//! Clusters made by `quorate init`, operated with shell commands. Each test has its own network, so the default ports are free.
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context as _, Result, ensure};
+use store_servers::Network;
+use tests::poll::{self, PATIENCE};
+use tests::process::Program;
+use tests::sandbox::Sandbox;
+use tests::{Agent, agents, namespaces, postgres};
+
+/// Shell functions for a cluster whose files are in `out`. `$ALL` lists its hosts.
+const FUNCTIONS: &str = r#"
+ctl() { quoratectl -c out/quoratectl.yml "$@"; }
+start() { quorate "${@:2}" >> $1.log 2>&1 & echo $! > $1.pid; }
+DSN="host=$ALL sslmode=verify-full sslrootcert=out/ca.crt sslcert=out/admin.crt sslkey=out/admin.key passfile=out/pgpass dbname=postgres"
+DSN="$DSN user=$(cut -d: -f4 out/pgpass 2> /dev/null || true) target_session_attrs=read-write connect_timeout=10"
+sql() { psql -XAtq -v ON_ERROR_STOP=1 "$DSN ${2:-}" -c "$1"; }
+whole() { ctl check && [ "$(sql "SELECT count(*) FROM pg_stat_replication JOIN pg_stat_ssl USING (pid)
+  WHERE state = 'streaming' AND client_dn LIKE '%CN=' || application_name")" = $1 ]; }
+"#;
+
+struct Site {
+    sandbox: Sandbox,
+    shell: Program,
+}
+
+impl Site {
+    /// `None` outside the test's network, where the test has already passed. `hosts` get namespaces; without any, nodes use loopback.
+    fn open(hosts: &[u8]) -> Result<Option<Self>> {
+        if !namespaces::is_test_inside()? {
+            return Ok(None);
+        }
+        let sandbox = Sandbox::on(Network::private())?;
+        namespaces::connect(sandbox.network(), hosts, &[])?;
+        let (bin, copies) = (sandbox.make("bin")?, sandbox.make("copies")?);
+        for name in ["quorate", "quoratectl"] {
+            std::os::unix::fs::symlink(agents::runnable_by_all(&Agent::Quorate.daemon()?, &copies)?, bin.join(name))?;
+        }
+        let address = |host| if hosts.is_empty() { format!("127.0.1.{host}") } else { sandbox.network().address(host).to_string() };
+        let mut shell = Program::new(Path::new("/bin/bash"), sandbox.directory(), sandbox.account());
+        shell.environment = (1..=4).map(|host| (format!("H{host}"), address(host))).collect();
+        shell.environment.push(("ALL".to_owned(), [1, 2, 3, 4].map(address).join(",")));
+        shell
+            .environment
+            .push(("PATH".to_owned(), format!("{}:{}:/usr/sbin:/usr/bin:/bin", bin.display(), postgres::bin_dir()?.display())));
+        Ok(Some(Self { sandbox, shell }))
+    }
+
+    async fn run(&self, script: &str) -> Result<String> {
+        run_in(self.shell.clone(), script).await
+    }
+
+    async fn run_on(&self, host: u8, script: &str) -> Result<String> {
+        let namespace = Some(namespaces::path(self.sandbox.network().address(host).into()));
+        run_in(Program { namespace, ..self.shell.clone() }, script).await
+    }
+
+    async fn until(&self, script: &str) -> Result<String> {
+        poll::until(script, PATIENCE, async || self.run(script).await).await
+    }
+}
+
+async fn run_in(shell: Program, script: &str) -> Result<String> {
+    let finished = shell.arguments(["-ec", &format!("{FUNCTIONS}{script}")]).run().await?;
+    Ok(finished.success().with_context(|| script.to_owned())?.trim().to_owned())
+}
+
+impl Drop for Site {
+    fn drop(&mut self) {
+        let files = ["", "trial"].into_iter().flat_map(|name| fs::read_dir(self.sandbox.directory().join(name))).flatten().flatten();
+        for log in files.map(|file| file.path()).filter(|path| path.extension().is_some_and(|extension| extension == "log")) {
+            eprintln!("== {}\n{}", log.display(), fs::read_to_string(&log).unwrap_or_default());
+        }
+    }
+}
+
+/// The shell blocks in one section of a page.
+fn blocks<'a>(page: &'a str, heading: &str) -> Result<Vec<&'a str>> {
+    let section = page.split("\n## ").find(|section| section.starts_with(heading)).context("the page has the heading")?;
+    Ok(section.split("```sh\n").skip(1).filter_map(|block| block.split("```").next()).collect())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_quick_start_of_the_readme_runs_as_written() -> Result<()> {
+    let Some(site) = Site::open(&[])? else { return Ok(()) };
+    let script = blocks(include_str!("../../../../README.md"), "Quick start")?.join("quoratectl check; quoratectl history\n");
+    let output = site.shell.clone().arguments(["-ec", &script]).run().await?.success()?;
+    ensure!(output.contains("Successfully switched over") && output.contains(" hello\n(1 row)"), "{output}");
+    ensure!(!site.sandbox.directory().join("trial").exists());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_tutorial_runs_as_written() -> Result<()> {
+    let Some(site) = Site::open(&[])? else { return Ok(()) };
+    let steps = (1..=5).map(|step| blocks(include_str!("../../../../docs/quick-start.md"), &format!("{step}. ")));
+    let script = steps.collect::<Result<Vec<_>>>()?.concat().concat();
+    let output = site.shell.clone().arguments(["-ec", &script]).run().await?.success()?;
+    ensure!(output.contains("(2 rows)") && output.contains("pg_rewind exit code=0"), "{output}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copied_directories_form_a_secure_cluster_that_can_grow() -> Result<()> {
+    let Some(site) = Site::open(&[1, 2, 3, 4])? else { return Ok(()) };
+    let deploy = async |host: u8| {
+        let file = format!("etc{host}/patroni.yml");
+        site.run_on(host, &format!("mv out/n{host} etc{host}; quorate --validate-config {file}; start n{host} {file}")).await
+    };
+    site.run("quorate init main --node n1=$H1 --node n2=$H2 --node n3=$H3 --client-network $H4 --data-dir data --out out").await?;
+    for host in 1..=3 {
+        deploy(host).await?;
+    }
+    site.until("whole 2").await?;
+    site.run("! grep -E 'ERROR|CRITICAL' n?.log").await?;
+    let state = "SELECT current_setting('data_checksums'), current_setting('synchronous_standby_names') > '', count(*) \
+                 FROM pg_authid WHERE rolpassword LIKE 'SCRAM%'";
+    ensure!(site.run(&format!("sql \"{state}\"")).await? == "on|t|3");
+
+    site.run_on(4, "sql 'SELECT 1' sslcert=none").await?;
+    site.run_on(4, "sql 'SELECT 1' sslmode=disable 2>&1 | grep 'no pg_hba.conf entry'").await?;
+    site.run("sql 'SELECT 1' sslcert=none 2>&1 | grep 'requires a valid client certificate'").await?;
+    let (certificate, password) = ("--cert out/admin.crt --key out/admin.key", "-u admin:$(cat out/rest.password)");
+    for (options, status) in [(certificate, "401"), (password, "403"), (&format!("{certificate} {password}"), "202")] {
+        let request = format!("curl -so /dev/null -w '%{{http_code}}' --cacert out/ca.crt {options} -X POST https://$H1:8008/reload");
+        ensure!(site.run(&request).await? == status, "{options}");
+    }
+
+    site.run("quorate init main --node n4=$H4 --out out").await?;
+    deploy(4).await?;
+    site.until("whole 3").await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn passwords_and_certificates_change_under_writes_through_a_router() -> Result<()> {
+    let Some(site) = Site::open(&[])? else { return Ok(()) };
+    site.run(
+        "quorate init main --node n1=$H1 --node n2=$H2 --witness w=$H3 --router r=$H3 --out out
+         for file in out/*/*.yml; do quorate --validate-config $file; done
+         start n1 out/n1/patroni.yml; start n2 out/n2/patroni.yml; start w raft-controller out/w/witness.yml",
+    )
+    .await?;
+    site.until("whole 1").await?;
+    site.run(
+        r#"start r router out/r/router.yml
+           sql "CREATE USER app PASSWORD 'app'; CREATE TABLE t (n int); GRANT ALL ON t TO app"
+           sql "SELECT format('\"%s\" \"%s\"', rolname, rolpassword) FROM pg_authid WHERE rolname = 'app'" > out/r/userlist.txt"#,
+    )
+    .await?;
+    site.until("grep host= out/r/databases.ini").await?;
+    site.run("pgbouncer out/r/pgbouncer.ini > pgbouncer.out 2>&1 & echo $! > pgbouncer.pid").await?;
+    site.until("grep 'process up' pgbouncer.out; whole 1").await?;
+    site.run(
+        r#"write() { sql 'INSERT INTO t VALUES (1) RETURNING n' "host=$H3 port=6432 user=app password=app sslcert=none"; }
+           { until [ -e stop ]; do write || true; sleep 0.1; done; touch stopped; } > acknowledged 2> failures.log &"#,
+    )
+    .await?;
+    let postmasters = "head -qn 1 out/n?/data/postmaster.pid";
+    let before = site.run(postmasters).await?;
+
+    let rotation = blocks(include_str!("../../../../docs/security.md"), "Rotating")?.concat();
+    site.run(&format!("cd out; DSN=${{DSN//out\\//}}\n{rotation}")).await?;
+    site.run("quorate init main --renew --out out").await?;
+    // A slow operator: each member runs two more cycles of the HA loop with its former passwords.
+    for member in ["n1", "n2"] {
+        let cycles = format!("grep -c 'no action' {member}.log");
+        site.until(&format!("[ $({cycles}) -gt $(({} + 1)) ]", site.run(&cycles).await?)).await?;
+        site.run(&format!("kill -HUP $(cat {member}.pid)")).await?;
+    }
+    site.run("kill -HUP $(cat w.pid r.pid pgbouncer.pid)").await?;
+    for server in ["$H1:8008", "$H1:5432 -starttls postgres"] {
+        site.until(&format!("openssl s_client -connect {server} | openssl x509 | cmp - out/n1/node.crt")).await?;
+    }
+    site.until("whole 1").await?;
+    site.run("sql 'SELECT pg_terminate_backend(pid) FROM pg_stat_replication'").await?;
+    site.until("whole 1").await?;
+    ensure!(site.run(postmasters).await? == before, "a server was restarted");
+    site.run("ctl switchover --force | grep Successfully").await?;
+    site.until("whole 1; touch stop; [ -e stopped ]").await?;
+    site.run("[ ! -s failures.log ]; [ -s acknowledged ]; [ $(sql 'SELECT count(*) FROM t') = $(wc -l < acknowledged) ]").await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_debian_server_becomes_the_first_node_and_keeps_its_settings() -> Result<()> {
+    let Some(site) = Site::open(&[])? else { return Ok(()) };
+    site.run(
+        r#"initdb -N --auth-local peer --auth-host scram-sha-256 old; mkdir -p etc/conf.d; mv old/{postgresql,pg_hba,pg_ident}.conf etc
+           printf "%s = '%s'\n" data_directory $PWD/old external_pid_file $PWD/old.pid unix_socket_directories $PWD \
+             max_connections 77 archive_mode on archive_command true include_dir conf.d >> etc/postgresql.conf
+           echo "shop.currency = 'EUR'" > etc/conf.d/shop.conf
+           pg_ctl start -D old -l old.log -o --config-file=$PWD/etc/postgresql.conf
+           psql -h $PWD postgres -c "CREATE TABLE t AS SELECT 'kept' AS line" -c "SELECT pg_create_physical_replication_slot('barman')"
+           quorate init main --node n1=$H1 --node n2=$H2 --node n3=$H3 --adopt "host=$PWD dbname=postgres" --out out > steps
+           start n2 out/n2/patroni.yml; start n3 out/n3/patroni.yml"#,
+    )
+    .await?;
+    site.until("grep 'waiting for leader to bootstrap' n2.log").await?;
+    site.run("grep adopt.sql steps | sh; pg_ctl stop -D old; quorate --validate-config out/n1/patroni.yml; start n1 out/n1/patroni.yml")
+        .await?;
+    site.until("whole 2").await?;
+    site.run("! grep -E 'ERROR|CRITICAL' n?.log").await?;
+    site.run("psql -h $PWD postgres -c 'TABLE pg_replication_slots' | grep barman; ctl switchover --force | grep Successfully").await?;
+    site.until("whole 2").await?;
+    let settings =
+        ["shop.currency", "max_connections", "archive_command", "data_directory"].map(|name| format!("current_setting('{name}')"));
+    let found = site.run(&format!("sql \"SELECT line, {} FROM t\"", settings.join(", "))).await?;
+    ensure!(found.starts_with("kept|EUR|77|true|") && found.ends_with("/data"), "{found}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_returns_from_a_power_loss_on_each_others_addresses() -> Result<()> {
+    let Some(site) = Site::open(&[])? else { return Ok(()) };
+    let start = "for n in n1 n2 n3; do start $n out/$n/patroni.yml; done";
+    site.run(&format!("quorate init main --node n1=$H1 --node n2=$H2 --node n3=$H3 --out out; {start}")).await?;
+    site.until("whole 2").await?;
+    site.run("sql 'CREATE TABLE t AS SELECT 7'; cat n?.pid > all; head -qn 1 out/n?/data/postmaster.pid >> all; kill -9 $(cat all)")
+        .await?;
+    site.until("! ps -p $(paste -sd, all)").await?;
+    site.run(&format!(
+        "quorate init main --renew --node n1=$H2 --node n2=$H3 --node n3=$H4 --out out
+         sed -i \"s/$H3/$H4/g; s/$H2/$H3/g; s/$H1/$H2/g\" out/*.yml out/*/*.yml; {start}"
+    ))
+    .await?;
+    site.until("whole 2 > /dev/null; [ $(sql 'TABLE t') = 7 ]").await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_on_an_external_store_ignores_a_cloned_data_directory_setting() -> Result<()> {
+    let Some(site) = Site::open(&[])? else { return Ok(()) };
+    site.run(
+        "etcd > etcd.out 2>&1 &
+         quorate init main --node n1=$H1 --node n2=$H2 --store etcd3://127.0.0.1/trial --out out; start n1 out/n1/patroni.yml",
+    )
+    .await?;
+    site.until("ctl list | grep Leader").await?;
+    site.run("echo \"data_directory = '$PWD/out/n1/data'\" >> out/n1/data/postgresql.base.conf; start n2 out/n2/patroni.yml").await?;
+    site.until("whole 1").await.map(drop)
+}
