@@ -24,7 +24,7 @@ use self::reload::{Link, ReloadingSource};
 use self::running::Running;
 use crate::client::http::{HttpClientError, HttpClientSettings};
 use crate::client::peers::HttpPeers;
-use crate::config::{AgentSettings, ConfigError, CtlSettings, LocalConfig, RestApiSettings, stores};
+use crate::config::{AgentSettings, ConfigError, CtlSettings, LocalConfig, RestApiSettings, RestTimeouts, stores};
 use crate::control::Client;
 use crate::process::clock::AlarmClock;
 use crate::rest::{self, RestError, RestServer};
@@ -183,15 +183,19 @@ impl Agent {
         let parts = Parts { dcs, postgres, peers: peers_of_engine, watchdog, lease_guard, clock, source, settings: effective };
         let (mut engine, handle) = Engine::new(parts);
         let handle = handle.supervised_by(Arc::new(link.clone()));
-        let (rest_settings, warnings) = settings.local().rest_api()?;
-        let started =
-            if raft.is_some() { start_with_raft(&mut engine, &rest_settings, process.on_waiting).await } else { engine.start().await };
+        let (rest_settings, mut warnings) = settings.local().rest_api()?;
+        let timeouts = RestTimeouts::read(settings.local().tree(), &mut warnings);
+        let started = if raft.is_some() {
+            start_with_raft(&mut engine, &rest_settings, timeouts, process.on_waiting).await
+        } else {
+            engine.start().await
+        };
         started.map_err(StartError::Refused)?;
         for warning in warnings {
             tracing::warn!("{warning}");
         }
         let host = rest::Host::new(Arc::clone(&peers), Arc::clone(&settings), process.upgrader.clone());
-        let rest = Arc::new(rest::serve_for(Some(host), &rest_settings, handle.clone(), Arc::clone(&peers) as _, raft).await?);
+        let rest = Arc::new(rest::serve_for(Some(host), &rest_settings, timeouts, handle.clone(), Arc::clone(&peers) as _, raft).await?);
         // Routers retry twice a second. One in this process has to open the store first.
         let has_router = settings.local().router().is_ok_and(|router| router.is_some());
         handle.routers().await_calls(Duration::from_millis(if has_router { 5000 } else { 1500 }));
@@ -257,13 +261,13 @@ pub(crate) async fn check_configuration(local: LocalConfig) -> Result<(), StartE
 
 /// Starts the engine of a Raft node. The first node waits for a majority, and the deployment tool may be waiting for the first. So after
 /// a moment it answers `/liveness` and calls `on_waiting`.
-async fn start_with_raft(engine: &mut Engine, rest: &RestApiSettings, on_waiting: fn()) -> Result<(), String> {
+async fn start_with_raft(engine: &mut Engine, rest: &RestApiSettings, timeouts: RestTimeouts, on_waiting: fn()) -> Result<(), String> {
     let mut starting = std::pin::pin!(engine.start());
     if let Ok(started) = tokio::time::timeout(Duration::from_secs(2), &mut starting).await {
         return started;
     }
     let listen = async {
-        let placeholder = rest::Placeholder::start(rest).await;
+        let placeholder = rest::Placeholder::start(rest, timeouts).await;
         placeholder.inspect(|_| on_waiting()).inspect_err(|error| tracing::warn!("{}", chain(error)))
     };
     // The engine goes on meanwhile: it may have to stop an abandoned primary in time.

@@ -38,6 +38,8 @@ const SECTIONS: [(&str, &[&str]); 5] = [
             "allowlist",
             "allowlist_include_members",
             "request_queue_size",
+            "handshake_timeout",
+            "request_timeout",
             "server_tokens",
             "thread_pool_size",
         ],
@@ -417,9 +419,8 @@ fn place_of(name: &str) -> Place {
 fn kind_of(section: &str, key: &str) -> Kind {
     match (section, key) {
         ("restapi", "allowlist_include_members") | ("ctl", "insecure") | ("log", "deduplicate_heartbeat_logs") => Kind::Word,
-        ("restapi", "request_queue_size" | "thread_pool_size") | ("log", "max_queue_size" | "file_size" | "file_num" | "mode") => {
-            Kind::Integer
-        }
+        ("restapi", "request_queue_size" | "thread_pool_size" | "handshake_timeout" | "request_timeout")
+        | ("log", "max_queue_size" | "file_size" | "file_num" | "mode") => Kind::Integer,
         ("restapi", "allowlist") | ("raft", "partner_addrs") => Kind::List,
         ("restapi", "http_extra_headers" | "https_extra_headers") | ("log", "static_fields" | "loggers") => Kind::Mapping,
         ("log", "format") => Kind::LogFormat,

@@ -50,6 +50,7 @@ pub use self::reload::AgentSettings;
 pub use self::sections::address::{NotAnAddress, split_host_port, url};
 pub use self::sections::ctl::CtlSettings;
 pub use self::sections::log::{DEFAULT_FORMAT, LogField, LogFile, LogFormat, LogLevel, LogSettings, control_tool_level};
+pub(crate) use self::sections::rest_api::RestTimeouts;
 pub use self::sections::rest_api::{BasicAuth, RestApiSettings, RestListen, RestTls, ServerTokens, VerifyClient};
 pub(crate) use self::sections::router::{Database, RouterSettings};
 pub use self::sections::store::{STORES, StoreSettings};

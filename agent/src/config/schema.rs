@@ -66,7 +66,7 @@ const BASIC_AUTH: Below = Keys(keys!["username" "password"]);
 const REST_API: &[(&str, Below)] = keys![
     "listen" "connect_address" "certfile" "keyfile" "keyfile_password" "cafile" "ciphers" "verify_client" "allowlist"
     "allowlist_include_members" "http_extra_headers" "https_extra_headers" "request_queue_size" "thread_pool_size"
-    "server_tokens" "auth",
+    "handshake_timeout" "request_timeout" "server_tokens" "auth",
     "authentication": BASIC_AUTH,
 ];
 const CTL: &[(&str, Below)] = keys![

@@ -3,18 +3,21 @@
 use std::fmt;
 use std::sync::{Arc, PoisonError, RwLock};
 
+use axum::body::Body;
 use dcs_core::Deadline;
 use dcs_core::model::ClusterView;
 use ha_engine::EngineHandle;
 use ha_engine::ports::Peers;
-use http::StatusCode;
+use http::{HeaderMap, StatusCode};
+use serde_json::{Map, Value};
 
 use super::auth::Access;
+use super::body::{Presence, read_within};
 use super::cache::Cache;
 use super::host::Host;
 use super::reply::{Decoration, Reply};
-use crate::config::RestApiSettings;
 use crate::config::stores::RaftNode;
+use crate::config::{RestApiSettings, RestTimeouts};
 use crate::format::cluster_json::Modes;
 
 /// State derived from the settings.
@@ -22,12 +25,13 @@ use crate::format::cluster_json::Modes;
 pub(super) struct Live {
     pub(super) access: Access,
     pub(super) decoration: Decoration,
+    pub(super) timeouts: RestTimeouts,
 }
 
 impl Live {
     /// Builds the state from `settings`, resolving host names.
-    pub(super) async fn new(settings: &RestApiSettings) -> Self {
-        Self { access: Access::new(settings).await, decoration: Decoration::new(settings) }
+    pub(super) async fn new(settings: &RestApiSettings, timeouts: RestTimeouts) -> Self {
+        Self { access: Access::new(settings).await, decoration: Decoration::new(settings), timeouts }
     }
 }
 
@@ -55,6 +59,12 @@ impl App {
 
     pub(super) fn set_live(&self, live: Live) {
         *self.live.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(live);
+    }
+
+    /// Reads a request's body within `restapi.request_timeout`, or returns the error page.
+    pub(super) async fn read_object(&self, headers: &HeaderMap, body: Body, presence: Presence) -> Result<Map<String, Value>, Reply> {
+        let limit = self.live().timeouts.request;
+        read_within(headers, body, presence, limit).await
     }
 
     /// The deadline for one request's store operations.

@@ -8,12 +8,10 @@ use http::{HeaderMap, StatusCode};
 use serde_json::{Map, Value};
 
 use super::reply::Reply;
+use crate::config::RestTimeouts;
 
 /// Larger bodies are refused.
 pub const MAX_BODY: usize = 4 << 20;
-
-/// How long a body may take to arrive.
-const BODY_LIMIT: Duration = Duration::from_secs(10);
 
 /// Whether a request may come without a body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,12 +22,17 @@ pub enum Presence {
     Optional,
 }
 
-/// Reads the body.
+/// Reads the body, within the default `restapi.request_timeout`.
 ///
 /// # Errors
 ///
 /// The error page to respond with.
 pub async fn read_object(headers: &HeaderMap, body: Body, presence: Presence) -> Result<Map<String, Value>, Reply> {
+    read_within(headers, body, presence, RestTimeouts::default().request).await
+}
+
+/// Like [`read_object`], for a body that must arrive within `limit`.
+pub(super) async fn read_within(headers: &HeaderMap, body: Body, presence: Presence, limit: Duration) -> Result<Map<String, Value>, Reply> {
     let required = presence == Presence::Required;
     let Some(length) = headers.get(CONTENT_LENGTH) else {
         return if required {
@@ -45,7 +48,7 @@ pub async fn read_object(headers: &HeaderMap, body: Body, presence: Presence) ->
         Some(length) if length > MAX_BODY => return Err(too_large()),
         Some(_) => {}
     }
-    let bytes = match tokio::time::timeout(BODY_LIMIT, to_bytes(body, MAX_BODY)).await {
+    let bytes = match tokio::time::timeout(limit, to_bytes(body, MAX_BODY)).await {
         Ok(Ok(bytes)) => bytes,
         Ok(Err(_)) => return Err(bad("The body ended early")),
         Err(_) => return Err(Reply::error_page(StatusCode::REQUEST_TIMEOUT, "The body did not arrive in time")),

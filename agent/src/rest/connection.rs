@@ -16,6 +16,8 @@ use axum::response::{IntoResponse as _, Response};
 use axum_server::accept::Accept;
 use http::{Request, StatusCode};
 use hyper::body::Incoming;
+use hyper::rt::{Sleep, Timer};
+use hyper_util::rt::TokioTimer;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
@@ -26,9 +28,7 @@ use super::auth::Caller;
 use super::room::{Room, Seat};
 use super::{routes, socket};
 use crate::client::peers::STARTING;
-
-/// How long a TLS handshake may take.
-const HANDSHAKE_LIMIT: Duration = Duration::from_secs(5);
+use crate::config::RestTimeouts;
 
 type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
@@ -36,12 +36,13 @@ type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 #[derive(Clone, Debug)]
 pub(super) struct Acceptor {
     tls: Arc<RwLock<Option<Arc<rustls::ServerConfig>>>>,
+    timeouts: Arc<RwLock<RestTimeouts>>,
     room: Arc<Room>,
 }
 
 impl Acceptor {
-    pub(super) fn new(tls: Option<Arc<rustls::ServerConfig>>) -> Self {
-        Self { tls: Arc::new(RwLock::new(tls)), room: Room::new() }
+    pub(super) fn new(tls: Option<Arc<rustls::ServerConfig>>, timeouts: RestTimeouts) -> Self {
+        Self { tls: Arc::new(RwLock::new(tls)), timeouts: Arc::new(RwLock::new(timeouts)), room: Room::new() }
     }
 
     /// The current TLS configuration.
@@ -53,6 +54,37 @@ impl Acceptor {
     pub(super) fn set_tls(&self, tls: Option<Arc<rustls::ServerConfig>>) {
         *self.tls.write().unwrap_or_else(PoisonError::into_inner) = tls;
     }
+
+    fn timeouts(&self) -> RestTimeouts {
+        *self.timeouts.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sets the timeouts of the waits that begin from now on.
+    pub(super) fn set_timeouts(&self, timeouts: RestTimeouts) {
+        *self.timeouts.write().unwrap_or_else(PoisonError::into_inner) = timeouts;
+    }
+}
+
+/// Times the wait for a request's head, which is the only use of a timer in hyper's HTTP/1 server.
+///
+/// hyper fixes its timeout when the listener starts. This timer uses the current one instead, so that a reload needs no new listener.
+pub(super) struct HeadTimer(pub(super) Acceptor);
+
+impl HeadTimer {
+    fn start(&self) -> Pin<Box<dyn Sleep>> {
+        TokioTimer::new().sleep(self.0.timeouts().request)
+    }
+}
+
+impl Timer for HeadTimer {
+    fn sleep(&self, _: Duration) -> Pin<Box<dyn Sleep>> {
+        self.start()
+    }
+
+    #[expect(clippy::disallowed_types, reason = "hyper's trait has this signature")]
+    fn sleep_until(&self, _: std::time::Instant) -> Pin<Box<dyn Sleep>> {
+        self.start()
+    }
 }
 
 impl Accept<TcpStream, Connection> for Acceptor {
@@ -61,7 +93,7 @@ impl Accept<TcpStream, Connection> for Acceptor {
     type Future = BoxFuture<io::Result<(Transport, Connection)>>;
 
     fn accept(&self, stream: TcpStream, mut connection: Connection) -> Self::Future {
-        let tls = self.tls();
+        let (tls, limit) = (self.tls(), self.timeouts().handshake);
         let room = Arc::clone(&self.room);
         Box::pin(async move {
             let seat = room.enter().await.ok_or_else(|| io::Error::other("too many connections"))?;
@@ -70,7 +102,7 @@ impl Accept<TcpStream, Connection> for Acceptor {
             let stream = Evictable { stream, seat };
             let Some(tls) = tls else { return Ok((Transport::Plain(stream), connection)) };
             let handshake = TlsAcceptor::from(tls).accept(stream);
-            let stream = match tokio::time::timeout(HANDSHAKE_LIMIT, handshake).await {
+            let stream = match tokio::time::timeout(limit, handshake).await {
                 Ok(Ok(stream)) => stream,
                 Ok(Err(error)) => {
                     tracing::debug!("TLS handshake with {} failed: {error}", connection.caller.address);

@@ -9,21 +9,17 @@ use dcs_core::tls::TlsError;
 use dcs_core::{Deadline, chain};
 use ha_engine::EngineHandle;
 use ha_engine::ports::Peers;
-use hyper_util::rt::TokioTimer;
 use tokio::net::TcpListener;
 use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
 
 use super::app::{App, Live};
-use super::connection::{Acceptor, Connection};
+use super::connection::{Acceptor, Connection, HeadTimer};
 use super::host::Host;
 use super::{socket, tls};
 use crate::config::stores::RaftNode;
-use crate::config::{RestApiSettings, RestListen};
+use crate::config::{RestApiSettings, RestListen, RestTimeouts};
 use crate::telemetry::LogHandle;
-
-/// How long a client may take to send the head of its request, and how long a connection may be idle.
-const HEAD_LIMIT: Duration = Duration::from_secs(10);
 
 /// The largest head of a request.
 const MAX_HEAD: usize = 64 * 1024;
@@ -60,7 +56,7 @@ impl RestError {
     }
 }
 
-/// Serves the REST API until shutdown. `raft` is the agent's embedded Raft node, if any.
+/// Serves the REST API until shutdown, with the default timeouts. `raft` is the agent's embedded Raft node, if any.
 ///
 /// # Errors
 ///
@@ -71,20 +67,21 @@ pub async fn serve(
     peers: Arc<dyn Peers>,
     raft: Option<RaftNode>,
 ) -> Result<RestServer, RestError> {
-    serve_for(None, settings, handle, peers, raft).await
+    serve_for(None, settings, RestTimeouts::default(), handle, peers, raft).await
 }
 
-/// Like [`serve`], with the routes that need a [`Host`].
+/// Like [`serve`], with `timeouts` and the routes that need a [`Host`].
 pub(crate) async fn serve_for(
     host: Option<Host>,
     settings: &RestApiSettings,
+    timeouts: RestTimeouts,
     handle: EngineHandle,
     peers: Arc<dyn Peers>,
     raft: Option<RaftNode>,
 ) -> Result<RestServer, RestError> {
     let watched = tls::Watched::new(settings).await;
-    let acceptor = Acceptor::new(tls::config(settings).await?);
-    let app = Arc::new(App::new(handle, peers, raft, host, Live::new(settings).await));
+    let acceptor = Acceptor::new(tls::config(settings).await?, timeouts);
+    let app = Arc::new(App::new(handle, peers, raft, host, Live::new(settings, timeouts).await));
     let listening = Listening::start(settings, &acceptor, &app).await?;
     let certificates = tls::watch(watched, acceptor.clone(), tls::PERIOD);
     Ok(RestServer { app, acceptor, running: Mutex::new(Running { settings: settings.clone(), listening, certificates }) })
@@ -111,8 +108,8 @@ pub(crate) async fn check_change(current: &RestApiSettings, next: &RestApiSettin
 pub(crate) struct Placeholder(Listening);
 
 impl Placeholder {
-    pub(crate) async fn start(settings: &RestApiSettings) -> Result<Self, RestError> {
-        Listening::open(settings, &Acceptor::new(tls::config(settings).await?), None).await.map(Self)
+    pub(crate) async fn start(settings: &RestApiSettings, timeouts: RestTimeouts) -> Result<Self, RestError> {
+        Listening::open(settings, &Acceptor::new(tls::config(settings).await?, timeouts), None).await.map(Self)
     }
 
     /// Frees the address.
@@ -159,6 +156,12 @@ impl RestServer {
     ///
     /// The new settings are unusable; the previous ones stay active.
     pub async fn reload(&self, settings: &RestApiSettings) -> Result<(), RestError> {
+        let timeouts = self.app.live().timeouts;
+        self.reload_with(settings, timeouts).await
+    }
+
+    /// Like [`RestServer::reload`], with new timeouts.
+    pub(crate) async fn reload_with(&self, settings: &RestApiSettings, timeouts: RestTimeouts) -> Result<(), RestError> {
         let mut running = self.running.lock().await;
         let watched = tls::Watched::new(settings).await;
         let tls = tls::config(settings).await?;
@@ -167,7 +170,8 @@ impl RestServer {
         }
         running.stop_watching();
         self.acceptor.set_tls(tls);
-        self.app.set_live(Live::new(settings).await);
+        self.acceptor.set_timeouts(timeouts);
+        self.app.set_live(Live::new(settings, timeouts).await);
         running.certificates = tls::watch(watched, self.acceptor.clone(), tls::PERIOD);
         running.settings = settings.clone();
         Ok(())
@@ -263,8 +267,10 @@ async fn run(listener: TcpListener, acceptor: Acceptor, app: Option<Arc<App>>, h
         let connection = Connection::new(app.clone(), address);
         async move { Ok::<_, std::convert::Infallible>(connection) }
     });
+    let timer = HeadTimer(acceptor.clone());
     let mut server = axum_server::Server::<SocketAddr>::from_listener(listener).acceptor(acceptor).handle(handle);
-    server.http_builder().http1().timer(TokioTimer::new()).header_read_timeout(HEAD_LIMIT).max_buf_size(MAX_HEAD).half_close(true);
+    // Any value enables the timeout, and the timer sets its length.
+    server.http_builder().http1().timer(timer).header_read_timeout(Duration::ZERO).max_buf_size(MAX_HEAD).half_close(true);
     if let Err(error) = server.http1_only().serve(connections).await {
         tracing::error!("The REST API has stopped: {error}");
     }

@@ -16,7 +16,7 @@ use super::lifetime::Lifetime;
 use super::reload::{Followed, log_failure};
 use super::{StartError, client};
 use crate::client::peers::HttpPeers;
-use crate::config::{AgentSettings, stores};
+use crate::config::{AgentSettings, RestTimeouts, stores};
 use crate::process::upgrade::{self, Upgrader};
 use crate::rest::RestServer;
 
@@ -86,9 +86,10 @@ impl Running {
             Err(error) => failed("HTTP client", error),
         }
         let rest = async {
-            let (settings, warnings) = local.rest_api()?;
+            let (settings, mut warnings) = local.rest_api()?;
+            let timeouts = RestTimeouts::read(local.tree(), &mut warnings);
             warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-            Ok(self.rest.reload(&settings).await?)
+            Ok(self.rest.reload_with(&settings, timeouts).await?)
         };
         match rest.await {
             Ok(()) => applied(upgrade::LISTEN),

@@ -17,6 +17,12 @@ fn the_site_and_the_raft_timeouts_have_variables() {
 }
 
 #[test]
+fn the_rest_timeouts_have_variables() {
+    let variables = [("RESTAPI_HANDSHAKE_TIMEOUT", "3"), ("RESTAPI_REQUEST_TIMEOUT", "30")];
+    assert_eq!(tree(&variables), json!({"restapi": {"handshake_timeout": 3, "request_timeout": 30}}));
+}
+
+#[test]
 fn every_group_finds_its_section() {
     assert_eq!(
         tree(&[

@@ -1,10 +1,11 @@
 //! The `restapi` section.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use dcs_core::tls::{ClientCertificates, ServerTls};
 use ha_engine::settings::{Secret, values};
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use super::address::{split_host_port, url};
 use crate::config::error::KeyError;
@@ -197,6 +198,41 @@ impl RestApiSettings {
     }
 }
 
+/// How long the REST API waits for a client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct RestTimeouts {
+    /// For the TLS handshake.
+    pub(crate) handshake: Duration,
+    /// For the head of a request, and again for its body.
+    pub(crate) request: Duration,
+}
+
+impl Default for RestTimeouts {
+    fn default() -> Self {
+        Self { handshake: Duration::from_secs(5), request: Duration::from_secs(10) }
+    }
+}
+
+impl RestTimeouts {
+    /// The upper bound in seconds, which keeps deadlines from overflowing.
+    const LONGEST: i64 = 86_400;
+
+    /// Reads the timeouts from the local configuration. An unreadable one has its default, with a warning.
+    pub(crate) fn read(tree: &Map<String, Value>, warnings: &mut Vec<String>) -> Self {
+        let mut read = |key: &str, default: Duration| {
+            let configured = tree.get("restapi").and_then(|section| section.get(key));
+            let Some(value) = configured.filter(|value| !value.is_null()) else { return default };
+            let Some(seconds) = values::int(value, None) else {
+                warnings.push(format!("Failed to parse restapi.{key} value \"{}\", using {}", values::text(value), default.as_secs()));
+                return default;
+            };
+            Duration::from_secs(seconds.clamp(1, Self::LONGEST).unsigned_abs())
+        };
+        let Self { handshake, request } = Self::default();
+        Self { handshake: read("handshake_timeout", handshake), request: read("request_timeout", request) }
+    }
+}
+
 /// The `authentication` of a section (both keys or neither), or the legacy `auth: USER:PASSWORD`.
 pub(crate) fn basic_auth(section: &Section<'_>) -> Result<Option<BasicAuth>, KeyError> {
     let Some(authentication) = section.section("authentication")? else {
@@ -236,6 +272,27 @@ pub(crate) fn pool_size(value: Option<&Value>, key: &str, warnings: &mut Vec<Str
         None => {
             warnings.push(format!("Failed to parse {key} value {}, using 5", values::text(value)));
             5
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn timeouts_are_clamped_and_an_unreadable_one_has_its_default() {
+        for (section, expected) in [
+            (json!({}), (5, 10, 0)),
+            (json!({"handshake_timeout": 3, "request_timeout": "30"}), (3, 30, 0)),
+            (json!({"handshake_timeout": -4, "request_timeout": 1_000_000}), (1, 86_400, 0)),
+            (json!({"handshake_timeout": null, "request_timeout": "soon"}), (5, 10, 1)),
+        ] {
+            let (tree, mut warnings) = (json!({"restapi": section}), Vec::new());
+            let timeouts = RestTimeouts::read(tree.as_object().unwrap(), &mut warnings);
+            assert_eq!((timeouts.handshake.as_secs(), timeouts.request.as_secs(), warnings.len()), expected, "{tree}");
         }
     }
 }

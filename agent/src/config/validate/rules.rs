@@ -123,6 +123,8 @@ fn rest_api() -> Rule {
         optional("http_extra_headers", Rule::Is(Mapping)),
         optional("https_extra_headers", Rule::Is(Mapping)),
         optional("request_queue_size", integer(Some(0), Some(4096))),
+        optional("handshake_timeout", integer(Some(1), None)),
+        optional("request_timeout", integer(Some(1), None)),
         optional("server_tokens", Rule::Word { words: &["minimal", "productonly", "original"], exactly: false }),
     ])
 }

@@ -73,6 +73,17 @@ fn overlay(base: &mut serde_json::Map<String, serde_json::Value>, more: serde_js
     }
 }
 
+#[test]
+fn a_rest_timeout_must_be_a_positive_integer() {
+    let setup = Setup::new();
+    for key in ["handshake_timeout", "request_timeout"] {
+        for (value, count) in [("1", 0), ("0", 1), ("soon", 1)] {
+            let findings = setup.with(&format!("restapi: {{{key}: {value}}}"));
+            assert_eq!(findings.iter().filter(|line| line.contains(key)).count(), count, "{findings:?}");
+        }
+    }
+}
+
 /// Without their places, which depend on the order of the keys.
 fn bare(lines: Vec<String>) -> Vec<String> {
     lines.into_iter().map(|line| line.split_once(": ").map_or(line.clone(), |(_, rest)| rest.to_owned())).collect()

@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 
 use crate::config::review;
 use crate::rest::app::App;
-use crate::rest::body::{Presence, read_object};
+use crate::rest::body::Presence;
 use crate::rest::reply::Reply;
 
 pub(super) async fn get(app: &App) -> Reply {
@@ -23,7 +23,7 @@ pub(super) async fn get(app: &App) -> Reply {
 
 /// Merges the body into the configuration by compare-and-set. Of two concurrent requests, both apply or one gets a conflict.
 pub(super) async fn patch(app: &App, headers: &HeaderMap, body: Body) -> Reply {
-    let patch = match read_object(headers, body, Presence::Required).await {
+    let patch = match app.read_object(headers, body, Presence::Required).await {
         Ok(patch) => patch,
         Err(reply) => return reply,
     };
@@ -53,7 +53,7 @@ pub(super) async fn patch(app: &App, headers: &HeaderMap, body: Body) -> Reply {
 
 /// Replaces the configuration unconditionally.
 pub(super) async fn put(app: &App, headers: &HeaderMap, body: Body) -> Reply {
-    let data = match read_object(headers, body, Presence::Required).await {
+    let data = match app.read_object(headers, body, Presence::Required).await {
         Ok(data) => data,
         Err(reply) => return reply,
     };

@@ -11,7 +11,7 @@ use serde_json::{Map, Value, json};
 
 use crate::client::peers::{RECIPIENT, recipient};
 use crate::rest::app::App;
-use crate::rest::body::{Presence, read_object};
+use crate::rest::body::Presence;
 use crate::rest::reply::Reply;
 
 /// The last known failsafe members.
@@ -29,7 +29,7 @@ pub(super) async fn post(app: &App, headers: &HeaderMap, body: Body) -> Reply {
     if !app.handle.snapshot().settings.global.failsafe_mode {
         return is_off();
     }
-    let request = match read_object(headers, body, Presence::Required).await {
+    let request = match app.read_object(headers, body, Presence::Required).await {
         Ok(request) => request,
         Err(reply) => return reply,
     };

@@ -11,11 +11,11 @@ use serde_json::{Map, Value};
 
 use super::switchover::parse_time;
 use crate::rest::app::App;
-use crate::rest::body::{Presence, read_object};
+use crate::rest::body::Presence;
 use crate::rest::reply::Reply;
 
 pub(super) async fn post(app: &App, headers: &HeaderMap, body: Body) -> Reply {
-    let request = match read_object(headers, body, Presence::Optional).await {
+    let request = match app.read_object(headers, body, Presence::Optional).await {
         Ok(request) => request,
         Err(reply) => return reply,
     };

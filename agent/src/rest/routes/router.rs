@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::format::router_json::{Call, HoldRequest, Reads, Report};
 use crate::rest::app::App;
-use crate::rest::body::{Presence, read_object};
+use crate::rest::body::Presence;
 use crate::rest::cache;
 use crate::rest::reply::Reply;
 
@@ -23,7 +23,8 @@ const CHECK_PERIOD: Duration = Duration::from_millis(2500);
 const FIRST_CHECK: Duration = Duration::from_secs(1);
 
 pub(super) async fn post(app: &App, headers: &HeaderMap, body: Body) -> Reply {
-    let call: Call = match read_object(headers, body, Presence::Required).await.map(|call| serde_json::from_value(Value::Object(call))) {
+    let call: Call = match app.read_object(headers, body, Presence::Required).await.map(|call| serde_json::from_value(Value::Object(call)))
+    {
         Ok(Ok(call)) => call,
         Ok(Err(error)) => return Reply::error_page(StatusCode::BAD_REQUEST, format!("The body is not a router's request: {error}")),
         Err(reply) => return reply,

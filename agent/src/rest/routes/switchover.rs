@@ -29,7 +29,7 @@ use serde_json::{Map, Value};
 use self::watch::Outcome;
 use crate::format::cluster_json::Modes;
 use crate::rest::app::App;
-use crate::rest::body::{Presence, read_object};
+use crate::rest::body::Presence;
 use crate::rest::reply::Reply;
 
 /// Timeout for polling the candidates.
@@ -80,7 +80,7 @@ impl Kind {
 }
 
 pub(super) async fn post(app: &App, headers: &HeaderMap, body: Body, kind: Kind) -> Reply {
-    let body = match read_object(headers, body, Presence::Required).await {
+    let body = match app.read_object(headers, body, Presence::Required).await {
         Ok(body) => body,
         Err(reply) => return reply,
     };

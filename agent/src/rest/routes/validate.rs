@@ -11,14 +11,14 @@ use serde_json::json;
 use crate::check::rejection_text;
 use crate::format::validation_json::Validation;
 use crate::rest::app::App;
-use crate::rest::body::{Presence, read_object};
+use crate::rest::body::Presence;
 use crate::rest::host::Host;
 use crate::rest::reply::Reply;
 
 const LIMIT: Duration = Duration::from_secs(4);
 
 pub(super) async fn post(app: &App, host: &Host, headers: &HeaderMap, body: Body) -> Reply {
-    let settings = match read_object(headers, body, Presence::Required).await.map(|document| host.settings.preview(&document)) {
+    let settings = match app.read_object(headers, body, Presence::Required).await.map(|document| host.settings.preview(&document)) {
         Ok(Ok(settings)) => settings,
         Ok(Err(error)) => return Reply::plain(StatusCode::UNPROCESSABLE_ENTITY, error.to_string()),
         Err(reply) => return reply,

@@ -7,7 +7,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use crate::client::http::BasicCredentials;
-use crate::config::{BasicAuth, RestApiSettings, ServerTokens};
+use crate::config::{BasicAuth, RestApiSettings, RestTimeouts, ServerTokens};
 use crate::rest::routes::ACTIONS;
 use crate::rest::testing::{Node, PATIENCE, is_kept_waiting, settings};
 
@@ -334,4 +334,30 @@ async fn a_shutdown_refuses_at_once_and_lets_running_requests_end() {
     assert!(started.elapsed() < Duration::from_secs(9), "{:?}", started.elapsed());
     TcpStream::connect(node.address).await.expect_err("nobody listens any more");
     node.server.shutdown().await;
+}
+
+#[tokio::test]
+async fn the_request_timeout_ends_a_stalled_request_and_spares_one_within_its_limit() {
+    const HEAD: &str = "GET /liveness HTTP/1.0\r\n";
+    const BODY: &str = "POST /restart HTTP/1.0\r\nContent-Length: 2\r\n\r\n{";
+    let node = Node::start().await;
+    node.server.reload_with(&settings(), RestTimeouts { handshake: PATIENCE, request: PATIENCE }).await.unwrap();
+    let mut slow = Vec::new();
+    for (begun, rest) in [(HEAD, "\r\n"), (BODY, "}")] {
+        let mut stream = TcpStream::connect(node.address).await.unwrap();
+        stream.write_all(begun.as_bytes()).await.unwrap();
+        slow.push((stream, rest));
+    }
+    assert_eq!(node.get("/liveness").await.status, 200);
+
+    node.server.reload_with(&settings(), RestTimeouts { handshake: PATIENCE, request: Duration::from_secs(1) }).await.unwrap();
+    let (head, body) = tokio::join!(node.raw(HEAD), node.raw(BODY));
+    assert!(head.is_empty() && body.starts_with("HTTP/1.0 408 "), "{head:?}, {body:?}");
+
+    for (mut stream, rest) in slow {
+        stream.write_all(rest.as_bytes()).await.unwrap();
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer).await.unwrap();
+        assert!(answer.starts_with("HTTP/1.0 200 "), "{answer}");
+    }
 }

@@ -10,7 +10,8 @@ use dcs_core::{Acquisition, Dcs as _};
 use ha_engine::decide::observation::{PeerAnswer, PeerStatus};
 use serde_json::json;
 
-use crate::rest::testing::{Node, PATIENCE, deadline, good_peer};
+use crate::config::RestTimeouts;
+use crate::rest::testing::{Node, PATIENCE, deadline, good_peer, settings};
 
 /// `a` (this node) leads; `b` and `c` are good candidates.
 async fn cluster() -> (Node, [Arc<KeyValueDcs>; 3]) {
@@ -205,6 +206,19 @@ async fn a_failover_that_names_the_leader_is_a_switchover() {
     let body = r#"{"leader": "a", "candidate": "b"}"#;
     let ((status, text), ()) = tokio::join!(post(&node, "/failover", body), hand_over(&node, &a, &b));
     assert_eq!((status, text.as_str()), (200, "Successfully switched over to \"b\""));
+}
+
+#[tokio::test]
+async fn the_request_timeout_does_not_limit_a_slow_switchover() {
+    let (node, [a, b, _c]) = cluster().await;
+    let limit = Duration::from_secs(1);
+    node.server.reload_with(&settings(), RestTimeouts { handshake: limit, request: limit }).await.unwrap();
+    let slowly = async {
+        tokio::time::sleep(2 * limit).await;
+        hand_over(&node, &a, &b).await;
+    };
+    let ((status, text), ()) = tokio::join!(post(&node, "/switchover", r#"{"leader": "a"}"#), slowly);
+    assert_eq!(status, 200, "{text}");
 }
 
 /// Must hold: LIV8, R6-4

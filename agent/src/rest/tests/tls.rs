@@ -11,7 +11,7 @@ use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 
 use crate::client::http::HttpClientSettings;
-use crate::config::{CtlSettings, RestApiSettings, RestTls, VerifyClient};
+use crate::config::{CtlSettings, RestApiSettings, RestTimeouts, RestTls, VerifyClient};
 use crate::rest::connection::Acceptor;
 use crate::rest::testing::{Node, PATIENCE, is_kept_waiting, settings};
 use crate::rest::tls;
@@ -153,7 +153,7 @@ async fn a_renewed_certificate_is_noticed_and_a_half_written_one_is_not_served()
     let files = lone(&directory, "node");
     let settings = https(&files, &files.cert, VerifyClient::None);
     let mut watched = tls::Watched::new(&settings).await.unwrap();
-    let acceptor = Acceptor::new(tls::config(&settings).await.unwrap());
+    let acceptor = Acceptor::new(tls::config(&settings).await.unwrap(), RestTimeouts::default());
     let first = acceptor.tls().unwrap();
     let whole = std::fs::read(&files.cert).unwrap();
     std::fs::write(&files.cert, &whole[..whole.len() / 2]).unwrap();
@@ -211,4 +211,20 @@ async fn silent_clients_hold_up_nobodys_handshake() {
     let mut answer = Vec::new();
     let closed = tokio::time::timeout(PATIENCE, silent[0].read_to_end(&mut answer)).await;
     assert!(closed.is_ok() && answer.is_empty());
+}
+
+#[tokio::test]
+async fn the_handshake_timeout_closes_a_silent_connection_and_spares_a_prompt_one() {
+    let directory = TempDir::new().unwrap();
+    let files = lone(&directory, "node");
+    let settings = https(&files, &files.cert, VerifyClient::None);
+    let node = Node::with(&settings).await;
+    node.server.reload_with(&settings, RestTimeouts { handshake: PATIENCE, request: PATIENCE }).await.unwrap();
+    let earlier = TcpStream::connect(node.address).await.unwrap();
+    assert_eq!(node.https(&client(&files.cert, None), "GET", "/liveness").await.unwrap().0, 200);
+
+    node.server.reload_with(&settings, RestTimeouts { handshake: Duration::from_secs(1), request: PATIENCE }).await.unwrap();
+    let mut silent = TcpStream::connect(node.address).await.unwrap();
+    tokio::time::timeout(PATIENCE, silent.read_to_end(&mut Vec::new())).await.expect("the server closes").unwrap();
+    assert!(is_kept_waiting(&earlier), "it is within the timeout that it began with");
 }
