@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::cluster_wide::CLUSTER_WIDE;
-use super::{Authentication, CommandLine};
+use super::{Authentication, CommandLine, values};
 
 /// A host list and a port.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -100,7 +100,8 @@ pub struct PostgresSettings {
     pub pg_ctl_timeout: Duration,
     /// How replicas are made, in order; never empty.
     pub create_replica_methods: Vec<ReplicaMethod>,
-    /// The other lists and mappings under `postgresql`, by key: replica methods, `rewind`, and settings by role such as `parameters_primary`.
+    /// The other lists and mappings under `postgresql`, by key: replica methods, `rewind`, `pg_hosts`, and settings by role such as
+    /// `parameters_primary`.
     pub replica_method_sections: BTreeMap<String, Value>,
     /// Commands for events: `on_start`, `on_stop`, `on_restart`, `on_reload`, `on_role_change`.
     pub callbacks: BTreeMap<String, CommandLine>,
@@ -151,5 +152,10 @@ impl PostgresSettings {
             before_stop: None,
             data_dir,
         }
+    }
+
+    /// The configured lines of `pg_hosts.conf`.
+    pub(crate) fn pg_hosts(&self) -> Vec<String> {
+        self.replica_method_sections.get("pg_hosts").and_then(Value::as_array).into_iter().flatten().map(values::text).collect()
     }
 }

@@ -37,7 +37,7 @@ const PLACE: [(&str, &str); 3] = [("host", "PGHOST"), ("port", "PGPORT"), ("dbna
 const IMPLIED: [(&str, &str); 4] =
     [("sslmode", "prefer"), ("gssencmode", "prefer"), ("channel_binding", "prefer"), ("sslnegotiation", "postgres")];
 /// Parameters that stay local: file locations, and commands, which editors of the dynamic configuration should not be able to set.
-pub(crate) const OWN_PARAMETERS: [&str; 8] = [
+pub(crate) const OWN_PARAMETERS: [&str; 9] = [
     "archive_command",
     "restore_command",
     "archive_cleanup_command",
@@ -45,6 +45,7 @@ pub(crate) const OWN_PARAMETERS: [&str; 8] = [
     "ssl_passphrase_command",
     "hba_file",
     "ident_file",
+    "hosts_file",
     "config_file",
 ];
 /// What a line of `pg_hba.conf` begins with; the last three since version 16.
@@ -60,6 +61,8 @@ pub(crate) struct RunningServer {
     pg_hba: Option<Vec<String>>,
     /// The lines of `pg_ident.conf`, likewise.
     pg_ident: Option<Vec<String>>,
+    /// The lines of `pg_hosts.conf`, likewise.
+    pg_hosts: Option<Vec<String>>,
     pub(crate) bin_dir: String,
 }
 
@@ -100,7 +103,9 @@ impl RunningServer {
         let is_mapping = |line: &String| !line.is_empty() && !line.starts_with('#');
         let pg_hba = lines("hba_file", "pg_hba.conf")?.map(|lines| lines.into_iter().filter(is_rule).collect());
         let pg_ident = lines("ident_file", "pg_ident.conf")?.map(|lines| lines.into_iter().filter(is_mapping).collect());
-        Ok(Self { survey, connection, pg_hba, pg_ident, bin_dir })
+        let pg_hosts = if data_dir.join("pg_hosts.conf").exists() { lines("hosts_file", "pg_hosts.conf")? } else { None };
+        let pg_hosts = pg_hosts.map(|lines| lines.into_iter().filter(is_mapping).collect());
+        Ok(Self { survey, connection, pg_hba, pg_ident, pg_hosts, bin_dir })
     }
 }
 
@@ -197,8 +202,10 @@ pub(in crate::config) fn configuration(host: Option<&Host>, environment: &Enviro
     if let Some(lines) = &server.pg_hba {
         postgresql["pg_hba"] = json!(lines);
     }
-    if let Some(lines) = server.pg_ident.as_ref().filter(|lines| !lines.is_empty()) {
-        postgresql["pg_ident"] = json!(lines);
+    for (key, lines) in [("pg_ident", &server.pg_ident), ("pg_hosts", &server.pg_hosts)] {
+        if let Some(lines) = lines.as_ref().filter(|lines| !lines.is_empty()) {
+            postgresql[key] = json!(lines);
+        }
     }
     written(&config, &json!({"parameters": shared, "use_slots": true}))
 }
@@ -220,6 +227,7 @@ mod tests {
             connection,
             pg_hba: Some(vec!["local all all peer".to_owned()]),
             pg_ident: Some(Vec::new()),
+            pg_hosts: None,
             bin_dir: "/usr/lib/postgresql/15/bin".to_owned(),
         }
     }
@@ -270,5 +278,14 @@ mod tests {
         assert_eq!(user(Some("postgres://typed:secret@h/d")), Ok(("typed".to_owned(), "secret".to_owned())));
         assert_eq!(user(None), Ok(("theirs".to_owned(), "ours".to_owned())));
         assert_eq!(user(Some("nonsense")), Err("Failed to parse DSN string".to_owned()));
+    }
+
+    #[test]
+    fn pg_hosts_and_its_location_stay_local() {
+        let mut server = server(&[("hosts_file", "/srv/data/pg_hosts.conf")]);
+        server.pg_hosts = Some(vec!["db.example.org a.crt a.key".to_owned()]);
+        let config = read(&server, &Environment::empty());
+        assert_eq!(config["postgresql"]["pg_hosts"], json!(["db.example.org a.crt a.key"]));
+        assert_eq!(config["postgresql"]["parameters"]["hosts_file"], "/srv/data/pg_hosts.conf");
     }
 }

@@ -16,7 +16,7 @@ use crate::config::error::KeyError;
 use crate::config::section::Section;
 
 /// Keys of `postgresql` that are not the options of a replica method.
-pub(crate) const KEYS: [&str; 36] = [
+pub(crate) const KEYS: [&str; 37] = [
     "listen",
     "connect_address",
     "proxy_address",
@@ -34,6 +34,7 @@ pub(crate) const KEYS: [&str; 36] = [
     "parameters",
     "pg_hba",
     "pg_ident",
+    "pg_hosts",
     "custom_conf",
     "recovery_conf",
     "use_pg_rewind",
@@ -164,6 +165,7 @@ pub(crate) fn read(root: &Section<'_>, scope: &str, standby_cluster: Option<&Sta
             .iter()
             .filter(|(key, value)| !KEYS.contains(&key.as_str()) && (value.is_object() || value.is_array()))
             .map(|(key, value)| (key.clone(), value.clone()))
+            .chain(lines(&section, "pg_hosts")?.map(|lines| ("pg_hosts".to_owned(), Value::from(lines))))
             .collect(),
         callbacks,
         pre_promote: section.command("pre_promote")?,
@@ -272,4 +274,20 @@ fn replica_method(section: &Section<'_>, name: String) -> Result<ReplicaMethod, 
         parameters: parameters.into_iter().filter(|(key, _)| !own.contains(&key.as_str())).collect(),
         name,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::read;
+    use crate::config::LocalConfig;
+
+    #[test]
+    fn pg_hosts_reaches_the_engine_as_a_list() {
+        let section = json!({"listen": "127.0.0.1", "data_dir": "/data", "pg_hosts": ["* a.crt a.key"]});
+        let local = LocalConfig::empty().with_setting(&["postgresql"], section);
+        let settings = read(&local.root(), "demo", None).unwrap();
+        assert_eq!(settings.replica_method_sections["pg_hosts"], json!(["* a.crt a.key"]));
+    }
 }

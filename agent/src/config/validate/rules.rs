@@ -144,6 +144,7 @@ fn bootstrap(low_ttl: bool) -> Rule {
         optional("use_pg_rewind", Rule::Is(Boolean)),
         optional("pg_hba", texts()),
         optional("pg_ident", texts()),
+        optional("pg_hosts", texts()),
         optional("pg_ctl_timeout", number(0, None)),
         optional("use_slots", Rule::Is(Boolean)),
     ]);
@@ -272,6 +273,7 @@ fn postgresql() -> Rule {
         optional("parameters", Rule::Keys(vec![optional("unix_socket_directories", text())])),
         optional("pg_hba", texts()),
         optional("pg_ident", texts()),
+        optional("pg_hosts", texts()),
         optional("pg_ctl_timeout", number(0, None)),
         optional("use_pg_rewind", Rule::Is(Boolean)),
     ])

@@ -74,6 +74,15 @@ fn overlay(base: &mut serde_json::Map<String, serde_json::Value>, more: serde_js
 }
 
 #[test]
+fn pg_hosts_must_be_a_list_of_lines() {
+    let setup = Setup::new();
+    for (value, is_reported) in [("[db.example.org a.crt a.key]", false), ("[5]", true)] {
+        let findings = setup.with(&format!("postgresql: {{pg_hosts: {value}}}"));
+        assert_eq!(findings.iter().any(|line| line.contains("pg_hosts")), is_reported, "{findings:?}");
+    }
+}
+
+#[test]
 fn a_rest_timeout_must_be_a_positive_integer() {
     let setup = Setup::new();
     for key in ["handshake_timeout", "request_timeout"] {

@@ -33,6 +33,8 @@ pub(crate) struct Paths {
     pub(crate) pg_hba: PathBuf,
     /// `pg_ident.conf`.
     pub(crate) pg_ident: PathBuf,
+    /// `pg_hosts.conf`, since PostgreSQL 19.
+    pub(crate) pg_hosts: PathBuf,
     /// `postgresql.auto.conf`.
     pub(crate) auto_conf: PathBuf,
     /// `standby.signal`.
@@ -60,6 +62,7 @@ impl Paths {
             base_conf: config_dir.join(&base_name),
             pg_hba: config_dir.join("pg_hba.conf"),
             pg_ident: config_dir.join("pg_ident.conf"),
+            pg_hosts: config_dir.join("pg_hosts.conf"),
             auto_conf: data_dir.join("postgresql.auto.conf"),
             standby_signal: data_dir.join("standby.signal"),
             recovery_signal: data_dir.join("recovery.signal"),
@@ -85,6 +88,11 @@ impl Paths {
         ident_file.is_some_and(|path| Path::new(path) != self.pg_ident)
     }
 
+    /// Whether a `hosts_file` parameter points away from ours.
+    pub(crate) fn hosts_redirected(&self, hosts_file: Option<&str>) -> bool {
+        hosts_file.is_some_and(|path| Path::new(path) != self.pg_hosts)
+    }
+
     /// The files that are backed up, each with its backup. Redirected files are not ours.
     fn backups(&self, hba_redirected: bool, ident_redirected: bool) -> Vec<(&Path, PathBuf)> {
         let files = [
@@ -92,6 +100,7 @@ impl Paths {
             (&self.base_conf, !self.custom_conf),
             (&self.pg_hba, !hba_redirected),
             (&self.pg_ident, !ident_redirected),
+            (&self.pg_hosts, true),
         ];
         let pair = |path: &'_ PathBuf| {
             let mut name = path.file_name().unwrap_or_default().to_owned();

@@ -142,7 +142,11 @@ pub(crate) fn assemble(settings: &PostgresSettings, major: Option<u32>, sync: &S
     if let Some(major) = major {
         convert_wal_keep(&mut parameters, major);
     }
-    for name in ["hba_file", "ident_file"] {
+    if major >= Some(190_000) && !parameters.contains("hosts_file") {
+        // The server's default is in the data directory, which need not be `config_dir`.
+        parameters.insert("hosts_file", "pg_hosts.conf");
+    }
+    for name in ["hba_file", "ident_file", "hosts_file"] {
         if let Some(path) = parameters.get(name).map(|path| settings.config_dir.join(path)) {
             parameters.insert(name, path.to_string_lossy());
         }

@@ -97,6 +97,8 @@ pub(crate) struct ReloadPlan {
     pub(crate) hba_changed: bool,
     /// `pg_ident.conf` has to be written.
     pub(crate) ident_changed: bool,
+    /// `pg_hosts.conf` has to be written.
+    pub(crate) hosts_changed: bool,
     /// The server keeps its previous address until it restarts, so the agent must keep using it.
     pub(crate) address_pending: bool,
     /// What waits for a restart.

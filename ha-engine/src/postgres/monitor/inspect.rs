@@ -11,7 +11,7 @@ use crate::settings::cluster_wide::CLUSTER_WIDE;
 use crate::settings::value::bool_word;
 
 /// Parameters that are read even at their defaults: file locations, and those that must match on all nodes.
-const ALWAYS: [&str; 4] = ["config_file", "data_directory", "hba_file", "ident_file"];
+const ALWAYS: [&str; 5] = ["config_file", "data_directory", "hba_file", "hosts_file", "ident_file"];
 
 /// Never read: a standby's upstream does not belong in the configuration, and may contain a password.
 const NEVER: [&str; 2] = ["primary_conninfo", "primary_slot_name"];

@@ -251,6 +251,7 @@ impl LocalPostgres {
         self.remove_recovery().await.map_err(io)?;
         self.write_postgresql_conf(None).await.map_err(io)?;
         self.write_ident().await.map_err(io)?;
+        self.write_hosts().await.map_err(io)?;
         let redirected = self.paths().hba_redirected(self.cached().parameters.get("hba_file"));
         if !redirected {
             self.write_hba().await.map_err(io)?;

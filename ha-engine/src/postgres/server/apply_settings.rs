@@ -67,6 +67,7 @@ impl LocalPostgres {
         plan.conf_changed |= former.manages_standby_slots() != settings.manages_standby_slots();
         plan.hba_changed |= has_new_verdict;
         plan.ident_changed |= has_new_verdict;
+        plan.hosts_changed |= former.postgresql.pg_hosts() != settings.postgresql.pg_hosts();
         // The value may have changed during the query.
         self.sync_names(&settings).apply(&mut plan.parameters, &settings.postgresql);
         {
@@ -132,7 +133,16 @@ impl LocalPostgres {
         let pending = self.state.borrow().pending_restart.clone();
         let former = self.cached().parameters.clone();
         let address_pending = ADDRESS.iter().any(|name| former.get(name) != parameters.get(name));
-        ReloadPlan { parameters, conf_changed: true, hba_changed: true, ident_changed: true, address_pending, pending, lines: Vec::new() }
+        ReloadPlan {
+            parameters,
+            conf_changed: true,
+            hba_changed: true,
+            ident_changed: true,
+            hosts_changed: true,
+            address_pending,
+            pending,
+            lines: Vec::new(),
+        }
     }
 
     /// Writes what changed, reloads, and publishes what waits for a restart.
@@ -153,8 +163,13 @@ impl LocalPostgres {
         {
             failed("pg_ident.conf", error);
         }
+        if (plan.hosts_changed || force)
+            && let Err(error) = self.write_hosts().await
+        {
+            failed("pg_hosts.conf", error);
+        }
         let mut pending = plan.pending.clone();
-        if force || plan.conf_changed || plan.hba_changed || plan.ident_changed {
+        if force || plan.conf_changed || plan.hba_changed || plan.ident_changed || plan.hosts_changed {
             tracing::info!("Reloading PostgreSQL configuration.");
             let before = self.loaded_at().await;
             self.reload_server(true).await;

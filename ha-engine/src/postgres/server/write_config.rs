@@ -1,4 +1,4 @@
-//! Writes `postgresql.conf`, `pg_hba.conf`, `pg_ident.conf` and the password file.
+//! Writes `postgresql.conf`, `pg_hba.conf`, `pg_ident.conf`, `pg_hosts.conf` and the password file.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -237,10 +237,24 @@ impl LocalPostgres {
         blocking(move || files::write(&paths, modes, &paths.pg_ident, text.as_bytes())).await.map(|()| true)
     }
 
-    /// Writes both access files; true if at least one was written. Failures are logged.
+    /// Writes `pg_hosts.conf` if the server has one and it is ours to write; true if it was written.
+    pub(crate) async fn write_hosts(&self) -> io::Result<bool> {
+        let (paths, modes, lines) = (self.paths(), self.modes, self.settings().postgresql.pg_hosts());
+        let redirected = paths.hosts_redirected(self.cached().parameters.get("hosts_file"));
+        if lines.is_empty() || redirected || self.major().await < Some(190_000) {
+            return Ok(false);
+        }
+        blocking(move || files::write(&paths, modes, &paths.pg_hosts, hba::render_lines(&lines).as_bytes())).await.map(|()| true)
+    }
+
+    /// Writes the access files; true if at least one was written. Failures are logged.
     pub(crate) async fn write_access_files(&self) -> bool {
         let mut written = false;
-        for (file, result) in [("pg_hba.conf", self.write_hba().await), ("pg_ident.conf", self.write_ident().await)] {
+        for (file, result) in [
+            ("pg_hba.conf", self.write_hba().await),
+            ("pg_ident.conf", self.write_ident().await),
+            ("pg_hosts.conf", self.write_hosts().await),
+        ] {
             match result {
                 Ok(done) => written |= done,
                 Err(error) => tracing::error!("{file} could not be written: {error}"),
@@ -275,6 +289,7 @@ impl LocalPostgres {
         self.resolve_addresses();
         self.write_hba().await.map_err(|error| written("pg_hba.conf", error))?;
         self.write_ident().await.map_err(|error| written("pg_ident.conf", error))?;
+        self.write_hosts().await.map_err(|error| written("pg_hosts.conf", error))?;
         self.own_access_files();
         Ok(())
     }
@@ -364,12 +379,50 @@ fn on_path(program: PathBuf) -> PathBuf {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+    use std::sync::Arc;
+
+    use dcs_core::BootClock;
+    use serde_json::json;
+
     use super::source_of;
+    use crate::postgres::{LocalPostgres, testing};
+    use crate::settings::{BootstrapSettings, InCode, PostgresSettings};
 
     #[test]
     fn what_goes_to_another_loopback_address_comes_from_the_first() {
         let source = |destination: &str| source_of(destination.parse().expect("an address")).map(|address| address.to_string());
         assert_eq!(source("127.0.0.1:5432").as_deref(), Some("127.0.0.1"));
         assert_eq!(source("127.8.9.10:5432").as_deref(), Some("127.0.0.1"));
+    }
+
+    #[tokio::test]
+    async fn pg_hosts_is_written_from_version_19_unless_it_is_empty_or_redirected() {
+        for (major, lines, hosts_file, is_written) in [
+            (190_000, json!(["* a.crt a.key"]), None, true),
+            (190_000, json!(["* a.crt a.key"]), Some("other.conf"), false),
+            (190_000, json!([]), None, false),
+            (180_000, json!(["* a.crt a.key"]), None, false),
+        ] {
+            let directory = tempfile::tempdir().unwrap();
+            let (root, file) = (directory.path(), directory.path().join("pg_hosts.conf"));
+            fs::write(&file, "original\n").unwrap();
+            let mut postgresql = PostgresSettings { data_dir: root.to_owned(), config_dir: root.to_owned(), ..testing::settings() };
+            postgresql.replica_method_sections.insert("pg_hosts".to_owned(), lines);
+            postgresql.parameters.extend(hosts_file.map(|name| ("hosts_file".to_owned(), name.to_owned())));
+            let settings = InCode::new("a".into(), "demo", "", BootstrapSettings::default(), postgresql).unwrap().settings();
+            let postgres = LocalPostgres::new(settings, Arc::new(BootClock));
+            postgres.cached().major = Some(major);
+            postgres.assemble_parameters();
+            let location = root.join(hosts_file.unwrap_or("pg_hosts.conf"));
+            assert_eq!(postgres.cached().parameters.get("hosts_file"), location.to_str().filter(|_| major == 190_000));
+
+            postgres.write_access_files().await;
+            postgres.save_backups().await;
+            fs::remove_file(&file).unwrap();
+            postgres.restore_backups().await;
+            let text = fs::read_to_string(&file).unwrap();
+            assert!(text.ends_with(if is_written { "\n* a.crt a.key\n" } else { "original\n" }), "{major}, {hosts_file:?}: {text}");
+        }
     }
 }
