@@ -280,7 +280,6 @@ pub(crate) struct Service {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) port: Option<u16>,
     pub(crate) tags: Vec<String>,
-    pub(crate) enable_tag_override: bool,
     pub(crate) check: HealthCheck,
 }
 

@@ -73,7 +73,6 @@ pub(crate) fn wanted(scope: &str, member: &str, record: &MemberRecord, settings:
         address: host.trim_matches(['[', ']']).to_owned(),
         port,
         tags,
-        enable_tag_override: true,
         check: HealthCheck {
             http: check.into(),
             interval: settings.check_interval.clone(),
@@ -137,7 +136,6 @@ mod tests {
             assert_eq!(service.tags, tags);
             assert_eq!(service.check.http, check);
             assert_eq!(service.check.deregister_critical_service_after, "150.0s");
-            assert!(service.enable_tag_override);
         }
     }
 

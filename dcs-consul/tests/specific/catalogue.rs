@@ -67,7 +67,7 @@ async fn the_registration_moves_with_the_role() {
     touch(&cluster, &record("replica", "running", NOWHERE)).await;
     let there = service(&hand).await;
     assert_eq!((&there["Service"], &there["Address"], &there["Port"]), (&json!("my-cluster-1"), &json!("10.1.2.3"), &json!(5433)));
-    assert_eq!((&there["Tags"], &there["EnableTagOverride"]), (&json!(["b", "z", "replica"]), &json!(true)));
+    assert_eq!((&there["Tags"], &there["EnableTagOverride"]), (&json!(["b", "z", "replica"]), &json!(false)));
 
     touch(&cluster, &record("primary", "running", NOWHERE)).await;
     assert_eq!(service(&hand).await["Tags"], json!(["b", "z", "primary", "master"]));
