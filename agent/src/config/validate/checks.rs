@@ -65,6 +65,23 @@ pub(super) fn reachable(value: &Value, _: &Context) -> Result<(), String> {
     if resolve(&host, port)?.iter().any(connects) { Ok(()) } else { Err(format!("{} is not reachable", values::text(value))) }
 }
 
+/// Checks the address that the agent would use: `url` overrides `host`, and `port` overrides the port in it.
+pub(super) fn consul_host(value: &Value, context: &Context) -> Result<(), String> {
+    const DEFAULT_PORT: u16 = 8500;
+
+    if context.consul.get("url").is_some() {
+        return Ok(());
+    }
+    let text = values::text(value);
+    let (host, port) = split_host_port(&text, Some(DEFAULT_PORT)).map_err(|_| "contains a wrong value".to_owned())?;
+    let port = context.consul["port"].as_u64().and_then(|port| u16::try_from(port).ok()).filter(|port| *port > 0).unwrap_or(port);
+    if resolve(&host, port)?.iter().any(connects) {
+        return Ok(());
+    }
+    let detail = if host_port(value)?.1 == port { String::new() } else { format!(" (port {port})") };
+    Err(format!("{text}{detail} is not reachable"))
+}
+
 /// Every item of a list, or of a text with commas.
 pub(super) fn reachable_list(value: &Value, context: &Context) -> Result<(), String> {
     let items: Vec<Value> = match value {

@@ -60,7 +60,8 @@ fn validate_settings(local: &LocalConfig, options: ValidateOptions) -> Vec<Strin
     let postgresql = local.tree().get("postgresql").and_then(Value::as_object);
     let text = |key: &str| postgresql.and_then(|section| section.get(key)?.as_str()).unwrap_or_default().to_owned();
     let bin_name = postgresql.and_then(|section| section.get("bin_name")?.as_object().cloned()).unwrap_or_default();
-    let context = Context { options, bin_dir: text("bin_dir"), bin_name };
+    let consul = local.tree().get("consul").cloned().unwrap_or_default();
+    let context = Context { options, bin_dir: text("bin_dir"), bin_name, consul };
     let tree = Value::Object(local.tree().clone());
     let low_ttl = tree.pointer("/bootstrap/dcs/quorate/low_ttl").and_then(values::bool_word).unwrap_or(false);
     // The rules know Patroni's stores only. Another one is checked by its factory, among the problems below.
@@ -139,6 +140,7 @@ struct Context {
     options: ValidateOptions,
     bin_dir: String,
     bin_name: Map<String, Value>,
+    consul: Value,
 }
 
 /// The severity of a finding. Of several alternatives, only the least severe findings are shown.

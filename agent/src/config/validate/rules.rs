@@ -183,8 +183,8 @@ fn bootstrap(low_ttl: bool) -> Rule {
 
 fn stores() -> Vec<(&'static str, Rule)> {
     let consul = section(vec![
-        vec![one_of(vec![("host", Rule::Passes(None, checks::reachable)), ("url", text())])],
-        vec![optional("port", integer(None, PORT))],
+        vec![one_of(vec![("host", passes(Text, checks::consul_host)), ("url", text())])],
+        vec![optional("port", integer(Some(1), PORT))],
         all(Text, &["scheme", "token"]),
         all(Boolean, &["verify"]),
         all(Text, &["cacert", "cert", "key", "dc"]),
@@ -196,10 +196,10 @@ fn stores() -> Vec<(&'static str, Rule)> {
     ]);
     let exhibitor = Rule::Keys(vec![
         required("hosts", texts()),
-        required("port", integer(None, PORT)),
+        required("port", integer(Some(1), PORT)),
         optional("poll_interval", integer(Some(1), None)),
     ]);
-    let ports = Rule::Keys(vec![required("name", text()), required("port", integer(None, PORT))]);
+    let ports = Rule::Keys(vec![required("name", text()), required("port", integer(Some(1), PORT))]);
     let kubernetes = section(vec![
         vec![required("labels", Rule::Is(Mapping))],
         all(Boolean, &["bypass_api_service"]),

@@ -74,6 +74,21 @@ fn overlay(base: &mut serde_json::Map<String, serde_json::Value>, more: serde_js
 }
 
 #[test]
+fn consul_is_probed_at_the_address_that_the_agent_would_use() {
+    let setup = Setup::new();
+    let open = setup.etcd.local_addr().expect("bound").port();
+    // Bound and not listening, so it refuses connections.
+    let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
+    socket.bind(([127, 0, 0, 1], 0).into()).expect("a free port");
+    let closed = socket.local_addr().expect("bound").port();
+    let reports = |keys: String, text: &str| setup.with(&format!("consul: {{{keys}}}")).iter().any(|line| line.contains(text));
+    assert!(!reports(format!("host: 127.0.0.1, port: {open}"), "didn't pass"));
+    assert!(!reports(format!("host: '127.0.0.1:{closed}', url: 'http://127.0.0.1:{open}'"), "didn't pass"));
+    assert!(reports(format!("host: '127.0.0.1:{open}', port: {closed}"), &format!("(port {closed}) is not reachable")));
+    assert!(reports(format!("host: '127.0.0.1:{open}', port: 0"), "consul.port 0 didn't pass"));
+}
+
+#[test]
 fn pg_hosts_must_be_a_list_of_lines() {
     let setup = Setup::new();
     for (value, is_reported) in [("[db.example.org a.crt a.key]", false), ("[5]", true)] {
