@@ -160,6 +160,8 @@ enum Kind {
 pub struct Environment {
     tree: Mapping,
     configuration: Option<String>,
+    /// Credentials of a store that no other variable configures. They must not select that store.
+    lone_credentials: Mapping,
     taken: BTreeSet<String>,
     warnings: Vec<String>,
     blanks: Blanks,
@@ -211,6 +213,15 @@ impl Environment {
         &self.tree
     }
 
+    /// Overrides the settings of `files` with the variables.
+    pub(super) fn apply_to(&self, files: &mut Mapping) {
+        let mut variables = self.tree.clone();
+        for section in self.lone_credentials.entries().iter().filter(|section| files.get(&section.key).is_some()) {
+            variables.insert(section.clone());
+        }
+        files.patch(variables);
+    }
+
     /// A copy of this environment with `tree` as its configuration.
     pub(super) fn with_tree(&self, tree: Mapping) -> Self {
         Self { tree, ..self.clone() }
@@ -242,6 +253,7 @@ struct Reader {
     variables: BTreeMap<String, String>,
     /// The variables that are not UTF-8, without the prefix.
     undecodable: BTreeSet<String>,
+    lone_credentials: Mapping,
     tree: Mapping,
     taken: BTreeSet<String>,
     warnings: Vec<String>,
@@ -284,8 +296,8 @@ impl Reader {
         }
         self.read_stores();
         let configuration = self.take("CONFIGURATION");
-        let Self { tree, taken, warnings, blanks, unknown_tag, .. } = self;
-        Environment { tree, configuration, taken, warnings, blanks, unknown_tag }
+        let Self { tree, lone_credentials, taken, warnings, blanks, unknown_tag, .. } = self;
+        Environment { tree, configuration, lone_credentials, taken, warnings, blanks, unknown_tag }
     }
 
     /// `<SECTION>_<SUFFIX>`: every section that has one of the suffixes of a store.
@@ -321,9 +333,12 @@ impl Reader {
             }
         }
         for section in ["etcd", "etcd3"] {
-            if self.tree.get(section).is_some() {
-                for key in ["username", "password"] {
-                    self.set(&format!("{section}_{key}").to_uppercase(), &[section, key], Kind::Text);
+            for key in ["username", "password"] {
+                let name = format!("{section}_{key}").to_uppercase();
+                if self.tree.get(section).is_some() {
+                    self.set(&name, &[section, key], Kind::Text);
+                } else if let Some(text) = self.take(&name).filter(|text| !text.is_empty()) {
+                    self.lone_credentials.insert_at(&[section, key], Value::String(text), &place_of(&name));
                 }
             }
         }

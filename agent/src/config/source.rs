@@ -36,7 +36,7 @@ pub(super) fn load(path: Option<&Path>, environment: &Environment) -> Result<Loa
     if let Some(path) = path.filter(|path| path.exists()) {
         let mut tree = load_path(path, &mut findings)?;
         findings.blanks.extend(environment.checked()?);
-        tree.patch(environment.tree().clone());
+        environment.apply_to(&mut tree);
         return findings.finish(Origin::Path(path.to_owned()), tree);
     }
     if let Some(text) = environment.configuration() {

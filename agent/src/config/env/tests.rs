@@ -79,7 +79,13 @@ fn a_list_of_hosts_may_be_quoted_words_or_yaml() {
 fn a_user_name_alone_does_not_make_an_etcd_section() {
     let environment = read(&[("ETCD3_USERNAME", "root")]);
     assert!(environment.tree().is_empty());
-    assert!(environment.taken.is_empty(), "left alone, as it was not recognised");
+}
+
+#[test]
+fn etcd_credentials_apply_to_the_section_of_a_file_and_select_no_other_store() {
+    let mut files = read(&[("ETCD3_HOST", "a")]).tree().clone();
+    read(&[("ETCD3_USERNAME", "root"), ("ETCD3_PASSWORD", "secret"), ("ETCD_USERNAME", "stray")]).apply_to(&mut files);
+    assert_eq!(Value::Object(files.to_map()), json!({"etcd3": {"host": "a", "username": "root", "password": "secret"}}));
 }
 
 #[test]
