@@ -33,9 +33,9 @@ pub(super) enum Outcome {
 enum Observation {
     /// Another member leads.
     Led(MemberName),
-    /// The request is there.
+    /// The request is there, or the election is still open.
     Pending,
-    /// The request is gone and no other member leads.
+    /// The request is gone and the same member leads.
     Gone,
 }
 
@@ -43,12 +43,13 @@ enum Observation {
 fn look(view: &ClusterView, before: Option<&MemberName>) -> Observation {
     match view.leader_name() {
         Some(leader) if Some(leader) != before => Observation::Led(leader.clone()),
-        _ if view.failover.is_none() => Observation::Gone,
+        Some(_) if view.failover.is_none() => Observation::Gone,
         _ => Observation::Pending,
     }
 }
 
-/// Waits until a member other than `before` leads, the request is gone, or the wait times out. Cancel safe: it only reads.
+/// Waits until a member other than `before` leads, `before` leads without the request, or the wait times out.
+/// Cancel safe: it only reads.
 pub(super) async fn until_done(app: &App, before: Option<MemberName>, candidate: Option<&MemberName>) -> Outcome {
     let loop_wait = app.handle.snapshot().settings.global.loop_wait;
     let started = Instant::now();
@@ -132,7 +133,13 @@ mod tests {
         }
         for leader in [Some("a"), None] {
             assert_eq!(look(&view(leader, true), Some(&a)), Observation::Pending);
-            assert_eq!(look(&view(leader, false), Some(&a)), Observation::Gone);
         }
+    }
+
+    #[test]
+    fn a_vanished_request_has_not_failed_while_the_lock_is_free() {
+        let a = MemberName::from("a");
+        assert_eq!(look(&view(None, false), Some(&a)), Observation::Pending);
+        assert_eq!(look(&view(Some("a"), false), Some(&a)), Observation::Gone);
     }
 }
