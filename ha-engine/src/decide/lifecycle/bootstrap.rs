@@ -180,7 +180,8 @@ pub(crate) fn in_progress(c: &mut Cycle<'_>) -> Outcome {
         c.error("cancelling bootstrap: another node has initialized the cluster in the meantime");
         return Ok(give_up(c));
     }
-    if !watchdog::is_armed(c)? {
+    // A standby leader accepts no writes, so it needs no watchdog.
+    if c.role() != Role::StandbyLeader && !watchdog::is_armed(c)? {
         c.error("Cancelling bootstrap because watchdog activation failed");
         return Ok(give_up(c));
     }

@@ -375,6 +375,17 @@ fn the_copy_takes_the_lock_and_announces_the_cluster() {
 }
 
 #[test]
+fn a_new_standby_leader_does_not_arm_the_watchdog() {
+    let mut situation = standby_leader();
+    situation.view = dcs_core::model::ClusterView { initialize: Some(String::new()), ..Default::default() };
+    situation.state.server.bootstrapping = true;
+    situation.state.server.critical = Critical::Done(true);
+    (situation.obs.watchdog.wanted, situation.watchdog_works) = (true, false);
+    assert_eq!(situation.decide().message, "initialized a new cluster");
+    assert!(!situation.asked.contains(&Ask::ActivateWatchdog));
+}
+
+#[test]
 fn slots_of_cascading_members_are_on_the_standby_leader() {
     let decision = standby_leader().decide();
     let plan = decision.commands.iter().find_map(|command| match command {

@@ -118,6 +118,25 @@ fn a_server_that_does_not_run_as_a_primary_lets_the_watchdog_go() {
     assert!(lets_go(Situation::replica().led_by("b").busy(TaskKind::Promote { pre_promote_pending: true })));
 }
 
+#[test]
+fn a_standby_without_the_store_disarms_the_watchdog_unless_its_promotion_continues() {
+    let elected = || Situation::replica().led_by("a").watched(ARMED);
+    let promoting = |pre_promote_pending| elected().busy(TaskKind::Promote { pre_promote_pending });
+    let mut failsafe = promoting(true);
+    failsafe.cfg.failsafe_mode = true;
+    for (case, mut situation, expected) in [
+        ("idle", elected(), [false, true]),
+        ("in pre_promote", promoting(true), [true, true]),
+        ("past pre_promote", promoting(false), [false, false]),
+        ("no device", promoting(true).watched(AT_REST), [false, false]),
+        ("failsafe mode", failsafe, [false, false]),
+    ] {
+        situation.store_lost = true;
+        let commands = situation.decide().commands;
+        assert_eq!([Command::CancelTask, Command::DisableWatchdog].map(|command| commands.contains(&command)), expected, "{case}");
+    }
+}
+
 /// SAF20: never disarmed while clients may commit.
 /// Must hold: SAF20
 #[test]
