@@ -149,7 +149,7 @@ struct Task {
     device: Arc<dyn Watchdog>,
     wanted: WatchdogPlan,
     active: Option<Active>,
-    /// The plan that failed. It is retried when the device changes, or after `ttl` if the watchdog is required.
+    /// The plan that failed. It is retried when the plan changes, or after `ttl` if the watchdog is required.
     given_up: Option<(WatchdogPlan, Moment)>,
     running: watch::Sender<bool>,
     /// What was logged about the last attempt, to avoid repeating it.
@@ -163,6 +163,7 @@ impl Task {
                 biased;
                 Ok(()) = plans.changed() => {
                     self.wanted = plans.borrow_and_update().clone();
+                    self.given_up = None;
                     if self.wanted.settings.mode == WatchdogMode::Off {
                         self.disable().await;
                     }
@@ -290,18 +291,26 @@ impl Task {
         }
         let timeout_changed = active.plan.timeout() != wanted.timeout();
         active.plan = wanted;
-        if !timeout_changed {
-            return;
+        let (plan, info, description) = (active.plan.clone(), active.info.clone(), active.description());
+        if timeout_changed
+            && info.can_set_timeout
+            && let Err(error) = self.device.set_timeout(plan.timeout()).await
+        {
+            tracing::error!("Error while sending keepalive: {error}");
         }
-        let (plan, description) = (active.plan.clone(), active.description());
-        let timeout = async {
-            self.device.set_timeout(plan.timeout()).await?;
-            self.device.timeout().await
-        };
-        match timeout.await {
-            Ok(timeout) => {
+        match self.device.timeout().await {
+            // The device would fire between two cycles of a healthy leader.
+            Ok(timeout) if timeout.unsigned_abs() < plan.loop_wait.as_secs() => {
+                let verdict = judge(&plan, &Attempt::Opened { description, can_be_disabled: info.can_be_disabled, timeout });
+                verdict.lines.iter().for_each(|(severity, line)| say(*severity, line));
+                if info.can_be_disabled {
+                    self.disable().await;
+                }
+            }
+            Ok(timeout) if timeout_changed => {
                 tracing::info!("{description} updated with {timeout} second timeout, timing slack {} seconds", plan.slack());
             }
+            Ok(_) => {}
             Err(error) => tracing::error!("Error while sending keepalive: {error}"),
         }
     }

@@ -157,3 +157,34 @@ async fn a_loop_that_hangs_leaves_its_watchdog_unfed() {
     assert!(fed + SECOND * 25 <= lease.valid_until());
     assert_ne!(leader.watchdog.deeds().last().map(String::as_str), Some("closed"), "it fires");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_new_loop_wait_closes_the_watchdog_only_if_it_exceeds_the_timeout() {
+    for (mode, loop_wait, closes, leads) in
+        [(WatchdogMode::Automatic, 20, true, true), (WatchdogMode::Required, 20, true, false), (WatchdogMode::Required, 12, false, true)]
+    {
+        let cluster = Cluster::new();
+        let watchdog = WatchdogSettings { mode, safety_margin: -1, ..WatchdogSettings::default() };
+        let node = cluster.node_with(settings("a").with_watchdog(watchdog), "a").await;
+        cluster.until(SECOND * 30, "it leads", || is_leader(&node) && cluster.world.writable() == ["a"]).await;
+        tokio::time::sleep(SECOND * 11).await;
+        cluster.configure(&node, json!({"ttl": 30, "loop_wait": loop_wait, "retry_timeout": 3})).await;
+        tokio::time::sleep(SECOND * 14).await;
+        assert_eq!(node.watchdog.deeds().iter().any(|deed| deed == "closed"), closes, "{mode:?}, {loop_wait}");
+        tokio::time::sleep(SECOND * 60).await;
+        assert_eq!(cluster.world.writable() == ["a"], leads, "{mode:?}, {loop_wait}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watchdog_that_failed_is_tried_again_when_its_settings_change() {
+    let cluster = Cluster::new();
+    let node = cluster.watched_node("a", WatchdogMode::Automatic).await;
+    node.watchdog.there.store(false, Ordering::Relaxed);
+    cluster.until(SECOND * 30, "it leads", || is_leader(&node)).await;
+    node.watchdog.there.store(true, Ordering::Relaxed);
+    tokio::time::sleep(SECOND * 60).await;
+    assert_eq!(node.watchdog.deeds(), [""; 0]);
+    cluster.configure(&node, json!({"ttl": 40, "loop_wait": 10, "retry_timeout": 10})).await;
+    cluster.until(SECOND * 25, "it is fed", || node.watchdog.last_fed().is_some()).await;
+}
