@@ -412,8 +412,12 @@ fn run(c: &mut Cycle<'_>, pass: &mut Pass) -> Outcome<Names> {
         let scene = Scene { me: c.me(), members: &members, wanted, record: &pass.record, sample: &pass.sample, proof: &c.state.sync.proof };
         let Move { proof, record_needed, next, none_eligible } = next_move(&scene, &names, Retention::of(wanted.mode));
         c.state.sync.proof = proof;
-        if !std::mem::replace(&mut c.state.receivers.none_eligible, none_eligible) && none_eligible && !pass.record.standbys.is_empty() {
-            c.warn("no synchronous standby is available: commits wait, because synchronous_mode_strict is on");
+        if !std::mem::replace(&mut c.state.receivers.none_eligible, none_eligible) && none_eligible {
+            // Alerts match on the second sentence, which is Patroni's.
+            c.warn(
+                "no synchronous standby is available: commits wait, because synchronous_mode_strict is on. \
+                 No active replication connections from Patroni members and synchronous_mode_strict is requested",
+            );
         }
         if record_needed && !c.commands.contains(&Command::WriteWalRecord) {
             c.push(Command::WriteWalRecord);

@@ -202,6 +202,20 @@ fn after_a_promotion_voters_have_a_moment_to_connect() {
     assert_eq!(changes(&situation), ["a/0/", "''"]);
 }
 
+#[test]
+fn only_strict_mode_warns_of_missing_standbys_in_patronis_words_and_only_once() {
+    let line = "No active replication connections from Patroni members and synchronous_mode_strict is requested";
+    for strict in [true, false] {
+        for mut situation in [key(leader(json!(true), "b", &[]), "a", 0, &["b"]), key(leader(json!("quorum"), "", &[]), "a", 0, &[])] {
+            situation.cfg.synchronous_mode_strict = strict;
+            let decision = decided(&mut situation);
+            assert_eq!(says(&decision, Severity::Warning, line), strict);
+            situation.state = decision.state;
+            assert!(!says(&decided(&mut situation), Severity::Warning, line));
+        }
+    }
+}
+
 /// Must hold: case 62, SAF11
 #[test]
 fn strict_mode_waits_for_the_listed_standby_or_else_for_the_placeholder() {
