@@ -43,6 +43,8 @@ fn the_table_is_that_of_postgresql_15() {
 
 #[test]
 fn minor_releases_count() {
+    let accepts_regress = |version| server(version, "compute_query_id").expect("it is there").check("", "regress") == Checked::Kept;
+    assert!(!accepts_regress(140_002) && accepts_regress(140_003));
     assert!(server(150_018, "output_plugin_libraries").is_none());
     assert!(server(150_019, "output_plugin_libraries").is_some());
     assert!(server(140_012, "restrict_nonsystem_relation_kind").is_none());
