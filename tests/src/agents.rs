@@ -89,7 +89,7 @@ fn patroni(name: &str) -> Result<PathBuf> {
     if let Some(directory) = std::env::var_os(PATRONI) {
         return Ok(PathBuf::from(directory).join(name));
     }
-    store_servers::program(&format!("patroni-4.1.5/bin/{name}"), "patroni")
+    store_servers::program(&format!("patroni-4.1.6/bin/{name}"), "patroni")
 }
 
 /// Whether any user can enter this directory, or run this program: a checkout below root's home is closed to the user that runs agents.

@@ -45,7 +45,7 @@ pub fn called(first: Option<&OsString>, otherwise: &str) -> String {
 pub fn version(name: &str) -> &'static str {
     match name {
         "patroni" | "patronictl" => COMPATIBLE_VERSION,
-        _ => concat!(env!("CARGO_PKG_VERSION"), " (compatible with Patroni 4.1.4)"),
+        _ => concat!(env!("CARGO_PKG_VERSION"), " (compatible with Patroni 4.1.6)"),
     }
 }
 

@@ -15,7 +15,7 @@ use crate::types::restart::ScheduledRestart;
 use crate::types::wal::{MISSING_WAL, WalStatus};
 
 /// The Patroni version that this agent reports. Other agents compare it.
-pub const COMPATIBLE_VERSION: &str = "4.1.4";
+pub const COMPATIBLE_VERSION: &str = "4.1.6";
 
 /// A field of the member key. The role `uninitialized` alone does not tell an empty data directory from one that cannot be read.
 pub(crate) const EMPTY_DATA: &str = "empty_data";

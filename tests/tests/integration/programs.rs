@@ -37,7 +37,7 @@ fn said(command: &mut Command) -> Result<Said> {
 /// Must hold: ctl names, `--version`, `--help`
 #[test]
 fn programs_call_themselves_as_they_were_called() -> Result<()> {
-    for (name, version) in [("quorate", "0."), ("quoratectl", "0."), ("patroni", "4.1.4\n"), ("patronictl", "4.1.4\n")] {
+    for (name, version) in [("quorate", "0."), ("quoratectl", "0."), ("patroni", "4.1.6\n"), ("patronictl", "4.1.6\n")] {
         let told = call(name, &["--version"])?;
         ensure!(told.code == Some(0) && told.out.starts_with(&format!("{name} {version}")), "{told:?}");
         let help = call(name, &["--help"])?;

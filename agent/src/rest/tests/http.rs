@@ -224,7 +224,7 @@ async fn answers_are_decorated_as_configured() {
         assert_eq!((answer.header("x-team"), answer.header("server")), (extra, server), "{method} {target}");
     }
     node.server.reload(&RestApiSettings { server_tokens: ServerTokens::Minimal, ..settings() }).await.unwrap();
-    assert_eq!(node.get("/patroni").await.header("server"), Some("Patroni/4.1.4"));
+    assert_eq!(node.get("/patroni").await.header("server"), Some("Patroni/4.1.6"));
     node.server.reload(&settings()).await.unwrap();
     assert_eq!(node.get("/patroni").await.header("server"), None);
 }

@@ -112,7 +112,7 @@ pub(crate) fn member(name: &str) -> Member {
             api_url: Some(format!("http://{name}.example:8008/patroni")),
             state: Some("running".to_owned()),
             role: Some("replica".to_owned()),
-            version: Some("4.1.4".to_owned()),
+            version: Some("4.1.6".to_owned()),
             ..MemberRecord::default()
         },
     }

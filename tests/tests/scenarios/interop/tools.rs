@@ -201,8 +201,6 @@ async fn compare(store: StoreKind, calls: &[Call]) -> Result<()> {
 /// Everything that a tool said, without the time of day.
 fn said(finished: &Finished) -> String {
     let Finished { code, stdout, stderr } = finished;
-    // Ours says which version it behaves like.
-    let stdout = stdout.replace("patronictl version 4.1.5", "patronictl version 4.1.4");
     without_time(&format!("{stdout}--- stderr\n{stderr}--- exit {code:?}"))
 }
 
