@@ -112,8 +112,11 @@ impl Keeper {
     }
 
     async fn is_usable(&self) -> bool {
-        if self.plan.borrow().settings.mode != WatchdogMode::Required || self.is_running() {
+        if self.plan.borrow().settings.mode != WatchdogMode::Required {
             return true;
+        }
+        if self.is_running() {
+            return self.plan.borrow().slack() >= 0;
         }
         let (reply, answer) = oneshot::channel();
         let asked = async { self.orders.send(Order::Look(reply)).await.is_ok() && answer.await.unwrap_or(false) };
@@ -301,9 +304,10 @@ impl Task {
         match self.device.timeout().await {
             // The device would fire between two cycles of a healthy leader.
             Ok(timeout) if timeout.unsigned_abs() < plan.loop_wait.as_secs() => {
-                let verdict = judge(&plan, &Attempt::Opened { description, can_be_disabled: info.can_be_disabled, timeout });
-                verdict.lines.iter().for_each(|(severity, line)| say(*severity, line));
-                if info.can_be_disabled {
+                tracing::error!("loop_wait of {} seconds is too long for watchdog {timeout} second timeout", plan.loop_wait.as_secs());
+                // A required device stays armed until the primary has stopped.
+                if info.can_be_disabled && plan.settings.mode != WatchdogMode::Required {
+                    tracing::info!("Disabling watchdog due to unsafe timeout.");
                     self.disable().await;
                 }
             }

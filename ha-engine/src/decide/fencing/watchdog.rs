@@ -167,8 +167,12 @@ pub fn description(settings: &WatchdogSettings, identity: Option<&str>, firmware
 /// Requests activation if needed. Returns whether the device is armed or this node may lead without it.
 pub(crate) fn is_armed(c: &Cycle<'_>) -> Outcome<bool> {
     let watchdog = c.obs.watchdog;
-    if !watchdog.wanted || watchdog.running {
+    if !watchdog.wanted {
         return Ok(true);
+    }
+    if watchdog.running {
+        // New timings can make a required device fire between two cycles.
+        return Ok(watchdog.usable);
     }
     Ok(matches!(c.need(Ask::ActivateWatchdog)?, Answer::WatchdogActivated(true)))
 }

@@ -171,7 +171,6 @@ async fn a_new_loop_wait_closes_the_watchdog_only_if_it_exceeds_the_timeout() {
         cluster.configure(&node, json!({"ttl": 30, "loop_wait": loop_wait, "retry_timeout": 3})).await;
         tokio::time::sleep(SECOND * 14).await;
         assert_eq!(node.watchdog.deeds().iter().any(|deed| deed == "closed"), closes, "{mode:?}, {loop_wait}");
-        tokio::time::sleep(SECOND * 60).await;
         assert_eq!(cluster.world.writable() == ["a"], leads, "{mode:?}, {loop_wait}");
     }
 }
