@@ -127,7 +127,7 @@ rules! {
     PromotePostponed = "promote.postponed", "E6", Refused;
     /// The pre_promote script failed, and the node released the lock.
     PrePromoteFailed = "promote.script_failed", "E3", Changed;
-    /// The lock was lost before the promotion began.
+    /// Before the promotion began, the lock was lost, or the store became unreachable while a watchdog was armed.
     PromoteCancelled = "promote.cancelled", "A3", Changed;
     /// The store refused to renew the lock before this node became a primary.
     PromoteWithoutLock = "promote.lock_lost", "H8", Refused;
