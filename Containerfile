@@ -1,4 +1,4 @@
-# PostgreSQL and Quorate, run as user 999. Build it after `make package`:
+# PostgreSQL, PgBouncer and Quorate, run as user 999. Build it after `make package`:
 #
 #   docker build --file Containerfile --tag quorate:0.1.1 .
 #
@@ -20,7 +20,7 @@ RUN set -eu; \
       echo 'create_main_cluster = false' >>/etc/postgresql-common/createcluster.conf; \
       apt-get install --yes --no-install-recommends postgresql; \
     fi; \
-    apt-get install --yes --no-install-recommends ca-certificates /tmp/quorate_*.deb; \
+    apt-get install --yes --no-install-recommends ca-certificates pgbouncer /tmp/quorate_*.deb; \
     ln -s "$(dirname "$(ls -v /usr/lib/postgresql/*/bin/initdb | tail -n 1)")" /usr/local/lib/postgresql-bin; \
     install -d -o postgres -g postgres -m 750 /var/lib/postgresql /var/lib/postgresql/data; \
     install -d -o postgres -g postgres /run/postgresql; \

@@ -1,0 +1,8 @@
+apiVersion: v2
+name: quorate
+description: A highly available PostgreSQL cluster, managed by Quorate
+type: application
+version: 0.1.1
+appVersion: "0.1.1"
+kubeVersion: ">=1.25.0-0"
+keywords: [postgresql, high-availability, patroni]

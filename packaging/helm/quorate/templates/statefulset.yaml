@@ -1,0 +1,112 @@
+{{- $labels := include "quorate.labels" . }}
+{{- $scheme := ternary "HTTPS" "HTTP" .Values.tls.enabled -}}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ quote .Release.Name }}
+  labels: {{ $labels }}
+spec:
+  replicas: {{ .Values.replicas }}
+  serviceName: {{ .Release.Name }}-members
+  # Start all pods at once: the members elect the first leader themselves.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels: {{ $labels }}
+  template:
+    metadata:
+      # The agents find each other by these, and add `role`.
+      labels: {{- merge (fromYaml $labels) (.Values.podLabels | default dict) | toYaml | nindent 8 }}
+      annotations:
+        {{- with .Values.podAnnotations }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+        # The agent's configuration. Unlike a ConfigMap it changes only with the pod, so that during a rolling update no old pod
+        # reads settings that need a new image or volume.
+        quorate.yml: |
+          {{- include "quorate.agentConfig" . | nindent 10 }}
+    spec:
+      serviceAccountName: {{ quote .Release.Name }}
+      # Longer than a clean shutdown of PostgreSQL takes.
+      terminationGracePeriodSeconds: {{ int .Values.terminationGracePeriodSeconds }}
+      {{- include "quorate.pod" (dict "Values" .Values "labels" $labels) | nindent 6 }}
+      containers:
+        - name: quorate
+          {{- include "quorate.container" . | nindent 10 }}
+          args: [quorate, /etc/quorate/quorate.yml]
+          env:
+            # The name of a member must be that of its pod.
+            - name: PATRONI_NAME
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: POD_IP
+              valueFrom: {fieldRef: {fieldPath: status.podIP}}
+            - name: PATRONI_KUBERNETES_NAMESPACE
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            - name: PATRONI_KUBERNETES_POD_IP
+              value: $(POD_IP)
+            - name: PATRONI_RESTAPI_CONNECT_ADDRESS
+              value: $(POD_IP):8008
+            - name: PATRONI_POSTGRESQL_CONNECT_ADDRESS
+              value: $(POD_IP):5432
+            - name: PATRONICTL_CONFIG_FILE
+              value: /etc/quorate/quorate.yml
+            {{- with .Values.extraEnv }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+          ports:
+            - {name: postgresql, containerPort: 5432}
+            - {name: rest, containerPort: 8008}
+          resources: {{- toYaml .Values.resources | nindent 12 }}
+          readinessProbe:
+            httpGet: {path: /readiness, port: 8008, scheme: {{ $scheme }}}
+            periodSeconds: 5
+            timeoutSeconds: 5
+            failureThreshold: 6
+          # Do not tighten this probe, or a slow API server gets the pod killed.
+          livenessProbe:
+            httpGet: {path: /liveness, port: 8008, scheme: {{ $scheme }}}
+            initialDelaySeconds: 10
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/postgresql/data}
+            - {name: config, mountPath: /etc/quorate/quorate.yml, subPath: quorate.yml}
+            - {name: passwords, mountPath: /etc/quorate/secrets}
+            - {name: shm, mountPath: /dev/shm}
+            {{- if .Values.tls.enabled }}
+            - {name: tls, mountPath: /etc/quorate/tls}
+            {{- end }}
+            {{- with .Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+      volumes:
+        - name: config
+          downwardAPI:
+            items:
+              - {path: quorate.yml, fieldRef: {fieldPath: "metadata.annotations['quorate.yml']"}}
+        - name: passwords
+          projected:
+            defaultMode: 288 # 0440
+            # The later source wins, so the REST API has the superuser's password only if the Secret lacks the key `restapi`.
+            sources:
+              - secret: {name: {{ include "quorate.passwordsSecret" . }}, items: [{key: superuser, path: restapi}]}
+              - secret: {name: {{ include "quorate.passwordsSecret" . }}}
+        - name: shm
+          emptyDir: {medium: Memory, sizeLimit: {{ quote .Values.sharedMemory }}}
+        {{- if .Values.tls.enabled }}
+        {{- include "quorate.tlsVolume" . | nindent 8 }}
+        {{- end }}
+        {{- with .Values.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+        labels: {{ $labels }}
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.storage.className }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests: {storage: {{ quote .Values.storage.size }}}

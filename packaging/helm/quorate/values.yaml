@@ -1,0 +1,147 @@
+# The release's name is the name of the cluster, NAME below.
+
+# Members, including the primary. Lower it by one at a time: without both the primary and its synchronous standby, no member may lead.
+replicas: 3
+
+# Where the agents keep the cluster state: endpoints or configmaps. It cannot change later.
+store: endpoints
+
+image:
+  repository: quorate
+  # The default is the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+  # Names of Secrets.
+  pullSecrets: []
+
+# Each member's volume. Kubernetes refuses a later change here; resize the claims instead.
+storage:
+  size: 10Gi
+  className: ""
+
+resources:
+  requests: {cpu: 250m, memory: 512Mi}
+
+# The size of /dev/shm, which parallel queries use. Its contents count towards the pod's memory.
+sharedMemory: 1Gi
+
+# Your own Secret, instead of the generated NAME-passwords. Set it if you deploy the output of `helm template`, which generates new
+# passwords every time. Its keys: superuser, replication, restapi and pgbouncer. Without PgBouncer the last two are optional, and the
+# REST API falls back to the superuser's password.
+existingSecret: ""
+
+# Read once, when the cluster is created. Afterwards, change the settings under `dcs` with `quoratectl edit-config`.
+bootstrap:
+  dcs:
+    ttl: 30
+    loop_wait: 10
+    retry_timeout: 10
+    maximum_lag_on_failover: 1048576
+    synchronous_mode: true
+    postgresql:
+      use_pg_rewind: true
+      parameters:
+        password_encryption: scram-sha-256
+  initdb:
+    - encoding: UTF8
+    - data-checksums
+    - auth-host: scram-sha-256
+
+postgresql:
+  # Cluster-wide parameters, such as max_connections, belong in bootstrap.dcs.postgresql.parameters.
+  parameters: {}
+  # Lines of pg_hba.conf. They precede the chart's network rules, which accept a SCRAM password from any address. Members
+  # connect to each other as postgres and replicator.
+  hba: []
+  # If false, the rules only initialize the dynamic configuration, and the chart leaves those of an existing cluster alone.
+  manageHba: true
+
+# Any other settings of the agents, merged over the chart's. Whoever can read the pods can read these, so put no password here.
+config: {}
+
+# For config.kubernetes.bypass_api_service: the name of a Role to create in the namespace `default`, different for each release.
+apiServersRole: ""
+
+# The primary and replica Services.
+service:
+  type: ClusterIP
+  annotations: {}
+
+# TLS for PostgreSQL, replication, the REST API and PgBouncer.
+tls:
+  enabled: false
+  # Refuses connections without TLS. To enable TLS on a running cluster, upgrade with false first, then with true.
+  required: true
+  # Your own Secret with tls.crt, tls.key and ca.crt, instead of the generated NAME-tls. The certificate must allow server and client
+  # authentication. Pod addresses change, so members verify only the issuer: use a CA that signs for this cluster alone.
+  existingSecret: ""
+  # The generated certificate covers the Services and these DNS names. To renew it under the same CA, delete the key tls.crt from
+  # NAME-tls, upgrade, and restart the pods.
+  extraNames: []
+  clusterDomain: cluster.local
+  days: 3650
+
+# Restricts incoming connections to the release's own pods and these NetworkPolicy peers.
+networkPolicy:
+  enabled: false
+  # PostgreSQL and PgBouncer. The default is every pod of the namespace.
+  clients:
+    - podSelector: {}
+  # The REST API and its metrics. Add Prometheus here.
+  restClients: []
+
+# Needs the Prometheus Operator.
+podMonitor:
+  enabled: false
+  interval: 15s
+  labels: {}
+
+# PgBouncer with the router, behind the Service NAME-pgbouncer. Needs Kubernetes 1.29. It accepts the password of every role that is
+# neither a superuser nor a replication role.
+pgbouncer:
+  enabled: false
+  replicas: 2
+  # Entries that lead to the primary, with their options: {app: pool_size=20}. The default is all databases.
+  databases: {}
+  # Entries that lead to the replicas: {app_ro: dbname=app}.
+  replicaDatabases: {}
+  # The section [pgbouncer], merged over the chart's.
+  settings:
+    max_client_conn: 1000
+  service:
+    type: ClusterIP
+    annotations: {}
+  resources:
+    requests: {cpu: 100m, memory: 32Mi}
+  routerResources:
+    requests: {cpu: 20m, memory: 32Mi}
+
+# Lets a node drain evict one member, and one PgBouncer, at a time.
+podDisruptionBudget:
+  enabled: true
+
+# The members' pods. The grace period must exceed a clean shutdown of PostgreSQL.
+terminationGracePeriodSeconds: 120
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []
+serviceAccountAnnotations: {}
+
+# All pods.
+antiAffinity:
+  # Set it in production. As a preference, it also works on a single node.
+  required: false
+  topologyKey: kubernetes.io/hostname
+nodeSelector: {}
+tolerations: []
+priorityClassName: ""
+podLabels: {}
+podAnnotations: {}
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 999
+  runAsGroup: 999
+  fsGroup: 999
+  # Otherwise each new pod gives the group write access to the data directory, and PostgreSQL refuses to start.
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
