@@ -1,16 +1,27 @@
-# A three-node cluster on Kubernetes, with its state in Endpoints: kubectl apply -f endpoints.yaml
-# README.md in this directory explains what to change and what the privileges are for.
+# A three-node cluster with its state in Endpoints. It needs the Secret demo-passwords: see README.md in this directory.
+# Generated from packaging/helm/quorate by `make manifests`.
+# A node drain evicts one pod at a time.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: "demo"
+  labels: {application: quorate, cluster-name: "demo"}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {application: quorate, cluster-name: "demo"}
+---
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: demo
-  labels: {application: quorate, cluster-name: demo}
+  name: "demo"
+  labels: {application: quorate, cluster-name: "demo"}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
-  name: demo
-  labels: {application: quorate, cluster-name: demo}
+  name: "demo"
+  labels: {application: quorate, cluster-name: "demo"}
 rules:
   # The state of the cluster.
   - apiGroups: [""]
@@ -20,7 +31,7 @@ rules:
   - apiGroups: [""]
     resources: [pods]
     verbs: [list, patch, watch]
-  # Creates the Service demo-config, which keeps the Endpoints of the same name from being collected.
+  # Recreates the Service demo-config.
   - apiGroups: [""]
     resources: [services]
     verbs: [create]
@@ -29,24 +40,11 @@ rules:
     resources: [endpoints]
     verbs: [deletecollection]
 ---
-apiVersion: rbac.authorization.k8s.io/v1
-kind: RoleBinding
-metadata:
-  name: demo
-  labels: {application: quorate, cluster-name: demo}
-subjects:
-  - kind: ServiceAccount
-    name: demo
-roleRef:
-  kind: Role
-  name: demo
-  apiGroup: rbac.authorization.k8s.io
----
 # Only for `bypass_api_service: true`: lets the agents find the API servers. Without it they log that and use the Service.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
-  name: quorate-api-servers
+  name: "quorate-api-servers"
   namespace: default
 rules:
   - apiGroups: [""]
@@ -57,163 +55,183 @@ rules:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
-  name: quorate-api-servers-demo
+  name: "demo"
+  labels: {application: quorate, cluster-name: "demo"}
+subjects:
+  - kind: ServiceAccount
+    name: "demo"
+roleRef:
+  kind: Role
+  name: "demo"
+  apiGroup: rbac.authorization.k8s.io
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: "quorate-api-servers-demo"
   namespace: default
 subjects:
   - kind: ServiceAccount
-    name: demo
+    name: "demo"
     # The namespace of the cluster.
-    namespace: default
+    namespace: "default"
 roleRef:
   kind: Role
-  name: quorate-api-servers
+  name: "quorate-api-servers"
   apiGroup: rbac.authorization.k8s.io
 ---
-# For read-write clients. It has no selector: the leader writes the Endpoints of the same name, together with the lock.
+# For read-write clients.
 apiVersion: v1
 kind: Service
 metadata:
-  name: demo
-  labels: {application: quorate, cluster-name: demo}
+  name: "demo"
+  labels: {application: quorate, cluster-name: "demo"}
 spec:
+  # No selector: the leader writes the Endpoints of the same name, together with the lock.
   ports:
-    - name: postgresql
-      port: 5432
-      targetPort: 5432
+    - {name: postgresql, port: 5432, targetPort: 5432}
 ---
 # For read-only clients.
 apiVersion: v1
 kind: Service
 metadata:
-  name: demo-replicas
-  labels: {application: quorate, cluster-name: demo}
+  name: "demo-replicas"
+  labels: {application: quorate, cluster-name: "demo"}
 spec:
-  selector: {application: quorate, cluster-name: demo, role: replica}
+  selector: {application: quorate, cluster-name: "demo", role: replica}
   ports:
-    - name: postgresql
-      port: 5432
-      targetPort: 5432
+    - {name: postgresql, port: 5432, targetPort: 5432}
 ---
 # Gives each pod a DNS name: demo-0.demo-members.
 apiVersion: v1
 kind: Service
 metadata:
   name: demo-members
-  labels: {application: quorate, cluster-name: demo}
+  labels: {application: quorate, cluster-name: "demo"}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
-  selector: {application: quorate, cluster-name: demo}
+  selector: {application: quorate, cluster-name: "demo"}
   ports:
-    - name: postgresql
-      port: 5432
+    - {name: postgresql, port: 5432}
 ---
-# Keeps the Endpoints demo-config from being collected. The agents create it if they may create Services.
+# Keeps the Endpoints of the same name from being collected. They hold state that must last as long as the volumes.
 apiVersion: v1
 kind: Service
 metadata:
   name: demo-config
-  labels: {application: quorate, cluster-name: demo}
+  labels: {application: quorate, cluster-name: "demo"}
+  annotations: {helm.sh/resource-policy: keep}
 spec:
   clusterIP: None
 ---
-# Change these passwords first.
+# Keeps the Endpoints of the same name from being collected. They hold state that must last as long as the volumes.
 apiVersion: v1
-kind: Secret
+kind: Service
 metadata:
-  name: demo-passwords
-  labels: {application: quorate, cluster-name: demo}
-stringData:
-  superuser: change-me
-  replication: change-me-too
----
-apiVersion: v1
-kind: ConfigMap
-metadata:
-  # Must not share a name or labels with the objects that the agents manage.
-  name: demo-settings
-data:
-  quorate.yml: |
-    scope: demo
-    kubernetes:
-      use_endpoints: true
-      labels: {application: quorate}
-      ports:
-        - name: postgresql
-          port: 5432
-    restapi:
-      listen: 0.0.0.0:8008
-    bootstrap:
-      dcs:
-        ttl: 30
-        loop_wait: 10
-        retry_timeout: 10
-        maximum_lag_on_failover: 1048576
-        postgresql:
-          use_pg_rewind: true
-      initdb:
-        - encoding: UTF8
-        - data-checksums
-      pg_hba:
-        - host all all 0.0.0.0/0 scram-sha-256
-        - host replication replicator 0.0.0.0/0 scram-sha-256
-    postgresql:
-      listen: 0.0.0.0:5432
-      data_dir: /var/lib/postgresql/data/pgdata
-      pgpass: /tmp/pgpass
----
-# A node drain evicts one member at a time.
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: demo
-  labels: {application: quorate, cluster-name: demo}
+  name: demo-sync
+  labels: {application: quorate, cluster-name: "demo"}
+  annotations: {helm.sh/resource-policy: keep}
 spec:
-  maxUnavailable: 1
-  selector:
-    matchLabels: {application: quorate, cluster-name: demo}
+  clusterIP: None
 ---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: demo
-  labels: {application: quorate, cluster-name: demo}
+  name: "demo"
+  labels: {application: quorate, cluster-name: "demo"}
 spec:
   replicas: 3
   serviceName: demo-members
   # Start all pods at once: the members elect the first leader themselves.
   podManagementPolicy: Parallel
   selector:
-    matchLabels: {application: quorate, cluster-name: demo}
+    matchLabels: {application: quorate, cluster-name: "demo"}
   template:
     metadata:
       # The agents find each other by these, and add `role`.
-      labels: {application: quorate, cluster-name: demo}
+      labels:
+        application: quorate
+        cluster-name: demo
+      annotations:
+        # The agent's configuration. Unlike a ConfigMap it changes only with the pod, so that during a rolling update no old pod
+        # reads settings that need a new image or volume.
+        quorate.yml: |
+          bootstrap:
+            dcs:
+              loop_wait: 10
+              maximum_lag_on_failover: 1048576
+              postgresql:
+                parameters:
+                  password_encryption: scram-sha-256
+                pg_hba:
+                - local all postgres peer
+                - host all postgres 127.0.0.1/32 scram-sha-256
+                - host replication replicator 127.0.0.1/32 scram-sha-256
+                - host all all all scram-sha-256
+                - host replication replicator all scram-sha-256
+                use_pg_rewind: true
+              retry_timeout: 10
+              synchronous_mode: true
+              ttl: 30
+            initdb:
+            - encoding: UTF8
+            - data-checksums
+            - auth-host: scram-sha-256
+          kubernetes:
+            labels:
+              application: quorate
+            ports:
+            - name: postgresql
+              port: 5432
+            use_endpoints: true
+          postgresql:
+            authentication:
+              replication:
+                username: replicator
+              superuser:
+                username: postgres
+            data_dir: /var/lib/postgresql/data/pgdata
+            listen: 0.0.0.0:5432
+            pgpass: /tmp/pgpass
+          quorate:
+            secret_files:
+              postgresql.authentication.replication.password: /etc/quorate/secrets/replication
+              postgresql.authentication.superuser.password: /etc/quorate/secrets/superuser
+              restapi.authentication.password: /etc/quorate/secrets/restapi
+          restapi:
+            authentication:
+              username: admin
+            listen: 0.0.0.0:8008
+          scope: demo
     spec:
-      serviceAccountName: demo
+      serviceAccountName: "demo"
       # Longer than a clean shutdown of PostgreSQL takes.
       terminationGracePeriodSeconds: 120
-      # Spreads the members over Kubernetes nodes. README.md explains how to make this mandatory.
+      enableServiceLinks: false
+      securityContext:
+        fsGroup: 999
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 999
+        runAsNonRoot: true
+        runAsUser: 999
+        seccompProfile:
+          type: RuntimeDefault
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
             - weight: 100
               podAffinityTerm:
-                topologyKey: kubernetes.io/hostname
+                topologyKey: "kubernetes.io/hostname"
                 labelSelector:
-                  matchLabels: {application: quorate, cluster-name: demo}
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 999
-        runAsGroup: 999
-        fsGroup: 999
-        # Otherwise each new pod gives the group write access to the data directory, and PostgreSQL refuses to start with that.
-        fsGroupChangePolicy: OnRootMismatch
+                  matchLabels: {application: quorate, cluster-name: "demo"}
       containers:
         - name: quorate
-          # Built from the Containerfile of the project; see README.md.
-          image: quorate:0.1.1
+          image: "quorate:0.1.1"
           imagePullPolicy: IfNotPresent
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities: {drop: [ALL]}
           args: [quorate, /etc/quorate/quorate.yml]
           env:
             # The name of a member must be that of its pod.
@@ -229,43 +247,51 @@ spec:
               value: $(POD_IP):8008
             - name: PATRONI_POSTGRESQL_CONNECT_ADDRESS
               value: $(POD_IP):5432
-            - name: PATRONI_SUPERUSER_USERNAME
-              value: postgres
-            - name: PATRONI_SUPERUSER_PASSWORD
-              valueFrom: {secretKeyRef: {name: demo-passwords, key: superuser}}
-            - name: PATRONI_REPLICATION_USERNAME
-              value: replicator
-            - name: PATRONI_REPLICATION_PASSWORD
-              valueFrom: {secretKeyRef: {name: demo-passwords, key: replication}}
+            - name: PATRONICTL_CONFIG_FILE
+              value: /etc/quorate/quorate.yml
           ports:
-            - name: postgresql
-              containerPort: 5432
-            - name: rest
-              containerPort: 8008
+            - {name: postgresql, containerPort: 5432}
+            - {name: rest, containerPort: 8008}
+          resources:
+            requests:
+              cpu: 250m
+              memory: 512Mi
           readinessProbe:
-            httpGet: {path: /readiness, port: 8008}
-            periodSeconds: 10
+            httpGet: {path: /readiness, port: 8008, scheme: HTTP}
+            periodSeconds: 5
             timeoutSeconds: 5
+            failureThreshold: 6
           # Do not tighten this probe, or a slow API server gets the pod killed.
           livenessProbe:
-            httpGet: {path: /liveness, port: 8008}
+            httpGet: {path: /liveness, port: 8008, scheme: HTTP}
             initialDelaySeconds: 10
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
           volumeMounts:
-            - name: data
-              mountPath: /var/lib/postgresql/data
-            - name: settings
-              mountPath: /etc/quorate
+            - {name: data, mountPath: /var/lib/postgresql/data}
+            - {name: config, mountPath: /etc/quorate/quorate.yml, subPath: quorate.yml}
+            - {name: passwords, mountPath: /etc/quorate/secrets}
+            - {name: shm, mountPath: /dev/shm}
       volumes:
-        - name: settings
-          configMap: {name: demo-settings}
+        - name: config
+          downwardAPI:
+            items:
+              - {path: quorate.yml, fieldRef: {fieldPath: "metadata.annotations['quorate.yml']"}}
+        - name: passwords
+          projected:
+            defaultMode: 288 # 0440
+            # The later source wins, so the REST API has the superuser's password only if the Secret lacks the key `restapi`.
+            sources:
+              - secret: {name: "demo-passwords", items: [{key: superuser, path: restapi}]}
+              - secret: {name: "demo-passwords"}
+        - name: shm
+          emptyDir: {medium: Memory, sizeLimit: "1Gi"}
   volumeClaimTemplates:
     - metadata:
         name: data
-        labels: {application: quorate, cluster-name: demo}
+        labels: {application: quorate, cluster-name: "demo"}
       spec:
         accessModes: [ReadWriteOnce]
         resources:
-          requests: {storage: 10Gi}
+          requests: {storage: "10Gi"}
