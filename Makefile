@@ -10,10 +10,14 @@
 # make crates  packages the library crates with `cargo package`, and builds each from its package
 # make test-package    the packages on a clean Debian system
 # make test-image      the Containerfile, with buildah
+# make test-pods       the Helm chart and the manifests in real pods, under writes; needs root and cgroup v1 (QUORATE=FILE: that
+#                      binary instead of a release build; ONLY="tls released": tests with these words in their names)
 # make test-watchdog   the watchdog on a real device, in a small virtual machine that it may reset
 # make interop life with Patroni, the real one: clusters that change their agents, clusters of both, either tool on either cluster
 # make check   everything CI checks besides; never writes to the tree
 # make check-ui   the linter and the type checker on the status page (FIX=1: formats it first)
+# make check-chart   lints and tests the Helm chart, and fails if packaging/kubernetes is stale
+# make manifests   regenerates packaging/kubernetes from the chart
 # make book    builds the manual in target/book and checks the links of all Markdown files, offline
 # make reference   regenerates docs/reference/quoratectl.md and metrics.md
 # make bench   the embedded store beside etcd, our agent beside Patroni (QUICK=1: one round of each; ONLY=stores, agents or
@@ -37,6 +41,7 @@
 
 .PHONY: demo package test test-all test-safety test-stores test-versions test-compat test-package test-image test-watchdog
 .PHONY: test-embedding crates test-default test-scenarios test-backends test-doc interop check check-ui book reference bench conformance sim mutations chaos drills fmt build
+.PHONY: test-pods check-chart manifests
 .DELETE_ON_ERROR:
 SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
@@ -139,6 +144,11 @@ test-package: package
 test-image: package
 	tests/package/run image
 
+test-pods:
+	@scripts/install-deps pods
+	$(if $(QUORATE),,scripts/install-deps build && $(CARGO) build --locked --release -p agent --bin quorate)
+	tests/pods/run '$(or $(QUORATE),$(TARGET)/release/quorate)' $(addprefix -k ,$(ONLY))
+
 test-watchdog:
 	@scripts/install-deps test
 	@scripts/watchdog-vm install
@@ -149,7 +159,7 @@ interop:
 	@scripts/install-servers consul patroni patroni-examples
 	scripts/run-tests interop
 
-check: book check-ui
+check: book check-ui check-chart
 	@scripts/install-deps check
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --workspace --all-targets --all-features --locked -- -D warnings
@@ -162,6 +172,7 @@ check: book check-ui
 	scripts/check-layout
 	scripts/ledger check
 	shellcheck --external-sources .ci/run scripts/{check-builds,dependency-cache,package,protoc-shim,run-tests,test-compat} tests/package/* packaging/debian/postinst
+	shellcheck --external-sources scripts/manifests tests/pods/{base-image,cluster,isolate,run} packaging/helm/quorate/files/*.sh
 	scripts/check-builds
 	$(CARGO) package --locked --quiet --allow-dirty --no-verify $(LIBRARIES)
 	$(CARGO) check --locked --quiet $(HARNESS)
@@ -177,12 +188,23 @@ check-ui:
 	$(TOOLS)/biome check $(if $(FIX),--write) --error-on-warnings --config-path .config/biome.json agent/src/rest/ui
 	$(TOOLS)/tsc --project .config/tsconfig.json
 
+check-chart manifests: export PATH := $(or $(QUORATE_SERVERS),/var/tmp/quorate-servers)/helm/bin:$(PATH)
+check-chart:
+	@scripts/install-deps chart
+	helm lint --strict --quiet packaging/helm/quorate
+	scripts/manifests --check
+	python3 -B tests/pods/test_templates.py
+
+manifests:
+	@scripts/install-deps chart
+	scripts/manifests
+
 book: TYPED_PYTHON := scripts/check-layout scripts/manual
 book: TOOLS := $(or $(QUORATE_SERVERS),/var/tmp/quorate-servers)/book-tools/bin
 book:
 	@scripts/install-deps book
-	$(TOOLS)/ruff format --no-cache --line-length 140 --check $(TYPED_PYTHON)
-	$(TOOLS)/ruff check --no-cache --line-length 140 $(TYPED_PYTHON)
+	$(TOOLS)/ruff format --no-cache --line-length 140 --check $(TYPED_PYTHON) tests/pods
+	$(TOOLS)/ruff check --no-cache --line-length 140 $(TYPED_PYTHON) tests/pods
 	$(TOOLS)/mypy --strict --scripts-are-modules --cache-dir $(TARGET)/mypy $(TYPED_PYTHON)
 	@# The links in tests/ledger are relative to docs/appendix, where they are checked.
 	git ls-files --cached --others --exclude-standard '*.md' ':!tests/ledger' | $(TOOLS)/lychee --offline --include-fragments --no-progress --files-from -
