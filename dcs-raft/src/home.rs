@@ -28,6 +28,13 @@ pub(crate) fn open(config: &Config, address: &Address) -> Result<(PathBuf, RedbS
     let turn = File::open(&config.data_dir).map_err(failed)?;
     turn.lock().map_err(failed)?;
     let directory = find(config, address);
+    if !directory.exists() {
+        tracing::info!(
+            "`raft.data_dir` holds another node's files, so {address} starts as a new node in {}; if those files are its own, stop it, \
+             remove that subdirectory and write {address} into the `{OWNER}` beside them",
+            directory.display()
+        );
+    }
     let (storage, remembered) = RedbStorage::open(&directory)?;
     if owner(&directory) != Some(address.to_string())
         && let Err(error) = record_owner(&directory, address)
@@ -54,7 +61,7 @@ pub fn find(config: &Config, address: &Address) -> PathBuf {
     let mut idle = Vec::new();
     for directory in &taken {
         match recovery::inspect(directory) {
-            Ok(report) => idle.extend(former_address(&report, config, address).map(|former| (directory, former))),
+            Ok(report) => idle.extend(former_address(&report, config, address, taken.len() > 1).map(|former| (directory, former))),
             // Earlier versions record no owner and share no directory. If the file is unusable, opening it reports why.
             Err(_) if owner(directory).is_none() => return directory.clone(),
             Err(RecoveryError::Open(OpenError::InUse { .. }) | RecoveryError::NotFounded { .. } | RecoveryError::NoStorage { .. }) => {}
@@ -70,15 +77,17 @@ pub fn find(config: &Config, address: &Address) -> PathBuf {
 }
 
 /// The address under which the cluster lists the node of `report`, if that can be the node now at `address`.
-fn former_address(report: &Report, config: &Config, address: &Address) -> Option<String> {
+fn former_address(report: &Report, config: &Config, address: &Address, is_shared: bool) -> Option<String> {
     let me = address.to_string();
     let (own, others): (Vec<_>, Vec<_>) = report.members.iter().partition(|member| member.id == report.node);
     let former = own.first().map_or(me.clone(), |member| member.address.clone());
     if is_same(&former, &me) {
         return Some(former);
     }
-    if others.iter().any(|member| is_same(&member.address, &me)) {
-        return None;
+    let has_changed_host = former.parse().is_ok_and(|former: Address| former.host() != address.host());
+    if let Some(listed) = others.iter().find(|member| is_same(&member.address, &me)) {
+        // A member that has run here has left a directory. Without one, this host has received that member's former address.
+        return (has_changed_host && !is_shared && !listed.absent).then_some(former);
     }
     let is_partner = |other: &str| config.partners.iter().any(|partner| is_same(&partner.to_string(), other));
     let has_same_partners = match others.is_empty() {
@@ -86,7 +95,6 @@ fn former_address(report: &Report, config: &Config, address: &Address) -> Option
         false => others.iter().any(|member| is_partner(&member.address)),
     };
     // On the same host, other partners mean another cluster. On another host, all nodes may have been renumbered.
-    let has_changed_host = former.parse().is_ok_and(|former: Address| former.host() != address.host());
     (has_same_partners || has_changed_host).then_some(former)
 }
 
@@ -183,6 +191,22 @@ mod tests {
             assert!(matches!(start(root.path(), port, &[1, 2, 3]), Err(OpenError::InUse { .. })));
             drop(running);
             assert_eq!(start(root.path(), port, &[1, 2, 3]).unwrap().1, first);
+        }
+    }
+
+    #[test]
+    fn a_host_with_another_members_former_address_keeps_its_storage() {
+        for absent in [false, true] {
+            let root = tempfile::tempdir().unwrap();
+            let (mut storage, id) = start(root.path(), 1, &[]).unwrap();
+            let other = Member { id: NodeId(2), address: "127.0.0.2:1".to_owned(), absent };
+            let members = vec![Member { id, address: "127.0.0.1:1".to_owned(), absent: false }, other];
+            storage.found(&Foundation { cluster: ClusterId(1), members }).unwrap();
+            drop(storage);
+            let section = json!({"self_addr": "127.0.0.2:1", "partner_addrs": ["127.0.0.1:1"], "data_dir": root.path()});
+            let config = Config::from_section(section.as_object().unwrap()).unwrap();
+            let is_kept = find(&config, config.self_addr.as_ref().unwrap()) == root.path();
+            assert_eq!(is_kept, !absent, "only a placeholder's node is new");
         }
     }
 }
