@@ -9,8 +9,9 @@ use postgres_protocol::message::frontend;
 
 use super::login::{Failures, log_in};
 use super::target::{CONNECT_TIMEOUT, Place, Target};
-use super::tls::Attempt;
+use super::tls::{self, Attempt};
 use super::wire::{Trouble, Wire};
+use crate::postgres::blocking;
 
 /// The server is starting up, shutting down or recovering.
 const CANNOT_CONNECT_NOW: &str = "57P03";
@@ -184,11 +185,27 @@ pub(crate) async fn probe(target: &Target, deadline: Deadline) -> Readiness {
 
 /// Sends a startup message to one address, and reads the response.
 pub(super) async fn probe_address(place: &Place, target: &Target) -> io::Result<Readiness> {
+    // A server that demands TLS logs a FATAL message for a probe without it. An unusable certificate must not hide a running server.
+    if matches!(place, Place::Host(_)) && ["require", "verify-ca", "verify-full"].iter().any(|mode| tls::says(&target.tls, "sslmode", mode))
+    {
+        let options = target.tls.clone();
+        if let Ok([attempt]) = blocking(move || tls::attempts(&options)).await.as_deref()
+            && let Ok(readiness) = probe_with(attempt, place, target).await
+        {
+            return Ok(readiness);
+        }
+    }
+    probe_with(&Attempt::Plain, place, target).await
+}
+
+async fn probe_with(attempt: &Attempt, place: &Place, target: &Target) -> io::Result<Readiness> {
     let exchange = async {
-        let mut wire = Wire::open(place, target, &Attempt::Plain).await?;
+        let mut wire = Wire::open(place, target, attempt).await?;
         let user = target.user_name();
         wire.say(|output| frontend::startup_message([("user", &*user), ("database", &*target.dbname)], output)).await?;
-        wire.read().await
+        let response = wire.read().await;
+        wire.close().await;
+        response
     };
     match exchange.await {
         Err(Trouble::Refused { code, .. }) if code == CANNOT_CONNECT_NOW => Ok(Readiness::Rejecting),

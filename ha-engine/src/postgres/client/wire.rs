@@ -90,6 +90,12 @@ impl Wire {
         Ok(self.stream.flush().await?)
     }
 
+    /// Ends TLS properly, so that the server logs no reset connection.
+    pub(super) async fn close(mut self) {
+        // The server may have closed it first.
+        let _ = self.stream.shutdown().await;
+    }
+
     /// The next message; errors of the server are errors, notices are skipped.
     pub(super) async fn read(&mut self) -> Result<Message, Trouble> {
         loop {

@@ -114,7 +114,7 @@ async fn copied_directories_form_a_secure_cluster_that_can_grow() -> Result<()> 
         deploy(host).await?;
     }
     site.until("whole 2").await?;
-    site.run("! grep -E 'ERROR|CRITICAL' n?.log").await?;
+    site.run("! grep -E 'ERROR|CRITICAL|no pg_hba.conf entry' n?.log").await?;
     let state = "SELECT current_setting('data_checksums'), current_setting('synchronous_standby_names') > '', count(*) \
                  FROM pg_authid WHERE rolpassword LIKE 'SCRAM%'";
     ensure!(site.run(&format!("sql \"{state}\"")).await? == "on|t|3");
@@ -188,6 +188,7 @@ async fn a_debian_server_becomes_the_first_node_and_keeps_its_settings() -> Resu
     site.run(
         r#"initdb -N --auth-local peer --auth-host scram-sha-256 old; mkdir -p etc/conf.d; mv old/{postgresql,pg_hba,pg_ident}.conf etc
            printf "%s = '%s'\n" data_directory $PWD/old external_pid_file $PWD/old.pid unix_socket_directories $PWD \
+             hba_file $PWD/etc/pg_hba.conf ident_file $PWD/etc/pg_ident.conf \
              max_connections 77 archive_mode on archive_command true include_dir conf.d >> etc/postgresql.conf
            echo "shop.currency = 'EUR'" > etc/conf.d/shop.conf
            pg_ctl start -D old -l old.log -o --config-file=$PWD/etc/postgresql.conf
@@ -224,7 +225,7 @@ async fn a_cluster_returns_from_a_power_loss_on_each_others_addresses() -> Resul
          sed -i \"s/$H3/$H4/g; s/$H2/$H3/g; s/$H1/$H2/g\" out/*.yml out/*/*.yml; {start}"
     ))
     .await?;
-    site.until("whole 2 > /dev/null; [ $(sql 'TABLE t') = 7 ]").await.map(drop)
+    site.until("whole 2; [ $(sql 'TABLE t') = 7 ]").await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
