@@ -1,4 +1,5 @@
 # Sample configuration for the first of three nodes on embedded Raft. Patroni's settings keep their names and meaning.
+# `quorate init` writes complete files instead, with TLS and random passwords.
 #
 #   install -D -o postgres -g postgres -m 600 /usr/share/quorate/patroni.yml /etc/quorate/patroni.yml
 #   editor /etc/quorate/patroni.yml      # the name, the addresses, bin_dir and every CHANGE-ME

@@ -28,7 +28,7 @@ pub(super) fn placeholders(tree: &Map<String, Value>, places: &Places) -> Vec<St
 fn placeholders_in(section: &str, tree: &Map<String, Value>) -> Vec<String> {
     let is_placeholder = |text: &str| {
         let letters: String = text.chars().filter(|letter| letter.is_alphanumeric()).collect();
-        ["changeme", "replaceme", "fixme"].iter().any(|word| letters.eq_ignore_ascii_case(word))
+        ["changeme", "changemetoo", "replaceme", "fixme"].iter().any(|word| letters.eq_ignore_ascii_case(word))
     };
     let found = tree.iter().flat_map(|(key, value)| {
         let secret = match value {

@@ -14,7 +14,7 @@ use crate::config::{Environment, OWN_PARAMETERS, RunningServer};
 const BY_HAND: &str = "or adopt the server with `quorate --generate-config`";
 
 /// The parameters that the generated files set, and that `ALTER SYSTEM` would override.
-const REPLACED: [&str; 6] = ["ssl_cert_file", "ssl_key_file", "ssl_ca_file", "ssl_crl_file", "hba_file", "ident_file"];
+const REPLACED: [&str; 7] = ["ssl_cert_file", "ssl_key_file", "ssl_ca_file", "ssl_crl_file", "hba_file", "ident_file", "hosts_file"];
 
 /// The other parameters that no node takes over.
 const DROPPED: [&str; 7] =
