@@ -168,6 +168,10 @@ impl Cluster {
                 "members on loopback addresses and on other hosts cannot reach each other, and `{name}` is at {host}\n\n\
                  hint: use each host's network address"
             );
+            ensure!(
+                self.is_local || self.of_kind(*kind).filter(|other| other.host == *host).count() == 1,
+                "{host} can run only one {kind}\n\nhint: for a trial on one machine, use 127.0.1.1, 127.0.1.2 and so on"
+            );
             for port in self.ports_of(*kind).into_iter().map(|port| member.port(port)) {
                 ensure!(
                     u16::try_from(port).is_ok() && sockets.insert((host, port)),
@@ -305,7 +309,8 @@ fn checked_host(host: &str) -> Result<String> {
         DnsName::try_from(host).is_ok(),
         "a host is an IP address or a DNS name; set ports with --pg-port, --rest-port and --raft-port"
     );
-    Ok(host.trim_end_matches('.').to_ascii_lowercase())
+    let name = host.trim_end_matches('.').to_ascii_lowercase();
+    Ok(if name == "localhost" { "127.0.0.1".to_owned() } else { name })
 }
 
 pub(super) fn is_address(host: &str) -> bool {

@@ -193,7 +193,7 @@ fn issue(holder: Option<&Member>, authority: &Authority, options: &Options, dire
 async fn is_local(options: &Options) -> bool {
     for (_, member) in options.members() {
         // Debian resolves a machine's own name to a loopback address.
-        if options.nodes.len() == 1 && member.host != "localhost" && !cluster::is_address(&member.host) {
+        if options.nodes.len() == 1 && !cluster::is_address(&member.host) {
             return false;
         }
         let Ok(Ok(mut found)) = tokio::time::timeout(LOOKUP, tokio::net::lookup_host((member.host.as_str(), 0))).await else {

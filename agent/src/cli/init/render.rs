@@ -134,7 +134,7 @@ fn bootstrap(cluster: &Cluster) -> String {
     format!(
         "bootstrap:  # read once; afterwards change `dcs` with `quoratectl edit-config`
   dcs:
-    synchronous_mode: true  # a failover loses no commit
+    synchronous_mode: true  # commits wait for a standby, if one is available
     postgresql:
       use_pg_rewind: true  # a former primary rejoins without a base backup
 {rest}"

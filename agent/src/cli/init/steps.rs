@@ -1,6 +1,9 @@
 //! The instructions that `quorate init` prints.
 
+use std::path::Path;
+
 use dcs_core::host_port::Bracketed;
+use ha_engine::settings::values;
 use nix::unistd::Uid;
 
 use super::cluster::{Cluster, Kind, Member, PGBOUNCER_PORT};
@@ -15,11 +18,16 @@ pub(super) fn start(cluster: &Cluster, new: &[Member], directory: &Directory) ->
     let path = |name: &str| quoted(&directory.path_of(name));
     let mut steps: Vec<Step> = Vec::new();
     if let Some(server) = new.iter().find_map(|member| cluster.adopted_by(member)) {
-        let heading = "Create the agent's users on the running server. Then stop that server: its agent starts it again, with the \
-                       cluster's certificate";
+        let heading = "Create the agent's users on the running server. It must be stopped before its agent starts, and then serves \
+                       the cluster's certificate";
         let socket = server.socket_dirs.iter().filter_map(|all| all.split(',').next()).find(|first| first.starts_with('/'));
         let host = socket.map(|socket| format!(" -h {}", quoted(socket))).unwrap_or_default();
-        steps.push((heading.to_owned(), vec![format!("psql{host} -p {} -d postgres -f {}", server.port, path("adopt.sql"))]));
+        let mut commands = vec![format!("psql{host} -p {} -d postgres -f {}", server.port, path("adopt.sql"))];
+        commands.extend(cluster.is_local.then(|| format!("{}/pg_ctl stop -D {}", quoted(&server.bin_dir), quoted(&server.data_dir))));
+        // Debian's tools would otherwise start the server beside its agent.
+        let start_conf = format!("{}/start.conf", server.config_dir);
+        commands.extend(Path::new(&start_conf).exists().then(|| format!("echo manual > {}", quoted(&start_conf))));
+        steps.push((heading.to_owned(), commands));
     }
     if cluster.is_local {
         steps.push(("Start the members".to_owned(), new.iter().flat_map(|member| start_here(cluster, member, directory)).collect()));
@@ -88,7 +96,7 @@ fn start_here(cluster: &Cluster, member: &Member, directory: &Directory) -> Vec<
 fn install(cluster: &Cluster, member: &Member) -> Step {
     let Member { kind, name, host, .. } = member;
     let user = if *kind == Kind::Witness { "quorate" } else { "postgres" };
-    let mut commands = vec![format!("install -D -o {user} -m 600 -t {INSTALLED} {name}/* && rm -r {name}")];
+    let mut commands = vec![format!("install -CD --backup=numbered -o {user} -m 600 -t {INSTALLED} {name}/* && rm -r {name}")];
     if cluster.data_dir.is_some() && *kind != Kind::Router {
         commands.extend(cluster.home_of(member).map(|home| format!("install -d -o {user} -m 700 {}", quoted(&home))));
     }
@@ -119,6 +127,8 @@ fn hosts(cluster: &Cluster, kind: Kind, port: u16) -> String {
 fn notes(cluster: &Cluster) -> Vec<&'static str> {
     let voters = Vec::from_iter(cluster.voters().map(|voter| &voter.host));
     let is_needed = |host: &&String| voters.iter().filter(|other| *other == host).count() * 2 >= voters.len();
+    let is_tls = |(key, value): (&String, _)| values::text(value).starts_with("https") || (key == "use_ssl" && values::switch(value));
+    let commit = cluster.adopted.as_ref().and_then(|server| server.shared.get("synchronous_commit"));
     let notes = [
         (true, "Keep this directory private and back it up: ca.key adds members and renews certificates."),
         (
@@ -129,6 +139,15 @@ fn notes(cluster: &Cluster) -> Vec<&'static str> {
         (
             cluster.store.as_ref().is_some_and(|store| store.secrets.is_empty() && !store.options.contains_key("cert")),
             "--store has no credentials: any client that reaches the store can choose the primary.",
+        ),
+        (
+            cluster.store.as_ref().is_some_and(|store| !store.options.iter().any(is_tls)),
+            "--store does not use TLS: that needs `protocol=https` for etcd, `scheme=https` for Consul or `use_ssl=true` for ZooKeeper.",
+        ),
+        (commit.is_some_and(|level| level == "off" || level == "local"), "The server's `synchronous_commit` lets a failover lose commits."),
+        (
+            cluster.is_local && Uid::effective().is_root(),
+            "The user postgres must be able to reach this directory, so keep it outside root's home.",
         ),
     ];
     notes.into_iter().filter(|(applies, _)| *applies).map(|(_, note)| note).collect()

@@ -32,7 +32,7 @@ fn load(file: PathBuf) -> Value {
 async fn each_member_gets_only_its_own_secrets_in_a_directory_that_can_move() {
     let root = tempfile::tempdir().unwrap();
     let out = root.path().join("out");
-    let steps = init(&out, &format!("{THREE} --node on=192.0.2.1 --witness w=192.0.2.5 --router r=192.0.2.1")).await.unwrap();
+    let steps = init(&out, &format!("{THREE} --node on=192.0.2.5 --witness w=192.0.2.1 --router r=192.0.2.1")).await.unwrap();
     let files = contents(&out);
     assert!(files.keys().all(|path| path.metadata().unwrap().permissions().mode() & 0o777 == 0o600));
     // The original, and the copies in four nodes, the router and the witness.
@@ -41,7 +41,7 @@ async fn each_member_gets_only_its_own_secrets_in_a_directory_that_can_move() {
         assert_eq!(files.values().chain([&steps]).filter(|text| text.contains(secret)).count(), holders, "{name}");
     }
     for file in ["n3/patroni.yml", "w/witness.yml", "r/router.yml", "quoratectl.yml"] {
-        let partners = json!(["192.0.2.1:2222", "db2.example:2222", "[2001:db8::3]:2222", "192.0.2.1:2223", "192.0.2.5:2222"]);
+        let partners = json!(["192.0.2.1:2222", "db2.example:2222", "[2001:db8::3]:2222", "192.0.2.5:2222", "192.0.2.1:2223"]);
         assert_eq!(load(out.join(file))["raft"]["partner_addrs"], partners);
     }
     assert_eq!(load(out.join("n2/patroni.yml"))["raft"]["bind_addr"], "0.0.0.0:2222");
@@ -62,7 +62,8 @@ async fn a_refusal_changes_nothing() {
         (false, "main --node a=0.0.0.0", "cannot connect"),
         (false, "main --node a=192.0.2.1 --node b=192.0.2.2", "--witness"),
         (false, "main --node a-1=192.0.2.1 --node A_1=192.0.2.2", "must differ"),
-        (false, "main --node a=192.0.2.1 --node b=127.0.0.2", "loopback"),
+        (false, "main --node a=192.0.2.1 --node b=localhost", "loopback"),
+        (false, "main --node a=192.0.2.1 --node b=192.0.2.1", "only one node"),
         (false, "main --node a=192.0.2.1 --pg-port 8008", "cannot have port 8008"),
         (false, "main --node a=192.0.2.1 --client-network all", "write a network"),
         (false, "main --node a=192.0.2.1 --store etcd3://h --witness w=192.0.2.2", "only for embedded Raft"),

@@ -1,7 +1,7 @@
 //! Checks that inspect the network, the file system or PostgreSQL's programs.
 
 use std::fs;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, ToSocketAddrs as _};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, ToSocketAddrs as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -28,9 +28,13 @@ fn host_port(value: &Value) -> Result<(String, u16), String> {
     split_host_port(text, Some(1)).map_err(|_| "contains a wrong value".to_owned())
 }
 
-pub(super) fn connect_address(value: &Value, _: &Context) -> Result<(), String> {
+pub(super) fn is_loopback(address: &Value) -> bool {
+    host_port(address).is_ok_and(|(host, _)| host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback()))
+}
+
+pub(super) fn connect_address(value: &Value, context: &Context) -> Result<(), String> {
     let (host, _) = host_port(value)?;
-    if NOT_FOR_OTHERS.contains(&host.as_str()) {
+    if NOT_FOR_OTHERS.contains(&host.as_str()) && !(context.is_one_machine && is_loopback(value)) {
         return Err(r#"must not contain "127.0.0.1", "0.0.0.0", "*", "::1", "localhost""#.to_owned());
     }
     Ok(())

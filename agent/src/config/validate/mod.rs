@@ -61,7 +61,9 @@ fn validate_settings(local: &LocalConfig, options: ValidateOptions) -> Vec<Strin
     let text = |key: &str| postgresql.and_then(|section| section.get(key)?.as_str()).unwrap_or_default().to_owned();
     let bin_name = postgresql.and_then(|section| section.get("bin_name")?.as_object().cloned()).unwrap_or_default();
     let consul = local.tree().get("consul").cloned().unwrap_or_default();
-    let context = Context { options, bin_dir: text("bin_dir"), bin_name, consul };
+    let partners = local.value("raft.partner_addrs").and_then(Value::as_array);
+    let is_one_machine = partners.is_some_and(|partners| !partners.is_empty() && partners.iter().all(checks::is_loopback));
+    let context = Context { options, bin_dir: text("bin_dir"), bin_name, consul, is_one_machine };
     let tree = Value::Object(local.tree().clone());
     let low_ttl = tree.pointer("/bootstrap/dcs/quorate/low_ttl").and_then(values::bool_word).unwrap_or(false);
     // The rules know Patroni's stores only. Another one is checked by its factory, among the problems below.
@@ -141,6 +143,8 @@ struct Context {
     bin_dir: String,
     bin_name: Map<String, Value>,
     consul: Value,
+    /// Whether all Raft nodes are on loopback addresses.
+    is_one_machine: bool,
 }
 
 /// The severity of a finding. Of several alternatives, only the least severe findings are shown.

@@ -190,10 +190,11 @@ fn a_port_in_use_is_refused_unless_told_otherwise() {
 fn the_embedded_store_has_keys_of_its_own() {
     let setup = Setup::new();
     let with = |more: &str| bare(setup.with(&format!("raft: {{self_addr: 'h:2222', partner_addrs: [], {more}}}")));
-    let good = "heartbeat_ms: 50, election_ms: '500', snapshot_entries: 1000, tls: {cert: /c, key: /k, ca: /a}";
+    let file = setup.path().join("q.yml").display().to_string();
+    let good = format!("heartbeat_ms: 50, election_ms: '500', snapshot_entries: 1000, tls: {{cert: {file}, key: {file}, ca: {file}}}");
     let without = with("data_dir: /d");
-    assert_eq!(with(good), without, "nothing to complain about in them");
-    let mut wrong = with("heartbeat_ms: often, snapshot_entries: 1, tls: {cert: 5, ca: /a}");
+    assert_eq!(with(&good), without, "nothing to complain about in them");
+    let mut wrong = with(&format!("heartbeat_ms: often, snapshot_entries: 1, tls: {{cert: 5, ca: {file}}}"));
     wrong.retain(|line| !without.contains(line));
     assert_eq!(
         wrong,
@@ -345,8 +346,12 @@ fn the_printed_configuration_is_the_same_configuration() {
 
 #[test]
 fn the_first_raft_node_passes_before_its_partners_run() {
-    let findings = Setup::new().with("raft: {self_addr: '127.0.1.1:1', partner_addrs: ['127.0.1.1:1', '127.0.1.2:1']}");
-    assert_eq!(findings, Vec::<String>::new());
+    for (own, partner, findings) in
+        [("127.0.1.1:1", "127.0.1.2:1", 0), ("127.0.0.1:1", "localhost:2", 0), ("127.0.0.1:1", "192.0.2.2:1", 1)]
+    {
+        let found = Setup::new().with(&format!("raft: {{self_addr: '{own}', partner_addrs: ['{own}', '{partner}']}}"));
+        assert_eq!(found.len(), findings, "{found:?}");
+    }
 }
 
 #[test]

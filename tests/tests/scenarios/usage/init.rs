@@ -161,7 +161,9 @@ async fn passwords_and_certificates_change_under_writes_through_a_router() -> Re
     let before = site.run(postmasters).await?;
 
     let rotation = blocks(include_str!("../../../../docs/security.md"), "Rotating")?.concat();
+    let former = site.run("cat out/*/*.password").await?;
     site.run(&format!("cd out; DSN=${{DSN//out\\//}}\n{rotation}")).await?;
+    ensure!(site.run("cat out/*/*.password").await?.lines().all(|password| !former.contains(password)));
     site.run("quorate init main --renew --out out").await?;
     // A slow operator: each member runs two more cycles of the HA loop with its former passwords.
     for member in ["n1", "n2"] {
@@ -193,13 +195,12 @@ async fn a_debian_server_becomes_the_first_node_and_keeps_its_settings() -> Resu
            echo "shop.currency = 'EUR'" > etc/conf.d/shop.conf
            pg_ctl start -D old -l old.log -o --config-file=$PWD/etc/postgresql.conf
            psql -h $PWD postgres -c "CREATE TABLE t AS SELECT 'kept' AS line" -c "SELECT pg_create_physical_replication_slot('barman')"
-           quorate init main --node n1=$H1 --node n2=$H2 --node n3=$H3 --adopt "host=$PWD dbname=postgres" --out out > steps
+           quorate init main --node n1=$H3 --node n2=$H2 --node n3=$H1 --adopt "host=$PWD dbname=postgres" --out out > steps
            start n2 out/n2/patroni.yml; start n3 out/n3/patroni.yml"#,
     )
     .await?;
     site.until("grep 'waiting for leader to bootstrap' n2.log").await?;
-    site.run("grep adopt.sql steps | sh; pg_ctl stop -D old; quorate --validate-config out/n1/patroni.yml; start n1 out/n1/patroni.yml")
-        .await?;
+    site.run("grep -E 'adopt.sql|pg_ctl' steps | sh -e; quorate --validate-config out/n1/patroni.yml; start n1 out/n1/patroni.yml").await?;
     site.until("whole 2").await?;
     site.run("! grep -E 'ERROR|CRITICAL' n?.log").await?;
     site.run("psql -h $PWD postgres -c 'TABLE pg_replication_slots' | grep barman; ctl switchover --force | grep Successfully").await?;
