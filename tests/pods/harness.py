@@ -103,6 +103,7 @@ class Installation:
 
     def __exit__(self, kind, error, traceback):
         if isinstance(error, Exception):
+            print(f"\n{error}", file=sys.stderr)
             logs = ["logs", "--selector=cluster-name=demo", "--all-containers", "--prefix", "--tail=40", "--ignore-errors"]
             for command in (["get", "pods", "--output=wide", "--label-columns=role"], ["events", "--types=Warning"], logs):
                 with suppress(Failed):
@@ -185,6 +186,10 @@ class Installation:
             return primaries[0]
 
         return until("the cluster is healthy", primary)
+
+    def delete_pods(self, *selection):
+        # kubectl's own wait can hang once a new pod has taken the name.
+        self.kubectl("delete", "pods", "--wait=false", *selection)
 
     def power_off(self, pod):
         """Kills a pod's containers and sandbox but keeps its API object, as a reboot of its node does."""

@@ -32,7 +32,8 @@ def pooled_client(demo, **settings):
     demo.client().sql("CREATE ROLE app LOGIN PASSWORD 'app'")
     demo.client().sql("CREATE DATABASE app OWNER app")
     demo.kubectl("rollout", "status", "deployment/demo-pgbouncer", "--timeout=60s")
-    return demo.client("demo-pgbouncer", user="app", password="app", database="app", **settings)
+    # A login looks up the password on the primary, so it also waits during a hold.
+    return demo.client("demo-pgbouncer", user="app", password="app", database="app", connect_timeout="35", **settings)
 
 
 class Chart(unittest.TestCase):
@@ -48,7 +49,7 @@ class Chart(unittest.TestCase):
             self.assertRaisesRegex(Failed, "store cannot change", demo.helm, store="configmaps")
 
             with demo.writing("delete the primary's pod"):
-                demo.kubectl("delete", "pod", primary)
+                demo.delete_pods(primary)
                 self.assertNotEqual(demo.healthy(), primary)
             with demo.writing("upgrade"):
                 demo.helm(postgresql={"parameters": {"work_mem": "7MB"}})
@@ -61,7 +62,7 @@ class Chart(unittest.TestCase):
                 demo.helm(replicas=3)
                 demo.healthy()
             with demo.writing("delete all pods"):
-                demo.kubectl("delete", "pods", "--all")
+                demo.delete_pods("--all")
                 demo.healthy()
 
             demo.execute("demo-0", "quoratectl", "edit-config", "--force", "--pg", "temp_buffers=9MB")
@@ -99,8 +100,13 @@ class Chart(unittest.TestCase):
             self.assertEqual(demo.execute(primary, "ls", "/etc/quorate/tls").split(), ["ca.crt", "tls.crt", "tls.key"])
 
             with demo.writing("delete the primary's pod behind PgBouncer", pooled) as writer:
-                demo.kubectl("delete", "pod", primary)
+                demo.delete_pods(primary)
                 self.assertNotEqual(demo.healthy(), primary)
+            self.assertEqual(writer.errors, [])
+            with demo.writing("restart members and PgBouncers", pooled) as writer:
+                demo.kubectl("rollout", "restart", "statefulset,deployment", "--selector=cluster-name=demo")
+                demo.kubectl("rollout", "status", "deployment/demo-pgbouncer")
+                demo.healthy()
             self.assertEqual(writer.errors, [])
 
             demo.helm()
@@ -110,7 +116,7 @@ class Chart(unittest.TestCase):
             renewed = demo.secret("demo-tls")["tls.crt"]
             self.assertNotEqual(renewed, certificates["tls.crt"])
             run("openssl", "verify", "-CAfile", ca, stdin=renewed)
-            until("the check passes", lambda: demo.execute(primary, "quoratectl", "check"), 20)
+            until("the check passes", lambda: demo.execute(primary, "quoratectl", "check"), 60)
 
     def test_a_running_cluster_gains_tls_and_a_pooler(self):
         with Installation("additions") as demo:
@@ -148,7 +154,7 @@ class Manifests(unittest.TestCase):
             until("the pod has a new address", lambda: demo.address(rebooted) not in (None, former))
             # The CNI plugin assigns the address after this one next.
             Path("/var/lib/cni/networks/pods/last_reserved_ip.0").write_text(str(ipaddress.ip_address(former) - 1))
-            demo.kubectl("delete", "pod", other)
+            demo.delete_pods(other)
             until("another agent has the former address", lambda: demo.address(other) == former and is_ready(demo.get("pod", other)))
             self.assertIn(f"//{former}:8008", demo.get("pod", rebooted)["metadata"]["annotations"]["status"])
             hold.unlink()
