@@ -1,5 +1,17 @@
-# A three-node cluster with its state in Endpoints. It needs the Secret demo-passwords: see README.md in this directory.
+# A three-node cluster with its state in Endpoints. See README.md in this directory.
 # Generated from packaging/helm/quorate by `make manifests`.
+#
+# Replace these passwords first. For an existing installation, enter its present ones: applying this file sets them.
+apiVersion: v1
+kind: Secret
+metadata:
+  name: demo-passwords
+  labels: {application: quorate, cluster-name: demo}
+stringData:
+  superuser: change-me
+  replication: change-me-too
+  restapi: change-me
+---
 # A node drain evicts one pod at a time.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -279,12 +291,9 @@ spec:
             items:
               - {path: quorate.yml, fieldRef: {fieldPath: "metadata.annotations['quorate.yml']"}}
         - name: passwords
-          projected:
+          secret:
+            secretName: "demo-passwords"
             defaultMode: 288 # 0440
-            # The later source wins, so the REST API has the superuser's password only if the Secret lacks the key `restapi`.
-            sources:
-              - secret: {name: "demo-passwords", items: [{key: superuser, path: restapi}]}
-              - secret: {name: "demo-passwords"}
         - name: shm
           emptyDir: {medium: Memory, sizeLimit: "1Gi"}
   volumeClaimTemplates:

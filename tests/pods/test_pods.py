@@ -77,6 +77,26 @@ class Chart(unittest.TestCase):
             demo.kubectl("delete", "secret", "demo-passwords")
             self.assertRaisesRegex(Failed, "the volumes exist without the Secret", demo.helm)
 
+    def test_passwords_rotate_without_a_restart(self):
+        with Installation("rotation") as demo:
+            demo.helm(replicas=2)
+            primary = demo.healthy()
+            former = demo.client()
+            former.sql("CREATE ROLE app LOGIN PASSWORD 'app'; GRANT ALL ON SCHEMA public TO app")
+            with demo.writing("rotate the passwords", demo.client(user="app", password="app", database="postgres")) as writer:
+                patch = {"stringData": dict.fromkeys(("superuser", "replication", "restapi"), "new")}
+                demo.kubectl("patch", "secret", "demo-passwords", "--patch", json.dumps(patch))
+                until(
+                    "the files are new",
+                    lambda: all(demo.execute(pod, "cat", "/etc/quorate/secrets/restapi") == "new" for pod in demo.pods()),
+                )
+                former.sql("ALTER ROLE postgres PASSWORD 'new'; ALTER ROLE replicator PASSWORD 'new'")
+                for pod in demo.pods():
+                    demo.execute(pod, "kill", "-HUP", "1")
+                until("the check passes", lambda: demo.execute(primary, "quoratectl", "check"), 60)
+                self.assertEqual(reload_status(demo.address(primary), "new"), 202)
+            self.assertEqual((writer.errors, demo.healthy()), ([], primary))
+
     def test_pgbouncer_with_tls_hides_a_switchover(self):
         with Installation("pgbouncer") as demo:
             demo.create_secret("own", **{key: AWKWARD + key for key in ("superuser", "replication", "restapi", "pgbouncer")})
@@ -143,7 +163,6 @@ class Manifests(unittest.TestCase):
         }
         manifest = (ROOT / "packaging/kubernetes/endpoints.yaml").read_text()
         with Installation("addresses", level="baseline") as demo:
-            demo.create_secret("demo-passwords", superuser="one", replication="two", restapi="three")
             demo.apply(manifest.replace("      containers:\n", f"      initContainers: [{json.dumps(gate)}]\n      containers:\n"))
             primary = demo.healthy()
             rebooted, other = sorted(demo.pods().keys() - {primary})
@@ -178,11 +197,11 @@ class Manifests(unittest.TestCase):
 
             demo.enforce("restricted")
             with demo.writing(f"apply over {release}"):
-                demo.apply((ROOT / file).read_text())
+                demo.apply((ROOT / file).read_text().replace("change-me", "changed"))
                 primary = demo.healthy(synchronous=False)
-            self.assertEqual((demo.secret(), demo.client().sql(read_hba)), (passwords, hba))
+            self.assertEqual((demo.secret(), demo.client().sql(read_hba)), ({**passwords, "restapi": "changed"}, hba))
             self.assertEqual(reload_status(demo.address(primary), ""), 401)
-            self.assertEqual(reload_status(demo.address(primary), passwords["superuser"]), 202)
+            self.assertEqual(reload_status(demo.address(primary), "changed"), 202)
             self.assertIn("Leader", demo.execute(primary, "quoratectl", "list"))
 
 

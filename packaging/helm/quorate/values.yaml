@@ -26,8 +26,7 @@ resources:
 sharedMemory: 1Gi
 
 # Your own Secret, instead of the generated NAME-passwords. Set it if you deploy the output of `helm template`, which generates new
-# passwords every time. Its keys: superuser, replication, restapi and pgbouncer. Without PgBouncer the last two are optional, and the
-# REST API falls back to the superuser's password.
+# passwords every time. Its keys: superuser, replication, restapi and, with PgBouncer, pgbouncer.
 existingSecret: ""
 
 # Read once, when the cluster is created. Afterwards, change the settings under `dcs` with `quoratectl edit-config`.

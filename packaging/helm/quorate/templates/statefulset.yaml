@@ -85,12 +85,9 @@ spec:
             items:
               - {path: quorate.yml, fieldRef: {fieldPath: "metadata.annotations['quorate.yml']"}}
         - name: passwords
-          projected:
+          secret:
+            secretName: {{ include "quorate.passwordsSecret" . }}
             defaultMode: 288 # 0440
-            # The later source wins, so the REST API has the superuser's password only if the Secret lacks the key `restapi`.
-            sources:
-              - secret: {name: {{ include "quorate.passwordsSecret" . }}, items: [{key: superuser, path: restapi}]}
-              - secret: {name: {{ include "quorate.passwordsSecret" . }}}
         - name: shm
           emptyDir: {medium: Memory, sizeLimit: {{ quote .Values.sharedMemory }}}
         {{- if .Values.tls.enabled }}
