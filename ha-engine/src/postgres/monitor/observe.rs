@@ -145,7 +145,8 @@ impl LocalPostgres {
 
     pub(crate) async fn system_id(&self, deadline: Deadline) -> Option<SystemId> {
         let known = self.cached().system_id.clone();
-        if known.is_some() {
+        // While a bootstrap program fills the data directory, the control file may be missing.
+        if known.is_some() || matches!(self.server_state(), ServerState::InitializingNewCluster | ServerState::RunningCustomBootstrap) {
             return known;
         }
         let found = self.read_control_data(deadline).await.ok()?.system_id();
@@ -214,9 +215,8 @@ impl LocalPostgres {
     }
 
     pub(crate) async fn read_control_data(&self, deadline: Deadline) -> Result<ControlData, OperationFailed> {
-        // While a program fills the data directory, the control file is missing or not yet this node's.
-        let filling = [ServerState::CreatingReplica, ServerState::InitializingNewCluster, ServerState::RunningCustomBootstrap];
-        if filling.contains(&self.server_state()) || self.major().await.is_none() {
+        // During a clone the control file is not yet this node's.
+        if self.server_state() == ServerState::CreatingReplica || self.major().await.is_none() {
             return Err(OperationFailed("there is no control file to read".to_owned()));
         }
         let read = self.control.read(self.program("pg_controldata"), &self.data_dir(), deadline).await;
