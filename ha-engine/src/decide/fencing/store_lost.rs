@@ -19,7 +19,7 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Result<String, Vec<Ask>> {
     }
     // A promotion in progress counts as a primary.
     if !c.obs.server.is_or_becomes_primary() {
-        disarm_standby(c);
+        watchdog::disarm_standby(c);
         failsafe::maintain_slots(c);
         return Ok(lost(c));
     }
@@ -45,20 +45,6 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Result<String, Vec<Ask>> {
     let line = "demoted self because DCS is not accessible and I was a leader";
     c.note(Record::new(Rule::DemoteStoreLost, line).fact_if("error", c.input.store_error.clone()));
     Ok(line.to_owned())
-}
-
-/// Disarms the watchdog of an elected standby. Nothing feeds the device without the store, so it would reset a node that accepts no writes.
-fn disarm_standby(c: &mut Cycle<'_>) {
-    match &c.obs.task {
-        None => watchdog::disarm(c),
-        // In failsafe mode the promotion may finish, and the members' acknowledgements then feed the device.
-        Some(task) if task.kind == (TaskKind::Promote { pre_promote_pending: true }) && c.obs.watchdog.running && !c.cfg.failsafe_mode => {
-            c.warned(Rule::PromoteCancelled, "cancelled promotion because DCS is not accessible");
-            c.push(Command::CancelTask);
-            watchdog::disarm(c);
-        }
-        Some(_) => {}
-    }
 }
 
 /// Records an outage that requires no action on this node.

@@ -6,8 +6,10 @@
 use std::time::Duration;
 
 use crate::decide::cycle::{Cycle, Outcome};
+use crate::decide::journal::Rule;
 use crate::decide::state::action::{Answer, Ask, Command};
 use crate::settings::{WatchdogMode, WatchdogSettings};
+use crate::types::observation::TaskKind;
 use crate::types::severity::Severity;
 
 /// The lower bound of [`WatchdogPlan::patience`]. It weakens the guarantee for smaller margins, but without it a margin of 0 would
@@ -188,6 +190,20 @@ pub(crate) fn disarm(c: &mut Cycle<'_>) {
 pub(crate) fn disarm_unless_leading(c: &mut Cycle<'_>) {
     if !c.lock_is_mine() && !c.obs.server.is_or_becomes_primary() && c.state.lock.lease.is_none() && !c.state.server.bootstrapping {
         disarm(c);
+    }
+}
+
+/// Disarms the watchdog of an elected standby. Nothing feeds the device without the store, so it would reset a node that accepts no writes.
+pub(super) fn disarm_standby(c: &mut Cycle<'_>) {
+    match &c.obs.task {
+        None => disarm(c),
+        // In failsafe mode the promotion may finish, and the members' acknowledgements then feed the device.
+        Some(task) if task.kind == (TaskKind::Promote { pre_promote_pending: true }) && c.obs.watchdog.running && !c.cfg.failsafe_mode => {
+            c.warned(Rule::PromoteCancelled, "cancelled promotion because DCS is not accessible");
+            c.push(Command::CancelTask);
+            disarm(c);
+        }
+        Some(_) => {}
     }
 }
 
