@@ -99,6 +99,9 @@ pub(super) fn read_secrets(tree: &mut Mapping) -> Result<Vec<String>, KeyError> 
                 let hint = "the file must hold the value on one line, and this user must be able to read it";
                 let secret =
                     read_secret(&file).map_err(|why| refuse(format!("cannot read `{key}` from {}: {why}", file.display()), hint))?;
+                if secret.trim() != secret {
+                    warnings.push(format!("{}: the value of `{key}` includes the spaces at its beginning or end", file.display()));
+                }
                 tree.insert_at(&path, secret.into(), place);
             }
         }
@@ -106,7 +109,7 @@ pub(super) fn read_secrets(tree: &mut Mapping) -> Result<Vec<String>, KeyError> 
     Ok(warnings)
 }
 
-/// The one line of `file`, without a byte order mark and line ending.
+/// The one line of `file`, without a byte order mark, line ending and blank lines.
 fn read_secret(file: &Path) -> io::Result<String> {
     // Opening a FIFO would block.
     if !fs::metadata(file)?.is_file() {
@@ -116,10 +119,11 @@ fn read_secret(file: &Path) -> io::Result<String> {
     if File::open(file)?.take(MAX_SECRET + 1).read_to_string(&mut text)? as u64 > MAX_SECRET {
         return Err(io::Error::other("it is larger than 64 KiB"));
     }
-    match text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']) {
-        secret if secret.trim().is_empty() => Err(io::Error::other("it is empty")),
-        secret if secret.contains(['\r', '\n', '\0']) => Err(io::Error::other("it has several lines or a NUL byte")),
-        secret => Ok(secret.to_owned()),
+    let mut lines = text.trim_start_matches('\u{feff}').split(['\r', '\n']).filter(|line| !line.trim().is_empty());
+    match (lines.next(), lines.next()) {
+        (None, _) => Err(io::Error::other("it is empty")),
+        (Some(secret), None) if !secret.contains('\0') => Ok(secret.to_owned()),
+        _ => Err(io::Error::other("it has several lines or a NUL byte")),
     }
 }
 

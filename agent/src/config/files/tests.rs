@@ -24,12 +24,14 @@ fn every_secret_can_come_from_a_file_that_a_reload_reads_again() {
         let mut document = json!({key.split('.').next().unwrap(): {}});
         document["quorate"] = json!({"secret_files": {key: directory.path().join("secret")}});
         let text = document.to_string();
-        let of_file = load(directory.path(), &text, b"007\n", Environment::empty()).unwrap();
+        let of_file = load(directory.path(), &text, b"007\n  \n", Environment::empty()).unwrap();
         let of_variable = LocalConfig::load(None, Environment::read([("PATRONI_CONFIGURATION", text.as_str())])).unwrap();
         fs::write(directory.path().join("secret"), "\u{feff}#a: 'b' \r\n").unwrap();
         for local in [of_file, of_variable] {
             assert_eq!(local.value(key), Some(&json!("007")), "{key}");
-            assert_eq!(local.read_again().unwrap().unwrap().value(key), Some(&json!("#a: 'b' ")), "{key}");
+            let next = local.read_again().unwrap().unwrap();
+            assert_eq!([&local, &next].map(|it| it.warnings().concat().contains("includes the spaces")), [false, true]);
+            assert_eq!(next.value(key), Some(&json!("#a: 'b' ")), "{key}");
         }
     }
 }
