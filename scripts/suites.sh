@@ -57,5 +57,6 @@ suite[router]=$(scenario '^tools::router::(production|raft|with_etcd)::')
 # What depends on the version of PostgreSQL.
 suite[versions]="
   binary(postgres_port)
+  or $(scenario '^usage::init::(copied|a_debian)')
   or $(scenario '::raft::(three_empty_nodes|a_diverged_primary_is_rewound|a_switchover_asked_of_a_replica)')
   or $(scenario '::etcd::(a_lost_synchronous_standby|a_consumer_of_a_permanent_logical_slot)')"

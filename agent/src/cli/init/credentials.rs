@@ -4,11 +4,11 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Result, anyhow, ensure};
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
-use rcgen::{BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
+use rcgen::{BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose, SanType};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 
-use super::cluster::{ADMIN, Member};
+use super::cluster::{ADMIN, Member, is_address};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -71,6 +71,10 @@ impl Authority {
             None => (ADMIN, Vec::new(), vec![ClientAuth]),
         };
         let mut params = template(&self.cluster, name, hosts, days)?;
+        // Before version 15, libpq compares an IP address only with the DNS names.
+        if let Some(member) = holder.filter(|member| is_address(&member.host)) {
+            params.subject_alt_names.push(SanType::DnsName(member.host.as_str().try_into()?));
+        }
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = usages;
