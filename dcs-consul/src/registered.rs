@@ -10,7 +10,8 @@ use async_trait::async_trait;
 use dcs_core::adapter::KeyValueDcs;
 use dcs_core::keys::ClusterPath;
 use dcs_core::model::{
-    Announcement, ClusterView, FailoverRequest, HandleId, Leader, Lsn, MemberName, MemberRecord, Revision, Sites, Status, SyncRecord,
+    Announcement, ClusterView, FailoverRequest, HandleId, Leader, Lsn, MemberName, MemberRecord, OperationKey, Revision, Sites, Status,
+    SyncRecord,
 };
 use dcs_core::{Acquisition, Clock, Dcs, Deadline, Error, InitializeWrite, Interest, KeyValueStore, Renewal, Timing, Touched, Wake, Write};
 use serde_json::{Map, Value};
@@ -184,6 +185,10 @@ impl Dcs for Registered {
         self.cluster.load(deadline).await
     }
 
+    async fn load_with_operation(&self, deadline: Deadline) -> Result<(ClusterView, OperationKey), Error> {
+        self.cluster.load_with_operation(deadline).await
+    }
+
     async fn attempt_to_acquire_leader(&self, deadline: Deadline) -> Result<Acquisition, Error> {
         self.cluster.attempt_to_acquire_leader(deadline).await
     }
@@ -228,6 +233,10 @@ impl Dcs for Registered {
 
     async fn set_config(&self, config: &Map<String, Value>, expected: Option<&Revision>, deadline: Deadline) -> Result<Write, Error> {
         self.cluster.set_config(config, expected, deadline).await
+    }
+
+    async fn set_operation(&self, text: &str, expected: Option<&Revision>, deadline: Deadline) -> Result<Write, Error> {
+        self.cluster.set_operation(text, expected, deadline).await
     }
 
     async fn set_sync(&self, sync: &SyncRecord, expected: Option<&Revision>, deadline: Deadline) -> Result<Write, Error> {

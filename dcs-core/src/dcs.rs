@@ -8,7 +8,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use crate::model::{
-    Announcement, ClusterView, FailoverRequest, Leader, Lsn, MemberName, MemberRecord, Revision, Sites, Status, SyncRecord,
+    Announcement, ClusterView, FailoverRequest, Leader, Lsn, MemberName, MemberRecord, OperationKey, Revision, Sites, Status, SyncRecord,
 };
 use crate::{Deadline, Error, ErrorKind, Fate, Interest, KeyValueStore, LeaderLease, Wake};
 
@@ -351,6 +351,25 @@ pub trait Dcs: Send + Sync + fmt::Debug {
     async fn update_announcement(&self, _announcement: &Announcement, _deadline: Deadline) -> Result<bool, Error> {
         let error = Error::new(self.store_name(), "update the leader's value", ErrorKind::Misconfigured, Fate::NotApplied);
         Err(error.because("this backend does not implement `Dcs::update_announcement`"))
+    }
+
+    /// Like [`Dcs::load`], with the operation record from the same read. The default has no record.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Dcs::load`].
+    async fn load_with_operation(&self, deadline: Deadline) -> Result<(ClusterView, OperationKey), Error> {
+        Ok((self.load(deadline).await?, OperationKey::default()))
+    }
+
+    /// Writes the operation record by compare-and-set. `expected` is the [revision](OperationKey::revision) that was loaded.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Dcs::set_failover`]. The default fails with [`ErrorKind::Misconfigured`].
+    async fn set_operation(&self, _text: &str, _expected: Option<&Revision>, _deadline: Deadline) -> Result<Write, Error> {
+        let error = Error::new(self.store_name(), "write the operation record", ErrorKind::Misconfigured, Fate::NotApplied);
+        Err(error.because("this backend implements neither `Dcs::set_operation` nor `Dcs::load_with_operation`"))
     }
 
     /// The client below this value, if it is built on one. The conformance kit runs its key-value trials on it.

@@ -119,6 +119,10 @@ impl ClusterPath {
         format!("{}term", self.prefix)
     }
 
+    pub(crate) fn operation_key(&self) -> String {
+        format!("{}operation", self.prefix)
+    }
+
     /// An absolute key relative to the prefix; nothing if it is not under it.
     pub fn relative<'a>(&self, absolute: &'a str) -> Option<&'a str> {
         absolute.strip_prefix(self.prefix.as_str())

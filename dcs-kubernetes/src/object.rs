@@ -144,6 +144,8 @@ pub(crate) mod annotation {
     pub(crate) const RENEW_TIME: &str = "renewTime";
     pub(crate) const ACQUIRE_TIME: &str = "acquireTime";
     pub(crate) const TRANSITIONS: &str = "transitions";
+    /// The record of a major upgrade or a restore.
+    pub(crate) const OPERATION: &str = "operation";
     /// The fencing token and value of an election.
     pub(crate) const TERM: &str = "term";
     pub(crate) const OPTIME: &str = "optime";

@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use dcs_core::keys::parse_group;
 use dcs_core::model::{
-    Announcement, ClusterView, FailoverRequest, Leader, Lsn, MemberName, MemberRecord, Revision, Sites, Status, SyncRecord,
+    Announcement, ClusterView, FailoverRequest, Leader, Lsn, MemberName, MemberRecord, OperationKey, Revision, Sites, Status, SyncRecord,
 };
 use dcs_core::own_writes::OwnWrites;
 use dcs_core::rollback::Detector;
@@ -32,7 +32,7 @@ use crate::known::Known;
 use crate::object::{Annotations, List, Names, Object, annotation};
 use crate::paths::{GROUP_LABEL, Paths};
 use crate::shared::{Once, Shared};
-use crate::view::view_of;
+use crate::view::{operation_of, view_of};
 use crate::watch::{both_listed, list, run};
 
 /// Who uses the store.
@@ -228,7 +228,7 @@ impl Kubernetes {
     }
 
     /// Everything that one load does, once.
-    async fn load_once(&self, deadline: Deadline) -> Result<ClusterView, Failure> {
+    async fn load_once(&self, deadline: Deadline) -> Result<Content, Failure> {
         let content = match self.who {
             Who::Agent => {
                 let rollbacks = self.rollbacks();
@@ -251,7 +251,7 @@ impl Kubernetes {
             }
         };
         *self.known() = Some(Known::of(&content));
-        Ok(view_of(&content))
+        Ok(content)
     }
 
     /// The cached view, if it is fresh enough and the lock is held. Both are checked on one snapshot, because the lock may expire at any
@@ -405,12 +405,17 @@ impl Dcs for Kubernetes {
     }
 
     async fn load(&self, deadline: Deadline) -> Result<ClusterView, Error> {
+        Ok(self.load_with_operation(deadline).await?.0)
+    }
+
+    async fn load_with_operation(&self, deadline: Deadline) -> Result<(ClusterView, OperationKey), Error> {
         let mut tries = self.tries("load the cluster", deadline);
         loop {
             match self.load_once(deadline).await {
-                Ok(view) => {
+                Ok(content) => {
+                    let view = view_of(&content);
                     self.report_damages(&view);
-                    return Ok(view);
+                    return Ok((view, operation_of(&content)));
                 }
                 Err(failure) => try_again(&mut tries, failure, "load the cluster").await?,
             }
@@ -496,6 +501,10 @@ impl Dcs for Kubernetes {
 
     async fn set_config(&self, config: &Map<String, Value>, expected: Option<&Revision>, deadline: Deadline) -> Result<Write, Error> {
         self.write_config(&Value::Object(config.clone()).to_string(), expected, deadline).await
+    }
+
+    async fn set_operation(&self, text: &str, expected: Option<&Revision>, deadline: Deadline) -> Result<Write, Error> {
+        self.write_operation(text, expected, deadline).await
     }
 
     async fn set_sync(&self, sync: &SyncRecord, expected: Option<&Revision>, deadline: Deadline) -> Result<Write, Error> {

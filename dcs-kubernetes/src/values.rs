@@ -145,6 +145,12 @@ impl Kubernetes {
         Ok(outcome.await?.into_write())
     }
 
+    pub(crate) async fn write_operation(&self, text: &str, expected: Option<&Revision>, deadline: Deadline) -> Result<Write, Error> {
+        let annotations = vec![(annotation::OPERATION, Some(text.to_owned()))];
+        let expect = expected.map_or(Expect::Absent, |revision| Expect::Version(revision.as_str()));
+        Ok(self.put(&self.shared.names.config, &annotations, expect, "write the operation record", deadline).await?.into_write())
+    }
+
     pub(crate) async fn write_history(&self, text: &str, deadline: Deadline) -> Result<(), Error> {
         let annotations = vec![(annotation::HISTORY, Some(text.to_owned()))];
         self.put(&self.shared.names.config, &annotations, Expect::Any, "write the history", deadline).await.map(drop)

@@ -2,7 +2,7 @@
 
 use dcs_core::codec::{self, RawValue};
 use dcs_core::keys::Key;
-use dcs_core::model::{ClusterView, Revision};
+use dcs_core::model::{ClusterView, OperationKey, Revision};
 use serde_json::{Map, Value};
 
 use crate::cache::Content;
@@ -13,6 +13,12 @@ struct Raw<'a> {
     key: Key<'a>,
     value: Vec<u8>,
     revision: Revision,
+}
+
+/// The operation record. It shares the object, and so the revision, of the configuration.
+pub(crate) fn operation_of(content: &Content) -> OperationKey {
+    let config = content.config.as_ref();
+    config.map(|config| OperationKey::new(text_or(config, annotation::OPERATION, ""), config.revision())).unwrap_or_default()
 }
 
 /// The view of what one read returned. Never fails.

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use dcs_core::conformance::{Need, Outside, Profile, Who as Member};
-use dcs_core::model::{Announcement, ClusterView, FailoverRequest, Leader, Lsn, MemberRecord, Revision, Status, SyncRecord};
+use dcs_core::model::{Announcement, ClusterView, FailoverRequest, Leader, Lsn, MemberRecord, OperationKey, Revision, Status, SyncRecord};
 use dcs_core::{
     Acquisition, BoxError, Clock, Dcs, Deadline, Entry, Error, InitializeWrite, Interest, Renewal, Timing, Touched, Wake, Write,
 };
@@ -221,6 +221,11 @@ impl Dcs for Staged {
         }
     }
 
+    async fn load_with_operation(&self, deadline: Deadline) -> Result<(ClusterView, OperationKey), Error> {
+        self.load(deadline).await?;
+        self.agent.load_with_operation(deadline).await
+    }
+
     async fn attempt_to_acquire_leader(&self, deadline: Deadline) -> Result<Acquisition, Error> {
         self.agent.attempt_to_acquire_leader(deadline).await
     }
@@ -264,6 +269,10 @@ impl Dcs for Staged {
 
     async fn set_config(&self, config: &Map<String, Value>, expected: Option<&Revision>, deadline: Deadline) -> Result<Write, Error> {
         self.agent.set_config(config, expected, deadline).await
+    }
+
+    async fn set_operation(&self, text: &str, expected: Option<&Revision>, deadline: Deadline) -> Result<Write, Error> {
+        self.agent.set_operation(text, expected, deadline).await
     }
 
     async fn set_sync(&self, sync: &SyncRecord, expected: Option<&Revision>, deadline: Deadline) -> Result<Write, Error> {

@@ -33,7 +33,7 @@ use self::sharing::Share;
 use crate::codec::{self, RawValue, sites};
 use crate::keys::{ClusterPath, Key};
 use crate::model::{
-    Announcement, ClusterView, FailoverRequest, Leader, Lsn, MemberName, MemberRecord, Revision, Sites, Status, SyncRecord,
+    Announcement, ClusterView, FailoverRequest, Leader, Lsn, MemberName, MemberRecord, OperationKey, Revision, Sites, Status, SyncRecord,
 };
 use crate::tries::{Jitter, Tries};
 use crate::{
@@ -159,6 +159,10 @@ impl Dcs for KeyValueDcs {
     }
 
     async fn load(&self, deadline: Deadline) -> Result<ClusterView, Error> {
+        Ok(self.load_with_operation(deadline).await?.0)
+    }
+
+    async fn load_with_operation(&self, deadline: Deadline) -> Result<(ClusterView, OperationKey), Error> {
         let mut tries = self.tries("load the cluster", deadline);
         loop {
             let (rollbacks, begun) = (self.store.rollbacks(), self.known().begin_read());
@@ -171,8 +175,11 @@ impl Dcs for KeyValueDcs {
                     }
                     let view = self.view_of(&snapshot);
                     self.report_damages(&view, &snapshot);
+                    let key = self.path.operation_key();
+                    let operation = snapshot.entries.iter().find(|entry| entry.key == key);
+                    let operation = operation.map(|entry| OperationKey::new(String::from_utf8_lossy(&entry.value), entry.revision.clone()));
                     known.absorb(begun, snapshot);
-                    return Ok(view);
+                    return Ok((view, operation.unwrap_or_default()));
                 }
                 Err(error) => tries.after(error).await?,
             }
@@ -276,6 +283,10 @@ impl Dcs for KeyValueDcs {
     async fn set_config(&self, config: &Map<String, Value>, expected: Option<&Revision>, deadline: Deadline) -> Result<Write, Error> {
         let text = Value::Object(config.clone()).to_string();
         self.set(Key::Config, &text, expected, "write the configuration", deadline).await
+    }
+
+    async fn set_operation(&self, text: &str, expected: Option<&Revision>, deadline: Deadline) -> Result<Write, Error> {
+        self.write_operation(text, expected, deadline).await
     }
 
     async fn set_sync(&self, sync: &SyncRecord, expected: Option<&Revision>, deadline: Deadline) -> Result<Write, Error> {

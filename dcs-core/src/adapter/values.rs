@@ -30,13 +30,18 @@ impl KeyValueDcs {
         deadline: Deadline,
     ) -> Result<Write, Error> {
         let expect = expected.map_or(Expect::Any, Expect::Revision);
-        self.put(key, value, expect, Equal::IsSuccess, operation, deadline).await
+        self.put(self.key(key), value, expect, Equal::IsSuccess, operation, deadline).await
     }
 
     /// Writes the synchronous state. Unlike the other keys there is no unconditional form: who has seen none expects none.
     pub(super) async fn write_sync(&self, value: &str, expected: Option<&Revision>, deadline: Deadline) -> Result<Write, Error> {
         let expect = expected.map_or(Expect::Absent, Expect::Revision);
-        self.put(Key::Sync, value, expect, Equal::IsSuccess, "write the synchronous state", deadline).await
+        self.put(self.key(Key::Sync), value, expect, Equal::IsSuccess, "write the synchronous state", deadline).await
+    }
+
+    pub(super) async fn write_operation(&self, value: &str, expected: Option<&Revision>, deadline: Deadline) -> Result<Write, Error> {
+        let expect = expected.map_or(Expect::Absent, Expect::Revision);
+        self.put(self.path.operation_key(), value, expect, Equal::IsSuccess, "write the operation record", deadline).await
     }
 
     pub(super) async fn write_initialize(&self, how: InitializeWrite, system_id: &str, deadline: Deadline) -> Result<Write, Error> {
@@ -47,7 +52,7 @@ impl KeyValueDcs {
         // Every bootstrapping member writes the same empty value, so reading it back does not identify the writer. Two members that both
         // claimed it would create two clusters.
         let equal = if system_id.is_empty() { Equal::IsUndecided } else { Equal::IsSuccess };
-        self.put(Key::Initialize, system_id, expect, equal, "write the initialize key", deadline).await
+        self.put(self.key(Key::Initialize), system_id, expect, equal, "write the initialize key", deadline).await
     }
 
     /// Deletes the current `initialize` key, but not one that another member creates meanwhile.
@@ -81,7 +86,7 @@ impl KeyValueDcs {
         let operation = "clear the synchronous state";
         let expect = expected.map_or(Expect::Any, Expect::Revision);
         if self.store.capabilities().empties_sync {
-            let write = self.put(Key::Sync, "{}", expect, Equal::IsSuccess, operation, deadline).await?;
+            let write = self.put(self.key(Key::Sync), "{}", expect, Equal::IsSuccess, operation, deadline).await?;
             return Ok(write.is_applied());
         }
         let key = self.key(Key::Sync);
@@ -162,14 +167,13 @@ impl KeyValueDcs {
 
     async fn put(
         &self,
-        key: Key<'_>,
+        key: String,
         value: &str,
         expect: Expect<'_>,
         equal: Equal,
         operation: &'static str,
         deadline: Deadline,
     ) -> Result<Write, Error> {
-        let key = self.key(key);
         let mut tries = self.tries(operation, deadline);
         self.known().forget(&key);
         loop {

@@ -107,6 +107,7 @@ pub(super) fn all() -> Vec<Case> {
             a43_a_revision_of_one_key_is_none_of_another [UniqueRevisions],
             a44_a_history_of_a_thousand_entries_comes_back,
             a45_a_deleted_cluster_is_empty,
+            o01_two_operation_records_with_one_revision_have_one_winner,
         }
         watching: {
             a46_a_release_wakes_within_a_second,

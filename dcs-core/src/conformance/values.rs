@@ -5,7 +5,7 @@ use serde_json::{Map, Value, json};
 use super::Scene;
 use super::scene::Actor;
 use crate::model::{FailoverRequest, Revision, SyncRecord};
-use crate::{InitializeWrite, Write};
+use crate::{ErrorKind, InitializeWrite, Write};
 
 fn config(number: u64) -> Map<String, Value> {
     Map::from_iter([("number".to_owned(), number.into())])
@@ -217,4 +217,26 @@ pub(super) async fn a45_a_deleted_cluster_is_empty(scene: Scene) {
     delete().await;
     assert!(b.view().await.is_empty());
     b.wins().await;
+}
+
+/// A backend without operation records must refuse the write.
+pub(super) async fn o01_two_operation_records_with_one_revision_have_one_winner(scene: Scene) {
+    let (a, b) = (scene.member("a").await, scene.member("b").await);
+    let stored = async || a.must("load", a.dcs.load_with_operation(a.soon()).await).1;
+    write_config(&a, 0, None).await;
+    assert_eq!(stored().await.text, "");
+    for round in 0..3 {
+        let (seen, one, two) = (stored().await.revision, format!("a{round}"), format!("b{round}"));
+        let (first, second) =
+            tokio::join!(a.dcs.set_operation(&one, seen.as_ref(), a.soon()), b.dcs.set_operation(&two, seen.as_ref(), b.soon()));
+        if first.as_ref().is_err_and(|error| error.kind == ErrorKind::Misconfigured) {
+            return;
+        }
+        let (first, second) = (a.must("write", first), b.must("write", second));
+        assert!(first.is_applied() != second.is_applied(), "round {round}: {first:?} {second:?}");
+        assert_eq!(stored().await.text, if first.is_applied() { one } else { two }, "round {round}");
+    }
+    assert_eq!(stored_config(&b).await.0, config(0));
+    a.must("delete", a.dcs.delete_cluster(a.soon()).await);
+    assert_eq!(stored().await.text, "");
 }
