@@ -42,19 +42,21 @@ async fn main() -> Outcome<()> {
 pub(crate) async fn run(bin_dir: &Path, directory: &Path) -> Outcome<()> {
     let (store, peers) = (Server::new(Arc::new(BootClock)), Arc::new(InThisProgram::default()));
     let alice = start("alice", bin_dir, directory, &store, &peers).await?;
-    until("alice is the primary", || alice.primary_lease().is_some()).await?;
+    until("alice is the primary", async || alice.primary_lease().is_some()).await?;
     let bob = start("bob", bin_dir, directory, &store, &peers).await?;
-    until("bob follows", || replicas(&alice).contains(&"bob".into())).await?;
+    // A running standby may not be connected yet, and a shutdown sends the last WAL only to connected ones.
+    let state = "SELECT state FROM pg_stat_replication WHERE application_name = 'bob'";
+    until("bob follows", async || sql(&alice, state).await.is_ok_and(|state| state == "streaming")).await?;
     println!("alice is the primary, and bob follows");
 
     sql(&alice, "CREATE TABLE notes AS SELECT 'written at alice' AS note").await?;
     // Stops PostgreSQL and releases the lock once bob has all WAL.
     alice.send(Command::Shutdown).await?;
-    until("bob is the primary", || bob.primary_lease().is_some()).await?;
+    until("bob is the primary", async || bob.primary_lease().is_some()).await?;
     println!("bob is the primary; his note: {}", sql(&bob, "SELECT note FROM notes").await?);
 
     bob.send(Command::Shutdown).await?;
-    until("the engines have ended", || alice.subscribe().has_changed().is_err() && bob.subscribe().has_changed().is_err()).await
+    until("the engines have ended", async || alice.subscribe().has_changed().is_err() && bob.subscribe().has_changed().is_err()).await
 }
 
 /// Starts the engine of one node, which bootstraps the cluster or clones the leader.
@@ -128,14 +130,6 @@ impl Peers for InThisProgram {
     }
 }
 
-/// The members that run as replicas, as the leader sees them.
-fn replicas(leader: &EngineHandle) -> Vec<MemberName> {
-    let Some(view) = leader.snapshot().view.clone() else { return Vec::new() };
-    let runs = |state: &Option<String>| state.as_deref() == Some("running");
-    let replicas = view.members.iter().filter(|member| member.name != leader.me && runs(&member.record.state));
-    replicas.map(|member| member.name.clone()).collect()
-}
-
 /// Runs one statement at a node, and returns the first value.
 async fn sql(node: &EngineHandle, statement: &str) -> Outcome<String> {
     let settings = Arc::clone(&node.snapshot().settings);
@@ -154,9 +148,9 @@ async fn sql(node: &EngineHandle, statement: &str) -> Outcome<String> {
 }
 
 /// Waits for a condition that takes a few seconds.
-async fn until(what: &str, condition: impl Fn() -> bool) -> Outcome<()> {
+async fn until(what: &str, condition: impl AsyncFn() -> bool) -> Outcome<()> {
     let deadline = Deadline::after(Duration::from_secs(120));
-    while !condition() {
+    while !condition().await {
         if deadline.has_passed() {
             return Err(format!("timed out waiting until {what}").into());
         }
