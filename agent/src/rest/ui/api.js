@@ -56,6 +56,7 @@
  * @property {{reachable: boolean, last_seen: number}} store
  * @property {{members: Listing[], pause?: boolean, scheduled_switchover?: {at: string, to?: string}} | null} cluster
  * @property {Record<string, {status: Status | null, error: string | null}>} members
+ * @property {{phase: string, summary: string} | null} operation The major upgrade or restore in progress.
  * @property {Raft | null} raft
  */
 

@@ -19,6 +19,9 @@ import { holdsLock, leaderOf, leads, MAX_POLL_GAP_MS, runsAsPrimary } from "./to
 
 const SEVERITIES = ["critical", "warning", "info"];
 const FAILOVER = "Failover in progress";
+const PLANNED = "Planned operation in progress";
+/** The phases of an upgrade or a restore in which the primary is stopped on purpose. */
+const CUTOVER = ["stopping", "converting", "installing", "committed", "starting"];
 /** The unanswered polls after which a leader counts as down. Replicas keep their connections to a frozen node, which takes more. */
 const POLLS_UNTIL_DEAD = 2;
 const POLLS_UNTIL_FROZEN = 3;
@@ -28,7 +31,15 @@ const EXPIRY_GRACE_MS = 5_000;
 const ELECTION_MS = 15_000;
 
 /**
- * The overall status. What the page sees itself can only make the result of the check worse.
+ * The operation for which the primary is stopped. Without the store, its phase may be out of date.
+ * @param {State} state
+ */
+function cutoverOf({ operation, store }) {
+  return operation && store.reachable && CUTOVER.includes(operation.phase) ? operation : null;
+}
+
+/**
+ * The overall status. Except in a cutover, what the page sees itself can only make the result of the check worse.
  * @param {Feed<State>} state
  * @param {Feed<Check>} check
  * @param {Member[]} members
@@ -39,7 +50,9 @@ export function verdict(state, check, members) {
   if (state.stale) return ["neutral", "Stale"];
   const checked = check.stale ? undefined : check.data?.status;
   const leaderResponds = members.some((member) => holdsLock(member) && member.status);
-  if (checked === "critical" || !leaderResponds || members.filter(runsAsPrimary).length > 1) return ["critical", "Critical"];
+  if (!leaderResponds || members.filter(runsAsPrimary).length > 1) return ["critical", "Critical"];
+  if (cutoverOf(state.data)) return ["info", "Planned operation"];
+  if (checked === "critical") return ["critical", "Critical"];
   if (checked === "warning" || members.some((member) => member.listed && !member.status)) return ["warning", "Warning"];
   return checked === "ok" ? ["ok", "Healthy"] : ["neutral", "Not checked"];
 }
@@ -56,7 +69,7 @@ export function renderBanners(feed, members) {
     const detail = `This page shows the state of ${clock(feed.receivedAt)} and keeps retrying.`;
     return [banner("critical", `No update from ${state.name}.`, detail, links.length > 0 && " Other members:", ...links)];
   }
-  const { store, cluster } = state;
+  const { store, cluster, operation } = state;
   const primaries = members.filter(runsAsPrimary).map(({ name }) => name);
   const failsafe = members.some(({ status }) => status?.failsafe_mode_is_active);
   const scheduled = cluster?.scheduled_switchover;
@@ -67,6 +80,7 @@ export function renderBanners(feed, members) {
     store.reachable && !members.some(holdsLock) && banner("critical", "No member holds the leader lock."),
     failsafe && banner("warning", "Failsafe mode is active.", "The primary keeps running while every member acknowledges it."),
     cluster?.pause && banner("warning", "Maintenance mode.", "Automatic failover is disabled."),
+    operation && banner("info", `${PLANNED}.`, `${capitalize(operation.summary)}.`),
     scheduled &&
       banner("info", "A switchover is scheduled", `for ${clock(Date.parse(scheduled.at))}, to ${scheduled.to ?? "any candidate"}.`),
   ];
@@ -128,6 +142,8 @@ function incidentTile([tone, label, headline, detail]) {
 function incidentOf(state, members, evidence) {
   const holder = members.find(holdsLock);
   if (evidence.stale) return ["neutral", "Primary state unknown", "No current data", `${state.name} does not respond to this page.`];
+  const cutover = cutoverOf(state);
+  if (cutover) return ["info", PLANNED, "Cutting over", `${capitalize(cutover.summary)}.`];
   if (leads(leaderOf(members)?.status ?? null)) return null;
   if (!state.store.reachable) return ["warning", "Primary state unknown", "No primary responds", "A failover needs the store."];
 

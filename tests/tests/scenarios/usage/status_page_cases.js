@@ -45,12 +45,13 @@
   const summary = (name, pattern, polls, { journals = {}, pause = false, stale = false, reachable = true, failover = forecast } = {}) => {
     let members = [];
     let state;
-    for (const [index, { lock, ...statuses }] of polls.entries()) {
+    for (const [index, { lock, operation = null, ...statuses }] of polls.entries()) {
       const listed = Object.entries(statuses).filter(([, status]) => status !== undefined);
       state = {
         name: "c",
         time: at(2 * index),
         store: { reachable, last_seen: 1 },
+        operation,
         cluster: { pause, members: listed.map(([name]) => ({ name, role: name === lock ? "leader" : "replica", state: "running" })) },
         members: Object.fromEntries(listed.map(([name, status]) => [name, { status, error: null }])),
       };
@@ -101,6 +102,12 @@
     journals: { b: [free(-60, { former_leader: "c" }), entry(-59, "lock.held", { lock: "a" })] },
   });
   summary("bootstrap", /^No leader/, [expired]);
+  const during = (phase, poll) => ({ ...poll, operation: { phase, summary: "upgrade to PostgreSQL 18" } });
+  for (const phase of ["stopping", "converting", "installing", "committed", "starting"]) {
+    summary(`upgrade, ${phase}`, /^Planned operation in progress.*Upgrade to/, [well, during(phase, server("stopped"))]);
+  }
+  summary("upgrade, store down", /^Primary state unknown/, [during("converting", server("stopped"))], { reachable: false });
+  summary("killed in a rehearsal", /^Failover in progress/, [well, ...times(2, during("preparing", dead))]);
 
   for (const [config, pattern] of [
     [{}, /^30000,15000$/],
