@@ -24,7 +24,7 @@ tags:
 - {name: health, description: Checks for load balancers and Kubernetes}
 - {name: status, description: The state of a member and of the cluster}
 - {name: configuration, description: The dynamic and the local configuration}
-- {name: operations, description: "Restarts, switchovers and upgrades"}
+- {name: operations, description: "Restarts, switchovers, upgrades and restores"}
 - {name: internal, description: Requests that agents and routers send}
 - {name: ui, description: The status page}
 
@@ -467,6 +467,153 @@ paths:
         "422": {description: The installed binary rejects the configuration. The agent keeps running., content: {text/plain: {}}}
         "501": {description: The agent is embedded in another program., content: {text/html: {}}}
 
+  /operation/status:
+    post:
+      operationId: getOperation
+      tags: [operations]
+      summary: The current or last major upgrade or restore
+      security: [{basic: []}, {}]
+      responses:
+        "200":
+          description: The operation, if there has been one.
+          content: {application/json: {schema: {oneOf: [{$ref: "#/components/schemas/Operation"}, {type: "null"}]}}}
+        "400": {$ref: "#/components/responses/BadOperation"}
+        "401": {$ref: "#/components/responses/Unauthorized"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "408": {$ref: "#/components/responses/Timeout"}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "503": {$ref: "#/components/responses/OperationFailed"}
+
+  /operation/check:
+    post:
+      operationId: checkOperation
+      tags: [operations]
+      summary: Check a major upgrade or a restore on every member
+      description: Nothing is changed. The response waits for the rehearsal of an upgrade.
+      security: [{basic: []}, {}]
+      requestBody:
+        required: true
+        content: {application/json: {schema: {$ref: "#/components/schemas/OperationRequest"}}}
+      responses:
+        "200":
+          description: The assessment, even if it has problems.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Assessment"}}}
+        "400": {$ref: "#/components/responses/BadOperation"}
+        "401": {$ref: "#/components/responses/Unauthorized"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "408": {$ref: "#/components/responses/Timeout"}
+        "409": {description: "An operation is in progress.", content: {text/plain: {}}}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "422": {description: "The version or the target is invalid.", content: {text/plain: {}}}
+        "503": {$ref: "#/components/responses/OperationFailed"}
+
+  /operation/start:
+    post:
+      operationId: startOperation
+      tags: [operations]
+      summary: Start or resume a major upgrade or a restore
+      description: The agents prepare the operation, and wait in the phase `ready` for its confirmation.
+      security: [{basic: []}, {}]
+      requestBody:
+        required: true
+        content: {application/json: {schema: {$ref: "#/components/schemas/OperationRequest"}}}
+      responses:
+        "200":
+          description: The new operation, or the one with the same request that is neither rolled back nor acknowledged.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Operation"}}}
+        "400": {$ref: "#/components/responses/BadOperation"}
+        "401": {$ref: "#/components/responses/Unauthorized"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "408": {$ref: "#/components/responses/Timeout"}
+        "409": {description: "Another operation is in progress, or the record was changed concurrently.", content: {text/plain: {}}}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "422": {description: "The request is invalid, or the cluster is not fit for it.", content: {text/plain: {}}}
+        "503": {$ref: "#/components/responses/OperationFailed"}
+
+  /operation/confirm:
+    post:
+      operationId: confirmOperation
+      tags: [operations]
+      summary: Let a ready operation cut over, or acknowledge its end
+      security: [{basic: []}, {}]
+      requestBody:
+        required: true
+        content: {application/json: {schema: {$ref: "#/components/schemas/OperationId"}}}
+      responses:
+        "200":
+          description: The operation.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Operation"}}}
+        "400": {$ref: "#/components/responses/BadOperation"}
+        "401": {$ref: "#/components/responses/Unauthorized"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "408": {$ref: "#/components/responses/Timeout"}
+        "409": {description: "It is not the current operation, or is still being prepared.", content: {text/plain: {}}}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "503": {$ref: "#/components/responses/OperationFailed"}
+
+  /operation/abort:
+    post:
+      operationId: abortOperation
+      tags: [operations]
+      summary: Roll an operation back
+      security: [{basic: []}, {}]
+      requestBody:
+        required: true
+        content: {application/json: {schema: {$ref: "#/components/schemas/OperationId"}}}
+      responses:
+        "200":
+          description: The rollback is recorded. The members may still be undoing their changes.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Operation"}}}
+        "400": {$ref: "#/components/responses/BadOperation"}
+        "401": {$ref: "#/components/responses/Unauthorized"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "408": {$ref: "#/components/responses/Timeout"}
+        "409": {description: "It is not the current operation, or has been committed.", content: {text/plain: {}}}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "503": {$ref: "#/components/responses/OperationFailed"}
+
+  /operation/assess:
+    post:
+      operationId: assessOperation
+      tags: [internal]
+      summary: Check a major upgrade or a restore on this member
+      security: [{basic: []}, {}]
+      requestBody:
+        required: true
+        content: {application/json: {schema: {$ref: "#/components/schemas/OperationRequest"}}}
+      responses:
+        "200":
+          description: This member's assessment.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Assessment"}}}
+        "400": {$ref: "#/components/responses/BadOperation"}
+        "401": {$ref: "#/components/responses/Unauthorized"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "408": {$ref: "#/components/responses/Timeout"}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "422": {description: "The version or the target is invalid.", content: {text/plain: {}}}
+        "503": {$ref: "#/components/responses/OperationFailed"}
+
+  /operation/files:
+    post:
+      operationId: getOperationFiles
+      tags: [internal]
+      summary: Fetch the new version's files for a standby
+      description: Only the coordinator serves them, during the phase `installing`.
+      security: [{basic: []}, {}]
+      requestBody:
+        required: true
+        content: {application/json: {schema: {$ref: "#/components/schemas/FilesRequest"}}}
+      responses:
+        "200":
+          description: Up to 8 MiB from the offset.
+          content: {application/octet-stream: {}}
+        "400": {$ref: "#/components/responses/BadOperation"}
+        "401": {$ref: "#/components/responses/Unauthorized"}
+        "403": {description: "Access is denied, or no standby has this token.", content: {text/html: {}, text/plain: {}}}
+        "408": {$ref: "#/components/responses/Timeout"}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "503": {$ref: "#/components/responses/OperationFailed"}
+
   /sigterm:
     post:
       operationId: sigterm
@@ -645,6 +792,8 @@ components:
       content: {text/html: {}}
     BadRequest: {description: "The body is not a JSON object, or a field is missing or invalid.", content: {text/html: {}}}
     BadTime: {description: The time is in the past or cannot be parsed., content: {text/html: {}}}
+    BadOperation: {description: "The body is malformed, or a field is missing or unknown.", content: {text/html: {}, text/plain: {}}}
+    OperationFailed: {description: The store or the disk has failed. A write may have happened., content: {text/plain: {}}}
     Unauthorized:
       description: The credentials are missing or wrong.
       headers:
@@ -1050,9 +1199,82 @@ components:
             features: {type: array, description: "`archive_mode` and `ssl` if on, and each preloaded library.", items: {type: string}}
         uncatalogued: {type: array, description: The parameters that PostgreSQL accepts and Quorate's table lacks., items: {type: string}}
 
+    OperationRequest:
+      oneOf:
+      - type: object
+        required: [kind, to]
+        additionalProperties: false
+        properties:
+          kind: {const: upgrade}
+          to: {type: integer, minimum: 10, maximum: 999, description: The new major version.}
+          keep: {type: [string, "null"], description: A standby that stays stopped on the old version.}
+      - type: object
+        required: [kind, target]
+        additionalProperties: false
+        properties:
+          kind: {const: restore}
+          target:
+            type: object
+            minProperties: 1
+            maxProperties: 1
+            additionalProperties: false
+            properties:
+              time: {type: string, description: A time with a zone., examples: ["2026-12-18 15:04:05+01"]}
+              lsn: {type: string, examples: ["0/3000060"]}
+              name: {type: string, description: A restore point.}
+      - type: object
+        required: [kind]
+        additionalProperties: false
+        properties:
+          kind: {const: go_back}
+
+    OperationId:
+      type: object
+      required: [id]
+      additionalProperties: false
+      properties:
+        id: {type: integer, format: int64}
+
+    FilesRequest:
+      type: object
+      required: [token, offset]
+      additionalProperties: false
+      properties:
+        token: {type: string, description: The standby has written its SHA-256 to the store.}
+        offset: {type: integer, format: int64, minimum: 0}
+
+    Phase:
+      type: string
+      enum: [preparing, ready, confirmed, stopping, converting, installing, committed, starting, finishing, done, rolled_back]
+
+    Assessment:
+      type: object
+      required: [problems, losses, notes, estimated_hold_seconds]
+      properties:
+        problems: {type: array, description: Why the operation is refused., items: {type: string}}
+        losses: {type: array, description: What the operation discards., items: {type: string}}
+        notes: {type: array, items: {type: string}}
+        estimated_hold_seconds: {type: [integer, "null"], description: How long an upgrade is expected to hold the clients.}
+
+    Operation:
+      type: object
+      required: [id, request, phase, coordinator, assessment, error, held_ms, acknowledged]
+      properties:
+        id: {type: integer, format: int64}
+        request: {$ref: "#/components/schemas/OperationRequest"}
+        phase: {$ref: "#/components/schemas/Phase"}
+        coordinator: {type: string, description: The member that makes the new data.}
+        assessment: {$ref: "#/components/schemas/Assessment"}
+        error: {type: [string, "null"], description: Why it was rolled back.}
+        held_ms: {type: [integer, "null"], format: int64, description: How long the primary was out of service.}
+        acknowledged: {type: boolean, description: A client has confirmed its end.}
+        members: {type: object, description: Internal. The progress of each member., additionalProperties: {type: [string, object]}}
+        shutdown: {type: [object, "null"], description: Internal. Where the old primary stopped.}
+        bundle: {type: [object, "null"], description: Internal. The size and the SHA-256 of the new files.}
+
     PageState:
       type: object
-      required: [name, scope, time, store, cluster, members, raft]
+      required: [name, scope, time, store, cluster, members, operation, raft]
       properties:
         name: {type: string, description: The member that responds.}
         scope: {type: string}
@@ -1072,6 +1294,13 @@ components:
             properties:
               status: {oneOf: [{$ref: "#/components/schemas/Status"}, {type: "null"}]}
               error: {type: [string, "null"], description: Why there is no status.}
+        operation:
+          type: [object, "null"]
+          description: The major upgrade or restore in progress.
+          required: [phase, summary]
+          properties:
+            phase: {$ref: "#/components/schemas/Phase"}
+            summary: {type: string}
         raft: {oneOf: [{$ref: "#/components/schemas/Raft"}, {$ref: "#/components/schemas/RaftProblem"}, {type: "null"}]}
 
     PageEvents:

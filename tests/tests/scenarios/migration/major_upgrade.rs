@@ -1,5 +1,5 @@
-//! The major upgrade of `docs/upgrades.md` and its way back. The commands are read from the page, and only directories are exchanged. The
-//! harness takes the place of systemd.
+//! The major upgrade of `docs/appendix/manual-upgrade.md` and its way back. The commands are read from the page, and only directories are
+//! exchanged. The harness takes the place of systemd.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -13,15 +13,14 @@ use tests::{Agent, Cluster, Loss, Node, StoreKind, postgres, settings, skip};
 use crate::pause::eventually_known;
 use crate::sync::eventually_synchronous;
 
-const PAGE: &str = include_str!("../../../../docs/upgrades.md");
+const PAGE: &str = include_str!("../../../../docs/appendix/manual-upgrade.md");
 
 /// The node on which the page runs `pg_upgrade`.
 const PRIMARY: &str = "node1";
 
 /// The examples under a heading of the page, in order, without their fences.
 fn examples<const COUNT: usize>(heading: &str) -> Result<[&'static str; COUNT]> {
-    let (_, major) = PAGE.split_once("\n## Major PostgreSQL upgrades\n").context("the page has no section on major upgrades")?;
-    let section = major.split("\n### ").find_map(|section| section.strip_prefix(heading)).with_context(|| format!("no {heading:?}"))?;
+    let section = PAGE.split("\n## ").find_map(|section| section.strip_prefix(heading)).with_context(|| format!("no {heading:?}"))?;
     let found: Vec<_> = section.split("```").skip(1).step_by(2).filter_map(|example| Some(example.split_once('\n')?.1)).collect();
     found.try_into().map_err(|found| anyhow::anyhow!("expected {COUNT} examples under {heading:?}, found {found:#?}"))
 }
