@@ -8,6 +8,7 @@ pub mod driver;
 pub mod endpoint;
 pub mod health;
 pub mod journal;
+pub mod operation;
 pub mod ports;
 pub mod postgres;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]

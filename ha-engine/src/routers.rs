@@ -126,6 +126,10 @@ impl Routers {
         }
     }
 
+    pub(crate) fn has_any(&self) -> bool {
+        !self.pending(u64::MAX, true).is_empty()
+    }
+
     /// The current request, unless it has expired.
     pub fn hold(&self) -> Option<Hold> {
         self.notice.borrow().hold.filter(|hold| Instant::now() < hold.until)
@@ -220,6 +224,16 @@ pub struct Drained {
     pub(crate) checkpointed: bool,
     took: Duration,
     late: Vec<String>,
+}
+
+impl Drained {
+    /// Lets the hold last for `lease` beyond the routers' next call.
+    pub(crate) fn extend(&self, lease: Duration) {
+        self.routers.notice.send_if_modified(|notice| {
+            notice.hold.iter_mut().filter(|hold| hold.id == self.id).for_each(|hold| hold.until = Instant::now() + SILENCE + lease);
+            false
+        });
+    }
 }
 
 impl fmt::Display for Drained {

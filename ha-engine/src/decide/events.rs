@@ -53,6 +53,8 @@ pub(crate) enum Event<'a> {
     WalAccountedFor(String),
     TaskEnded(&'a TaskResult),
     DataRemoved,
+    /// A cluster operation has installed other data, and rewritten the store.
+    DataExchanged,
 }
 
 impl State {
@@ -111,6 +113,9 @@ impl State {
             Event::PrePromoteEnded(ok) => self.server.critical = Critical::Done(ok),
             Event::WalAccountedFor(source) => self.repair.wal_accounted_for = Some(source),
             Event::TaskEnded(result) => self.see_result(result, now),
+            Event::DataExchanged => {
+                *self = Self { lock: self.lock.clone(), sites: self.sites.clone(), failsafe: self.failsafe.clone(), ..Self::default() };
+            }
             Event::DataRemoved => self.repair.rewind = RewindState::Initial,
         }
         // A cycle can win the lock and then load a shorter `ttl`.

@@ -10,6 +10,7 @@ use super::state::rollback::Marker;
 use super::state::shared_timeline::Compared;
 use super::state::sites::SiteState;
 use super::state::stray::Stray;
+use crate::settings::{GlobalConfig, SyncMode};
 use crate::types::observation::{DataDir, Monitor, RewindPolicy, ServerObservation};
 use crate::types::restart::ScheduledRestart;
 
@@ -24,6 +25,12 @@ impl State {
 
     pub(crate) fn leads(&self, now: Moment) -> bool {
         self.lock.lease.is_some_and(|lease| lease.is_valid(now))
+    }
+
+    /// Whether a stopped primary may start as one. An agent that has not set `synchronous_standby_names` yet must start read-only and
+    /// prepare a promotion instead. So must one whose lease has lapsed, because another node may have led since.
+    pub(crate) fn may_restart_primary(&self, cfg: &GlobalConfig) -> bool {
+        self.lock.is_verified && (cfg.synchronous_mode == SyncMode::Off || self.sync.decides_names)
     }
 
     pub(crate) fn failsafe(&self) -> &FailsafeMemory {

@@ -133,6 +133,12 @@ impl Workers {
         }
     }
 
+    pub(super) fn abandon(&mut self) {
+        self.slots.abandon();
+        self.archive.abandon();
+        self.wal_probe.abandon();
+    }
+
     /// Lets a running `archive_command` finish, because killing it can leave a truncated file in the archive.
     pub(super) async fn finish(&mut self) {
         self.archive.stop();

@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 
 use super::handle::reload::ReloadError;
 use super::handle::{Command, RestartAnswer};
-use super::{Engine, Next};
+use super::{Engine, Next, suspension};
 use crate::decide::events::Event;
 use crate::decide::journal::{Record, Rule};
 use crate::decide::operator::restart::{refusal, unstartable};
@@ -94,6 +94,14 @@ impl Engine {
 
     /// The answer and the reason, if the request is refused. One whose filters do not match this node is not refused as busy.
     async fn refuse_restart(&self, request: &RestartRequest) -> Option<(RestartAnswer, String)> {
+        if self.suspended {
+            let answer = if self.is_parked() {
+                RestartAnswer::StaysOut(suspension::PARKED)
+            } else {
+                RestartAnswer::Busy(suspension::TASK.to_owned())
+            };
+            return Some((answer, self.last_message.clone()));
+        }
         // Use the published state: settings are applied after a cycle has observed the server.
         let server = self.current_server()?;
         let version = if request.postgres_version.is_some() { self.server_version().await } else { None };
@@ -112,8 +120,8 @@ impl Engine {
 
     /// Starts a reinitialization. Returns the reason if it is refused.
     async fn reinitialize(&mut self, force: bool, from_leader: bool) -> Option<String> {
-        let view = match self.dcs.load(Deadline::after(self.settings.global.retry_timeout)).await {
-            Ok(view) => self.take_view(view),
+        let view = match self.load(Deadline::after(self.settings.global.retry_timeout)).await {
+            Ok(view) => view,
             Err(error) => {
                 self.store_failed(&error);
                 return Some("the store is not available, can not reinitialize".to_owned());
@@ -124,6 +132,9 @@ impl Engine {
         }
         if view.leader_name() == Some(&self.me) {
             return Some("I am the leader, can not reinitialize".to_owned());
+        }
+        if self.suspended {
+            return self.reinitialize_suspended();
         }
         if force {
             self.cancel_task().await;
@@ -197,7 +208,7 @@ impl Engine {
             self.unapplied_settings |=
                 std::mem::replace(&mut self.role_applied, role) != role && by_role::is_used(&self.settings.postgresql);
         }
-        if (self.unapplied_settings || self.forced_reload) && self.apply_settings_in_time(self.forced_reload).await {
+        if (self.unapplied_settings || self.forced_reload) && !self.suspended && self.apply_settings_in_time(self.forced_reload).await {
             (self.unapplied_settings, self.forced_reload) = (false, false);
         }
         self.settled.send_replace(self.applying.is_none() && self.reading.is_none());
@@ -261,7 +272,7 @@ impl Engine {
         }
         let mut saving = match self.saving.take() {
             Some(finished) => finished,
-            None if !self.unsaved_dynamic || self.postgres.local().role == Role::Uninitialized => return,
+            None if !self.unsaved_dynamic || self.suspended || self.postgres.local().role == Role::Uninitialized => return,
             None => {
                 // A newer document sets it again.
                 self.unsaved_dynamic = false;

@@ -201,6 +201,7 @@ pub struct EngineHandle {
     pub(crate) routers: Routers,
     pub(crate) last_reload: watch::Receiver<Option<ReloadError>>,
     pub(crate) supervisor: Option<Arc<dyn Supervisor>>,
+    pub(crate) gate: watch::Sender<super::suspension::Gate>,
 }
 
 impl EngineHandle {
@@ -232,6 +233,7 @@ impl EngineHandle {
             routers: Routers::default(),
             last_reload: watch::Sender::default().subscribe(),
             supervisor: None,
+            gate: watch::Sender::default(),
         }
     }
 
@@ -307,14 +309,18 @@ impl EngineHandle {
     ///
     /// The store could not be read.
     pub async fn load_view(&self, deadline: Deadline) -> Result<ClusterView, dcs_core::Error> {
-        let view = self.dcs.load(deadline).await?;
+        self.dcs.load(deadline).await.inspect(|view| self.wake_if_changed(view))
+    }
+
+    /// Call it after any other read of the engine's store.
+    #[doc(hidden)]
+    pub fn wake_if_changed(&self, view: &ClusterView) {
         let differs = |known: &ClusterView| {
             known.leader_name() != view.leader_name() || known.failover != view.failover || known.config != view.config
         };
         if self.snapshot().view.as_deref().is_some_and(differs) {
             self.wake();
         }
-        Ok(view)
     }
 
     /// The local PostgreSQL, for its live state and status reports. Requests that change it go through commands.

@@ -60,6 +60,10 @@ impl RunningJob {
         RunningTask { name: self.name.clone(), kind: self.kind, since: self.since }
     }
 
+    pub(super) fn rename(&mut self, name: &str) {
+        name.clone_into(&mut self.name);
+    }
+
     pub(super) fn name(&self) -> &str {
         &self.name
     }

@@ -31,6 +31,7 @@ mod renewal;
 mod rollback;
 mod shutdown;
 mod startup;
+pub(crate) mod suspension;
 mod sync_handoff;
 mod sync_monitor;
 #[cfg(test)]
@@ -208,6 +209,9 @@ pub struct Engine {
     watchdog_failed: bool,
     /// This node is about to stop and must not be a synchronous standby.
     off_duty: bool,
+    gate: watch::Sender<suspension::Gate>,
+    /// A cluster operation has suspended the rules.
+    suspended: bool,
 }
 
 impl Engine {
@@ -245,6 +249,7 @@ impl Engine {
         let handle = EngineHandle {
             last_reload: last_reload.subscribe(),
             supervisor: None,
+            gate: watch::Sender::default(),
             routers: Routers::default(),
             work: work.clone(),
             health: prober.subscribe(),
@@ -330,6 +335,8 @@ impl Engine {
             exit: None,
             shutting_down: false,
             off_duty: false,
+            gate: handle.gate.clone(),
+            suspended: false,
         };
         (engine, handle)
     }
@@ -486,8 +493,8 @@ impl Engine {
             interest.members = MemberInterest::Any;
         }
         let server_runs = self.server.as_ref().is_some_and(|server| server.postmaster.is_running());
-        // After a store refusal the server was not observed, so its exit would wake the loop repeatedly.
-        let watch_postmaster = server_runs && self.job.is_none() && !self.refused;
+        // After a store refusal or in a suspension the server was not observed, so its exit would wake the loop repeatedly.
+        let watch_postmaster = server_runs && self.job.is_none() && !self.refused && !self.suspended;
         let dcs = Arc::clone(&self.dcs);
         let postgres = Arc::clone(&self.postgres);
         tokio::select! {

@@ -45,6 +45,10 @@ impl Engine {
         if self.asks_again_soon() {
             return;
         }
+        if self.is_suspended() {
+            let is_renewed = matches!(answers.get(&Ask::RenewLock), Some(Answer::Renewal(Ok(Renewal::Renewed(_)))));
+            return self.cycle_suspended(view.is_ok().then_some(is_renewed && self.lock_is_mine())).await;
+        }
         let mut input = self.observe(view).await;
         for _ in 0..=MOST_ROUNDS {
             let now = Now { moment: self.clock.now(), wall: self.clock.wall() };
@@ -120,10 +124,8 @@ impl Engine {
 
     pub(super) async fn load_view(&mut self, started: Moment) -> Result<Arc<ClusterView>, StoreFailed> {
         let election = STORE_ELECTION.min(self.store_deadline().remaining()).mul_f64(0.9);
-        match self.dcs.load(Deadline::after(self.deadline_before_renewal(started).remaining().max(election))).await {
-            Ok(view) => Ok(self.take_view(view)),
-            Err(error) => Err(self.store_failed(&error)),
-        }
+        let loaded = self.load(Deadline::after(self.deadline_before_renewal(started).remaining().max(election))).await;
+        loaded.map_err(|error| self.store_failed(&error))
     }
 
     /// Whether to change nothing and retry soon: the store has refused a request, and the lease is valid for long enough.
@@ -150,6 +152,12 @@ impl Engine {
         self.dcs_last_seen = self.clock.wall().as_second();
         self.view = Some(Arc::clone(&view));
         self.last_view.send_replace(Some(Arc::clone(&view)));
+        if self.suspended {
+            // The rules would take the keys of other data for a store rollback.
+            self.take_config(&view);
+            self.exclusion.lock().see(view.leader_name() == Some(&self.me), self.settings.global.ttl, self.clock.now());
+            return view;
+        }
         let count = self.dcs.rollbacks();
         let rolled_back = std::mem::replace(&mut self.rollbacks, count) != count;
         // After a rollback the same revision may denote another configuration.

@@ -19,7 +19,7 @@ impl Engine {
         };
         let local = self.postgres.local();
         let now = self.clock.now();
-        let record = publication::record(
+        let mut record = publication::record(
             &server,
             &self.state,
             &Publication {
@@ -32,6 +32,7 @@ impl Engine {
                 paused: self.is_paused(),
             },
         );
+        self.mark_if_parked(&mut record);
         if let Err(error) = self.dcs.touch_member(&record, self.short_write()).await {
             tracing::warn!("could not publish the member key: {}", error.chain());
             return false;
@@ -82,7 +83,12 @@ impl Engine {
             last_wal_lsn: self.state.last_wal_lsn(),
             tags: standing.to_tags(self.tags_in_force(), self.state.misleads_by_position()),
             server,
-            task: self.job.as_ref().map(|job| job.name().to_owned()),
+            task: self
+                .job
+                .as_ref()
+                .map(|job| job.name())
+                .or((self.suspended && !self.is_parked()).then_some(super::suspension::TASK))
+                .map(str::to_owned),
             scheduled_restart: self.state.scheduled_restart().cloned(),
             next_run: self.next_run,
             message: self.last_message.clone(),

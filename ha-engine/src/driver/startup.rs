@@ -40,8 +40,8 @@ impl Engine {
         let view = loop {
             let deadline = Deadline::after(self.settings.global.retry_timeout);
             let left = must_stop_at.map(|at| at.saturating_since(self.clock.now()).max(FIRST_RETRY));
-            match self.dcs.load(left.map_or(deadline, |left| deadline.at_most(left))).await {
-                Ok(view) => break self.take_view(view),
+            match self.load(left.map_or(deadline, |left| deadline.at_most(left))).await {
+                Ok(view) => break view,
                 Err(error) => tracing::warn!("Can not get cluster from dcs, waiting on {}: {}", self.dcs.store_name(), error.chain()),
             }
             if must_stop_at.is_some_and(|at| self.clock.now() >= at) && self.stop_abandoned_primary().await {
@@ -117,13 +117,13 @@ impl Engine {
             self.postgres.adopt(Deadline::after(LOOK)).await;
             self.postgres.observe(false, Deadline::after(LOOK)).await
         };
-        let (server, namesake) = tokio::join!(look, self.has_duplicate(self.settings.api_url.clone(), None));
+        let (server, is_duplicate) = tokio::join!(look, self.has_duplicate(self.settings.api_url.clone(), None));
         // For an unresponsive server, the data directory determines the role.
         if !server.is_or_becomes_primary() {
             // A dead postmaster may have left backends.
-            return namesake || server.postmaster.is_running() || self.confirm_fenced(&server).await.is_some();
+            return is_duplicate || server.postmaster.is_running() || self.confirm_fenced(&server).await.is_some();
         }
-        if namesake {
+        if is_duplicate {
             tracing::error!("another agent with this node's name is running and manages PostgreSQL: this agent waits for the store");
             return true;
         }
@@ -137,7 +137,9 @@ impl Engine {
         }
         self.report(Event::AbandonedPrimaryStopped);
         self.postgres.set_role(Role::Demoted);
-        self.postgres.follow(&plan_nobody(), false, None, &Cancel::never()).await;
+        if !self.is_suspended() {
+            self.postgres.follow(&plan_nobody(), false, None, &Cancel::never()).await;
+        }
         true
     }
 }

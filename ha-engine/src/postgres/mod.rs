@@ -14,6 +14,7 @@
 //! | `server` | start, stop, crash recovery and applying settings |
 //! | `replication` | following, promotion, synchronous replication and slots |
 //! | `provision` | bootstrap, cloning and roles |
+//! | `cutover` | `pg_upgrade`, restores beside the data, and the exchange of the data directory |
 //! | [`lease_guard`] | the separate process that stops a primary when its lease expires |
 //!
 //! The port makes no HA decisions, and publishes every change of state and role immediately. It holds no lock while it waits for the
@@ -24,6 +25,7 @@ pub mod lease_guard;
 mod archive;
 mod client;
 mod config;
+pub(crate) mod cutover;
 mod datadir;
 mod monitor;
 mod port;
@@ -52,6 +54,9 @@ pub use self::client::pipeline;
 pub use self::client::user_query as inquiry;
 pub use self::config::catalog;
 use self::config::files;
+use self::datadir::markers::cutover::Programs;
+#[doc(hidden)]
+pub use self::datadir::markers::cutover::bin_dir_in_use;
 use self::datadir::wal::Segments;
 use self::datadir::{control, data_dir, volumes};
 pub use self::monitor::inspect as survey;
@@ -158,6 +163,22 @@ impl LocalPostgres {
     /// A PostgreSQL program, by its usual name.
     fn program(&self, name: &str) -> PathBuf {
         program_of(&self.settings().postgresql, name)
+    }
+
+    /// Replaces the configured `bin_dir`, from now on.
+    fn use_programs(&self, programs: Programs) {
+        for settings in [&self.configured, &self.settings] {
+            Arc::make_mut(&mut *locked(settings)).postgresql.bin_dir.clone_from(&programs.directory);
+        }
+        self.cached().programs = Some(programs);
+    }
+
+    /// `settings` with the programs of the last major upgrade, unless they have another `bin_dir` than at that time.
+    fn with_programs(&self, mut settings: Arc<EffectiveSettings>) -> Arc<EffectiveSettings> {
+        if let Some(programs) = self.cached().programs.clone().filter(|programs| programs.configured == settings.postgresql.bin_dir) {
+            Arc::make_mut(&mut settings).postgresql.bin_dir = programs.directory;
+        }
+        settings
     }
 
     /// The local server, as the superuser.

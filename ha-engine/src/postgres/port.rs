@@ -74,7 +74,7 @@ impl Postgres for LocalPostgres {
     }
 
     async fn preview_settings(&self, settings: Arc<EffectiveSettings>, deadline: Deadline) -> Preflight {
-        self.run_preview(&settings, deadline).await
+        self.run_preview(&self.with_programs(settings), deadline).await
     }
 
     fn rejected_settings(&self) -> Vec<Rejection> {
@@ -141,7 +141,7 @@ impl Postgres for LocalPostgres {
     }
 
     async fn apply_settings(&self, settings: Arc<EffectiveSettings>, force_reload: bool) -> bool {
-        self.adopt_settings(settings, force_reload).await
+        self.adopt_settings(self.with_programs(settings), force_reload).await
     }
 
     async fn start(&self, role: Role, timeout: Option<Duration>, cancel: &Cancel) -> StartOutcome {

@@ -8,6 +8,7 @@ use dcs_core::model::{SystemId, Timeline};
 use super::config::parameters::{Parameters, Substitute};
 use super::config::recovery::Recovery;
 use super::datadir::control::Identity;
+use super::datadir::markers::cutover::Programs;
 use super::datadir::wal::Segments;
 use super::process::postmaster::Process;
 use crate::types::observation::{DataDir, Upstream};
@@ -112,6 +113,9 @@ pub(super) struct CachedState {
     pub(super) running_version: Option<u32>,
     /// Cached facts about the `postgres` binary.
     pub(super) binary: Option<Arc<Binary>>,
+    pub(super) programs: Option<Programs>,
+    /// The next base backup follows a cutover, and asks for a fast checkpoint.
+    pub(super) is_clone_urgent: bool,
     /// Server parameters in effect.
     pub(super) parameters: Parameters,
     /// A server was adopted, and its parameters have not been read yet.

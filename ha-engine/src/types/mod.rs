@@ -3,7 +3,9 @@
 pub(crate) mod diagnosis;
 pub mod exclusion;
 pub mod observation;
+pub(crate) mod operation;
 pub(crate) mod preflight;
+pub(crate) mod request;
 pub(crate) mod restart;
 pub(crate) mod server;
 pub(crate) mod severity;

@@ -6,7 +6,7 @@
 pub(super) mod backoff;
 pub(super) mod elect;
 pub(crate) mod facts;
-pub(super) mod history;
+pub(crate) mod history;
 pub(super) mod incumbent;
 pub(super) mod inherited;
 pub(super) mod lineage;

@@ -13,7 +13,6 @@ use crate::decide::limits::PROMOTION_ATTEMPTS;
 use crate::decide::state::action::{Answer, Ask, Command, DemoteKind, Reload, Task};
 use crate::decide::state::memory::RewindState;
 use crate::decide::upstream;
-use crate::settings::SyncMode;
 use crate::types::observation::DataDir;
 use crate::types::server::CallbackEvent;
 
@@ -97,11 +96,8 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome {
         DataDir::Present { recovery_file, backup_label, .. } => (recovery_file, backup_label),
         _ => (false, false),
     };
-    // An agent that has not set `synchronous_standby_names` yet starts read-only and prepares a promotion instead. So does one whose
-    // lease has lapsed, because another node may have led since.
     if let Some(timeout) = limit
-        && c.state.lock.is_verified
-        && (c.cfg.synchronous_mode == SyncMode::Off || c.state.sync.decides_names)
+        && c.state.may_restart_primary(c.cfg)
         && matches!(state, "in production" | "in crash recovery" | "shutting down" | "shut down")
         && crashed
         && c.role() == Role::Primary

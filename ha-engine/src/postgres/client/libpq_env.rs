@@ -45,6 +45,20 @@ impl LocalPostgres {
         Handover { connstring: conninfo.without("password").without("sslpassword").format(version), environment }
     }
 
+    /// The same for the local server and the superuser.
+    pub(crate) async fn superuser_handover(&self) -> Handover {
+        let settings = self.settings();
+        let addresses = self.cached().addresses.clone();
+        let mut conninfo = ConnInfo::default();
+        if !addresses.sql.is_empty() {
+            conninfo.set("host", &addresses.sql);
+        }
+        conninfo.set("port", addresses.port.to_string());
+        conninfo.set("dbname", &settings.postgresql.database);
+        conninfo.add_credentials(&settings.postgresql.authentication.superuser);
+        self.hand_over(conninfo, self.major().await.unwrap_or_default()).await
+    }
+
     /// libpq has neither a variable for the password of a client's key, nor a place in the password file.
     async fn write_service_file(&self, password: &str) -> Option<PathBuf> {
         let mut path = self.settings().postgresql.pgpass.clone();

@@ -49,6 +49,13 @@ pub(crate) fn render(conf: &PostgresqlConf<'_>) -> String {
     text
 }
 
+/// A configuration file with only these parameters.
+pub(crate) fn lines(parameters: &[(String, String)]) -> String {
+    let mut text = String::new();
+    parameters.iter().for_each(|(name, value)| setting(&mut text, name, value));
+    text
+}
+
 /// A last line that overrides any other `data_directory`. Its comment keeps it out of [`parameters_of`].
 pub(crate) fn own_data_directory(path: &Path) -> String {
     format!("\ndata_directory = '{}' # postgresql.data_dir\n", escape(&path.to_string_lossy()))

@@ -41,7 +41,7 @@ pub(crate) fn sync_directory(target: &Path) -> io::Result<()> {
 }
 
 /// Removes a file, a link or a directory tree, if it exists. Links are not followed.
-pub(super) fn remove(path: &Path) -> io::Result<()> {
+pub(crate) fn remove(path: &Path) -> io::Result<()> {
     let removed = match fs::symlink_metadata(path) {
         Ok(metadata) if metadata.is_dir() => fs::remove_dir_all(path),
         Ok(_) => fs::remove_file(path),

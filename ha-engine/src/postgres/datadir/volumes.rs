@@ -122,7 +122,7 @@ fn is_wal(name: &str) -> bool {
 }
 
 /// The cluster's subdirectory of a tablespace. Other major versions can share the location.
-fn version_directories(tablespace: &Path, major: Option<u32>) -> Vec<PathBuf> {
+pub(crate) fn version_directories(tablespace: &Path, major: Option<u32>) -> Vec<PathBuf> {
     major.map(|major| entries(tablespace, |name| name.starts_with(&format!("PG_{}_", major / 10_000)))).unwrap_or_default()
 }
 
@@ -203,7 +203,7 @@ pub(super) fn forget(data_dir: &Path) -> io::Result<()> {
 }
 
 /// The cluster's entries on its linked and its listed volumes.
-fn own_entries(data_dir: &Path, major: Option<u32>) -> Vec<PathBuf> {
+pub(crate) fn own_entries(data_dir: &Path, major: Option<u32>) -> Vec<PathBuf> {
     let wal = wal_link(data_dir).into_iter().flat_map(|(_, path)| entries(&path, is_wal));
     let tablespaces = tablespace_links(data_dir).into_iter().flat_map(|(_, path)| version_directories(&path, major));
     wal.chain(tablespaces).chain(leftovers(data_dir)).collect()
@@ -283,12 +283,12 @@ pub(crate) fn restore_lost_and_found(paths: &[PathBuf]) {
 }
 
 /// A linked `pg_wal` and the directory behind it.
-pub(super) fn wal_link(data_dir: &Path) -> Option<(PathBuf, PathBuf)> {
+pub(crate) fn wal_link(data_dir: &Path) -> Option<(PathBuf, PathBuf)> {
     link_target(data_dir.join("pg_wal"))
 }
 
 /// The links of tablespaces and the directories behind them, in order.
-pub(super) fn tablespace_links(data_dir: &Path) -> Vec<(PathBuf, PathBuf)> {
+pub(crate) fn tablespace_links(data_dir: &Path) -> Vec<(PathBuf, PathBuf)> {
     let Ok(entries) = fs::read_dir(data_dir.join("pg_tblspc")) else { return Vec::new() };
     let mut links: Vec<_> = entries
         .filter_map(Result::ok)

@@ -47,7 +47,7 @@ const MODES: &str =
 /// A session in a template would make `CREATE DATABASE` wait.
 const DATABASES: &str = "SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2";
 
-const LIBRARIES: &str = "SELECT DISTINCT probin FROM pg_proc WHERE oid >= 16384 AND probin IS NOT NULL";
+pub(crate) const LIBRARIES: &str = "SELECT DISTINCT probin FROM pg_proc WHERE oid >= 16384 AND probin IS NOT NULL";
 
 /// The collations of columns and indexes, and the one with the database's locale.
 const COLLATIONS: &str = "SELECT collname::text, pg_collation_actual_version(oid) FROM pg_collation WHERE collprovider <> 'd' \

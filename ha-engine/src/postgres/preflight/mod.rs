@@ -7,15 +7,18 @@ pub(super) mod trial;
 mod vet;
 
 use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use dcs_core::Deadline;
 use dcs_core::model::{Role, ServerState};
 
+pub(super) use self::catalogs::LIBRARIES;
+pub(super) use self::programs::why_unusable;
 use self::trial::{Failure, Trial};
 use super::config::files::Paths;
 use super::config::parameters::{self, Parameters, SyncNames};
-use super::{LocalPostgres, blocking, locked, program_of};
+use super::{LocalPostgres, blocking, locked, program_of, shown};
 use crate::settings::{EffectiveSettings, PostgresSettings, by_role};
 use crate::types::preflight::{Fault, Preflight};
 
@@ -51,6 +54,33 @@ impl LocalPostgres {
         }
     }
 
+    /// Tries this node's configuration and `libraries` with the `postgres` of another `version`, whose `initdb` has made `data`. Returns
+    /// the configured parameters that the agent would leave out.
+    pub(super) async fn try_version(
+        &self,
+        postgres: PathBuf,
+        version: u32,
+        data: &Path,
+        libraries: &[String],
+    ) -> Result<Vec<String>, String> {
+        let (settings, paths) = (self.settings(), self.paths());
+        let configured = parameters::assemble(&settings.postgresql, Some(version), &SyncNames::of_standby(&settings)).parameters;
+        let files = [("hba_file", &paths.pg_hba), ("ident_file", &paths.pg_ident)].map(|(name, path)| (name.to_owned(), shown(path)));
+        let candidate: Parameters = files.into_iter().chain(parameters::validate(version, &configured, &BTreeSet::new()).kept).collect();
+        let tried = async {
+            let trial = Trial::of_candidate(postgres, paths, &candidate).await?;
+            trial.use_control_file_of(data).await?;
+            trial.start(false).await?;
+            let outcomes = [trial.preload(&candidate).await, trial.load_for_sessions(&quoted(libraries)).await];
+            // An extension may object to the trial itself.
+            outcomes.into_iter().filter(|outcome| !matches!(outcome, Err(Failure::Undecided(_)))).collect()
+        };
+        match tried.await {
+            Ok(()) => Ok(configured.iter().filter(|(name, _)| !candidate.contains(name)).map(|(name, _)| name.to_owned()).collect()),
+            Err(Failure::Start(error) | Failure::Sessions(error) | Failure::Undecided(error)) => Err(error),
+        }
+    }
+
     async fn inspect_node(&self, found: &mut Preflight, deadline: Deadline) {
         let (configured, parameters) = (Arc::clone(&locked(&self.configured)), self.cached().parameters.clone());
         let (mut values, mut libraries) = (parameters.clone(), BTreeSet::new());
@@ -82,8 +112,7 @@ impl LocalPostgres {
             found.unchecked.extend(started.has_encrypted_key.then(|| "its TLS settings, because the key is encrypted".to_owned()));
             found.faults.extend(started.ident_error.map(|error| (Fault::Sessions, error)));
             note(found, "its preloaded libraries", trial.preload(&values).await);
-            let quoted: Vec<String> = libraries.iter().map(|path| format!("\"{}\"", path.replace('"', "\"\""))).collect();
-            note(found, "the libraries of its extensions", trial.load_for_sessions(&quoted).await);
+            note(found, "the libraries of its extensions", trial.load_for_sessions(&quoted(&libraries)).await);
             Ok(())
         };
         let tried = tried.await;
@@ -141,6 +170,10 @@ impl LocalPostgres {
             found.unchecked.extend(doubt.map(|reason| format!("whether PostgreSQL accepts the settings: {reason}")));
         }
     }
+}
+
+fn quoted<'a>(libraries: impl IntoIterator<Item = &'a String>) -> Vec<String> {
+    libraries.into_iter().map(|path| format!("\"{}\"", path.replace('"', "\"\""))).collect()
 }
 
 fn note(found: &mut Preflight, subject: &str, outcome: Result<(), Failure>) {

@@ -153,6 +153,11 @@ fn words(all: &[String], directory: &Path) -> Result<(), Problem> {
     }
 }
 
+/// Why `program` cannot run, if that is certain. Blocks.
+pub(crate) fn why_unusable(program: &str) -> Option<String> {
+    if let Err(Problem::Unusable(error)) = executable(program, Path::new("/")) { Some(error) } else { None }
+}
+
 /// Checks a program and the interpreter in its first line.
 fn executable(program: &str, directory: &Path) -> Result<(), Problem> {
     let locate = |program: &str| {

@@ -107,6 +107,15 @@ impl Trial {
         prepared.await.map_err(|error: io::Error| Failure::Undecided(format!("cannot prepare a scratch directory: {error}")))
     }
 
+    /// Takes the version and the control file of the cluster in `data`, for the programs of another major version.
+    pub(super) async fn use_control_file_of(&self, data: &Path) -> Result<(), Failure> {
+        for file in ["PG_VERSION", "global/pg_control"] {
+            let copied = tokio::fs::copy(data.join(file), self.files.0.path().join("data").join(file)).await;
+            copied.map_err(|error| Failure::Undecided(format!("cannot copy {file}: {error}")))?;
+        }
+        Ok(())
+    }
+
     /// Tries the parameters, the TLS files and the access rules.
     ///
     /// `in_full` uses the real address and memory too, so the server must be down.

@@ -10,7 +10,6 @@ use dcs_core::{Deadline, chain};
 
 use crate::cancel::Cancel;
 use crate::postgres::client::connection::{Connection, PATIENT_OPTIONS, SqlError};
-use crate::postgres::client::conninfo::ConnInfo;
 use crate::postgres::config::{files, recovery};
 use crate::postgres::datadir::markers::{self, Marker};
 use crate::postgres::process::options::{self, MethodContext};
@@ -154,13 +153,7 @@ impl LocalPostgres {
 
         let deadline = Deadline::after(USERS);
         let mut connection = Connection::open(&self.target(), "Patroni", PATIENT_OPTIONS, deadline).await.map_err(sql)?;
-        self.ensure_role(&mut connection, &authentication.replication, "REPLICATION", deadline).await.map_err(sql)?;
-        if let Some(rewind) = authentication.rewind.as_ref().filter(|rewind| **rewind != authentication.superuser) {
-            self.ensure_role(&mut connection, rewind, "", deadline).await.map_err(sql)?;
-            if let Some(name) = &rewind.username {
-                self.grant_rewind(&mut connection, name, deadline).await.map_err(sql)?;
-            }
-        }
+        self.ensure_replication_roles(&mut connection, deadline).await.map_err(sql)?;
         self.make_users(&mut connection, how, deadline).await.map_err(sql)?;
         drop(connection);
         if self.cached().stage.is_custom() {
@@ -209,16 +202,7 @@ impl LocalPostgres {
     /// Runs the operator's command in the new cluster.
     async fn call_post_bootstrap(&self, command: Option<&CommandLine>, cancel: &Cancel) -> Result<(), OperationFailed> {
         let Some(command) = command else { return Ok(()) };
-        let settings = self.settings();
-        let addresses = self.cached().addresses.clone();
-        let mut conninfo = ConnInfo::default();
-        if !addresses.sql.is_empty() {
-            conninfo.set("host", &addresses.sql);
-        }
-        conninfo.set("port", addresses.port.to_string());
-        conninfo.set("dbname", &settings.postgresql.database);
-        conninfo.add_credentials(&settings.postgresql.authentication.superuser);
-        let handover = self.hand_over(conninfo, self.major().await.unwrap_or_default()).await;
+        let handover = self.superuser_handover().await;
         let program = Program::new(&command.program)
             .args(&command.arguments)
             .arg(&handover.connstring)

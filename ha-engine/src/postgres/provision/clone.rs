@@ -72,10 +72,11 @@ impl LocalPostgres {
             .node
             .as_ref()
             .map(|node| ConnInfo::for_upstream(node, &settings.postgresql.authentication.replication, &settings.postgresql.database));
+        let is_urgent = std::mem::take(&mut self.cached().is_clone_urgent);
         let prepared = match conninfo {
             Some(conninfo) => Source {
                 handover: self.hand_over(conninfo, self.known_version().await.unwrap_or_default()).await,
-                fast_checkpoint: source.fast_checkpoint,
+                fast_checkpoint: source.fast_checkpoint || is_urgent,
             },
             None => Source { handover: Handover::default(), fast_checkpoint: false },
         };

@@ -6,6 +6,7 @@ use dcs_core::model::{Lsn, Timeline};
 use dcs_core::{Deadline, chain};
 
 use crate::cancel::Cancel;
+use crate::postgres::datadir::data_dir;
 use crate::postgres::datadir::wal::{self, Segments};
 use crate::postgres::{LocalPostgres, PROGRAM, blocking};
 use crate::types::observation::Upstream;
@@ -18,6 +19,11 @@ impl LocalPostgres {
     /// Why the data can never follow `source`. `None` if they can, or if that is unknown. Data that are not a backup can be rewound.
     pub(super) async fn why_cannot_follow(&self, source: &Upstream, cancel: &Cancel) -> Option<String> {
         let data_dir = self.data_dir();
+        let (path, upgraded) = (data_dir.clone(), self.cached().programs.as_ref().map(|programs| programs.major));
+        let restored = blocking(move || data_dir::major_version(&path)).await.map(|major| major / 10_000);
+        if let Some((restored, _)) = restored.zip(upgraded).filter(|(restored, upgraded)| restored != upgraded) {
+            return Some(format!("the backup is of PostgreSQL {restored}; take a new backup"));
+        }
         let control = self.control.read(self.program("pg_controldata"), &data_dir, Deadline::after(PROGRAM)).await.ok()?;
         let deadline = Deadline::after(PROGRAM);
         let asked = self.lineage_of(source, deadline).await;

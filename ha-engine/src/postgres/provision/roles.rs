@@ -45,6 +45,20 @@ impl LocalPostgres {
         made.map(drop)
     }
 
+    /// Creates or updates the users for replication and for rewinding.
+    pub(crate) async fn ensure_replication_roles(&self, connection: &mut Connection, deadline: Deadline) -> Result<(), SqlError> {
+        let settings = self.settings();
+        let authentication = &settings.postgresql.authentication;
+        self.ensure_role(connection, &authentication.replication, "REPLICATION", deadline).await?;
+        if let Some(rewind) = authentication.rewind.as_ref().filter(|rewind| **rewind != authentication.superuser) {
+            self.ensure_role(connection, rewind, "", deadline).await?;
+            if let Some(name) = &rewind.username {
+                self.grant_rewind(connection, name, deadline).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// What a role for rewinding needs beside logging in.
     pub(crate) async fn grant_rewind(&self, connection: &mut Connection, name: &str, deadline: Deadline) -> Result<(), SqlError> {
         for function in REWIND_FUNCTIONS {

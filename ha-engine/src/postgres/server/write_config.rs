@@ -369,7 +369,7 @@ fn source_of(destination: SocketAddr) -> Option<IpAddr> {
 }
 
 /// The file that runs when `program` is called: names without a directory are looked up.
-fn on_path(program: PathBuf) -> PathBuf {
+pub(crate) fn on_path(program: PathBuf) -> PathBuf {
     if program.components().count() > 1 {
         return program;
     }

@@ -39,6 +39,12 @@ fn lines(content: &[u8]) -> impl Iterator<Item = &[u8]> {
     content.split_inclusive(|byte| *byte == b'\n')
 }
 
+/// What the configuration file `content` sets the lowercase `name` to, unless that is empty.
+pub(crate) fn last_value(content: &[u8], name: &str) -> Option<String> {
+    let (_, value) = lines(content).filter_map(setting).filter(|(found, _)| found == name).last()?;
+    value.to_str().filter(|text| !text.is_empty()).map(str::to_owned)
+}
+
 /// The readable files that `content`, a file in `directory`, includes at any depth, with their contents.
 fn included_by(directory: &Path, content: &[u8]) -> Vec<(PathBuf, Vec<u8>)> {
     let (mut pending, mut found) = (named_by(directory, content), Vec::<(PathBuf, _)>::new());

@@ -3,6 +3,7 @@
 //! Only this module names, writes and removes them. Each submodule decides when its marker is stale.
 
 pub(crate) mod bootstrap;
+pub(crate) mod cutover;
 pub(crate) mod promotion;
 pub(crate) mod rewind;
 pub(crate) mod store;
@@ -24,16 +25,19 @@ pub(crate) enum Marker {
     Clone,
     Store,
     Promotion,
+    Cutover,
 }
 
 impl Marker {
-    /// Three lie beside the data directory: `initdb` needs it empty, `pg_rewind` deletes unknown files in it, and volumes outlive it.
+    /// Four lie beside the data directory: `initdb` needs it empty, `pg_rewind` deletes unknown files in it, volumes outlive it, and a
+    /// cutover replaces it.
     pub(super) fn path(self, data_dir: &Path) -> PathBuf {
         let data_dir = std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.to_owned());
         match self {
             Self::Bootstrap => layout::beside(&data_dir, "unfinished"),
             Self::Rewind => layout::beside(&data_dir, "rewinding"),
             Self::Volumes => layout::beside(&data_dir, "volumes"),
+            Self::Cutover => layout::beside(&data_dir, "cutover"),
             Self::Clone => data_dir.join("quorate.copied"),
             Self::Store => data_dir.join("quorate.store"),
             Self::Promotion => data_dir.join("quorate.promoting"),

@@ -1,0 +1,175 @@
+//! Suspends the HA rules while a [cluster operation](crate::operation) exchanges the data.
+//!
+//! A suspended engine renews its lock, publishes its member key and stops a primary without the lock. It starts and promotes nothing. The
+//! operation's record arrives in the same read as the lock, so no node can hold an election between a shutdown and its commit or rollback.
+
+use std::sync::Arc;
+
+use dcs_core::model::{ClusterView, MemberRecord, OperationKey, Role, ServerState};
+use dcs_core::{Deadline, Error};
+use tokio::sync::watch;
+
+use super::Engine;
+use super::fenced::Fenced;
+use crate::decide::events::Event;
+use crate::decide::state::action::Task;
+use crate::types::observation::TaskKind;
+use crate::types::operation::{FORMER_DATA, Record};
+use crate::types::server::StopOutcome;
+
+/// What the status and the refusals call a suspension.
+pub(super) const TASK: &str = "a cluster operation";
+
+/// Why a parked node does not start.
+pub(super) const PARKED: &str = "the data predate the last upgrade or restore: PostgreSQL stays stopped until `quoratectl reinit`";
+
+/// What the engine and the operation's task tell each other.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Gate {
+    /// From the task: the last cutover that the data reflect. Without a task, the engine ignores operations.
+    pub(crate) applied: Option<u64>,
+    /// From the task: it needs the server to itself.
+    pub(crate) is_wanted: bool,
+    /// From the task: the data are not the cluster's.
+    pub(crate) is_parked: bool,
+    /// From the task, until the engine resumes: how it has stopped the server.
+    pub(crate) stopped: Option<StopOutcome>,
+    /// From the task, until the engine resumes: what the engine remembers is about other data.
+    pub(crate) has_new_data: bool,
+    /// From the engine: it is suspended, and none of its work is running.
+    pub(crate) is_granted: bool,
+    /// From the engine: an operator has asked to reinitialize this parked node.
+    pub(crate) reinitialize: bool,
+    /// From the engine: the record as last loaded.
+    pub(crate) record: Record,
+}
+
+impl Gate {
+    fn suspends(&self) -> bool {
+        self.is_wanted || self.applied.is_some_and(|applied| self.record.suspends(applied))
+    }
+}
+
+/// Changes `gate`, and notifies the other side of a difference.
+pub(crate) fn change(gate: &watch::Sender<Gate>, change: impl FnOnce(&mut Gate)) -> bool {
+    gate.send_if_modified(|gate| {
+        let before = gate.clone();
+        change(gate);
+        *gate != before
+    })
+}
+
+impl Engine {
+    /// Reads the store, and adopts the view and the operation record.
+    pub(super) async fn load(&mut self, deadline: Deadline) -> Result<Arc<ClusterView>, Error> {
+        let (view, key) = self.dcs.load_with_operation(deadline).await?;
+        self.take_record(&key, &view);
+        Ok(self.take_view(view))
+    }
+
+    fn take_record(&mut self, key: &OperationKey, view: &ClusterView) {
+        // No operation can advance on an unreadable record, so it must not stop failovers.
+        change(&self.gate, |gate| gate.record = Record::read(key, view).unwrap_or_default());
+        self.is_suspended();
+    }
+
+    /// Only [`Engine::cycle_suspended`] ends a suspension.
+    pub(super) fn is_suspended(&mut self) -> bool {
+        self.suspended |= self.gate.borrow().suspends();
+        self.suspended
+    }
+
+    pub(super) fn is_parked(&self) -> bool {
+        self.gate.borrow().is_parked
+    }
+
+    /// A parked member needs no replication slot, which would keep WAL forever.
+    pub(super) fn mark_if_parked(&self, record: &mut MemberRecord) {
+        if self.is_parked() {
+            record.other.insert(FORMER_DATA.to_owned(), true.into());
+            record.tags.0.insert("nostream".to_owned(), true.into());
+        }
+    }
+
+    /// Hands a request to reinitialize a parked node to the operation's task. Returns the reason if it is refused.
+    pub(super) fn reinitialize_suspended(&self) -> Option<String> {
+        if !self.is_parked() || self.gate.borrow().record.active().is_some() {
+            return Some(format!("{TASK} already in progress"));
+        }
+        change(&self.gate, |gate| gate.reinitialize = true);
+        None
+    }
+
+    /// Replaces a cycle's decision. `leads` says whether the lock was renewed, if the store has answered.
+    pub(super) async fn cycle_suspended(&mut self, leads: Option<bool>) {
+        self.wake_at = None;
+        self.sync_monitor.watch_for(None);
+        self.workers.abandon();
+        self.report_health();
+        // An interrupted rewind would leave unusable data.
+        if self.job.as_ref().is_some_and(|job| job.describe().kind != TaskKind::Rewind) {
+            self.cancel_task().await;
+        }
+        if self.server.is_none() {
+            self.server = Some(Arc::new(self.postgres.observe(false, self.short_write()).await));
+        }
+        self.fence_suspended(leads).await;
+        let (is_idle, mut has_new_data) = (self.job.is_none() && self.applying.is_none(), false);
+        change(&self.gate, |gate| {
+            self.suspended = gate.suspends();
+            gate.is_granted = self.suspended && is_idle;
+            if !self.suspended {
+                (has_new_data, gate.stopped) = (std::mem::take(&mut gate.has_new_data), None);
+            }
+        });
+        if !self.suspended {
+            return self.resume(has_new_data, leads == Some(true));
+        }
+        self.last_message = if self.is_parked() { PARKED.to_owned() } else { format!("{TASK} in progress") };
+        tracing::info!("{}", self.last_message);
+        if leads.is_some() {
+            self.touch_member().await;
+        }
+    }
+
+    async fn fence_suspended(&mut self, leads: Option<bool>) {
+        let (local, mut stopped) = (self.postgres.local(), self.gate.borrow().stopped);
+        if leads == Some(false) && matches!(local.role, Role::Primary | Role::Promoted) && local.state != ServerState::Stopped {
+            tracing::warn!("stopping this primary, because it does not hold the leader lock");
+            stopped = Some(self.stop_immediately().await);
+        }
+        let Some(fenced) = stopped.and_then(Fenced::by_stop).filter(|_| leads != Some(true) || self.is_parked()) else { return };
+        self.give_up_role();
+        self.report(Event::LeaseDropped);
+        self.watchdog.disable(fenced).await;
+        self.fence.disarm(fenced);
+        if leads == Some(true) {
+            self.release_lock(None, fenced).await;
+        }
+    }
+
+    fn give_up_role(&self) {
+        if matches!(self.postgres.local().role, Role::Primary | Role::Promoted) {
+            self.postgres.set_role(Role::Demoted);
+        }
+    }
+
+    /// A primary with an unbroken lease starts as one. The rules would start it in recovery, which empties its unlogged tables.
+    fn resume(&mut self, has_new_data: bool, leads: bool) {
+        let (local, now) = (self.postgres.local(), self.clock.now());
+        let restarts = leads && local.role == Role::Primary && self.state.may_restart_primary(&self.settings.global);
+        if has_new_data {
+            self.report(Event::DataExchanged);
+            (self.saved_marker, self.unsaved_dynamic) = (None, true);
+        }
+        self.wake_at = Some(now);
+        if local.state != ServerState::Stopped {
+            return;
+        }
+        if restarts && self.start_task(Task::StartPrimaryAfterFailure { timeout: None }, None) {
+            self.job.iter_mut().for_each(|job| job.rename("starting the primary"));
+        } else {
+            self.give_up_role();
+        }
+    }
+}

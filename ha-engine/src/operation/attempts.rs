@@ -1,0 +1,205 @@
+//! The steps before the commit. A failure of the coordinator rolls the operation back, and a standby that fails late is cloned.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use dcs_core::Deadline;
+use futures::future::join_all;
+use tokio::time::{Instant, sleep};
+
+use super::next::Attempt;
+use super::runner::{Session, URGENT};
+use super::{Loaded, Operator, plan, transfer, until_cancelled};
+use crate::postgres::cutover::Work;
+use crate::types::operation::{Operation, Phase, Progress};
+use crate::types::request::Request;
+
+/// How long the coordinator waits for a standby whose agent responds, besides the time for its transfer.
+const STANDBY: Duration = Duration::from_secs(60);
+
+/// The slowest transfer that the coordinator waits for, in bytes per second.
+const SLOWEST: u64 = 5 << 20;
+
+/// The interval between two probes of a late standby's agent. After two failures the coordinator stops waiting.
+const PROBE: Duration = Duration::from_secs(2);
+
+/// The time limit of a standby's restartpoint before the hold.
+const RESTARTPOINT: Duration = Duration::from_secs(30);
+
+impl Operator {
+    pub(super) async fn attempt(&self, attempt: Attempt, session: &mut Session, loaded: &Loaded, work: Work<'_>) -> Result<()> {
+        let operation = loaded.operation()?;
+        match attempt {
+            Attempt::Prepare => self.prepare(loaded, work).await,
+            Attempt::Begin => self.begin(session, operation, work).await,
+            Attempt::Drain => {
+                until_cancelled(work.cancel, self.engine.postgres.flush_buffers(Some(RESTARTPOINT))).await?;
+                self.suspend(work.cancel).await?;
+                self.drain().await;
+                self.report(operation, Progress::Drained, work).await
+            }
+            Attempt::StopPrimary => self.stop_primary(session, operation, work).await,
+            Attempt::StopStandby => self.stop_standby(session, operation, work).await,
+            Attempt::Convert => {
+                self.suspend(work.cancel).await?;
+                let bundle = self.node.convert(session.conversion.as_ref().context("nothing is prepared")?, work.cancel).await?;
+                self.advance(operation, Phase::Installing, work, |operation| operation.bundle = Some(bundle.clone())).await
+            }
+            Attempt::Link => {
+                let (Request::Upgrade { to, .. }, Some(shutdown), Some(bundle)) =
+                    (&operation.request, &operation.shutdown, &operation.bundle)
+                else {
+                    bail!("the record has no files");
+                };
+                self.suspend(work.cancel).await?;
+                self.fetch(loaded, &session.token, bundle, work.cancel).await?;
+                self.node.link(shutdown, *to, bundle.clone(), work).await?;
+                self.node.install().await?;
+                self.report(operation, Progress::Linked, work).await
+            }
+            Attempt::Install => {
+                self.suspend(work.cancel).await?;
+                self.node.install().await?;
+                match (&operation.request, &operation.shutdown) {
+                    (Request::Upgrade { to, .. }, Some(shutdown)) => self.node.switch_archive(shutdown.major, *to, work).await,
+                    _ => Ok(()),
+                }
+            }
+            Attempt::Commit => self.commit(operation, work).await,
+        }
+    }
+
+    async fn report(&self, operation: &Operation, progress: Progress, work: Work<'_>) -> Result<()> {
+        let report = |operation: &mut Operation| drop(operation.members.insert(self.me().to_owned(), progress.clone()));
+        self.update(operation.id, work.cancel, report).await.map(drop)
+    }
+
+    async fn prepare(&self, loaded: &Loaded, work: Work<'_>) -> Result<()> {
+        let operation = loaded.operation()?;
+        let mut found = self.assess_node(operation, loaded, work).await;
+        if found.problems.is_empty() {
+            match &operation.request {
+                Request::Restore { target } if self.me() == operation.coordinator => {
+                    found.notes.push(self.node.restore(operation.id, target, work).await?);
+                }
+                _ => self.node.begin(operation.id).await?,
+            }
+        }
+        ensure!(found.problems.is_empty(), "{}", found.problems.join("; and "));
+        if !(operation.request.is_upgrade() || operation.request.goes_back() && self.me() == operation.coordinator) {
+            let former = self.node.former(operation.id).await;
+            found.notes.push(format!("{} keeps its former data in {} until you remove them", self.me(), former.display()));
+        }
+        let report = |operation: &mut Operation| {
+            operation.assessment.add(self.me(), found.clone());
+            operation.members.insert(self.me().to_owned(), Progress::Prepared);
+        };
+        self.update(operation.id, work.cancel, report).await.map(drop)
+    }
+
+    /// Does what needs no outage. The confirmation may have come long after the checks.
+    async fn begin(&self, session: &mut Session, operation: &Operation, work: Work<'_>) -> Result<()> {
+        if let Request::Upgrade { to, .. } = operation.request {
+            session.conversion = Some(self.node.prepare_conversion(operation.id, to, work).await?);
+        }
+        until_cancelled(work.cancel, self.engine.postgres.flush_buffers(None)).await?;
+        self.check_again(operation).await?;
+        self.advance(operation, Phase::Stopping, work, |_| ()).await
+    }
+
+    async fn check_again(&self, operation: &Operation) -> Result<()> {
+        let loaded = self.load().await?;
+        let outdated = plan::outdated(operation, &self.plan(&operation.request, &loaded));
+        outdated.or(self.probe_all(operation, &loaded).await.pop()).map_or(Ok(()), |reason| Err(anyhow!(reason)))
+    }
+
+    async fn stop_primary(&self, session: &mut Session, operation: &Operation, work: Work<'_>) -> Result<()> {
+        self.suspend(work.cancel).await?;
+        let limit = STANDBY + self.config().drain().drain_timeout;
+        if let Some(late) = self.await_standbys(limit, work, |_, progress| *progress != Progress::Prepared).await?.first() {
+            bail!("the agent of {late} does not respond");
+        }
+        ensure!(self.engine.primary_lease().is_some(), "it is no longer the primary");
+        self.drain().await;
+        session.held_since = Some(Instant::now());
+        self.stop_server(work.cancel).await?;
+        let shutdown = self.node.stopped_at(work).await?;
+        let next = if operation.request.is_upgrade() { Phase::Converting } else { Phase::Installing };
+        self.advance(operation, next, work, |operation| operation.shutdown = Some(shutdown.clone())).await
+    }
+
+    async fn stop_standby(&self, session: &mut Session, operation: &Operation, work: Work<'_>) -> Result<()> {
+        self.suspend(work.cancel).await?;
+        // The previous agent may have begun to link.
+        if self.node.ledger().bars_start() {
+            self.node.undo(None, work).await?;
+        }
+        self.node.begin(operation.id).await?;
+        let shutdown = operation.shutdown.as_ref().filter(|_| operation.request.is_upgrade());
+        if let Some(shutdown) = shutdown {
+            self.node.await_replay(shutdown, work.cancel).await;
+        }
+        self.stop_server(work.cancel).await?;
+        if let Some(shutdown) = shutdown {
+            self.node.verify_stop(shutdown, work).await?;
+        }
+        session.token = transfer::new_token()?;
+        self.report(operation, Progress::Stopped(transfer::hash(&session.token)?), work).await
+    }
+
+    async fn commit(&self, operation: &Operation, work: Work<'_>) -> Result<()> {
+        let data = self.node.stopped_at(work).await?;
+        if let Some(shutdown) = &operation.shutdown {
+            let is_distinct = data.system_id != shutdown.system_id || data.timeline > shutdown.timeline;
+            ensure!(is_distinct, "the cluster has begun timeline {} since the restore", shutdown.timeline);
+            let transfer = Duration::from_secs(operation.bundle.as_ref().map_or(0, |bundle| bundle.bytes / SLOWEST));
+            let is_done = |name: &str, progress: &Progress| match progress {
+                Progress::Stopped(_) => !operation.links(name),
+                other => matches!(other, Progress::Linked | Progress::Failed(_)),
+            };
+            self.await_standbys(STANDBY + transfer, work, is_done).await?;
+        } else {
+            self.check_again(operation).await?;
+        }
+        let commit = |Loaded { view, record, .. }: &mut Loaded| {
+            let Some(stored) = record.operation.as_mut().filter(|stored| (stored.id, stored.phase) == (operation.id, operation.phase))
+            else {
+                return Ok(());
+            };
+            let leads = view.leader_name() == Some(&self.engine.me) && self.engine.snapshot().is_leader(self.engine.clock.now());
+            ensure!(leads || stored.request.goes_back(), "it has lost the leader lock");
+            let former =
+                stored.shutdown.as_ref().or(record.cutover.as_ref().map(|last| &last.data)).context("the record has no cutover")?;
+            record.cutover = Some(plan::cutover(stored, &self.config(), former, &data).map_err(anyhow::Error::msg)?);
+            let cloned = stored.standbys().filter(|(name, progress)| stored.links(name) && **progress != Progress::Linked);
+            let notes: Vec<_> = cloned.map(|(name, progress)| format!("{name} is cloned: {}", plan::why_unfinished(progress))).collect();
+            stored.assessment.notes.extend(notes);
+            stored.phase = Phase::Committed;
+            Ok(())
+        };
+        self.write(work.cancel, commit).await.map(drop)
+    }
+
+    /// Waits until each standby is done or has lost its agent, at most for `limit`. Returns those that are not done.
+    async fn await_standbys(
+        &self,
+        limit: Duration,
+        work: Work<'_>,
+        is_done: impl Fn(&str, &Progress) -> bool + Sync,
+    ) -> Result<Vec<String>> {
+        let (deadline, mut probe, mut failures) = (Deadline::after(limit), Deadline::after(PROBE), 0);
+        loop {
+            let loaded = self.load().await?;
+            let late = loaded.operation()?.standbys().filter(|(name, progress)| !is_done(name, progress));
+            let late: Vec<String> = late.map(|(name, _)| name.to_owned()).collect();
+            if probe.has_passed() {
+                let probes = join_all(late.iter().map(|name| self.probe(name, &loaded))).await;
+                (probe, failures) = (Deadline::after(PROBE), if probes.iter().all(Result::is_err) { failures + 1 } else { 0 });
+            }
+            if late.is_empty() || failures >= 2 || deadline.has_passed() {
+                return Ok(late);
+            }
+            until_cancelled(work.cancel, sleep(URGENT)).await?;
+        }
+    }
+}

@@ -1,0 +1,217 @@
+//! Cluster operations, which replace the cluster's data: a major upgrade, the way back from it, and a point-in-time restore.
+//!
+//! ```text
+//!   preparing ─► ready ─► confirmed ─► stopping ─► converting ─► installing ─► committed ─► starting ─► finishing ─► done
+//!   └──────────────────────────────── rolled back ◄────────────────────────┘
+//! ```
+//!
+//! The agents coordinate through one record in the store. Each reads it, chooses its `next` step, carries that out and reports it. A client
+//! only starts, confirms and watches. The HA rules know nothing of this: the engine is suspended from `stopping` until a node's data reflect
+//! the outcome, and then starts, elects and clones as usual.
+
+mod attempts;
+mod next;
+mod plan;
+mod requests;
+mod runner;
+mod steps;
+#[cfg(test)]
+mod tests;
+mod transfer;
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow};
+use async_trait::async_trait;
+use bytes::Bytes;
+use dcs_core::Deadline;
+use dcs_core::model::{ClusterView, Revision};
+use serde_json::Value;
+use tokio::sync::Notify;
+
+use crate::cancel::{Cancel, CancelSource};
+use crate::driver::handle::EngineHandle;
+use crate::driver::suspension::{self, Gate};
+use crate::postgres::LocalPostgres;
+use crate::postgres::cutover::{Node, Work};
+use crate::settings::{GlobalConfig, OperationSettings};
+use crate::types::operation::Record;
+pub use crate::types::operation::{FORMER_DATA, Operation, Phase};
+pub use crate::types::request::{Assessment, RecoveryTarget, Request};
+
+/// What an [`Operator`] needs from its agent.
+#[async_trait]
+pub trait Host: Send + Sync + fmt::Debug {
+    /// This node's settings, as last reloaded.
+    fn settings(&self) -> OperationSettings;
+
+    /// Sends `POST /operation/ROUTE` to the agent at `api_url`, and returns the status and the body of its response.
+    async fn post(&self, api_url: &str, route: &str, body: &Value, limit: Duration) -> Result<(u16, Bytes), String>;
+}
+
+/// Why a request was not carried out.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum Refusal {
+    /// The request is invalid, or the cluster is not fit for it.
+    #[error("{0}")]
+    Invalid(String),
+    /// The state of the current operation forbids it.
+    #[error("{0}")]
+    Conflict(String),
+    /// The request for files has no valid token.
+    #[error("no standby of a running upgrade has this token")]
+    Denied,
+    /// The store or the disk has failed. A write may have happened.
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl From<anyhow::Error> for Refusal {
+    fn from(error: anyhow::Error) -> Self {
+        Self::Failed(format!("{error:#}"))
+    }
+}
+
+/// One node's part in cluster operations.
+#[derive(Debug)]
+pub struct Operator {
+    engine: EngineHandle,
+    node: Node,
+    host: Arc<dyn Host>,
+    hold: runner::Hold,
+    wake: Notify,
+    stop: CancelSource,
+}
+
+/// One read of the store.
+#[derive(Debug)]
+struct Loaded {
+    view: ClusterView,
+    record: Record,
+    revision: Option<Revision>,
+}
+
+impl Loaded {
+    fn operation(&self) -> Result<&Operation> {
+        self.record.operation.as_ref().context("the store has lost the operation")
+    }
+}
+
+impl Operator {
+    /// Call it before the engine starts, and [`Operator::run`] afterwards.
+    ///
+    /// # Errors
+    ///
+    /// The message for a marker file that cannot be read. The agent must not start then.
+    pub async fn open(engine: EngineHandle, postgres: Arc<LocalPostgres>, host: Arc<dyn Host>) -> Result<Self, String> {
+        let node = Node::open(postgres).await?;
+        suspension::change(&engine.gate, |gate| show_ledger(&node, gate));
+        Ok(Self { engine, node, host, hold: runner::Hold::default(), wake: Notify::new(), stop: CancelSource::new() })
+    }
+
+    /// Cancels the running step, after which [`Operator::run`] returns. The engine must run until then.
+    pub fn stop(&self) {
+        self.stop.cancel();
+    }
+
+    fn me(&self) -> &str {
+        self.engine.me.as_str()
+    }
+
+    fn config(&self) -> GlobalConfig {
+        self.engine.snapshot().settings.global.clone()
+    }
+
+    fn deadline(&self) -> Deadline {
+        Deadline::after(self.engine.snapshot().settings.global.retry_timeout)
+    }
+
+    fn tell_engine(&self, change: impl FnOnce(&mut Gate)) {
+        if suspension::change(&self.engine.gate, change) {
+            self.engine.wake();
+        }
+    }
+
+    /// Also ends a step's [suspension](Self::suspend), unless the files are in mid-exchange.
+    fn publish_ledger(&self) {
+        self.tell_engine(|gate| show_ledger(&self.node, gate));
+    }
+
+    /// Waits until the engine leaves the server to the running step.
+    async fn suspend(&self, cancel: &Cancel) -> Result<()> {
+        self.tell_engine(|gate| gate.is_wanted = true);
+        let mut gate = self.engine.gate.subscribe();
+        until_cancelled(cancel, async { drop(gate.wait_for(|gate| gate.is_granted).await) }).await
+    }
+
+    async fn load(&self) -> Result<Loaded> {
+        let (view, key) = self.engine.dcs.load_with_operation(self.deadline()).await?;
+        self.engine.wake_if_changed(&view);
+        Ok(Loaded { record: Record::read(&key, &view).map_err(anyhow::Error::msg)?, view, revision: key.revision })
+    }
+
+    /// Writes the record of `loaded`. Returns `false` if the stored one has changed since the read.
+    async fn store(&self, loaded: &Loaded) -> Result<bool> {
+        let text = serde_json::to_string(&loaded.record)?;
+        Ok(self.engine.dcs.set_operation(&text, loaded.revision.as_ref(), self.deadline()).await?.is_applied())
+    }
+
+    /// Applies `change` to the stored record. It tries once, and then until it is cancelled, so `change` must be idempotent.
+    async fn write(&self, cancel: &Cancel, change: impl Fn(&mut Loaded) -> Result<()> + Sync) -> Result<Loaded> {
+        loop {
+            let written = match self.load().await {
+                Ok(mut loaded) => {
+                    change(&mut loaded)?;
+                    self.store(&loaded).await.map(|is_applied| is_applied.then_some(loaded))
+                }
+                Err(error) => Err(error),
+            };
+            let pause = match written {
+                Ok(Some(loaded)) => return Ok(loaded),
+                Ok(None) => Duration::from_millis(fastrand::u64(2..20)),
+                Err(error) => {
+                    tracing::warn!("cluster operation: {error:#}");
+                    Duration::from_secs(1)
+                }
+            };
+            until_cancelled(cancel, tokio::time::sleep(pause)).await?;
+        }
+    }
+
+    /// Applies `change` to the operation `id`, if that is the current one.
+    async fn update(&self, id: u64, cancel: &Cancel, change: impl Fn(&mut Operation) + Sync) -> Result<Loaded> {
+        self.write(cancel, |loaded| {
+            loaded.record.operation.iter_mut().filter(|operation| operation.id == id).for_each(&change);
+            Ok(())
+        })
+        .await
+    }
+
+    /// Moves `operation` to `phase` and applies `change`, unless it has left its phase meanwhile.
+    async fn advance(&self, operation: &Operation, phase: Phase, work: Work<'_>, change: impl Fn(&mut Operation) + Sync) -> Result<()> {
+        let advance = |stored: &mut Operation| {
+            if stored.phase == operation.phase {
+                stored.phase = phase;
+                change(stored);
+            }
+        };
+        self.update(operation.id, work.cancel, advance).await.map(drop)
+    }
+}
+
+fn show_ledger(node: &Node, gate: &mut Gate) {
+    let ledger = node.ledger();
+    (gate.applied, gate.is_wanted, gate.is_parked) = (Some(ledger.applied), ledger.bars_start(), ledger.parked);
+}
+
+/// Runs `work`, which must be safe to drop.
+async fn until_cancelled<T>(cancel: &Cancel, work: impl Future<Output = T>) -> Result<T> {
+    tokio::select! {
+        biased;
+        () = cancel.cancelled() => Err(anyhow!("cancelled")),
+        done = work => Ok(done),
+    }
+}

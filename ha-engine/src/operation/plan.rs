@@ -1,0 +1,141 @@
+//! The pure decisions about a whole operation: whether it may begin, and what its commit means for each member.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dcs_core::keys::slot_name_from_member;
+use dcs_core::model::{ClusterView, Member, Role, SyncRecord};
+
+use crate::settings::{GlobalConfig, SyncMode};
+use crate::types::observation::STREAMING;
+use crate::types::operation::{Cutover, FORMER_DATA, Fate, Identity, Operation, Phase, Progress, Record};
+use crate::types::request::{Assessment, Request};
+
+/// The operation for `request` at the Unix time `now`. Its assessment has the reasons, if the cluster must refuse it.
+pub(super) fn plan(request: &Request, view: &ClusterView, config: &GlobalConfig, record: &Record, now: u64) -> Operation {
+    let coordinator = match request {
+        Request::GoBack {} => kept(record).unwrap_or_default(),
+        _ => view.leader_name().map_or("", |name| name.as_str()),
+    };
+    let (members, parked): (Vec<&Member>, Vec<&Member>) =
+        view.members.iter().partition(|member| !is_parked(member) || member.name == coordinator);
+    let mut assessment = Assessment { problems: obstacles(request, view, config, coordinator, &members), ..Assessment::default() };
+    let is_present = |slot: &&String| view.members.iter().any(|member| slot_name_from_member(member.name.as_str()) == **slot);
+    let absent = view.status.retain_slots.iter().filter(|slot| !is_present(slot)).map(String::as_str);
+    for name in absent.chain(parked.iter().map(|member| member.name.as_str())) {
+        assessment.notes.push(format!("{name} takes no part; it stays stopped afterwards until you reinitialize it"));
+    }
+    let standbys = members.iter().filter(|member| member.name != coordinator);
+    if request.is_upgrade() {
+        let detached = standbys.filter(|member| !streams(member));
+        assessment.notes.extend(detached.map(|member| format!("{} does not stream, and may have to be cloned", member.name)));
+    } else if standbys.count() > 0 {
+        let effect = if is_strict(config) { "commits wait, and there is no failover," } else { "there is no failover" };
+        assessment.notes.push(format!("the standbys are cloned afterwards; {effect} until one has caught up"));
+    }
+    if request.goes_back() {
+        assessment.losses.push("everything that was committed since the upgrade, and the contents of unlogged tables".to_owned());
+    } else if let Some(name) = kept(record).filter(|name| parked.iter().any(|member| member.name == *name)) {
+        assessment.losses.push(format!("`--go-back` to {name}"));
+    }
+    Operation {
+        id: record.operation.as_ref().map_or(0, |last| last.id.saturating_add(1)).max(now),
+        request: request.clone(),
+        phase: Phase::Preparing,
+        coordinator: coordinator.to_owned(),
+        assessment,
+        error: None,
+        held_ms: None,
+        acknowledged: false,
+        members: members.iter().map(|member| (member.name.to_string(), Progress::Pending)).collect(),
+        shutdown: None,
+        bundle: None,
+    }
+}
+
+fn obstacles(request: &Request, view: &ClusterView, config: &GlobalConfig, coordinator: &str, members: &[&Member]) -> Vec<String> {
+    let find = |name: &str| members.iter().find(|member| member.name == name);
+    let mut found = Vec::new();
+    let mut refuse = |applies: bool, text: &str| found.extend(applies.then(|| text.to_owned()));
+    refuse(config.pause, "the cluster is in maintenance mode; run `quoratectl resume`");
+    refuse(config.standby_cluster.is_some(), "this is a standby cluster; run the command on its source, and create this cluster again");
+    refuse(
+        view.failover.as_ref().is_some_and(|key| !key.request.is_empty()),
+        "a switchover is pending; wait for it, or cancel it with `quoratectl flush`",
+    );
+    if request.goes_back() {
+        let kept = find(coordinator).filter(|member| is_parked(member));
+        refuse(kept.is_none(), "no running agent has data that `--keep` has kept; start that member's agent, or restore a backup");
+        refuse(kept.is_some_and(|member| member.record.tags.nofailover()), "the kept member has the tag `nofailover`; remove it");
+        return found;
+    }
+    refuse(find(coordinator).is_none_or(|leader| leader.record.role() != Some(Role::Primary)), "the cluster has no primary");
+    for member in members.iter().filter(|member| !member.record.is_running()) {
+        refuse(true, &format!("PostgreSQL is not running on {}; wait for it, repair it, or stop its agent", member.name));
+    }
+    if let Some(keep) = request.kept() {
+        let is_fit = keep != coordinator && find(keep).is_some_and(|member| member.record.is_running() && !member.record.tags.nostream());
+        refuse(!is_fit, &format!("`--keep` needs a streaming standby, which {keep} is not"));
+        let may_confirm = |member: &&Member| member.name != keep && member.name != coordinator && !member.record.tags.nosync();
+        refuse(
+            is_fit && is_strict(config) && !members.iter().any(may_confirm),
+            &format!("without {keep}, every commit would wait; add a standby, or turn `synchronous_mode_strict` off"),
+        );
+    }
+    found
+}
+
+/// Why the prepared `operation` no longer fits the cluster, for which `fresh` is planned now.
+pub(super) fn outdated(operation: &Operation, fresh: &Operation) -> Option<String> {
+    let names = |operation: &'_ Operation| operation.members.keys().cloned().collect::<BTreeSet<_>>();
+    let changed = names(operation).symmetric_difference(&names(fresh)).next().map(|name| format!("{name} has joined or left the cluster"));
+    fresh.assessment.problems.first().cloned().or(changed)
+}
+
+/// The cutover from the `former` data to `data`, or why it must not be committed.
+pub(super) fn cutover(operation: &Operation, config: &GlobalConfig, former: &Identity, data: &Identity) -> Result<Cutover, String> {
+    let mut fates = BTreeMap::from([(operation.coordinator.clone(), Fate::Installed)]);
+    for (name, progress) in operation.standbys() {
+        let fate = match progress {
+            Progress::Linked => Fate::Installed,
+            _ if operation.links(name) => Fate::Discarded,
+            _ if !operation.request.is_upgrade() => Fate::SetAside,
+            Progress::Stopped(_) => Fate::Kept,
+            _ => return Err(format!("{name} cannot be the way back: {}", why_unfinished(progress))),
+        };
+        fates.insert(name.to_owned(), fate);
+    }
+    let linking = || operation.standbys().filter(|(name, _)| operation.links(name));
+    if let Some((name, progress)) = linking().next().filter(|_| is_strict(config) && linking().all(|(_, done)| *done != Progress::Linked)) {
+        return Err(format!("no standby was upgraded, so every commit would wait for a clone; {name}: {}", why_unfinished(progress)));
+    }
+    Ok(Cutover { id: operation.id, former_system_id: former.system_id.clone(), former_major: former.major, data: data.clone(), fates })
+}
+
+pub(super) fn why_unfinished(progress: &Progress) -> &str {
+    if let Progress::Failed(reason) = progress { reason } else { "its agent did not finish in time" }
+}
+
+/// `stored` without the standbys that lack the new data. Each commit still needs as many of the others.
+pub(super) fn sync_after(stored: &SyncRecord, coordinator: &str, cutover: &Cutover) -> SyncRecord {
+    let installed = || cutover.fates.iter().filter(|(name, fate)| **fate == Fate::Installed && *name != coordinator);
+    let standbys: Vec<_> =
+        stored.standbys.iter().filter(|listed| installed().any(|(name, _)| listed.same_as_standby(name))).cloned().collect();
+    let quorum = stored.quorum.saturating_sub((stored.standbys.len() - standbys.len()) as u64);
+    SyncRecord { leader: Some(coordinator.into()), standbys, quorum }
+}
+
+fn kept(record: &Record) -> Option<&str> {
+    record.cutover.as_ref()?.fates.iter().find(|(_, fate)| **fate == Fate::Kept).map(|(name, _)| name.as_str())
+}
+
+fn is_parked(member: &Member) -> bool {
+    member.record.other.contains_key(FORMER_DATA)
+}
+
+fn streams(member: &Member) -> bool {
+    member.record.replication_state.as_deref() == Some(STREAMING)
+}
+
+fn is_strict(config: &GlobalConfig) -> bool {
+    config.synchronous_mode != SyncMode::Off && config.synchronous_mode_strict
+}

@@ -1,0 +1,193 @@
+//! The task that carries out this node's steps, one at a time.
+
+use std::pin::pin;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use anyhow::Result;
+use tokio::time::{Instant, sleep};
+
+use super::next::{Attempt, Facts, Step, must_settle, next};
+use super::{Loaded, Operator};
+use crate::cancel::{Cancel, CancelSource};
+use crate::decide::journal::{Record, Rule};
+use crate::postgres::cutover::{Conversion, Data, Work};
+use crate::routers::Drained;
+use crate::types::operation::Phase;
+
+/// The intervals between two reads of the record: while clients wait, during the rest of an operation, and with only local work left.
+pub(super) const URGENT: Duration = Duration::from_millis(30);
+const ACTIVE: Duration = Duration::from_millis(250);
+const SLOW: Duration = Duration::from_secs(2);
+
+/// What this process remembers about one operation.
+#[derive(Debug, Default)]
+pub(super) struct Session {
+    pub(super) id: u64,
+    attempted: Vec<Attempt>,
+    failure: Option<String>,
+    pub(super) conversion: Option<Conversion>,
+    /// What this standby presents for the new files.
+    pub(super) token: String,
+    pub(super) held_since: Option<Instant>,
+    /// The last classification of the data directory, with its cutover and its time.
+    data: Option<(Data, Option<u64>, Instant)>,
+}
+
+/// The routers' hold, whose lease is renewed while a step runs.
+#[derive(Debug, Default)]
+pub(super) struct Hold(Mutex<Option<Drained>>);
+
+impl Hold {
+    pub(super) fn set(&self, drained: Option<Drained>) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = drained;
+    }
+
+    fn renew(&self, lease: Duration) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).iter().for_each(|held| held.extend(lease));
+    }
+}
+
+impl Operator {
+    /// Takes part in operations until [`Operator::stop`]. Without one, it sends no request.
+    pub async fn run(&self) {
+        let (mut session, mut gate, stop) = (Session::default(), self.engine.gate.subscribe(), self.stop.token());
+        log(self.node.end_rehearsal().await);
+        let mut pause = (self.node.ledger() != Default::default()).then_some(Duration::ZERO);
+        let mut seen = Default::default();
+        loop {
+            let news = async { gate.wait_for(|gate| (gate.record.clone(), gate.reinitialize) != seen).await.is_ok() };
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => break,
+                true = news => {}
+                () = self.wake.notified() => {}
+                () = sleep(pause.unwrap_or_default()), if pause.is_some() => {}
+            }
+            seen = Some(gate.borrow()).map(|gate| (gate.record.clone(), gate.reinitialize)).unwrap_or_default();
+            pause = log(self.round(&mut session).await).unwrap_or(Some(SLOW));
+        }
+        log(self.leave(&session).await);
+    }
+
+    /// Observes, decides and carries out at most one step. Returns the time until the next round, unless the node is idle.
+    async fn round(&self, session: &mut Session) -> Result<Option<Duration>> {
+        let (stop, ledger) = (self.stop.token(), self.node.ledger());
+        let loaded = tokio::select! {
+            loaded = self.load() => loaded?,
+            () = stop.cancelled() => return Ok(None),
+        };
+        let Loaded { view, record, .. } = &loaded;
+        let (id, phase) = record.operation.as_ref().map_or((0, Phase::Done), |operation| (operation.id, operation.phase));
+        if id > session.id {
+            *session = Session { id, ..Session::default() };
+        }
+        if !(Phase::Stopping..=Phase::Finishing).contains(&phase)
+            || (phase >= Phase::Committed && view.leader_name() != Some(&self.engine.me))
+        {
+            self.hold.set(None);
+        }
+        session.conversion.take_if(|_| phase >= Phase::Committed);
+        let data = if must_settle(record, &ledger) { Some(self.data(session, &loaded).await?) } else { None };
+        let gate = self.engine.gate.borrow().clone();
+        let step = next(&Facts {
+            me: self.me(),
+            view,
+            record,
+            ledger: &ledger,
+            data,
+            attempted: &session.attempted,
+            failure: session.failure.as_deref(),
+            has_stopped: gate.stopped.is_some(),
+            is_primary: self.engine.primary_lease().is_some(),
+            holds_clients: session.held_since.is_some(),
+            reinitialize: gate.reinitialize,
+        });
+        if record.suspends(ledger.applied) != gate.record.suspends(ledger.applied) {
+            self.engine.wake();
+        }
+        if let Some(step) = step {
+            let outcome = self.supervise(&step, session, &loaded).await;
+            self.publish_ledger();
+            return outcome.map(|()| Some(Duration::ZERO));
+        }
+        Ok(match phase {
+            _ if (Phase::Confirmed..=Phase::Starting).contains(&phase) => Some(URGENT),
+            _ if !phase.has_ended() => Some(ACTIVE),
+            _ => data.map(|_| SLOW),
+        })
+    }
+
+    async fn data(&self, session: &mut Session, loaded: &Loaded) -> Result<Data> {
+        let cutover = loaded.record.cutover.as_ref();
+        let id = cutover.map(|cutover| cutover.id);
+        if let Some((data, ..)) = session.data.filter(|(_, of, at)| *of == id && at.elapsed() < SLOW) {
+            return Ok(data);
+        }
+        let data = self.node.classify(cutover, Work { settings: &self.host.settings(), cancel: &Cancel::never() }).await?;
+        Ok(session.data.insert((data, id, Instant::now())).0)
+    }
+
+    /// Runs `step` to its end, and cancels it when the agent stops or the operation no longer needs it.
+    async fn supervise(&self, step: &Step, session: &mut Session, loaded: &Loaded) -> Result<()> {
+        let what = format!("cluster operation: {step}");
+        tracing::info!("{what}");
+        self.engine.note(Record::new(Rule::Effect, what).fact("code", "operation"));
+        let (id, source, settings, stop) = (session.id, CancelSource::new(), self.host.settings(), self.stop.token());
+        let cancel = source.token();
+        let outcome = {
+            let mut running = pin!(self.carry_out(step, session, loaded, Work { settings: &settings, cancel: &cancel }));
+            let ended = tokio::select! {
+                outcome = &mut running => Some(outcome),
+                () = self.until_obsolete(step, id) => None,
+                () = stop.cancelled() => None,
+            };
+            source.cancel();
+            // Its file operations must not overlap those of the next step.
+            if let Some(outcome) = ended { outcome } else { running.await }
+        };
+        session.data = None;
+        let Step::Attempt(attempt) = step else { return outcome };
+        session.attempted.push(*attempt);
+        session.failure = outcome.err().map(|error| format!("{error:#}"));
+        Ok(())
+    }
+
+    async fn until_obsolete(&self, step: &Step, id: u64) {
+        let end = match step {
+            Step::Attempt(_) => Some(Phase::Committed),
+            Step::Analyze => Some(Phase::Done),
+            _ => None,
+        };
+        loop {
+            // The lease must outlast a read of the store.
+            self.hold.renew(self.config().drain().hold_timeout + self.deadline().remaining());
+            sleep(ACTIVE).await;
+            if let Some(end) = end
+                && let Ok(loaded) = self.load().await
+                && loaded.record.operation.is_none_or(|operation| operation.id != id || operation.phase >= end)
+            {
+                return;
+            }
+        }
+    }
+
+    /// Leaves no program running. A coordinator in mid-cutover rolls back, so that the others can fail over at once.
+    async fn leave(&self, session: &Session) -> Result<()> {
+        self.node.end_rehearsal().await?;
+        self.node.sweep().await?;
+        if session.attempted.contains(&Attempt::Begin) && self.node.ledger().stage.is_some() {
+            let reason = format!("the agent of {} was stopped", self.me());
+            let loaded = self.update(session.id, &self.stop.token(), |operation| operation.roll_back(&reason)).await?;
+            if loaded.record.operation.as_ref().is_some_and(|operation| operation.phase == Phase::RolledBack) {
+                let work = Work { settings: &self.host.settings(), cancel: &Cancel::never() };
+                self.node.undo(loaded.view.initialize.as_deref(), work).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn log<T>(outcome: Result<T>) -> Option<T> {
+    outcome.inspect_err(|error| tracing::warn!("cluster operation: {error:#}")).ok()
+}

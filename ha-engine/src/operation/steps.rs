@@ -1,0 +1,181 @@
+//! The steps that follow a commit or a rollback. Each is repeated until it succeeds.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use dcs_core::model::{Lsn, ServerState, Status, Timeline};
+use dcs_core::{Deadline, InitializeWrite};
+use serde_json::json;
+use tokio::time::sleep;
+
+use super::next::Step;
+use super::runner::Session;
+use super::{Loaded, Operator, plan, until_cancelled};
+use crate::cancel::Cancel;
+use crate::decide::election::history;
+use crate::driver::handle::Snapshot;
+use crate::postgres::cutover::Work;
+use crate::settings::SyncMode;
+use crate::types::observation::Monitor;
+use crate::types::operation::{Fate, Operation, Phase, Progress};
+use crate::types::server::{StopOutcome, StopRequest};
+use crate::types::sync_sample::SyncWord;
+
+/// How long a step waits for the standbys to stream again, or for the engine to complete a start.
+const REJOIN: Duration = Duration::from_secs(15);
+
+/// How often it runs a cycle meanwhile.
+const HURRY: Duration = Duration::from_millis(100);
+
+/// The time limit of a shutdown without `primary_stop_timeout`. A stuck archiver or walsender must not hold the clients forever.
+const SHUTDOWN: Duration = Duration::from_secs(90);
+
+impl Operator {
+    pub(super) async fn carry_out(&self, step: &Step, session: &mut Session, loaded: &Loaded, work: Work<'_>) -> Result<()> {
+        let change =
+            async |change: &(dyn Fn(&mut Operation) + Sync)| self.update(loaded.operation()?.id, work.cancel, change).await.map(drop);
+        let report = |operation: &mut Operation, progress| drop(operation.members.insert(self.me().to_owned(), progress));
+        match step {
+            Step::Attempt(attempt) => self.attempt(*attempt, session, loaded, work).await,
+            Step::Fail(reason) => {
+                change(&|operation| match operation.phase <= Phase::Stopping || operation.coordinator == self.me() {
+                    true => operation.roll_back(&format!("{}: {reason}", self.me())),
+                    false => report(operation, Progress::Failed(reason.clone())),
+                })
+                .await
+            }
+            Step::RollBack(reason) => change(&|operation| operation.roll_back(reason)).await,
+            Step::Advance(phase) => self.advance(loaded.operation()?, *phase, work, |_| ()).await,
+            Step::Undo => self.undo(loaded, work).await,
+            Step::ResetStore => self.reset_store(loaded, work).await,
+            Step::Adopt => self.adopt(loaded, work).await,
+            Step::Park => {
+                self.suspend(work.cancel).await?;
+                self.drain().await;
+                self.stop_server(work.cancel).await?;
+                self.node.park().await
+            }
+            Step::Discard => Ok(self.engine.postgres.remove_data_directory().await?),
+            Step::SetAside => self.node.set_aside(loaded.record.cutover.as_ref().context("the record has no cutover")?.id).await,
+            Step::Open => {
+                // That cycle has created the members' slots.
+                let has_cycled = |snapshot: &Snapshot| snapshot.task.is_none() && snapshot.last_wal_lsn.is_some();
+                self.hurry(work.cancel, has_cycled).await?;
+                self.advance(loaded.operation()?, Phase::Finishing, work, |_| ()).await
+            }
+            Step::Release => {
+                self.await_synchronous_standby(loaded, work.cancel).await?;
+                self.hold.set(None);
+                let held_ms = session.held_since.take().and_then(|since| u64::try_from(since.elapsed().as_millis()).ok());
+                change(&|operation| operation.held_ms = held_ms).await
+            }
+            Step::Analyze => {
+                let major = loaded.record.cutover.as_ref().map_or(0, |cutover| cutover.data.major);
+                let failure = until_cancelled(work.cancel, self.node.analyze(major)).await?.err();
+                let note = failure.map(|error| format!("ANALYZE has failed ({error:#}); run `vacuumdb --all --analyze-only`"));
+                self.advance(loaded.operation()?, Phase::Done, work, |operation| operation.assessment.notes.extend(note.clone())).await
+            }
+            Step::Tidy => self.node.tidy().await,
+            Step::Finish => change(&|operation| report(operation, Progress::Finished)).await,
+        }
+    }
+
+    /// Has the routers hold or move this server's clients.
+    pub(super) async fn drain(&self) {
+        self.hold.set(self.engine.routers.drain(&*self.engine.postgres, &self.config(), Some(SHUTDOWN)).await);
+    }
+
+    /// The engine must be [suspended](Self::suspend).
+    pub(super) async fn stop_server(&self, cancel: &Cancel) -> Result<()> {
+        ensure!(!cancel.is_cancelled(), "cancelled");
+        let outcome = self.engine.postgres.stop(StopRequest::fast(self.config().stop_timeout().or(Some(SHUTDOWN))), None).await;
+        ensure!(outcome != StopOutcome::Failed, "PostgreSQL could not be stopped");
+        self.tell_engine(|gate| gate.stopped = Some(outcome));
+        Ok(())
+    }
+
+    async fn undo(&self, loaded: &Loaded, work: Work<'_>) -> Result<()> {
+        let stage = self.node.ledger().stage.unwrap_or_default();
+        if !stage.moves.is_empty() {
+            // A stale read must not undo what has been committed. Only a write proves that the store has lost the operation.
+            if loaded.record.operation.as_ref().is_none_or(|operation| operation.id < stage.id) {
+                ensure!(self.store(loaded).await?, "the record has changed");
+            }
+            self.suspend(work.cancel).await?;
+        }
+        self.node.undo(loaded.view.initialize.as_deref(), work).await
+    }
+
+    /// Rewrites the keys that describe the former data. The dynamic configuration stays.
+    async fn reset_store(&self, loaded: &Loaded, work: Work<'_>) -> Result<()> {
+        let (operation, cutover) = (loaded.operation()?, loaded.record.cutover.as_ref().context("the record has no cutover")?);
+        let mut note = None;
+        if operation.request.goes_back() {
+            let failure = self.node.run_hook(cutover.former_major, cutover.data.major, work).await.err();
+            note = failure.map(|error| format!("switch the archive back manually: {error:#}"));
+        }
+        let (dcs, view, timeline) = (&self.engine.dcs, &loaded.view, Timeline(cutover.data.timeline));
+        let history = self.engine.postgres.history_file(timeline).await.map_or(json!([]), |(lines, written)| {
+            let written = dcs_core::model::ScheduledTime::from(&written).to_string();
+            history::rebuild(&lines, &written, view.history.as_ref(), timeline, &operation.coordinator, self.config().max_timelines_history)
+        });
+        // The next writes are unconditional, so they must not follow a stale read.
+        ensure!(self.store(loaded).await?, "the record has changed");
+        let deadline = self.deadline();
+        dcs.initialize(InitializeWrite::Overwrite, &cutover.data.system_id, deadline).await?;
+        dcs.set_history(&history, deadline).await?;
+        dcs.write_status(&Status { last_lsn: Lsn(cutover.data.checkpoint), ..Status::default() }, false, deadline).await?;
+        if !view.sync.is_empty() {
+            let sync = plan::sync_after(&view.sync.record, &operation.coordinator, cutover);
+            ensure!(dcs.set_sync(&sync, view.sync.revision.as_ref(), deadline).await?.is_applied(), "/sync has changed");
+        }
+        self.advance(operation, Phase::Starting, work, |operation| operation.assessment.notes.extend(note.clone())).await
+    }
+
+    async fn adopt(&self, loaded: &Loaded, work: Work<'_>) -> Result<()> {
+        self.suspend(work.cancel).await?;
+        let (cutover, was_parked) = (loaded.record.cutover.as_ref(), self.node.ledger().parked);
+        self.node.adopt(cutover, work).await?;
+        self.node.set_clone_urgent(was_parked);
+        self.tell_engine(|gate| (gate.has_new_data, gate.reinitialize) = (true, false));
+        self.publish_ledger();
+        if cutover.is_some_and(|cutover| cutover.fates.get(self.me()) == Some(&Fate::Installed)) {
+            let has_joined = |snapshot: &Snapshot| {
+                let server = snapshot.server.as_ref().filter(|server| server.state == ServerState::Running && snapshot.task.is_none());
+                server.is_some_and(|server| !matches!(&server.monitor, Monitor::Standby(standby) if !standby.is_streaming()))
+            };
+            self.hurry(work.cancel, has_joined).await?;
+        }
+        Ok(())
+    }
+
+    /// Runs cycles until the engine's state `is_ready`, at most for [`REJOIN`].
+    async fn hurry(&self, cancel: &Cancel, is_ready: impl Fn(&Snapshot) -> bool + Sync) -> Result<()> {
+        let (deadline, mut snapshots) = (Deadline::after(REJOIN), self.engine.subscribe());
+        while !is_ready(&self.engine.snapshot()) && !deadline.has_passed() {
+            let ready = async { snapshots.wait_for(|snapshot| is_ready(snapshot)).await.is_ok() };
+            if until_cancelled(cancel, tokio::time::timeout(HURRY, ready)).await?.is_err() && self.engine.snapshot().task.is_none() {
+                self.engine.wake();
+            }
+        }
+        Ok(())
+    }
+
+    /// The clients' first commits should be as safe as their last ones.
+    async fn await_synchronous_standby(&self, loaded: &Loaded, cancel: &Cancel) -> Result<()> {
+        let is_linked = |name: &str| loaded.operation().is_ok_and(|operation| operation.members.get(name) == Some(&Progress::Linked));
+        let is_expected = loaded.view.members.iter().any(|member| is_linked(member.name.as_str()) && !member.record.tags.nosync());
+        let deadline = Deadline::after(REJOIN);
+        while is_expected && self.config().synchronous_mode != SyncMode::Off && !deadline.has_passed() {
+            let senders = self.engine.postgres.synchronous_replication(deadline).await.map(|sample| sample.walsenders).unwrap_or_default();
+            if senders.iter().any(|sender| sender.sync >= SyncWord::Quorum) {
+                break;
+            }
+            if !senders.is_empty() {
+                self.engine.wake();
+            }
+            until_cancelled(cancel, sleep(HURRY / 2)).await?;
+        }
+        Ok(())
+    }
+}

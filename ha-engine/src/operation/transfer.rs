@@ -1,0 +1,76 @@
+//! Passes the new version's files from the primary to the standbys.
+//!
+//! Both sides are authenticated through the store, whatever the REST API requires: the record has the hash of each standby's token, and
+//! that of the files.
+
+use std::io::SeekFrom;
+use std::time::Duration;
+
+use anyhow::{Result, anyhow, ensure};
+use serde_json::json;
+use tokio::fs::File;
+use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _, AsyncWriteExt as _};
+
+use super::{Loaded, Operator, Refusal, until_cancelled};
+use crate::cancel::Cancel;
+use crate::postgres::cutover::digest_of;
+use crate::types::operation::{Digest, Phase, Progress};
+
+/// The most bytes in one response.
+const PIECE: u64 = 8 << 20;
+
+/// The time limit of one request, and how often it is tried.
+const REQUEST: Duration = Duration::from_secs(20);
+const ATTEMPTS: u32 = 3;
+
+pub(super) fn new_token() -> Result<String> {
+    let mut random = [0; 32];
+    aws_lc_rs::rand::fill(&mut random).map_err(|_| anyhow!("the system has no random numbers"))?;
+    Ok(digest_of(random.as_slice())?.sha256)
+}
+
+pub(super) fn hash(token: &str) -> Result<String> {
+    Ok(digest_of(token.as_bytes())?.sha256)
+}
+
+impl Operator {
+    /// The next piece of the files from `offset`, for the standby that has `token`.
+    ///
+    /// # Errors
+    ///
+    /// No standby of a running upgrade has that token.
+    pub async fn files(&self, token: &str, offset: u64) -> Result<Vec<u8>, Refusal> {
+        let (loaded, holder) = (self.load().await?, Progress::Stopped(hash(token)?));
+        let serving = loaded.record.active().filter(|operation| operation.phase == Phase::Installing && operation.coordinator == self.me());
+        if !serving.is_some_and(|operation| operation.standbys().any(|(_, progress)| *progress == holder)) {
+            return Err(Refusal::Denied);
+        }
+        let read = async {
+            let (mut file, mut piece) = (File::open(self.node.bundle().await).await?, Vec::with_capacity(PIECE as usize));
+            file.seek(SeekFrom::Start(offset)).await?;
+            file.take(PIECE).read_to_end(&mut piece).await?;
+            anyhow::Ok(piece)
+        };
+        Ok(read.await?)
+    }
+
+    pub(super) async fn fetch(&self, loaded: &Loaded, token: &str, bundle: &Digest, cancel: &Cancel) -> Result<()> {
+        let (mut file, mut offset, mut failures) = (File::create(self.node.bundle().await).await?, 0, 0);
+        while offset < bundle.bytes {
+            let request = self.call(&loaded.operation()?.coordinator, loaded, "files", json!({"token": token, "offset": offset}), REQUEST);
+            match until_cancelled(cancel, request).await? {
+                Ok(piece) => {
+                    ensure!(!piece.is_empty(), "the primary's files end early");
+                    file.write_all(&piece).await?;
+                    (offset, failures) = (offset + piece.len() as u64, 0);
+                }
+                Err(error) => {
+                    failures += 1;
+                    ensure!(failures < ATTEMPTS, "cannot fetch the new files: {error}");
+                    tokio::time::sleep(Duration::from_millis(200)).await;
+                }
+            }
+        }
+        Ok(file.flush().await?)
+    }
+}

@@ -1,0 +1,71 @@
+//! The programs of one major version.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use dcs_core::Deadline;
+
+use crate::cancel::Cancel;
+use crate::postgres::config::parameters::parse_version_output;
+use crate::postgres::datadir::control_data;
+use crate::postgres::process::runner::Program;
+use crate::postgres::server::write_config::on_path;
+use crate::postgres::{PROGRAM, blocking};
+use crate::settings::OperationSettings;
+use crate::types::operation::Identity;
+use crate::types::server::ControlData;
+
+#[derive(Clone, Debug)]
+pub(super) struct Installation {
+    pub(super) directory: PathBuf,
+    /// Such as 180002.
+    pub(super) version: u32,
+}
+
+impl Installation {
+    /// Looks in `quorate.bin_dirs`, or else in the `known` directories and in those of Debian's and the RPM packages.
+    pub(super) async fn find(major: u32, settings: &OperationSettings, known: [PathBuf; 2]) -> Result<Self> {
+        let packaged = [format!("/usr/lib/postgresql/{major}/bin"), format!("/usr/pgsql-{major}/bin")];
+        let named = settings.bin_dirs.get(&major);
+        let usual = || known.into_iter().chain(packaged.iter().map(PathBuf::from)).collect();
+        for directory in named.map_or_else(usual, |named| vec![named.clone()]) {
+            let postgres = blocking(move || std::path::absolute(on_path(directory.join("postgres")))).await?;
+            let done = Program::new(&postgres).arg("--version").run(&Cancel::never(), Some(Deadline::after(PROGRAM))).await;
+            if let Some(version) = done.ok().and_then(|done| parse_version_output(&done.stdout)).filter(|found| found / 10_000 == major) {
+                return Ok(Self { directory: postgres.parent().unwrap_or(&postgres).to_owned(), version });
+            }
+        }
+        match named {
+            Some(named) => bail!("{} has no PostgreSQL {major}; install it there, or correct `quorate.bin_dirs`", named.display()),
+            None => bail!(
+                "PostgreSQL {major} is not in {}; install it, or add its directory to `quorate.bin_dirs` and reload",
+                packaged.join(" or ")
+            ),
+        }
+    }
+
+    pub(super) fn major(&self) -> u32 {
+        self.version / 10_000
+    }
+
+    pub(super) fn program(&self, name: &str) -> Program {
+        Program::new(self.directory.join(name))
+    }
+
+    /// The control file of `data`, with times in UTC.
+    pub(super) async fn control(&self, data: &Path) -> Result<ControlData> {
+        let program = self.program("pg_controldata").arg(data).in_english().env("TZ", "UTC");
+        let done = program.run(&Cancel::never(), Some(Deadline::after(PROGRAM))).await?;
+        ensure!(done.success() && !done.stdout.contains("WARNING"), "cannot read the control file of {}: {}", data.display(), done.stderr);
+        control_data::parse(&done.stdout).context("pg_controldata has printed no cluster state")
+    }
+
+    pub(super) fn identity(&self, control: &ControlData) -> Result<Identity> {
+        Ok(Identity {
+            system_id: control.system_id().context("the control file has no system identifier")?.as_str().to_owned(),
+            major: self.major(),
+            timeline: control.checkpoint_timeline.max(control.minimum_recovery_timeline).context("the control file has no timeline")?.0,
+            checkpoint: control.checkpoint.0,
+        })
+    }
+}

@@ -1,0 +1,340 @@
+//! One node's part of a major upgrade or a restore. [`crate::operation`] decides what happens when.
+//!
+//! Nothing here starts the cluster's own server. Until [`Node::adopt`], every change can be [undone](Node::undo).
+
+mod bundle;
+mod installation;
+mod restore;
+mod scratch;
+mod survey;
+mod swap;
+#[cfg(test)]
+mod tests;
+mod tree;
+mod upgrade;
+
+use std::io::Read as _;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+
+use anyhow::{Context as _, Result, ensure};
+use dcs_core::model::{Role, ServerState};
+
+pub(crate) use self::bundle::digest_of;
+use self::installation::Installation;
+use self::swap::Places;
+pub(crate) use self::upgrade::Conversion;
+use super::datadir::markers::cutover::Programs;
+pub(crate) use super::datadir::markers::cutover::{Ledger, Outcome, Stage};
+use super::datadir::{data_dir, volumes};
+use super::{LocalPostgres, blocking, locked};
+use crate::cancel::Cancel;
+use crate::ports::Postgres as _;
+use crate::settings::OperationSettings;
+use crate::types::operation::{Cutover, Identity};
+use crate::types::request::{Assessment, Request};
+
+/// The settings and the cancellation of one step.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Work<'a> {
+    pub(crate) settings: &'a OperationSettings,
+    pub(crate) cancel: &'a Cancel,
+}
+
+/// How a data directory relates to a cutover.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Data {
+    Empty,
+    Current,
+    Former,
+}
+
+/// The local files of an operation, and their ledger.
+#[derive(Debug)]
+pub(crate) struct Node {
+    postgres: Arc<LocalPostgres>,
+    /// `postgresql.bin_dir`.
+    configured: PathBuf,
+    ledger: Mutex<Ledger>,
+    /// Held while the rehearsal's directory is in use.
+    rehearsal: tokio::sync::Mutex<()>,
+}
+
+impl Node {
+    /// Reads the ledger, and has `postgres` use the programs of the last upgrade.
+    pub(crate) async fn open(postgres: Arc<LocalPostgres>) -> Result<Self, String> {
+        let (data_dir, configured) = (postgres.data_dir(), postgres.settings().postgresql.bin_dir.clone());
+        let bin_dir = configured.clone();
+        let read = move || Ledger::read(&data_dir).map(|ledger| (ledger.programs_for(&data_dir, &bin_dir), ledger));
+        let (programs, ledger) = blocking(read).await?;
+        programs.into_iter().for_each(|programs| postgres.use_programs(programs));
+        Ok(Self { postgres, configured, ledger: Mutex::new(ledger), rehearsal: tokio::sync::Mutex::default() })
+    }
+
+    pub(crate) fn ledger(&self) -> Ledger {
+        locked(&self.ledger).clone()
+    }
+
+    async fn change(&self, change: impl FnOnce(&mut Ledger)) -> Result<()> {
+        let (mut next, data_dir) = (self.ledger(), self.postgres.data_dir());
+        let has_no_stage = next.stage.is_none();
+        change(&mut next);
+        let (written, next) = blocking(move || (next.write(&data_dir), next)).await;
+        match written {
+            // Without a stage, the next agent derives the same from the store.
+            Err(error) if has_no_stage && next.stage.is_none() => tracing::warn!("cannot write {error}"),
+            written => written.context("cannot write the operation's marker")?,
+        }
+        *locked(&self.ledger) = next;
+        Ok(())
+    }
+
+    async fn change_stage(&self, change: impl FnOnce(&mut Stage)) -> Result<()> {
+        self.stage()?;
+        self.change(|ledger| ledger.stage.as_mut().map_or((), change)).await
+    }
+
+    fn stage(&self) -> Result<Stage> {
+        self.ledger().stage.context("the operation's marker is missing")
+    }
+
+    async fn places(&self) -> Places {
+        let data_dir = self.postgres.data_dir();
+        blocking(move || Places::of(&data_dir)).await
+    }
+
+    async fn on_disk<T: Send + 'static>(&self, work: impl FnOnce(&Places) -> Result<T> + Send + 'static) -> Result<T> {
+        let data_dir = self.postgres.data_dir();
+        blocking(move || work(&Places::of(&data_dir))).await
+    }
+
+    async fn find(&self, major: u32, work: Work<'_>) -> Result<Installation> {
+        Installation::find(major, work.settings, [self.postgres.settings().postgresql.bin_dir.clone(), self.configured.clone()]).await
+    }
+
+    /// The programs for what is in the data directory now.
+    async fn installed(&self, work: Work<'_>) -> Result<Installation> {
+        let major = self.on_disk(|places| data_dir::major_version(&places.data).context("the data directory has no cluster")).await?;
+        self.find(major / 10_000, work).await
+    }
+
+    /// Where the server has stopped. Fails unless that was a clean shutdown.
+    pub(crate) async fn stopped_at(&self, work: Work<'_>) -> Result<Identity> {
+        let programs = self.installed(work).await?;
+        let control = programs.control(&self.postgres.data_dir()).await?;
+        ensure!(control.cluster_state.starts_with("shut down"), "PostgreSQL did not shut down cleanly: it is {}", control.cluster_state);
+        programs.identity(&control)
+    }
+
+    /// Without a cutover, any data count as former ones.
+    pub(crate) async fn classify(&self, cutover: Option<&Cutover>, work: Work<'_>) -> Result<Data> {
+        let look = |places: &Places| {
+            // Every version's control file begins with the system identifier.
+            let mut id = [0; 8];
+            if !data_dir::lacks_control_file(&places.data) {
+                std::fs::File::open(places.data.join("global/pg_control"))?.read_exact(&mut id)?;
+            }
+            Ok((data_dir::is_empty(&places.data)?, u64::from_ne_bytes(id).to_string()))
+        };
+        let (is_empty, system_id) = self.on_disk(look).await?;
+        Ok(match cutover.filter(|cutover| cutover.data.system_id == system_id) {
+            _ if is_empty => Data::Empty,
+            None => Data::Former,
+            Some(cutover) if cutover.former_system_id != system_id => Data::Current,
+            Some(cutover) => {
+                let programs = self.installed(work).await?;
+                let own = programs.identity(&programs.control(&self.postgres.data_dir()).await?)?;
+                if own.timeline >= cutover.data.timeline { Data::Current } else { Data::Former }
+            }
+        })
+    }
+
+    /// Checks this node, and leaves no file behind. The coordinator gets the names of all `members`. `former_major` is the version that
+    /// the cluster would go back to.
+    pub(crate) async fn assess(
+        &self,
+        request: &Request,
+        members: Option<&[String]>,
+        former_major: Option<u32>,
+        work: Work<'_>,
+    ) -> Assessment {
+        let _alone = self.rehearsal.lock().await;
+        let checks = async {
+            self.clear_rehearsal().await?;
+            let renamed = self.postgres.settings().postgresql.bin_name.0.iter().any(|(usual, name)| usual != name);
+            ensure!(!renamed, "`postgresql.bin_name` renames PostgreSQL's programs; use the manual procedure");
+            self.on_disk(|places| places.check().and(places.check_leftovers())).await?;
+            if let Some(major) = former_major {
+                self.find(major, work).await?;
+            }
+            match (request, members) {
+                (Request::Upgrade { to, .. }, _) => self.assess_upgrade(*to, members, work).await,
+                (Request::GoBack {}, Some(_)) => self.stopped_at(work).await.map(|_| Assessment::default()),
+                (Request::Restore { target }, Some(members)) => {
+                    self.on_disk(restore::check_space).await?;
+                    self.assess_restore(target, members, work).await
+                }
+                (_, None) => self.on_disk(restore::check_space).await.map(|()| Assessment::default()),
+            }
+        };
+        let found = checks.await;
+        self.clear_rehearsal().await.and(found).unwrap_or_else(|error| Assessment::refusal(format!("{error:#}")))
+    }
+
+    /// Waits for a running check, and removes what a killed one has left.
+    pub(crate) async fn end_rehearsal(&self) -> Result<()> {
+        let _alone = self.rehearsal.lock().await;
+        self.clear_rehearsal().await
+    }
+
+    async fn clear_rehearsal(&self) -> Result<()> {
+        let directory = self.places().await.rehearsal;
+        if tokio::fs::try_exists(&directory).await.unwrap_or_default() {
+            scratch::sweep(&directory, None).await?;
+            blocking(move || tree::remove(&directory)).await?;
+        }
+        Ok(())
+    }
+
+    /// Begins the stage of operation `id` with an empty work directory. An earlier attempt must have been undone.
+    async fn open_stage(&self, id: u64) -> Result<Places> {
+        ensure!(self.ledger().stage.is_none_or(|stage| stage.moves.is_empty()), "an earlier attempt has not been undone");
+        self.tidy().await?;
+        let volumes = self.on_disk(|places| places.check_leftovers().and(Ok(places.volumes()))).await?;
+        self.change(|ledger| ledger.stage = Some(Stage { id, volumes, ..Stage::default() })).await?;
+        self.on_disk(|places| {
+            tree::remove(&places.work)?;
+            tree::create(&places.work).and(Ok(places.clone()))
+        })
+        .await
+    }
+
+    /// Begins the stage of a member that makes no new data itself.
+    pub(crate) async fn begin(&self, id: u64) -> Result<()> {
+        self.open_stage(id).await.map(drop)
+    }
+
+    /// The file that the primary packs, and that a standby receives.
+    pub(crate) async fn bundle(&self) -> PathBuf {
+        self.places().await.bundle()
+    }
+
+    /// Where the operation `id` keeps this node's former data.
+    pub(crate) async fn former(&self, id: u64) -> PathBuf {
+        self.places().await.former(id)
+    }
+
+    /// Puts the new data, with the present configuration, in the place of the stopped server's.
+    pub(crate) async fn install(&self) -> Result<()> {
+        let stage = self.stage()?;
+        self.on_disk(move |places| {
+            ensure!(places.volumes() == stage.volumes, "the tablespaces have changed since the restore");
+            tree::carry_over(&places.data, &places.new_data())?;
+            stage.volumes.iter().chain([&places.work]).try_for_each(|path| tree::sync(path))
+        })
+        .await?;
+        self.exchange(Outcome::Open).await
+    }
+
+    async fn exchange(&self, outcome: Outcome) -> Result<()> {
+        ensure!(self.postgres.postmaster().await.is_none(), "another program has started PostgreSQL");
+        let (stage, places) = (self.stage()?, self.places().await);
+        let kept = stage.versions.is_none().then(|| places.former(stage.id));
+        let former = kept.clone().unwrap_or_else(|| places.linked_remains());
+        let moves = self.on_disk(move |places| places.exchange(&former)).await?;
+        self.change_stage(|stage| {
+            stage.moves.extend(moves.clone());
+            (stage.former, stage.outcome) = (kept, outcome);
+        })
+        .await?;
+        blocking(move || swap::apply(&moves)).await
+    }
+
+    /// Renames the stopped server's data, and leaves an empty data directory for a clone.
+    pub(crate) async fn set_aside(&self, id: u64) -> Result<()> {
+        self.open_stage(id).await?;
+        self.on_disk(|places| tree::create(&places.new_data())).await?;
+        self.exchange(Outcome::Committed).await
+    }
+
+    /// Ends the programs of an interrupted step.
+    pub(crate) async fn sweep(&self) -> Result<()> {
+        let (Some(stage), places) = (self.ledger().stage, self.places().await) else { return Ok(()) };
+        // `pg_upgrade` starts a server on the old data.
+        scratch::sweep(&places.work, Some(&*places.data).filter(|_| !stage.moves.is_empty())).await
+    }
+
+    /// Puts the old data back. The archive follows if they are still those of the cluster `system_id`.
+    pub(crate) async fn undo(&self, system_id: Option<&str>, work: Work<'_>) -> Result<()> {
+        let Some(stage) = self.ledger().stage else { return Ok(()) };
+        self.sweep().await?;
+        if !stage.moves.is_empty() {
+            blocking(move || swap::reverse(&stage.moves)).await?;
+            self.forget_data().await;
+        }
+        if let Some((from, to)) = stage.versions.filter(|_| stage.hook_ran)
+            && self.stopped_at(work).await.is_ok_and(|own| Some(&*own.system_id) == system_id)
+            && let Err(error) = self.run_hook(to, from, work).await
+        {
+            tracing::error!("cannot switch the archive back to PostgreSQL {from}; do that manually: {error:#}");
+        }
+        self.change_stage(|stage| (stage.moves, stage.outcome, stage.hook_ran) = (Vec::new(), Outcome::Undone, false)).await
+    }
+
+    /// Records that the data predate a cutover.
+    pub(crate) async fn park(&self) -> Result<()> {
+        self.change(|ledger| ledger.parked = true).await
+    }
+
+    /// Records that the data directory reflects `cutover`, and switches to its programs. From here on nothing is undone.
+    pub(crate) async fn adopt(&self, cutover: Option<&Cutover>, work: Work<'_>) -> Result<()> {
+        let mut next = Ledger { parked: false, ..self.ledger() };
+        if let Some(Cutover { id, data: Identity { major, .. }, .. }) = cutover {
+            let directory = self.find(*major, work).await?.directory;
+            (next.applied, next.programs) = (*id, Some(Programs { configured: self.configured.clone(), major: *major, directory }));
+        }
+        next.stage.iter_mut().for_each(|stage| (stage.moves, stage.outcome) = (Vec::new(), Outcome::Committed));
+        self.change(|ledger| ledger.clone_from(&next)).await?;
+        next.programs.into_iter().for_each(|programs| self.postgres.use_programs(programs));
+        if self.postgres.postmaster().await.is_none() {
+            self.forget_data().await;
+        }
+        Ok(())
+    }
+
+    /// Makes the next base backup ask for a fast checkpoint, because the cluster may have no standby until it ends.
+    pub(crate) fn set_clone_urgent(&self, is_urgent: bool) {
+        self.postgres.cached().is_clone_urgent = is_urgent;
+    }
+
+    /// Makes the port look at the data directory afresh. A primary keeps its role, and with it its synchronous standbys.
+    async fn forget_data(&self) {
+        let postgres = &self.postgres;
+        postgres.forget_version();
+        {
+            let mut cached = postgres.cached();
+            (cached.control_file, cached.recovery, cached.rewind_program, cached.postmaster) = (None, None, None, None);
+            (cached.cluster_timeline, cached.pinned_timeline, cached.copied, cached.unread) = (None, None, false, false);
+            cached.databases.clear();
+        }
+        postgres.set_state(ServerState::Stopped);
+        match postgres.role_from_data_directory().await {
+            Role::Primary if postgres.role() != Role::Primary => postgres.set_role(Role::Demoted),
+            role => postgres.set_role(role),
+        }
+    }
+
+    /// Ends the stage: completes committed renames, and removes the temporary files.
+    pub(crate) async fn tidy(&self) -> Result<()> {
+        let Some(stage) = self.ledger().stage else { return Ok(()) };
+        self.sweep().await?;
+        if stage.outcome == Outcome::Committed && !stage.moves.is_empty() {
+            let moves = stage.moves.clone();
+            blocking(move || swap::apply(&moves)).await?;
+            self.change_stage(|stage| stage.moves.clear()).await?;
+        }
+        let data_dir = self.postgres.data_dir();
+        self.on_disk(move |places| places.tidy(&stage).map(|()| volumes::record(&data_dir))).await?;
+        self.change(|ledger| ledger.stage = None).await
+    }
+}

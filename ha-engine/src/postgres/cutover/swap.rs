@@ -1,0 +1,208 @@
+//! Exchanges a node's data for new ones by renames, which can be repeated or reversed after a crash. All functions block.
+//!
+//! ```text
+//!   DATA.operation/new ─► DATA ─► DATA.operation/old, or DATA.former-TIME
+//!   VOLUME/quorate.new/* ─► VOLUME/* ─► VOLUME/quorate.former/*
+//! ```
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, ensure};
+
+use super::tree::{self, entries};
+use crate::postgres::datadir::layout::{beside, without_trailing_slash};
+use crate::postgres::datadir::markers::cutover::{Move, Outcome, Stage};
+use crate::postgres::datadir::{data_dir, volumes};
+
+const NEW: &str = "quorate.new";
+const FORMER: &str = "quorate.former";
+
+/// Where the former data keep what they had on other volumes.
+const EVACUATED: &str = "quorate.volumes";
+
+/// The directories of an operation, which share the file system of the data.
+#[derive(Clone, Debug)]
+pub(super) struct Places {
+    /// The data directory itself, if `data_dir` is a symbolic link.
+    pub(super) data: PathBuf,
+    pub(super) work: PathBuf,
+    pub(super) rehearsal: PathBuf,
+}
+
+impl Places {
+    /// Also works while the data directory is renamed.
+    pub(super) fn of(data_dir: &Path) -> Self {
+        let mut data = without_trailing_slash(&std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.to_owned()));
+        for _ in 0..40 {
+            let Ok(target) = fs::read_link(&data) else { break };
+            data = without_trailing_slash(&data.with_file_name("").join(target));
+        }
+        let data = data.parent().and_then(|parent| Some(fs::canonicalize(parent).ok()?.join(data.file_name()?))).unwrap_or(data);
+        Self { work: beside(&data, "operation"), rehearsal: beside(&data, "rehearsal"), data }
+    }
+
+    pub(super) fn new_data(&self) -> PathBuf {
+        self.work.join("new")
+    }
+
+    pub(super) fn linked_remains(&self) -> PathBuf {
+        self.work.join("old")
+    }
+
+    pub(super) fn bundle(&self) -> PathBuf {
+        self.work.join("bundle")
+    }
+
+    /// Where the operation `id` keeps the former data.
+    pub(super) fn former(&self, id: u64) -> PathBuf {
+        let time = jiff::Timestamp::from_second(i64::try_from(id).unwrap_or_default()).unwrap_or_default();
+        beside(&self.data, &time.strftime("former-%Y%m%dT%H%M%SZ").to_string())
+    }
+
+    pub(super) fn volumes(&self) -> Vec<PathBuf> {
+        links(&self.data).into_iter().map(|(_, volume)| volume).collect()
+    }
+
+    /// Refuses a layout that renames cannot exchange. Creates the rehearsal's directory.
+    pub(super) fn check(&self) -> Result<()> {
+        let shown = self.data.display();
+        // pg_upgrade and pg_ctl pass paths through a shell.
+        let is_plain = self.data.to_str().is_some_and(|path| !path.contains(['\'', '"', '$', '`', '\\', '\n']));
+        ensure!(is_plain, "the path {shown} has a quote, a dollar sign or a backslash; rename the directory");
+        tree::create(&self.rehearsal).with_context(|| format!("the agent's user must be able to write to the parent of {shown}"))?;
+        let linked = fs::hard_link(self.data.join("PG_VERSION"), self.rehearsal.join("link"));
+        ensure!(linked.is_ok(), "{shown} is a mount point, or its file system has no hard links; move the data to a subdirectory");
+        let device = self.data.metadata()?.dev();
+        for entry in entries(&self.data)? {
+            let is_mount = entry.symlink_metadata().is_ok_and(|found| found.is_dir() && found.dev() != device);
+            ensure!(!is_mount, "{} is a mount point; mount it elsewhere, and link to it", entry.display());
+            let is_foreign_link = tree::is_of_postgresql(&entry) && entry.is_symlink() && tree::name(&entry) != "pg_wal";
+            ensure!(!is_foreign_link, "{} is a symbolic link; move its files into the data directory", entry.display());
+        }
+        for place in entries(&self.data.join("pg_tblspc"))?.into_iter().chain(self.volumes()) {
+            let is_inside = fs::canonicalize(&place).is_ok_and(|place| place.starts_with(&self.data));
+            ensure!(!is_inside, "{} is a tablespace or a linked WAL directory inside the data directory; move it out", place.display());
+        }
+        Ok(())
+    }
+
+    /// Refuses what a lost marker may have left, because that can be the only copy of the data.
+    pub(super) fn check_leftovers(&self) -> Result<()> {
+        for path in self.volumes().iter().map(|volume| volume.join(FORMER)).chain([self.linked_remains()]) {
+            ensure!(!path.exists(), "{} is left from an earlier operation; remove it if you do not need it", path.display());
+        }
+        Ok(())
+    }
+
+    /// Refuses files of version `major` in the tablespaces, because a rollback removes such files.
+    pub(super) fn check_tablespaces(&self, major: u32) -> Result<()> {
+        let found = self.volumes().iter().find_map(|volume| volumes::version_directories(volume, Some(major * 10_000)).pop());
+        found.map_or(Ok(()), |path| Err(anyhow::anyhow!("{} is in the way of PostgreSQL {major}; move it away", path.display())))
+    }
+
+    /// Moves the WAL of the new data to the volume of the present WAL.
+    pub(super) fn stage_wal(&self) -> Result<()> {
+        let Some((_, volume)) = volumes::wal_link(&self.data) else { return Ok(()) };
+        let wal = self.new_data().join("pg_wal");
+        stage(&wal, &wal, &volume)
+    }
+
+    /// The renames that move the present data to `former`, and the new data, if any, into their place.
+    pub(super) fn exchange(&self, former: &Path) -> Result<Vec<Move>> {
+        let mut moves = Vec::new();
+        let own: BTreeSet<PathBuf> = volumes::own_entries(&self.data, data_dir::major_version(&self.data)).into_iter().collect();
+        for volume in BTreeSet::from_iter(self.volumes()) {
+            tree::create(&volume.join(FORMER))?;
+            for entry in own.iter().filter(|entry| entry.parent() == Some(&volume)) {
+                moves.push(planned(entry, volume.join(FORMER).join(tree::name(entry)))?);
+            }
+            for entry in entries(&volume.join(NEW))? {
+                moves.push(planned(&entry, volume.join(tree::name(&entry)))?);
+            }
+        }
+        moves.push(planned(&self.data, former.to_owned())?);
+        if self.new_data().exists() {
+            moves.push(planned(&self.new_data(), self.data.clone())?);
+        }
+        Ok(moves)
+    }
+
+    /// The rename after which the present data cannot be started. `pg_upgrade --link` makes the same one.
+    pub(super) fn disabling(&self) -> Result<Move> {
+        planned(&self.data.join("global/pg_control"), self.data.join("global/pg_control.old"))
+    }
+
+    /// Removes what a stage without pending renames has left, and takes former data off the volumes, which a base backup needs empty.
+    pub(super) fn tidy(&self, stage: &Stage) -> Result<()> {
+        let is_committed = stage.outcome == Outcome::Committed;
+        if let Some(former) = stage.former.as_ref().filter(|_| is_committed) {
+            evacuate(former, &stage.volumes)?;
+        }
+        for volume in &stage.volumes {
+            [volume.join(NEW), beside(&volume.join(NEW), "partial")].iter().try_for_each(|path| tree::remove(path))?;
+            match stage.versions {
+                Some(_) if is_committed => tree::remove(&volume.join(FORMER))?,
+                Some((_, new)) => {
+                    volumes::version_directories(volume, Some(new * 10_000)).iter().try_for_each(|path| tree::remove(path))?
+                }
+                None => {}
+            }
+            // This removes only an empty directory.
+            let _ = fs::remove_dir(volume.join(FORMER));
+        }
+        ensure!(is_committed || !self.linked_remains().exists(), "{} still has the old data", self.work.display());
+        Ok(tree::remove(&self.work)?)
+    }
+}
+
+fn links(data: &Path) -> Vec<(PathBuf, PathBuf)> {
+    volumes::wal_link(data).into_iter().chain(volumes::tablespace_links(data)).collect()
+}
+
+/// Moves `directory` of the new data to `volume`, where it waits for the exchange, and points their `link` there.
+pub(super) fn stage(directory: &Path, link: &Path, volume: &Path) -> Result<()> {
+    ensure!(!volume.join(NEW).exists(), "{} holds both WAL and a tablespace, or has a leftover `{NEW}`", volume.display());
+    tree::transfer(directory, &volume.join(NEW))?;
+    tree::relink(link, volume)
+}
+
+fn evacuate(former: &Path, volumes: &[PathBuf]) -> Result<()> {
+    for (link, volume) in links(former).iter().filter(|(_, volume)| volumes.contains(volume)) {
+        let place = Path::new(EVACUATED).join(tree::name(link));
+        tree::create(&former.join(EVACUATED))?;
+        tree::transfer(&volume.join(FORMER), &former.join(&place))?;
+        tree::relink(link, &Path::new(if link.parent() == Some(former) { "" } else { ".." }).join(place))?;
+    }
+    Ok(())
+}
+
+fn planned(from: &Path, to: PathBuf) -> Result<Move> {
+    let inode = from.symlink_metadata().with_context(|| format!("cannot find {}", from.display()))?.ino();
+    Ok(Move { from: from.to_owned(), to, inode })
+}
+
+/// Carries out the renames that have not happened.
+pub(super) fn apply(moves: &[Move]) -> Result<()> {
+    rename(moves.iter().map(|planned| (&*planned.from, &*planned.to, planned.inode)))
+}
+
+/// Reverses the renames that have happened.
+pub(super) fn reverse(moves: &[Move]) -> Result<()> {
+    rename(moves.iter().rev().map(|planned| (&*planned.to, &*planned.from, planned.inode)))
+}
+
+fn rename<'a>(moves: impl Iterator<Item = (&'a Path, &'a Path, u64)>) -> Result<()> {
+    let mut parents = BTreeSet::new();
+    for (from, to, inode) in moves {
+        let is_at = |path: &Path| path.symlink_metadata().is_ok_and(|found| found.ino() == inode);
+        if is_at(from) {
+            fs::rename(from, to).with_context(|| format!("cannot rename {} to {}", from.display(), to.display()))?;
+        }
+        ensure!(is_at(to), "neither {} nor {} is the file that the operation has recorded", from.display(), to.display());
+        parents.extend(from.parent().into_iter().chain(to.parent()));
+    }
+    Ok(parents.into_iter().filter(|parent| parent.exists()).try_for_each(|parent| File::open(parent)?.sync_all())?)
+}

@@ -1,0 +1,118 @@
+//! Lists, copies and moves directory trees. All functions block, and their errors name the path.
+
+use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, symlink};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result};
+
+pub(super) use crate::postgres::datadir::layout::remove;
+use crate::postgres::datadir::layout::{beside, sync_directory};
+
+/// The entries of a data directory that PostgreSQL creates and that hold its data.
+const OF_POSTGRESQL: &str = "PG_VERSION base global pg_commit_ts pg_dynshmem pg_logical pg_multixact pg_notify pg_replslot pg_serial \
+    pg_snapshots pg_stat pg_stat_tmp pg_subtrans pg_tblspc pg_twophase pg_wal pg_xact";
+
+/// The beginnings of the names that describe one set of data, or one run of its server.
+const TRANSIENT: &str = "backup_ current_logfiles lost+found pg_upgrade_output.d postmaster. quorate. recovery.signal tablespace_map";
+
+pub(super) fn name(path: &Path) -> &str {
+    path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
+}
+
+pub(super) fn is_of_postgresql(path: &Path) -> bool {
+    OF_POSTGRESQL.split(' ').any(|known| known == name(path))
+}
+
+/// The sorted entries of `directory`. A missing directory has none.
+pub(super) fn entries(directory: &Path) -> Result<Vec<PathBuf>> {
+    let listed = match fs::read_dir(directory) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        listed => listed.and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect()),
+    };
+    let mut paths: Vec<PathBuf> = listed.with_context(|| format!("cannot list {}", directory.display()))?;
+    paths.sort();
+    Ok(paths)
+}
+
+/// The bytes of the files at and below `path`. Files may vanish meanwhile, and links are not followed.
+pub(super) fn size(path: &Path) -> u64 {
+    match fs::symlink_metadata(path) {
+        Ok(found) if found.is_dir() => entries(path).unwrap_or_default().iter().map(|entry| size(entry)).sum(),
+        found => found.map_or(0, |found| found.len()),
+    }
+}
+
+/// Creates a private directory, unless it exists.
+pub(super) fn create(directory: &Path) -> Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(directory).with_context(|| format!("cannot create {}", directory.display()))
+}
+
+/// Flushes the file system of `path`. That is much faster than a flush of each of its new files.
+pub(super) fn sync(path: &Path) -> Result<()> {
+    File::open(path).and_then(|file| Ok(nix::unistd::syncfs(file)?)).with_context(|| format!("cannot sync {}", path.display()))
+}
+
+/// Makes `link` a symbolic link to `target`, atomically.
+pub(super) fn relink(link: &Path, target: &Path) -> Result<()> {
+    let next = beside(link, "next");
+    remove(&next)?;
+    let linked = symlink(target, &next).and_then(|()| fs::rename(&next, link)).and_then(|()| sync_directory(link));
+    linked.with_context(|| format!("cannot link {}", link.display()))
+}
+
+/// Copies a tree. Large files, such as logs, become hard links where that is possible.
+fn copy(from: &Path, to: &Path) -> Result<()> {
+    const LARGE: u64 = 1 << 20;
+    let copied = fs::symlink_metadata(from).and_then(|found| {
+        if found.is_symlink() {
+            symlink(fs::read_link(from)?, to)?;
+        } else if found.is_dir() {
+            fs::DirBuilder::new().mode(found.mode() | 0o700).create(to)?;
+        } else if found.is_file() && (found.len() < LARGE || fs::hard_link(from, to).is_err()) {
+            fs::copy(from, to)?;
+        }
+        Ok(found.is_dir())
+    });
+    if copied.with_context(|| format!("cannot copy {} to {}", from.display(), to.display()))? {
+        entries(from)?.iter().try_for_each(|entry| copy(entry, &to.join(entry.file_name().unwrap_or_default())))?;
+    }
+    Ok(())
+}
+
+/// Moves a directory, also to another file system. A second call completes an interrupted one.
+pub(super) fn transfer(from: &Path, to: &Path) -> Result<()> {
+    if !to.exists() && fs::rename(from, to).is_err() {
+        let partial = beside(to, "partial");
+        remove(&partial)?;
+        copy(from, &partial)?;
+        sync(&partial)?;
+        fs::rename(&partial, to)?;
+    }
+    sync_directory(to)?;
+    Ok(remove(from)?)
+}
+
+/// Gives the data in `new` the configuration, certificates and other files of the operator that are in `old`.
+pub(super) fn carry_over(old: &Path, new: &Path) -> Result<()> {
+    let is_transient = |path: &Path| TRANSIENT.split(' ').any(|start| name(path).starts_with(start));
+    for path in entries(new)?.iter().filter(|path| !is_of_postgresql(path)) {
+        // A restored directory without configuration files may hold an extension's data.
+        if !path.is_dir() || is_transient(path) || entries(path)?.iter().any(|file| is_configuration(file)) {
+            remove(path)?;
+        }
+    }
+    for path in entries(old)?.iter().filter(|path| !is_of_postgresql(path) && !is_transient(path)) {
+        let target = new.join(path.file_name().unwrap_or_default());
+        if !target.exists() || (path.is_dir() && entries(path)?.iter().any(|file| is_configuration(file))) {
+            remove(&target)?;
+            copy(path, &target)?;
+        }
+    }
+    Ok(fs::set_permissions(new, fs::metadata(old)?.permissions())?)
+}
+
+fn is_configuration(file: &Path) -> bool {
+    file.extension().is_some_and(|extension| ["conf", "crt", "pem"].iter().any(|known| extension == *known))
+}

@@ -1,0 +1,229 @@
+//! The content of the store's `operation` key. Every change is a compare-and-set, so an operation is either committed or rolled back.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use dcs_core::model::{ClusterView, OperationKey};
+use serde::{Deserialize, Serialize};
+
+use super::request::{Assessment, Request};
+
+const FORMAT: u32 = 1;
+
+/// The field of a member key that says that the member stays stopped, because its data predate the last cutover.
+pub const FORMER_DATA: &str = "former_data";
+
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) struct Record {
+    format: u32,
+    /// The current or the last one.
+    pub(crate) operation: Option<Operation>,
+    /// That of the last operation that was committed.
+    pub(crate) cutover: Option<Cutover>,
+}
+
+impl Default for Record {
+    fn default() -> Self {
+        Self { format: FORMAT, operation: None, cutover: None }
+    }
+}
+
+impl Record {
+    /// Omits a cutover that `view` has outlived, as after a manual upgrade.
+    pub(crate) fn read(key: &OperationKey, view: &ClusterView) -> Result<Self, String> {
+        let text = key.text.trim_start_matches('\u{feff}').trim();
+        let mut record: Self = match serde_json::from_str(text) {
+            _ if text.is_empty() => Self::default(),
+            Ok(record @ Self { format: FORMAT, .. }) => record,
+            Ok(Self { format, .. }) => return Err(format!("the store's `operation` key has format {format}; upgrade Quorate")),
+            Err(error) => return Err(format!("the store's `operation` key is damaged ({error}); delete it with the store's own tool")),
+        };
+        if let Some(stored) = view.system_id() {
+            record.cutover.take_if(|cutover| stored.as_str() != cutover.former_system_id && stored.as_str() != cutover.data.system_id);
+        }
+        Ok(record)
+    }
+
+    /// The operation, unless it has ended.
+    pub(crate) fn active(&self) -> Option<&Operation> {
+        self.operation.as_ref().filter(|operation| !operation.phase.has_ended())
+    }
+
+    /// Whether a node that has applied the cutover `applied` must make no HA decision.
+    pub(crate) fn suspends(&self, applied: u64) -> bool {
+        self.active().is_some_and(|operation| (Phase::Stopping..=Phase::Committed).contains(&operation.phase))
+            || self.cutover.as_ref().is_some_and(|cutover| cutover.id != applied)
+    }
+}
+
+/// A major upgrade or a restore, and how far it has come.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[non_exhaustive]
+pub struct Operation {
+    /// Higher than that of any earlier operation, and usually the Unix time of the request.
+    pub id: u64,
+    /// What was asked.
+    pub request: Request,
+    /// How far it has come.
+    pub phase: Phase,
+    /// The member that makes the new data.
+    pub coordinator: String,
+    /// What the checks have found, and what has happened since.
+    pub assessment: Assessment,
+    /// Why it was rolled back.
+    pub error: Option<String>,
+    /// How long the primary was out of service, if its agent has run throughout.
+    pub held_ms: Option<u64>,
+    /// Whether a client has seen it end. Until then the same request resumes it, and starts no other.
+    pub acknowledged: bool,
+    /// Includes the coordinator.
+    pub(crate) members: BTreeMap<String, Progress>,
+    /// Where the old primary has stopped.
+    pub(crate) shutdown: Option<Identity>,
+    pub(crate) bundle: Option<Digest>,
+}
+
+impl Operation {
+    /// The current or last operation in `key`.
+    ///
+    /// # Errors
+    ///
+    /// The message for a key that cannot be read.
+    pub fn read(key: &OperationKey) -> Result<Option<Self>, String> {
+        Ok(Record::read(key, &ClusterView::default())?.operation)
+    }
+
+    /// The members that take part, each with whether it has finished its own work and cleaned up.
+    pub fn members(&self) -> impl Iterator<Item = (&str, bool)> {
+        self.members.iter().map(|(name, progress)| (name.as_str(), *progress == Progress::Finished))
+    }
+
+    pub(crate) fn standbys(&self) -> impl Iterator<Item = (&str, &Progress)> {
+        self.members.iter().filter(|(name, _)| **name != self.coordinator).map(|(name, progress)| (name.as_str(), progress))
+    }
+
+    /// Whether the standby `name` is meant to keep its table files.
+    pub(crate) fn links(&self, name: &str) -> bool {
+        self.request.is_upgrade() && self.request.kept() != Some(name)
+    }
+
+    pub(crate) fn roll_back(&mut self, reason: &str) {
+        if self.phase < Phase::Committed {
+            (self.phase, self.error) = (Phase::RolledBack, Some(reason.to_owned()));
+        }
+    }
+}
+
+impl fmt::Display for Operation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let doing = match (self.phase, &self.request) {
+            (Phase::Preparing, Request::Upgrade { .. }) => "checking the members and rehearsing",
+            (Phase::Preparing, Request::Restore { .. }) => "restoring beside the current data",
+            (Phase::Preparing, _) => "checking the members",
+            (Phase::Ready, _) => "waiting for confirmation",
+            (Phase::Confirmed, _) => "preparing the cutover",
+            (Phase::Stopping, _) => "holding clients and stopping PostgreSQL",
+            (Phase::Converting, _) => "running pg_upgrade",
+            (Phase::Installing, _) => "installing the new data",
+            (Phase::Committed, _) => "updating the store",
+            (Phase::Starting, _) => "starting the primary",
+            (Phase::Finishing, Request::Upgrade { .. }) => "starting the standbys and collecting statistics",
+            (Phase::Finishing, _) => "cloning the standbys",
+            (Phase::Done, _) => "done",
+            (Phase::RolledBack, _) => "rolled back",
+        };
+        write!(f, "{}: {doing}", self.request)
+    }
+}
+
+/// The phases of an operation, in order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Phase {
+    /// Every member checks itself, and the coordinator rehearses or restores. The cluster serves.
+    Preparing,
+    /// The operation waits for its confirmation.
+    Ready,
+    /// The coordinator checks the cluster again, and runs a checkpoint.
+    Confirmed,
+    /// Routers hold the clients, and the primary stops. Elections are suspended until [`Phase::Starting`].
+    Stopping,
+    /// The primary runs `pg_upgrade`, and the standbys stop.
+    Converting,
+    /// The members put the new data in place.
+    Installing,
+    /// The new data are the cluster's. The operation can no longer be aborted.
+    Committed,
+    /// The store describes the new data, and a primary starts on them.
+    Starting,
+    /// The standbys start or are cloned, and the clients resume.
+    Finishing,
+    /// The operation has succeeded.
+    Done,
+    /// The operation has failed or was aborted, and the cluster keeps its old data.
+    RolledBack,
+}
+
+impl Phase {
+    /// Whether no phase follows.
+    pub fn has_ended(self) -> bool {
+        self >= Self::Done
+    }
+}
+
+/// What a member has done.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Progress {
+    Pending,
+    Prepared,
+    Drained,
+    /// With the SHA-256 of the token that it presents for the new files. Only a writer of the store can therefore fetch them.
+    Stopped(String),
+    Linked,
+    /// It must be cloned, for this reason.
+    Failed(String),
+    Finished,
+}
+
+/// What a control file says.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) struct Identity {
+    pub(crate) system_id: String,
+    /// Such as 18.
+    pub(crate) major: u32,
+    pub(crate) timeline: u32,
+    pub(crate) checkpoint: u64,
+}
+
+/// Identifies the files that the standbys fetch.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) struct Digest {
+    pub(crate) bytes: u64,
+    pub(crate) sha256: String,
+}
+
+/// A change of the cluster's data. It stays in the store, for members that return later.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) struct Cutover {
+    pub(crate) id: u64,
+    pub(crate) former_system_id: String,
+    pub(crate) former_major: u32,
+    pub(crate) data: Identity,
+    /// A member without an entry keeps its data, and stays stopped until it is reinitialized.
+    pub(crate) fates: BTreeMap<String, Fate>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Fate {
+    /// It has the new data.
+    Installed,
+    /// It removes its data, and is cloned.
+    Discarded,
+    /// It renames its data, and is cloned.
+    SetAside,
+    /// It stays stopped as the way back.
+    Kept,
+}
