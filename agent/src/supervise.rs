@@ -12,6 +12,7 @@ use std::time::Duration;
 use dcs_core::{Clock, Dcs, chain};
 use ha_engine::EngineHandle;
 use ha_engine::driver::{Ended, Engine, Parts};
+use ha_engine::operation::Operator;
 use ha_engine::postgres::{LocalPostgres, umask};
 use ha_engine::settings::{EffectiveSettings, SettingsError, SettingsSource};
 use ha_engine::watchdog::MachineWatchdog;
@@ -20,6 +21,7 @@ use tokio::task::JoinHandle;
 
 use self::builder::{AgentBuilder, Process};
 use self::lifetime::{Lifetime, StopOnDrop};
+use self::operations::{AgentHost, OperatorTask};
 use self::reload::{Link, ReloadingSource};
 use self::running::Running;
 use crate::client::http::{HttpClientError, HttpClientSettings};
@@ -180,9 +182,20 @@ impl Agent {
         }
         let lease_guard = guard.clone().map_or_else(|| guard::relief(&effective, &*clock), |guard| Arc::new(guard) as _);
         let peers_of_engine = Arc::clone(&peers) as _;
-        let parts = Parts { dcs, postgres, peers: peers_of_engine, watchdog, lease_guard, clock, source, settings: effective };
+        let parts = Parts {
+            dcs,
+            postgres: Arc::clone(&postgres) as _,
+            peers: peers_of_engine,
+            watchdog,
+            lease_guard,
+            clock,
+            source,
+            settings: effective,
+        };
         let (mut engine, handle) = Engine::new(parts);
         let handle = handle.supervised_by(Arc::new(link.clone()));
+        let host = Arc::new(AgentHost { settings: Arc::clone(&settings), peers: Arc::clone(&peers) });
+        let operator = Arc::new(Operator::open(handle.clone(), postgres, host).await.map_err(StartError::Refused)?);
         let (rest_settings, mut warnings) = settings.local().rest_api()?;
         let timeouts = RestTimeouts::read(settings.local().tree(), &mut warnings);
         let started = if raft.is_some() {
@@ -194,13 +207,13 @@ impl Agent {
         for warning in warnings {
             tracing::warn!("{warning}");
         }
-        let host = rest::Host::new(Arc::clone(&peers), Arc::clone(&settings), process.upgrader.clone());
+        let host = rest::Host::new(Arc::clone(&peers), Arc::clone(&settings), process.upgrader.clone(), Arc::clone(&operator));
         let rest = Arc::new(rest::serve_for(Some(host), &rest_settings, timeouts, handle.clone(), Arc::clone(&peers) as _, raft).await?);
         // Routers retry twice a second. One in this process has to open the store first.
         let has_router = settings.local().router().is_ok_and(|router| router.is_some());
         handle.routers().await_calls(Duration::from_millis(if has_router { 5000 } else { 1500 }));
-        let engine = tokio::spawn(engine.run());
-        Ok((Running { handle, engine, rest, settings, peers, guard, upgrader: process.upgrader, reloads, followed }, link))
+        let (engine, operator) = (tokio::spawn(engine.run()), OperatorTask::start(operator));
+        Ok((Running { handle, engine, operator, rest, settings, peers, guard, upgrader: process.upgrader, reloads, followed }, link))
     }
 
     /// A handle to the engine. A clone keeps the agent running after the `Agent` is dropped, but not after [`Agent::run`] is cancelled.
@@ -286,6 +299,7 @@ async fn client(ctl: CtlSettings) -> Result<reqwest::Client, HttpClientError> {
 pub(super) mod builder;
 pub(super) mod guard;
 mod lifetime;
+mod operations;
 mod reload;
 mod running;
 #[cfg(feature = "raft")]

@@ -254,6 +254,10 @@ impl LocalConfig {
         Ok(RouterSettings::read(&self.root())?)
     }
 
+    pub(crate) fn operations(&self) -> Result<ha_engine::settings::OperationSettings, ConfigError> {
+        Ok(super::sections::operations::read(&self.root())?)
+    }
+
     /// How is logged, and what is doubtful about it.
     ///
     /// # Errors

@@ -21,6 +21,7 @@ pub(super) fn effective(local: &LocalConfig, dynamic: &Map<String, Value>) -> Re
     let root = Section::root(&merged.tree, local.places());
     check_citus(&root)?;
     site(local)?;
+    local.operations()?;
     if let Some(guard) = lease_guard(&root)? {
         global.lease_guard = guard;
     }
@@ -71,7 +72,7 @@ pub(super) fn problems(local: &LocalConfig) -> Vec<ConfigError> {
         watchdog::check(&root).err(),
     ];
     let store = local.store().and_then(|store| Ok(super::stores::check(&store)?));
-    let others = [local.log().err(), local.ctl().err(), local.router().err(), store.err()];
+    let others = [local.log().err(), local.ctl().err(), local.router().err(), local.operations().err(), store.err()];
     of_keys.into_iter().flatten().map(ConfigError::from).chain(others.into_iter().flatten()).collect()
 }
 

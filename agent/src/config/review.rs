@@ -120,8 +120,11 @@ pub(crate) fn mistakes_given(document: &Map<String, Value>, accepted: &[&Vec<Str
         };
         Some(format!("`{key}` is {}, and must be {complaint}: {effect}", quoted(value)))
     });
-    let local_only = merge::LOCAL_ONLY.iter().filter(|key| at(document, &format!("postgresql.{key}")).is_some());
-    let local_only = local_only.map(|key| format!("`postgresql.{key}` is ignored here: it belongs in each node's own file"));
+    let of_operations = super::sections::operations::KEYS.map(|key| format!("quorate.{key}"));
+    let local_only = merge::LOCAL_ONLY.iter().map(|key| format!("postgresql.{key}")).chain(of_operations);
+    let local_only = local_only
+        .filter(|key| at(document, key).is_some())
+        .map(|key| format!("`{key}` is ignored here: it belongs in each node's own file"));
     let values = timings.into_iter().chain(merged).chain(by_rule).map(invalid);
     let keys = schema::misspelt_dynamic_keys(document).into_iter().chain(local_only).chain(misplaced_parameters(document)).map(unknown);
     let is_accepted = |name: &str| !accepted.is_empty() && accepted.iter().all(|names| names.contains(&name.to_ascii_lowercase()));

@@ -21,7 +21,7 @@ use super::rest_client::RestClient;
 use super::rolling::Step;
 use super::settings::Settings;
 use super::topology::Topology;
-use super::{check, open};
+use super::{Assessment, Operation, OperationRequest, check, open};
 use crate::check::Report;
 use crate::client::peers::HttpPeers;
 use crate::config::typed::Tls;
@@ -244,6 +244,33 @@ impl Client {
     /// has changed, and with [`ErrorKind::Invalid`] if the agents would not use a value as written.
     pub async fn patch_config(&self, base: &Config, patch: &Value) -> Result<Config, Error> {
         self.operations().patch_config(base, patch).await
+    }
+
+    /// The current or last major upgrade or restore.
+    pub async fn operation(&self) -> Result<Option<Operation>, Error> {
+        Ok(self.operations().operation().await?.1)
+    }
+
+    /// Runs the checks of `request` on every member, and changes nothing. An upgrade is rehearsed on a copy of the schema.
+    pub async fn check_operation(&self, request: &OperationRequest) -> Result<Assessment, Error> {
+        self.operations().check_operation(request).await
+    }
+
+    /// Starts an operation, or resumes the one with the same request, and waits until it is [ready](super::Phase::Ready) or further. The
+    /// cluster keeps serving. After [`ErrorKind::Failed`] its data are unchanged.
+    pub async fn prepare_operation(&self, request: &OperationRequest) -> Result<Operation, Error> {
+        self.operations().prepare_operation(request, &mut |_| ()).await
+    }
+
+    /// Cuts over, and waits until the members are back in service. The agents go on if the future is dropped. The client's timeout applies
+    /// to each phase, except those that depend on the size of the data.
+    pub async fn complete_operation(&self, prepared: &Operation, mut progress: impl FnMut(&Operation) + Send) -> Result<Operation, Error> {
+        self.operations().complete_operation(prepared, &mut progress).await
+    }
+
+    /// Rolls `operation` back. Fails with [`ErrorKind::Conflict`] once it has been committed.
+    pub async fn abort_operation(&self, operation: &Operation) -> Result<(), Error> {
+        self.operations().abort_operation(operation).await
     }
 
     /// Whether the cluster would survive the loss of its primary. An unreachable store or member is a finding.

@@ -18,6 +18,7 @@ mod changes;
 pub(crate) mod check;
 mod client;
 pub(crate) mod config;
+mod cutover;
 mod error;
 pub(crate) mod handover;
 pub(crate) mod journal;
@@ -31,6 +32,8 @@ pub(crate) mod settings;
 #[cfg(test)]
 mod tests;
 mod topology;
+
+pub use ha_engine::operation::{Assessment, Operation, Phase, RecoveryTarget, Request as OperationRequest};
 
 pub use self::changes::{Change, Changes, LeaderChange, Reason};
 pub use self::client::{Client, ClientBuilder};

@@ -5,8 +5,8 @@ mod manual;
 use std::ffi::OsString;
 
 use super::commands::{
-    check, cluster_role, dsn, edit_config, failover, flush, history, list, pause, query, reinit, reload, remove, restart, show_config,
-    switchover, upgrade_agent, version, why,
+    check, cluster_role, cutover, dsn, edit_config, failover, flush, history, list, pause, query, reinit, reload, remove, restart,
+    show_config, switchover, upgrade_agent, version, why,
 };
 use super::render::output::Format;
 pub use super::syntax::usage::{missing_cluster, unreadable_file};
@@ -42,6 +42,7 @@ pub(crate) enum Job {
     Check(check::Options),
     RollingRestart(restart::Options),
     UpgradeAgent(upgrade_agent::Options),
+    Cutover(cutover::Options),
 }
 
 impl Job {
@@ -52,6 +53,8 @@ impl Job {
             Self::Check(_) => "check",
             Self::RollingRestart(_) => "restart",
             Self::UpgradeAgent(_) => "upgrade-agent",
+            Self::Cutover(options) if options.is_restore => "restore",
+            Self::Cutover(_) => "upgrade-postgres",
         }
     }
 }

@@ -1,5 +1,6 @@
 //! The clap definition of `quoratectl`. Doc comments here are the help texts.
 
+pub(crate) mod cutover;
 #[cfg(feature = "raft")]
 pub(crate) mod raft;
 pub(crate) mod usage;
@@ -116,6 +117,8 @@ pub(crate) enum OnClusters {
     Remove(TypedRemove),
     /// Restart cluster member
     Restart(TypedRestart),
+    /// Restore the cluster to a point in time, beside its current data
+    Restore(cutover::TypedRestore),
     /// Resume auto failover
     Resume(TypedPause),
     /// Show cluster configuration
@@ -126,6 +129,8 @@ pub(crate) enum OnClusters {
     Topology(TypedTopology),
     /// Replace running agents by their installed binary, without restarting PostgreSQL
     UpgradeAgent(TypedUpgradeAgent),
+    /// Upgrade the cluster to a new major version of PostgreSQL
+    UpgradePostgres(cutover::TypedUpgradePostgres),
     /// Output version of quoratectl, or of the agents of a cluster
     Version(TypedVersion),
     /// Show the decisions that members made, and their reasons

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use ha_engine::operation::Operator;
 use http::Method;
 
 use super::throttle::Throttle;
@@ -21,6 +22,7 @@ pub(crate) struct Host {
     pub(super) settings: Arc<AgentSettings>,
     /// Present if the agent is the whole process.
     pub(super) upgrader: Option<Upgrader>,
+    pub(super) operator: Arc<Operator>,
     pub(super) routers: RouterLog,
     pub(super) diagnostics: Throttle<Bytes>,
     pub(super) check: Throttle<Bytes>,
@@ -31,12 +33,13 @@ pub(crate) struct Host {
 }
 
 impl Host {
-    pub(crate) fn new(peers: Arc<HttpPeers>, settings: Arc<AgentSettings>, upgrader: Option<Upgrader>) -> Self {
+    pub(crate) fn new(peers: Arc<HttpPeers>, settings: Arc<AgentSettings>, upgrader: Option<Upgrader>, operator: Arc<Operator>) -> Self {
         let seconds = Duration::from_secs;
         Self {
             peers,
             settings,
             upgrader,
+            operator,
             routers: RouterLog::default(),
             diagnostics: Throttle::new(seconds(1)),
             check: Throttle::new(seconds(5)),

@@ -86,6 +86,10 @@ impl Reply {
         Self { status, shape: Shape::Body("text/plain; charset=utf-8", Bytes::from(text)), headers: Vec::new() }
     }
 
+    pub(super) fn binary(content: Vec<u8>) -> Self {
+        Self { status: StatusCode::OK, shape: Shape::Body("application/octet-stream", content.into()), headers: Vec::new() }
+    }
+
     /// A file that is built into the program.
     pub(super) fn file(content_type: &'static str, content: &'static str) -> Self {
         Self { status: StatusCode::OK, shape: Shape::Body(content_type, Bytes::from_static(content.as_bytes())), headers: Vec::new() }

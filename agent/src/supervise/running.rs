@@ -13,6 +13,7 @@ use tokio::sync::watch;
 use tokio::task::{JoinError, JoinHandle};
 
 use super::lifetime::Lifetime;
+use super::operations::OperatorTask;
 use super::reload::{Followed, log_failure};
 use super::{StartError, client};
 use crate::client::peers::HttpPeers;
@@ -27,6 +28,7 @@ const SHUTDOWN_CHECKPOINT: Duration = Duration::from_secs(10);
 pub(super) struct Running {
     pub(super) handle: EngineHandle,
     pub(super) engine: JoinHandle<Ended>,
+    pub(super) operator: OperatorTask,
     pub(super) rest: Arc<RestServer>,
     pub(super) settings: Arc<AgentSettings>,
     pub(super) peers: Arc<HttpPeers>,
@@ -43,6 +45,7 @@ impl Running {
         loop {
             tokio::select! {
                 ended = &mut self.engine => {
+                    self.operator.stop().await;
                     self.rest.shutdown().await;
                     return outcome(ended);
                 }
@@ -57,6 +60,7 @@ impl Running {
                 }
             }
         }
+        self.operator.stop().await;
         let _held = drain_routers(&self.handle).await;
         self.handle.routers().close();
         // Clients get "connection refused" while PostgreSQL is being stopped.

@@ -63,7 +63,8 @@ fn validate_settings(local: &LocalConfig, options: ValidateOptions) -> Vec<Strin
     let consul = local.tree().get("consul").cloned().unwrap_or_default();
     let partners = local.value("raft.partner_addrs").and_then(Value::as_array);
     let is_one_machine = partners.is_some_and(|partners| !partners.is_empty() && partners.iter().all(checks::is_loopback));
-    let context = Context { options, bin_dir: text("bin_dir"), bin_name, consul, is_one_machine };
+    let bin_dir = ha_engine::postgres::bin_dir_in_use(text("data_dir").as_ref(), text("bin_dir").as_ref()).to_string_lossy().into_owned();
+    let context = Context { options, bin_dir, bin_name, consul, is_one_machine };
     let tree = Value::Object(local.tree().clone());
     let low_ttl = tree.pointer("/bootstrap/dcs/quorate/low_ttl").and_then(values::bool_word).unwrap_or(false);
     // The rules know Patroni's stores only. Another one is checked by its factory, among the problems below.
@@ -292,7 +293,7 @@ impl Rule {
             },
             Self::Either(rules) => either(rules, value, context),
             Self::BinDirectory => match value.as_str() {
-                Some(directory) => checks::bin_directory(directory, context)
+                Some(_) => checks::bin_directory(&context.bin_dir, context)
                     .into_iter()
                     .map(|reason| Outcome::wrong(None, reason, Severity::Value))
                     .collect(),

@@ -6,11 +6,13 @@ use clap::ValueEnum;
 
 use super::{Command, Extras, Job, Request};
 use crate::console::failure::Failure;
+use crate::control::{OperationRequest, RecoveryTarget};
 use crate::ctl::commands::{
-    check, cluster_role, dsn, edit_config, failover, flush, history, list, pause, query, reinit, reload, remove, restart, show_config,
-    switchover, upgrade_agent, version, why,
+    check, cluster_role, cutover, dsn, edit_config, failover, flush, history, list, pause, query, reinit, reload, remove, restart,
+    show_config, switchover, upgrade_agent, version, why,
 };
 use crate::ctl::render::output::Format;
+use crate::ctl::syntax::cutover::{TypedCutover, TypedRestore, TypedUpgradePostgres};
 use crate::ctl::syntax::{
     OnClusters, OptionalCluster, RequiredCluster, Typed, TypedCommand, TypedDemoteCluster, TypedEditConfig, TypedFlush, TypedFormat,
     TypedPause, TypedQuery, TypedRestart, TypedUpgradeAgent, Watch, usage,
@@ -92,6 +94,14 @@ impl OnClusters {
             Self::UpgradeAgent(TypedUpgradeAgent { cluster, members, force }) => {
                 return Ok(Job::UpgradeAgent(upgrade_agent::Options { target: cluster.target(), members, force: force.force }));
             }
+            Self::UpgradePostgres(TypedUpgradePostgres { to, keep, go_back, common }) => {
+                let request = to.map(|to| OperationRequest::upgrade(to, keep.as_deref())).or(go_back.then(OperationRequest::go_back));
+                return common.job(program, false, request, "'--to'");
+            }
+            Self::Restore(TypedRestore { to_time, to_lsn, to_name, common }) => {
+                let target = to_time.map(RecoveryTarget::Time).or(to_lsn.map(RecoveryTarget::Lsn)).or(to_name.map(RecoveryTarget::Name));
+                return common.job(program, true, target.map(OperationRequest::restore), "'--to-time', '--to-lsn' or '--to-name'");
+            }
             Self::Restart(typed) if typed.rolling => return Ok(Job::RollingRestart(typed.options())),
             Self::DemoteCluster(typed) => Command::ClusterRole(typed.options()),
             Self::PromoteCluster(typed) => Command::ClusterRole(cluster_role::Options {
@@ -170,6 +180,16 @@ impl OnClusters {
             Self::Dsn(typed) => Command::Dsn(dsn::Options { target: typed.cluster.target(), role: typed.role, member: typed.member }),
         };
         Ok(Job::Command(command, extras))
+    }
+}
+
+impl TypedCutover {
+    /// `required` names the options that make a `request`.
+    fn job(self, program: &str, is_restore: bool, request: Option<OperationRequest>, required: &str) -> Result<Job, Failure> {
+        let (target, is_complete) = (Target { cluster: Some(self.cluster), ..Target::default() }, request.is_some() || self.abort);
+        let request = request.filter(|_| !self.abort);
+        let job = Job::Cutover(cutover::Options { target, is_restore, request, check: self.check, force: self.force.force });
+        if is_complete { Ok(job) } else { Err(usage::of_command(program, job.name(), format!("Missing option {required}."))) }
     }
 }
 

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use ha_engine::operation::FORMER_DATA;
 use tokio::time::Instant;
 
 use super::next_round;
 use crate::console::failure::Failure;
-use crate::ctl::context::Context;
+use crate::ctl::context::{Cluster, Context};
 use crate::ctl::render::member_table::{self, Shown};
 use crate::ctl::render::output::Format;
 use crate::ctl::target::Target;
@@ -64,8 +65,22 @@ pub(crate) async fn run_in_site(context: &mut Context, options: Options, site: O
             let groups = context.load_groups(cluster).await?;
             let shown = Shown { name: &cluster.name, extended: options.extended, format: options.format };
             context.console.write(&member_table::render_site(&groups, shown, site.as_deref()))?;
+            if options.format.is_drawn() {
+                operation_footer(context, cluster).await.iter().try_for_each(|line| context.console.line(line))?;
+            }
         }
         let Some(every) = options.every else { return Ok(()) };
         next_round(started, every).await;
+    }
+}
+
+/// The lines about a major upgrade or a restore.
+async fn operation_footer(context: &Context, cluster: &Cluster) -> Vec<String> {
+    match context.on(cluster).operation().await {
+        Ok((_, Some(operation))) if !operation.phase.has_ended() => vec![format!(" Operation: {operation}")],
+        Ok((view, _)) => (view.members.iter().filter(|member| member.record.other.contains_key(FORMER_DATA)))
+            .map(|member| format!(" Stopped with the data from before the last upgrade or restore: {}", member.name))
+            .collect(),
+        Err(error) => vec![format!(" Operation: unknown: {error}")],
     }
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod check;
 pub mod cluster_role;
+pub(crate) mod cutover;
 pub mod dsn;
 pub mod edit_config;
 pub mod failover;

@@ -9,6 +9,7 @@ mod config;
 mod failsafe;
 mod health;
 mod journal;
+mod operation;
 mod raft;
 mod reinitialize;
 mod reload;
@@ -97,7 +98,7 @@ async fn with_host<'a, F: Future<Output = Reply>>(app: &'a App, route: impl FnOn
 }
 
 /// Every request that changes something, by its method and the first element of its path. All of them are subject to access control.
-pub(super) const ACTIONS: [(&str, &str, Action); 14] = [
+pub(super) const ACTIONS: [(&str, &str, Action); 15] = [
     ("PATCH", "config", Action::PatchConfig),
     ("PUT", "config", Action::PutConfig),
     ("POST", "reload", Action::Reload),
@@ -108,6 +109,7 @@ pub(super) const ACTIONS: [(&str, &str, Action); 14] = [
     ("DELETE", "switchover", Action::DeleteSwitchover),
     ("POST", "failover", Action::Failover),
     ("POST", "failsafe", Action::Failsafe),
+    ("POST", "operation", Action::Operation),
     ("POST", "router", Action::Router),
     ("POST", "sigterm", Action::Sigterm),
     ("POST", "upgrade", Action::Upgrade),
@@ -127,6 +129,7 @@ pub(super) enum Action {
     DeleteSwitchover,
     Failover,
     Failsafe,
+    Operation,
     Router,
     Sigterm,
     Upgrade,
@@ -154,6 +157,7 @@ impl Action {
             Self::Failover => switchover::post(app, headers, body, switchover::Kind::Failover).await,
             Self::DeleteSwitchover => switchover::delete(app).await,
             Self::Failsafe => failsafe::post(app, headers, body).await,
+            Self::Operation => with_host(app, |host| operation::post(app, host, uri, headers, body)).await,
             Self::Router => router::post(app, headers, body).await,
             Self::Upgrade => upgrade::post(app).await,
             Self::Validate => with_host(app, |host| validate::post(app, host, headers, body)).await,

@@ -67,6 +67,7 @@ async fn state(app: &App, host: &Host) -> Value {
         "store": {"reachable": snapshot.fresh_view(app.handle.clock().now()).is_some(), "last_seen": snapshot.dcs_last_seen},
         "cluster": app.handle.last_view().map(|view| cluster_json(&view, app.modes(&view))),
         "members": statuses.0.iter().map(member).collect::<Map<_, _>>(),
+        "operation": host.operator.active().map(|operation| json!({"phase": operation.phase, "summary": operation.to_string()})),
         "raft": raft.map(|status| status.unwrap_or_else(|problem| json!({ "problem": problem }))),
     })
 }

@@ -13,6 +13,9 @@ pub(super) async fn post(app: &App) -> Reply {
     };
     let outcome = match check::is_needed_for_majority(app.raft.as_ref()).await {
         true => Err(Refusal::Busy("another Raft voter is down, so the store would stop with this node".to_owned())),
+        false if app.host.iter().any(|host| host.operator.active().is_some()) => {
+            Err(Refusal::Busy("a cluster operation is in progress".to_owned()))
+        }
         false => upgrader.start(&app.handle).await,
     };
     match outcome {

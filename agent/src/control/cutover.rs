@@ -1,0 +1,176 @@
+//! Starts, confirms and watches a major upgrade or a restore. The agents carry it out, with or without this client.
+
+use std::time::Duration;
+
+use dcs_core::model::{ClusterView, Member, Role, ServerState};
+use ha_engine::decide::observation::STREAMING;
+use ha_engine::operation::{Assessment, FORMER_DATA, Operation, Phase, Request};
+use ha_engine::settings::SyncMode;
+use http::Method;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use super::error::{Error, ErrorKind};
+use super::operations::{Operations, Wait, leader_first};
+use crate::format::status_json::config_of;
+
+/// The time limit of a request that only reads or writes the record.
+const REQUEST: Duration = Duration::from_secs(60);
+
+/// How long the members get to return to service after a rollback.
+const RECOVERY: Duration = Duration::from_secs(90);
+
+/// Receives the operation at each change of its phase.
+pub(crate) type Observer<'a> = &'a mut (dyn FnMut(&Operation) + Send);
+
+impl Operations<'_> {
+    /// The cluster, and its current or last operation.
+    pub(crate) async fn operation(self) -> Result<(ClusterView, Option<Operation>), Error> {
+        let loaded = self.cluster.dcs.load_with_operation(self.cluster.deadline()).await;
+        let (view, key) = loaded.map_err(|error| self.cluster.store_error(&error))?;
+        self.cluster.engine.iter().for_each(|engine| engine.wake_if_changed(&view));
+        Ok((view, Operation::read(&key).map_err(|message| Error::new(ErrorKind::Store, message))?))
+    }
+
+    /// Sends a request to the first agent that responds. Each of these requests may be repeated.
+    async fn ask<T: DeserializeOwned>(self, route: &str, body: Value) -> Result<T, Error> {
+        let this = if route == "check" { self } else { Self { limit: self.limit.or(Some(REQUEST)), ..self } };
+        let mut failure = Error::new(ErrorKind::NoCluster, format!("cluster {} has no members; check its name", self.cluster.name));
+        for member in leader_first(&self.cluster.view().await?) {
+            failure = match this.send(&member, Method::POST, &format!("operation/{route}"), Some(&body)).await {
+                Ok(answer) => return serde_json::from_str(&answer.text).map_err(|error| Error::new(ErrorKind::Failed, error.to_string())),
+                Err(error) if error.kind == ErrorKind::Unsupported => {
+                    let message = format!("{} runs Patroni or an older agent; upgrade it to this version of Quorate first", member.name);
+                    return Err(Error { message, ..error });
+                }
+                Err(error) if error.is_refusal() => return Err(error),
+                Err(error) => error,
+            };
+        }
+        Err(failure)
+    }
+
+    pub(crate) async fn check_operation(self, request: &Request) -> Result<Assessment, Error> {
+        self.ask("check", json!(request)).await
+    }
+
+    /// Starts or resumes the operation, and returns it once it is prepared.
+    pub(crate) async fn prepare_operation(self, request: &Request, observer: Observer<'_>) -> Result<Operation, Error> {
+        if let Some(last) = self.operation().await?.1.filter(|last| last.phase == Phase::RolledBack && !last.acknowledged) {
+            self.await_rollback(&last).await;
+        }
+        let operation: Operation = self.ask("start", json!(request)).await?;
+        if operation.phase == Phase::Preparing {
+            observer(&operation);
+        }
+        self.watch(operation, Phase::Ready, observer).await
+    }
+
+    /// Confirms `operation`, and returns it once every member whose agent runs is back in service.
+    pub(crate) async fn complete_operation(self, operation: &Operation, observer: Observer<'_>) -> Result<Operation, Error> {
+        let mut operation = operation.clone();
+        if operation.phase == Phase::Ready {
+            operation = self.ask("confirm", json!({"id": operation.id})).await?;
+        }
+        if !operation.phase.has_ended() {
+            observer(&operation);
+        }
+        let operation = self.watch(operation, Phase::Done, observer).await?;
+        let unfinished = |error: Error| Error { message: format!("the {} has succeeded, but {error}", operation.request), ..error };
+        let absent = self.await_members(&operation, || self.wait()).await.map_err(unfinished)?;
+        let mut operation: Operation = self.ask("confirm", json!({"id": operation.id})).await.unwrap_or(operation);
+        operation.assessment.notes.extend(absent.iter().map(|name| format!("the agent of {name} is down; it catches up when it starts")));
+        Ok(operation)
+    }
+
+    /// Rolls `operation` back, and waits for the members.
+    pub(crate) async fn abort_operation(self, operation: &Operation) -> Result<(), Error> {
+        let operation = self.ask("abort", json!({"id": operation.id})).await?;
+        self.await_rollback(&operation).await.map_or(Ok(()), Err)
+    }
+
+    /// Waits until the operation has reached `goal`. A rollback is an error.
+    async fn watch(self, mut operation: Operation, goal: Phase, observer: Observer<'_>) -> Result<Operation, Error> {
+        let mut wait = self.wait();
+        while operation.phase < goal {
+            wait.again(format!("{operation}; run the command again to keep waiting")).await?;
+            // With embedded Raft, a restart of an agent can interrupt the store.
+            let Ok((view, current)) = self.operation().await else { continue };
+            let current = match current.filter(|current| current.id >= operation.id) {
+                Some(current) if current.id == operation.id => current,
+                Some(other) => return Err(Error::new(ErrorKind::Conflict, format!("the {} has replaced it", other.request))),
+                None => continue,
+            };
+            if current.phase > operation.phase && current.phase < goal {
+                observer(&current);
+            }
+            // These take as long as the data require.
+            let is_working = matches!(current.phase, Phase::Preparing | Phase::Converting | Phase::Finishing) && !view.is_unlocked();
+            if is_working || current.phase > operation.phase {
+                wait = self.wait();
+            }
+            operation = current;
+        }
+        if operation.phase != Phase::RolledBack {
+            return Ok(operation);
+        }
+        let state = self.await_rollback(&operation).await.map(|error| format!(", but {error}")).unwrap_or_default();
+        let (request, reason) = (&operation.request, operation.error.as_deref().unwrap_or_default());
+        Err(Error::new(ErrorKind::Failed, format!("the {request} did not happen: {reason}\nThe cluster's data are unchanged{state}")))
+    }
+
+    /// Returns what is still amiss after the rollback.
+    async fn await_rollback(self, operation: &Operation) -> Option<Error> {
+        let failure = self.await_members(operation, || Wait::new(RECOVERY)).await.err();
+        // Without the acknowledgment, the next command only waits again.
+        let _ = self.ask::<Operation>("confirm", json!({"id": operation.id})).await;
+        failure
+    }
+
+    /// Returns the members whose agents are gone. A clone has no time limit.
+    async fn await_members(self, operation: &Operation, new_wait: impl Fn() -> Wait) -> Result<Vec<String>, Error> {
+        let mut wait = new_wait();
+        loop {
+            let reason = match self.operation().await {
+                Ok((view, Some(current))) if current.id == operation.id => {
+                    if view.members.iter().any(|member| member.record.state.as_deref() == Some(ServerState::CreatingReplica.as_str())) {
+                        wait = new_wait();
+                    }
+                    let absent = current.members().filter(|(name, _)| view.member(&(*name).into()).is_none());
+                    let Some(reason) = unsettled(&view, &current) else { return Ok(absent.map(|(name, _)| name.to_owned()).collect()) };
+                    reason
+                }
+                Ok(_) => return Ok(Vec::new()),
+                Err(error) => error.message,
+            };
+            wait.again(reason).await?;
+        }
+    }
+}
+
+/// Why the cluster is not yet back in service after `operation`.
+fn unsettled(view: &ClusterView, operation: &Operation) -> Option<String> {
+    let has_succeeded = operation.phase == Phase::Done;
+    let is_primary = |member: &Member| member.record.role() == Some(Role::Primary) && view.leader_name() == Some(&member.name);
+    let streams = |member: &Member| member.record.replication_state.as_deref() == Some(STREAMING);
+    for (name, has_finished) in operation.members() {
+        let Some(member) = view.member(&name.into()) else { continue };
+        let is_kept = matches!(&operation.request, Request::Upgrade { keep: Some(keep), .. } if keep == name);
+        let stays_out = member.record.other.contains_key(FORMER_DATA) && (is_kept || !has_succeeded);
+        let serves =
+            member.record.is_running() && (is_primary(member) || streams(member) || member.record.tags.nostream() || !has_succeeded);
+        if !(has_finished && (serves || stays_out)) {
+            return Some(format!("{name} is not back in service; read its log"));
+        }
+    }
+    if !view.members.iter().any(|member| is_primary(member) && member.record.is_running()) {
+        return Some("the cluster has no primary".to_owned());
+    }
+    let config = config_of(view);
+    let may_confirm = |member: &&Member| streams(member) && !member.record.tags.nosync() && !member.record.tags.nofailover();
+    let candidates: Vec<&Member> =
+        view.members.iter().filter(may_confirm).filter(|member| member.record.tags.replicatefrom().is_none()).collect();
+    let is_due = has_succeeded && config.synchronous_mode != SyncMode::Off && config.synchronous_node_count > 0 && !candidates.is_empty();
+    (is_due && !view.members.iter().any(|member| streams(member) && view.sync.lists(&member.name)))
+        .then(|| "no standby is synchronous".to_owned())
+}

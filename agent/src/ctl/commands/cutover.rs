@@ -1,0 +1,93 @@
+//! `upgrade-postgres` and `restore`: prepare, ask, cut over, and print the progress.
+
+use crate::console::failure::Failure;
+use crate::console::prompt::Console;
+use crate::control::operations::Operations;
+use crate::control::{Assessment, Error, ErrorKind, Operation, OperationRequest, Phase};
+use crate::ctl::context::Context;
+use crate::ctl::target::Target;
+use crate::ctl::time::LocalTime;
+use crate::format::status_json::Status;
+
+/// The options of either command.
+#[derive(Clone, Debug)]
+pub(crate) struct Options {
+    pub(crate) target: Target,
+    pub(crate) is_restore: bool,
+    /// `None` for `--abort`.
+    pub(crate) request: Option<OperationRequest>,
+    pub(crate) check: bool,
+    pub(crate) force: bool,
+}
+
+pub(crate) async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
+    let request = options.request.map(OperationRequest::normalized).transpose().map_err(Failure::error)?;
+    let cluster = context.open_one(&options.target).await?;
+    let Context { console, time, agents, .. } = context;
+    let operations = Operations { cluster: &cluster, agents: &**agents, limit: None };
+    let Some(request) = request else { return abort(operations, console, options.is_restore).await };
+    if let Some(version) = reached_version(operations, &request).await? {
+        return console.line(format!("Cluster {} already runs PostgreSQL {version}", cluster.name));
+    }
+    if options.check {
+        console.line(format!("Checking the {request} on every member"))?;
+        let found = operations.check_operation(&request).await.map_err(failure)?;
+        print(console, &found)?;
+        return match found.problems.is_empty() {
+            true => console.line("The checks have passed; nothing was changed"),
+            false => Err(Failure::error(format!("the {request} would be refused; nothing was changed"))),
+        };
+    }
+    let prepared = operations.prepare_operation(&request, &mut |operation| progress(console, time, operation)).await.map_err(failure)?;
+    print(console, &prepared.assessment)?;
+    let question = format!("Are you sure you want to go ahead with the {request} of cluster {}?", cluster.name);
+    if prepared.phase == Phase::Ready && !options.force {
+        let waits = |_| Failure::error(format!("the {request} still waits for confirmation; run the command again, or with --abort"));
+        if !console.confirm(&question).await.map_err(waits)? {
+            operations.abort_operation(&prepared).await.map_err(failure)?;
+            return Err(Failure::error(format!("Aborted the {request}")));
+        }
+    }
+    let done = operations.complete_operation(&prepared, &mut |operation| progress(console, time, operation)).await.map_err(failure)?;
+    for note in done.assessment.notes.iter().filter(|note| !prepared.assessment.notes.contains(note)) {
+        console.line(format!("Note: {note}"))?;
+    }
+    let held = done.held_ms.map(|ms| format!("; the primary was out of service for {}.{} s", ms / 1000, ms % 1000 / 100));
+    console.line(format!("Success: finished the {request}{}", held.unwrap_or_default()))
+}
+
+/// The requested version, if the cluster runs it and there is nothing to resume.
+async fn reached_version(operations: Operations<'_>, request: &OperationRequest) -> Result<Option<u32>, Failure> {
+    let (view, last) = operations.operation().await?;
+    let is_open = last.is_some_and(|last| !last.phase.has_ended() || (last.request == *request && !last.acknowledged));
+    let (OperationRequest::Upgrade { to, .. }, Some(leader), false) = (request, view.leader_member(), is_open) else { return Ok(None) };
+    let version = operations.status(leader).await.ok().and_then(|status| Status(&status).server_version());
+    Ok(version.is_some_and(|version| version / 10_000 == u64::from(*to)).then_some(*to))
+}
+
+async fn abort(operations: Operations<'_>, console: &mut Console, is_restore: bool) -> Result<(), Failure> {
+    let is_ours = |last: &Operation| matches!(last.request, OperationRequest::Restore { .. }) == is_restore;
+    let kind = if is_restore { "restore" } else { "upgrade" };
+    let last = operations.operation().await?.1.filter(is_ours).ok_or_else(|| Failure::error(format!("no {kind} is in progress")))?;
+    operations.abort_operation(&last).await.map_err(failure)?;
+    console.line(format!("Success: the {} is rolled back", last.request))
+}
+
+/// A closed output must not end the wait.
+fn progress(console: &mut Console, time: &LocalTime, operation: &Operation) {
+    let _ = console.line(format!("{} {operation}", time.seconds()));
+}
+
+fn print(console: &mut Console, found: &Assessment) -> Result<(), Failure> {
+    for (heading, lines) in [("Will be lost", &found.losses), ("Notes", &found.notes), ("Problems", &found.problems)] {
+        if !lines.is_empty() {
+            console.line(format!("{heading}:\n  - {}", lines.join("\n  - ")))?;
+        }
+    }
+    found.estimated_hold_seconds.map_or(Ok(()), |seconds| console.line(format!("Estimated hold: {seconds} s")))
+}
+
+/// The agents' refusals explain themselves, except for those of access control.
+fn failure(error: Error) -> Failure {
+    if error.kind == ErrorKind::Unauthorized { error.into() } else { Failure::error(error.message) }
+}

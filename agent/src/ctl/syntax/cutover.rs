@@ -1,0 +1,51 @@
+//! The options of `upgrade-postgres` and `restore`.
+
+use clap::{ArgGroup, Args};
+
+use super::Force;
+
+#[derive(Debug, Args)]
+pub(crate) struct TypedCutover {
+    /// The cluster
+    #[arg(value_name = "CLUSTER_NAME")]
+    pub(crate) cluster: String,
+    /// Only run the checks, and change nothing
+    #[arg(long, conflicts_with = "abort")]
+    pub(crate) check: bool,
+    /// Roll back the operation in progress, unless it has been committed
+    #[arg(long)]
+    pub(crate) abort: bool,
+    #[command(flatten)]
+    pub(crate) force: Force,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TypedUpgradePostgres {
+    /// The new major version, such as 18
+    #[arg(long, value_name = "INTEGER")]
+    pub(crate) to: Option<u32>,
+    /// Leave this standby stopped on the old version, as the way back
+    #[arg(long, value_name = "MEMBER")]
+    pub(crate) keep: Option<String>,
+    /// Return to the kept standby, and lose everything written since the upgrade
+    #[arg(long, conflicts_with_all = ["to", "keep"])]
+    pub(crate) go_back: bool,
+    #[command(flatten)]
+    pub(crate) common: TypedCutover,
+}
+
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("target").args(["to_time", "to_lsn", "to_name"]))]
+pub(crate) struct TypedRestore {
+    /// Keep the commits up to this time, which needs a zone (e.g. "2026-12-18 15:04:05+01")
+    #[arg(long, value_name = "TIME")]
+    pub(crate) to_time: Option<String>,
+    /// Keep the WAL before this position (e.g. 0/3000060)
+    #[arg(long, value_name = "LSN")]
+    pub(crate) to_lsn: Option<String>,
+    /// Keep the WAL up to this restore point
+    #[arg(long, value_name = "NAME")]
+    pub(crate) to_name: Option<String>,
+    #[command(flatten)]
+    pub(crate) common: TypedCutover,
+}

@@ -1,0 +1,70 @@
+//! `POST /operation/...`: major upgrades and restores.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use ha_engine::operation::{Operator, Refusal};
+use http::{HeaderMap, StatusCode, Uri};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::rest::app::App;
+use crate::rest::body::Presence;
+use crate::rest::host::Host;
+use crate::rest::reply::Reply;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Which {
+    id: u64,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Piece {
+    token: String,
+    offset: u64,
+}
+
+pub(super) async fn post(app: &App, host: &Host, uri: &Uri, headers: &HeaderMap, body: Body) -> Reply {
+    let route = async { answer(&host.operator, uri.path(), app.read_object(headers, body, Presence::Optional).await?.into()).await };
+    route.await.unwrap_or_else(|reply| reply)
+}
+
+async fn answer(operator: &Arc<Operator>, path: &str, body: Value) -> Result<Reply, Reply> {
+    match path.trim_matches('/') {
+        "operation/status" => respond(operator.status().await),
+        "operation/check" => respond(operator.check(parse(body)?).await),
+        "operation/start" => respond(operator.start(parse(body)?).await),
+        "operation/confirm" => respond(operator.confirm(parse::<Which>(body)?.id).await),
+        "operation/abort" => respond(operator.abort(parse::<Which>(body)?.id).await),
+        "operation/assess" => respond(Arc::clone(operator).assess(parse(body)?).await),
+        "operation/files" => {
+            let Piece { token, offset } = parse(body)?;
+            operator.files(&token, offset).await.map(Reply::binary).map_err(refuse)
+        }
+        _ => Err(Reply::plain(StatusCode::NOT_FOUND, "the routes are /operation/status, check, start, confirm and abort".to_owned())),
+    }
+}
+
+fn parse<T: DeserializeOwned>(body: Value) -> Result<T, Reply> {
+    serde_json::from_value(body).map_err(|error| Reply::plain(StatusCode::BAD_REQUEST, format!("invalid request: {error}")))
+}
+
+fn respond(outcome: Result<impl Serialize, Refusal>) -> Result<Reply, Reply> {
+    outcome.map(|value| Reply::json(StatusCode::OK, &json!(value))).map_err(refuse)
+}
+
+fn refuse(refusal: Refusal) -> Reply {
+    let status = match refusal {
+        Refusal::Invalid(_) => StatusCode::UNPROCESSABLE_ENTITY,
+        Refusal::Conflict(_) => StatusCode::CONFLICT,
+        Refusal::Denied => StatusCode::FORBIDDEN,
+        _ => {
+            tracing::warn!("A REST API request failed: {refusal}");
+            StatusCode::SERVICE_UNAVAILABLE
+        }
+    };
+    Reply::plain(status, refusal.to_string())
+}

@@ -1,0 +1,61 @@
+//! Connects cluster operations to the agent's configuration and HTTP client.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use ha_engine::operation::{Host, Operator};
+use ha_engine::settings::OperationSettings;
+use serde_json::Value;
+use tokio::task::JoinHandle;
+
+use crate::client::http::{endpoint_url, explain};
+use crate::client::peers::HttpPeers;
+use crate::config::AgentSettings;
+
+/// The longest valid response, in bytes.
+const MAX_RESPONSE: u64 = 16 << 20;
+
+/// How long a shutdown waits for a cancelled step. The next agent undoes the rest.
+const LAST_STEP: Duration = Duration::from_secs(20);
+
+#[derive(Debug)]
+pub(super) struct AgentHost {
+    pub(super) settings: Arc<AgentSettings>,
+    pub(super) peers: Arc<HttpPeers>,
+}
+
+#[async_trait]
+impl Host for AgentHost {
+    fn settings(&self) -> OperationSettings {
+        // A start or a reload refuses invalid ones.
+        self.settings.local().operations().unwrap_or_default()
+    }
+
+    async fn post(&self, api_url: &str, route: &str, body: &Value, limit: Duration) -> Result<(u16, Bytes), String> {
+        let url = endpoint_url(api_url, &format!("operation/{route}")).ok_or_else(|| format!("`{api_url}` is not a URL"))?;
+        let response = self.peers.client().post(url).json(body).timeout(limit).send().await.map_err(explain)?;
+        match (response.status().as_u16(), response.content_length()) {
+            (200, Some(..=MAX_RESPONSE)) => Ok((200, response.bytes().await.map_err(explain)?)),
+            (200, _) => Err("its response has no acceptable length".to_owned()),
+            (status, _) => Ok((status, Bytes::new())),
+        }
+    }
+}
+
+/// The task that runs an [`Operator`].
+pub(super) struct OperatorTask(Arc<Operator>, JoinHandle<()>);
+
+impl OperatorTask {
+    pub(super) fn start(operator: Arc<Operator>) -> Self {
+        Self(Arc::clone(&operator), tokio::spawn(async move { operator.run().await }))
+    }
+
+    pub(super) async fn stop(&mut self) {
+        self.0.stop();
+        if tokio::time::timeout(LAST_STEP, &mut self.1).await.is_err() {
+            self.1.abort();
+        }
+    }
+}
