@@ -1,7 +1,7 @@
 # make demo    a three-node failover on this machine (ONCE=1: exits afterwards; DCS=etcd3: with etcd as the store)
 # make package a .deb, an .rpm and a tarball in dist/
 # make test    unit tests, seeded simulations, one conformance run per store and the main scenarios
-# make test-all        every test (PART=core, scenarios, stores, backends, versions, compat, packages or interop: that part alone)
+# make test-all        every test (PART=core, scenarios, operations, stores, backends, versions, compat, packages or interop: one part)
 # make test-safety     the scenarios about split brain and lost data; `make test test-safety` makes one run of both
 # make test-stores     whole clusters on Consul, ZooKeeper, Kubernetes and etcd v2
 # make test-versions   what depends on PostgreSQL's version, on 13 to 18 (VERSIONS="13 17": on these)
@@ -25,7 +25,8 @@
 #              ONLY=incidents: outages beside Patroni; ONLY=overload: 20 minutes of saturation at ttl 5 (TTL=8: at another);
 #              ONLY=elections: 100 and 1,000 elections on one client; ONLY=switchover: start-up, idle cost and switchovers, beside
 #              Patroni and the same steps by hand; ONLY=loaded: switchovers under pgbench at scale 10 and 100; ONLY=clients: pgbench
-#              through two PgBouncers during 100 switchovers (SWITCHOVERS=20: so many), which fails on a client error or a lost row
+#              through two PgBouncers during 100 switchovers (SWITCHOVERS=20: so many), which fails on a client error or a lost row;
+#              ONLY=upgrade: the hold of a major upgrade at scale 10 and 100, beside the same steps by hand
 # make conformance   the contract of a store on every store, as one table
 # make sim     simulated clusters under faults (SEEDS=0..1000: which; MODE=async, on, strict, quorum or all; MINUTES=5: how long
 #              faults may begin in each; TWICE=1: checks that each repeats). A failing seed is shrunk, and its history printed
@@ -41,7 +42,7 @@
 
 .PHONY: demo package test test-all test-safety test-stores test-versions test-compat test-package test-image test-watchdog
 .PHONY: test-embedding crates test-default test-scenarios test-backends test-doc interop check check-ui book reference bench conformance sim mutations chaos drills fmt build
-.PHONY: test-pods check-chart manifests
+.PHONY: test-pods test-operations check-chart manifests
 .DELETE_ON_ERROR:
 SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
@@ -54,6 +55,8 @@ VERSIONS ?= 13 14 15 16 17 18
 HARNESS := -p agent -p tests --bins
 LIBRARIES := $(addprefix --package ,dcs-core dcs-etcd dcs-consul dcs-zookeeper dcs-kubernetes dcs-raft ha-engine agent)
 SIMULATION := -p simulation --bins
+# Major upgrades begin on this version.
+POSTGRESQL_15 := { [ -x /usr/lib/postgresql/15/bin/pg_upgrade ] || scripts/install-servers postgresql-15; }
 # Failures are told in words; a backtrace of the harness adds nothing to them.
 export RUST_LIB_BACKTRACE ?= 0
 
@@ -85,11 +88,13 @@ endif
 
 test:
 	@scripts/install-deps test
+	-@$(POSTGRESQL_15)
 	scripts/run-tests $(SUITES)
 
-PARTS := core scenarios stores backends versions compat packages interop
+PARTS := core scenarios operations stores backends versions compat packages interop
 PART.core := test test-safety test-embedding
 PART.scenarios := test-scenarios
+PART.operations := test-operations
 PART.stores := test-stores
 PART.backends := test-backends
 # The other parts run on the newest PostgreSQL of the system.
@@ -109,10 +114,15 @@ test-default:
 # Three programs serve only these tests. If one cannot be installed, its tests are listed as not run.
 test-scenarios:
 	@scripts/install-deps test
-	-@[ -x /usr/lib/postgresql/15/bin/pg_upgrade ] || scripts/install-servers postgresql-15
+	-@$(POSTGRESQL_15)
 	-@scripts/install-deps browser
 	-@scripts/install-servers openapi-tools
 	scripts/run-tests scenarios pgbouncer-newest
+
+test-operations:
+	@scripts/install-deps test
+	@$(POSTGRESQL_15) && scripts/install-servers pgbackrest
+	scripts/run-tests operations
 
 test-doc test-stores test-backends: test-%:
 	@scripts/install-deps test
@@ -217,6 +227,7 @@ reference:
 
 bench:
 	@scripts/install-deps bench
+	@$(if $(filter upgrade,$(ONLY)),$(POSTGRESQL_15))
 	@$(CARGO) build --release $(HARNESS)
 	@$(TARGET)/release/bench $(if $(QUICK),--quick) $(if $(ONLY),--only $(ONLY)) $(if $(STORE),--store '$(STORE)') $(if $(TTL),--ttl $(TTL)) \
 		$(if $(SWITCHOVERS),--switchovers $(SWITCHOVERS))

@@ -19,6 +19,7 @@ suite[quick]="
   or $(scenario '::(etcd|raft)::(three_empty_nodes|when_the_primary_node_dies)')
   or $(scenario '::raft::(a_switchover_asked_of_a_replica|a_diverged_primary_is_rewound|a_leader_cut_off_from_everybody|a_lost_synchronous_standby)')
   or $(scenario '^(tools::router|usage::check)::raft::|^tools::maintenance::raft::an_agent_upgrade|^usage::client::raft::')
+  or $(scenario '^operations::upgrade::raft::under_pgbench')
   or $(scenario '^(usage::demo::it_(cleans|names)|usage::init::(the_quick|copied|passwords|a_debian)|upgrade::the_stored|interop::log::)')"
 
 # These test what the agent does with PostgreSQL, whatever the store. Each has a twin on etcd.
@@ -43,11 +44,15 @@ suite[interop]=$(scenario '^interop::')
 suite[compat]="$(scenario '^upgrade::') or test(in_the_released_format)"
 suite[watchdog]='binary(softdog)'
 
+# Major upgrades and restores, also with a kill at each step.
+suite[operations]=$(scenario '^operations::')
+
 # Whole clusters on the stores other than etcd v3 and Raft.
-suite[stores]="$other_stores and not ${suite[interop]}"
+suite[stores]="$other_stores and not (${suite[interop]} or ${suite[operations]})"
 
 # Two suites share what is left, so every test is in some part of `make test-all`.
-rest="not (${suite[quick]} or ${suite[safety]} or ${suite[interop]} or ${suite[compat]} or ${suite[watchdog]} or ${suite[stores]})"
+rest="not (${suite[quick]} or ${suite[safety]} or ${suite[interop]} or ${suite[compat]} or ${suite[watchdog]} or ${suite[stores]}
+  or ${suite[operations]})"
 suite[scenarios]="$rest and (package(tests) or package(simulation))"
 suite[backends]="$rest and not (package(tests) or package(simulation))"
 

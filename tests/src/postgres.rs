@@ -57,6 +57,18 @@ pub fn bin_dir_since(major: u32) -> Result<PathBuf> {
         .with_context(|| format!("there is no PostgreSQL {major} or newer; `scripts/install-servers postgresql-18` installs one"))
 }
 
+/// The programs of exactly this major version, from Debian or from `scripts/install-servers`.
+///
+/// # Errors
+///
+/// If they are not installed.
+pub fn bin_dir_of(major: u32) -> Result<PathBuf> {
+    let places =
+        [PathBuf::from(format!("/usr/lib/postgresql/{major}/bin")), store_servers::directory().join(format!("postgresql-{major}/bin"))];
+    let found = places.into_iter().find(|directory| has_server(directory));
+    found.with_context(|| format!("PostgreSQL {major} is not installed (hint: `scripts/install-servers postgresql-{major}`)"))
+}
+
 /// The major version of the server in `bin_dir`.
 pub(crate) fn major_in(bin_dir: &Path) -> Option<u32> {
     let output = Command::new(bin_dir.join("postgres")).arg("--version").output().ok()?;

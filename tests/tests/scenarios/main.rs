@@ -55,6 +55,7 @@ mod failsafe;
 mod guard;
 mod interop;
 mod migration;
+mod operations;
 mod partition;
 mod pause;
 mod raft;

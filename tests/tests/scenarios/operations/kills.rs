@@ -1,0 +1,155 @@
+//! Kills `quoratectl`, and an agent or its whole node, when the agent logs the beginning of a step. The cluster must end up whole.
+
+use anyhow::{Context, Result, bail, ensure};
+use serde_json::json;
+use tests::poll::{self, PATIENCE};
+use tests::settings::Times;
+use tests::{Cluster, Loss, StoreKind};
+
+use self::Victim::{PrimaryAgent, PrimaryNode, StandbyAgent, StandbyNode, Tool};
+use super::restore::{back_up, mark};
+use super::{EVERYTHING, UPGRADE, VOLUMES, amcheck, builder, eventually_all_have, eventually_logs, eventually_tidy, notes_of, start};
+use crate::sync::eventually_synchronous;
+
+on! { raft, Raft,
+    the_primarys_agent_before_the_commit_of_an_upgrade,
+    a_standby_in_an_upgrade,
+    a_standby_in_a_restore,
+}
+on! { etcd, Etcd,
+    the_primarys_agent_after_the_commit_of_an_upgrade,
+    the_primarys_node_in_an_upgrade,
+    the_primary_in_a_restore,
+}
+
+/// Who dies besides the tool. An agent returns at once, and a node after its member key has expired.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Victim {
+    Tool,
+    PrimaryAgent,
+    PrimaryNode,
+    StandbyAgent,
+    StandbyNode,
+}
+
+/// Runs `command` and kills at `step`. Returns whether the operation has succeeded all the same.
+async fn strike(cluster: &Cluster, command: &[&str], victim: Victim, step: &str) -> Result<bool> {
+    let primary = cluster.eventually_settled().await?;
+    let standby = cluster.node(&eventually_synchronous(cluster, primary, 1).await?[0])?;
+    let (node, witness) = if matches!(victim, StandbyAgent | StandbyNode) { (standby, primary) } else { (primary, standby) };
+    let (offset, line) = (node.read_log().len(), format!("cluster operation: {step}"));
+    tokio::select! {
+        biased;
+        logged = eventually_logs(node, offset, &line) => logged?,
+        done = cluster.ctl(command) => bail!("the command has ended first: {done:?}"),
+    }
+    if step == "running pg_upgrade" {
+        let server = node.directory.join("data.operation/new/postmaster.pid");
+        poll::until("pg_upgrade runs a server", PATIENCE, async || server.exists().then_some(()).context("it does not")).await?;
+    }
+    match victim {
+        Tool => {}
+        PrimaryAgent | StandbyAgent => node.kill_agent().await?,
+        PrimaryNode | StandbyNode => {
+            node.kill().await?;
+            poll::until("its member key expires", PATIENCE, async || {
+                cluster.store.get(&cluster.key(&format!("members/{}", node.name))).await?.is_none().then_some(()).context("it exists")
+            })
+            .await?;
+            // Only the restored data exist on one node alone.
+            if command[0] != "restore" {
+                cluster.eventually_writes().await?;
+            }
+        }
+    }
+    cluster.start_all()?;
+    let phase_among = async |wanted: &[&str]| {
+        poll::until(&format!("the operation is in one of {wanted:?}"), PATIENCE * 2, async || {
+            node.status().await?;
+            let operation = witness.send("POST", "/operation/status", &json!({})).await?.json()?;
+            operation["phase"].as_str().filter(|phase| wanted.contains(phase)).map(str::to_owned).with_context(|| operation.to_string())
+        })
+        .await
+    };
+    let has_succeeded = phase_among(&["ready", "done", "rolled_back"]).await? != "rolled_back";
+    if has_succeeded {
+        let output = cluster.ctl(command).await?.success()?;
+        ensure!(!output.contains("rehearsing") && !output.contains("restoring beside"), "it has begun again: {output}");
+    }
+    println!("{victim:?} at {step:?}: {}", if has_succeeded { "succeeded" } else { "rolled back" });
+    eventually_tidy(cluster).await.map(|()| has_succeeded)
+}
+
+/// A cluster that has rolled back takes the next kill too.
+async fn in_upgrades(store: StoreKind, kills: &[(Victim, &str)]) -> Result<()> {
+    let Some(builder) = builder(store) else { return Ok(()) };
+    let mut kills = kills.iter().peekable();
+    while kills.peek().is_some() {
+        let builder = builder.clone().times(Times::steady()).dynamic(&json!({"synchronous_mode_strict": true}));
+        let mut cluster = start(builder, VOLUMES).await?;
+        cluster.begin_checking().await?;
+        for (victim, step) in kills.by_ref() {
+            let is_new = strike(&cluster, &UPGRADE, *victim, step).await.with_context(|| format!("{victim:?} at {step:?}"))?;
+            eventually_all_have(&cluster, if is_new { 18 } else { 15 }, "first").await?;
+            if is_new {
+                break;
+            }
+        }
+        amcheck(&cluster).await?;
+        cluster.finish(Loss::None).await?;
+    }
+    Ok(())
+}
+
+async fn in_restores(store: StoreKind, kills: &[(Victim, &str)]) -> Result<()> {
+    let Some(builder) = builder(store) else { return Ok(()) };
+    let cluster = start(builder.times(Times::steady()), EVERYTHING).await?;
+    for (round, (victim, step)) in kills.iter().enumerate() {
+        let primary = back_up(&cluster).await?;
+        let restored = notes_of(primary).await?;
+        let time = mark(primary, "SELECT now()", &format!("n{round}")).await?;
+        let (present, command) = (notes_of(primary).await?, ["restore", "demo", "--to-time", &time, "--force"]);
+        let is_new = strike(&cluster, &command, *victim, step).await.with_context(|| format!("{victim:?} at {step:?}"))?;
+        eventually_all_have(&cluster, 15, if is_new { &restored } else { &present }).await?;
+        for node in cluster.nodes() {
+            let former = super::beside(node, "data.former-")?;
+            ensure!(former.len() == usize::from(is_new), "{} has {former:?}", node.name);
+            former.iter().try_for_each(std::fs::remove_dir_all)?;
+        }
+    }
+    amcheck(&cluster).await?;
+    cluster.finish_unchecked();
+    Ok(())
+}
+
+async fn the_primarys_agent_before_the_commit_of_an_upgrade(store: StoreKind) -> Result<()> {
+    let steps = ["stopping the primary", "running pg_upgrade", "installing", "committing", "preparing", "asking for", "beginning"];
+    in_upgrades(store, &steps.map(|step| (PrimaryAgent, step))).await
+}
+
+async fn the_primarys_agent_after_the_commit_of_an_upgrade(store: StoreKind) -> Result<()> {
+    let steps = ["updating the store", "adopting", "admitting", "releasing", "collecting statistics", "cleaning up"];
+    in_upgrades(store, &steps.map(|step| (PrimaryAgent, step))).await
+}
+
+async fn the_primarys_node_in_an_upgrade(store: StoreKind) -> Result<()> {
+    let kills = ["running pg_upgrade", "installing", "updating the store"].map(|step| (PrimaryNode, step));
+    in_upgrades(store, &[&kills[..], &[(Tool, "running pg_upgrade")]].concat()).await
+}
+
+async fn a_standby_in_an_upgrade(store: StoreKind) -> Result<()> {
+    let kills = ["draining", "preparing", "stopping this standby", "linking", "adopting"].map(|step| (StandbyAgent, step));
+    in_upgrades(store, &[&kills[..], &[(StandbyNode, "linking")]].concat()).await
+}
+
+async fn the_primary_in_a_restore(store: StoreKind) -> Result<()> {
+    let before = ["preparing", "asking for", "beginning", "stopping the primary", "installing", "committing"];
+    let after = ["updating the store", "adopting", "admitting", "releasing", "cleaning up"];
+    let agents = before.into_iter().chain(after).map(|step| (PrimaryAgent, step));
+    in_restores(store, &Vec::from_iter(agents.chain([(PrimaryNode, "installing"), (PrimaryNode, "updating the store")]))).await
+}
+
+async fn a_standby_in_a_restore(store: StoreKind) -> Result<()> {
+    let steps = ["preparing", "draining", "stopping this standby", "undoing", "keeping the former", "renaming the former", "adopting"];
+    in_restores(store, &[&steps.map(|step| (StandbyAgent, step))[..], &[(StandbyNode, "stopping this standby")]].concat()).await
+}

@@ -1,0 +1,141 @@
+//! Point-in-time restores with pgBackRest.
+
+use anyhow::{Context, Result, ensure};
+use serde_json::json;
+use tests::poll::{self, PATIENCE};
+use tests::settings::Times;
+use tests::{Cluster, Node, StoreKind, postgres, skip};
+
+use super::{
+    ARCHIVE, EVERYTHING, amcheck, backrest, beside, builder, eventually_all_have, eventually_tidy, leave, notes_of, refused,
+    returns_alone_and_is_reinitialized, shell, start,
+};
+
+on! { raft, Raft, each_kind_of_target_is_restored_and_the_former_data_stay, }
+on! { etcd, Etcd,
+    a_refused_or_aborted_restore_changes_nothing,
+    too_little_space_is_refused,
+    an_absent_member_never_leads,
+}
+
+/// Takes a backup, and waits for the next second: pgBackRest compares times in seconds.
+pub(super) async fn back_up(cluster: &Cluster) -> Result<&Node> {
+    let primary = cluster.leader().await?;
+    shell(primary, &backrest(primary, "--compress-type=none backup")).await?;
+    let end = primary.ask("SELECT now() + interval '1 s'").await?;
+    poll::until("the next second", PATIENCE, async || {
+        (primary.ask(&format!("SELECT now() > '{end}'")).await? == "t").then_some(primary).context("not yet")
+    })
+    .await
+}
+
+/// Runs `query` for a target, and then commits `note`.
+pub(super) async fn mark(primary: &Node, query: &str, note: &str) -> Result<String> {
+    let target = primary.ask(query).await?;
+    primary.execute(&format!("INSERT INTO notes VALUES ('{note}')")).await.map(|()| target)
+}
+
+async fn each_kind_of_target_is_restored_and_the_former_data_stay(store: StoreKind) -> Result<()> {
+    let Some(builder) = builder(store) else { return Ok(()) };
+    let cluster = start(builder, EVERYTHING).await?;
+    let primary = back_up(&cluster).await?;
+    let name = r#"it's "$(here)" \ %f"#;
+    mark(primary, &format!("SELECT pg_create_restore_point($q${name}$q$)"), "n2").await?;
+    let lsn = mark(primary, "SELECT pg_current_wal_insert_lsn()", "n3").await?;
+    primary.execute("ALTER ROLE replicator PASSWORD 'rotated since'").await?;
+    let time = mark(primary, "SET timezone = 'Asia/Kolkata'; SELECT now()", "n4").await?;
+    primary.execute("ALTER ROLE replicator PASSWORD 'rep-secret'").await?;
+    cluster.patch_config(&json!({"postgresql": {"parameters": {"work_mem": "9MB"}}})).await?;
+    let config = cluster.ctl(&["show-config"]).await?.success()?;
+    for (option, target, notes) in [("--to-time", &*time, "first n2 n3"), ("--to-lsn", &lsn, "first n2"), ("--to-name", name, "first")] {
+        println!("{}", cluster.ctl_with(&primary.file(), &["restore", "demo", option, target], &["y"]).await?.success()?);
+        eventually_all_have(&cluster, 15, notes).await?;
+    }
+    ensure!(cluster.ctl(&["show-config"]).await?.success()? == config && primary.ask("SHOW work_mem").await? == "9MB");
+    shell(primary, &backrest(primary, "check")).await?;
+    shell(primary, "ls ../repository/archive/demo/*/00000004.history").await?;
+    ensure!(cluster.switchover(primary, &primary.name, None).await?.status == 200);
+    eventually_all_have(&cluster, 15, "first").await?;
+    amcheck(&cluster).await?;
+    eventually_tidy(&cluster).await?;
+
+    ensure!(cluster.nodes().iter().all(|node| beside(node, "data.former-").is_ok_and(|kept| kept.len() == 3)));
+    let (oldest, programs) = (beside(primary, "data.former-")?.into_iter().min().context("none")?, postgres::bin_dir_of(15)?);
+    let read = format!("echo 'TABLE notes' | {}/postgres --single -D {} postgres", programs.display(), oldest.display());
+    ensure!(shell(primary, &read).await?.contains("n4"));
+    cluster.finish_unchecked();
+    Ok(())
+}
+
+async fn a_refused_or_aborted_restore_changes_nothing(store: StoreKind) -> Result<()> {
+    let Some(builder) = builder(store) else { return Ok(()) };
+    let cluster = start(builder.members(2), EVERYTHING).await?;
+    let primary = back_up(&cluster).await?;
+    let (time, postmaster) = (mark(primary, "SELECT now()", "second").await?, primary.postmaster());
+    for (option, target, text) in [
+        ("--to-time", "2026-12-18 15:04:05", "has no time zone"),
+        ("--to-time", "2999-01-01 00:00:00+00", "in the future"),
+        ("--to-time", "2001-01-01 00:00:00+00", "unable to find backup"),
+        ("--to-lsn", "FF/0", "beyond the end of the WAL"),
+        ("--to-name", "unknown", "the target was not reached"),
+    ] {
+        refused(&cluster.ctl(&["restore", "demo", option, target, "--force"]).await?, text)?;
+    }
+    refused(&cluster.ctl_with(&primary.file(), &["restore", "demo", "--to-time", &time], &["n"]).await?, "Aborted the restore")?;
+    refused(&cluster.ctl(&["restore", "demo", "--to-time", &time]).await?, "still waits for confirmation")?;
+    primary.execute("INSERT INTO notes VALUES ('third')").await?;
+    ensure!(primary.get("/ui/state").await?.json()?["operation"]["summary"].as_str().is_some_and(|text| text.starts_with("restore to")));
+    cluster.ctl(&["restore", "demo", "--abort"]).await?.success()?;
+    ensure!(shell(primary, "find ../repository/archive -name '00000002*'").await?.is_empty());
+
+    // A method that ignores the target restores a later backup, and PostgreSQL reports success.
+    back_up(&cluster).await?.execute("INSERT INTO notes VALUES ('zero')").await?;
+    let latest = backrest(primary, "--pg1-path={datadir} --tablespace-map-all={tablespaces} restore");
+    primary.change_file(|file| file["quorate"]["restore_method"] = latest.into())?;
+    cluster.ctl(&["reload", "demo", "--force", "--wait"]).await?.success()?;
+    refused(&cluster.ctl(&["restore", "demo", "--to-time", &time, "--force"]).await?, "the target was not reached")?;
+    eventually_all_have(&cluster, 15, "first second third zero").await?;
+    eventually_tidy(&cluster).await?;
+    ensure!(primary.postmaster() == postmaster && beside(primary, "data.former-")?.is_empty());
+    cluster.finish_unchecked();
+    Ok(())
+}
+
+async fn too_little_space_is_refused(store: StoreKind) -> Result<()> {
+    if !nix::unistd::Uid::effective().is_root() {
+        skip::report("a small file system, which only root can mount");
+        return Ok(());
+    }
+    let Some(builder) = builder(store) else { return Ok(()) };
+    // The WAL and the tablespace are on another file system than the data.
+    let cluster = start(builder.members(2).volume_of(0, "500m"), EVERYTHING).await?;
+    let primary = back_up(&cluster).await?;
+    let time = mark(primary, "SELECT now()", "second").await?;
+    let restore = ["restore", "demo", "--to-time", &time, "--force"];
+    shell(primary, "fallocate -l 400M volume/ballast").await?;
+    refused(&cluster.ctl(&restore).await?, "too little space")?;
+    shell(primary, "rm volume/ballast").await?;
+    let mut method = json!("sh -c 'fallocate -l 440M {datadir}/large; sleep 600' {tablespaces}");
+    for fits in [false, true] {
+        primary.change_file(|file| std::mem::swap(&mut file["quorate"]["restore_method"], &mut method))?;
+        cluster.ctl(&["reload", "demo", "--force", "--wait"]).await?.success()?;
+        ensure!(notes_of(primary).await? == "first second");
+        let done = cluster.ctl(&restore).await?;
+        if fits { drop(done.success()?) } else { refused(&done, "before it filled the primary's volume")? }
+    }
+    eventually_all_have(&cluster, 15, "first").await?;
+    cluster.finish_unchecked();
+    Ok(())
+}
+
+async fn an_absent_member_never_leads(store: StoreKind) -> Result<()> {
+    let Some(builder) = builder(store) else { return Ok(()) };
+    let cluster = start(builder.times(Times::steady()), ARCHIVE).await?;
+    let (time, absent) = (mark(back_up(&cluster).await?, "SELECT now()", "second").await?, cluster.node("pg3")?);
+    leave(&cluster, absent).await?;
+    cluster.ctl(&["restore", "demo", "--to-time", &time, "--force"]).await?.success()?;
+    returns_alone_and_is_reinitialized(&cluster, absent).await?;
+    eventually_all_have(&cluster, 15, "first").await?;
+    cluster.finish_unchecked();
+    Ok(())
+}

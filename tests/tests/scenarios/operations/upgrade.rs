@@ -1,0 +1,253 @@
+//! Major upgrades from PostgreSQL 15 to 18.
+
+use std::os::unix::fs::MetadataExt as _;
+
+use agent::control::{Client, ErrorKind, OperationRequest, Phase};
+use anyhow::{Result, ensure};
+use serde_json::json;
+use tests::pgbench::{self, Load};
+use tests::pooler::Pooler;
+use tests::settings::Times;
+use tests::{Agent, Cluster, Node, StoreKind, skip};
+
+use super::{
+    ARCHIVE, EVERYTHING, PLAIN, UPGRADE, VOLUMES, amcheck, backrest, beside, builder, eventually_all_have, eventually_parked,
+    eventually_tidy, leave, major, refused, returns_alone_and_is_reinitialized, shell, start,
+};
+use crate::sync::eventually_synchronous;
+
+on! { raft, Raft,
+    under_pgbench_no_transaction_fails_and_a_failover_follows,
+    a_kept_standby_is_the_way_back,
+    a_standby_that_is_behind_is_cloned,
+}
+on! { etcd, Etcd,
+    under_pgbench_no_transaction_fails_and_a_failover_follows,
+    the_checks_refuse_what_would_fail_and_change_nothing,
+    a_failure_during_the_hold_returns_to_the_old_version,
+    an_absent_member_never_leads,
+    the_hook_switches_the_archive_and_old_backups_seed_no_standby,
+    a_patroni_member_is_refused,
+}
+on! { consul, Consul, the_typed_client_upgrades, }
+on! { zookeeper, ZooKeeper, the_typed_client_upgrades, }
+on! { etcd_v2, EtcdV2, the_typed_client_upgrades, }
+on! { kubernetes, Kubernetes, a_standby_that_is_behind_is_cloned, }
+
+/// The inode of a table's file on each node, which only a clone changes.
+async fn inodes(cluster: &Cluster) -> Result<Vec<u64>> {
+    let path = cluster.leader().await?.ask("SELECT pg_relation_filepath('notes')").await?;
+    cluster.nodes().iter().map(|node| Ok(node.data_dir.join(&path).metadata()?.ino())).collect()
+}
+
+async fn switch_over(cluster: &Cluster) -> Result<&Node> {
+    let former = cluster.leader().await?;
+    let answer = cluster.switchover(former, &former.name, None).await?;
+    ensure!(answer.status == 200, "{}", answer.body);
+    let leader = cluster.eventually_settled().await?;
+    eventually_synchronous(cluster, leader, 1).await.map(|_| leader)
+}
+
+/// Runs `work` under pgbench's reads and writes through a router. No transaction may fail or be lost.
+async fn under_load(cluster: &Cluster, work: impl Future<Output = Result<()>>) -> Result<()> {
+    pgbench::initialize(cluster, cluster.leader().await?, 1).await?;
+    cluster.leader().await?.execute("CREATE UNLOGGED TABLE cache AS SELECT 1 AS n").await?;
+    let pooler = Pooler::start(cluster, 1).await?;
+    let writes = Load::start_on(cluster, pooler.address, "postgres", &["--client=3", "--rate=50"]).await?;
+    let reads = Load::start_on(cluster, pooler.address, "readonly", &["--select-only", "--rate=50"]).await?;
+    work.await?;
+    writes.eventually_progresses().await?;
+    let (writes, reads) = (writes.finish().await?, reads.finish().await?);
+    for outcome in [&writes, &reads] {
+        ensure!(outcome.failed == 0 && outcome.aborted.is_none(), "{:?}\n{}", outcome.aborted, pooler.router_log());
+    }
+    let rows = cluster.leader().await?.ask("SELECT count(*) FROM pgbench_history, cache").await?;
+    ensure!(rows == writes.completed.len().to_string(), "{rows} rows of {}", writes.completed.len());
+    Ok(())
+}
+
+async fn under_pgbench_no_transaction_fails_and_a_failover_follows(store: StoreKind) -> Result<()> {
+    let Some(builder) = builder(store) else { return Ok(()) };
+    // The hold must outlast its own lease.
+    let cluster = start(builder.times(Times::steady()).dynamic(&json!({"quorate": {"hold_timeout": 1}})), VOLUMES).await?;
+    let primary = switch_over(&cluster).await?;
+    primary.execute("ALTER SYSTEM SET lock_timeout = '77s'").await?;
+    cluster.patch_config(&json!({"slots": {"permanent": {"type": "physical"}}})).await?;
+    let before = (inodes(&cluster).await?, cluster.ctl(&["show-config"]).await?.success()?);
+    under_load(&cluster, async { cluster.ctl(&UPGRADE).await?.success().map(|output| println!("{output}")) }).await?;
+    ensure!((inodes(&cluster).await?, cluster.ctl(&["show-config"]).await?.success()?) == before);
+    ensure!(primary.ask("SELECT current_setting('lock_timeout') FROM pg_replication_slots WHERE slot_name = 'permanent'").await? == "77s");
+    ensure!(primary.ask("SELECT n_live_tup FROM pg_stat_user_tables WHERE relname = 'notes'").await? == "1");
+
+    primary.execute("INSERT INTO notes VALUES ('second')").await?;
+    primary.kill().await?;
+    let successor = cluster.eventually_leader_other_than(primary).await?;
+    ensure!(successor.ask("SELECT count(*) FROM cache").await? == "0");
+    // Its file still names the programs of version 15.
+    primary.start()?;
+    eventually_all_have(&cluster, 18, "first second").await?;
+    amcheck(&cluster).await?;
+    eventually_tidy(&cluster).await?;
+    ensure!(cluster.ctl(&UPGRADE).await?.success()?.contains("already runs PostgreSQL 18"));
+    cluster.finish_unchecked();
+    Ok(())
+}
+
+async fn the_checks_refuse_what_would_fail_and_change_nothing(store: StoreKind) -> Result<()> {
+    let Some(builder) = builder(store) else { return Ok(()) };
+    let parameters = json!({"wal_level": "logical", "vacuum_defer_cleanup_age": 5});
+    let dynamic = json!({"postgresql": {"parameters": parameters}, "ignore_slots": [{"name": "feed"}]});
+    let cluster = start(builder.members(2).dynamic(&dynamic), PLAIN).await?;
+    let (primary, standby) = (cluster.node("pg1")?, cluster.node("pg2")?);
+    let check = async |to| cluster.ctl(&["upgrade-postgres", "demo", "--to", to, "--check"]).await;
+    let postmasters = (primary.postmaster(), standby.postmaster());
+    primary.execute("SELECT pg_create_logical_replication_slot('feed', 'pgoutput')").await?;
+    let report = check("18").await?.success()?;
+    ensure!(["Estimated hold", "feed", "vacuum_defer_cleanup_age", "amcheck"].iter().all(|text| report.contains(text)), "{report}");
+    refused(&check("14").await?, "no later major version")?;
+    refused(&check("99").await?, "quorate.bin_dirs")?;
+    refused(&cluster.ctl(&["upgrade-postgres", "demo", "--to", "18", "--keep", "pg1"]).await?, "needs a streaming standby")?;
+    standby.execute("ALTER SYSTEM SET old_snapshot_threshold = 10").await?;
+    primary.execute("CREATE TABLE handlers (handler regproc)").await?;
+    let found = check("18").await?;
+    refused(&found, "old_snapshot_threshold").and(refused(&found, "public.handlers.handler"))?;
+    ensure!(cluster.store.get(&cluster.key("operation")).await?.is_none());
+
+    standby.execute("ALTER SYSTEM RESET ALL").await?;
+    primary.execute("DROP TABLE handlers; CREATE VIEW watch AS SELECT checkpoints_timed FROM pg_stat_bgwriter").await?;
+    refused(&cluster.ctl(&UPGRADE).await?, "checkpoints_timed")?;
+    ensure!(primary.send("POST", "/operation/files", &json!({"token": "guess", "offset": 0})).await?.status == 403);
+    ensure!((primary.postmaster(), standby.postmaster()) == postmasters);
+    ensure!(beside(primary, "data.")?.is_empty() && beside(standby, "data.")?.is_empty());
+    cluster.finish_unchecked();
+    Ok(())
+}
+
+async fn a_failure_during_the_hold_returns_to_the_old_version(store: StoreKind) -> Result<()> {
+    let Some(builder) = builder(store) else { return Ok(()) };
+    let cluster = start(builder.local(&json!({"quorate": {"upgrade_hook": "false"}})), VOLUMES).await?;
+    let primary = cluster.leader().await?;
+    under_load(&cluster, async {
+        // Without an answer to its question, the operation waits.
+        refused(&cluster.ctl(&UPGRADE[..4]).await?, "still waits for confirmation")?;
+        ensure!(cluster.ctl(&["list"]).await?.success()?.contains("Operation: upgrade to PostgreSQL 18: waiting for confirmation"));
+        refused(&cluster.ctl(&["restore", "demo", "--to-name", "x"]).await?, "already in progress")?;
+        primary.execute("CREATE VIEW watch AS SELECT checkpoints_timed FROM pg_stat_bgwriter").await?;
+        refused(&cluster.ctl(&UPGRADE).await?, "pg_upgrade failed")?;
+        primary.execute("DROP VIEW watch").await?;
+        refused(&cluster.ctl(&UPGRADE).await?, "`quorate.upgrade_hook` exited with code 1")
+    })
+    .await?;
+    eventually_all_have(&cluster, 15, "first").await?;
+    amcheck(&cluster).await?;
+    eventually_tidy(&cluster).await?;
+    cluster.finish_unchecked();
+    Ok(())
+}
+
+async fn a_standby_that_is_behind_is_cloned(store: StoreKind) -> Result<()> {
+    let Some(builder) = builder(store) else { return Ok(()) };
+    let cluster = start(builder.dynamic(&json!({"synchronous_mode_strict": true})), VOLUMES).await?;
+    cluster.node("pg3")?.execute("SELECT pg_wal_replay_pause()").await?;
+    cluster.leader().await?.execute("INSERT INTO notes VALUES ('second')").await?;
+    let output = cluster.ctl(&UPGRADE).await?.success()?;
+    ensure!(output.contains("pg3 is cloned: it did not stop at") && !output.contains("pg2 is cloned"), "{output}");
+    eventually_all_have(&cluster, 18, "first second").await?;
+    amcheck(&cluster).await?;
+    cluster.finish_unchecked();
+    Ok(())
+}
+
+async fn a_kept_standby_is_the_way_back(store: StoreKind) -> Result<()> {
+    let Some(builder) = builder(store) else { return Ok(()) };
+    let cluster = start(builder, EVERYTHING).await?;
+    let primary = switch_over(&cluster).await?;
+    let kept = cluster.another(primary)?;
+    cluster.ctl(&[&UPGRADE[..], &["--keep", &kept.name]].concat()).await?.success()?;
+    primary.execute("INSERT INTO notes VALUES ('lost')").await?;
+    kept.stop().await?;
+    kept.start()?;
+    eventually_parked(&cluster, kept).await?;
+    ensure!(major(primary).await? == 18);
+    ensure!(primary.ask(&format!("SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{}'", kept.name)).await? == "0");
+    refused(&cluster.ctl(&["upgrade-postgres", "demo", "--abort"]).await?, "`--go-back` returns to")?;
+
+    super::eventually_logs(kept, kept.read_log().len(), "stays stopped until").await?;
+    println!("{}", cluster.ctl(&["upgrade-postgres", "demo", "--go-back", "--force"]).await?.success()?);
+    eventually_all_have(&cluster, 15, "first").await?;
+    ensure!(cluster.leader().await?.name == kept.name && beside(primary, "data.former-")?.len() == 1);
+    shell(kept, &backrest(kept, "check")).await?;
+    amcheck(&cluster).await?;
+    cluster.finish_unchecked();
+    Ok(())
+}
+
+async fn an_absent_member_never_leads(store: StoreKind) -> Result<()> {
+    let Some(builder) = builder(store) else { return Ok(()) };
+    let cluster = start(builder.times(Times::steady()), PLAIN).await?;
+    let absent = cluster.node("pg3")?;
+    leave(&cluster, absent).await?;
+    ensure!(cluster.ctl(&UPGRADE).await?.success()?.contains("pg3 takes no part"));
+    returns_alone_and_is_reinitialized(&cluster, absent).await?;
+    eventually_all_have(&cluster, 18, "first").await?;
+    // A replacement host has the old file and nothing else.
+    absent.stop().await?;
+    shell(absent, "rm -r data data.cutover").await?;
+    absent.start()?;
+    eventually_all_have(&cluster, 18, "first").await?;
+    cluster.finish_unchecked();
+    Ok(())
+}
+
+async fn the_hook_switches_the_archive_and_old_backups_seed_no_standby(store: StoreKind) -> Result<()> {
+    let Some(builder) = builder(store) else { return Ok(()) };
+    let cluster = start(builder.members(2), ARCHIVE).await?;
+    let primary = switch_over(&cluster).await?;
+    let standby = cluster.another(primary)?;
+    shell(primary, &backrest(primary, "--compress-type=none backup")).await?;
+    let mut hook = json!(null);
+    for is_missing in [true, false] {
+        primary.change_file(|file| std::mem::swap(&mut file["quorate"]["upgrade_hook"], &mut hook))?;
+        cluster.ctl(&["reload", "demo", "--force", "--wait"]).await?.success()?;
+        let done = cluster.ctl(&UPGRADE).await?;
+        if is_missing { refused(&done, "needs its own archive")? } else { drop(done.success()?) }
+    }
+    shell(primary, &backrest(primary, "check")).await?;
+    let set = shell(primary, "ls ../repository/backup/demo | grep F$").await?;
+    standby.change_file(|file| {
+        file["postgresql"]["create_replica_methods"] = json!(["old", "basebackup"]);
+        file["postgresql"]["old"] = json!({"command": backrest(standby, &format!("--set={} restore", set.trim())), "no_params": true});
+    })?;
+    cluster.ctl(&["reload", "demo", "--force", "--wait"]).await?.success()?;
+    cluster.ctl(&["reinit", "demo", &standby.name, "--force", "--wait"]).await?.success()?;
+    eventually_all_have(&cluster, 18, "first").await?;
+    ensure!(standby.read_log().contains("the backup is of PostgreSQL 15"));
+    eventually_synchronous(&cluster, primary, 1).await?;
+    switch_over(&cluster).await?;
+    cluster.finish_unchecked();
+    Ok(())
+}
+
+async fn a_patroni_member_is_refused(store: StoreKind) -> Result<()> {
+    let Some(builder) = builder(store).filter(|_| !skip::unless_patroni_is_there()) else { return Ok(()) };
+    let cluster = start(builder.members(2).agent_of(1, Agent::Patroni), PLAIN).await?;
+    refused(&cluster.ctl(&UPGRADE).await?, "pg2 runs Patroni or an older agent")?;
+    ensure!(cluster.store.get(&cluster.key("operation")).await?.is_none());
+    cluster.finish_unchecked();
+    Ok(())
+}
+
+async fn the_typed_client_upgrades(store: StoreKind) -> Result<()> {
+    let Some(builder) = builder(store) else { return Ok(()) };
+    let cluster = start(builder.members(2).dynamic(&json!({"synchronous_mode": "quorum"})), PLAIN).await?;
+    let client = Client::from_file(cluster.node("pg1")?.file()).await?;
+    let prepared = client.prepare_operation(&OperationRequest::upgrade(18, None)).await?;
+    ensure!(prepared.phase == Phase::Ready && prepared.assessment.estimated_hold_seconds.is_some());
+    let mut phases = Vec::new();
+    let done = client.complete_operation(&prepared, |operation| phases.push(operation.phase)).await?;
+    ensure!(phases.contains(&Phase::Converting) && done.held_ms.is_some(), "{phases:?} {done:?}");
+    ensure!(client.abort_operation(&done).await.is_err_and(|error| error.kind == ErrorKind::Conflict));
+    eventually_all_have(&cluster, 18, "first").await?;
+    cluster.finish_unchecked();
+    Ok(())
+}
