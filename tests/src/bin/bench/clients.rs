@@ -125,7 +125,7 @@ async fn with_routers(keys: &ServerKeys, synchronous: bool, switchovers: usize) 
 }
 
 /// Waits until both standbys stream and, in synchronous mode, one of them is synchronous. Returns the leader.
-async fn eventually_has_candidate(cluster: &Cluster, synchronous: bool) -> Result<&Node> {
+pub(crate) async fn eventually_has_candidate(cluster: &Cluster, synchronous: bool) -> Result<&Node> {
     let leader = cluster.eventually_settled().await?;
     if synchronous {
         poll::until("a standby is synchronous", PATIENCE, async || {
@@ -164,7 +164,7 @@ async fn by_hand(keys: &ServerKeys, switchovers: usize) -> Result<Seen> {
     Ok(seen)
 }
 
-fn write_routes(poolers: &[Pooler], primary: &Node) -> Result<()> {
+pub(crate) fn write_routes(poolers: &[Pooler], primary: &Node) -> Result<()> {
     let address = primary.postgres.address;
     let route = format!("host={} port={} dbname=postgres", address.ip(), address.port());
     for pooler in poolers {
@@ -173,7 +173,7 @@ fn write_routes(poolers: &[Pooler], primary: &Node) -> Result<()> {
     Ok(())
 }
 
-async fn on_all(consoles: &[Client], command: &str) -> Result<()> {
+pub(crate) async fn on_all(consoles: &[Client], command: &str) -> Result<()> {
     timeout(PATIENCE, try_join_all(consoles.iter().map(|console| console.simple_query(command)))).await??;
     Ok(())
 }

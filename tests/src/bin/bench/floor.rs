@@ -2,6 +2,7 @@
 //!
 //! The servers run in the nodes of a cluster whose agents are never started. Nothing goes through `pg_ctl`, which polls every 100 ms.
 
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -121,13 +122,10 @@ impl Servers {
     pub(crate) async fn stop_and_promote(&mut self) -> Result<(Duration, Duration)> {
         let next = (self.primary + 1) % self.postmasters.len();
         let candidate = postgres::connect(&self.cluster.nodes()[next].postgres, TargetSessionAttrs::Any, PATIENCE).await?;
-        let mut postmaster = self.postmasters[self.primary].take().context("the primary is not running")?;
 
         let began = Instant::now();
         // A fast shutdown ends only after the standbys have flushed all WAL.
-        self.primary().signal_postmaster(Signal::SIGINT)?;
-        let status = timeout(PATIENCE, postmaster.wait()).await.context("the primary does not stop")??;
-        ensure!(status.success(), "the primary stopped with {status}");
+        self.stop(&[self.primary]).await?;
         let stop = began.elapsed();
 
         candidate.batch_execute("SELECT pg_promote(wait => false)").await?;
@@ -147,6 +145,17 @@ impl Servers {
         Ok((stop, began.elapsed() - stop))
     }
 
+    /// Stops these servers at the same time.
+    pub(crate) async fn stop(&mut self, indexes: &[usize]) -> Result<()> {
+        indexes.iter().try_for_each(|index| self.cluster.nodes()[*index].signal_postmaster(Signal::SIGINT))?;
+        for index in indexes {
+            let mut postmaster = self.postmasters[*index].take().context("the server is not running")?;
+            let status = timeout(PATIENCE, postmaster.wait()).await.context("the server does not stop")??;
+            ensure!(status.success(), "the server stopped with {status}");
+        }
+        Ok(())
+    }
+
     /// Points the other servers at the primary, the former primary included, and waits until they stream.
     pub(crate) async fn rejoin(&mut self) -> Result<()> {
         let primary = self.primary;
@@ -160,15 +169,23 @@ impl Servers {
         Ok(())
     }
 
-    async fn start_primary(&mut self) -> Result<()> {
+    pub(crate) async fn initdb(&self, bin_dir: &Path, data: &Path) -> Result<()> {
         let node = self.primary();
         let password = node.directory.join("password");
         self.cluster.sandbox().account().write(&password, SUPERUSER.1)?;
-        let initdb = program(node, "initdb")?
+        let initdb = node
+            .program(&bin_dir.join("initdb"))
             .arguments(["--encoding=UTF8", "--locale=C.UTF-8", "--data-checksums", "--auth-local=trust", "--auth-host=scram-sha-256"])
             .arguments(["--username", SUPERUSER.0, "--pwfile"])
-            .arguments([password]);
-        initdb.run().await?.success()?;
+            .arguments([&password, data]);
+        initdb.run().await?.success().map(drop)
+    }
+
+    /// Creates the primary's data, unless it has some.
+    pub(crate) async fn start_primary(&mut self) -> Result<()> {
+        if !self.primary().data_dir.join("PG_VERSION").exists() {
+            self.initdb(&bin_dir(self.primary())?, &self.primary().data_dir).await?;
+        }
         self.start(self.primary)?;
         poll::every(TIGHT * 5, "the primary answers", PATIENCE, async || self.primary().execute("SELECT").await).await
     }
@@ -220,7 +237,11 @@ impl Servers {
     }
 }
 
+fn bin_dir(node: &Node) -> Result<PathBuf> {
+    node.settings()["postgresql"]["bin_dir"].as_str().map(PathBuf::from).context("the node has no `bin_dir`")
+}
+
 /// One of PostgreSQL's programs, for the data directory of this node.
 fn program(node: &Node, name: &str) -> Result<Program> {
-    Ok(node.program(&postgres::bin_dir()?.join(name)).arguments(["-D"]).arguments([&node.data_dir]))
+    Ok(node.program(&bin_dir(node)?.join(name)).arguments(["-D"]).arguments([&node.data_dir]))
 }

@@ -1,6 +1,6 @@
 //! `make bench`: our agent beside Patroni from PyPI, with the same `patroni.yml` and the same store, in one run; before that the embedded
 //! store beside etcd, and after it what idle agents ask of each store. With `--only stores`, `agents` or `requests` one of these alone.
-//! `--only switchover` is the short form of `agents`. It, `loaded`, `clients`, `incidents`, `overload` and `elections` run only on request.
+//! `--only switchover` is the short form of `agents`. It and the other parts run only on request.
 //!
 //! What is measured is what a client sees: for how long nobody took its writes. Everything happens on loopback and is bounded in count and
 //! time. One agent's cluster runs after the other's, so that neither takes the processor from the other.
@@ -17,6 +17,7 @@ mod overload;
 mod requests;
 mod store;
 mod table;
+mod upgrade;
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -29,7 +30,8 @@ use crate::measure::Plan;
 use crate::table::StoreResult;
 
 /// What can be measured alone.
-const PARTS: [&str; 9] = ["stores", "agents", "requests", "switchover", "loaded", "clients", "incidents", "overload", "elections"];
+const PARTS: [&str; 10] =
+    ["stores", "agents", "requests", "switchover", "loaded", "clients", "incidents", "overload", "elections", "upgrade"];
 /// So many of them run by default.
 const USUAL_PARTS: usize = 3;
 
@@ -113,6 +115,9 @@ async fn compare(wanted: &Wanted) -> Result<()> {
     if parts.contains(&"clients") {
         clients::run(plan).await?;
         databases::run().await?;
+    }
+    if parts.contains(&"upgrade") {
+        upgrade::run(plan).await?;
     }
     if parts.contains(&"stores") {
         compare_stores(plan).await?;
