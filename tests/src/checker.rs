@@ -108,7 +108,7 @@ async fn write_rows(targets: Vec<Target>, history: Arc<History>, pace: Duration,
         };
         // A number whose fate is unknown is not used again.
         number += 1;
-        let statement = format!("INSERT INTO ledger (number) VALUES ({number}) RETURNING pg_walfile_name(pg_current_wal_insert_lsn())");
+        let statement = format!("INSERT INTO ledger (number) VALUES ({number})");
         match write(client, node, &statement).await {
             Ok(write) => {
                 history.row(number, write);
@@ -161,7 +161,7 @@ async fn sample_writes(target: Target, history: Arc<History>, period: Duration, 
     let mut session: Option<Client> = None;
     while !*stop.borrow() {
         if let Some(client) = &session {
-            let statement = "INSERT INTO probes DEFAULT VALUES RETURNING pg_walfile_name(pg_current_wal_insert_lsn())";
+            let statement = "INSERT INTO probes DEFAULT VALUES";
             match write(client, &target.name, statement).await {
                 Ok(write) => history.probe(write),
                 // A standby says no and keeps the session; everything else ends it.
@@ -192,10 +192,11 @@ async fn sample_health(target: Target, history: Arc<History>, period: Duration, 
 
 /// Sends one write, and returns when and on which timeline it was accepted.
 async fn write(client: &Client, node: &str, statement: &str) -> Result<Accepted> {
+    let statement = format!("{statement} RETURNING pg_walfile_name(pg_current_wal_insert_lsn()) || current_setting('server_version_num')");
     let sent = Instant::now();
-    let answer = timeout(PATIENCE, client.simple_query(statement)).await??;
+    let answer = timeout(PATIENCE, client.simple_query(&statement)).await??;
     let acknowledged = Instant::now();
     let segment = postgres::first_value(&answer).context("an insert that returns nothing")?;
-    let timeline = segment.get(..8).context("a WAL file name that is too short")?;
-    Ok(Accepted { node: node.to_owned(), timeline: u32::from_str_radix(timeline, 16)?, sent, acknowledged })
+    let (timeline, major) = segment.get(..8).zip(segment.get(24..26)).context("a WAL file name that is too short")?;
+    Ok(Accepted { node: node.to_owned(), major: major.parse()?, timeline: u32::from_str_radix(timeline, 16)?, sent, acknowledged })
 }

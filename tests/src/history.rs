@@ -15,12 +15,21 @@ use tokio::time::Instant;
 pub struct Accepted {
     /// Who.
     pub node: String,
+    /// On which major version of PostgreSQL.
+    pub(crate) major: u32,
     /// On which timeline.
     pub timeline: u32,
     /// When it was sent, which is before it was accepted.
     pub sent: Instant,
     /// When the client learned of it, which is after.
     pub acknowledged: Instant,
+}
+
+impl Accepted {
+    /// A major upgrade begins again at timeline 1.
+    fn epoch(&self) -> (u32, u32) {
+        (self.major, self.timeline)
+    }
 }
 
 /// A numbered row that the client was told is safe.
@@ -185,9 +194,9 @@ impl History {
     }
 
     fn one_writer_per_timeline(&self, writes: &[&Accepted]) -> Result<()> {
-        let mut owners: BTreeMap<u32, &Accepted> = BTreeMap::new();
+        let mut owners: BTreeMap<_, &Accepted> = BTreeMap::new();
         for write in writes {
-            let owner = owners.entry(write.timeline).or_insert(write);
+            let owner = owners.entry(write.epoch()).or_insert(write);
             if owner.node != write.node {
                 bail!("two nodes wrote the same timeline: {}, and {}", self.tell(owner), self.tell(write));
             }
@@ -204,12 +213,12 @@ impl History {
         let mut newest: Option<&Accepted> = None;
         for write in by_sending {
             while let Some(done) = earlier.next_if(|done| done.acknowledged < write.sent) {
-                if newest.is_none_or(|newest| done.timeline > newest.timeline) {
+                if newest.is_none_or(|newest| done.epoch() > newest.epoch()) {
                     newest = Some(done);
                 }
             }
             if let Some(newest) = newest
-                && newest.timeline > write.timeline
+                && newest.epoch() > write.epoch()
             {
                 bail!("a deposed primary accepted a write: {}, but before that {}", self.tell(write), self.tell(newest));
             }
@@ -313,6 +322,7 @@ mod tests {
     fn write(history: &History, node: &str, timeline: u32, sent: u64, acknowledged: u64) -> Accepted {
         Accepted {
             node: node.to_owned(),
+            major: 15,
             timeline,
             sent: history.began + Duration::from_millis(sent),
             acknowledged: history.began + Duration::from_millis(acknowledged),
