@@ -6,6 +6,7 @@ use dcs_core::keys::slot_name_from_member;
 use dcs_core::model::{ClusterView, Member, MemberName};
 use ha_engine::decide::forecast::{Forecast, Prospect, forecast_from};
 use ha_engine::decide::journal::Rule;
+use ha_engine::operation::FORMER_DATA;
 use ha_engine::ports::PeerReport;
 use ha_engine::settings::{GlobalConfig, SyncMode};
 use serde::{Deserialize, Serialize};
@@ -176,7 +177,10 @@ fn member(survey: &Survey, name: &MemberName, status: &Result<Value, String>) ->
     };
     let why = format!("run `quoratectl why --member {name}` and read its log");
     let mut found = Vec::new();
-    if !status.is_running() {
+    if survey.view.iter().filter_map(|view| view.member(name)).any(|member| member.record.other.contains_key(FORMER_DATA)) {
+        let remedy = format!("when you no longer need them, run `quoratectl reinit {} {name}`", survey.scope);
+        found.push(Warning.finding("member.down", "it stays stopped, with data from before the last upgrade or restore", remedy));
+    } else if !status.is_running() {
         found.push(outage.finding("member.down", format!("its PostgreSQL is in the state `{}`", status.state()), why));
     } else if let Some((level, evidence)) = status.illness() {
         let severity = if level == "failed" { outage } else { Warning };

@@ -5,6 +5,7 @@ use std::time::Duration;
 use dcs_core::Write;
 use dcs_core::codec::merge_patch;
 use dcs_core::model::{ClusterView, Member, MemberName, Revision};
+use ha_engine::operation::{Operation, Phase};
 use http::Method;
 use serde_json::{Map, Value, json};
 use tokio::time::{Instant, sleep};
@@ -78,6 +79,11 @@ impl Operations<'_> {
     pub(crate) async fn request_pause(self, view: &ClusterView, pause: bool) -> Result<(), Error> {
         if config_of(view).pause == pause {
             return Err(Error::new(ErrorKind::AlreadySet, format!("Cluster is {} paused", if pause { "already" } else { "not" })));
+        }
+        // Paused agents would not start the servers that a cutover stops.
+        let cuts_over = |operation: &Operation| pause && (Phase::Confirmed..=Phase::Starting).contains(&operation.phase);
+        if let Some(operation) = self.operation().await.ok().and_then(|(_, operation)| operation).filter(cuts_over) {
+            return Err(Error::new(ErrorKind::Conflict, format!("the {} is in progress; wait for it, or abort it", operation.request)));
         }
         let body = json!({ "pause": pause.then_some(true) });
         for member in operations::leader_first(view) {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use dcs_core::model::{ClusterView, Member, MemberName};
 use ha_engine::decide::forecast::{forecast_from, targets};
+use ha_engine::operation::FORMER_DATA;
 use ha_engine::settings::cluster_wide::AT_LEAST_THE_PRIMARYS;
 use ha_engine::settings::values;
 
@@ -63,7 +64,8 @@ impl Operations<'_> {
     ) -> Result<MemberName, Error> {
         let older_than = restart.older_than.as_deref().map(version_number).transpose()?;
         let (leader, limit) = (first_leader(&self.cluster.name, &view)?, self.limit.unwrap_or(STEP));
-        let plan = Plan { operations: Self { limit: Some(limit), ..self }, limit, members: view.members, leader, older_than, restart };
+        let members = view.members.into_iter().filter(|member| !member.record.other.contains_key(FORMER_DATA)).collect();
+        let plan = Plan { operations: Self { limit: Some(limit), ..self }, limit, members, leader, older_than, restart };
         Run { plan, progress: &mut progress, has_begun: false }.restart_all().await
     }
 }

@@ -32,6 +32,8 @@ pub(crate) struct Gate {
     pub(crate) is_wanted: bool,
     /// From the task: the data are not the cluster's.
     pub(crate) is_parked: bool,
+    /// From the task: it cannot make the data startable.
+    pub(crate) is_stuck: bool,
     /// From the task, until the engine resumes: how it has stopped the server.
     pub(crate) stopped: Option<StopOutcome>,
     /// From the task, until the engine resumes: what the engine remembers is about other data.
@@ -138,7 +140,8 @@ impl Engine {
             tracing::warn!("stopping this primary, because it does not hold the leader lock");
             stopped = Some(self.stop_immediately().await);
         }
-        let Some(fenced) = stopped.and_then(Fenced::by_stop).filter(|_| leads != Some(true) || self.is_parked()) else { return };
+        let yields = leads != Some(true) || self.is_parked() || self.gate.borrow().is_stuck;
+        let Some(fenced) = stopped.and_then(Fenced::by_stop).filter(|_| yields) else { return };
         self.give_up_role();
         self.report(Event::LeaseDropped);
         self.watchdog.disable(fenced).await;

@@ -11,7 +11,7 @@ use super::next::Attempt;
 use super::runner::{Session, URGENT};
 use super::{Loaded, Operator, plan, transfer, until_cancelled};
 use crate::postgres::cutover::Work;
-use crate::types::operation::{Operation, Phase, Progress};
+use crate::types::operation::{Operation, Phase, Progress, Restored};
 use crate::types::request::Request;
 
 /// How long the coordinator waits for a standby whose agent responds, besides the time for its transfer.
@@ -80,7 +80,8 @@ impl Operator {
         if found.problems.is_empty() {
             match &operation.request {
                 Request::Restore { target } if self.me() == operation.coordinator => {
-                    found.notes.push(self.node.restore(operation.id, target, work).await?);
+                    let past = target.instant().and_then(|time| loaded.record.cutover.as_ref()?.timeline_at(time.as_millisecond()));
+                    found.notes.push(self.node.restore(operation.id, target, past, work).await?);
                 }
                 _ => self.node.begin(operation.id).await?,
             }
@@ -122,7 +123,7 @@ impl Operator {
         ensure!(self.engine.primary_lease().is_some(), "it is no longer the primary");
         self.drain().await;
         session.held_since = Some(Instant::now());
-        self.stop_server(work.cancel).await?;
+        self.stop_postgres(work.cancel).await?;
         let shutdown = self.node.stopped_at(work).await?;
         let next = if operation.request.is_upgrade() { Phase::Converting } else { Phase::Installing };
         self.advance(operation, next, work, |operation| operation.shutdown = Some(shutdown.clone())).await
@@ -139,9 +140,11 @@ impl Operator {
         if let Some(shutdown) = shutdown {
             self.node.await_replay(shutdown, work.cancel).await;
         }
-        self.stop_server(work.cancel).await?;
-        if let Some(shutdown) = shutdown {
-            self.node.verify_stop(shutdown, work).await?;
+        self.stop_postgres(work.cancel).await?;
+        if let Some(shutdown) = shutdown
+            && let Err(error) = self.node.verify_stop(shutdown, work).await
+        {
+            return self.report(operation, Progress::Behind(format!("{error:#}")), work).await;
         }
         session.token = transfer::new_token()?;
         self.report(operation, Progress::Stopped(transfer::hash(&session.token)?), work).await
@@ -155,12 +158,13 @@ impl Operator {
             let transfer = Duration::from_secs(operation.bundle.as_ref().map_or(0, |bundle| bundle.bytes / SLOWEST));
             let is_done = |name: &str, progress: &Progress| match progress {
                 Progress::Stopped(_) => !operation.links(name),
-                other => matches!(other, Progress::Linked | Progress::Failed(_)),
+                other => *other == Progress::Linked || other.failure().is_some(),
             };
             self.await_standbys(STANDBY + transfer, work, is_done).await?;
         } else {
             self.check_again(operation).await?;
         }
+        let switch = self.node.switch_points(data.timeline).await.and_then(|mut points| points.pop());
         let commit = |Loaded { view, record, .. }: &mut Loaded| {
             let Some(stored) = record.operation.as_mut().filter(|stored| (stored.id, stored.phase) == (operation.id, operation.phase))
             else {
@@ -170,7 +174,14 @@ impl Operator {
             ensure!(leads || stored.request.goes_back(), "it has lost the leader lock");
             let former =
                 stored.shutdown.as_ref().or(record.cutover.as_ref().map(|last| &last.data)).context("the record has no cutover")?;
-            record.cutover = Some(plan::cutover(stored, &self.config(), former, &data).map_err(anyhow::Error::msg)?);
+            let mut cutover = plan::cutover(stored, &self.config(), former, &data).map_err(anyhow::Error::msg)?;
+            if matches!(stored.request, Request::Restore { .. }) {
+                let (at_ms, switch_lsn) =
+                    (self.engine.clock.wall().as_millisecond(), switch.context("the new timeline has no history file")?);
+                cutover.restores =
+                    plan::restores_with(Restored { at_ms, former_timeline: former.timeline, switch_lsn }, record.cutover.as_ref());
+            }
+            record.cutover = Some(cutover);
             let cloned = stored.standbys().filter(|(name, progress)| stored.links(name) && **progress != Progress::Linked);
             let notes: Vec<_> = cloned.map(|(name, progress)| format!("{name} is cloned: {}", plan::why_unfinished(progress))).collect();
             stored.assessment.notes.extend(notes);

@@ -107,7 +107,7 @@ impl Operator {
     ///
     /// The message for a marker file that cannot be read. The agent must not start then.
     pub async fn open(engine: EngineHandle, postgres: Arc<LocalPostgres>, host: Arc<dyn Host>) -> Result<Self, String> {
-        let node = Node::open(postgres).await?;
+        let node = Node::open(postgres, &host.settings()).await?;
         suspension::change(&engine.gate, |gate| show_ledger(&node, gate));
         Ok(Self { engine, node, host, hold: runner::Hold::default(), wake: Notify::new(), stop: CancelSource::new() })
     }

@@ -108,7 +108,7 @@ impl Facts<'_> {
 
 /// Whether the data directory may not reflect the last cutover.
 pub(super) fn must_settle(record: &Record, ledger: &Ledger) -> bool {
-    ledger.parked || record.cutover.as_ref().is_some_and(|cutover| cutover.id != ledger.applied)
+    ledger.parked || record.cutover_after(ledger.applied).is_some()
 }
 
 pub(super) fn next(facts: &Facts<'_>) -> Option<Step> {
@@ -131,17 +131,18 @@ fn close_stage(facts: &Facts<'_>) -> Option<Step> {
 
 /// Brings the data directory in line with the last cutover.
 fn settle(facts: &Facts<'_>) -> Option<Step> {
-    let id = facts.record.cutover.as_ref().map_or(0, |cutover| cutover.id);
+    let id = facts.record.cutover_after(facts.ledger.applied).map_or(0, |cutover| cutover.id);
     let (phase, fate, leader) = (facts.phase_of(id), facts.fate_in(id), facts.leader());
     let follows = leader.is_some_and(|leader| leader != facts.me);
     let is_primary = |member: &dcs_core::model::Member| member.record.is_running() && member.record.role() == Some(Role::Primary);
     let has_new_primary = follows && phase >= Phase::Finishing && facts.view.leader_member().is_some_and(is_primary);
     let coordinator = facts.record.operation.as_ref().map(|operation| operation.coordinator.as_str());
     match facts.data? {
-        Data::Current if phase == Phase::Committed => (fate == Some(Fate::Installed) && !follows).then_some(Step::ResetStore),
+        Data::Current | Data::Empty if phase >= Phase::Finishing => Some(Step::Adopt),
+        Data::Current if fate == Some(Fate::Installed) && phase == Phase::Committed => (!follows).then_some(Step::ResetStore),
         // A standby that started before its primary would wait for PostgreSQL's retry interval.
-        Data::Current => (phase >= Phase::Finishing || !follows || leader != coordinator).then_some(Step::Adopt),
-        Data::Empty => (phase >= Phase::Finishing).then_some(Step::Adopt),
+        Data::Current if fate == Some(Fate::Installed) => (!follows || leader != coordinator).then_some(Step::Adopt),
+        Data::Current | Data::Empty => None,
         Data::Former if !(facts.ledger.parked && facts.has_stopped) => Some(Step::Park),
         Data::Former if !has_new_primary => None,
         Data::Former if fate == Some(Fate::Discarded) || facts.reinitialize => Some(Step::Discard),
@@ -154,9 +155,11 @@ fn before_commit(facts: &Facts<'_>, operation: &Operation) -> Option<Step> {
     let is_down = *phase >= Phase::Stopping;
     // Any node rolls back for a lost coordinator, and the usual failover follows.
     if !request.goes_back() && facts.leader().map_or(is_down, |leader| leader != coordinator) {
-        return Some(Step::RollBack(format!("{coordinator} has lost the leader lock")));
+        let may_have_switched = request.is_upgrade() && *phase == Phase::Installing;
+        let remedy = if may_have_switched { "; if its `quorate.upgrade_hook` has switched the archive, switch that back" } else { "" };
+        return Some(Step::RollBack(format!("{coordinator} has lost the leader lock{remedy}")));
     }
-    let progress = operation.members.get(facts.me).filter(|progress| !matches!(progress, Progress::Failed(_)))?;
+    let progress = operation.members.get(facts.me).filter(|progress| progress.failure().is_none())?;
     let has_tried = |attempt| facts.attempted.contains(&attempt);
     let first = |attempts: &[Attempt]| attempts.iter().copied().find(|attempt| !has_tried(*attempt)).map(Step::Attempt);
     if let Some(reason) = facts.failure {

@@ -7,7 +7,7 @@ use dcs_core::model::{ClusterView, Member, Role, SyncRecord};
 
 use crate::settings::{GlobalConfig, SyncMode};
 use crate::types::observation::STREAMING;
-use crate::types::operation::{Cutover, FORMER_DATA, Fate, Identity, Operation, Phase, Progress, Record};
+use crate::types::operation::{Cutover, FORMER_DATA, Fate, Identity, Operation, Phase, Progress, Record, Restored};
 use crate::types::request::{Assessment, Request};
 
 /// The operation for `request` at the Unix time `now`. Its assessment has the reasons, if the cluster must refuse it.
@@ -31,6 +31,9 @@ pub(super) fn plan(request: &Request, view: &ClusterView, config: &GlobalConfig,
     } else if standbys.count() > 0 {
         let effect = if is_strict(config) { "commits wait, and there is no failover," } else { "there is no failover" };
         assessment.notes.push(format!("the standbys are cloned afterwards; {effect} until one has caught up"));
+    }
+    if config.wal().last_backup_lsn.is_some() {
+        assessment.notes.push("remove `quorate.last_backup_lsn` afterwards: it describes the former WAL".to_owned());
     }
     if request.goes_back() {
         assessment.losses.push("everything that was committed since the upgrade, and the contents of unlogged tables".to_owned());
@@ -75,6 +78,9 @@ fn obstacles(request: &Request, view: &ClusterView, config: &GlobalConfig, coord
     if let Some(keep) = request.kept() {
         let is_fit = keep != coordinator && find(keep).is_some_and(|member| member.record.is_running() && !member.record.tags.nostream());
         refuse(!is_fit, &format!("`--keep` needs a streaming standby, which {keep} is not"));
+        for member in members.iter().filter(|member| member.name != coordinator && member.record.tags.replicatefrom() == Some(keep)) {
+            refuse(true, &format!("{} streams from {keep}; keep another standby, or change its tag `replicatefrom`", member.name));
+        }
         let may_confirm = |member: &&Member| member.name != keep && member.name != coordinator && !member.record.tags.nosync();
         refuse(
             is_fit && is_strict(config) && !members.iter().any(may_confirm),
@@ -105,14 +111,30 @@ pub(super) fn cutover(operation: &Operation, config: &GlobalConfig, former: &Ide
         fates.insert(name.to_owned(), fate);
     }
     let linking = || operation.standbys().filter(|(name, _)| operation.links(name));
-    if let Some((name, progress)) = linking().next().filter(|_| is_strict(config) && linking().all(|(_, done)| *done != Progress::Linked)) {
-        return Err(format!("no standby was upgraded, so every commit would wait for a clone; {name}: {}", why_unfinished(progress)));
+    // A rollback is better than a single copy. A delayed standby would be behind at every attempt, and counts only if commits need it.
+    let fault = linking().find(|(_, progress)| is_strict(config) || !matches!(progress, Progress::Behind(_)));
+    if let Some((name, progress)) = fault.filter(|_| linking().all(|(_, progress)| *progress != Progress::Linked)) {
+        return Err(format!("no standby was upgraded; {name}: {}", why_unfinished(progress)));
     }
-    Ok(Cutover { id: operation.id, former_system_id: former.system_id.clone(), former_major: former.major, data: data.clone(), fates })
+    Ok(Cutover {
+        id: operation.id,
+        former_system_id: former.system_id.clone(),
+        former_major: former.major,
+        data: data.clone(),
+        fates,
+        restores: Vec::new(),
+    })
+}
+
+/// The restores that the record keeps once `latest` is committed.
+pub(super) fn restores_with(latest: Restored, last: Option<&Cutover>) -> Vec<Restored> {
+    const MOST: usize = 50;
+    let earlier = last.map_or(&[][..], |last| &last.restores);
+    [&earlier[earlier.len().saturating_sub(MOST - 1)..], &[latest]].concat()
 }
 
 pub(super) fn why_unfinished(progress: &Progress) -> &str {
-    if let Progress::Failed(reason) = progress { reason } else { "its agent did not finish in time" }
+    progress.failure().unwrap_or("its agent did not finish in time")
 }
 
 /// `stored` without the standbys that lack the new data. Each commit still needs as many of the others.

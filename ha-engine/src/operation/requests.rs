@@ -159,7 +159,8 @@ impl Operator {
     pub(super) fn plan(&self, request: &Request, loaded: &Loaded) -> Operation {
         let document = loaded.view.config.as_ref().and_then(|config| config.data.as_ref());
         let config = document.map_or_else(|| self.config(), |document| self.config().with_modes_of(document));
-        plan::plan(request, &loaded.view, &config, &loaded.record, self.engine.clock.wall().as_second().unsigned_abs())
+        let now = self.engine.clock.wall().as_second().unsigned_abs().max(self.node.ledger().applied.saturating_add(1));
+        plan::plan(request, &loaded.view, &config, &loaded.record, now)
     }
 
     /// Why members of `operation` cannot take part.

@@ -20,6 +20,9 @@ pub(super) const URGENT: Duration = Duration::from_millis(30);
 const ACTIVE: Duration = Duration::from_millis(250);
 const SLOW: Duration = Duration::from_secs(2);
 
+/// After this long without a step, a node reads the record less often.
+const BACKOFF: Duration = Duration::from_secs(60);
+
 /// What this process remembers about one operation.
 #[derive(Debug, Default)]
 pub(super) struct Session {
@@ -30,6 +33,8 @@ pub(super) struct Session {
     /// What this standby presents for the new files.
     pub(super) token: String,
     pub(super) held_since: Option<Instant>,
+    last_step: Option<Instant>,
+    failing_since: Option<Instant>,
     /// The last classification of the data directory, with its cutover and its time.
     data: Option<(Data, Option<u64>, Instant)>,
 }
@@ -109,17 +114,32 @@ impl Operator {
         if let Some(step) = step {
             let outcome = self.supervise(&step, session, &loaded).await;
             self.publish_ledger();
+            session.last_step = Some(Instant::now());
+            session.failing_since = outcome.is_err().then(|| session.failing_since.unwrap_or_else(Instant::now));
+            log(self.yield_if_stuck(session).await);
             return outcome.map(|()| Some(Duration::ZERO));
         }
+        let is_quiet = session.last_step.get_or_insert_with(Instant::now).elapsed() > BACKOFF;
         Ok(match phase {
-            _ if (Phase::Confirmed..=Phase::Starting).contains(&phase) => Some(URGENT),
-            _ if !phase.has_ended() => Some(ACTIVE),
+            _ if (Phase::Confirmed..=Phase::Starting).contains(&phase) => Some(if is_quiet { ACTIVE } else { URGENT }),
+            _ if !phase.has_ended() => Some(if is_quiet { SLOW } else { ACTIVE }),
             _ => data.map(|_| SLOW),
         })
     }
 
+    /// A node that can neither undo nor complete its renames, as on a failed disk, releases the lock after one `ttl`.
+    async fn yield_if_stuck(&self, session: &Session) -> Result<()> {
+        let is_stuck = self.node.ledger().bars_start() && session.failing_since.is_some_and(|since| since.elapsed() > self.config().ttl);
+        self.tell_engine(|gate| gate.is_stuck = is_stuck);
+        if is_stuck {
+            self.suspend(&self.stop.token()).await?;
+            self.stop_postgres(&self.stop.token()).await?;
+        }
+        Ok(())
+    }
+
     async fn data(&self, session: &mut Session, loaded: &Loaded) -> Result<Data> {
-        let cutover = loaded.record.cutover.as_ref();
+        let cutover = loaded.record.cutover_after(self.node.ledger().applied);
         let id = cutover.map(|cutover| cutover.id);
         if let Some((data, ..)) = session.data.filter(|(_, of, at)| *of == id && at.elapsed() < SLOW) {
             return Ok(data);

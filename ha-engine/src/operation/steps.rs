@@ -52,7 +52,7 @@ impl Operator {
             Step::Park => {
                 self.suspend(work.cancel).await?;
                 self.drain().await;
-                self.stop_server(work.cancel).await?;
+                self.stop_postgres(work.cancel).await?;
                 self.node.park().await
             }
             Step::Discard => Ok(self.engine.postgres.remove_data_directory().await?),
@@ -86,7 +86,7 @@ impl Operator {
     }
 
     /// The engine must be [suspended](Self::suspend).
-    pub(super) async fn stop_server(&self, cancel: &Cancel) -> Result<()> {
+    pub(super) async fn stop_postgres(&self, cancel: &Cancel) -> Result<()> {
         ensure!(!cancel.is_cancelled(), "cancelled");
         let outcome = self.engine.postgres.stop(StopRequest::fast(self.config().stop_timeout().or(Some(SHUTDOWN))), None).await;
         ensure!(outcome != StopOutcome::Failed, "PostgreSQL could not be stopped");
@@ -134,7 +134,7 @@ impl Operator {
 
     async fn adopt(&self, loaded: &Loaded, work: Work<'_>) -> Result<()> {
         self.suspend(work.cancel).await?;
-        let (cutover, was_parked) = (loaded.record.cutover.as_ref(), self.node.ledger().parked);
+        let (cutover, was_parked) = (loaded.record.cutover_after(self.node.ledger().applied), self.node.ledger().parked);
         self.node.adopt(cutover, work).await?;
         self.node.set_clone_urgent(was_parked);
         self.tell_engine(|gate| (gate.has_new_data, gate.reinitialize) = (true, false));

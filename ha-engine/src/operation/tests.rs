@@ -1,1 +1,168 @@
+use dcs_core::codec::{RawValue, decode_view};
+use dcs_core::keys::Key;
+use dcs_core::model::{ClusterView, OperationKey, Revision, SyncRecord};
+use serde_json::{Value, json};
 
+use super::next::{Attempt, Facts, Step, next};
+use super::plan;
+use crate::postgres::cutover::{Data, Ledger, Stage};
+use crate::settings::GlobalConfig;
+use crate::types::operation::{Cutover, Fate, Identity, Operation, Phase, Progress, Record};
+use crate::types::request::Request;
+
+const ID: u64 = 100;
+
+/// The members a, b and c. `c` adds to the last one's key.
+fn view(leader: Option<&str>, c: &Value) -> ClusterView {
+    let mut keys = Vec::from_iter(leader.map(|name| ("leader".to_owned(), name.to_owned())));
+    for name in ["a", "b", "c"] {
+        let role = if leader == Some(name) { "primary" } else { "replica" };
+        let mut member = json!({"state": "running", "role": role, "replication_state": "streaming"});
+        member.as_object_mut().unwrap().extend(c.as_object().cloned().filter(|_| name == "c").unwrap_or_default());
+        keys.push((format!("members/{name}"), member.to_string()));
+    }
+    let revision = Revision::from(1_i64);
+    decode_view(
+        keys.iter().map(|(key, text)| (Key::parse(key).unwrap(), RawValue { bytes: text.as_bytes(), revision: &revision, handle: None })),
+    )
+}
+
+fn config(document: &Value) -> GlobalConfig {
+    GlobalConfig::from_document(document.as_object().unwrap()).unwrap().0
+}
+
+fn strict() -> Value {
+    json!({"synchronous_mode": true, "synchronous_mode_strict": true})
+}
+
+fn upgrade(keep: Option<&str>, phase: Phase, [b, c]: [Progress; 2]) -> Operation {
+    let planned = plan::plan(&Request::upgrade(18, keep), &view(Some("a"), &json!({})), &config(&json!({})), &Record::default(), ID);
+    Operation { phase, members: [("a".into(), Progress::Prepared), ("b".into(), b), ("c".into(), c)].into(), ..planned }
+}
+
+/// The next step of a freshly started agent, in an upgrade in which b has linked and c was behind.
+fn step(me: &str, phase: Phase, leader: Option<&str>, ledger: &Ledger, data: Option<Data>) -> Option<Step> {
+    let (operation, mut record) = (upgrade(None, phase, [Progress::Linked, Progress::Behind(String::new())]), Record::default());
+    let cutover = plan::cutover(&operation, &config(&json!({})), &Identity::default(), &Identity::default()).unwrap();
+    (record.operation, record.cutover) = (Some(operation), (Phase::Committed..=Phase::Done).contains(&phase).then_some(cutover));
+    next(&Facts {
+        me,
+        view: &view(leader, &json!({})),
+        record: &record,
+        ledger,
+        data,
+        attempted: &[],
+        failure: None,
+        has_stopped: true,
+        is_primary: false,
+        holds_clients: false,
+        reinitialize: false,
+    })
+}
+
+#[test]
+fn the_plan_refuses_only_an_unfit_cluster() {
+    for (keep, document, c, refusal) in [
+        (None, json!({}), json!({}), None),
+        (None, json!({"pause": true}), json!({}), Some("maintenance mode")),
+        (None, json!({"standby_cluster": {"host": "source"}}), json!({}), Some("standby cluster")),
+        (None, json!({}), json!({"state": "stopped"}), Some("not running on c")),
+        (None, json!({}), json!({"state": "stopped", "former_data": true}), None),
+        (Some("b"), strict(), json!({}), None),
+        (Some("b"), strict(), json!({"tags": {"nosync": true}}), Some("every commit would wait")),
+        (Some("b"), json!({}), json!({"tags": {"replicatefrom": "b"}}), Some("c streams from b")),
+        (Some("c"), json!({}), json!({"tags": {"replicatefrom": "b"}}), None),
+        (Some("x"), json!({}), json!({}), Some("needs a streaming standby")),
+    ] {
+        let planned = plan::plan(&Request::upgrade(18, keep), &view(Some("a"), &c), &config(&document), &Record::default(), ID);
+        let problems = planned.assessment.problems.join("\n");
+        assert!(refusal.map_or(problems.is_empty(), |text| problems.contains(text)), "{keep:?} {document} {c}: {problems}");
+    }
+}
+
+#[test]
+fn a_commit_needs_the_kept_standby_and_a_second_copy() {
+    use Fate::{Discarded, Installed, Kept};
+    let [behind, failed, stopped] = [Progress::Behind, Progress::Failed, Progress::Stopped].map(|progress| progress(String::new()));
+    for (keep, document, standbys, fates) in [
+        (None, strict(), [&Progress::Linked, &failed], Some([Installed, Discarded])),
+        (None, json!({}), [&behind, &behind], Some([Discarded, Discarded])),
+        (None, strict(), [&behind, &behind], None),
+        (None, json!({}), [&behind, &failed], None),
+        (Some("c"), json!({}), [&Progress::Linked, &stopped], Some([Installed, Kept])),
+        (Some("c"), json!({}), [&Progress::Linked, &behind], None),
+    ] {
+        let operation = upgrade(keep, Phase::Installing, standbys.map(Progress::clone));
+        let cutover = plan::cutover(&operation, &config(&document), &Identity::default(), &Identity::default());
+        assert_eq!(cutover.ok().map(|cutover| [cutover.fates["b"], cutover.fates["c"]]), fates, "{standbys:?} {document}");
+    }
+}
+
+#[test]
+fn a_standby_without_the_new_data_leaves_the_sync_key() {
+    let cutover = Cutover { fates: [("b".into(), Fate::Installed), ("c".into(), Fate::Kept)].into(), ..Cutover::default() };
+    let stored = SyncRecord { leader: Some("a".into()), standbys: vec!["b".into(), "c".into()], quorum: 1 };
+    assert_eq!(plan::sync_after(&stored, "a", &cutover), SyncRecord { standbys: vec!["b".into()], quorum: 0, ..stored });
+}
+
+#[test]
+fn a_lost_coordinator_rolls_back_only_before_the_commit() {
+    for (me, phase, leader, rolls_back) in [
+        ("b", Phase::Ready, None, false),
+        ("b", Phase::Ready, Some("c"), true),
+        ("b", Phase::Installing, Some("a"), false),
+        ("b", Phase::Installing, None, true),
+        ("a", Phase::Converting, Some("a"), true),
+        ("b", Phase::Committed, None, false),
+    ] {
+        let found = step(me, phase, leader, &Ledger::default(), None);
+        assert_eq!(matches!(found, Some(Step::RollBack(_))), rolls_back, "{me} {phase:?} {leader:?}: {found:?}");
+    }
+    assert_eq!(step("a", Phase::Confirmed, Some("a"), &Ledger::default(), None), Some(Step::Attempt(Attempt::Begin)));
+}
+
+#[test]
+fn only_installed_data_start_and_former_data_stay_until_a_primary_runs() {
+    let (fresh, parked) = (Ledger::default(), Ledger { parked: true, ..Ledger::default() });
+    let staged = Ledger { stage: Some(Stage { id: ID, ..Stage::default() }), ..Ledger::default() };
+    for (me, phase, leader, ledger, data, wanted) in [
+        ("b", Phase::RolledBack, Some("a"), &staged, None, Some(Step::Undo)),
+        ("b", Phase::Committed, None, &staged, Some(Data::Current), Some(Step::ResetStore)),
+        ("b", Phase::Starting, None, &staged, Some(Data::Current), Some(Step::Adopt)),
+        ("c", Phase::Starting, None, &staged, Some(Data::Current), Some(Step::Undo)),
+        ("c", Phase::Starting, Some("a"), &parked, Some(Data::Former), None),
+        ("c", Phase::Done, None, &parked, Some(Data::Former), None),
+        ("c", Phase::Finishing, Some("a"), &parked, Some(Data::Former), Some(Step::Discard)),
+        ("absent", Phase::Starting, None, &fresh, Some(Data::Current), None),
+        ("absent", Phase::Done, None, &fresh, Some(Data::Former), Some(Step::Park)),
+        ("absent", Phase::Done, Some("a"), &parked, Some(Data::Former), None),
+        ("new", Phase::Done, Some("a"), &fresh, Some(Data::Empty), Some(Step::Adopt)),
+    ] {
+        assert_eq!(step(me, phase, leader, ledger, data), wanted, "{me} {phase:?} {leader:?} {data:?}");
+    }
+}
+
+#[test]
+fn a_record_of_format_1_is_read_whole() {
+    let data = json!({"system_id": "7", "major": 15, "timeline": 3, "checkpoint": 4096});
+    let stored = json!({
+        "format": 1,
+        "operation": {
+            "id": ID, "request": {"kind": "restore", "target": {"lsn": "0/800"}}, "phase": "done", "coordinator": "a",
+            "assessment": {"problems": [], "losses": ["commits"], "notes": [], "estimated_hold_seconds": null},
+            "error": null, "held_ms": 900, "acknowledged": true, "members": {"a": "finished", "b": {"stopped": "ab12"}},
+            "shutdown": data, "bundle": {"bytes": 1, "sha256": "cd34"},
+        },
+        "cutover": {
+            "id": ID, "former_system_id": "7", "former_major": 15, "data": data, "fates": {"a": "installed", "b": "set_aside"},
+            "restores": [{"at_ms": 10, "former_timeline": 1, "switch_lsn": 1024}, {"at_ms": 20, "former_timeline": 2, "switch_lsn": 2048}],
+        },
+    });
+    let read = |text: String| Record::read(&OperationKey::new(text, Revision::from(1_i64)), &ClusterView::default());
+    let record = read(stored.to_string()).unwrap();
+    assert_eq!(json!(record), stored);
+    assert_eq!([ID - 1, ID, ID + 1].map(|applied| record.suspends(applied)), [true, false, false]);
+    assert_eq!([5, 15, 25].map(|ms| record.cutover.as_ref().unwrap().timeline_at(ms)), [Some(1), Some(2), None]);
+    assert!(read(json!({"format": 2}).to_string()).unwrap_err().contains("upgrade Quorate"));
+    assert!(read("{".to_owned()).unwrap_err().contains("damaged"));
+}

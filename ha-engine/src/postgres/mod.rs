@@ -165,12 +165,13 @@ impl LocalPostgres {
         program_of(&self.settings().postgresql, name)
     }
 
-    /// Replaces the configured `bin_dir`, from now on.
-    fn use_programs(&self, programs: Programs) {
+    /// Replaces the configured `bin_dir` from now on, or returns to it.
+    fn use_programs(&self, programs: Option<Programs>) {
+        let directory = programs.as_ref().map_or_else(|| self.cached().configured_bin_dir.clone(), |programs| programs.directory.clone());
         for settings in [&self.configured, &self.settings] {
-            Arc::make_mut(&mut *locked(settings)).postgresql.bin_dir.clone_from(&programs.directory);
+            Arc::make_mut(&mut *locked(settings)).postgresql.bin_dir.clone_from(&directory);
         }
-        self.cached().programs = Some(programs);
+        self.cached().programs = programs;
     }
 
     /// `settings` with the programs of the last major upgrade, unless they have another `bin_dir` than at that time.

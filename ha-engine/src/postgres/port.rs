@@ -141,6 +141,7 @@ impl Postgres for LocalPostgres {
     }
 
     async fn apply_settings(&self, settings: Arc<EffectiveSettings>, force_reload: bool) -> bool {
+        self.cached().configured_bin_dir.clone_from(&settings.postgresql.bin_dir);
         self.adopt_settings(self.with_programs(settings), force_reload).await
     }
 

@@ -113,7 +113,9 @@ pub(super) struct CachedState {
     pub(super) running_version: Option<u32>,
     /// Cached facts about the `postgres` binary.
     pub(super) binary: Option<Arc<Binary>>,
+    /// The programs of the last major upgrade, and the value of `postgresql.bin_dir`, which they may replace.
     pub(super) programs: Option<Programs>,
+    pub(super) configured_bin_dir: std::path::PathBuf,
     /// The next base backup follows a cutover, and asks for a fast checkpoint.
     pub(super) is_clone_urgent: bool,
     /// Server parameters in effect.

@@ -52,7 +52,12 @@ impl Record {
     /// Whether a node that has applied the cutover `applied` must make no HA decision.
     pub(crate) fn suspends(&self, applied: u64) -> bool {
         self.active().is_some_and(|operation| (Phase::Stopping..=Phase::Committed).contains(&operation.phase))
-            || self.cutover.as_ref().is_some_and(|cutover| cutover.id != applied)
+            || self.cutover_after(applied).is_some()
+    }
+
+    /// The cutover, if it is later than `applied`. A store that was restored from a snapshot can show an earlier one.
+    pub(crate) fn cutover_after(&self, applied: u64) -> Option<&Cutover> {
+        self.cutover.as_ref().filter(|cutover| cutover.id > applied)
     }
 }
 
@@ -182,9 +187,20 @@ pub(crate) enum Progress {
     /// With the SHA-256 of the token that it presents for the new files. Only a writer of the store can therefore fetch them.
     Stopped(String),
     Linked,
-    /// It must be cloned, for this reason.
+    /// It has not stopped at the primary's shutdown checkpoint, and must be cloned.
+    Behind(String),
+    /// One of its steps has failed, and it must be cloned.
     Failed(String),
     Finished,
+}
+
+impl Progress {
+    pub(crate) fn failure(&self) -> Option<&str> {
+        match self {
+            Self::Behind(reason) | Self::Failed(reason) => Some(reason),
+            _ => None,
+        }
+    }
 }
 
 /// What a control file says.
@@ -205,7 +221,7 @@ pub(crate) struct Digest {
 }
 
 /// A change of the cluster's data. It stays in the store, for members that return later.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) struct Cutover {
     pub(crate) id: u64,
     pub(crate) former_system_id: String,
@@ -213,6 +229,24 @@ pub(crate) struct Cutover {
     pub(crate) data: Identity,
     /// A member without an entry keeps its data, and stays stopped until it is reinitialized.
     pub(crate) fates: BTreeMap<String, Fate>,
+    /// The last restores of this system, oldest first.
+    pub(crate) restores: Vec<Restored>,
+}
+
+impl Cutover {
+    /// The timeline that the cluster was on at the Unix time `ms`, if a restore has left it since.
+    pub(crate) fn timeline_at(&self, ms: i64) -> Option<u32> {
+        self.restores.iter().find(|restored| ms < restored.at_ms).map(|restored| restored.former_timeline)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) struct Restored {
+    /// The Unix time of the commit.
+    pub(crate) at_ms: i64,
+    pub(crate) former_timeline: u32,
+    /// Where the new timeline begins.
+    pub(crate) switch_lsn: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]

@@ -29,10 +29,8 @@ impl Installation {
         let named = settings.bin_dirs.get(&major);
         let usual = || known.into_iter().chain(packaged.iter().map(PathBuf::from)).collect();
         for directory in named.map_or_else(usual, |named| vec![named.clone()]) {
-            let postgres = blocking(move || std::path::absolute(on_path(directory.join("postgres")))).await?;
-            let done = Program::new(&postgres).arg("--version").run(&Cancel::never(), Some(Deadline::after(PROGRAM))).await;
-            if let Some(version) = done.ok().and_then(|done| parse_version_output(&done.stdout)).filter(|found| found / 10_000 == major) {
-                return Ok(Self { directory: postgres.parent().unwrap_or(&postgres).to_owned(), version });
+            if let Some(found) = Self::at(directory, major).await {
+                return Ok(found);
             }
         }
         match named {
@@ -42,6 +40,14 @@ impl Installation {
                 packaged.join(" or ")
             ),
         }
+    }
+
+    /// The programs in `directory`, or on the `PATH` if that is empty, if they are of version `major`.
+    pub(super) async fn at(directory: PathBuf, major: u32) -> Option<Self> {
+        let postgres = blocking(move || std::path::absolute(on_path(directory.join("postgres")))).await.ok()?;
+        let done = Program::new(&postgres).arg("--version").run(&Cancel::never(), Some(Deadline::after(PROGRAM))).await.ok()?;
+        let version = parse_version_output(&done.stdout).filter(|found| found / 10_000 == major)?;
+        Some(Self { directory: postgres.parent()?.to_owned(), version })
     }
 
     pub(super) fn major(&self) -> u32 {

@@ -18,7 +18,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use anyhow::{Context as _, Result, ensure};
-use dcs_core::model::{Role, ServerState};
+use dcs_core::model::{Role, ServerState, Timeline};
 
 pub(crate) use self::bundle::digest_of;
 use self::installation::Installation;
@@ -53,8 +53,6 @@ pub(crate) enum Data {
 #[derive(Debug)]
 pub(crate) struct Node {
     postgres: Arc<LocalPostgres>,
-    /// `postgresql.bin_dir`.
-    configured: PathBuf,
     ledger: Mutex<Ledger>,
     /// Held while the rehearsal's directory is in use.
     rehearsal: tokio::sync::Mutex<()>,
@@ -62,13 +60,25 @@ pub(crate) struct Node {
 
 impl Node {
     /// Reads the ledger, and has `postgres` use the programs of the last upgrade.
-    pub(crate) async fn open(postgres: Arc<LocalPostgres>) -> Result<Self, String> {
+    pub(crate) async fn open(postgres: Arc<LocalPostgres>, settings: &OperationSettings) -> Result<Self, String> {
         let (data_dir, configured) = (postgres.data_dir(), postgres.settings().postgresql.bin_dir.clone());
-        let bin_dir = configured.clone();
-        let read = move || Ledger::read(&data_dir).map(|ledger| (ledger.programs_for(&data_dir, &bin_dir), ledger));
+        postgres.cached().configured_bin_dir.clone_from(&configured);
+        let read = move || Ledger::read(&data_dir).map(|ledger| (ledger.programs_for(&data_dir, &configured), ledger));
         let (programs, ledger) = blocking(read).await?;
-        programs.into_iter().for_each(|programs| postgres.use_programs(programs));
-        Ok(Self { postgres, configured, ledger: Mutex::new(ledger), rehearsal: tokio::sync::Mutex::default() })
+        let moved = |old: Programs| Programs { directory: settings.bin_dirs.get(&old.major).cloned().unwrap_or(old.directory), ..old };
+        let programs = programs.map(moved);
+        postgres.use_programs(programs.clone());
+        let node = Self { postgres, ledger: Mutex::new(ledger), rehearsal: tokio::sync::Mutex::default() };
+        // Programs of another `bin_dir` stay recorded, in case that change is a mistake.
+        if node.ledger().programs.is_some_and(|stored| stored.configured == node.configured() && Some(stored) != programs) {
+            node.change(|ledger| ledger.programs = programs).await.map_err(|error| format!("{error:#}"))?;
+        }
+        Ok(node)
+    }
+
+    /// `postgresql.bin_dir`.
+    fn configured(&self) -> PathBuf {
+        self.postgres.cached().configured_bin_dir.clone()
     }
 
     pub(crate) fn ledger(&self) -> Ledger {
@@ -109,7 +119,7 @@ impl Node {
     }
 
     async fn find(&self, major: u32, work: Work<'_>) -> Result<Installation> {
-        Installation::find(major, work.settings, [self.postgres.settings().postgresql.bin_dir.clone(), self.configured.clone()]).await
+        Installation::find(major, work.settings, [self.postgres.settings().postgresql.bin_dir.clone(), self.configured()]).await
     }
 
     /// The programs for what is in the data directory now.
@@ -144,9 +154,18 @@ impl Node {
             Some(cutover) => {
                 let programs = self.installed(work).await?;
                 let own = programs.identity(&programs.control(&self.postgres.data_dir()).await?)?;
-                if own.timeline >= cutover.data.timeline { Data::Current } else { Data::Former }
+                // A promotion that never reached the archive may have used the same timeline number.
+                let points = self.switch_points(own.timeline).await;
+                let has_diverged = points.zip(cutover.restores.last()).is_some_and(|(points, last)| !points.contains(&last.switch_lsn));
+                if own.timeline < cutover.data.timeline || has_diverged { Data::Former } else { Data::Current }
             }
         })
+    }
+
+    /// The positions in the history file of `timeline`, if the data directory has that.
+    pub(crate) async fn switch_points(&self, timeline: u32) -> Option<Vec<u64>> {
+        let (lines, _) = self.postgres.history_file(Timeline(timeline)).await?;
+        Some(lines.iter().map(|line| line.lsn.0).collect())
     }
 
     /// Checks this node, and leaves no file behind. The coordinator gets the names of all `members`. `former_major` is the version that
@@ -168,8 +187,20 @@ impl Node {
                 self.find(major, work).await?;
             }
             match (request, members) {
-                (Request::Upgrade { to, .. }, _) => self.assess_upgrade(*to, members, work).await,
-                (Request::GoBack {}, Some(_)) => self.stopped_at(work).await.map(|_| Assessment::default()),
+                (Request::Upgrade { to, keep }, _) => {
+                    let mut found = self.assess_upgrade(*to, members, work).await?;
+                    if keep.is_some()
+                        && let Err(error) = self.on_disk(restore::check_space).await
+                    {
+                        found.notes.push(format!("`--go-back` needs room for a second copy on the upgraded members: {error}"));
+                    }
+                    Ok(found)
+                }
+                (Request::GoBack {}, Some(_)) => {
+                    let note = "the kept member has no `quorate.upgrade_hook`; if there is an archive, switch it back manually";
+                    let notes = Vec::from_iter(work.settings.upgrade_hook.is_none().then(|| note.to_owned()));
+                    self.stopped_at(work).await.map(|_| Assessment { notes, ..Assessment::default() })
+                }
                 (Request::Restore { target }, Some(members)) => {
                     self.on_disk(restore::check_space).await?;
                     self.assess_restore(target, members, work).await
@@ -269,7 +300,12 @@ impl Node {
         let Some(stage) = self.ledger().stage else { return Ok(()) };
         self.sweep().await?;
         if !stage.moves.is_empty() {
-            blocking(move || swap::reverse(&stage.moves)).await?;
+            self.on_disk(move |places| {
+                // The step may have failed on a full disk, and the marker needs room.
+                [places.bundle(), places.new_data().join("pg_wal")].iter().try_for_each(|path| tree::remove(path))?;
+                swap::reverse(&stage.moves)
+            })
+            .await?;
             self.forget_data().await;
         }
         if let Some((from, to)) = stage.versions.filter(|_| stage.hook_ran)
@@ -289,13 +325,15 @@ impl Node {
     /// Records that the data directory reflects `cutover`, and switches to its programs. From here on nothing is undone.
     pub(crate) async fn adopt(&self, cutover: Option<&Cutover>, work: Work<'_>) -> Result<()> {
         let mut next = Ledger { parked: false, ..self.ledger() };
-        if let Some(Cutover { id, data: Identity { major, .. }, .. }) = cutover {
-            let directory = self.find(*major, work).await?.directory;
-            (next.applied, next.programs) = (*id, Some(Programs { configured: self.configured.clone(), major: *major, directory }));
+        if let Some(&Cutover { id, data: Identity { major, .. }, .. }) = cutover {
+            (next.applied, next.programs) = (id, None);
+            if Installation::at(self.configured(), major).await.is_none() {
+                next.programs = Some(Programs { configured: self.configured(), major, directory: self.find(major, work).await?.directory });
+            }
         }
         next.stage.iter_mut().for_each(|stage| (stage.moves, stage.outcome) = (Vec::new(), Outcome::Committed));
         self.change(|ledger| ledger.clone_from(&next)).await?;
-        next.programs.into_iter().for_each(|programs| self.postgres.use_programs(programs));
+        self.postgres.use_programs(next.programs.filter(|programs| programs.configured == self.configured()));
         if self.postgres.postmaster().await.is_none() {
             self.forget_data().await;
         }

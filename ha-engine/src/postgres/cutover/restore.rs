@@ -60,24 +60,27 @@ impl Node {
         }
     }
 
-    /// Leaves the recovered data, stopped, where [`Node::install`] finds them. Returns what they contain.
-    pub(crate) async fn restore(&self, id: u64, target: &RecoveryTarget, work: Work<'_>) -> Result<String> {
+    /// Leaves the recovered data, stopped, where [`Node::install`] finds them. Returns what they contain. The recovery follows the history
+    /// of the current timeline, or that of the `past` one.
+    pub(crate) async fn restore(&self, id: u64, target: &RecoveryTarget, past: Option<u32>, work: Work<'_>) -> Result<String> {
+        let timeline = past.map_or(self.position().await?.0, Timeline);
         let places = self.open_stage(id).await?;
         let summary = tokio::select! {
-            recovered = self.recover(&places, target, work) => recovered?,
+            recovered = self.recover(&places, target, timeline, work) => recovered?,
             error = until_nearly_full(places.work.clone()) => return Err(error),
         };
         self.on_disk(stage_volumes).await?;
         Ok(summary)
     }
 
-    async fn recover(&self, places: &Places, target: &RecoveryTarget, work: Work<'_>) -> Result<String> {
+    async fn recover(&self, places: &Places, target: &RecoveryTarget, timeline: Timeline, work: Work<'_>) -> Result<String> {
         let (programs, survey, data) = (self.installed(work).await?, Survey::of(&self.postgres).await?, places.new_data());
         let scratch = Scratch::new(&places.work, &survey.user, &survey.parameters).await?;
         let method = work.settings.restore_method.as_ref().context("`quorate.restore_method` is not set")?;
         self.on_disk(|places| [places.new_data(), tablespaces(places)].iter().try_for_each(|path| tree::create(path))).await?;
-        let ((kind, value), paths) = (target.parts(), [shown(&data), shown(&tablespaces(places))]);
-        let arguments = fill(method, &[("datadir", &paths[0]), ("tablespaces", &paths[1]), ("type", kind), ("target", value)]);
+        let ((kind, value), datadir, spaces, number) = (target.parts(), shown(&data), shown(&tablespaces(places)), timeline.to_string());
+        let arguments =
+            fill(method, &[("datadir", &datadir), ("tablespaces", &spaces), ("type", kind), ("target", value), ("timeline", &number)]);
         scratch.run("`quorate.restore_method`", Program::new(&method.program).args(arguments).loud(), work.cancel).await?;
         let written = self.on_disk(isolate).await?;
 
@@ -85,7 +88,7 @@ impl Node {
         ensure!(backup.system_id() == programs.control(&places.data).await?.system_id(), "the backup is of another cluster");
         let fetch = written.or(self.postgres.restore_commands().pop());
         let fetch = fetch.context("neither the restore method nor `postgresql.recovery_conf` sets a `restore_command`")?;
-        let settings = recovery_settings(target, self.position().await?.0, &fetch, &places.data);
+        let settings = recovery_settings(target, timeline, &fetch, &places.data);
         tokio::fs::write(data.join("postgresql.auto.conf"), settings).await?;
         tokio::fs::write(data.join("recovery.signal"), "").await?;
 
@@ -151,7 +154,7 @@ fn isolate(places: &Places) -> Result<Option<String>> {
     let data = places.new_data();
     ensure!(!data.is_symlink() && !data_dir::lacks_control_file(&data), "`quorate.restore_method` has left no cluster in {{datadir}}");
     ensure!(data_dir::major_version(&data) == data_dir::major_version(&places.data), "the backup is of another major version");
-    for link in tree::entries(&data)?.iter().filter(|path| tree::is_of_postgresql(path) && path.is_symlink()) {
+    if let Some(link) = tree::entries(&data)?.iter().find(|path| tree::is_of_postgresql(path) && path.is_symlink()) {
         anyhow::bail!("the restored {} is a symbolic link; have the method restore it as a directory", tree::name(link));
     }
     for link in tree::entries(&data.join("pg_tblspc"))? {

@@ -127,6 +127,12 @@ pub(super) async fn lost_slots(postgres: &LocalPostgres, members: &[String], log
     Ok(physical.into_iter().chain(listing(what, &names(postgres, None, LOGICAL_SLOTS).await?).filter(|_| logical)).collect())
 }
 
+pub(super) async fn assess_standby(postgres: &LocalPostgres) -> Result<Assessment> {
+    let delays = names(postgres, None, "SELECT delay FROM current_setting('recovery_min_apply_delay') delay WHERE delay <> '0'").await?;
+    let losses = delays.iter().map(|delay| format!("the past data of the standby that is delayed by {delay}, because it is cloned"));
+    Ok(Assessment { losses: losses.collect(), ..Assessment::default() })
+}
+
 /// What the primary's catalogs say about an upgrade between these major versions.
 pub(super) async fn assess_upgrade(postgres: &LocalPostgres, (from, to): (u32, u32), members: &[String]) -> Result<Assessment> {
     let mut found = Assessment { losses: lost_slots(postgres, members, from < 17).await?, ..Assessment::default() };

@@ -1,1 +1,115 @@
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::Path;
 
+use serde_json::json;
+
+use super::swap::{self, Places};
+use super::{Ledger, bundle, digest_of, tree};
+use crate::postgres::bin_dir_in_use;
+
+/// Creates each of the space-separated `files` with `content`.
+fn write(root: &Path, files: &str, content: &str) {
+    for path in files.split(' ').map(|file| root.join(file)) {
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, content).unwrap();
+    }
+}
+
+/// The contents of all files below `root`, through links.
+fn contents(root: &Path) -> BTreeMap<String, String> {
+    let (mut open, mut found) = (vec![root.to_owned()], BTreeMap::new());
+    while let Some(path) = open.pop() {
+        match fs::read_to_string(&path) {
+            Ok(text) => drop(found.insert(path.strip_prefix(root).unwrap().display().to_string(), text)),
+            Err(_) => open.extend(tree::entries(&path).unwrap()),
+        }
+    }
+    found
+}
+
+#[test]
+fn an_exchange_is_reversed_or_completed_after_any_rename() {
+    let root = tempfile::tempdir().unwrap();
+    let (root, segment) = (root.path(), "000000010000000000000001");
+    let places = Places::of(&root.join("data"));
+    write(root, &format!("data/PG_VERSION data/global/pg_control wal/{segment} wal/archive_status/x"), "15");
+    symlink(root.join("wal"), root.join("data/pg_wal")).unwrap();
+    write(&places.new_data(), &format!("PG_VERSION global/pg_control pg_wal/{segment} pg_wal/archive_status/y"), "18");
+    let new = contents(&places.new_data());
+    places.stage_wal().unwrap();
+    let (before, exchange) = (contents(root), places.exchange(&places.linked_remains()).unwrap());
+    let all = [&[places.disabling().unwrap()], &exchange[..]].concat();
+    for done in 0..=all.len() {
+        swap::apply(&all[..done]).unwrap();
+        swap::reverse(&all).and_then(|()| swap::reverse(&all)).unwrap();
+        assert_eq!(contents(root), before, "after {done} renames");
+    }
+    for done in 0..=exchange.len() {
+        swap::apply(&exchange[..done]).and_then(|()| swap::apply(&exchange)).unwrap();
+        let mut installed = contents(&places.data);
+        installed.retain(|path, _| !path.contains("quorate.former"));
+        assert_eq!(installed, new, "after {done} renames");
+        swap::reverse(&exchange).unwrap();
+    }
+}
+
+#[test]
+fn a_standby_keeps_its_own_tables_and_accepts_only_the_primarys_files() {
+    let root = tempfile::tempdir().unwrap();
+    let [old, new, own, built, file] = ["old", "new", "own", "built", "bundle"].map(|name| root.path().join(name));
+    let tables = "base/5/1 base/5/1_fsm base/5/2 base/5/2_init";
+    write(&old, &format!("PG_VERSION {tables}"), "15");
+    fs::create_dir(old.join("pg_tblspc")).unwrap();
+    write(&new, "PG_VERSION base/5/9 postgresql.conf pg_replslot/feed/state", "18");
+    tables.split(' ').for_each(|table| fs::hard_link(old.join(table), new.join(table)).unwrap());
+    write(&own, "base/5/1 base/5/2_init", "own");
+    let digest = bundle::pack(&old, &new, &file).unwrap();
+    bundle::unpack(&own, &built, &file, &digest).unwrap();
+    assert_eq!(json!(contents(&built)), json!({"PG_VERSION": "18", "base/5/9": "18", "base/5/1": "own", "base/5/2_init": "own"}));
+
+    let refusal = |digest| bundle::unpack(&own, &root.path().join("refused"), &file, digest).unwrap_err().to_string();
+    fs::remove_file(own.join("base/5/1")).unwrap();
+    assert!(refusal(&digest).contains("cannot link"));
+    let escaping = json!({"directories": [], "links": [], "files": [["../outside", 0]]}).to_string();
+    fs::write(&file, &escaping).unwrap();
+    assert!(refusal(&digest).contains("checksum"));
+    assert!(refusal(&digest_of(escaping.as_bytes()).unwrap()).contains("outside the data directory"));
+}
+
+#[test]
+fn the_operators_files_are_carried_over() {
+    let (old, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let kept = "backup_daily.sh conf.d/a.conf postgresql.conf quorate.yml server.key";
+    write(old.path(), &format!("{kept} PG_VERSION backup_label.old postmaster.opts quorate.store"), "old");
+    write(new.path(), "PG_VERSION conf.d/b.conf postgresql.conf recovery.signal", "new");
+    tree::carry_over(old.path(), new.path()).unwrap();
+    let wanted: BTreeMap<_, _> = kept.split(' ').map(|file| (file, "old")).chain([("PG_VERSION", "new")]).collect();
+    assert_eq!(json!(contents(new.path())), json!(wanted));
+}
+
+#[test]
+fn a_marker_of_format_1_is_read_whole() {
+    let root = tempfile::tempdir().unwrap();
+    let data = root.path().join("data");
+    let stored = json!({
+        "format": 1, "applied": 7, "parked": false, "programs": {"configured": "/15", "major": 18, "directory": "/18"},
+        "stage": {
+            "id": 8, "outcome": "open", "moves": [{"from": "/a", "to": "/b", "inode": 3}], "volumes": ["/wal"], "versions": [15, 18],
+            "hook_ran": true, "former": null,
+        },
+    });
+    write(root.path(), "data.cutover", &stored.to_string());
+    let ledger = Ledger::read(&data).unwrap();
+    ledger.write(&data).unwrap();
+    assert_eq!(contents(root.path())["data.cutover"].parse::<serde_json::Value>().unwrap(), stored);
+
+    Ledger { stage: None, ..ledger }.write(&data).unwrap();
+    for (version, configured, used) in [("18", "/15", "/18"), ("18", "/other", "/other"), ("19", "/15", "/15")] {
+        write(&data, "PG_VERSION", version);
+        assert_eq!(bin_dir_in_use(&data, Path::new(configured)), Path::new(used));
+    }
+    write(root.path(), "data.cutover", "{");
+    assert!(Ledger::read(&data).unwrap_err().contains("data.cutover is damaged"));
+}

@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::ErrorKind;
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, symlink};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
@@ -14,8 +14,10 @@ use crate::postgres::datadir::layout::{beside, sync_directory};
 const OF_POSTGRESQL: &str = "PG_VERSION base global pg_commit_ts pg_dynshmem pg_logical pg_multixact pg_notify pg_replslot pg_serial \
     pg_snapshots pg_stat pg_stat_tmp pg_subtrans pg_tblspc pg_twophase pg_wal pg_xact";
 
-/// The beginnings of the names that describe one set of data, or one run of its server.
-const TRANSIENT: &str = "backup_ current_logfiles lost+found pg_upgrade_output.d postmaster. quorate. recovery.signal tablespace_map";
+/// The entries that describe one set of data, or one run of its server.
+const TRANSIENT: &str = "backup_label backup_label.old backup_manifest current_logfiles lost+found pg_upgrade_output.d postmaster.opts \
+    postmaster.pid quorate.copied quorate.includes quorate.promoting quorate.store quorate.volumes recovery.signal tablespace_map \
+    tablespace_map.old";
 
 pub(super) fn name(path: &Path) -> &str {
     path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
@@ -72,6 +74,10 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
             fs::DirBuilder::new().mode(found.mode() | 0o700).create(to)?;
         } else if found.is_file() && (found.len() < LARGE || fs::hard_link(from, to).is_err()) {
             fs::copy(from, to)?;
+            // PostgreSQL accepts a key that its group can read only if root owns it.
+            if to.metadata()?.uid() != found.uid() {
+                fs::set_permissions(to, fs::Permissions::from_mode(found.mode() & 0o700))?;
+            }
         }
         Ok(found.is_dir())
     });
@@ -96,7 +102,7 @@ pub(super) fn transfer(from: &Path, to: &Path) -> Result<()> {
 
 /// Gives the data in `new` the configuration, certificates and other files of the operator that are in `old`.
 pub(super) fn carry_over(old: &Path, new: &Path) -> Result<()> {
-    let is_transient = |path: &Path| TRANSIENT.split(' ').any(|start| name(path).starts_with(start));
+    let is_transient = |path: &Path| TRANSIENT.split(' ').any(|known| known == name(path));
     for path in entries(new)?.iter().filter(|path| !is_of_postgresql(path)) {
         // A restored directory without configuration files may hold an extension's data.
         if !path.is_dir() || is_transient(path) || entries(path)?.iter().any(|file| is_configuration(file)) {

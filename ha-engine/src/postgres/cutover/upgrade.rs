@@ -52,7 +52,7 @@ impl Node {
             tried.map_err(|error| anyhow!("PostgreSQL {to} would fail: {error}; install what is missing, or remove the setting"))?;
         let mut found = match members {
             Some(members) => survey::assess_upgrade(&self.postgres, (old.major(), to), members).await?,
-            None => Assessment::default(),
+            None => survey::assess_standby(&self.postgres).await?,
         };
         found.losses.extend(survey::listing(&format!("these parameters, which PostgreSQL {to} does not accept"), &ignored));
         if members.is_some() {

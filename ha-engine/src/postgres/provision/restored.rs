@@ -19,7 +19,8 @@ impl LocalPostgres {
     /// Why the data can never follow `source`. `None` if they can, or if that is unknown. Data that are not a backup can be rewound.
     pub(super) async fn why_cannot_follow(&self, source: &Upstream, cancel: &Cancel) -> Option<String> {
         let data_dir = self.data_dir();
-        let (path, upgraded) = (data_dir.clone(), self.cached().programs.as_ref().map(|programs| programs.major));
+        let (path, programs) = (data_dir.clone(), self.cached().programs.clone());
+        let upgraded = programs.filter(|programs| programs.directory == self.settings().postgresql.bin_dir).map(|programs| programs.major);
         let restored = blocking(move || data_dir::major_version(&path)).await.map(|major| major / 10_000);
         if let Some((restored, _)) = restored.zip(upgraded).filter(|(restored, upgraded)| restored != upgraded) {
             return Some(format!("the backup is of PostgreSQL {restored}; take a new backup"));

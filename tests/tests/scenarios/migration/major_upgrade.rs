@@ -27,13 +27,7 @@ fn examples<const COUNT: usize>(heading: &str) -> Result<[&'static str; COUNT]> 
 
 /// The programs of a major version, from Debian or from `scripts/install-servers`. Reports the test as not run if they are missing.
 fn programs_of(major: u32) -> Option<PathBuf> {
-    let places =
-        [PathBuf::from(format!("/usr/lib/postgresql/{major}/bin")), store_servers::directory().join(format!("postgresql-{major}/bin"))];
-    let found = places.into_iter().find(|directory| directory.join("pg_upgrade").is_file());
-    if found.is_none() {
-        skip::report(&format!("PostgreSQL {major} is not installed (hint: `scripts/install-servers postgresql-{major}`)"));
-    }
-    found
+    postgres::bin_dir_of(major).inspect_err(|error| skip::report(&error.to_string())).ok()
 }
 
 /// A cluster on PostgreSQL 15, and an operator who follows the page.

@@ -7,8 +7,8 @@ use tests::settings::Times;
 use tests::{Cluster, Node, StoreKind, postgres, skip};
 
 use super::{
-    ARCHIVE, EVERYTHING, amcheck, backrest, beside, builder, eventually_all_have, eventually_tidy, leave, notes_of, refused,
-    returns_alone_and_is_reinitialized, shell, start,
+    ARCHIVE, EVERYTHING, amcheck, backrest, beside, builder, eventually_all_have, eventually_logs, eventually_parked, eventually_tidy,
+    leave, notes_of, refused, returns_alone_and_is_reinitialized, shell, start,
 };
 
 on! { raft, Raft, each_kind_of_target_is_restored_and_the_former_data_stay, }
@@ -16,6 +16,7 @@ on! { etcd, Etcd,
     a_refused_or_aborted_restore_changes_nothing,
     too_little_space_is_refused,
     an_absent_member_never_leads,
+    the_former_data_serve_again_if_the_only_restored_copy_is_lost,
 }
 
 /// Takes a backup, and waits for the next second: pgBackRest compares times in seconds.
@@ -47,7 +48,8 @@ async fn each_kind_of_target_is_restored_and_the_former_data_stay(store: StoreKi
     primary.execute("ALTER ROLE replicator PASSWORD 'rep-secret'").await?;
     cluster.patch_config(&json!({"postgresql": {"parameters": {"work_mem": "9MB"}}})).await?;
     let config = cluster.ctl(&["show-config"]).await?.success()?;
-    for (option, target, notes) in [("--to-time", &*time, "first n2 n3"), ("--to-lsn", &lsn, "first n2"), ("--to-name", name, "first")] {
+    // The second target is among the commits that the first restore discards.
+    for (option, target, notes) in [("--to-lsn", &*lsn, "first n2"), ("--to-time", &time, "first n2 n3"), ("--to-name", name, "first")] {
         println!("{}", cluster.ctl_with(&primary.file(), &["restore", "demo", option, target], &["y"]).await?.success()?);
         eventually_all_have(&cluster, 15, notes).await?;
     }
@@ -136,6 +138,29 @@ async fn an_absent_member_never_leads(store: StoreKind) -> Result<()> {
     cluster.ctl(&["restore", "demo", "--to-time", &time, "--force"]).await?.success()?;
     returns_alone_and_is_reinitialized(&cluster, absent).await?;
     eventually_all_have(&cluster, 15, "first").await?;
+    cluster.finish_unchecked();
+    Ok(())
+}
+
+/// The steps of "Losing the only new copy" in the manual.
+async fn the_former_data_serve_again_if_the_only_restored_copy_is_lost(store: StoreKind) -> Result<()> {
+    let Some(builder) = builder(store) else { return Ok(()) };
+    let cluster = start(builder.members(2).times(Times::steady()), ARCHIVE).await?;
+    let (primary, standby) = (back_up(&cluster).await?, cluster.node("pg2")?);
+    let time = mark(primary, "SELECT now()", "second").await?;
+    let restore = ["restore", "demo", "--to-time", &time, "--force"];
+    tokio::select! {
+        logged = eventually_logs(primary, 0, "cluster operation: updating the store") => logged?,
+        done = cluster.ctl(&restore) => anyhow::bail!("the command has ended first: {done:?}"),
+    }
+    primary.kill().await?;
+    eventually_parked(&cluster, standby).await?;
+    refused(&cluster.ctl(&["pause"]).await?, "is in progress")?;
+    standby.stop().await?;
+    shell(standby, "rm data.cutover").await?;
+    cluster.ctl_with(&standby.file(), &["remove", "demo"], &["demo", "Yes I am aware", "pg1"]).await?.success()?;
+    standby.start()?;
+    eventually_all_have(&cluster, 15, "first second").await?;
     cluster.finish_unchecked();
     Ok(())
 }

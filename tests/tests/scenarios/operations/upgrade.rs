@@ -25,6 +25,7 @@ on! { etcd, Etcd,
     under_pgbench_no_transaction_fails_and_a_failover_follows,
     the_checks_refuse_what_would_fail_and_change_nothing,
     a_failure_during_the_hold_returns_to_the_old_version,
+    a_primary_that_cannot_undo_lets_a_standby_take_over,
     an_absent_member_never_leads,
     the_hook_switches_the_archive_and_old_backups_seed_no_standby,
     a_patroni_member_is_refused,
@@ -145,6 +146,21 @@ async fn a_failure_during_the_hold_returns_to_the_old_version(store: StoreKind) 
     Ok(())
 }
 
+async fn a_primary_that_cannot_undo_lets_a_standby_take_over(store: StoreKind) -> Result<()> {
+    let Some(builder) = builder(store) else { return Ok(()) };
+    let hook = "sh -c 'test $QUORATE_NEW_VERSION = 15 || ! chmod a-w .'";
+    let cluster = start(builder.members(2).times(Times::steady()).local(&json!({"quorate": {"upgrade_hook": hook}})), PLAIN).await?;
+    let primary = cluster.leader().await?;
+    let repair = async {
+        cluster.eventually_leader_other_than(primary).await?;
+        shell(primary, "chmod u+w data.operation").await
+    };
+    refused(&tokio::try_join!(cluster.ctl(&UPGRADE), repair)?.0, "`quorate.upgrade_hook` exited with code 1")?;
+    eventually_all_have(&cluster, 15, "first").await?;
+    cluster.finish_unchecked();
+    Ok(())
+}
+
 async fn a_standby_that_is_behind_is_cloned(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let cluster = start(builder.dynamic(&json!({"synchronous_mode_strict": true})), VOLUMES).await?;
@@ -170,6 +186,7 @@ async fn a_kept_standby_is_the_way_back(store: StoreKind) -> Result<()> {
     eventually_parked(&cluster, kept).await?;
     ensure!(major(primary).await? == 18);
     ensure!(primary.ask(&format!("SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{}'", kept.name)).await? == "0");
+    cluster.ctl(&["restart", "demo", "--rolling", "--force"]).await?.success()?;
     refused(&cluster.ctl(&["upgrade-postgres", "demo", "--abort"]).await?, "`--go-back` returns to")?;
 
     super::eventually_logs(kept, kept.read_log().len(), "stays stopped until").await?;
