@@ -86,7 +86,7 @@ impl Reply {
         Self { status, shape: Shape::Body("text/plain; charset=utf-8", Bytes::from(text)), headers: Vec::new() }
     }
 
-    pub(super) fn binary(content: Vec<u8>) -> Self {
+    pub(super) fn octets(content: Vec<u8>) -> Self {
         Self { status: StatusCode::OK, shape: Shape::Body("application/octet-stream", content.into()), headers: Vec::new() }
     }
 

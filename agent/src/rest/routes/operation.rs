@@ -42,7 +42,7 @@ async fn answer(operator: &Arc<Operator>, path: &str, body: Value) -> Result<Rep
         "operation/assess" => respond(Arc::clone(operator).assess(parse(body)?).await),
         "operation/files" => {
             let Piece { token, offset } = parse(body)?;
-            operator.files(&token, offset).await.map(Reply::binary).map_err(refuse)
+            operator.files(&token, offset).await.map(Reply::octets).map_err(refuse)
         }
         _ => Err(Reply::plain(StatusCode::NOT_FOUND, "the routes are /operation/status, check, start, confirm and abort".to_owned())),
     }

@@ -14,8 +14,6 @@ use tests::poll::{self, PATIENCE};
 use tests::process::Finished;
 use tests::{Cluster, Node, StoreKind, pgbackrest, postgres, settings, skip};
 
-use crate::sync::eventually_synchronous;
-
 const UPGRADE: [&str; 5] = ["upgrade-postgres", "demo", "--to", "18", "--force"];
 
 /// Three nodes of PostgreSQL 15 in synchronous mode, which know where 18 is. `None` if the test cannot run.
@@ -81,7 +79,13 @@ async fn start(builder: Builder, extras: Extras) -> Result<Cluster> {
         node.change_file(|file| settings::merge(file, &patch))?;
     }
     cluster.start_all()?;
-    eventually_synchronous(&cluster, cluster.eventually_settled().await?, 1).await?;
+    cluster.eventually_settled().await?;
+    poll::until("a standby is synchronous", PATIENCE, async || {
+        let members = first.get("/cluster").await?.body;
+        ensure!(members.contains("sync_standby") || members.contains("quorum_standby"), "{members}");
+        Ok(())
+    })
+    .await?;
     let place = if extras.volumes { "TABLESPACE space" } else { "" };
     first.execute(&format!("CREATE TABLE notes (note text PRIMARY KEY) {place}; INSERT INTO notes VALUES ('first')")).await?;
     Ok(cluster)

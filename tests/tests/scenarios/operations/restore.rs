@@ -7,8 +7,8 @@ use tests::settings::Times;
 use tests::{Cluster, Node, StoreKind, postgres, skip};
 
 use super::{
-    ARCHIVE, EVERYTHING, amcheck, backrest, beside, builder, eventually_all_have, eventually_logs, eventually_parked, eventually_tidy,
-    leave, notes_of, refused, returns_alone_and_is_reinitialized, shell, start,
+    ARCHIVE, EVERYTHING, amcheck, backrest, beside, builder, eventually_all_have, eventually_logs, eventually_tidy, leave, notes_of,
+    refused, returns_alone_and_is_reinitialized, shell, start,
 };
 
 on! { raft, Raft, each_kind_of_target_is_restored_and_the_former_data_stay, }
@@ -154,7 +154,7 @@ async fn the_former_data_serve_again_if_the_only_restored_copy_is_lost(store: St
         done = cluster.ctl(&restore) => anyhow::bail!("the command has ended first: {done:?}"),
     }
     primary.kill().await?;
-    eventually_parked(&cluster, standby).await?;
+    eventually_logs(standby, 0, "stays stopped until").await?;
     refused(&cluster.ctl(&["pause"]).await?, "is in progress")?;
     standby.stop().await?;
     shell(standby, "rm data.cutover").await?;

@@ -6,6 +6,7 @@ use agent::control::{Client, ErrorKind, OperationRequest, Phase};
 use anyhow::{Result, ensure};
 use serde_json::json;
 use tests::pgbench::{self, Load};
+use tests::poll::{self, PATIENCE};
 use tests::pooler::Pooler;
 use tests::settings::Times;
 use tests::{Agent, Cluster, Node, StoreKind, skip};
@@ -164,9 +165,17 @@ async fn a_primary_that_cannot_undo_lets_a_standby_take_over(store: StoreKind) -
 async fn a_standby_that_is_behind_is_cloned(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let cluster = start(builder.dynamic(&json!({"synchronous_mode_strict": true})), VOLUMES).await?;
-    cluster.node("pg3")?.execute("SELECT pg_wal_replay_pause()").await?;
+    let delayed = cluster.node("pg3")?;
+    delayed.change_file(|file| file["postgresql"]["recovery_conf"] = json!({"recovery_min_apply_delay": "1h"}))?;
+    cluster.ctl(&["reload", "demo", "--force", "--wait"]).await?.success()?;
+    poll::until("pg3 is delayed", PATIENCE, async || {
+        ensure!(delayed.ask("SHOW recovery_min_apply_delay").await? == "1h", "it is not");
+        Ok(())
+    })
+    .await?;
     cluster.leader().await?.execute("INSERT INTO notes VALUES ('second')").await?;
     let output = cluster.ctl(&UPGRADE).await?.success()?;
+    ensure!(output.contains("delayed by 1h"), "{output}");
     ensure!(output.contains("pg3 is cloned: it did not stop at") && !output.contains("pg2 is cloned"), "{output}");
     eventually_all_have(&cluster, 18, "first second").await?;
     amcheck(&cluster).await?;
