@@ -166,7 +166,7 @@ fn completed(line: &[&str]) -> Result<Vec<String>> {
 fn bash_completes_commands_options_and_values() -> Result<()> {
     for (line, expected) in [
         (&["quoratectl", "sw"][..], &["switchover"][..]),
-        (&["patronictl", "re"], &["reinit", "reload", "remove", "restart", "resume"]),
+        (&["patronictl", "re"], &["reinit", "reload", "remove", "restart", "restore", "resume"]),
         (&["quoratectl", "switchover", "demo", "--ca"], &["--candidate"]),
         (&["quoratectl", "-k", "list", "--format", "y"], &["yaml", "yml"]),
         (&["quoratectl", "reload", "demo", "-r", "sta"], &["standby-leader", "standby"]),
