@@ -29,6 +29,8 @@ pub(crate) async fn run(plan: &Plan) -> Result<()> {
     println!("The floor is the same steps by hand. It copies the new files locally, and resumes when the standbys stream.");
     for &scale in scales {
         let builder = measure::builder(Agent::Quorate).postgres_in(&old).dynamic(&pgbench::settings(scale));
+        // The floor's new control file has the default, and a standby does not start with less.
+        let builder = builder.dynamic(&json!({"postgresql": {"parameters": {"max_connections": 100}}}));
         let (mut ours, mut floor) = (Vec::new(), Vec::new());
         for _ in 0..rounds {
             ours.push(with_agents(builder.clone(), scale, &new).await?);
