@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::lab::{Lab, Node, PATIENCE, bootstrap, eventually, shell, soon, stop_request};
+use crate::timeouts::replacing;
 
 fn method(name: &str, script: &str) -> ReplicaMethod {
     ReplicaMethod::Custom {
@@ -311,7 +312,29 @@ async fn what_is_not_removed(lab: Lab) {
     node.primary_timeline().await;
 }
 
+/// `pg_controldata` would fail, and a healthy first start would log an error.
+async fn a_slow_bootstrap(lab: Lab) {
+    for (name, is_custom) in [("initdb", false), ("custom", true)] {
+        let mut node = lab.node(&format!("by_{name}"));
+        let (data, called) = (node.data_dir(), lab.path().join("called"));
+        let slow = format!("mkdir -p {0}; echo 15 > {0}/version; mv {0}/version {0}/PG_VERSION; exec sleep 600", data.display());
+        node.settings = replacing(&lab, &node, "initdb", &slow);
+        let node = lab.node_with(replacing(&lab, &node, "pg_controldata", &format!("touch {}; exit 1", called.display())));
+        let (how, source) = (if is_custom { custom(slow, None) } else { bootstrap() }, CancelSource::new());
+        let observe = async {
+            eventually("PG_VERSION exists", async || data.join("PG_VERSION").metadata().map_err(|error| error.to_string())).await;
+            node.observe().await;
+            assert!(!node.postgres.can_rewind().await && node.postgres.control_data(soon()).await.is_err());
+            source.cancel();
+        };
+        let cancel = source.token();
+        assert!(tokio::join!(node.postgres.bootstrap(&how, &cancel), observe).0.is_err());
+        assert!(!called.exists(), "pg_controldata ran during the {name} bootstrap");
+    }
+}
+
 crate::lab_tests! {
+    the_control_file_is_not_read_during_a_bootstrap => a_slow_bootstrap;
     users_are_made_without_showing_their_passwords => users_are_made_silently;
     users_of_a_file_for_patroni_3_are_made => users_of_older_files_are_made;
     post_bootstrap_gets_a_connection_string_and_a_password_file => the_operators_part_of_a_bootstrap;

@@ -28,7 +28,7 @@ fn signal_postmaster(node: &Node, signal: Signal) {
 }
 
 /// The node's settings, with `script` in place of a PostgreSQL program.
-fn replacing(lab: &Lab, node: &Node, program: &str, script: &str) -> EffectiveSettings {
+pub(crate) fn replacing(lab: &Lab, node: &Node, program: &str, script: &str) -> EffectiveSettings {
     let path = lab.path().join(program);
     std::fs::write(&path, format!("#!/bin/sh\n{script}\n")).expect("a script");
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).expect("our file");

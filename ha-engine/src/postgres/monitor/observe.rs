@@ -145,8 +145,7 @@ impl LocalPostgres {
 
     pub(crate) async fn system_id(&self, deadline: Deadline) -> Option<SystemId> {
         let known = self.cached().system_id.clone();
-        // While a bootstrap program fills the data directory, the control file may be missing.
-        if known.is_some() || matches!(self.server_state(), ServerState::InitializingNewCluster | ServerState::RunningCustomBootstrap) {
+        if known.is_some() {
             return known;
         }
         let found = self.read_control_data(deadline).await.ok()?.system_id();
@@ -214,9 +213,17 @@ impl LocalPostgres {
         Ok(query::read_monitor(row, with_slots))
     }
 
+    /// Whether a clone or a bootstrap program is writing the data directory. Its control file is then missing, or not yet this node's.
+    fn is_being_filled(&self) -> bool {
+        match self.server_state() {
+            // The first start reads the file before it changes the state.
+            ServerState::InitializingNewCluster | ServerState::RunningCustomBootstrap => !self.cached().start_under_way,
+            state => state == ServerState::CreatingReplica,
+        }
+    }
+
     pub(crate) async fn read_control_data(&self, deadline: Deadline) -> Result<ControlData, OperationFailed> {
-        // During a clone the control file is not yet this node's.
-        if self.server_state() == ServerState::CreatingReplica || self.major().await.is_none() {
+        if self.is_being_filled() || self.major().await.is_none() {
             return Err(OperationFailed("there is no control file to read".to_owned()));
         }
         let read = self.control.read(self.program("pg_controldata"), &self.data_dir(), deadline).await;
