@@ -63,7 +63,8 @@ fn validate_settings(local: &LocalConfig, options: ValidateOptions) -> Vec<Strin
     let consul = local.tree().get("consul").cloned().unwrap_or_default();
     let partners = local.value("raft.partner_addrs").and_then(Value::as_array);
     let is_one_machine = partners.is_some_and(|partners| !partners.is_empty() && partners.iter().all(checks::is_loopback));
-    let bin_dir = ha_engine::postgres::bin_dir_in_use(text("data_dir").as_ref(), text("bin_dir").as_ref()).to_string_lossy().into_owned();
+    let in_use = ha_engine::postgres::bin_dir_in_use(text("data_dir").as_ref(), text("bin_dir").as_ref());
+    let bin_dir = in_use.as_ref().map_or_else(|_| text("bin_dir"), |directory| directory.to_string_lossy().into_owned());
     let context = Context { options, bin_dir, bin_name, consul, is_one_machine };
     let tree = Value::Object(local.tree().clone());
     let low_ttl = tree.pointer("/bootstrap/dcs/quorate/low_ttl").and_then(values::bool_word).unwrap_or(false);
@@ -84,6 +85,7 @@ fn validate_settings(local: &LocalConfig, options: ValidateOptions) -> Vec<Strin
             findings.push(text);
         }
     }
+    findings.extend(in_use.err().map(|error| error.to_string()));
     findings.extend(router_doubts(local));
     findings
 }

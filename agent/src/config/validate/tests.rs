@@ -74,6 +74,16 @@ fn overlay(base: &mut serde_json::Map<String, serde_json::Value>, more: serde_js
 }
 
 #[test]
+fn a_damaged_cutover_marker_is_named() {
+    let setup = Setup::new();
+    for (marker, is_damaged) in [("{", true), (r#"{"format": 1, "applied": 7, "parked": false}"#, false)] {
+        fs::write(setup.path().join("data.cutover"), marker).expect("writable");
+        let findings = setup.findings(&setup.text());
+        assert_eq!(findings.iter().any(|line| line.starts_with("DIR/data.cutover is damaged")), is_damaged, "{findings:?}");
+    }
+}
+
+#[test]
 fn consul_is_probed_at_the_address_that_the_agent_would_use() {
     let setup = Setup::new();
     let open = setup.etcd.local_addr().expect("bound").port();

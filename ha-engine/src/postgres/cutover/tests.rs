@@ -108,7 +108,7 @@ fn a_marker_of_format_1_is_read_whole() {
     Ledger { stage: None, ..ledger }.write(&data).unwrap();
     for (version, configured, used) in [("18", "/15", "/18"), ("18", "/other", "/other"), ("19", "/15", "/15")] {
         write(&data, "PG_VERSION", version);
-        assert_eq!(bin_dir_in_use(&data, Path::new(configured)), Path::new(used));
+        assert_eq!(bin_dir_in_use(&data, Path::new(configured)).unwrap(), Path::new(used));
     }
     write(root.path(), "data.cutover", "{");
     assert!(Ledger::read(&data).unwrap_err().contains("data.cutover is damaged"));

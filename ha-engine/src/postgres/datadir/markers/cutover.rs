@@ -103,7 +103,11 @@ impl Ledger {
 
 /// The directory of PostgreSQL's programs on a node whose `postgresql.bin_dir` is `configured`. After a major upgrade it is that of the
 /// new version. Blocks.
-pub fn bin_dir_in_use(data_dir: &Path, configured: &Path) -> PathBuf {
-    let programs = Ledger::read(data_dir).ok().and_then(|ledger| ledger.programs_for(data_dir, configured));
-    programs.map_or_else(|| configured.to_owned(), |programs| programs.directory)
+///
+/// # Errors
+///
+/// The file `<data_dir>.cutover` is unreadable or damaged. The message names it.
+pub fn bin_dir_in_use(data_dir: &Path, configured: &Path) -> io::Result<PathBuf> {
+    let programs = Ledger::read(data_dir).map_err(io::Error::other)?.programs_for(data_dir, configured);
+    Ok(programs.map_or_else(|| configured.to_owned(), |programs| programs.directory))
 }
