@@ -121,7 +121,7 @@ test-scenarios:
 
 test-operations:
 	@scripts/install-deps test
-	@$(POSTGRESQL_15) && scripts/install-servers pgbackrest
+	@$(POSTGRESQL_15) && scripts/install-servers pgbackrest $(addprefix postgresql-,13 14 17)
 	scripts/run-tests operations
 
 test-doc test-stores test-backends: test-%:

@@ -14,12 +14,13 @@ use super::scratch::Scratch;
 use super::survey::{self, QUERY, Survey};
 use super::swap::{self, Places};
 use super::{Node, Work, tree};
-use crate::postgres::client::connection::Connection;
+use crate::postgres::client::connection::{Connection, text_array};
 use crate::postgres::config::{files, render};
 use crate::postgres::datadir::{data_dir, volumes};
 use crate::postgres::process::runner::Program;
 use crate::postgres::timeline::history;
 use crate::postgres::{blocking, shown};
+use crate::settings::Credentials;
 use crate::settings::operations::fill;
 use crate::types::diagnosis::Space;
 use crate::types::observation::Monitor;
@@ -118,11 +119,24 @@ impl Node {
         Ok(format!("the recovery reached the target at {end}, with {commit}, and began timeline {timeline}"))
     }
 
-    /// The agent's passwords may have changed since the target.
+    /// Gives the agent's users their current passwords. It copies the verifiers, because `pg_hba.conf` depends on their method, and
+    /// PgBouncer's user list on their salt.
     async fn renew_roles(&self, connection: &mut Connection) -> Result<()> {
         let (settings, deadline) = (self.postgres.settings(), Deadline::after(QUERY));
-        self.postgres.ensure_role(connection, &settings.postgresql.authentication.superuser, "SUPERUSER", deadline).await?;
-        Ok(self.postgres.ensure_replication_roles(connection, deadline).await?)
+        let users = &settings.postgresql.authentication;
+        self.postgres.ensure_role(connection, &users.superuser, "SUPERUSER", deadline).await?;
+        self.postgres.ensure_replication_roles(connection, deadline).await?;
+        let names = [&users.superuser, &users.replication, users.rewind()].map(|user| user.username.clone().unwrap_or_default());
+        let sql = format!(
+            "SELECT rolname, rolpassword, 'VALID UNTIL ' || quote_literal(to_json(coalesce(rolvaliduntil, 'infinity')) #>> '{{}}') \
+             FROM pg_authid WHERE rolname = ANY({})",
+            text_array(names)
+        );
+        for row in survey::query(&self.postgres, None, &sql).await? {
+            let [name, verifier, expiry] = [0, 1, 2].map(|column| row.text(column).unwrap_or_default());
+            self.postgres.ensure_role(connection, &Credentials::new(name, verifier), expiry, deadline).await?;
+        }
+        Ok(())
     }
 }
 

@@ -1,5 +1,6 @@
 //! `quoratectl upgrade-postgres` and `quoratectl restore`.
 
+mod adopted;
 mod kills;
 mod restore;
 mod upgrade;

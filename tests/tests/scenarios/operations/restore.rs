@@ -43,15 +43,18 @@ async fn each_kind_of_target_is_restored_and_the_former_data_stay(store: StoreKi
     let name = r#"it's "$(here)" \ %f"#;
     mark(primary, &format!("SELECT pg_create_restore_point($q${name}$q$)"), "n2").await?;
     let lsn = mark(primary, "SELECT pg_current_wal_insert_lsn()", "n3").await?;
-    primary.execute("ALTER ROLE replicator PASSWORD 'rotated since'").await?;
+    primary.execute("ALTER ROLE replicator PASSWORD 'rotated since' VALID UNTIL '2020-01-01'").await?;
     let time = mark(primary, "SET timezone = 'Asia/Kolkata'; SELECT now()", "n4").await?;
-    primary.execute("ALTER ROLE replicator PASSWORD 'rep-secret'").await?;
+    primary.execute("ALTER ROLE replicator PASSWORD 'rep-secret' VALID UNTIL '2200-01-01'").await?;
+    let login = async || primary.ask("SELECT (rolpassword, rolvaliduntil) FROM pg_authid WHERE rolname = 'replicator'").await;
+    let current = login().await?;
     cluster.patch_config(&json!({"postgresql": {"parameters": {"work_mem": "9MB"}}})).await?;
     let config = cluster.ctl(&["show-config"]).await?.success()?;
     // The second target is among the commits that the first restore discards.
     for (option, target, notes) in [("--to-lsn", &*lsn, "first n2"), ("--to-time", &time, "first n2 n3"), ("--to-name", name, "first")] {
         println!("{}", cluster.ctl_with(&primary.file(), &["restore", "demo", option, target], &["y"]).await?.success()?);
         eventually_all_have(&cluster, 15, notes).await?;
+        ensure!(login().await? == current);
     }
     ensure!(cluster.ctl(&["show-config"]).await?.success()? == config && primary.ask("SHOW work_mem").await? == "9MB");
     shell(primary, &backrest(primary, "check")).await?;

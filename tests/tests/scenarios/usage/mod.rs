@@ -7,6 +7,7 @@ mod demo;
 mod embedding;
 mod host;
 mod init;
+pub(crate) mod site;
 mod status_page;
 mod walkthroughs;
 mod why;

@@ -1,0 +1,57 @@
+//! Operations on an adopted Debian server, whose configuration is outside its data directory. The cluster has TLS and default timings.
+
+use anyhow::{Result, ensure};
+use serde_json::json;
+use tests::{postgres, skip};
+
+use crate::usage::site::Site;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn it_is_restored_and_upgraded_from_version_to_version() -> Result<()> {
+    let found: Result<Vec<_>> = [13, 14, 17, 18].into_iter().map(postgres::bin_dir_of).collect();
+    let Ok(programs) = found.inspect_err(|error| skip::report(&error.to_string())) else { return Ok(()) };
+    let Some(mut site) = Site::open(&[])? else { return Ok(()) };
+    let root = site.sandbox.directory().display();
+    let settings = json!({
+        "postgresql": {"recovery_conf": {"restore_command": format!("cp {root}/archive/%f %p")}},
+        "quorate": {
+            "bin_dirs": {"14": programs[1], "17": programs[2], "18": programs[3]},
+            "restore_method": format!("cp -a {root}/backup/. {{datadir}}"),
+            "upgrade_hook": format!("sh -c 'cd {root}; mv archive archive.$QUORATE_OLD_VERSION; mkdir archive'"),
+        },
+    });
+    site.shell.environment.extend([("OLD".to_owned(), programs[0].display().to_string()), ("SETTINGS".to_owned(), settings.to_string())]);
+    site.run(
+        r#"$OLD/initdb -N --auth-local peer --auth-host scram-sha-256 old; mkdir -p etc/conf.d archive
+           mv old/{postgresql,pg_hba,pg_ident}.conf etc
+           printf "%s = '%s'\n" data_directory $PWD/old external_pid_file $PWD/old.pid unix_socket_directories $PWD \
+             hba_file $PWD/etc/pg_hba.conf ident_file $PWD/etc/pg_ident.conf wal_level logical \
+             archive_mode on archive_command "cp %p $PWD/archive/%f" include_dir conf.d >> etc/postgresql.conf
+           echo "shop.currency = 'EUR'" > etc/conf.d/shop.conf
+           $OLD/pg_ctl start -D old -l old.log -o --config-file=$PWD/etc/postgresql.conf
+           $OLD/pg_basebackup -h $PWD -D backup -c fast
+           quorate init main --node n1=$H1 --node n2=$H2 --witness w=$H3 --adopt "host=$PWD dbname=postgres" --out out > steps
+           grep -E 'adopt.sql|pg_ctl' steps | sh -e
+           for n in n1 n2; do echo "$SETTINGS" > out/$n/z.yml; start $n out/$n; done; start w raft-controller out/w/witness.yml"#,
+    )
+    .await?;
+    site.until("whole 1").await?;
+    site.run(r#"sql 'CREATE TABLE t AS SELECT 13 AS n'; sql "SELECT pg_create_restore_point('before')"; sql 'DROP TABLE t'"#).await?;
+    site.run("ctl restore main --to-name before --force").await?;
+    for version in [14, 17, 18] {
+        site.until("whole 1").await?;
+        let output = site.run(&format!("ctl upgrade-postgres main --to {version} --force")).await?;
+        ensure!(!output.contains("is cloned"), "{output}");
+        site.run(r#"sql "INSERT INTO t SELECT current_setting('server_version_num')::int / 10000""#).await?;
+        if version == 17 {
+            // The files still name version 13. In the last upgrade, the adopted server is the standby.
+            site.run("ctl reload main --force --wait; ctl restart main --rolling --force").await?;
+        }
+    }
+    site.until("whole 1").await?;
+    site.run("ctl switchover --force | grep Successfully").await?;
+    site.until("whole 1").await?;
+    let found = site.run(r#"sql "SELECT array_agg(n ORDER BY n), current_setting('shop.currency') FROM t""#).await?;
+    ensure!(found == "{13,14,17,18}|EUR", "{found}");
+    Ok(())
+}
