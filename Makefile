@@ -228,7 +228,7 @@ reference:
 bench:
 	@scripts/install-deps bench
 	@$(if $(filter upgrade,$(ONLY)),$(POSTGRESQL_15))
-	@$(CARGO) build --release $(HARNESS)
+	@$(CARGO) build --release -p agent -p tests $(addprefix --bin=,quorate quoratectl bench warden)
 	@$(TARGET)/release/bench $(if $(QUICK),--quick) $(if $(ONLY),--only $(ONLY)) $(if $(STORE),--store '$(STORE)') $(if $(TTL),--ttl $(TTL)) \
 		$(if $(SWITCHOVERS),--switchovers $(SWITCHOVERS))
 
