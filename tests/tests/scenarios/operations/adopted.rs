@@ -46,12 +46,24 @@ async fn it_is_restored_and_upgraded_from_version_to_version() -> Result<()> {
         if version == 17 {
             // The files still name version 13. In the last upgrade, the adopted server is the standby.
             site.run("ctl reload main --force --wait; ctl restart main --rolling --force").await?;
+            consume_a_logical_slot(&site).await?;
         }
     }
-    site.until("whole 1").await?;
+    site.until("grep -F 'INSERT: n[integer]:18' changes; whole 1").await?;
     site.run("ctl switchover --force | grep Successfully").await?;
     site.until("whole 1").await?;
     let found = site.run(r#"sql "SELECT array_agg(n ORDER BY n), current_setting('shop.currency') FROM t""#).await?;
     ensure!(found == "{13,14,17,18}|EUR", "{found}");
     Ok(())
+}
+
+/// Appends the changes of a new slot to the file `changes`. The agents ignore the slot, so only `pg_upgrade` can preserve it.
+async fn consume_a_logical_slot(site: &Site) -> Result<()> {
+    site.run(
+        r#"ctl edit-config --force -s 'ignore_slots=[{name: feed}]'; ctl reload main --force --wait
+           sql "SELECT pg_create_logical_replication_slot('feed', 'test_decoding')"
+           pg_recvlogical -d "$DSN" --slot feed --start --file changes > consumer.log 2>&1 &"#,
+    )
+    .await?;
+    site.until(r#"sql "SELECT active FROM pg_replication_slots WHERE slot_name = 'feed'" | grep t"#).await.map(drop)
 }
