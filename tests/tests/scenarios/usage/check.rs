@@ -193,6 +193,8 @@ async fn a_typo_disables_nothing_and_an_unfit_successor_is_found(store: StoreKin
     configure(successor, &json!({"postgresql": {"parameters": {"default_transaction_read_only": "on"}}}))?;
     finds(&cluster, "feature.missing", Some(successor)).await?;
     configure(successor, &json!({"postgresql": {"parameters": {"default_transaction_read_only": null}}}))?;
+    // A reload that is still pending would read the damage below, and reject the whole file.
+    is_sound(&cluster).await?;
 
     // The tool itself reads the first node's file.
     let second = cluster.node("pg2")?;
