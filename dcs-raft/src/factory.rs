@@ -61,6 +61,8 @@ impl Factory for RaftFactory {
             (node.cluster(), Some(node.handle()), Nodes::Own(node))
         } else {
             let remote = RemoteCluster::new(&section);
+            // On a busy host, deriving the key can outlast a request. After a failure, each request tries again and reports the error.
+            let _ = remote.prepare().await;
             (remote.cluster(), None, Nodes::Remote(remote))
         };
         let clusters = KeyValueBackend::new(Arc::new(RaftStore::new(cluster, config.timing, Arc::clone(clock))), config);

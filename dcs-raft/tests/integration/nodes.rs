@@ -3,11 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use dcs_core::registry::{Factory as _, Participant, StoreConfig};
 use dcs_core::{BootClock, Consistency, Deadline, Expect, KeyValueStore, Timing};
 use dcs_raft::cluster::ClusterError;
 use dcs_raft::message::{Request, Response};
 use dcs_raft::status::{NodeRole, Status};
-use dcs_raft::{Config, Node, RaftStore, RemoteCluster};
+use dcs_raft::{Config, Node, RaftFactory, RaftStore, RemoteCluster};
 use serde_json::json;
 use store_servers::network::SERVERS;
 use store_servers::{Network, eventually};
@@ -134,6 +135,22 @@ async fn a_node_alone_serves_and_remembers() {
     cluster.stop_node(0).await;
     cluster.start_node(0).await;
     assert_eq!(read(&cluster.store(0), "/a/").await, [pair("/a/x", "1")]);
+}
+
+#[test]
+fn a_slow_key_derivation_does_not_count_against_the_first_request() {
+    let server = tokio::runtime::Runtime::new().expect("a runtime");
+    let cluster = server.block_on(Cluster::start(1));
+    let client = tokio::runtime::Builder::new_current_thread().enable_all().max_blocking_threads(1).build().expect("a runtime");
+    client.block_on(async {
+        let section = json!({"partner_addrs": cluster.addresses, "password": "secret"});
+        let config = StoreConfig::new("raft", section.as_object().expect("a section").clone());
+        let dcs = RaftFactory::new().open(&config).await.expect("a client").dcs(&Participant::new("demo", "tool", TIMING));
+        // From here on, a derivation would get no thread.
+        let (_occupied, released) = std::sync::mpsc::channel::<()>();
+        tokio::task::spawn_blocking(move || released.recv());
+        dcs.load(deadline()).await.expect("the cluster");
+    });
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
