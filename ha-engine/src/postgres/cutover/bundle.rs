@@ -1,9 +1,12 @@
-//! What a standby needs to upgrade its own files: a manifest on one line, then the contents of the new files. All functions block.
+//! What a standby needs to upgrade its own files: a manifest on one line, then the blocks of the new files. All functions block.
+//!
+//! Each block is the offset of its content in the bundle, as 8 little-endian bytes. The content follows only at its first occurrence,
+//! because the databases share most catalog pages and the WAL is mostly zeros.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, File, Metadata, OpenOptions};
-use std::io::{self, BufRead as _, BufReader, Read, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, symlink};
+use std::io::{self, BufRead as _, BufReader, Read, Seek as _, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _, symlink};
 use std::path::{Component, Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
@@ -13,6 +16,8 @@ use serde::{Deserialize, Serialize};
 use super::tree::{self, entries};
 use crate::postgres::datadir::data_dir;
 use crate::types::operation::Digest;
+
+const BLOCK: usize = 32 << 10;
 
 /// All paths are relative to a data directory.
 #[derive(Debug, Default, Deserialize, Serialize)]
@@ -78,12 +83,57 @@ pub(super) fn pack(old: &Path, new: &Path, bundle: &Path) -> Result<Digest> {
             None => manifest.files.push((path, file.len())),
         }
     }
-    let mut out = File::create(bundle)?;
+    let mut out = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(bundle)?;
     out.write_all((serde_json::to_string(&manifest)? + "\n").as_bytes())?;
+    let mut offsets = HashMap::new();
     for (path, length) in &manifest.files {
-        ensure!(io::copy(&mut File::open(new.join(path))?, &mut out)? == *length, "{} has changed", path.display());
+        let mut file = File::open(new.join(path))?;
+        write_blocks(&mut file, *length, &mut out, &mut offsets).with_context(|| format!("cannot pack {}", path.display()))?;
+        ensure!(file.metadata()?.len() == *length, "{} has changed", path.display());
     }
     Ok(digest_of(File::open(bundle)?)?)
+}
+
+fn block_sizes(length: u64) -> impl Iterator<Item = usize> {
+    (0..length).step_by(BLOCK).map(move |start| (length - start).min(BLOCK as u64) as usize)
+}
+
+/// Appends `file` to `bundle`. `offsets` locates the earlier blocks by size and CRC.
+fn write_blocks(file: &mut File, length: u64, bundle: &mut File, offsets: &mut HashMap<(usize, u32), u64>) -> io::Result<()> {
+    let (mut block, mut earlier) = (vec![0; BLOCK], vec![0; BLOCK]);
+    for size in block_sizes(length) {
+        let (block, earlier) = (&mut block[..size], &mut earlier[..size]);
+        file.read_exact(block)?;
+        let key = (size, crc32fast::hash(block));
+        if let Some(offset) = offsets.get(&key) {
+            bundle.read_exact_at(earlier, *offset)?;
+            if earlier == block {
+                bundle.write_all(&offset.to_le_bytes())?;
+                continue;
+            }
+        }
+        let offset = bundle.stream_position()? + size_of::<u64>() as u64;
+        bundle.write_all(&offset.to_le_bytes())?;
+        bundle.write_all(block)?;
+        offsets.insert(key, offset);
+    }
+    Ok(())
+}
+
+/// Copies the next `length` bytes of content from `bundle` to `file`.
+fn read_blocks(bundle: &mut BufReader<File>, length: u64, file: &mut File) -> io::Result<()> {
+    let (mut block, mut offset) = (vec![0; BLOCK], [0; size_of::<u64>()]);
+    for size in block_sizes(length) {
+        bundle.read_exact(&mut offset)?;
+        let (block, offset) = (&mut block[..size], u64::from_le_bytes(offset));
+        if offset == bundle.stream_position()? {
+            bundle.read_exact(block)?;
+        } else {
+            bundle.get_ref().read_exact_at(block, offset)?;
+        }
+        file.write_all(block)?;
+    }
+    Ok(())
 }
 
 /// Builds `new` from `bundle` and the files of `old`, which stay as they are.
@@ -111,8 +161,8 @@ pub(super) fn unpack(old: &Path, new: &Path, bundle: &Path, expected: &Digest) -
     }
     for (path, length) in files {
         let file = OpenOptions::new().write(true).create_new(true).mode(mode & 0o640).open(new.join(&path));
-        let written = file.and_then(|mut file| io::copy(&mut (&mut content).take(length), &mut file));
-        ensure!(written.with_context(|| format!("cannot write {}", new.join(path).display()))? == length, "the received files end early");
+        let written = file.and_then(|mut file| read_blocks(&mut content, length, &mut file));
+        written.with_context(|| format!("cannot unpack {}", new.join(path).display()))?;
     }
     Ok(())
 }

@@ -79,6 +79,37 @@ fn a_standby_keeps_its_own_tables_and_accepts_only_the_primarys_files() {
 }
 
 #[test]
+fn equal_blocks_are_packed_once_and_a_crc_collision_is_harmless() {
+    let root = tempfile::tempdir().unwrap();
+    let [old, new, built, file] = ["old", "new", "built", "bundle"].map(|name| root.path().join(name));
+    write(&old, "PG_VERSION base/1/1", "15");
+    fs::create_dir(old.join("pg_tblspc")).unwrap();
+    let catalog: String = (0..30_000).map(|number| number.to_string()).collect();
+    write(&new, "PG_VERSION", "18");
+    write(&new, "base/1/1 base/4/1", &catalog);
+    write(&new, "base/5/1", &format!("{catalog}more"));
+    write(&new, "pg_wal/1 pg_wal/2", &"\0".repeat(1 << 20));
+    let colliding = ["plumless", "buckeroo"];
+    assert_eq!(crc32fast::hash(colliding[0].as_bytes()), crc32fast::hash(colliding[1].as_bytes()));
+    write(&new, "global/1 global/3", colliding[0]);
+    write(&new, "global/2", colliding[1]);
+    write(&new, "global/4", "");
+    let digest = bundle::pack(&old, &new, &file).unwrap();
+    assert!(digest.bytes < 2 * catalog.len() as u64, "{digest:?}");
+    bundle::unpack(&old, &built, &file, &digest).unwrap();
+    assert!(contents(&built) == contents(&new));
+
+    // Even with a matching checksum, damage must neither panic nor yield a short file.
+    let whole = fs::read(&file).unwrap();
+    let first = whole.iter().position(|byte| *byte == b'\n').unwrap() + 1;
+    for damaged in [&whole[..whole.len() - 1], &whole[..first + 4], &[&whole[..first], &[0xff; 8], &whole[first + 8..]].concat()] {
+        tree::remove(&built).unwrap();
+        fs::write(&file, damaged).unwrap();
+        assert!(bundle::unpack(&old, &built, &file, &digest_of(damaged).unwrap()).unwrap_err().to_string().contains("cannot unpack"));
+    }
+}
+
+#[test]
 fn the_operators_files_are_carried_over() {
     let (old, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let kept = "backup_daily.sh conf.d/a.conf postgresql.conf quorate.yml server.key";
