@@ -20,6 +20,9 @@ pub(super) const URGENT: Duration = Duration::from_millis(30);
 const ACTIVE: Duration = Duration::from_millis(250);
 const SLOW: Duration = Duration::from_secs(2);
 
+/// The interval of a standby that waits for `pg_upgrade`, whose host may also run the store.
+const CONVERTING: Duration = Duration::from_millis(100);
+
 /// After this long without a step, a node reads the record less often.
 const BACKOFF: Duration = Duration::from_secs(60);
 
@@ -121,6 +124,7 @@ impl Operator {
         }
         let is_quiet = session.last_step.get_or_insert_with(Instant::now).elapsed() > BACKOFF;
         Ok(match phase {
+            Phase::Converting if !is_quiet => Some(CONVERTING),
             _ if (Phase::Confirmed..=Phase::Starting).contains(&phase) => Some(if is_quiet { ACTIVE } else { URGENT }),
             _ if !phase.has_ended() => Some(if is_quiet { SLOW } else { ACTIVE }),
             _ => data.map(|_| SLOW),
