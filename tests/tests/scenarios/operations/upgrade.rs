@@ -26,6 +26,7 @@ on! { etcd, Etcd,
     under_pgbench_no_transaction_fails_and_a_failover_follows,
     the_checks_refuse_what_would_fail_and_change_nothing,
     a_failure_during_the_hold_returns_to_the_old_version,
+    slow_steps_cause_no_failover_and_no_clone,
     a_primary_that_cannot_undo_lets_a_standby_take_over,
     an_absent_member_never_leads,
     the_hook_switches_the_archive_and_old_backups_seed_no_standby,
@@ -143,6 +144,28 @@ async fn a_failure_during_the_hold_returns_to_the_old_version(store: StoreKind) 
     eventually_all_have(&cluster, 15, "first").await?;
     amcheck(&cluster).await?;
     eventually_tidy(&cluster).await?;
+    cluster.finish_unchecked();
+    Ok(())
+}
+
+async fn slow_steps_cause_no_failover_and_no_clone(store: StoreKind) -> Result<()> {
+    let Some(builder) = builder(store) else { return Ok(()) };
+    // The shutdown and the hook each outlast `ttl`.
+    let archiver = "! grep -q ^stopping postmaster.pid || ! mkdir ../was-slow || sleep 20";
+    let slow =
+        json!({"postgresql": {"parameters": {"archive_mode": "on", "archive_command": archiver}}, "quorate": {"upgrade_hook": "sleep 20"}});
+    let cluster = start(builder.times(Times::steady()).local(&slow), PLAIN).await?;
+    let primary = cluster.leader().await?;
+    let mark = primary.directory.join("was-slow");
+    ensure!(!mark.exists());
+    under_load(&cluster, async {
+        let before = inodes(&cluster).await?;
+        let output = cluster.ctl(&UPGRADE).await?.success()?;
+        ensure!(mark.exists() && inodes(&cluster).await? == before && cluster.leader().await?.name == primary.name, "{output}");
+        Ok(())
+    })
+    .await?;
+    eventually_all_have(&cluster, 18, "first").await?;
     cluster.finish_unchecked();
     Ok(())
 }
