@@ -55,8 +55,6 @@ VERSIONS ?= 13 14 15 16 17 18
 HARNESS := -p agent -p tests --bins
 LIBRARIES := $(addprefix --package ,dcs-core dcs-etcd dcs-consul dcs-zookeeper dcs-kubernetes dcs-raft ha-engine agent)
 SIMULATION := -p simulation --bins
-# Major upgrades begin on this version.
-POSTGRESQL_15 := { [ -x /usr/lib/postgresql/15/bin/pg_upgrade ] || scripts/install-servers postgresql-15; }
 # Failures are told in words; a backtrace of the harness adds nothing to them.
 export RUST_LIB_BACKTRACE ?= 0
 
@@ -88,7 +86,6 @@ endif
 
 test:
 	@scripts/install-deps test
-	-@$(POSTGRESQL_15)
 	scripts/run-tests $(SUITES)
 
 PARTS := core scenarios operations stores backends versions compat packages interop
@@ -114,14 +111,13 @@ test-default:
 # Three programs serve only these tests. If one cannot be installed, its tests are listed as not run.
 test-scenarios:
 	@scripts/install-deps test
-	-@$(POSTGRESQL_15)
 	-@scripts/install-deps browser
 	-@scripts/install-servers openapi-tools
 	scripts/run-tests scenarios pgbouncer-newest
 
 test-operations:
 	@scripts/install-deps test
-	@$(POSTGRESQL_15) && scripts/install-servers pgbackrest $(addprefix postgresql-,13 14 17)
+	@scripts/install-servers pgbackrest $(addprefix postgresql-,13 14 15 17 18)
 	scripts/run-tests operations
 
 test-doc test-stores test-backends: test-%:
@@ -227,7 +223,6 @@ reference:
 
 bench:
 	@scripts/install-deps bench
-	@$(if $(filter upgrade,$(ONLY)),$(POSTGRESQL_15))
 	@$(CARGO) build --release -p agent -p tests $(addprefix --bin=,quorate quoratectl bench warden)
 	@$(TARGET)/release/bench $(if $(QUICK),--quick) $(if $(ONLY),--only $(ONLY)) $(if $(STORE),--store '$(STORE)') $(if $(TTL),--ttl $(TTL)) \
 		$(if $(SWITCHOVERS),--switchovers $(SWITCHOVERS))

@@ -57,16 +57,23 @@ pub fn bin_dir_since(major: u32) -> Result<PathBuf> {
         .with_context(|| format!("there is no PostgreSQL {major} or newer; `scripts/install-servers postgresql-18` installs one"))
 }
 
-/// The programs of exactly this major version, from Debian or from `scripts/install-servers`.
+/// The programs of these major versions, all from one source: the system's packages, or else `scripts/install-servers`.
+///
+/// Two sources can be at different minor releases, and `pg_upgrade` fails if the old server has a catalog change that the new one lacks.
 ///
 /// # Errors
 ///
-/// If they are not installed.
-pub fn bin_dir_of(major: u32) -> Result<PathBuf> {
-    let places =
-        [PathBuf::from(format!("/usr/lib/postgresql/{major}/bin")), store_servers::directory().join(format!("postgresql-{major}/bin"))];
-    let found = places.into_iter().find(|directory| has_server(directory));
-    found.with_context(|| format!("PostgreSQL {major} is not installed (hint: `scripts/install-servers postgresql-{major}`)"))
+/// If neither source has all of them.
+pub fn bin_dirs_of<const N: usize>(majors: [u32; N]) -> Result<[PathBuf; N]> {
+    from_one_source(Path::new("/usr/lib/postgresql"), &store_servers::directory(), majors)
+}
+
+fn from_one_source<const N: usize>(system: &Path, installed: &Path, majors: [u32; N]) -> Result<[PathBuf; N]> {
+    let names = majors.map(|major| format!("postgresql-{major}"));
+    let of_the_system = majors.map(|major| system.join(format!("{major}/bin")));
+    let of_the_script = names.clone().map(|name| installed.join(name).join("bin"));
+    let complete = [of_the_system, of_the_script].into_iter().find(|source| source.iter().all(|bin| has_server(bin)));
+    complete.with_context(|| format!("no source has all of PostgreSQL {majors:?} (hint: `scripts/install-servers {}`)", names.join(" ")))
 }
 
 /// The major version of the server in `bin_dir`.
@@ -174,4 +181,33 @@ pub async fn execute(server: &Server, statements: &str) -> Result<()> {
     let client = connect(server, TargetSessionAttrs::Any, SESSION).await?;
     timeout(ANSWER, client.batch_execute(statements)).await.with_context(|| format!("no answer to {statements}"))??;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn versions_of_an_upgrade_come_from_one_source() {
+        let root = tempfile::tempdir().unwrap();
+        let install = |name: &str| {
+            let bin = root.path().join(name).join("bin");
+            std::fs::create_dir_all(&bin).unwrap();
+            for program in ["initdb", "pg_basebackup"] {
+                std::fs::write(bin.join(program), "").unwrap();
+            }
+            bin
+        };
+        let find = || from_one_source(root.path(), root.path(), [15, 18]);
+
+        let system_15 = install("15");
+        let installed_18 = install("postgresql-18");
+        assert!(find().unwrap_err().to_string().contains("scripts/install-servers postgresql-15 postgresql-18"));
+
+        let installed_15 = install("postgresql-15");
+        assert_eq!(find().unwrap(), [installed_15, installed_18]);
+
+        let system_18 = install("18");
+        assert_eq!(find().unwrap(), [system_15, system_18]);
+    }
 }

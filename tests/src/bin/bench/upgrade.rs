@@ -23,7 +23,8 @@ const LOAD: [&str; 2] = ["--client=4", "--rate=100"];
 
 /// Prints the results. A client error or a lost row is an error; a missed aim is not.
 pub(crate) async fn run(plan: &Plan) -> Result<()> {
-    let ((scales, rounds), old, new) = (plan.loaded, postgres::bin_dir_of(15)?, postgres::bin_dir_of(18)?);
+    let (scales, rounds) = plan.loaded;
+    let [old, new] = postgres::bin_dirs_of([15, 18])?;
     println!("Upgrades from PostgreSQL 15 to 18 under `pgbench {}` through PgBouncer; medians of {rounds}.", LOAD.join(" "));
     println!("Three nodes in synchronous mode, ttl 30, loop_wait 10, one etcd, loopback, fsync on.");
     println!("The floor is the same steps by hand. It copies the new files locally, and resumes when the standbys stream.");

@@ -25,11 +25,6 @@ fn examples<const COUNT: usize>(heading: &str) -> Result<[&'static str; COUNT]> 
     found.try_into().map_err(|found| anyhow::anyhow!("expected {COUNT} examples under {heading:?}, found {found:#?}"))
 }
 
-/// The programs of a major version, from Debian or from `scripts/install-servers`. Reports the test as not run if they are missing.
-fn programs_of(major: u32) -> Option<PathBuf> {
-    postgres::bin_dir_of(major).inspect_err(|error| skip::report(&error.to_string())).ok()
-}
-
 /// A cluster on PostgreSQL 15, and an operator who follows the page.
 struct Upgrade {
     cluster: Cluster,
@@ -46,7 +41,8 @@ impl Upgrade {
         if skip::unless_there(StoreKind::Raft)? {
             return Ok(None);
         }
-        let Some((old_programs, new_programs)) = programs_of(15).zip(programs_of(18)) else { return Ok(None) };
+        let found = postgres::bin_dirs_of([15, 18]).inspect_err(|error| skip::report(&error.to_string()));
+        let Ok([old_programs, new_programs]) = found else { return Ok(None) };
         let mut builder = Cluster::builder().store(StoreKind::Raft).named("demo", "node").unhurried().postgres_in(&old_programs);
         if !checksums {
             builder = builder.local(&json!({"bootstrap": {"initdb": [{"encoding": "UTF8"}, {"locale": "C.UTF-8"}]}}));

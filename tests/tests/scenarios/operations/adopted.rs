@@ -8,7 +8,7 @@ use crate::usage::site::Site;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn it_is_restored_and_upgraded_from_version_to_version() -> Result<()> {
-    let found: Result<Vec<_>> = [13, 14, 17, 18].into_iter().map(postgres::bin_dir_of).collect();
+    let found = postgres::bin_dirs_of([13, 14, 17, 18]);
     let Ok(programs) = found.inspect_err(|error| skip::report(&error.to_string())) else { return Ok(()) };
     let Some(mut site) = Site::open(&[])? else { return Ok(()) };
     let root = site.sandbox.directory().display();

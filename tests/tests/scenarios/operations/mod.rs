@@ -19,8 +19,7 @@ const UPGRADE: [&str; 5] = ["upgrade-postgres", "demo", "--to", "18", "--force"]
 
 /// Three nodes of PostgreSQL 15 in synchronous mode, which know where 18 is. `None` if the test cannot run.
 fn builder(store: StoreKind) -> Option<Builder> {
-    let found = postgres::bin_dir_of(15).and_then(|old| Ok((old, postgres::bin_dir_of(18)?)));
-    let (old, new) = found.inspect_err(|error| skip::report(&error.to_string())).ok()?;
+    let [old, new] = postgres::bin_dirs_of([15, 18]).inspect_err(|error| skip::report(&error.to_string())).ok()?;
     let builder = Cluster::builder().store(store).unhurried().postgres_in(&old).dynamic(&json!({"synchronous_mode": true}));
     Some(builder.local(&json!({"quorate": {"bin_dirs": {"18": new}}})))
 }
@@ -115,8 +114,9 @@ async fn major(node: &Node) -> Result<u32> {
 }
 
 async fn amcheck(cluster: &Cluster) -> Result<()> {
+    let programs = postgres::bin_dir_since(18)?;
     for node in cluster.nodes() {
-        let program = node.program(&postgres::bin_dir_of(18)?.join("pg_amcheck"));
+        let program = node.program(&programs.join("pg_amcheck"));
         let done = program.arguments(["--heapallindexed", &postgres::conninfo(node.postgres.address)]).run().await?;
         done.success().with_context(|| format!("pg_amcheck on {}", node.name))?;
     }

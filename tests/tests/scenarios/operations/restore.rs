@@ -65,7 +65,8 @@ async fn each_kind_of_target_is_restored_and_the_former_data_stay(store: StoreKi
     eventually_tidy(&cluster).await?;
 
     ensure!(cluster.nodes().iter().all(|node| beside(node, "data.former-").is_ok_and(|kept| kept.len() == 3)));
-    let (oldest, programs) = (beside(primary, "data.former-")?.into_iter().min().context("none")?, postgres::bin_dir_of(15)?);
+    let oldest = beside(primary, "data.former-")?.into_iter().min().context("none")?;
+    let [programs, _] = postgres::bin_dirs_of([15, 18])?;
     let read = format!("echo 'TABLE notes' | {}/postgres --single -D {} postgres", programs.display(), oldest.display());
     ensure!(shell(primary, &read).await?.contains("n4"));
     cluster.finish_unchecked();
