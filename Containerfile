@@ -1,6 +1,6 @@
 # PostgreSQL, PgBouncer and Quorate, run as user 999. Build it after `make package`:
 #
-#   docker build --file Containerfile --tag quorate:0.1.1 .
+#   docker build --file Containerfile --tag quorate:0.1.2 .
 #
 # BASE is a Debian or Ubuntu image. If it has no PostgreSQL, the build installs the version of its distribution.
 ARG BASE=debian:trixie-slim

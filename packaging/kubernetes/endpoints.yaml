@@ -239,7 +239,7 @@ spec:
                   matchLabels: {application: quorate, cluster-name: "demo"}
       containers:
         - name: quorate
-          image: "quorate:0.1.1"
+          image: "quorate:0.1.2"
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
