@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use store_servers::Network;
 
-use super::{Cluster, programs};
+use super::{Cluster, programs, template};
 use crate::agents::Agent;
 use crate::checker::Pace;
 use crate::node::{Addresses, Links, Node};
@@ -41,6 +41,7 @@ pub struct Builder {
     volumes: Vec<(u8, &'static str)>,
     private_network: bool,
     keep_if_failed: bool,
+    bootstrapped: bool,
     pace: Pace,
 }
 
@@ -65,6 +66,7 @@ impl Default for Builder {
             volumes: Vec::new(),
             private_network: false,
             keep_if_failed: false,
+            bootstrapped: false,
             pace: Pace::default(),
         }
     }
@@ -199,6 +201,13 @@ impl Builder {
         self
     }
 
+    /// Runs the real `initdb` and `pg_basebackup`. By default the nodes of a started cluster get copies of a template.
+    #[must_use]
+    pub const fn bootstrapped(mut self) -> Self {
+        self.bootstrapped = true;
+        self
+    }
+
     /// How often clients come.
     #[must_use]
     pub const fn pace(mut self, pace: Pace) -> Self {
@@ -206,7 +215,7 @@ impl Builder {
         self
     }
 
-    /// Starts the store and prepares the nodes, but starts no agent.
+    /// Starts the store and prepares empty nodes, but starts no agent.
     ///
     /// # Errors
     ///
@@ -256,7 +265,7 @@ impl Builder {
     ///
     /// If it does not come to that.
     pub async fn start(self) -> Result<Cluster> {
-        let mut cluster = self.assemble().await?;
+        let mut cluster = self.assemble_with_template().await?;
         cluster.start_all()?;
         cluster.eventually_settled().await?;
         cluster.begin_checking().await?;
@@ -270,7 +279,7 @@ impl Builder {
     ///
     /// If it does not come to that.
     pub async fn start_led_by_the_first(self) -> Result<Cluster> {
-        let cluster = self.assemble().await?;
+        let cluster = self.assemble_with_template().await?;
         let first = cluster.nodes().first().context("a cluster has nodes")?;
         first.start()?;
         if cluster.store.raft().is_ok() {
@@ -285,6 +294,22 @@ impl Builder {
         cluster.eventually_leads(first).await?;
         cluster.start_all()?;
         cluster.eventually_settled().await?;
+        Ok(cluster)
+    }
+
+    /// False if the scenario decides how the nodes get their data.
+    fn uses_template(&self) -> bool {
+        let mut patches = [&self.dynamic, &self.local].into_iter().chain(self.local_of.iter().map(|(_, patch)| patch));
+        !self.bootstrapped && self.agent_of.is_empty() && patches.all(template::suits)
+    }
+
+    /// Patroni always creates its own nodes, because that is part of what its scenarios compare.
+    async fn assemble_with_template(self) -> Result<Cluster> {
+        let uses_template = self.uses_template();
+        let cluster = self.assemble().await?;
+        if uses_template && cluster.agent == Agent::Quorate {
+            template::install(cluster.nodes()).await?;
+        }
         Ok(cluster)
     }
 

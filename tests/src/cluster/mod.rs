@@ -2,6 +2,7 @@
 
 mod builder;
 mod rollback;
+mod template;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -53,7 +53,7 @@ async fn outages(agent: Agent, times: Times, incident: Incident, runs: usize) ->
 }
 
 async fn outage(agent: Agent, times: Times, incident: Incident) -> Result<Option<Duration>> {
-    let cluster = incident.prepare(Cluster::builder().agent(agent).store(StoreKind::Etcd).times(times)).await?;
+    let cluster = incident.prepare(Cluster::builder().agent(agent).store(StoreKind::Etcd).times(times).bootstrapped()).await?;
     // Every member key is current after this.
     tokio::time::sleep(times.loop_wait * 2).await;
     let began = incident.strike(&cluster).await?;

@@ -44,7 +44,7 @@ pub(crate) async fn run(ttl: Duration, span: Duration) -> Result<()> {
 
 async fn start(store: StoreKind, times: Times) -> Result<Cluster> {
     let builder = Cluster::builder().agent(Agent::Quorate).store(store).times(times).dynamic(&measure::fsync_on()).keep_if_failed();
-    let cluster = builder.start_led_by_the_first().await?;
+    let cluster = builder.bootstrapped().start_led_by_the_first().await?;
     pgbench::initialize(&cluster, cluster.node("pg1")?, 5).await?;
     Ok(cluster)
 }

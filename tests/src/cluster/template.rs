@@ -1,0 +1,120 @@
+//! Starts the nodes of a cluster from copies of one cached data directory.
+//!
+//! Each node gets a stand-in for `initdb` and for `pg_basebackup`, which moves its copy into place. The agents therefore take their usual
+//! steps: any node can become the first leader, it starts its own server, and the cluster is on timeline 1. Once a node's copy is used
+//! up, its stand-ins run the real programs.
+
+use std::fs::{self, File};
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use serde_json::{Value, json};
+
+use crate::node::Node;
+use crate::postgres::SUPERUSER;
+use crate::{agents, settings};
+
+/// Makes the data in `template`. `$0` is the directory of the programs, `$1` the superuser's password, and the rest goes to `initdb`.
+///
+/// A standby runs with at least the `max_connections` of its control file, so the second command lowers that below any scenario's.
+const BUILD: &str = r#"
+echo "$1" > password
+shift
+"$0/initdb" --no-sync --pwfile=password "$@" template
+"$0/postgres" --single -D template -c max_connections=25 -c wal_log_hints=on -c fsync=off postgres < /dev/null
+tar --create --sparse --file template.tar template
+rm -r password template
+"#;
+
+/// Settings that change how a node gets its first data. A cluster with one of them cannot use the template.
+const PROVISIONING: [&str; 7] = [
+    "/bootstrap",
+    "/standby_cluster",
+    "/postgresql/authentication",
+    "/postgresql/basebackup",
+    "/postgresql/bin_name",
+    "/postgresql/create_replica_methods",
+    "/postgresql/data_dir",
+];
+
+/// Whether a cluster with this change to its files or its dynamic configuration can start from the template.
+pub(super) fn suits(patch: &Value) -> bool {
+    PROVISIONING.iter().all(|setting| patch.pointer(setting).is_none())
+}
+
+/// Gives each node its copy and its stand-ins. No agent may have started yet.
+pub(super) async fn install(nodes: &[Node]) -> Result<()> {
+    let archive = cached_archive(nodes.first().context("a cluster has nodes")?).await?;
+    for node in nodes {
+        // Through standard input, because the node's user may be unable to enter the build directory.
+        let tar = node.program(Path::new("tar")).arguments(["--extract", "--touch", "--file", "-"]);
+        let status = tar.command().stdin(File::open(&archive)?).status().await?;
+        ensure!(status.success(), "cannot unpack {}; remove it, and the next test builds it again", archive.display());
+        let stand_ins = json!({"initdb": stand_in(node, "initdb")?, "pg_basebackup": stand_in(node, "pg_basebackup")?});
+        node.change_file(|file| settings::merge(file, &json!({"postgresql": {"bin_name": stand_ins}})))?;
+    }
+    Ok(())
+}
+
+fn stand_in(node: &Node, program: &str) -> Result<PathBuf> {
+    let copy = quoted(&node.directory.join("template"));
+    let data_dir = quoted(&node.data_dir);
+    let real = quoted(&bin_dir(node)?.join(program));
+    let script = format!(
+        "#!/bin/sh\n\
+         [ -d {copy} ] && [ \"$1\" != --version ] || exec {real} \"$@\"\n\
+         exec mv --no-target-directory {copy} {data_dir}\n"
+    );
+    let path = node.directory.join(format!("template-{program}"));
+    fs::write(&path, script)?;
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o755))?;
+    Ok(path)
+}
+
+/// The archive for this node's PostgreSQL and `initdb` options. The first test that needs it builds it, beside the agent's binary.
+async fn cached_archive(node: &Node) -> Result<PathBuf> {
+    let programs = bin_dir(node)?;
+    let options = initdb_options(&node.settings());
+    let mut key = DefaultHasher::new();
+    (BUILD, SUPERUSER, &options, &programs).hash(&mut key);
+    // A package update changes it.
+    programs.join("postgres").metadata()?.modified()?.hash(&mut key);
+    let cache = agents::beside_us("warden")?.with_file_name("templates");
+    let archive = cache.join(format!("{:016x}.tar", key.finish()));
+    if archive.exists() {
+        return Ok(archive);
+    }
+
+    let build = node.program(Path::new("/bin/sh")).arguments(["-ec", BUILD]).arguments([programs]).arguments([SUPERUSER.1]);
+    build.arguments(options).run().await?.success().context("cannot build the template")?;
+    // Several tests can get here at once. The rename gives each reader a whole archive.
+    fs::create_dir_all(&cache)?;
+    let staged = tempfile::NamedTempFile::new_in(&cache)?;
+    let built = node.directory.join("template.tar");
+    fs::copy(&built, &staged)?;
+    fs::remove_file(built)?;
+    staged.persist(&archive)?;
+    Ok(archive)
+}
+
+fn initdb_options(file: &Value) -> Vec<String> {
+    let mut options = vec![format!("--username={}", SUPERUSER.0)];
+    for option in file["bootstrap"]["initdb"].as_array().into_iter().flatten() {
+        options.extend(option.as_str().map(|flag| format!("--{flag}")));
+        for (name, value) in option.as_object().into_iter().flatten() {
+            options.push(format!("--{name}={}", value.as_str().unwrap_or_default()));
+        }
+    }
+    options
+}
+
+fn bin_dir(node: &Node) -> Result<PathBuf> {
+    node.settings()["postgresql"]["bin_dir"].as_str().map(PathBuf::from).context("the node has no `bin_dir`")
+}
+
+/// The path as one word of a shell command.
+fn quoted(path: &Path) -> String {
+    format!("'{}'", path.display().to_string().replace('\'', r"'\''"))
+}
