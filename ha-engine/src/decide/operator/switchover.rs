@@ -105,7 +105,36 @@ mod tests {
 
     use super::*;
     use crate::decide::election::facts::Election;
+    use crate::decide::sync::testing::sample;
     use crate::decide::tests::{Situation, global, standby_answer};
+    use crate::types::sync_sample::SyncWord;
+
+    #[test]
+    fn a_running_leader_stops_only_after_the_candidate_has_replayed() {
+        let view = Situation::primary().led_by("a").view;
+        let cfg = global(json!({}));
+        let mut election = Election::new(&view, &cfg, "batman");
+        election.request.leader = Some("a".into());
+        election.request.candidate = Some("b".into());
+        let successors = Successors::of(election, &"a".into(), None, None);
+        let not_received = Step::Abort("b has not received new WAL within 12 s; check its replication".to_owned());
+        let not_replayed = Step::Abort("WAL replay on the candidate is stalled or far behind".to_owned());
+        let marker = Lsn(1000);
+        for (phase, received, replayed, millis, expected) in [
+            (Phase::Receive(marker), 1000, 0, 0, Step::Proceed),
+            (Phase::Receive(marker), 999, 999, 999, Step::Wait),
+            (Phase::Receive(marker), 999, 999, 11_999, Step::SwitchSegment),
+            (Phase::Receive(marker), 999, 999, 12_000, not_received),
+            (Phase::Replay(marker), 1000, 1000, 0, Step::Proceed),
+            (Phase::Replay(marker), 1000, 999, 11_999, Step::Wait),
+            (Phase::Replay(marker), 1000, 999, 12_000, not_replayed),
+        ] {
+            let reports = [PeerReport::new("b".into(), standby_answer(received), None)];
+            let senders = sample("", &[("b", SyncWord::Async, replayed)]);
+            let progress = Progress { reports: &reports, waited: Duration::from_millis(millis), replay: Some((senders, view.clone())) };
+            assert_eq!(next(phase, &successors, &progress), expected, "{phase:?} after {millis} ms");
+        }
+    }
 
     #[test]
     fn a_stopped_leader_releases_the_lock_only_to_a_candidate_that_can_win() {
