@@ -1,11 +1,12 @@
 # make demo    a three-node failover on this machine (ONCE=1: exits afterwards; DCS=etcd3: with etcd as the store)
 # make package a .deb, an .rpm and a tarball in dist/
-# make test    unit tests, seeded simulations, one conformance run per store and the main scenarios
-# make test-all        every test (PART=core, scenarios, operations, stores, backends, versions, compat, packages or interop: one part)
-# make test-safety     the scenarios about split brain and lost data; `make test test-safety` makes one run of both
+# make test    CI's tests: unit tests, seeded simulations, one conformance run per store and a real cluster for each mechanism
+# make test-all        every test (PART=core, scenarios, operations, stores, backends, versions, compat, builds, packages or interop: one part)
+# make test-safety     every test about split brain and lost data, also those that CI leaves out
 # make test-stores     whole clusters on Consul, ZooKeeper, Kubernetes and etcd v2
 # make test-versions   what depends on PostgreSQL's version, on 13 to 18 (VERSIONS="13 17": on these)
 # make test-compat     the public API, stored data and upgrades under writes, against each release
+# make test-builds     each library crate alone, the selections that other targets build, and the documentation with private items
 # make test-embedding  the SQLite backend, which is built outside the workspace
 # make crates  packages the library crates with `cargo package`, and builds each from its package
 # make test-package    the packages on a clean Debian system
@@ -14,7 +15,7 @@
 #                      binary instead of a release build; ONLY="tls released": tests with these words in their names)
 # make test-watchdog   the watchdog on a real device, in a small virtual machine that it may reset
 # make interop life with Patroni, the real one: clusters that change their agents, clusters of both, either tool on either cluster
-# make check   everything CI checks besides; never writes to the tree
+# make check   formatting, lints and the budgets of the tiers; never writes to the tree
 # make check-ui   the linter and the type checker on the status page (FIX=1: formats it first)
 # make check-chart   lints and tests the Helm chart, and fails if packaging/kubernetes is stale
 # make manifests   regenerates packaging/kubernetes from the chart
@@ -42,7 +43,7 @@
 
 .PHONY: demo package test test-all test-safety test-stores test-versions test-compat test-package test-image test-watchdog
 .PHONY: test-embedding crates test-default test-scenarios test-backends test-doc interop check check-ui book reference bench conformance sim mutations chaos drills fmt build
-.PHONY: test-pods test-operations check-chart manifests
+.PHONY: test-builds test-pods test-operations check-chart manifests
 .DELETE_ON_ERROR:
 SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
@@ -51,7 +52,7 @@ CARGO ?= cargo
 TARGET := $(if $(CARGO_TARGET_DIR),$(CARGO_TARGET_DIR),target)
 export CARGO
 VERSIONS ?= 13 14 15 16 17 18
-# What the targets below build. `make check` compiles the same selections.
+# What the targets below build. `make test-builds` compiles the same selections.
 HARNESS := -p agent -p tests --bins
 LIBRARIES := $(addprefix --package ,dcs-core dcs-etcd dcs-consul dcs-zookeeper dcs-kubernetes dcs-raft ha-engine agent)
 SIMULATION := -p simulation --bins
@@ -73,23 +74,12 @@ package:
 	$(CARGO) build --locked --release -p agent --bin quorate
 	scripts/package $(TARGET)/release/quorate
 
-# In one run, the simulations overlap the scenarios, which mostly wait, and no test runs twice.
-ifeq ($(sort $(filter test test-safety,$(MAKECMDGOALS))),test test-safety)
-test: SUITES := quick+safety doc
-test-safety: test
-else
-test: SUITES := quick doc
-test-safety:
-	@scripts/install-deps test
-	scripts/run-tests safety
-endif
-
 test:
 	@scripts/install-deps test
-	scripts/run-tests $(SUITES)
+	scripts/run-tests ci doc
 
-PARTS := core scenarios operations stores backends versions compat packages interop
-PART.core := test test-safety test-embedding
+PARTS := core scenarios operations stores backends versions compat builds packages interop
+PART.core := test
 PART.scenarios := test-scenarios
 PART.operations := test-operations
 PART.stores := test-stores
@@ -97,6 +87,7 @@ PART.backends := test-backends
 # The other parts run on the newest PostgreSQL of the system.
 PART.versions = test-versions VERSIONS='$(filter-out $(lastword $(sort $(SYSTEM_VERSIONS))),$(VERSIONS))'
 PART.compat := test-compat
+PART.builds := test-builds test-embedding
 PART.packages := test-package test-image test-watchdog
 PART.interop := interop
 SYSTEM_VERSIONS = $(patsubst /usr/lib/postgresql/%/bin/initdb,%,$(wildcard /usr/lib/postgresql/*/bin/initdb))
@@ -120,7 +111,7 @@ test-operations:
 	@scripts/install-servers pgbackrest $(addprefix postgresql-,13 14 15 17 18)
 	scripts/run-tests operations
 
-test-doc test-stores test-backends: test-%:
+test-doc test-safety test-stores test-backends: test-%:
 	@scripts/install-deps test
 	scripts/run-tests $*
 
@@ -130,7 +121,18 @@ test-versions:
 
 test-compat:
 	@scripts/install-deps compat
+	@scripts/install-servers pgbackrest postgresql-15 postgresql-18
 	scripts/test-compat
+
+test-builds:
+	@scripts/install-deps build
+	scripts/check-builds
+	$(CARGO) package --locked --quiet --allow-dirty --no-verify $(LIBRARIES)
+	$(CARGO) check --locked --quiet $(HARNESS)
+	$(CARGO) check --locked --quiet $(SIMULATION)
+	$(CARGO) check --locked --quiet -p mutations
+	@# With private items: the only readers are those who work on them.
+	RUSTDOCFLAGS="-D warnings -A rustdoc::private-intra-doc-links" $(CARGO) doc --workspace --all-features --no-deps --document-private-items --locked --quiet
 
 test-embedding: EXAMPLE := --manifest-path examples/sqlite-store/Cargo.toml
 test-embedding: export CARGO_TARGET_DIR := $(abspath $(TARGET))
@@ -169,24 +171,18 @@ check: book check-ui check-chart
 	@scripts/install-deps check
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --workspace --all-targets --all-features --locked -- -D warnings
-	@# With private items: the only readers are those who work on them.
-	RUSTDOCFLAGS="-D warnings -A rustdoc::private-intra-doc-links" $(CARGO) doc --workspace --all-features --no-deps --document-private-items --locked --quiet
 	$(CARGO) deny --all-features check --hide-inclusion-graph bans licenses sources
 	@# The advisories are worth knowing, but the machine that keeps them is not ours to depend on.
 	@timeout 60 $(CARGO) deny --all-features check --hide-inclusion-graph advisories || echo "advisories: not clean, or not reachable (this does not fail the check)"
 	scripts/check-paths
 	scripts/check-layout
 	scripts/ledger check
-	shellcheck --external-sources .ci/run scripts/{check-builds,dependency-cache,package,protoc-shim,run-tests,test-compat} tests/package/* packaging/debian/postinst
+	shellcheck --external-sources .ci/run scripts/{check-builds,check-tiers,dependency-cache,package,protoc-shim,run-tests,test-compat} tests/package/* packaging/debian/postinst
 	shellcheck --external-sources scripts/manifests tests/pods/{base-image,cluster,isolate,run} packaging/helm/quorate/files/*.sh
-	scripts/check-builds
-	$(CARGO) package --locked --quiet --allow-dirty --no-verify $(LIBRARIES)
-	$(CARGO) check --locked --quiet $(HARNESS)
-	$(CARGO) check --locked --quiet $(SIMULATION)
-	$(CARGO) check --locked --quiet -p mutations
-	@# Without a suite it only builds. Using that quoratectl saves a second build.
+	@# Without a suite it only builds. `make test` reuses that build.
 	scripts/run-tests
 	scripts/manual --check $(TARGET)/debug
+	scripts/check-tiers
 
 check-ui: TOOLS := $(or $(QUORATE_SERVERS),/var/tmp/quorate-servers)/ui-tools/node_modules/.bin
 check-ui:

@@ -1,70 +1,51 @@
-# shellcheck shell=bash
-# The test suites, as nextest filters. Sourced by scripts/run-tests.
+# shellcheck shell=bash disable=SC2034
+# The test suites, as nextest filters, and the budgets of the tiers. Sourced by scripts/run-tests and scripts/check-tiers.
+#
+# No suite names a test. A test declares its tier and labels, which become parts of its path: see "Tiers" in docs/testing.md.
 declare -A suite
+
+declared() { # declared WORD[|WORD...]
+  echo "test(/(^|::)($1)(::|\$)/)"
+}
 
 scenario() { # scenario REGEX
   echo "(binary(scenarios) and test(/$1/))"
 }
 
-other_stores=$(scenario '::(consul|etcd_v2|kubernetes|kubernetes_configmaps|zookeeper)::')
+# `ci` is `make test`. A test that declares nothing belongs to it, except in the programs for one store's own faults and for the watchdog.
+suite[extended]="($(declared extended) or binary(specific) or binary(softdog))"
+suite[ci]="not ${suite[extended]}"
+suite[all]='all()'
 
-# Each computes for more than a minute. Three prove that a checker notices a broken rule, and one exhausts the limit on YAML nodes.
-costly='test(/::histories::with_a_(key|proof)_|::nodes_that_forget_their_votes|::aliases_that_multiply/)'
+# `make test-safety`: split brain and lost data, in both tiers.
+suite[safety]="(binary(scenarios) and $(declared safety) or binary(kill) or package(simulation) and kind(test))"
 
-# `make test`: unit tests, seeded simulations, one conformance run per store and the main scenarios.
-suite[quick]="
-  not (kind(test) or $costly) or package(dcs-core)
-  or package(ha-engine) and not (binary(softdog) or $costly)
-  or package(tests) and not binary(scenarios)
-  or package(dcs-raft) and not (binary(conformance) or binary(kill) or test(/_part_[234]$/) or $costly)
-  or package(simulation) and test(/^(availability::|cases::|found::|seeds::synchronous_clusters)/)
-  or binary(conformance) and test(/^on_(Consul|etcd_3_5|Endpoints|raft_embedded|zookeeper_3_8)$/)
-  or $(scenario '::(etcd|raft)::(three_empty_nodes|when_the_primary_node_dies)')
-  or $(scenario '::raft::(a_switchover_asked_of_a_replica|a_diverged_primary_is_rewound|a_leader_cut_off_from_everybody|a_lost_synchronous_standby)')
-  or $(scenario '^tools::router::raft::|^tools::maintenance::raft::an_agent_upgrade|^usage::(check::raft::a_typo|client::raft::the_primary)')
-  or $(scenario '^operations::upgrade::raft::under_pgbench')
-  or $(scenario '^(usage::demo::it_(cleans|names)|usage::init::(the_quick|copied|a_debian)|upgrade::the_stored|interop::log::)')"
+# The tests that start PostgreSQL under real agents.
+suite[clusters]="(binary(scenarios) and not $(declared no_cluster))"
 
-# These test what the agent does with PostgreSQL, whatever the store. Each has a twin on etcd.
-raft_twins="
-  $(scenario '^(disk|pause|rejoin|switchover)::raft::')
-  or $(scenario '^damage::raft::(a_data_directory_of_another|a_switchover_request)')
-  or $(scenario '^failover::raft::(when_only_the_postmaster|a_frozen_postmaster)')
-  or $(scenario '^sync::raft::(the_modes_are_switched|a_restarted_synchronous|alone_a_strict|a_voter)')"
+# The budgets of `ci` and of both tiers together, which scripts/check-tiers enforces.
+declare -A most_clusters=([ci]=100 [all]=500)
+declare -A fewest_safety_tests=([ci]=200 [all]=335)
 
-# `make test-safety`: every scenario about split brain or lost data on etcd, and on Raft if the store matters; a dead and a partitioned
-# primary on the other stores. The clock drift scenario waits for a `ttl` of 200 s, so only `make test-all` runs it.
-suite[safety]="
-  binary(kill)
-  or package(simulation) and test(/^sites::|^seeds::(asynchronous_clusters|strictly_synchronous_clusters|clusters_with_quorum)/)
-  or $(scenario '^(availability|damage|disk|failover|failsafe|guard|pause|raft|rejoin|rollback|routine|standby|store|switchover|sync)::')
-    and not ($other_stores or $raft_twins or test(/_allowed_clock_drift$/))
-  or $(scenario '^partition::|^usage::host::|^tools::router::(production|with_etcd)::|::when_the_primary_node_dies|logical_slot_loses_no_change')
-  or $(scenario '^slots::continuity::|^backup::archive::etcd::(a_new_primary|a_standby_follows|a_diverged_standby)')"
-
-# These need more than `scripts/install-deps test` installs.
+# The parts of `make test-all`. The first three need more than `scripts/install-deps test` installs.
 suite[interop]=$(scenario '^interop::')
-suite[compat]="$(scenario '^upgrade::') or test(in_the_released_format)"
+suite[compat]="$(scenario '^upgrade::|::released::') or test(in_the_released_format)"
 suite[watchdog]='binary(softdog)'
 
 # Major upgrades and restores, also with a kill at each step.
-suite[operations]=$(scenario '^operations::')
+suite[operations]="$(scenario '^operations::') and not (${suite[compat]})"
 
 # Whole clusters on the stores other than etcd v3 and Raft.
+other_stores=$(scenario '::(consul|etcd_v2|kubernetes|kubernetes_configmaps|zookeeper)::')
 suite[stores]="$other_stores and not (${suite[interop]} or ${suite[operations]})"
 
-# Two suites share what is left, so every test is in some part of `make test-all`.
-rest="not (${suite[quick]} or ${suite[safety]} or ${suite[interop]} or ${suite[compat]} or ${suite[watchdog]} or ${suite[stores]}
-  or ${suite[operations]})"
+# Two suites share what is left, so every test is in some part.
+rest="not (${suite[ci]} or ${suite[interop]} or ${suite[compat]} or ${suite[watchdog]} or ${suite[stores]} or ${suite[operations]})"
 suite[scenarios]="$rest and not package(dcs-*)"
 suite[backends]="$rest and package(dcs-*)"
 
 # What depends on the version of PgBouncer.
-suite[router]=$(scenario '^tools::router::(production|raft|with_etcd)::')
+suite[router]="$(scenario '^tools::router::') and not $other_stores"
 
 # What depends on the version of PostgreSQL.
-suite[versions]="
-  binary(postgres_port)
-  or $(scenario '^usage::init::(copied|a_debian)')
-  or $(scenario '::raft::(three_empty_nodes|a_diverged_primary_is_rewound|a_switchover_asked_of_a_replica)')
-  or $(scenario '::etcd::(a_lost_synchronous_standby|a_consumer_of_a_permanent_logical_slot)')"
+suite[versions]="binary(postgres_port) or binary(scenarios) and $(declared versions)"

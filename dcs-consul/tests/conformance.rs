@@ -11,14 +11,14 @@ use dcs_core::keys::ClusterPath;
 use dcs_core::{BoxError, Clock, Entry, Timing};
 use serde_json::json;
 use store_servers::Servers;
-use store_servers::conformance::{Client, Subject, TIMING};
+use store_servers::conformance::{Client, Subject, TIMING, Tier};
 use store_servers::consul::{Options, consul, leader_finder};
 use store_servers::silencer::Watch;
 
 fn main() {
     store_servers::conformance::main([
-        Box::new(On { name: "Consul", options: Options::default() }),
-        Box::new(On { name: "three Consul", options: Options::three() }),
+        (Tier::Ci, Box::new(On { name: "Consul", options: Options::default() })),
+        (Tier::Extended, Box::new(On { name: "three Consul", options: Options::three() })),
     ])
 }
 

@@ -12,18 +12,18 @@ use dcs_etcd::v2::EtcdV2;
 use dcs_etcd::{Config, Etcd, v2};
 use serde_json::{Map, Value, json};
 use store_servers::Servers;
-use store_servers::conformance::{Client, Subject, TIMING};
+use store_servers::conformance::{Client, Subject, TIMING, Tier};
 use store_servers::etcd::{Options, Version};
 use store_servers::silencer::Watch;
 
 fn main() {
     store_servers::conformance::main([
-        Box::new(On { name: "etcd 3.4", servers: 1, version: Version::Installed }),
-        Box::new(On { name: "three etcd 3.4", servers: 3, version: Version::Installed }),
-        Box::new(On { name: "etcd 3.5", servers: 1, version: Version::V35 }),
-        Box::new(On { name: "three etcd 3.5", servers: 3, version: Version::V35 }),
-        Box::new(ByV2 { name: "etcd v2", servers: 1 }),
-        Box::new(ByV2 { name: "three etcd v2", servers: 3 }),
+        (Tier::Extended, Box::new(On { name: "etcd 3.4", servers: 1, version: Version::Installed })),
+        (Tier::Extended, Box::new(On { name: "three etcd 3.4", servers: 3, version: Version::Installed })),
+        (Tier::Ci, Box::new(On { name: "etcd 3.5", servers: 1, version: Version::V35 })),
+        (Tier::Extended, Box::new(On { name: "three etcd 3.5", servers: 3, version: Version::V35 })),
+        (Tier::Extended, Box::new(ByV2 { name: "etcd v2", servers: 1 })),
+        (Tier::Extended, Box::new(ByV2 { name: "three etcd v2", servers: 3 })),
     ])
 }
 

@@ -18,17 +18,17 @@ use dcs_core::{
 use dcs_kubernetes::{Kubernetes, Who};
 use serde_json::{Map, Value, json};
 use store_servers::apiserver::{ADMIN, Api, Options, missing};
-use store_servers::conformance::{Client, Subject};
+use store_servers::conformance::{Client, Subject, Tier};
 use store_servers::{Servers, eventually};
 use support::{PATIENCE, TIMING, as_admin, labels, plural, section, with_kubeconfig};
 
 fn main() {
     let (one, three) = (Options::default(), Options { servers: 3, listed: true });
     store_servers::conformance::main([
-        Box::new(On { name: "Endpoints", use_endpoints: true, options: one }),
-        Box::new(On { name: "ConfigMaps", use_endpoints: false, options: one }),
-        Box::new(On { name: "three Endpoints", use_endpoints: true, options: three }),
-        Box::new(On { name: "three ConfigMaps", use_endpoints: false, options: three }),
+        (Tier::Ci, Box::new(On { name: "Endpoints", use_endpoints: true, options: one })),
+        (Tier::Extended, Box::new(On { name: "ConfigMaps", use_endpoints: false, options: one })),
+        (Tier::Extended, Box::new(On { name: "three Endpoints", use_endpoints: true, options: three })),
+        (Tier::Extended, Box::new(On { name: "three ConfigMaps", use_endpoints: false, options: three })),
     ])
 }
 

@@ -16,7 +16,7 @@ use dcs_raft::cluster::Cluster;
 use dcs_raft::command::{Operation, Transaction};
 use dcs_raft::store::MAX_VALUE;
 use dcs_raft::{Config, Node, RaftStore, RemoteCluster};
-use store_servers::conformance::{Client, Subject, TIMING, runtime};
+use store_servers::conformance::{Client, Subject, TIMING, Tier, runtime};
 use store_servers::{Plan, Servers};
 use support::nodes::{Nodes, Options, client_config};
 use tokio::sync::OnceCell;
@@ -24,8 +24,14 @@ use tokio::sync::OnceCell;
 fn main() {
     support::run_as_node();
     store_servers::conformance::main_with(
-        [Box::new(Processes { count: 1, name: "raft" }), Box::new(Processes { count: 3, name: "three raft" })],
-        [Arc::new(Embedded { count: 1, name: "raft, embedded" }), Arc::new(Embedded { count: 3, name: "three raft, embedded" })],
+        [
+            (Tier::Extended, Box::new(Processes { count: 1, name: "raft" })),
+            (Tier::Extended, Box::new(Processes { count: 3, name: "three raft" })),
+        ],
+        [
+            (Tier::Ci, Arc::new(Embedded { count: 1, name: "raft, embedded" })),
+            (Tier::Extended, Arc::new(Embedded { count: 3, name: "three raft, embedded" })),
+        ],
     )
 }
 

@@ -11,13 +11,13 @@ use dcs_core::{BoxError, Clock};
 use dcs_zookeeper::{Config, ZooKeeper};
 use serde_json::json;
 use store_servers::Servers;
-use store_servers::conformance::{Client, Subject, TIMING};
+use store_servers::conformance::{Client, Subject, TIMING, Tier};
 use store_servers::zookeeper::{Options, missing};
 
 fn main() {
     store_servers::conformance::main([
-        Box::new(On { name: "zookeeper 3.8", servers: 1 }),
-        Box::new(On { name: "three zookeeper 3.8", servers: 3 }),
+        (Tier::Ci, Box::new(On { name: "zookeeper 3.8", servers: 1 })),
+        (Tier::Extended, Box::new(On { name: "three zookeeper 3.8", servers: 3 })),
     ])
 }
 

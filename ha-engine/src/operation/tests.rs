@@ -143,7 +143,7 @@ fn only_installed_data_start_and_former_data_stay_until_a_primary_runs() {
 }
 
 #[test]
-fn a_record_of_format_1_is_read_whole() {
+fn a_record_in_the_released_format_is_read_whole() {
     let data = json!({"system_id": "7", "major": 15, "timeline": 3, "checkpoint": 4096});
     let stored = json!({
         "format": 1,

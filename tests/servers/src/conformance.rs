@@ -129,34 +129,48 @@ pub struct Client {
     pub server_in_use: InUse,
 }
 
+/// Which runs of the tests include a suite.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Tier {
+    /// `make test`, which is what CI runs.
+    Ci,
+    /// Only `make test-all`.
+    Extended,
+}
+
 /// The whole of a test program with `harness = false`: runs the suite on every subject and ends the process.
 ///
 /// nextest runs every trial in a process of its own, each of which would have to start servers of its own. There a trial is a
 /// whole suite. One alone: `cargo test -p dcs-etcd --test conformance -- a31`.
-pub fn main<const N: usize>(subjects: [Box<dyn Subject>; N]) -> ! {
+pub fn main<const N: usize>(subjects: [(Tier, Box<dyn Subject>); N]) -> ! {
     main_with(subjects, [])
 }
 
 /// The same with further harnesses, which need no servers.
-pub fn main_with<const N: usize, const M: usize>(subjects: [Box<dyn Subject>; N], others: [Arc<dyn Harness>; M]) -> ! {
+pub fn main_with<const N: usize, const M: usize>(subjects: [(Tier, Box<dyn Subject>); N], others: [(Tier, Arc<dyn Harness>); M]) -> ! {
     let arguments = Arguments::from_args();
     let mut suites = Vec::new();
+    let mut harnesses: Vec<(Tier, Arc<dyn Harness>)> = Vec::new();
     let mut unavailable = Vec::new();
-    for subject in subjects {
+    for (tier, subject) in subjects {
         match subject.missing() {
             // A trial of its own, so that only a run that selects this suite reports it.
-            Some(lacking) => unavailable.push(Trial::test(suite_name(subject.name()), move || {
+            Some(lacking) => unavailable.push(Trial::test(suite_name(subject.name(), tier), move || {
                 report_not_run(&format!("the conformance suite on {}", subject.name()), &lacking);
                 Ok(())
             })),
-            None => suites.push(Suite::of(subject)),
+            None => {
+                let suite = Suite::of(subject);
+                harnesses.push((tier, Arc::new(suite.clone())));
+                suites.push(suite);
+            }
         }
     }
-    let harnesses = suites.iter().map(|suite| Arc::new(suite.clone()) as Arc<dyn Harness>).chain(others);
+    harnesses.extend(others);
     let mut trials: Vec<Trial> = if std::env::var_os("NEXTEST").is_some() {
-        harnesses.map(whole).collect()
+        harnesses.into_iter().map(|(tier, harness)| whole(harness, tier)).collect()
     } else {
-        harnesses.flat_map(conformance::trials).collect()
+        harnesses.into_iter().flat_map(|(_, harness)| conformance::trials(harness)).collect()
     };
     trials.extend(unavailable);
     let conclusion = libtest_mimic::run(&arguments, trials);
@@ -171,12 +185,17 @@ fn end(suites: &[Suite], conclusion: &Conclusion) -> ! {
     conclusion.exit()
 }
 
-fn suite_name(store: &str) -> String {
-    format!("on_{}", store.replace([' ', '.'], "_").replace(',', ""))
+/// `scripts/suites.sh` reads the tier from the end of the name.
+fn suite_name(store: &str, tier: Tier) -> String {
+    let tier = match tier {
+        Tier::Ci => "ci",
+        Tier::Extended => "extended",
+    };
+    format!("on_{}::{tier}", store.replace([' ', '.'], "_").replace(',', ""))
 }
 
-fn whole(harness: Arc<dyn Harness>) -> Trial {
-    Trial::test(suite_name(harness.store_name()), move || {
+fn whole(harness: Arc<dyn Harness>, tier: Tier) -> Trial {
+    Trial::test(suite_name(harness.store_name(), tier), move || {
         let arguments = Arguments { test_threads: Some(AT_ONCE), ..Arguments::default() };
         let conclusion = libtest_mimic::run(&arguments, conformance::trials(harness));
         match conclusion.num_failed {

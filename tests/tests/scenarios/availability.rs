@@ -11,24 +11,6 @@ use tokio_postgres::config::TargetSessionAttrs;
 
 use crate::pause::eventually_known;
 
-on!(raft, Raft, a_hung_primary_is_replaced, a_winner_that_cannot_be_promoted_hands_over, why_names_a_lost_majority,);
-on!(zookeeper, ZooKeeper, a_session_shorter_than_the_ttl_keeps_the_primary,);
-on!(
-    etcd,
-    Etcd,
-    a_hung_postmaster_without_sessions_is_replaced,
-    a_stuck_checkpointer_does_not_block_a_failover,
-    a_frozen_synchronous_standby_is_replaced,
-    a_synchronous_standby_whose_link_drops_packets_is_replaced,
-    session_defaults_do_not_block_a_failover,
-    in_pause_a_hung_primary_is_reported_and_only_an_operator_replaces_it,
-    exhausted_connections_and_a_refused_login_only_degrade_a_primary,
-    an_agent_that_is_stopped_does_not_wait_for_a_hung_primary,
-    a_crash_loop_hands_over_if_configured,
-    a_full_disk_hands_over_if_configured,
-    a_switchover_is_refused_while_replay_is_stalled,
-);
-
 /// Causes `incident`, expects the next commit on `writer`, and checks the cluster after the cause is gone.
 async fn survives(store: StoreKind, incident: Incident, writer: Option<&str>, loss: Loss) -> Result<()> {
     // PostgreSQL must not be the one that notices a silent standby.
@@ -49,10 +31,12 @@ async fn survives(store: StoreKind, incident: Incident, writer: Option<&str>, lo
 }
 
 /// Must hold: LIV11
+#[scenario(ci(raft), safety)]
 async fn a_hung_primary_is_replaced(store: StoreKind) -> Result<()> {
     survives(store, Incident::ServerHangs, None, Loss::SUDDEN_DEATH).await
 }
 
+#[scenario(ci(etcd), safety)]
 async fn a_hung_postmaster_without_sessions_is_replaced(store: StoreKind) -> Result<()> {
     let mut cluster = Incident::PostmasterHangs.prepare(Cluster::builder().store(store).times(Times::steady())).await?;
 
@@ -63,24 +47,31 @@ async fn a_hung_postmaster_without_sessions_is_replaced(store: StoreKind) -> Res
     cluster.finish(Loss::None).await
 }
 
+/// Covered in CI by `a_winner_that_cannot_be_promoted_hands_over`.
 /// Must hold: LIV11
+#[scenario(extended(raft), safety)]
 async fn a_winner_that_cannot_be_promoted_hands_over(store: StoreKind) -> Result<()> {
     survives(store, Incident::WinnerCannotPromote, Some("pg3"), Loss::None).await
 }
 
+#[scenario(ci(etcd), safety)]
 async fn a_stuck_checkpointer_does_not_block_a_failover(store: StoreKind) -> Result<()> {
     survives(store, Incident::CheckpointerStuck, None, Loss::None).await
 }
 
 /// Must hold: LIV5
+#[scenario(ci(etcd), safety)]
 async fn a_frozen_synchronous_standby_is_replaced(store: StoreKind) -> Result<()> {
     survives(store, Incident::StandbyFrozen, Some("pg1"), Loss::None).await
 }
 
+/// Covered in CI by `a_frozen_synchronous_standby_is_replaced`.
+#[scenario(extended(etcd), safety)]
 async fn a_synchronous_standby_whose_link_drops_packets_is_replaced(store: StoreKind) -> Result<()> {
     survives(store, Incident::StandbyLinkDrops, Some("pg1"), Loss::None).await
 }
 
+#[scenario(ci(etcd), safety)]
 async fn session_defaults_do_not_block_a_failover(store: StoreKind) -> Result<()> {
     let incident = Incident::ReadOnlyDefault;
     let mut cluster = incident.prepare(Cluster::builder().store(store).times(Times::steady())).await?;
@@ -118,7 +109,9 @@ pub(crate) async fn eventually_judged(node: &Node, status: &str, finding: &str) 
     .await
 }
 
+/// Covered in CI by `overload_pause_a_short_hang_and_a_missing_successor_cause_no_failover`.
 /// Must hold: quorate_health, quorate_lease_margin_seconds, quorate_lease_margin_min_seconds
+#[scenario(extended(etcd), safety)]
 async fn in_pause_a_hung_primary_is_reported_and_only_an_operator_replaces_it(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).times(Times::steady()).dynamic(&json!({"quorate": {"hang_timeout": 4}})).start().await?;
     let old = cluster.leader().await?;
@@ -144,6 +137,7 @@ async fn in_pause_a_hung_primary_is_reported_and_only_an_operator_replaces_it(st
     cluster.finish(Loss::SUDDEN_DEATH).await
 }
 
+#[scenario(ci(etcd), safety)]
 async fn exhausted_connections_and_a_refused_login_only_degrade_a_primary(store: StoreKind) -> Result<()> {
     let builder = Cluster::builder().store(store).members(2).unhurried().dynamic(&json!({"quorate": {"hang_timeout": 4}}));
     let mut cluster = builder.start_led_by_the_first().await?;
@@ -175,6 +169,8 @@ async fn exhausted_connections_and_a_refused_login_only_degrade_a_primary(store:
     cluster.finish(Loss::None).await
 }
 
+/// Covered in CI by `a_restart_whose_shutdown_hangs_keeps_the_primary`.
+#[scenario(extended(etcd), safety)]
 async fn an_agent_that_is_stopped_does_not_wait_for_a_hung_primary(store: StoreKind) -> Result<()> {
     let dynamic = json!({"quorate": {"hang_timeout": 4}});
     let cluster = Cluster::builder().store(store).members(2).unhurried().dynamic(&dynamic).start().await?;
@@ -187,6 +183,8 @@ async fn an_agent_that_is_stopped_does_not_wait_for_a_hung_primary(store: StoreK
     cluster.finish(Loss::SUDDEN_DEATH).await
 }
 
+/// Covered in CI by `a_full_disk_and_a_crash_loop_fail_a_primary_if_configured`.
+#[scenario(extended(etcd), safety)]
 async fn a_crash_loop_hands_over_if_configured(store: StoreKind) -> Result<()> {
     let dynamic = json!({"quorate": {"max_crashes": 2}});
     let cluster = Cluster::builder().store(store).members(2).times(Times::steady()).dynamic(&dynamic).start().await?;
@@ -205,6 +203,7 @@ async fn a_crash_loop_hands_over_if_configured(store: StoreKind) -> Result<()> {
     cluster.finish(Loss::SUDDEN_DEATH).await
 }
 
+#[scenario(ci(etcd), safety)]
 async fn a_full_disk_hands_over_if_configured(store: StoreKind) -> Result<()> {
     if !nix::unistd::Uid::effective().is_root() {
         skip::report("a small file system, which only root can mount");
@@ -225,6 +224,8 @@ async fn a_full_disk_hands_over_if_configured(store: StoreKind) -> Result<()> {
     cluster.finish(Loss::None).await
 }
 
+/// Covered in CI by `a_running_leader_stops_only_after_the_candidate_has_replayed`.
+#[scenario(extended(etcd), safety)]
 async fn a_switchover_is_refused_while_replay_is_stalled(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).members(2).times(Times::steady()).start().await?;
     let leader = cluster.leader().await?;
@@ -239,6 +240,7 @@ async fn a_switchover_is_refused_while_replay_is_stalled(store: StoreKind) -> Re
     cluster.finish(Loss::None).await
 }
 
+#[scenario(ci(raft), safety)]
 async fn why_names_a_lost_majority(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).start_led_by_the_first().await?;
     let first = cluster.node("pg1")?;
@@ -259,6 +261,7 @@ async fn why_names_a_lost_majority(store: StoreKind) -> Result<()> {
 }
 
 /// ZooKeeper grants 40 s at most.
+#[scenario(extended(zookeeper))]
 async fn a_session_shorter_than_the_ttl_keeps_the_primary(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).members(1).unhurried().start().await?;
     let leader = cluster.leader().await?;

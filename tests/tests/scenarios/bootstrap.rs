@@ -9,17 +9,8 @@ use serde_json::{Value, json};
 use tests::poll::{self, PATIENCE};
 use tests::{Cluster, Loss, StoreKind};
 
-on_every_store! {
-    every_store: [
-        three_empty_nodes_become_one_leader_and_two_streaming_replicas,
-    ]
-    etcd_and_raft: [
-        the_cluster_begins_with_the_options_and_settings_of_its_file,
-        scripts_make_files_for_postgresql_alone_and_the_log_is_as_open_as_the_umask_says,
-    ]
-}
-
 /// Must hold: P9-1
+#[scenario(ci(etcd), extended(raft, other_stores), versions(raft))]
 async fn three_empty_nodes_become_one_leader_and_two_streaming_replicas(store: StoreKind) -> Result<()> {
     let mut cluster = Cluster::builder().store(store).unhurried().assemble().await?;
     cluster.start_all()?;
@@ -39,10 +30,12 @@ async fn three_empty_nodes_become_one_leader_and_two_streaming_replicas(store: S
     cluster.finish(Loss::None).await
 }
 
+#[scenario(extended(etcd, raft))]
 async fn the_cluster_begins_with_the_options_and_settings_of_its_file(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder()
         .store(store)
         .members(1)
+        .bootstrapped()
         .dynamic(&json!({"postgresql": {"parameters": {"work_mem": "7MB", "max_connections": 33}}}))
         .local(&json!({"postgresql": {"parameters": {"log_line_prefix": "here: "}}}))
         .start()
@@ -64,10 +57,12 @@ async fn the_cluster_begins_with_the_options_and_settings_of_its_file(store: Sto
     cluster.finish(Loss::None).await
 }
 
+#[scenario(extended(etcd, raft))]
 async fn scripts_make_files_for_postgresql_alone_and_the_log_is_as_open_as_the_umask_says(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder()
         .store(store)
         .members(1)
+        .bootstrapped()
         .local(&json!({"log": {"dir": "."}, "postgresql": {"callbacks": {"on_start": "sh -c 'umask > umask.new; mv umask.new umask'"}}}))
         .start()
         .await?;

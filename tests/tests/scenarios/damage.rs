@@ -7,16 +7,8 @@ use tests::{Cluster, Loss, StoreKind, postgres, skip};
 
 use crate::store::eventually_has_read_the_store_for;
 
-on_every_store! {
-    etcd_and_raft: [
-        a_data_directory_of_another_cluster_is_refused_and_left_as_it_is,
-        hard_case_13_damaged_keys_demote_nobody,
-        a_switchover_request_with_a_time_that_cannot_be_read_is_ignored,
-        hard_case_11_a_store_that_lost_everything_is_filled_again_by_the_leader,
-    ]
-}
-
 /// Must hold: case 49, P11-3, H5, H7
+#[scenario(ci(etcd), extended(raft), safety)]
 async fn a_data_directory_of_another_cluster_is_refused_and_left_as_it_is(store: StoreKind) -> Result<()> {
     let mut cluster = Cluster::builder().store(store).unhurried().assemble().await?;
     let [first, second, stranger] = cluster.nodes() else { anyhow::bail!("three nodes were asked for") };
@@ -41,6 +33,7 @@ async fn a_data_directory_of_another_cluster_is_refused_and_left_as_it_is(store:
     cluster.finish(Loss::None).await
 }
 
+#[scenario(ci(etcd), extended(raft), safety)]
 async fn hard_case_13_damaged_keys_demote_nobody(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).times(Times::steady()).start().await?;
     let leader = cluster.leader().await?;
@@ -66,7 +59,9 @@ async fn hard_case_13_damaged_keys_demote_nobody(store: StoreKind) -> Result<()>
     cluster.finish(Loss::None).await
 }
 
+/// Covered in CI by `a_failover_request_that_cannot_be_used_is_absent_and_reported`.
 /// Must hold: case 13
+#[scenario(extended(etcd, raft), safety)]
 async fn a_switchover_request_with_a_time_that_cannot_be_read_is_ignored(store: StoreKind) -> Result<()> {
     if skip::unless_quorate("Patroni cannot read a view with such a key, and steps down")? {
         return Ok(());
@@ -86,6 +81,8 @@ async fn a_switchover_request_with_a_time_that_cannot_be_read_is_ignored(store: 
     cluster.finish(Loss::None).await
 }
 
+/// Covered in CI by `a_leader_writes_the_configuration_that_the_store_has_lost`.
+#[scenario(extended(etcd, raft), safety)]
 async fn hard_case_11_a_store_that_lost_everything_is_filled_again_by_the_leader(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
     let leader = cluster.leader().await?;

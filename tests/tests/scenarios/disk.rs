@@ -6,13 +6,8 @@ use anyhow::{Result, ensure};
 use tests::poll::{self, PATIENCE};
 use tests::{Cluster, Loss, StoreKind, skip};
 
-on_every_store! {
-    etcd_and_raft: [
-        a_primary_whose_disk_is_full_is_replaced_and_returns_when_there_is_room,
-    ]
-}
-
 /// Must hold: case 39
+#[scenario(ci(etcd), extended(raft), safety)]
 async fn a_primary_whose_disk_is_full_is_replaced_and_returns_when_there_is_room(store: StoreKind) -> Result<()> {
     if !nix::unistd::Uid::effective().is_root() {
         skip::report("a small file system, which only root can mount");

@@ -9,23 +9,8 @@ use tests::settings::Times;
 use tests::{Agent, Cluster, Loss, StoreKind};
 use tokio::time::Instant;
 
-on_every_store! {
-    every_store: [
-        when_the_primary_node_dies_a_replica_takes_over_soon_after_the_lock_expires,
-        when_only_the_postmaster_dies_the_primary_recovers_in_place,
-        when_the_agent_of_the_primary_is_frozen_another_takes_over_and_it_follows_when_it_wakes,
-        a_cluster_killed_as_a_whole_comes_back,
-    ]
-    etcd_and_raft: [
-        an_agent_that_dies_and_returns_within_the_ttl_leaves_its_primary_alone,
-        when_the_agent_of_the_primary_dies_for_good_another_takes_over_and_the_old_primary_follows_once_its_agent_is_back,
-        a_frozen_postmaster_never_leads_to_two_primaries,
-        an_agent_told_to_end_hands_over_at_once_and_loses_nothing,
-        the_cluster_survives_one_death_after_the_other,
-    ]
-}
-
 /// Must hold: LIV1, P12-3
+#[scenario(ci(raft), extended(etcd, other_stores), safety)]
 async fn when_the_primary_node_dies_a_replica_takes_over_soon_after_the_lock_expires(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).times(Times::steady()).start().await?;
     let old = cluster.leader().await?;
@@ -46,7 +31,9 @@ async fn when_the_primary_node_dies_a_replica_takes_over_soon_after_the_lock_exp
     cluster.finish(Loss::SUDDEN_DEATH).await
 }
 
+/// Covered in CI by `an_orphaned_backend_is_killed_by_the_agent_or_else_by_the_guard`.
 /// Must hold: case 37, P12-1
+#[scenario(extended(etcd, raft, other_stores), safety)]
 async fn when_only_the_postmaster_dies_the_primary_recovers_in_place(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
     let leader = cluster.leader().await?;
@@ -65,7 +52,9 @@ async fn when_only_the_postmaster_dies_the_primary_recovers_in_place(store: Stor
     cluster.finish(Loss::None).await
 }
 
+/// Covered in CI by `an_agent_that_dies_and_returns_within_the_ttl_takes_lock_and_guard_over`.
 /// Must hold: case 47, P6-2
+#[scenario(extended(etcd, raft), safety)]
 async fn an_agent_that_dies_and_returns_within_the_ttl_leaves_its_primary_alone(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
     let leader = cluster.leader().await?;
@@ -81,6 +70,7 @@ async fn an_agent_that_dies_and_returns_within_the_ttl_leaves_its_primary_alone(
     cluster.finish(Loss::None).await
 }
 
+#[scenario(ci(etcd), extended(raft), safety)]
 async fn when_the_agent_of_the_primary_dies_for_good_another_takes_over_and_the_old_primary_follows_once_its_agent_is_back(
     store: StoreKind,
 ) -> Result<()> {
@@ -96,7 +86,9 @@ async fn when_the_agent_of_the_primary_dies_for_good_another_takes_over_and_the_
     finish(cluster, timeline).await
 }
 
+/// Covered in CI by `the_postgresql_of_a_frozen_agent_is_stopped_before_another_is_promoted`.
 /// Must hold: case 20, B2
+#[scenario(extended(etcd, raft, other_stores), safety)]
 async fn when_the_agent_of_the_primary_is_frozen_another_takes_over_and_it_follows_when_it_wakes(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).start().await?;
     let old = cluster.leader().await?;
@@ -118,6 +110,8 @@ async fn finish(cluster: Cluster, timeline: u32) -> Result<()> {
     }
 }
 
+/// Covered in CI by `a_hung_postmaster_without_sessions_is_replaced`.
+#[scenario(extended(etcd, raft), safety)]
 async fn a_frozen_postmaster_never_leads_to_two_primaries(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).start().await?;
     let leader = cluster.leader().await?;
@@ -141,6 +135,7 @@ async fn a_frozen_postmaster_never_leads_to_two_primaries(store: StoreKind) -> R
 }
 
 /// Must hold: P22-1, P7-4
+#[scenario(ci(raft), extended(etcd), safety)]
 async fn an_agent_told_to_end_hands_over_at_once_and_loses_nothing(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
     let old = cluster.leader().await?;
@@ -162,8 +157,9 @@ async fn an_agent_told_to_end_hands_over_at_once_and_loses_nothing(store: StoreK
     cluster.finish(Loss::None).await
 }
 
-// The embedded store would have lost its majority with them.
-#[tokio::test(flavor = "multi_thread")]
+/// The embedded store would have lost its majority with them.
+/// Covered in CI by `alone_a_strict_primary_waits_and_another_goes_on`.
+#[scenario(extended, safety)]
 async fn a_primary_that_loses_all_its_replicas_goes_on_with_a_store_of_its_own() -> Result<()> {
     let cluster = Cluster::builder().store(StoreKind::Etcd).unhurried().start().await?;
     let leader = cluster.leader().await?;
@@ -180,6 +176,7 @@ async fn a_primary_that_loses_all_its_replicas_goes_on_with_a_store_of_its_own()
     cluster.finish(Loss::None).await
 }
 
+#[scenario(ci(raft), extended(etcd, other_stores), safety)]
 async fn a_cluster_killed_as_a_whole_comes_back(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).start().await?;
 
@@ -190,6 +187,8 @@ async fn a_cluster_killed_as_a_whole_comes_back(store: StoreKind) -> Result<()> 
     cluster.finish(Loss::SUDDEN_DEATH).await
 }
 
+/// Covered in CI by `no_commit_is_lost_when_one_primary_after_the_other_dies_in_synchronous_mode`.
+#[scenario(extended(etcd, raft), safety)]
 async fn the_cluster_survives_one_death_after_the_other(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).start().await?;
     // Patroni's lock cannot be made as short; two rounds show what three do.

@@ -93,7 +93,7 @@ pub(crate) async fn outlives_the_store(cluster: &Cluster) -> Result<()> {
 }
 
 /// Must hold: R2-5
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(ci, safety)]
 async fn hard_case_93_in_failsafe_mode_writes_go_on_without_the_store_and_nothing_changes_when_it_is_back() -> Result<()> {
     let cluster = Cluster::builder().times(Times::steady()).dynamic(&failsafe()).start().await?;
     eventually_mapped(&cluster).await?;
@@ -101,7 +101,8 @@ async fn hard_case_93_in_failsafe_mode_writes_go_on_without_the_store_and_nothin
     cluster.finish(Loss::None).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// Covered in CI by `a_primary_stops_when_somebody_does_not`.
+#[scenario(extended, safety)]
 async fn hard_case_93_one_replica_that_is_gone_as_well_ends_failsafe_mode() -> Result<()> {
     let cluster = Cluster::builder().times(Times::steady()).dynamic(&failsafe()).start().await?;
     eventually_mapped(&cluster).await?;
@@ -120,7 +121,8 @@ async fn hard_case_93_one_replica_that_is_gone_as_well_ends_failsafe_mode() -> R
     cluster.finish(Loss::SUDDEN_DEATH).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// Covered in CI by `hard_case_94_a_view_without_a_leader_is_completed_with_the_one_that_was_promised`.
+#[scenario(extended, safety)]
 async fn hard_case_94_a_leader_cut_off_from_the_store_alone_stays_and_nobody_races() -> Result<()> {
     let cluster = Cluster::builder().times(Times::steady()).dynamic(&failsafe()).with_links().start().await?;
     eventually_mapped(&cluster).await?;

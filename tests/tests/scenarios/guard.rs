@@ -20,14 +20,8 @@ use tokio::time::Instant;
 
 use crate::pause::eventually_known;
 
-on_every_store! {
-    etcd_and_raft: [
-        the_postgresql_of_a_frozen_agent_is_stopped_before_another_is_promoted,
-        an_agent_that_dies_and_returns_within_the_ttl_takes_lock_and_guard_over,
-    ]
-}
-
 /// Must hold: B2
+#[scenario(ci(etcd), extended(raft), safety)]
 async fn the_postgresql_of_a_frozen_agent_is_stopped_before_another_is_promoted(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).start().await?;
     let old = cluster.leader().await?;
@@ -42,6 +36,7 @@ async fn the_postgresql_of_a_frozen_agent_is_stopped_before_another_is_promoted(
     cluster.finish(Loss::SUDDEN_DEATH).await
 }
 
+#[scenario(ci(raft), extended(etcd), safety)]
 async fn an_agent_that_dies_and_returns_within_the_ttl_takes_lock_and_guard_over(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).times(Times::steady()).start().await?;
     let leader = cluster.leader().await?;
@@ -69,7 +64,7 @@ async fn an_agent_that_dies_and_returns_within_the_ttl_takes_lock_and_guard_over
 
 /// A store whose clock runs 1% faster expires the lock that much earlier. At this `ttl` a fixed margin of one second is too small.
 /// Must hold: X1
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(extended, safety)]
 async fn the_last_commit_precedes_the_expiry_of_a_long_lock_by_the_allowed_clock_drift() -> Result<()> {
     let times = Times { ttl: Duration::from_secs(200), ..Times::steady() };
     let guarded = json!({"quorate": {"lease_guard": "on"}});
@@ -97,8 +92,9 @@ async fn the_last_commit_precedes_the_expiry_of_a_long_lock_by_the_allowed_clock
     cluster.finish(Loss::None).await
 }
 
+/// Covered in CI by `hard_case_20_a_leader_whose_agent_is_stopped_is_replaced_and_steps_down_when_it_goes_on`.
 /// Must hold: B1, B2
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(extended, safety)]
 async fn without_its_guard_the_postgresql_of_a_frozen_agent_goes_on() -> Result<()> {
     let cluster = Cluster::builder().store(StoreKind::Etcd).dynamic(&json!({"quorate": {"lease_guard": "off"}})).start().await?;
     let old = cluster.leader().await?;
@@ -115,7 +111,8 @@ async fn without_its_guard_the_postgresql_of_a_frozen_agent_goes_on() -> Result<
     cluster.finish_after_an_unguarded_primary(timeline).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// Covered in CI by `a_primary_that_outlived_its_agent_is_stopped_while_the_store_is_away`.
+#[scenario(extended, safety)]
 async fn an_agent_that_is_started_while_the_store_is_away_stops_the_primary_that_it_finds() -> Result<()> {
     // Without the guard PostgreSQL outlives its agent.
     let unguarded = json!({"quorate": {"lease_guard": "off"}});
@@ -138,7 +135,7 @@ async fn an_agent_that_is_started_while_the_store_is_away_stops_the_primary_that
     cluster.finish(Loss::None).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(ci, safety)]
 async fn in_pause_the_guard_leaves_the_postgresql_of_a_dead_agent_alone() -> Result<()> {
     let cluster = Cluster::builder().store(StoreKind::Etcd).unhurried().start().await?;
     let leader = cluster.leader().await?;
@@ -163,7 +160,7 @@ async fn in_pause_the_guard_leaves_the_postgresql_of_a_dead_agent_alone() -> Res
 }
 
 /// Must hold: X29
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(ci, safety)]
 async fn a_restarted_agent_recognizes_its_primary_after_a_step_of_the_wall_clock() -> Result<()> {
     let cluster = Cluster::builder().members(2).store(StoreKind::Etcd).unhurried().start().await?;
     let leader = cluster.leader().await?;
@@ -187,7 +184,7 @@ async fn a_restarted_agent_recognizes_its_primary_after_a_step_of_the_wall_clock
 }
 
 /// Must hold: X29
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(ci, safety)]
 async fn an_orphaned_backend_is_killed_by_the_agent_or_else_by_the_guard() -> Result<()> {
     orphaned_backends_commit_nothing(Cluster::builder().members(2).store(StoreKind::Etcd).start().await?).await
 }
@@ -195,7 +192,7 @@ async fn an_orphaned_backend_is_killed_by_the_agent_or_else_by_the_guard() -> Re
 /// The kernel hides the working directory and the mappings of a program that has file capabilities or, as here, is setgid.
 ///
 /// Must hold: X29
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(ci, safety)]
 async fn an_orphaned_backend_is_killed_although_the_kernel_hides_its_directory() -> Result<()> {
     if !nix::unistd::Uid::effective().is_root() {
         skip::report("hidden processes, which only root can find");
@@ -233,7 +230,7 @@ async fn orphaned_backends_commit_nothing(cluster: Cluster) -> Result<()> {
     cluster.finish(Loss::SUDDEN_DEATH).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(ci, safety)]
 async fn a_guard_that_is_killed_is_replaced() -> Result<()> {
     let cluster = Cluster::builder().store(StoreKind::Etcd).start().await?;
     let leader = cluster.leader().await?;
@@ -258,7 +255,7 @@ async fn a_guard_that_is_killed_is_replaced() -> Result<()> {
 /// The container image runs `quorate` as PID 1, which starts the agent.
 ///
 /// Must hold: SAF1
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(ci, safety)]
 async fn in_a_container_postgresql_does_not_outlive_its_agent_and_guard() -> Result<()> {
     let cluster = Cluster::builder().members(1).store(StoreKind::Etcd).unhurried().assemble().await?;
     let node = cluster.nodes().first().context("a node")?;
@@ -328,7 +325,7 @@ impl Device {
 }
 
 /// Must hold: P20-2, P20-3, P20-4, P20-6, SAF20
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(ci, safety)]
 async fn the_watchdog_is_armed_on_the_leader_alone_let_go_in_order_and_left_to_fire_when_the_agent_hangs() -> Result<()> {
     // Without the guard, to see what the watchdog does.
     let builder = Cluster::builder().store(StoreKind::Etcd).times(Times::steady());

@@ -5,16 +5,6 @@ use tests::poll::{self, PATIENCE};
 use tests::settings::Times;
 use tests::{Cluster, Link, Loss, Node, StoreKind};
 
-on_every_store! {
-    every_store: [
-        a_leader_cut_off_from_everybody_steps_down_before_another_is_promoted,
-    ]
-    etcd_and_raft: [
-        a_leader_cut_off_from_the_store_alone_steps_down_before_its_lock_expires,
-        a_replica_cut_off_from_the_store_disturbs_nobody,
-    ]
-}
-
 async fn eventually_takes_no_writes(node: &Node) -> Result<()> {
     poll::until(&format!("{} takes no writes", node.name), PATIENCE, async || {
         // It may be read-only, or stopped for the moment.
@@ -26,6 +16,7 @@ async fn eventually_takes_no_writes(node: &Node) -> Result<()> {
 }
 
 /// Must hold: SAF1, SAF2
+#[scenario(ci(etcd, other_stores), extended(raft), safety)]
 async fn a_leader_cut_off_from_everybody_steps_down_before_another_is_promoted(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).with_links().start().await?;
     let old = cluster.leader().await?;
@@ -41,6 +32,8 @@ async fn a_leader_cut_off_from_everybody_steps_down_before_another_is_promoted(s
     cluster.finish(unreplicated).await
 }
 
+/// Covered in CI by `a_leader_cut_off_from_everybody_steps_down_before_another_is_promoted`.
+#[scenario(extended(etcd, raft), safety)]
 async fn a_leader_cut_off_from_the_store_alone_steps_down_before_its_lock_expires(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).with_links().start().await?;
     let old = cluster.leader().await?;
@@ -53,6 +46,8 @@ async fn a_leader_cut_off_from_the_store_alone_steps_down_before_its_lock_expire
     cluster.finish(Loss::SUDDEN_DEATH).await
 }
 
+/// Covered in CI by `a_standby_goes_on`.
+#[scenario(extended(etcd, raft), safety)]
 async fn a_replica_cut_off_from_the_store_disturbs_nobody(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).times(Times::steady()).with_links().start().await?;
     let leader = cluster.leader().await?;

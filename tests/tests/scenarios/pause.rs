@@ -9,16 +9,6 @@ use tests::{Cluster, Loss, Node, StoreKind};
 
 use crate::store::eventually_has_read_the_store_for;
 
-on_every_store! {
-    etcd_and_raft: [
-        in_pause_a_dead_postgresql_stays_dead_and_nobody_is_promoted_until_it_is_resumed,
-        in_pause_an_agent_comes_and_goes_without_touching_postgresql,
-        in_pause_a_switchover_needs_a_candidate,
-    ]
-}
-
-on!(outside, Etcd, in_pause_the_store_may_be_away_and_whoever_was_promoted_by_hand_is_rewound_when_it_ends,);
-
 async fn pause(cluster: &Cluster) -> Result<()> {
     change_mode(cluster, "pause", "paused").await
 }
@@ -47,7 +37,9 @@ pub(crate) async fn eventually_known(cluster: &Cluster, paused: bool) -> Result<
     Ok(())
 }
 
+/// Covered in CI by `a_stopped_server_is_not_started`.
 /// Must hold: SAF18, E4
+#[scenario(extended(etcd, raft), safety)]
 async fn in_pause_a_dead_postgresql_stays_dead_and_nobody_is_promoted_until_it_is_resumed(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
     let leader = cluster.leader().await?;
@@ -77,6 +69,7 @@ async fn in_pause_a_dead_postgresql_stays_dead_and_nobody_is_promoted_until_it_i
 }
 
 /// Must hold: P22-2, E4
+#[scenario(ci(etcd), extended(raft), safety)]
 async fn in_pause_an_agent_comes_and_goes_without_touching_postgresql(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
     let leader = cluster.leader().await?;
@@ -96,6 +89,8 @@ async fn in_pause_an_agent_comes_and_goes_without_touching_postgresql(store: Sto
     cluster.finish(Loss::None).await
 }
 
+/// Covered in CI by `in_pause_a_leader_refuses_a_switchover_without_candidate`.
+#[scenario(extended(etcd, raft), safety)]
 async fn in_pause_a_switchover_needs_a_candidate(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
     let leader = cluster.leader().await?;
@@ -114,7 +109,9 @@ async fn in_pause_a_switchover_needs_a_candidate(store: StoreKind) -> Result<()>
     cluster.finish(Loss::None).await
 }
 
+/// Covered in CI by `hard_case_87_who_was_promoted_by_hand_leads_and_the_former_primary_is_rewound`.
 /// Must hold: E4
+#[scenario(extended(etcd), safety)]
 async fn in_pause_the_store_may_be_away_and_whoever_was_promoted_by_hand_is_rewound_when_it_ends(store: StoreKind) -> Result<()> {
     let mut cluster = Cluster::builder().store(store).members(2).times(Times::steady()).start_led_by_the_first().await?;
     let [leader, replica] = cluster.nodes() else { anyhow::bail!("two nodes were asked for") };

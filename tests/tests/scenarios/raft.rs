@@ -53,7 +53,8 @@ async fn replace_the_primary(cluster: &Cluster) -> Result<()> {
     cluster.eventually_follows(old, new).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// Covered in CI by `a_node_that_leads_both_and_is_cut_off_steps_down_before_another_is_promoted`.
+#[scenario(extended, safety)]
 async fn a_node_that_leads_both_the_store_and_postgresql_is_replaced_in_both_when_it_dies() -> Result<()> {
     let cluster = on_raft().start().await?;
     let both = cluster.leader().await?;
@@ -65,7 +66,8 @@ async fn a_node_that_leads_both_the_store_and_postgresql_is_replaced_in_both_whe
     cluster.finish(Loss::SUDDEN_DEATH).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// Covered in CI by `when_the_primary_node_dies_a_replica_takes_over_soon_after_the_lock_expires`.
+#[scenario(extended, safety)]
 async fn a_primary_that_only_follows_in_the_store_is_replaced_when_it_dies() -> Result<()> {
     let cluster = on_raft().start().await?;
     let primary = cluster.leader().await?;
@@ -76,7 +78,7 @@ async fn a_primary_that_only_follows_in_the_store_is_replaced_when_it_dies() -> 
     cluster.finish(Loss::SUDDEN_DEATH).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(ci, safety)]
 async fn a_primary_goes_on_when_the_replica_that_leads_the_store_dies() -> Result<()> {
     let cluster = on_raft().start().await?;
     let primary = cluster.leader().await?;
@@ -94,7 +96,7 @@ async fn a_primary_goes_on_when_the_replica_that_leads_the_store_dies() -> Resul
     cluster.finish(Loss::None).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(ci, safety)]
 async fn a_primary_without_a_majority_steps_down_before_its_lock_can_expire_and_leads_again_with_it() -> Result<()> {
     let cluster = on_raft().start().await?;
     let primary = cluster.leader().await?;
@@ -124,7 +126,7 @@ async fn a_primary_without_a_majority_steps_down_before_its_lock_can_expire_and_
     cluster.finish(Loss::SUDDEN_DEATH).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(ci, safety)]
 async fn a_node_that_leads_both_and_is_cut_off_steps_down_before_another_is_promoted() -> Result<()> {
     let cluster = on_raft().with_links().start().await?;
     let both = cluster.leader().await?;
@@ -141,7 +143,8 @@ async fn a_node_that_leads_both_and_is_cut_off_steps_down_before_another_is_prom
     cluster.finish(unreplicated).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// Covered in CI by `a_primary_goes_on_when_the_replica_that_leads_the_store_dies`.
+#[scenario(extended, safety)]
 async fn a_primary_goes_on_when_the_replica_that_leads_the_store_is_cut_off() -> Result<()> {
     let cluster = on_raft().with_links().start().await?;
     let primary = cluster.leader().await?;
@@ -159,7 +162,7 @@ async fn a_primary_goes_on_when_the_replica_that_leads_the_store_is_cut_off() ->
     cluster.finish(Loss::None).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(ci, safety)]
 async fn agents_that_are_all_told_to_end_at_once_come_back() -> Result<()> {
     let cluster = on_raft().start().await?;
 
@@ -175,7 +178,7 @@ async fn agents_that_are_all_told_to_end_at_once_come_back() -> Result<()> {
     cluster.finish(Loss::SUDDEN_DEATH).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(ci, safety)]
 async fn agents_that_are_all_killed_at_once_and_return_within_the_ttl_leave_their_primary_alone() -> Result<()> {
     let cluster = on_raft().unhurried().start().await?;
     let primary = cluster.leader().await?;
@@ -195,7 +198,7 @@ async fn agents_that_are_all_killed_at_once_and_return_within_the_ttl_leave_thei
 }
 
 /// Must hold: I1
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(ci, safety)]
 async fn two_nodes_and_a_witness_survive_the_loss_of_each() -> Result<()> {
     let cluster = on_raft().members(2).with_witness().start().await?;
     let primary = cluster.leader().await?;
@@ -221,7 +224,8 @@ async fn two_nodes_and_a_witness_survive_the_loss_of_each() -> Result<()> {
     cluster.finish(Loss::SUDDEN_DEATH).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// Covered in CI by `a_primary_goes_on_when_the_replica_that_leads_the_store_dies`.
+#[scenario(extended, safety)]
 async fn the_agent_of_each_replica_dies_hangs_and_restarts_in_turn_and_every_role_stays() -> Result<()> {
     let cluster = on_raft().start().await?;
     let primary = cluster.leader().await?;
@@ -253,7 +257,7 @@ async fn the_agent_of_each_replica_dies_hangs_and_restarts_in_turn_and_every_rol
     cluster.finish(Loss::None).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(ci, safety)]
 async fn the_first_node_is_alive_before_a_majority_exists_and_all_share_a_directory() -> Result<()> {
     if tests::skip::unless_there(StoreKind::Raft)? {
         return Ok(());

@@ -5,15 +5,8 @@ use serde_json::json;
 use tests::poll::{self, PATIENCE};
 use tests::{Cluster, Loss, StoreKind};
 
-on_every_store! {
-    etcd_and_raft: [
-        a_reinitialized_replica_gets_a_new_copy_and_follows_again,
-        a_replica_whose_files_are_ruined_is_repaired_by_reinitializing_it,
-        the_leader_refuses_to_be_reinitialized,
-    ]
-}
-
 /// Must hold: E3
+#[scenario(extended(etcd, raft))]
 async fn a_reinitialized_replica_gets_a_new_copy_and_follows_again(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
     let leader = cluster.leader().await?;
@@ -33,6 +26,7 @@ async fn a_reinitialized_replica_gets_a_new_copy_and_follows_again(store: StoreK
 }
 
 /// Must hold: H6
+#[scenario(extended(etcd, raft))]
 async fn a_replica_whose_files_are_ruined_is_repaired_by_reinitializing_it(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
     let leader = cluster.leader().await?;
@@ -55,6 +49,7 @@ async fn a_replica_whose_files_are_ruined_is_repaired_by_reinitializing_it(store
 }
 
 /// Must hold: E3
+#[scenario(extended(etcd, raft))]
 async fn the_leader_refuses_to_be_reinitialized(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).members(2).unhurried().start().await?;
     let leader = cluster.leader().await?;

@@ -10,15 +10,6 @@ use tests::{Cluster, Link, Loss, Node, StoreKind};
 
 use crate::store::eventually_has_read_the_store_for;
 
-on_every_store! {
-    etcd_and_raft: [
-        a_diverged_primary_is_rewound_and_keeps_its_data_directory,
-        a_diverged_primary_that_may_not_be_rewound_is_copied_anew_where_that_is_allowed,
-        a_diverged_primary_that_may_be_neither_rewound_nor_removed_stays_out_and_keeps_its_data,
-        what_a_rewind_gives_up_is_told_and_kept_where_the_operator_wants_it,
-    ]
-}
-
 /// Rows of the time in which nothing was replicated may be lost, and no others.
 pub(crate) const UNREPLICATED: Loss = Loss::UnreplicatedTail(Duration::from_secs(20));
 
@@ -50,6 +41,7 @@ async fn has_forgotten(node: &Node) -> Result<()> {
 }
 
 /// Must hold: P13-1, SAF12
+#[scenario(ci(raft), extended(etcd), safety, versions(raft))]
 async fn a_diverged_primary_is_rewound_and_keeps_its_data_directory(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).with_links().start().await?;
     let old = diverge(&cluster).await?;
@@ -64,6 +56,7 @@ async fn a_diverged_primary_is_rewound_and_keeps_its_data_directory(store: Store
 }
 
 /// Must hold: P13-4
+#[scenario(ci(etcd), extended(raft), safety)]
 async fn a_diverged_primary_that_may_not_be_rewound_is_copied_anew_where_that_is_allowed(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder()
         .store(store)
@@ -85,7 +78,9 @@ async fn a_diverged_primary_that_may_not_be_rewound_is_copied_anew_where_that_is
     cluster.finish(UNREPLICATED).await
 }
 
+/// Covered in CI by `what_cannot_be_rewound_is_rebuilt_if_a_setting_says_so`.
 /// Must hold: SAF14
+#[scenario(extended(etcd, raft), safety)]
 async fn a_diverged_primary_that_may_be_neither_rewound_nor_removed_stays_out_and_keeps_its_data(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder()
         .store(store)
@@ -116,6 +111,7 @@ async fn a_diverged_primary_that_may_be_neither_rewound_nor_removed_stays_out_an
     cluster.finish(UNREPLICATED).await
 }
 
+#[scenario(ci(etcd), extended(raft), safety)]
 async fn what_a_rewind_gives_up_is_told_and_kept_where_the_operator_wants_it(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).with_links().start().await?;
     let kept = cluster.leader().await?.directory.join("kept");
@@ -145,7 +141,7 @@ async fn what_a_rewind_gives_up_is_told_and_kept_where_the_operator_wants_it(sto
 
 /// Embedded Raft would lose its majority with two nodes down.
 /// Must hold: SAF12
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(ci, safety)]
 async fn a_crashed_standby_is_rewound_without_writing_wal_of_its_own() -> Result<()> {
     let cluster = Cluster::builder().store(StoreKind::Etcd).dynamic(&json!({"maximum_lag_on_failover": 1 << 30})).start().await?;
     let old = cluster.leader().await?;

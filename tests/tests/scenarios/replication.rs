@@ -6,18 +6,7 @@ use tests::poll::{self, PATIENCE};
 use tests::settings::Times;
 use tests::{Cluster, Loss, Node, StoreKind};
 
-on_every_store! {
-    etcd_and_raft: [
-        every_replica_streams_through_a_slot_of_its_own_and_refuses_writes,
-        a_node_that_comes_later_copies_the_leader_and_follows_it,
-        a_replica_that_was_away_catches_up_without_a_new_copy,
-    ]
-}
-
-on! { cascading, Etcd,
-    a_replica_of_a_replica_streams_from_it_and_from_the_leader_while_it_is_away,
-}
-
+#[scenario(extended(etcd, raft))]
 async fn every_replica_streams_through_a_slot_of_its_own_and_refuses_writes(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
     let leader = cluster.leader().await?;
@@ -38,6 +27,7 @@ async fn every_replica_streams_through_a_slot_of_its_own_and_refuses_writes(stor
     cluster.finish(Loss::None).await
 }
 
+#[scenario(extended(etcd, raft))]
 async fn a_node_that_comes_later_copies_the_leader_and_follows_it(store: StoreKind) -> Result<()> {
     let mut cluster = Cluster::builder().store(store).unhurried().assemble().await?;
     let [first, second, last] = cluster.nodes() else { anyhow::bail!("three nodes were asked for") };
@@ -54,6 +44,7 @@ async fn a_node_that_comes_later_copies_the_leader_and_follows_it(store: StoreKi
     cluster.finish(Loss::None).await
 }
 
+#[scenario(extended(etcd, raft))]
 async fn a_replica_that_was_away_catches_up_without_a_new_copy(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
     let leader = cluster.leader().await?;
@@ -71,6 +62,7 @@ async fn a_replica_that_was_away_catches_up_without_a_new_copy(store: StoreKind)
 }
 
 /// Must hold: P14-8, P14-9, G4
+#[scenario(extended(etcd))]
 async fn a_replica_of_a_replica_streams_from_it_and_from_the_leader_while_it_is_away(store: StoreKind) -> Result<()> {
     let tag = |name: &str| json!({"tags": {"replicatefrom": name}});
     let cluster = Cluster::builder().store(store).times(Times::steady()).local_of(2, tag("pg2")).assemble().await?;

@@ -7,15 +7,6 @@ use serde_json::{Value, json};
 use tests::poll::{self, PATIENCE};
 use tests::{Agent, Cluster, Loss, Node, StoreKind};
 
-on_every_store! {
-    etcd_and_raft: [
-        a_setting_that_needs_a_restart_is_pending_until_each_member_was_restarted,
-        a_setting_that_needs_no_restart_applies_everywhere_by_itself,
-        a_restart_whose_conditions_do_not_hold_is_refused_and_leaves_postgresql_alone,
-        the_control_tool_restarts_every_member_and_the_leader_stays,
-    ]
-}
-
 async fn eventually_pending(node: &Node, pending: bool) -> Result<()> {
     poll::until(&format!("pending restart of {} is {pending}", node.name), PATIENCE, async || {
         let status: Value = node.status().await?;
@@ -31,6 +22,7 @@ async fn restart(node: &Node) -> Result<()> {
     Ok(())
 }
 
+#[scenario(extended(etcd, raft))]
 async fn a_setting_that_needs_a_restart_is_pending_until_each_member_was_restarted(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
     let leader = cluster.leader().await?;
@@ -64,7 +56,7 @@ async fn a_setting_that_needs_a_restart_is_pending_until_each_member_was_restart
     cluster.finish(Loss::None).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(extended)]
 async fn a_restart_that_is_shown_as_pending_can_be_had_at_once() -> Result<()> {
     // No cycle comes between what is shown and what is asked.
     let slow = json!({"ttl": 60, "loop_wait": 20, "retry_timeout": 10});
@@ -81,6 +73,7 @@ async fn a_restart_that_is_shown_as_pending_can_be_had_at_once() -> Result<()> {
 }
 
 /// Must hold: R5-3
+#[scenario(extended(etcd, raft))]
 async fn a_setting_that_needs_no_restart_applies_everywhere_by_itself(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
     let postmasters: Vec<_> = cluster.nodes().iter().map(Node::postmaster).collect();
@@ -101,6 +94,7 @@ async fn a_setting_that_needs_no_restart_applies_everywhere_by_itself(store: Sto
 }
 
 /// Must hold: R6-5
+#[scenario(extended(etcd, raft))]
 async fn a_restart_whose_conditions_do_not_hold_is_refused_and_leaves_postgresql_alone(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).members(2).unhurried().start().await?;
     let leader = cluster.leader().await?;
@@ -114,6 +108,7 @@ async fn a_restart_whose_conditions_do_not_hold_is_refused_and_leaves_postgresql
     cluster.finish(Loss::None).await
 }
 
+#[scenario(extended(etcd, raft))]
 async fn the_control_tool_restarts_every_member_and_the_leader_stays(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
     let leader = cluster.leader().await?;
@@ -129,7 +124,7 @@ async fn the_control_tool_restarts_every_member_and_the_leader_stays(store: Stor
     cluster.finish(Loss::None).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(extended)]
 async fn restarts_under_nohup_go_on_when_the_terminal_is_lost() -> Result<()> {
     let cluster = Cluster::builder().members(2).unhurried().start().await?;
     let node = cluster.leader().await?;

@@ -8,27 +8,8 @@ use tests::{Cluster, Loss, Node, StoreKind};
 
 use crate::sync::eventually_synchronous;
 
-on_every_store! {
-    etcd_and_raft: [
-        a_restored_lock_does_not_promote_the_former_leader,
-        failover_works_after_the_store_was_wiped,
-    ]
-}
-
-mod embedded {
-    use super::{
-        a_manual_failover_recovers_a_wiped_store_without_the_primary, standbys_keep_the_majority_of_a_wiped_store_until_the_primary_returns,
-    };
-
-    on!(
-        raft,
-        Raft,
-        standbys_keep_the_majority_of_a_wiped_store_until_the_primary_returns,
-        a_manual_failover_recovers_a_wiped_store_without_the_primary,
-    );
-}
-
 /// Must hold: X30
+#[scenario(ci(raft), extended(etcd), safety)]
 async fn a_restored_lock_does_not_promote_the_former_leader(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).times(Times::steady()).dynamic(&json!({"synchronous_mode": true})).start().await?;
     let old = cluster.leader().await?;
@@ -65,6 +46,7 @@ async fn a_restored_lock_does_not_promote_the_former_leader(store: StoreKind) ->
 }
 
 /// Must hold: X30
+#[scenario(ci(etcd), extended(raft), safety)]
 async fn failover_works_after_the_store_was_wiped(store: StoreKind) -> Result<()> {
     // A cycle that fails while the store is down would discard the cached view by itself, so the wipe must fit between two cycles.
     let cluster = Cluster::builder().store(store).times(Times::default_of_patroni()).start().await?;
@@ -110,6 +92,7 @@ async fn wipe_and_start_the_standbys(cluster: &Cluster) -> Result<&Node> {
 }
 
 /// Must hold: X30
+#[scenario(ci(raft), safety)]
 async fn standbys_keep_the_majority_of_a_wiped_store_until_the_primary_returns(store: StoreKind) -> Result<()> {
     let mut cluster = Cluster::builder().store(store).times(Times::steady()).start_led_by_the_first().await?;
     cluster.begin_checking().await?;
@@ -121,6 +104,8 @@ async fn standbys_keep_the_majority_of_a_wiped_store_until_the_primary_returns(s
     cluster.finish(Loss::SUDDEN_DEATH).await
 }
 
+/// Covered in CI by `a_restarted_standby_waits_in_a_wiped_store_until_an_operator_names_it`.
+#[scenario(extended(raft), safety)]
 async fn a_manual_failover_recovers_a_wiped_store_without_the_primary(store: StoreKind) -> Result<()> {
     let mut cluster = Cluster::builder().store(store).times(Times::steady()).start_led_by_the_first().await?;
     cluster.begin_checking().await?;

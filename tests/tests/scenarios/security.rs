@@ -22,12 +22,6 @@ use tokio::task::JoinHandle;
 
 use crate::rejoin::{UNREPLICATED, diverge};
 
-on_every_store! {
-    etcd_and_raft: [
-        no_password_is_seen_by_anybody_who_may_not_know_it,
-    ]
-}
-
 /// Passwords that stand nowhere else. That of the superuser is the harness's own.
 const REPLICATION: &str = "pass-of-replication-7d1f";
 const REWIND: &str = "pass-of-rewind-7d1f";
@@ -84,6 +78,7 @@ fn files_with_secrets(directory: &Path) -> Result<Vec<PathBuf>> {
     Ok(String::from_utf8_lossy(&output.stdout).lines().map(PathBuf::from).collect())
 }
 
+#[scenario(extended(etcd, raft))]
 async fn no_password_is_seen_by_anybody_who_may_not_know_it(store: StoreKind) -> Result<()> {
     let mut local = json!({
         "log": {"level": "DEBUG", "loggers": {"tokio_postgres": "DEBUG", "urllib3": "DEBUG", "h2": "DEBUG", "rustls": "DEBUG"}},
@@ -157,7 +152,7 @@ async fn no_password_is_seen_by_anybody_who_may_not_know_it(store: StoreKind) ->
     cluster.finish(Loss::SUDDEN_DEATH).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(extended)]
 async fn nodes_are_copied_and_rewound_with_an_encrypted_key_whose_password_is_no_argument() -> Result<()> {
     let workshop = Workshop::open().context("there is no `openssl`")?;
     let server = workshop.self_signed("server", "DNS:localhost");
@@ -243,7 +238,7 @@ async fn eventually_listed(cluster: &Cluster) -> Result<(&Node, &Node)> {
 }
 
 /// Must hold: C9-1, C9-2
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(extended)]
 async fn the_documented_configuration_works_and_rejects_a_peer_with_the_certificate_of_another_host() -> Result<()> {
     let workshop = Workshop::open().context("there is no `openssl`")?;
     let ca = workshop.self_signed("ca", "DNS:ca");
@@ -288,7 +283,7 @@ async fn the_documented_configuration_works_and_rejects_a_peer_with_the_certific
 }
 
 /// Must hold: R1-5, R6-6
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(extended)]
 async fn a_rest_api_that_is_overrun_costs_the_leader_nothing() -> Result<()> {
     let cluster = Cluster::builder().members(1).store(StoreKind::Raft).times(Times::steady()).start().await?;
     let leader = cluster.leader().await?;

@@ -5,17 +5,13 @@ use serde_json::json;
 use tests::poll::{self, PATIENCE};
 use tests::{Cluster, Loss, Node, StoreKind, cluster, skip};
 
-on_every_store! {
-    every_store: [a_switchover_goes_to_the_requested_site,]
-    etcd_and_raft: [commits_wait_for_a_second_site,]
-}
-
 /// `pg1` and `pg2` are in the east, `pg3` in the west.
 fn spread(store: StoreKind) -> cluster::Builder {
     let sites = ["east", "east", "west"].into_iter().enumerate();
     sites.fold(Cluster::builder().store(store).unhurried(), |builder, (node, site)| builder.local_of(node, json!({"site": site})))
 }
 
+#[scenario(extended(etcd, raft, other_stores))]
 async fn a_switchover_goes_to_the_requested_site(store: StoreKind) -> Result<()> {
     if skip::unless_quorate("Patroni 4.1 has no sites")? {
         return Ok(());
@@ -47,6 +43,7 @@ async fn eventually_waits_for(leader: &Node, expected: &str) -> Result<()> {
     .await
 }
 
+#[scenario(extended(etcd, raft))]
 async fn commits_wait_for_a_second_site(store: StoreKind) -> Result<()> {
     if skip::unless_quorate("Patroni 4.1 has no sites")? {
         return Ok(());

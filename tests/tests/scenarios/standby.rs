@@ -8,11 +8,6 @@ use tests::poll::{self, PATIENCE};
 use tests::settings::Times;
 use tests::{Cluster, Loss, Node, StoreKind};
 
-on! { etcd, Etcd,
-    hard_case_60_a_standby_cluster_survives_the_loss_of_its_leader_and_of_the_primary_it_follows,
-    two_clusters_change_places_and_back_and_no_row_is_lost,
-}
-
 /// Where a cluster is, as the other one is told: all hosts, and the port that they share.
 fn address(cluster: &Cluster) -> Result<(String, u16)> {
     let ports: BTreeSet<u16> = cluster.nodes().iter().map(|node| node.postgres.address.port()).collect();
@@ -84,7 +79,9 @@ async fn roles(cluster: &Cluster) -> Result<Vec<(String, String)>> {
 }
 
 /// The comparison with the other cluster is made over all of its hosts, and finds the one that is primary.
+/// Covered in CI by `who_wins_the_race_becomes_the_standby_leader`.
 /// Must hold: SAF19, G5
+#[scenario(extended(etcd), safety)]
 async fn hard_case_60_a_standby_cluster_survives_the_loss_of_its_leader_and_of_the_primary_it_follows(store: StoreKind) -> Result<()> {
     let main = Cluster::builder().store(store).named("main", "pg").members(2).times(Times::steady()).start().await?;
     let primary = main.leader().await?;
@@ -134,6 +131,7 @@ async fn hard_case_60_a_standby_cluster_survives_the_loss_of_its_leader_and_of_t
 
 /// Once without an archive and once with one; nothing is rewound or copied.
 /// Must hold: case 91
+#[scenario(ci(etcd), safety)]
 async fn two_clusters_change_places_and_back_and_no_row_is_lost(store: StoreKind) -> Result<()> {
     let main = Cluster::builder().store(store).named("main", "pg").members(2).unhurried().start().await?;
     let primary = main.leader().await?;

@@ -12,11 +12,6 @@ use tokio::time::Instant;
 
 use crate::failsafe::eventually_nobody_takes_writes;
 
-on_every_outside_store! {
-    when_the_whole_store_hangs_the_primary_steps_down_before_its_lock_can_expire_and_comes_back,
-    each_of_three_servers_dies_hangs_and_restarts_in_turn_and_every_role_stays,
-}
-
 /// What etcd says to whom it does not let in.
 const WRONG_PASSWORD: &str = "invalid user ID or password";
 
@@ -33,6 +28,7 @@ pub(crate) async fn eventually_has_read_the_store_for(node: &Node, seconds: u64)
 }
 
 /// Must hold: case 1, SAF2, LIV9, H1
+#[scenario(ci(etcd), extended(other_stores), safety)]
 async fn when_the_whole_store_hangs_the_primary_steps_down_before_its_lock_can_expire_and_comes_back(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).start().await?;
 
@@ -50,7 +46,8 @@ async fn when_the_whole_store_hangs_the_primary_steps_down_before_its_lock_can_e
     cluster.finish(Loss::SUDDEN_DEATH).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// Covered in CI by `when_the_whole_store_hangs_the_primary_steps_down_before_its_lock_can_expire_and_comes_back`.
+#[scenario(extended, safety)]
 async fn when_every_server_of_the_store_is_killed_and_restarted_the_cluster_comes_back() -> Result<()> {
     let cluster = Cluster::builder().store_servers(3).start().await?;
 
@@ -64,6 +61,7 @@ async fn when_every_server_of_the_store_is_killed_and_restarted_the_cluster_come
     cluster.finish(Loss::SUDDEN_DEATH).await
 }
 
+#[scenario(ci(etcd), extended(other_stores), safety, three_servers)]
 async fn each_of_three_servers_dies_hangs_and_restarts_in_turn_and_every_role_stays(store: StoreKind) -> Result<()> {
     const SERVERS: u8 = 3;
     if skip::unless_there(store)? {
@@ -101,7 +99,7 @@ async fn each_of_three_servers_dies_hangs_and_restarts_in_turn_and_every_role_st
     cluster.finish(Loss::None).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(ci, safety)]
 async fn a_new_password_of_the_store_takes_effect_with_a_reload() -> Result<()> {
     let section = |password: &str| json!({"etcd3": {"username": "patroni", "password": password}});
     // Long enough that whoever is quick with the new password keeps its primary.
@@ -127,7 +125,8 @@ async fn a_new_password_of_the_store_takes_effect_with_a_reload() -> Result<()> 
     cluster.finish(Loss::None).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// Covered in CI by `somebody_leads_two_periods_after_the_store_is_back`.
+#[scenario(extended, safety)]
 async fn a_leader_that_dies_while_the_store_is_silent_is_replaced_when_it_speaks_again() -> Result<()> {
     let cluster = Cluster::builder().start().await?;
     let old = cluster.leader().await?;

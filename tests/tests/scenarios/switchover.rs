@@ -6,20 +6,9 @@ use serde_json::json;
 use tests::poll::{self, PATIENCE};
 use tests::{Cluster, Loss, Node, StoreKind, process};
 
-on_every_store! {
-    every_store: [
-        a_switchover_without_a_candidate_makes_some_replica_the_leader,
-        the_control_tool_switches_over_there_and_back,
-    ]
-    etcd_and_raft: [
-        a_switchover_asked_of_a_replica_makes_the_candidate_the_leader,
-        an_impossible_switchover_is_refused_with_the_reason_and_changes_nothing,
-        a_leader_without_replicas_refuses_to_switch_over,
-        a_manual_failover_moves_the_leader_to_the_candidate,
-    ]
-}
-
+/// Covered in CI by `a_switchover_moves_the_leader_and_loses_nothing`.
 /// Must hold: LIV2, LIV8
+#[scenario(extended(etcd, raft, other_stores), safety)]
 async fn a_switchover_without_a_candidate_makes_some_replica_the_leader(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
     let old = cluster.leader().await?;
@@ -34,6 +23,7 @@ async fn a_switchover_without_a_candidate_makes_some_replica_the_leader(store: S
 }
 
 /// Must hold: R6-3
+#[scenario(ci(raft), extended(etcd), safety, versions(raft))]
 async fn a_switchover_asked_of_a_replica_makes_the_candidate_the_leader(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
     let old = cluster.leader().await?;
@@ -49,7 +39,9 @@ async fn a_switchover_asked_of_a_replica_makes_the_candidate_the_leader(store: S
     cluster.finish(Loss::None).await
 }
 
+/// Covered in CI by `the_quick_start_of_the_readme_runs_as_written`.
 /// Must hold: P18-1
+#[scenario(extended(etcd, raft, other_stores), safety)]
 async fn the_control_tool_switches_over_there_and_back(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
     let old = cluster.leader().await?;
@@ -67,7 +59,9 @@ async fn the_control_tool_switches_over_there_and_back(store: StoreKind) -> Resu
     cluster.finish(Loss::None).await
 }
 
+/// Covered in CI by `candidates_by_mode`.
 /// Must hold: G4
+#[scenario(extended(etcd, raft), safety)]
 async fn an_impossible_switchover_is_refused_with_the_reason_and_changes_nothing(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().local_of(0, json!({"tags": {"nofailover": true}})).start().await?;
     let [barred, _, _] = cluster.nodes() else { anyhow::bail!("three nodes were asked for") };
@@ -98,6 +92,8 @@ async fn an_impossible_switchover_is_refused_with_the_reason_and_changes_nothing
     cluster.finish(Loss::None).await
 }
 
+/// Covered in CI by `without_other_members_it_is_not_possible`.
+#[scenario(extended(etcd, raft), safety)]
 async fn a_leader_without_replicas_refuses_to_switch_over(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).members(1).start().await?;
     let leader = cluster.leader().await?;
@@ -109,6 +105,8 @@ async fn a_leader_without_replicas_refuses_to_switch_over(store: StoreKind) -> R
     cluster.finish(Loss::None).await
 }
 
+/// Covered in CI by `an_operators_failover_completes_whatever_the_leader_is_doing`.
+#[scenario(extended(etcd, raft), safety)]
 async fn a_manual_failover_moves_the_leader_to_the_candidate(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
     let old = cluster.leader().await?;
@@ -123,8 +121,9 @@ async fn a_manual_failover_moves_the_leader_to_the_candidate(store: StoreKind) -
     cluster.finish(Loss::None).await
 }
 
+/// Covered in CI by `a_running_leader_stops_only_after_the_candidate_has_replayed`.
 /// Must hold: X31
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(extended, safety)]
 async fn a_switchover_to_a_candidate_that_does_not_stream_is_refused_without_a_restart() -> Result<()> {
     let cluster = Cluster::builder().members(2).store(StoreKind::Etcd).unhurried().start().await?;
     let leader = cluster.leader().await?;
@@ -143,7 +142,7 @@ async fn a_switchover_to_a_candidate_that_does_not_stream_is_refused_without_a_r
 }
 
 /// Must hold: X31
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(ci, safety)]
 async fn the_primary_resumes_if_the_candidate_stalls_during_the_shutdown() -> Result<()> {
     let cluster = Cluster::builder().members(2).store(StoreKind::Etcd).unhurried().start().await?;
     let leader = cluster.leader().await?;
@@ -172,7 +171,7 @@ async fn the_primary_resumes_if_the_candidate_stalls_during_the_shutdown() -> Re
 }
 
 /// Must hold: X31
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(ci, safety)]
 async fn a_cascading_and_a_reconnecting_candidate_take_over_without_a_loss() -> Result<()> {
     let builder = Cluster::builder().store(StoreKind::Etcd).unhurried().local_of(2, json!({"tags": {"replicatefrom": "pg2"}}));
     let mut cluster = builder.assemble().await?;
@@ -195,7 +194,7 @@ async fn a_cascading_and_a_reconnecting_candidate_take_over_without_a_loss() -> 
 }
 
 /// Must hold: X31
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(ci, safety)]
 async fn a_candidate_that_is_fed_from_the_archive_takes_over_without_a_loss() -> Result<()> {
     // Relative to a data directory, this is beside the directories of the nodes.
     let archive = "../../archive";

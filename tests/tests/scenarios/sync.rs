@@ -13,19 +13,6 @@ use tokio::time::{Instant, timeout};
 
 use crate::pause::eventually_known;
 
-on_every_store! {
-    etcd_and_raft: [
-        no_commit_is_lost_when_one_primary_after_the_other_dies_in_synchronous_mode,
-        no_commit_is_lost_when_one_primary_after_the_other_dies_in_quorum_mode,
-        a_voter_that_has_not_received_what_was_acknowledged_does_not_win,
-        no_commit_is_lost_in_a_switchover_and_a_failed_node_comes_back_in_strict_mode,
-        a_lost_synchronous_standby_is_replaced_and_commits_go_on,
-        alone_a_strict_primary_waits_and_another_goes_on,
-        the_modes_are_switched_under_writes,
-        a_restarted_synchronous_standby_hands_its_duty_over_first,
-    ]
-}
-
 const PLACEHOLDER: &str = "__patroni_strict_sync_replica_placeholder__";
 
 /// What the store says about synchronous replication.
@@ -91,11 +78,13 @@ async fn primaries_die(store: StoreKind, mode: Value, count: usize) -> Result<()
 }
 
 /// Must hold: SAF7, F3
+#[scenario(ci(raft), extended(etcd), safety)]
 async fn no_commit_is_lost_when_one_primary_after_the_other_dies_in_synchronous_mode(store: StoreKind) -> Result<()> {
     primaries_die(store, json!(true), 1).await
 }
 
 /// Must hold: SAF8
+#[scenario(ci(etcd), extended(raft), safety)]
 async fn no_commit_is_lost_when_one_primary_after_the_other_dies_in_quorum_mode(store: StoreKind) -> Result<()> {
     primaries_die(store, json!("quorum"), 2).await
 }
@@ -117,7 +106,9 @@ impl Drop for Standstill {
     }
 }
 
+/// Covered in CI by `hard_case_73_a_voter_that_lacks_commits_does_not_win_when_the_others_die`.
 /// Must hold: case 73, SAF8
+#[scenario(extended(etcd, raft), safety)]
 async fn a_voter_that_has_not_received_what_was_acknowledged_does_not_win(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).times(Times::steady()).dynamic(&json!({"synchronous_mode": "quorum"})).start().await?;
     let old = cluster.leader().await?;
@@ -140,6 +131,7 @@ async fn a_voter_that_has_not_received_what_was_acknowledged_does_not_win(store:
     cluster.finish(Loss::None).await
 }
 
+#[scenario(ci(etcd), extended(raft), safety)]
 async fn no_commit_is_lost_in_a_switchover_and_a_failed_node_comes_back_in_strict_mode(store: StoreKind) -> Result<()> {
     let modes = json!({"synchronous_mode": true, "synchronous_mode_strict": true});
     let cluster = Cluster::builder().store(store).times(Times::steady()).dynamic(&modes).start().await?;
@@ -172,6 +164,7 @@ async fn no_commit_is_lost_in_a_switchover_and_a_failed_node_comes_back_in_stric
 }
 
 /// Must hold: case 63, LIV5, F1
+#[scenario(ci(raft), extended(etcd), safety, versions(etcd))]
 async fn a_lost_synchronous_standby_is_replaced_and_commits_go_on(store: StoreKind) -> Result<()> {
     // A period so long that what is noticed by it is told apart from what is noticed by a look.
     let times = Times { ttl: Duration::from_secs(24), loop_wait: Duration::from_secs(12), retry_timeout: Duration::from_secs(5) };
@@ -214,6 +207,7 @@ async fn a_lost_synchronous_standby_is_replaced_and_commits_go_on(store: StoreKi
 }
 
 /// Must hold: SAF11, case 62, F2
+#[scenario(ci(etcd), extended(raft), safety)]
 async fn alone_a_strict_primary_waits_and_another_goes_on(store: StoreKind) -> Result<()> {
     let modes = json!({"synchronous_mode": true, "synchronous_mode_strict": true});
     let cluster = Cluster::builder().store(store).unhurried().dynamic(&modes).start().await?;
@@ -249,7 +243,9 @@ async fn alone_a_strict_primary_waits_and_another_goes_on(store: StoreKind) -> R
     cluster.finish(Loss::None).await
 }
 
+/// Covered in CI by `a_quorum_is_reached_from_nothing_from_the_named_mode_and_from_an_older_quorum`.
 /// Must hold: case 80, P17-2, F4
+#[scenario(extended(etcd, raft), safety)]
 async fn the_modes_are_switched_under_writes(store: StoreKind) -> Result<()> {
     let user = json!({"postgresql": {"parameters": {"synchronous_standby_names": "somebody"}}});
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
@@ -308,7 +304,9 @@ async fn the_modes_are_switched_under_writes(store: StoreKind) -> Result<()> {
     cluster.finish(Loss::None).await
 }
 
+/// Covered in CI by `a_standby_that_gives_up_its_duty_is_replaced`.
 /// Must hold: case 64, P17-6
+#[scenario(extended(etcd, raft), safety)]
 async fn a_restarted_synchronous_standby_hands_its_duty_over_first(store: StoreKind) -> Result<()> {
     // It waits for two periods at most until its duty is taken.
     let times = Times { loop_wait: Duration::from_secs(5), ..Times::default_of_patroni() };
@@ -339,7 +337,7 @@ async fn a_restarted_synchronous_standby_hands_its_duty_over_first(store: StoreK
 }
 
 /// Must hold: X33
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(ci, safety)]
 async fn an_outside_receiver_does_not_acknowledge_in_the_place_of_the_synchronous_standby() -> Result<()> {
     let modes = json!({"synchronous_mode": true, "synchronous_mode_strict": true});
     let cluster = Cluster::builder().members(2).store(StoreKind::Etcd).unhurried().dynamic(&modes).start().await?;

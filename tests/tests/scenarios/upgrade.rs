@@ -20,11 +20,13 @@ const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures");
 const FIRST: &str = "df3a144";
 /// It added `check`, `upgrade-agent` and `quorate.store`.
 const SECOND: &str = "04f14ec";
-const RELEASES: [&str; 2] = [FIRST, SECOND];
+/// It added `init`, the `operation` key and the cutover marker.
+pub(crate) const THIRD: &str = "cd500ab";
+const RELEASES: [&str; 3] = [FIRST, SECOND, THIRD];
 
 const KEYS: usize = 150;
 
-fn released_agent(release: &str) -> Option<PathBuf> {
+pub(crate) fn released_agent(release: &str) -> Option<PathBuf> {
     let directory = std::env::var_os("QUORATE_TEST_RELEASED");
     if directory.is_none() {
         skip::report("the released agents, which `make test-compat` builds");
@@ -103,7 +105,7 @@ fn tar(action: &str, archive: &Path, sandbox: &Sandbox) -> Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(ci, no_cluster)]
 async fn the_stored_raft_directory_of_each_release_opens_with_all_keys() -> Result<()> {
     for release in RELEASES {
         let sandbox = Sandbox::create()?;
@@ -121,7 +123,7 @@ mod released {
     use super::*;
 
     /// With `QUORATE_TEST_RECORD` set, also archives the directory of a release that has no fixture.
-    #[tokio::test(flavor = "multi_thread")]
+    #[scenario(extended, no_cluster)]
     async fn a_raft_directory_written_by_each_release_opens_with_all_keys() -> Result<()> {
         for release in RELEASES {
             let Some(released) = released_agent(release) else { return Ok(()) };
@@ -135,7 +137,7 @@ mod released {
         Ok(())
     }
 
-    #[tokio::test(flavor = "multi_thread")]
+    #[scenario(extended)]
     async fn a_raft_cluster_of_each_release_is_upgraded_node_by_node_under_writes() -> Result<()> {
         for release in RELEASES {
             upgrade_by_restarts(release).await.context(release)?;
@@ -143,13 +145,20 @@ mod released {
         Ok(())
     }
 
-    #[tokio::test(flavor = "multi_thread")]
+    #[scenario(extended)]
     async fn upgrade_agent_replaces_the_release_under_writes_and_keeps_every_server() -> Result<()> {
-        let Some(released) = released_agent(SECOND) else { return Ok(()) };
+        for (release, version) in [(SECOND, "0.1.0"), (THIRD, "0.1.1")] {
+            upgrade_in_place(release, version).await.context(release)?;
+        }
+        Ok(())
+    }
+
+    async fn upgrade_in_place(release: &str, version: &str) -> Result<()> {
+        let Some(released) = released_agent(release) else { return Ok(()) };
         let package = Sandbox::create()?;
         let installed = package.directory().join("quorate");
         fs::copy(released, &installed)?;
-        let builder = Cluster::builder().store(StoreKind::Raft).unhurried().daemon(&installed);
+        let builder = Cluster::builder().store(StoreKind::Raft).unhurried().bootstrapped().daemon(&installed);
         let cluster = builder.dynamic(&json!({"synchronous_mode": true})).start().await?;
         // The release then has a second timeline in `/history` and `quorate.store`.
         let leader = switch_over(&cluster, cluster.leader().await?).await?;
@@ -166,7 +175,7 @@ mod released {
         };
         let stored = poll::until("the release has written its keys", PATIENCE, keys).await?;
         let (running, guards) = (processes(), leader.guards());
-        ensure!(!guards.is_empty() && leader.status().await?["quorate"]["version"] == "0.1.0");
+        ensure!(!guards.is_empty() && leader.status().await?["quorate"]["version"] == version);
 
         fs::remove_file(&installed)?;
         fs::copy(Agent::Quorate.daemon()?, &installed)?;
@@ -201,7 +210,7 @@ mod released {
 
     async fn upgrade_by_restarts(release: &str) -> Result<()> {
         let Some(released) = released_agent(release) else { return Ok(()) };
-        let builder = Cluster::builder().store(StoreKind::Raft).unhurried().daemon(&released);
+        let builder = Cluster::builder().store(StoreKind::Raft).unhurried().bootstrapped().daemon(&released);
         let cluster = builder.dynamic(&json!({"synchronous_mode": true})).start().await?;
         let identity =
             async || anyhow::Ok((cluster.store.raft()?.status(0).await?.cluster, cluster.store.get(&cluster.key("config")).await?));

@@ -52,21 +52,6 @@ fn faults_leave_no_trace_in_what_clients_see_part_1() {
 }
 
 #[test]
-fn faults_leave_no_trace_in_what_clients_see_part_2() {
-    run(1);
-}
-
-#[test]
-fn faults_leave_no_trace_in_what_clients_see_part_3() {
-    run(2);
-}
-
-#[test]
-fn faults_leave_no_trace_in_what_clients_see_part_4() {
-    run(3);
-}
-
-#[test]
 fn the_same_seed_tells_the_same_history() {
     for seed in 0..20 {
         let (one, other) = (World::new(seed).run(), World::new(seed).run());
@@ -74,8 +59,28 @@ fn the_same_seed_tells_the_same_history() {
     }
 }
 
-#[test]
-fn nodes_that_forget_their_votes_are_found_out() {
-    let found_out = (0..2_000).any(|seed| std::panic::catch_unwind(|| World::forgetful(seed).run()).is_err());
-    assert!(found_out, "the checks find nothing");
+/// Too slow for CI: each computes for more than a minute.
+mod extended {
+    use super::*;
+
+    #[test]
+    fn faults_leave_no_trace_in_what_clients_see_part_2() {
+        run(1);
+    }
+
+    #[test]
+    fn faults_leave_no_trace_in_what_clients_see_part_3() {
+        run(2);
+    }
+
+    #[test]
+    fn faults_leave_no_trace_in_what_clients_see_part_4() {
+        run(3);
+    }
+
+    #[test]
+    fn nodes_that_forget_their_votes_are_found_out() {
+        let found_out = (0..2_000).any(|seed| std::panic::catch_unwind(|| World::forgetful(seed).run()).is_err());
+        assert!(found_out, "the checks find nothing");
+    }
 }

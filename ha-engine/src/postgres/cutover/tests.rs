@@ -121,7 +121,7 @@ fn the_operators_files_are_carried_over() {
 }
 
 #[test]
-fn a_marker_of_format_1_is_read_whole() {
+fn a_marker_in_the_released_format_is_read_whole() {
     let root = tempfile::tempdir().unwrap();
     let data = root.path().join("data");
     let stored = json!({

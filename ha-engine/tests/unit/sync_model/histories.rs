@@ -86,14 +86,19 @@ fn with_a_verdict_on_an_older_key_commits_are_lost() {
     commits_are_lost(Rules { bound_verdict: false, ..ALL });
 }
 
-/// Must hold: X22
-#[test]
-fn with_a_key_that_is_built_on_while_a_write_is_under_way_commits_are_lost() {
-    commits_are_lost(Rules { confirmed_key: false, ..ALL });
-}
+/// Too slow for CI: each computes for more than a minute.
+mod extended {
+    use super::*;
 
-/// Must hold: X23
-#[test]
-fn with_a_proof_before_commits_wait_commits_are_lost() {
-    commits_are_lost(Rules { text_in_force: false, ..ALL });
+    /// Must hold: X22
+    #[test]
+    fn with_a_key_that_is_built_on_while_a_write_is_under_way_commits_are_lost() {
+        commits_are_lost(Rules { confirmed_key: false, ..ALL });
+    }
+
+    /// Must hold: X23
+    #[test]
+    fn with_a_proof_before_commits_wait_commits_are_lost() {
+        commits_are_lost(Rules { text_in_force: false, ..ALL });
+    }
 }

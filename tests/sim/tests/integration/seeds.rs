@@ -45,20 +45,25 @@ fn clusters_with_quorum_commit_lose_nothing_that_was_acknowledged() {
     judge(Mode::Quorum);
 }
 
-/// Must hold: SAF22
-#[test]
-fn one_seed_is_one_history() {
-    for (seed, mode) in [(1, Mode::Async), (2, Mode::On), (3, Mode::Quorum), (4, Mode::Strict)] {
-        let scenario = Scenario::random(seed, mode, SPAN);
-        // Another thread has other hash keys and generators, and competes for the processor.
-        let (first, second) = std::thread::scope(|scope| {
-            let second = scope.spawn(|| run(&scenario, true));
-            (run(&scenario, true), second.join().expect("the history ends"))
-        });
-        let difference = first.history.iter().zip(&second.history).find(|(one, other)| one != other);
-        assert_eq!(difference, None, "seed {seed}, mode {mode}");
-        assert_eq!((first.hash, first.took), (second.hash, second.took));
-        assert_eq!(first.events, second.events);
-        assert!(!first.acknowledged.is_empty() && first.history.len() > 100, "something happened");
+/// Too slow for CI.
+mod extended {
+    use super::*;
+
+    /// Must hold: SAF22
+    #[test]
+    fn one_seed_is_one_history() {
+        for (seed, mode) in [(1, Mode::Async), (2, Mode::On), (3, Mode::Quorum), (4, Mode::Strict)] {
+            let scenario = Scenario::random(seed, mode, SPAN);
+            // Another thread has other hash keys and generators, and competes for the processor.
+            let (first, second) = std::thread::scope(|scope| {
+                let second = scope.spawn(|| run(&scenario, true));
+                (run(&scenario, true), second.join().expect("the history ends"))
+            });
+            let difference = first.history.iter().zip(&second.history).find(|(one, other)| one != other);
+            assert_eq!(difference, None, "seed {seed}, mode {mode}");
+            assert_eq!((first.hash, first.took), (second.hash, second.took));
+            assert_eq!(first.events, second.events);
+            assert!(!first.acknowledged.is_empty() && first.history.len() > 100, "something happened");
+        }
     }
 }

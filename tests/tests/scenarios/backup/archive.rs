@@ -15,21 +15,6 @@ use super::lacks_pgbackrest;
 use crate::store::eventually_has_read_the_store_for;
 use crate::usage::check::{finds, is_sound};
 
-on!(
-    etcd,
-    Etcd,
-    a_new_primary_archives_what_its_predecessor_had_not_with_cp,
-    a_new_primary_archives_what_its_predecessor_had_not_with_pgbackrest,
-    a_gap_is_critical_until_the_next_backup,
-    a_failover_from_patroni_closes_or_reports_the_gap,
-    a_standby_follows_its_leader_and_not_a_foreign_history_file,
-    a_rewind_uses_the_restore_command_of_recovery_conf,
-    a_diverged_standby_with_a_restore_command_is_rewound,
-    standbys_whose_wal_is_gone_leave_the_load_balancer_and_are_reinitialized_in_turn,
-    a_standby_that_is_only_late_keeps_its_data_and_its_clients,
-    a_clone_whose_wal_is_gone_is_made_again_by_the_next_method,
-);
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Tool {
     /// `test ! -f … && cp`, without a `restore_command`.
@@ -141,11 +126,14 @@ pub(crate) async fn metric(node: &Node, name: &str) -> Result<String> {
     Ok(sample.rsplit(' ').next().unwrap_or_default().to_owned())
 }
 
+/// Covered in CI by `a_new_primary_archives_what_its_predecessor_had_not_with_pgbackrest`.
 /// Must hold: quorate_archive_pending_files
+#[scenario(extended(etcd), safety)]
 async fn a_new_primary_archives_what_its_predecessor_had_not_with_cp(store: StoreKind) -> Result<()> {
     hand_over(store, Tool::Copy).await
 }
 
+#[scenario(ci(etcd), safety)]
 async fn a_new_primary_archives_what_its_predecessor_had_not_with_pgbackrest(store: StoreKind) -> Result<()> {
     if lacks_pgbackrest() { Ok(()) } else { hand_over(store, Tool::PgBackRest).await }
 }
@@ -206,6 +194,7 @@ async fn hand_over(store: StoreKind, tool: Tool) -> Result<()> {
 }
 
 /// Must hold: quorate_archive_gap
+#[scenario(extended(etcd))]
 async fn a_gap_is_critical_until_the_next_backup(store: StoreKind) -> Result<()> {
     if lacks_pgbackrest() || skip::unless_quorate("Patroni does not notice the gap")? {
         return Ok(());
@@ -242,6 +231,7 @@ async fn a_gap_is_critical_until_the_next_backup(store: StoreKind) -> Result<()>
     cluster.finish(Loss::SUDDEN_DEATH).await
 }
 
+#[scenario(extended(etcd))]
 async fn a_failover_from_patroni_closes_or_reports_the_gap(store: StoreKind) -> Result<()> {
     if lacks_pgbackrest() || skip::unless_quorate("this test has both agents")? || skip::unless_patroni_is_there() {
         return Ok(());
@@ -284,6 +274,7 @@ async fn a_failover_from_patroni_closes_or_reports_the_gap(store: StoreKind) -> 
     Ok(())
 }
 
+#[scenario(ci(etcd), safety)]
 async fn a_standby_follows_its_leader_and_not_a_foreign_history_file(store: StoreKind) -> Result<()> {
     if skip::unless_quorate("Patroni's standbys follow the archive")? {
         return Ok(());
@@ -321,6 +312,7 @@ async fn a_standby_follows_its_leader_and_not_a_foreign_history_file(store: Stor
     cluster.finish(Loss::None).await
 }
 
+#[scenario(extended(etcd))]
 async fn a_rewind_uses_the_restore_command_of_recovery_conf(store: StoreKind) -> Result<()> {
     if skip::unless_quorate("Patroni finds no restore_command on a former primary")? {
         return Ok(());
@@ -349,6 +341,7 @@ async fn a_rewind_uses_the_restore_command_of_recovery_conf(store: StoreKind) ->
     cluster.finish(Loss::UnreplicatedTail(PATIENCE)).await
 }
 
+#[scenario(ci(etcd), safety)]
 async fn a_diverged_standby_with_a_restore_command_is_rewound(store: StoreKind) -> Result<()> {
     let (cluster, _) = archiving(store, 3, Tool::CopyAndRestore, &json!({"maximum_lag_on_failover": 1 << 30})).await?;
     let old = cluster.leader().await?;
@@ -389,6 +382,7 @@ async fn leave_behind(primary: &Node, standbys: &[&Node]) -> Result<()> {
 }
 
 /// Must hold: quorate_missing_wal
+#[scenario(extended(etcd))]
 async fn standbys_whose_wal_is_gone_leave_the_load_balancer_and_are_reinitialized_in_turn(store: StoreKind) -> Result<()> {
     if skip::unless_quorate("Patroni does not recognize this state")? {
         return Ok(());
@@ -428,6 +422,7 @@ async fn standbys_whose_wal_is_gone_leave_the_load_balancer_and_are_reinitialize
     cluster.finish(Loss::None).await
 }
 
+#[scenario(extended(etcd))]
 async fn a_standby_that_is_only_late_keeps_its_data_and_its_clients(store: StoreKind) -> Result<()> {
     if skip::unless_quorate("it is about our own setting")? {
         return Ok(());
@@ -453,6 +448,7 @@ async fn a_standby_that_is_only_late_keeps_its_data_and_its_clients(store: Store
     cluster.finish(Loss::None).await
 }
 
+#[scenario(extended(etcd))]
 async fn a_clone_whose_wal_is_gone_is_made_again_by_the_next_method(store: StoreKind) -> Result<()> {
     if skip::unless_quorate("Patroni keeps such a clone")? {
         return Ok(());

@@ -11,14 +11,8 @@ use tests::poll::{self, PATIENCE};
 use tests::{Cluster, Loss, Node, StoreKind, pgbackrest, settings, skip};
 
 // What is done with backups does not depend on the store.
-on!(
-    etcd,
-    Etcd,
-    a_replica_and_a_new_cluster_are_restored_by_pgbackrest,
-    a_recovery_in_place_keeps_the_configuration_and_gets_its_replica_back,
-);
 
-fn lacks_pgbackrest() -> bool {
+pub(crate) fn lacks_pgbackrest() -> bool {
     let lacks = store_servers::on_the_path("pgbackrest").is_none();
     if lacks {
         skip::report("pgBackRest is not installed (hint: `apt-get install pgbackrest`)");
@@ -51,6 +45,7 @@ async fn two_nodes_with_backups(store: StoreKind) -> Result<(Cluster, std::path:
 }
 
 /// Must hold: P9-7, P10-4, G1, G2, G3
+#[scenario(extended(etcd))]
 async fn a_replica_and_a_new_cluster_are_restored_by_pgbackrest(store: StoreKind) -> Result<()> {
     if lacks_pgbackrest() {
         return Ok(());
@@ -88,6 +83,7 @@ async fn a_replica_and_a_new_cluster_are_restored_by_pgbackrest(store: StoreKind
 }
 
 /// The procedure of `docs/bootstrap.md`, to a point before the latest backup.
+#[scenario(extended(etcd))]
 async fn a_recovery_in_place_keeps_the_configuration_and_gets_its_replica_back(store: StoreKind) -> Result<()> {
     if lacks_pgbackrest() || skip::unless_quorate("Patroni's replica never starts")? {
         return Ok(());

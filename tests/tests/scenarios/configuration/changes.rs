@@ -5,12 +5,6 @@ use serde_json::json;
 use tests::poll::{self, PATIENCE};
 use tests::{Cluster, Loss, Node, StoreKind, skip};
 
-on! { etcd, Etcd,
-    settings_follow_the_role,
-    a_mistake_in_the_dynamic_configuration_is_reported,
-    a_restart_scheduled_during_a_restart_is_carried_out,
-}
-
 async fn eventually_has_settings_of(node: &Node, expected: &str) -> Result<()> {
     let sql = "SELECT concat_ws(' ', current_setting('work_mem'), current_setting('max_connections'), \
                (SELECT count(*) FROM pg_hba_file_rules WHERE 'only_primary' = ANY (user_name)))";
@@ -22,6 +16,7 @@ async fn eventually_has_settings_of(node: &Node, expected: &str) -> Result<()> {
     .await
 }
 
+#[scenario(extended(etcd))]
 async fn settings_follow_the_role(store: StoreKind) -> Result<()> {
     if skip::unless_quorate("Patroni 4.1 has no settings by role")? {
         return Ok(());
@@ -48,6 +43,7 @@ async fn settings_follow_the_role(store: StoreKind) -> Result<()> {
     cluster.finish(Loss::None).await
 }
 
+#[scenario(extended(etcd))]
 async fn a_mistake_in_the_dynamic_configuration_is_reported(store: StoreKind) -> Result<()> {
     if skip::unless_quorate("Patroni does not review the configuration")? {
         return Ok(());
@@ -66,6 +62,7 @@ async fn a_mistake_in_the_dynamic_configuration_is_reported(store: StoreKind) ->
     cluster.finish(Loss::None).await
 }
 
+#[scenario(extended(etcd))]
 async fn a_restart_scheduled_during_a_restart_is_carried_out(store: StoreKind) -> Result<()> {
     if skip::unless_quorate("Patroni drops it")? {
         return Ok(());

@@ -129,7 +129,7 @@ pub(crate) fn differences(path: &str, ours: &Value, theirs: &Value, found: &mut 
 }
 
 /// Must hold: C1-6, C11-1, C13-10, P3-1, P3-3, P3-4
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(extended)]
 async fn a_server_is_set_up_as_patroni_sets_it_up_with_the_same_file() -> Result<()> {
     if skip::unless_there(StoreKind::Etcd)? {
         return Ok(());
@@ -164,7 +164,7 @@ async fn a_server_is_set_up_as_patroni_sets_it_up_with_the_same_file() -> Result
 }
 
 /// Must hold: C1-12, C3-2, C11-4
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(extended)]
 async fn a_running_agent_follows_its_file_and_survives_a_broken_one() -> Result<()> {
     if skip::unless_there(StoreKind::Etcd)? {
         return Ok(());
@@ -226,7 +226,7 @@ async fn a_running_agent_follows_its_file_and_survives_a_broken_one() -> Result<
 }
 
 /// Must hold: C15-3, C15-4
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(extended)]
 async fn a_configuration_is_made_from_a_running_server() -> Result<()> {
     if skip::unless_there(StoreKind::Etcd)? {
         return Ok(());

@@ -9,10 +9,6 @@ use tests::poll::{self, PATIENCE};
 use tests::settings::Times;
 use tests::{Agent, Cluster, Link, StoreKind};
 
-on! { etcd, Etcd,
-    both_agents_run_the_same_callbacks,
-}
-
 /// Each transition, and the callbacks of `pg1` and `pg2`. `on_reload` is compared only where it is requested: the agents reload at
 /// different times.
 const SCRIPT: [(&str, &str, &str); 11] = [
@@ -47,6 +43,7 @@ async fn cause(cluster: &Cluster, transition: &str) -> Result<()> {
     Ok(())
 }
 
+#[scenario(extended(etcd))]
 async fn both_agents_run_the_same_callbacks(store: StoreKind) -> Result<()> {
     if super::is_impossible()? {
         return Ok(());

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tests::poll::{self, PATIENCE};
 use tests::{Agent, Cluster, yaml};
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(extended)]
 async fn a_patroni_cluster_is_checked_from_outside() -> Result<()> {
     if super::is_impossible()? {
         return Ok(());
@@ -32,7 +32,7 @@ async fn a_patroni_cluster_is_checked_from_outside() -> Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(extended)]
 async fn the_control_client_operates_a_patroni_cluster() -> Result<()> {
     if super::is_impossible()? {
         return Ok(());

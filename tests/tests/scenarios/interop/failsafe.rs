@@ -9,13 +9,13 @@ use tests::{Agent, Cluster, Loss};
 use crate::failsafe::{eventually_mapped, failsafe, outlives_the_store};
 
 /// Must hold: case 93, R6-8
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(extended)]
 async fn a_leader_outlives_the_store_with_the_word_of_a_replica_that_patroni_runs() -> Result<()> {
     outlives(1).await
 }
 
 /// Must hold: case 93, R6-8
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(extended)]
 async fn a_leader_that_patroni_runs_outlives_the_store_with_our_word() -> Result<()> {
     outlives(0).await
 }

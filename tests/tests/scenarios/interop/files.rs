@@ -9,22 +9,22 @@ use tests::{Agent, Cluster, StoreKind, settings, skip};
 
 use crate::configuration::{differences, in_our_words, made_of_it};
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(extended)]
 async fn the_file_of_the_tutorial_gives_the_same_server() -> Result<()> {
     compare(include_str!("../../../../agent/tests/fixtures/config/tutorial.yml"), StoreKind::EtcdV2).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(extended)]
 async fn the_file_of_a_production_guide_gives_the_same_server() -> Result<()> {
     compare(include_str!("../../../../agent/tests/fixtures/config/guide.yml"), StoreKind::Etcd).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(extended)]
 async fn the_file_of_an_old_slide_deck_gives_the_same_server() -> Result<()> {
     compare(include_str!("../../../../agent/tests/fixtures/config/slides.yml"), StoreKind::EtcdV2).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(extended)]
 async fn the_files_that_patroni_ships_give_the_same_servers() -> Result<()> {
     let examples = store_servers::directory().join("patroni-examples/usr/share/doc/patroni/examples");
     if !examples.is_dir() {

@@ -42,7 +42,7 @@ fn matches(pattern: &str, text: &str) -> bool {
     text.strip_prefix(head).is_some_and(|rest| (0..=rest.len()).filter_map(|start| rest.get(start..)).any(|rest| matches(tail, rest)))
 }
 
-#[test]
+#[scenario(ci, no_cluster)]
 fn every_expected_warning_has_a_level_and_a_reason() {
     for entry in EXPECTED.split("\n\n").skip(1) {
         let patterns: Vec<&str> = entry.lines().skip_while(|line| line.starts_with("# ")).collect();
@@ -51,7 +51,7 @@ fn every_expected_warning_has_a_level_and_a_reason() {
     }
 }
 
-#[test]
+#[scenario(ci, no_cluster)]
 fn warnings_and_tracebacks_outside_the_list_are_found() {
     let log = "\
 2026-12-18 15:55:43,001 WARNING: Postgresql is not running.

@@ -11,14 +11,8 @@ use super::log;
 use crate::pause::eventually_routine;
 use crate::sync::eventually_synchronous;
 
-on! { etcd, Etcd,
-    a_mixed_cluster_goes_through_everything_and_patroni_logs_only_expected_warnings,
-}
-on! { consul, Consul,
-    a_mixed_cluster_goes_through_everything_and_patroni_logs_only_expected_warnings,
-}
-
 /// Must hold: R3-3, R6-6
+#[scenario(extended(etcd, consul))]
 async fn a_mixed_cluster_goes_through_everything_and_patroni_logs_only_expected_warnings(store: StoreKind) -> Result<()> {
     if super::is_impossible()? {
         return Ok(());

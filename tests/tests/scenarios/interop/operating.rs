@@ -8,13 +8,6 @@ use tests::poll::{self, PATIENCE};
 use tests::process::Finished;
 use tests::{Agent, Cluster, StoreKind};
 
-on! { etcd, Etcd,
-    either_tool_operates_either_cluster_with_the_same_words,
-}
-on! { consul, Consul,
-    either_tool_operates_either_cluster_with_the_same_words,
-}
-
 /// What has to be so before the next command.
 #[derive(Clone, Copy, Debug)]
 enum Until {
@@ -69,6 +62,7 @@ const SCRIPT: &[(&str, &[&str], Until)] = &[
 ];
 
 /// Must hold: T5-5
+#[scenario(extended(etcd, consul))]
 async fn either_tool_operates_either_cluster_with_the_same_words(store: StoreKind) -> Result<()> {
     if super::is_impossible()? {
         return Ok(());
@@ -240,7 +234,7 @@ fn general_word(word: &str) -> String {
     word.replace(bare, kind)
 }
 
-#[test]
+#[scenario(ci, no_cluster)]
 fn tables_of_the_same_kind_are_the_same() {
     let table = "+ Cluster: demo (7710433467121207389) ----+\n| pg1 | 127.1.2.3:5432 | Leader | running |  1 |  0/4000060 |\n";
     assert_eq!(general(table), "+ Cluster: demo (N) --\n| pg1 | HOST | Leader | running | N | LSN |\n");

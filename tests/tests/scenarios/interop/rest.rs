@@ -11,13 +11,6 @@ use tests::{Agent, Cluster, Node, StoreKind};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-on! { etcd, Etcd,
-    either_agent_gives_the_same_answer_to_every_request,
-}
-on! { consul, Consul,
-    either_agent_gives_the_same_answer_to_every_request,
-}
-
 /// What only looks.
 const READING: &[&str] = &[
     "/",
@@ -99,6 +92,7 @@ const CHANGING: &[(&str, &str, Option<&str>)] = &[
 ];
 
 /// Must hold: R4-1, R4-2, R6-1, R6-2, R6-6
+#[scenario(extended(etcd, consul))]
 async fn either_agent_gives_the_same_answer_to_every_request(store: StoreKind) -> Result<()> {
     if super::is_impossible()? {
         return Ok(());

@@ -15,15 +15,6 @@ use crate::pause::eventually_known;
 /// What operators are told to do.
 const RECIPE: &str = include_str!("../../../../docs/from-patroni.md");
 
-on! { etcd, Etcd,
-    a_patroni_cluster_becomes_ours_node_by_node_and_patronis_again,
-    in_maintenance_mode_the_agents_change_and_no_postgresql_notices,
-}
-on! { consul, Consul,
-    a_patroni_cluster_becomes_ours_node_by_node_and_patronis_again,
-    in_maintenance_mode_the_agents_change_and_no_postgresql_notices,
-}
-
 /// What stays the same whoever runs the cluster.
 #[derive(Debug, PartialEq)]
 struct Identity {
@@ -69,6 +60,7 @@ async fn change_agent(cluster: &Cluster, node: &Node, agent: Agent) -> Result<()
 }
 
 /// Must hold: E5
+#[scenario(extended(etcd, consul))]
 async fn a_patroni_cluster_becomes_ours_node_by_node_and_patronis_again(store: StoreKind) -> Result<()> {
     if super::is_impossible()? {
         return Ok(());
@@ -131,6 +123,7 @@ async fn a_patroni_cluster_becomes_ours_node_by_node_and_patronis_again(store: S
     tell(&format!("{}: {rows} rows acknowledged, none lost", store.name()))
 }
 
+#[scenario(extended(etcd, consul))]
 async fn in_maintenance_mode_the_agents_change_and_no_postgresql_notices(store: StoreKind) -> Result<()> {
     if super::is_impossible()? {
         return Ok(());

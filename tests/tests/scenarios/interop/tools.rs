@@ -12,14 +12,6 @@ use tests::process::Finished;
 use tests::settings::Times;
 use tests::{Agent, Cluster, StoreKind};
 
-on! { etcd, Etcd,
-    our_control_tool_shows_under_patronis_name_what_patronis_shows,
-    our_control_tool_asks_and_refuses_under_patronis_name_as_patronis_does,
-}
-on! { consul, Consul,
-    our_control_tool_shows_under_patronis_name_what_patronis_shows,
-}
-
 /// A command, and what is answered to its questions. `LEADER`, `REPLICA` and `OTHER` stand for members; a tilde is a blank inside of an argument.
 type Call = (&'static str, &'static [&'static str]);
 
@@ -146,10 +138,12 @@ fn under_patronis_name(cluster: &Cluster) -> Result<PathBuf> {
 }
 
 /// Must hold: `query`, T4-2
+#[scenario(extended(etcd, consul))]
 async fn our_control_tool_shows_under_patronis_name_what_patronis_shows(store: StoreKind) -> Result<()> {
     compare(store, LOOKING).await
 }
 
+#[scenario(extended(etcd))]
 async fn our_control_tool_asks_and_refuses_under_patronis_name_as_patronis_does(store: StoreKind) -> Result<()> {
     compare(store, REFUSING).await
 }
@@ -229,7 +223,7 @@ fn without_time(text: &str) -> String {
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-#[test]
+#[scenario(ci, no_cluster)]
 fn only_the_time_of_day_is_masked() {
     assert_eq!(without_time("at 2026-12-18 15:01:43.12345, 0/4000060"), "at 2026-12-18 00:00:00.00000, 0/4000060");
     assert_eq!(without_time("2026-12-18"), "2026-12-18");

@@ -6,7 +6,6 @@ use tests::process::Program;
 use tests::{Cluster, Loss, Node, StoreKind, postgres, skip};
 
 // What is done about a running server does not depend on the store.
-on!(etcd, Etcd, a_primary_and_its_standby_are_taken_over_while_they_run,);
 
 /// What an operator does for an existing cluster before its agents come, as `docs/bootstrap.md` has it.
 const USERS: &str = "
@@ -44,6 +43,7 @@ async fn start_by_hand(node: &Node) -> Result<()> {
 }
 
 /// Must hold: P11-1, P11-2, G6
+#[scenario(extended(etcd))]
 async fn a_primary_and_its_standby_are_taken_over_while_they_run(store: StoreKind) -> Result<()> {
     if skip::unless_quorate("Patroni promotes a standby whose primary it does not know")? {
         return Ok(());

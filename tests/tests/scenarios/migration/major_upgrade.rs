@@ -303,7 +303,7 @@ async fn stop_agent(node: &Node) -> Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(extended)]
 async fn a_cluster_is_upgraded_from_15_to_18_with_its_rows_and_configuration() -> Result<()> {
     let Some(upgrade) = Upgrade::start(false).await? else { return Ok(()) };
     let acknowledged = upgrade.upgrade().await?;
@@ -311,7 +311,7 @@ async fn a_cluster_is_upgraded_from_15_to_18_with_its_rows_and_configuration() -
     upgrade.finish().await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(extended)]
 async fn an_upgraded_cluster_goes_back_to_15_after_a_switchover_without_a_base_backup() -> Result<()> {
     let Some(upgrade) = Upgrade::start(true).await? else { return Ok(()) };
     let created = || upgrade.cluster.nodes().iter().map(Node::data_born).collect::<Result<Vec<_>>>();
@@ -330,7 +330,7 @@ async fn an_upgraded_cluster_goes_back_to_15_after_a_switchover_without_a_base_b
     upgrade.finish().await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(extended)]
 async fn a_cluster_goes_back_to_15_before_its_standbys_are_cloned() -> Result<()> {
     let Some(upgrade) = Upgrade::start(true).await? else { return Ok(()) };
     let acknowledged = upgrade.upgrade_until_resume().await?;
@@ -343,7 +343,7 @@ async fn a_cluster_goes_back_to_15_before_its_standbys_are_cloned() -> Result<()
     upgrade.finish().await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(extended)]
 async fn an_upgrade_is_abandoned_after_pg_upgrade_has_run() -> Result<()> {
     let Some(upgrade) = Upgrade::start(true).await? else { return Ok(()) };
     let acknowledged = upgrade.upgrade_the_data().await?;
@@ -360,7 +360,7 @@ async fn an_upgrade_is_abandoned_after_pg_upgrade_has_run() -> Result<()> {
     upgrade.finish().await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(extended)]
 async fn no_old_standby_takes_over_after_a_power_failure_or_when_it_is_left_behind() -> Result<()> {
     let Some(upgrade) = Upgrade::start(true).await? else { return Ok(()) };
     let [.., remove, file, _, _, restart_agent, resume, _] = procedure()?;

@@ -17,27 +17,27 @@ fn step(command: &str) -> Result<Vec<&str>> {
     Ok(command.split(' ').collect())
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(extended)]
 async fn a_cluster_moves_from_etcd_to_the_embedded_store_and_writes_go_on() -> Result<()> {
     moves(StoreKind::Etcd, StoreKind::Raft).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(extended)]
 async fn a_cluster_moves_from_etcd_to_consul_and_writes_go_on() -> Result<()> {
     moves(StoreKind::Etcd, StoreKind::Consul).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(extended)]
 async fn a_cluster_moves_from_zookeeper_to_etcd_and_writes_go_on() -> Result<()> {
     moves(StoreKind::ZooKeeper, StoreKind::Etcd).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(extended)]
 async fn a_cluster_moves_from_kubernetes_to_the_embedded_store_and_writes_go_on() -> Result<()> {
     moves(StoreKind::Kubernetes, StoreKind::Raft).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(extended)]
 async fn a_cluster_moves_from_the_old_api_of_etcd_to_the_new_as_its_log_advises() -> Result<()> {
     moves(StoreKind::EtcdV2, StoreKind::Etcd).await
 }

@@ -6,7 +6,7 @@ use tests::{postgres, skip};
 
 use crate::usage::site::Site;
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(extended)]
 async fn it_is_restored_and_upgraded_from_version_to_version() -> Result<()> {
     let found = postgres::bin_dirs_of([13, 14, 17, 18]);
     let Ok(programs) = found.inspect_err(|error| skip::report(&error.to_string())) else { return Ok(()) };

@@ -11,17 +11,6 @@ use super::restore::{back_up, mark};
 use super::{EVERYTHING, UPGRADE, VOLUMES, amcheck, builder, eventually_all_have, eventually_logs, eventually_tidy, notes_of, start};
 use crate::sync::eventually_synchronous;
 
-on! { raft, Raft,
-    the_primarys_agent_before_the_commit_of_an_upgrade,
-    a_standby_in_an_upgrade,
-    a_standby_in_a_restore,
-}
-on! { etcd, Etcd,
-    the_primarys_agent_after_the_commit_of_an_upgrade,
-    the_primarys_node_in_an_upgrade,
-    the_primary_in_a_restore,
-}
-
 /// Who dies besides the tool. An agent returns at once, and a node after its member key has expired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Victim {
@@ -122,26 +111,36 @@ async fn in_restores(store: StoreKind, kills: &[(Victim, &str)]) -> Result<()> {
     Ok(())
 }
 
+#[scenario(ci(etcd), safety)]
+async fn the_primarys_agent_during_pg_upgrade(store: StoreKind) -> Result<()> {
+    in_upgrades(store, &[(PrimaryAgent, "running pg_upgrade")]).await
+}
+
+#[scenario(extended(raft))]
 async fn the_primarys_agent_before_the_commit_of_an_upgrade(store: StoreKind) -> Result<()> {
     let steps = ["stopping the primary", "running pg_upgrade", "installing", "committing", "preparing", "asking for", "beginning"];
     in_upgrades(store, &steps.map(|step| (PrimaryAgent, step))).await
 }
 
+#[scenario(extended(etcd))]
 async fn the_primarys_agent_after_the_commit_of_an_upgrade(store: StoreKind) -> Result<()> {
     let steps = ["updating the store", "adopting", "admitting", "releasing", "collecting statistics", "cleaning up"];
     in_upgrades(store, &steps.map(|step| (PrimaryAgent, step))).await
 }
 
+#[scenario(extended(etcd))]
 async fn the_primarys_node_in_an_upgrade(store: StoreKind) -> Result<()> {
     let kills = ["running pg_upgrade", "installing", "updating the store"].map(|step| (PrimaryNode, step));
     in_upgrades(store, &[&kills[..], &[(Tool, "running pg_upgrade")]].concat()).await
 }
 
+#[scenario(extended(raft))]
 async fn a_standby_in_an_upgrade(store: StoreKind) -> Result<()> {
     let kills = ["draining", "preparing", "stopping this standby", "linking", "adopting"].map(|step| (StandbyAgent, step));
     in_upgrades(store, &[&kills[..], &[(StandbyNode, "linking")]].concat()).await
 }
 
+#[scenario(extended(etcd))]
 async fn the_primary_in_a_restore(store: StoreKind) -> Result<()> {
     let before = ["preparing", "asking for", "beginning", "stopping the primary", "installing", "committing"];
     let after = ["updating the store", "adopting", "admitting", "releasing", "cleaning up"];
@@ -149,6 +148,7 @@ async fn the_primary_in_a_restore(store: StoreKind) -> Result<()> {
     in_restores(store, &Vec::from_iter(agents.chain([(PrimaryNode, "installing"), (PrimaryNode, "updating the store")]))).await
 }
 
+#[scenario(extended(raft))]
 async fn a_standby_in_a_restore(store: StoreKind) -> Result<()> {
     let steps = ["preparing", "draining", "stopping this standby", "undoing", "keeping the former", "renaming the former", "adopting"];
     in_restores(store, &[&steps.map(|step| (StandbyAgent, step))[..], &[(StandbyNode, "stopping this standby")]].concat()).await

@@ -2,6 +2,7 @@
 
 mod adopted;
 mod kills;
+mod released;
 mod restore;
 mod upgrade;
 
@@ -38,9 +39,13 @@ const VOLUMES: Extras = Extras { volumes: true, ..PLAIN };
 const ARCHIVE: Extras = Extras { archive: true, ..PLAIN };
 const EVERYTHING: Extras = Extras { volumes: true, archive: true };
 
-/// Debian's stable pgBackRest does not know PostgreSQL 18.
+/// Debian's stable pgBackRest does not know PostgreSQL 18, so a node that can be upgraded gets a newer one.
 fn backrest(node: &Node, arguments: &str) -> String {
-    format!("{}/pgbackrest/bin/{}", store_servers::directory().display(), pgbackrest::command(node, arguments))
+    let command = pgbackrest::command(node, arguments);
+    if node.settings()["quorate"]["bin_dirs"].is_null() {
+        return command;
+    }
+    format!("{}/pgbackrest/bin/{command}", store_servers::directory().display())
 }
 
 async fn shell(node: &Node, script: &str) -> Result<String> {
@@ -114,8 +119,9 @@ async fn major(node: &Node) -> Result<u32> {
 }
 
 async fn amcheck(cluster: &Cluster) -> Result<()> {
-    let programs = postgres::bin_dir_since(18)?;
     for node in cluster.nodes() {
+        // Version 13 has no `pg_amcheck`.
+        let programs = postgres::bin_dir_since(major(node).await?.max(14))?;
         let program = node.program(&programs.join("pg_amcheck"));
         let done = program.arguments(["--heapallindexed", &postgres::conninfo(node.postgres.address)]).run().await?;
         done.success().with_context(|| format!("pg_amcheck on {}", node.name))?;

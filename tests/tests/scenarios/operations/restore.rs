@@ -7,17 +7,9 @@ use tests::settings::Times;
 use tests::{Cluster, Node, StoreKind, postgres, skip};
 
 use super::{
-    ARCHIVE, EVERYTHING, amcheck, backrest, beside, builder, eventually_all_have, eventually_logs, eventually_tidy, leave, notes_of,
+    ARCHIVE, EVERYTHING, amcheck, backrest, beside, builder, eventually_all_have, eventually_logs, eventually_tidy, leave, major, notes_of,
     refused, returns_alone_and_is_reinitialized, shell, start,
 };
-
-on! { raft, Raft, each_kind_of_target_is_restored_and_the_former_data_stay, }
-on! { etcd, Etcd,
-    a_refused_or_aborted_restore_changes_nothing,
-    too_little_space_is_refused,
-    an_absent_member_never_leads,
-    the_former_data_serve_again_if_the_only_restored_copy_is_lost,
-}
 
 /// Takes a backup, and waits for the next second: pgBackRest compares times in seconds.
 pub(super) async fn back_up(cluster: &Cluster) -> Result<&Node> {
@@ -36,6 +28,30 @@ pub(super) async fn mark(primary: &Node, query: &str, note: &str) -> Result<Stri
     primary.execute(&format!("INSERT INTO notes VALUES ('{note}')")).await.map(|()| target)
 }
 
+/// With the system's own PostgreSQL and pgBackRest.
+#[scenario(ci(raft), safety)]
+async fn every_node_has_the_rows_of_the_target_time(store: StoreKind) -> Result<()> {
+    if crate::backup::lacks_pgbackrest() {
+        return Ok(());
+    }
+    let cluster = start(Cluster::builder().store(store).unhurried().dynamic(&json!({"synchronous_mode": true})), ARCHIVE).await?;
+    let primary = back_up(&cluster).await?;
+    let version = major(primary).await?;
+    primary.execute("INSERT INTO notes VALUES ('second')").await?;
+    let time = mark(primary, "SELECT now()", "third").await?;
+
+    cluster.ctl(&["restore", "demo", "--to-time", &time, "--force"]).await?.success()?;
+
+    eventually_all_have(&cluster, version, "first second").await?;
+    amcheck(&cluster).await?;
+    for node in cluster.nodes() {
+        ensure!(beside(node, "data.former-")?.len() == 1, "{} has not kept its former data", node.name);
+    }
+    cluster.finish_unchecked();
+    Ok(())
+}
+
+#[scenario(extended(raft))]
 async fn each_kind_of_target_is_restored_and_the_former_data_stay(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let cluster = start(builder, EVERYTHING).await?;
@@ -73,6 +89,7 @@ async fn each_kind_of_target_is_restored_and_the_former_data_stay(store: StoreKi
     Ok(())
 }
 
+#[scenario(extended(etcd))]
 async fn a_refused_or_aborted_restore_changes_nothing(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let cluster = start(builder.members(2), EVERYTHING).await?;
@@ -107,6 +124,7 @@ async fn a_refused_or_aborted_restore_changes_nothing(store: StoreKind) -> Resul
     Ok(())
 }
 
+#[scenario(extended(etcd))]
 async fn too_little_space_is_refused(store: StoreKind) -> Result<()> {
     if !nix::unistd::Uid::effective().is_root() {
         skip::report("a small file system, which only root can mount");
@@ -134,6 +152,7 @@ async fn too_little_space_is_refused(store: StoreKind) -> Result<()> {
     Ok(())
 }
 
+#[scenario(extended(etcd))]
 async fn an_absent_member_never_leads(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let cluster = start(builder.times(Times::steady()), ARCHIVE).await?;
@@ -147,6 +166,7 @@ async fn an_absent_member_never_leads(store: StoreKind) -> Result<()> {
 }
 
 /// The steps of "Losing the only new copy" in the manual.
+#[scenario(extended(etcd))]
 async fn the_former_data_serve_again_if_the_only_restored_copy_is_lost(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let cluster = start(builder.members(2).times(Times::steady()), ARCHIVE).await?;

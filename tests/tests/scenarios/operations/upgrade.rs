@@ -17,26 +17,6 @@ use super::{
 };
 use crate::sync::eventually_synchronous;
 
-on! { raft, Raft,
-    under_pgbench_no_transaction_fails_and_a_failover_follows,
-    a_kept_standby_is_the_way_back,
-    a_standby_that_is_behind_is_cloned,
-}
-on! { etcd, Etcd,
-    under_pgbench_no_transaction_fails_and_a_failover_follows,
-    the_checks_refuse_what_would_fail_and_change_nothing,
-    a_failure_during_the_hold_returns_to_the_old_version,
-    slow_steps_cause_no_failover_and_no_clone,
-    a_primary_that_cannot_undo_lets_a_standby_take_over,
-    an_absent_member_never_leads,
-    the_hook_switches_the_archive_and_old_backups_seed_no_standby,
-    a_patroni_member_is_refused,
-}
-on! { consul, Consul, the_typed_client_upgrades, }
-on! { zookeeper, ZooKeeper, the_typed_client_upgrades, }
-on! { etcd_v2, EtcdV2, the_typed_client_upgrades, }
-on! { kubernetes, Kubernetes, a_standby_that_is_behind_is_cloned, }
-
 /// The inode of a table's file on each node, which only a clone changes.
 async fn inodes(cluster: &Cluster) -> Result<Vec<u64>> {
     let path = cluster.leader().await?.ask("SELECT pg_relation_filepath('notes')").await?;
@@ -69,6 +49,7 @@ async fn under_load(cluster: &Cluster, work: impl Future<Output = Result<()>>) -
     Ok(())
 }
 
+#[scenario(ci(raft), extended(etcd))]
 async fn under_pgbench_no_transaction_fails_and_a_failover_follows(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     // The hold must outlast its own lease.
@@ -96,6 +77,7 @@ async fn under_pgbench_no_transaction_fails_and_a_failover_follows(store: StoreK
     Ok(())
 }
 
+#[scenario(extended(etcd))]
 async fn the_checks_refuse_what_would_fail_and_change_nothing(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let parameters = json!({"wal_level": "logical", "vacuum_defer_cleanup_age": 5});
@@ -126,6 +108,7 @@ async fn the_checks_refuse_what_would_fail_and_change_nothing(store: StoreKind) 
     Ok(())
 }
 
+#[scenario(extended(etcd))]
 async fn a_failure_during_the_hold_returns_to_the_old_version(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let cluster = start(builder.local(&json!({"quorate": {"upgrade_hook": "false"}})), VOLUMES).await?;
@@ -148,6 +131,7 @@ async fn a_failure_during_the_hold_returns_to_the_old_version(store: StoreKind) 
     Ok(())
 }
 
+#[scenario(extended(etcd))]
 async fn slow_steps_cause_no_failover_and_no_clone(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     // The shutdown and the hook each outlast `ttl`.
@@ -170,6 +154,7 @@ async fn slow_steps_cause_no_failover_and_no_clone(store: StoreKind) -> Result<(
     Ok(())
 }
 
+#[scenario(extended(etcd))]
 async fn a_primary_that_cannot_undo_lets_a_standby_take_over(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let hook = "sh -c 'test $QUORATE_NEW_VERSION = 15 || ! chmod a-w .'";
@@ -185,6 +170,7 @@ async fn a_primary_that_cannot_undo_lets_a_standby_take_over(store: StoreKind) -
     Ok(())
 }
 
+#[scenario(extended(raft, kubernetes))]
 async fn a_standby_that_is_behind_is_cloned(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let cluster = start(builder.dynamic(&json!({"synchronous_mode_strict": true})), VOLUMES).await?;
@@ -206,6 +192,7 @@ async fn a_standby_that_is_behind_is_cloned(store: StoreKind) -> Result<()> {
     Ok(())
 }
 
+#[scenario(extended(raft))]
 async fn a_kept_standby_is_the_way_back(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let cluster = start(builder, EVERYTHING).await?;
@@ -231,6 +218,7 @@ async fn a_kept_standby_is_the_way_back(store: StoreKind) -> Result<()> {
     Ok(())
 }
 
+#[scenario(extended(etcd))]
 async fn an_absent_member_never_leads(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let cluster = start(builder.times(Times::steady()), PLAIN).await?;
@@ -248,6 +236,7 @@ async fn an_absent_member_never_leads(store: StoreKind) -> Result<()> {
     Ok(())
 }
 
+#[scenario(extended(etcd))]
 async fn the_hook_switches_the_archive_and_old_backups_seed_no_standby(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let cluster = start(builder.members(2), ARCHIVE).await?;
@@ -277,6 +266,7 @@ async fn the_hook_switches_the_archive_and_old_backups_seed_no_standby(store: St
     Ok(())
 }
 
+#[scenario(extended(etcd))]
 async fn a_patroni_member_is_refused(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store).filter(|_| !skip::unless_patroni_is_there()) else { return Ok(()) };
     let cluster = start(builder.members(2).agent_of(1, Agent::Patroni), PLAIN).await?;
@@ -286,6 +276,7 @@ async fn a_patroni_member_is_refused(store: StoreKind) -> Result<()> {
     Ok(())
 }
 
+#[scenario(extended(etcd_v2, consul, zookeeper))]
 async fn the_typed_client_upgrades(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let cluster = start(builder.members(2).dynamic(&json!({"synchronous_mode": "quorum"})), PLAIN).await?;

@@ -7,9 +7,9 @@ use tests::poll::{self, PATIENCE};
 use tests::settings::Times;
 use tests::{Cluster, Loss, StoreKind};
 
-on!(etcd, Etcd, a_switchover_after_a_promotion_drill_loses_nothing, a_leader_that_is_renamed_in_pause_keeps_running,);
-
+/// Covered in CI by `a_switchover_after_a_promotion_drill_loses_only_the_test_writes`.
 /// Must hold: SAF23
+#[scenario(extended(etcd), safety)]
 async fn a_switchover_after_a_promotion_drill_loses_nothing(store: StoreKind) -> Result<()> {
     let no_repair = json!({"postgresql": {"use_pg_rewind": false}});
     let cluster = Cluster::builder().store(store).unhurried().dynamic(&no_repair).local(&no_repair).assemble().await?;
@@ -36,6 +36,7 @@ async fn a_switchover_after_a_promotion_drill_loses_nothing(store: StoreKind) ->
     Ok(())
 }
 
+#[scenario(ci(etcd), safety)]
 async fn a_leader_that_is_renamed_in_pause_keeps_running(store: StoreKind) -> Result<()> {
     let builder = Cluster::builder().store(store).members(2).times(Times::steady());
     let mut cluster = builder.dynamic(&json!({"synchronous_mode": true})).assemble().await?;

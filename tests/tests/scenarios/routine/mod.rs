@@ -15,22 +15,6 @@ use tests::{Cluster, Loss, Node, StoreKind, postgres, process, skip};
 use crate::availability::eventually_judged;
 use crate::store::eventually_has_read_the_store_for;
 
-on!(raft, Raft, empty_nodes_wait_for_a_partner_that_has_not_registered,);
-on!(
-    etcd,
-    Etcd,
-    a_restart_waits_for_a_session_a_standby_and_the_archiver,
-    a_restart_whose_shutdown_hangs_keeps_the_primary,
-    an_exiting_agent_waits_for_a_session_and_keeps_the_lock,
-    a_promotion_waits_for_restore_command,
-    a_primary_that_commits_survives_the_loss_of_the_agents_connections,
-    restarted_agents_leave_servers_with_slow_logins_running,
-    a_standby_with_a_temporary_slot_becomes_synchronous,
-    a_former_primary_keeps_a_failover_slot_that_nothing_synchronizes,
-    a_crash_does_not_kill_other_programs_in_the_data_directory,
-    a_copy_of_the_leaders_data_leads_a_new_synchronous_cluster,
-);
-
 const HANG_TIMEOUT: u64 = 4;
 /// Waits for as long as the file `slow` is in the node's directory.
 const SLOW_COMMAND: &str = "while test -e ../slow; do sleep 0.2; done";
@@ -54,6 +38,7 @@ async fn restart(node: &Node) -> Result<()> {
     Ok(())
 }
 
+#[scenario(ci(etcd), safety)]
 async fn a_restart_waits_for_a_session_a_standby_and_the_archiver(store: StoreKind) -> Result<()> {
     // The WAL sender must outlast the wait for the session, however slow the machine is.
     let parameters = json!({"archive_mode": "on", "archive_command": SLOW_COMMAND, "wal_sender_timeout": 0});
@@ -79,6 +64,7 @@ async fn a_restart_waits_for_a_session_a_standby_and_the_archiver(store: StoreKi
     cluster.finish(Loss::None).await
 }
 
+#[scenario(ci(etcd), safety)]
 async fn restarted_agents_leave_servers_with_slow_logins_running(store: StoreKind) -> Result<()> {
     let cluster = pair(store, json!({"ttl": 120})).await?;
     let postmasters = || cluster.nodes().iter().map(Node::postmaster).collect::<Vec<_>>();
@@ -110,6 +96,7 @@ async fn restarted_agents_leave_servers_with_slow_logins_running(store: StoreKin
     cluster.finish(Loss::None).await
 }
 
+#[scenario(ci(etcd), safety)]
 async fn a_restart_whose_shutdown_hangs_keeps_the_primary(store: StoreKind) -> Result<()> {
     let cluster = pair(store, json!({})).await?;
     let leader = cluster.leader().await?;
@@ -121,6 +108,7 @@ async fn a_restart_whose_shutdown_hangs_keeps_the_primary(store: StoreKind) -> R
     cluster.finish(Loss::None).await
 }
 
+#[scenario(ci(etcd), safety)]
 async fn an_exiting_agent_waits_for_a_session_and_keeps_the_lock(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).members(2).times(Times::steady()).start().await?;
     let old = cluster.leader().await?;
@@ -141,6 +129,7 @@ async fn an_exiting_agent_waits_for_a_session_and_keeps_the_lock(store: StoreKin
     cluster.finish(Loss::None).await
 }
 
+#[scenario(ci(etcd), safety)]
 async fn a_promotion_waits_for_restore_command(store: StoreKind) -> Result<()> {
     let cluster = pair(store, json!({"postgresql": {"recovery_conf": {"restore_command": format!("{SLOW_COMMAND}; exit 1")}}})).await?;
     let old = cluster.leader().await?;
@@ -154,6 +143,7 @@ async fn a_promotion_waits_for_restore_command(store: StoreKind) -> Result<()> {
     cluster.finish(Loss::None).await
 }
 
+#[scenario(ci(etcd), safety)]
 async fn a_primary_that_commits_survives_the_loss_of_the_agents_connections(store: StoreKind) -> Result<()> {
     let cluster = pair(store, json!({})).await?;
     let leader = cluster.leader().await?;
@@ -169,6 +159,7 @@ async fn a_primary_that_commits_survives_the_loss_of_the_agents_connections(stor
     cluster.finish(Loss::None).await
 }
 
+#[scenario(ci(etcd), safety)]
 async fn a_standby_with_a_temporary_slot_becomes_synchronous(store: StoreKind) -> Result<()> {
     let postgresql = json!({"use_slots": false, "parameters": {"wal_receiver_create_temp_slot": "on"}});
     let cluster = pair(store, json!({"synchronous_mode": true, "postgresql": postgresql})).await?;
@@ -180,6 +171,7 @@ async fn a_standby_with_a_temporary_slot_becomes_synchronous(store: StoreKind) -
     cluster.finish(Loss::None).await
 }
 
+#[scenario(ci(etcd), safety)]
 async fn a_former_primary_keeps_a_failover_slot_that_nothing_synchronizes(store: StoreKind) -> Result<()> {
     let Ok(bin_dir) = postgres::bin_dir_since(17).inspect_err(|lacking| skip::report(&lacking.to_string())) else { return Ok(()) };
     let logical = json!({"postgresql": {"parameters": {"wal_level": "logical"}}});
@@ -195,6 +187,7 @@ async fn a_former_primary_keeps_a_failover_slot_that_nothing_synchronizes(store:
     cluster.finish(Loss::None).await
 }
 
+#[scenario(ci(etcd), safety)]
 async fn a_crash_does_not_kill_other_programs_in_the_data_directory(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).members(1).unhurried().start().await?;
     let node = cluster.leader().await?;
@@ -209,6 +202,7 @@ async fn a_crash_does_not_kill_other_programs_in_the_data_directory(store: Store
     cluster.finish(Loss::None).await
 }
 
+#[scenario(ci(etcd), safety)]
 async fn a_copy_of_the_leaders_data_leads_a_new_synchronous_cluster(store: StoreKind) -> Result<()> {
     let cluster = pair(store, json!({"synchronous_mode": true})).await?;
     let old = cluster.leader().await?;
@@ -233,6 +227,8 @@ async fn a_copy_of_the_leaders_data_leads_a_new_synchronous_cluster(store: Store
     cluster.finish(Loss::None).await
 }
 
+/// Covered in CI by `a_bootstrap_waits_for_members_with_data_and_for_unregistered_raft_partners`.
+#[scenario(extended(raft), safety)]
 async fn empty_nodes_wait_for_a_partner_that_has_not_registered(store: StoreKind) -> Result<()> {
     let trusting = json!({"postgresql": {"pg_hba": ["local all all trust", "host all,replication all 127.0.0.0/8 trust"]}});
     let mut cluster = Cluster::builder().store(store).unhurried().local(&trusting).assemble().await?;

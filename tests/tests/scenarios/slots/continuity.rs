@@ -12,19 +12,11 @@ use crate::pause::eventually_known;
 use crate::store::eventually_has_read_the_store_for;
 use crate::usage::check::{finds, is_sound};
 
-on!(
-    etcd,
-    Etcd,
-    an_invalidated_slot_stays_invalid_until_an_operator_drops_it,
-    a_slot_that_the_new_primary_never_received_is_not_created,
-    a_switchover_to_a_new_replica_waits_for_its_slot_and_keeps_pending_changes,
-    only_a_valid_entry_changes_an_existing_slot,
-    only_a_failover_leaves_wal_positions_unused_for_a_consumer_that_is_ahead,
-);
-
 const PATRONI: &str = "Patroni recreates the slot";
 
+/// Covered in CI by `an_operator_gets_a_new_slot_by_dropping_it_or_by_removing_its_entry_for_a_while`.
 /// Must hold: quorate_logical_slots_lost
+#[scenario(extended(etcd), safety)]
 async fn an_invalidated_slot_stays_invalid_until_an_operator_drops_it(store: StoreKind) -> Result<()> {
     if skip::unless_quorate(PATRONI)? {
         return Ok(());
@@ -52,6 +44,8 @@ async fn an_invalidated_slot_stays_invalid_until_an_operator_drops_it(store: Sto
     cluster.finish(Loss::None).await
 }
 
+/// Covered in CI by `a_primary_creates_only_a_slot_that_has_never_existed`.
+#[scenario(extended(etcd), safety)]
 async fn a_slot_that_the_new_primary_never_received_is_not_created(store: StoreKind) -> Result<()> {
     if skip::unless_quorate(PATRONI)? {
         return Ok(());
@@ -78,7 +72,9 @@ async fn a_slot_that_the_new_primary_never_received_is_not_created(store: StoreK
     cluster.finish(Loss::UnreplicatedTail(PATIENCE)).await
 }
 
+/// Covered in CI by `without_such_a_candidate_a_switchover_waits_and_is_then_refused_with_the_reason`.
 /// Must hold: quorate_logical_slots_unusable
+#[scenario(extended(etcd), safety)]
 async fn a_switchover_to_a_new_replica_waits_for_its_slot_and_keeps_pending_changes(store: StoreKind) -> Result<()> {
     if skip::unless_quorate("Patroni's copy of the slot lacks its WAL")? {
         return Ok(());
@@ -113,6 +109,8 @@ async fn a_switchover_to_a_new_replica_waits_for_its_slot_and_keeps_pending_chan
     cluster.finish(Loss::None).await
 }
 
+/// Covered in CI by `a_mistake_in_the_configuration_drops_nothing_and_the_slots_keep_advancing`.
+#[scenario(extended(etcd), safety)]
 async fn only_a_valid_entry_changes_an_existing_slot(store: StoreKind) -> Result<()> {
     if skip::unless_quorate(PATRONI)? {
         return Ok(());
@@ -151,6 +149,7 @@ async fn only_a_valid_entry_changes_an_existing_slot(store: StoreKind) -> Result
     cluster.finish(Loss::None).await
 }
 
+#[scenario(ci(etcd), safety)]
 async fn only_a_failover_leaves_wal_positions_unused_for_a_consumer_that_is_ahead(store: StoreKind) -> Result<()> {
     if skip::unless_quorate("Patroni reuses the positions")? {
         return Ok(());

@@ -17,16 +17,6 @@ use crate::pause::eventually_known;
 use crate::store::eventually_has_read_the_store_for;
 
 // What is done about slots does not depend on the store.
-on!(
-    etcd,
-    Etcd,
-    a_consumer_of_a_permanent_logical_slot_loses_no_change_in_a_switchover_and_a_failover,
-    a_permanent_physical_slot_moves_on_replicas_with_the_one_on_the_leader,
-    the_slot_of_an_absent_member_is_kept_for_its_time_and_dropped_then,
-    an_unknown_slot_is_dropped_and_one_that_is_to_be_ignored_is_kept,
-    a_wiped_configuration_drops_no_slot,
-    a_slot_that_postgresql_itself_fails_over_is_left_to_it,
-);
 
 /// The slot that the tests decode from, and how changes reach it soon.
 fn decoding() -> Value {
@@ -123,6 +113,7 @@ async fn eventually_decoded(cluster: &Cluster, leader: &Node, decoded: &mut BTre
 }
 
 /// Must hold: P14-6
+#[scenario(ci(etcd), safety, versions)]
 async fn a_consumer_of_a_permanent_logical_slot_loses_no_change_in_a_switchover_and_a_failover(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).times(Times::steady()).dynamic(&decoding()).start().await?;
     let first = cluster.leader().await?;
@@ -173,6 +164,7 @@ async fn a_consumer_of_a_permanent_logical_slot_loses_no_change_in_a_switchover_
     cluster.finish(Loss::SUDDEN_DEATH).await
 }
 
+#[scenario(extended(etcd))]
 async fn a_permanent_physical_slot_moves_on_replicas_with_the_one_on_the_leader(store: StoreKind) -> Result<()> {
     let settings = json!({"slots": {"ps": {"type": "physical"}}});
     let cluster = Cluster::builder().store(store).unhurried().dynamic(&settings).start().await?;
@@ -206,6 +198,7 @@ async fn a_permanent_physical_slot_moves_on_replicas_with_the_one_on_the_leader(
 }
 
 /// Must hold: P14-3, SAF21
+#[scenario(extended(etcd))]
 async fn the_slot_of_an_absent_member_is_kept_for_its_time_and_dropped_then(store: StoreKind) -> Result<()> {
     let time = Duration::from_secs(20);
     let settings = json!({"member_slots_ttl": format!("{}s", time.as_secs())});
@@ -244,6 +237,7 @@ async fn the_slot_of_an_absent_member_is_kept_for_its_time_and_dropped_then(stor
 }
 
 /// Must hold: P14-5, SAF21
+#[scenario(extended(etcd))]
 async fn an_unknown_slot_is_dropped_and_one_that_is_to_be_ignored_is_kept(store: StoreKind) -> Result<()> {
     let ignored = json!({"ignore_slots": [{"name": "theirs", "type": "physical"}]});
     let cluster = Cluster::builder().store(store).unhurried().dynamic(&ignored).start().await?;
@@ -274,6 +268,7 @@ async fn an_unknown_slot_is_dropped_and_one_that_is_to_be_ignored_is_kept(store:
 }
 
 /// Must hold: case 12, C1-13
+#[scenario(extended(etcd))]
 async fn a_wiped_configuration_drops_no_slot(store: StoreKind) -> Result<()> {
     let settings = json!({"slots": {"ps": null}, "ignore_slots": [{"name": "theirs"}]});
     let cluster = Cluster::builder().store(store).unhurried().dynamic(&settings).start().await?;
@@ -308,6 +303,7 @@ async fn a_wiped_configuration_drops_no_slot(store: StoreKind) -> Result<()> {
 }
 
 /// Must hold: P14-7
+#[scenario(extended(etcd))]
 async fn a_slot_that_postgresql_itself_fails_over_is_left_to_it(store: StoreKind) -> Result<()> {
     let bin_dir = match postgres::bin_dir_since(17) {
         Ok(bin_dir) => bin_dir,

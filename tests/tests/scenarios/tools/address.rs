@@ -21,7 +21,7 @@ const HOSTS: [u8; 3] = [1, 2, store_servers::network::SERVERS];
 const AS_ROOT: &str = "/run/as-root";
 
 /// Must hold: D3
-#[test]
+#[scenario(extended)]
 fn an_address_follows_the_leader_by_keepalived_and_by_callback() -> Result<()> {
     let programs = [("keepalived", "keepalived"), ("curl", "curl"), ("arping", "iputils-arping"), ("nft", "nftables")];
     if skip::unless_there(StoreKind::Etcd)? || unless_installed(&programs) {

@@ -15,11 +15,7 @@ use tests::{Agent, Cluster, Loss, Node, StoreKind, agents};
 
 use super::unless_installed;
 
-on_every_store! {
-    every_store: [an_agent_upgrade_keeps_the_server_the_lock_and_the_guard,]
-    etcd_and_raft: [a_rolling_restart_and_an_agent_upgrade_fail_no_transaction, a_rolling_restart_stops_at_a_failure_and_resumes,]
-}
-
+#[scenario(extended(etcd, raft))]
 async fn a_rolling_restart_and_an_agent_upgrade_fail_no_transaction(store: StoreKind) -> Result<()> {
     if unless_installed(&[("pgbouncer", "pgbouncer")]) {
         return Ok(());
@@ -60,7 +56,7 @@ async fn a_rolling_restart_and_an_agent_upgrade_fail_no_transaction(store: Store
 }
 
 /// The other nodes reconnect to a restarted voter only after a backoff.
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(extended)]
 async fn an_agent_upgrade_waits_for_a_voter_that_has_just_returned() -> Result<()> {
     let mut cluster = Cluster::builder().store(StoreKind::Raft).unhurried().start_led_by_the_first().await?;
     cluster.begin_checking().await?;
@@ -86,6 +82,7 @@ async fn eventually_pending(cluster: &Cluster) -> Result<()> {
     .await
 }
 
+#[scenario(extended(etcd, raft))]
 async fn a_rolling_restart_stops_at_a_failure_and_resumes(store: StoreKind) -> Result<()> {
     let mut cluster = Cluster::builder().store(store).unhurried().start_led_by_the_first().await?;
     cluster.begin_checking().await?;
@@ -119,6 +116,7 @@ async fn a_rolling_restart_stops_at_a_failure_and_resumes(store: StoreKind) -> R
 }
 
 /// Must hold: POST /upgrade
+#[scenario(ci(raft), extended(etcd, other_stores))]
 async fn an_agent_upgrade_keeps_the_server_the_lock_and_the_guard(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).times(Times::steady()).start().await?;
     let leader = cluster.leader().await?;

@@ -21,9 +21,7 @@ const HEALTH_CHECK: &str = "/{condition}";
 const PAGE_FILE: &str = "/ui/{file}";
 const FUTURE: &str = "2100-01-01T00:00:00Z";
 
-on!(raft, Raft, every_described_operation_responds_as_described,);
-
-#[tokio::test]
+#[scenario(extended, no_cluster)]
 async fn the_description_is_valid_openapi() -> Result<()> {
     assert_eq!(description()?["info"]["version"], env!("CARGO_PKG_VERSION"));
     let Some(validator) = validator("openapi-spec-validator") else { return Ok(()) };
@@ -35,7 +33,7 @@ async fn the_description_is_valid_openapi() -> Result<()> {
     Ok(())
 }
 
-#[test]
+#[scenario(ci, no_cluster)]
 fn the_description_has_exactly_the_routes_of_the_router() -> Result<()> {
     let first_segment = |path: &str| path.split('/').nth(1).unwrap_or_default().to_owned();
     let operations = operations(&description()?);
@@ -48,6 +46,7 @@ fn the_description_has_exactly_the_routes_of_the_router() -> Result<()> {
     Ok(())
 }
 
+#[scenario(extended(raft))]
 async fn every_described_operation_responds_as_described(store: StoreKind) -> Result<()> {
     let Some(validator) = validator("check-jsonschema") else { return Ok(()) };
     let (username, password) = CREDENTIALS;

@@ -16,10 +16,7 @@ use super::{example, exchange, installed_server, project_file, with_nodes_of, wr
 
 const ALERTS: &str = "packaging/monitoring/alerts.yml";
 
-on!(etcd, Etcd, prometheus_reads_the_metrics_and_its_alarms_know_when_nobody_leads,);
-on!(raft, Raft, every_dashboard_query_returns_data_and_real_faults_raise_their_alerts,);
-
-#[tokio::test]
+#[scenario(extended, no_cluster)]
 async fn the_alert_rules_pass_their_tests() -> Result<()> {
     let (rules, cases) = (project_file(ALERTS)?, project_file("packaging/monitoring/alerts.test.yml")?);
     let page = project_file("docs/around/prometheus.md")?;
@@ -37,6 +34,7 @@ async fn the_alert_rules_pass_their_tests() -> Result<()> {
 }
 
 /// Must hold: D1
+#[scenario(extended(etcd))]
 async fn prometheus_reads_the_metrics_and_its_alarms_know_when_nobody_leads(store: StoreKind) -> Result<()> {
     let Some((server, promtool)) = programs() else { return Ok(()) };
     let cluster = Cluster::builder().store(store).members(1).start().await?;
@@ -62,6 +60,7 @@ async fn prometheus_reads_the_metrics_and_its_alarms_know_when_nobody_leads(stor
     Ok(())
 }
 
+#[scenario(extended(raft))]
 async fn every_dashboard_query_returns_data_and_real_faults_raise_their_alerts(store: StoreKind) -> Result<()> {
     let Some((server, promtool)) = programs() else { return Ok(()) };
     let cluster = Cluster::builder().store(store).unhurried().start().await?;

@@ -20,24 +20,12 @@ use tokio_postgres::config::TargetSessionAttrs;
 
 use super::unless_installed;
 
-on_every_store! {
-    every_store: [planned_stops_of_the_primary_fail_no_transaction,]
-}
-on!(
-    with_etcd,
-    Etcd,
-    the_successor_of_a_router_killed_at_any_step_resumes,
-    a_router_resumes_by_the_deadline_if_an_agent_is_killed_at_any_step,
-    a_pause_of_the_operator_is_never_resumed,
-    a_hold_during_a_server_login_does_not_count_as_a_failed_login,
-    a_failover_drops_old_connections_and_a_store_outage_keeps_the_route,
-);
-
 fn lacks_pgbouncer() -> bool {
     unless_installed(&[("pgbouncer", "pgbouncer")])
 }
 
 /// One PgBouncer has its own router process, and one the router inside an agent.
+#[scenario(ci(raft), extended(etcd, other_stores))]
 async fn planned_stops_of_the_primary_fail_no_transaction(store: StoreKind) -> Result<()> {
     if lacks_pgbouncer() {
         return Ok(());
@@ -78,6 +66,7 @@ async fn planned_stops_of_the_primary_fail_no_transaction(store: StoreKind) -> R
     cluster.finish(Loss::None).await
 }
 
+#[scenario(ci(etcd), safety)]
 async fn the_successor_of_a_router_killed_at_any_step_resumes(store: StoreKind) -> Result<()> {
     if lacks_pgbouncer() {
         return Ok(());
@@ -105,6 +94,8 @@ async fn the_successor_of_a_router_killed_at_any_step_resumes(store: StoreKind) 
     cluster.finish(Loss::None).await
 }
 
+/// Covered in CI by `a_hold_ends_when_a_primary_accepts_writes_or_its_lease_expires`.
+#[scenario(extended(etcd), safety)]
 async fn a_router_resumes_by_the_deadline_if_an_agent_is_killed_at_any_step(store: StoreKind) -> Result<()> {
     if lacks_pgbouncer() {
         return Ok(());
@@ -126,6 +117,8 @@ async fn a_router_resumes_by_the_deadline_if_an_agent_is_killed_at_any_step(stor
     cluster.finish(Loss::SUDDEN_DEATH).await
 }
 
+/// Covered in CI by `every_state_of_pgbouncer_has_a_step_towards_the_wanted_one`.
+#[scenario(extended(etcd), safety)]
 async fn a_pause_of_the_operator_is_never_resumed(store: StoreKind) -> Result<()> {
     if lacks_pgbouncer() {
         return Ok(());
@@ -155,6 +148,7 @@ async fn a_pause_of_the_operator_is_never_resumed(store: StoreKind) -> Result<()
     cluster.finish(Loss::None).await
 }
 
+#[scenario(ci(etcd), safety)]
 async fn a_hold_during_a_server_login_does_not_count_as_a_failed_login(store: StoreKind) -> Result<()> {
     if lacks_pgbouncer() {
         return Ok(());
@@ -195,6 +189,7 @@ async fn a_hold_during_a_server_login_does_not_count_as_a_failed_login(store: St
     cluster.finish(Loss::None).await
 }
 
+#[scenario(ci(etcd), safety)]
 async fn a_failover_drops_old_connections_and_a_store_outage_keeps_the_route(store: StoreKind) -> Result<()> {
     if lacks_pgbouncer() {
         return Ok(());

@@ -13,12 +13,11 @@ use tokio::time::timeout;
 
 use super::{Way, eventually_lead_there, example, exchange, login, program, unless_installed, with_nodes_of, write};
 
-on!(etcd, Etcd, clients_follow_the_leader_through_haproxy_pgbouncer_and_libpq,);
-
 /// The host number of what stands between clients and cluster.
 const PROXIES: u8 = 90;
 
 /// Must hold: D2, D3, J1, J2
+#[scenario(extended(etcd))]
 async fn clients_follow_the_leader_through_haproxy_pgbouncer_and_libpq(store: StoreKind) -> Result<()> {
     let programs =
         [("haproxy", "haproxy"), ("pgbouncer", "pgbouncer"), ("etcdctl", "etcd-client"), ("jq", "jq"), ("pgbench", "postgresql")];

@@ -14,8 +14,6 @@ use tests::{Cluster, Node, StoreKind, settings, skip};
 
 use super::installed;
 
-on!(etcd, Etcd, under_systemd_postgresql_outlives_an_agent_that_crashes_and_ends_with_the_service,);
-
 /// What the unit waits for, and this small machine has nothing of.
 const TARGETS: [&str; 3] = ["sysinit.target", "basic.target", "shutdown.target"];
 
@@ -26,6 +24,7 @@ struct Machine<'a> {
     manager: Pid,
 }
 
+#[scenario(extended(etcd))]
 async fn under_systemd_postgresql_outlives_an_agent_that_crashes_and_ends_with_the_service(store: StoreKind) -> Result<()> {
     if !nix::unistd::Uid::effective().is_root() || !Path::new("/lib/systemd/systemd").exists() {
         skip::report("systemd, installed and not necessarily running, which only root can start");

@@ -10,18 +10,6 @@ use tests::poll::{self, PATIENCE};
 use tests::settings::{self, Times};
 use tests::{Cluster, Link, Loss, Node, StoreKind, process, skip};
 
-on!(raft, Raft, the_predicted_successor_takes_over_and_the_store_is_judged, a_typo_disables_nothing_and_an_unfit_successor_is_found,);
-on!(
-    etcd,
-    Etcd,
-    wrong_settings_and_logins_are_found,
-    accumulating_wal_and_a_full_disk_are_found,
-    impaired_members_are_found,
-    a_standby_that_cannot_be_promoted_still_counts_for_the_quorum,
-    a_standby_that_ignores_reloads_succeeds_only_outside_strict_mode,
-    impaired_links_and_a_thin_lease_margin_are_found,
-);
-
 /// The report, after checking that the exit status matches it.
 async fn check(cluster: &Cluster) -> Result<Value> {
     let finished = cluster.ctl(&["check", "--format", "json"]).await?;
@@ -76,6 +64,7 @@ async fn write_wal(primary: &Node, mebibytes: u32) -> Result<()> {
 }
 
 /// Must hold: quorate_eligible_successors, quorate_fencing_armed
+#[scenario(extended(raft))]
 async fn the_predicted_successor_takes_over_and_the_store_is_judged(store: StoreKind) -> Result<()> {
     // The primary has no WAL sender to spare for a probe.
     let dynamic = json!({"synchronous_mode": true, "postgresql": {"parameters": {"max_wal_senders": 3}}});
@@ -118,6 +107,7 @@ async fn the_predicted_successor_takes_over_and_the_store_is_judged(store: Store
     cluster.finish(Loss::None).await
 }
 
+#[scenario(extended(etcd))]
 async fn a_standby_that_cannot_be_promoted_still_counts_for_the_quorum(store: StoreKind) -> Result<()> {
     let dynamic = json!({"synchronous_mode": "quorum"});
     let mut cluster = Cluster::builder().store(store).times(Times::steady()).dynamic(&dynamic).start_led_by_the_first().await?;
@@ -139,6 +129,7 @@ async fn a_standby_that_cannot_be_promoted_still_counts_for_the_quorum(store: St
     cluster.finish(Loss::None).await
 }
 
+#[scenario(extended(etcd))]
 async fn a_standby_that_ignores_reloads_succeeds_only_outside_strict_mode(store: StoreKind) -> Result<()> {
     let dynamic = json!({"synchronous_mode": "quorum", "synchronous_mode_strict": true});
     let cluster = Cluster::builder().store(store).members(2).times(Times::steady()).dynamic(&dynamic).start().await?;
@@ -164,6 +155,7 @@ async fn a_standby_that_ignores_reloads_succeeds_only_outside_strict_mode(store:
 }
 
 /// Must hold: quorate_rejected_settings
+#[scenario(ci(raft))]
 async fn a_typo_disables_nothing_and_an_unfit_successor_is_found(store: StoreKind) -> Result<()> {
     let dynamic = json!({"synchronous_mode": true, "postgresql": {"use_slots": false, "parameters": {"wal_level": "logical"}}});
     let cluster = Cluster::builder().store(store).times(Times::steady()).dynamic(&dynamic).start().await?;
@@ -230,6 +222,7 @@ async fn a_typo_disables_nothing_and_an_unfit_successor_is_found(store: StoreKin
     cluster.finish(Loss::None).await
 }
 
+#[scenario(extended(etcd))]
 async fn wrong_settings_and_logins_are_found(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).members(2).unhurried().dynamic(&json!({"synchronous_mode": true})).start().await?;
     let leader = cluster.leader().await?;
@@ -286,6 +279,7 @@ async fn wrong_settings_and_logins_are_found(store: StoreKind) -> Result<()> {
     Ok(())
 }
 
+#[scenario(extended(etcd))]
 async fn accumulating_wal_and_a_full_disk_are_found(store: StoreKind) -> Result<()> {
     if !nix::unistd::Uid::effective().is_root() {
         skip::report("a small file system, which only root can mount");
@@ -317,6 +311,7 @@ async fn accumulating_wal_and_a_full_disk_are_found(store: StoreKind) -> Result<
     Ok(())
 }
 
+#[scenario(extended(etcd))]
 async fn impaired_members_are_found(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).members(2).unhurried().start().await?;
     let leader = cluster.leader().await?;
@@ -357,6 +352,7 @@ async fn impaired_members_are_found(store: StoreKind) -> Result<()> {
     Ok(())
 }
 
+#[scenario(extended(etcd))]
 async fn impaired_links_and_a_thin_lease_margin_are_found(store: StoreKind) -> Result<()> {
     let times = Times { retry_timeout: Duration::from_secs(14), ..Times::unhurried() };
     let cluster = Cluster::builder().store(store).times(times).with_links().dynamic(&json!({"failsafe_mode": true}));

@@ -10,15 +10,6 @@ use tokio::time::timeout;
 
 use crate::store::eventually_has_read_the_store_for;
 
-on_every_store! {
-    every_store: [
-        the_primary_moves_back_to_the_preferred_member,
-    ]
-    etcd_and_raft: [
-        every_operation_runs_to_its_end,
-    ]
-}
-
 async fn next_leader(changes: &mut Changes, old: &Node, new: &Node, reason: Reason) -> Result<()> {
     loop {
         if let Some(change) = timeout(PATIENCE, changes.next()).await?.context("the stream has ended")??.leader {
@@ -89,6 +80,7 @@ pub(crate) async fn operate(cluster: &Cluster, reloaded: Reloaded) -> Result<()>
     next_leader(&mut changes, a, b, Reason::Switchover).await
 }
 
+#[scenario(extended(etcd, raft))]
 async fn every_operation_runs_to_its_end(store: StoreKind) -> Result<()> {
     if skip::unless_quorate("`interop` runs this on Patroni")? {
         return Ok(());
@@ -123,6 +115,7 @@ async fn every_operation_runs_to_its_end(store: StoreKind) -> Result<()> {
     cluster.finish(Loss::SUDDEN_DEATH).await
 }
 
+#[scenario(ci(raft), extended(etcd, other_stores))]
 async fn the_primary_moves_back_to_the_preferred_member(store: StoreKind) -> Result<()> {
     if skip::unless_quorate("it is about our own crate")? {
         return Ok(());

@@ -5,15 +5,7 @@ use serde_json::Value;
 use tests::poll::{self, PATIENCE};
 use tests::{Cluster, Loss, StoreKind};
 
-on_every_store! {
-    every_store: [
-        the_control_tool_shows_changes_and_removes_a_cluster,
-    ]
-    etcd_and_raft: [
-        the_control_tool_lists_every_member_with_its_role_and_state,
-    ]
-}
-
+#[scenario(extended(etcd, raft))]
 async fn the_control_tool_lists_every_member_with_its_role_and_state(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
     let leader = cluster.leader().await?;
@@ -35,6 +27,7 @@ async fn the_control_tool_lists_every_member_with_its_role_and_state(store: Stor
 }
 
 /// Must hold: E3
+#[scenario(extended(etcd, raft, other_stores))]
 async fn the_control_tool_shows_changes_and_removes_a_cluster(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).members(1).start().await?;
     let node = cluster.leader().await?;

@@ -53,7 +53,7 @@ impl Demo {
     }
 }
 
-#[tokio::test]
+#[scenario(extended)]
 async fn it_stays_up_after_the_failover_until_it_is_interrupted() -> Result<()> {
     let mut demo = Demo::start(&[]).await?;
     demo.line_with("all three nodes have all").await?;
@@ -66,7 +66,7 @@ async fn it_stays_up_after_the_failover_until_it_is_interrupted() -> Result<()> 
     demo.ensure_cleaned_up()
 }
 
-#[tokio::test]
+#[scenario(extended)]
 async fn it_runs_once_on_etcd() -> Result<()> {
     if skip::unless_there(StoreKind::Etcd)? {
         return Ok(());
@@ -77,7 +77,7 @@ async fn it_runs_once_on_etcd() -> Result<()> {
     demo.ensure_cleaned_up()
 }
 
-#[tokio::test]
+#[scenario(ci)]
 async fn it_cleans_up_after_sigkill_and_spares_other_processes_in_its_directory() -> Result<()> {
     let mut demo = Demo::start(&["--once"]).await?;
     demo.line_with("is the primary").await?;
@@ -93,7 +93,7 @@ async fn it_cleans_up_after_sigkill_and_spares_other_processes_in_its_directory(
     demo.ensure_cleaned_up()
 }
 
-#[tokio::test]
+#[scenario(ci, no_cluster)]
 async fn it_names_the_missing_server_program() -> Result<()> {
     let output = Command::new(Agent::Quorate.daemon()?).args(["demo", "--bin-dir", "/etc"]).output().await?;
     let message = String::from_utf8_lossy(&output.stderr);

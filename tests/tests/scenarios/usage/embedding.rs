@@ -5,12 +5,7 @@ use tests::agents::beside_us;
 use tests::poll::{self, PATIENCE};
 use tests::{Cluster, Loss, Node, StoreKind, skip};
 
-on_every_store! {
-    every_store: [
-        a_program_with_an_agent_in_it_does_its_own_work_where_the_primary_is,
-    ]
-}
-
+#[scenario(extended(etcd, raft, other_stores))]
 async fn a_program_with_an_agent_in_it_does_its_own_work_where_the_primary_is(store: StoreKind) -> Result<()> {
     if skip::unless_quorate("it is about our own crate")? {
         return Ok(());

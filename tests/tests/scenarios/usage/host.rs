@@ -34,7 +34,7 @@ async fn eventually_stopped(node: &Node, ending: &str) -> Result<()> {
     .await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(ci, safety)]
 async fn a_host_that_ends_abruptly_fences_its_primary_and_loses_no_row() -> Result<()> {
     let Some(cluster) = hosted(StoreKind::Etcd, 2).await? else { return Ok(()) };
     for ending in ["error", "panic", "exit", "runtime", "background"] {
@@ -55,7 +55,7 @@ async fn a_host_that_ends_abruptly_fences_its_primary_and_loses_no_row() -> Resu
     cluster.finish(Loss::None).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(ci, safety)]
 async fn a_host_that_exits_kills_a_primary_that_ignores_its_signals() -> Result<()> {
     let Some(cluster) = hosted(StoreKind::Etcd, 1).await? else { return Ok(()) };
     let node = cluster.leader().await?;
@@ -68,7 +68,7 @@ async fn a_host_that_exits_kills_a_primary_that_ignores_its_signals() -> Result<
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(ci, safety)]
 async fn a_host_that_ends_abruptly_leaves_a_standby_and_a_paused_primary_running() -> Result<()> {
     let Some(cluster) = hosted(StoreKind::Etcd, 2).await? else { return Ok(()) };
     let leader = cluster.leader().await?;
@@ -95,7 +95,7 @@ async fn a_host_that_ends_abruptly_leaves_a_standby_and_a_paused_primary_running
     cluster.finish(Loss::None).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(ci, safety)]
 async fn a_dropped_or_cancelled_agent_stops_and_frees_its_ports() -> Result<()> {
     let Some(cluster) = hosted(StoreKind::Raft, 1).await? else { return Ok(()) };
     let node = cluster.leader().await?;
@@ -116,7 +116,7 @@ async fn a_dropped_or_cancelled_agent_stops_and_frees_its_ports() -> Result<()> 
     cluster.finish(Loss::None).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(ci, safety)]
 async fn a_dropped_agent_keeps_running_while_the_host_has_its_handle() -> Result<()> {
     let Some(cluster) = hosted(StoreKind::Raft, 3).await? else { return Ok(()) };
     for node in cluster.nodes() {

@@ -10,7 +10,7 @@ fn blocks<'a>(page: &'a str, heading: &str) -> Result<Vec<&'a str>> {
     Ok(section.split("```sh\n").skip(1).filter_map(|block| block.split("```").next()).collect())
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(ci)]
 async fn the_quick_start_of_the_readme_runs_as_written() -> Result<()> {
     let Some(site) = Site::open(&[])? else { return Ok(()) };
     let script = blocks(include_str!("../../../../README.md"), "Quick start")?.join("quoratectl check; quoratectl history\n");
@@ -20,7 +20,7 @@ async fn the_quick_start_of_the_readme_runs_as_written() -> Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(extended)]
 async fn the_tutorial_runs_as_written() -> Result<()> {
     let Some(site) = Site::open(&[])? else { return Ok(()) };
     let steps = (1..=5).map(|step| blocks(include_str!("../../../../docs/quick-start.md"), &format!("{step}. ")));
@@ -30,7 +30,7 @@ async fn the_tutorial_runs_as_written() -> Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(ci, versions)]
 async fn copied_directories_form_a_secure_cluster_that_can_grow() -> Result<()> {
     let Some(site) = Site::open(&[1, 2, 3, 4])? else { return Ok(()) };
     let deploy = async |host: u8| {
@@ -61,7 +61,7 @@ async fn copied_directories_form_a_secure_cluster_that_can_grow() -> Result<()> 
     site.until("whole 3").await.map(drop)
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(extended)]
 async fn passwords_and_certificates_change_under_writes_through_a_router() -> Result<()> {
     let Some(site) = Site::open(&[])? else { return Ok(()) };
     site.run(
@@ -112,7 +112,7 @@ async fn passwords_and_certificates_change_under_writes_through_a_router() -> Re
     site.run("[ ! -s failures.log ]; [ -s acknowledged ]; [ $(sql 'SELECT count(*) FROM t') = $(wc -l < acknowledged) ]").await.map(drop)
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(ci, versions)]
 async fn a_debian_server_becomes_the_first_node_and_keeps_its_settings() -> Result<()> {
     let Some(site) = Site::open(&[])? else { return Ok(()) };
     site.run(
@@ -140,7 +140,7 @@ async fn a_debian_server_becomes_the_first_node_and_keeps_its_settings() -> Resu
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(extended)]
 async fn a_cluster_returns_from_a_power_loss_on_each_others_addresses() -> Result<()> {
     let Some(site) = Site::open(&[])? else { return Ok(()) };
     let start = "for n in n1 n2 n3; do start $n out/$n/patroni.yml; done";
@@ -157,7 +157,7 @@ async fn a_cluster_returns_from_a_power_loss_on_each_others_addresses() -> Resul
     site.until("whole 2; [ $(sql 'TABLE t') = 7 ]").await.map(drop)
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(extended)]
 async fn a_standby_on_an_external_store_ignores_a_cloned_data_directory_setting() -> Result<()> {
     let Some(site) = Site::open(&[])? else { return Ok(()) };
     site.run(
@@ -168,4 +168,35 @@ async fn a_standby_on_an_external_store_ignores_a_cloned_data_directory_setting(
     site.until("ctl list | grep Leader").await?;
     site.run("echo \"data_directory = '$PWD/out/n1/data'\" >> out/n1/data/postgresql.base.conf; start n2 out/n2/patroni.yml").await?;
     site.until("whole 1").await.map(drop)
+}
+
+/// These run the release `cd500ab`.
+mod released {
+    use super::*;
+    use crate::upgrade::{THIRD, released_agent};
+
+    #[scenario(extended)]
+    async fn a_directory_of_the_release_runs_grows_and_is_renewed() -> Result<()> {
+        let Some(released) = released_agent(THIRD) else { return Ok(()) };
+        let Some(site) = Site::open(&[])? else { return Ok(()) };
+        std::fs::copy(released, site.sandbox.make("release")?.join("quorate"))?;
+        let start = "start n1 out/n1/patroni.yml; start n2 out/n2/patroni.yml; start w raft-controller out/w/witness.yml";
+        site.run(&format!(
+            "PATH=$PWD/release:$PATH; quorate --version | grep -F 0.1.1
+             quorate init main --node n1=$H1 --node n2=$H2 --witness w=$H3 --router r=$H3 --out out; {start}"
+        ))
+        .await?;
+        site.until("whole 1").await?;
+        site.run("sql 'CREATE TABLE t AS SELECT 7'; kill $(cat n?.pid w.pid)").await?;
+        site.until("! ps -p $(cat n?.pid w.pid | paste -sd,)").await?;
+
+        site.run(&format!("for file in out/*/*.yml; do quorate --validate-config $file; done; {start}")).await?;
+        site.until("whole 1").await?;
+        site.run("quorate init main --node n4=$H4 --out out; start n4 out/n4/patroni.yml").await?;
+        site.until("whole 2").await?;
+        site.run("cp out/n1/node.crt former.crt; quorate init main --renew --out out; kill -HUP $(cat n?.pid w.pid)").await?;
+        site.until("openssl s_client -connect $H1:8008 | openssl x509 | cmp - out/n1/node.crt").await?;
+        site.until("whole 2").await?;
+        site.run("[ $(sql 'TABLE t') = 7 ]; ! cmp former.crt out/n1/node.crt").await.map(drop)
+    }
 }

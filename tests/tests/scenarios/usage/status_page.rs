@@ -22,7 +22,7 @@ const HOSTILE: &str = r#""><img src=x onerror="document.title='injected'"><scrip
 const DESKTOP: u32 = 1200;
 const PHONE: u32 = 360;
 
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(extended)]
 async fn the_page_follows_a_failover_and_stays_useful_while_the_cluster_falls_apart() -> Result<()> {
     if skip::unless_there(StoreKind::Raft)? || unless_installed(&[("chromedriver", "chromium-driver")]) {
         return Ok(());

@@ -10,12 +10,11 @@ use tests::{Cluster, Loss, Node, StoreKind, settings};
 
 use crate::tools::{installed, unless_installed};
 
-on!(etcd, Etcd, a_first_cluster_does_what_tutorials_show, what_is_wrong_with_a_first_configuration_is_told_with_what_to_do,);
-
 /// What `curl` is given for changing something.
 const LOGIN: &str = "admin:api-secret";
 
 /// Must hold: A1, A2, A3, A4, C1, C2, C3, C5, C6, D1, E1, E2
+#[scenario(extended(etcd))]
 async fn a_first_cluster_does_what_tutorials_show(store: StoreKind) -> Result<()> {
     if unless_installed(&[("etcdctl", "etcd-client"), ("curl", "curl")]) {
         return Ok(());
@@ -204,6 +203,7 @@ async fn keys(cluster: &Cluster) -> Result<()> {
 }
 
 /// Must hold: H2, H3, H4, H7
+#[scenario(extended(etcd))]
 async fn what_is_wrong_with_a_first_configuration_is_told_with_what_to_do(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).members(1).assemble().await?;
     let [node] = cluster.nodes() else { bail!("one node was asked for") };

@@ -6,12 +6,6 @@ use tests::poll::{self, PATIENCE};
 use tests::settings::Times;
 use tests::{Cluster, Link, Loss, StoreKind};
 
-on_every_store! {
-    etcd_and_raft: [
-        after_a_failover_it_is_told_who_was_lost_why_the_winner_won_and_why_the_other_did_not,
-    ]
-}
-
 /// The story as the control tool tells it.
 async fn story(cluster: &Cluster, arguments: &[&str]) -> Result<Vec<Value>> {
     let mut all = vec!["why", &cluster.scope, "-f", "json", "--since", "1h"];
@@ -30,6 +24,7 @@ fn reason<'e>(entry: &'e Value, member: &str) -> Option<&'e str> {
     entry["candidates"].as_array()?.iter().find(|candidate| candidate["member"] == member)?["reason"].as_str()
 }
 
+#[scenario(extended(etcd, raft))]
 async fn after_a_failover_it_is_told_who_was_lost_why_the_winner_won_and_why_the_other_did_not(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).times(Times::steady()).start().await?;
     let old = cluster.leader().await?;
@@ -62,7 +57,7 @@ async fn after_a_failover_it_is_told_who_was_lost_why_the_winner_won_and_why_the
 }
 
 /// With everybody too far behind, nobody wins.
-#[tokio::test(flavor = "multi_thread")]
+#[scenario(extended)]
 async fn hard_case_18_when_nobody_may_take_over_every_candidate_tells_its_reason() -> Result<()> {
     let dynamic = json!({"maximum_lag_on_failover": 100_000});
     let cluster = Cluster::builder().store(StoreKind::Etcd).times(Times::steady()).with_links().dynamic(&dynamic).start().await?;

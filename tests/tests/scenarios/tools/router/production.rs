@@ -16,16 +16,6 @@ use tokio::time::timeout;
 use super::{Clients, eventually_logs, lacks_pgbouncer, switch_over};
 use crate::usage::check::{finds, is_sound};
 
-on!(
-    with_etcd,
-    Etcd,
-    with_tls_no_planned_operation_fails_a_reader_or_a_writer,
-    a_lagging_replica_keeps_its_clients_and_a_frozen_one_loses_them,
-    a_slow_copy_fails_no_other_client,
-    rejected_options_are_withdrawn_and_the_check_shows_the_router,
-    several_processes_with_a_wildcard_and_many_entries_are_held,
-);
-
 fn two_nodes(store: StoreKind, drain_timeout: u64) -> Builder {
     let dynamic = json!({"quorate": {"drain_timeout": drain_timeout, "hold_timeout": 90}});
     Cluster::builder().store(store).members(2).times(Times::steady()).dynamic(&dynamic)
@@ -44,6 +34,7 @@ async fn eventually_reads_from(pooler: &Pooler, node: &Node) -> Result<()> {
     .await
 }
 
+#[scenario(ci(etcd), safety)]
 async fn with_tls_no_planned_operation_fails_a_reader_or_a_writer(store: StoreKind) -> Result<()> {
     if lacks_pgbouncer() {
         return Ok(());
@@ -86,6 +77,8 @@ async fn with_tls_no_planned_operation_fails_a_reader_or_a_writer(store: StoreKi
     cluster.finish(Loss::None).await
 }
 
+/// Covered in CI by `reads_go_to_usable_replicas_or_else_to_the_primary`.
+#[scenario(extended(etcd), safety)]
 async fn a_lagging_replica_keeps_its_clients_and_a_frozen_one_loses_them(store: StoreKind) -> Result<()> {
     if lacks_pgbouncer() {
         return Ok(());
@@ -135,6 +128,7 @@ async fn a_lagging_replica_keeps_its_clients_and_a_frozen_one_loses_them(store: 
     cluster.finish(Loss::None).await
 }
 
+#[scenario(ci(etcd), safety)]
 async fn a_slow_copy_fails_no_other_client(store: StoreKind) -> Result<()> {
     if lacks_pgbouncer() {
         return Ok(());
@@ -151,6 +145,7 @@ async fn a_slow_copy_fails_no_other_client(store: StoreKind) -> Result<()> {
     cluster.finish(Loss::None).await
 }
 
+#[scenario(ci(etcd), safety)]
 async fn rejected_options_are_withdrawn_and_the_check_shows_the_router(store: StoreKind) -> Result<()> {
     if lacks_pgbouncer() {
         return Ok(());
@@ -191,6 +186,7 @@ async fn rejected_options_are_withdrawn_and_the_check_shows_the_router(store: St
     cluster.finish(Loss::None).await
 }
 
+#[scenario(ci(etcd), safety)]
 async fn several_processes_with_a_wildcard_and_many_entries_are_held(store: StoreKind) -> Result<()> {
     if lacks_pgbouncer() {
         return Ok(());

@@ -1,0 +1,153 @@
+//! Parses the attribute's arguments, and derives the tests from them.
+
+use syn::parse::{Parse, ParseStream};
+use syn::{Ident, Token, parenthesized, token};
+
+const TIERS: [&str; 2] = ["ci", "extended"];
+const LABELS: [&str; 4] = ["safety", "versions", "three_servers", "no_cluster"];
+
+/// A store's name in the attribute, and its variant of `StoreKind`.
+type Store = (&'static str, &'static str);
+
+const MAIN_STORES: [Store; 2] = [("etcd", "Etcd"), ("raft", "Raft")];
+const OTHER_STORES: [Store; 5] = [
+    ("etcd_v2", "EtcdV2"),
+    ("consul", "Consul"),
+    ("zookeeper", "ZooKeeper"),
+    ("kubernetes", "Kubernetes"),
+    ("kubernetes_configmaps", "ConfigMaps"),
+];
+
+/// The arguments of the attribute.
+pub(crate) struct Declaration {
+    tiers: Vec<Entry>,
+    labels: Vec<Entry>,
+}
+
+/// A tier or a label, with the stores in its parentheses.
+struct Entry {
+    word: String,
+    stores: Vec<Store>,
+}
+
+/// One test of a scenario.
+#[derive(Debug)]
+pub(crate) struct Test {
+    /// The variant of `StoreKind` that the scenario is called with.
+    pub(crate) store: Option<&'static str>,
+    /// What follows the scenario's name: the store, the tier and the labels.
+    pub(crate) path: Vec<String>,
+}
+
+impl Parse for Declaration {
+    fn parse(input: ParseStream<'_>) -> syn::Result<Self> {
+        let entries = input.parse_terminated(Entry::parse, Token![,])?;
+        let (tiers, labels) = entries.into_iter().partition(|entry| TIERS.contains(&entry.word.as_str()));
+        Ok(Self { tiers, labels })
+    }
+}
+
+impl Parse for Entry {
+    fn parse(input: ParseStream<'_>) -> syn::Result<Self> {
+        let word: Ident = input.parse()?;
+        if !TIERS.iter().chain(&LABELS).any(|known| word == known) {
+            let message = format!("`{word}` is neither a tier ({}) nor a label ({})", TIERS.join(", "), LABELS.join(", "));
+            return Err(syn::Error::new(word.span(), message));
+        }
+        let mut stores = Vec::new();
+        if input.peek(token::Paren) {
+            let list;
+            parenthesized!(list in input);
+            for name in list.parse_terminated(Ident::parse, Token![,])? {
+                stores.extend(stores_named(&name)?);
+            }
+        }
+        Ok(Self { word: word.to_string(), stores })
+    }
+}
+
+fn stores_named(name: &Ident) -> syn::Result<Vec<Store>> {
+    if name == "other_stores" {
+        return Ok(OTHER_STORES.to_vec());
+    }
+    let all = [&MAIN_STORES[..], &OTHER_STORES].concat();
+    if let Some(store) = all.iter().find(|store| name == store.0) {
+        return Ok(vec![*store]);
+    }
+    let known: Vec<_> = all.iter().map(|store| store.0).collect();
+    Err(syn::Error::new(name.span(), format!("`{name}` is none of these stores: {}, other_stores", known.join(", "))))
+}
+
+impl Declaration {
+    /// The tests of a scenario, or what is wrong with its declaration.
+    pub(crate) fn tests(&self, takes_store: bool) -> Result<Vec<Test>, String> {
+        if self.tiers.is_empty() {
+            return Err("declare a tier: `ci` or `extended`".to_owned());
+        }
+        let stores: Vec<Store> = self.tiers.iter().flat_map(|tier| tier.stores.clone()).collect();
+        if let Some((name, _)) = self.labels.iter().flat_map(|label| &label.stores).find(|store| !stores.contains(store)) {
+            return Err(format!("`{name}` has a label but no tier"));
+        }
+        if !takes_store {
+            return match self.tiers.as_slice() {
+                [tier] if stores.is_empty() => Ok(vec![self.test(tier, None)]),
+                _ => Err("a scenario without a `StoreKind` parameter has one tier and lists no store".to_owned()),
+            };
+        }
+        if let Some(tier) = self.tiers.iter().find(|tier| tier.stores.is_empty()) {
+            return Err(format!("list the stores of the tier, as in `{}(etcd, raft)`", tier.word));
+        }
+        if let Some((name, _)) = stores.iter().find(|store| stores.iter().filter(|other| other == store).count() > 1) {
+            return Err(format!("`{name}` is listed twice"));
+        }
+        Ok(self.tiers.iter().flat_map(|tier| tier.stores.iter().map(move |store| self.test(tier, Some(*store)))).collect())
+    }
+
+    fn test(&self, tier: &Entry, store: Option<Store>) -> Test {
+        let mut path = Vec::from_iter(store.map(|(name, _)| name.to_owned()));
+        path.push(tier.word.clone());
+        for label in &self.labels {
+            if label.stores.is_empty() || store.is_some_and(|store| label.stores.contains(&store)) {
+                path.push(label.word.clone());
+            }
+        }
+        Test { store: store.map(|(_, variant)| variant), path }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn names(arguments: &str, takes_store: bool) -> Result<Vec<String>, String> {
+        let declaration: Declaration = syn::parse_str(arguments).map_err(|error| error.to_string())?;
+        Ok(declaration.tests(takes_store)?.iter().map(|test| test.path.join("::")).collect())
+    }
+
+    #[test]
+    fn each_store_gets_its_tier_and_labels() {
+        assert_eq!(names("ci, safety", false).unwrap(), ["ci::safety"]);
+        assert_eq!(
+            names("ci(raft), extended(etcd), safety, versions(etcd)", true).unwrap(),
+            ["raft::ci::safety", "etcd::extended::safety::versions"]
+        );
+        assert_eq!(names("ci(etcd, raft), extended(other_stores)", true).unwrap().len(), 7);
+    }
+
+    #[test]
+    fn a_wrong_declaration_is_refused_with_the_reason() {
+        for (arguments, takes_store, reason) in [
+            ("safety", false, "declare a tier"),
+            ("ci, safty", false, "`safty` is neither a tier"),
+            ("ci(etcd4)", true, "`etcd4` is none of these stores"),
+            ("ci", true, "list the stores"),
+            ("ci(etcd)", false, "lists no store"),
+            ("ci, extended", false, "has one tier"),
+            ("ci(consul), extended(other_stores)", true, "`consul` is listed twice"),
+            ("ci(etcd), versions(raft)", true, "`raft` has a label but no tier"),
+        ] {
+            let error = names(arguments, takes_store).unwrap_err();
+            assert!(error.contains(reason), "{arguments}: {error}");
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! The attribute [`macro@scenario`], which declares beside a scenario on which stores and in which tier it runs.
+//!
+//! The declaration becomes the end of each test's name, and `scripts/suites.sh` selects by that end. A scenario therefore keeps its tier
+//! when it is renamed or moved.
+
+mod declaration;
+
+use proc_macro::TokenStream;
+use quote::{ToTokens, format_ident, quote};
+use syn::{ItemFn, Signature, parse_macro_input};
+
+use crate::declaration::{Declaration, Test};
+
+/// Makes tests of a function. An `async` one returns `anyhow::Result<()>`.
+///
+/// | Word | Meaning |
+/// | --- | --- |
+/// | `ci` | the tier of `make test` and CI |
+/// | `extended` | the tier that only `make test-all` runs |
+/// | `safety` | it is about split brain or lost data |
+/// | `versions` | it also runs on the other versions of PostgreSQL |
+/// | `three_servers` | its store has three servers, which need most of the machine |
+/// | `no_cluster` | it starts no PostgreSQL under an agent, and does not count against a budget |
+///
+/// A function that takes a `StoreKind` lists its stores after each tier, and gets one test for each. A label can list stores too, and
+/// otherwise applies to all. `other_stores` stands for all except `etcd` and `raft`.
+///
+/// ```text
+/// #[scenario(ci(raft), extended(etcd, other_stores), safety)]
+/// async fn primary_dies(store: StoreKind) -> Result<()>         primary_dies::raft::ci::safety
+///                                                               primary_dies::etcd::extended::safety, ...
+/// #[scenario(ci)]
+/// async fn guard_is_replaced() -> Result<()>                    guard_is_replaced::ci
+/// ```
+#[proc_macro_attribute]
+pub fn scenario(arguments: TokenStream, function: TokenStream) -> TokenStream {
+    let declaration = parse_macro_input!(arguments as Declaration);
+    let function = parse_macro_input!(function as ItemFn);
+    let name = &function.sig.ident;
+    let takes_store = !function.sig.inputs.is_empty();
+    let tests = match declaration.tests(takes_store) {
+        Ok(tests) => tests,
+        Err(problem) => return syn::Error::new(name.span(), problem).into_compile_error().into(),
+    };
+    let tests = tests.iter().map(|test| render(test, &function.sig));
+    quote! {
+        #function
+
+        mod #name {
+            #(#tests)*
+        }
+    }
+    .into()
+}
+
+/// The test function, inside one module for each earlier part of its path.
+fn render(test: &Test, scenario: &Signature) -> impl ToTokens + use<> {
+    let mut path: Vec<_> = test.path.iter().map(|part| format_ident!("{part}")).collect();
+    let parents = path.iter().map(|_| quote!(super::));
+    let function = &scenario.ident;
+    let function = quote!(#(#parents)* #function);
+    let store = test.store.map(|variant| format_ident!("{variant}")).map(|variant| quote!(::tests::StoreKind::#variant));
+    let skip = store.as_ref().map(|store| {
+        quote! {
+            if ::tests::skip::unless_there(#store)? {
+                return Ok(());
+            }
+        }
+    });
+    let name = path.pop();
+    let mut code = if scenario.asyncness.is_some() {
+        quote! {
+            #[::tokio::test(flavor = "multi_thread")]
+            async fn #name() -> ::anyhow::Result<()> {
+                #skip
+                // The runner shows standard output first. The returned error follows all the logs, where a CI report may cut it off.
+                #function(#store).await.inspect_err(|error| println!("{error:#}"))
+            }
+        }
+    } else {
+        quote! {
+            #[test]
+            fn #name() -> impl ::std::process::Termination {
+                #function(#store)
+            }
+        }
+    };
+    for module in path.iter().rev() {
+        code = quote!(mod #module { #code });
+    }
+    code
+}

@@ -1,0 +1,81 @@
+//! This tree takes over the `operation` key and the cutover markers that the release `cd500ab` has written.
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+use tests::{Agent, Cluster, StoreKind};
+
+use super::restore::{back_up, mark};
+use super::{ARCHIVE, UPGRADE, VOLUMES, amcheck, builder, eventually_all_have, eventually_logs, eventually_parked, major, start};
+use crate::upgrade::{THIRD, released_agent};
+
+/// The `operation` key, and each node's marker.
+async fn stored(cluster: &Cluster) -> Result<Vec<Value>> {
+    let mut texts = vec![cluster.store.get(&cluster.key("operation")).await?.context("there is no `operation` key")?];
+    for node in cluster.nodes() {
+        texts.push(std::fs::read_to_string(node.data_dir.with_extension("cutover"))?);
+    }
+    texts.iter().map(|text| Ok(serde_json::from_str(text)?)).collect()
+}
+
+/// Stops all released agents, and starts this tree's on the same files. That changes neither the key nor a marker.
+async fn replace_agents(cluster: &Cluster) -> Result<()> {
+    let before = stored(cluster).await?;
+    let leader = cluster.leader().await?;
+    cluster.ctl(&["pause", "--wait"]).await?.success()?;
+    for node in cluster.nodes() {
+        node.stop().await?;
+        cluster.give_to(node, Agent::Quorate)?;
+    }
+    cluster.start_all()?;
+    cluster.eventually_leads(leader).await?;
+    cluster.eventually_all_vote().await?;
+    cluster.ctl(&["resume", "--wait"]).await?.success()?;
+    let after = stored(cluster).await?;
+    ensure!(after == before, "{before:#?} became {after:#?}");
+    Ok(())
+}
+
+/// The markers name the new programs and hold the kept standby, and the key has the way back.
+#[scenario(extended)]
+async fn an_upgrade_by_the_release_is_continued_and_taken_back() -> Result<()> {
+    let Some((builder, released)) = builder(StoreKind::Raft).zip(released_agent(THIRD)) else { return Ok(()) };
+    let cluster = start(builder.daemon(&released), VOLUMES).await?;
+    let primary = cluster.node("pg1")?;
+    let kept = cluster.node("pg3")?;
+    cluster.ctl(&[&UPGRADE[..], &["--keep", &kept.name]].concat()).await?.success()?;
+
+    replace_agents(&cluster).await?;
+
+    eventually_parked(&cluster, kept).await?;
+    eventually_logs(kept, kept.read_log().len(), "stays stopped until").await?;
+    // Its file still names the programs of version 15.
+    cluster.ctl(&["restart", "demo", &primary.name, "--force"]).await?.success()?;
+    ensure!(major(primary).await? == 18);
+    primary.execute("INSERT INTO notes VALUES ('lost')").await?;
+    cluster.ctl(&["upgrade-postgres", "demo", "--go-back", "--force"]).await?.success()?;
+    eventually_all_have(&cluster, 15, "first").await?;
+    amcheck(&cluster).await?;
+    cluster.finish_unchecked();
+    Ok(())
+}
+
+/// Only the key says which timeline the cluster was on before the release's restore.
+#[scenario(extended)]
+async fn commits_that_a_restore_by_the_release_discarded_are_restored() -> Result<()> {
+    let Some((builder, released)) = builder(StoreKind::Raft).zip(released_agent(THIRD)) else { return Ok(()) };
+    let cluster = start(builder.daemon(&released), ARCHIVE).await?;
+    let primary = back_up(&cluster).await?;
+    let before_second = mark(primary, "SELECT now()", "second").await?;
+    let before_third = mark(primary, "SELECT now()", "third").await?;
+    cluster.ctl(&["restore", "demo", "--to-time", &before_second, "--force"]).await?.success()?;
+    eventually_all_have(&cluster, 15, "first").await?;
+
+    replace_agents(&cluster).await?;
+
+    cluster.eventually_settled().await?;
+    cluster.ctl(&["restore", "demo", "--to-time", &before_third, "--force"]).await?.success()?;
+    eventually_all_have(&cluster, 15, "first second").await?;
+    amcheck(&cluster).await?;
+    cluster.finish_unchecked();
+    Ok(())
+}
