@@ -265,9 +265,12 @@ impl Builder {
     ///
     /// If it does not come to that.
     pub async fn start(self) -> Result<Cluster> {
-        let mut cluster = self.assemble_with_template().await?;
-        cluster.start_all()?;
-        cluster.eventually_settled().await?;
+        let mut cluster = self
+            .launch(async |cluster| {
+                cluster.start_all()?;
+                cluster.eventually_settled().await.map(drop)
+            })
+            .await?;
         cluster.begin_checking().await?;
         Ok(cluster)
     }
@@ -279,38 +282,31 @@ impl Builder {
     ///
     /// If it does not come to that.
     pub async fn start_led_by_the_first(self) -> Result<Cluster> {
-        let cluster = self.assemble_with_template().await?;
-        let first = cluster.nodes().first().context("a cluster has nodes")?;
-        first.start()?;
-        if cluster.store.raft().is_ok() {
-            cluster.start_all()?;
-            poll::until("the first node leads", PATIENCE, async || {
-                let leader = cluster.eventually_settled().await?;
-                ensure!(leader.name == first.name || cluster.switchover(leader, &leader.name, Some(&first.name)).await?.status == 200);
-                Ok(())
-            })
-            .await?;
-        }
-        cluster.eventually_leads(first).await?;
-        cluster.start_all()?;
-        cluster.eventually_settled().await?;
-        Ok(cluster)
+        self.launch(start_with_the_first_as_leader).await
     }
 
-    /// False if the scenario decides how the nodes get their data.
-    fn uses_template(&self) -> bool {
-        let mut patches = [&self.dynamic, &self.local].into_iter().chain(self.local_of.iter().map(|(_, patch)| patch));
-        !self.bootstrapped && self.agent_of.is_empty() && patches.all(template::suits)
-    }
-
-    /// Patroni always creates its own nodes, because that is part of what its scenarios compare.
-    async fn assemble_with_template(self) -> Result<Cluster> {
-        let uses_template = self.uses_template();
+    /// Assembles the cluster and runs `start_agents`, with the template in place if the cluster can use it.
+    async fn launch(self, start_agents: impl AsyncFnOnce(&Cluster) -> Result<()>) -> Result<Cluster> {
+        let uses_template = self.uses_template()?;
         let cluster = self.assemble().await?;
-        if uses_template && cluster.agent == Agent::Quorate {
+        if uses_template {
             template::install(cluster.nodes()).await?;
         }
+        start_agents(&cluster).await?;
+        if uses_template {
+            template::uninstall(cluster.nodes())?;
+        }
         Ok(cluster)
+    }
+
+    /// False if the scenario decides how the nodes get their data, or compares that with Patroni.
+    fn uses_template(&self) -> Result<bool> {
+        let agent = self.agent.map_or_else(Agent::from_environment, Ok)?;
+        if self.bootstrapped || agent == Agent::Patroni || !self.agent_of.is_empty() {
+            return Ok(false);
+        }
+        let mut patches = [&self.dynamic, &self.local].into_iter().chain(self.local_of.iter().map(|(_, patch)| patch));
+        Ok(patches.all(template::suits))
     }
 
     async fn start_store(&self, agent: Agent, sandbox: &Sandbox) -> Result<Box<dyn Store>> {
@@ -375,6 +371,23 @@ impl Builder {
         let program = sandbox.program(daemon, &directory, addresses.postgres.ip());
         Node::prepare(&name, daemon, addresses, settings, program, links)
     }
+}
+
+async fn start_with_the_first_as_leader(cluster: &Cluster) -> Result<()> {
+    let first = cluster.nodes().first().context("a cluster has nodes")?;
+    first.start()?;
+    if cluster.store.raft().is_ok() {
+        cluster.start_all()?;
+        poll::until("the first node leads", PATIENCE, async || {
+            let leader = cluster.eventually_settled().await?;
+            ensure!(leader.name == first.name || cluster.switchover(leader, &leader.name, Some(&first.name)).await?.status == 200);
+            Ok(())
+        })
+        .await?;
+    }
+    cluster.eventually_leads(first).await?;
+    cluster.start_all()?;
+    cluster.eventually_settled().await.map(drop)
 }
 
 async fn links(index: u8, sandbox: &Sandbox, store: &dyn Store, addresses: &Addresses, nodes: &[PathBuf]) -> Result<Links> {

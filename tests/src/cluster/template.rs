@@ -2,10 +2,11 @@
 //!
 //! Each node gets a stand-in for `initdb` and for `pg_basebackup`, which moves its copy into place. The agents therefore take their usual
 //! steps: any node can become the first leader, it starts its own server, and the cluster is on timeline 1. Once a node's copy is used
-//! up, its stand-ins run the real programs.
+//! up, its stand-ins run the real programs until the agent reads its file again.
 
 use std::fs::{self, File};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
@@ -18,12 +19,13 @@ use crate::{agents, settings};
 
 /// Makes the data in `template`. `$0` is the directory of the programs, `$1` the superuser's password, and the rest goes to `initdb`.
 ///
-/// A standby runs with at least the `max_connections` of its control file, so the second command lowers that below any scenario's.
+/// A standby runs with at least the limits in its control file, so `postgres --single` lowers them below any scenario's.
 const BUILD: &str = r#"
 echo "$1" > password
 shift
 "$0/initdb" --no-sync --pwfile=password "$@" template
-"$0/postgres" --single -D template -c max_connections=25 -c wal_log_hints=on -c fsync=off postgres < /dev/null
+"$0/postgres" --single -D template -c fsync=off -c wal_log_hints=on \
+  -c max_connections=10 -c max_wal_senders=0 -c max_worker_processes=0 -c max_locks_per_transaction=10 postgres < /dev/null
 tar --create --sparse --file template.tar template
 rm -r password template
 "#;
@@ -58,6 +60,11 @@ pub(super) async fn install(nodes: &[Node]) -> Result<()> {
     Ok(())
 }
 
+/// Takes the stand-ins out of the files once all nodes have data. They would override a later change of `bin_dir`.
+pub(super) fn uninstall(nodes: &[Node]) -> Result<()> {
+    nodes.iter().try_for_each(|node| node.change_file(|file| settings::merge(file, &json!({"postgresql": {"bin_name": null}}))))
+}
+
 fn stand_in(node: &Node, program: &str) -> Result<PathBuf> {
     let copy = quoted(&node.directory.join("template"));
     let data_dir = quoted(&node.data_dir);
@@ -89,14 +96,16 @@ async fn cached_archive(node: &Node) -> Result<PathBuf> {
 
     let build = node.program(Path::new("/bin/sh")).arguments(["-ec", BUILD]).arguments([programs]).arguments([SUPERUSER.1]);
     build.arguments(options).run().await?.success().context("cannot build the template")?;
-    // Several tests can get here at once. The rename gives each reader a whole archive.
     fs::create_dir_all(&cache)?;
     let staged = tempfile::NamedTempFile::new_in(&cache)?;
     let built = node.directory.join("template.tar");
     fs::copy(&built, &staged)?;
     fs::remove_file(built)?;
-    staged.persist(&archive)?;
-    Ok(archive)
+    // Several tests can get here at once. The first archive stays, or the nodes of one cluster could get different system identifiers.
+    match staged.persist_noclobber(&archive) {
+        Err(failed) if failed.error.kind() != ErrorKind::AlreadyExists => Err(failed.into()),
+        _ => Ok(archive),
+    }
 }
 
 fn initdb_options(file: &Value) -> Vec<String> {

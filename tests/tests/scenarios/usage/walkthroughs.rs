@@ -21,7 +21,7 @@ async fn a_first_cluster_does_what_tutorials_show(store: StoreKind) -> Result<()
     }
     let protected = json!({"restapi": {"authentication": {"username": "admin", "password": "api-secret"}}});
     let builder = Cluster::builder().store(store).members(2).unhurried().named("demo", "postgresql").local(&protected);
-    let mut cluster = builder.start_led_by_the_first().await?;
+    let mut cluster = builder.bootstrapped().start_led_by_the_first().await?;
     cluster.begin_checking().await?;
     let [first, second] = cluster.nodes() else { bail!("two nodes were asked for") };
 
