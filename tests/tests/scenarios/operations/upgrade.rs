@@ -252,9 +252,10 @@ async fn the_hook_switches_the_archive_and_old_backups_seed_no_standby(store: St
     }
     shell(primary, &backrest(primary, "check")).await?;
     let set = shell(primary, "ls ../repository/backup/demo | grep F$").await?;
+    let restore_old = backrest(standby, &format!("--set={} restore", set.trim()));
     standby.change_file(|file| {
         file["postgresql"]["create_replica_methods"] = json!(["old", "basebackup"]);
-        file["postgresql"]["old"] = json!({"command": backrest(standby, &format!("--set={} restore", set.trim())), "no_params": true});
+        file["postgresql"]["old"] = json!({"command": restore_old, "no_params": true});
     })?;
     cluster.ctl(&["reload", "demo", "--force", "--wait"]).await?.success()?;
     cluster.ctl(&["reinit", "demo", &standby.name, "--force", "--wait"]).await?.success()?;
