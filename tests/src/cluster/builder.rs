@@ -221,10 +221,7 @@ impl Builder {
     ///
     /// If something that is needed is not installed.
     pub async fn assemble(self) -> Result<Cluster> {
-        let agent = match self.agent {
-            Some(agent) => agent,
-            None => Agent::from_environment()?,
-        };
+        let agent = self.chosen_agent()?;
         // Patroni bears the longer times only.
         let mixed_with_patroni = self.agent_of.iter().any(|(_, agent)| *agent == Agent::Patroni);
         let times = self.times.unwrap_or_else(|| Times::low(if mixed_with_patroni { Agent::Patroni } else { agent }));
@@ -299,10 +296,13 @@ impl Builder {
         Ok(cluster)
     }
 
+    fn chosen_agent(&self) -> Result<Agent> {
+        self.agent.map_or_else(Agent::from_environment, Ok)
+    }
+
     /// False if the scenario decides how the nodes get their data, or compares that with Patroni.
     fn uses_template(&self) -> Result<bool> {
-        let agent = self.agent.map_or_else(Agent::from_environment, Ok)?;
-        if self.bootstrapped || agent == Agent::Patroni || !self.agent_of.is_empty() {
+        if self.bootstrapped || self.chosen_agent()? == Agent::Patroni || !self.agent_of.is_empty() {
             return Ok(false);
         }
         let mut patches = [&self.dynamic, &self.local].into_iter().chain(self.local_of.iter().map(|(_, patch)| patch));
