@@ -484,6 +484,22 @@ paths:
         "413": {$ref: "#/components/responses/TooLarge"}
         "503": {$ref: "#/components/responses/OperationFailed"}
 
+  /operation/progress:
+    post:
+      operationId: getOperationProgress
+      tags: [operations]
+      summary: What this member is doing within a long step or check
+      security: [{basic: []}, {}]
+      responses:
+        "200":
+          description: One line for people, or null.
+          content: {application/json: {schema: {type: [string, "null"]}}}
+        "400": {$ref: "#/components/responses/BadOperation"}
+        "401": {$ref: "#/components/responses/Unauthorized"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "408": {$ref: "#/components/responses/Timeout"}
+        "413": {$ref: "#/components/responses/TooLarge"}
+
   /operation/check:
     post:
       operationId: checkOperation
@@ -1197,6 +1213,7 @@ components:
               description: The logical slots that are not permanent, and whether `ignore_slots` lists them.
               additionalProperties: {type: boolean}
             features: {type: array, description: "`archive_mode` and `ssl` if on, and each preloaded library.", items: {type: string}}
+            page_format: {type: object, description: The format fields of the control file., additionalProperties: {type: string}}
         uncatalogued: {type: array, description: The parameters that PostgreSQL accepts and Quorate's table lacks., items: {type: string}}
 
     OperationRequest:
@@ -1255,6 +1272,7 @@ components:
         losses: {type: array, description: What the operation discards., items: {type: string}}
         notes: {type: array, items: {type: string}}
         estimated_hold_seconds: {type: [integer, "null"], description: How long an upgrade is expected to hold the clients.}
+        page_format: {type: array, description: Internal. A member and the format fields of its control file., items: {type: [string, object]}}
 
     Operation:
       type: object
@@ -1267,6 +1285,7 @@ components:
         assessment: {$ref: "#/components/schemas/Assessment"}
         error: {type: [string, "null"], description: Why it was rolled back.}
         held_ms: {type: [integer, "null"], format: int64, description: How long the primary was out of service.}
+        ended_ms: {type: integer, format: int64, description: The Unix time at which it ended.}
         acknowledged: {type: boolean, description: A client has confirmed its end.}
         members: {type: object, description: Internal. The progress of each member., additionalProperties: {type: [string, object]}}
         shutdown: {type: [object, "null"], description: Internal. Where the old primary stopped.}

@@ -268,8 +268,11 @@ pub(crate) async fn check_configuration(local: LocalConfig) -> Result<(), StartE
     rest::check_certificates(&local.rest_api()?.0).await?;
     client(local.ctl()?).await?;
     let settings = AgentSettings::new(local)?;
-    settings.effective(&settings.initial_dynamic())?;
-    Ok(())
+    let effective = settings.effective(&settings.initial_dynamic())?;
+    let programs = move || ha_engine::postgres::bin_dir_in_use(&effective.postgresql.data_dir, &effective.postgresql.bin_dir);
+    // An agent does not start with a damaged cutover marker.
+    let read = tokio::task::spawn_blocking(programs).await.unwrap_or_else(|error| Err(error.into()));
+    read.map(drop).map_err(|error| StartError::Refused(error.to_string()))
 }
 
 /// Starts the engine of a Raft node. The first node waits for a majority, and the deployment tool may be waiting for the first. So after

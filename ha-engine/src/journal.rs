@@ -9,6 +9,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use crate::decide::journal::Record;
+pub use crate::types::credentials::without_credentials;
 
 /// How many entries are kept.
 pub const CAPACITY: usize = 512;
@@ -60,7 +61,7 @@ impl Journal {
         let entries = Arc::make_mut(&mut self.entries);
         let mut current = Vec::with_capacity(records.len());
         for record in records {
-            let record = record.bounded();
+            let record = redacted(record).bounded();
             let recent = |entry: &Entry| {
                 let since = at.duration_since(entry.last);
                 self.current.contains(&entry.number) || since <= jiff::SignedDuration::try_from(REPEATED_WITHIN).unwrap_or_default()
@@ -90,6 +91,14 @@ impl Journal {
         }
         self.current = current;
     }
+}
+
+/// Records quote other programs, and the routes that show them need no credentials.
+fn redacted(mut record: Record) -> Record {
+    for text in record.facts.iter_mut().map(|fact| &mut fact.value).chain([&mut record.what]) {
+        *text = without_credentials(text);
+    }
+    record
 }
 
 #[cfg(test)]

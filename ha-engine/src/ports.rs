@@ -17,6 +17,7 @@ use crate::settings::{BootstrapSettings, EffectiveSettings, WatchdogSettings};
 pub use crate::types::diagnosis::{Diagnosis, Fencing, Space};
 use crate::types::exclusion::FailsafeCall;
 use crate::types::observation::{LogicalReport, PeerAnswer, PeerTarget, ServerObservation, SlotObservation, Upstream};
+pub use crate::types::page_format::PageFormat;
 pub use crate::types::preflight::{Fault, HbaRule, Preflight, Rejection, Service};
 pub use crate::types::server::{
     CallbackEvent, CloneSource, ControlData, DivergenceFacts, FollowPlan, Inconclusive, KeptWal, LocalState, Namesake, OperationFailed,

@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ha_engine::ports::Fencing;
+use ha_engine::journal::without_credentials;
+use ha_engine::ports::{Fencing, PageFormat};
 use serde::{Deserialize, Serialize};
 
 use crate::format::router_json;
@@ -31,7 +32,15 @@ impl Severity {
 
     /// A finding about the whole cluster.
     pub(crate) fn finding(self, code: &str, cause: impl Into<String>, fix: impl Into<String>) -> Finding {
-        Finding { severity: self, code: code.to_owned(), member: None, peer: None, cause: cause.into(), fix: fix.into() }
+        // A cause can quote another program, and `GET /check` needs no credentials.
+        Finding {
+            severity: self,
+            code: code.to_owned(),
+            member: None,
+            peer: None,
+            cause: without_credentials(&cause.into()),
+            fix: fix.into(),
+        }
     }
 }
 
@@ -95,6 +104,9 @@ pub(super) struct Offer {
     /// Those that are not permanent, and whether `ignore_slots` lists them.
     pub(super) logical_slots: BTreeMap<String, bool>,
     pub(super) features: BTreeSet<String>,
+    /// Quorate 0.1.1 sends none.
+    #[serde(default)]
+    pub(super) page_format: PageFormat,
 }
 
 /// A rule of `pg_hba.conf` without its text, because `GET /diagnostics` needs no credentials.

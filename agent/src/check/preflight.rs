@@ -23,6 +23,9 @@ pub(super) fn findings(preflight: &Preflight, is_leader: bool) -> Vec<Finding> {
             Fault::Recovery => (RECOVERY, "as a standby, its PostgreSQL would exit on losing the primary: ", "install the program"),
             Fault::Program => ("program.missing", "", "install the program, or correct the setting"),
             Fault::Archive => ("archiver.backlog", "", "see PostgreSQL's log for the archiver's error"),
+            Fault::StaleCluster => {
+                ("debian.stale_cluster", "", "run those commands on one member at a time, before you remove the old version")
+            }
             _ => ("sessions.failing", "some of its sessions would fail: ", "install what is missing, or correct the setting"),
         };
         (if is_leader && *fault == Fault::Reload { Critical } else { Warning }).finding(code, format!("{effect}{error}"), fix)

@@ -35,6 +35,7 @@ pub(super) fn offer(service: &Service, hosts: &BTreeSet<String>, wal: &WalStatus
         collations: service.collations.clone(),
         logical_slots: service.logical_slots.clone().into_iter().filter(|(slot, _)| !wal.logical_slots.contains_key(slot)).collect(),
         features: modes.map(|(name, _)| name.to_owned()).chain(libraries).collect(),
+        page_format: service.page_format.clone(),
     }
 }
 
@@ -54,7 +55,11 @@ pub(super) fn differences(leader: &Offer, standby: &Offer) -> Vec<Finding> {
         let fix = "list the slot under `slots` to have it copied, or under `ignore_slots` to accept that";
         (if *is_ignored { Info } else { Warning }).finding("slot.unreplicated", cause, fix)
     });
-    access.into_iter().chain(collation).chain(features).chain(slots).collect()
+    let format = standby.page_format.difference(&leader.page_format, "the leader").map(|difference| {
+        let cause = format!("{difference}, so a major upgrade is refused, and a rewind may be");
+        Warning.finding("format.differs", cause, "run `pg_checksums` on the stopped standby, or reinitialize it")
+    });
+    access.into_iter().chain(collation).chain(format).chain(features).chain(slots).collect()
 }
 
 /// The first match decides a login, so the order counts. The login probes test the rules for replication.

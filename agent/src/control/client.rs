@@ -257,7 +257,7 @@ impl Client {
     }
 
     /// Starts an operation, or resumes the one with the same request, and waits until it is [ready](super::Phase::Ready) or further. The
-    /// cluster keeps serving. After [`ErrorKind::Failed`] its data are unchanged.
+    /// cluster keeps serving. After [`ErrorKind::Failed`] it has its old data. A restore that has finished is carried out again.
     pub async fn prepare_operation(&self, request: &OperationRequest) -> Result<Operation, Error> {
         self.operations().prepare_operation(request, &mut |_| ()).await
     }

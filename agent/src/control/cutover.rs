@@ -20,6 +20,11 @@ const REQUEST: Duration = Duration::from_secs(60);
 /// How long the members get to return to service after a rollback.
 const RECOVERY: Duration = Duration::from_secs(90);
 
+/// The time limit of a request for the progress, and the range of the interval between two.
+const PROGRESS_REQUEST: Duration = Duration::from_secs(10);
+const FASTEST_PROGRESS: Duration = Duration::from_secs(1);
+const SLOWEST_PROGRESS: Duration = Duration::from_secs(30);
+
 /// Receives the operation at each change of its phase.
 pub(crate) type Observer<'a> = &'a mut (dyn FnMut(&Operation) + Send);
 
@@ -54,10 +59,27 @@ impl Operations<'_> {
         self.ask("check", json!(request)).await
     }
 
+    /// Passes on what the leader's agent is doing within a long step, less and less often. It never returns.
+    pub(crate) async fn follow_progress<T>(self, report: &(dyn Fn(&str) + Sync)) -> T {
+        let this = Self { limit: Some(PROGRESS_REQUEST), ..self };
+        let started = tokio::time::Instant::now();
+        let mut last = None;
+        loop {
+            tokio::time::sleep((started.elapsed() / 20).clamp(FASTEST_PROGRESS, SLOWEST_PROGRESS)).await;
+            // An older agent has no such route, and an operation survives the loss of an agent.
+            let Ok(view) = self.cluster.view().await else { continue };
+            let Some(leader) = view.leader_member() else { continue };
+            let Ok(answer) = this.send(leader, Method::POST, "operation/progress", Some(&json!({}))).await else { continue };
+            let current: Option<String> = serde_json::from_str(&answer.text).unwrap_or_default();
+            current.iter().filter(|_| current != last).for_each(|text| report(text));
+            last = current;
+        }
+    }
+
     /// Starts or resumes the operation, and returns it once it is prepared.
     pub(crate) async fn prepare_operation(self, request: &Request, observer: Observer<'_>) -> Result<Operation, Error> {
         if let Some(last) = self.operation().await?.1.filter(|last| last.phase == Phase::RolledBack && !last.acknowledged) {
-            self.await_rollback(&last).await;
+            let _ = self.await_rollback(&last).await;
         }
         let operation: Operation = self.ask("start", json!(request)).await?;
         if operation.phase == Phase::Preparing {
@@ -86,7 +108,7 @@ impl Operations<'_> {
     /// Rolls `operation` back, and waits for the members.
     pub(crate) async fn abort_operation(self, operation: &Operation) -> Result<(), Error> {
         let operation = self.ask("abort", json!({"id": operation.id})).await?;
-        self.await_rollback(&operation).await.map_or(Ok(()), Err)
+        self.await_rollback(&operation).await
     }
 
     /// Waits until the operation has reached `goal`. A rollback is an error.
@@ -114,17 +136,29 @@ impl Operations<'_> {
         if operation.phase != Phase::RolledBack {
             return Ok(operation);
         }
-        let state = self.await_rollback(&operation).await.map(|error| format!(", but {error}")).unwrap_or_default();
+        let state = match self.await_rollback(&operation).await {
+            Ok(()) => "The cluster's data are unchanged".to_owned(),
+            Err(error) => format!("It is rolled back, but {error}"),
+        };
         let (request, reason) = (&operation.request, operation.error.as_deref().unwrap_or_default());
-        Err(Error::new(ErrorKind::Failed, format!("the {request} did not happen: {reason}\nThe cluster's data are unchanged{state}")))
+        Err(Error::new(ErrorKind::Failed, format!("the {request} did not happen: {reason}\n{state}")))
     }
 
-    /// Returns what is still amiss after the rollback.
-    async fn await_rollback(self, operation: &Operation) -> Option<Error> {
+    /// Fails with what is still amiss after the rollback. The agents have verified the old data by then.
+    async fn await_rollback(self, operation: &Operation) -> Result<(), Error> {
         let failure = self.await_members(operation, || Wait::new(RECOVERY)).await.err();
+        let damage = self.operation().await?.1.filter(|stored| stored.id == operation.id).map(|stored| stored.assessment.problems);
         // Without the acknowledgment, the next command only waits again.
         let _ = self.ask::<Operation>("confirm", json!({"id": operation.id})).await;
-        failure
+        let mut amiss = damage.unwrap_or_default();
+        match failure {
+            None if amiss.is_empty() => Ok(()),
+            None => Err(Error::new(ErrorKind::Failed, amiss.join("; and "))),
+            Some(error) => {
+                amiss.push(error.message.clone());
+                Err(Error { message: amiss.join("; and "), ..error })
+            }
+        }
     }
 
     /// Returns the members whose agents are gone. A clone has no time limit.

@@ -114,7 +114,10 @@ impl State {
             Event::WalAccountedFor(source) => self.repair.wal_accounted_for = Some(source),
             Event::TaskEnded(result) => self.see_result(result, now),
             Event::DataExchanged => {
+                // The consumers of these slots must not get new ones.
+                let known_slots = std::mem::take(&mut self.logical.known);
                 *self = Self { lock: self.lock.clone(), sites: self.sites.clone(), failsafe: self.failsafe.clone(), ..Self::default() };
+                self.logical.known = known_slots;
             }
             Event::DataRemoved => self.repair.rewind = RewindState::Initial,
         }

@@ -10,9 +10,11 @@ use tokio::time::{Instant, sleep};
 use super::next::Attempt;
 use super::runner::{Session, URGENT};
 use super::{Loaded, Operator, plan, transfer, until_cancelled};
+use crate::cancel::Cancel;
 use crate::postgres::cutover::Work;
 use crate::types::operation::{Operation, Phase, Progress, Restored};
 use crate::types::request::Request;
+use crate::types::server::StopHook;
 
 /// How long the coordinator waits for a standby whose agent responds, besides the time for its transfer.
 const STANDBY: Duration = Duration::from_secs(60);
@@ -42,8 +44,13 @@ impl Operator {
             Attempt::StopStandby => self.stop_standby(session, operation, work).await,
             Attempt::Convert => {
                 self.suspend(work.cancel).await?;
-                let bundle = self.node.convert(session.conversion.as_ref().context("nothing is prepared")?, work.cancel).await?;
-                self.advance(operation, Phase::Installing, work, |operation| operation.bundle = Some(bundle.clone())).await
+                let (prepared, shutdown) = session.conversion.as_ref().zip(operation.shutdown.as_ref()).context("nothing is prepared")?;
+                let converted = self.node.convert(prepared, shutdown, work.cancel).await?;
+                let publish = |operation: &mut Operation| {
+                    operation.bundle = Some(converted.bundle.clone());
+                    converted.note.iter().for_each(|note| operation.note(note));
+                };
+                self.advance(operation, Phase::Installing, work, publish).await
             }
             Attempt::Link => {
                 let (Request::Upgrade { to, .. }, Some(shutdown), Some(bundle)) =
@@ -65,7 +72,7 @@ impl Operator {
                     _ => Ok(()),
                 }
             }
-            Attempt::Commit => self.commit(operation, work).await,
+            Attempt::Commit => self.commit(session, operation, work).await,
         }
     }
 
@@ -80,8 +87,8 @@ impl Operator {
         if found.problems.is_empty() {
             match &operation.request {
                 Request::Restore { target } if self.me() == operation.coordinator => {
-                    let past = target.instant().and_then(|time| loaded.record.cutover.as_ref()?.timeline_at(time.as_millisecond()));
-                    found.notes.push(self.node.restore(operation.id, target, past, work).await?);
+                    let later = target.instant().and_then(|time| loaded.record.cutover.as_ref()?.restore_after(time.as_millisecond()));
+                    found.notes.extend(self.node.restore(operation.id, target, later, work).await?);
                 }
                 _ => self.node.begin(operation.id).await?,
             }
@@ -94,6 +101,10 @@ impl Operator {
         let report = |operation: &mut Operation| {
             operation.assessment.add(self.me(), found.clone());
             operation.members.insert(self.me().to_owned(), Progress::Prepared);
+            // Only the comparison with another member can have found one.
+            if let Some(problem) = operation.assessment.problems.pop() {
+                operation.roll_back(&problem);
+            }
         };
         self.update(operation.id, work.cancel, report).await.map(drop)
     }
@@ -123,8 +134,17 @@ impl Operator {
         ensure!(self.engine.primary_lease().is_some(), "it is no longer the primary");
         self.drain().await;
         session.held_since = Some(Instant::now());
-        self.stop_postgres(work.cancel).await?;
+        let has_run_hook = match &mut session.conversion {
+            Some(prepared) => self.node.await_consumers(prepared).await?,
+            None => false,
+        };
+        // A shutdown that has begun must be completed.
+        let (hook, cancel) = if has_run_hook { (StopHook::Skip, &Cancel::never()) } else { (StopHook::Run, work.cancel) };
+        self.stop_postgres(hook, cancel).await?;
         let shutdown = self.node.stopped_at(work).await?;
+        if !operation.request.is_upgrade() {
+            session.final_record = self.node.final_record().await;
+        }
         let next = if operation.request.is_upgrade() { Phase::Converting } else { Phase::Installing };
         self.advance(operation, next, work, |operation| operation.shutdown = Some(shutdown.clone())).await
     }
@@ -140,7 +160,7 @@ impl Operator {
         if let Some(shutdown) = shutdown {
             self.node.await_replay(shutdown, work.cancel).await;
         }
-        self.stop_postgres(work.cancel).await?;
+        self.stop_postgres(StopHook::Run, work.cancel).await?;
         if let Some(shutdown) = shutdown
             && let Err(error) = self.node.verify_stop(shutdown, work).await
         {
@@ -150,11 +170,12 @@ impl Operator {
         self.report(operation, Progress::Stopped(transfer::hash(&session.token)?), work).await
     }
 
-    async fn commit(&self, operation: &Operation, work: Work<'_>) -> Result<()> {
+    async fn commit(&self, session: &Session, operation: &Operation, work: Work<'_>) -> Result<()> {
         let data = self.node.stopped_at(work).await?;
         if let Some(shutdown) = &operation.shutdown {
             let is_distinct = data.system_id != shutdown.system_id || data.timeline > shutdown.timeline;
             ensure!(is_distinct, "the cluster has begun timeline {} since the restore", shutdown.timeline);
+            self.node.verify_tables().await?;
             let transfer = Duration::from_secs(operation.bundle.as_ref().map_or(0, |bundle| bundle.bytes / SLOWEST));
             let is_done = |name: &str, progress: &Progress| match progress {
                 Progress::Stopped(_) => !operation.links(name),
@@ -176,15 +197,18 @@ impl Operator {
                 stored.shutdown.as_ref().or(record.cutover.as_ref().map(|last| &last.data)).context("the record has no cutover")?;
             let mut cutover = plan::cutover(stored, &self.config(), former, &data).map_err(anyhow::Error::msg)?;
             if matches!(stored.request, Request::Restore { .. }) {
-                let (at_ms, switch_lsn) =
-                    (self.engine.clock.wall().as_millisecond(), switch.context("the new timeline has no history file")?);
-                cutover.restores =
-                    plan::restores_with(Restored { at_ms, former_timeline: former.timeline, switch_lsn }, record.cutover.as_ref());
+                let restored = Restored {
+                    at_ms: self.engine.clock.wall().as_millisecond(),
+                    former_timeline: former.timeline,
+                    switch_lsn: switch.context("the new timeline has no history file")?,
+                    former_end_lsn: session.final_record.map(|lsn| lsn.0),
+                };
+                cutover.restores = plan::restores_with(restored, record.cutover.as_ref());
             }
             record.cutover = Some(cutover);
             let cloned = stored.standbys().filter(|(name, progress)| stored.links(name) && **progress != Progress::Linked);
             let notes: Vec<_> = cloned.map(|(name, progress)| format!("{name} is cloned: {}", plan::why_unfinished(progress))).collect();
-            stored.assessment.notes.extend(notes);
+            notes.iter().for_each(|note| stored.note(note));
             stored.phase = Phase::Committed;
             Ok(())
         };

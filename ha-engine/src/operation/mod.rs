@@ -37,7 +37,7 @@ use crate::driver::suspension::{self, Gate};
 use crate::postgres::LocalPostgres;
 use crate::postgres::cutover::{Node, Work};
 use crate::settings::{GlobalConfig, OperationSettings};
-use crate::types::operation::Record;
+use crate::types::operation::{Cutover, Record};
 pub use crate::types::operation::{FORMER_DATA, Operation, Phase};
 pub use crate::types::request::{Assessment, RecoveryTarget, Request};
 
@@ -97,6 +97,10 @@ struct Loaded {
 impl Loaded {
     fn operation(&self) -> Result<&Operation> {
         self.record.operation.as_ref().context("the store has lost the operation")
+    }
+
+    fn cutover(&self) -> Result<&Cutover> {
+        self.record.cutover.as_ref().context("the record has no cutover")
     }
 }
 
@@ -184,7 +188,12 @@ impl Operator {
     /// Applies `change` to the operation `id`, if that is the current one.
     async fn update(&self, id: u64, cancel: &Cancel, change: impl Fn(&mut Operation) + Sync) -> Result<Loaded> {
         self.write(cancel, |loaded| {
-            loaded.record.operation.iter_mut().filter(|operation| operation.id == id).for_each(&change);
+            let Some(operation) = loaded.record.operation.as_mut().filter(|operation| operation.id == id) else { return Ok(()) };
+            let had_ended = operation.phase.has_ended();
+            change(operation);
+            if operation.phase.has_ended() && !had_ended {
+                operation.ended_ms = Some(self.engine.clock.wall().as_millisecond());
+            }
             Ok(())
         })
         .await

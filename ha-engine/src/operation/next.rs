@@ -20,6 +20,8 @@ pub(super) enum Step {
     Adopt,
     Park,
     Discard,
+    Supersede,
+    RemoveSuperseded,
     SetAside,
     Open,
     Release,
@@ -63,6 +65,8 @@ impl fmt::Display for Step {
             Self::Adopt => "adopting the new data",
             Self::Park => "keeping the former data stopped",
             Self::Discard => "removing the former data for a clone",
+            Self::Supersede => "making way for a clone",
+            Self::RemoveSuperseded => "removing the former data, because the clone is complete",
             Self::SetAside => "renaming the former data for a clone",
             Self::Open => "admitting the standbys",
             Self::Release => "releasing the clients",
@@ -86,6 +90,7 @@ pub(super) struct Facts<'a> {
     pub(super) attempted: &'a [Attempt],
     pub(super) failure: Option<&'a str>,
     pub(super) has_stopped: bool,
+    pub(super) is_running: bool,
     pub(super) is_primary: bool,
     pub(super) holds_clients: bool,
     pub(super) reinitialize: bool,
@@ -112,7 +117,7 @@ pub(super) fn must_settle(record: &Record, ledger: &Ledger) -> bool {
 }
 
 pub(super) fn next(facts: &Facts<'_>) -> Option<Step> {
-    close_stage(facts).or_else(|| settle(facts)).or_else(|| {
+    close_stage(facts).or_else(|| settle(facts)).or_else(|| end_clone(facts)).or_else(|| {
         let operation = facts.record.operation.as_ref()?;
         if operation.phase < Phase::Committed { before_commit(facts, operation) } else { after_commit(facts, operation) }
     })
@@ -145,9 +150,16 @@ fn settle(facts: &Facts<'_>) -> Option<Step> {
         Data::Current | Data::Empty => None,
         Data::Former if !(facts.ledger.parked && facts.has_stopped) => Some(Step::Park),
         Data::Former if !has_new_primary => None,
-        Data::Former if fate == Some(Fate::Discarded) || facts.reinitialize => Some(Step::Discard),
+        Data::Former if fate == Some(Fate::Discarded) => Some(Step::Supersede),
+        Data::Former if facts.reinitialize => Some(Step::Discard),
         Data::Former => (fate == Some(Fate::SetAside)).then_some(Step::SetAside),
     }
+}
+
+/// Removes the data that were kept only for the duration of the clone.
+fn end_clone(facts: &Facts<'_>) -> Option<Step> {
+    let is_settled = !must_settle(facts.record, facts.ledger) && facts.ledger.stage.is_none();
+    (facts.ledger.superseded.is_some() && is_settled && facts.is_running).then_some(Step::RemoveSuperseded)
 }
 
 fn before_commit(facts: &Facts<'_>, operation: &Operation) -> Option<Step> {
@@ -198,12 +210,16 @@ fn after_commit(facts: &Facts<'_>, operation: &Operation) -> Option<Step> {
     let is_settled = !must_settle(facts.record, facts.ledger);
     let leads = facts.is_primary && is_settled;
     let is_unreported = operation.members.get(facts.me).is_some_and(|progress| *progress != Progress::Finished);
-    let awaits_clone = !is_settled && facts.fate_in(operation.id).is_some_and(|fate| fate != Fate::Kept);
+    let awaits_data = match facts.fate_in(operation.id) {
+        Some(Fate::Installed) => !is_settled,
+        Some(Fate::Discarded | Fate::SetAside) => !is_settled || !facts.is_running,
+        Some(Fate::Kept) | None => false,
+    };
     match operation.phase {
         Phase::Starting if leads => Some(Step::Open),
         Phase::Finishing if leads && facts.holds_clients => Some(Step::Release),
         Phase::Finishing if leads => Some(if operation.request.is_upgrade() { Step::Analyze } else { Step::Advance(Phase::Done) }),
-        Phase::Done | Phase::RolledBack if is_unreported && !awaits_clone => Some(Step::Finish),
+        Phase::Done | Phase::RolledBack if is_unreported && !awaits_data => Some(Step::Finish),
         _ => None,
     }
 }

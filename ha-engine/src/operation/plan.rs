@@ -35,8 +35,15 @@ pub(super) fn plan(request: &Request, view: &ClusterView, config: &GlobalConfig,
     if config.wal().last_backup_lsn.is_some() {
         assessment.notes.push("remove `quorate.last_backup_lsn` afterwards: it describes the former WAL".to_owned());
     }
+    let is_restore = matches!(request, Request::Restore { .. });
+    if let Some(last) = record.operation.as_ref().filter(|last| is_restore && last.request == *request && last.phase == Phase::Done) {
+        assessment
+            .notes
+            .push(format!("the same restore finished earlier, {}; this one discards the commits since then", last.when_ended()));
+    }
     if request.goes_back() {
         assessment.losses.push("everything that was committed since the upgrade, and the contents of unlogged tables".to_owned());
+        assessment.losses.push("any logical slots, and the positions of any subscriptions; their consumers need a new copy".to_owned());
     } else if let Some(name) = kept(record).filter(|name| parked.iter().any(|member| member.name == *name)) {
         assessment.losses.push(format!("`--go-back` to {name}"));
     }
@@ -48,11 +55,23 @@ pub(super) fn plan(request: &Request, view: &ClusterView, config: &GlobalConfig,
         assessment,
         error: None,
         held_ms: None,
+        ended_ms: None,
         acknowledged: false,
         members: members.iter().map(|member| (member.name.to_string(), Progress::Pending)).collect(),
         shutdown: None,
         bundle: None,
     }
+}
+
+/// Whether `request` only waits for the `last` operation. A restore that has finished, with its clones, is carried out again.
+pub(super) fn resumes(request: &Request, last: &Operation, view: &ClusterView) -> bool {
+    if last.request != *request || last.phase == Phase::RolledBack || last.acknowledged {
+        return false;
+    }
+    if last.phase != Phase::Done || !matches!(request, Request::Restore { .. }) {
+        return true;
+    }
+    last.members().any(|(name, has_finished)| !has_finished && view.member(&name.into()).is_some())
 }
 
 fn obstacles(request: &Request, view: &ClusterView, config: &GlobalConfig, coordinator: &str, members: &[&Member]) -> Vec<String> {
@@ -124,6 +143,15 @@ pub(super) fn cutover(operation: &Operation, config: &GlobalConfig, former: &Ide
         fates,
         restores: Vec::new(),
     })
+}
+
+/// Whether a member other than the coordinator has the data as of the shutdown, and leads or can do so.
+pub(super) fn has_successor(operation: &Operation, view: &ClusterView) -> bool {
+    if view.leader_name().is_some_and(|leader| *leader != *operation.coordinator) {
+        return true;
+    }
+    let may_lead = |member: &Member| !member.record.tags.nofailover() && (view.sync.is_empty() || view.sync.lists(&member.name));
+    operation.standbys().any(|(name, progress)| progress.failure().is_none() && view.member(&name.into()).is_some_and(may_lead))
 }
 
 /// The restores that the record keeps once `latest` is committed.

@@ -35,6 +35,11 @@ impl Operator {
         Ok(operation)
     }
 
+    /// What the running step or check is doing on this node, if that takes long.
+    pub async fn progress(&self) -> Option<String> {
+        self.node.progress.describe().await
+    }
+
     /// Runs the checks of `request` on every member, and changes nothing.
     ///
     /// # Errors
@@ -42,7 +47,7 @@ impl Operator {
     /// The request is invalid, or another operation is in progress.
     pub async fn check(&self, request: Request) -> Result<Assessment, Refusal> {
         let loaded = self.load().await?;
-        let operation = self.admit(&request.normalized().map_err(Refusal::Invalid)?, &loaded).await?;
+        let operation = self.admit(&normalized(request).await?, &loaded).await?;
         let mut all = operation.assessment.clone();
         if all.problems.is_empty() {
             let asked = operation.members.keys().map(|name| self.call(name, &loaded, "assess", json!(operation.request), CHECKS));
@@ -51,6 +56,7 @@ impl Operator {
                 all.add(name, found.unwrap_or_else(Assessment::refusal));
             }
         }
+        all.page_format = None;
         Ok(all)
     }
 
@@ -61,7 +67,7 @@ impl Operator {
     /// As for [`Operator::check`].
     pub async fn assess(self: Arc<Self>, request: Request) -> Result<Assessment, Refusal> {
         let loaded = self.load().await?;
-        let operation = self.plan(&request.normalized().map_err(Refusal::Invalid)?, &loaded);
+        let operation = self.plan(&normalized(request).await?, &loaded);
         // A task of its own cleans up even if the client goes away.
         let checks = tokio::spawn(async move {
             self.assess_node(&operation, &loaded, Work { settings: &self.host.settings(), cancel: &self.stop.token() }).await
@@ -75,6 +81,12 @@ impl Operator {
         let unreachable = if coordinates { None } else { self.probe(&operation.coordinator, loaded).await.err() };
         let mut found = self.node.assess(&operation.request, coordinates.then_some(&names), former, work).await;
         found.problems.extend(unreachable);
+        if operation.links(self.me()) && found.problems.is_empty() {
+            match self.node.page_format(work).await {
+                Ok(format) => found.page_format = Some((self.me().to_owned(), format)),
+                Err(error) => found.problems.push(format!("{error:#}")),
+            }
+        }
         if coordinates && !self.engine.routers.has_any() {
             found.notes.push("no router is connected, so clients are disconnected instead of held".to_owned());
         }
@@ -87,9 +99,9 @@ impl Operator {
     ///
     /// The request is invalid, the cluster is not fit for it, or another operation is in progress.
     pub async fn start(&self, request: Request) -> Result<Operation, Refusal> {
-        let (request, mut loaded) = (request.normalized().map_err(Refusal::Invalid)?, self.load().await?);
-        let is_resumed = |last: &&Operation| last.request == request && last.phase != Phase::RolledBack && !last.acknowledged;
-        if let Some(last) = loaded.record.operation.as_ref().filter(is_resumed) {
+        let request = normalized(request).await?;
+        let mut loaded = self.load().await?;
+        if let Some(last) = loaded.record.operation.as_ref().filter(|last| plan::resumes(&request, last, &loaded.view)) {
             return Ok(last.clone());
         }
         let operation = self.admit(&request, &loaded).await?;
@@ -185,4 +197,8 @@ impl Operator {
             Err(error) => Err(format!("the agent of {name} does not respond ({error}); start it, or wait until its member key expires")),
         }
     }
+}
+
+async fn normalized(request: Request) -> Result<Request, Refusal> {
+    tokio::task::spawn_blocking(move || request.normalized()).await.map_err(anyhow::Error::from)?.map_err(Refusal::Invalid)
 }

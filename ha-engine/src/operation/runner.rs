@@ -5,15 +5,18 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::Result;
+use dcs_core::model::{Lsn, ServerState};
 use tokio::time::{Instant, sleep};
 
 use super::next::{Attempt, Facts, Step, must_settle, next};
 use super::{Loaded, Operator};
 use crate::cancel::{Cancel, CancelSource};
 use crate::decide::journal::{Record, Rule};
-use crate::postgres::cutover::{Conversion, Data, Work};
+use crate::postgres::cutover::{Data, Prepared, Work};
 use crate::routers::Drained;
-use crate::types::operation::Phase;
+use crate::types::credentials::without_credentials;
+use crate::types::operation::{Operation, Phase};
+use crate::types::server::StopHook;
 
 /// The intervals between two reads of the record: while clients wait, during the rest of an operation, and with only local work left.
 pub(super) const URGENT: Duration = Duration::from_millis(30);
@@ -32,7 +35,9 @@ pub(super) struct Session {
     pub(super) id: u64,
     attempted: Vec<Attempt>,
     failure: Option<String>,
-    pub(super) conversion: Option<Conversion>,
+    pub(super) conversion: Option<Prepared>,
+    /// The end of the timeline that a restore leaves.
+    pub(super) final_record: Option<Lsn>,
     /// What this standby presents for the new files.
     pub(super) token: String,
     pub(super) held_since: Option<Instant>,
@@ -107,6 +112,7 @@ impl Operator {
             attempted: &session.attempted,
             failure: session.failure.as_deref(),
             has_stopped: gate.stopped.is_some(),
+            is_running: self.engine.postgres.local().state == ServerState::Running,
             is_primary: self.engine.primary_lease().is_some(),
             holds_clients: session.held_since.is_some(),
             reinitialize: gate.reinitialize,
@@ -123,11 +129,14 @@ impl Operator {
             return outcome.map(|()| Some(Duration::ZERO));
         }
         let is_quiet = session.last_step.get_or_insert_with(Instant::now).elapsed() > BACKOFF;
+        let is_unreported = |operation: &Operation| operation.members().any(|member| member == (self.me(), false));
+        let awaits_clone = ledger.superseded.is_some() || record.operation.as_ref().is_some_and(is_unreported);
         Ok(match phase {
             Phase::Converting if !is_quiet => Some(CONVERTING),
             _ if (Phase::Confirmed..=Phase::Starting).contains(&phase) => Some(if is_quiet { ACTIVE } else { URGENT }),
             _ if !phase.has_ended() => Some(if is_quiet { SLOW } else { ACTIVE }),
-            _ => data.map(|_| SLOW),
+            _ if awaits_clone && !is_quiet => Some(ACTIVE),
+            _ => (data.is_some() || awaits_clone).then_some(SLOW),
         })
     }
 
@@ -137,7 +146,7 @@ impl Operator {
         self.tell_engine(|gate| gate.is_stuck = is_stuck);
         if is_stuck {
             self.suspend(&self.stop.token()).await?;
-            self.stop_postgres(&self.stop.token()).await?;
+            self.stop_postgres(StopHook::Run, &self.stop.token()).await?;
         }
         Ok(())
     }
@@ -171,9 +180,10 @@ impl Operator {
             if let Some(outcome) = ended { outcome } else { running.await }
         };
         session.data = None;
+        self.node.progress.clear();
         let Step::Attempt(attempt) = step else { return outcome };
         session.attempted.push(*attempt);
-        session.failure = outcome.err().map(|error| format!("{error:#}"));
+        session.failure = outcome.err().map(|error| without_credentials(&format!("{error:#}")));
         Ok(())
     }
 
@@ -205,7 +215,7 @@ impl Operator {
             let loaded = self.update(session.id, &self.stop.token(), |operation| operation.roll_back(&reason)).await?;
             if loaded.record.operation.as_ref().is_some_and(|operation| operation.phase == Phase::RolledBack) {
                 let work = Work { settings: &self.host.settings(), cancel: &Cancel::never() };
-                self.node.undo(loaded.view.initialize.as_deref(), work).await?;
+                self.undo_files(&loaded, work).await?;
             }
         }
         Ok(())

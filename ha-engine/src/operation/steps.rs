@@ -1,8 +1,9 @@
 //! The steps that follow a commit or a rollback. Each is repeated until it succeeds.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use dcs_core::model::{Lsn, ServerState, Status, Timeline};
 use dcs_core::{Deadline, InitializeWrite};
 use serde_json::json;
@@ -13,12 +14,13 @@ use super::runner::Session;
 use super::{Loaded, Operator, plan, until_cancelled};
 use crate::cancel::Cancel;
 use crate::decide::election::history;
+use crate::decide::slots::published_logical_slots;
 use crate::driver::handle::Snapshot;
 use crate::postgres::cutover::Work;
 use crate::settings::SyncMode;
 use crate::types::observation::Monitor;
 use crate::types::operation::{Fate, Operation, Phase, Progress};
-use crate::types::server::{StopOutcome, StopRequest};
+use crate::types::server::{StopHook, StopOutcome, StopRequest};
 use crate::types::sync_sample::SyncWord;
 
 /// How long a step waits for the standbys to stream again, or for the engine to complete a start.
@@ -45,23 +47,29 @@ impl Operator {
                 .await
             }
             Step::RollBack(reason) => change(&|operation| operation.roll_back(reason)).await,
-            Step::Advance(phase) => self.advance(loaded.operation()?, *phase, work, |_| ()).await,
+            Step::Advance(phase) => {
+                self.advance(loaded.operation()?, *phase, work, |operation| operation.assessment.page_format = None).await
+            }
             Step::Undo => self.undo(loaded, work).await,
             Step::ResetStore => self.reset_store(loaded, work).await,
             Step::Adopt => self.adopt(loaded, work).await,
             Step::Park => {
                 self.suspend(work.cancel).await?;
                 self.drain().await;
-                self.stop_postgres(work.cancel).await?;
+                self.stop_postgres(StopHook::Run, work.cancel).await?;
                 self.node.park().await
             }
             Step::Discard => Ok(self.engine.postgres.remove_data_directory().await?),
-            Step::SetAside => self.node.set_aside(loaded.record.cutover.as_ref().context("the record has no cutover")?.id).await,
+            Step::Supersede => self.node.supersede(loaded.cutover()?.id).await,
+            Step::RemoveSuperseded => self.node.remove_superseded().await,
+            Step::SetAside => self.node.set_aside(loaded.cutover()?.id).await,
             Step::Open => {
                 // That cycle has created the members' slots.
                 let has_cycled = |snapshot: &Snapshot| snapshot.task.is_none() && snapshot.last_wal_lsn.is_some();
                 self.hurry(work.cancel, has_cycled).await?;
-                self.advance(loaded.operation()?, Phase::Finishing, work, |_| ()).await
+                let note = if loaded.operation()?.request.goes_back() { self.node.disable_subscriptions().await } else { None };
+                self.advance(loaded.operation()?, Phase::Finishing, work, |operation| note.iter().for_each(|note| operation.note(note)))
+                    .await
             }
             Step::Release => {
                 self.await_synchronous_standby(loaded, work.cancel).await?;
@@ -71,9 +79,8 @@ impl Operator {
             }
             Step::Analyze => {
                 let major = loaded.record.cutover.as_ref().map_or(0, |cutover| cutover.data.major);
-                let failure = until_cancelled(work.cancel, self.node.analyze(major)).await?.err();
-                let note = failure.map(|error| format!("ANALYZE has failed ({error:#}); run `vacuumdb --all --analyze-only`"));
-                self.advance(loaded.operation()?, Phase::Done, work, |operation| operation.assessment.notes.extend(note.clone())).await
+                let note = until_cancelled(work.cancel, self.node.analyze(major)).await?;
+                self.advance(loaded.operation()?, Phase::Done, work, |operation| note.iter().for_each(|note| operation.note(note))).await
             }
             Step::Tidy => self.node.tidy().await,
             Step::Finish => change(&|operation| report(operation, Progress::Finished)).await,
@@ -86,9 +93,10 @@ impl Operator {
     }
 
     /// The engine must be [suspended](Self::suspend).
-    pub(super) async fn stop_postgres(&self, cancel: &Cancel) -> Result<()> {
+    pub(super) async fn stop_postgres(&self, hook: StopHook, cancel: &Cancel) -> Result<()> {
         ensure!(!cancel.is_cancelled(), "cancelled");
-        let outcome = self.engine.postgres.stop(StopRequest::fast(self.config().stop_timeout().or(Some(SHUTDOWN))), None).await;
+        let request = StopRequest { hook, ..StopRequest::fast(self.config().stop_timeout().or(Some(SHUTDOWN))) };
+        let outcome = self.engine.postgres.stop(request, None).await;
         ensure!(outcome != StopOutcome::Failed, "PostgreSQL could not be stopped");
         self.tell_engine(|gate| gate.stopped = Some(outcome));
         Ok(())
@@ -103,14 +111,34 @@ impl Operator {
             }
             self.suspend(work.cancel).await?;
         }
+        self.undo_files(loaded, work).await
+    }
+
+    /// Puts the old data back. If something has written to them, they stay stopped, and a standby takes over with its own copy.
+    pub(super) async fn undo_files(&self, loaded: &Loaded, work: Work<'_>) -> Result<()> {
+        self.node.sweep().await?;
+        if let Some(changes) = self.node.changed_tables().await? {
+            let me = self.me();
+            let remedy = if loaded.record.operation.as_ref().is_none_or(|operation| plan::has_successor(operation, &loaded.view)) {
+                self.node.park().await?;
+                format!("{me} stays stopped, and a standby takes over with its own copy; run `quoratectl reinit` for {me}")
+            } else {
+                "no standby can take over, so verify them with `pg_amcheck --heapallindexed`, and restore a backup if that fails".to_owned()
+            };
+            let problem = format!("the data of {me} may be damaged, because {changes}; {remedy}");
+            tracing::error!("{problem}");
+            let id = self.node.ledger().stage.map_or(0, |stage| stage.id);
+            self.update(id, work.cancel, |operation| operation.assessment.problems = vec![problem.clone()]).await?;
+        }
         self.node.undo(loaded.view.initialize.as_deref(), work).await
     }
 
     /// Rewrites the keys that describe the former data. The dynamic configuration stays.
     async fn reset_store(&self, loaded: &Loaded, work: Work<'_>) -> Result<()> {
-        let (operation, cutover) = (loaded.operation()?, loaded.record.cutover.as_ref().context("the record has no cutover")?);
+        let (operation, cutover) = (loaded.operation()?, loaded.cutover()?);
         let mut note = None;
         if operation.request.goes_back() {
+            self.node.remove_slots().await?;
             let failure = self.node.run_hook(cutover.former_major, cutover.data.major, work).await.err();
             note = failure.map(|error| format!("switch the archive back manually: {error:#}"));
         }
@@ -119,17 +147,28 @@ impl Operator {
             let written = dcs_core::model::ScheduledTime::from(&written).to_string();
             history::rebuild(&lines, &written, view.history.as_ref(), timeline, &operation.coordinator, self.config().max_timelines_history)
         });
+        let slots = self.logical_slots_after(loaded).await?;
         // The next writes are unconditional, so they must not follow a stale read.
         ensure!(self.store(loaded).await?, "the record has changed");
         let deadline = self.deadline();
         dcs.initialize(InitializeWrite::Overwrite, &cutover.data.system_id, deadline).await?;
         dcs.set_history(&history, deadline).await?;
-        dcs.write_status(&Status { last_lsn: Lsn(cutover.data.checkpoint), ..Status::default() }, false, deadline).await?;
+        dcs.write_status(&Status { last_lsn: Lsn(cutover.data.checkpoint), slots, ..Status::default() }, false, deadline).await?;
         if !view.sync.is_empty() {
             let sync = plan::sync_after(&view.sync.record, &operation.coordinator, cutover);
             ensure!(dcs.set_sync(&sync, view.sync.revision.as_ref(), deadline).await?.is_applied(), "/sync has changed");
         }
-        self.advance(operation, Phase::Starting, work, |operation| operation.assessment.notes.extend(note.clone())).await
+        self.advance(operation, Phase::Starting, work, |operation| note.iter().for_each(|note| operation.note(note))).await
+    }
+
+    /// The positions of the permanent logical slots in the new data. Position 0 marks a lost slot, which the agents do not create again.
+    /// After a return to earlier data, all consumers are ahead of their slots.
+    async fn logical_slots_after(&self, loaded: &Loaded) -> Result<Option<BTreeMap<String, Lsn>>> {
+        let names: Vec<String> = published_logical_slots(&loaded.view, &self.config()).cloned().collect();
+        let kept = if loaded.operation()?.request.is_upgrade() { self.node.present_slots(names.clone()).await } else { Vec::new() };
+        let start = Lsn(loaded.cutover()?.data.checkpoint);
+        let position = |name: &String| (name.clone(), if kept.contains(name) { start } else { Lsn::ZERO });
+        Ok((!names.is_empty()).then(|| names.iter().map(position).collect()))
     }
 
     async fn adopt(&self, loaded: &Loaded, work: Work<'_>) -> Result<()> {

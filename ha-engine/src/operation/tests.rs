@@ -8,7 +8,7 @@ use super::plan;
 use crate::postgres::cutover::{Data, Ledger, Stage};
 use crate::settings::GlobalConfig;
 use crate::types::operation::{Cutover, Fate, Identity, Operation, Phase, Progress, Record};
-use crate::types::request::Request;
+use crate::types::request::{RecoveryTarget, Request};
 
 const ID: u64 = 100;
 
@@ -54,6 +54,7 @@ fn step(me: &str, phase: Phase, leader: Option<&str>, ledger: &Ledger, data: Opt
         attempted: &[],
         failure: None,
         has_stopped: true,
+        is_running: false,
         is_primary: false,
         holds_clients: false,
         reinitialize: false,
@@ -132,7 +133,7 @@ fn only_installed_data_start_and_former_data_stay_until_a_primary_runs() {
         ("c", Phase::Starting, None, &staged, Some(Data::Current), Some(Step::Undo)),
         ("c", Phase::Starting, Some("a"), &parked, Some(Data::Former), None),
         ("c", Phase::Done, None, &parked, Some(Data::Former), None),
-        ("c", Phase::Finishing, Some("a"), &parked, Some(Data::Former), Some(Step::Discard)),
+        ("c", Phase::Finishing, Some("a"), &parked, Some(Data::Former), Some(Step::Supersede)),
         ("absent", Phase::Starting, None, &fresh, Some(Data::Current), None),
         ("absent", Phase::Done, None, &fresh, Some(Data::Former), Some(Step::Park)),
         ("absent", Phase::Done, Some("a"), &parked, Some(Data::Former), None),
@@ -162,7 +163,47 @@ fn a_record_in_the_released_format_is_read_whole() {
     let record = read(stored.to_string()).unwrap();
     assert_eq!(json!(record), stored);
     assert_eq!([ID - 1, ID, ID + 1].map(|applied| record.suspends(applied)), [true, false, false]);
-    assert_eq!([5, 15, 25].map(|ms| record.cutover.as_ref().unwrap().timeline_at(ms)), [Some(1), Some(2), None]);
+    assert_eq!(
+        [5, 15, 25].map(|ms| record.cutover.as_ref().unwrap().restore_after(ms).map(|it| it.former_timeline)),
+        [Some(1), Some(2), None]
+    );
     assert!(read(json!({"format": 2}).to_string()).unwrap_err().contains("upgrade Quorate"));
     assert!(read("{".to_owned()).unwrap_err().contains("damaged"));
+}
+
+#[test]
+fn a_finished_restore_is_resumed_only_while_its_members_return() {
+    let restore = Request::restore(RecoveryTarget::Name("clean".to_owned()));
+    for (request, phase, c, resumes) in [
+        (&restore, Phase::Finishing, Progress::Finished, true),
+        (&restore, Phase::Done, Progress::Stopped(String::new()), true),
+        (&restore, Phase::Done, Progress::Finished, false),
+        (&restore, Phase::RolledBack, Progress::Prepared, false),
+        (&Request::upgrade(18, None), Phase::Done, Progress::Finished, true),
+    ] {
+        let mut last = Operation { request: request.clone(), ..upgrade(None, phase, [Progress::Finished, c]) };
+        last.members.insert("a".to_owned(), Progress::Finished);
+        // A later restart of a member has nothing to do with the restore.
+        assert_eq!(plan::resumes(request, &last, &view(Some("a"), &json!({"state": "starting"}))), resumes, "{last:?}");
+    }
+}
+
+#[test]
+fn a_primary_with_changed_files_yields_only_to_a_standby_that_can_take_over() {
+    let behind = || Progress::Behind(String::new());
+    for (leader, c, member, has_successor) in [
+        ("a", Progress::Linked, json!({}), true),
+        ("a", Progress::Linked, json!({"tags": {"nofailover": true}}), false),
+        ("a", behind(), json!({}), false),
+        ("c", behind(), json!({}), true),
+    ] {
+        let operation = upgrade(None, Phase::RolledBack, [behind(), c]);
+        assert_eq!(plan::has_successor(&operation, &view(Some(leader), &member)), has_successor, "{operation:?} {member}");
+    }
+}
+
+#[test]
+fn superseded_data_stay_until_the_clone_runs() {
+    let ledger = Ledger { applied: ID, superseded: Some("former".into()), ..Ledger::default() };
+    assert_eq!(step("c", Phase::Finishing, Some("a"), &ledger, None), None);
 }

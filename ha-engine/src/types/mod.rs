@@ -1,9 +1,11 @@
 //! Plain data that the ports and the decision rules share. Nothing here depends on either.
 
+pub(crate) mod credentials;
 pub(crate) mod diagnosis;
 pub mod exclusion;
 pub mod observation;
 pub(crate) mod operation;
+pub(crate) mod page_format;
 pub(crate) mod preflight;
 pub(crate) mod request;
 pub(crate) mod restart;
@@ -13,3 +15,4 @@ pub(crate) mod slots;
 pub mod sync_names;
 pub mod sync_sample;
 pub(crate) mod wal;
+mod zoned_time;

@@ -6,6 +6,7 @@ use std::fmt;
 use dcs_core::model::{ClusterView, OperationKey};
 use serde::{Deserialize, Serialize};
 
+use super::credentials::without_credentials;
 use super::request::{Assessment, Request};
 
 const FORMAT: u32 = 1;
@@ -79,7 +80,10 @@ pub struct Operation {
     pub error: Option<String>,
     /// How long the primary was out of service, if its agent has run throughout.
     pub held_ms: Option<u64>,
-    /// Whether a client has seen it end. Until then the same request resumes it, and starts no other.
+    /// The Unix time at which it ended. Quorate 0.1.1 does not record that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ended_ms: Option<i64>,
+    /// Whether a client has seen it end. Until then the same request resumes it, unless it is a restore whose members have finished.
     pub acknowledged: bool,
     /// Includes the coordinator.
     pub(crate) members: BTreeMap<String, Progress>,
@@ -103,6 +107,12 @@ impl Operation {
         self.members.iter().map(|(name, progress)| (name.as_str(), *progress == Progress::Finished))
     }
 
+    /// When it ended, in words such as `at 2026-12-18 14:04:05 UTC`.
+    pub fn when_ended(&self) -> String {
+        let (word, ms) = self.ended_ms.map_or(("after", i64::try_from(self.id).unwrap_or_default().saturating_mul(1000)), |ms| ("at", ms));
+        format!("{word} {}", jiff::Timestamp::from_millisecond(ms).unwrap_or_default().strftime("%Y-%m-%d %H:%M:%S UTC"))
+    }
+
     pub(crate) fn standbys(&self) -> impl Iterator<Item = (&str, &Progress)> {
         self.members.iter().filter(|(name, _)| **name != self.coordinator).map(|(name, progress)| (name.as_str(), progress))
     }
@@ -112,9 +122,19 @@ impl Operation {
         self.request.is_upgrade() && self.request.kept() != Some(name)
     }
 
+    /// Adds a note for the operator, once.
+    pub(crate) fn note(&mut self, note: &str) {
+        let note = without_credentials(note);
+        if !self.assessment.notes.contains(&note) {
+            self.assessment.notes.push(note);
+        }
+    }
+
     pub(crate) fn roll_back(&mut self, reason: &str) {
         if self.phase < Phase::Committed {
-            (self.phase, self.error) = (Phase::RolledBack, Some(reason.to_owned()));
+            self.phase = Phase::RolledBack;
+            self.error = Some(without_credentials(reason));
+            self.assessment.page_format = None;
         }
     }
 }
@@ -234,9 +254,9 @@ pub(crate) struct Cutover {
 }
 
 impl Cutover {
-    /// The timeline that the cluster was on at the Unix time `ms`, if a restore has left it since.
-    pub(crate) fn timeline_at(&self, ms: i64) -> Option<u32> {
-        self.restores.iter().find(|restored| ms < restored.at_ms).map(|restored| restored.former_timeline)
+    /// The restore that has left the timeline on which the cluster was at the Unix time `ms`.
+    pub(crate) fn restore_after(&self, ms: i64) -> Option<Restored> {
+        self.restores.iter().copied().find(|restored| ms < restored.at_ms)
     }
 }
 
@@ -247,6 +267,9 @@ pub(crate) struct Restored {
     pub(crate) former_timeline: u32,
     /// Where the new timeline begins.
     pub(crate) switch_lsn: u64,
+    /// A record that follows all commits of the former timeline. Quorate 0.1.1 does not record it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) former_end_lsn: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
@@ -254,7 +277,7 @@ pub(crate) struct Restored {
 pub(crate) enum Fate {
     /// It has the new data.
     Installed,
-    /// It removes its data, and is cloned.
+    /// It is cloned, and removes its data. If it has room, it does that only once the clone is complete.
     Discarded,
     /// It renames its data, and is cloned.
     SetAside,

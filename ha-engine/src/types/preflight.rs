@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::page_format::PageFormat;
+
 /// The result of [`Postgres::preflight`](crate::ports::Postgres::preflight).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -42,6 +44,8 @@ pub enum Fault {
     Sessions,
     /// WAL waits for the archiver.
     Archive,
+    /// Debian's tools take the node for a cluster of another version, and would delete its files with that.
+    StaleCluster,
 }
 
 /// A configured value that the server does not accept. The last working one stays in effect.
@@ -76,6 +80,8 @@ pub struct Service {
     pub is_read_only: bool,
     /// Whether `ssl` is on.
     pub has_tls: bool,
+    /// The format of its files.
+    pub page_format: PageFormat,
 }
 
 /// One row of `pg_hba_file_rules`.

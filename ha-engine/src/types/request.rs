@@ -6,6 +6,10 @@ use dcs_core::codec::{ScheduleError, parse_schedule};
 use dcs_core::model::Lsn;
 use serde::{Deserialize, Serialize};
 
+use super::credentials::without_credentials;
+use super::page_format::PageFormat;
+use super::zoned_time;
+
 /// PostgreSQL's limit for the name of a restore point, in bytes.
 const LONGEST_NAME: usize = 63;
 
@@ -49,7 +53,7 @@ impl Request {
         Self::GoBack {}
     }
 
-    /// The form in which the agents record it.
+    /// The form in which the agents record it. For a time with the name of a zone, it reads the system's time zone database.
     ///
     /// # Errors
     ///
@@ -92,7 +96,7 @@ impl fmt::Display for Request {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum RecoveryTarget {
-    /// After the last commit at or before this time, which needs a zone: `2026-12-18 15:04:05+01`.
+    /// After the last commit at or before this time, which needs an offset or a zone: `2026-12-18 15:04:05+01`, `2026-12-18 15:04:05 CET`.
     Time(String),
     /// Before the first WAL record at or after this position: `0/3000060`.
     Lsn(String),
@@ -115,17 +119,12 @@ impl RecoveryTarget {
     }
 
     fn normalized(self) -> Result<Self, String> {
-        const EXAMPLE: &str = "write it as in `2026-12-18 15:04:05+01` or `2026-12-18T14:04:05Z`";
         let text = self.parts().1;
         if !(1..=LONGEST_NAME).contains(&text.len()) || text.starts_with('-') || text.contains(char::is_control) {
             return Err(format!("a recovery target has 1 to {LONGEST_NAME} bytes, no control character and no leading dash"));
         }
         match &self {
-            Self::Time(_) => match parse_schedule(text.trim()) {
-                Ok(time) => Ok(Self::Time(time.instant().strftime("%Y-%m-%d %H:%M:%S%.f+00").to_string())),
-                Err(ScheduleError::NoTimeZone(_)) => Err(format!("the time `{text}` has no time zone; {EXAMPLE}")),
-                Err(ScheduleError::NotParsable) => Err(format!("`{text}` is not a time; {EXAMPLE}")),
-            },
+            Self::Time(_) => parse_time(text.trim()).map(|time| Self::Time(time.strftime("%Y-%m-%d %H:%M:%S%.f+00").to_string())),
             Self::Lsn(_) => match text.trim().parse::<Lsn>() {
                 Ok(lsn) if text.contains('/') && !lsn.is_zero() => Ok(Self::Lsn(lsn.to_string())),
                 _ => Err(format!("`{text}` is not a WAL position; write it as in `0/3000060`")),
@@ -133,6 +132,15 @@ impl RecoveryTarget {
             Self::Name(_) => Ok(self),
         }
     }
+}
+
+fn parse_time(text: &str) -> Result<jiff::Timestamp, String> {
+    let parsed = match parse_schedule(text) {
+        Ok(time) => Ok(time.instant()),
+        Err(ScheduleError::NoTimeZone(_)) => Err(format!("the time `{text}` has no time zone")),
+        Err(ScheduleError::NotParsable) => zoned_time::parse(text).unwrap_or_else(|| Err(format!("`{text}` is not a time"))),
+    };
+    parsed.map_err(|error| format!("{error}; write it as in `2026-12-18 15:04:05+01` or `2026-12-18 15:04:05 Europe/Berlin`"))
 }
 
 /// What the checks of an operation have found.
@@ -148,6 +156,9 @@ pub struct Assessment {
     pub notes: Vec<String>,
     /// How long an upgrade is expected to hold the clients.
     pub estimated_hold_seconds: Option<u64>,
+    /// That of one member whose table files an upgrade keeps, until all members have been compared.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) page_format: Option<(String, PageFormat)>,
 }
 
 impl Assessment {
@@ -156,13 +167,24 @@ impl Assessment {
     }
 
     /// Adds the findings of `member`.
-    pub(crate) fn add(&mut self, member: &str, found: Self) {
+    pub(crate) fn add(&mut self, member: &str, mut found: Self) {
+        found.problems.extend(self.compare_format(found.page_format));
         let problems = found.problems.into_iter().map(|problem| format!("{member}: {problem}")).collect();
         for (list, lines) in [(&mut self.problems, problems), (&mut self.losses, found.losses), (&mut self.notes, found.notes)] {
-            let new: Vec<String> = lines.into_iter().filter(|line| !list.contains(line)).collect();
+            let new: Vec<String> = lines.iter().map(|line| without_credentials(line)).filter(|line| !list.contains(line)).collect();
             list.extend(new);
         }
         self.estimated_hold_seconds = self.estimated_hold_seconds.max(found.estimated_hold_seconds);
+    }
+
+    /// Keeps the first member's format, and returns how that of a later one differs.
+    fn compare_format(&mut self, found: Option<(String, PageFormat)>) -> Option<String> {
+        let Some((name, first)) = &self.page_format else {
+            self.page_format = found;
+            return None;
+        };
+        let difference = found?.1.difference(first, name)?;
+        Some(format!("{difference}, so they cannot share the new files; run `pg_checksums` on the stopped standby, or reinitialize it"))
     }
 }
 
@@ -177,6 +199,11 @@ mod tests {
             (Time("2026-12-18 15:04:05.25+01".into()), "2026-12-18 14:04:05.25+00"),
             (Time("2026-12-18T14:04:05Z".into()), "2026-12-18 14:04:05+00"),
             (Time("2026-12-18 14:04:05 UTC".into()), "2026-12-18 14:04:05+00"),
+            (Time("2026-12-18 15:04:05.123 CET".into()), "2026-12-18 14:04:05.123+00"),
+            (Time("2026-07-18 15:04:05 CET".into()), "2026-07-18 14:04:05+00"),
+            (Time("2026-07-18 15:04:05 Europe/Berlin".into()), "2026-07-18 13:04:05+00"),
+            (Time("2026-10-25 02:30:00 CEST".into()), "2026-10-25 00:30:00+00"),
+            (Time("2026-12-18 15:04:05 -03".into()), "2026-12-18 18:04:05+00"),
             (Lsn("0/0a000060".into()), "0/A000060"),
             (Name("it's $(here)".into()), "it's $(here)"),
         ] {
@@ -187,6 +214,9 @@ mod tests {
         for (given, wanted) in [
             (Time("2026-12-18 15:04:05".into()), "has no time zone"),
             (Time("yesterday".into()), "is not a time"),
+            (Time("2026-12-18 15:04:05 CST".into()), "`CST` is ambiguous"),
+            (Time("2026-10-25 02:30:00 Europe/Berlin".into()), "is ambiguous"),
+            (Time("2026-12-18 15:04:05 Europe/Atlantis".into()), "is not a time zone"),
             (Lsn("12".into()), "is not a WAL position"),
             (Name("a\nb".into()), "no control character"),
             (Name("--delta".into()), "no leading dash"),

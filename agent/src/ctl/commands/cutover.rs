@@ -1,5 +1,8 @@
 //! `upgrade-postgres` and `restore`: prepare, ask, cut over, and print the progress.
 
+use std::fmt::Display;
+use std::sync::{Mutex, PoisonError};
+
 use crate::console::failure::Failure;
 use crate::console::prompt::Console;
 use crate::control::operations::Operations;
@@ -26,20 +29,26 @@ pub(crate) async fn run(context: &mut Context, options: Options) -> Result<(), F
     let Context { console, time, agents, .. } = context;
     let operations = Operations { cluster: &cluster, agents: &**agents, limit: None };
     let Some(request) = request else { return abort(operations, console, options.is_restore).await };
-    if let Some(version) = reached_version(operations, &request).await? {
-        return console.line(format!("Cluster {} already runs PostgreSQL {version}", cluster.name));
+    if let Some(state) = already_upgraded(operations, &request).await? {
+        return console.line(format!("Cluster {} already runs PostgreSQL {state}", cluster.name));
     }
     if options.check {
         console.line(format!("Checking the {request} on every member"))?;
-        let found = operations.check_operation(&request).await.map_err(failure)?;
+        let found = Output::new(console, time).during(operations, operations.check_operation(&request)).await?;
         print(console, &found)?;
         return match found.problems.is_empty() {
             true => console.line("The checks have passed; nothing was changed"),
             false => Err(Failure::error(format!("the {request} would be refused; nothing was changed"))),
         };
     }
-    let prepared = operations.prepare_operation(&request, &mut |operation| progress(console, time, operation)).await.map_err(failure)?;
-    print(console, &prepared.assessment)?;
+    let output = Output::new(console, time);
+    let prepared = output.during(operations, operations.prepare_operation(&request, &mut |operation| output.line(operation))).await?;
+    let has_finished_earlier = prepared.phase == Phase::Done;
+    if has_finished_earlier {
+        console.line(format!("The {request} finished earlier, {}; waiting for its members", prepared.when_ended()))?;
+    } else {
+        print(console, &prepared.assessment)?;
+    }
     let question = format!("Are you sure you want to go ahead with the {request} of cluster {}?", cluster.name);
     if prepared.phase == Phase::Ready && !options.force {
         let waits = |_| Failure::error(format!("the {request} still waits for confirmation; run the command again, or with --abort"));
@@ -48,21 +57,29 @@ pub(crate) async fn run(context: &mut Context, options: Options) -> Result<(), F
             return Err(Failure::error(format!("Aborted the {request}")));
         }
     }
-    let done = operations.complete_operation(&prepared, &mut |operation| progress(console, time, operation)).await.map_err(failure)?;
-    for note in done.assessment.notes.iter().filter(|note| !prepared.assessment.notes.contains(note)) {
+    let output = Output::new(console, time);
+    let done = output.during(operations, operations.complete_operation(&prepared, &mut |operation| output.line(operation))).await?;
+    for note in done.assessment.notes.iter().filter(|note| has_finished_earlier || !prepared.assessment.notes.contains(note)) {
         console.line(format!("Note: {note}"))?;
+    }
+    if has_finished_earlier {
+        return console.line(format!("Success: finished the {request} earlier, {}; this command did not repeat it", done.when_ended()));
     }
     let held = done.held_ms.map(|ms| format!("; the primary was out of service for {}.{} s", ms / 1000, ms % 1000 / 100));
     console.line(format!("Success: finished the {request}{}", held.unwrap_or_default()))
 }
 
-/// The requested version, if the cluster runs it and there is nothing to resume.
-async fn reached_version(operations: Operations<'_>, request: &OperationRequest) -> Result<Option<u32>, Failure> {
+/// The requested version and the time of its upgrade, if the cluster runs it and there is nothing to resume.
+async fn already_upgraded(operations: Operations<'_>, request: &OperationRequest) -> Result<Option<String>, Failure> {
     let (view, last) = operations.operation().await?;
-    let is_open = last.is_some_and(|last| !last.phase.has_ended() || (last.request == *request && !last.acknowledged));
+    let is_open = last.as_ref().is_some_and(|last| !last.phase.has_ended() || (last.request == *request && !last.acknowledged));
     let (OperationRequest::Upgrade { to, .. }, Some(leader), false) = (request, view.leader_member(), is_open) else { return Ok(None) };
     let version = operations.status(leader).await.ok().and_then(|status| Status(&status).server_version());
-    Ok(version.is_some_and(|version| version / 10_000 == u64::from(*to)).then_some(*to))
+    if version.is_none_or(|version| version / 10_000 != u64::from(*to)) {
+        return Ok(None);
+    }
+    let upgrade = last.filter(|last| last.request == *request && last.phase == Phase::Done);
+    Ok(Some(format!("{to}{}", upgrade.map(|last| format!("; the upgrade finished earlier, {}", last.when_ended())).unwrap_or_default())))
 }
 
 async fn abort(operations: Operations<'_>, console: &mut Console, is_restore: bool) -> Result<(), Failure> {
@@ -70,12 +87,33 @@ async fn abort(operations: Operations<'_>, console: &mut Console, is_restore: bo
     let kind = if is_restore { "restore" } else { "upgrade" };
     let last = operations.operation().await?.1.filter(is_ours).ok_or_else(|| Failure::error(format!("no {kind} is in progress")))?;
     operations.abort_operation(&last).await.map_err(failure)?;
-    console.line(format!("Success: the {} is rolled back", last.request))
+    let earlier = if last.phase == Phase::RolledBack { format!("; that happened earlier, {}", last.when_ended()) } else { String::new() };
+    console.line(format!("Success: the {} is rolled back{earlier}", last.request))
 }
 
-/// A closed output must not end the wait.
-fn progress(console: &mut Console, time: &LocalTime, operation: &Operation) {
-    let _ = console.line(format!("{} {operation}", time.seconds()));
+/// The console, for the phases of an operation and for the progress within them.
+struct Output<'a> {
+    console: Mutex<&'a mut Console>,
+    time: &'a LocalTime,
+}
+
+impl<'a> Output<'a> {
+    fn new(console: &'a mut Console, time: &'a LocalTime) -> Self {
+        Self { console: Mutex::new(console), time }
+    }
+
+    /// A closed output must not end the wait.
+    fn line(&self, text: impl Display) {
+        let _ = self.console.lock().unwrap_or_else(PoisonError::into_inner).line(format!("{} {text}", self.time.seconds()));
+    }
+
+    async fn during<T>(&self, operations: Operations<'_>, work: impl Future<Output = Result<T, Error>>) -> Result<T, Failure> {
+        let report = |text: &str| self.line(format!("  {text}"));
+        tokio::select! {
+            done = work => done.map_err(failure),
+            never = operations.follow_progress(&report) => never,
+        }
+    }
 }
 
 fn print(console: &mut Console, found: &Assessment) -> Result<(), Failure> {

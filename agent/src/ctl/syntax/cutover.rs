@@ -37,7 +37,7 @@ pub(crate) struct TypedUpgradePostgres {
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("target").args(["to_time", "to_lsn", "to_name"]))]
 pub(crate) struct TypedRestore {
-    /// Keep the commits up to this time, which needs a zone (e.g. "2026-12-18 15:04:05+01")
+    /// Keep the commits up to this time, which needs a zone (e.g. "2026-12-18 15:04:05+01", or "... CET")
     #[arg(long, value_name = "TIME")]
     pub(crate) to_time: Option<String>,
     /// Keep the WAL before this position (e.g. 0/3000060)

@@ -35,6 +35,7 @@ pub(super) async fn post(app: &App, host: &Host, uri: &Uri, headers: &HeaderMap,
 async fn answer(operator: &Arc<Operator>, path: &str, body: Value) -> Result<Reply, Reply> {
     match path.trim_matches('/') {
         "operation/status" => respond(operator.status().await),
+        "operation/progress" => respond(Ok(operator.progress().await)),
         "operation/check" => respond(operator.check(parse(body)?).await),
         "operation/start" => respond(operator.start(parse(body)?).await),
         "operation/confirm" => respond(operator.confirm(parse::<Which>(body)?.id).await),
@@ -44,7 +45,10 @@ async fn answer(operator: &Arc<Operator>, path: &str, body: Value) -> Result<Rep
             let Piece { token, offset } = parse(body)?;
             operator.files(&token, offset).await.map(Reply::octets).map_err(refuse)
         }
-        _ => Err(Reply::plain(StatusCode::NOT_FOUND, "the routes are /operation/status, check, start, confirm and abort".to_owned())),
+        _ => Err(Reply::plain(
+            StatusCode::NOT_FOUND,
+            "the routes are /operation/status, progress, check, start, confirm and abort".to_owned(),
+        )),
     }
 }
 

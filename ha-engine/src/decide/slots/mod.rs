@@ -21,13 +21,14 @@ mod plan;
 mod status;
 
 use dcs_core::keys::slot_name_from_member;
-use dcs_core::model::Role;
+use dcs_core::model::{ClusterView, Role};
 
 use super::cycle::Cycle;
 use super::state::action::{Command, Task};
 pub use super::state::memory::SlotMemory;
 use super::state::slot_inventory::is_table_synchronization;
 use super::upstream;
+use crate::settings::GlobalConfig;
 use crate::types::observation::Monitor;
 pub use crate::types::observation::{LeaderSlots, LogicalReport};
 use crate::types::severity::Severity;
@@ -49,6 +50,13 @@ pub(super) fn publish_status(c: &mut Cycle<'_>) {
         c.info(line);
     }
     c.push(Command::WriteStatus(status));
+}
+
+/// The permanent logical slots that the leader has published as existing.
+pub(crate) fn published_logical_slots<'a>(view: &'a ClusterView, cfg: &'a GlobalConfig) -> impl Iterator<Item = &'a String> {
+    let published = view.status.slots.iter().flat_map(|slots| slots.keys());
+    // The slot of a member may have the same name.
+    published.filter(|name| !view.status.retain_slots.contains(name) && cfg.slots.get(*name).is_some_and(permanent::is_logical))
 }
 
 /// Forces `hot_standby_feedback` on where needed. Keeps the last result while the store has no configuration.

@@ -12,6 +12,7 @@ use super::login::{Failures, log_in};
 use super::target::Way;
 pub(crate) use super::target::{CONNECT_TIMEOUT, Place, Target};
 use super::wire::Trouble;
+use crate::types::page_format::PageFormat;
 
 /// Server settings of persistent connections.
 pub(crate) const KEPT_OPTIONS: &str = "-c statement_timeout=2000 -c pg_stat_statements.track=none -c search_path=pg_catalog";
@@ -191,6 +192,15 @@ impl Connection {
     pub(crate) async fn checkpoint(&mut self, deadline: Deadline) -> Result<(), SqlError> {
         let sql = if self.server_version >= 190_000 { "CHECKPOINT (FLUSH_UNLOGGED)" } else { "CHECKPOINT" };
         self.query(sql, deadline).await.map(drop)
+    }
+
+    /// The format of the server's files.
+    pub(crate) async fn page_format(&mut self, deadline: Deadline) -> Result<PageFormat, SqlError> {
+        let rows = match self.query(PageFormat::QUERY, deadline).await {
+            Err(SqlError::Refused { .. }) => self.query(PageFormat::CHECKSUM_QUERY, deadline).await?,
+            rows => rows?,
+        };
+        Ok(PageFormat::of_rows(rows.iter().filter_map(|row| row.text(0).zip(row.text(1)))))
     }
 
     /// Runs one or several statements; the rows of all of them.

@@ -171,7 +171,7 @@ impl fmt::Debug for ConnInfo {
 }
 
 /// A value in a connection string.
-fn escape(value: &str) -> String {
+pub(crate) fn escape(value: &str) -> String {
     if value.is_empty() {
         // Without quotes libpq would take the next keyword for the value.
         return "''".to_owned();

@@ -9,7 +9,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 pub(crate) use self::directories::ensure_directories;
-pub(crate) use self::includes::{last_value, names_other_data};
+pub(crate) use self::includes::{last_value, names_other_data, with_includes};
 use super::render;
 use crate::postgres::datadir::data_dir;
 use crate::postgres::datadir::durable::{self, about};

@@ -6,12 +6,13 @@
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 use dcs_core::model::PendingRestart;
 
 use super::gucs::{self, Checked};
 use super::report::Line;
-use crate::settings::{EffectiveSettings, PostgresSettings, SyncMode, value};
+use crate::settings::{EffectiveSettings, PostgresSettings, SyncMode, cluster_wide, value};
 use crate::types::observation::PendingRestarts;
 use crate::types::preflight::Rejection;
 use crate::types::server::ControlData;
@@ -132,8 +133,27 @@ pub(crate) struct Assembled {
     pub(crate) recovery_conf: BTreeMap<String, String>,
 }
 
+/// The size of the lock table. PostgreSQL 19 needs twice the value for as many locks.
+pub(crate) const MAX_LOCKS: &str = "max_locks_per_transaction";
+
 /// Puts the server parameters together for `major` (150000; nothing if it is not known yet).
-pub(crate) fn assemble(settings: &PostgresSettings, major: Option<u32>, sync: &SyncNames) -> Assembled {
+pub(crate) fn assemble(settings: &EffectiveSettings, major: Option<u32>, sync: &SyncNames) -> Assembled {
+    let mut assembled = assemble_section(&settings.postgresql, major, sync);
+    if major >= Some(190_000) && has_default_lock_table(settings) {
+        assembled.parameters.insert(MAX_LOCKS, "128");
+    }
+    assembled
+}
+
+/// Whether [`MAX_LOCKS`] is the agent's default for the versions before 19.
+pub(crate) fn has_default_lock_table(settings: &EffectiveSettings) -> bool {
+    let dynamic = settings.global.document.get("postgresql").and_then(|section| section["parameters"].as_object());
+    let is_configured = dynamic.is_some_and(|parameters| parameters.keys().any(|name| name.eq_ignore_ascii_case(MAX_LOCKS)));
+    let default = cluster_wide::find(MAX_LOCKS).and_then(|parameter| parameter.default);
+    !is_configured && settings.postgresql.parameters.get(MAX_LOCKS).map(String::as_str) == default
+}
+
+fn assemble_section(settings: &PostgresSettings, major: Option<u32>, sync: &SyncNames) -> Assembled {
     let mut parameters: Parameters = settings.parameters.iter().collect();
     sync.apply(&mut parameters, settings);
     if parameters.get("wal_level").is_some_and(|level| level.eq_ignore_ascii_case("hot_standby")) {
@@ -274,6 +294,16 @@ pub(crate) fn command_line(parameters: &Parameters) -> Vec<String> {
     ON_COMMAND_LINE.iter().filter_map(|name| parameters.get(name).map(|value| format!("--{name}={value}"))).collect()
 }
 
+/// A list of `libraries` for a server that runs outside `data_dir`, where the node's own server resolves relative paths.
+pub(crate) fn with_absolute_paths(libraries: &str, data_dir: &Path) -> String {
+    let absolute = |entry: &str| {
+        let path = entry.trim().trim_matches('"');
+        let is_relative = path.contains('/') && !path.starts_with(['/', '$']);
+        if is_relative { format!("\"{}\"", data_dir.join(path).display()) } else { entry.to_owned() }
+    };
+    libraries.split(',').map(absolute).collect::<Vec<_>>().join(",")
+}
+
 /// Start values of a standby.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Raised {
@@ -289,7 +319,7 @@ pub(crate) struct Raised {
 /// with lower ones.
 pub(crate) fn raise_to_control_data(parameters: &Parameters, control: &ControlData) -> Raised {
     let mut raised = Raised { parameters: parameters.clone(), pending: PendingRestarts::new(), lines: Vec::new() };
-    for (name, label) in crate::settings::cluster_wide::AT_LEAST_THE_PRIMARYS {
+    for (name, label) in cluster_wide::AT_LEAST_THE_PRIMARYS {
         let Some(recorded) = control.value(label) else {
             raised.lines.push(Line::warning(format!("{label} is missing from pg_controldata output")));
             continue;

@@ -56,6 +56,11 @@ pub(crate) fn lines(parameters: &[(String, String)]) -> String {
     text
 }
 
+/// A line that includes `file`, if that exists.
+pub(crate) fn include(file: &Path) -> String {
+    format!("include_if_exists '{}'\n", escape(&file.to_string_lossy()))
+}
+
 /// A last line that overrides any other `data_directory`. Its comment keeps it out of [`parameters_of`].
 pub(crate) fn own_data_directory(path: &Path) -> String {
     format!("\ndata_directory = '{}' # postgresql.data_dir\n", escape(&path.to_string_lossy()))

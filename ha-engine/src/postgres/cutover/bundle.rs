@@ -3,26 +3,33 @@
 //! Each block is the offset of its content in the bundle, as 8 little-endian bytes. The content follows only at its first occurrence,
 //! because the databases share most catalog pages and the WAL is mostly zeros.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, BufRead as _, BufReader, Read, Seek as _, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _, symlink};
 use std::path::{Component, Path, PathBuf};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use aws_lc_rs::digest;
 use serde::{Deserialize, Serialize};
 
 use super::tree::{self, entries};
-use crate::postgres::datadir::data_dir;
+use crate::postgres::datadir::{data_dir, volumes};
 use crate::types::operation::Digest;
+use crate::types::page_format::PageFormat;
 
 const BLOCK: usize = 32 << 10;
 
 /// All paths are relative to a data directory.
 #[derive(Debug, Default, Deserialize, Serialize)]
 struct Manifest {
+    /// That of the primary's old data. Quorate 0.1.1 sends none.
+    #[serde(default)]
+    format: PageFormat,
     directories: Vec<PathBuf>,
+    /// The old link of each tablespace, by its new one. Before version 15, `pg_upgrade` renumbers them.
+    #[serde(default)]
+    tablespaces: BTreeMap<PathBuf, PathBuf>,
     /// The old path, the new one, and whether a standby must have the file.
     links: Vec<(PathBuf, PathBuf, bool)>,
     /// With their lengths.
@@ -60,8 +67,18 @@ fn is_tablespace(path: &Path) -> bool {
     path.parent() == Some(Path::new("pg_tblspc"))
 }
 
+fn old_links(old: &Path, new: &Path) -> BTreeMap<PathBuf, PathBuf> {
+    let relative = |link: &Path| Path::new("pg_tblspc").join(tree::name(link));
+    let former = volumes::tablespace_links(old);
+    let pair = |(link, volume): (PathBuf, PathBuf)| {
+        let (old_link, _) = former.iter().find(|(_, old_volume)| *old_volume == volume)?;
+        Some((relative(&link), relative(old_link)))
+    };
+    volumes::tablespace_links(new).into_iter().filter_map(pair).collect()
+}
+
 /// Describes `new`, which `pg_upgrade --link` has made from `old`, in the file `bundle`.
-pub(super) fn pack(old: &Path, new: &Path, bundle: &Path) -> Result<Digest> {
+pub(super) fn pack(old: &Path, new: &Path, format: PageFormat, bundle: &Path) -> Result<Digest> {
     let inode = |file: &Metadata| (file.dev(), file.ino());
     let sources = walk(old, vec![old.join("base"), old.join("pg_tblspc")])?;
     let sources: HashMap<_, _> = sources.into_iter().map(|(path, file)| (inode(&file), path)).collect();
@@ -69,7 +86,7 @@ pub(super) fn pack(old: &Path, new: &Path, bundle: &Path) -> Result<Digest> {
     let relation = |path: &Path| path.with_file_name(tree::name(path).split(['_', '.']).next().unwrap_or_default());
     let is_init_fork = |path: &Path| tree::name(path).ends_with("_init");
     let unlogged: HashSet<PathBuf> = tree.iter().filter(|(path, _)| is_init_fork(path)).map(|(path, _)| relation(path)).collect();
-    let mut manifest = Manifest::default();
+    let mut manifest = Manifest { format, tablespaces: old_links(old, new), ..Manifest::default() };
     for (path, file) in tree {
         match sources.get(&inode(&file)) {
             _ if file.is_dir() => manifest.directories.push(path),
@@ -136,19 +153,27 @@ fn read_blocks(bundle: &mut BufReader<File>, length: u64, file: &mut File) -> io
     Ok(())
 }
 
-/// Builds `new` from `bundle` and the files of `old`, which stay as they are.
-pub(super) fn unpack(old: &Path, new: &Path, bundle: &Path, expected: &Digest) -> Result<()> {
+/// Builds `new` from `bundle` and the files of `old`, which stay as they are and have `own_format`.
+pub(super) fn unpack(old: &Path, new: &Path, own_format: &PageFormat, bundle: &Path, expected: &Digest) -> Result<()> {
     ensure!(digest_of(File::open(bundle)?)? == *expected, "the received files do not match the checksum in the store");
     let (mut content, mut line) = (BufReader::new(File::open(bundle)?), String::new());
     content.read_line(&mut line)?;
-    let Manifest { directories, links, files } = serde_json::from_str(&line)?;
-    for path in directories.iter().chain(links.iter().flat_map(|(from, to, _)| [from, to])).chain(files.iter().map(|(path, _)| path)) {
+    let Manifest { format, directories, tablespaces, links, files } = serde_json::from_str(&line)?;
+    if let Some(difference) = own_format.difference(&format, "the primary") {
+        bail!("{difference}");
+    }
+    for path in directories
+        .iter()
+        .chain(tablespaces.values())
+        .chain(links.iter().flat_map(|(from, to, _)| [from, to]))
+        .chain(files.iter().map(|(path, _)| path))
+    {
         ensure!(path.components().all(|part| matches!(part, Component::Normal(_))), "{} is outside the data directory", path.display());
     }
     let mode = old.metadata()?.mode() & 0o750;
     for path in std::iter::once(PathBuf::new()).chain(directories) {
         let made = match is_tablespace(&path) {
-            true => fs::canonicalize(old.join(&path)).and_then(|volume| symlink(volume, new.join(&path))),
+            true => fs::canonicalize(old.join(tablespaces.get(&path).unwrap_or(&path))).and_then(|volume| symlink(volume, new.join(&path))),
             false => fs::DirBuilder::new().mode(mode).create(new.join(&path)),
         };
         made.with_context(|| format!("cannot create {}", new.join(path).display()))?;

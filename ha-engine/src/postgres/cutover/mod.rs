@@ -2,12 +2,22 @@
 //!
 //! Nothing here starts the cluster's own server. Until [`Node::adopt`], every change can be [undone](Node::undo).
 
+mod analyze;
 mod bundle;
+mod consumers;
+mod conversion;
 mod installation;
+mod login;
+mod output;
+mod progress;
+mod recovery;
+mod rehearsal;
 mod restore;
 mod scratch;
+mod server;
 mod survey;
 mod swap;
+mod tables;
 #[cfg(test)]
 mod tests;
 mod tree;
@@ -22,11 +32,13 @@ use dcs_core::model::{Role, ServerState, Timeline};
 
 pub(crate) use self::bundle::digest_of;
 use self::installation::Installation;
+use self::progress::Progress;
 use self::swap::Places;
-pub(crate) use self::upgrade::Conversion;
+pub(crate) use self::upgrade::Prepared;
 use super::datadir::markers::cutover::Programs;
 pub(crate) use super::datadir::markers::cutover::{Ledger, Outcome, Stage};
 use super::datadir::{data_dir, volumes};
+use super::preflight::debian;
 use super::{LocalPostgres, blocking, locked};
 use crate::cancel::Cancel;
 use crate::ports::Postgres as _;
@@ -56,6 +68,9 @@ pub(crate) struct Node {
     ledger: Mutex<Ledger>,
     /// Held while the rehearsal's directory is in use.
     rehearsal: tokio::sync::Mutex<()>,
+    pub(crate) progress: Progress,
+    /// The logical slots without a consumer, which the last check has listed as losses. An upgrade loses no other.
+    expendable_slots: Mutex<Vec<String>>,
 }
 
 impl Node {
@@ -68,7 +83,13 @@ impl Node {
         let moved = |old: Programs| Programs { directory: settings.bin_dirs.get(&old.major).cloned().unwrap_or(old.directory), ..old };
         let programs = programs.map(moved);
         postgres.use_programs(programs.clone());
-        let node = Self { postgres, ledger: Mutex::new(ledger), rehearsal: tokio::sync::Mutex::default() };
+        let node = Self {
+            postgres,
+            ledger: Mutex::new(ledger),
+            rehearsal: tokio::sync::Mutex::default(),
+            progress: Progress::default(),
+            expendable_slots: Mutex::default(),
+        };
         // Programs of another `bin_dir` stay recorded, in case that change is a mistake.
         if node.ledger().programs.is_some_and(|stored| stored.configured == node.configured() && Some(stored) != programs) {
             node.change(|ledger| ledger.programs = programs).await.map_err(|error| format!("{error:#}"))?;
@@ -209,6 +230,7 @@ impl Node {
             }
         };
         let found = checks.await;
+        self.progress.clear();
         self.clear_rehearsal().await.and(found).unwrap_or_else(|error| Assessment::refusal(format!("{error:#}")))
     }
 
@@ -259,7 +281,10 @@ impl Node {
     pub(crate) async fn install(&self) -> Result<()> {
         let stage = self.stage()?;
         self.on_disk(move |places| {
-            ensure!(places.volumes() == stage.volumes, "the tablespaces have changed since the restore");
+            ensure!(places.all_volumes() == stage.volumes.iter().cloned().collect(), "the tablespaces have changed since the restore");
+            if stage.versions.is_none() {
+                places.hand_over_unarchived_wal()?;
+            }
             tree::carry_over(&places.data, &places.new_data())?;
             stage.volumes.iter().chain([&places.work]).try_for_each(|path| tree::sync(path))
         })
@@ -286,6 +311,34 @@ impl Node {
         self.open_stage(id).await?;
         self.on_disk(|places| tree::create(&places.new_data())).await?;
         self.exchange(Outcome::Committed).await
+    }
+
+    /// Empties the stopped server's data directory for a clone. If there is room, the data stay until [`Node::remove_superseded`].
+    pub(crate) async fn supersede(&self, id: u64) -> Result<()> {
+        if let Err(error) = self.on_disk(restore::check_space).await {
+            tracing::warn!("removing the former data before the clone: {error:#}");
+            return Ok(self.postgres.remove_data_directory().await?);
+        }
+        let former = self.former(id).await;
+        self.change(|ledger| ledger.superseded = Some(former)).await?;
+        self.set_aside(id).await
+    }
+
+    pub(crate) async fn remove_superseded(&self) -> Result<()> {
+        let Some(former) = self.ledger().superseded else { return Ok(()) };
+        blocking(move || tree::remove(&former)).await?;
+        self.change(|ledger| ledger.superseded = None).await
+    }
+
+    /// Removes the replication slots of the stopped server, whose data are from an earlier time.
+    pub(crate) async fn remove_slots(&self) -> Result<()> {
+        self.on_disk(|places| consumers::remove_slots(&places.data).and_then(|()| tree::sync(&places.data))).await
+    }
+
+    /// Which of the logical slots `names` the data directory has.
+    pub(crate) async fn present_slots(&self, names: Vec<String>) -> Vec<String> {
+        let directory = self.postgres.data_dir().join("pg_replslot");
+        blocking(move || names.into_iter().filter(|name| directory.join(name).exists()).collect()).await
     }
 
     /// Ends the programs of an interrupted step.
@@ -337,7 +390,22 @@ impl Node {
         if self.postgres.postmaster().await.is_none() {
             self.forget_data().await;
         }
+        if let Some(cutover) = cutover.filter(|cutover| cutover.data.major > cutover.former_major) {
+            self.unregister_from_debian(cutover.data.major).await;
+        }
         Ok(())
+    }
+
+    /// `quoratectl check` reports the clusters that remain.
+    async fn unregister_from_debian(&self, major: u32) {
+        let settings = self.postgres.settings();
+        let unregister = move || {
+            let stale = debian::stale_clusters(&settings.postgresql, major);
+            for cluster in stale.iter().filter(|cluster| cluster.is_in_use() || cluster.unregister().is_err()) {
+                tracing::warn!("{}", cluster.warning());
+            }
+        };
+        blocking(unregister).await;
     }
 
     /// Makes the next base backup ask for a fast checkpoint, because the cluster may have no standby until it ends.

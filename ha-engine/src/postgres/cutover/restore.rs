@@ -1,4 +1,4 @@
-//! Restores a backup beside the primary's data, and recovers it to a target.
+//! The primary's part of a restore: its checks, and the way of the recovered data to the node's volumes.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -8,24 +8,23 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use dcs_core::Deadline;
 use dcs_core::model::{Lsn, Timeline};
-use jiff::Timestamp;
 
+use super::login::{Login, QUERY};
+use super::output::listing;
+use super::recovery::Recovery;
 use super::scratch::Scratch;
-use super::survey::{self, QUERY, Survey};
+use super::server::Server;
+use super::survey::{self, Survey};
 use super::swap::{self, Places};
-use super::{Node, Work, tree};
+use super::{Node, Work, consumers, tree};
+use crate::postgres::blocking;
 use crate::postgres::client::connection::{Connection, text_array};
-use crate::postgres::config::{files, render};
-use crate::postgres::datadir::{data_dir, volumes};
-use crate::postgres::process::runner::Program;
-use crate::postgres::timeline::history;
-use crate::postgres::{blocking, shown};
+use crate::postgres::datadir::volumes;
 use crate::settings::Credentials;
-use crate::settings::operations::fill;
 use crate::types::diagnosis::Space;
 use crate::types::observation::Monitor;
+use crate::types::operation::Restored;
 use crate::types::request::{Assessment, RecoveryTarget};
-use crate::types::server::ControlData;
 
 const MIB: u64 = 1 << 20;
 
@@ -50,7 +49,11 @@ impl Node {
         let is_ahead = matches!(target, RecoveryTarget::Lsn(text) if text.parse().is_ok_and(|lsn: Lsn| lsn > end));
         ensure!(!is_ahead, "the target is beyond the end of the WAL at {end}, and cannot be reached");
         let mut losses = vec!["everything that was committed after the target, and the contents of unlogged tables".to_owned()];
-        losses.extend(survey::lost_slots(&self.postgres, members, true).await?);
+        let login = Login::of(&self.postgres);
+        losses.extend(survey::lost_physical_slots(&login, members).await?);
+        let slots = consumers::slots(&mut login.connect(None).await?).await?;
+        losses.extend(listing("these logical slots, whose consumers get an error and need a new copy", &consumers::names(&slots)));
+        losses.extend(listing("the positions of these subscriptions, which are disabled", &login.names(consumers::SUBSCRIPTIONS).await?));
         Ok(Assessment { losses, ..Assessment::default() })
     }
 
@@ -61,62 +64,58 @@ impl Node {
         }
     }
 
-    /// Leaves the recovered data, stopped, where [`Node::install`] finds them. Returns what they contain. The recovery follows the history
-    /// of the current timeline, or that of the `past` one.
-    pub(crate) async fn restore(&self, id: u64, target: &RecoveryTarget, past: Option<u32>, work: Work<'_>) -> Result<String> {
-        let timeline = past.map_or(self.position().await?.0, Timeline);
+    /// Leaves the recovered data, stopped, where [`Node::install`] finds them. Returns the notes about them. The recovery follows the
+    /// history of the current timeline, or of the one that the `later` restore has left.
+    pub(crate) async fn restore(&self, id: u64, target: &RecoveryTarget, later: Option<Restored>, work: Work<'_>) -> Result<Vec<String>> {
+        let timeline = later.map_or(self.position().await?.0, |restored| Timeline(restored.former_timeline));
+        if later.is_none() && target.instant().is_some() {
+            // PostgreSQL reaches a time only when it sees a later commit. The switch flushes that.
+            let mut connection = Login::of(&self.postgres).connect(None).await?;
+            for sql in ["SET synchronous_commit = local; SELECT txid_current()", "SELECT pg_switch_wal()"] {
+                connection.query(sql, Deadline::after(QUERY)).await?;
+            }
+        }
         let places = self.open_stage(id).await?;
-        let summary = tokio::select! {
-            recovered = self.recover(&places, target, timeline, work) => recovered?,
+        let survey = Survey::of(&self.postgres).await?;
+        let scratch = Scratch::new(&places.work, &survey.user).await?;
+        let recovery = Recovery {
+            postgres: &self.postgres,
+            progress: &self.progress,
+            work,
+            places: &places,
+            server: Server::configure(&self.postgres, &scratch, &self.installed(work).await?, &places.new_data()).await?,
+            archives: survey.archives,
+            target,
+            timeline,
+            end: later.and_then(|restored| restored.former_end_lsn).map(Lsn),
+        };
+        let mut notes = tokio::select! {
+            recovered = recovery.run() => recovered?,
             error = until_nearly_full(places.work.clone()) => return Err(error),
         };
+        let login = recovery.server.login();
+        self.renew_roles(&mut login.connect(None).await?).await?;
+        notes.extend(consumers::disable_subscriptions(&login).await?);
+        self.progress.say("writing the recovered data to disk");
+        recovery.server.stop(work.cancel).await?;
+
+        let returning = self.on_disk(places_of_dropped_tablespaces).await?;
+        self.change_stage(|stage| stage.volumes.extend(returning.clone())).await?;
         self.on_disk(stage_volumes).await?;
-        Ok(summary)
+        let returning: Vec<String> = returning.iter().map(|place| place.display().to_string()).collect();
+        notes.extend(listing("dropped tablespaces come back here; each standby needs the same path or a `tablespace-mapping`", &returning));
+        Ok(notes)
     }
 
-    async fn recover(&self, places: &Places, target: &RecoveryTarget, timeline: Timeline, work: Work<'_>) -> Result<String> {
-        let (programs, survey, data) = (self.installed(work).await?, Survey::of(&self.postgres).await?, places.new_data());
-        let scratch = Scratch::new(&places.work, &survey.user, &survey.parameters).await?;
-        let method = work.settings.restore_method.as_ref().context("`quorate.restore_method` is not set")?;
-        self.on_disk(|places| [places.new_data(), tablespaces(places)].iter().try_for_each(|path| tree::create(path))).await?;
-        let ((kind, value), datadir, spaces, number) = (target.parts(), shown(&data), shown(&tablespaces(places)), timeline.to_string());
-        let arguments =
-            fill(method, &[("datadir", &datadir), ("tablespaces", &spaces), ("type", kind), ("target", value), ("timeline", &number)]);
-        scratch.run("`quorate.restore_method`", Program::new(&method.program).args(arguments).loud(), work.cancel).await?;
-        let written = self.on_disk(isolate).await?;
+    /// Disables the subscriptions of the running primary, whose data are from an earlier time. Returns the note about that.
+    pub(crate) async fn disable_subscriptions(&self) -> Option<String> {
+        let disabled = consumers::disable_subscriptions(&Login::of(&self.postgres)).await;
+        disabled.unwrap_or_else(|error| Some(format!("disable all subscriptions yourself, because they would skip changes: {error:#}")))
+    }
 
-        let backup = programs.control(&data).await?;
-        ensure!(backup.system_id() == programs.control(&places.data).await?.system_id(), "the backup is of another cluster");
-        let fetch = written.or(self.postgres.restore_commands().pop());
-        let fetch = fetch.context("neither the restore method nor `postgresql.recovery_conf` sets a `restore_command`")?;
-        let settings = recovery_settings(target, timeline, &fetch, &places.data);
-        tokio::fs::write(data.join("postgresql.auto.conf"), settings).await?;
-        tokio::fs::write(data.join("recovery.signal"), "").await?;
-
-        // Without a command, PostgreSQL marks the new timeline's files for the archive and keeps them.
-        let started = scratch.start(&programs, &data, if survey.archives { "-c archive_mode=on" } else { "" }, work.cancel).await;
-        let mut connection = started.map_err(|error| {
-            anyhow!(
-                "the target was not reached: {error}. It must lie after the end of the restored backup and before the last commit, with \
-                 no gap in the archive"
-            )
-        })?;
-        let rows =
-            connection.query("SET timezone = 'UTC'; SET datestyle = ISO; SELECT pg_last_xact_replay_timestamp()", Deadline::after(QUERY));
-        let last_commit = rows.await?.first().and_then(|row| row.text(0).map(str::to_owned));
-        // PostgreSQL stops at the first commit after a time, even if the backup itself is later.
-        if let (Some(time), None) = (target.instant(), &last_commit) {
-            ensure!(time.as_second() > checkpoint_time(&backup)?.as_second(), "the target was not reached: the backup is later than it");
-        }
-        self.renew_roles(&mut connection).await?;
-        drop(connection);
-        scratch.stop(&programs, &data, work.cancel).await?;
-
-        let timeline = Timeline(programs.identity(&programs.control(&data).await?)?.timeline);
-        let lines = history::parse(&tokio::fs::read_to_string(data.join("pg_wal").join(timeline.history_file())).await?);
-        let end = lines.last().context("the recovery has begun no timeline")?.lsn;
-        let commit = last_commit.map_or_else(|| "no commit after the backup".to_owned(), |time| format!("its last commit at {time}"));
-        Ok(format!("the recovery reached the target at {end}, with {commit}, and began timeline {timeline}"))
+    /// A record of the stopped primary that follows all of its commits, and that the archive gets.
+    pub(crate) async fn final_record(&self) -> Option<Lsn> {
+        self.postgres.shutdown_position_if_clean().await.map(|position| position.final_lsn)
     }
 
     /// Gives the agent's users their current passwords. It copies the verifiers, because `pg_hba.conf` depends on their method, and
@@ -132,7 +131,7 @@ impl Node {
              FROM pg_authid WHERE rolname = ANY({})",
             text_array(names)
         );
-        for row in survey::query(&self.postgres, None, &sql).await? {
+        for row in Login::of(&self.postgres).query(None, &sql).await? {
             let [name, verifier, expiry] = [0, 1, 2].map(|column| row.text(column).unwrap_or_default());
             self.postgres.ensure_role(connection, &Credentials::new(name, verifier), expiry, deadline).await?;
         }
@@ -140,64 +139,37 @@ impl Node {
     }
 }
 
-fn tablespaces(places: &Places) -> PathBuf {
-    places.work.join("tablespaces")
-}
-
-/// The content of `postgresql.auto.conf` for a recovery along the history of `timeline`.
-fn recovery_settings(target: &RecoveryTarget, timeline: Timeline, fetch: &str, live: &Path) -> String {
-    let (kind, value) = target.parts();
-    // The primary has the WAL that it has not archived yet.
-    let fetch = format!("({fetch}\n) || cp '{}/pg_wal/%f' \"%p\"", shown(live).replace('%', "%%"));
-    render::lines(&[
-        ("restore_command".to_owned(), fetch),
-        (format!("recovery_target_{kind}"), value.to_owned()),
-        ("recovery_target_inclusive".to_owned(), (kind != "lsn").to_string()),
-        ("recovery_target_timeline".to_owned(), timeline.to_string()),
-        ("recovery_target_action".to_owned(), "promote".to_owned()),
-    ])
-}
-
-fn checkpoint_time(control: &ControlData) -> Result<Timestamp> {
-    let words: Vec<&str> = control.value("Time of latest checkpoint").unwrap_or_default().split_whitespace().collect();
-    Timestamp::strptime("%a %b %d %H:%M:%S %Y %z", words.join(" ") + " +0000").context("cannot read the time of the backup")
-}
-
-/// Makes sure that a recovery of the restored data writes to no live file. Returns the `restore_command` that the method has set. Blocks.
-fn isolate(places: &Places) -> Result<Option<String>> {
-    let data = places.new_data();
-    ensure!(!data.is_symlink() && !data_dir::lacks_control_file(&data), "`quorate.restore_method` has left no cluster in {{datadir}}");
-    ensure!(data_dir::major_version(&data) == data_dir::major_version(&places.data), "the backup is of another major version");
-    if let Some(link) = tree::entries(&data)?.iter().find(|path| tree::is_of_postgresql(path) && path.is_symlink()) {
-        anyhow::bail!("the restored {} is a symbolic link; have the method restore it as a directory", tree::name(link));
+/// The directory that the restored tablespace `link`, now in `restored`, has after the cutover. Blocks.
+fn destination(places: &Places, link: &Path, restored: &Path) -> PathBuf {
+    if !restored.starts_with(&places.work) {
+        // The recovery has replayed its creation.
+        return restored.to_owned();
     }
-    for link in tree::entries(&data.join("pg_tblspc"))? {
-        let is_mapped = fs::canonicalize(&link).is_ok_and(|place| place.starts_with(&places.work));
-        ensure!(is_mapped, "the restore method must link tablespace {} to a directory in {{tablespaces}}", tree::name(&link));
-    }
-    // The replay of CREATE TABLESPACE would use the live directory.
-    for (link, volume) in volumes::tablespace_links(&places.data) {
-        let is_restored = data.join("pg_tblspc").join(tree::name(&link)).exists();
-        ensure!(
-            is_restored,
-            "the backup lacks the tablespace in {}, and a recovery could overwrite it; restore manually",
-            volume.display()
-        );
-    }
-    ["tablespace_map", "standby.signal", "postmaster.pid"].iter().try_for_each(|file| tree::remove(&data.join(file)))?;
-    Ok(files::last_value(&fs::read(data.join("postgresql.auto.conf")).unwrap_or_default(), "restore_command"))
+    // Nothing records where a dropped tablespace was.
+    let oid = tree::name(link);
+    fs::canonicalize(places.data.join("pg_tblspc").join(oid)).unwrap_or_else(|_| places.returned_tablespaces().join(oid))
 }
 
-/// Moves the restored WAL and tablespaces to the volumes of the live ones. Blocks.
+/// Blocks.
+fn places_of_dropped_tablespaces(places: &Places) -> Result<Vec<PathBuf>> {
+    let live = places.volumes();
+    let all = volumes::tablespace_links(&places.new_data()).into_iter().map(|(link, restored)| destination(places, &link, &restored));
+    Ok(all.filter(|place| !live.contains(place)).collect())
+}
+
+/// Moves the restored WAL and tablespaces to their volumes. Blocks.
 fn stage_volumes(places: &Places) -> Result<()> {
     for (link, restored) in volumes::tablespace_links(&places.new_data()) {
-        let live =
-            fs::canonicalize(places.data.join("pg_tblspc").join(tree::name(&link))).ok().filter(|_| restored.starts_with(&places.work));
-        let live = live.with_context(|| format!("tablespace {} was dropped after the target; restore manually", tree::name(&link)))?;
-        if live.metadata()?.dev() != restored.metadata()?.dev() {
-            ensure_room(&live, tree::size(&restored))?;
+        let volume = destination(places, &link, &restored);
+        if volume == restored {
+            places.stage_in_place(&volume)?;
+            continue;
         }
-        swap::stage(&restored, &link, &live)?;
+        tree::create(&volume)?;
+        if volume.metadata()?.dev() != restored.metadata()?.dev() {
+            ensure_room(&volume, tree::size(&restored))?;
+        }
+        swap::stage(&restored, &link, &volume)?;
     }
     if let Some((_, live)) = volumes::wal_link(&places.data) {
         ensure_room(&live, tree::size(&places.new_data().join("pg_wal")))?;
@@ -220,9 +192,7 @@ fn ensure_room(directory: &Path, bytes: u64) -> Result<()> {
 
 /// Fails unless the file system of the data directory can hold a second copy of all data. Blocks.
 pub(super) fn check_space(places: &Places) -> Result<()> {
-    let own = volumes::own_entries(&places.data, data_dir::major_version(&places.data));
-    let own = std::collections::BTreeSet::from_iter(own).into_iter().chain([places.data.clone()]);
-    ensure_room(&places.data, own.map(|path| tree::size(&path)).sum())
+    ensure_room(&places.data, places.size())
 }
 
 /// A backup can be larger than the present data, and a full disk would stop the primary.

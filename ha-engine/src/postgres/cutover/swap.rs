@@ -15,7 +15,7 @@ use anyhow::{Context as _, Result, ensure};
 use super::tree::{self, entries};
 use crate::postgres::datadir::layout::{beside, without_trailing_slash};
 use crate::postgres::datadir::markers::cutover::{Move, Outcome, Stage};
-use crate::postgres::datadir::{data_dir, volumes};
+use crate::postgres::datadir::{data_dir, volumes, wal};
 
 const NEW: &str = "quorate.new";
 const FORMER: &str = "quorate.former";
@@ -56,6 +56,33 @@ impl Places {
         self.work.join("bundle")
     }
 
+    /// The state of the table files before `pg_upgrade`.
+    pub(super) fn snapshot(&self) -> PathBuf {
+        self.work.join("tables")
+    }
+
+    pub(super) fn restored_tablespaces(&self) -> PathBuf {
+        self.work.join("tablespaces")
+    }
+
+    /// Where a restore puts the tablespaces that have been dropped since its target.
+    pub(super) fn returned_tablespaces(&self) -> PathBuf {
+        beside(&self.data, "tablespaces")
+    }
+
+    /// The directories with the databases of the old version `major`, after any number of an upgrade's renames.
+    pub(super) fn old_tables(&self, volumes: &[PathBuf], major: u32) -> Vec<PathBuf> {
+        let data = if self.linked_remains().exists() { self.linked_remains() } else { self.data.clone() };
+        let parents = volumes.iter().flat_map(|volume| [volume.clone(), volume.join(FORMER)]);
+        parents.flat_map(|parent| volumes::version_directories(&parent, Some(major * 10_000))).chain([data.join("base")]).collect()
+    }
+
+    /// The bytes of the present data on all volumes.
+    pub(super) fn size(&self) -> u64 {
+        let elsewhere = BTreeSet::from_iter(volumes::own_entries(&self.data, data_dir::major_version(&self.data)));
+        elsewhere.iter().chain([&self.data]).map(|path| tree::size(path)).sum()
+    }
+
     /// Where the operation `id` keeps the former data.
     pub(super) fn former(&self, id: u64) -> PathBuf {
         let time = jiff::Timestamp::from_second(i64::try_from(id).unwrap_or_default()).unwrap_or_default();
@@ -64,6 +91,18 @@ impl Places {
 
     pub(super) fn volumes(&self) -> Vec<PathBuf> {
         links(&self.data).into_iter().map(|(_, volume)| volume).collect()
+    }
+
+    /// The tablespaces outside the work directory that only the new data have.
+    pub(super) fn returning_volumes(&self) -> Vec<PathBuf> {
+        let live = self.volumes();
+        let linked = volumes::tablespace_links(&self.new_data()).into_iter().map(|(_, volume)| volume);
+        linked.filter(|volume| !live.contains(volume) && !volume.starts_with(&self.work)).collect()
+    }
+
+    /// Those of the present data and of the new ones.
+    pub(super) fn all_volumes(&self) -> BTreeSet<PathBuf> {
+        self.volumes().into_iter().chain(self.returning_volumes()).collect()
     }
 
     /// Refuses a layout that renames cannot exchange. Creates the rehearsal's directory.
@@ -110,11 +149,36 @@ impl Places {
         stage(&wal, &wal, &volume)
     }
 
+    /// Has the new data's files on `volume`, which the present data do not use, wait for the exchange.
+    pub(super) fn stage_in_place(&self, volume: &Path) -> Result<()> {
+        ensure!(!self.volumes().iter().any(|live| live == volume), "the recovery has written to the live tablespace {}", volume.display());
+        tree::create(&volume.join(NEW))?;
+        for directory in volumes::version_directories(volume, data_dir::major_version(&self.new_data())) {
+            fs::rename(&directory, volume.join(NEW).join(tree::name(&directory)))?;
+        }
+        Ok(())
+    }
+
+    /// Queues the WAL that the stopped server has not archived for the archiver of the restored data. Without it, no older backup could be
+    /// recovered to the new timeline, and the restore could not be taken back.
+    pub(super) fn hand_over_unarchived_wal(&self) -> Result<()> {
+        let staged = volumes::wal_link(&self.data).map_or_else(|| self.new_data().join("pg_wal"), |(_, volume)| volume.join(NEW));
+        for name in wal::ready(&self.data)?.intersection(&wal::files(&self.data)?) {
+            let status = |suffix: &str| staged.join(format!("archive_status/{name}.{suffix}"));
+            [staged.join(name), status("done")].iter().try_for_each(|path| tree::remove(path))?;
+            // Both servers would recycle a hard link.
+            let live = self.data.join("pg_wal");
+            fs::copy(live.join(name), staged.join(name)).with_context(|| format!("cannot copy the unarchived WAL file {name}"))?;
+            fs::copy(live.join(format!("archive_status/{name}.ready")), status("ready"))?;
+        }
+        Ok(())
+    }
+
     /// The renames that move the present data to `former`, and the new data, if any, into their place.
     pub(super) fn exchange(&self, former: &Path) -> Result<Vec<Move>> {
         let mut moves = Vec::new();
         let own: BTreeSet<PathBuf> = volumes::own_entries(&self.data, data_dir::major_version(&self.data)).into_iter().collect();
-        for volume in BTreeSet::from_iter(self.volumes()) {
+        for volume in self.all_volumes() {
             tree::create(&volume.join(FORMER))?;
             for entry in own.iter().filter(|entry| entry.parent() == Some(&volume)) {
                 moves.push(planned(entry, volume.join(FORMER).join(tree::name(entry)))?);
@@ -152,6 +216,9 @@ impl Places {
             }
             // This removes only an empty directory.
             let _ = fs::remove_dir(volume.join(FORMER));
+            if !is_committed && volume.parent() == Some(&self.returned_tablespaces()) {
+                let _ = fs::remove_dir(volume).and_then(|()| fs::remove_dir(self.returned_tablespaces()));
+            }
         }
         ensure!(is_committed || !self.linked_remains().exists(), "{} still has the old data", self.work.display());
         Ok(tree::remove(&self.work)?)

@@ -5,9 +5,16 @@ use std::path::Path;
 
 use serde_json::json;
 
+use super::rehearsal::minor_release_hint;
 use super::swap::{self, Places};
-use super::{Ledger, bundle, digest_of, tree};
+use super::tables::Snapshot;
+use super::{Ledger, bundle, digest_of, output, tree};
 use crate::postgres::bin_dir_in_use;
+use crate::types::page_format::PageFormat;
+
+fn format(checksums: u8) -> PageFormat {
+    PageFormat::of_rows([("data_page_checksum_version", checksums.to_string().as_str())].into_iter())
+}
 
 /// Creates each of the space-separated `files` with `content`.
 fn write(root: &Path, files: &str, content: &str) {
@@ -65,11 +72,13 @@ fn a_standby_keeps_its_own_tables_and_accepts_only_the_primarys_files() {
     write(&new, "PG_VERSION base/5/9 postgresql.conf pg_replslot/feed/state", "18");
     tables.split(' ').for_each(|table| fs::hard_link(old.join(table), new.join(table)).unwrap());
     write(&own, "base/5/1 base/5/2_init", "own");
-    let digest = bundle::pack(&old, &new, &file).unwrap();
-    bundle::unpack(&own, &built, &file, &digest).unwrap();
+    let digest = bundle::pack(&old, &new, format(1), &file).unwrap();
+    bundle::unpack(&own, &built, &format(1), &file, &digest).unwrap();
     assert_eq!(json!(contents(&built)), json!({"PG_VERSION": "18", "base/5/9": "18", "base/5/1": "own", "base/5/2_init": "own"}));
 
-    let refusal = |digest| bundle::unpack(&own, &root.path().join("refused"), &file, digest).unwrap_err().to_string();
+    let other_format = bundle::unpack(&own, &root.path().join("refused"), &format(0), &file, &digest).unwrap_err();
+    assert!(other_format.to_string().contains("checksum version"));
+    let refusal = |digest| bundle::unpack(&own, &root.path().join("refused"), &format(1), &file, digest).unwrap_err().to_string();
     fs::remove_file(own.join("base/5/1")).unwrap();
     assert!(refusal(&digest).contains("cannot link"));
     let escaping = json!({"directories": [], "links": [], "files": [["../outside", 0]]}).to_string();
@@ -94,9 +103,9 @@ fn equal_blocks_are_packed_once_and_a_crc_collision_is_harmless() {
     write(&new, "global/1 global/3", colliding[0]);
     write(&new, "global/2", colliding[1]);
     write(&new, "global/4", "");
-    let digest = bundle::pack(&old, &new, &file).unwrap();
+    let digest = bundle::pack(&old, &new, format(1), &file).unwrap();
     assert!(digest.bytes < 2 * catalog.len() as u64, "{digest:?}");
-    bundle::unpack(&old, &built, &file, &digest).unwrap();
+    bundle::unpack(&old, &built, &format(1), &file, &digest).unwrap();
     assert!(contents(&built) == contents(&new));
 
     // Even with a matching checksum, damage must neither panic nor yield a short file.
@@ -105,7 +114,12 @@ fn equal_blocks_are_packed_once_and_a_crc_collision_is_harmless() {
     for damaged in [&whole[..whole.len() - 1], &whole[..first + 4], &[&whole[..first], &[0xff; 8], &whole[first + 8..]].concat()] {
         tree::remove(&built).unwrap();
         fs::write(&file, damaged).unwrap();
-        assert!(bundle::unpack(&old, &built, &file, &digest_of(damaged).unwrap()).unwrap_err().to_string().contains("cannot unpack"));
+        assert!(
+            bundle::unpack(&old, &built, &format(1), &file, &digest_of(damaged).unwrap())
+                .unwrap_err()
+                .to_string()
+                .contains("cannot unpack")
+        );
     }
 }
 
@@ -143,4 +157,76 @@ fn a_marker_in_the_released_format_is_read_whole() {
     }
     write(root.path(), "data.cutover", "{");
     assert!(Ledger::read(&data).unwrap_err().contains("data.cutover is damaged"));
+}
+
+#[test]
+fn a_write_to_a_table_is_found_after_any_rename_and_one_to_a_catalog_is_not() {
+    let root = tempfile::tempdir().unwrap();
+    let root = &root.path().canonicalize().unwrap();
+    let places = Places::of(&root.join("data"));
+    let tables = ["data/base/5/16384", "data/base/5/16384_vm", "data/base/5/2613", "space/PG_15_1/5/16390.1"];
+    let catalogs = "data/base/5/1259 data/base/5/2995 data/base/5/17000 data/base/5/pg_internal.init data/base/5/t3_16400";
+    write(root, &format!("data/PG_VERSION data/global/pg_control data/pg_tblspc/x {} {catalogs}", tables.join(" ")), "15");
+    symlink(root.join("space"), root.join("data/pg_tblspc/16389")).unwrap();
+    write(&places.new_data(), "PG_VERSION", "18");
+    let volumes = places.volumes();
+    Snapshot::take(&places.old_tables(&volumes, 15), ["5/17000".to_owned()].into()).unwrap().save(&places.snapshot()).unwrap();
+    let changes = || Snapshot::load(&places.snapshot()).unwrap().unwrap().changes(&places.old_tables(&volumes, 15)).unwrap();
+    let exchange = places.exchange(&places.linked_remains()).unwrap();
+    let after_each_rename = |wanted: &[&str]| {
+        for done in 0..=exchange.len() {
+            swap::apply(&exchange[..done]).unwrap();
+            assert_eq!(changes(), wanted, "after {done} renames");
+            swap::reverse(&exchange).unwrap();
+        }
+    };
+
+    write(root, catalogs, "hint bits");
+    fs::hard_link(root.join(tables[0]), places.new_data().join("linked")).unwrap();
+    after_each_rename(&[]);
+
+    // A page is overwritten in place, so only the time shows it.
+    fs::File::open(root.join(tables[0])).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    fs::remove_file(root.join(tables[1])).unwrap();
+    write(root, &tables[2..].join(" "), "a longer file");
+    after_each_rename(&["5/16384", "5/16384_vm", "5/16390.1", "5/2613"]);
+}
+
+#[test]
+fn only_a_target_that_was_released_before_the_source_is_called_older() {
+    for (old, new, error, wanted) in [
+        (150_020, 180_006, "", Some("18.6 is an older minor release than 15.20 needs; install 18.7")),
+        (150_020, 180_007, "", None),
+        (150_018, 180_004, "", None),
+        (130_023, 180_001, "", None),
+        (180_007, 190_000, "unrecognized parameter", Some("19.0 may be an older minor release than 18.7 needs")),
+    ] {
+        let hint = minor_release_hint(old, new, error);
+        assert!(wanted.map_or(hint.is_none(), |text| hint.as_ref().is_some_and(|hint| hint.contains(text))), "{old} {new}: {hint:?}");
+    }
+}
+
+#[test]
+fn a_servers_error_is_quoted_with_its_cause_and_without_statements() {
+    let log = "12:00 LOG:  starting archive recovery\n12:00 DETAIL:  routine\nsh: 1: fetch: not found\n\
+               12:01 FATAL:  cannot reach https://me:hunter2@host\n12:01 HINT:  Try later.\n12:01 STATEMENT:  SELECT 1";
+    assert_eq!(output::errors_in(log), "sh: 1: fetch: not found; FATAL: cannot reach https://***@host; HINT: Try later.");
+}
+
+#[test]
+fn a_standby_links_a_tablespace_that_pg_upgrade_has_renumbered() {
+    let root = tempfile::tempdir().unwrap();
+    let root = root.path();
+    let [old, new, own, built, file] = ["old", "new", "own", "built", "bundle"].map(|name| root.join(name));
+    write(root, "old/PG_VERSION old/base/1/1 space/PG_13_1/5/16390", "13");
+    write(root, "new/PG_VERSION space/PG_14_1/6/1259", "14");
+    write(root, "own/PG_VERSION own-space/PG_13_1/5/16390", "own");
+    fs::hard_link(root.join("space/PG_13_1/5/16390"), root.join("space/PG_14_1/6/16390")).unwrap();
+    for (data, oid, volume) in [(&old, "16384", "space"), (&new, "16400", "space"), (&own, "16384", "own-space")] {
+        fs::create_dir(data.join("pg_tblspc")).unwrap();
+        symlink(root.join(volume), data.join("pg_tblspc").join(oid)).unwrap();
+    }
+    let digest = bundle::pack(&old, &new, format(1), &file).unwrap();
+    bundle::unpack(&own, &built, &format(1), &file, &digest).unwrap();
+    assert_eq!(fs::read_to_string(built.join("pg_tblspc/16400/PG_14_1/6/16390")).unwrap(), "own");
 }

@@ -91,6 +91,7 @@ impl LocalPostgres {
             let stem = |path: &str| Some(std::path::Path::new(path.trim().trim_matches('"')).file_stem()?.to_str()?.to_owned());
             service.preloaded = text(&row, 2).split(',').filter_map(stem).collect();
         }
+        service.page_format = session.page_format(deadline).await?;
         // A setting that depends on the role may change with the promotion.
         if !by_role::is_used(&settings.postgresql) {
             let is_empty = |name| values.get(name).is_none_or(str::is_empty);

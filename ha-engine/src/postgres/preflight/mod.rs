@@ -1,6 +1,7 @@
 //! Asks PostgreSQL and the operating system whether this server would start, could be promoted, and would serve its clients.
 
 mod catalogs;
+pub(super) mod debian;
 mod host;
 mod programs;
 pub(super) mod trial;
@@ -54,19 +55,17 @@ impl LocalPostgres {
         }
     }
 
-    /// Tries this node's configuration and `libraries` with the `postgres` of another `version`, whose `initdb` has made `data`. Returns
-    /// the configured parameters that the agent would leave out.
+    /// Tries this node's files, `parameters` and `libraries` with the `postgres` of another version, whose `initdb` has made `data`.
     pub(super) async fn try_version(
         &self,
         postgres: PathBuf,
-        version: u32,
+        parameters: &Parameters,
         data: &Path,
         libraries: &[String],
-    ) -> Result<Vec<String>, String> {
-        let (settings, paths) = (self.settings(), self.paths());
-        let configured = parameters::assemble(&settings.postgresql, Some(version), &SyncNames::of_standby(&settings)).parameters;
-        let files = [("hba_file", &paths.pg_hba), ("ident_file", &paths.pg_ident)].map(|(name, path)| (name.to_owned(), shown(path)));
-        let candidate: Parameters = files.into_iter().chain(parameters::validate(version, &configured, &BTreeSet::new()).kept).collect();
+    ) -> Result<(), String> {
+        let paths = self.paths();
+        let files = [("hba_file", &paths.pg_hba), ("ident_file", &paths.pg_ident)].map(|(name, path)| (name, shown(path)));
+        let candidate: Parameters = files.iter().map(|(name, path)| (*name, path.as_str())).chain(parameters.iter()).collect();
         let tried = async {
             let trial = Trial::of_candidate(postgres, paths, &candidate).await?;
             trial.use_control_file_of(data).await?;
@@ -75,10 +74,8 @@ impl LocalPostgres {
             // An extension may object to the trial itself.
             outcomes.into_iter().filter(|outcome| !matches!(outcome, Err(Failure::Undecided(_)))).collect()
         };
-        match tried.await {
-            Ok(()) => Ok(configured.iter().filter(|(name, _)| !candidate.contains(name)).map(|(name, _)| name.to_owned()).collect()),
-            Err(Failure::Start(error) | Failure::Sessions(error) | Failure::Undecided(error)) => Err(error),
-        }
+        let tried: Result<(), Failure> = tried.await;
+        tried.map_err(|(Failure::Start(error) | Failure::Sessions(error) | Failure::Undecided(error))| error)
     }
 
     async fn inspect_node(&self, found: &mut Preflight, deadline: Deadline) {
@@ -95,6 +92,11 @@ impl LocalPostgres {
         self.inspect_programs(&configured, &values, found).await;
         if self.role() == Role::Uninitialized || self.server_state() == ServerState::CreatingReplica {
             return found.unchecked.push("whether it would start, because it has no data yet".to_owned());
+        }
+        if let Some(major) = self.major().await {
+            let settings = self.settings();
+            let stale = blocking(move || debian::stale_clusters(&settings.postgresql, major / 10_000)).await;
+            found.faults.extend(stale.iter().map(|cluster| (Fault::StaleCluster, cluster.warning())));
         }
         let trial = Trial::of_installed(self.program("postgres"), self.paths(), &parameters).await;
         if let Ok(trial) = &trial {
@@ -126,7 +128,7 @@ impl LocalPostgres {
     async fn inspect_programs(&self, configured: &Arc<EffectiveSettings>, values: &Parameters, found: &mut Preflight) {
         let (version, present) = (self.known_version().await, self.settings());
         for settings in by_role::variants(configured) {
-            let assembled = parameters::assemble(&settings.postgresql, version, &SyncNames::Configured);
+            let assembled = parameters::assemble(&settings, version, &SyncNames::Configured);
             if let Some(version) = version {
                 found.uncatalogued.extend(self.uncatalogued(version, &assembled.parameters).await);
             }

@@ -158,6 +158,7 @@ impl Trial {
         if libraries.trim().is_empty() {
             return Ok(());
         }
+        let libraries = parameters::with_absolute_paths(libraries, &self.data_dir);
         let list = format!("--shared_preload_libraries={libraries},{LAST_LIBRARY}");
         let done = self.run(&MODEST.split(' ').map(str::to_owned).chain([list]).collect::<Vec<_>>()).await?;
         let error = self.complaints(&done.stderr);

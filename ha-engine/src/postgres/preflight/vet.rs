@@ -78,7 +78,7 @@ impl LocalPostgres {
         };
         let (postgresql, paths) = (&settings.postgresql, Paths::new(&settings.postgresql));
         let Assembled { parameters: mut configured, recovery_conf } =
-            parameters::assemble(postgresql, Some(version), &SyncNames::of_standby(settings));
+            parameters::assemble(settings, Some(version), &SyncNames::of_standby(settings));
         let mut wanted = self.writable(version, &configured).await;
         let read = paths.clone();
         let [conf, hba, ident] =

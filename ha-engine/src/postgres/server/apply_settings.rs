@@ -46,7 +46,7 @@ impl LocalPostgres {
         let has_new_verdict = self.vet(&settings).await;
         // Separate statements: both lock the cached state.
         let major = self.cached().major;
-        let mut assembled = parameters::assemble(&settings.postgresql, major, &self.sync_names(&settings));
+        let mut assembled = parameters::assemble(&settings, major, &self.sync_names(&settings));
         assembled.parameters.substitute(&self.cached().substitutes);
         let custom = self.cached().stage.is_custom();
         let running = self.server_state() == ServerState::Running && !custom;

@@ -250,7 +250,7 @@ impl LocalPostgres {
     }
 
     /// Where a primary ended, if it stopped cleanly.
-    async fn shutdown_position_if_clean(&self) -> Option<ShutdownPosition> {
+    pub(crate) async fn shutdown_position_if_clean(&self) -> Option<ShutdownPosition> {
         let data = self.read_control_data(Deadline::after(PROGRAM)).await.ok()?;
         if ClusterState::from_words(&data.cluster_state) != ClusterState::ShutDown {
             return None;
@@ -286,7 +286,18 @@ impl LocalPostgres {
             .args(["-t", &timeline.to_string(), "-s", &lsn.to_string(), "-n", &count.to_string()])
             .env("PGDATA", self.data_dir())
             .in_english();
-        match program.run(&Cancel::never(), Some(Deadline::after(PROGRAM))).await {
+        let mut done = program.run(&Cancel::never(), Some(Deadline::after(PROGRAM))).await;
+        // It takes the segment size from any file in `pg_wal`, also from one that is still empty, unless it is given names.
+        if done.as_ref().is_ok_and(|done| done.stderr.contains("WAL segment size"))
+            && let Ok(segments) = self.segments().await
+        {
+            let names = [0, 1].map(|later| segments.name(timeline.0, segments.number(lsn) + later));
+            let directory = self.paths().wal_dir;
+            let files =
+                blocking(move || names.map(|name| directory.join(name)).into_iter().take_while(|file| file.exists()).collect::<Vec<_>>());
+            done = program.clone().args(files.await).run(&Cancel::never(), Some(Deadline::after(PROGRAM))).await;
+        }
+        match done {
             Ok(done) => Some((done.stdout, done.stderr)),
             Err(error) => {
                 tracing::error!("Failed to execute `{program}`: {}", chain(&error));
@@ -307,7 +318,7 @@ impl LocalPostgres {
         }
     }
 
-    async fn call_before_stop(&self, deadline: Option<Deadline>) {
+    pub(crate) async fn call_before_stop(&self, deadline: Option<Deadline>) {
         let settings = self.settings();
         let Some(command) = &settings.postgresql.before_stop else { return };
         let program = Program::new(&command.program).args(&command.arguments).loud();

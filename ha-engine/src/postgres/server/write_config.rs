@@ -28,7 +28,7 @@ impl LocalPostgres {
     pub(crate) fn assemble_parameters(&self) {
         let settings = self.settings();
         let major = self.cached().major;
-        let mut assembled = parameters::assemble(&settings.postgresql, major, &self.sync_names(&settings));
+        let mut assembled = parameters::assemble(&settings, major, &self.sync_names(&settings));
         let mut cached = self.cached();
         assembled.parameters.substitute(&cached.substitutes);
         (cached.parameters, cached.recovery_conf) = (assembled.parameters, assembled.recovery_conf);

@@ -19,6 +19,7 @@ use crate::postgres::process::runner::{Program, RunError};
 use crate::postgres::process::{options, processes};
 use crate::postgres::{LocalPostgres, PROGRAM, blocking, shown};
 use crate::types::observation::Upstream;
+use crate::types::page_format::PageFormat;
 use crate::types::server::{RewindOutcome, StopHook, StopMode, StopOutcome, StopRequest};
 
 /// Timeout for a short query on the source.
@@ -94,6 +95,14 @@ impl LocalPostgres {
             tracing::error!("cannot rewind: grant the rewind user EXECUTE on function {function} on {}", source.name);
             return RewindOutcome::Refused(source.name.clone());
         }
+        match self.format_obstacle(source).await {
+            Ok(None) => {}
+            Ok(Some(difference)) => {
+                tracing::error!("cannot rewind, because this node's pages would be unreadable: {difference}; reinitialize this node");
+                return RewindOutcome::Refused(source.name.clone());
+            }
+            Err(error) => return not_yet(format!("cannot compare the control file with that of {}: {error}", source.name)),
+        }
         let path = self.data_dir();
         if let Some(full) = blocking(move || lacking_space(&path, LEAST_SPACE)).await {
             tracing::error!("cannot rewind: the volume of {} has less than {LEAST_SPACE} MiB available; free some space", shown(&full));
@@ -121,6 +130,18 @@ impl LocalPostgres {
         let deadline = Deadline::after(QUESTION);
         let mut connection = Connection::open(&self.leader_target(source), "Patroni", SHORT_OPTIONS, deadline).await.ok()?;
         Some(connection.query(sql, deadline).await.ok()?.first()?.flag(0))
+    }
+
+    /// `pg_rewind` installs the source's control file, and does not check that it describes the pages that stay.
+    async fn format_obstacle(&self, source: &Upstream) -> anyhow::Result<Option<String>> {
+        let own = match self.control.read(self.program("pg_controldata"), &self.data_dir(), Deadline::after(PROGRAM)).await {
+            // `pg_rewind` fails on it too.
+            Err(ReadError::Rejected(_)) => return Ok(None),
+            control => PageFormat::of_control(&control?),
+        };
+        let deadline = Deadline::after(QUESTION);
+        let mut connection = Connection::open(&self.leader_target(source), "Patroni", SHORT_OPTIONS, deadline).await?;
+        Ok(own.rewind_obstacle(&connection.page_format(deadline).await?, source.name.as_str()))
     }
 
     /// Whether the control file was read and rules out another attempt. A read timeout is no evidence of damage.

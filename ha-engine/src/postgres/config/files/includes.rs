@@ -59,6 +59,14 @@ fn included_by(directory: &Path, content: &[u8]) -> Vec<(PathBuf, Vec<u8>)> {
     found
 }
 
+/// `file` and the files that it includes, with their contents.
+pub(crate) fn with_includes(file: &Path) -> Vec<(PathBuf, Vec<u8>)> {
+    let Ok(content) = fs::read(file) else { return Vec::new() };
+    let mut found = included_by(&file.with_file_name(""), &content);
+    found.push((file.to_owned(), content));
+    found
+}
+
 fn named_by(directory: &Path, content: &[u8]) -> Vec<PathBuf> {
     let is_read =
         |entry: &fs::DirEntry| matches!(entry.file_name().as_bytes(), [first, .., b'.', b'c', b'o', b'n', b'f'] if *first != b'.');

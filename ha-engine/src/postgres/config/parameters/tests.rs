@@ -33,7 +33,7 @@ fn names_differ_by_more_than_case() {
 #[test]
 fn wal_level_replica_and_hot_standby_give_the_same_server() {
     let level = |level: &str| {
-        let assembled = assemble(&settings(&[("wal_level", level)]), Some(150_000), &SyncNames::Configured);
+        let assembled = assemble_section(&settings(&[("wal_level", level)]), Some(150_000), &SyncNames::Configured);
         assembled.parameters.get("wal_level").map(str::to_owned)
     };
     assert_eq!(level("hot_standby").as_deref(), Some("replica"));
@@ -44,7 +44,7 @@ fn wal_level_replica_and_hot_standby_give_the_same_server() {
 #[test]
 fn kept_wal_is_counted_as_the_major_counts_it() {
     let keep = |major, given: &[(&str, &str)]| {
-        let parameters = assemble(&settings(given), major, &SyncNames::Configured).parameters;
+        let parameters = assemble_section(&settings(given), major, &SyncNames::Configured).parameters;
         ["wal_keep_size", "wal_keep_segments"].map(|name| parameters.get(name).map(str::to_owned))
     };
     let some = |text: &str| Some(text.to_owned());
@@ -62,7 +62,7 @@ fn kept_wal_is_counted_as_the_major_counts_it() {
 fn synchronous_standby_names_belong_to_whoever_decides() {
     let names = |sync: SyncNames| {
         let given = settings(&[("synchronous_standby_names", "user")]);
-        assemble(&given, Some(150_000), &sync).parameters.get("synchronous_standby_names").map(str::to_owned)
+        assemble_section(&given, Some(150_000), &sync).parameters.get("synchronous_standby_names").map(str::to_owned)
     };
     assert_eq!(names(SyncNames::Configured).as_deref(), Some("user"));
     assert_eq!(names(SyncNames::Decided("a".to_owned())).as_deref(), Some("a"));
@@ -77,7 +77,7 @@ fn redirected_access_files_are_relative_to_the_configuration_directory() {
         config_dir: PathBuf::from("/etc/pg"),
         ..settings(&[("hba_file", "my_hba.conf"), ("ident_file", "/x/ident.conf")])
     };
-    let assembled = assemble(&given, Some(150_000), &SyncNames::Configured);
+    let assembled = assemble_section(&given, Some(150_000), &SyncNames::Configured);
     assert_eq!(assembled.parameters.get("hba_file"), Some("/etc/pg/my_hba.conf"));
     assert_eq!(assembled.parameters.get("ident_file"), Some("/x/ident.conf"));
 }
@@ -86,7 +86,7 @@ fn redirected_access_files_are_relative_to_the_configuration_directory() {
 fn recovery_parameters_replace_the_whole_recovery_conf() {
     let mut given = settings(&[("Restore_Command", "cp"), ("work_mem", "1MB")]);
     given.recovery_conf.insert("archive_cleanup_command".to_owned(), "rm".to_owned());
-    let assembled = assemble(&given, Some(150_000), &SyncNames::Configured);
+    let assembled = assemble_section(&given, Some(150_000), &SyncNames::Configured);
     assert_eq!(assembled.recovery_conf, BTreeMap::from([("restore_command".to_owned(), "cp".to_owned())]));
     assert!(!assembled.parameters.contains("restore_command"));
     assert!(assembled.parameters.contains("work_mem"));
@@ -97,7 +97,7 @@ fn a_trigger_file_gets_its_present_name() {
     let conf = |pairs: &[(&str, &str)]| {
         let mut given = settings(&[]);
         given.recovery_conf = pairs.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
-        assemble(&given, Some(150_000), &SyncNames::Configured).recovery_conf
+        assemble_section(&given, Some(150_000), &SyncNames::Configured).recovery_conf
     };
     let expected = BTreeMap::from([("promote_trigger_file".to_owned(), "a".to_owned())]);
     assert_eq!(conf(&[("trigger_file", "a")]), expected);
@@ -256,7 +256,7 @@ proptest! {
         let _ = parse_describe_config(&value);
         let names = ["wal_keep_size", "wal_keep_segments", "work_mem", "wal_level", name.as_str()];
         let given = settings(&names.map(|name| (name, value.as_str())));
-        let assembled = assemble(&given, Some(major), &SyncNames::Configured);
+        let assembled = assemble_section(&given, Some(major), &SyncNames::Configured);
         let _ = validate(major, &assembled.parameters, &BTreeSet::new());
     }
 }

@@ -18,6 +18,9 @@ pub(crate) struct Ledger {
     pub(crate) parked: bool,
     pub(crate) programs: Option<Programs>,
     pub(crate) stage: Option<Stage>,
+    /// Former data that are kept only until this node's clone is complete.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) superseded: Option<PathBuf>,
 }
 
 /// The programs that replace `postgresql.bin_dir` for as long as that is `configured`.

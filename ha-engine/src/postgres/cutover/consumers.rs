@@ -1,0 +1,183 @@
+//! Logical replication across a cutover: a consumer gets every change or an error.
+//!
+//! `pg_upgrade` keeps logical slots only from version 17 on. For an older version the agent does the same: it proves that a slot's consumer
+//! has read everything, and creates the slot in the new data before any client can write there.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use dcs_core::Deadline;
+use dcs_core::model::Lsn;
+use nix::sys::signal::Signal;
+
+use super::installation::Installation;
+use super::login::{Login, QUERY, text};
+use super::output::listing;
+use super::scratch::{POLL, Scratch};
+use super::tree;
+use crate::cancel::Cancel;
+use crate::postgres::LocalPostgres;
+use crate::postgres::client::connection::{Connection, identifier, literal};
+use crate::postgres::datadir::wal::Segments;
+
+/// The first version whose slots `pg_upgrade` keeps.
+pub(super) const KEEPS_SLOTS: u32 = 17;
+
+/// How long the clients are held for a consumer. `pg_recvlogical` confirms its position every 10 s.
+const CATCH_UP: Duration = Duration::from_secs(15);
+
+/// Older versions lack some of the columns. The slots of a subscription's initial copy last only as long as that.
+const SLOTS: &str = "SELECT slot_name, database, plugin, active, confirmed_flush_lsn, to_json(s) ->> 'two_phase' = 'true', \
+    to_json(s) ->> 'failover' = 'true' FROM pg_replication_slots s \
+    WHERE slot_type = 'logical' AND NOT temporary AND slot_name !~ '^pg_[0-9]+_sync_' ORDER BY 1";
+
+const END_WRITERS: &str = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE pid <> pg_backend_pid() \
+    AND (datid IS NOT NULL AND backend_type <> 'walsender' OR backend_type = 'logical replication launcher')";
+
+pub(super) const SUBSCRIPTIONS: &str = "SELECT subname, datname FROM pg_subscription JOIN pg_database d ON d.oid = subdbid \
+    WHERE subenabled AND datallowconn AND datconnlimit <> -2 ORDER BY 1";
+
+#[derive(Clone, Debug)]
+pub(super) struct Slot {
+    pub(super) name: String,
+    database: String,
+    plugin: String,
+    pub(super) is_active: bool,
+    confirmed: Lsn,
+    is_two_phase: bool,
+    is_failover: bool,
+}
+
+pub(super) async fn slots(connection: &mut Connection) -> Result<Vec<Slot>> {
+    let rows = connection.query(SLOTS, Deadline::after(QUERY)).await?;
+    let slots = rows.iter().map(|row| Slot {
+        name: text(row, 0),
+        database: text(row, 1),
+        plugin: text(row, 2),
+        is_active: row.flag(3),
+        confirmed: row.value(4).unwrap_or(Lsn::ZERO),
+        is_two_phase: row.flag(5),
+        is_failover: row.flag(6),
+    });
+    Ok(slots.collect())
+}
+
+pub(super) fn names<'a>(slots: impl IntoIterator<Item = &'a Slot>) -> Vec<String> {
+    slots.into_iter().map(|slot| slot.name.clone()).collect()
+}
+
+pub(super) async fn create(login: &Login, slots: &[Slot]) -> Result<()> {
+    for slot in slots {
+        let mut arguments = format!("{}, {}", literal(&slot.name), literal(&slot.plugin));
+        arguments.extend(slot.is_two_phase.then_some(", twophase => true"));
+        arguments.extend(slot.is_failover.then_some(", failover => true"));
+        let sql = format!("SELECT pg_create_logical_replication_slot({arguments})");
+        login.query(Some(&slot.database), &sql).await.with_context(|| format!("cannot create the logical slot {}", slot.name))?;
+    }
+    Ok(())
+}
+
+/// Ends all writes on the primary, and waits for the consumers of the active `slots`. Updates their positions, which an older version does
+/// not save when it stops. The server then admits no session, and must be stopped.
+pub(super) async fn catch_up(postgres: &LocalPostgres, connection: &mut Connection, slots: &mut [Slot]) -> Result<()> {
+    // A smart shutdown keeps the WAL senders running for as long as `connection` is open.
+    postgres.postmaster().await.context("PostgreSQL is not running")?.signal(Signal::SIGTERM);
+    let limit = Deadline::after(CATCH_UP);
+    let mut end_of_writes = None;
+    while !limit.has_passed() {
+        if !connection.query(END_WRITERS, Deadline::after(QUERY)).await?.is_empty() {
+            end_of_writes = None;
+        } else if end_of_writes.is_none() {
+            // The checkpoint flushes asynchronous commits.
+            let rows = connection.query("CHECKPOINT; SELECT pg_current_wal_flush_lsn()", Deadline::after(QUERY)).await?;
+            end_of_writes = rows.first().and_then(|row| row.value::<Lsn>(0));
+        }
+        let now = self::slots(connection).await?;
+        for slot in slots.iter_mut() {
+            slot.confirmed = now.iter().find(|found| found.name == slot.name).map_or(slot.confirmed, |found| found.confirmed);
+        }
+        if end_of_writes.is_some_and(|end| slots.iter().all(|slot| !slot.is_active || slot.confirmed >= end)) {
+            break;
+        }
+        tokio::time::sleep(POLL).await;
+    }
+    Ok(())
+}
+
+/// Names the active slots whose consumers do not confirm the present position in the time for which [`catch_up`] would wait.
+pub(super) async fn slow_consumers(connection: &mut Connection) -> Result<Vec<String>> {
+    let limit = Deadline::after(CATCH_UP);
+    let rows = connection.query("SELECT pg_current_wal_flush_lsn()", Deadline::after(QUERY)).await?;
+    let position = rows.first().and_then(|row| row.value(0)).unwrap_or(Lsn::ZERO);
+    loop {
+        let slow = names(slots(connection).await?.iter().filter(|slot| slot.is_active && slot.confirmed < position));
+        if slow.is_empty() || limit.has_passed() {
+            return Ok(slow);
+        }
+        tokio::time::sleep(POLL * 4).await;
+    }
+}
+
+/// The WAL of a stopped primary.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct FinalWal<'a> {
+    pub(super) programs: &'a Installation,
+    pub(super) directory: &'a Path,
+    pub(super) segments: Segments,
+    pub(super) timeline: u32,
+    pub(super) end: Lsn,
+}
+
+/// Splits `slots` into those whose consumers have read everything, and the others. Fails unless the latter are `expendable`.
+pub(super) async fn split_by_progress(
+    slots: &[Slot],
+    expendable: &[String],
+    wal: FinalWal<'_>,
+    scratch: &Scratch,
+    cancel: &Cancel,
+) -> Result<(Vec<Slot>, Vec<Slot>)> {
+    let mut read = Vec::new();
+    let mut unread = Vec::new();
+    for slot in slots {
+        let list = if has_no_changes_after(slot.confirmed, wal, scratch, cancel).await { &mut read } else { &mut unread };
+        list.push(slot.clone());
+    }
+    let late = names(unread.iter().filter(|slot| slot.is_active || !expendable.contains(&slot.name)));
+    if let Some(problem) = listing("the consumers of these logical slots have not confirmed the last changes", &late) {
+        bail!("{problem}; stop the writes until they have, or drop the slots");
+    }
+    Ok((read, unread))
+}
+
+/// WAL that cannot be read counts as changes.
+async fn has_no_changes_after(start: Lsn, wal: FinalWal<'_>, scratch: &Scratch, cancel: &Cancel) -> bool {
+    // Without their names, `pg_waldump` takes the segment size from any file, also from one that is still empty.
+    let files = [start, Lsn(wal.end.0.saturating_sub(1))].map(|lsn| wal.segments.name(wal.timeline, wal.segments.number(lsn)));
+    for kind in ["Transaction", "LogicalMessage"] {
+        let dump = wal.programs.program("pg_waldump").args(["-n", "1", "-r", kind, "-s", &start.to_string(), "-e", &wal.end.to_string()]);
+        let dump = dump.arg("-p").arg(wal.directory).args(&files);
+        if !scratch.run("pg_waldump", dump.in_english(), cancel).await.is_ok_and(|done| !done.stdout.contains("rmgr:")) {
+            return false;
+        }
+    }
+    true
+}
+
+/// Removes the slots of the stopped `data` from an earlier time. Their consumers are ahead of them, and would skip changes. Blocks.
+pub(super) fn remove_slots(data: &Path) -> Result<()> {
+    Ok(tree::entries(&data.join("pg_replslot"))?.iter().try_for_each(|slot| tree::remove(slot))?)
+}
+
+/// Disables the subscriptions of data from an earlier time, and returns the note about that. Their publishers would resume at a later
+/// position, and skip the changes in between without an error.
+pub(super) async fn disable_subscriptions(login: &Login) -> Result<Option<String>> {
+    let mut disabled = Vec::new();
+    for row in login.query(None, SUBSCRIPTIONS).await? {
+        let name = text(&row, 0);
+        let sql = format!("SET synchronous_commit = local; ALTER SUBSCRIPTION {} DISABLE", identifier(&name));
+        login.query(row.text(1), &sql).await.with_context(|| format!("cannot disable the subscription {name}"))?;
+        disabled.push(name);
+    }
+    Ok(listing("these subscriptions are disabled, because they would skip changes; create them again with a new copy", &disabled))
+}

@@ -1,0 +1,77 @@
+//! Finds the cause of a failure in what a program has printed. The result goes to the store, so it has no credentials.
+
+use std::fs;
+use std::io::{Read as _, Seek as _, SeekFrom};
+use std::path::Path;
+
+use crate::postgres::process::processes;
+use crate::types::credentials::redact;
+
+/// The end of a log file. Blocks.
+pub(super) fn tail(log: &Path) -> String {
+    let mut end = Vec::new();
+    if let Ok(mut file) = fs::File::open(log) {
+        // A shorter file is read from its start.
+        let _ = file.seek(SeekFrom::End(-(1 << 16)));
+        let _ = file.read_to_end(&mut end);
+    }
+    String::from_utf8_lossy(&end).into_owned()
+}
+
+/// The last error messages in `output`. The rest may quote statements, and stays in the agent's log.
+pub(super) fn errors_in(output: &str) -> String {
+    const MOST: usize = 4;
+    let mut found = Vec::new();
+    let mut follows_error = false;
+    for line in output.lines() {
+        let detail = from_level(line, &["DETAIL", "HINT", "CONTEXT"]);
+        let message = if detail.is_some() { detail.filter(|_| follows_error) } else { error_in(line) };
+        follows_error = message.is_some();
+        found.extend(message.filter(|message| !found.contains(message)));
+    }
+    if found.is_empty() {
+        return "see the agent's log".to_owned();
+    }
+    abridged(&found[found.len().saturating_sub(MOST)..].join("; "))
+}
+
+fn from_level<'a>(line: &'a str, levels: &[&str]) -> Option<&'a str> {
+    levels.iter().find_map(|level| line.find(&format!("{level}:"))).map(|start| &line[start..])
+}
+
+fn error_in(line: &str) -> Option<&str> {
+    /// PostgreSQL and the shell report these without the level of an error.
+    const CAUSES: [&str; 6] =
+        ["terminated by signal", "unrecognized configuration", "invalid value for", ": not found", "Permission denied", "No space left"];
+    let unmarked = || CAUSES.iter().any(|cause| line.contains(cause)).then(|| from_level(line, &["LOG"]).unwrap_or(line));
+    from_level(line, &["ERROR", "FATAL", "PANIC", "error"]).or_else(unmarked)
+}
+
+/// `text` on one line of limited length, without credentials.
+pub(super) fn abridged(text: &str) -> String {
+    let withheld = Vec::from_iter(processes::configuration_variables());
+    let inherited = std::env::vars_os().filter(|(name, _)| !withheld.contains(name));
+    let inherited = inherited.filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
+    redact(&text.split_whitespace().collect::<Vec<_>>().join(" "), inherited).chars().take(700).collect()
+}
+
+/// The cause of a failure, from the `output` of `pg_upgrade` and the report or log in `directory` that it names. Blocks.
+pub(super) fn explain_pg_upgrade(output: &str, directory: &Path) -> String {
+    let last = output.rsplit(" ok\n").next().unwrap_or_default();
+    let named = |extension: &str| {
+        let name = last.split(['"', '\n']).map(str::trim).find(|name| name.ends_with(extension))?;
+        Some(tail(&directory.join(name)))
+    };
+    let is_cause = |line: &&str| ["from TOC entry", "ERROR:", "FATAL:", "error:"].iter().any(|mark| line.contains(mark));
+    let logged = named(".log").map(|log| log.lines().filter(is_cause).collect::<Vec<_>>().join("; ")).filter(|text| !text.is_empty());
+    let said: Vec<&str> = last.lines().filter(|line| !line.ends_with(".txt") && !line.starts_with("Failure")).collect();
+    let report = named(".txt").map(|report| format!(" {}", abridged(&report))).unwrap_or_default();
+    abridged(&logged.unwrap_or_else(|| said.join(" "))) + &report
+}
+
+/// `what` and the first of `names`, if there are any.
+pub(super) fn listing(what: &str, names: &[String]) -> Option<String> {
+    const MOST: usize = 10;
+    let rest = if names.len() > MOST { format!(" and {} more", names.len() - MOST) } else { String::new() };
+    (!names.is_empty()).then(|| format!("{what}: {}{rest}", names[..names.len().min(MOST)].join(", ")))
+}

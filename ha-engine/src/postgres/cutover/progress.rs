@@ -1,0 +1,73 @@
+//! What a long step is doing. It is worked out only when a client asks.
+
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+
+use super::{output, tree};
+use crate::postgres::{blocking, locked};
+
+#[derive(Clone, Debug)]
+pub(super) enum Activity {
+    Doing(String),
+    /// In this scratch directory.
+    PgUpgrade(PathBuf),
+    /// The restore method fills `directory`. The present data have `expected` bytes.
+    Restoring {
+        directory: PathBuf,
+        expected: u64,
+    },
+    /// The server with this log replays WAL.
+    Recovering(PathBuf),
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Progress(Mutex<Option<Activity>>);
+
+impl Progress {
+    pub(super) fn set(&self, activity: Activity) {
+        *locked(&self.0) = Some(activity);
+    }
+
+    pub(super) fn say(&self, text: impl Into<String>) {
+        self.set(Activity::Doing(text.into()));
+    }
+
+    pub(crate) fn clear(&self) {
+        *locked(&self.0) = None;
+    }
+
+    pub(crate) async fn describe(&self) -> Option<String> {
+        let activity = locked(&self.0).clone()?;
+        blocking(move || activity.describe()).await
+    }
+}
+
+impl Activity {
+    /// Blocks.
+    fn describe(self) -> Option<String> {
+        match self {
+            Self::Doing(text) => Some(text),
+            Self::PgUpgrade(directory) => Some(format!("pg_upgrade: {}", pg_upgrade_step(&directory)?)),
+            Self::Restoring { directory, expected } => {
+                Some(format!("restoring the backup: {} MiB of about {} MiB", tree::size(&directory) >> 20, expected >> 20))
+            }
+            Self::Recovering(log) => {
+                let end = output::tail(&log);
+                let file = end.rsplit_once("restored log file \"").and_then(|(_, rest)| rest.split('"').next());
+                Some(format!("replaying the WAL{}", file.map(|file| format!(": {file}")).unwrap_or_default()))
+            }
+        }
+    }
+}
+
+fn pg_upgrade_step(directory: &Path) -> Option<String> {
+    // Before version 15 the logs are in the working directory.
+    let run = tree::entries(&directory.join("new/pg_upgrade_output.d")).ok()?.pop();
+    let logs = run.map_or_else(|| directory.to_owned(), |run| run.join("log"));
+    let log = output::tail(&logs.join("pg_upgrade_internal.log"));
+    log.lines().rev().find_map(|line| {
+        // The name of a step is padded with blanks, and its result is one word.
+        let (step, result) = line.split_once("   ")?;
+        (!step.is_empty() && !result.trim().contains(' ')).then(|| step.to_owned())
+    })
+}
