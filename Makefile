@@ -4,7 +4,7 @@
 # make test-all        every test (PART=core, scenarios, operations, stores, backends, versions, compat, builds, packages or interop: one part)
 # make test-safety     every test about split brain and lost data, also those that CI leaves out
 # make test-stores     whole clusters on Consul, ZooKeeper, Kubernetes and etcd v2
-# make test-versions   what depends on PostgreSQL's version, on 13 to 18 (VERSIONS="13 17": on these)
+# make test-versions   what depends on PostgreSQL's version, on 13 to 19 (VERSIONS="13 17": on these)
 # make test-compat     the public API, stored data and upgrades under writes, against each release
 # make test-builds     each library crate alone, the selections that other targets build, and the documentation with private items
 # make test-embedding  the SQLite backend, which is built outside the workspace
@@ -34,8 +34,8 @@
 # make chaos   real clusters in network namespaces under faults (MINUTES=10: how long; SEED=7: which faults; STORE=raft or etcd3;
 #              MODE=async, on, strict or quorum)
 # make drills  routine operations on a cluster like a production one (MINUTES=20: how long; SEED=7: which operations; STORE=raft or
-#              etcd3; PROFILE=defaults, sample or failovers: that part alone; POSTGRESQL=18: that version; AGENT=patroni: the same on
-#              Patroni 4.1.6)
+#              etcd3; PROFILE=defaults, sample, failovers, upgrades or restores: that part alone; RUNS=10: so many upgrades and restores;
+#              POSTGRESQL=18: that version for the other parts; AGENT=patroni: those parts on Patroni 4.1.6)
 # make mutations   breaks every rule of the HA loop in turn, and shows which history and which tests notice (SEEDS=0..20;
 #              RULES="word-broken no-fence": those only)
 # make build   compiles everything, unoptimized
@@ -51,7 +51,7 @@ SHELL := bash
 CARGO ?= cargo
 TARGET := $(if $(CARGO_TARGET_DIR),$(CARGO_TARGET_DIR),target)
 export CARGO
-VERSIONS ?= 13 14 15 16 17 18
+VERSIONS ?= 13 14 15 16 17 18 19
 # What the targets below build. `make test-builds` compiles the same selections.
 HARNESS := -p agent -p tests --bins
 LIBRARIES := $(addprefix --package ,dcs-core dcs-etcd dcs-consul dcs-zookeeper dcs-kubernetes dcs-raft ha-engine agent)
@@ -108,7 +108,8 @@ test-scenarios:
 
 test-operations:
 	@scripts/install-deps test
-	@scripts/install-servers pgbackrest $(addprefix postgresql-,13 14 15 17 18)
+	@scripts/install-servers pgbackrest
+	@scripts/install-test-worker 13 14 15 17 18 19
 	scripts/run-tests operations
 
 test-doc test-safety test-stores test-backends: test-%:
@@ -177,7 +178,7 @@ check: book check-ui check-chart
 	scripts/check-paths
 	scripts/check-layout
 	scripts/ledger check
-	shellcheck --external-sources .ci/run scripts/{check-builds,check-tiers,dependency-cache,package,protoc-shim,run-tests,test-compat} tests/package/* packaging/debian/postinst
+	shellcheck --external-sources .ci/run scripts/{check-builds,check-tiers,dependency-cache,install-test-worker,package,protoc-shim,run-tests,test-compat} tests/package/* packaging/debian/postinst
 	shellcheck --external-sources scripts/manifests tests/pods/{base-image,cluster,isolate,run} packaging/helm/quorate/files/*.sh
 	@# Without a suite it only builds. `make test` reuses that build.
 	scripts/run-tests
@@ -259,9 +260,11 @@ drills:
 	@scripts/install-deps drills
 	@$(if $(filter patroni,$(AGENT)),scripts/install-servers patroni)
 	@$(if $(POSTGRESQL),scripts/install-servers postgresql-$(POSTGRESQL) pgbackrest)
+	@$(if $(filter patroni,$(AGENT))$(filter defaults sample failovers,$(PROFILE)),,scripts/install-servers pgbackrest && scripts/install-test-worker $(VERSIONS))
 	@$(CARGO) build $(HARNESS)
 	@$(if $(POSTGRESQL),QUORATE_TEST_PG_BIN=$(SERVERS)/postgresql-$(POSTGRESQL)/bin PATH="$(SERVERS)/pgbackrest/bin:$$PATH") \
-		$(TARGET)/debug/drills --minutes $(MINUTES) --store $(STORE) --agent $(AGENT) $(if $(SEED),--seed $(SEED)) $(if $(PROFILE),--profile $(PROFILE))
+		$(TARGET)/debug/drills --minutes $(MINUTES) --store $(STORE) --agent $(AGENT) $(if $(SEED),--seed $(SEED)) $(if $(PROFILE),--profile $(PROFILE)) \
+		$(if $(RUNS),--runs $(RUNS))
 
 fmt:
 	$(CARGO) fmt --all

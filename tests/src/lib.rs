@@ -17,10 +17,12 @@
 pub mod agents;
 pub mod checker;
 pub mod cluster;
+pub mod cutovers;
 pub mod history;
 pub mod incidents;
 pub mod namespaces;
 pub mod node;
+pub mod outside;
 pub mod pgbackrest;
 pub mod pgbench;
 pub mod poll;

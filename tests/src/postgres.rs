@@ -16,6 +16,9 @@ pub const BIN_DIR: &str = "QUORATE_TEST_PG_BIN";
 /// The superuser of the clusters, and its password.
 pub const SUPERUSER: (&str, &str) = ("postgres", "super-secret");
 
+/// A later version is a prerelease, and serves only the tests that ask for it.
+const NEWEST_RELEASE: u32 = 18;
+
 /// How long a session may take to begin on a busy machine. A server that was stopped never begins one.
 const SESSION: Duration = Duration::from_secs(10);
 
@@ -51,7 +54,7 @@ pub fn bin_dir_since(major: u32) -> Result<PathBuf> {
     let unpacked = std::fs::read_dir(store_servers::directory()).into_iter().flatten().flatten();
     unpacked
         .filter_map(|entry| Some((major_of(entry.file_name().to_str()?.strip_prefix("postgresql-")?)?, entry.path().join("bin"))))
-        .filter(|(version, bin)| *version >= major && has_server(bin))
+        .filter(|(version, bin)| (major..=major.max(NEWEST_RELEASE)).contains(version) && has_server(bin))
         .max()
         .map(|(_, bin)| bin)
         .with_context(|| format!("there is no PostgreSQL {major} or newer; `scripts/install-servers postgresql-18` installs one"))
@@ -144,7 +147,10 @@ impl Server {
 ///
 /// If that fails or takes longer.
 pub async fn connect(server: &Server, sessions: TargetSessionAttrs, limit: Duration) -> Result<Client> {
-    let config = server.connection(sessions);
+    connect_with(&server.connection(sessions), server, limit).await
+}
+
+async fn connect_with(config: &tokio_postgres::Config, server: &Server, limit: Duration) -> Result<Client> {
     let (client, link) =
         timeout(limit, config.connect(NoTls)).await.with_context(|| format!("no session on {} in {limit:?}", server.address))??;
     // It ends when the client is dropped, or with the connection.
@@ -158,7 +164,16 @@ pub async fn connect(server: &Server, sessions: TargetSessionAttrs, limit: Durat
 ///
 /// If the server cannot be reached or refuses.
 pub async fn ask(server: &Server, query: &str) -> Result<String> {
-    let client = connect(server, TargetSessionAttrs::Any, SESSION).await?;
+    ask_in(server, "postgres", query).await
+}
+
+/// The same in another database.
+///
+/// # Errors
+///
+/// As for [`ask`].
+pub async fn ask_in(server: &Server, database: &str, query: &str) -> Result<String> {
+    let client = connect_with(server.connection(TargetSessionAttrs::Any).dbname(database), server, SESSION).await?;
     let answer = timeout(ANSWER, client.simple_query(query)).await.with_context(|| format!("no answer to {query}"))??;
     Ok(first_value(&answer).unwrap_or_default().to_owned())
 }
@@ -178,9 +193,16 @@ pub(crate) fn first_value(answer: &[SimpleQueryMessage]) -> Option<&str> {
 ///
 /// If the server cannot be reached or refuses.
 pub async fn execute(server: &Server, statements: &str) -> Result<()> {
-    let client = connect(server, TargetSessionAttrs::Any, SESSION).await?;
-    timeout(ANSWER, client.batch_execute(statements)).await.with_context(|| format!("no answer to {statements}"))??;
-    Ok(())
+    execute_in(server, "postgres", statements).await
+}
+
+/// The same in another database.
+///
+/// # Errors
+///
+/// As for [`execute`].
+pub async fn execute_in(server: &Server, database: &str, statements: &str) -> Result<()> {
+    ask_in(server, database, statements).await.map(drop)
 }
 
 #[cfg(test)]

@@ -1,6 +1,8 @@
 //! `make drills`: seeded sequences of routine operations on a cluster like a production one, and of switchovers and failovers.
 //! The only fault is the loss of the primary's node in a failover, so any other lost row, failover or crash is the agent's doing.
+//! [`cutovers`] drills major upgrades and restores.
 
+mod cutovers;
 mod operations;
 mod production;
 mod verify;
@@ -12,12 +14,13 @@ use anyhow::{Context, Result};
 use tests::{Agent, Loss, StoreKind, poll};
 use tokio::time::Instant;
 
+use crate::cutovers::Kind;
 use crate::operations::Steps;
 use crate::production::{Production, Profile};
 use crate::verify::Baseline;
 
-const USAGE: &str =
-    "usage: drills [--minutes N] [--seed N] [--store raft|etcd3] [--agent quorate|patroni] [--profile defaults|sample|failovers]";
+const USAGE: &str = "usage: drills [--minutes N] [--runs N] [--seed N] [--store raft|etcd3] [--agent quorate|patroni] \
+    [--profile defaults|sample|failovers|upgrades|restores]";
 
 /// The length of the profile `failovers`.
 const CHANGES_OF_PRIMARY: usize = 20;
@@ -30,25 +33,35 @@ struct Options {
     store: StoreKind,
     agent: Agent,
     profiles: Vec<Profile>,
+    cutovers: Vec<Kind>,
+    /// How many of each kind of cutover there are. They get consecutive seeds.
+    runs: u64,
 }
 
 impl Options {
     fn parse(mut arguments: impl Iterator<Item = String>) -> Option<Self> {
         let (span, seed, profiles) = (Duration::from_secs(1200), fastrand::u64(0..1_000_000), Profile::ALL.to_vec());
-        let mut options = Self { span, seed, store: StoreKind::Raft, agent: Agent::Quorate, profiles };
+        let mut options =
+            Self { span, seed, store: StoreKind::Raft, agent: Agent::Quorate, profiles, cutovers: Kind::ALL.to_vec(), runs: 3 };
         while let Some(name) = arguments.next() {
             match (name.as_str(), arguments.next()?.as_str()) {
                 ("--minutes", minutes) => options.span = Duration::try_from_secs_f64(minutes.parse::<f64>().ok()? * 60.0).ok()?,
+                ("--runs", runs) => options.runs = runs.parse().ok()?,
                 ("--seed", seed) => options.seed = seed.parse().ok()?,
                 ("--store", "raft") => options.store = StoreKind::Raft,
                 ("--store", "etcd3") => options.store = StoreKind::Etcd,
                 ("--agent", "quorate") => options.agent = Agent::Quorate,
                 ("--agent", "patroni") => options.agent = Agent::Patroni,
-                ("--profile", name) => options.profiles = vec![Profile::ALL.into_iter().find(|profile| profile.name() == name)?],
+                ("--profile", name) => {
+                    options.profiles.retain(|profile| profile.name() == name);
+                    options.cutovers.retain(|kind| kind.name() == name);
+                }
                 _ => return None,
             }
         }
-        Some(options)
+        // Patroni has no such operations.
+        options.cutovers.retain(|_| options.agent == Agent::Quorate);
+        (!options.profiles.is_empty() || !options.cutovers.is_empty()).then_some(options)
     }
 }
 
@@ -58,27 +71,38 @@ async fn main() -> ExitCode {
         eprintln!("{USAGE}");
         return ExitCode::from(2);
     };
-    let mut code = ExitCode::SUCCESS;
+    tokio::select! {
+        is_clean = all_drills(&options) => if is_clean { ExitCode::SUCCESS } else { ExitCode::FAILURE },
+        _ = poll::interrupted() => ExitCode::from(130),
+    }
+}
+
+async fn all_drills(options: &Options) -> bool {
+    let title = |seed: u64, profile: &str| format!("{} on {:?}, SEED={seed} PROFILE={profile}", options.agent.name(), options.store);
+    let mut is_clean = true;
     for profile in &options.profiles {
-        let title = format!("{} on {:?}, SEED={} PROFILE={}", options.agent.name(), options.store, options.seed, profile.name());
-        println!("{title}");
-        let outcome = tokio::select! {
-            outcome = drill(&options, *profile) => outcome,
-            _ = poll::interrupted() => return ExitCode::from(130),
-        };
-        match outcome {
-            Ok((operations, rows)) => println!("clean: {title}: {operations} operations, {rows} rows\n"),
-            Err(error) => {
-                println!("FAILED: {title}: {error:#}\n");
-                code = ExitCode::FAILURE;
-            }
+        is_clean &= report(&title(options.seed, profile.name()), drill(options, *profile)).await;
+    }
+    for kind in &options.cutovers {
+        for seed in (options.seed..).take(usize::try_from(options.runs).unwrap_or(usize::MAX)) {
+            is_clean &= report(&title(seed, kind.name()), cutovers::drill(*kind, options.store, seed)).await;
         }
     }
-    code
+    is_clean
+}
+
+async fn report(title: &str, drill: impl Future<Output = Result<String>>) -> bool {
+    println!("{title}");
+    let outcome = drill.await;
+    match &outcome {
+        Ok(summary) => println!("clean: {title}: {summary}\n"),
+        Err(error) => println!("FAILED: {title}: {error:#}\n"),
+    }
+    outcome.is_ok()
 }
 
 /// Returns the numbers of operations and of acknowledged rows.
-async fn drill(options: &Options, profile: Profile) -> Result<(usize, usize)> {
+async fn drill(options: &Options, profile: Profile) -> Result<String> {
     let mut site = Production::start(options.agent, options.store, profile).await.context("setup")?;
     let routine = options.profiles.iter().filter(|profile| **profile != Profile::Failovers).count();
     let (began, span) = (Instant::now(), options.span / u32::try_from(routine.max(1))?);
@@ -100,5 +124,5 @@ async fn drill(options: &Options, profile: Profile) -> Result<(usize, usize)> {
     verify::first_backup(&site).await?;
     let rows = site.cluster.history()?.count();
     site.cluster.finish(Loss::None).await?;
-    Ok((count, rows))
+    Ok(format!("{count} operations, {rows} rows"))
 }

@@ -1,15 +1,15 @@
 //! The cluster of a drill: four members, WAL archiving and backups with pgBackRest, a logical subscriber and writing clients.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 use tests::checker::Pace;
 use tests::poll::{self, PATIENCE};
-use tests::postgres::{self, SUPERUSER, Server};
+use tests::postgres::{self, Server};
 use tests::settings::{self, Times};
-use tests::{Agent, Cluster, Node, StoreKind, pgbackrest};
+use tests::{Agent, Cluster, Node, StoreKind, outside, pgbackrest};
 
 /// How many seconds a slow step takes: longer than the default `hang_timeout`.
 pub(crate) const SLOW: u64 = 22;
@@ -113,9 +113,7 @@ impl Production {
         let leader = cluster.eventually_settled().await?;
         leader.execute("CREATE PUBLICATION everything FOR ALL TABLES; CREATE UNLOGGED TABLE staging (n int)").await?;
         cluster.begin_checking().await?;
-        let directory = cluster.sandbox().make("subscriber")?;
-        run(&cluster, &directory, "initdb", &["-N", "-U", SUPERUSER.0, "data"]).await?;
-        let subscriber = start_server(&cluster, &directory).await?;
+        let subscriber = outside::create(&cluster, "subscriber").await?;
         let site = Self { cluster, profile, repository, subscriber };
         site.settle().await?;
         site.subscribe().await?;
@@ -124,10 +122,7 @@ impl Production {
     }
 
     async fn subscribe(&self) -> Result<()> {
-        let list = |part: fn(&Node) -> String| self.cluster.nodes().iter().map(part).collect::<Vec<_>>().join(",");
-        let (hosts, ports) = (list(|node| node.postgres.address.ip().to_string()), list(|node| node.postgres.address.port().to_string()));
-        let (user, password) = SUPERUSER;
-        let source = format!("host={hosts} port={ports} user={user} password={password} target_session_attrs=read-write");
+        let source = outside::conninfo_of_primary(&self.cluster);
         let slow = "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(1); RETURN NEW; END'";
         let subscribe = format!("CREATE SUBSCRIPTION subscriber CONNECTION '{source}' PUBLICATION everything WITH (create_slot = false)");
         for statement in [tests::checker::TABLES, slow, &subscribe] {
@@ -163,21 +158,4 @@ impl Production {
         self.cluster.eventually_settled().await?;
         self.cluster.eventually_writes().await
     }
-}
-
-/// Runs one of PostgreSQL's programs in `directory`.
-pub(crate) async fn run(cluster: &Cluster, directory: &Path, program: &str, arguments: &[&str]) -> Result<()> {
-    let sandbox = cluster.sandbox();
-    let program = sandbox.program(&postgres::bin_dir()?.join(program), directory, std::net::Ipv4Addr::LOCALHOST.into());
-    program.arguments(arguments).run().await?.success().map(drop)
-}
-
-/// Starts a server without an agent on `directory/data`. It has only a Unix socket.
-pub(crate) async fn start_server(cluster: &Cluster, directory: &Path) -> Result<Server> {
-    let options = format!(
-        "-F -h '' -p 5432 -k {0} --hba_file={0}/data/pg_hba.conf --ident_file={0}/data/pg_ident.conf --archive_mode=off",
-        directory.display()
-    );
-    run(cluster, directory, "pg_ctl", &["start", "-D", "data", "-l", "log", "-o", &options]).await?;
-    Ok(Server { address: (std::net::Ipv4Addr::LOCALHOST, 5432).into(), sockets: directory.to_owned() })
 }

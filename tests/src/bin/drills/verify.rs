@@ -6,10 +6,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use tests::poll::{self, PATIENCE};
 use tests::postgres::{self, Server};
-use tests::{Cluster, Loss, Node, pgbackrest};
+use tests::{Cluster, Loss, Node, outside, pgbackrest};
 
 use crate::operations::Operation;
-use crate::production::{self, Production};
+use crate::production::Production;
 
 /// PostgreSQL's log lines about a crash.
 const CRASHES: [&str; 3] = ["received immediate shutdown request", "was not properly shut down", "terminating any other active server"];
@@ -63,7 +63,7 @@ async fn fingerprint(leader: &Node) -> Result<(String, String)> {
     Ok((query.clone(), leader.ask(&query).await?))
 }
 
-async fn eventually_returns(server: &Server, what: &str, query: &str, expected: &str) -> Result<()> {
+pub(crate) async fn eventually_returns(server: &Server, what: &str, query: &str, expected: &str) -> Result<()> {
     poll::every(Duration::from_millis(500), what, PATIENCE, async || {
         let found = postgres::ask(server, query).await?;
         ensure!(found == expected, "{found} instead of {expected}");
@@ -93,10 +93,10 @@ pub(crate) async fn first_backup(site: &Production) -> Result<()> {
     let first = labels.filter(|label| label.ends_with('F')).min().context("the repository has no full backup")?;
     let directory = cluster.sandbox().make("restored")?;
     pgbackrest::run(leader, &format!("--set={first} --pg1-path={}/data restore", directory.display())).await?;
-    let restored = production::start_server(cluster, &directory).await?;
+    let restored = outside::start(cluster, &directory).await?;
     eventually_returns(&restored, "the recovery ends", "SELECT pg_is_in_recovery()", "f").await?;
     let found = postgres::ask(&restored, &query).await?;
     ensure!(found == expected, "the restore of the first backup has {found} instead of {expected}");
-    production::run(cluster, &directory, "pg_ctl", &["stop", "-D", "data"]).await?;
+    outside::run(cluster, &directory, "pg_ctl", &["stop", "-D", "data"]).await?;
     Ok(fs::remove_dir_all(directory)?)
 }

@@ -50,6 +50,9 @@ async fn it_is_restored_and_upgraded_from_version_to_version() -> Result<()> {
         }
     }
     site.until("grep -F 'INSERT: n[integer]:18' changes; whole 1").await?;
+    // On a standby, any cleanup of the catalogs would invalidate the slot.
+    site.run("kill $(cat consumer.pid)").await?;
+    site.until(r#"sql "SELECT pg_drop_replication_slot('feed')""#).await?;
     site.run("ctl switchover --force | grep Successfully").await?;
     site.until("whole 1").await?;
     let found = site.run(r#"sql "SELECT array_agg(n ORDER BY n), current_setting('shop.currency') FROM t""#).await?;
@@ -62,7 +65,7 @@ async fn consume_a_logical_slot(site: &Site) -> Result<()> {
     site.run(
         r#"ctl edit-config --force -s 'ignore_slots=[{name: feed}]'; ctl reload main --force --wait
            sql "SELECT pg_create_logical_replication_slot('feed', 'test_decoding')"
-           pg_recvlogical -d "$DSN" --slot feed --start --file changes > consumer.log 2>&1 &"#,
+           pg_recvlogical -d "$DSN" --slot feed --start --file changes > consumer.log 2>&1 & echo $! > consumer.pid"#,
     )
     .await?;
     site.until(r#"sql "SELECT active FROM pg_replication_slots WHERE slot_name = 'feed'" | grep t"#).await.map(drop)

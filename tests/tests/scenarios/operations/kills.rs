@@ -7,8 +7,10 @@ use tests::settings::Times;
 use tests::{Cluster, Loss, StoreKind};
 
 use self::Victim::{PrimaryAgent, PrimaryNode, StandbyAgent, StandbyNode, Tool};
-use super::restore::{back_up, mark};
-use super::{EVERYTHING, UPGRADE, VOLUMES, amcheck, builder, eventually_all_have, eventually_logs, eventually_tidy, notes_of, start};
+use super::restore::mark;
+use super::{
+    EVERYTHING, UPGRADE, VOLUMES, amcheck, back_up, builder, eventually_all_have, eventually_logs, eventually_tidy, notes_of, start,
+};
 use crate::sync::eventually_synchronous;
 
 /// Who dies besides the tool. An agent returns at once, and a node after its member key has expired.
@@ -60,8 +62,10 @@ async fn strike(cluster: &Cluster, command: &[&str], victim: Victim, step: &str)
         })
         .await
     };
-    let has_succeeded = phase_among(&["ready", "done", "rolled_back"]).await? != "rolled_back";
-    if has_succeeded {
+    let phase = phase_among(&["ready", "done", "rolled_back"]).await?;
+    let has_succeeded = phase != "rolled_back";
+    // The same command would repeat a finished restore.
+    if phase == "ready" || (phase == "done" && command[0] != "restore") {
         let output = cluster.ctl(command).await?.success()?;
         ensure!(!output.contains("rehearsing") && !output.contains("restoring beside"), "it has begun again: {output}");
     }

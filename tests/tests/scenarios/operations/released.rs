@@ -4,8 +4,8 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use tests::{Agent, Cluster, StoreKind};
 
-use super::restore::{back_up, mark};
-use super::{ARCHIVE, UPGRADE, VOLUMES, amcheck, builder, eventually_all_have, eventually_logs, eventually_parked, major, start};
+use super::restore::mark;
+use super::{ARCHIVE, UPGRADE, VOLUMES, amcheck, back_up, builder, eventually_all_have, eventually_logs, eventually_parked, major, start};
 use crate::upgrade::{THIRD, released_agent};
 
 /// The `operation` key, and each node's marker.

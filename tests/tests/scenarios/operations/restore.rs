@@ -2,25 +2,13 @@
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
-use tests::poll::{self, PATIENCE};
 use tests::settings::Times;
 use tests::{Cluster, Node, StoreKind, postgres, skip};
 
 use super::{
-    ARCHIVE, EVERYTHING, amcheck, backrest, beside, builder, eventually_all_have, eventually_logs, eventually_tidy, leave, major, notes_of,
-    refused, returns_alone_and_is_reinitialized, shell, start,
+    ARCHIVE, EVERYTHING, amcheck, back_up, backrest, beside, builder, eventually_all_have, eventually_logs, eventually_tidy, leave, major,
+    notes_of, refused, returns_alone_and_is_reinitialized, shell, start,
 };
-
-/// Takes a backup, and waits for the next second: pgBackRest compares times in seconds.
-pub(super) async fn back_up(cluster: &Cluster) -> Result<&Node> {
-    let primary = cluster.leader().await?;
-    shell(primary, &backrest(primary, "--compress-type=none backup")).await?;
-    let end = primary.ask("SELECT now() + interval '1 s'").await?;
-    poll::until("the next second", PATIENCE, async || {
-        (primary.ask(&format!("SELECT now() > '{end}'")).await? == "t").then_some(primary).context("not yet")
-    })
-    .await
-}
 
 /// Runs `query` for a target, and then commits `note`.
 pub(super) async fn mark(primary: &Node, query: &str, note: &str) -> Result<String> {

@@ -18,12 +18,12 @@ use super::{
 use crate::sync::eventually_synchronous;
 
 /// The inode of a table's file on each node, which only a clone changes.
-async fn inodes(cluster: &Cluster) -> Result<Vec<u64>> {
+pub(super) async fn inodes(cluster: &Cluster) -> Result<Vec<u64>> {
     let path = cluster.leader().await?.ask("SELECT pg_relation_filepath('notes')").await?;
     cluster.nodes().iter().map(|node| Ok(node.data_dir.join(&path).metadata()?.ino())).collect()
 }
 
-async fn switch_over(cluster: &Cluster) -> Result<&Node> {
+pub(super) async fn switch_over(cluster: &Cluster) -> Result<&Node> {
     let former = cluster.leader().await?;
     let answer = cluster.switchover(former, &former.name, None).await?;
     ensure!(answer.status == 200, "{}", answer.body);

@@ -140,6 +140,7 @@ async fn eventually_synchronous(cluster: &Cluster) -> Result<&Node> {
 async fn abort_restore(api: &mut Api, node: &Node) -> Result<()> {
     let request = json!({"kind": "restore", "target": {"name": "unknown"}});
     api.call(node, "POST /operation/status", None, 200).await?;
+    api.call(node, "POST /operation/progress", None, 200).await?;
     api.call(node, "POST /operation/check", Some(request.clone()), 200).await?;
     api.call(node, "POST /operation/assess", Some(request.clone()), 200).await?;
     api.call(node, "POST /operation/start", Some(json!({"kind": "unknown"})), 400).await?;

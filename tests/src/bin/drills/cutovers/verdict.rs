@@ -1,0 +1,102 @@
+//! Judges a cutover by the data alone.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use tests::poll::{self, PATIENCE};
+use tests::postgres::{self, Server};
+use tests::{Cluster, cutovers};
+
+use super::awkward::{Awkward, DATABASES};
+use crate::verify::eventually_returns;
+
+/// A standby cannot read an unlogged table, and the checker keeps writing to its own.
+const TABLES: &str = "SELECT string_agg(oid::regclass::text, ' ') FROM pg_class WHERE relkind IN ('r', 'm') AND relpersistence = 'p' \
+    AND (relnamespace = 'public'::regnamespace AND relname NOT IN ('ledger', 'probes') OR relname = 'pg_largeobject')";
+
+/// The tables to which something writes during a drill.
+const BUSY: [&str; 5] = ["postgres.stock", "postgres.ticks", "postgres.ticking", "app.logins", "app.changes"];
+
+/// The number and the checksum of the rows, by table.
+pub(super) type Checksums = BTreeMap<String, String>;
+
+fn checksum_of(rows: &str) -> String {
+    format!("SELECT count(*) || ' ' || md5(coalesce(string_agg(md5(t::text), '' ORDER BY md5(t::text)), '')) FROM {rows} t")
+}
+
+pub(super) async fn checksums(server: &Server) -> Result<Checksums> {
+    let mut found = Checksums::new();
+    for database in DATABASES {
+        for table in postgres::ask_in(server, database, TABLES).await?.split(' ') {
+            found.insert(format!("{database}.{table}"), postgres::ask_in(server, database, &checksum_of(table)).await?);
+        }
+    }
+    Ok(found)
+}
+
+/// The checker's rows up to the latest one on `server`.
+pub(super) async fn ledger_so_far(server: &Server) -> Result<String> {
+    let last = postgres::ask(server, "SELECT max(number) FROM ledger").await?;
+    Ok(checksum_of(&format!("(SELECT number FROM ledger WHERE number <= {last})")))
+}
+
+/// Every node has the rows of the leader and sound indexes, and the tables without writes are as `expected`.
+pub(super) async fn every_node_is_sound(cluster: &Cluster, expected: &Checksums) -> Result<()> {
+    let leader = &cluster.eventually_settled().await?.postgres;
+    cluster.eventually_writes().await?;
+    let ledger = ledger_so_far(leader).await?;
+    for node in cluster.nodes() {
+        poll::every(Duration::from_millis(500), &format!("{} has the leader's rows", node.name), PATIENCE, async || {
+            let (own, theirs) = (checksums(&node.postgres).await?, checksums(leader).await?);
+            ensure!(own == theirs, "{own:?} instead of {theirs:?}");
+            ensure!(postgres::ask(&node.postgres, &ledger).await? == postgres::ask(leader, &ledger).await?, "the ledgers differ");
+            Ok(())
+        })
+        .await?;
+    }
+    let found = checksums(leader).await?;
+    for (table, checksum) in expected.iter().filter(|(table, _)| !BUSY.contains(&table.as_str())) {
+        ensure!(found.get(table) == Some(checksum), "{table} is {:?} instead of {checksum}", found.get(table));
+    }
+    amcheck(cluster).await
+}
+
+/// A standby that has rejoined restarts once more, to copy the logical slot. Only that is a reason to check again.
+pub(super) async fn amcheck(cluster: &Cluster) -> Result<()> {
+    const RESTART: [&str; 3] =
+        ["terminating connection due to administrator command", "the database system is", "No such file or directory (os"];
+    poll::until("pg_amcheck runs to its end", PATIENCE, async || {
+        cluster.eventually_settled().await?;
+        match cutovers::amcheck(cluster).await {
+            Err(error) if RESTART.iter().any(|text| format!("{error:#}").contains(text)) => Err(error),
+            verdict => Ok(verdict),
+        }
+    })
+    .await?
+}
+
+/// Both subscribers have every change, or have stopped for all to see. Returns which.
+pub(super) async fn no_consumer_skips(site: &Awkward) -> Result<String> {
+    let primary = &site.cluster.leader().await?.postgres;
+    let is_subscribed = postgres::ask(primary, "SELECT subenabled FROM pg_subscription").await? == "t";
+    if is_subscribed {
+        poll::until("the cluster has the publisher's rows", PATIENCE, async || {
+            let stock = checksum_of("stock");
+            ensure!(postgres::ask(primary, &stock).await? == postgres::ask(&site.partner, &stock).await?, "they differ");
+            Ok(())
+        })
+        .await?;
+    }
+    let ledger = ledger_so_far(primary).await?;
+    let has_slot = postgres::ask(primary, "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'outbound'").await? == "1";
+    if has_slot {
+        eventually_returns(&site.partner, "the subscriber has the cluster's rows", &ledger, &postgres::ask(primary, &ledger).await?)
+            .await?;
+    } else {
+        let report = site.cluster.ctl(&["check"]).await?.stdout;
+        ensure!(report.contains("slot.missing"), "nothing reports the lost slot: {report}");
+    }
+    let state = |is_running| if is_running { "continues" } else { "has stopped" };
+    Ok(format!("the subscription {}, the subscriber {}", state(is_subscribed), state(has_slot)))
+}

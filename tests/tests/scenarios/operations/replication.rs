@@ -1,0 +1,133 @@
+//! Logical replication across a cutover: a consumer gets every change or an error.
+
+use anyhow::{Result, ensure};
+use serde_json::json;
+use tests::cluster::Builder;
+use tests::cutovers::Extras;
+use tests::poll::{self, PATIENCE};
+use tests::postgres::{self, Server};
+use tests::{Cluster, StoreKind, outside};
+
+use super::restore::mark;
+use super::{ARCHIVE, PLAIN, UPGRADE, amcheck, back_up, builder, eventually_all_have, eventually_returns, refused, start};
+
+const SLOT: &str = "SELECT count(confirmed_flush_lsn) FROM pg_replication_slots WHERE slot_name = 'feed'";
+const STOCK: &str = "SELECT (count(*), sum(n)) FROM stock";
+
+/// The other server subscribes to `notes` through a permanent slot, and publishes `stock` to the cluster.
+async fn start_with_partner(builder: Builder, extras: Extras) -> Result<(Cluster, Server)> {
+    let slots = json!({"feed": {"type": "logical", "database": "postgres", "plugin": "pgoutput"}});
+    let dynamic = json!({"slots": slots, "postgresql": {"parameters": {"wal_level": "logical"}}});
+    let cluster = start(builder.members(2).dynamic(&dynamic), extras).await?;
+    for node in cluster.nodes() {
+        eventually_returns(&node.postgres, SLOT, "1").await?;
+    }
+    let primary = cluster.eventually_settled().await?;
+    let partner = outside::create(&cluster, "partner").await?;
+    let stock = "CREATE TABLE stock (id int PRIMARY KEY, n int)";
+    let published = "INSERT INTO stock SELECT generate_series(1, 2000), 0; CREATE PUBLICATION p FOR TABLE stock";
+    postgres::execute(&partner, &format!("CREATE TABLE notes (note text PRIMARY KEY); {stock}; {published}")).await?;
+    primary.execute(&format!("{stock}; CREATE PUBLICATION p FOR TABLE notes")).await?;
+    primary.execute("SELECT pg_replication_slot_advance('feed', pg_current_wal_lsn())").await?;
+    primary.execute(&format!("CREATE SUBSCRIPTION stock CONNECTION '{}' PUBLICATION p", outside::conninfo(&partner))).await?;
+    let source = outside::conninfo_of_primary(&cluster);
+    postgres::execute(&partner, &format!("CREATE SUBSCRIPTION feed CONNECTION '{source}' PUBLICATION p WITH (create_slot = false)"))
+        .await?;
+    for server in [&primary.postgres, &partner] {
+        eventually_returns(server, "SELECT count(*) FROM pg_subscription_rel WHERE srsubstate <> 'r'", "0").await?;
+    }
+    Ok((cluster, partner))
+}
+
+#[scenario(extended(etcd), safety)]
+async fn a_publisher_and_subscriber_is_upgraded_under_writes(store: StoreKind) -> Result<()> {
+    let Some(builder) = builder(store) else { return Ok(()) };
+    let (cluster, partner) = start_with_partner(builder, PLAIN).await?;
+    let primary = cluster.leader().await?;
+    let write = async |server: &Server, statement: &str| loop {
+        // The primary refuses during the hold.
+        let _ = postgres::execute(server, statement).await;
+        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+    };
+
+    tokio::select! {
+        done = cluster.ctl(&UPGRADE) => drop(done?.success()?),
+        () = write(&primary.postgres, "INSERT INTO notes VALUES (gen_random_uuid())") => {}
+        () = write(&partner, "UPDATE stock SET n = n + 1 WHERE id % 200 = floor(random() * 200)") => {}
+    }
+
+    primary.execute("INSERT INTO notes VALUES ('last')").await?;
+    let notes = "SELECT md5(string_agg(note, ' ' ORDER BY note COLLATE \"C\")) FROM notes";
+    eventually_returns(&partner, "SELECT count(*) FROM notes WHERE note = 'last'", "1").await?;
+    eventually_returns(&partner, notes, &primary.ask(notes).await?).await?;
+    let stock = primary.ask(STOCK).await?;
+    ensure!(stock.starts_with("(2000,"), "{stock}");
+    eventually_returns(&cluster.another(primary)?.postgres, STOCK, &stock).await?;
+    eventually_returns(&cluster.another(primary)?.postgres, SLOT, "1").await?;
+    cluster.eventually_settled().await?;
+    amcheck(&cluster).await?;
+    cluster.finish_unchecked();
+    Ok(())
+}
+
+async fn ensure_slot_stays_missing(cluster: &Cluster) -> Result<()> {
+    // A new agent has only the store and its marker to go by.
+    let primary = cluster.leader().await?;
+    let upgrade = async || cluster.ctl(&["upgrade-agent", "demo", "--force"]).await?.success();
+    poll::until("the agents have seen the operation end, and are replaced", PATIENCE, upgrade).await?;
+    poll::until("`check` reports the slot", PATIENCE, async || {
+        let report = cluster.ctl(&["check"]).await?.stdout;
+        ensure!(report.contains("the logical slot feed is missing, so its consumer cannot continue"), "{report}");
+        Ok(())
+    })
+    .await?;
+    ensure!(primary.ask(SLOT).await? == "0");
+    Ok(())
+}
+
+#[scenario(extended(etcd), safety)]
+async fn a_slot_with_unread_changes_is_not_created_again_after_an_upgrade(store: StoreKind) -> Result<()> {
+    let Some(builder) = builder(store) else { return Ok(()) };
+    let (cluster, partner) = start_with_partner(builder, PLAIN).await?;
+    let primary = cluster.leader().await?;
+
+    // A consumer that is connected and stuck rolls the upgrade back. The publisher ends its session at the latest after the timeout.
+    primary.execute("ALTER SYSTEM SET wal_sender_timeout = '40s'").await?;
+    primary.execute("SELECT pg_reload_conf()").await?;
+    refused(&cluster.ctl(&UPGRADE[..4]).await?, "still waits for confirmation")?;
+    let blocker = postgres::connect(&partner, tokio_postgres::config::TargetSessionAttrs::Any, PATIENCE).await?;
+    blocker.batch_execute("BEGIN; LOCK notes").await?;
+    primary.execute("INSERT INTO notes VALUES ('second')").await?;
+    refused(&cluster.ctl(&UPGRADE).await?, "have not confirmed the last changes: feed")?;
+    eventually_returns(&primary.postgres, "SELECT pg_is_in_recovery()", "f").await?;
+    drop(blocker);
+    eventually_returns(&partner, "SELECT count(*) FROM notes", "2").await?;
+
+    postgres::execute(&partner, "ALTER SUBSCRIPTION feed DISABLE").await?;
+    eventually_returns(&primary.postgres, "SELECT active FROM pg_replication_slots WHERE slot_name = 'feed'", "f").await?;
+    primary.execute("INSERT INTO notes VALUES ('third')").await?;
+    let output = cluster.ctl(&UPGRADE).await?.success()?;
+    ensure!(output.contains("had unread changes and are lost; give their consumers a new copy: feed"), "{output}");
+    ensure_slot_stays_missing(&cluster).await?;
+    cluster.finish_unchecked();
+    Ok(())
+}
+
+#[scenario(extended(etcd), safety)]
+async fn after_a_restore_neither_subscriber_skips_changes(store: StoreKind) -> Result<()> {
+    let Some(builder) = builder(store) else { return Ok(()) };
+    let (cluster, partner) = start_with_partner(builder, ARCHIVE).await?;
+    let primary = back_up(&cluster).await?;
+    let time = mark(primary, "SELECT now()", "second").await?;
+    postgres::execute(&partner, "UPDATE stock SET n = 1").await?;
+    eventually_returns(&primary.postgres, STOCK, "(2000,2000)").await?;
+
+    let output = cluster.ctl(&["restore", "demo", "--to-time", &time, "--force"]).await?.success()?;
+
+    eventually_all_have(&cluster, 15, "first").await?;
+    ensure!(output.contains("create them again with a new copy: stock"), "{output}");
+    ensure!(primary.ask("SELECT subenabled FROM pg_subscription").await? == "f" && primary.ask(STOCK).await? == "(2000,0)");
+    ensure_slot_stays_missing(&cluster).await?;
+    cluster.finish_unchecked();
+    Ok(())
+}

@@ -1,0 +1,148 @@
+//! A restore verifies its result before the cutover, and can be taken back.
+
+use anyhow::{Result, ensure};
+use serde_json::json;
+use tests::poll::{self, PATIENCE};
+use tests::{Cluster, Node, StoreKind, postgres};
+
+use super::restore::mark;
+use super::{
+    ARCHIVE, EVERYTHING, PLAIN, back_up, backrest, builder, eventually_all_have, eventually_logs, reconfigure, refused, shell, start,
+};
+
+async fn restore(cluster: &Cluster, time: &str) -> Result<String> {
+    cluster.ctl(&["restore", "demo", "--to-time", time, "--force"]).await?.success()
+}
+
+async fn switch_segments(primary: &Node, count: u8) -> Result<()> {
+    for _ in 0..count {
+        primary.execute("CHECKPOINT").await?;
+        primary.execute("SELECT pg_switch_wal()").await?;
+    }
+    Ok(())
+}
+
+#[scenario(extended(etcd), safety)]
+async fn a_time_before_a_drop_brings_the_database_or_the_tablespace_back(store: StoreKind) -> Result<()> {
+    let Some(builder) = builder(store) else { return Ok(()) };
+    let cluster = start(builder.members(1).dynamic(&json!({"postgresql": {"parameters": {"autovacuum": "off"}}})), EVERYTHING).await?;
+    let primary = cluster.leader().await?;
+    primary.execute("CREATE DATABASE shop").await?;
+    back_up(&cluster).await?;
+    postgres::execute_in(&primary.postgres, "shop", "CREATE TABLE orders AS SELECT 1 AS n").await?;
+    // The last commit is some segments before the target.
+    switch_segments(primary, 3).await?;
+    let time = primary.ask("SELECT now()").await?;
+    primary.execute("DROP DATABASE shop").await?;
+    restore(&cluster, &time).await?;
+    ensure!(postgres::ask_in(&primary.postgres, "shop", "TABLE orders").await? == "1");
+
+    // The backup has the first tablespace, and the recovery creates the second.
+    shell(primary, "mkdir later").await?;
+    primary.execute("ALTER TABLE notes SET TABLESPACE pg_default").await?;
+    back_up(&cluster).await?.execute(&format!("CREATE TABLESPACE later LOCATION '{}/later'", primary.directory.display())).await?;
+    let time = primary.ask("SELECT now()").await?;
+    for name in ["space", "later"] {
+        primary.execute(&format!("DROP TABLESPACE {name}")).await?;
+    }
+    let output = restore(&cluster, &time).await?;
+    ensure!(output.contains("data.tablespaces/") && output.contains("/later"), "{output}");
+    primary.execute("ALTER TABLE notes SET TABLESPACE space; ALTER INDEX notes_pkey SET TABLESPACE later").await?;
+    eventually_all_have(&cluster, 15, "first").await?;
+    cluster.finish_unchecked();
+    Ok(())
+}
+
+#[scenario(extended(raft), safety)]
+async fn a_wrong_time_is_taken_back_and_the_archive_gets_the_wal_that_it_had_refused(store: StoreKind) -> Result<()> {
+    let Some(builder) = builder(store) else { return Ok(()) };
+    let cluster = start(builder, ARCHIVE).await?;
+    let primary = back_up(&cluster).await?;
+    let archive = format!("test ! -e ../full && {}", backrest(primary, "archive-push %p"));
+    reconfigure(&cluster, primary, &json!({"postgresql": {"parameters": {"archive_command": archive}}})).await?;
+    shell(primary, "touch full").await?;
+    primary.execute("INSERT INTO notes VALUES ('n2')").await?;
+    switch_segments(primary, 2).await?;
+    let early = mark(primary, "SELECT now()", "n3").await?;
+    // The last commit comes while the restore waits for its confirmation.
+    refused(&cluster.ctl(&["restore", "demo", "--to-time", &early]).await?, "still waits for confirmation")?;
+    primary.execute("INSERT INTO notes VALUES ('n4')").await?;
+    let last = primary.ask("SET timezone = 'Europe/Berlin'; SELECT to_char(now(), 'YYYY-MM-DD HH24:MI:SS.US TZ')").await?;
+    restore(&cluster, &early).await?;
+    eventually_all_have(&cluster, 15, "first n2").await?;
+
+    shell(primary, "rm full").await?;
+    poll::until("the archiver has caught up", PATIENCE * 2, async || shell(primary, "! ls data/pg_wal/archive_status | grep ready").await)
+        .await?;
+    // Only the archive has that WAL now.
+    shell(primary, "rm -f data/pg_wal/00000001*").await?;
+    restore(&cluster, &last).await?;
+    eventually_all_have(&cluster, 15, "first n2 n3 n4").await?;
+    cluster.finish_unchecked();
+    Ok(())
+}
+
+#[scenario(extended(etcd))]
+async fn the_recovery_has_the_nodes_settings_and_shows_its_own_error_without_credentials(store: StoreKind) -> Result<()> {
+    let Some(builder) = builder(store) else { return Ok(()) };
+    let local = json!({
+        "bootstrap": {"initdb": [{"wal-segsize": "64"}]},
+        "postgresql": {
+            "parameters": {"archive_mode": "on", "archive_command": "mkdir -p ../archive && cp %p ../archive/%f"},
+            "recovery_conf": {"restore_command": "cp ../archive/%f %p"},
+        },
+    });
+    let cluster = start(builder.members(1).local(&local), PLAIN).await?;
+    let primary = cluster.leader().await?;
+    let [programs, _] = postgres::bin_dirs_of([15, 18])?;
+    let login =
+        format!("host={} port={} user=replicator password=rep-secret", primary.postgres.address.ip(), primary.postgres.address.port());
+    shell(primary, &format!("{}/pg_basebackup -d '{login}' -D backup -X none -c fast", programs.display())).await?;
+    primary.execute("INSERT INTO notes VALUES ('second')").await?;
+    let time = mark(primary, "SELECT now()", "third").await?;
+    switch_segments(primary, 6).await?;
+    let copy = format!("cp -a {}/backup/. {{datadir}}", primary.directory.display());
+    let leak = r#"sh -c 'echo "ERROR: cannot list $0" >&2; exit 1' https://backup:Sesame4711@repository.invalid {datadir}"#;
+    for (method, error) in [(leak, "cannot list https://***@"), (&format!("sh -c '{copy}; rm -r {{datadir}}/pg_xact'"), "pg_xact")] {
+        reconfigure(&cluster, primary, &json!({"quorate": {"restore_method": method}})).await?;
+        let done = cluster.ctl(&["restore", "demo", "--to-time", &time, "--force"]).await?;
+        refused(&done, error)?;
+        let published =
+            [done.stderr, primary.get("/journal").await?.body, cluster.store.get(&cluster.key("operation")).await?.unwrap_or_default()];
+        ensure!(published.iter().all(|text| !text.contains("Sesame4711") && !text.contains("was not reached")), "{published:?}");
+    }
+
+    reconfigure(&cluster, primary, &json!({"quorate": {"restore_method": copy}})).await?;
+    restore(&cluster, &time).await?;
+    eventually_all_have(&cluster, 15, "first second").await?;
+    cluster.finish_unchecked();
+    Ok(())
+}
+
+#[scenario(extended(etcd), safety)]
+async fn a_restore_that_finished_unseen_does_not_stand_in_for_the_next_one(store: StoreKind) -> Result<()> {
+    let Some(builder) = builder(store) else { return Ok(()) };
+    let cluster = start(builder.members(2), ARCHIVE).await?;
+    let primary = back_up(&cluster).await?;
+    let time = mark(primary, "SELECT now()", "second").await?;
+    tokio::select! {
+        biased;
+        logged = eventually_logs(primary, 0, "cluster operation: updating the store") => logged?,
+        done = restore(&cluster, &time) => anyhow::bail!("the command has ended first: {done:?}"),
+    }
+    eventually_all_have(&cluster, 15, "first").await?;
+    poll::until("every member has finished", PATIENCE, async || {
+        let members = primary.send("POST", "/operation/status", &json!({})).await?.json()?["members"].take();
+        ensure!(members == json!({"pg1": "finished", "pg2": "finished"}), "{members}");
+        Ok(())
+    })
+    .await?;
+    primary.execute("INSERT INTO notes VALUES ('third')").await?;
+
+    let output = restore(&cluster, &time).await?;
+
+    ensure!(output.contains("the same restore finished earlier, at 20"), "{output}");
+    eventually_all_have(&cluster, 15, "first").await?;
+    cluster.finish_unchecked();
+    Ok(())
+}
