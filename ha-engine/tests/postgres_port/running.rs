@@ -36,6 +36,7 @@ async fn arguments_and_environment(lab: Lab) {
     let raw = std::fs::read(format!("/proc/{pid}/cmdline")).expect("our process");
     let arguments: Vec<String> = raw.split(|byte| *byte == 0).skip(1).map(|part| String::from_utf8_lossy(part).into_owned()).collect();
     let data = node.data_dir().display().to_string();
+    let major: u32 = std::fs::read_to_string(node.data_dir().join("PG_VERSION")).expect("a cluster").trim().parse().expect("a version");
     let expected = [
         "-D".to_owned(),
         data.clone(),
@@ -48,7 +49,7 @@ async fn arguments_and_environment(lab: Lab) {
         "--max_connections=40".to_owned(),
         "--max_wal_senders=10".to_owned(),
         "--max_prepared_transactions=0".to_owned(),
-        "--max_locks_per_transaction=64".to_owned(),
+        format!("--max_locks_per_transaction={}", if major >= 19 { 128 } else { 64 }),
         "--track_commit_timestamp=off".to_owned(),
         "--max_replication_slots=10".to_owned(),
         "--max_worker_processes=8".to_owned(),
