@@ -202,7 +202,9 @@ pub async fn execute(server: &Server, statements: &str) -> Result<()> {
 ///
 /// As for [`execute`].
 pub async fn execute_in(server: &Server, database: &str, statements: &str) -> Result<()> {
-    ask_in(server, database, statements).await.map(drop)
+    let client = connect_with(server.connection(TargetSessionAttrs::Any).dbname(database), server, SESSION).await?;
+    timeout(ANSWER, client.batch_execute(statements)).await.with_context(|| format!("no answer to {statements}"))??;
+    Ok(())
 }
 
 #[cfg(test)]
