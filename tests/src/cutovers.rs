@@ -1,5 +1,4 @@
 //! Clusters for major upgrades and restores. The scenarios and the drills share these steps, each of which fails with its cause.
-#![allow(clippy::missing_errors_doc)]
 
 use std::io::{Read as _, Seek as _};
 use std::path::Path;

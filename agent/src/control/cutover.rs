@@ -79,7 +79,11 @@ impl Operations<'_> {
     /// Starts or resumes the operation, and returns it once it is prepared.
     pub(crate) async fn prepare_operation(self, request: &Request, observer: Observer<'_>) -> Result<Operation, Error> {
         if let Some(last) = self.operation().await?.1.filter(|last| last.phase == Phase::RolledBack && !last.acknowledged) {
-            let _ = self.await_rollback(&last).await;
+            // Its command was interrupted, so nobody has seen what the agents found. `start` refuses members that are not back.
+            let _ = self.await_members(&last, || Wait::new(RECOVERY)).await;
+            if let Some(damage) = self.acknowledge_rollback(&last).await? {
+                return Err(Error::new(ErrorKind::Failed, format!("the earlier {} was rolled back, but {damage}", last.request)));
+            }
         }
         let operation: Operation = self.ask("start", json!(request)).await?;
         if operation.phase == Phase::Preparing {
@@ -146,19 +150,23 @@ impl Operations<'_> {
 
     /// Fails with what is still amiss after the rollback. The agents have verified the old data by then.
     async fn await_rollback(self, operation: &Operation) -> Result<(), Error> {
-        let failure = self.await_members(operation, || Wait::new(RECOVERY)).await.err();
-        let damage = self.operation().await?.1.filter(|stored| stored.id == operation.id).map(|stored| stored.assessment.problems);
+        let members = self.await_members(operation, || Wait::new(RECOVERY)).await;
+        match (self.acknowledge_rollback(operation).await?, members) {
+            (None, members) => members.map(drop),
+            (Some(damage), Ok(_)) => Err(Error::new(ErrorKind::Failed, damage)),
+            (Some(damage), Err(error)) => Err(Error { message: format!("{damage}; and {}", error.message), ..error }),
+        }
+    }
+
+    /// Returns the damage that the agents have found in the old data.
+    async fn acknowledge_rollback(self, operation: &Operation) -> Result<Option<String>, Error> {
+        let Some(stored) = self.operation().await?.1.filter(|stored| stored.id == operation.id) else {
+            return Err(Error::new(ErrorKind::Conflict, "another operation has replaced its record; read the agents' logs for its result"));
+        };
         // Without the acknowledgment, the next command only waits again.
         let _ = self.ask::<Operation>("confirm", json!({"id": operation.id})).await;
-        let mut amiss = damage.unwrap_or_default();
-        match failure {
-            None if amiss.is_empty() => Ok(()),
-            None => Err(Error::new(ErrorKind::Failed, amiss.join("; and "))),
-            Some(error) => {
-                amiss.push(error.message.clone());
-                Err(Error { message: amiss.join("; and "), ..error })
-            }
-        }
+        let problems = stored.assessment.problems;
+        Ok((!problems.is_empty()).then(|| problems.join("; and ")))
     }
 
     /// Returns the members whose agents are gone. A clone has no time limit.

@@ -34,11 +34,10 @@ pub(crate) fn remember(c: &mut Cycle<'_>) {
     let (configured, known) = (permanent(c.cfg), &mut c.state.logical.known);
     let is_logical = |name: &String| c.cfg.slots.get(name).is_some_and(is_logical);
     known.retain(|name| is_logical(name) || configured.is_in_doubt(name));
-    // The slot of a member may have the same name.
-    let published = c.view.status.slots.iter().flat_map(BTreeMap::keys).filter(|name| !c.view.status.retain_slots.contains(name));
+    let published = super::published_logical_slots(&c.view, c.cfg);
     // A slot has no position while it is being created, and the creation may still fail.
     let local = c.obs.server.slots.iter().flatten().filter(|slot| slot.logical && slot.confirmed_flush_lsn.is_some());
-    known.extend(published.chain(local.map(|slot| &slot.name)).filter(|name| is_logical(name)).cloned());
+    known.extend(published.chain(local.map(|slot| &slot.name).filter(|name| is_logical(name))).cloned());
     known.retain(|name| !c.input.failover_slots.contains(name));
 }
 

@@ -400,9 +400,12 @@ impl Node {
     async fn unregister_from_debian(&self, major: u32) {
         let settings = self.postgres.settings();
         let unregister = move || {
-            let stale = debian::stale_clusters(&settings.postgresql, major);
-            for cluster in stale.iter().filter(|cluster| cluster.is_in_use() || cluster.unregister().is_err()) {
-                tracing::warn!("{}", cluster.warning());
+            for cluster in debian::stale_clusters(&settings.postgresql, major) {
+                if cluster.is_in_use() {
+                    tracing::warn!("{}", cluster.warning());
+                } else if let Err(error) = cluster.unregister() {
+                    tracing::warn!("cannot unregister the cluster from Debian's tools ({error}): {}", cluster.warning());
+                }
             }
         };
         blocking(unregister).await;

@@ -5,7 +5,7 @@
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use dcs_core::model::{HistoryLine, Lsn, Timeline};
@@ -297,13 +297,14 @@ impl Recovery<'_> {
         scratch::sweep(&self.places.work, None).await?;
         let places = self.places.clone();
         let major = Some(self.server.programs.version);
+        let inside = [places.new_data(), places.restored_tablespaces(), places.work.join("wal"), self.server.log()];
         let remove = move || {
-            let outside = places.returning_volumes().into_iter().flat_map(|volume| volumes::version_directories(&volume, major));
-            let all: Vec<PathBuf> = outside.chain([places.restored_tablespaces(), places.work.join("wal")]).collect();
-            all.iter().try_for_each(|path| tree::remove(path))
+            for volume in places.returning_volumes() {
+                volumes::version_directories(&volume, major).iter().try_for_each(|path| tree::remove(path))?;
+            }
+            inside.iter().try_for_each(|path| tree::remove(path))
         };
-        blocking(remove).await?;
-        self.server.discard().await
+        blocking(remove).await.context("cannot remove the recovered data")
     }
 }
 

@@ -4,12 +4,12 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 
 use super::installation::Installation;
 use super::login::Login;
-use super::scratch::{self, POLL, Scratch};
-use super::{output, tree};
+use super::output;
+use super::scratch::{POLL, Scratch};
 use crate::cancel::Cancel;
 use crate::postgres::client::connection::{NEUTRAL_OPTIONS, Target};
 use crate::postgres::config::parameters::{self, Parameters, SyncNames};
@@ -170,13 +170,6 @@ impl Server {
     pub(super) async fn stop(&self, cancel: &Cancel) -> Result<()> {
         let stop = self.programs.program("pg_ctl").args(["stop", "--timeout=86400", "-D"]).arg(&self.data);
         self.scratch.run("pg_ctl", stop, cancel).await.map(drop)
-    }
-
-    /// Ends the server, and removes its data and its log.
-    pub(super) async fn discard(&self) -> Result<()> {
-        scratch::sweep(&self.scratch.directory, None).await?;
-        let paths = [self.data.clone(), self.log()];
-        blocking(move || paths.iter().try_for_each(|path| tree::remove(path))).await.context("cannot remove the temporary data")
     }
 }
 

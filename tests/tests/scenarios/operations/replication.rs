@@ -61,7 +61,8 @@ async fn a_publisher_and_subscriber_is_upgraded_under_writes(store: StoreKind) -
     eventually_returns(&partner, "SELECT count(*) FROM notes WHERE note = 'last'", "1").await?;
     eventually_returns(&partner, notes, &primary.ask(notes).await?).await?;
     let stock = primary.ask(STOCK).await?;
-    ensure!(stock.starts_with("(2000,"), "{stock}");
+    ensure!(stock.starts_with("(2000,") && stock != "(2000,0)", "{stock}");
+    ensure!(primary.ask("SELECT count(*) > 10 FROM notes").await? == "t", "the clients have hardly written");
     eventually_returns(&cluster.another(primary)?.postgres, STOCK, &stock).await?;
     eventually_returns(&cluster.another(primary)?.postgres, SLOT, "1").await?;
     cluster.eventually_settled().await?;
@@ -91,17 +92,22 @@ async fn a_slot_with_unread_changes_is_not_created_again_after_an_upgrade(store:
     let (cluster, partner) = start_with_partner(builder, PLAIN).await?;
     let primary = cluster.leader().await?;
 
-    // A consumer that is connected and stuck rolls the upgrade back. The publisher ends its session at the latest after the timeout.
+    // A stuck consumer is refused by the checks, or rolls the upgrade back if it gets stuck after them.
+    // The publisher ends its session at the latest after the timeout.
     primary.execute("ALTER SYSTEM SET wal_sender_timeout = '40s'").await?;
     primary.execute("SELECT pg_reload_conf()").await?;
-    refused(&cluster.ctl(&UPGRADE[..4]).await?, "still waits for confirmation")?;
     let blocker = postgres::connect(&partner, tokio_postgres::config::TargetSessionAttrs::Any, PATIENCE).await?;
+    blocker.batch_execute("BEGIN; LOCK notes").await?;
+    primary.execute("INSERT INTO notes VALUES ('early')").await?;
+    refused(&cluster.ctl(&UPGRADE).await?, "confirm too slowly for the hold")?;
+    blocker.batch_execute("COMMIT").await?;
+    refused(&cluster.ctl(&UPGRADE[..4]).await?, "still waits for confirmation")?;
     blocker.batch_execute("BEGIN; LOCK notes").await?;
     primary.execute("INSERT INTO notes VALUES ('second')").await?;
     refused(&cluster.ctl(&UPGRADE).await?, "have not confirmed the last changes: feed")?;
     eventually_returns(&primary.postgres, "SELECT pg_is_in_recovery()", "f").await?;
     drop(blocker);
-    eventually_returns(&partner, "SELECT count(*) FROM notes", "2").await?;
+    eventually_returns(&partner, "SELECT count(*) FROM notes", "3").await?;
 
     postgres::execute(&partner, "ALTER SUBSCRIPTION feed DISABLE").await?;
     eventually_returns(&primary.postgres, "SELECT active FROM pg_replication_slots WHERE slot_name = 'feed'", "f").await?;

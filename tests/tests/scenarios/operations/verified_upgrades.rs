@@ -71,6 +71,30 @@ async fn a_write_to_a_linked_file_rolls_back_to_a_standby(store: StoreKind) -> R
     Ok(())
 }
 
+#[scenario(extended(etcd), safety)]
+async fn the_next_command_reports_a_changed_file_that_an_interrupted_one_has_missed(store: StoreKind) -> Result<()> {
+    let Some(builder) = builder(store) else { return Ok(()) };
+    let cluster = start(builder.members(1), PLAIN).await?;
+    let primary = cluster.leader().await?;
+    let file = primary.ask("SELECT pg_relation_filepath('notes')").await?;
+    let hook = format!("sh -c 'test $QUORATE_NEW_VERSION = 15 || touch $PGDATA/{file}'");
+    reconfigure(&cluster, primary, &json!({"quorate": {"upgrade_hook": hook}})).await?;
+    tokio::select! {
+        biased;
+        logged = eventually_logs(primary, 0, "cluster operation: running pg_upgrade") => logged?,
+        done = cluster.ctl(&UPGRADE) => anyhow::bail!("the command has ended first: {done:?}"),
+    }
+    eventually_logs(primary, 0, "no standby can take over").await?;
+    reconfigure(&cluster, primary, &json!({"quorate": {"upgrade_hook": null}})).await?;
+
+    refused(&cluster.ctl(&UPGRADE).await?, "the data of pg1 may be damaged")?;
+
+    eventually_all_have(&cluster, 15, "first").await?;
+    cluster.ctl(&UPGRADE).await?.success()?;
+    cluster.finish_unchecked();
+    Ok(())
+}
+
 async fn turn_checksums(cluster: &Cluster, node: &Node, option: &str) -> Result<()> {
     node.stop().await?;
     let [programs, _] = postgres::bin_dirs_of([15, 18])?;
@@ -212,6 +236,9 @@ async fn pg_dropcluster_of_the_old_version_leaves_the_upgraded_data(store: Store
         echo manual > etc/15/quorate-used/start.conf && \
         echo \"data_directory = '$PWD/data'\" | tee -a etc/15/quorate-used/postgresql.base.conf > etc/15/quorate-unused/postgresql.conf";
     shell(node, adopt).await?;
+    // An unrelated cluster of the old version stays as it is.
+    shell(node, "mkdir other etc/15/quorate-other && echo \"data_directory = '$PWD/other'\" > etc/15/quorate-other/postgresql.conf")
+        .await?;
     node.change_file(|file| file["postgresql"]["config_dir"] = json!(node.directory.join("etc/15/quorate-used")))?;
     node.start()?;
     cluster.eventually_settled().await?;
@@ -221,6 +248,7 @@ async fn pg_dropcluster_of_the_old_version_leaves_the_upgraded_data(store: Store
 
     let report = cluster.ctl(&["check"]).await?.stdout;
     ensure!(output.contains("pg_dropcluster 15 quorate-used") && report.matches("debian.stale_cluster").count() == 1, "{output}{report}");
+    ensure!(node.directory.join("etc/15/quorate-other/postgresql.conf").exists() && !output.contains("quorate-other"), "{output}");
     let commands = output.split('`').find(|part| part.starts_with("mkdir")).context("there are no commands")?;
     node.stop().await?;
     shell(node, &commands.replace("AGENT_FILE", &node.file().display().to_string())).await?;
