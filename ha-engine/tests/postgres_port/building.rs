@@ -200,7 +200,7 @@ async fn copies_by_the_operators_method(lab: Lab) {
         )
     );
     node.follow(&primary).await;
-    node.eventually_streams().await;
+    node.eventually_catches_up_with(&primary).await;
 
     // Without a source only methods that need none are tried.
     let alone = CloneSource { node: None, ..source };

@@ -137,7 +137,7 @@ async fn events_are_called_in_order(lab: Lab) {
     second.clone_from(&first).await;
     second.follow(&first).await;
     assert_eq!(recorded(&logs[1], 1).await, ["on_start replica batman"]);
-    second.eventually_streams().await;
+    second.eventually_catches_up_with(&first).await;
 
     // A switchover. The lock is released during the stop.
     let mut states = first.postgres.subscribe();
@@ -152,7 +152,7 @@ async fn events_are_called_in_order(lab: Lab) {
     assert_eq!(recorded(&logs[1], 2).await[1], "on_role_change primary batman");
     first.follow(&second).await;
     assert_eq!(recorded(&logs[0], 3).await[2], "on_role_change replica batman");
-    first.eventually_streams().await;
+    first.eventually_catches_up_with(&second).await;
 
     assert_eq!(first.postgres.restart(Duration::from_secs(30), &Cancel::never()).await, StartOutcome::Running);
     assert_eq!(recorded(&logs[0], 4).await[3], "on_restart replica batman");

@@ -172,7 +172,7 @@ impl Lab {
         let node = self.node(name);
         node.clone_from(primary).await;
         node.follow(primary).await;
-        node.eventually_streams().await;
+        node.eventually_catches_up_with(primary).await;
         node
     }
 }
@@ -289,6 +289,17 @@ impl Node {
         }
     }
 
+    /// Waits until this standby has the present WAL of `primary`, and would get the rest if that stopped now.
+    pub(crate) async fn eventually_catches_up_with(&self, primary: &Node) {
+        self.eventually_streams().await;
+        let end = primary.must("SELECT pg_current_wal_flush_lsn()").await;
+        let name = &self.settings.name;
+        let sql = format!("SELECT state FROM pg_stat_replication WHERE application_name = '{name}' AND flush_lsn >= '{end}'");
+        primary.eventually_has(&sql, "streaming").await;
+    }
+
+    /// A WAL receiver reports `streaming` once it has connected, before it requests any WAL. A test that goes on to stop the primary needs
+    /// [`Self::eventually_catches_up_with`].
     pub(crate) async fn eventually_streams(&self) {
         eventually("a standby that streams", async || match self.observe().await.monitor {
             Monitor::Standby(StandbyMonitor { replication_state: Some(state), .. }) if state == "streaming" => Ok(()),

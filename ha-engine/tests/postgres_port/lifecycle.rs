@@ -45,7 +45,7 @@ async fn a_whole_life(lab: Lab) {
     assert!(first.postgres.can_rewind().await);
     assert_eq!(first.postgres.rewind(&second.upstream(), true, &Cancel::never()).await, RewindOutcome::Done);
     first.follow(&second).await;
-    first.eventually_streams().await;
+    first.eventually_catches_up_with(&second).await;
     first.eventually_has("SELECT string_agg(n::text, ',' ORDER BY n) FROM t", "1,3").await;
 }
 

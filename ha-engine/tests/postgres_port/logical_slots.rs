@@ -26,7 +26,7 @@ async fn pair(lab: &Lab) -> (Node, Node) {
     standby.clone_from(&primary).await;
     let plan = FollowPlan { slot: Some("pg2".to_owned()), ..standby.follow_plan(&primary) };
     assert_eq!(standby.postgres.follow(&plan, false, None, &Cancel::never()).await, StartOutcome::Running);
-    standby.eventually_streams().await;
+    standby.eventually_catches_up_with(&primary).await;
     (primary, standby)
 }
 

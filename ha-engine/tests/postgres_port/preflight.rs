@@ -121,7 +121,7 @@ async fn rejected_commands(lab: Lab) {
         set(&mut settings, &[("restore_command", command)]);
         standby = lab.node_with(settings);
         standby.follow(&primary).await;
-        standby.eventually_streams().await;
+        standby.eventually_catches_up_with(&primary).await;
         assert_eq!(standby.must("SHOW restore_command").await, expected);
         let found = standby.postgres.preflight(soon()).await;
         assert!(found.faults.is_empty() && found.rejected.len() == usize::from(command != expected), "{command}: {found:?}");

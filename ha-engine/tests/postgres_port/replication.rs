@@ -35,7 +35,7 @@ async fn a_promotion_right_after_the_primarys_death(lab: Lab) {
         let node = lab.node_with(settings);
         node.clone_from(&primary).await;
         node.follow(&primary).await;
-        node.eventually_streams().await;
+        node.eventually_catches_up_with(&primary).await;
         node
     };
     let standbys = [standby("pg2").await, standby("pg3").await];
@@ -162,7 +162,7 @@ async fn a_clean_switchover_needs_no_rewind(lab: Lab) {
     assert!(!facts.local_in_recovery && facts.local_lsn < switch, "{facts:?}");
     assert_eq!(facts.checkpoint_end, Some(switch), "the shutdown checkpoint is the last record of the timeline");
     first.follow(&second).await;
-    first.eventually_streams().await;
+    first.eventually_catches_up_with(&second).await;
 }
 
 /// Two standbys with the same content are promoted without knowing of each other: both are on timeline 2, from the same position on.
@@ -179,7 +179,7 @@ async fn two_timelines_of_one_number(lab: Lab) {
     assert!(facts.namesake.is_some() && facts.local_timeline == facts.leader_timeline, "{facts:?}");
 
     first.follow(&third).await;
-    first.eventually_streams().await;
+    first.eventually_catches_up_with(&third).await;
     third.must("CREATE TABLE t AS SELECT 1").await;
     first.eventually_has("SELECT count(*) FROM t", "1").await;
     let facts = first.postgres.observe_divergence(&third.upstream(), soon()).await.expect("both can be asked");
@@ -203,7 +203,7 @@ async fn two_ancestors_of_one_number(lab: Lab) {
     promote(&third).await;
     second.must("CREATE TABLE only_here ()").await;
     first.follow(&second).await;
-    first.eventually_streams().await;
+    first.eventually_catches_up_with(&second).await;
     promote_after_stop(&second, &first).await;
     first.postgres.stop(stop_request(StopMode::Fast), None).await;
 
@@ -230,7 +230,7 @@ async fn a_number_that_is_taken(lab: Lab) {
     // A promotion that does not come leaves nothing that keeps the server from starting.
     third.postgres.skip_timelines(Timeline(4), soon()).await;
     assert_eq!(third.postgres.restart(PATIENCE, &Cancel::never()).await, StartOutcome::Running);
-    third.eventually_streams().await;
+    third.eventually_catches_up_with(&first).await;
     promote_after_stop(&first, &second).await;
     second.must("CREATE TABLE only_here ()").await;
     second.postgres.stop(stop_request(StopMode::Fast), None).await;
@@ -262,7 +262,7 @@ async fn skipping_with_an_archive(lab: Lab) {
     let second = lab.node_with(settings);
     second.clone_from(&first).await;
     second.follow(&first).await;
-    second.eventually_streams().await;
+    second.eventually_catches_up_with(&first).await;
 
     second.postgres.skip_timelines(Timeline(3), soon()).await;
     promote(&second).await;
@@ -316,7 +316,7 @@ async fn a_crashed_primary_is_rewound_and_its_wal_archived(lab: Lab) {
     let second = lab.node_with(settings);
     second.clone_from(&first).await;
     second.follow(&first).await;
-    second.eventually_streams().await;
+    second.eventually_catches_up_with(&first).await;
 
     // Nothing can be archived for now; a finished segment waits.
     std::fs::write(archive.join("closed"), "").expect("a mark");
@@ -345,7 +345,7 @@ async fn a_crashed_primary_is_rewound_and_its_wal_archived(lab: Lab) {
     assert_eq!(modest.slot_exists_on(&second.upstream(), "pg1", soon()).await, Some(false));
     assert_eq!(modest.rewind(&second.upstream(), true, &Cancel::never()).await, RewindOutcome::Done);
     first.follow(&second).await;
-    first.eventually_streams().await;
+    first.eventually_catches_up_with(&second).await;
     let rows = second.must("SELECT string_agg(n::text, ',') FROM t").await;
     first.eventually_has("SELECT string_agg(n::text, ',') FROM t", &rows).await;
 }
@@ -357,7 +357,7 @@ async fn a_rewind_that_misses_wal(lab: Lab) {
     let second = lab.node_with(lab.settings("pg2"));
     second.clone_from(&first).await;
     second.follow(&first).await;
-    second.eventually_streams().await;
+    second.eventually_catches_up_with(&first).await;
     promote(&second).await;
     assert!(second.postgres.checkpoint(&Cancel::never()).await);
     first.must("CREATE TABLE only_here ()").await;
@@ -448,7 +448,7 @@ async fn data_of_an_interrupted_rewind(lab: Lab) {
     assert_eq!(rewind().await, RewindOutcome::Done);
     assert!(!mark.exists());
     first.follow(&second).await;
-    first.eventually_streams().await;
+    first.eventually_catches_up_with(&second).await;
 }
 
 /// `third` was being rewound to timeline 1 when the cluster moved on to a timeline with the ID of its own.

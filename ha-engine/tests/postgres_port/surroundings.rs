@@ -57,7 +57,7 @@ async fn tablespaces_and_wal_elsewhere(lab: Lab) {
         assert_eq!((tablespace(&standby), fs::read_link(standby.data_dir().join("pg_wal")).expect("a link")), (space.clone(), wal.clone()));
         assert!(!version_directory(&space).join("of the former copy").exists());
         standby.follow(&primary).await;
-        standby.eventually_streams().await;
+        standby.eventually_catches_up_with(&primary).await;
         standby.eventually_has("SELECT count(*) FROM t", "1").await;
         standby.postgres.stop(stop_request(StopMode::Fast), None).await;
         fs::write(version_directory(&space).join("of the former copy"), "").expect("a file");
@@ -97,7 +97,7 @@ async fn every_directory_on_its_own_volume(lab: Lab) {
     let mut standby = lab.node_with(settings);
     let check = async |standby: &Node, what: &str| {
         standby.follow(&primary).await;
-        standby.eventually_streams().await;
+        standby.eventually_catches_up_with(&primary).await;
         standby.eventually_has("SELECT count(*) FROM t", "1").await;
         assert!(standby.data_dir().is_symlink() && standby.data_dir().join("pg_wal").is_symlink(), "{what}");
         assert!(volumes.iter().all(|volume| volume.join("lost+found").is_dir() || what == "rewind"), "{what}");
@@ -187,7 +187,7 @@ async fn the_operators_files(lab: Lab) {
     let standby = lab.node_with(settings);
     standby.clone_from(&primary).await;
     standby.follow(&primary).await;
-    standby.eventually_streams().await;
+    standby.eventually_catches_up_with(&primary).await;
     let shown = [standby.must("SHOW restore_command").await, standby.must("SHOW archive_cleanup_command").await];
     assert_eq!(shown, ["false", "true"]);
     assert_eq!(standby.must("SHOW recovery_target_name").await, "", "a standby has no target");

@@ -208,7 +208,7 @@ async fn the_operators_own_names(lab: Lab) {
     assert_eq!(primary.names().await, "somebody");
     standby.clone_from(&primary).await;
     standby.follow(&primary).await;
-    standby.eventually_streams().await;
+    standby.eventually_catches_up_with(&primary).await;
     primary.postgres.stop(stop_request(StopMode::Fast), None).await;
     assert_eq!(standby.postgres.promote(Duration::from_secs(30), &Cancel::never()).await, PromoteOutcome::Promoted);
     assert_eq!(standby.names().await, "somebody", "from its first commit on");

@@ -46,7 +46,7 @@ async fn a_rewound_primary_waits_for_an_idle_one(lab: Lab) {
     let second = lab.quiet_node("pg2");
     second.clone_from(&first).await;
     second.follow(&first).await;
-    second.eventually_streams().await;
+    second.eventually_catches_up_with(&first).await;
     first.postgres.stop(stop_request(StopMode::Immediate), None).await;
     assert_eq!(second.postgres.promote(PATIENCE, &Cancel::never()).await, PromoteOutcome::Promoted);
     second.must("CREATE TABLE t AS SELECT 1 AS n").await;
@@ -64,7 +64,7 @@ async fn a_rewound_primary_waits_for_an_idle_one(lab: Lab) {
     if second.must("SELECT current_setting('server_version_num')::int < 140000").await == "t" {
         // Before 14, `pg_rewind` creates a temporary table on its source, so the WAL that the node needs has always been written.
         first.follow(&second).await;
-        first.eventually_streams().await;
+        first.eventually_catches_up_with(&second).await;
         assert_eq!(first.must("SELECT n FROM t").await, "1");
         return;
     }
@@ -111,7 +111,7 @@ async fn an_upstream_that_was_restarted(lab: Lab) {
     let standby = lab.node_with(settings);
     standby.clone_from(&primary).await;
     standby.follow(&primary).await;
-    standby.eventually_streams().await;
+    standby.eventually_catches_up_with(&primary).await;
 
     let sleeps = async || match standby.sql("SELECT wait_event FROM pg_stat_activity WHERE backend_type = 'startup'").await {
         Ok(Some(event)) if event == "RecoveryRetrieveRetryInterval" => Ok(()),
