@@ -137,3 +137,23 @@ async fn after_a_restore_neither_subscriber_skips_changes(store: StoreKind) -> R
     cluster.finish_unchecked();
     Ok(())
 }
+
+#[scenario(extended(etcd), safety)]
+async fn going_back_disables_subscriptions_and_drops_logical_slots(store: StoreKind) -> Result<()> {
+    let Some(builder) = builder(store) else { return Ok(()) };
+    let (cluster, partner) = start_with_partner(builder, PLAIN).await?;
+    let primary = cluster.leader().await?;
+    let kept = cluster.another(primary)?;
+    cluster.ctl(&[&UPGRADE[..], &["--keep", &kept.name]].concat()).await?.success()?;
+    primary.execute("INSERT INTO notes VALUES ('second')").await?;
+    eventually_returns(&partner, "SELECT count(*) FROM notes", "2").await?;
+
+    let output = cluster.ctl(&["upgrade-postgres", "demo", "--go-back", "--force"]).await?.success()?;
+
+    eventually_all_have(&cluster, 15, "first").await?;
+    ensure!(output.contains("create them again with a new copy: stock"), "{output}");
+    ensure!(kept.ask("SELECT subenabled FROM pg_subscription").await? == "f");
+    ensure_slot_stays_missing(&cluster).await?;
+    cluster.finish_unchecked();
+    Ok(())
+}
