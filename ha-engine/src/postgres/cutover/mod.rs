@@ -12,6 +12,7 @@ mod output;
 mod progress;
 mod recovery;
 mod rehearsal;
+mod replayed_tablespaces;
 mod restore;
 mod scratch;
 mod server;
@@ -441,6 +442,10 @@ impl Node {
             let moves = stage.moves.clone();
             blocking(move || swap::apply(&moves)).await?;
             self.change_stage(|stage| stage.moves.clear()).await?;
+        }
+        if stage.outcome != Outcome::Committed {
+            let staged = stage.volumes.clone();
+            self.on_disk(move |places| Ok(replayed_tablespaces::remove(places, &staged)?)).await?;
         }
         let data_dir = self.postgres.data_dir();
         self.on_disk(move |places| places.tidy(&stage).map(|()| volumes::record(&data_dir))).await?;

@@ -16,7 +16,7 @@ use super::output::listing;
 use super::progress::{Activity, Progress};
 use super::server::Server;
 use super::swap::Places;
-use super::{Work, consumers, scratch, tree};
+use super::{Work, consumers, replayed_tablespaces, scratch, tree};
 use crate::postgres::config::{files, render};
 use crate::postgres::datadir::wal::Segments;
 use crate::postgres::datadir::{data_dir, volumes};
@@ -150,7 +150,11 @@ impl Recovery<'_> {
 
     async fn replay(&self, backup: &Backup, stop: Stop) -> Result<(Replayed, Vec<Unusable>)> {
         let verified = async {
-            let replayed = self.recover(backup, stop).await?;
+            let recovered = self.recover(backup, stop).await;
+            // A failed recovery has written there too.
+            let places = self.places.clone();
+            blocking(move || replayed_tablespaces::verify(&places)).await?;
+            let replayed = recovered?;
             self.progress.say("verifying the databases");
             anyhow::Ok((replayed, self.find_unusable().await?))
         };
@@ -296,12 +300,9 @@ impl Recovery<'_> {
     async fn discard(&self) -> Result<()> {
         scratch::sweep(&self.places.work, None).await?;
         let places = self.places.clone();
-        let major = Some(self.server.programs.version);
         let inside = [places.new_data(), places.restored_tablespaces(), places.work.join("wal"), self.server.log()];
         let remove = move || {
-            for volume in places.returning_volumes() {
-                volumes::version_directories(&volume, major).iter().try_for_each(|path| tree::remove(path))?;
-            }
+            replayed_tablespaces::remove(&places, &[])?;
             inside.iter().try_for_each(|path| tree::remove(path))
         };
         blocking(remove).await.context("cannot remove the recovered data")

@@ -80,7 +80,7 @@ fn nanoseconds(time: SystemTime) -> u128 {
 }
 
 /// `None` if the file system does not record it.
-fn created(path: &Path) -> Option<u128> {
+pub(crate) fn created(path: &Path) -> Option<u128> {
     fs::symlink_metadata(path).and_then(|metadata| metadata.created()).ok().map(nanoseconds)
 }
 

@@ -7,7 +7,8 @@ use tests::{Cluster, Node, StoreKind, postgres};
 
 use super::restore::mark;
 use super::{
-    ARCHIVE, EVERYTHING, PLAIN, back_up, backrest, builder, eventually_all_have, eventually_logs, reconfigure, refused, shell, start,
+    ARCHIVE, EVERYTHING, PLAIN, back_up, backrest, builder, eventually_all_have, eventually_logs, eventually_tidy, reconfigure, refused,
+    shell, start,
 };
 
 async fn restore(cluster: &Cluster, time: &str) -> Result<String> {
@@ -49,6 +50,85 @@ async fn a_time_before_a_drop_brings_the_database_or_the_tablespace_back(store: 
     ensure!(output.contains("data.tablespaces/") && output.contains("/later"), "{output}");
     primary.execute("ALTER TABLE notes SET TABLESPACE space; ALTER INDEX notes_pkey SET TABLESPACE later").await?;
     eventually_all_have(&cluster, 15, "first").await?;
+    cluster.finish_unchecked();
+    Ok(())
+}
+
+/// Creates the tablespace `later` with a table after a backup, and drops both. Returns a time at which they existed, and the directory
+/// of the table's version.
+async fn create_and_drop_tablespace(cluster: &Cluster) -> Result<(String, String)> {
+    let primary = back_up(cluster).await?;
+    shell(primary, "mkdir later").await?;
+    primary.execute(&format!("CREATE TABLESPACE later LOCATION '{}/later'", primary.directory.display())).await?;
+    primary.execute("CREATE TABLE orders TABLESPACE later AS SELECT 1 AS n").await?;
+    let directory = shell(primary, "printf %s \"$PWD\"/later/PG_*").await?;
+    switch_segments(primary, 2).await?;
+    let time = mark(primary, "SELECT now()", "second").await?;
+    primary.execute("DROP TABLE orders").await?;
+    primary.execute("DROP TABLESPACE later").await?;
+    Ok((time, directory))
+}
+
+/// PostgreSQL replays `CREATE TABLESPACE` at the original path, which another cluster has taken since.
+#[scenario(extended(etcd), safety)]
+async fn another_clusters_tablespace_is_neither_removed_nor_adopted(store: StoreKind) -> Result<()> {
+    let Some(builder) = builder(store) else { return Ok(()) };
+    let cluster = start(builder.members(1), ARCHIVE).await?;
+    let primary = cluster.leader().await?;
+    let (time, directory) = create_and_drop_tablespace(&cluster).await?;
+    shell(primary, &format!("mkdir -p {directory}/90000 && printf theirs > {directory}/90000/90001")).await?;
+
+    // The first recovery fails at the end of the WAL, and the second reaches its target.
+    for [option, target] in [["--to-name", "unknown"], ["--to-time", &time]] {
+        let done = cluster.ctl(&["restore", "demo", option, target, "--force"]).await?;
+        eventually_tidy(&cluster).await?;
+        ensure!(shell(primary, &format!("cat {directory}/90000/90001")).await? == "theirs");
+        refused(&done, &format!("has written to {directory}"))?;
+    }
+    eventually_all_have(&cluster, 15, "first second").await?;
+
+    // The other cluster takes the path while a restore waits for its confirmation.
+    shell(primary, &format!("mv {directory} elsewhere")).await?;
+    refused(&cluster.ctl(&["restore", "demo", "--to-time", &time]).await?, "still waits for confirmation")?;
+    shell(primary, &format!("cp -r elsewhere {directory}")).await?;
+    cluster.ctl(&["restore", "demo", "--abort"]).await?.success()?;
+    eventually_tidy(&cluster).await?;
+    ensure!(shell(primary, &format!("cat {directory}/90000/90001")).await? == "theirs");
+
+    shell(primary, &format!("rm -r {directory}")).await?;
+    restore(&cluster, &time).await?;
+    ensure!(primary.ask("TABLE orders").await? == "1");
+    cluster.finish_unchecked();
+    Ok(())
+}
+
+#[scenario(extended(etcd), safety)]
+async fn an_interrupted_recovery_leaves_no_files_to_the_next_one(store: StoreKind) -> Result<()> {
+    let Some(builder) = builder(store) else { return Ok(()) };
+    let cluster = start(builder.members(1), ARCHIVE).await?;
+    let primary = cluster.leader().await?;
+    let (time, directory) = create_and_drop_tablespace(&cluster).await?;
+    // The recovery stalls once it has created the tablespace.
+    let home = primary.directory.display();
+    let stall = format!("while [ -e {directory} ] && [ -e {home}/stall ]; do sleep 0.1; done");
+    shell(primary, &format!("touch stall; echo '{stall}; {}' > fetch", backrest(primary, "archive-get $1 $PWD/$2"))).await?;
+    let method = format!("--pg1-path={{datadir}} '--recovery-option=restore_command=sh {home}/fetch %f %p' restore");
+    reconfigure(&cluster, primary, &json!({"quorate": {"restore_method": backrest(primary, &method)}})).await?;
+    let leave_a_file = async || shell(primary, &format!("touch {directory}/interrupted")).await;
+    tokio::select! {
+        left = poll::until("the recovery creates the tablespace", PATIENCE, leave_a_file) => drop(left?),
+        done = restore(&cluster, &time) => anyhow::bail!("the command has ended first: {done:?}"),
+    }
+    primary.kill_agent().await?;
+    shell(primary, "rm stall").await?;
+    primary.start()?;
+    cluster.eventually_settled().await?;
+
+    restore(&cluster, &time).await?;
+
+    ensure!(primary.ask("TABLE orders").await? == "1");
+    let files = shell(primary, &format!("ls {directory}")).await?;
+    ensure!(!files.contains("interrupted"), "the restored tablespace has {files}");
     cluster.finish_unchecked();
     Ok(())
 }
