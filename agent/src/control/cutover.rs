@@ -79,7 +79,7 @@ impl Operations<'_> {
     /// Starts or resumes the operation, and returns it once it is prepared.
     pub(crate) async fn prepare_operation(self, request: &Request, observer: Observer<'_>) -> Result<Operation, Error> {
         if let Some(last) = self.operation().await?.1.filter(|last| last.phase == Phase::RolledBack && !last.acknowledged) {
-            // Its command was interrupted, so nobody has seen what the agents found. `start` refuses members that are not back.
+            // Its command was interrupted, so the operator has not seen the result. `start` refuses members that are not back.
             let _ = self.await_members(&last, || Wait::new(RECOVERY)).await;
             if let Some(damage) = self.acknowledge_rollback(&last).await? {
                 return Err(Error::new(ErrorKind::Failed, format!("the earlier {} was rolled back, but {damage}", last.request)));

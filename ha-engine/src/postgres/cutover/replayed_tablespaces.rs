@@ -17,7 +17,7 @@ pub(super) fn verify(places: &Places) -> Result<()> {
     for directory in directories(places, &[]) {
         let doubt = match is_new(places, &directory) {
             Some(true) => continue,
-            Some(false) => "that directory existed before. If another cluster uses it, verify that cluster's data. Move it away and retry",
+            Some(false) => "it existed before. If another cluster uses it, verify that cluster's data; otherwise move it away and retry",
             None => "the file system records no creation times to show that the directory is new; restore manually",
         };
         bail!("the replay of CREATE TABLESPACE has written to {}, and {doubt}", directory.display());
