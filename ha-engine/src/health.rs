@@ -125,6 +125,8 @@ pub struct Health {
     pub(crate) idle: Duration,
     /// How long the quietest probe has been without an answer or other progress.
     pub(crate) stuck: Duration,
+    /// How long the agent's query has returned errors since it last succeeded.
+    pub(crate) rejected: Duration,
 }
 
 impl Health {

@@ -48,6 +48,8 @@ struct Server {
     checkpointer: Option<i32>,
     /// Whether the agent was logged in when its query last ended. A login that hangs may be the agent's own problem.
     had_session: bool,
+    /// See [`Health::rejected`]. `None` if the last query that ended has succeeded.
+    rejected: Option<Duration>,
     query: Stall,
     connection: Stall,
     storage: Stall,
@@ -116,6 +118,7 @@ impl Evidence {
             replay_stalled: server.is_some_and(|server| server.role != Some(Role::Primary) && server.wal.is_slow()),
             idle: server.map_or(Duration::ZERO, |server| server.work.stuck),
             stuck: server.map_or(Duration::ZERO, |server| server.query.stuck.max(server.connection.stuck)),
+            rejected: server.and_then(|server| server.rejected).unwrap_or_default(),
         }
     }
 }
@@ -145,6 +148,11 @@ impl Server {
             self.had_session = probes.query == Probe::Passed;
             self.wal = self.wal.after(probes.backlog && !advanced, slow_storage, elapsed);
         }
+        self.rejected = match probes.query {
+            Probe::Passed => None,
+            Probe::Silent => self.rejected,
+            Probe::Error(_) => Some(self.rejected.map_or(Duration::ZERO, |so_far| so_far + elapsed)),
+        };
         let replays = advanced && role != Role::Primary;
         let begins = probes.stage != last.stage || self.role != Some(role);
         let works = replays || probes.work != last.work;

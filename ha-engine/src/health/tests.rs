@@ -123,3 +123,20 @@ fn stalled_storage_is_no_reason_for_an_immediate_shutdown() {
     let health = verdict(&json!({}), Role::Primary, 30, |p, _| (p.stage, p.storage) = (Stage::Stopping, Probe::Silent));
     assert_eq!((health.level(), health.is_hung()), (Failed, false));
 }
+
+#[test]
+fn only_errors_count_as_rejected_queries() {
+    fn error_if(fails: bool, otherwise: Probe) -> Probe {
+        if fails { Probe::Error("could not write init file".to_owned()) } else { otherwise }
+    }
+    let cases: [(&str, Symptom, u32); 5] = [
+        ("every query fails", |p, _| p.query = error_if(true, Probe::Passed), 9),
+        ("one query succeeds", |p, n| p.query = error_if(n != 7, Probe::Passed), 2),
+        ("errors arrive late", |p, n| p.query = error_if(n % 2 == 0, Probe::Silent), 4),
+        ("overload after one error", |p, n| p.query = error_if(n == 1, Probe::Silent), 0),
+        ("overload", |p, _| silent_query(p), 0),
+    ];
+    for (what, symptom, rounds) in cases {
+        assert_eq!(verdict(&json!({}), Role::Replica, 10, symptom).rejected, PERIOD * rounds, "{what}");
+    }
+}

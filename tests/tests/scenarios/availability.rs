@@ -54,6 +54,30 @@ async fn a_winner_that_cannot_be_promoted_hands_over(store: StoreKind) -> Result
     survives(store, Incident::WinnerCannotPromote, Some("pg3"), Loss::None).await
 }
 
+/// The leader's host restarts within the lease, so its server starts in recovery. It then rejects every session.
+/// Covered in CI by `unpromoted_leader_that_rejects_sessions_hands_over`.
+#[scenario(extended(etcd), safety)]
+async fn restarted_leader_that_rejects_sessions_is_replaced(store: StoreKind) -> Result<()> {
+    let dynamic = json!({"synchronous_mode": true, "ttl": 60, "quorate": {"hang_timeout": 6}});
+    let mut cluster = Cluster::builder().store(store).members(2).times(Times::steady()).dynamic(&dynamic).start_led_by_the_first().await?;
+    eventually_answers(cluster.node("pg2")?, "/sync", 200).await?;
+    cluster.begin_checking().await?;
+    let old = cluster.node("pg1")?;
+    old.kill().await?;
+    let settings = old.data_dir.join("postgresql.auto.conf");
+    std::fs::write(&settings, "session_preload_libraries = 'missing'\n")?;
+
+    old.start()?;
+
+    cluster.eventually_leads(cluster.node("pg2")?).await?;
+    ensure!(old.read_log().contains("handing over the leader lock: PostgreSQL cannot be promoted"));
+    old.stop().await?;
+    std::fs::write(&settings, "")?;
+    old.start()?;
+    cluster.eventually_returns(old).await?;
+    cluster.finish(Loss::None).await
+}
+
 #[scenario(ci(etcd), safety)]
 async fn a_stuck_checkpointer_does_not_block_a_failover(store: StoreKind) -> Result<()> {
     survives(store, Incident::CheckpointerStuck, None, Loss::None).await

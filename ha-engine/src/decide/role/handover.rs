@@ -126,9 +126,22 @@ fn trouble(c: &mut Cycle<'_>, health: &Health) -> Option<(String, Duration)> {
         return Some(("PostgreSQL cannot be promoted".to_owned(), PROMPTLY));
     }
     let (_, last_progress) = c.state.fitness.unserved?;
+    if rejects_sessions_in_recovery(c, health) && c.obs.cycle_started >= last_progress + hang_timeout {
+        return Some((format!("PostgreSQL cannot be promoted ({})", health.summary()), hang_timeout));
+    }
     let limit = c.cfg.primary_start_timeout.max(c.state.server.start_timeout.unwrap_or_default()).max(c.cfg.ttl);
     let what = c.obs.task.as_ref().map_or_else(|| "this node".to_owned(), |task| format!("the task `{}`", task.name));
     (c.obs.cycle_started >= last_progress + limit).then(|| (format!("{what} has made no progress for {} s", limit.as_secs()), hang_timeout))
+}
+
+/// Whether the server awaits its promotion and has rejected the agent for `hang_timeout`, as on a full disk. The agent cannot read its WAL
+/// position then. A primary that rejects the agent may still serve its clients.
+fn rejects_sessions_in_recovery(c: &Cycle<'_>, health: &Health) -> bool {
+    if c.obs.server.is_or_becomes_primary() || c.obs.server.monitor != Monitor::Failed {
+        return false;
+    }
+    let policy = c.cfg.health();
+    policy.detects_hangs && health.rejected >= policy.hang_timeout
 }
 
 /// Escalates a hung shutdown to an immediate one. The restart or switchover that requested it then starts this primary again.

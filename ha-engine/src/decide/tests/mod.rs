@@ -6,6 +6,7 @@ mod consistency;
 pub(super) mod desired_slots;
 mod empty_nodes;
 mod failsafe;
+mod handover;
 mod journal;
 mod leader;
 mod logical_slots;
