@@ -79,7 +79,7 @@ impl Operations<'_> {
     /// Starts or resumes the operation, and returns it once it is prepared.
     pub(crate) async fn prepare_operation(self, request: &Request, observer: Observer<'_>) -> Result<Operation, Error> {
         if let Some(last) = self.operation().await?.1.filter(|last| last.phase == Phase::RolledBack && !last.acknowledged) {
-            // Its command was interrupted, so the operator has not seen the result. `start` refuses members that are not back.
+            // The operator has not seen its final result. `start` refuses members that are not back.
             let _ = self.await_members(&last, || Wait::new(RECOVERY)).await;
             if let Some(damage) = self.acknowledge_rollback(&last).await? {
                 return Err(Error::new(ErrorKind::Failed, format!("the earlier {} was rolled back, but {damage}", last.request)));
@@ -163,9 +163,13 @@ impl Operations<'_> {
         let Some(stored) = self.operation().await?.1.filter(|stored| stored.id == operation.id) else {
             return Err(Error::new(ErrorKind::Conflict, "another operation has replaced its record; read the agents' logs for its result"));
         };
-        // Without the acknowledgment, the next command only waits again.
-        let _ = self.ask::<Operation>("confirm", json!({"id": operation.id})).await;
-        let problems = stored.assessment.problems;
+        let problems = &stored.assessment.problems;
+        // An agent that has not finished may still find damage, which the next command must report.
+        let is_verified = stored.members().all(|(_, has_finished)| has_finished);
+        if is_verified || !problems.is_empty() {
+            // Without the acknowledgment, the next command only waits again.
+            let _ = self.ask::<Operation>("confirm", json!({"id": operation.id})).await;
+        }
         Ok((!problems.is_empty()).then(|| problems.join("; and ")))
     }
 

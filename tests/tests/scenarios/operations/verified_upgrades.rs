@@ -95,6 +95,34 @@ async fn the_next_command_reports_a_changed_file_that_an_interrupted_one_has_mis
     Ok(())
 }
 
+/// The primary's agent is killed during the upgrade, so it verifies the old data only after the command has ended.
+#[scenario(extended(etcd), safety)]
+async fn next_command_reports_damage_found_after_the_rollback(store: StoreKind) -> Result<()> {
+    let Some(builder) = builder(store) else { return Ok(()) };
+    let cluster = start(builder.members(2).times(Times::steady()), PLAIN).await?;
+    let primary = cluster.leader().await?;
+    let file = primary.ask("SELECT pg_relation_filepath('notes')").await?;
+    let marker = primary.data_dir.with_file_name("changed");
+    let hook = format!("sh -c 'test $QUORATE_NEW_VERSION = 15 || (touch $PGDATA/{file} {}; sleep 600)'", marker.display());
+    reconfigure(&cluster, primary, &json!({"quorate": {"upgrade_hook": hook}})).await?;
+    let agent_failure = async {
+        eventually_logs(primary, 0, "cluster operation: running pg_upgrade").await?;
+        poll::until("the hook has changed the file", PATIENCE, async || Ok(marker.metadata().map(drop)?)).await?;
+        primary.kill_agent().await
+    };
+    let (done, ()) = tokio::try_join!(cluster.ctl(&UPGRADE), agent_failure)?;
+    refused(&done, "did not happen")?;
+    primary.start()?;
+    eventually_parked(&cluster, primary).await?;
+
+    refused(&cluster.ctl(&UPGRADE).await?, "the data of pg1 may be damaged")?;
+
+    cluster.ctl(&["reinit", "demo", &primary.name, "--force", "--wait"]).await?.success()?;
+    eventually_all_have(&cluster, 15, "first").await?;
+    cluster.finish_unchecked();
+    Ok(())
+}
+
 async fn turn_checksums(cluster: &Cluster, node: &Node, option: &str) -> Result<()> {
     node.stop().await?;
     let [programs, _] = postgres::bin_dirs_of([15, 18])?;
