@@ -141,7 +141,8 @@ impl Engine {
             Command::TendLogicalSlots(work) => self.workers.tend_slots(&self.postgres, work),
             Command::EnforceFeedback(on) => self.enforce_feedback(on).await,
             Command::CheckpointAfterPromotion => self.checkpoint_after_promotion(),
-            Command::WriteWalRecord => self.write_wal_record(),
+            Command::WriteWalRecord => self.write_wal_record(false),
+            Command::SwitchWalSegment => self.write_wal_record(true),
             Command::EndWalReceiver => self.postgres.end_wal_receiver().await,
             Command::Nudge => self.postgres.nudge().await,
             Command::MoveDataDirectoryAside => self.move_data_aside().await,
@@ -245,12 +246,17 @@ impl Engine {
     }
 
     /// Writes a WAL record in the background, with a deadline and at most one at a time.
-    fn write_wal_record(&mut self) {
+    fn write_wal_record(&mut self, in_new_segment: bool) {
         if self.wal_record.as_ref().is_some_and(|record| !record.is_finished()) {
             return;
         }
         let (postgres, deadline) = (Arc::clone(&self.postgres), self.within_lease(self.short_write()));
-        self.wal_record = Some(tokio::spawn(async move { postgres.write_wal_record(deadline).await }));
+        self.wal_record = Some(tokio::spawn(async move {
+            if in_new_segment {
+                postgres.write_wal_marker(true, deadline).await;
+            }
+            postgres.write_wal_record(deadline).await;
+        }));
     }
 
     pub(super) fn on_checkpoint(&mut self, done: bool) {

@@ -53,6 +53,7 @@ convert! {
         CheckpointAfterPromotion, WriteWalRecord, Nudge, EndWalReceiver, MoveDataDirectoryAside, DisableWatchdog, Exit(reason)
     ],
     Command::Kill => Effect::Demote(DemoteKind::Immediate),
+    Command::SwitchWalSegment => Effect::WriteWalRecord,
     Command::ForceRestart => Effect::StopImmediately
 }
 

@@ -1,4 +1,4 @@
-//! Helps starting standbys reach a consistent state.
+//! Writes the WAL that a standby waits for and that an idle primary would not write.
 //!
 //! A standby accepts connections once it has replayed up to its minimum recovery point. After `pg_rewind` that point is the
 //! source's insert position, which is reached only when the source writes again. An idle primary may write nothing for 15 s or
@@ -10,12 +10,17 @@
 
 use std::collections::BTreeSet;
 
-use dcs_core::model::{Member, MemberName, Role, ServerState, Timeline};
+use dcs_core::model::{HistoryLine, Lsn, Member, MemberName, Role, ServerState, Timeline};
 
 use crate::decide::cycle::Cycle;
 use crate::decide::state::action::Command;
 use crate::decide::state::backoff::Backoff;
-use crate::types::observation::Monitor;
+use crate::types::observation::{Monitor, STREAMING};
+
+/// Every WAL segment size is a multiple of this.
+const SMALLEST_SEGMENT: u64 = 1 << 20;
+/// No WAL record is longer.
+const LONGEST_RECORD: u64 = 1 << 30;
 
 /// Whether `member` may be waiting for WAL on `timeline`: a starting replica that streams and reports no other timeline.
 fn may_wait(member: &Member, timeline: Timeline) -> bool {
@@ -27,23 +32,51 @@ fn may_wait(member: &Member, timeline: Timeline) -> bool {
         && !record.tags.nostream()
 }
 
+/// Whether `member` requests a WAL segment that the primary, at `position`, has not begun.
+///
+/// A full disk ends the WAL at a segment boundary, usually within a record. The next timeline begins where that record does. A standby that
+/// has its first part requests the rest, and discards the record only when it receives that segment of the new timeline.
+fn awaits_segment(member: &Member, history: &[HistoryLine], position: Lsn) -> bool {
+    let record = &member.record;
+    if !record.is_running() || record.tags.nostream() || record.replication_state.as_deref() == Some(STREAMING) {
+        return false;
+    }
+    let (Some(replayed), Some(requested)) = (record.replay_lsn, record.receive_lsn) else {
+        return false;
+    };
+    // A standby that has replayed more has diverged, and needs a rewind.
+    let is_at_switch_point = history.iter().any(|line| line.lsn == replayed);
+    let may_continue_record = requested.0 % SMALLEST_SEGMENT == 0 && requested.saturating_sub(replayed) <= LONGEST_RECORD;
+    is_at_switch_point && may_continue_record && requested > position
+}
+
+/// Switches one segment per cycle, until the primary has reached the requested one.
+fn begin_awaited_segment(c: &mut Cycle<'_>, position: Lsn) {
+    let Some(history) = &c.view.history else { return };
+    let mut others = c.view.members.iter().filter(|member| member.name != *c.me());
+    let Some(member) = others.find(|member| awaits_segment(member, &history.lines, position)) else { return };
+    c.info(format!("Switching the WAL segment because {} waits for the rest of a record that a failover has discarded", member.name));
+    c.push(Command::SwitchWalSegment);
+}
+
 /// Orders a WAL record when a member starts waiting, and repeats with exponential backoff. One record is nearly always enough.
 ///
 /// Skipped in maintenance mode, where an operator may be comparing the positions of idle servers.
 pub(crate) fn help_waiting_members(c: &mut Cycle<'_>) {
     let leads = c.lock_is_mine() && c.state.lock.lease.is_some() && !c.paused();
-    let timeline = match &c.obs.server.monitor {
-        Monitor::Primary(primary) if leads => primary.timeline,
+    let primary = match &c.obs.server.monitor {
+        Monitor::Primary(primary) if leads => primary,
         _ => {
             c.state.replication.helped_members.clear();
             return;
         }
     };
+    begin_awaited_segment(c, primary.lsn);
     let waiting: BTreeSet<MemberName> = c
         .view
         .members
         .iter()
-        .filter(|member| member.name != *c.me() && may_wait(member, timeline))
+        .filter(|member| member.name != *c.me() && may_wait(member, primary.timeline))
         .map(|member| member.name.clone())
         .collect();
     c.state.replication.helped_members.retain(|name, _| waiting.contains(name));

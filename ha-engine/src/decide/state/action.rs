@@ -271,6 +271,8 @@ pub(crate) enum Command {
     CheckpointAfterPromotion,
     /// Write a small WAL record in the background: a member may need one to become consistent.
     WriteWalRecord,
+    /// The same, in a new WAL segment.
+    SwitchWalSegment,
     /// Wake the startup process of a waiting standby.
     Nudge,
     /// Terminate a hung WAL receiver. The startup process starts another.

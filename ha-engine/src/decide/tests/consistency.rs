@@ -1,14 +1,15 @@
-//! The leader writes WAL records only for members that wait for consistency.
+//! The leader writes WAL only for members that wait for it.
 
 use std::time::Duration;
 
-use dcs_core::model::{Member, Role, Timeline};
+use dcs_core::model::{Lsn, Member, MemberRecord, Role, Timeline};
 use dcs_core::{Moment, Renewal};
 use serde_json::json;
 
 use super::Situation;
 use crate::decide::state::action::Command;
 use crate::decide::state::memory::RewindState;
+use crate::types::observation::{Monitor, PrimaryMonitor};
 
 /// The leader `a`, with `b` as `change` makes it.
 fn leader_with(change: impl FnOnce(&mut Member)) -> Situation {
@@ -110,4 +111,38 @@ fn two_waiting_members_cost_one_record_and_one_that_waits_anew_is_helped_at_once
     situation.state = situation.decide().state;
     situation.view.members[2].record.state = Some("starting".to_owned());
     assert!(writes_a_record(&mut situation), "c was up and starts again");
+}
+
+const SWITCH_POINT: u64 = 0x1F1_7820;
+const NEXT_SEGMENT: u64 = 0x200_0000;
+
+/// The new primary is at `position`. `b` has replayed up to the switch point and requests the next segment, apart from `change`.
+fn after_a_full_disk(position: u64, change: fn(&mut MemberRecord)) -> Situation {
+    let mut situation = Situation::primary().led_by("a").history(&[(1, SWITCH_POINT)]);
+    situation.obs.server.monitor = Monitor::Primary(PrimaryMonitor { timeline: Timeline(2), lsn: Lsn(position) });
+    let record = &mut situation.view.members[1].record;
+    record.replay_lsn = Some(Lsn(SWITCH_POINT));
+    record.receive_lsn = Some(Lsn(NEXT_SEGMENT));
+    change(record);
+    situation
+}
+
+#[test]
+fn segment_is_switched_for_an_incomplete_record() {
+    let with = |change| after_a_full_disk(SWITCH_POINT + 200, change);
+    let cases = [
+        ("it waits for the next segment", with(|_| ()), true),
+        ("the record spans several segments", after_a_full_disk(NEXT_SEGMENT, |b| b.receive_lsn = Some(Lsn(NEXT_SEGMENT * 2))), true),
+        ("the primary has reached it", after_a_full_disk(NEXT_SEGMENT, |_| ()), false),
+        ("an ordinary failover", with(|b| b.receive_lsn = Some(Lsn(SWITCH_POINT))), false),
+        ("its WAL ends within the segment", with(|b| b.receive_lsn = Some(Lsn(NEXT_SEGMENT - 8192))), false),
+        ("it has diverged", with(|b| b.replay_lsn = Some(Lsn(SWITCH_POINT + 8))), false),
+        ("no record is that long", with(|b| b.receive_lsn = Some(Lsn(1 << 40))), false),
+        ("it streams", with(|b| b.replication_state = Some("streaming".to_owned())), false),
+        ("it is stopped", with(|b| b.state = Some("stopped".to_owned())), false),
+        ("maintenance mode", with(|_| ()).paused(), false),
+    ];
+    for (what, mut situation, expected) in cases {
+        assert_eq!(situation.decide().commands.contains(&Command::SwitchWalSegment), expected, "{what}");
+    }
 }
