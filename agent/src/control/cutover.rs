@@ -148,7 +148,7 @@ impl Operations<'_> {
         Err(Error::new(ErrorKind::Failed, format!("the {request} did not happen: {reason}\n{state}")))
     }
 
-    /// Fails with what is still amiss after the rollback. The agents have verified the old data by then.
+    /// Fails with what is still amiss after the rollback. The running agents have verified their old data by then.
     async fn await_rollback(self, operation: &Operation) -> Result<(), Error> {
         let members = self.await_members(operation, || Wait::new(RECOVERY)).await;
         match (self.acknowledge_rollback(operation).await?, members) {
