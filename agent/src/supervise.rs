@@ -21,7 +21,7 @@ use tokio::task::JoinHandle;
 
 use self::builder::{AgentBuilder, Process};
 use self::lifetime::{Lifetime, StopOnDrop};
-use self::operations::{AgentHost, OperatorTask};
+use self::operation::{AgentHost, OperatorTask};
 use self::reload::{Link, ReloadingSource};
 use self::running::Running;
 use crate::client::http::{HttpClientError, HttpClientSettings};
@@ -302,7 +302,7 @@ async fn client(ctl: CtlSettings) -> Result<reqwest::Client, HttpClientError> {
 pub(super) mod builder;
 pub(super) mod guard;
 mod lifetime;
-mod operations;
+mod operation;
 mod reload;
 mod running;
 #[cfg(feature = "raft")]

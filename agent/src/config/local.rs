@@ -255,7 +255,7 @@ impl LocalConfig {
     }
 
     pub(crate) fn operations(&self) -> Result<ha_engine::settings::OperationSettings, ConfigError> {
-        Ok(super::sections::operations::read(&self.root())?)
+        Ok(super::sections::operation::read(&self.root())?)
     }
 
     /// How is logged, and what is doubtful about it.

@@ -120,7 +120,7 @@ pub(crate) fn mistakes_given(document: &Map<String, Value>, accepted: &[&Vec<Str
         };
         Some(format!("`{key}` is {}, and must be {complaint}: {effect}", quoted(value)))
     });
-    let of_operations = super::sections::operations::KEYS.map(|key| format!("quorate.{key}"));
+    let of_operations = super::sections::operation::KEYS.map(|key| format!("quorate.{key}"));
     let local_only = merge::LOCAL_ONLY.iter().map(|key| format!("postgresql.{key}")).chain(of_operations);
     let local_only = local_only
         .filter(|key| at(document, key).is_some())

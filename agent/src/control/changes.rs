@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 use super::agents::Agents;
 use super::error::Error;
 use super::journal;
-use super::operations::{self, Cluster};
+use super::session::{self, Cluster};
 use super::topology::Topology;
 
 /// The longest pause between two reads. Some stores watch only the lock.
@@ -146,7 +146,7 @@ async fn watch_cluster(cluster: &Cluster, agents: &dyn Agents, report: impl Fn(I
                     Some(new) => Some(LeaderChange { old, new, reason: explain(agents, leader.as_ref(), expected).await }),
                     None => None,
                 };
-                leader = operations::leader(&view).or(leader);
+                leader = session::leader(&view).or(leader);
                 expected = match requested(&view, jiff::Timestamp::now()) {
                     Some(reason) => reason,
                     None if view.is_unlocked() => expected,

@@ -8,7 +8,7 @@ use http::Method;
 
 use super::agents::Agents;
 use super::journal;
-use super::operations::Cluster;
+use super::session::Cluster;
 use crate::check::{self, Reply, Report, Severity, Survey};
 
 /// The timeout for reading the store.

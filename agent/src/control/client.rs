@@ -16,9 +16,9 @@ use super::config::Config;
 use super::error::{Error, ErrorKind};
 use super::handover::{Handover, Kind, Latitude, Request, Switchover};
 use super::members::{Reinitialize, Reloaded, Restart};
-use super::operations::{Cluster, Operations, STEP};
 use super::rest_client::RestClient;
 use super::rolling::Step;
+use super::session::{Cluster, STEP, Session};
 use super::settings::Settings;
 use super::topology::Topology;
 use super::{Assessment, Operation, OperationRequest, check, open};
@@ -153,8 +153,8 @@ impl Client {
         Self { timeout, ..self }
     }
 
-    fn operations(&self) -> Operations<'_> {
-        Operations { cluster: &self.cluster, agents: &*self.agents, limit: Some(self.timeout) }
+    fn session(&self) -> Session<'_> {
+        Session { cluster: &self.cluster, agents: &*self.agents, limit: Some(self.timeout) }
     }
 
     /// The members and their roles.
@@ -177,7 +177,7 @@ impl Client {
     /// Moves the leader, and waits until the new one accepts writes. If the leader's agent is unreachable, the request goes into the store.
     pub async fn switchover(&self, switchover: Switchover) -> Result<Handover, Error> {
         let Switchover { leader, candidate, site } = switchover;
-        self.operations().hand_over(Request { kind: Kind::Switchover, leader, candidate, site, at: None }, Latitude::Store).await
+        self.session().hand_over(Request { kind: Kind::Switchover, leader, candidate, site, at: None }, Latitude::Store).await
     }
 
     /// Promotes `candidate`, with or without a current leader. In a synchronous mode it must be a synchronous standby.
@@ -192,12 +192,12 @@ impl Client {
 
     async fn promote(&self, candidate: &str, latitude: Latitude) -> Result<Handover, Error> {
         let request = Request { kind: Kind::Failover, leader: None, candidate: Some(candidate.to_owned()), site: None, at: None };
-        self.operations().hand_over(request, latitude).await
+        self.session().hand_over(request, latitude).await
     }
 
     /// Restarts the server of `member`, and waits until it runs.
     pub async fn restart(&self, member: &str, restart: Restart) -> Result<(), Error> {
-        self.operations().restart(&self.operations().member(member).await?, &restart).await
+        self.session().restart(&self.session().member(member).await?, &restart).await
     }
 
     /// Restarts the members that meet the conditions, one at a time, with a switchover for the leader. Returns the leader at the end.
@@ -206,17 +206,17 @@ impl Client {
             progress(step);
             Ok(())
         };
-        self.operations().rolling_restart(self.cluster.view().await?, restart, report).await
+        self.session().rolling_restart(self.cluster.view().await?, restart, report).await
     }
 
     /// Replaces the data of the replica `member` with a new copy, and waits until its server runs. The copy itself has no time limit.
     pub async fn reinitialize(&self, member: &str, how: Reinitialize) -> Result<(), Error> {
-        self.operations().reinitialize(&self.operations().member(member).await?, how).await
+        self.session().reinitialize(&self.session().member(member).await?, how).await
     }
 
     /// Has the agent of `member` read its files again. Fails with [`ErrorKind::Invalid`] if it cannot apply them.
     pub async fn reload(&self, member: &str) -> Result<Reloaded, Error> {
-        self.operations().reload(&self.operations().member(member).await?, true).await
+        self.session().reload(&self.session().member(member).await?, true).await
     }
 
     /// Enters maintenance mode, and waits until the members have applied it.
@@ -231,46 +231,46 @@ impl Client {
 
     async fn set_pause(&self, pause: bool) -> Result<(), Error> {
         let view = self.cluster.view().await?;
-        self.operations().request_pause(&view, pause).await?;
-        self.operations().await_pause(&view, pause).await
+        self.session().request_pause(&view, pause).await?;
+        self.session().await_pause(&view, pause).await
     }
 
     /// The dynamic configuration.
     pub async fn config(&self) -> Result<Config, Error> {
-        self.operations().config().await
+        self.session().config().await
     }
 
     /// Merges `patch` into the dynamic configuration if that is still `base`; `null` removes a key. Fails with [`ErrorKind::Conflict`] if it
     /// has changed, and with [`ErrorKind::Invalid`] if the agents would not use a value as written.
     pub async fn patch_config(&self, base: &Config, patch: &Value) -> Result<Config, Error> {
-        self.operations().patch_config(base, patch).await
+        self.session().patch_config(base, patch).await
     }
 
     /// The current or last major upgrade or restore.
     pub async fn operation(&self) -> Result<Option<Operation>, Error> {
-        Ok(self.operations().operation().await?.1)
+        Ok(self.session().operation().await?.1)
     }
 
     /// Runs the checks of `request` on every member, and changes nothing. An upgrade is rehearsed on a copy of the schema.
     pub async fn check_operation(&self, request: &OperationRequest) -> Result<Assessment, Error> {
-        self.operations().check_operation(request).await
+        self.session().check_operation(request).await
     }
 
     /// Starts an operation, or resumes the one with the same request, and waits until it is [ready](super::Phase::Ready) or further. The
     /// cluster keeps serving. After [`ErrorKind::Failed`] it has its old data. A restore that has finished is carried out again.
     pub async fn prepare_operation(&self, request: &OperationRequest) -> Result<Operation, Error> {
-        self.operations().prepare_operation(request, &mut |_| ()).await
+        self.session().prepare_operation(request, &mut |_| ()).await
     }
 
     /// Cuts over, and waits until the members are back in service. The agents go on if the future is dropped. The client's timeout applies
     /// to each phase, except those that depend on the size of the data.
     pub async fn complete_operation(&self, prepared: &Operation, mut progress: impl FnMut(&Operation) + Send) -> Result<Operation, Error> {
-        self.operations().complete_operation(prepared, &mut progress).await
+        self.session().complete_operation(prepared, &mut progress).await
     }
 
     /// Rolls `operation` back. Fails with [`ErrorKind::Conflict`] once it has been committed.
     pub async fn abort_operation(&self, operation: &Operation) -> Result<(), Error> {
-        self.operations().abort_operation(operation).await
+        self.session().abort_operation(operation).await
     }
 
     /// Whether the cluster would survive the loss of its primary. An unreachable store or member is a finding.

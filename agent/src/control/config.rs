@@ -11,7 +11,7 @@ use serde_json::{Map, Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::error::{Error, ErrorKind};
-use super::operations::{self, Operations};
+use super::session::{self, Session};
 use crate::config::review;
 use crate::format::python;
 use crate::format::status_json::config_of;
@@ -36,7 +36,7 @@ pub fn loop_wait(view: &ClusterView) -> u32 {
     configured.and_then(|value| python::text(value).parse::<u32>().ok()).filter(|seconds| *seconds > 0).unwrap_or(USUAL)
 }
 
-impl Operations<'_> {
+impl Session<'_> {
     pub(crate) async fn config(self) -> Result<Config, Error> {
         let missing = || Error::new(ErrorKind::NoCluster, format!("The config key does not exist in the cluster {}", self.cluster.name));
         let stored = self.cluster.view().await?.config.ok_or_else(missing)?;
@@ -86,7 +86,7 @@ impl Operations<'_> {
             return Err(Error::new(ErrorKind::Conflict, format!("the {} is in progress; wait for it, or abort it", operation.request)));
         }
         let body = json!({ "pause": pause.then_some(true) });
-        for member in operations::leader_first(view) {
+        for member in session::leader_first(view) {
             match self.send(&member, Method::PATCH, "config", Some(&body)).await {
                 Err(error) if error.kind == ErrorKind::Unreachable => {
                     tracing::warn!("{error}");

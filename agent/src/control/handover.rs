@@ -8,7 +8,7 @@ use http::Method;
 use serde_json::{Value, json};
 
 use super::error::{Error, ErrorKind};
-use super::operations::{self, Operations};
+use super::session::{self, Session};
 use crate::format::status_json::config_of;
 
 /// What an agent that is too old for `/switchover` answers.
@@ -165,10 +165,10 @@ impl<'a> Checks<'a> {
     }
 }
 
-impl Operations<'_> {
+impl Session<'_> {
     /// Sends the request to the leader, or to the candidate if there is none. Returns the agent's text.
     pub(crate) async fn request_handover(self, view: &ClusterView, request: &Request) -> Result<String, Error> {
-        let member = operations::leader(view).or_else(|| view.member(&request.candidate.as_deref()?.into()).cloned());
+        let member = session::leader(view).or_else(|| view.member(&request.candidate.as_deref()?.into()).cloned());
         let (member, body) = (member.ok_or_else(|| Error::new(ErrorKind::Unreachable, "no leader or candidate found"))?, request.body());
         let answer = match self.send(&member, Method::POST, request.kind.word(), Some(&body)).await {
             Err(error) if request.kind == Kind::Switchover && error.status == Some(501) && error.message.contains(NOT_SUPPORTED) => {

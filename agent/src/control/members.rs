@@ -7,7 +7,7 @@ use http::Method;
 use serde_json::{Map, Value, json};
 
 use super::error::{Error, ErrorKind};
-use super::operations::{Operations, POLL};
+use super::session::{POLL, Session};
 use crate::format::status_json::Status;
 
 /// A member that spends this long without data and without a running copy has failed to clone. It is brief after a successful copy.
@@ -88,7 +88,7 @@ pub(crate) fn is_cloning(status: &Value) -> bool {
     Status(status).state() == ServerState::CreatingReplica.as_str()
 }
 
-impl Operations<'_> {
+impl Session<'_> {
     pub(super) async fn member(self, name: &str) -> Result<Member, Error> {
         let unknown = || Error::new(ErrorKind::UnknownMember, format!("{name} is not a member of cluster {}", self.cluster.name));
         self.cluster.view().await?.member(&name.into()).cloned().ok_or_else(unknown)

@@ -11,23 +11,23 @@
 //! # }
 //! ```
 
-// `Client` and `quoratectl` both run `Operations`. The former waits for the result; the latter adds prompts and output.
+// `Client` and `quoratectl` both run `Session`. The former waits for the result; the latter adds prompts and output.
 
 pub(crate) mod agents;
 mod changes;
 pub(crate) mod check;
 mod client;
 pub(crate) mod config;
-mod cutover;
 mod error;
 pub(crate) mod handover;
 pub(crate) mod journal;
 pub(crate) mod members;
 pub(crate) mod open;
-pub(crate) mod operations;
+mod operation;
 pub(crate) mod preflight;
 pub(crate) mod rest_client;
 pub(crate) mod rolling;
+pub(crate) mod session;
 pub(crate) mod settings;
 #[cfg(test)]
 mod tests;

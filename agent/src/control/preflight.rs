@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 
 use super::agents::{self, Answer};
 use super::error::{Error, ErrorKind};
-use super::operations::Operations;
+use super::session::Session;
 use crate::check::{Diagnostics, Finding};
 use crate::config::review::{self, Mistake};
 use crate::format::validation_json::Validation;
@@ -26,7 +26,7 @@ pub(crate) struct Review {
     pub(crate) unchecked: Vec<String>,
 }
 
-impl Operations<'_> {
+impl Session<'_> {
     /// Fails with the first `obstacle` on any of `members`. Patroni and older agents report none.
     pub(crate) async fn preflight(self, members: &[Member], obstacle: impl Fn(&Diagnostics) -> Option<&Finding>) -> Result<(), Error> {
         let answers = join_all(members.iter().map(|member| self.diagnostics(member))).await;

@@ -17,7 +17,7 @@ use super::check::get;
 use super::error::{Error, ErrorKind};
 use super::handover::{Kind, Latitude, Request};
 use super::members::{Restart, version_number};
-use super::operations::{Operations, STEP, Wait};
+use super::session::{STEP, Session, Wait};
 use crate::check::{self, Diagnostics, Responses};
 use crate::format::status_json::{Status, config_of};
 
@@ -54,7 +54,7 @@ pub(crate) fn first_leader(cluster: &str, view: &ClusterView) -> Result<Member, 
     view.leader_member().cloned().ok_or_else(|| Error::new(ErrorKind::NoLeader, format!("cluster {cluster} has no leader")))
 }
 
-impl Operations<'_> {
+impl Session<'_> {
     /// Restarts the members of `view`, and returns the leader at the end. An error of `progress` stops the run.
     pub(crate) async fn rolling_restart(
         self,
@@ -65,7 +65,7 @@ impl Operations<'_> {
         let older_than = restart.older_than.as_deref().map(version_number).transpose()?;
         let (leader, limit) = (first_leader(&self.cluster.name, &view)?, self.limit.unwrap_or(STEP));
         let members = view.members.into_iter().filter(|member| !member.record.other.contains_key(FORMER_DATA)).collect();
-        let plan = Plan { operations: Self { limit: Some(limit), ..self }, limit, members, leader, older_than, restart };
+        let plan = Plan { session: Self { limit: Some(limit), ..self }, limit, members, leader, older_than, restart };
         Run { plan, progress: &mut progress, has_begun: false }.restart_all().await
     }
 }
@@ -77,7 +77,7 @@ struct Run<'a> {
 }
 
 struct Plan<'a> {
-    operations: Operations<'a>,
+    session: Session<'a>,
     /// How long a restart or a switchover may take, and the standbys to catch up afterwards.
     limit: Duration,
     /// The members at the start. All of them must come back.
@@ -97,7 +97,7 @@ impl Run<'_> {
     async fn run_steps(&mut self) -> Result<MemberName, Error> {
         let mut now = self.plan.settle(READY.min(self.plan.limit)).await?;
         let due: Vec<Member> = self.plan.members.iter().filter(|member| self.plan.is_due(&now, member)).cloned().collect();
-        self.plan.operations.preflight(&due, Diagnostics::restart_obstacle).await?;
+        self.plan.session.preflight(&due, Diagnostics::restart_obstacle).await?;
         if self.plan.standbys().any(|standby| lowerings(&now, standby).contains(&false))
             || !lowerings(&now, &self.plan.leader).contains(&true)
         {
@@ -106,7 +106,7 @@ impl Run<'_> {
         // Read again: the leader may have noticed a new configuration only now.
         let leader = self.plan.leader.clone();
         if self.plan.is_due(&now, &leader) {
-            self.plan.operations.preflight(std::slice::from_ref(&leader), Diagnostics::restart_obstacle).await?;
+            self.plan.session.preflight(std::slice::from_ref(&leader), Diagnostics::restart_obstacle).await?;
         }
         if lowerings(&now, &leader).contains(&true) && self.plan.is_due(&now, &leader) {
             (self.progress)(Step::LeaderFirst)?;
@@ -135,30 +135,30 @@ impl Run<'_> {
     async fn restart(&mut self, member: &Member) -> Result<Responses, Error> {
         (self.progress)(Step::Restarting(member.name.clone()))?;
         let restart = Restart { timeout: self.plan.restart.timeout.clone(), ..Restart::default() };
-        if let Err(error) = self.plan.operations.restart(member, &restart).await {
-            return Err(failed("restart", member, self.plan.operations.explained(member, error).await));
+        if let Err(error) = self.plan.session.restart(member, &restart).await {
+            return Err(failed("restart", member, self.plan.session.explained(member, error).await));
         }
         self.catch_up().await
     }
 
     /// Restarts the leader's server as a standby, or in place if no other member may lead.
     async fn move_leader(&mut self, before: &Responses) -> Result<Responses, Error> {
-        let (old, operations) = (self.plan.leader.clone(), self.plan.operations);
+        let (old, session) = (self.plan.leader.clone(), self.plan.session);
         if self.plan.standbys().all(|standby| standby.record.tags.nofailover()) {
             return self.restart(&old).await;
         }
-        let cfg = config_of(&operations.cluster.view().await?);
+        let cfg = config_of(&session.cluster.view().await?);
         let candidates: Vec<Member> = self.plan.standbys().filter(|standby| !standby.record.tags.nofailover()).cloned().collect();
-        operations.preflight(&candidates, |node| node.promotion_obstacle(check::promotion_awaits_reload(&cfg))).await?;
+        session.preflight(&candidates, |node| node.promotion_obstacle(check::promotion_awaits_reload(&cfg))).await?;
         (self.progress)(Step::SwitchingOver(old.name.clone()))?;
         let wait = Wait::new(READY.min(self.plan.limit));
         while let Err(reason) = self.plan.has_successor().await {
             wait.again(reason).await?;
         }
         let request = Request { kind: Kind::Switchover, leader: Some(old.name.to_string()), candidate: None, site: None, at: None };
-        let moved = operations.hand_over(request, Latitude::None).await.map_err(|error| failed("switchover", &old, error))?;
+        let moved = session.hand_over(request, Latitude::None).await.map_err(|error| failed("switchover", &old, error))?;
         self.has_begun = true;
-        self.plan.leader = operations.member(moved.new_leader.as_str()).await?;
+        self.plan.leader = session.member(moved.new_leader.as_str()).await?;
         let now = self.catch_up().await?;
         // A standby leader steps down without a restart.
         let started = |responses: &Responses| responses.of(&old.name).map(|status| status["postmaster_start_time"].clone());
@@ -187,7 +187,7 @@ impl Plan<'_> {
 
     async fn has_successor(&self) -> Result<(), String> {
         let (view, now) = self.observe().await?;
-        let eligible = forecast_from(&view, &config_of(&view), &self.operations.cluster.name, &now.reports()).eligible();
+        let eligible = forecast_from(&view, &config_of(&view), &self.session.cluster.name, &now.reports()).eligible();
         if eligible > 0 { Ok(()) } else { Err("no standby can take over; `quoratectl check` shows why".to_owned()) }
     }
 
@@ -202,7 +202,7 @@ impl Plan<'_> {
             let status = |member: &Member| observed.as_ref().ok().and_then(|(_, now)| now.of(&member.name)).map(Status);
             if let Some(member) = self.members.iter().find(|member| status(member).is_some_and(Status::has_failed_to_start)) {
                 let error = Error::new(ErrorKind::Failed, format!("{} is in the state `start failed`", member.name));
-                return Err(self.operations.explained(member, error).await);
+                return Err(self.session.explained(member, error).await);
             }
             let settled = observed.and_then(|(_, now)| {
                 let goal = *goal.get_or_insert(running(&now, &self.leader.name)?.received());
@@ -229,8 +229,8 @@ impl Plan<'_> {
     }
 
     async fn observe(&self) -> Result<(ClusterView, Responses), String> {
-        let view = self.operations.cluster.view().await.map_err(|error| error.message)?;
-        let now = check::statuses(&targets(&view), |url| get(self.operations.agents, url)).await;
+        let view = self.session.cluster.view().await.map_err(|error| error.message)?;
+        let now = check::statuses(&targets(&view), |url| get(self.session.agents, url)).await;
         Ok((view, now))
     }
 }

@@ -5,7 +5,7 @@ mod manual;
 use std::ffi::OsString;
 
 use super::commands::{
-    check, cluster_role, cutover, dsn, edit_config, failover, flush, history, list, pause, query, reinit, reload, remove, restart,
+    check, cluster_role, dsn, edit_config, failover, flush, history, list, operation, pause, query, reinit, reload, remove, restart,
     show_config, switchover, upgrade_agent, version, why,
 };
 use super::render::output::Format;
@@ -42,7 +42,7 @@ pub(crate) enum Job {
     Check(check::Options),
     RollingRestart(restart::Options),
     UpgradeAgent(upgrade_agent::Options),
-    Cutover(cutover::Options),
+    Operation(operation::Options),
 }
 
 impl Job {
@@ -53,8 +53,8 @@ impl Job {
             Self::Check(_) => "check",
             Self::RollingRestart(_) => "restart",
             Self::UpgradeAgent(_) => "upgrade-agent",
-            Self::Cutover(options) if options.is_restore => "restore",
-            Self::Cutover(_) => "upgrade-postgres",
+            Self::Operation(options) if options.is_restore => "restore",
+            Self::Operation(_) => "upgrade-postgres",
         }
     }
 }

@@ -22,8 +22,8 @@ use super::time::LocalTime;
 use crate::console::failure::Failure;
 use crate::console::prompt::Console;
 use crate::control;
-pub use crate::control::operations::Cluster;
-use crate::control::operations::Operations;
+pub use crate::control::session::Cluster;
+use crate::control::session::Session;
 
 /// Where clusters are found.
 #[async_trait]
@@ -144,8 +144,8 @@ impl Context {
     }
 
     /// The operations on `cluster`, whose requests have no timeout.
-    pub(crate) fn on<'a>(&'a self, cluster: &'a Cluster) -> Operations<'a> {
-        Operations { cluster, agents: &*self.agents, limit: None }
+    pub(crate) fn on<'a>(&'a self, cluster: &'a Cluster) -> Session<'a> {
+        Session { cluster, agents: &*self.agents, limit: None }
     }
 }
 

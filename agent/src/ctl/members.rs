@@ -8,7 +8,7 @@ use super::context::{Cluster, Context};
 use super::groups::Groups;
 use super::target::Role;
 use crate::console::failure::Failure;
-pub use crate::control::operations::{leader, leader_first};
+pub use crate::control::session::{leader, leader_first};
 
 /// The members of a role, group by group.
 pub fn of_role_anywhere(groups: &Groups, role: Role) -> Vec<Member> {

@@ -1,6 +1,6 @@
 //! The clap definition of `quoratectl`. Doc comments here are the help texts.
 
-pub(crate) mod cutover;
+pub(crate) mod operation;
 #[cfg(feature = "raft")]
 pub(crate) mod raft;
 pub(crate) mod usage;
@@ -118,7 +118,7 @@ pub(crate) enum OnClusters {
     /// Restart cluster member
     Restart(TypedRestart),
     /// Restore the cluster to a point in time, beside its current data
-    Restore(cutover::TypedRestore),
+    Restore(operation::TypedRestore),
     /// Resume auto failover
     Resume(TypedPause),
     /// Show cluster configuration
@@ -130,7 +130,7 @@ pub(crate) enum OnClusters {
     /// Replace running agents by their installed binary, without restarting PostgreSQL
     UpgradeAgent(TypedUpgradeAgent),
     /// Upgrade the cluster to a new major version of PostgreSQL
-    UpgradePostgres(cutover::TypedUpgradePostgres),
+    UpgradePostgres(operation::TypedUpgradePostgres),
     /// Output version of quoratectl, or of the agents of a cluster
     Version(TypedVersion),
     /// Show the decisions that members made, and their reasons

@@ -10,8 +10,8 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::arguments::{self, Command, Extras, Job, Request};
 use super::commands::{
-    check, cluster_role, cutover, dsn, edit_config, failover, flush, history, list, pause, query, reinit, reload, remove, restart, rolling,
-    show_config, switchover, upgrade_agent, version, why,
+    check, cluster_role, dsn, edit_config, failover, flush, history, list, operation, pause, query, reinit, reload, remove, restart,
+    rolling, show_config, switchover, upgrade_agent, version, why,
 };
 use super::context::Context;
 use super::databases::Servers;
@@ -131,7 +131,7 @@ pub(super) async fn execute_job(context: &mut Context, job: Job) -> Result<u8, F
     match job {
         Job::Check(options) => return check::run(context, options).await,
         Job::RollingRestart(options) => rolling::run(context, options).await?,
-        Job::Cutover(options) => cutover::run(context, options).await?,
+        Job::Operation(options) => operation::run(context, options).await?,
         Job::UpgradeAgent(options) => upgrade_agent::run(context, options).await?,
         Job::Command(command, extras) => execute_with(context, command, extras).await?,
     }

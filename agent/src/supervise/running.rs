@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::task::{JoinError, JoinHandle};
 
 use super::lifetime::Lifetime;
-use super::operations::OperatorTask;
+use super::operation::OperatorTask;
 use super::reload::{Followed, log_failure};
 use super::{StartError, client};
 use crate::client::peers::HttpPeers;

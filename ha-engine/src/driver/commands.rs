@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 
 use super::handle::reload::ReloadError;
 use super::handle::{Command, RestartAnswer};
-use super::{Engine, Next, suspension};
+use super::{Engine, Next, operation};
 use crate::decide::events::Event;
 use crate::decide::journal::{Record, Rule};
 use crate::decide::operator::restart::{refusal, unstartable};
@@ -95,11 +95,8 @@ impl Engine {
     /// The answer and the reason, if the request is refused. One whose filters do not match this node is not refused as busy.
     async fn refuse_restart(&self, request: &RestartRequest) -> Option<(RestartAnswer, String)> {
         if self.suspended {
-            let answer = if self.is_parked() {
-                RestartAnswer::StaysOut(suspension::PARKED)
-            } else {
-                RestartAnswer::Busy(suspension::TASK.to_owned())
-            };
+            let answer =
+                if self.is_parked() { RestartAnswer::StaysOut(operation::PARKED) } else { RestartAnswer::Busy(operation::TASK.to_owned()) };
             return Some((answer, self.last_message.clone()));
         }
         // Use the published state: settings are applied after a cycle has observed the server.

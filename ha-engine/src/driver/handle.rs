@@ -201,7 +201,7 @@ pub struct EngineHandle {
     pub(crate) routers: Routers,
     pub(crate) last_reload: watch::Receiver<Option<ReloadError>>,
     pub(crate) supervisor: Option<Arc<dyn Supervisor>>,
-    pub(crate) gate: watch::Sender<super::suspension::Gate>,
+    pub(crate) gate: watch::Sender<super::operation::Gate>,
 }
 
 impl EngineHandle {

@@ -23,6 +23,7 @@ mod fenced;
 pub(crate) mod handle;
 mod jobs;
 mod observe;
+pub(crate) mod operation;
 mod polling;
 mod prober;
 mod publish;
@@ -31,7 +32,6 @@ mod renewal;
 mod rollback;
 mod shutdown;
 mod startup;
-pub(crate) mod suspension;
 mod sync_handoff;
 mod sync_monitor;
 #[cfg(test)]
@@ -209,7 +209,7 @@ pub struct Engine {
     watchdog_failed: bool,
     /// This node is about to stop and must not be a synchronous standby.
     off_duty: bool,
-    gate: watch::Sender<suspension::Gate>,
+    gate: watch::Sender<operation::Gate>,
     /// A cluster operation has suspended the rules.
     suspended: bool,
 }

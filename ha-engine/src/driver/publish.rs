@@ -87,7 +87,7 @@ impl Engine {
                 .job
                 .as_ref()
                 .map(|job| job.name())
-                .or((self.suspended && !self.is_parked()).then_some(super::suspension::TASK))
+                .or((self.suspended && !self.is_parked()).then_some(super::operation::TASK))
                 .map(str::to_owned),
             scheduled_restart: self.state.scheduled_restart().cloned(),
             next_run: self.next_run,

@@ -7,13 +7,13 @@ use dcs_core::Deadline;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
+use super::local::Work;
 use super::next::Attempt;
 use super::runner::{Session, URGENT};
 use super::{Loaded, Operator, plan, transfer, until_cancelled};
 use crate::cancel::Cancel;
-use crate::postgres::cutover::Work;
+use crate::types::operation::request::Request;
 use crate::types::operation::{Operation, Phase, Progress, Restored};
-use crate::types::request::Request;
 use crate::types::server::StopHook;
 
 /// How long the coordinator waits for a standby whose agent responds, besides the time for its transfer.

@@ -10,6 +10,7 @@
 //! the outcome, and then starts, elects and clones as usual.
 
 mod attempts;
+mod local;
 mod next;
 mod plan;
 mod requests;
@@ -31,15 +32,15 @@ use dcs_core::model::{ClusterView, Revision};
 use serde_json::Value;
 use tokio::sync::Notify;
 
+use self::local::{Node, Work};
 use crate::cancel::{Cancel, CancelSource};
 use crate::driver::handle::EngineHandle;
-use crate::driver::suspension::{self, Gate};
+use crate::driver::operation::{Gate, change_gate};
 use crate::postgres::LocalPostgres;
-use crate::postgres::cutover::{Node, Work};
 use crate::settings::{GlobalConfig, OperationSettings};
+pub use crate::types::operation::request::{Assessment, RecoveryTarget, Request};
 use crate::types::operation::{Cutover, Record};
 pub use crate::types::operation::{FORMER_DATA, Operation, Phase};
-pub use crate::types::request::{Assessment, RecoveryTarget, Request};
 
 /// What an [`Operator`] needs from its agent.
 #[async_trait]
@@ -112,7 +113,7 @@ impl Operator {
     /// The message for a marker file that cannot be read. The agent must not start then.
     pub async fn open(engine: EngineHandle, postgres: Arc<LocalPostgres>, host: Arc<dyn Host>) -> Result<Self, String> {
         let node = Node::open(postgres, &host.settings()).await?;
-        suspension::change(&engine.gate, |gate| show_ledger(&node, gate));
+        change_gate(&engine.gate, |gate| show_ledger(&node, gate));
         Ok(Self { engine, node, host, hold: runner::Hold::default(), wake: Notify::new(), stop: CancelSource::new() })
     }
 
@@ -134,7 +135,7 @@ impl Operator {
     }
 
     fn tell_engine(&self, change: impl FnOnce(&mut Gate)) {
-        if suspension::change(&self.engine.gate, change) {
+        if change_gate(&self.engine.gate, change) {
             self.engine.wake();
         }
     }

@@ -7,10 +7,10 @@ use bytes::Bytes;
 use futures::future::join_all;
 use serde_json::{Value, json};
 
+use super::local::Work;
 use super::{Loaded, Operator, Refusal, plan};
-use crate::postgres::cutover::Work;
+use crate::types::operation::request::{Assessment, Request};
 use crate::types::operation::{Operation, Phase};
-use crate::types::request::{Assessment, Request};
 
 /// The time limit of a probe of another agent.
 const PROBE: Duration = Duration::from_secs(5);

@@ -8,11 +8,11 @@ use anyhow::Result;
 use dcs_core::model::{Lsn, ServerState};
 use tokio::time::{Instant, sleep};
 
+use super::local::{Data, Prepared, Work};
 use super::next::{Attempt, Facts, Step, must_settle, next};
 use super::{Loaded, Operator};
 use crate::cancel::{Cancel, CancelSource};
 use crate::decide::journal::{Record, Rule};
-use crate::postgres::cutover::{Data, Prepared, Work};
 use crate::routers::Drained;
 use crate::types::credentials::without_credentials;
 use crate::types::operation::{Operation, Phase};

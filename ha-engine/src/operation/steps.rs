@@ -9,6 +9,7 @@ use dcs_core::{Deadline, InitializeWrite};
 use serde_json::json;
 use tokio::time::sleep;
 
+use super::local::Work;
 use super::next::Step;
 use super::runner::Session;
 use super::{Loaded, Operator, plan, until_cancelled};
@@ -16,7 +17,6 @@ use crate::cancel::Cancel;
 use crate::decide::election::history;
 use crate::decide::slots::published_logical_slots;
 use crate::driver::handle::Snapshot;
-use crate::postgres::cutover::Work;
 use crate::settings::SyncMode;
 use crate::types::observation::Monitor;
 use crate::types::operation::{Fate, Operation, Phase, Progress};
@@ -173,9 +173,8 @@ impl Operator {
 
     async fn adopt(&self, loaded: &Loaded, work: Work<'_>) -> Result<()> {
         self.suspend(work.cancel).await?;
-        let (cutover, was_parked) = (loaded.record.cutover_after(self.node.ledger().applied), self.node.ledger().parked);
+        let cutover = loaded.record.cutover_after(self.node.ledger().applied);
         self.node.adopt(cutover, work).await?;
-        self.node.set_clone_urgent(was_parked);
         self.tell_engine(|gate| (gate.has_new_data, gate.reinitialize) = (true, false));
         self.publish_ledger();
         if cutover.is_some_and(|cutover| cutover.fates.get(self.me()) == Some(&Fate::Installed)) {

@@ -3,12 +3,12 @@ use dcs_core::keys::Key;
 use dcs_core::model::{ClusterView, OperationKey, Revision, SyncRecord};
 use serde_json::{Value, json};
 
+use super::local::{Data, Ledger, Stage};
 use super::next::{Attempt, Facts, Step, next};
 use super::plan;
-use crate::postgres::cutover::{Data, Ledger, Stage};
 use crate::settings::GlobalConfig;
+use crate::types::operation::request::{RecoveryTarget, Request};
 use crate::types::operation::{Cutover, Fate, Identity, Operation, Phase, Progress, Record};
-use crate::types::request::{RecoveryTarget, Request};
 
 const ID: u64 = 100;
 

@@ -11,9 +11,9 @@ use serde_json::json;
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _, AsyncWriteExt as _};
 
+use super::local::digest_of;
 use super::{Loaded, Operator, Refusal, until_cancelled};
 use crate::cancel::Cancel;
-use crate::postgres::cutover::digest_of;
 use crate::types::operation::{Digest, Phase, Progress};
 
 /// The most bytes in one response.

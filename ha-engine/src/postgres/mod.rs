@@ -14,7 +14,6 @@
 //! | `server` | start, stop, crash recovery and applying settings |
 //! | `replication` | following, promotion, synchronous replication and slots |
 //! | `provision` | bootstrap, cloning and roles |
-//! | `cutover` | `pg_upgrade`, restores beside the data, and the exchange of the data directory |
 //! | [`lease_guard`] | the separate process that stops a primary when its lease expires |
 //!
 //! The port makes no HA decisions, and publishes every change of state and role immediately. It holds no lock while it waits for the
@@ -23,21 +22,20 @@
 pub mod lease_guard;
 
 mod archive;
-mod client;
-mod config;
-pub(crate) mod cutover;
-mod datadir;
+pub(crate) mod client;
+pub(crate) mod config;
+pub(crate) mod datadir;
 mod monitor;
 mod port;
-mod preflight;
-mod process;
-mod provision;
+pub(crate) mod preflight;
+pub(crate) mod process;
+pub(crate) mod provision;
 mod replication;
-mod server;
+pub(crate) mod server;
 mod state;
 #[cfg(test)]
-mod testing;
-mod timeline;
+pub(crate) mod testing;
+pub(crate) mod timeline;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -54,9 +52,9 @@ pub use self::client::pipeline;
 pub use self::client::user_query as inquiry;
 pub use self::config::catalog;
 use self::config::files;
-use self::datadir::markers::cutover::Programs;
+use self::datadir::markers::operation::Programs;
 #[doc(hidden)]
-pub use self::datadir::markers::cutover::bin_dir_in_use;
+pub use self::datadir::markers::operation::bin_dir_in_use;
 use self::datadir::wal::Segments;
 use self::datadir::{control, data_dir, volumes};
 pub use self::monitor::inspect as survey;
@@ -68,19 +66,20 @@ pub use self::process::processes::reap_inherited_children;
 pub use self::process::umask;
 use self::server::halt;
 use self::state::{Addresses, CachedState};
+use crate::ports::Postgres as _;
 use crate::settings::{EffectiveSettings, PostgresSettings};
 pub use crate::settings::{cluster_wide, shell_words as words, value};
 use crate::types::server::{CallbackEvent, LocalState, OperationFailed};
 
 /// Timeout for a short read-only program when the caller has no deadline.
-const PROGRAM: Duration = Duration::from_secs(10);
+pub(crate) const PROGRAM: Duration = Duration::from_secs(10);
 
 /// The programs that create or change a data directory.
 const BUILDERS: [&str; 3] = ["initdb", "pg_basebackup", "pg_rewind"];
 
 /// The local PostgreSQL.
 pub struct LocalPostgres {
-    clock: Arc<dyn Clock>,
+    pub(crate) clock: Arc<dyn Clock>,
     state: watch::Sender<LocalState>,
     /// The settings as given, for all roles.
     configured: Mutex<Arc<EffectiveSettings>>,
@@ -141,7 +140,7 @@ impl LocalPostgres {
     }
 
     /// The settings in effect.
-    fn settings(&self) -> Arc<EffectiveSettings> {
+    pub(crate) fn settings(&self) -> Arc<EffectiveSettings> {
         Arc::clone(&locked(&self.settings))
     }
 
@@ -151,12 +150,12 @@ impl LocalPostgres {
     }
 
     /// The data directory.
-    fn data_dir(&self) -> PathBuf {
+    pub(crate) fn data_dir(&self) -> PathBuf {
         self.settings().postgresql.data_dir.clone()
     }
 
     /// The paths of the server's files.
-    fn paths(&self) -> files::Paths {
+    pub(crate) fn paths(&self) -> files::Paths {
         files::Paths::new(&self.settings().postgresql)
     }
 
@@ -166,7 +165,7 @@ impl LocalPostgres {
     }
 
     /// Replaces the configured `bin_dir` from now on, or returns to it.
-    fn use_programs(&self, programs: Option<Programs>) {
+    pub(crate) fn use_programs(&self, programs: Option<Programs>) {
         let directory = programs.as_ref().map_or_else(|| self.cached().configured_bin_dir.clone(), |programs| programs.directory.clone());
         for settings in [&self.configured, &self.settings] {
             Arc::make_mut(&mut *locked(settings)).postgresql.bin_dir.clone_from(&directory);
@@ -183,7 +182,7 @@ impl LocalPostgres {
     }
 
     /// The local server, as the superuser.
-    fn target(&self) -> Target {
+    pub(crate) fn target(&self) -> Target {
         let settings = self.settings();
         let Addresses { sql, port, .. } = self.cached().addresses.clone();
         Target::new(&sql, port, &settings.postgresql.authentication.superuser, &settings.postgresql.database)
@@ -225,7 +224,7 @@ impl LocalPostgres {
     }
 
     /// The postmaster or other process that owns the data directory, if any.
-    async fn postmaster(&self) -> Option<Process> {
+    pub(crate) async fn postmaster(&self) -> Option<Process> {
         let known = self.cached().postmaster.clone();
         if let Some(process) = known
             && process.is_alive()
@@ -261,7 +260,7 @@ impl LocalPostgres {
     }
 
     /// The size of the WAL segments, read from the control file if it is not known.
-    async fn segments(&self) -> Result<Segments, OperationFailed> {
+    pub(crate) async fn segments(&self) -> Result<Segments, OperationFailed> {
         let known = self.cached().segments;
         if let Some(segments) = known {
             return Ok(segments);
@@ -333,12 +332,12 @@ fn program_of(settings: &PostgresSettings, name: &str) -> PathBuf {
 }
 
 /// Locks; a panic elsewhere does not make the value unusable.
-fn locked<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(crate) fn locked<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Runs `work`, which reads or writes files, off the runtime.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     match tokio::task::spawn_blocking(work).await {
         Ok(value) => value,
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
@@ -348,6 +347,50 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
 }
 
 /// `path` as text, for arguments that are made of several parts.
-fn shown(path: &Path) -> String {
+pub(crate) fn shown(path: &Path) -> String {
     path.to_string_lossy().into_owned()
+}
+
+/// What a [cluster operation](crate::operation) needs of the cached state.
+impl LocalPostgres {
+    /// `postgresql.bin_dir`, also while an upgrade's programs replace it.
+    pub(crate) fn configured_bin_dir(&self) -> PathBuf {
+        self.cached().configured_bin_dir.clone()
+    }
+
+    pub(crate) fn set_configured_bin_dir(&self, directory: PathBuf) {
+        self.cached().configured_bin_dir = directory;
+    }
+
+    /// Replaces the values that the server has rejected with the installed ones.
+    pub(crate) fn substitute_rejected(&self, parameters: &mut config::parameters::Parameters) {
+        parameters.substitute(&self.cached().substitutes);
+    }
+
+    /// Makes the next base backup ask for a fast checkpoint, because the cluster may have no standby until it ends.
+    pub(crate) fn set_clone_urgent(&self, is_urgent: bool) {
+        self.cached().is_clone_urgent = is_urgent;
+    }
+
+    /// Clears what is cached about the data directory. A primary keeps its role, and with it its synchronous standbys.
+    pub(crate) async fn forget_data(&self) {
+        self.forget_version();
+        {
+            let mut cached = self.cached();
+            cached.control_file = None;
+            cached.recovery = None;
+            cached.rewind_program = None;
+            cached.postmaster = None;
+            cached.cluster_timeline = None;
+            cached.pinned_timeline = None;
+            cached.copied = false;
+            cached.unread = false;
+            cached.databases.clear();
+        }
+        self.set_state(ServerState::Stopped);
+        match self.role_from_data_directory().await {
+            Role::Primary if self.role() != Role::Primary => self.set_role(Role::Demoted),
+            role => self.set_role(role),
+        }
+    }
 }

@@ -8,7 +8,7 @@ use dcs_core::model::{SystemId, Timeline};
 use super::config::parameters::{Parameters, Substitute};
 use super::config::recovery::Recovery;
 use super::datadir::control::Identity;
-use super::datadir::markers::cutover::Programs;
+use super::datadir::markers::operation::Programs;
 use super::datadir::wal::Segments;
 use super::process::postmaster::Process;
 use crate::types::observation::{DataDir, Upstream};

@@ -13,7 +13,7 @@ mod global;
 mod health;
 mod ignored_slots;
 mod in_code;
-pub(crate) mod operations;
+pub(crate) mod operation;
 mod postgresql;
 pub mod shell_words;
 pub mod value;
@@ -35,7 +35,7 @@ pub use self::global::{GlobalConfig, LeaseGuardMode, StandbyCluster, SyncMode, U
 pub(crate) use self::health::HealthPolicy;
 pub(crate) use self::ignored_slots::is_ignored_slot;
 pub use self::in_code::InCode;
-pub use self::operations::OperationSettings;
+pub use self::operation::OperationSettings;
 pub use self::postgresql::{BinaryNames, PostgresSettings, ReplicaMethod, ServerAddress};
 pub(crate) use self::wal::WalPolicy;
 pub use self::watchdog::{WatchdogDriver, WatchdogMode, WatchdogSettings};

@@ -7,7 +7,6 @@ pub mod observation;
 pub(crate) mod operation;
 pub(crate) mod page_format;
 pub(crate) mod preflight;
-pub(crate) mod request;
 pub(crate) mod restart;
 pub(crate) mod server;
 pub(crate) mod severity;

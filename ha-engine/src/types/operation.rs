@@ -1,13 +1,15 @@
 //! The content of the store's `operation` key. Every change is a compare-and-set, so an operation is either committed or rolled back.
 
+pub(crate) mod request;
+
 use std::collections::BTreeMap;
 use std::fmt;
 
 use dcs_core::model::{ClusterView, OperationKey};
 use serde::{Deserialize, Serialize};
 
+use self::request::{Assessment, Request};
 use super::credentials::without_credentials;
-use super::request::{Assessment, Request};
 
 const FORMAT: u32 = 1;
 

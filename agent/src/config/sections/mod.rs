@@ -4,7 +4,7 @@ pub(super) mod address;
 pub(super) mod bootstrap;
 pub(super) mod ctl;
 pub(super) mod log;
-pub(super) mod operations;
+pub(super) mod operation;
 pub(super) mod postgresql;
 pub(super) mod rest_api;
 pub(super) mod router;

@@ -8,11 +8,11 @@ use super::{Command, Extras, Job, Request};
 use crate::console::failure::Failure;
 use crate::control::{OperationRequest, RecoveryTarget};
 use crate::ctl::commands::{
-    check, cluster_role, cutover, dsn, edit_config, failover, flush, history, list, pause, query, reinit, reload, remove, restart,
+    check, cluster_role, dsn, edit_config, failover, flush, history, list, operation, pause, query, reinit, reload, remove, restart,
     show_config, switchover, upgrade_agent, version, why,
 };
 use crate::ctl::render::output::Format;
-use crate::ctl::syntax::cutover::{TypedCutover, TypedRestore, TypedUpgradePostgres};
+use crate::ctl::syntax::operation::{TypedOperation, TypedRestore, TypedUpgradePostgres};
 use crate::ctl::syntax::{
     OnClusters, OptionalCluster, RequiredCluster, Typed, TypedCommand, TypedDemoteCluster, TypedEditConfig, TypedFlush, TypedFormat,
     TypedPause, TypedQuery, TypedRestart, TypedUpgradeAgent, Watch, usage,
@@ -183,12 +183,12 @@ impl OnClusters {
     }
 }
 
-impl TypedCutover {
+impl TypedOperation {
     /// `required` names the options that make a `request`.
     fn job(self, program: &str, is_restore: bool, request: Option<OperationRequest>, required: &str) -> Result<Job, Failure> {
         let (target, is_complete) = (Target { cluster: Some(self.cluster), ..Target::default() }, request.is_some() || self.abort);
         let request = request.filter(|_| !self.abort);
-        let job = Job::Cutover(cutover::Options { target, is_restore, request, check: self.check, force: self.force.force });
+        let job = Job::Operation(operation::Options { target, is_restore, request, check: self.check, force: self.force.force });
         if is_complete { Ok(job) } else { Err(usage::of_command(program, job.name(), format!("Missing option {required}."))) }
     }
 }

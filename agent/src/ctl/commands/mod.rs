@@ -2,7 +2,6 @@
 
 pub(crate) mod check;
 pub mod cluster_role;
-pub(crate) mod cutover;
 pub mod dsn;
 pub mod edit_config;
 pub mod failover;
@@ -10,6 +9,7 @@ pub mod flush;
 mod handover;
 pub mod history;
 pub mod list;
+pub(crate) mod operation;
 pub mod pause;
 pub mod query;
 #[cfg(feature = "raft")]
@@ -33,7 +33,7 @@ use tokio::time::{Instant, sleep_until};
 use super::context::Context;
 use crate::console::failure::Failure;
 use crate::control::Error;
-use crate::control::operations::Wait;
+use crate::control::session::Wait;
 
 /// Waits until a round that began at `started` is over.
 async fn next_round(started: Instant, every: Duration) {

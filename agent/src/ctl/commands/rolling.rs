@@ -3,7 +3,7 @@
 use super::restart::Options;
 use crate::console::failure::Failure;
 use crate::control::members::version_number;
-use crate::control::operations::Operations;
+use crate::control::session::Session;
 use crate::control::{Error, ErrorKind, Restart, Step, rolling};
 use crate::ctl::context::Context;
 
@@ -23,7 +23,7 @@ pub(crate) async fn run(context: &mut Context, options: Options) -> Result<(), F
     let mut unprinted = None;
     let progress =
         |step: Step| print(step.to_string()).map_err(|failure| Error::new(ErrorKind::Failed, unprinted.insert(failure).to_string()));
-    let outcome = Operations { cluster: &cluster, agents: &**agents, limit: None }.rolling_restart(view, restart, progress).await;
+    let outcome = Session { cluster: &cluster, agents: &**agents, limit: None }.rolling_restart(view, restart, progress).await;
     unprinted.map_or(Ok(()), Err)?;
     let leader =
         outcome.map_err(|reason| Failure::error(format!("the rolling restart stopped: {reason}. Correct that and run it again")))?;

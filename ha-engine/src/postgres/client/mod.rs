@@ -1,7 +1,7 @@
 //! Connections to PostgreSQL over the SQL and replication protocols.
 
-pub(super) mod connection;
-pub(super) mod conninfo;
+pub(crate) mod connection;
+pub(crate) mod conninfo;
 pub(super) mod libpq_env;
 mod login;
 pub mod pipeline;

@@ -1,12 +1,12 @@
 //! PostgreSQL's configuration: parameters, recovery settings and the files that hold them.
 
 pub mod catalog;
-pub(super) mod files;
+pub(crate) mod files;
 pub(super) mod gucs;
 pub(super) mod hba;
 pub(super) mod local_address;
-pub(super) mod parameters;
+pub(crate) mod parameters;
 pub(super) mod recovery;
 pub(super) mod reload;
-pub(super) mod render;
+pub(crate) mod render;
 pub(super) mod report;

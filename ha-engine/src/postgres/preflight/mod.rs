@@ -1,7 +1,7 @@
 //! Asks PostgreSQL and the operating system whether this server would start, could be promoted, and would serve its clients.
 
 mod catalogs;
-pub(super) mod debian;
+pub(crate) mod debian;
 mod host;
 mod programs;
 pub(super) mod trial;
@@ -14,8 +14,8 @@ use std::sync::Arc;
 use dcs_core::Deadline;
 use dcs_core::model::{Role, ServerState};
 
-pub(super) use self::catalogs::LIBRARIES;
-pub(super) use self::programs::why_unusable;
+pub(crate) use self::catalogs::LIBRARIES;
+pub(crate) use self::programs::why_unusable;
 use self::trial::{Failure, Trial};
 use super::config::files::Paths;
 use super::config::parameters::{self, Parameters, SyncNames};
@@ -56,7 +56,7 @@ impl LocalPostgres {
     }
 
     /// Tries this node's files, `parameters` and `libraries` with the `postgres` of another version, whose `initdb` has made `data`.
-    pub(super) async fn try_version(
+    pub(crate) async fn try_version(
         &self,
         postgres: PathBuf,
         parameters: &Parameters,

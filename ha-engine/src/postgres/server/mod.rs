@@ -6,4 +6,4 @@ pub(super) mod orphans;
 pub(super) mod single_user;
 pub(super) mod start;
 pub(super) mod stop;
-pub(super) mod write_config;
+pub(crate) mod write_config;

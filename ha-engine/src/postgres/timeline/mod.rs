@@ -2,10 +2,10 @@
 
 pub(super) mod collision;
 pub(super) mod divergence;
-pub(super) mod history;
+pub(crate) mod history;
 pub(super) mod keep_wal;
-pub(super) mod lineage;
+pub(crate) mod lineage;
 pub(super) mod rewind;
 pub(super) mod skipped_timelines;
 mod target;
-pub(super) mod waldump;
+pub(crate) mod waldump;

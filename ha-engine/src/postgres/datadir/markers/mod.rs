@@ -3,7 +3,7 @@
 //! Only this module names, writes and removes them. Each submodule decides when its marker is stale.
 
 pub(crate) mod bootstrap;
-pub(crate) mod cutover;
+pub(crate) mod operation;
 pub(crate) mod promotion;
 pub(crate) mod rewind;
 pub(crate) mod store;

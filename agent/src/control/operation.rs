@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::error::{Error, ErrorKind};
-use super::operations::{Operations, Wait, leader_first};
+use super::session::{Session, Wait, leader_first};
 use crate::format::status_json::config_of;
 
 /// The time limit of a request that only reads or writes the record.
@@ -28,7 +28,7 @@ const SLOWEST_PROGRESS: Duration = Duration::from_secs(30);
 /// Receives the operation at each change of its phase.
 pub(crate) type Observer<'a> = &'a mut (dyn FnMut(&Operation) + Send);
 
-impl Operations<'_> {
+impl Session<'_> {
     /// The cluster, and its current or last operation.
     pub(crate) async fn operation(self) -> Result<(ClusterView, Option<Operation>), Error> {
         let loaded = self.cluster.dcs.load_with_operation(self.cluster.deadline()).await;

@@ -53,7 +53,7 @@ impl Gate {
 }
 
 /// Changes `gate`, and notifies the other side of a difference.
-pub(crate) fn change(gate: &watch::Sender<Gate>, change: impl FnOnce(&mut Gate)) -> bool {
+pub(crate) fn change_gate(gate: &watch::Sender<Gate>, change: impl FnOnce(&mut Gate)) -> bool {
     gate.send_if_modified(|gate| {
         let before = gate.clone();
         change(gate);
@@ -71,7 +71,7 @@ impl Engine {
 
     fn take_record(&mut self, key: &OperationKey, view: &ClusterView) {
         // No operation can advance on an unreadable record, so it must not stop failovers.
-        change(&self.gate, |gate| gate.record = Record::read(key, view).unwrap_or_default());
+        change_gate(&self.gate, |gate| gate.record = Record::read(key, view).unwrap_or_default());
         self.is_suspended();
     }
 
@@ -98,7 +98,7 @@ impl Engine {
         if !self.is_parked() || self.gate.borrow().record.active().is_some() {
             return Some(format!("{TASK} already in progress"));
         }
-        change(&self.gate, |gate| gate.reinitialize = true);
+        change_gate(&self.gate, |gate| gate.reinitialize = true);
         None
     }
 
@@ -117,7 +117,7 @@ impl Engine {
         }
         self.fence_suspended(leads).await;
         let (is_idle, mut has_new_data) = (self.job.is_none() && self.applying.is_none(), false);
-        change(&self.gate, |gate| {
+        change_gate(&self.gate, |gate| {
             self.suspended = gate.suspends();
             gate.is_granted = self.suspended && is_idle;
             if !self.suspended {

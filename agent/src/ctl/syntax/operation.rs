@@ -5,7 +5,7 @@ use clap::{ArgGroup, Args};
 use super::Force;
 
 #[derive(Debug, Args)]
-pub(crate) struct TypedCutover {
+pub(crate) struct TypedOperation {
     /// The cluster
     #[arg(value_name = "CLUSTER_NAME")]
     pub(crate) cluster: String,
@@ -31,7 +31,7 @@ pub(crate) struct TypedUpgradePostgres {
     #[arg(long, conflicts_with_all = ["to", "keep"])]
     pub(crate) go_back: bool,
     #[command(flatten)]
-    pub(crate) common: TypedCutover,
+    pub(crate) common: TypedOperation,
 }
 
 #[derive(Debug, Args)]
@@ -47,5 +47,5 @@ pub(crate) struct TypedRestore {
     #[arg(long, value_name = "NAME")]
     pub(crate) to_name: Option<String>,
     #[command(flatten)]
-    pub(crate) common: TypedCutover,
+    pub(crate) common: TypedOperation,
 }

@@ -6,9 +6,9 @@ use dcs_core::codec::{ScheduleError, parse_schedule};
 use dcs_core::model::Lsn;
 use serde::{Deserialize, Serialize};
 
-use super::credentials::without_credentials;
-use super::page_format::PageFormat;
-use super::zoned_time;
+use crate::types::credentials::without_credentials;
+use crate::types::page_format::PageFormat;
+use crate::types::zoned_time;
 
 /// PostgreSQL's limit for the name of a restore point, in bytes.
 const LONGEST_NAME: usize = 63;

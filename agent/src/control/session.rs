@@ -1,4 +1,4 @@
-//! What every operation needs: the cluster's store, its agents, and a way to wait.
+//! What every request to a cluster needs: the cluster's store, its agents, and a way to wait.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -72,14 +72,14 @@ impl Cluster {
 
 /// The operations on one cluster. Each module of `control` adds its own.
 #[derive(Clone, Copy)]
-pub(crate) struct Operations<'a> {
+pub(crate) struct Session<'a> {
     pub(crate) cluster: &'a Cluster,
     pub(crate) agents: &'a dyn Agents,
     /// The limit of one request or wait. `None` lets a request take any time, as `patronictl` does.
     pub(crate) limit: Option<Duration>,
 }
 
-impl Operations<'_> {
+impl Session<'_> {
     /// Sends a request to the member's agent. An error status is an error.
     pub(super) async fn send(self, member: &Member, method: Method, endpoint: &str, body: Option<&Value>) -> Result<Answer, Error> {
         let (url, limit) = (agents::url(member, Some(endpoint))?, self.limit.unwrap_or(Duration::MAX));

@@ -5,7 +5,7 @@ use std::sync::{Mutex, PoisonError};
 
 use crate::console::failure::Failure;
 use crate::console::prompt::Console;
-use crate::control::operations::Operations;
+use crate::control::session::Session;
 use crate::control::{Assessment, Error, ErrorKind, Operation, OperationRequest, Phase};
 use crate::ctl::context::Context;
 use crate::ctl::target::Target;
@@ -27,14 +27,14 @@ pub(crate) async fn run(context: &mut Context, options: Options) -> Result<(), F
     let request = options.request.map(OperationRequest::normalized).transpose().map_err(Failure::error)?;
     let cluster = context.open_one(&options.target).await?;
     let Context { console, time, agents, .. } = context;
-    let operations = Operations { cluster: &cluster, agents: &**agents, limit: None };
-    let Some(request) = request else { return abort(operations, console, options.is_restore).await };
-    if let Some(state) = already_upgraded(operations, &request).await? {
+    let session = Session { cluster: &cluster, agents: &**agents, limit: None };
+    let Some(request) = request else { return abort(session, console, options.is_restore).await };
+    if let Some(state) = already_upgraded(session, &request).await? {
         return console.line(format!("Cluster {} already runs PostgreSQL {state}", cluster.name));
     }
     if options.check {
         console.line(format!("Checking the {request} on every member"))?;
-        let found = Output::new(console, time).during(operations, operations.check_operation(&request)).await?;
+        let found = Output::new(console, time).during(session, session.check_operation(&request)).await?;
         print(console, &found)?;
         return match found.problems.is_empty() {
             true => console.line("The checks have passed; nothing was changed"),
@@ -42,7 +42,7 @@ pub(crate) async fn run(context: &mut Context, options: Options) -> Result<(), F
         };
     }
     let output = Output::new(console, time);
-    let prepared = output.during(operations, operations.prepare_operation(&request, &mut |operation| output.line(operation))).await?;
+    let prepared = output.during(session, session.prepare_operation(&request, &mut |operation| output.line(operation))).await?;
     let has_finished_earlier = prepared.phase == Phase::Done;
     if has_finished_earlier {
         console.line(format!("The {request} finished earlier, {}; waiting for its members", prepared.when_ended()))?;
@@ -53,12 +53,12 @@ pub(crate) async fn run(context: &mut Context, options: Options) -> Result<(), F
     if prepared.phase == Phase::Ready && !options.force {
         let waits = |_| Failure::error(format!("the {request} still waits for confirmation; run the command again, or with --abort"));
         if !console.confirm(&question).await.map_err(waits)? {
-            operations.abort_operation(&prepared).await.map_err(failure)?;
+            session.abort_operation(&prepared).await.map_err(failure)?;
             return Err(Failure::error(format!("Aborted the {request}")));
         }
     }
     let output = Output::new(console, time);
-    let done = output.during(operations, operations.complete_operation(&prepared, &mut |operation| output.line(operation))).await?;
+    let done = output.during(session, session.complete_operation(&prepared, &mut |operation| output.line(operation))).await?;
     for note in done.assessment.notes.iter().filter(|note| has_finished_earlier || !prepared.assessment.notes.contains(note)) {
         console.line(format!("Note: {note}"))?;
     }
@@ -70,11 +70,11 @@ pub(crate) async fn run(context: &mut Context, options: Options) -> Result<(), F
 }
 
 /// The requested version and the time of its upgrade, if the cluster runs it and there is nothing to resume.
-async fn already_upgraded(operations: Operations<'_>, request: &OperationRequest) -> Result<Option<String>, Failure> {
-    let (view, last) = operations.operation().await?;
+async fn already_upgraded(session: Session<'_>, request: &OperationRequest) -> Result<Option<String>, Failure> {
+    let (view, last) = session.operation().await?;
     let is_open = last.as_ref().is_some_and(|last| !last.phase.has_ended() || (last.request == *request && !last.acknowledged));
     let (OperationRequest::Upgrade { to, .. }, Some(leader), false) = (request, view.leader_member(), is_open) else { return Ok(None) };
-    let version = operations.status(leader).await.ok().and_then(|status| Status(&status).server_version());
+    let version = session.status(leader).await.ok().and_then(|status| Status(&status).server_version());
     if version.is_none_or(|version| version / 10_000 != u64::from(*to)) {
         return Ok(None);
     }
@@ -82,11 +82,11 @@ async fn already_upgraded(operations: Operations<'_>, request: &OperationRequest
     Ok(Some(format!("{to}{}", upgrade.map(|last| format!("; the upgrade finished earlier, {}", last.when_ended())).unwrap_or_default())))
 }
 
-async fn abort(operations: Operations<'_>, console: &mut Console, is_restore: bool) -> Result<(), Failure> {
+async fn abort(session: Session<'_>, console: &mut Console, is_restore: bool) -> Result<(), Failure> {
     let is_ours = |last: &Operation| matches!(last.request, OperationRequest::Restore { .. }) == is_restore;
     let kind = if is_restore { "restore" } else { "upgrade" };
-    let last = operations.operation().await?.1.filter(is_ours).ok_or_else(|| Failure::error(format!("no {kind} is in progress")))?;
-    operations.abort_operation(&last).await.map_err(failure)?;
+    let last = session.operation().await?.1.filter(is_ours).ok_or_else(|| Failure::error(format!("no {kind} is in progress")))?;
+    session.abort_operation(&last).await.map_err(failure)?;
     let earlier = if last.phase == Phase::RolledBack { format!("; that happened earlier, {}", last.when_ended()) } else { String::new() };
     console.line(format!("Success: the {} is rolled back{earlier}", last.request))
 }
@@ -107,11 +107,11 @@ impl<'a> Output<'a> {
         let _ = self.console.lock().unwrap_or_else(PoisonError::into_inner).line(format!("{} {text}", self.time.seconds()));
     }
 
-    async fn during<T>(&self, operations: Operations<'_>, work: impl Future<Output = Result<T, Error>>) -> Result<T, Failure> {
+    async fn during<T>(&self, session: Session<'_>, work: impl Future<Output = Result<T, Error>>) -> Result<T, Failure> {
         let report = |text: &str| self.line(format!("  {text}"));
         tokio::select! {
             done = work => done.map_err(failure),
-            never = operations.follow_progress(&report) => never,
+            never = session.follow_progress(&report) => never,
         }
     }
 }

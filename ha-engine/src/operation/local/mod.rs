@@ -29,23 +29,23 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use anyhow::{Context as _, Result, ensure};
-use dcs_core::model::{Role, ServerState, Timeline};
+use dcs_core::model::Timeline;
 
 pub(crate) use self::bundle::digest_of;
 use self::installation::Installation;
 use self::progress::Progress;
 use self::swap::Places;
 pub(crate) use self::upgrade::Prepared;
-use super::datadir::markers::cutover::Programs;
-pub(crate) use super::datadir::markers::cutover::{Ledger, Outcome, Stage};
-use super::datadir::{data_dir, volumes};
-use super::preflight::debian;
-use super::{LocalPostgres, blocking, locked};
 use crate::cancel::Cancel;
 use crate::ports::Postgres as _;
+use crate::postgres::datadir::markers::operation::Programs;
+pub(crate) use crate::postgres::datadir::markers::operation::{Ledger, Outcome, Stage};
+use crate::postgres::datadir::{data_dir, volumes};
+use crate::postgres::preflight::debian;
+use crate::postgres::{LocalPostgres, blocking, locked};
 use crate::settings::OperationSettings;
+use crate::types::operation::request::{Assessment, Request};
 use crate::types::operation::{Cutover, Identity};
-use crate::types::request::{Assessment, Request};
 
 /// The settings and the cancellation of one step.
 #[derive(Clone, Copy, Debug)]
@@ -78,7 +78,7 @@ impl Node {
     /// Reads the ledger, and has `postgres` use the programs of the last upgrade.
     pub(crate) async fn open(postgres: Arc<LocalPostgres>, settings: &OperationSettings) -> Result<Self, String> {
         let (data_dir, configured) = (postgres.data_dir(), postgres.settings().postgresql.bin_dir.clone());
-        postgres.cached().configured_bin_dir.clone_from(&configured);
+        postgres.set_configured_bin_dir(configured.clone());
         let read = move || Ledger::read(&data_dir).map(|ledger| (ledger.programs_for(&data_dir, &configured), ledger));
         let (programs, ledger) = blocking(read).await?;
         let moved = |old: Programs| Programs { directory: settings.bin_dirs.get(&old.major).cloned().unwrap_or(old.directory), ..old };
@@ -100,7 +100,7 @@ impl Node {
 
     /// `postgresql.bin_dir`.
     fn configured(&self) -> PathBuf {
-        self.postgres.cached().configured_bin_dir.clone()
+        self.postgres.configured_bin_dir()
     }
 
     pub(crate) fn ledger(&self) -> Ledger {
@@ -360,7 +360,7 @@ impl Node {
                 swap::reverse(&stage.moves)
             })
             .await?;
-            self.forget_data().await;
+            self.postgres.forget_data().await;
         }
         if let Some((from, to)) = stage.versions.filter(|_| stage.hook_ran)
             && self.stopped_at(work).await.is_ok_and(|own| Some(&*own.system_id) == system_id)
@@ -378,6 +378,7 @@ impl Node {
 
     /// Records that the data directory reflects `cutover`, and switches to its programs. From here on nothing is undone.
     pub(crate) async fn adopt(&self, cutover: Option<&Cutover>, work: Work<'_>) -> Result<()> {
+        let was_parked = self.ledger().parked;
         let mut next = Ledger { parked: false, ..self.ledger() };
         if let Some(&Cutover { id, data: Identity { major, .. }, .. }) = cutover {
             (next.applied, next.programs) = (id, None);
@@ -387,9 +388,10 @@ impl Node {
         }
         next.stage.iter_mut().for_each(|stage| (stage.moves, stage.outcome) = (Vec::new(), Outcome::Committed));
         self.change(|ledger| ledger.clone_from(&next)).await?;
+        self.postgres.set_clone_urgent(was_parked);
         self.postgres.use_programs(next.programs.filter(|programs| programs.configured == self.configured()));
         if self.postgres.postmaster().await.is_none() {
-            self.forget_data().await;
+            self.postgres.forget_data().await;
         }
         if let Some(cutover) = cutover.filter(|cutover| cutover.data.major > cutover.former_major) {
             self.unregister_from_debian(cutover.data.major).await;
@@ -410,28 +412,6 @@ impl Node {
             }
         };
         blocking(unregister).await;
-    }
-
-    /// Makes the next base backup ask for a fast checkpoint, because the cluster may have no standby until it ends.
-    pub(crate) fn set_clone_urgent(&self, is_urgent: bool) {
-        self.postgres.cached().is_clone_urgent = is_urgent;
-    }
-
-    /// Makes the port look at the data directory afresh. A primary keeps its role, and with it its synchronous standbys.
-    async fn forget_data(&self) {
-        let postgres = &self.postgres;
-        postgres.forget_version();
-        {
-            let mut cached = postgres.cached();
-            (cached.control_file, cached.recovery, cached.rewind_program, cached.postmaster) = (None, None, None, None);
-            (cached.cluster_timeline, cached.pinned_timeline, cached.copied, cached.unread) = (None, None, false, false);
-            cached.databases.clear();
-        }
-        postgres.set_state(ServerState::Stopped);
-        match postgres.role_from_data_directory().await {
-            Role::Primary if postgres.role() != Role::Primary => postgres.set_role(Role::Demoted),
-            role => postgres.set_role(role),
-        }
     }
 
     /// Ends the stage: completes committed renames, and removes the temporary files.

@@ -7,7 +7,7 @@ use super::login::{Login, text};
 use super::output::listing;
 use crate::postgres::LocalPostgres;
 use crate::postgres::client::connection::text_array;
-use crate::types::request::Assessment;
+use crate::types::operation::request::Assessment;
 use crate::types::wal::ARCHIVE_SLOT;
 
 const ORIGIN: &str = "SELECT rolname, rolcanlogin, pg_encoding_to_char(encoding), datcollate, datctype, \

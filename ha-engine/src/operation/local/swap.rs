@@ -14,7 +14,7 @@ use anyhow::{Context as _, Result, ensure};
 
 use super::tree::{self, entries};
 use crate::postgres::datadir::layout::{beside, without_trailing_slash};
-use crate::postgres::datadir::markers::cutover::{Move, Outcome, Stage};
+use crate::postgres::datadir::markers::operation::{Move, Outcome, Stage};
 use crate::postgres::datadir::{data_dir, volumes, wal};
 
 const NEW: &str = "quorate.new";

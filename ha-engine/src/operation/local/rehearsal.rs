@@ -20,7 +20,7 @@ use crate::postgres::client::conninfo;
 use crate::postgres::config::parameters::{self, MAX_LOCKS};
 use crate::postgres::preflight::{LIBRARIES, debian, why_unusable};
 use crate::postgres::{blocking, locked};
-use crate::types::request::Assessment;
+use crate::types::operation::request::Assessment;
 
 /// What the hold takes besides `pg_upgrade` and the transfer of its files.
 const STOP_AND_START: Duration = Duration::from_secs(2);

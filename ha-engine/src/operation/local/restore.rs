@@ -24,7 +24,7 @@ use crate::settings::Credentials;
 use crate::types::diagnosis::Space;
 use crate::types::observation::Monitor;
 use crate::types::operation::Restored;
-use crate::types::request::{Assessment, RecoveryTarget};
+use crate::types::operation::request::{Assessment, RecoveryTarget};
 
 const MIB: u64 = 1 << 20;
 

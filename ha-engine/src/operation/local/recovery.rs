@@ -25,8 +25,8 @@ use crate::postgres::process::runner::Program;
 use crate::postgres::timeline::lineage::Lineage;
 use crate::postgres::timeline::{history, waldump};
 use crate::postgres::{LocalPostgres, blocking, shown};
-use crate::settings::operations::fill;
-use crate::types::request::RecoveryTarget;
+use crate::settings::operation::fill;
+use crate::types::operation::request::RecoveryTarget;
 use crate::types::server::ControlData;
 
 /// PostgreSQL's errors for a target after the end of the WAL, and for one before the end of the backup.

@@ -57,7 +57,7 @@ impl Server {
     pub(super) async fn configure(postgres: &LocalPostgres, scratch: &Scratch, programs: &Installation, data: &Path) -> Result<Self> {
         let settings = postgres.settings();
         let mut configured = parameters::assemble(&settings, Some(programs.version), &SyncNames::of_standby(&settings)).parameters;
-        configured.substitute(&postgres.cached().substitutes);
+        postgres.substitute_rejected(&mut configured);
         let described = described_by(programs, scratch).await?;
         let accepted: Parameters = parameters::validate(programs.version, &configured, &described).kept.into_iter().collect();
         let ignored = configured.iter().filter(|(name, _)| !accepted.contains(name)).map(|(name, _)| name.to_owned()).collect();
