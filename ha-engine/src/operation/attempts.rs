@@ -7,7 +7,7 @@ use dcs_core::Deadline;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
-use super::local::Work;
+use super::disk::Work;
 use super::next::Attempt;
 use super::runner::{Session, URGENT};
 use super::{Loaded, Operator, plan, transfer, until_cancelled};
@@ -33,7 +33,7 @@ impl Operator {
         let operation = loaded.operation()?;
         match attempt {
             Attempt::Prepare => self.prepare(loaded, work).await,
-            Attempt::Begin => self.begin(session, operation, work).await,
+            Attempt::Begin => self.begin(operation, work).await,
             Attempt::Drain => {
                 until_cancelled(work.cancel, self.engine.postgres.flush_buffers(Some(RESTARTPOINT))).await?;
                 self.suspend(work.cancel).await?;
@@ -44,8 +44,8 @@ impl Operator {
             Attempt::StopStandby => self.stop_standby(session, operation, work).await,
             Attempt::Convert => {
                 self.suspend(work.cancel).await?;
-                let (prepared, shutdown) = session.conversion.as_ref().zip(operation.shutdown.as_ref()).context("nothing is prepared")?;
-                let converted = self.node.convert(prepared, shutdown, work.cancel).await?;
+                let shutdown = operation.shutdown.as_ref().context("the record has no shutdown position")?;
+                let converted = self.disk.convert(shutdown, work.cancel).await?;
                 let publish = |operation: &mut Operation| {
                     operation.bundle = Some(converted.bundle.clone());
                     converted.note.iter().for_each(|note| operation.note(note));
@@ -60,15 +60,15 @@ impl Operator {
                 };
                 self.suspend(work.cancel).await?;
                 self.fetch(loaded, &session.token, bundle, work.cancel).await?;
-                self.node.link(shutdown, *to, bundle.clone(), work).await?;
-                self.node.install().await?;
+                self.disk.link(shutdown, *to, bundle.clone(), work).await?;
+                self.disk.install().await?;
                 self.report(operation, Progress::Linked, work).await
             }
             Attempt::Install => {
                 self.suspend(work.cancel).await?;
-                self.node.install().await?;
+                self.disk.install().await?;
                 match (&operation.request, &operation.shutdown) {
-                    (Request::Upgrade { to, .. }, Some(shutdown)) => self.node.switch_archive(shutdown.major, *to, work).await,
+                    (Request::Upgrade { to, .. }, Some(shutdown)) => self.disk.switch_archive(shutdown.major, *to, work).await,
                     _ => Ok(()),
                 }
             }
@@ -88,14 +88,14 @@ impl Operator {
             match &operation.request {
                 Request::Restore { target } if self.me() == operation.coordinator => {
                     let later = target.instant().and_then(|time| loaded.record.cutover.as_ref()?.restore_after(time.as_millisecond()));
-                    found.notes.extend(self.node.restore(operation.id, target, later, work).await?);
+                    found.notes.extend(self.disk.restore(operation.id, target, later, work).await?);
                 }
-                _ => self.node.begin(operation.id).await?,
+                _ => self.disk.begin(operation.id).await?,
             }
         }
         ensure!(found.problems.is_empty(), "{}", found.problems.join("; and "));
         if !(operation.request.is_upgrade() || operation.request.goes_back() && self.me() == operation.coordinator) {
-            let former = self.node.former(operation.id).await;
+            let former = self.disk.former(operation.id).await;
             found.notes.push(format!("{} keeps its former data in {} until you remove them", self.me(), former.display()));
         }
         let report = |operation: &mut Operation| {
@@ -110,9 +110,9 @@ impl Operator {
     }
 
     /// Does what needs no outage. The confirmation may have come long after the checks.
-    async fn begin(&self, session: &mut Session, operation: &Operation, work: Work<'_>) -> Result<()> {
+    async fn begin(&self, operation: &Operation, work: Work<'_>) -> Result<()> {
         if let Request::Upgrade { to, .. } = operation.request {
-            session.conversion = Some(self.node.prepare_conversion(operation.id, to, work).await?);
+            self.disk.prepare_conversion(operation.id, to, work).await?;
         }
         until_cancelled(work.cancel, self.engine.postgres.flush_buffers(None)).await?;
         self.check_again(operation).await?;
@@ -134,16 +134,13 @@ impl Operator {
         ensure!(self.engine.primary_lease().is_some(), "it is no longer the primary");
         self.drain().await;
         session.held_since = Some(Instant::now());
-        let has_run_hook = match &mut session.conversion {
-            Some(prepared) => self.node.await_consumers(prepared).await?,
-            None => false,
-        };
+        let has_run_hook = self.disk.await_consumers().await?;
         // A shutdown that has begun must be completed.
         let (hook, cancel) = if has_run_hook { (StopHook::Skip, &Cancel::never()) } else { (StopHook::Run, work.cancel) };
         self.stop_postgres(hook, cancel).await?;
-        let shutdown = self.node.stopped_at(work).await?;
+        let shutdown = self.disk.stopped_at(work).await?;
         if !operation.request.is_upgrade() {
-            session.final_record = self.node.final_record().await;
+            session.final_record = self.disk.final_record().await;
         }
         let next = if operation.request.is_upgrade() { Phase::Converting } else { Phase::Installing };
         self.advance(operation, next, work, |operation| operation.shutdown = Some(shutdown.clone())).await
@@ -152,17 +149,17 @@ impl Operator {
     async fn stop_standby(&self, session: &mut Session, operation: &Operation, work: Work<'_>) -> Result<()> {
         self.suspend(work.cancel).await?;
         // The previous agent may have begun to link.
-        if self.node.ledger().bars_start() {
-            self.node.undo(None, work).await?;
+        if self.disk.ledger().bars_start() {
+            self.disk.undo(None, work).await?;
         }
-        self.node.begin(operation.id).await?;
+        self.disk.begin(operation.id).await?;
         let shutdown = operation.shutdown.as_ref().filter(|_| operation.request.is_upgrade());
         if let Some(shutdown) = shutdown {
-            self.node.await_replay(shutdown, work.cancel).await;
+            self.disk.await_replay(shutdown, work.cancel).await;
         }
         self.stop_postgres(StopHook::Run, work.cancel).await?;
         if let Some(shutdown) = shutdown
-            && let Err(error) = self.node.verify_stop(shutdown, work).await
+            && let Err(error) = self.disk.verify_stop(shutdown, work).await
         {
             return self.report(operation, Progress::Behind(format!("{error:#}")), work).await;
         }
@@ -171,11 +168,13 @@ impl Operator {
     }
 
     async fn commit(&self, session: &Session, operation: &Operation, work: Work<'_>) -> Result<()> {
-        let data = self.node.stopped_at(work).await?;
+        let data = self.disk.stopped_at(work).await?;
         if let Some(shutdown) = &operation.shutdown {
             let is_distinct = data.system_id != shutdown.system_id || data.timeline > shutdown.timeline;
             ensure!(is_distinct, "the cluster has begun timeline {} since the restore", shutdown.timeline);
-            self.node.verify_tables().await?;
+            if let Some(changes) = self.disk.changed_tables().await? {
+                bail!(changes);
+            }
             let transfer = Duration::from_secs(operation.bundle.as_ref().map_or(0, |bundle| bundle.bytes / SLOWEST));
             let is_done = |name: &str, progress: &Progress| match progress {
                 Progress::Stopped(_) => !operation.links(name),
@@ -185,7 +184,7 @@ impl Operator {
         } else {
             self.check_again(operation).await?;
         }
-        let switch = self.node.switch_points(data.timeline).await.and_then(|mut points| points.pop());
+        let switch = self.disk.switch_points(data.timeline).await.and_then(|mut points| points.pop());
         let commit = |Loaded { view, record, .. }: &mut Loaded| {
             let Some(stored) = record.operation.as_mut().filter(|stored| (stored.id, stored.phase) == (operation.id, operation.phase))
             else {

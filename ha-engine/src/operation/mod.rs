@@ -10,11 +10,15 @@
 //! the outcome, and then starts, elects and clones as usual.
 
 mod attempts;
+mod disk;
 mod local;
 mod next;
 mod plan;
 mod requests;
 mod runner;
+#[cfg(feature = "simulation")]
+#[doc(hidden)]
+pub mod simulation;
 mod steps;
 #[cfg(test)]
 mod tests;
@@ -32,7 +36,8 @@ use dcs_core::model::{ClusterView, Revision};
 use serde_json::Value;
 use tokio::sync::Notify;
 
-use self::local::{Node, Work};
+use self::disk::{Disk, Work};
+use self::local::Node;
 use crate::cancel::{Cancel, CancelSource};
 use crate::driver::handle::EngineHandle;
 use crate::driver::operation::{Gate, change_gate};
@@ -80,7 +85,7 @@ impl From<anyhow::Error> for Refusal {
 #[derive(Debug)]
 pub struct Operator {
     engine: EngineHandle,
-    node: Node,
+    disk: Box<dyn Disk>,
     host: Arc<dyn Host>,
     hold: runner::Hold,
     wake: Notify,
@@ -113,8 +118,12 @@ impl Operator {
     /// The message for a marker file that cannot be read. The agent must not start then.
     pub async fn open(engine: EngineHandle, postgres: Arc<LocalPostgres>, host: Arc<dyn Host>) -> Result<Self, String> {
         let node = Node::open(postgres, &host.settings()).await?;
-        change_gate(&engine.gate, |gate| show_ledger(&node, gate));
-        Ok(Self { engine, node, host, hold: runner::Hold::default(), wake: Notify::new(), stop: CancelSource::new() })
+        Ok(Self::on(Box::new(node), engine, host))
+    }
+
+    fn on(disk: Box<dyn Disk>, engine: EngineHandle, host: Arc<dyn Host>) -> Self {
+        change_gate(&engine.gate, |gate| show_ledger(&*disk, gate));
+        Self { engine, disk, host, hold: runner::Hold::default(), wake: Notify::new(), stop: CancelSource::new() }
     }
 
     /// Cancels the running step, after which [`Operator::run`] returns. The engine must run until then.
@@ -142,7 +151,7 @@ impl Operator {
 
     /// Also ends a step's [suspension](Self::suspend), unless the files are in mid-exchange.
     fn publish_ledger(&self) {
-        self.tell_engine(|gate| show_ledger(&self.node, gate));
+        self.tell_engine(|gate| show_ledger(&*self.disk, gate));
     }
 
     /// Waits until the engine leaves the server to the running step.
@@ -212,9 +221,11 @@ impl Operator {
     }
 }
 
-fn show_ledger(node: &Node, gate: &mut Gate) {
-    let ledger = node.ledger();
-    (gate.applied, gate.is_wanted, gate.is_parked) = (Some(ledger.applied), ledger.bars_start(), ledger.parked);
+fn show_ledger(disk: &dyn Disk, gate: &mut Gate) {
+    let ledger = disk.ledger();
+    gate.applied = Some(ledger.applied);
+    gate.is_wanted = ledger.bars_start();
+    gate.is_parked = ledger.parked;
 }
 
 /// Runs `work`, which must be safe to drop.

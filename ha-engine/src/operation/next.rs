@@ -4,7 +4,7 @@ use std::fmt;
 
 use dcs_core::model::{ClusterView, Role};
 
-use super::local::{Data, Ledger, Outcome};
+use super::disk::{Data, Ledger, Outcome};
 use crate::types::operation::{Fate, Operation, Phase, Progress, Record};
 
 #[derive(Clone, Debug, PartialEq, Eq)]

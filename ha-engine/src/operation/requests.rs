@@ -7,9 +7,9 @@ use bytes::Bytes;
 use futures::future::join_all;
 use serde_json::{Value, json};
 
-use super::local::Work;
+use super::disk::Work;
 use super::{Loaded, Operator, Refusal, plan};
-use crate::types::operation::request::{Assessment, Request};
+use crate::types::operation::request::{Assessment, RecoveryTarget, Request};
 use crate::types::operation::{Operation, Phase};
 
 /// The time limit of a probe of another agent.
@@ -37,7 +37,7 @@ impl Operator {
 
     /// What the running step or check is doing on this node, if that takes long.
     pub async fn progress(&self) -> Option<String> {
-        self.node.progress.describe().await
+        self.disk.progress().await
     }
 
     /// Runs the checks of `request` on every member, and changes nothing.
@@ -79,10 +79,10 @@ impl Operator {
         let (names, coordinates) = (Vec::from_iter(operation.members.keys().cloned()), operation.coordinator == self.me());
         let former = loaded.record.cutover.as_ref().filter(|_| operation.request.goes_back()).map(|cutover| cutover.former_major);
         let unreachable = if coordinates { None } else { self.probe(&operation.coordinator, loaded).await.err() };
-        let mut found = self.node.assess(&operation.request, coordinates.then_some(&names), former, work).await;
+        let mut found = self.disk.assess(&operation.request, coordinates.then_some(&names), former, work).await;
         found.problems.extend(unreachable);
         if operation.links(self.me()) && found.problems.is_empty() {
-            match self.node.page_format(work).await {
+            match self.disk.page_format(work).await {
                 Ok(format) => found.page_format = Some((self.me().to_owned(), format)),
                 Err(error) => found.problems.push(format!("{error:#}")),
             }
@@ -171,7 +171,7 @@ impl Operator {
     pub(super) fn plan(&self, request: &Request, loaded: &Loaded) -> Operation {
         let document = loaded.view.config.as_ref().and_then(|config| config.data.as_ref());
         let config = document.map_or_else(|| self.config(), |document| self.config().with_modes_of(document));
-        let now = self.engine.clock.wall().as_second().unsigned_abs().max(self.node.ledger().applied.saturating_add(1));
+        let now = self.engine.clock.wall().as_second().unsigned_abs().max(self.disk.ledger().applied.saturating_add(1));
         plan::plan(request, &loaded.view, &config, &loaded.record, now)
     }
 
@@ -200,5 +200,9 @@ impl Operator {
 }
 
 async fn normalized(request: Request) -> Result<Request, Refusal> {
+    // Only a time needs files, those of the time zones.
+    if !matches!(request, Request::Restore { target: RecoveryTarget::Time(_) }) {
+        return request.normalized().map_err(Refusal::Invalid);
+    }
     tokio::task::spawn_blocking(move || request.normalized()).await.map_err(anyhow::Error::from)?.map_err(Refusal::Invalid)
 }

@@ -8,7 +8,7 @@ use anyhow::Result;
 use dcs_core::model::{Lsn, ServerState};
 use tokio::time::{Instant, sleep};
 
-use super::local::{Data, Prepared, Work};
+use super::disk::{Data, Work};
 use super::next::{Attempt, Facts, Step, must_settle, next};
 use super::{Loaded, Operator};
 use crate::cancel::{Cancel, CancelSource};
@@ -35,7 +35,6 @@ pub(super) struct Session {
     pub(super) id: u64,
     attempted: Vec<Attempt>,
     failure: Option<String>,
-    pub(super) conversion: Option<Prepared>,
     /// The end of the timeline that a restore leaves.
     pub(super) final_record: Option<Lsn>,
     /// What this standby presents for the new files.
@@ -65,8 +64,8 @@ impl Operator {
     /// Takes part in operations until [`Operator::stop`]. Without one, it sends no request.
     pub async fn run(&self) {
         let (mut session, mut gate, stop) = (Session::default(), self.engine.gate.subscribe(), self.stop.token());
-        log(self.node.end_rehearsal().await);
-        let mut pause = (self.node.ledger() != Default::default()).then_some(Duration::ZERO);
+        log(self.disk.end_rehearsal().await);
+        let mut pause = (self.disk.ledger() != Default::default()).then_some(Duration::ZERO);
         let mut seen = Default::default();
         loop {
             let news = async { gate.wait_for(|gate| (gate.record.clone(), gate.reinitialize) != seen).await.is_ok() };
@@ -85,13 +84,17 @@ impl Operator {
 
     /// Observes, decides and carries out at most one step. Returns the time until the next round, unless the node is idle.
     async fn round(&self, session: &mut Session) -> Result<Option<Duration>> {
-        let (stop, ledger) = (self.stop.token(), self.node.ledger());
+        let (stop, ledger) = (self.stop.token(), self.disk.ledger());
         let loaded = tokio::select! {
+            biased;
             loaded = self.load() => loaded?,
             () = stop.cancelled() => return Ok(None),
         };
         let Loaded { view, record, .. } = &loaded;
         let (id, phase) = record.operation.as_ref().map_or((0, Phase::Done), |operation| (operation.id, operation.phase));
+        if id > session.id || phase >= Phase::Committed {
+            self.disk.forget_conversion().await;
+        }
         if id > session.id {
             *session = Session { id, ..Session::default() };
         }
@@ -100,7 +103,6 @@ impl Operator {
         {
             self.hold.set(None);
         }
-        session.conversion.take_if(|_| phase >= Phase::Committed);
         let data = if must_settle(record, &ledger) { Some(self.data(session, &loaded).await?) } else { None };
         let gate = self.engine.gate.borrow().clone();
         let step = next(&Facts {
@@ -142,7 +144,7 @@ impl Operator {
 
     /// A node that can neither undo nor complete its renames, as on a failed disk, releases the lock after one `ttl`.
     async fn yield_if_stuck(&self, session: &Session) -> Result<()> {
-        let is_stuck = self.node.ledger().bars_start() && session.failing_since.is_some_and(|since| since.elapsed() > self.config().ttl);
+        let is_stuck = self.disk.ledger().bars_start() && session.failing_since.is_some_and(|since| since.elapsed() > self.config().ttl);
         self.tell_engine(|gate| gate.is_stuck = is_stuck);
         if is_stuck {
             self.suspend(&self.stop.token()).await?;
@@ -152,12 +154,12 @@ impl Operator {
     }
 
     async fn data(&self, session: &mut Session, loaded: &Loaded) -> Result<Data> {
-        let cutover = loaded.record.cutover_after(self.node.ledger().applied);
+        let cutover = loaded.record.cutover_after(self.disk.ledger().applied);
         let id = cutover.map(|cutover| cutover.id);
         if let Some((data, ..)) = session.data.filter(|(_, of, at)| *of == id && at.elapsed() < SLOW) {
             return Ok(data);
         }
-        let data = self.node.classify(cutover, Work { settings: &self.host.settings(), cancel: &Cancel::never() }).await?;
+        let data = self.disk.classify(cutover, Work { settings: &self.host.settings(), cancel: &Cancel::never() }).await?;
         Ok(session.data.insert((data, id, Instant::now())).0)
     }
 
@@ -171,6 +173,7 @@ impl Operator {
         let outcome = {
             let mut running = pin!(self.carry_out(step, session, loaded, Work { settings: &settings, cancel: &cancel }));
             let ended = tokio::select! {
+                biased;
                 outcome = &mut running => Some(outcome),
                 () = self.until_obsolete(step, id) => None,
                 () = stop.cancelled() => None,
@@ -180,7 +183,7 @@ impl Operator {
             if let Some(outcome) = ended { outcome } else { running.await }
         };
         session.data = None;
-        self.node.progress.clear();
+        self.disk.clear_progress();
         let Step::Attempt(attempt) = step else { return outcome };
         session.attempted.push(*attempt);
         session.failure = outcome.err().map(|error| without_credentials(&format!("{error:#}")));
@@ -208,9 +211,9 @@ impl Operator {
 
     /// Leaves no program running. A coordinator in mid-cutover rolls back, so that the others can fail over at once.
     async fn leave(&self, session: &Session) -> Result<()> {
-        self.node.end_rehearsal().await?;
-        self.node.sweep().await?;
-        if session.attempted.contains(&Attempt::Begin) && self.node.ledger().stage.is_some() {
+        self.disk.end_rehearsal().await?;
+        self.disk.sweep().await?;
+        if session.attempted.contains(&Attempt::Begin) && self.disk.ledger().stage.is_some() {
             let reason = format!("the agent of {} was stopped", self.me());
             let loaded = self.update(session.id, &self.stop.token(), |operation| operation.roll_back(&reason)).await?;
             if loaded.record.operation.as_ref().is_some_and(|operation| operation.phase == Phase::RolledBack) {

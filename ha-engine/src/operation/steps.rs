@@ -9,7 +9,7 @@ use dcs_core::{Deadline, InitializeWrite};
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::local::Work;
+use super::disk::Work;
 use super::next::Step;
 use super::runner::Session;
 use super::{Loaded, Operator, plan, until_cancelled};
@@ -57,17 +57,17 @@ impl Operator {
                 self.suspend(work.cancel).await?;
                 self.drain().await;
                 self.stop_postgres(StopHook::Run, work.cancel).await?;
-                self.node.park().await
+                self.disk.park().await
             }
             Step::Discard => Ok(self.engine.postgres.remove_data_directory().await?),
-            Step::Supersede => self.node.supersede(loaded.cutover()?.id).await,
-            Step::RemoveSuperseded => self.node.remove_superseded().await,
-            Step::SetAside => self.node.set_aside(loaded.cutover()?.id).await,
+            Step::Supersede => self.disk.supersede(loaded.cutover()?.id).await,
+            Step::RemoveSuperseded => self.disk.remove_superseded().await,
+            Step::SetAside => self.disk.set_aside(loaded.cutover()?.id).await,
             Step::Open => {
                 // That cycle has created the members' slots.
                 let has_cycled = |snapshot: &Snapshot| snapshot.task.is_none() && snapshot.last_wal_lsn.is_some();
                 self.hurry(work.cancel, has_cycled).await?;
-                let note = if loaded.operation()?.request.goes_back() { self.node.disable_subscriptions().await } else { None };
+                let note = if loaded.operation()?.request.goes_back() { self.disk.disable_subscriptions().await } else { None };
                 self.advance(loaded.operation()?, Phase::Finishing, work, |operation| note.iter().for_each(|note| operation.note(note)))
                     .await
             }
@@ -79,10 +79,10 @@ impl Operator {
             }
             Step::Analyze => {
                 let major = loaded.record.cutover.as_ref().map_or(0, |cutover| cutover.data.major);
-                let note = until_cancelled(work.cancel, self.node.analyze(major)).await?;
+                let note = until_cancelled(work.cancel, self.disk.analyze(major)).await?;
                 self.advance(loaded.operation()?, Phase::Done, work, |operation| note.iter().for_each(|note| operation.note(note))).await
             }
-            Step::Tidy => self.node.tidy().await,
+            Step::Tidy => self.disk.tidy().await,
             Step::Finish => change(&|operation| report(operation, Progress::Finished)).await,
         }
     }
@@ -103,7 +103,7 @@ impl Operator {
     }
 
     async fn undo(&self, loaded: &Loaded, work: Work<'_>) -> Result<()> {
-        let stage = self.node.ledger().stage.unwrap_or_default();
+        let stage = self.disk.ledger().stage.unwrap_or_default();
         if !stage.moves.is_empty() {
             // A stale read must not undo what has been committed. Only a write proves that the store has lost the operation.
             if loaded.record.operation.as_ref().is_none_or(|operation| operation.id < stage.id) {
@@ -116,21 +116,21 @@ impl Operator {
 
     /// Puts the old data back. If something has written to them, they stay stopped, and a standby takes over with its own copy.
     pub(super) async fn undo_files(&self, loaded: &Loaded, work: Work<'_>) -> Result<()> {
-        self.node.sweep().await?;
-        if let Some(changes) = self.node.changed_tables().await? {
+        self.disk.sweep().await?;
+        if let Some(changes) = self.disk.changed_tables().await? {
             let me = self.me();
             let remedy = if loaded.record.operation.as_ref().is_none_or(|operation| plan::has_successor(operation, &loaded.view)) {
-                self.node.park().await?;
+                self.disk.park().await?;
                 format!("{me} stays stopped, and a standby takes over with its own copy; run `quoratectl reinit` for {me}")
             } else {
                 "no standby can take over, so verify them with `pg_amcheck --heapallindexed`, and restore a backup if that fails".to_owned()
             };
             let problem = format!("the data of {me} may be damaged, because {changes}; {remedy}");
             tracing::error!("{problem}");
-            let id = self.node.ledger().stage.map_or(0, |stage| stage.id);
+            let id = self.disk.ledger().stage.map_or(0, |stage| stage.id);
             self.update(id, work.cancel, |operation| operation.assessment.problems = vec![problem.clone()]).await?;
         }
-        self.node.undo(loaded.view.initialize.as_deref(), work).await
+        self.disk.undo(loaded.view.initialize.as_deref(), work).await
     }
 
     /// Rewrites the keys that describe the former data. The dynamic configuration stays.
@@ -138,8 +138,8 @@ impl Operator {
         let (operation, cutover) = (loaded.operation()?, loaded.cutover()?);
         let mut note = None;
         if operation.request.goes_back() {
-            self.node.remove_slots().await?;
-            let failure = self.node.run_hook(cutover.former_major, cutover.data.major, work).await.err();
+            self.disk.remove_slots().await?;
+            let failure = self.disk.run_hook(cutover.former_major, cutover.data.major, work).await.err();
             note = failure.map(|error| format!("switch the archive back manually: {error:#}"));
         }
         let (dcs, view, timeline) = (&self.engine.dcs, &loaded.view, Timeline(cutover.data.timeline));
@@ -165,7 +165,7 @@ impl Operator {
     /// After a return to earlier data, all consumers are ahead of their slots.
     async fn logical_slots_after(&self, loaded: &Loaded) -> Result<Option<BTreeMap<String, Lsn>>> {
         let names: Vec<String> = published_logical_slots(&loaded.view, &self.config()).cloned().collect();
-        let kept = if loaded.operation()?.request.is_upgrade() { self.node.present_slots(names.clone()).await } else { Vec::new() };
+        let kept = if loaded.operation()?.request.is_upgrade() { self.disk.present_slots(names.clone()).await } else { Vec::new() };
         let start = Lsn(loaded.cutover()?.data.checkpoint);
         let position = |name: &String| (name.clone(), if kept.contains(name) { start } else { Lsn::ZERO });
         Ok((!names.is_empty()).then(|| names.iter().map(position).collect()))
@@ -173,8 +173,8 @@ impl Operator {
 
     async fn adopt(&self, loaded: &Loaded, work: Work<'_>) -> Result<()> {
         self.suspend(work.cancel).await?;
-        let cutover = loaded.record.cutover_after(self.node.ledger().applied);
-        self.node.adopt(cutover, work).await?;
+        let cutover = loaded.record.cutover_after(self.disk.ledger().applied);
+        self.disk.adopt(cutover, work).await?;
         self.tell_engine(|gate| (gate.has_new_data, gate.reinitialize) = (true, false));
         self.publish_ledger();
         if cutover.is_some_and(|cutover| cutover.fates.get(self.me()) == Some(&Fate::Installed)) {

@@ -3,7 +3,7 @@ use dcs_core::keys::Key;
 use dcs_core::model::{ClusterView, OperationKey, Revision, SyncRecord};
 use serde_json::{Value, json};
 
-use super::local::{Data, Ledger, Stage};
+use super::disk::{Data, Ledger, Stage};
 use super::next::{Attempt, Facts, Step, next};
 use super::plan;
 use crate::settings::GlobalConfig;

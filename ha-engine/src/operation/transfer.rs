@@ -3,13 +3,10 @@
 //! Both sides are authenticated through the store, whatever the REST API requires: the record has the hash of each standby's token, and
 //! that of the files.
 
-use std::io::SeekFrom;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
 use serde_json::json;
-use tokio::fs::File;
-use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _, AsyncWriteExt as _};
 
 use super::local::digest_of;
 use super::{Loaded, Operator, Refusal, until_cancelled};
@@ -45,23 +42,18 @@ impl Operator {
         if !serving.is_some_and(|operation| operation.standbys().any(|(_, progress)| *progress == holder)) {
             return Err(Refusal::Denied);
         }
-        let read = async {
-            let (mut file, mut piece) = (File::open(self.node.bundle().await).await?, Vec::with_capacity(PIECE as usize));
-            file.seek(SeekFrom::Start(offset)).await?;
-            file.take(PIECE).read_to_end(&mut piece).await?;
-            anyhow::Ok(piece)
-        };
-        Ok(read.await?)
+        Ok(self.disk.read_bundle(offset, PIECE).await?)
     }
 
     pub(super) async fn fetch(&self, loaded: &Loaded, token: &str, bundle: &Digest, cancel: &Cancel) -> Result<()> {
-        let (mut file, mut offset, mut failures) = (File::create(self.node.bundle().await).await?, 0, 0);
+        let mut offset = 0;
+        let mut failures = 0;
         while offset < bundle.bytes {
             let request = self.call(&loaded.operation()?.coordinator, loaded, "files", json!({"token": token, "offset": offset}), REQUEST);
             match until_cancelled(cancel, request).await? {
                 Ok(piece) => {
                     ensure!(!piece.is_empty(), "the primary's files end early");
-                    file.write_all(&piece).await?;
+                    self.disk.write_bundle(offset, &piece).await?;
                     (offset, failures) = (offset + piece.len() as u64, 0);
                 }
                 Err(error) => {
@@ -71,6 +63,6 @@ impl Operator {
                 }
             }
         }
-        Ok(file.flush().await?)
+        Ok(())
     }
 }

@@ -56,3 +56,8 @@ pub(crate) fn name_of(text: &str) -> Option<Name> {
 pub(crate) fn key(name: &str) -> String {
     format!("/service/{SCOPE}/{name}")
 }
+
+/// The node in `http://NODE:8008/patroni`.
+pub(crate) fn node_in(api_url: &str) -> Option<Name> {
+    name_of(api_url.strip_prefix("http://")?.split(':').next()?)
+}

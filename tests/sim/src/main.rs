@@ -1,5 +1,5 @@
 //! Runs scenarios: `sim [--seeds FROM..TO] [--mode async|on|strict|quorum|all] [--minutes N] [--history]
-//! [--no-shrink] [--twice] [--until-failure | --until-unsafe]`.
+//! [--no-shrink] [--twice] [--operations] [--until-failure | --until-unsafe]`.
 
 use std::process::ExitCode;
 use std::sync::Mutex;
@@ -17,6 +17,8 @@ struct Options {
     shrinks: bool,
     /// Every history runs twice, and fails if the two differ.
     twice: bool,
+    /// Only the seeds with an upgrade or a restore run.
+    only_operations: bool,
     /// The run ends at the first violation that contains this text.
     until: Option<&'static str>,
 }
@@ -36,6 +38,7 @@ fn options() -> Result<Options, String> {
         history: false,
         shrinks: true,
         twice: false,
+        only_operations: false,
         until: None,
     };
     let mut arguments = std::env::args().skip(1);
@@ -61,6 +64,7 @@ fn options() -> Result<Options, String> {
             }
             "--minutes" => options.span = Duration::from_secs(60 * number(&value()?)?),
             "--twice" => options.twice = true,
+            "--operations" => options.only_operations = true,
             "--history" => options.history = true,
             "--until-failure" => options.until = Some(""),
             "--until-unsafe" => options.until = Some("SAF"),
@@ -79,7 +83,9 @@ fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    let jobs: Vec<(u64, Mode)> = (options.from..options.to).flat_map(|seed| options.modes.iter().map(move |mode| (seed, *mode))).collect();
+    let mut jobs: Vec<(u64, Mode)> =
+        (options.from..options.to).flat_map(|seed| options.modes.iter().map(move |mode| (seed, *mode))).collect();
+    jobs.retain(|(seed, mode)| !options.only_operations || options.scenario(*seed, *mode).has_operation());
     let (next, done) = (AtomicU64::new(0), AtomicBool::new(false));
     let exempted = Mutex::new(Vec::new());
     let failed = Mutex::new(Vec::new());

@@ -248,6 +248,9 @@ impl Simulation {
 
     fn step(&mut self) {
         let now = self.now();
+        if now.subsec_nanos() == 0 {
+            self.confirm_operation();
+        }
         for host in &mut self.hosts {
             host.step(now, now + QUANTUM);
         }
@@ -260,6 +263,16 @@ impl Simulation {
         for node in reset {
             self.reset(node);
             self.host(node).start_at(now + BOOT);
+        }
+    }
+
+    /// Confirms an operation that is ready, through any agent that can.
+    fn confirm_operation(&self) {
+        let Some(id) = self.world.lock().ready_operation() else { return };
+        for host in &self.hosts {
+            if let Some(operator) = host.operator() {
+                host.spawn(async move { drop(operator.confirm(id).await) });
+            }
         }
     }
 

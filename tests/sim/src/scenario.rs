@@ -16,7 +16,7 @@ use ha_engine::settings::{Authentication, BootstrapSettings, InCode, PostgresSet
 use serde_json::{Map, Value, json};
 
 use self::ambush::Ambush;
-use self::faults::Fault;
+use self::faults::{Fault, What};
 use self::profile::Profile;
 use self::schedule::schedule;
 use self::setup::Setup;
@@ -134,6 +134,11 @@ impl Scenario {
             ambushes: Vec::new(),
             span,
         }
+    }
+
+    /// Whether it has an upgrade or a restore.
+    pub fn has_operation(&self) -> bool {
+        self.faults.iter().any(|fault| matches!(fault.what, What::Upgrade | What::Restore))
     }
 
     /// The names of its nodes.

@@ -6,6 +6,7 @@ pub(super) mod conduct;
 pub mod exemption;
 pub mod fencing;
 pub mod health;
+pub(super) mod operation;
 pub(super) mod promotions;
 pub mod provision;
 pub mod replication;
@@ -66,6 +67,8 @@ pub enum Asked {
     Health,
     /// Whether a leader without the store may go on.
     Word(FailsafeCall),
+    /// A route below `/operation`, and the request's body.
+    Operation(String, Value),
 }
 
 /// What they say.
@@ -75,6 +78,7 @@ pub enum Told {
     Health(Level),
     /// The word, with the position of who gives it if that is known; nothing: no.
     Word(Option<Option<Lsn>>),
+    Operation(Option<Vec<u8>>),
 }
 
 /// A question of one agent to another.
@@ -223,7 +227,7 @@ impl World {
         match asked {
             Asked::Word(_) => world.transition(Transition::FailsafeRequest, from),
             Asked::State if world.lock_owner().is_none() => world.transition(Transition::Polls, from),
-            Asked::State | Asked::Health => {}
+            Asked::State | Asked::Health | Asked::Operation(..) => {}
         }
         world.send(Plane::Peers, from, to, move |world| {
             let call = PeerCall { from, to, asked, reply };
@@ -374,6 +378,7 @@ impl Inner {
         archive::step(self);
         let reset = self.fence();
         self.reset.extend(reset);
+        self.follow_operation();
         self.check();
     }
 

@@ -23,8 +23,6 @@ const TABLES: &str = "SELECT oid::regclass FROM pg_class WHERE relkind IN ('r', 
 type Failures = BTreeMap<String, String>;
 
 impl Node {
-    /// Analyzes every table of the new primary, and returns the note about those that failed. Before version 18 it has no statistics, so a
-    /// coarse pass comes first.
     pub(crate) async fn analyze(&self, major: u32) -> Option<String> {
         const REMEDY: &str = "correct that, and run `vacuumdb --all --analyze-only`";
         let login = Login::of(&self.postgres);

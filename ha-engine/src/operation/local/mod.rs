@@ -1,6 +1,4 @@
-//! One node's part of a major upgrade or a restore. [`crate::operation`] decides what happens when.
-//!
-//! Nothing here starts the cluster's own server. Until [`Node::adopt`], every change can be [undone](Node::undo).
+//! An operation's work on the files of the local PostgreSQL. [`Disk`](super::disk::Disk) documents the steps.
 
 mod analyze;
 mod bundle;
@@ -9,6 +7,7 @@ mod conversion;
 mod installation;
 mod login;
 mod output;
+mod port;
 mod progress;
 mod recovery;
 mod rehearsal;
@@ -35,32 +34,16 @@ pub(crate) use self::bundle::digest_of;
 use self::installation::Installation;
 use self::progress::Progress;
 use self::swap::Places;
-pub(crate) use self::upgrade::Prepared;
-use crate::cancel::Cancel;
+use self::upgrade::Prepared;
+use super::disk::{Converted, Data, Ledger, Outcome, Stage, Work};
 use crate::ports::Postgres as _;
 use crate::postgres::datadir::markers::operation::Programs;
-pub(crate) use crate::postgres::datadir::markers::operation::{Ledger, Outcome, Stage};
 use crate::postgres::datadir::{data_dir, volumes};
 use crate::postgres::preflight::debian;
 use crate::postgres::{LocalPostgres, blocking, locked};
 use crate::settings::OperationSettings;
 use crate::types::operation::request::{Assessment, Request};
 use crate::types::operation::{Cutover, Identity};
-
-/// The settings and the cancellation of one step.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Work<'a> {
-    pub(crate) settings: &'a OperationSettings,
-    pub(crate) cancel: &'a Cancel,
-}
-
-/// How a data directory relates to a cutover.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Data {
-    Empty,
-    Current,
-    Former,
-}
 
 /// The local files of an operation, and their ledger.
 #[derive(Debug)]
@@ -69,7 +52,8 @@ pub(crate) struct Node {
     ledger: Mutex<Ledger>,
     /// Held while the rehearsal's directory is in use.
     rehearsal: tokio::sync::Mutex<()>,
-    pub(crate) progress: Progress,
+    progress: Progress,
+    prepared: tokio::sync::Mutex<Option<Prepared>>,
     /// The logical slots without a consumer, which the last check has listed as losses. An upgrade loses no other.
     expendable_slots: Mutex<Vec<String>>,
 }
@@ -89,6 +73,7 @@ impl Node {
             ledger: Mutex::new(ledger),
             rehearsal: tokio::sync::Mutex::default(),
             progress: Progress::default(),
+            prepared: tokio::sync::Mutex::default(),
             expendable_slots: Mutex::default(),
         };
         // Programs of another `bin_dir` stay recorded, in case that change is a mistake.
@@ -150,7 +135,6 @@ impl Node {
         self.find(major / 10_000, work).await
     }
 
-    /// Where the server has stopped. Fails unless that was a clean shutdown.
     pub(crate) async fn stopped_at(&self, work: Work<'_>) -> Result<Identity> {
         let programs = self.installed(work).await?;
         let control = programs.control(&self.postgres.data_dir()).await?;
@@ -158,7 +142,6 @@ impl Node {
         programs.identity(&control)
     }
 
-    /// Without a cutover, any data count as former ones.
     pub(crate) async fn classify(&self, cutover: Option<&Cutover>, work: Work<'_>) -> Result<Data> {
         let look = |places: &Places| {
             // Every version's control file begins with the system identifier.
@@ -184,14 +167,11 @@ impl Node {
         })
     }
 
-    /// The positions in the history file of `timeline`, if the data directory has that.
     pub(crate) async fn switch_points(&self, timeline: u32) -> Option<Vec<u64>> {
         let (lines, _) = self.postgres.history_file(Timeline(timeline)).await?;
         Some(lines.iter().map(|line| line.lsn.0).collect())
     }
 
-    /// Checks this node, and leaves no file behind. The coordinator gets the names of all `members`. `former_major` is the version that
-    /// the cluster would go back to.
     pub(crate) async fn assess(
         &self,
         request: &Request,
@@ -235,7 +215,6 @@ impl Node {
         self.clear_rehearsal().await.and(found).unwrap_or_else(|error| Assessment::refusal(format!("{error:#}")))
     }
 
-    /// Waits for a running check, and removes what a killed one has left.
     pub(crate) async fn end_rehearsal(&self) -> Result<()> {
         let _alone = self.rehearsal.lock().await;
         self.clear_rehearsal().await
@@ -263,22 +242,14 @@ impl Node {
         .await
     }
 
-    /// Begins the stage of a member that makes no new data itself.
     pub(crate) async fn begin(&self, id: u64) -> Result<()> {
         self.open_stage(id).await.map(drop)
     }
 
-    /// The file that the primary packs, and that a standby receives.
-    pub(crate) async fn bundle(&self) -> PathBuf {
-        self.places().await.bundle()
-    }
-
-    /// Where the operation `id` keeps this node's former data.
     pub(crate) async fn former(&self, id: u64) -> PathBuf {
         self.places().await.former(id)
     }
 
-    /// Puts the new data, with the present configuration, in the place of the stopped server's.
     pub(crate) async fn install(&self) -> Result<()> {
         let stage = self.stage()?;
         self.on_disk(move |places| {
@@ -307,14 +278,12 @@ impl Node {
         blocking(move || swap::apply(&moves)).await
     }
 
-    /// Renames the stopped server's data, and leaves an empty data directory for a clone.
     pub(crate) async fn set_aside(&self, id: u64) -> Result<()> {
         self.open_stage(id).await?;
         self.on_disk(|places| tree::create(&places.new_data())).await?;
         self.exchange(Outcome::Committed).await
     }
 
-    /// Empties the stopped server's data directory for a clone. If there is room, the data stay until [`Node::remove_superseded`].
     pub(crate) async fn supersede(&self, id: u64) -> Result<()> {
         if let Err(error) = self.on_disk(restore::check_space).await {
             tracing::warn!("removing the former data before the clone: {error:#}");
@@ -331,25 +300,21 @@ impl Node {
         self.change(|ledger| ledger.superseded = None).await
     }
 
-    /// Removes the replication slots of the stopped server, whose data are from an earlier time.
     pub(crate) async fn remove_slots(&self) -> Result<()> {
         self.on_disk(|places| consumers::remove_slots(&places.data).and_then(|()| tree::sync(&places.data))).await
     }
 
-    /// Which of the logical slots `names` the data directory has.
     pub(crate) async fn present_slots(&self, names: Vec<String>) -> Vec<String> {
         let directory = self.postgres.data_dir().join("pg_replslot");
         blocking(move || names.into_iter().filter(|name| directory.join(name).exists()).collect()).await
     }
 
-    /// Ends the programs of an interrupted step.
     pub(crate) async fn sweep(&self) -> Result<()> {
         let (Some(stage), places) = (self.ledger().stage, self.places().await) else { return Ok(()) };
         // `pg_upgrade` starts a server on the old data.
         scratch::sweep(&places.work, Some(&*places.data).filter(|_| !stage.moves.is_empty())).await
     }
 
-    /// Puts the old data back. The archive follows if they are still those of the cluster `system_id`.
     pub(crate) async fn undo(&self, system_id: Option<&str>, work: Work<'_>) -> Result<()> {
         let Some(stage) = self.ledger().stage else { return Ok(()) };
         self.sweep().await?;
@@ -371,12 +336,10 @@ impl Node {
         self.change_stage(|stage| (stage.moves, stage.outcome, stage.hook_ran) = (Vec::new(), Outcome::Undone, false)).await
     }
 
-    /// Records that the data predate a cutover.
     pub(crate) async fn park(&self) -> Result<()> {
         self.change(|ledger| ledger.parked = true).await
     }
 
-    /// Records that the data directory reflects `cutover`, and switches to its programs. From here on nothing is undone.
     pub(crate) async fn adopt(&self, cutover: Option<&Cutover>, work: Work<'_>) -> Result<()> {
         let was_parked = self.ledger().parked;
         let mut next = Ledger { parked: false, ..self.ledger() };
@@ -414,7 +377,6 @@ impl Node {
         blocking(unregister).await;
     }
 
-    /// Ends the stage: completes committed renames, and removes the temporary files.
     pub(crate) async fn tidy(&self) -> Result<()> {
         let Some(stage) = self.ledger().stage else { return Ok(()) };
         self.sweep().await?;

@@ -64,8 +64,6 @@ impl Node {
         }
     }
 
-    /// Leaves the recovered data, stopped, where [`Node::install`] finds them. Returns the notes about them. The recovery follows the
-    /// history of the current timeline, or of the one that the `later` restore has left.
     pub(crate) async fn restore(&self, id: u64, target: &RecoveryTarget, later: Option<Restored>, work: Work<'_>) -> Result<Vec<String>> {
         let timeline = later.map_or(self.position().await?.0, |restored| Timeline(restored.former_timeline));
         if later.is_none() && target.instant().is_some() {
@@ -113,7 +111,6 @@ impl Node {
         disabled.unwrap_or_else(|error| Some(format!("disable all subscriptions yourself, because they would skip changes: {error:#}")))
     }
 
-    /// A record of the stopped primary that follows all of its commits, and that the archive gets.
     pub(crate) async fn final_record(&self) -> Option<Lsn> {
         self.postgres.shutdown_position_if_clean().await.map(|position| position.final_lsn)
     }

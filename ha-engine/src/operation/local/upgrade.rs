@@ -13,7 +13,7 @@ use super::login::Login;
 use super::output::listing;
 use super::scratch::{self, POLL};
 use super::tables::{REWRITTEN_CATALOGS, Snapshot};
-use super::{Node, Work, bundle, swap, tree};
+use super::{Converted, Node, Work, bundle, swap, tree};
 use crate::cancel::Cancel;
 use crate::postgres::client::connection::Connection;
 use crate::postgres::datadir::wal;
@@ -48,15 +48,7 @@ pub(crate) struct Prepared {
     last_session: Option<Connection>,
 }
 
-/// The result of `pg_upgrade`.
-#[derive(Debug)]
-pub(crate) struct Converted {
-    pub(crate) bundle: Digest,
-    pub(crate) note: Option<String>,
-}
-
 impl Node {
-    /// Creates the empty cluster of version `to` while the primary still serves.
     pub(crate) async fn prepare_conversion(&self, id: u64, to: u32, work: Work<'_>) -> Result<Prepared> {
         let places = self.open_stage(id).await?;
         let old = self.installed(work).await?;
@@ -67,8 +59,6 @@ impl Node {
         Ok(Prepared { conversion, rewritten_catalogs, slots: Vec::new(), last_session: None })
     }
 
-    /// Notes the positions of the logical slots, once their consumers have caught up. Returns whether that has run `before_stop` and begun
-    /// the shutdown.
     pub(crate) async fn await_consumers(&self, prepared: &mut Prepared) -> Result<bool> {
         if prepared.conversion.old.programs.major() >= KEEPS_SLOTS {
             return Ok(false);
@@ -95,7 +85,6 @@ impl Node {
         self.change_stage(|stage| (stage.moves, stage.volumes, stage.versions) = (vec![disabling], volumes, Some((from, to)))).await
     }
 
-    /// Runs `pg_upgrade --link` on the primary, which has stopped at `shutdown`, and packs the result for the standbys.
     pub(crate) async fn convert(&self, prepared: &Prepared, shutdown: &Identity, cancel: &Cancel) -> Result<Converted> {
         let Conversion { old, new, survey } = &prepared.conversion;
         if let Some(file) = self.on_disk(|places| Ok(wal::ready(&places.data)?)).await?.first().filter(|_| survey.archives) {
@@ -131,7 +120,6 @@ impl Node {
         consumers::split_by_progress(&prepared.slots, &expendable, wal, &old.scratch, cancel).await
     }
 
-    /// Says which of the old version's table files have changed since `pg_upgrade` began. No private server may be running.
     pub(crate) async fn changed_tables(&self) -> Result<Option<String>> {
         let Some(stage) = self.ledger().stage.filter(|stage| !stage.moves.is_empty()) else { return Ok(None) };
         let Some((from, _)) = stage.versions else { return Ok(None) };
@@ -148,7 +136,6 @@ impl Node {
         self.changed_tables().await?.map_or(Ok(()), |changes| bail!(changes))
     }
 
-    /// Lets this standby replay up to the primary's `shutdown` checkpoint, and waits for as long as it makes progress.
     pub(crate) async fn await_replay(&self, shutdown: &Identity, cancel: &Cancel) {
         let mut reached = (Lsn::ZERO, Lsn::ZERO);
         let mut stall = Deadline::after(RECEIVE_STALL);
@@ -169,7 +156,6 @@ impl Node {
         }
     }
 
-    /// Fails unless this standby has stopped exactly where the primary has. Any other would be corrupted by linking, without an error.
     pub(crate) async fn verify_stop(&self, shutdown: &Identity, work: Work<'_>) -> Result<()> {
         let own = self.stopped_at(work).await?;
         let (found, wanted) = (Lsn(own.checkpoint), Lsn(shutdown.checkpoint));
@@ -181,7 +167,6 @@ impl Node {
         Ok(())
     }
 
-    /// Builds the new version from the received bundle and this standby's own table files.
     pub(crate) async fn link(&self, shutdown: &Identity, to: u32, digest: Digest, work: Work<'_>) -> Result<()> {
         self.verify_stop(shutdown, work).await?;
         let format = self.page_format(work).await?;
@@ -199,7 +184,6 @@ impl Node {
         Ok(PageFormat::of_control(&self.installed(work).await?.control(&self.postgres.data_dir()).await?))
     }
 
-    /// Has the hook switch the archive to the installed data. Fails if the old timelines would still stop the standbys.
     pub(crate) async fn switch_archive(&self, from: u32, to: u32, work: Work<'_>) -> Result<()> {
         self.change_stage(|stage| stage.hook_ran = true).await?;
         self.run_hook(from, to, work).await?;

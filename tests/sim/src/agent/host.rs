@@ -14,8 +14,10 @@ use dcs_core::{Clock, Moment};
 use ha_engine::EngineHandle;
 use ha_engine::decide::journal::Rule;
 use ha_engine::driver::{Ended, Engine, Parts};
+use ha_engine::operation::{Operator, simulation};
 use ha_engine::settings::SettingsSource;
 use tokio::runtime::{Builder, Runtime};
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::files::Files;
@@ -33,6 +35,8 @@ use crate::world::store::Client;
 
 /// After this time a service manager starts an agent that has ended.
 const RESTART: Duration = Duration::from_secs(2);
+/// How long a shutdown waits for the cancelled step of an operation.
+const LAST_STEP: Duration = Duration::from_secs(20);
 /// Where wall clocks begin, in seconds since the epoch.
 const WALL: i64 = 1_800_000_000;
 
@@ -68,6 +72,8 @@ impl Clock for HostClock {
 #[derive(Debug, Default)]
 struct Shown {
     handle: Option<EngineHandle>,
+    /// Only in a scenario with a cluster operation.
+    operator: Option<(Arc<Operator>, JoinHandle<()>)>,
     ended: Option<String>,
 }
 
@@ -137,10 +143,24 @@ impl Host {
     /// Tells the agent to end in order; it is not started again by itself.
     pub fn end(&mut self) {
         self.stays_down = true;
-        if let Some(handle) = self.handle() {
-            // Gone already: that is what was wanted.
-            self.spawn(async move { handle.send(ha_engine::Command::Shutdown).await.unwrap_or_default() });
-        }
+        let (Some(handle), Some(agent)) = (self.handle(), &self.agent) else { return };
+        let operator = agent.shown.lock().unwrap_or_else(PoisonError::into_inner).operator.take();
+        self.spawn(async move {
+            if let Some((operator, mut task)) = operator {
+                operator.stop();
+                if tokio::time::timeout(LAST_STEP, &mut task).await.is_err() {
+                    task.abort();
+                }
+            }
+            // An engine that has ended needs no shutdown.
+            handle.send(ha_engine::Command::Shutdown).await.unwrap_or_default();
+        });
+    }
+
+    /// The agent's part in cluster operations, if it runs.
+    pub fn operator(&self) -> Option<Arc<Operator>> {
+        let shown = self.agent.as_ref()?.shown.lock().unwrap_or_else(PoisonError::into_inner);
+        shown.operator.as_ref().map(|(operator, _)| Arc::clone(operator))
     }
 
     /// Stops the agent (SIGSTOP), or lets it go on.
@@ -298,9 +318,10 @@ async fn engine(
     let chance = world.lock().rng.u64(..);
     let dcs = KeyValueDcs::new(store, Arc::clone(&clock), path, MemberName::from(me), timing).with_seed(chance);
     let fencing = Arc::new(LocalFencing::new(me, world.clone(), Arc::clone(&clock)));
+    let server = Arc::new(LocalServer::new(me, world.clone(), Arc::clone(&clock)));
     let (mut engine, handle) = Engine::new(Parts {
         dcs: Arc::new(dcs),
-        postgres: Arc::new(LocalServer::new(me, world.clone(), Arc::clone(&clock))),
+        postgres: Arc::clone(&server) as _,
         peers: Arc::new(OtherAgents::new(me, world.clone())),
         watchdog: Arc::clone(&fencing) as _,
         lease_guard: fencing,
@@ -308,9 +329,12 @@ async fn engine(
         source: Arc::new(source),
         settings,
     });
+    let operator = scenario.has_operation().then(|| Arc::new(simulation::operator(handle.clone(), Arc::clone(&server) as _, server)));
     engine.start().await?;
     // The REST API comes up after the start.
-    drop(tokio::spawn(answer_others(me, world, handle.clone())));
+    drop(tokio::spawn(answer_others(me, world, handle.clone(), operator.clone())));
+    let running = operator.map(|operator| (Arc::clone(&operator), tokio::spawn(async move { operator.run().await })));
+    shown.lock().unwrap_or_else(PoisonError::into_inner).operator = running;
     shown.lock().unwrap_or_else(PoisonError::into_inner).handle = Some(handle);
     Ok(engine.run().await)
 }

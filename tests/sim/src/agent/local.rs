@@ -104,6 +104,7 @@ impl LocalServer {
             return StartOutcome::Failed;
         }
         self.world.lock().check_identity(self.me);
+        self.world.lock().check_start(self.me);
         self.enter(ServerState::Starting);
         self.transition(Transition::StartBegun);
         let ready = |server: &Server, _| match &server.process {

@@ -4,6 +4,7 @@ pub mod files;
 pub mod gate;
 pub mod host;
 pub mod local;
+mod operation;
 pub mod peers;
 pub mod port;
 mod provision;

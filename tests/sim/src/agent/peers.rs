@@ -1,6 +1,7 @@
 //! Agents that ask each other, over the simulated network.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -10,11 +11,13 @@ use ha_engine::EngineHandle;
 use ha_engine::decide::failsafe::exclusion::FailsafeCall;
 use ha_engine::decide::observation::{PeerAnswer, PeerTarget};
 use ha_engine::health::Level;
+use ha_engine::operation::Operator;
 use ha_engine::ports::{PeerReport, Peers};
 use tokio::task::JoinSet;
 
-use crate::Name;
+use super::operation;
 use crate::world::{Asked, Reply, Told, World};
+use crate::{Name, node_in};
 
 /// How long one question may take.
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -41,11 +44,6 @@ impl OtherAgents {
         let world = self.world.lock();
         world.trace.note(world.now, self.me, &format!("asks {name}, which says {said}"));
     }
-}
-
-/// The node in `http://NODE:8008/patroni`.
-fn node_in(api_url: &str) -> Option<Name> {
-    crate::name_of(api_url.strip_prefix("http://")?.split(':').next()?)
 }
 
 #[async_trait]
@@ -125,14 +123,16 @@ async fn ask_one_for_word(world: &World, me: Name, node: Name, call: FailsafeCal
 }
 
 /// Answers the questions of others, for as long as this agent lives.
-pub async fn answer_others(me: Name, world: World, handle: EngineHandle) {
+pub async fn answer_others(me: Name, world: World, handle: EngineHandle, operator: Option<Arc<Operator>>) {
     let mut questions = world.listen(me);
     while let Some(question) = questions.recv().await {
         let (world, handle) = (world.clone(), handle.clone());
+        let operator = operator.clone();
         // Detached: it ends by its deadline.
         drop(tokio::spawn(async move {
             let answer = match &question.asked {
                 Asked::State => Told::State(Box::new(handle.report_to_peer(Deadline::after(PATIENCE)).await)),
+                Asked::Operation(route, body) => Told::Operation(operation::serve(operator.as_deref(), route, body).await),
                 Asked::Health => Told::Health(handle.health().level()),
                 Asked::Word(call) => Told::Word(handle.give_word(call.clone()).ok()),
             };

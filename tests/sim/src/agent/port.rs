@@ -14,8 +14,8 @@ use ha_engine::decide::sync::sample::{CommitLevel, SyncSample};
 use ha_engine::health::Probes;
 use ha_engine::ports::{
     CallbackEvent, CloneSource, ControlData, DivergenceFacts, FollowPlan, Inconclusive, KeptWal, LocalState, OperationFailed, Postgres,
-    PromoteOutcome, RecoveryDiff, RewindOutcome, ServerStatus, SlotState, StartOutcome, StatusReport, StopEvent, StopMode, StopOutcome,
-    StopRequest, WalToKeep,
+    PromoteOutcome, RecoveryDiff, RewindOutcome, ServerStatus, SlotState, StartOutcome, StatusReport, StopEvent, StopHook, StopMode,
+    StopOutcome, StopRequest, WalToKeep,
 };
 use ha_engine::settings::{BootstrapSettings, EffectiveSettings};
 use tokio::sync::{mpsc, watch};
@@ -197,6 +197,7 @@ impl Postgres for LocalServer {
 
     async fn start(&self, role: Role, timeout: Option<Duration>, cancel: &Cancel) -> StartOutcome {
         self.act("starts as a standby");
+        self.world.lock().check_start_in_recovery(self.me);
         let launched = self.change(|server, rng, now| server.launch(true, now, rng));
         self.started(Some(role), launched, timeout.unwrap_or(START), cancel).await
     }
@@ -226,6 +227,9 @@ impl Postgres for LocalServer {
         if self.look(|server, _| server.unstoppable) {
             self.enter(ServerState::StopFailed);
             return StopOutcome::Failed;
+        }
+        if request.hook == StopHook::Run {
+            self.world.lock().note_planned_stop(self.me);
         }
         self.change(|server, rng, now| server.stop(request.mode, now, rng));
         let gone = |server: &Server| server.process.as_ref().is_none_or(|process| process.id != id);
@@ -292,13 +296,8 @@ impl Postgres for LocalServer {
     }
 
     async fn restart(&self, timeout: Duration, cancel: &Cancel) -> StartOutcome {
-        let request = StopRequest {
-            mode: StopMode::Fast,
-            checkpoint_first: true,
-            hook: ha_engine::ports::StopHook::Run,
-            timeout: None,
-            part_of_restart: true,
-        };
+        let request =
+            StopRequest { mode: StopMode::Fast, checkpoint_first: true, hook: StopHook::Run, timeout: None, part_of_restart: true };
         self.enter(ServerState::Restarting);
         if self.stop(request, None).await == StopOutcome::Failed || cancel.is_cancelled() {
             self.enter(ServerState::RestartFailed);
@@ -334,13 +333,8 @@ impl Postgres for LocalServer {
             return StartOutcome::Running;
         }
         if self.look(|server, _| server.process.is_some()) {
-            let request = StopRequest {
-                mode: StopMode::Fast,
-                checkpoint_first: false,
-                hook: ha_engine::ports::StopHook::Run,
-                timeout: None,
-                part_of_restart: true,
-            };
+            let request =
+                StopRequest { mode: StopMode::Fast, checkpoint_first: false, hook: StopHook::Run, timeout: None, part_of_restart: true };
             self.enter(ServerState::Restarting);
             if self.stop(request, None).await == StopOutcome::Failed {
                 return StartOutcome::Failed;
@@ -522,6 +516,7 @@ impl Postgres for LocalServer {
 
     async fn single_user_recovery(&self, _: &Cancel) -> Result<(), OperationFailed> {
         self.note("single-user recovery");
+        self.world.lock().checker.stopped_leader.take_if(|leader| *leader == self.me);
         tokio::time::sleep(Duration::from_millis(900)).await;
         self.change(|server, _, _| match (&server.process, &mut server.data) {
             (None, Some(data)) if !server.fails_to_start => {

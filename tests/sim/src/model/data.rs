@@ -1,9 +1,16 @@
 //! The data directory of a server.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use super::wal::{Kind, Wal};
+use super::wal::{Kind, Record, Wal};
 use crate::Name;
+
+/// The version that every cluster begins with.
+pub const OLD_MAJOR: u32 = 15;
+
+/// The length of a shutdown checkpoint record.
+pub const CHECKPOINT_LENGTH: u64 = 120;
 
 /// `Database cluster state`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,6 +52,7 @@ pub struct Control {
 #[derive(Clone, Debug)]
 pub struct Data {
     pub system_id: u64,
+    pub major: u32,
     pub wal: Wal,
     pub control: Control,
     /// `standby.signal`
@@ -81,6 +89,7 @@ impl Data {
         };
         Self {
             system_id,
+            major: OLD_MAJOR,
             wal,
             control,
             standby: false,
@@ -111,13 +120,39 @@ impl Data {
         copy
     }
 
+    /// What `pg_upgrade` makes of these data. The records keep their hashes, which identify the rows.
+    pub fn upgraded(&self) -> Self {
+        let mut new = Self { major: self.major + 1, standby: self.standby, ..Self::new(self.system_id + 1) };
+        new.wal.records = self.wal.records.iter().map(|record| Record { timeline: 1, ..*record }).collect();
+        new.shutdown_checkpoint();
+        new
+    }
+
+    /// A restore to the present position.
+    pub fn restored(&self, now: Duration) -> Self {
+        let mut new = Self { major: self.major, wal: self.wal.clone(), ..Self::new(self.system_id) };
+        new.known_timeline = self.known_timeline.max(self.wal.timeline) + 1;
+        new.wal.switch_to(new.known_timeline, now);
+        new.shutdown_checkpoint();
+        new
+    }
+
     /// Writes a checkpoint record of a server that shuts down.
     pub fn shutdown_checkpoint(&mut self) {
         self.control.checkpoint = self.wal.end();
-        self.control.checkpoint_end = self.wal.append(Kind::ShutdownCheckpoint, 120);
+        self.control.checkpoint_end = self.wal.append(Kind::ShutdownCheckpoint, CHECKPOINT_LENGTH);
         self.wal.flush();
         self.control.checkpoint_timeline = self.wal.timeline;
         self.control.state = ControlState::ShutDown;
         (self.control.minimum, self.control.minimum_timeline) = (0, 0);
     }
+}
+
+/// What a cluster operation keeps beside the data directory.
+#[derive(Debug, Default)]
+pub struct OperationFiles {
+    pub marker: Option<String>,
+    pub staged: Option<Data>,
+    /// The data that the staged ones have replaced.
+    pub replaced: Option<Data>,
 }

@@ -8,7 +8,7 @@ use ha_engine::decide::sync::names::{Kind as NamesKind, StandbyNames};
 use ha_engine::decide::sync::sample::SyncWord;
 use ha_engine::ports::StopMode;
 
-use super::data::{ControlState, Data};
+use super::data::{ControlState, Data, OperationFiles};
 use super::wal::Kind;
 use super::watch::Watched;
 use crate::Name;
@@ -186,6 +186,7 @@ pub enum Happening {
 pub struct Server {
     pub name: Name,
     pub data: Option<Data>,
+    pub operation: OperationFiles,
     pub process: Option<Process>,
     pub program: Option<Program>,
     /// Whether the last program has done its work.
@@ -236,6 +237,7 @@ impl Server {
         Self {
             name,
             data: None,
+            operation: OperationFiles::default(),
             process: None,
             program: None,
             built: false,

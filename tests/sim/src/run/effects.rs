@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use ha_engine::RestartRequest;
+use ha_engine::operation::{RecoveryTarget, Request};
 
 use super::{Simulation, operators, rollback};
-use crate::model::data::Data;
+use crate::model::data::{Data, OLD_MAJOR};
 use crate::model::network::{PLANES, Plane, Weather};
 use crate::scenario::faults::{What, Whom};
 use crate::world::{Inner, StoreMode};
@@ -133,6 +134,8 @@ impl What {
             Self::Restart(Whom::Node(node)) if begins => restart(sim, node),
             Self::Reinitialize(Whom::Node(node)) if begins => operators::reinitialize(sim, node, false),
             Self::ClusterPromoted if begins => operators::promote_cluster(sim),
+            Self::Upgrade if begins => start_operation(sim, Request::upgrade(OLD_MAJOR + 1, None)),
+            Self::Restore if begins => start_operation(sim, Request::restore(RecoveryTarget::Name("now".to_owned()))),
             Self::Paused => operators::pause(sim, begins),
             Self::PromotedByHand(Whom::Node(node)) if begins => operators::promote(sim, node),
             Self::PromotedByMistake(Whom::Node(node), writes) if begins => operators::promote_by_mistake(sim, node, writes),
@@ -160,6 +163,13 @@ impl What {
 fn restart(sim: &mut Simulation, node: Name) {
     if let Some(handle) = sim.host(node).handle() {
         sim.host(node).spawn(async move { drop(handle.restart(RestartRequest::default()).await) });
+    }
+}
+
+fn start_operation(sim: &mut Simulation, request: Request) {
+    let Some(leader) = Whom::Leader.resolve(sim) else { return };
+    if let Some(operator) = sim.host(leader).operator() {
+        sim.host(leader).spawn(async move { drop(operator.start(request).await) });
     }
 }
 

@@ -3,6 +3,8 @@
 use std::fmt;
 use std::time::Duration;
 
+use ha_engine::operation::Phase;
+
 use super::faults::What;
 use crate::Name;
 
@@ -25,6 +27,8 @@ pub enum Transition {
     /// The actor asks the others whether it may lead without the store.
     FailsafeRequest,
     RewindBegun,
+    /// A cluster operation enters this phase. The actor is its coordinator.
+    Operation(Phase),
 }
 
 pub(crate) const TRANSITIONS: [Transition; 12] = [

@@ -126,6 +126,10 @@ pub enum What {
     Reinitialize(Whom),
     /// A standby cluster becomes one of its own, and the primary that it followed is gone.
     ClusterPromoted,
+    /// The operator starts a major upgrade, and confirms it when it is ready.
+    Upgrade,
+    /// The same for a restore to the present moment.
+    Restore,
     /// Maintenance mode.
     Paused,
     /// In maintenance mode somebody promotes the node by hand.
@@ -231,6 +235,8 @@ impl What {
             | Self::StoreWiped(_)
             | Self::Switchover
             | Self::ClusterPromoted
+            | Self::Upgrade
+            | Self::Restore
             | Self::Paused
             | Self::Configured(_)
             | Self::KeyDeleted(_)

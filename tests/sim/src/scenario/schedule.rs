@@ -3,17 +3,19 @@
 use std::time::Duration;
 
 use fastrand::Rng;
+use ha_engine::operation::Phase;
 
 use super::ambush::{Ambush, TRANSITIONS, Transition};
 use super::changes::{Change, StoreKey};
 use super::faults::{Fault, TestWrites, What, Whom, millis};
+use super::setup::Tag;
 use super::{Scenario, incidents};
 use crate::Name;
 use crate::model::network::PLANES;
 
 /// Gives `scenario` its faults: the [incident](incidents) that its seed stands for, then faults at random times and in transitions.
 pub(crate) fn schedule(rng: &mut Rng, scenario: &mut Scenario) {
-    let begin = incidents::add(rng, scenario);
+    let begin = add_operation(rng, scenario).unwrap_or_else(|| incidents::add(rng, scenario));
     let begin = add_stray(rng, scenario, begin);
     let nodes = scenario.names();
     for fault in random_faults(rng, nodes, scenario.span) {
@@ -24,6 +26,27 @@ pub(crate) fn schedule(rng: &mut Rng, scenario: &mut Scenario) {
     }
     add_sickness(rng, scenario, begin);
     scenario.faults.sort_by_key(|fault| fault.at);
+}
+
+/// Three seeds in 32, which have no incident, begin with an upgrade or a restore and with faults in its phases. Returns when other faults
+/// may begin.
+fn add_operation(rng: &mut Rng, scenario: &mut Scenario) -> Option<Duration> {
+    use Phase::{Committed, Confirmed, Converting, Finishing, Installing, Preparing, RolledBack, Starting, Stopping};
+
+    let what = match scenario.seed % 32 {
+        27 | 30 => What::Upgrade,
+        31 => What::Restore,
+        _ => return None,
+    };
+    // A standby cluster refuses operations, and the model has no hook that switches the archive.
+    scenario.setup.standby = false;
+    scenario.setup.tags.retain(|(_, tag)| !matches!(tag, Tag::NoStream));
+    scenario.faults.push(Fault { at: millis(rng, 1_000..11_000), lasts: Duration::ZERO, what });
+    for _ in 0..rng.u8(1..5) {
+        let phase = rng.choice([Preparing, Confirmed, Stopping, Converting, Installing, Committed, Starting, Finishing, RolledBack])?;
+        scenario.ambushes.push(ambush(rng, scenario.names(), Duration::ZERO, Transition::Operation(phase)));
+    }
+    Some(Duration::from_secs(180))
 }
 
 /// A standby may be promoted by mistake, and some time later the leader changes. Returns when other faults may begin.

@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use ha_engine::operation::Operation;
+
 use super::Inner;
 use super::exemption::{Exemption, Used};
 use super::health::{Lasting, Liveness};
@@ -131,6 +133,13 @@ pub struct Checker {
     /// Servers that have ignored signals, until they are stopped or have a lease again.
     pub(crate) was_unstoppable: BTreeSet<Name>,
     pub(crate) liveness: Liveness,
+    /// The stored operation, and the revision of the store at which it was read.
+    pub(crate) operation: Option<Operation>,
+    pub(crate) operation_read_at: u64,
+    /// The last row that the old version acknowledged before a committed upgrade.
+    pub(crate) upgraded_row: Option<Acknowledged>,
+    /// The lock holder, from a planned stop of its primary until it starts, recovers from a crash or gives up the lock.
+    pub(crate) stopped_leader: Option<Name>,
 }
 
 /// The time that an agent reserves to cut clients off.
@@ -227,6 +236,7 @@ impl Inner {
 
     /// The lock has gone from `former` to `next`.
     fn lock_changed(&mut self, former: Option<Name>, next: Option<Name>) -> Option<String> {
+        self.checker.stopped_leader = None;
         if let Some(former) = former {
             self.transition(Transition::LockFreed, former);
             self.checker.liveness.note_release(former, self.now);
@@ -413,6 +423,7 @@ impl Inner {
 
     /// An agent sends the release of its lock.
     pub(crate) fn check_release(&mut self, node: Name) {
+        self.checker.stopped_leader.take_if(|leader| *leader == node);
         if let Some(what) = self.lossy_release(node) {
             self.violation(what);
         }

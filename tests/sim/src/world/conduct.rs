@@ -92,6 +92,9 @@ impl Inner {
         if self.store.get(&crate::key("failover")).is_some_and(|entry| is_a_request(&entry.value)) {
             return Some("LIV8: a request is neither fulfilled nor cleared".to_owned());
         }
+        if self.has_unfinished_operation() {
+            return Some("LIV8: an operation is neither done nor rolled back".to_owned());
+        }
         if !self.checker.synchronous || self.follows_another() {
             return None;
         }

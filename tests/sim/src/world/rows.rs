@@ -124,7 +124,10 @@ impl Inner {
         let voters = self.synchronous_standbys();
         // Without data there is nothing to win with, and with a marked copy a node counts as not listed.
         let lacks = |name: &Name| {
-            let data = self.servers.get(name).and_then(|server| server.data.as_ref()).filter(|data| !data.copied);
+            let server = &self.servers[name];
+            // A node reverses an uncommitted exchange before it stands in an election.
+            let data = if self.has_uncommitted_data(name) { &server.operation.replaced } else { &server.data };
+            let data = data.as_ref().filter(|data| !data.copied);
             data.is_some_and(|data| data.wal.flushed < frontier.end || !frontier.is_in(&data.wal))
         };
         let without: Vec<Name> = voters.iter().copied().filter(lacks).collect();

@@ -1,0 +1,119 @@
+//! An agent's part in upgrades and restores: its files, and the `/operation` routes.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use dcs_core::model::{Role, ServerState};
+use ha_engine::operation::simulation::{Change, ControlFile, Machine};
+use ha_engine::operation::{Host, Operator};
+use ha_engine::ports::Postgres as _;
+use ha_engine::settings::OperationSettings;
+use serde_json::Value;
+
+use super::local::LocalServer;
+use crate::model::data::{CHECKPOINT_LENGTH, ControlState, Data};
+use crate::model::server::Server;
+use crate::model::wal::Kind;
+use crate::world::{Asked, Reply, Told};
+
+#[async_trait]
+impl Machine for LocalServer {
+    fn read_marker(&self) -> Option<String> {
+        self.look(|server, _| server.operation.marker.clone())
+    }
+
+    fn write_marker(&self, text: String) {
+        self.change(|server, _, _| server.operation.marker = Some(text));
+    }
+
+    fn control_file(&self) -> Option<ControlFile> {
+        self.look(|server, _| server.data.as_ref().map(control_file))
+    }
+
+    fn forget_data(&self) {
+        if self.look(|server, _| server.process.is_some()) {
+            return;
+        }
+        self.enter(ServerState::Stopped);
+        match self.look(|server, _| server.data.as_ref().map(|data| data.standby)) {
+            None => self.set_role(Role::Uninitialized),
+            Some(true) => self.set_role(Role::Replica),
+            Some(false) if self.local().role == Role::Primary => {}
+            Some(false) => self.set_role(Role::Demoted),
+        }
+    }
+
+    async fn apply(&self, change: Change) -> Result<(), String> {
+        let longest = if matches!(change, Change::StageUpgrade | Change::StageRestore) { 15_000 } else { 300 };
+        let span =
+            self.change(|server, rng, now| server.disk_stalls_until.saturating_sub(now) + Duration::from_millis(rng.u64(20..longest)));
+        tokio::time::sleep(span).await;
+        self.note(&format!("files: {change:?}"));
+        self.change(|server, _, now| apply(server, change, now))
+    }
+}
+
+fn control_file(data: &Data) -> ControlFile {
+    // A standby's last restartpoint is at the last checkpoint that it has replayed.
+    let replayed = data.wal.records.iter().rfind(|record| record.kind == Kind::ShutdownCheckpoint && record.end <= data.wal.replayed);
+    ControlFile {
+        system_id: data.system_id.to_string(),
+        major: data.major,
+        timeline: data.wal.timeline,
+        checkpoint: replayed.map_or(0, |record| record.end - CHECKPOINT_LENGTH),
+        is_shut_down: matches!(data.control.state, ControlState::ShutDown | ControlState::ShutDownInRecovery),
+        switch_points: data.wal.history.iter().map(|(_, at)| *at).collect(),
+    }
+}
+
+fn apply(server: &mut Server, change: Change, now: Duration) -> Result<(), String> {
+    let files = &mut server.operation;
+    match change {
+        Change::StageRestore => files.staged = server.data.as_ref().map(|data| data.restored(now)),
+        Change::Tidy => {
+            files.staged = None;
+            files.replaced = None;
+        }
+        _ if server.process.is_some() => return Err("PostgreSQL is running".to_owned()),
+        Change::StageUpgrade => files.staged = server.data.as_ref().map(Data::upgraded),
+        Change::Install => {
+            let mut staged = files.staged.take().ok_or("nothing is staged")?;
+            staged.names = server.data.as_ref().map(|data| data.names.clone()).unwrap_or_default();
+            files.replaced = server.data.replace(staged);
+        }
+        Change::Reverse => server.data = files.replaced.take().or(server.data.take()),
+        Change::SetAside => server.data = None,
+    }
+    Ok(())
+}
+
+#[async_trait]
+impl Host for LocalServer {
+    fn settings(&self) -> OperationSettings {
+        OperationSettings::default()
+    }
+
+    async fn post(&self, api_url: &str, route: &str, body: &Value, limit: Duration) -> Result<(u16, Bytes), String> {
+        let node = crate::node_in(api_url).ok_or("unknown host")?;
+        let end = tokio::time::Instant::now() + limit;
+        match tokio::time::timeout_at(end, self.world.ask_peer(self.me, node, Asked::Operation(route.to_owned(), body.clone()))).await {
+            Ok(Ok(Reply::Answer(Told::Operation(Some(body))))) => Ok((200, body.into())),
+            Ok(Ok(Reply::Answer(_))) => Ok((503, Bytes::new())),
+            Ok(Ok(Reply::Refused)) => Err("connection refused".to_owned()),
+            Ok(Err(_)) | Err(_) => {
+                tokio::time::sleep_until(end).await;
+                Err("timed out".to_owned())
+            }
+        }
+    }
+}
+
+/// The body of the response to another agent's request, if that succeeds.
+pub(super) async fn serve(operator: Option<&Operator>, route: &str, body: &Value) -> Option<Vec<u8>> {
+    match route {
+        "status" => operator?.status().await.ok().map(|_| Vec::new()),
+        "files" => operator?.files(body["token"].as_str()?, body["offset"].as_u64()?).await.ok(),
+        _ => None,
+    }
+}

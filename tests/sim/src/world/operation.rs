@@ -1,0 +1,97 @@
+//! What must hold around upgrades, restores and other planned stops.
+
+use ha_engine::operation::{Operation, Phase, Request};
+
+use super::Inner;
+use super::exemption::Exemption;
+use crate::Name;
+use crate::model::data::{ControlState, OLD_MAJOR};
+use crate::scenario::ambush::Transition;
+
+impl Inner {
+    fn phase(&self) -> Option<Phase> {
+        self.checker.operation.as_ref().map(|operation| operation.phase)
+    }
+
+    pub(crate) fn ready_operation(&self) -> Option<u64> {
+        self.checker.operation.as_ref().filter(|operation| operation.phase == Phase::Ready).map(|operation| operation.id)
+    }
+
+    pub(crate) fn has_unfinished_operation(&self) -> bool {
+        self.phase().is_some_and(|phase| !phase.has_ended())
+    }
+
+    /// Whether an operation has suspended the elections.
+    pub(crate) fn is_cutting_over(&self) -> bool {
+        self.phase().is_some_and(|phase| (Phase::Stopping..=Phase::Committed).contains(&phase))
+    }
+
+    /// Whether the data directory of `node` has data that are not, or not yet, the cluster's.
+    pub(crate) fn has_uncommitted_data(&self, node: Name) -> bool {
+        let is_committed = self.phase().is_some_and(|phase| (Phase::Committed..=Phase::Done).contains(&phase));
+        self.servers[node].operation.replaced.is_some() && !is_committed
+    }
+
+    /// Notices a new phase of the stored operation.
+    pub(crate) fn follow_operation(&mut self) {
+        let revision = self.store.revision();
+        if std::mem::replace(&mut self.checker.operation_read_at, revision) == revision {
+            return;
+        }
+        let Some(mut record) = self.json("operation") else { return };
+        let operation: Operation = serde_json::from_value(record["operation"].take()).expect("only agents write this key");
+        if self.phase() == Some(operation.phase) {
+            return;
+        }
+        let coordinator = crate::name_of(&operation.coordinator).expect("the coordinator is a member");
+        self.trace.note(self.now, "store", &operation.to_string());
+        self.transition(Transition::Operation(operation.phase), coordinator);
+        match (operation.phase, &operation.request) {
+            (Phase::Committed, Request::Restore { .. }) => self.discard_rows_missing_on(coordinator),
+            (Phase::Committed, _) => self.checker.upgraded_row = self.checker.leaders_rows.last().copied(),
+            _ => {}
+        }
+        self.checker.operation = Some(operation);
+    }
+
+    /// A restore is a request to lose the rows after its target.
+    fn discard_rows_missing_on(&mut self, node: Name) {
+        let Some(data) = &self.servers[node].data else { return };
+        self.checker.acknowledged.retain(|row| row.is_in(&data.wal));
+        self.checker.leaders_rows.retain(|row| row.is_in(&data.wal));
+        self.checker.frontier = self.checker.acknowledged.iter().copied().rfind(|row| row.is_protected());
+    }
+
+    /// An agent has launched its server.
+    pub(crate) fn check_start(&mut self, node: Name) {
+        let awaits_outcome = self.is_cutting_over() && self.phase() != Some(Phase::Stopping);
+        if awaits_outcome || self.has_uncommitted_data(node) {
+            self.violation(format!("SAF25: {node} starts between the stop and the outcome of an operation"));
+        }
+        let upgraded = self.servers[node].data.as_ref().filter(|data| data.major > OLD_MAJOR);
+        if let (Some(data), Some(last)) = (upgraded, self.checker.upgraded_row)
+            && !last.is_in(&data.wal)
+        {
+            self.violation(format!("SAF26: {node} starts on the new version without row {}", last.row));
+        }
+        self.checker.stopped_leader.take_if(|leader| *leader == node);
+    }
+
+    /// An agent begins a planned stop.
+    pub(crate) fn note_planned_stop(&mut self, node: Name) {
+        if self.lock_owner().as_deref() == Some(node) && self.servers[node].is_writable(self.now) && !self.follows_another() {
+            self.checker.stopped_leader = Some(node);
+        }
+    }
+
+    /// An agent is about to start its server in recovery, which empties the unlogged tables of a primary.
+    pub(crate) fn check_start_in_recovery(&mut self, node: Name) {
+        let is_clean = self.servers[node].data.as_ref().is_some_and(|data| data.control.state == ControlState::ShutDown);
+        let has_lease = !self.checker.agents[node].sees.lease_left.is_zero();
+        if self.checker.stopped_leader != Some(node) || !is_clean || !has_lease {
+            return;
+        }
+        let exemption = self.lock_waiver().or(self.stale_store()).or(Exemption::KeyTampered.when(!self.checker.tampered.is_empty()));
+        self.report(exemption, format!("SAF27: {node} starts in recovery, although it stopped cleanly and has kept its lease"));
+    }
+}
