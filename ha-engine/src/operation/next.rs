@@ -98,16 +98,35 @@ pub(super) struct Facts<'a> {
 
 impl Facts<'_> {
     fn leader(&self) -> Option<&str> {
-        self.view.leader_name().map(|name| name.as_str())
+        Some(self.view.leader_name()?.as_str())
+    }
+
+    fn is_led_by_another(&self) -> bool {
+        self.leader().is_some() && self.leader() != Some(self.me)
     }
 
     /// The phase of operation `id`. A replaced one has ended.
     fn phase_of(&self, id: u64) -> Phase {
-        self.record.operation.as_ref().filter(|operation| operation.id == id).map_or(Phase::Done, |operation| operation.phase)
+        match &self.record.operation {
+            Some(operation) if operation.id == id => operation.phase,
+            _ => Phase::Done,
+        }
     }
 
     fn fate_in(&self, id: u64) -> Option<Fate> {
-        self.record.cutover.as_ref().filter(|cutover| cutover.id == id)?.fates.get(self.me).copied()
+        match &self.record.cutover {
+            Some(cutover) if cutover.id == id => cutover.fates.get(self.me).copied(),
+            _ => None,
+        }
+    }
+
+    fn is_settled(&self) -> bool {
+        !must_settle(self.record, self.ledger)
+    }
+
+    /// The first of `attempts` that this process has not made.
+    fn first_untried(&self, attempts: &[Attempt]) -> Option<Step> {
+        attempts.iter().copied().find(|attempt| !self.attempted.contains(attempt)).map(Step::Attempt)
     }
 }
 
@@ -116,11 +135,19 @@ pub(super) fn must_settle(record: &Record, ledger: &Ledger) -> bool {
     ledger.parked || record.cutover_after(ledger.applied).is_some()
 }
 
+/// A node puts its own files in order before it works on the current operation.
 pub(super) fn next(facts: &Facts<'_>) -> Option<Step> {
-    close_stage(facts).or_else(|| settle(facts)).or_else(|| end_clone(facts)).or_else(|| {
-        let operation = facts.record.operation.as_ref()?;
-        if operation.phase < Phase::Committed { before_commit(facts, operation) } else { after_commit(facts, operation) }
-    })
+    if let Some(step) = close_stage(facts) {
+        return Some(step);
+    }
+    if let Some(step) = settle(facts) {
+        return Some(step);
+    }
+    if facts.ledger.superseded.is_some() && is_clone_complete(facts) {
+        return Some(Step::RemoveSuperseded);
+    }
+    let operation = facts.record.operation.as_ref()?;
+    if operation.phase < Phase::Committed { before_commit(facts, operation) } else { after_commit(facts, operation) }
 }
 
 /// Undoes the local changes that will never be committed, and cleans up where another step waits for that.
@@ -128,98 +155,173 @@ fn close_stage(facts: &Facts<'_>) -> Option<Step> {
     let stage = facts.ledger.stage.as_ref()?;
     let phase = facts.phase_of(stage.id);
     match stage.outcome {
-        Outcome::Open => (phase >= Phase::Committed && facts.fate_in(stage.id) != Some(Fate::Installed)).then_some(Step::Undo),
+        Outcome::Open if phase < Phase::Committed => None,
+        Outcome::Open if facts.fate_in(stage.id) == Some(Fate::Installed) => None,
+        // The operation was rolled back, or committed without this node.
+        Outcome::Open => Some(Step::Undo),
         Outcome::Undone => Some(Step::Tidy),
-        Outcome::Committed => (facts.ledger.parked || phase.has_ended()).then_some(Step::Tidy),
+        Outcome::Committed if facts.ledger.parked || phase.has_ended() => Some(Step::Tidy),
+        Outcome::Committed => None,
     }
 }
 
 /// Brings the data directory in line with the last cutover.
 fn settle(facts: &Facts<'_>) -> Option<Step> {
     let id = facts.record.cutover_after(facts.ledger.applied).map_or(0, |cutover| cutover.id);
-    let (phase, fate, leader) = (facts.phase_of(id), facts.fate_in(id), facts.leader());
-    let follows = leader.is_some_and(|leader| leader != facts.me);
-    let is_primary = |member: &dcs_core::model::Member| member.record.is_running() && member.record.role() == Some(Role::Primary);
-    let has_new_primary = follows && phase >= Phase::Finishing && facts.view.leader_member().is_some_and(is_primary);
-    let coordinator = facts.record.operation.as_ref().map(|operation| operation.coordinator.as_str());
+    let phase = facts.phase_of(id);
+    let fate = facts.fate_in(id);
     match facts.data? {
+        Data::Former => replace_former_data(facts, phase, fate),
         Data::Current | Data::Empty if phase >= Phase::Finishing => Some(Step::Adopt),
-        Data::Current if fate == Some(Fate::Installed) && phase == Phase::Committed => (!follows).then_some(Step::ResetStore),
-        // A standby that started before its primary would wait for PostgreSQL's retry interval.
-        Data::Current if fate == Some(Fate::Installed) => (!follows || leader != coordinator).then_some(Step::Adopt),
+        Data::Current if fate == Some(Fate::Installed) => start_installed_data(facts, phase),
         Data::Current | Data::Empty => None,
-        Data::Former if !(facts.ledger.parked && facts.has_stopped) => Some(Step::Park),
-        Data::Former if !has_new_primary => None,
-        Data::Former if fate == Some(Fate::Discarded) => Some(Step::Supersede),
-        Data::Former if facts.reinitialize => Some(Step::Discard),
-        Data::Former => (fate == Some(Fate::SetAside)).then_some(Step::SetAside),
     }
 }
 
-/// Removes the data that were kept only for the duration of the clone.
-fn end_clone(facts: &Facts<'_>) -> Option<Step> {
-    let is_settled = !must_settle(facts.record, facts.ledger) && facts.ledger.stage.is_none();
-    (facts.ledger.superseded.is_some() && is_settled && facts.is_running).then_some(Step::RemoveSuperseded)
+/// Before the cluster has a primary on the new data.
+fn start_installed_data(facts: &Facts<'_>, phase: Phase) -> Option<Step> {
+    // The lock holder updates the store. Without one, any node with the new data does.
+    if phase == Phase::Committed {
+        return if facts.is_led_by_another() { None } else { Some(Step::ResetStore) };
+    }
+    // A standby that started before its primary would wait for PostgreSQL's retry interval.
+    let coordinator = facts.record.operation.as_ref()?.coordinator.as_str();
+    if facts.is_led_by_another() && facts.leader() == Some(coordinator) {
+        return None;
+    }
+    Some(Step::Adopt)
+}
+
+fn replace_former_data(facts: &Facts<'_>, phase: Phase, fate: Option<Fate>) -> Option<Step> {
+    if !facts.ledger.parked || !facts.has_stopped {
+        return Some(Step::Park);
+    }
+    // Until a primary runs on the new data, these may be the only usable copy.
+    if phase < Phase::Finishing || !has_other_primary(facts) {
+        return None;
+    }
+    match fate {
+        Some(Fate::Discarded) => Some(Step::Supersede),
+        _ if facts.reinitialize => Some(Step::Discard),
+        Some(Fate::SetAside) => Some(Step::SetAside),
+        _ => None,
+    }
+}
+
+fn has_other_primary(facts: &Facts<'_>) -> bool {
+    let Some(leader) = facts.view.leader_member() else {
+        return false;
+    };
+    let is_primary = leader.record.is_running() && leader.record.role() == Some(Role::Primary);
+    is_primary && facts.is_led_by_another()
+}
+
+fn is_clone_complete(facts: &Facts<'_>) -> bool {
+    if !facts.is_settled() || facts.ledger.stage.is_some() {
+        return false;
+    }
+    facts.is_running
 }
 
 fn before_commit(facts: &Facts<'_>, operation: &Operation) -> Option<Step> {
-    let Operation { coordinator, phase, request, .. } = operation;
-    let is_down = *phase >= Phase::Stopping;
     // Any node rolls back for a lost coordinator, and the usual failover follows.
-    if !request.goes_back() && facts.leader().map_or(is_down, |leader| leader != coordinator) {
-        let may_have_switched = request.is_upgrade() && *phase == Phase::Installing;
+    if has_lost_lock(facts, operation) {
+        let may_have_switched = operation.request.is_upgrade() && operation.phase == Phase::Installing;
         let remedy = if may_have_switched { "; if its `quorate.upgrade_hook` has switched the archive, switch that back" } else { "" };
-        return Some(Step::RollBack(format!("{coordinator} has lost the leader lock{remedy}")));
+        return Some(Step::RollBack(format!("{} has lost the leader lock{remedy}", operation.coordinator)));
     }
-    let progress = operation.members.get(facts.me).filter(|progress| progress.failure().is_none())?;
-    let has_tried = |attempt| facts.attempted.contains(&attempt);
-    let first = |attempts: &[Attempt]| attempts.iter().copied().find(|attempt| !has_tried(*attempt)).map(Step::Attempt);
+    let progress = operation.members.get(facts.me)?;
+    // A node that has reported its failure waits for the outcome.
+    if progress.failure().is_some() {
+        return None;
+    }
     if let Some(reason) = facts.failure {
         return Some(Step::Fail(reason.to_owned()));
     }
     if *progress == Progress::Pending {
-        return first(&[Attempt::Prepare]);
+        return facts.first_untried(&[Attempt::Prepare]);
     }
-    let is_awaited = |name: &&String| *name == coordinator || operation.members[*name] == Progress::Pending;
-    if let Some(name) = operation.members.keys().filter(is_awaited).find(|name| facts.view.member(&name.as_str().into()).is_none()) {
+    if let Some(name) = missing_member(facts, operation) {
         return Some(Step::RollBack(format!("{name} has left the cluster")));
     }
-    if facts.me != coordinator {
-        return match (phase, progress) {
-            (Phase::Stopping, Progress::Prepared) => first(&[Attempt::Drain]),
-            (_, Progress::Linked) => None,
-            (Phase::Installing, _) if operation.links(facts.me) => first(&[Attempt::StopStandby, Attempt::Link]),
-            (Phase::Converting | Phase::Installing, _) => first(&[Attempt::StopStandby]),
-            _ => None,
-        };
+    if facts.me == operation.coordinator { as_coordinator(facts, operation) } else { as_standby(facts, operation, progress) }
+}
+
+fn has_lost_lock(facts: &Facts<'_>, operation: &Operation) -> bool {
+    // The kept member coordinates the way back without the lock.
+    if operation.request.goes_back() {
+        return false;
     }
-    match phase {
-        _ if is_down && !has_tried(Attempt::Begin) => Some(Step::RollBack(format!("the agent of {coordinator} was restarted"))),
-        Phase::Preparing => {
-            operation.members.values().all(|progress| *progress == Progress::Prepared).then_some(Step::Advance(Phase::Ready))
+    match facts.leader() {
+        Some(leader) => leader != operation.coordinator,
+        // Until elections are suspended, the coordinator can take a free lock again.
+        None => operation.phase >= Phase::Stopping,
+    }
+}
+
+/// A member without a key, for which the operation would wait forever.
+fn missing_member<'a>(facts: &Facts<'_>, operation: &'a Operation) -> Option<&'a str> {
+    for (name, progress) in &operation.members {
+        let is_awaited = *name == operation.coordinator || *progress == Progress::Pending;
+        if is_awaited && facts.view.member(&name.as_str().into()).is_none() {
+            return Some(name);
         }
-        Phase::Confirmed => first(&[if request.goes_back() { Attempt::Commit } else { Attempt::Begin }]),
-        Phase::Stopping => first(&[Attempt::StopPrimary]),
-        Phase::Converting => first(&[Attempt::Convert]),
-        Phase::Installing => first(&[Attempt::Install, Attempt::Commit]),
+    }
+    None
+}
+
+fn as_coordinator(facts: &Facts<'_>, operation: &Operation) -> Option<Step> {
+    // Only the process that began the cutover has its preparation and holds the clients.
+    if operation.phase >= Phase::Stopping && !facts.attempted.contains(&Attempt::Begin) {
+        return Some(Step::RollBack(format!("the agent of {} was restarted", operation.coordinator)));
+    }
+    let are_all_prepared = operation.members.values().all(|progress| *progress == Progress::Prepared);
+    match operation.phase {
+        Phase::Preparing if are_all_prepared => Some(Step::Advance(Phase::Ready)),
+        Phase::Confirmed if operation.request.goes_back() => facts.first_untried(&[Attempt::Commit]),
+        Phase::Confirmed => facts.first_untried(&[Attempt::Begin]),
+        Phase::Stopping => facts.first_untried(&[Attempt::StopPrimary]),
+        Phase::Converting => facts.first_untried(&[Attempt::Convert]),
+        Phase::Installing => facts.first_untried(&[Attempt::Install, Attempt::Commit]),
+        _ => None,
+    }
+}
+
+fn as_standby(facts: &Facts<'_>, operation: &Operation, progress: &Progress) -> Option<Step> {
+    if *progress == Progress::Linked {
+        return None;
+    }
+    match operation.phase {
+        Phase::Stopping if *progress == Progress::Prepared => facts.first_untried(&[Attempt::Drain]),
+        Phase::Installing if operation.links(facts.me) => facts.first_untried(&[Attempt::StopStandby, Attempt::Link]),
+        Phase::Converting | Phase::Installing => facts.first_untried(&[Attempt::StopStandby]),
         _ => None,
     }
 }
 
 fn after_commit(facts: &Facts<'_>, operation: &Operation) -> Option<Step> {
-    let is_settled = !must_settle(facts.record, facts.ledger);
-    let leads = facts.is_primary && is_settled;
-    let is_unreported = operation.members.get(facts.me).is_some_and(|progress| *progress != Progress::Finished);
-    let awaits_data = match facts.fate_in(operation.id) {
-        Some(Fate::Installed) => !is_settled,
-        Some(Fate::Discarded | Fate::SetAside) => !is_settled || !facts.is_running,
-        Some(Fate::Kept) | None => false,
-    };
+    if operation.phase.has_ended() {
+        let has_reported = *operation.members.get(facts.me)? == Progress::Finished;
+        return if has_reported || awaits_data(facts, operation) { None } else { Some(Step::Finish) };
+    }
+    // The primary on the new data completes the operation, whether or not it is the coordinator.
+    if !facts.is_primary || !facts.is_settled() {
+        return None;
+    }
     match operation.phase {
-        Phase::Starting if leads => Some(Step::Open),
-        Phase::Finishing if leads && facts.holds_clients => Some(Step::Release),
-        Phase::Finishing if leads => Some(if operation.request.is_upgrade() { Step::Analyze } else { Step::Advance(Phase::Done) }),
-        Phase::Done | Phase::RolledBack if is_unreported && !awaits_data => Some(Step::Finish),
+        Phase::Starting => Some(Step::Open),
+        Phase::Finishing if facts.holds_clients => Some(Step::Release),
+        Phase::Finishing if operation.request.is_upgrade() => Some(Step::Analyze),
+        Phase::Finishing => Some(Step::Advance(Phase::Done)),
         _ => None,
+    }
+}
+
+/// Whether this node has yet to adopt or clone the new data.
+fn awaits_data(facts: &Facts<'_>, operation: &Operation) -> bool {
+    match facts.fate_in(operation.id) {
+        Some(Fate::Installed) => !facts.is_settled(),
+        Some(Fate::Discarded | Fate::SetAside) => !facts.is_settled() || !facts.is_running,
+        Some(Fate::Kept) | None => false,
     }
 }

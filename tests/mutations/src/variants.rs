@@ -211,14 +211,14 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Safety,
         rule: "election",
         fault: "a running primary does not prevent a promotion",
-        changes: &[change("decide/election/elect.rs", "self.find(node, |other| other.has(Reason::Primary))", "None")],
+        changes: &[change("decide/election/elect.rs", "bool {\n        «other.has(Reason::Primary)»\n", "false")],
     },
     Variant {
         name: "lag-is-no-matter",
         harm: Harm::Safety,
         rule: "election",
         fault: "a node that lags more than `maximum_lag_on_failover` wins",
-        changes: &[change("decide/election/elect.rs", "exceeds_lag(self.cfg, self.lag(node))", "false")],
+        changes: &[change("decide/election/eligibility.rs", "exceeds_lag(self.cfg, self.lag(node))", "false")],
     },
     Variant {
         name: "positions-are-not-compared",
@@ -239,7 +239,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Safety,
         rule: "election",
         fault: "in quorum mode a non-voter needs no more votes than a voter",
-        changes: &[change("decide/election/elect.rs", "usize::from(self.is_listed(node))", "1")],
+        changes: &[change("decide/election/votes.rs", "i64::from(self.is_listed(node))", "1")],
     },
     Variant {
         name: "old-primary-takes-the-lock",
@@ -254,8 +254,8 @@ pub(crate) const VARIANTS: &[Variant] = &[
         rule: "election",
         fault: "in synchronous mode nodes outside `/sync` take part in the election",
         changes: &[
-            change("decide/election/elect.rs", "!self.is_listed(node) && !may_get_votes", "false"),
-            change("decide/election/elect.rs", "!self.has_quorum(node)", "self.voters().is_some() && !self.has_quorum(node)"),
+            change("decide/election/eligibility.rs", "self.may_win_by_votes(node)", "true"),
+            change("decide/election/elect.rs", "!self.has_quorum(node)", "self.counts_votes() && !self.has_quorum(node)"),
         ],
     },
     Variant {
@@ -263,7 +263,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Safety,
         rule: "X8",
         fault: "all nodes take part in the election when `/sync` is corrupt",
-        changes: &[change("decide/election/elect.rs", "self.view.sync.damaged", "false")],
+        changes: &[change("decide/election/eligibility.rs", "self.view.sync.damaged", "false")],
     },
     // ---- stopping and starting ---------------------------------------------------------------------------------------
     Variant {
@@ -466,7 +466,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Safety,
         rule: "failsafe",
         fault: "a node that is not in `/failsafe` acquires the lock",
-        changes: &[change("decide/election/elect.rs", "failsafe::keeps_out(self.view, &node.name)", "false")],
+        changes: &[change("decide/election/eligibility.rs", "failsafe::keeps_out(self.view, &node.name)", "false")],
     },
     // ---- synchronous modes -------------------------------------------------------------------------------------------
     Variant {

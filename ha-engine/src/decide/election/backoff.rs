@@ -21,30 +21,55 @@ pub(crate) fn note_advance(c: &mut Cycle<'_>) {
 
 /// Why this standby stays out of the election for now. `is_requested`: an operator wants another leader.
 pub(super) fn delays(c: &Cycle<'_>, is_requested: bool) -> Vec<Reason> {
-    let delays = [
-        // Nodes on shared storage recover together, and one with more WAL may still report its failure.
-        c.state.fitness.recovered_at.filter(|at| c.now.moment < *at + RACE_AGAIN * 2).map(|_| Reason::JustRecovered),
-        (c.state.fitness.health.replay_stalled && c.free_for() < RACE_AGAIN * 2).then_some(Reason::ReplayStalled),
-        (!is_requested && awaits_primary(c)).then_some(Reason::PrimaryBackoff),
-        rollback::former_lease_may_run(c).then_some(Reason::FormerLease),
-        awaits_members(c).then_some(Reason::MembersPending),
-    ];
-    delays.into_iter().flatten().collect()
+    let mut delays = Vec::new();
+    // Nodes on shared storage recover together, and one with more WAL may still report its failure.
+    if let Some(recovered_at) = c.state.fitness.recovered_at
+        && c.now.moment < recovered_at + RACE_AGAIN * 2
+    {
+        delays.push(Reason::JustRecovered);
+    }
+    if c.state.fitness.health.replay_stalled && c.free_for() < RACE_AGAIN * 2 {
+        delays.push(Reason::ReplayStalled);
+    }
+    if !is_requested && awaits_primary(c) {
+        delays.push(Reason::PrimaryBackoff);
+    }
+    if rollback::former_lease_may_run(c) {
+        delays.push(Reason::FormerLease);
+    }
+    if awaits_members(c) {
+        delays.push(Reason::MembersPending);
+    }
+    delays
 }
 
 /// `primary_race_backoff`: a primary that has lost only the store gets one `loop_wait`, and longer while it still sends WAL.
 fn awaits_primary(c: &Cycle<'_>) -> bool {
-    let Some((_, advanced_at)) = c.state.replication.last_advance.filter(|_| c.cfg.standby_cluster.is_none()) else { return false };
+    if c.cfg.standby_cluster.is_some() || c.free_for() >= c.cfg.primary_race_backoff() {
+        return false;
+    }
+    let Some((_, advanced_at)) = c.state.replication.last_advance else {
+        return false;
+    };
+    if c.free_for() < c.cfg.loop_wait {
+        return true;
+    }
     let streams = matches!(&c.obs.server.monitor, Monitor::Standby(standby) if standby.is_streaming());
-    let advances = streams && c.now.moment < advanced_at + c.cfg.loop_wait;
-    c.free_for() < c.cfg.primary_race_backoff() && (c.free_for() < c.cfg.loop_wait || advances)
+    streams && c.now.moment < advanced_at + c.cfg.loop_wait
 }
 
 /// Member keys expire in a store outage, and this agent may not remember them all. If `/status` shows unknown members, they get
 /// one `loop_wait` to register, because they may have more WAL.
 fn awaits_members(c: &Cycle<'_>) -> bool {
-    let known = known_members(c);
-    let slots: Vec<_> = known.iter().map(|member| &member.name).chain([c.me()]).map(|name| slot_name_from_member(name.as_str())).collect();
-    let is_early = c.state.cluster.store_reached_at.is_some_and(|at| c.now.moment < at + c.cfg.loop_wait);
-    is_early && Electorate::of(&c.view, c.cfg).is_none() && c.view.status.retain_slots.iter().any(|slot| !slots.contains(slot))
+    let Some(reached_at) = c.state.cluster.store_reached_at else {
+        return false;
+    };
+    if c.now.moment >= reached_at + c.cfg.loop_wait || Electorate::of(&c.view, c.cfg).is_some() {
+        return false;
+    }
+    let mut known_slots = vec![slot_name_from_member(c.me().as_str())];
+    for member in known_members(c) {
+        known_slots.push(slot_name_from_member(member.name.as_str()));
+    }
+    c.view.status.retain_slots.iter().any(|slot| !known_slots.contains(slot))
 }

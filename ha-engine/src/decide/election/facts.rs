@@ -12,6 +12,7 @@ use crate::decide::state::sites::SiteState;
 use crate::decide::state::standing::PeerReport;
 use crate::decide::sync::electorate::Electorate;
 use crate::settings::{GlobalConfig, SyncMode};
+use crate::types::observation::PeerStatus;
 
 pub(crate) fn exceeds_lag(cfg: &GlobalConfig, bytes: u64) -> bool {
     i64::try_from(bytes).unwrap_or(i64::MAX) > cfg.maximum_lag_on_failover
@@ -129,44 +130,66 @@ impl<'a> Election<'a> {
     pub(crate) fn distrust_store(&mut self) {
         self.lineage = Lineage::default();
         if self.cfg.synchronous_mode != SyncMode::Off && self.request.leader.is_none() {
-            (self.electorate, self.after_rollback) = (None, true);
+            self.electorate = None;
+            self.after_rollback = true;
         }
     }
 
     /// Classifies a member's response.
     pub(crate) fn node(&self, report: &PeerReport) -> Node {
-        let PeerReport { name, standing, .. } = report;
-        let status = report.status.as_ref().filter(|status| status.is_of(self.scope, self.system_id.as_ref()));
-        let record = self.view.member(name).map(|member| &member.record);
-        let position = status.map_or(Lsn::ZERO, |status| status.position);
         // The timelines of a standby cluster are the remote cluster's, once its last primary has stepped down.
         let has_timelines = self.cfg.standby_cluster.is_none() || self.lineage.ceiling.is_some();
-        let timeline = status.and_then(|status| status.timeline).filter(|_| has_timelines);
-        // An agent that sends no standing also reports `nofailover` on an old timeline, so that Patroni does not defer to its LSN.
-        let is_old = timeline.is_some_and(|timeline| timeline < published(self.view));
-        let objections = match status {
-            None => vec![Some(Reason::Unreachable)],
-            Some(status) if !status.in_recovery || standing.barred == Some(Reason::Primary) => vec![Some(Reason::Primary)],
-            Some(status) => vec![
-                record.filter(|record| record.tags.nofailover()).map(|_| Reason::NoFailover),
-                standing.barred.filter(|reason| !(is_old && *reason == Reason::Withdrawn)),
-                status.watchdog_failed.then_some(Reason::Watchdog),
-                position.is_zero().then_some(Reason::NoPosition),
-            ],
+        let site = self.view.member(&report.name).and_then(|member| member.record.site());
+        let mut node = Node {
+            name: report.name.clone(),
+            position: Lsn::ZERO,
+            timeline: None,
+            history: History::Unknown,
+            site: self.sites.rank(site),
+            priority: 0,
+            objections: vec![Reason::Unreachable],
         };
-        Node {
-            name: name.clone(),
-            position,
-            timeline,
-            history: self.lineage.classify(name, timeline, position, standing.fork.filter(|_| has_timelines)),
-            site: self.sites.rank(record.and_then(|record| record.site())),
-            priority: status.map_or(0, |status| status.tags.failover_priority()),
-            objections: objections.into_iter().flatten().collect(),
+        if let Some(status) = &report.status
+            && status.is_of(self.scope, self.system_id.as_ref())
+        {
+            node.position = status.position;
+            node.timeline = if has_timelines { status.timeline } else { None };
+            node.priority = status.tags.failover_priority();
+            node.objections = self.objections(report, status, node.timeline);
         }
+        let fork = if has_timelines { report.standing.fork } else { None };
+        node.history = self.lineage.classify(&node.name, node.timeline, node.position, fork);
+        node
+    }
+
+    fn objections(&self, report: &PeerReport, status: &PeerStatus, timeline: Option<Timeline>) -> Vec<Reason> {
+        if !status.in_recovery || report.standing.barred == Some(Reason::Primary) {
+            return vec![Reason::Primary];
+        }
+        let mut objections = Vec::new();
+        if let Some(member) = self.view.member(&report.name)
+            && member.record.tags.nofailover()
+        {
+            objections.push(Reason::NoFailover);
+        }
+        match (report.standing.barred, timeline) {
+            // An agent that sends no standing also reports `nofailover` on an old timeline, so that Patroni does not defer to its LSN.
+            (Some(Reason::Withdrawn), Some(timeline)) if timeline < published(self.view) => {}
+            (barred, _) => objections.extend(barred),
+        }
+        if status.watchdog_failed {
+            objections.push(Reason::Watchdog);
+        }
+        if status.position.is_zero() {
+            objections.push(Reason::NoPosition);
+        }
+        objections
     }
 
     pub(crate) fn add<'r>(&mut self, reports: impl IntoIterator<Item = &'r PeerReport>) {
-        reports.into_iter().for_each(|report| self.nodes.push(self.node(report)));
+        for report in reports {
+            self.nodes.push(self.node(report));
+        }
         // The order of arrival must not change a verdict.
         self.nodes.sort_by(|one, other| one.name.cmp(&other.name));
     }

@@ -24,7 +24,20 @@ fn is_complete(stored: Option<&History>, timeline: Timeline) -> bool {
     if timeline.0 == 1 {
         return matches!(&stored.raw, Value::Array(entries) if entries.is_empty());
     }
-    stored.lines.last().is_some_and(|last| successor(last) == timeline && last.timestamp.is_some() && last.new_leader.is_some())
+    let Some(last) = stored.lines.last() else {
+        return false;
+    };
+    let has_all_fields = last.timestamp.is_some() && last.new_leader.is_some();
+    has_all_fields && successor(last) == timeline
+}
+
+fn last_line(view: &ClusterView) -> Option<&HistoryLine> {
+    view.history.as_ref()?.lines.last()
+}
+
+/// The leader in `/sync`, unless it is this node.
+pub(super) fn other_sync_leader<'a>(c: &'a Cycle<'_>) -> Option<&'a MemberName> {
+    c.view.sync.record.leader.as_ref().filter(|leader| !leader.same_as_standby(c.me().as_str()))
 }
 
 /// The timeline that began where `line` ends.
@@ -42,33 +55,39 @@ pub(crate) fn rebuild(
     me: &str,
     keep: usize,
 ) -> Value {
-    let known = |line: &HistoryLine| stored?.lines.iter().find(|known| known.timeline == line.timeline && known.lsn == line.lsn);
     // The parent timeline. A promotion may have skipped numbers after it.
-    let newest = file.iter().map(|line| line.timeline).filter(|parent| *parent < timeline.0).max().unwrap_or_default();
-    let entries: Vec<Value> = file
-        .iter()
-        .map(|line| {
-            let skipped = line.timeline == newest && successor(line) != timeline;
-            let reason = if skipped { format!("{}{CONTINUES}{timeline}", line.reason) } else { line.reason.clone() };
-            let mut entry = vec![json!(line.timeline), json!(line.lsn.0), json!(reason)];
-            // An abandoned timeline may have begun at the same position.
-            let (timestamp, leader) = match known(line).filter(|known| line.timeline != newest || successor(known) == timeline) {
-                Some(known) => (known.timestamp.clone(), known.new_leader.clone()),
-                None if line.timeline == newest => (Some(written_at.to_owned()), Some(me.to_owned())),
-                None => (None, None),
-            };
-            let (timestamp, leader) = match (timestamp, leader) {
-                (Some(timestamp), Some(leader)) => (Some(timestamp), Some(leader)),
-                (timestamp, None) if line.timeline == newest => (timestamp.or_else(|| Some(written_at.to_owned())), Some(me.to_owned())),
-                partial => partial,
-            };
-            entry.extend(timestamp.map(Value::from));
-            entry.extend(leader.map(Value::from));
-            Value::Array(entry)
-        })
-        .collect();
+    let parent = file.iter().map(|line| line.timeline).filter(|parent| *parent < timeline.0).max().unwrap_or_default();
+    let mut entries = Vec::new();
+    for line in file {
+        let is_newest = line.timeline == parent;
+        let mut reason = line.reason.clone();
+        if is_newest && successor(line) != timeline {
+            reason = format!("{reason}{CONTINUES}{timeline}");
+        }
+        let mut timestamp = None;
+        let mut leader = None;
+        // An abandoned timeline may have begun at the same position.
+        if let Some(known) = stored_line(stored, line)
+            && (!is_newest || successor(known) == timeline)
+        {
+            timestamp = known.timestamp.as_deref();
+            leader = known.new_leader.as_deref();
+        }
+        if is_newest && leader.is_none() {
+            timestamp = timestamp.or(Some(written_at));
+            leader = Some(me);
+        }
+        let mut entry = vec![json!(line.timeline), json!(line.lsn.0), json!(reason)];
+        entry.extend(timestamp.map(Value::from));
+        entry.extend(leader.map(Value::from));
+        entries.push(Value::Array(entry));
+    }
     let skip = if keep == 0 { 0 } else { entries.len().saturating_sub(keep) };
     Value::Array(entries.into_iter().skip(skip).collect())
+}
+
+fn stored_line<'a>(stored: Option<&'a History>, line: &HistoryLine) -> Option<&'a HistoryLine> {
+    stored?.lines.iter().find(|known| known.timeline == line.timeline && known.lsn == line.lsn)
 }
 
 /// The highest timeline in the store. A node that has never received it would reuse its ID, and neither a standby nor
@@ -82,10 +101,16 @@ pub(crate) fn highest_timeline(c: &Cycle<'_>) -> Option<Timeline> {
 /// The highest timeline that this agent has ever seen in the store or in an answer. A member stops reporting its timeline when its
 /// server stops, and `/history` can be damaged or rolled back.
 pub(crate) fn highest_seen(c: &Cycle<'_>) -> Option<Timeline> {
-    let in_history = c.view.history.as_ref().and_then(|history| history.lines.last()).map(successor);
-    let reserved = reservation(c.view.history.as_ref()).filter(|(_, node)| *c.me() != *node).map(|(timeline, _)| timeline);
-    let answered = answered_timelines(c).map(|(_, timeline)| timeline).max();
-    answered.max(in_history).max(reserved).max(highest_timeline(c)).max(c.state.timelines.highest_seen)
+    let mut highest = highest_timeline(c).max(c.state.timelines.highest_seen).max(last_line(&c.view).map(successor));
+    if let Some((reserved, node)) = reservation(c.view.history.as_ref())
+        && *c.me() != node
+    {
+        highest = highest.max(Some(reserved));
+    }
+    for (_, timeline) in answered_timelines(c) {
+        highest = highest.max(Some(timeline));
+    }
+    highest
 }
 
 fn answered_timelines<'a>(c: &'a Cycle<'_>) -> impl Iterator<Item = (&'a MemberName, Timeline)> {
@@ -96,20 +121,22 @@ fn answered_timelines<'a>(c: &'a Cycle<'_>) -> impl Iterator<Item = (&'a MemberN
 /// can publish that number.
 pub(crate) fn note_pending_promotion(c: &mut Cycle<'_>) {
     // Without a history, only the first primary can tell that the leader in `/sync` is a later one.
-    let is_first_primary = c.role() == Role::Primary && c.view.history.as_ref().is_none_or(|history| history.lines.is_empty());
-    if let Some(successor) =
-        c.view.sync.record.leader.as_ref().filter(|leader| is_first_primary && !leader.same_as_standby(c.me().as_str()))
-    {
-        c.state.timelines.pending_promotion.get_or_insert((successor.clone(), Timeline(2)));
+    let is_first_primary = c.role() == Role::Primary && last_line(&c.view).is_none();
+    if is_first_primary && let Some(successor) = other_sync_leader(c).cloned() {
+        c.state.timelines.pending_promotion.get_or_insert((successor, Timeline(2)));
     }
-    let Some(leader) = c.view.leader_member().filter(|leader| leader.name != *c.me() && c.cfg.standby_cluster.is_none()) else { return };
-    let pending = c.state.timelines.pending_promotion.as_ref();
+    if c.lock_is_mine() || c.cfg.standby_cluster.is_some() {
+        return;
+    }
+    let Some(leader) = c.view.leader_member() else { return };
+    let (pending_node, pending_timeline) = c.state.timelines.pending_promotion.clone().unzip();
+    let is_noted = pending_node.as_ref() == Some(&leader.name);
     match leader.record.role() {
-        Some(Role::Replica | Role::Promoted) if pending.is_none_or(|(name, _)| *name != leader.name) => {
-            let highest = highest_seen(c).max(pending.map(|(_, timeline)| *timeline));
+        Some(Role::Replica | Role::Promoted) if !is_noted => {
+            let highest = highest_seen(c).max(pending_timeline);
             c.state.timelines.pending_promotion = highest.map(|highest| (leader.name.clone(), next(highest)));
         }
-        Some(Role::Primary) if pending.is_some_and(|(name, _)| *name == leader.name) => c.state.timelines.pending_promotion = None,
+        Some(Role::Primary) if is_noted => c.state.timelines.pending_promotion = None,
         _ => {}
     }
 }
@@ -141,7 +168,7 @@ pub(crate) fn reserve(c: &mut Cycle<'_>) -> Skip {
         return Skip::Upto(Some(Timeline(reserved.0.saturating_sub(1))));
     }
     let taken = taken_timeline(c);
-    let expected = history.and_then(|history| history.lines.last()).map_or(own, |last| successor(last).max(own));
+    let expected = published(&c.view).max(own);
     let mut entries = history.and_then(|history| history.raw.as_array()).cloned().unwrap_or_default();
     let Some(skipped) = taken.filter(|taken| *taken > expected) else { return Skip::Upto(taken) };
     entries.retain(|entry| entry[0] != 0);
@@ -153,13 +180,18 @@ pub(crate) fn reserve(c: &mut Cycle<'_>) -> Skip {
 
 /// Remembers that an operator may promote this standby in maintenance mode.
 pub(crate) fn note_pause(c: &mut Cycle<'_>) {
-    let is_standby = matches!(c.obs.server.monitor, Monitor::Standby(_)) || (c.role() == Role::Replica && !c.is_primary());
-    c.state.replication.was_paused_standby |= c.paused() && is_standby && c.state.lock.lease.is_none();
+    if !c.paused() || c.state.lock.lease.is_some() {
+        return;
+    }
+    let was_standby = c.role() == Role::Replica && !c.is_primary();
+    if was_standby || matches!(c.obs.server.monitor, Monitor::Standby(_)) {
+        c.state.replication.was_paused_standby = true;
+    }
 }
 
 /// The last timeline in `/history`, if `leader` began it.
 pub(crate) fn published_by(c: &Cycle<'_>, leader: &MemberName) -> Option<Timeline> {
-    c.view.history.as_ref()?.lines.last().filter(|last| last.new_leader.as_deref() == Some(leader.as_str())).map(successor)
+    last_line(&c.view).filter(|last| last.new_leader.as_deref() == Some(leader.as_str())).map(successor)
 }
 
 /// The timeline of the leader, if its member key shows a primary. Right after a promotion, the key can have the new role with the
@@ -170,18 +202,25 @@ pub(crate) fn primarys_timeline(view: &ClusterView) -> Option<Timeline> {
 
 /// The timeline on which `leader` was last a primary.
 pub(crate) fn last_timeline_of(c: &Cycle<'_>, leader: &MemberName) -> Option<Timeline> {
-    c.state.timelines.last_primary.as_ref().filter(|(name, _)| name == leader).map(|(_, timeline)| *timeline).max(published_by(c, leader))
+    seen_as_primary(c, leader).max(published_by(c, leader))
+}
+
+/// The timeline of `member`, if it is the last primary that this agent has seen.
+fn seen_as_primary(c: &Cycle<'_>, member: &MemberName) -> Option<Timeline> {
+    let (name, timeline) = c.state.timelines.last_primary.as_ref()?;
+    (name == member).then_some(*timeline)
 }
 
 /// The last timeline in `/history`, if another node began it. After `pg_upgrade` the last leader itself is back on the first timeline.
 pub(crate) fn published_by_another(c: &Cycle<'_>) -> Option<Timeline> {
-    let last = c.view.history.as_ref()?.lines.last()?;
-    last.new_leader.as_deref().filter(|leader| *c.me() != *leader).map(|_| successor(last))
+    let last = last_line(&c.view)?;
+    let leader = last.new_leader.as_deref()?;
+    (*c.me() != leader).then_some(successor(last))
 }
 
 /// The timeline that `elected`, the leader in `/sync`, may have begun without publishing it, if `/history` still ends with this node.
 pub(crate) fn unpublished_timeline(c: &Cycle<'_>, elected: &MemberName) -> Outcome<Option<Timeline>> {
-    let published = match c.view.history.as_ref().and_then(|history| history.lines.last()) {
+    let published = match last_line(&c.view) {
         Some(last) if last.new_leader.as_deref() != Some(c.me().as_str()) => return Ok(None),
         last => last.map_or(Timeline(1), successor),
     };
@@ -191,34 +230,50 @@ pub(crate) fn unpublished_timeline(c: &Cycle<'_>, elected: &MemberName) -> Outco
 
 /// The last timeline that `/history` shows.
 pub(crate) fn published(view: &ClusterView) -> Timeline {
-    view.history.as_ref().and_then(|history| history.lines.last()).map_or(Timeline(1), successor)
+    last_line(view).map_or(Timeline(1), successor)
 }
 
 /// The timeline that a standby should end up on. `None` if the store has never had a leader, or only the remote cluster knows.
 pub(crate) fn of_cluster(c: &Cycle<'_>) -> Option<Timeline> {
     if c.cfg.standby_cluster.is_some() {
-        return c.state.timelines.leader.filter(|_| !c.lock_is_mine());
+        return if c.lock_is_mine() { None } else { c.state.timelines.leader };
     }
-    primarys_timeline(&c.view).or_else(|| (!c.view.status.last_lsn.is_zero()).then(|| published(&c.view)))
+    if let Some(timeline) = primarys_timeline(&c.view) {
+        return Some(timeline);
+    }
+    if c.view.status.last_lsn.is_zero() { None } else { Some(published(&c.view)) }
 }
 
 /// The highest timeline number that another node has used, or was elected to begin and has not published.
 fn taken_timeline(c: &Cycle<'_>) -> Option<Timeline> {
-    let is_silent = |member: &MemberName| member != c.me() && answered_timelines(c).all(|(name, _)| name != member);
-    let pending = c.state.timelines.pending_promotion.as_ref().filter(|(name, _)| is_silent(name)).map(|(_, timeline)| *timeline);
-    // `/sync` is written before a promotion, the history after it.
-    let last = match c.view.history.as_ref().and_then(|history| history.lines.last()) {
-        Some(line) => line.new_leader.as_deref().map(|promoted| (promoted, successor(line))),
-        None => c.state.timelines.last_primary.as_ref().map(|(name, timeline)| (name.as_str(), *timeline)),
+    let pending = match &c.state.timelines.pending_promotion {
+        Some((member, timeline)) if is_silent(c, member) => Some(*timeline),
+        _ => None,
     };
-    // A leader that was renamed has led on that timeline without a promotion.
-    let is_renamed = |elected: &MemberName| {
-        c.state.timelines.last_primary.as_ref().is_some_and(|(name, seen)| name == elected && *seen == published(&c.view))
+    highest_seen(c).max(pending).max(timeline_of_silent_sync_leader(c))
+}
+
+/// `/sync` is written before a promotion and `/history` after it, so a leader that only `/sync` names may have begun the next timeline.
+fn timeline_of_silent_sync_leader(c: &Cycle<'_>) -> Option<Timeline> {
+    let elected = c.view.sync.record.leader.as_ref()?;
+    if !is_silent(c, elected) {
+        return None;
+    }
+    // A leader that was renamed has led on the published timeline without a promotion.
+    if seen_as_primary(c, elected) == Some(published(&c.view)) {
+        return None;
+    }
+    let (last_promoted, timeline) = match (last_line(&c.view), &c.state.timelines.last_primary) {
+        (Some(line), _) => (line.new_leader.as_deref()?, successor(line)),
+        (None, Some((name, timeline))) => (name.as_str(), *timeline),
+        (None, None) => return None,
     };
-    let elected = c.view.sync.record.leader.as_ref().filter(|elected| is_silent(elected) && !is_renamed(elected));
-    let unpublished =
-        last.zip(elected).filter(|((promoted, _), elected)| !elected.same_as_standby(promoted)).map(|((_, timeline), _)| next(timeline));
-    highest_seen(c).max(pending).max(unpublished)
+    if elected.same_as_standby(last_promoted) { None } else { Some(next(timeline)) }
+}
+
+/// Whether `member` is another node that has not reported its timeline in this cycle.
+fn is_silent(c: &Cycle<'_>, member: &MemberName) -> bool {
+    member != c.me() && answered_timelines(c).all(|(name, _)| name != member)
 }
 
 const fn next(timeline: Timeline) -> Timeline {

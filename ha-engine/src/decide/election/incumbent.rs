@@ -16,8 +16,15 @@ use crate::types::server::RecoveryDiff;
 /// Whether this node is a primary, or the standby leader of a paused cluster that has lost `/config`. Only a lock holder restores that
 /// key, and maintenance mode cannot end without it.
 pub(crate) fn is_incumbent(c: &Cycle<'_>) -> Outcome<bool> {
-    let is_stuck = c.paused() && !c.view.config.as_ref().is_some_and(DynamicConfig::is_usable);
-    let Some(section) = c.cfg.standby_cluster.as_ref().filter(|_| is_stuck && !c.is_primary()) else { return Ok(c.is_primary()) };
+    if c.is_primary() {
+        return Ok(true);
+    }
+    if !c.paused() || c.view.config.as_ref().is_some_and(DynamicConfig::is_usable) {
+        return Ok(false);
+    }
+    let Some(section) = &c.cfg.standby_cluster else {
+        return Ok(false);
+    };
     let remote = upstream::plan_of_remote(section, Role::StandbyLeader, c.obs.use_slots);
     Ok(c.role() == Role::StandbyLeader || upstream::recovery_diff(c, &remote)? == RecoveryDiff::None)
 }
@@ -25,7 +32,11 @@ pub(crate) fn is_incumbent(c: &Cycle<'_>) -> Outcome<bool> {
 /// Whether the incumbent takes the free lock.
 pub(crate) fn wins(c: &mut Cycle<'_>) -> Outcome<bool> {
     let obeys = c.paused() && !c.obs.tags.nofailover();
-    if let Some(request) = c.failover().map(|key| key.request.clone()).filter(|request| obeys && request.scheduled_at.is_none()) {
+    if obeys
+        && let Some(key) = c.failover()
+        && key.request.scheduled_at.is_none()
+    {
+        let request = key.request.clone();
         match &request.candidate {
             Some(candidate) if candidate == c.me() => return Ok(true),
             Some(candidate) if c.view.member(candidate).is_none() => {
@@ -52,7 +63,8 @@ pub(crate) fn is_current(c: &mut Cycle<'_>) -> Outcome<bool> {
         _ if !c.paused() => cluster_timeline(&c.view),
         Some(successor) => history::highest_timeline(c).max(history::unpublished_timeline(c, successor)?),
         // Without `/sync`, an operator may promote a standby that has never received the last timeline.
-        None => history::published_by_another(c).filter(|_| !c.state.replication.was_paused_standby && c.cfg.standby_cluster.is_none()),
+        None if c.state.replication.was_paused_standby || c.cfg.standby_cluster.is_some() => None,
+        None => history::published_by_another(c),
     };
     match (primary_timeline(&c.obs.server.monitor), newest) {
         (Some(own), Some(newest)) if own < newest => {
@@ -74,24 +86,49 @@ pub(crate) fn is_current(c: &mut Cycle<'_>) -> Outcome<bool> {
 
 /// The leader in `/sync`, unless it is this node under its current or a former name.
 fn successor(c: &Cycle<'_>) -> Outcome<Option<MemberName>> {
-    let electorate = Electorate::of(&c.view, c.cfg).filter(|electorate| !electorate.is_led_by(c.me()) && c.is_primary());
-    let Some(leader) = electorate.and_then(|electorate| electorate.leader().cloned()) else { return Ok(None) };
-    let address = c.view.member(&leader).and_then(|it| it.record.api_url.as_ref()).or(c.state.cluster.addresses.get(leader.as_str()));
-    let is_renamed = match address {
-        _ if c.view.sync.lists(c.me()) => false,
-        Some(url) if *url == c.obs.api_url => true,
-        _ if !c.paused() || history::highest_timeline(c) > primary_timeline(&c.obs.server.monitor) => false,
-        _ if c.state.cluster.led_as.as_ref() == Some(&leader) => true,
-        // An earlier release has recorded no name. A successor's synchronous standbys would be on its timeline.
-        _ => {
-            let standbys = &c.view.sync.record.standbys;
-            let reports = c.poll(&standbys.iter().filter_map(|name| target(c.view.member(name)?)).collect::<Vec<_>>())?;
-            let timelines = reports.iter().filter_map(|report| peers::status(c, report)?.timeline);
-            !standbys.is_empty()
-                && timelines.filter(|theirs| Some(*theirs) == primary_timeline(&c.obs.server.monitor)).count() == standbys.len()
-        }
+    let Some(electorate) = Electorate::of(&c.view, c.cfg) else {
+        return Ok(None);
     };
-    Ok((!is_renamed).then_some(leader))
+    if electorate.is_led_by(c.me()) || !c.is_primary() {
+        return Ok(None);
+    }
+    match electorate.leader() {
+        Some(leader) if !is_former_name(c, leader)? => Ok(Some(leader.clone())),
+        _ => Ok(None),
+    }
+}
+
+/// Whether this primary has led under the name `leader`.
+fn is_former_name(c: &Cycle<'_>, leader: &MemberName) -> Outcome<bool> {
+    // No leader lists itself as a standby.
+    if c.view.sync.lists(c.me()) {
+        return Ok(false);
+    }
+    let published_address = c.view.member(leader).and_then(|member| member.record.api_url.as_ref());
+    if published_address.or(c.state.cluster.addresses.get(leader.as_str())) == Some(&c.obs.api_url) {
+        return Ok(true);
+    }
+    if !c.paused() || history::highest_timeline(c) > primary_timeline(&c.obs.server.monitor) {
+        return Ok(false);
+    }
+    if c.state.cluster.led_as.as_ref() == Some(leader) {
+        return Ok(true);
+    }
+    // An earlier release has recorded no name. A successor's synchronous standbys would be on its timeline.
+    are_standbys_on_own_timeline(c)
+}
+
+fn are_standbys_on_own_timeline(c: &Cycle<'_>) -> Outcome<bool> {
+    let standbys = &c.view.sync.record.standbys;
+    let targets: Vec<_> = standbys.iter().filter_map(|name| target(c.view.member(name)?)).collect();
+    let mut confirmed = 0;
+    for report in c.poll(&targets)? {
+        let Some(status) = peers::status(c, report) else { continue };
+        if status.timeline.is_some() && status.timeline == primary_timeline(&c.obs.server.monitor) {
+            confirmed += 1;
+        }
+    }
+    Ok(!standbys.is_empty() && confirmed == standbys.len())
 }
 
 fn refuse(c: &mut Cycle<'_>, record: Record) -> Outcome<bool> {

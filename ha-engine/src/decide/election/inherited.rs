@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use super::{race, rollback};
+use dcs_core::model::Timeline;
+
+use super::{history, race, rollback};
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::journal::Rule;
 use crate::decide::limits::PREPARE_AGAIN;
@@ -20,8 +22,7 @@ pub(crate) fn check(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     }
     let refusal = match &c.obs.server.monitor {
         Monitor::Primary(own) => {
-            let reports = if rollback::is_suspected(c) { poll_members(c)? } else { &[] };
-            if let Some(newer) = reports.iter().find(|report| peers::status(c, report).is_some_and(|it| it.timeline > Some(own.timeline))) {
+            if let Some(newer) = successor_before_rollback(c, own.timeline)? {
                 c.demote(DemoteKind::Immediate);
                 let line = format!("demoting self: the store was rolled back, and {} is on a newer timeline", newer.name);
                 return Ok(Some(c.noted(Rule::DemoteNoLock, line)));
@@ -52,13 +53,34 @@ fn objection(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
         return Ok(Some("the store was rolled back".to_owned()));
     }
     let me = race::classified(c, &election)?;
-    // Another node may have led between the election and a delayed lock request. In the synchronous modes `/sync` shows that.
-    let was_last = view.history.as_ref().and_then(|history| history.lines.last()?.new_leader.as_deref()) == Some(me.name.as_str());
-    if c.cfg.synchronous_mode == SyncMode::Off && !c.state.sync.appointed && !was_last && election.staleness(&me) == Some(Reason::Lag) {
+    if may_have_missed_a_leader(c) && election.staleness(&me) == Some(Reason::Lag) {
         return Ok(Some("it lags the last leader by more than maximum_lag_on_failover".to_owned()));
     }
     election.add(poll_members(c)?);
     Ok(election.ahead_of(&me).map(|(why, other)| why.text(Some(&other.name))))
+}
+
+/// Another node may have led between the election and a delayed lock request. In the synchronous modes `/sync` shows that.
+fn may_have_missed_a_leader(c: &Cycle<'_>) -> bool {
+    if c.cfg.synchronous_mode != SyncMode::Off || c.state.sync.appointed {
+        return false;
+    }
+    history::published_by(c, c.me()).is_none()
+}
+
+/// After a store rollback: a member on a later timeline than `own`.
+fn successor_before_rollback<'a>(c: &Cycle<'a>, own: Timeline) -> Outcome<Option<&'a PeerReport>> {
+    if !rollback::is_suspected(c) {
+        return Ok(None);
+    }
+    for report in poll_members(c)? {
+        if let Some(status) = peers::status(c, report)
+            && status.timeline > Some(own)
+        {
+            return Ok(Some(report));
+        }
+    }
+    Ok(None)
 }
 
 fn poll_members<'a>(c: &Cycle<'a>) -> Outcome<&'a [PeerReport]> {

@@ -38,18 +38,28 @@ impl Lineage {
 
     /// `fork` is what the node reports of itself.
     pub(crate) fn classify(&self, name: &MemberName, timeline: Option<Timeline>, position: Lsn, fork: Option<Fork>) -> History {
-        let Some(current) = self.current else { return fork.filter(|fork| fork.is_manual).map_or(History::Unknown, History::Forked) };
-        let is_bypassed = |timeline| self.forked.get(name) == Some(&timeline) || self.ceiling.is_some_and(|ceiling| timeline > ceiling);
+        let Some(current) = self.current else {
+            // Any other evidence of a fork comes from the store.
+            return match fork {
+                Some(fork) if fork.is_manual => History::Forked(fork),
+                _ => History::Unknown,
+            };
+        };
         match (fork, timeline) {
             (Some(fork), _) => History::Forked(fork),
             (None, None) => History::Unknown,
             (None, Some(timeline)) if timeline == current => History::Shared { upto: position },
-            (None, Some(timeline)) if timeline > current && !is_bypassed(timeline) => History::Unknown,
+            (None, Some(timeline)) if timeline > current && !self.is_bypassed(name, timeline) => History::Unknown,
             (None, Some(timeline)) => match self.switches.get(&timeline.0) {
                 Some(switch) => History::Shared { upto: position.min(*switch) },
                 None => History::Forked(Fork::default()),
             },
         }
+    }
+
+    /// Whether a leader has run on a lower timeline while this member was on `timeline`.
+    fn is_bypassed(&self, name: &MemberName, timeline: Timeline) -> bool {
+        self.forked.get(name) == Some(&timeline) || self.ceiling.is_some_and(|ceiling| timeline > ceiling)
     }
 
     /// Whether a timeline's history `file` ends an ancestor at another position than the leader's history does.

@@ -1,10 +1,11 @@
 //! Leader election: who may take the lock, and which timeline the winner starts.
 //!
-//! `elect` is the only place that compares nodes. `race` gives it the facts for a free lock, `successors` those for a handover, and
-//! [`forecast`](super::forecast) those for `quoratectl check`.
+//! `elect` gives the verdict on a node, from its `eligibility` and its `votes`. `race` gathers the facts for a free lock, `successors`
+//! those for a handover, and [`forecast`](super::forecast) those for `quoratectl check`.
 
 pub(super) mod backoff;
 pub(super) mod elect;
+mod eligibility;
 pub(crate) mod facts;
 pub(crate) mod history;
 pub(super) mod incumbent;
@@ -16,3 +17,4 @@ pub(super) mod report;
 pub(crate) mod rollback;
 pub(super) mod stray;
 pub(crate) mod successors;
+mod votes;

@@ -31,15 +31,27 @@ pub(crate) fn wins(c: &mut Cycle<'_>) -> Outcome<bool> {
     let (me, verdict) = hold(c, &mut election)?;
     c.state.timelines.misleads_by_position = election.misleads(&me);
     report::verdict(c, &election, &me, &verdict);
-    if verdict != Verdict::Take && election.is_named(&me) && election.request.leader.is_some() {
-        c.wake_at(c.now.moment + RACE_AGAIN);
-        // Patroni's agents defer to the candidate for as long as the request stands. After a stall the view is too old to act on.
-        if !c.paused() && !election.is_recent && c.now.moment < c.obs.cycle_started + c.cfg.retry_timeout {
-            c.warned(Rule::RequestDropped, "switchover: withdrawing the request because this node, its candidate, cannot take over");
-            c.clean_failover(true)?;
-        }
+    if verdict == Verdict::Take {
+        return Ok(true);
     }
-    Ok(verdict == Verdict::Take)
+    if election.is_named(&me) && election.request.leader.is_some() {
+        c.wake_at(c.now.moment + RACE_AGAIN);
+        withdraw_overdue_switchover(c)?;
+    }
+    Ok(false)
+}
+
+/// Patroni's agents defer to the candidate for as long as the request stands.
+fn withdraw_overdue_switchover(c: &mut Cycle<'_>) -> Outcome<()> {
+    if c.paused() || c.is_in_first_ttl() {
+        return Ok(());
+    }
+    // After a stall the view is too old to act on.
+    if c.now.moment >= c.obs.cycle_started + c.cfg.retry_timeout {
+        return Ok(());
+    }
+    c.warned(Rule::RequestDropped, "switchover: withdrawing the request because this node, its candidate, cannot take over");
+    c.clean_failover(true)
 }
 
 /// Polls no more members, and for no longer, than the verdict needs.
@@ -54,81 +66,155 @@ fn hold(c: &mut Cycle<'_>, election: &mut Election<'_>) -> Outcome<(Node, Verdic
     if election.is_named(&me) {
         me = classified(c, election)?;
     }
-    let (everybody, unpolled) = (targets(c, election, &me), election.clone());
-    let candidate = everybody.iter().find(|target| election.request.candidate.as_ref() == Some(&target.name));
-    let is_clean = election.is_handover && !c.view.members.iter().any(|member| is_listed_as_primary(&c.view, &member.name));
-    let is_preferred =
-        |other: &Member| (election.sites.rank(other.record.site()), other.record.tags.failover_priority()) > (me.site, me.priority);
-    let limit = if c.view.members.iter().any(is_preferred) && !election.is_named(&me) { BRIEFLY * 2 } else { BRIEFLY };
-    let mut shortcut = match candidate {
-        Some(candidate) => Some(Ask::Poll(vec![candidate.clone()])),
-        None => (is_clean && !election.after_rollback).then(|| Ask::PollWithin(everybody.clone(), limit)),
-    };
-    loop {
-        let poll = shortcut.clone().unwrap_or_else(|| Ask::Poll(everybody.clone()));
-        if !everybody.is_empty() {
-            c.need_all(&[Ask::OwnTimeline, poll.clone()])?;
+    let members = targets(c, election, &me);
+    let unpolled = election.clone();
+    if let Some(candidate) = members.iter().find(|target| election.request.candidate.as_ref() == Some(&target.name)) {
+        // If the named candidate can take over, the other members do not matter.
+        let (me, verdict) = poll_and_elect(c, election, &members, Ask::Poll(vec![candidate.clone()]))?;
+        if matches!(verdict, Verdict::Defer(..)) {
+            return Ok((me, verdict));
         }
-        let reports = c.reports(poll)?;
-        *election = unpolled.clone();
-        let me = classified(c, election)?;
-        count(c, election, &me, reports);
-        let verdict = election.elect(&me);
-        let is_final = matches!(verdict, Verdict::Defer(..)) || (candidate.is_none() && !matches!(verdict, Verdict::Wait(..)));
-        if shortcut.take().is_none() || is_final {
+    } else if is_clean_handover(election) {
+        let limit = if may_defer_by_preference(election, &me) { BRIEFLY * 2 } else { BRIEFLY };
+        let (me, verdict) = poll_and_elect(c, election, &members, Ask::PollWithin(members.clone(), limit))?;
+        if !matches!(verdict, Verdict::Wait(..)) {
             return Ok((me, verdict));
         }
     }
+    *election = unpolled;
+    poll_and_elect(c, election, &members, Ask::Poll(members.clone()))
+}
+
+fn poll_and_elect(c: &mut Cycle<'_>, election: &mut Election<'_>, members: &[PeerTarget], poll: Ask) -> Outcome<(Node, Verdict)> {
+    if !members.is_empty() {
+        c.need_all(&[Ask::OwnTimeline, poll.clone()])?;
+    }
+    let reports = c.reports(poll)?;
+    let me = classified(c, election)?;
+    count(c, election, &me, reports);
+    let verdict = election.elect(&me);
+    Ok((me, verdict))
+}
+
+fn is_clean_handover(election: &Election<'_>) -> bool {
+    if !election.is_handover || election.after_rollback {
+        return false;
+    }
+    !election.view.members.iter().any(|member| is_listed_as_primary(election.view, &member.name))
+}
+
+/// Whether a member key shows a better site, or a higher priority in an equally good site.
+fn may_defer_by_preference(election: &Election<'_>, me: &Node) -> bool {
+    if election.is_named(me) {
+        return false;
+    }
+    for other in &election.view.members {
+        let by_site = election.sites.rank(other.record.site()).cmp(&me.site);
+        let by_priority = other.record.tags.failover_priority().cmp(&me.priority);
+        if by_site.then(by_priority).is_gt() {
+            return true;
+        }
+    }
+    false
 }
 
 /// The facts that need no poll.
 pub(super) fn facts<'a>(c: &Cycle<'a>, view: &'a ClusterView) -> Election<'a> {
-    let (mut election, suspected) = (Election::new(view, c.cfg, &c.obs.scope), rollback::is_suspected(c));
-    // A restored store may hold a scheduled switchover that was carried out long ago.
-    let applies = |request: &FailoverRequest| view.is_unlocked() && (request.scheduled_at.is_none() || !(suspected || c.paused()));
-    let request = c.failover().map(|key| key.request.clone()).filter(applies).unwrap_or_default();
-    let is_due = !request.is_empty() && request.scheduled_at.is_none_or(|at| at.instant() <= c.now.wall);
-    // A leader that is still a member has released the lock and not crashed.
-    let has_stepped_down = is_due && request.leader.as_ref().is_some_and(|leader| view.member(leader).is_some());
-    let last = c.state.cluster.last_locked_view.clone().unwrap_or_default();
-    let was_succeeded = last.failover == view.failover && last.leader_name().is_some_and(|holder| request.leader.as_ref() != Some(holder));
-    election.former_leader = last.leader_name().filter(|_| election.electorate.is_none()).cloned();
+    let mut election = Election::new(view, c.cfg, &c.obs.scope);
     election.system_id.clone_from(&c.obs.server.system_id);
     election.lineage = Lineage::of(view, c.state.timelines.forked_members.clone());
     election.is_recent = c.is_in_first_ttl();
-    election.is_handover = has_stepped_down && election.is_recent && !was_succeeded;
-    election.final_timeline = request.leader.as_ref().and_then(|leader| history::last_timeline_of(c, leader));
-    election.after_rollback = request.leader.is_some() && c.state.rollback.is_open();
-    election.awaits_positions =
-        c.cfg.synchronous_mode == SyncMode::Off && !view.sync.is_empty() && c.free_for() < c.cfg.loop_wait + c.cfg.retry_timeout;
-    // The preference for a site ends after one `ttl`, so that it cannot keep the cluster without a leader.
-    if election.is_recent {
-        election.sites = c.state.sites.clone();
-        election.sites.named.requested.take_if(|_| !is_due || request.candidate.is_some());
+    if election.electorate.is_none() {
+        election.former_leader = c.state.last_locked_view().and_then(ClusterView::leader_name).cloned();
     }
     if !c.state.replication.sync_applies {
         election.electorate = election.electorate.map(|electorate| electorate.without(c.me()));
     }
+    let was_synchronous = c.cfg.synchronous_mode == SyncMode::Off && !view.sync.is_empty();
+    election.awaits_positions = was_synchronous && c.free_for() < c.cfg.loop_wait + c.cfg.retry_timeout;
+
+    let request = applicable_request(c, view);
+    let is_due = !request.is_empty() && request.scheduled_at.is_none_or(|at| at.instant() <= c.now.wall);
+    let mut has_stepped_down = false;
+    if let Some(leader) = &request.leader {
+        // A leader that is still a member has released the lock and not crashed.
+        has_stepped_down = is_due && view.member(leader).is_some();
+        let may_return = election.is_recent && !was_succeeded(c, view, leader);
+        election.is_handover = has_stepped_down && may_return;
+        election.final_timeline = history::last_timeline_of(c, leader);
+        election.after_rollback = c.state.rollback.is_open();
+    }
+    // The preference for a site ends after one `ttl`, so that it cannot keep the cluster without a leader.
+    if election.is_recent {
+        election.sites = c.state.sites.clone();
+    }
+    if !is_due || request.candidate.is_some() {
+        election.sites.named.requested = None;
+    }
     election.delays = backoff::delays(c, has_stepped_down || request.candidate.is_some());
     election.request = request;
-    if suspected {
+    if rollback::is_suspected(c) {
         election.distrust_store();
     }
     election
 }
 
+/// The stored request, or an empty one if the election ignores it.
+fn applicable_request(c: &Cycle<'_>, view: &ClusterView) -> FailoverRequest {
+    let Some(key) = c.failover() else {
+        return FailoverRequest::default();
+    };
+    if !view.is_unlocked() {
+        return FailoverRequest::default();
+    }
+    // A restored store may hold a scheduled switchover that was carried out long ago.
+    let ignores_schedules = rollback::is_suspected(c) || c.paused();
+    if key.request.scheduled_at.is_some() && ignores_schedules {
+        return FailoverRequest::default();
+    }
+    key.request.clone()
+}
+
+/// Whether another member has held the lock since `leader` was asked to step down.
+fn was_succeeded(c: &Cycle<'_>, view: &ClusterView, leader: &MemberName) -> bool {
+    let Some(last) = c.state.last_locked_view() else {
+        return false;
+    };
+    let Some(holder) = last.leader_name() else {
+        return false;
+    };
+    last.failover == view.failover && holder != leader
+}
+
 /// This node, with the objections that only it knows.
 fn own_node(c: &Cycle<'_>, election: &Election<'_>, timeline: Option<Timeline>) -> Node {
-    let (position, tags, watchdog_failed) = (c.obs.server.monitor.lsn().unwrap_or_default(), c.obs.tags.clone(), !c.obs.watchdog.usable);
-    let standing = publication::standing(&c.state, Some(&c.obs.server), &tags, c.cfg, c.now.moment);
-    let status = PeerStatus { in_recovery: true, position, timeline, tags, watchdog_failed, scope: None, system_id: None };
+    let standing = publication::standing(&c.state, Some(&c.obs.server), &c.obs.tags, c.cfg, c.now.moment);
+    let status = PeerStatus {
+        in_recovery: true,
+        position: c.obs.server.monitor.lsn().unwrap_or_default(),
+        timeline,
+        tags: c.obs.tags.clone(),
+        watchdog_failed: !c.obs.watchdog.usable,
+        scope: None,
+        system_id: None,
+    };
     let mut me = election.node(&PeerReport::new(c.me().clone(), PeerAnswer::Status(status), Some(standing)));
     me.site = election.sites.rank(c.state.sites.own.as_deref());
-    me.objections.splice(..0, c.obs.server.state.is_starting().then_some(Reason::Starting));
-    // Synchronous mode may have been turned on since this node last read `/config`.
-    let is_cached = !c.view.config.as_ref().is_some_and(DynamicConfig::is_usable) && c.cfg.synchronous_mode == SyncMode::Off;
-    me.objections.extend((is_cached && (!c.view.sync.is_empty() || c.view.sync.damaged)).then_some(Reason::ConfigMissing));
+    if c.obs.server.state.is_starting() {
+        me.objections.insert(0, Reason::Starting);
+    }
+    if may_have_missed_synchronous_mode(c) {
+        me.objections.push(Reason::ConfigMissing);
+    }
     me
+}
+
+/// Whether synchronous mode may have been turned on since this node last read `/config`.
+fn may_have_missed_synchronous_mode(c: &Cycle<'_>) -> bool {
+    if c.view.config.as_ref().is_some_and(DynamicConfig::is_usable) || c.cfg.synchronous_mode != SyncMode::Off {
+        return false;
+    }
+    !c.view.sync.is_empty() || c.view.sync.damaged
 }
 
 /// This node with its timeline and history.
@@ -136,7 +222,7 @@ pub(super) fn classified(c: &mut Cycle<'_>, election: &Election<'_>) -> Outcome<
     let (Answer::OwnTimeline(Some(replayed)), Monitor::Standby(standby)) = (c.need(Ask::OwnTimeline)?, &c.obs.server.monitor) else {
         return Ok(own_node(c, election, None));
     };
-    let timeline = standby.received_timeline.map_or(*replayed, |received| received.max(*replayed));
+    let timeline = standby.received_timeline.unwrap_or(*replayed).max(*replayed);
     stray::classify(c, timeline)?;
     Ok(own_node(c, election, Some(timeline)))
 }
@@ -147,31 +233,49 @@ fn targets(c: &Cycle<'_>, election: &Election<'_>, me: &Node) -> Vec<PeerTarget>
     if election.electorate.is_none() || election.after_rollback {
         peers::add_remembered(c, &mut members);
     }
-    let needs_all = election.after_rollback || failsafe::may_have_promised(c, &[], None) || failsafe::is_unasked(c, c.me());
-    let is_needed = |member: &&Member| match election.is_appointed(me) {
-        true if c.paused() => false,
-        _ if needs_all || is_listed_as_primary(&c.view, &member.name) => true,
-        // The leader of a switchover is asked once it runs as a standby.
-        appointed => !appointed && (election.request.leader.as_ref() != Some(&member.name) || member.record.role() == Some(Role::Replica)),
-    };
-    members.iter().filter(is_needed).filter_map(target).collect()
+    members.iter().filter(|member| must_poll(c, election, me, member)).filter_map(target).collect()
+}
+
+fn must_poll(c: &Cycle<'_>, election: &Election<'_>, me: &Node, member: &Member) -> bool {
+    let is_appointed = election.is_appointed(me);
+    if is_appointed && c.paused() {
+        return false;
+    }
+    if election.after_rollback || is_listed_as_primary(&c.view, &member.name) {
+        return true;
+    }
+    // Any member may be leading without the store.
+    if failsafe::may_have_promised(c, &[], None) || failsafe::is_unasked(c, c.me()) {
+        return true;
+    }
+    if is_appointed {
+        return false;
+    }
+    // The leader of a switchover is polled once it runs as a standby.
+    election.request.leader.as_ref() != Some(&member.name) || member.record.role() == Some(Role::Replica)
 }
 
 /// Adds this node and the members' responses to the election.
 fn count(c: &Cycle<'_>, election: &mut Election<'_>, me: &Node, reports: &[PeerReport]) {
     election.failsafe = failsafe::applies(c, reports);
     // The leader of a switchover held the lock until now, so it relies on no promise.
-    election.delays.extend(failsafe::may_have_promised(c, reports, election.request.leader.as_ref()).then_some(Reason::ForgottenPromise));
+    if failsafe::may_have_promised(c, reports, election.request.leader.as_ref()) {
+        election.delays.push(Reason::ForgottenPromise);
+    }
     election.nodes.push(me.clone());
     election.add(reports);
-    if election.policy(me) == Policy::Rollback {
-        // A node that `/sync` names counts even if its address is unknown.
-        let is_unknown = |name: &&MemberName| !election.nodes.iter().any(|node| node.name.same_as_standby(name.as_str()));
-        let listed = c.view.sync.record.standbys.iter().chain(&c.view.sync.record.leader).filter(is_unknown);
-        let silent: Vec<PeerReport> = listed.map(|name| (name.clone(), PeerAnswer::Unreachable).into()).collect();
-        election.add(&silent);
-        election.nodes.retain(|node| !(node.has(Reason::Unreachable) && rollback::is_empty(c, &node.name)));
+    if election.policy(me) != Policy::Rollback {
+        return;
     }
+    // A node that `/sync` names counts even if its address is unknown.
+    let mut silent = Vec::new();
+    for name in c.view.sync.record.standbys.iter().chain(&c.view.sync.record.leader) {
+        if !election.nodes.iter().any(|node| node.name.same_as_standby(name.as_str())) {
+            silent.push(PeerReport::new(name.clone(), PeerAnswer::Unreachable, None));
+        }
+    }
+    election.add(&silent);
+    election.nodes.retain(|node| !(node.has(Reason::Unreachable) && rollback::is_empty(c, &node.name)));
 }
 
 /// Before a delayed promotion: a member that the election would now prefer for its WAL.
@@ -180,7 +284,8 @@ pub(crate) fn member_with_more_wal(c: &mut Cycle<'_>) -> Outcome<Option<MemberNa
     let mut election = facts(c, &view);
     let me = classified(c, &election)?;
     // The lock holder lists every member in `/failsafe`.
-    (election.failsafe, election.lineage.ceiling) = (false, me.timeline);
+    election.failsafe = false;
+    election.lineage.ceiling = me.timeline;
     let others = targets(c, &election, &me).into_iter();
     // A member without a key is usually the failed leader, which must not delay the promotion much.
     let (registered, absent): (Vec<_>, Vec<_>) = others.partition(|target| view.member(&target.name).is_some());

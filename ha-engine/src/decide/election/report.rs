@@ -23,7 +23,9 @@ pub(crate) fn action(request: &FailoverRequest) -> (&'static str, &'static str) 
 /// Reports this node's verdict and how it compares with each member.
 pub(super) fn verdict(c: &mut Cycle<'_>, election: &Election<'_>, me: &Node, verdict: &Verdict) {
     for other in election.nodes.iter().filter(|other| other.name != me.name) {
-        if let Some(why) = election.bar(other).filter(|_| election.is_named(other)) {
+        if election.is_named(other)
+            && let Some(why) = election.bar(other)
+        {
             c.warn(format!("{}: member {} {}", action(&election.request).0, other.name, limitation(why)));
         }
         if election.votes_for(other, me) {
@@ -35,7 +37,8 @@ pub(super) fn verdict(c: &mut Cycle<'_>, election: &Election<'_>, me: &Node, ver
     }
     let Some((why, other)) = verdict.refusal() else { return };
     log(c, election, me, why, election.nodes.iter().find(|node| other == Some(&node.name)).unwrap_or(me));
-    let (record, sync) = (why.record(other).fact_if("my_timeline", me.timeline), &election.view.sync.record);
+    let record = why.record(other).fact_if("my_timeline", me.timeline);
+    let sync = &election.view.sync.record;
     let record = match why {
         Reason::Lag => record.fact("behind_bytes", election.lag(me)).fact("maximum_lag_on_failover", c.cfg.maximum_lag_on_failover),
         Reason::OldTimeline => record.fact_if("cluster_timeline", cluster_timeline(&c.view)),
@@ -52,16 +55,18 @@ pub(super) fn verdict(c: &mut Cycle<'_>, election: &Election<'_>, me: &Node, ver
 
 fn log(c: &mut Cycle<'_>, election: &Election<'_>, me: &Node, why: Reason, other: &Node) {
     const OUT: &str = "not taking part in the leader race";
-    let (name, text, theirs, own) = (&other.name, why.text(Some(&other.name)), other.priority, me.priority);
+    let name = &other.name;
+    let text = why.text(Some(name));
     match why {
         Reason::Paused | Reason::NoCandidate | Reason::NotNamed | Reason::NoFailover | Reason::Starting => {}
         Reason::PrimaryAlive => c.warn(format!("Primary ({name}) is still alive")),
         Reason::Watchdog => c.warn("Watchdog device is not usable"),
         Reason::Candidate => c.info(format!("{}: to {name}, i am {}", action(&election.request).0, me.name)),
         Reason::MoreWal => c.info(format!("Wal position of {name} is ahead of my wal position")),
-        Reason::Priority => {
-            c.info(format!("{name} has equally tolerable WAL position and priority {theirs}, while this node has priority {own}"))
-        }
+        Reason::Priority => c.info(format!(
+            "{name} has equally tolerable WAL position and priority {}, while this node has priority {}",
+            other.priority, me.priority
+        )),
         Reason::Lag => c.info("My wal position exceeds maximum replication lag"),
         Reason::NoPosition => c.info("Can not figure out my WAL position"),
         Reason::NoTimeline | Reason::OldTimeline => c.info(match me.timeline.zip(cluster_timeline(election.view)) {

@@ -8,7 +8,8 @@
 //! - in the synchronous modes, an election needs an answer from every member that is known or named in `/sync`;
 //! - no node is rewound or reinitialized automatically.
 
-use dcs_core::model::{ClusterView, MemberName, Role, Timeline};
+use dcs_core::Moment;
+use dcs_core::model::{ClusterView, Member, MemberName, Role, Timeline};
 
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::journal::Rule;
@@ -20,7 +21,7 @@ use crate::decide::state::memory::State;
 use crate::decide::state::rollback::{Rollback, cluster_timeline, stored_timeline};
 use crate::decide::state::standing::{PeerReport, ROLLBACK_TAG, Standing};
 use crate::settings::SyncMode;
-use crate::types::observation::{Monitor, PeerStatus};
+use crate::types::observation::Monitor;
 
 pub(crate) fn primary_timeline(monitor: &Monitor) -> Option<Timeline> {
     match monitor {
@@ -38,21 +39,36 @@ pub(crate) fn has_lost_lock(state: &State, role: Role, view: &ClusterView, me: &
 /// answer of the member that the lock names. The primary yields if there is any sign of a later promotion.
 pub(crate) fn may_reclaim(own: Option<Timeline>, view: &ClusterView, holder: &[PeerReport]) -> bool {
     let Some(own) = own else { return false };
-    let has_succeeded = |status: &PeerStatus| !status.in_recovery && status.timeline.is_none_or(|theirs| theirs >= own);
-    cluster_timeline(view).is_none_or(|stored| stored <= own) && !holder.iter().flat_map(|report| &report.status).any(has_succeeded)
+    if cluster_timeline(view) > Some(own) {
+        return false;
+    }
+    for report in holder {
+        let Some(status) = &report.status else { continue };
+        let is_older = status.timeline.is_some() && status.timeline < Some(own);
+        if !status.in_recovery && !is_older {
+            return false;
+        }
+    }
+    true
 }
 
 /// Whether this node or any member has seen a rollback that no leader has resolved. A member's answer shows that before its key does.
 pub(crate) fn is_suspected(c: &Cycle<'_>) -> bool {
+    if c.cfg.standby_cluster.is_some() {
+        return false;
+    }
     let answered = c.answers.polled().filter(|report| peers::status(c, report).is_some());
-    c.cfg.standby_cluster.is_none() && (c.state.rollback.is_open() || is_announced(&c.view, Some(c.me()), answered))
+    c.state.rollback.is_open() || is_announced(&c.view, Some(c.me()), answered)
 }
 
 /// Whether a member other than `except` announces a rollback in its key or in its report.
 pub(crate) fn is_announced<'r>(view: &ClusterView, except: Option<&MemberName>, reports: impl Iterator<Item = &'r PeerReport>) -> bool {
-    let published =
-        view.members.iter().filter(|member| Some(&member.name) != except).map(|member| Standing::from_tags(&member.record.tags));
-    published.chain(reports.map(|report| report.standing)).any(|standing| standing.store_rollback)
+    for member in &view.members {
+        if Some(&member.name) != except && Standing::from_tags(&member.record.tags).store_rollback {
+            return true;
+        }
+    }
+    reports.into_iter().any(|report| report.standing.store_rollback)
 }
 
 /// Whether the leader from before a rollback may still accept writes.
@@ -64,8 +80,7 @@ pub(crate) fn former_lease_may_run(c: &Cycle<'_>) -> bool {
 /// Whether a member has no data, and so no commit to contribute. A restored member key, which may say so wrongly, expires within one `ttl`.
 pub(super) fn is_empty(c: &Cycle<'_>, name: &MemberName) -> bool {
     let may_be_restored = c.is_in_first_ttl() || c.state.rollback.detected_at.is_some_and(|at| c.now.moment < at + c.cfg.ttl);
-    let record = c.view.member(name).map(|member| &member.record).filter(|_| !may_be_restored);
-    record.is_some_and(|record| record.other.contains_key(EMPTY_DATA))
+    !may_be_restored && c.view.member(name).is_some_and(|member| member.record.other.contains_key(EMPTY_DATA))
 }
 
 /// The candidate of a restored failover request clears it, so that no member defers to this node and the operator can repeat it.
@@ -83,11 +98,13 @@ pub(crate) fn withdraw_restored_failover(c: &mut Cycle<'_>) -> Outcome<()> {
 /// The primary holds a checked lock. It resolves a rollback once it has replaced the restored `/sync` and `/history`.
 pub(crate) fn witness_as_leader(c: &mut Cycle<'_>) {
     let Some(own) = primary_timeline(&c.obs.server.monitor) else { return };
-    let (rollback, stored) = (&mut c.state.rollback, stored_timeline(&c.view));
+    let stored = stored_timeline(&c.view);
+    let rollback = &mut c.state.rollback;
     rollback.keeps_wal = false;
     let sync_is_current = !rollback.sync_is_stale || c.cfg.synchronous_mode == SyncMode::Off;
     let rewrites_history = c.commands.iter().any(|command| matches!(command, Command::WriteHistory(_)));
-    if !rewrites_history && sync_is_current && stored <= Some(own) {
+    let history_is_current = !rewrites_history && stored <= Some(own);
+    if history_is_current && sync_is_current {
         rollback.resolve(stored);
     } else if rollback.is_open() {
         // The next view shows what was written.
@@ -98,37 +115,70 @@ pub(crate) fn witness_as_leader(c: &mut Cycle<'_>) {
 /// A standby notes the timeline that it streams on. After a reported rollback, it first needs a lock holder that is a live
 /// primary, has repaired the store, and is either the leader from before or on this node's timeline.
 pub(crate) fn witness_as_follower(c: &mut Cycle<'_>) -> Outcome<()> {
-    let Some(leader) = c.view.leader_member().filter(|_| c.cfg.standby_cluster.is_none()) else { return Ok(()) };
-    let (rollback, stored) = (&c.state.rollback, stored_timeline(&c.view));
-    let streams_on = match &c.obs.server.monitor {
-        Monitor::Standby(standby) if standby.replication_state.is_some() && !c.state.repair.rewind.is_open() => {
-            standby.received_timeline.or(c.state.timelines.cached_own)
-        }
-        _ => None,
-    };
-    let (Some(detected_at), true) = (rollback.detected_at, rollback.witness.rolled_back) else {
-        let is_current = streams_on.is_some() && streams_on >= stored && streams_on == leader.record.timeline;
-        // The operator has replaced the data with those of a leader on an older timeline.
-        let has_older_leader = is_current && streams_on < rollback.witness.timeline;
-        if rollback.lost_timeline(&c.view).is_none() || has_older_leader {
-            let timeline = if has_older_leader || (is_current && stored.is_some()) { stored } else { rollback.witness.timeline };
-            c.state.rollback.resolve(timeline);
-        }
-        return Ok(());
-    };
-    // The leader announces a rollback until it has repaired the store. A restored member key predates that.
-    let has_written = c.view.sync.revision != rollback.restored_sync && c.view.sync.record.leader.as_ref() == Some(&leader.name);
-    let had_time = c.now.moment >= detected_at + c.cfg.loop_wait + c.cfg.retry_timeout;
-    let repaired = !leader.record.tags.0.contains_key(ROLLBACK_TAG) && (has_written || had_time);
-    let was_leader = rollback.former_leader.as_ref() == Some(&leader.name) && rollback.lost_timeline(&c.view).is_none();
-    if !repaired || !(was_leader || streams_on.is_some()) {
+    if c.cfg.standby_cluster.is_some() {
         return Ok(());
     }
-    let confirms = |status: &PeerStatus| !status.in_recovery && (was_leader || status.timeline == streams_on);
-    if c.poll(target(leader).as_slice())?.iter().flat_map(|report| &report.status).any(confirms) {
-        c.state.rollback.resolve(if was_leader { rollback.witness.timeline } else { stored });
+    let Some(leader) = c.view.leader_member() else { return Ok(()) };
+    let rollback = &c.state.rollback;
+    let (Some(detected_at), true) = (rollback.detected_at, rollback.witness.rolled_back) else {
+        witness_timeline(c, leader.record.timeline);
+        return Ok(());
+    };
+    if !has_repaired_store(c, leader, detected_at) {
+        return Ok(());
+    }
+    let streams_on = streamed_timeline(c);
+    let was_leader = rollback.former_leader.as_ref() == Some(&leader.name) && rollback.lost_timeline(&c.view).is_none();
+    if !was_leader && streams_on.is_none() {
+        return Ok(());
+    }
+    let [PeerReport { status: Some(status), .. }] = c.poll(target(leader).as_slice())? else { return Ok(()) };
+    if status.in_recovery {
+        return Ok(());
+    }
+    if was_leader {
+        c.state.rollback.resolve(rollback.witness.timeline);
+    } else if status.timeline == streams_on {
+        c.state.rollback.resolve(stored_timeline(&c.view));
     }
     Ok(())
+}
+
+/// The timeline on which this standby receives WAL, unless a divergence check is pending.
+fn streamed_timeline(c: &Cycle<'_>) -> Option<Timeline> {
+    let Monitor::Standby(standby) = &c.obs.server.monitor else { return None };
+    if standby.replication_state.is_none() || c.state.repair.rewind.is_open() {
+        return None;
+    }
+    standby.received_timeline.or(c.state.timelines.cached_own)
+}
+
+/// Without a reported rollback: remembers the stored timeline once this standby follows the leader on it.
+fn witness_timeline(c: &mut Cycle<'_>, leaders: Option<Timeline>) {
+    let streams_on = streamed_timeline(c);
+    let stored = stored_timeline(&c.view);
+    let rollback = &mut c.state.rollback;
+    let follows_leader = streams_on.is_some() && streams_on == leaders;
+    let is_current = follows_leader && streams_on >= stored;
+    // The operator has replaced the data with those of a leader on an older timeline.
+    if is_current && streams_on < rollback.witness.timeline {
+        return rollback.resolve(stored);
+    }
+    if rollback.lost_timeline(&c.view).is_some() {
+        return;
+    }
+    rollback.resolve(if is_current && stored.is_some() { stored } else { rollback.witness.timeline });
+}
+
+/// The leader announces a rollback until it has repaired the store.
+fn has_repaired_store(c: &Cycle<'_>, leader: &Member, detected_at: Moment) -> bool {
+    if leader.record.tags.0.contains_key(ROLLBACK_TAG) {
+        return false;
+    }
+    // A restored member key predates the announcement.
+    let sync = &c.view.sync;
+    let has_written = sync.revision != c.state.rollback.restored_sync && sync.record.leader.as_ref() == Some(&leader.name);
+    has_written || c.now.moment >= detected_at + c.cfg.loop_wait + c.cfg.retry_timeout
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use dcs_core::model::{ClusterView, FailoverRequest, Lsn, Member, MemberName, SyncRecord, Timeline};
+use dcs_core::model::{ClusterView, FailoverRequest, Lsn, MemberName, SyncRecord, Timeline};
 
 use super::elect::Verdict;
 use super::facts::{Election, Node};
@@ -28,52 +28,97 @@ pub(crate) struct Successors<'a> {
 impl<'a> Successors<'a> {
     /// The successors of `me`, a primary on `timeline`. `site` is the one that a request without a candidate asks for.
     pub(crate) fn of(mut election: Election<'a>, me: &MemberName, timeline: Option<Timeline>, site: Option<&str>) -> Self {
-        let FailoverRequest { leader, candidate, .. } = &election.request;
+        let request = &election.request;
         // A manual failover may lose commits.
-        election.electorate.take_if(|_| leader.is_none() && candidate.is_some());
+        if request.leader.is_none() && request.candidate.is_some() {
+            election.electorate = None;
+        }
         // The lock holder lists every member in `/failsafe` with each renewal.
-        (election.failsafe, election.lineage.ceiling) = (false, timeline);
-        election.former_leader = election.electorate.is_none().then(|| me.clone());
-        election.leader_votes |= candidate.is_some() || site.is_some();
-        let is_listed = |member: &&Member| election.electorate.as_ref().is_none_or(|electorate| electorate.includes(&member.name));
-        let listed = election.view.members.iter().filter(|member| member.name != *me && !member.record.tags.nofailover()).filter(is_listed);
-        let is_wanted =
-            |member: &&Member| candidate.as_ref().map_or(site.is_none() || member.record.site() == site, |it| *it == member.name);
-        let candidates = listed.clone().filter(is_wanted).filter_map(target).map(|target| target.name).collect();
-        let targets = listed.filter(|member| is_wanted(member) || election.quorum() > 0).filter_map(target).collect();
+        election.failsafe = false;
+        election.lineage.ceiling = timeline;
+        election.former_leader = if election.electorate.is_none() { Some(me.clone()) } else { None };
+        election.leader_votes |= request.candidate.is_some() || site.is_some();
+        let mut candidates = Vec::new();
+        let mut targets = Vec::new();
+        for member in &election.view.members {
+            if member.name == *me || member.record.tags.nofailover() {
+                continue;
+            }
+            if let Some(electorate) = &election.electorate
+                && !electorate.includes(&member.name)
+            {
+                continue;
+            }
+            let Some(target) = target(member) else { continue };
+            let is_wanted = match &request.candidate {
+                Some(candidate) => *candidate == member.name,
+                None => site.is_none() || member.record.site() == site,
+            };
+            if is_wanted {
+                candidates.push(member.name.clone());
+            }
+            if is_wanted || election.quorum() > 0 {
+                targets.push(target);
+            }
+        }
         Self { election, candidates, targets }
     }
 
     /// The verdict on each candidate. It must have the leader's WAL up to `goal`, or else be within `maximum_lag_on_failover`.
     fn verdicts(&self, reports: &[PeerReport], goal: Option<Lsn>) -> Vec<(Node, Verdict)> {
-        let (mut election, leaders) = (self.election.clone(), self.election.lineage.ceiling);
+        let mut election = self.election.clone();
         election.add(reports);
-        let verdict = |node: &Node| {
-            let lacks = |goal| node.position < goal || node.timeline.zip(leaders).is_some_and(|(theirs, own)| theirs != own);
-            let shortfall = match goal {
-                _ if node.is_forked() && (goal.is_some() || election.request.leader.is_some()) => Some(Reason::Forked),
-                Some(goal) => lacks(goal).then_some(Reason::LacksFinalWal),
-                // The operator has chosen the history.
-                None if election.policy(node) == Policy::Manual => election.staleness(&Node { history: History::Unknown, ..node.clone() }),
-                None => election.staleness(node),
-            };
-            match node.objections.iter().copied().find(|why| *why != Reason::Forked).or(shortfall) {
-                Some(why) => Verdict::Barred(why),
-                None if goal.is_none() && election.request.is_empty() => election.elect(node),
-                // A planned handover lets the candidate receive all WAL first.
-                None => {
-                    let timeline = leaders.or(node.timeline);
-                    election.elect(&Node { position: Lsn(u64::MAX), timeline, history: History::Unknown, ..node.clone() })
-                }
+        let mut verdicts = Vec::new();
+        for node in &election.nodes {
+            if self.candidates.contains(&node.name) {
+                verdicts.push((node.clone(), verdict_after_handover(&election, node, goal)));
             }
-        };
-        election.nodes.iter().filter(|node| self.candidates.contains(&node.name)).map(|node| (node.clone(), verdict(node))).collect()
+        }
+        verdicts
     }
 
     /// The candidates that have the leader's WAL up to `goal` and would take the lock.
     pub(crate) fn ready(&self, reports: &[PeerReport], goal: Lsn) -> Vec<MemberName> {
-        self.verdicts(reports, Some(goal)).into_iter().filter(|(_, verdict)| *verdict == Verdict::Take).map(|(node, _)| node.name).collect()
+        let mut ready = Vec::new();
+        for (node, verdict) in self.verdicts(reports, Some(goal)) {
+            if verdict == Verdict::Take {
+                ready.push(node.name);
+            }
+        }
+        ready
     }
+}
+
+fn verdict_after_handover(election: &Election<'_>, node: &Node, goal: Option<Lsn>) -> Verdict {
+    if let Some(why) = node.objections.iter().find(|why| **why != Reason::Forked) {
+        return Verdict::Barred(*why);
+    }
+    if let Some(why) = shortfall(election, node, goal) {
+        return Verdict::Barred(why);
+    }
+    if goal.is_none() && election.request.is_empty() {
+        return election.elect(node);
+    }
+    // A planned handover lets the candidate receive all WAL first.
+    let timeline = election.lineage.ceiling.or(node.timeline);
+    election.elect(&Node { position: Lsn(u64::MAX), timeline, history: History::Unknown, ..node.clone() })
+}
+
+/// Why the WAL of `node` is not enough for a handover.
+fn shortfall(election: &Election<'_>, node: &Node, goal: Option<Lsn>) -> Option<Reason> {
+    let needs_all_wal = goal.is_some() || election.request.leader.is_some();
+    if needs_all_wal && node.is_forked() {
+        return Some(Reason::Forked);
+    }
+    if let Some(goal) = goal {
+        let is_on_other_timeline = matches!((node.timeline, election.lineage.ceiling), (Some(theirs), Some(own)) if theirs != own);
+        return (node.position < goal || is_on_other_timeline).then_some(Reason::LacksFinalWal);
+    }
+    // The operator has chosen the history.
+    if election.policy(node) == Policy::Manual {
+        return election.staleness(&Node { history: History::Unknown, ..node.clone() });
+    }
+    election.staleness(node)
 }
 
 /// Whether another member could take over if this node stepped down.
@@ -85,20 +130,29 @@ pub(crate) fn failover_is_possible(c: &mut Cycle<'_>, request: Option<&FailoverR
 /// promoted. It then votes in that election.
 pub(crate) fn eligible(c: &mut Cycle<'_>, request: Option<&FailoverRequest>, unpromoted: Option<SyncRecord>) -> Outcome<Vec<MemberName>> {
     let mut view: Arc<ClusterView> = Arc::clone(&c.view);
-    let votes = unpromoted.map(|record| Arc::make_mut(&mut view).sync.record = record).is_some() && view.sync.lists_or_leads(c.me());
+    let mut votes = false;
+    if let Some(record) = unpromoted {
+        Arc::make_mut(&mut view).sync.record = record;
+        votes = view.sync.lists_or_leads(c.me());
+    }
     let mut election = Election::new(&view, c.cfg, &c.obs.scope);
-    (election.request, election.leader_votes) = (request.cloned().unwrap_or_default(), votes);
+    election.request = request.cloned().unwrap_or_default();
+    election.leader_votes = votes;
     election.lineage =
         if rollback::is_suspected(c) { Lineage::default() } else { Lineage::of(&view, c.state.timelines.forked_members.clone()) };
     // A primary's own position is newer than the one it last published.
-    election.last_lsn = election.last_lsn.max(c.obs.server.monitor.lsn().filter(|_| c.is_primary()).unwrap_or_default());
+    if c.is_primary() {
+        election.last_lsn = election.last_lsn.max(c.obs.server.monitor.lsn().unwrap_or_default());
+    }
     let successors = Successors::of(election, c.me(), c.state.timeline_as_primary(c.me(), &c.obs.server), None);
     let Election { request, electorate, .. } = &successors.election;
     if successors.candidates.is_empty() {
         let (action, title) = report::action(request);
-        c.warn(match request.candidate.as_ref().filter(|_| electorate.is_some()) {
-            Some(name) => format!("{title} candidate={name} does not match with sync_standbys={}", view.sync.record.standbys.join(",")),
-            None => format!("{action}: candidates list is empty"),
+        c.warn(match &request.candidate {
+            Some(name) if electorate.is_some() => {
+                format!("{title} candidate={name} does not match with sync_standbys={}", view.sync.record.standbys.join(","))
+            }
+            _ => format!("{action}: candidates list is empty"),
         });
         return Ok(Vec::new());
     }

@@ -1,0 +1,149 @@
+//! What excludes a node from an election, whatever the other nodes report.
+
+use std::cmp::Ordering;
+
+use super::facts::{Election, Node, exceeds_lag};
+use super::history::published;
+use super::lineage::History;
+use super::policy::Policy;
+use crate::decide::failsafe;
+use crate::decide::state::reason::Reason;
+use crate::decide::state::rollback::cluster_timeline;
+use crate::settings::SyncMode;
+
+impl Election<'_> {
+    /// The first objection to `node` that its policy does not waive.
+    pub(crate) fn bar(&self, node: &Node) -> Option<Reason> {
+        let mut objections = node.objections.clone();
+        objections.extend(self.objection_of_maintenance(node));
+        if self.cfg.synchronous_mode != SyncMode::Off && self.view.sync.damaged {
+            objections.push(Reason::SyncDamaged);
+        }
+        if self.is_outside_failsafe(node) {
+            objections.push(Reason::NotInFailsafe);
+        }
+        objections.extend(self.objection_of_sync_key(node));
+        let needs_final_wal = self.is_handover && !self.steps_down(node);
+        if needs_final_wal && !self.has_final_wal(node) {
+            objections.push(Reason::LacksFinalWal);
+        }
+        objections.extend(self.staleness(node));
+        self.first_unwaived(node, &objections)
+    }
+
+    /// In maintenance mode, only a named candidate may take the lock.
+    fn objection_of_maintenance(&self, node: &Node) -> Option<Reason> {
+        if !self.cfg.pause || self.is_named(node) {
+            return None;
+        }
+        Some(match (&self.request.leader, &self.request.candidate) {
+            (None, None) => Reason::Paused,
+            (Some(_), None) => Reason::NoCandidate,
+            (_, Some(_)) => Reason::NotNamed,
+        })
+    }
+
+    fn objection_of_sync_key(&self, node: &Node) -> Option<Reason> {
+        if self.is_listed(node) || self.may_win_by_votes(node) {
+            return None;
+        }
+        if self.view.sync.lists_or_leads(&node.name) {
+            return Some(Reason::Recloned);
+        }
+        Some(Reason::NotSynchronous)
+    }
+
+    /// In quorum mode an unlisted node can win a failover, but not on a timeline that a manual promotion may have begun.
+    fn may_win_by_votes(&self, node: &Node) -> bool {
+        if !self.counts_votes() || self.request.leader.is_some() {
+            return false;
+        }
+        node.timeline <= Some(published(self.view))
+    }
+
+    /// What `maximum_lag_on_failover` and `check_timeline` hold against `node`.
+    pub(crate) fn staleness(&self, node: &Node) -> Option<Reason> {
+        if exceeds_lag(self.cfg, self.lag(node)) {
+            return Some(Reason::Lag);
+        }
+        if !self.cfg.check_timeline || self.cfg.standby_cluster.is_some() {
+            return None;
+        }
+        if node.timeline.is_none() {
+            return Some(Reason::NoTimeline);
+        }
+        if node.timeline < cluster_timeline(self.view) {
+            return Some(Reason::OldTimeline);
+        }
+        None
+    }
+
+    pub(crate) fn lag(&self, node: &Node) -> u64 {
+        self.last_lsn.saturating_sub(node.counted().unwrap_or(node.position))
+    }
+
+    /// Whether `node` has the last WAL of the leader of a switchover.
+    fn has_final_wal(&self, node: &Node) -> bool {
+        // The remote cluster has it.
+        if self.cfg.standby_cluster.is_some() {
+            return true;
+        }
+        if self.lag(node) > 0 || node.is_forked() {
+            return false;
+        }
+        let (Some(own), Some(last)) = (node.timeline, self.final_timeline) else {
+            return true;
+        };
+        match own.cmp(&last) {
+            Ordering::Less => false,
+            Ordering::Equal => true,
+            // Only a published successor's timeline is known to contain the leader's.
+            Ordering::Greater => node.history != History::Unknown,
+        }
+    }
+
+    pub(super) fn policy(&self, node: &Node) -> Policy {
+        match (self.is_named(node), &self.request.leader) {
+            (true, None) => Policy::Manual,
+            (true, Some(_)) if self.is_handed_over_to(node) => Policy::Switchover,
+            (false, None) if self.after_rollback => Policy::Rollback,
+            _ => Policy::Failover,
+        }
+    }
+
+    /// The leader of a switchover may have failed instead of handing over.
+    fn is_handed_over_to(&self, node: &Node) -> bool {
+        if self.quorum() != 0 {
+            return false;
+        }
+        if self.cfg.pause {
+            return true;
+        }
+        self.has_final_wal(node) && !self.is_outside_failsafe(node)
+    }
+
+    pub(super) fn waives(&self, node: &Node, why: Reason) -> bool {
+        self.policy(node).waives(self.cfg.pause, why)
+    }
+
+    pub(super) fn first_unwaived(&self, node: &Node, reasons: &[Reason]) -> Option<Reason> {
+        reasons.iter().copied().find(|why| !self.waives(node, *why))
+    }
+
+    /// Whether a request lets `node` take the lock without a comparison.
+    pub(crate) fn is_appointed(&self, node: &Node) -> bool {
+        matches!(self.policy(node), Policy::Switchover | Policy::Manual)
+    }
+
+    pub(crate) fn is_named(&self, node: &Node) -> bool {
+        self.request.candidate.as_ref() == Some(&node.name)
+    }
+
+    pub(crate) fn steps_down(&self, node: &Node) -> bool {
+        self.request.leader.as_ref() == Some(&node.name)
+    }
+
+    pub(super) fn is_outside_failsafe(&self, node: &Node) -> bool {
+        self.failsafe && failsafe::keeps_out(self.view, &node.name)
+    }
+}
