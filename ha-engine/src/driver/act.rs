@@ -24,14 +24,14 @@ impl Engine {
         self.time_takeover();
         if !journal.is_empty() {
             // Record the decision first: a stop may take long, and an operator may ask why meanwhile.
-            self.journal.take(journal, self.clock.wall());
+            self.published.journal.take(journal, self.clock.wall());
             self.publish();
         }
         self.postgres.set_cluster_timeline(self.state.cluster_timeline());
-        self.wake_at = wake_at;
-        self.watch_members = watch_members;
+        self.schedule.wake_at = wake_at;
+        self.schedule.watch_members = watch_members;
         self.sync_monitor.watch_for(sync_watch);
-        let owner = self.view.as_ref().and_then(|view| view.leader_name().map(ToString::to_string));
+        let owner = self.store.view.as_ref().and_then(|view| view.leader_name().map(ToString::to_string));
         tracing::info!("Lock owner: {}; I am {}", owner.as_deref().unwrap_or("None"), self.me);
         // Start the task before publishing the member key, so that the key reports it. Earlier commands still run first.
         let (first, last): (Vec<Command>, Vec<Command>) =
@@ -51,7 +51,7 @@ impl Engine {
                 self.renew_if_due().await;
             }
         }
-        self.workers.begin(&self.postgres, chores);
+        self.tasks.workers.begin(&self.postgres, chores);
         let became_primary = matches!(self.postgres.local().role, Role::Primary | Role::Promoted);
         if cancels_promotion && !demotes && became_primary && !self.is_paused() {
             // The request had been sent before the promotion could be cancelled.
@@ -65,7 +65,7 @@ impl Engine {
         }
         let pause = if self.is_paused() { "PAUSE: " } else { "" };
         tracing::info!("{pause}{message}");
-        self.last_message = message;
+        self.published.message = message;
         self.guard_lease();
         if !last.is_empty() {
             self.touch_member().await;
@@ -114,7 +114,7 @@ impl Engine {
                 log_failure("remove the initialize key", self.dcs.cancel_initialization(deadline).await);
             }
             Command::WriteConfig => {
-                let outcome = self.dcs.set_config(&self.dynamic, None, self.short_write()).await;
+                let outcome = self.dcs.set_config(&self.config.dynamic, None, self.short_write()).await;
                 log_failure("write the configuration to the store", outcome);
             }
             Command::WriteStatus(status) => {
@@ -138,7 +138,7 @@ impl Engine {
             Command::MaintainSlots(plan) => {
                 self.renewing(postgres.apply_slots(&plan, self.short_write())).await;
             }
-            Command::TendLogicalSlots(work) => self.workers.tend_slots(&self.postgres, work),
+            Command::TendLogicalSlots(work) => self.tasks.workers.tend_slots(&self.postgres, work),
             Command::EnforceFeedback(on) => self.enforce_feedback(on).await,
             Command::CheckpointAfterPromotion => self.checkpoint_after_promotion(),
             Command::WriteWalRecord => self.write_wal_record(false),
@@ -148,7 +148,7 @@ impl Engine {
             Command::MoveDataDirectoryAside => self.move_data_aside().await,
             Command::DisableWatchdog => {
                 if let Some(fenced) = self.confirm_fenced(&obs.server).await {
-                    self.watchdog.disable(fenced).await;
+                    self.guards.watchdog.disable(fenced).await;
                 }
             }
             Command::Exit(reason) => self.exit = Some(reason),
@@ -157,7 +157,7 @@ impl Engine {
 
     /// Members older than 2.1.0 read the leader's position from a key of its own.
     fn has_legacy_member(&self) -> bool {
-        let Some(view) = &self.view else { return false };
+        let Some(view) = &self.store.view else { return false };
         view.members.iter().filter_map(|member| member.record.version_parts()).any(|version| version.as_slice() < [2, 1, 0].as_slice())
     }
 
@@ -170,16 +170,16 @@ impl Engine {
         // Another node can take the lock before the store's response arrives, so stop reporting the lease first.
         self.report(Event::LeaseDropped);
         self.publish();
-        if self.work.is_running() {
+        if self.guards.work.is_running() {
             // The wait may outlast the watchdog's timeout.
-            self.watchdog.disable(fenced).await;
-            if !self.work.ended(dcs_core::Deadline::after(self.work_until.saturating_since(self.clock.now()))).await {
+            self.guards.watchdog.disable(fenced).await;
+            if !self.guards.work.ended(dcs_core::Deadline::after(self.guards.work_until.saturating_since(self.clock.now()))).await {
                 tracing::error!("work in `while_primary` has not stopped by the end of the lease: it blocks its thread or is not polled");
             }
         }
         match self.dcs.release_leader(last_lsn, self.store_deadline_without_lease()).await {
             Ok(was_held) => {
-                self.exclusion.lock().let_go();
+                self.guards.exclusion.lock().let_go();
                 tracing::info!(
                     "{}",
                     if was_held { "Leader key released" } else { "not releasing the leader key: this node does not hold it" }
@@ -187,9 +187,9 @@ impl Engine {
             }
             Err(error) => tracing::error!("could not release the leader key: {}", error.chain()),
         }
-        self.fence.disarm(fenced);
-        self.view = None;
-        self.view_loaded_at = None;
+        self.guards.fence.disarm(fenced);
+        self.store.view = None;
+        self.store.view_loaded_at = None;
         self.publish();
     }
 
@@ -214,7 +214,7 @@ impl Engine {
         };
         self.postgres.set_role(Role::Demoted);
         self.report(Event::LeaseDropped);
-        self.fence.disarm(fenced);
+        self.guards.fence.disarm(fenced);
         if kind == DemoteKind::Immediate {
             self.release_lock(None, fenced).await;
         }
@@ -225,7 +225,7 @@ impl Engine {
         };
         if view.is_some() && self.state.must_compare(obs.rewind_policy) {
             // The data may have diverged: the next cycle compares before anything is started on it.
-            self.next_run = self.clock.now();
+            self.schedule.next_run = self.clock.now();
             self.dcs.wake();
             return;
         }
@@ -238,20 +238,20 @@ impl Engine {
 
     /// Runs CHECKPOINT in the background. Other members can rewind from this node afterwards.
     fn checkpoint_after_promotion(&mut self) {
-        if self.checkpoint.is_some() {
+        if self.tasks.checkpoint.is_some() {
             return;
         }
         let postgres = Arc::clone(&self.postgres);
-        self.checkpoint = Some(tokio::spawn(async move { postgres.checkpoint(&Cancel::never()).await }));
+        self.tasks.checkpoint = Some(tokio::spawn(async move { postgres.checkpoint(&Cancel::never()).await }));
     }
 
     /// Writes a WAL record in the background, with a deadline and at most one at a time.
     fn write_wal_record(&mut self, in_new_segment: bool) {
-        if self.wal_record.as_ref().is_some_and(|record| !record.is_finished()) {
+        if self.tasks.wal_record.as_ref().is_some_and(|record| !record.is_finished()) {
             return;
         }
         let (postgres, deadline) = (Arc::clone(&self.postgres), self.within_lease(self.short_write()));
-        self.wal_record = Some(tokio::spawn(async move {
+        self.tasks.wal_record = Some(tokio::spawn(async move {
             if in_new_segment {
                 postgres.write_wal_marker(true, deadline).await;
             }

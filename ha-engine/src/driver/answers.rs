@@ -64,7 +64,9 @@ impl Engine {
         match ask {
             Ask::Word(appeal) => self.ask_for_word(appeal).await,
             Ask::Divergence(leader) => Answer::Divergence(self.compare_with(leader).await),
-            Ask::RenewLock => Answer::Renewal(if let Some(view) = self.view.clone() { self.renew(&view).await } else { Err(StoreFailed) }),
+            Ask::RenewLock => {
+                Answer::Renewal(if let Some(view) = self.store.view.clone() { self.renew(&view).await } else { Err(StoreFailed) })
+            }
             Ask::AcquireLock | Ask::TakeLock => {
                 let request = match self.begin(Wanted::New) {
                     Ok(request) => request,
@@ -75,9 +77,9 @@ impl Engine {
                     Ask::TakeLock => self.dcs.take_leader(deadline).await,
                     _ => self.dcs.attempt_to_acquire_leader(deadline).await,
                 };
-                self.exclusion.lock().settle(request, settled_by_acquisition(&outcome));
+                self.guards.exclusion.lock().settle(request, settled_by_acquisition(&outcome));
                 if let Ok(Acquisition::Won(lease)) = outcome {
-                    self.acquired = Some(lease);
+                    self.store.acquired = Some(lease);
                     self.report(Event::LockAcquired);
                 }
                 Answer::Acquisition(outcome.map_err(|error| self.store_failed(&error)))
@@ -148,10 +150,10 @@ impl Engine {
 
     /// Arms the watchdog. Its timeout starts now, so a lock that was last refreshed earlier is renewed: it would expire first.
     async fn arm_watchdog(&mut self) -> bool {
-        let may_lead = self.watchdog.activate(self.store_deadline()).await;
-        let is_fresh = self.state.lease().is_some_and(|lease| self.watchdog.is_covered_by(lease, self.clock.now()));
-        match self.view.clone().filter(|view| view.leader_name() == Some(&self.me)) {
-            Some(view) if self.watchdog.is_running() && !is_fresh => match self.renew(&view).await {
+        let may_lead = self.guards.watchdog.activate(self.store_deadline()).await;
+        let is_fresh = self.state.lease().is_some_and(|lease| self.guards.watchdog.is_covered_by(lease, self.clock.now()));
+        match self.store.view.clone().filter(|view| view.leader_name() == Some(&self.me)) {
+            Some(view) if self.guards.watchdog.is_running() && !is_fresh => match self.renew(&view).await {
                 Ok(renewal) => matches!(renewal, Renewal::Renewed(_)),
                 // A running primary is left to the fence and to the rules for a lost store.
                 Err(StoreFailed) => self.postgres.local().role == Role::Primary,

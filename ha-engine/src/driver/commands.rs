@@ -27,7 +27,7 @@ impl Engine {
         match command {
             Command::Wake => Next::Run,
             Command::Reload(reply) => {
-                self.reloads.push(reply);
+                self.config.reloads.push(reply);
                 Next::Run
             }
             Command::Note(record) => {
@@ -58,7 +58,8 @@ impl Engine {
                 } else {
                     self.note(Record::new(Rule::RestartScheduled, format!("a restart is scheduled at {at}")));
                     // A restart that began before the request does not replace it, so the postmaster on its way out is not recorded.
-                    let current = self.server.as_ref().filter(|server| self.job.is_none() && server.since == self.postgres.local().since);
+                    let current =
+                        self.server.as_ref().filter(|server| self.tasks.job.is_none() && server.since == self.postgres.local().since);
                     let postmaster_started_at = current.and_then(|server| match server.postmaster {
                         Postmaster::Running { started_at, .. } => Some(started_at),
                         _ => None,
@@ -94,15 +95,15 @@ impl Engine {
 
     /// The answer and the reason, if the request is refused. One whose filters do not match this node is not refused as busy.
     async fn refuse_restart(&self, request: &RestartRequest) -> Option<(RestartAnswer, String)> {
-        if self.suspended {
+        if self.operation.suspended {
             let answer =
                 if self.is_parked() { RestartAnswer::StaysOut(operation::PARKED) } else { RestartAnswer::Busy(operation::TASK.to_owned()) };
-            return Some((answer, self.last_message.clone()));
+            return Some((answer, self.published.message.clone()));
         }
         // Use the published state: settings are applied after a cycle has observed the server.
         let server = self.current_server()?;
         let version = if request.postgres_version.is_some() { self.server_version().await } else { None };
-        match (refusal(request, &server, version.or(server.major_version)), &self.job) {
+        match (refusal(request, &server, version.or(server.major_version)), &self.tasks.job) {
             (Some(unmet), _) => Some((RestartAnswer::ConditionsNotMet, unmet.to_owned())),
             (None, Some(job)) => Some((RestartAnswer::Busy(job.name().to_owned()), format!("{} is in progress", job.name()))),
             (None, None) => unstartable(&self.state, &server).map(|reason| (RestartAnswer::StaysOut(reason), reason.to_owned())),
@@ -130,13 +131,13 @@ impl Engine {
         if view.leader_name() == Some(&self.me) {
             return Some("I am the leader, can not reinitialize".to_owned());
         }
-        if self.suspended {
+        if self.operation.suspended {
             return self.reinitialize_suspended();
         }
         if force {
             self.cancel_task().await;
         }
-        if let Some(job) = &self.job {
+        if let Some(job) = &self.tasks.job {
             return Some(format!("{} already in progress", job.name()));
         }
         let methods = &self.settings.postgresql.create_replica_methods;
@@ -151,20 +152,20 @@ impl Engine {
         let Some(DynamicConfig { revision, data: Some(document) }) = &view.config else {
             return;
         };
-        if self.config_revision.as_ref() == Some(revision) || document.is_empty() {
+        if self.config.revision.as_ref() == Some(revision) || document.is_empty() {
             return;
         }
-        let is_first = self.config_revision.replace(revision.clone()).is_none();
+        let is_first = self.config.revision.replace(revision.clone()).is_none();
         self.report_mistakes(document, is_first);
         // After an unusable document, whose modes were applied, even the previous document is a change.
-        if *document == self.dynamic && *document == self.settings.global.document {
+        if *document == self.config.dynamic && *document == self.settings.global.document {
             return;
         }
         match self.source.effective(document) {
             Ok(settings) => {
-                self.dynamic.clone_from(document);
+                self.config.dynamic.clone_from(document);
                 self.take_settings(settings);
-                self.unsaved_dynamic = true;
+                self.config.unsaved_dynamic = true;
             }
             Err(error) => {
                 tracing::error!("Exception when setting dynamic_configuration: {error}");
@@ -180,10 +181,10 @@ impl Engine {
             self.publish();
         }
         self.dcs.set_timing(settings.global.timing());
-        self.watchdog.configure(&settings);
+        self.guards.watchdog.configure(&settings);
         self.settings = settings;
-        self.unapplied_settings = true;
-        self.settled.send_replace(false);
+        self.config.unapplied_settings = true;
+        self.config.settled.send_replace(false);
     }
 
     /// Logs and journals the mistakes that `document` adds to the dynamic configuration.
@@ -202,16 +203,19 @@ impl Engine {
         let local = self.postgres.local();
         if local.state == ServerState::Running {
             let role = by_role::suffix(local.role);
-            self.unapplied_settings |=
-                std::mem::replace(&mut self.role_applied, role) != role && by_role::is_used(&self.settings.postgresql);
+            self.config.unapplied_settings |=
+                std::mem::replace(&mut self.config.role_applied, role) != role && by_role::is_used(&self.settings.postgresql);
         }
-        if (self.unapplied_settings || self.forced_reload) && !self.suspended && self.apply_settings_in_time(self.forced_reload).await {
-            (self.unapplied_settings, self.forced_reload) = (false, false);
+        if (self.config.unapplied_settings || self.config.forced_reload)
+            && !self.operation.suspended
+            && self.apply_settings_in_time(self.config.forced_reload).await
+        {
+            (self.config.unapplied_settings, self.config.forced_reload) = (false, false);
         }
-        self.settled.send_replace(self.applying.is_none() && self.reading.is_none());
+        self.config.settled.send_replace(self.config.applying.is_none() && self.config.reading.is_none());
         self.save_dynamic().await;
-        if self.reading.is_none() {
-            for asked in self.reloading.drain(..) {
+        if self.config.reading.is_none() {
+            for asked in self.config.reloading.drain(..) {
                 // The requester need not wait.
                 let _ = asked.send(());
             }
@@ -221,13 +225,13 @@ impl Engine {
     /// Reloads the local files if requested. The file system may hang, so a slow read continues in the background and a later cycle takes
     /// its result.
     async fn reload_local(&mut self) {
-        if self.reading.as_ref().is_some_and(|former| !former.is_finished()) {
+        if self.config.reading.as_ref().is_some_and(|former| !former.is_finished()) {
             return;
         }
-        let mut reading = match self.reading.take() {
+        let mut reading = match self.config.reading.take() {
             // A read that began before this request may be stale.
-            _ if !self.reloads.is_empty() => {
-                self.reloading.append(&mut self.reloads);
+            _ if !self.config.reloads.is_empty() => {
+                self.config.reloading.append(&mut self.config.reloads);
                 let source = Arc::clone(&self.source);
                 tokio::task::spawn_blocking(move || source.reload_local())
             }
@@ -237,7 +241,7 @@ impl Engine {
         let patience = self.deadline_before_renewal(self.clock.now()).at_most(READING);
         let Ok(read) = patience.bound("the local configuration", &mut reading).await else {
             tracing::warn!("reading the local configuration is slow; continuing in the background");
-            self.reading = Some(reading);
+            self.config.reading = Some(reading);
             return;
         };
         let read =
@@ -246,8 +250,8 @@ impl Engine {
         if let Some(error) = &failure {
             tracing::error!("Exception when reloading local configuration, the previous one stays in effect: {error}");
         }
-        self.last_reload.send_replace(failure.map(|error| ReloadError::Rejected(error.message)));
-        self.forced_reload = true;
+        self.config.last_reload.send_replace(failure.map(|error| ReloadError::Rejected(error.message)));
+        self.config.forced_reload = true;
     }
 
     fn take_local(&mut self, changed: bool) -> Result<(), SettingsError> {
@@ -255,25 +259,25 @@ impl Engine {
             tracing::info!("No local configuration items changed.");
             return Ok(());
         }
-        let settings = self.source.take_local(&self.dynamic)?;
+        let settings = self.source.take_local(&self.config.dynamic)?;
         let document = &self.settings.global.document;
-        let settings = if *document == self.dynamic { settings } else { with_modes_of(&settings, document) };
+        let settings = if *document == self.config.dynamic { settings } else { with_modes_of(&settings, document) };
         self.take_settings(settings);
         Ok(())
     }
 
     /// Writes the document to the cache file. The loop waits for a slow disk only as long as the next renewal allows.
     pub(super) async fn save_dynamic(&mut self) {
-        if self.saving.as_ref().is_some_and(|former| !former.is_finished()) {
+        if self.config.saving.as_ref().is_some_and(|former| !former.is_finished()) {
             return;
         }
-        let mut saving = match self.saving.take() {
+        let mut saving = match self.config.saving.take() {
             Some(finished) => finished,
-            None if !self.unsaved_dynamic || self.suspended || self.postgres.local().role == Role::Uninitialized => return,
+            None if !self.config.unsaved_dynamic || self.operation.suspended || self.postgres.local().role == Role::Uninitialized => return,
             None => {
                 // A newer document sets it again.
-                self.unsaved_dynamic = false;
-                let (source, document) = (Arc::clone(&self.source), self.dynamic.clone());
+                self.config.unsaved_dynamic = false;
+                let (source, document) = (Arc::clone(&self.source), self.config.dynamic.clone());
                 tokio::task::spawn_blocking(move || source.store_dynamic_cache(&document))
             }
         };
@@ -283,11 +287,11 @@ impl Engine {
             Ok(Ok(Err(error))) => tracing::error!("Exception when saving file: {error}"),
             Ok(Err(error)) => tracing::error!("the writer of the configuration cache ended unexpectedly: {error}"),
             Err(_) => {
-                self.saving = Some(saving);
+                self.config.saving = Some(saving);
                 return;
             }
         }
-        self.unsaved_dynamic = true;
+        self.config.unsaved_dynamic = true;
     }
 }
 

@@ -39,9 +39,9 @@ impl Switch {
         HOOKS.call_once(install_hooks);
         let node = Arc::new(Node {
             postgres: Arc::clone(&engine.postgres),
-            guard: engine.fence.lease_guard(),
-            fencing: engine.fencing.subscribe(),
-            snapshot: engine.snapshot.subscribe(),
+            guard: engine.guards.fence.lease_guard(),
+            fencing: engine.published.fencing.subscribe(),
+            snapshot: engine.published.snapshot.subscribe(),
         });
         running().push(Arc::clone(&node));
         Self(node)

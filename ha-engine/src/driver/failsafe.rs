@@ -43,12 +43,12 @@ pub(super) fn settled_by_acquisition(outcome: &Result<Acquisition, Error>) -> Se
 impl Engine {
     /// The failsafe acknowledgement that currently binds this node.
     pub(super) fn promise(&self) -> Option<Promise> {
-        self.exclusion.lock().promise(self.settings.global.ttl, self.clock.now()).cloned()
+        self.guards.exclusion.lock().promise(self.settings.global.ttl, self.clock.now()).cloned()
     }
 
     /// Permission to request the lock from the store.
     pub(super) fn begin(&self, wanted: Wanted) -> Result<Request, Promise> {
-        self.exclusion.lock().begin(wanted, self.settings.global.ttl, self.clock.now())
+        self.guards.exclusion.lock().begin(wanted, self.settings.global.ttl, self.clock.now())
     }
 
     /// The leader's deadline for store calls. In failsafe mode it leaves time to contact all other members.
@@ -58,7 +58,7 @@ impl Engine {
             return Some(stop_at);
         }
         // With a short lease the store gets half, or up to two thirds for an election of its own.
-        let left = stop_at.saturating_since(self.cycle_started);
+        let left = stop_at.saturating_since(self.schedule.cycle_started);
         Some(stop_at.saturating_sub(FOR_THE_OTHERS.min(left.saturating_sub(STORE_ELECTION).clamp(left / 3, left / 2))))
     }
 

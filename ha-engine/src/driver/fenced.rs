@@ -59,7 +59,7 @@ impl Engine {
         }
         let role = self.postgres.local().role;
         // A task may be starting or promoting the server right now.
-        if matches!(role, Role::Primary | Role::Promoted) && self.job.is_some() {
+        if matches!(role, Role::Primary | Role::Promoted) && self.tasks.job.is_some() {
             return None;
         }
         if role != Role::Promoted && accepts_no_writes(server) {
@@ -90,7 +90,7 @@ impl Engine {
         if killed {
             self.postgres.set_role(Role::Demoted);
             self.release_lock(None, Fenced(())).await;
-            self.watchdog.disable(Fenced(())).await;
+            self.guards.watchdog.disable(Fenced(())).await;
             self.touch_member().await;
         }
         killed
@@ -99,13 +99,13 @@ impl Engine {
     /// Before a decision takes effect: kills orphaned backends, and disarms the fence of a node that has no lease and cannot commit.
     pub(super) async fn settle_fence(&self, server: &ServerObservation) {
         let primary = matches!(self.postgres.local().role, Role::Primary | Role::Promoted);
-        let disarm = self.fence.may_be_armed() && self.state.lease().is_none() && !primary;
-        let crashed = server.postmaster == Postmaster::None && self.job.is_none();
+        let disarm = self.guards.fence.may_be_armed() && self.state.lease().is_none() && !primary;
+        let crashed = server.postmaster == Postmaster::None && self.tasks.job.is_none();
         if (disarm || crashed)
             && let Some(fenced) = self.confirm_fenced(server).await
             && disarm
         {
-            self.fence.disarm(fenced);
+            self.guards.fence.disarm(fenced);
         }
     }
 }

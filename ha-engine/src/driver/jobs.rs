@@ -120,19 +120,19 @@ pub(super) struct Tools {
 impl Engine {
     /// Starts a task; `false` if another one is still running.
     pub(super) fn start_task(&mut self, task: Task, reply: Option<oneshot::Sender<RestartAnswer>>) -> bool {
-        if let Some(job) = &self.job {
+        if let Some(job) = &self.tasks.job {
             tracing::info!("Failed to run {}, {} is already in progress", task.name(), job.name);
             return false;
         }
-        let number = self.next_job;
-        self.next_job += 1;
+        let number = self.tasks.next_job;
+        self.tasks.next_job += 1;
         self.report(Event::TaskStarted(&task));
         if matches!(task, Task::Promote { .. } | Task::CopyLogicalSlots { .. }) {
-            self.workers.slots.stop();
+            self.tasks.workers.slots.stop();
         }
         // The task may change the server's role or its data.
-        self.workers.archive.abandon();
-        self.workers.wal_probe.abandon();
+        self.tasks.workers.archive.abandon();
+        self.tasks.workers.wal_probe.abandon();
         let cancel = CancelSource::new();
         let (done, ended) = watch::channel(false);
         let tools = Tools {
@@ -140,21 +140,21 @@ impl Engine {
             dcs: Arc::clone(&self.dcs),
             postgres: Arc::clone(&self.postgres),
             peers: Arc::clone(&self.peers),
-            watchdog: self.watchdog.clone(),
+            watchdog: self.guards.watchdog.clone(),
             clock: Arc::clone(&self.clock),
             settings: Arc::clone(&self.settings),
-            lease: self.lease.subscribe(),
+            lease: self.tasks.lease.subscribe(),
             routers: self.routers.clone(),
             witness: self.state.marker(&self.settings.api_url).witness,
             timeline: self.timeline_as_primary(),
             may_trail_consumers: self.state.may_trail_consumers(),
-            cycle_started: self.cycle_started,
-            settled: self.settled.subscribe(),
-            events: self.job_sender.clone(),
+            cycle_started: self.schedule.cycle_started,
+            settled: self.config.settled.subscribe(),
+            events: self.tasks.sender.clone(),
             number,
             cancel: cancel.token(),
         };
-        self.job = Some(RunningJob {
+        self.tasks.job = Some(RunningJob {
             number,
             name: task.name(),
             kind: kind_of(&task),
@@ -178,7 +178,7 @@ impl Engine {
 
     /// Cancels the running task without waiting for it. Returns whether there is one.
     pub(super) fn interrupt_task(&self) -> bool {
-        self.job.as_ref().inspect(|job| job.cancel.cancel()).is_some()
+        self.tasks.job.as_ref().inspect(|job| job.cancel.cancel()).is_some()
     }
 
     /// Cancels the running task and waits for it, on a leader at most until the server must be stopped. Returns `false` on timeout. The
@@ -187,7 +187,7 @@ impl Engine {
     /// An interrupted rewind leaves unusable data. An exiting agent therefore waits for a while, then leaves the rewind running for the
     /// next agent.
     pub(super) async fn cancel_task(&mut self) -> bool {
-        let Some(job) = &self.job else { return true };
+        let Some(job) = &self.tasks.job else { return true };
         let number = job.number;
         let patient = self.shutting_down && job.kind == TaskKind::Rewind;
         if patient {
@@ -208,7 +208,7 @@ impl Engine {
             tokio::select! {
                 biased;
                 // The task may be blocked on sending events. Drain them without granting its requests.
-                Some((sender, event)) = self.job_events.recv() => {
+                Some((sender, event)) = self.tasks.events.recv() => {
                     if sender == number && matches!(event, TaskEvent::Ended(_)) {
                         break true;
                     }
@@ -226,7 +226,7 @@ impl Engine {
         };
         if has_ended {
             self.finish_job(RestartAnswer::Failed);
-        } else if let Some(job) = &self.job {
+        } else if let Some(job) = &self.tasks.job {
             let what = if patient {
                 "continues without this agent; the next agent waits for it to finish"
             } else {
@@ -239,7 +239,7 @@ impl Engine {
 
     fn finish_job(&mut self, answer: RestartAnswer) {
         self.off_duty = false;
-        if let Some(reply) = self.job.take().and_then(|job| job.reply) {
+        if let Some(reply) = self.tasks.job.take().and_then(|job| job.reply) {
             // The requester may be gone.
             let _ = reply.send(answer);
         }
@@ -247,27 +247,27 @@ impl Engine {
 
     /// After a cycle: lets a promotion that waited for it continue.
     pub(super) fn confirm_election(&mut self) {
-        if let Some(reply) = self.job.as_mut().and_then(|job| job.confirmation.take()) {
+        if let Some(reply) = self.tasks.job.as_mut().and_then(|job| job.confirmation.take()) {
             // The task may have been cancelled meanwhile.
             let _ = reply.send(());
         }
     }
 
     pub(super) fn awaits_confirmation(&self) -> bool {
-        self.job.as_ref().is_some_and(|job| job.confirmation.is_some())
+        self.tasks.job.as_ref().is_some_and(|job| job.confirmation.is_some())
     }
 
     pub(super) fn is_replacing_data(&self) -> bool {
-        self.job.as_ref().is_some_and(|job| job.replaces_data)
+        self.tasks.job.as_ref().is_some_and(|job| job.replaces_data)
     }
 
     pub(super) fn is_promoting(&self) -> bool {
-        self.job.as_ref().is_some_and(|job| matches!(job.kind, TaskKind::Promote { .. }))
+        self.tasks.job.as_ref().is_some_and(|job| matches!(job.kind, TaskKind::Promote { .. }))
     }
 
     /// A reply fails only if the task has been cancelled meanwhile.
     pub(super) async fn on_task_event(&mut self, sender: u64, event: TaskEvent) -> Next {
-        let Some(job) = self.job.as_mut().filter(|job| job.number == sender) else {
+        let Some(job) = self.tasks.job.as_mut().filter(|job| job.number == sender) else {
             tracing::debug!(?event, "ignoring an event from a finished task");
             return Next::SleepOn;
         };
@@ -305,7 +305,7 @@ impl Engine {
                 });
                 self.report(Event::TaskEnded(&result));
                 self.note(record.fact_if("code", result.code()));
-                self.saved_marker.take_if(|_| result.has_replaced_data());
+                self.store.saved_marker.take_if(|_| result.has_replaced_data());
                 self.settle_rewind_failure(&result).await;
                 self.publish();
                 return if result.is_urgent(self.lock_is_mine()) { Next::Run } else { Next::SleepOn };

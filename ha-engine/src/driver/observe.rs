@@ -29,16 +29,17 @@ impl Engine {
     /// Makes and executes one HA decision.
     pub(super) async fn cycle(&mut self) {
         let started = self.clock.now();
-        self.cycle_started = started;
-        (self.refused, self.renewal_failed) = (false, false);
-        if self.fence.has_fired() {
+        self.schedule.cycle_started = started;
+        (self.store.refused, self.store.renewal_failed) = (false, false);
+        if self.guards.fence.has_fired() {
             let what = "PostgreSQL was stopped: the leader lock could not be renewed before its lease was about to expire";
             self.note(Record::new(Rule::DemoteLeaseEnded, what));
         }
         let mut answers = Answers::default();
         let mut view = self.load_and_renew(started, &mut answers).await;
         // The store may have rolled back between the load and the renewal.
-        if matches!(answers.get(&Ask::RenewLock), Some(Answer::Renewal(Ok(Renewal::Lost)))) && self.dcs.rollbacks() != self.rollbacks {
+        if matches!(answers.get(&Ask::RenewLock), Some(Answer::Renewal(Ok(Renewal::Lost)))) && self.dcs.rollbacks() != self.store.rollbacks
+        {
             answers = Answers::default();
             view = self.load_and_renew(started, &mut answers).await;
         }
@@ -52,17 +53,17 @@ impl Engine {
         let mut input = self.observe(view).await;
         for _ in 0..=MOST_ROUNDS {
             let now = Now { moment: self.clock.now(), wall: self.clock.wall() };
-            input.store_error.clone_from(&self.store_error);
+            input.store_error.clone_from(&self.store.error);
             match decide::step(&input, &self.settings.global, &self.state, now, &answers) {
                 Ok(decision) => {
-                    self.acquired = None;
+                    self.store.acquired = None;
                     return self.act(decision, &input.obs).await;
                 }
                 Err(asks) => self.answer(asks).await.into_iter().for_each(|(ask, answer)| answers.add(ask, answer)),
             }
         }
         tracing::error!("Unexpected exception raised, please report it as a BUG: no decision after {MOST_ROUNDS} rounds of requests");
-        self.wake_at = None;
+        self.schedule.wake_at = None;
     }
 
     /// Loads the view and renews the lock if the view names this node. Nothing slow may run between the two.
@@ -135,10 +136,10 @@ impl Engine {
     fn asks_again_soon(&mut self) -> bool {
         let now = self.clock.now();
         let left = self.store_must_answer_by().map(|limit| limit.saturating_since(now)).unwrap_or_default();
-        let again = self.refused && left > self.settings.global.retry_timeout;
+        let again = self.store.refused && left > self.settings.global.retry_timeout;
         if again {
             tracing::info!("retrying the store request: the lease on the leader lock is still valid");
-            self.wake_at = Some(now + AFTER_A_REFUSAL);
+            self.schedule.wake_at = Some(now + AFTER_A_REFUSAL);
         }
         again
     }
@@ -147,30 +148,30 @@ impl Engine {
     pub(super) fn take_view(&mut self, view: ClusterView) -> Arc<ClusterView> {
         let view = Arc::new(view);
         self.report_damages(&view);
-        self.work.see(self.dcs.announcement());
-        self.view_loaded_at = Some(self.clock.now());
-        self.dcs_last_seen = self.clock.wall().as_second();
-        self.view = Some(Arc::clone(&view));
-        self.last_view.send_replace(Some(Arc::clone(&view)));
-        if self.suspended {
+        self.guards.work.see(self.dcs.announcement());
+        self.store.view_loaded_at = Some(self.clock.now());
+        self.store.last_seen = self.clock.wall().as_second();
+        self.store.view = Some(Arc::clone(&view));
+        self.published.last_view.send_replace(Some(Arc::clone(&view)));
+        if self.operation.suspended {
             // The rules would take the keys of other data for a store rollback.
             self.take_config(&view);
-            self.exclusion.lock().see(view.leader_name() == Some(&self.me), self.settings.global.ttl, self.clock.now());
+            self.guards.exclusion.lock().see(view.leader_name() == Some(&self.me), self.settings.global.ttl, self.clock.now());
             return view;
         }
         let count = self.dcs.rollbacks();
-        let rolled_back = std::mem::replace(&mut self.rollbacks, count) != count;
+        let rolled_back = std::mem::replace(&mut self.store.rollbacks, count) != count;
         // After a rollback the same revision may denote another configuration.
-        self.config_revision.take_if(|_| rolled_back);
+        self.config.revision.take_if(|_| rolled_back);
         self.take_config(&view);
         self.report(Event::ViewLoaded(&view, self.dcs.sites(), rolled_back));
-        self.exclusion.lock().see(view.leader_name() == Some(&self.me), self.settings.global.ttl, self.clock.now());
+        self.guards.exclusion.lock().see(view.leader_name() == Some(&self.me), self.settings.global.ttl, self.clock.now());
         view
     }
 
     /// Damaged values are reported when they appear, not in every cycle.
     fn report_damages(&self, view: &ClusterView) {
-        let known = self.view.as_ref().map(|view| view.damages.as_slice()).unwrap_or_default();
+        let known = self.store.view.as_ref().map(|view| view.damages.as_slice()).unwrap_or_default();
         for damage in view.damages.iter().filter(|damage| !known.contains(damage)) {
             tracing::warn!("the value of `{}` in the store is damaged: {}", damage.key, damage.problem);
         }
@@ -178,10 +179,10 @@ impl Engine {
 
     pub(super) fn store_failed(&mut self, error: &Error) -> StoreFailed {
         tracing::error!("Error communicating with DCS: {}", error.chain());
-        self.refused = error.is_permanent();
-        self.store_error = Some(error.chain().to_string());
-        self.view = None;
-        self.view_loaded_at = None;
+        self.store.refused = error.is_permanent();
+        self.store.error = Some(error.chain().to_string());
+        self.store.view = None;
+        self.store.view_loaded_at = None;
         StoreFailed
     }
 
@@ -209,17 +210,17 @@ impl Engine {
         match self.state.lease() {
             // Whatever the role is now: a promotion or a start may make it a primary while the loop is busy.
             Some(lease) if !self.is_paused() => {
-                let view = self.view.as_deref().or(self.state.last_locked_view());
+                let view = self.store.view.as_deref().or(self.state.last_locked_view());
                 let guard = decide::fencing::lease_guard::is_wanted(&self.settings.global, view, &self.me, primary);
                 let postmaster = match self.server.as_ref().map(|server| server.postmaster) {
                     Some(Postmaster::Running { pid, started_at }) => Some((pid, started_at)),
                     _ => None,
                 };
-                self.fence.arm(lease, guard, postmaster);
-                self.watchdog.feed(lease);
+                self.guards.fence.arm(lease, guard, postmaster);
+                self.guards.watchdog.feed(lease);
             }
             // Outside maintenance mode the last deadline stays until the server is proven to accept no writes.
-            _ => Fenced::by_pause(&self.settings.global).into_iter().for_each(|paused| self.fence.disarm(paused)),
+            _ => Fenced::by_pause(&self.settings.global).into_iter().for_each(|paused| self.guards.fence.disarm(paused)),
         }
         self.publish_fencing();
     }
@@ -259,7 +260,7 @@ impl Engine {
             view.as_ref().is_ok_and(|view| view.initialize.is_none() && view.is_unlocked()) && !server.postmaster.is_running();
         // Without an answer, any number of members may be about to register.
         let store_hosts = if has_no_cluster { self.dcs.hosts(self.short_write()).await.unwrap_or(usize::MAX) } else { 0 };
-        let settings_pending = !*self.settled.borrow();
+        let settings_pending = !*self.config.settled.borrow();
         let leftover_slots = match &server.monitor {
             Monitor::Standby(_) if with_slots => self.renewing(postgres.leftover_failover_slots(deadline)).await,
             _ => Vec::new(),
@@ -278,24 +279,24 @@ impl Engine {
             Some(position) => self.renewing(deadline.bound("pg_wal", postgres.oldest_wal(position))).await.ok().flatten(),
             None => None,
         };
-        let watchdog = self.watchdog.observe().await;
-        self.watchdog_failed = !watchdog.usable;
+        let watchdog = self.guards.watchdog.observe().await;
+        self.guards.watchdog_failed = !watchdog.usable;
         let settings = Arc::clone(&self.settings);
         let obs = Observation {
             me: self.me.clone(),
             scope: settings.scope.clone(),
-            cycle_started: self.cycle_started,
+            cycle_started: self.schedule.cycle_started,
             tags: settings.tags.clone(),
             api_url: settings.api_url.clone(),
             view,
-            started_at: self.started_at,
+            started_at: self.schedule.started_at,
             promise: self.promise(),
             rewind_policy: self.rewind_policy(&settings).await,
             server,
-            task: self.job.as_ref().map(|job| job.describe()),
+            task: self.tasks.job.as_ref().map(|job| job.describe()),
             watchdog,
             synchronous,
-            slot_report: self.workers.slots.take(),
+            slot_report: self.tasks.workers.slots.take(),
             server_version: match self.state.scheduled_restart() {
                 Some(_) => self.server_version().await,
                 None => None,
@@ -317,9 +318,9 @@ impl Engine {
             leftover_slots,
             failover_slots,
             oldest_wal,
-            archive_report: self.workers.archive.take(),
-            archive_is_busy: self.workers.archive.is_busy(),
-            missing_segment: self.workers.wal_probe.take(),
+            archive_report: self.tasks.workers.archive.take(),
+            archive_is_busy: self.tasks.workers.archive.is_busy(),
+            missing_segment: self.tasks.workers.wal_probe.take(),
         }
     }
 

@@ -71,18 +71,18 @@ impl Engine {
 
     fn take_record(&mut self, key: &OperationKey, view: &ClusterView) {
         // No operation can advance on an unreadable record, so it must not stop failovers.
-        change_gate(&self.gate, |gate| gate.record = Record::read(key, view).unwrap_or_default());
+        change_gate(&self.operation.gate, |gate| gate.record = Record::read(key, view).unwrap_or_default());
         self.is_suspended();
     }
 
     /// Only [`Engine::cycle_suspended`] ends a suspension.
     pub(super) fn is_suspended(&mut self) -> bool {
-        self.suspended |= self.gate.borrow().suspends();
-        self.suspended
+        self.operation.suspended |= self.operation.gate.borrow().suspends();
+        self.operation.suspended
     }
 
     pub(super) fn is_parked(&self) -> bool {
-        self.gate.borrow().is_parked
+        self.operation.gate.borrow().is_parked
     }
 
     /// A parked member needs no replication slot, which would keep WAL forever.
@@ -95,57 +95,57 @@ impl Engine {
 
     /// Hands a request to reinitialize a parked node to the operation's task. Returns the reason if it is refused.
     pub(super) fn reinitialize_suspended(&self) -> Option<String> {
-        if !self.is_parked() || self.gate.borrow().record.active().is_some() {
+        if !self.is_parked() || self.operation.gate.borrow().record.active().is_some() {
             return Some(format!("{TASK} already in progress"));
         }
-        change_gate(&self.gate, |gate| gate.reinitialize = true);
+        change_gate(&self.operation.gate, |gate| gate.reinitialize = true);
         None
     }
 
     /// Replaces a cycle's decision. `leads` says whether the lock was renewed, if the store has answered.
     pub(super) async fn cycle_suspended(&mut self, leads: Option<bool>) {
-        self.wake_at = None;
+        self.schedule.wake_at = None;
         self.sync_monitor.watch_for(None);
-        self.workers.abandon();
+        self.tasks.workers.abandon();
         self.report_health();
         // An interrupted rewind would leave unusable data.
-        if self.job.as_ref().is_some_and(|job| job.describe().kind != TaskKind::Rewind) {
+        if self.tasks.job.as_ref().is_some_and(|job| job.describe().kind != TaskKind::Rewind) {
             self.cancel_task().await;
         }
         if self.server.is_none() {
             self.server = Some(Arc::new(self.postgres.observe(false, self.short_write()).await));
         }
         self.fence_suspended(leads).await;
-        let (is_idle, mut has_new_data) = (self.job.is_none() && self.applying.is_none(), false);
-        change_gate(&self.gate, |gate| {
-            self.suspended = gate.suspends();
-            gate.is_granted = self.suspended && is_idle;
-            if !self.suspended {
+        let (is_idle, mut has_new_data) = (self.tasks.job.is_none() && self.config.applying.is_none(), false);
+        change_gate(&self.operation.gate, |gate| {
+            self.operation.suspended = gate.suspends();
+            gate.is_granted = self.operation.suspended && is_idle;
+            if !self.operation.suspended {
                 (has_new_data, gate.stopped) = (std::mem::take(&mut gate.has_new_data), None);
             }
         });
-        if !self.suspended {
+        if !self.operation.suspended {
             return self.resume(has_new_data, leads == Some(true));
         }
-        self.last_message = if self.is_parked() { PARKED.to_owned() } else { format!("{TASK} in progress") };
-        tracing::info!("{}", self.last_message);
+        self.published.message = if self.is_parked() { PARKED.to_owned() } else { format!("{TASK} in progress") };
+        tracing::info!("{}", self.published.message);
         if leads.is_some() {
             self.touch_member().await;
         }
     }
 
     async fn fence_suspended(&mut self, leads: Option<bool>) {
-        let (local, mut stopped) = (self.postgres.local(), self.gate.borrow().stopped);
+        let (local, mut stopped) = (self.postgres.local(), self.operation.gate.borrow().stopped);
         if leads == Some(false) && matches!(local.role, Role::Primary | Role::Promoted) && local.state != ServerState::Stopped {
             tracing::warn!("stopping this primary, because it does not hold the leader lock");
             stopped = Some(self.stop_immediately().await);
         }
-        let yields = leads != Some(true) || self.is_parked() || self.gate.borrow().is_stuck;
+        let yields = leads != Some(true) || self.is_parked() || self.operation.gate.borrow().is_stuck;
         let Some(fenced) = stopped.and_then(Fenced::by_stop).filter(|_| yields) else { return };
         self.give_up_role();
         self.report(Event::LeaseDropped);
-        self.watchdog.disable(fenced).await;
-        self.fence.disarm(fenced);
+        self.guards.watchdog.disable(fenced).await;
+        self.guards.fence.disarm(fenced);
         if leads == Some(true) {
             self.release_lock(None, fenced).await;
         }
@@ -163,14 +163,14 @@ impl Engine {
         let restarts = leads && local.role == Role::Primary && self.state.may_restart_primary(&self.settings.global);
         if has_new_data {
             self.report(Event::DataExchanged);
-            (self.saved_marker, self.unsaved_dynamic) = (None, true);
+            (self.store.saved_marker, self.config.unsaved_dynamic) = (None, true);
         }
-        self.wake_at = Some(now);
+        self.schedule.wake_at = Some(now);
         if local.state != ServerState::Stopped {
             return;
         }
         if restarts && self.start_task(Task::StartPrimaryAfterFailure { timeout: None }, None) {
-            self.job.iter_mut().for_each(|job| job.rename("starting the primary"));
+            self.tasks.job.iter_mut().for_each(|job| job.rename("starting the primary"));
         } else {
             self.give_up_role();
         }

@@ -95,7 +95,7 @@ impl Engine {
     pub(super) async fn poll_peer_health(&mut self) {
         let (health, peers) = (self.prober.health(), Arc::clone(&self.peers));
         let verdicts = if self.lock_is_mine() && (health.is_failed() || health.storage_stalled) {
-            let others = self.view.iter().flat_map(|view| &view.members).filter(|member| member.name != self.me);
+            let others = self.store.view.iter().flat_map(|view| &view.members).filter(|member| member.name != self.me);
             let targets: Vec<_> = others.filter_map(target).collect();
             let answers = self.renewing(peers.health(&targets, self.within_lease(Deadline::after(PERIOD)))).await;
             // An agent that does not answer may be stalled too.

@@ -27,7 +27,7 @@ impl Engine {
                 conn_url: &local.conn_url,
                 proxy_url: local.proxy_url.as_deref(),
                 tags: &self.tags_in_force(),
-                task: self.job.as_ref().map(|job| job.describe().kind),
+                task: self.tasks.job.as_ref().map(|job| job.describe().kind),
                 leads: self.state.leads(now),
                 paused: self.is_paused(),
             },
@@ -62,7 +62,9 @@ impl Engine {
     }
 
     pub(super) fn publish_fencing(&self) {
-        self.fencing.send_replace(Fencing { lease_guard: self.fence.is_guarded(), watchdog: self.watchdog.is_running() });
+        self.published
+            .fencing
+            .send_replace(Fencing { lease_guard: self.guards.fence.is_guarded(), watchdog: self.guards.watchdog.is_running() });
     }
 
     /// Publishes the snapshot.
@@ -71,12 +73,12 @@ impl Engine {
         let server = self.current_server().map(Arc::new);
         let timeline = server.as_ref().and_then(|server| self.state.timeline(server));
         let standing = publication::standing(&self.state, server.as_deref(), &self.settings.tags, &self.settings.global, self.clock.now());
-        self.standing.send_replace(Some(standing));
-        self.wal_status.send_replace(Arc::new(publication::wal_status(&self.state, server.as_deref())));
-        self.snapshot.send_replace(Arc::new(Snapshot {
-            view: self.view.clone(),
-            view_loaded_at: self.view_loaded_at,
-            dcs_last_seen: self.dcs_last_seen,
+        self.published.standing.send_replace(Some(standing));
+        self.published.wal_status.send_replace(Arc::new(publication::wal_status(&self.state, server.as_deref())));
+        self.published.snapshot.send_replace(Arc::new(Snapshot {
+            view: self.store.view.clone(),
+            view_loaded_at: self.store.view_loaded_at,
+            dcs_last_seen: self.store.last_seen,
             settings: Arc::clone(&self.settings),
             lease: self.state.lease(),
             failsafe: self.state.failsafe().clone(),
@@ -84,19 +86,20 @@ impl Engine {
             tags: standing.to_tags(self.tags_in_force(), self.state.misleads_by_position()),
             server,
             task: self
+                .tasks
                 .job
                 .as_ref()
                 .map(|job| job.name())
-                .or((self.suspended && !self.is_parked()).then_some(super::operation::TASK))
+                .or((self.operation.suspended && !self.is_parked()).then_some(super::operation::TASK))
                 .map(str::to_owned),
             scheduled_restart: self.state.scheduled_restart().cloned(),
-            next_run: self.next_run,
-            message: self.last_message.clone(),
+            next_run: self.schedule.next_run,
+            message: self.published.message.clone(),
             timeline,
-            watchdog_failed: self.watchdog_failed,
+            watchdog_failed: self.guards.watchdog_failed,
             sync_applies: self.state.may_vote(),
-            journal: self.journal.clone(),
-            timings: self.timings.clone(),
+            journal: self.published.journal.clone(),
+            timings: self.published.timings.clone(),
         }));
     }
 
@@ -111,8 +114,8 @@ impl Engine {
     /// Updates the timings of a takeover by this node.
     pub(super) fn time_takeover(&mut self) {
         let now = self.clock.now();
-        let unlocked = self.view.as_ref().is_some_and(|view| view.is_unlocked());
+        let unlocked = self.store.view.as_ref().is_some_and(|view| view.is_unlocked());
         let leads = self.state.leads(now);
-        self.timings.see(now, unlocked, leads, self.postgres.local().role);
+        self.published.timings.see(now, unlocked, leads, self.postgres.local().role);
     }
 }

@@ -13,7 +13,7 @@ impl Engine {
     /// Returns `false` if an earlier attempt is still running (the loop wakes when it ends), or if the server could not take the settings
     /// yet.
     pub(super) async fn apply_settings_in_time(&mut self, force_reload: bool) -> bool {
-        if self.applying.as_ref().is_some_and(|former| !former.is_finished()) {
+        if self.config.applying.as_ref().is_some_and(|former| !former.is_finished()) {
             tracing::info!("deferring new settings until the previous ones are applied");
             return false;
         }
@@ -24,7 +24,7 @@ impl Engine {
             Ok(ended) => self.settings_are_applied(ended),
             Err(_) => {
                 tracing::warn!("applying new settings is slow; continuing in the background");
-                self.applying = Some(applying);
+                self.config.applying = Some(applying);
                 true
             }
         }
@@ -36,7 +36,7 @@ impl Engine {
             tracing::error!("the task that applies new settings ended unexpectedly: {error}");
             true
         });
-        self.forced_reload |= !applied;
+        self.config.forced_reload |= !applied;
         applied
     }
 }

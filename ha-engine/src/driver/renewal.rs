@@ -45,17 +45,17 @@ impl Engine {
             Ok(Renewal::Lost) => Settled::NotOurs,
             Ok(Renewal::Renewed(_)) | Err(_) => Settled::Unknown,
         };
-        self.exclusion.lock().settle(request, settled);
+        self.guards.exclusion.lock().settle(request, settled);
         if let Ok(Renewal::Renewed(lease)) = &outcome
             && lease.is_valid(now)
         {
-            self.timings.renewals.add(now.saturating_since(asked));
+            self.published.timings.renewals.add(now.saturating_since(asked));
             self.measure_margin(now);
-            let is_unbroken = self.state.leads(now) || self.acquired.is_some_and(|known| known.is_valid(now));
+            let is_unbroken = self.state.leads(now) || self.store.acquired.is_some_and(|known| known.is_valid(now));
             if !is_unbroken {
                 // A running task keeps the lapsed lease, so it neither promotes nor starts a primary.
-                self.lease = watch::Sender::new(None);
-                self.work.cancel();
+                self.tasks.lease = watch::Sender::new(None);
+                self.guards.work.cancel();
             }
             self.report(Event::LockRenewed(*lease, is_unbroken));
             self.guard_lease();
@@ -68,7 +68,7 @@ impl Engine {
     fn measure_margin(&mut self, now: Moment) {
         let Some(lease) = self.state.lease().filter(|_| !self.is_paused()) else { return };
         let margin = Fence::stop_at(lease).saturating_since(now);
-        self.timings.add_margin(margin);
+        self.published.timings.add_margin(margin);
         if margin < self.reserve(lease) / 2 {
             let seconds = margin.as_secs_f64();
             tracing::warn!(
@@ -81,8 +81,8 @@ impl Engine {
     fn next_renewal_in_cycle(&self) -> Option<Moment> {
         let (global, lease) = (&self.settings.global, self.state.lease()?);
         let due = self.renewal_due()?.min(lease.sent_at() + global.loop_wait + global.loop_wait / 4);
-        let is_stuck = due > self.cycle_started + STUCK_LOOP.saturating_sub(lease.valid_until().saturating_since(lease.sent_at()));
-        (self.lock_is_mine() && !is_stuck && !self.renewal_failed).then_some(due)
+        let is_stuck = due > self.schedule.cycle_started + STUCK_LOOP.saturating_sub(lease.valid_until().saturating_since(lease.sent_at()));
+        (self.lock_is_mine() && !is_stuck && !self.store.renewal_failed).then_some(due)
     }
 
     /// Renews now if the cycle has taken so long that it is due.
@@ -115,13 +115,13 @@ impl Engine {
     /// Only a success has an effect. After anything else the next cycle starts at once and decides.
     async fn renew_in_cycle(&mut self) {
         let (before, deadline) = (self.state.lease(), self.deadline_before_renewal(self.clock.now()));
-        let view = self.dcs.load(deadline).await.ok().filter(|_| self.dcs.rollbacks() == self.rollbacks);
+        let view = self.dcs.load(deadline).await.ok().filter(|_| self.dcs.rollbacks() == self.store.rollbacks);
         // The fence may have acted during the load.
         if let Some(leader) = view.and_then(|view| view.leader).filter(|leader| leader.name == self.me && self.stop_at().is_some())
             && let Err(error) = self.send_renewal(&leader, self.store_deadline()).await
         {
             tracing::warn!("could not renew the leader lock: {}", error.chain());
         }
-        self.renewal_failed = self.state.lease() == before;
+        self.store.renewal_failed = self.state.lease() == before;
     }
 }

@@ -60,12 +60,12 @@ impl Engine {
             }
         };
         self.report(Event::MarkerRead(marker.clone()));
-        self.saved_marker = Some(marker);
+        self.store.saved_marker = Some(marker);
     }
 
     /// Saves a change of this node's eligibility before a task can start the server. New addresses do not delay the task.
     pub(super) async fn save_marker_before_task(&mut self, server: &ServerObservation) {
-        let (saved, due) = (self.saved_marker.clone().unwrap_or_default(), self.state.marker(&self.settings.api_url));
+        let (saved, due) = (self.store.saved_marker.clone().unwrap_or_default(), self.state.marker(&self.settings.api_url));
         if (saved.stray, saved.witness.rolled_back) != (due.stray, due.witness.rolled_back) {
             self.save_store_marker(server).await;
         }
@@ -74,7 +74,7 @@ impl Engine {
     /// Writes the marker if it has changed. A failure is retried in the next cycle.
     pub(super) async fn save_store_marker(&mut self, server: &ServerObservation) {
         let marker = self.state.marker(&self.settings.api_url);
-        if self.saved_marker.as_ref() == Some(&marker) || !self.state.has_complete_data(server) || self.is_replacing_data() {
+        if self.store.saved_marker.as_ref() == Some(&marker) || !self.state.has_complete_data(server) || self.is_replacing_data() {
             return;
         }
         let postgres = Arc::clone(&self.postgres);
@@ -87,7 +87,7 @@ impl Engine {
         };
         let deadline = self.within_lease(self.short_write());
         match self.renewing(deadline.bound("write the store marker", write)).await {
-            Ok(Ok(())) => self.saved_marker = Some(marker),
+            Ok(Ok(())) => self.store.saved_marker = Some(marker),
             Ok(Err(error)) => tracing::warn!("{error}"),
             Err(late) => tracing::warn!("{late}"),
         }

@@ -30,8 +30,8 @@ impl Engine {
         };
         // A server that may still commit keeps its guards.
         if let Some(fenced) = fenced {
-            self.watchdog.disable(fenced).await;
-            self.fence.disarm(fenced);
+            self.guards.watchdog.disable(fenced).await;
+            self.guards.fence.disarm(fenced);
         }
         fenced.is_some() || matches!(exit.postgres, AtExit::GoesOn)
     }
@@ -41,14 +41,14 @@ impl Engine {
         self.cancel_task().await;
         if let Some(paused) = Fenced::by_pause(&self.settings.global) {
             tracing::info!("Leader key is not deleted and Postgresql is not stopped due paused state");
-            self.watchdog.disable(paused).await;
-            self.fence.disarm(paused);
+            self.guards.watchdog.disable(paused).await;
+            self.guards.fence.disarm(paused);
             return true;
         }
         if self.state.is_bootstrapping() {
             return self.abandon_bootstrap().await;
         }
-        let view = self.view.clone();
+        let view = self.store.view.clone();
         // After a failed load there is no view, but this node may still hold the lock.
         let leads = self.lock_is_mine() || self.state.lease().is_some();
         if !leads {
@@ -76,7 +76,7 @@ impl Engine {
                 outcome = &mut stop => break outcome.unwrap_or(StopOutcome::Failed),
                 event = heard.recv(), if listening => match event {
                     Some(event @ StopEvent::ShutDown(position)) => shut_down_at = Some((position, Fenced::by_event(event))),
-                    Some(event @ StopEvent::BackendsGone) => self.watchdog.disable(*sessions_gone.insert(Fenced::by_event(event))).await,
+                    Some(event @ StopEvent::BackendsGone) => self.guards.watchdog.disable(*sessions_gone.insert(Fenced::by_event(event))).await,
                     None => listening = false,
                 },
                 // Keep the lock during a stop that takes longer than `ttl`.
@@ -114,8 +114,8 @@ impl Engine {
         };
         match (outcome, Fenced::by_stop(outcome)) {
             (StopOutcome::Stopped(position), Some(fenced)) => {
-                self.watchdog.disable(fenced).await;
-                self.fence.disarm(fenced);
+                self.guards.watchdog.disable(fenced).await;
+                self.guards.fence.disarm(fenced);
                 if leads && !released {
                     self.release_lock(position.map(|position| position.final_lsn), fenced).await;
                 }
@@ -123,7 +123,7 @@ impl Engine {
                 true
             }
             _ => {
-                let watchdog = if self.watchdog.is_running() { " Leaving watchdog running." } else { "" };
+                let watchdog = if self.guards.watchdog.is_running() { " Leaving watchdog running." } else { "" };
                 tracing::error!("PostgreSQL shutdown failed, leader key not removed.{watchdog}");
                 false
             }

@@ -35,8 +35,9 @@ impl Engine {
         }
         self.load_store_marker().await;
         let mut pause = FIRST_RETRY;
-        let lease = self.fence.left_by_former_agent();
-        let mut must_stop_at = abandoned::must_stop_at(&self.settings.global, self.source.has_dynamic_cache(), lease, self.started_at);
+        let lease = self.guards.fence.left_by_former_agent();
+        let mut must_stop_at =
+            abandoned::must_stop_at(&self.settings.global, self.source.has_dynamic_cache(), lease, self.schedule.started_at);
         let view = loop {
             let deadline = Deadline::after(self.settings.global.retry_timeout);
             let left = must_stop_at.map(|at| at.saturating_since(self.clock.now()).max(FIRST_RETRY));
@@ -68,23 +69,23 @@ impl Engine {
             let (scope, leader) = (&self.settings.scope, announced.leader);
             return Some(format!("`{scope}` is the name of an election, which `{leader}` leads; set another `scope` or `namespace`"));
         }
-        if self.config_revision.is_none() {
+        if self.config.revision.is_none() {
             let document = self.source.initial_dynamic();
             match self.source.effective(&document) {
                 Ok(settings) => {
-                    self.dynamic = document;
+                    self.config.dynamic = document;
                     self.dcs.set_timing(settings.global.timing());
-                    self.watchdog.configure(&settings);
+                    self.guards.watchdog.configure(&settings);
                     self.settings = settings;
                 }
                 Err(error) => return Some(error.message),
             }
         }
         self.postgres.apply_settings(std::sync::Arc::clone(&self.settings), false).await;
-        self.unapplied_settings = false;
+        self.config.unapplied_settings = false;
         // The loop applies any remaining settings.
-        self.forced_reload = !self.postgres.adopt(Deadline::after(ADOPT)).await;
-        self.next_run = self.clock.now();
+        self.config.forced_reload = !self.postgres.adopt(Deadline::after(ADOPT)).await;
+        self.schedule.next_run = self.clock.now();
         None
     }
 

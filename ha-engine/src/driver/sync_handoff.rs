@@ -78,7 +78,7 @@ impl Engine {
     pub(super) async fn leave_sync_duty(&mut self) {
         let global = &self.settings.global;
         let limit = patience(global);
-        if !handoff::should_announce(global, &self.settings.tags, self.view.as_deref(), &self.me) {
+        if !handoff::should_announce(global, &self.settings.tags, self.store.view.as_deref(), &self.me) {
             return;
         }
         self.off_duty = true;

@@ -357,13 +357,13 @@ impl Engine {
         let listen = async {
             while let Some(event) = heard.recv().await {
                 if event == StopEvent::BackendsGone {
-                    self.watchdog.disable(Fenced::by_event(event)).await;
+                    self.guards.watchdog.disable(Fenced::by_event(event)).await;
                 }
             }
         };
         let (outcome, ()) = tokio::join!(self.postgres.stop(request, Some(events)), listen);
         if let Some(fenced) = Fenced::by_stop(outcome) {
-            self.watchdog.disable(fenced).await;
+            self.guards.watchdog.disable(fenced).await;
         }
         outcome
     }

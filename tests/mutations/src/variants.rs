@@ -61,7 +61,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Safety,
         rule: "X1",
         fault: "only the HA loop stops a primary whose lease expires",
-        changes: &[change("driver/observe.rs", "self.fence.arm(lease, guard, postmaster)", "()")],
+        changes: &[change("driver/observe.rs", "self.guards.fence.arm(lease, guard, postmaster)", "()")],
     },
     Variant {
         name: "renewal-comes-last",
@@ -166,7 +166,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         fault: "neither the HA loop nor the fence stops a primary that has lost the store",
         changes: &[
             change("decide/fencing/store_lost.rs", "None => «c.push(Command::Demote(DemoteKind::Offline))»", "()"),
-            change("driver/observe.rs", "self.fence.arm(lease, guard, postmaster)", "()"),
+            change("driver/observe.rs", "self.guards.fence.arm(lease, guard, postmaster)", "()"),
         ],
     },
     Variant {

@@ -158,6 +158,6 @@ impl Engine {
             tracing::error!("could not clear the failover key: {}", error.chain());
         }
         // A standby leader accepts no writes, and runs without the watchdog.
-        self.is_paused() || self.settings.global.standby_cluster.is_some() || self.watchdog.activate(self.store_deadline()).await
+        self.is_paused() || self.settings.global.standby_cluster.is_some() || self.guards.watchdog.activate(self.store_deadline()).await
     }
 }
