@@ -57,7 +57,7 @@ pub use self::compat::{action, decide, member, memory};
 pub(crate) use self::cycle::Input;
 pub use self::cycle::Now;
 use self::cycle::{Cycle, Interrupt, Outcome, record};
-pub(crate) use self::divergence::rewind::{DIVERGED, Verdict, parted_at, thrown_away, verdict};
+pub(crate) use self::divergence::rewind::{Verdict, parted_at, thrown_away, verdict};
 use self::divergence::shared_timeline;
 use self::election::{history, report, rollback, stray};
 use self::fencing::store_lost;

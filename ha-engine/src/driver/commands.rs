@@ -13,7 +13,7 @@ use super::{Engine, Next, operation};
 use crate::decide::events::Event;
 use crate::decide::journal::{Record, Rule};
 use crate::decide::operator::restart::{refusal, unstartable};
-use crate::decide::state::action::Task;
+use crate::decide::state::action::{Rebuild, Task};
 use crate::decide::{Follower, reinitialize_source};
 use crate::settings::{EffectiveSettings, GlobalConfig, SettingsError, by_role};
 use crate::types::observation::Postmaster;
@@ -143,7 +143,7 @@ impl Engine {
         let methods = &self.settings.postgresql.create_replica_methods;
         let source = reinitialize_source(&view, &self.me, self.source.site().as_deref(), from_leader, methods, fastrand::usize(..));
         let follow = Follower::of(&self.settings).plan(&view);
-        self.start_task(Task::Reinitialize { name: "reinitialize".to_owned(), source, follow }, None);
+        self.start_task(Task::Reinitialize { reason: Rebuild::Requested, source, follow }, None);
         None
     }
 

@@ -8,14 +8,14 @@ use dcs_core::{Acquisition, InitializeWrite, Moment, Renewal};
 
 use super::memory::Memory;
 use crate::decide::journal::Record;
-pub use crate::decide::state::action::{AtExit, DemoteKind, ExitReason, Reload, SyncWrite, Task};
+pub use crate::decide::state::action::{AtExit, DemoteKind, ExitReason, Reload, SyncWrite};
 use crate::decide::state::failsafe::{Appeal, Extension};
 use crate::decide::state::sync_watch::SyncWatch;
 use crate::types::exclusion::Promise;
 use crate::types::observation::{PeerAnswer, PeerTarget, StoreFailed, Upstream};
-use crate::types::server::{CallbackEvent, ControlData, DivergenceFacts, FollowPlan, RecoveryDiff};
+use crate::types::server::{CallbackEvent, CloneSource, ControlData, DivergenceFacts, FollowPlan, RecoveryDiff};
 pub use crate::types::severity::Severity;
-use crate::types::slots::{LogicalWork, SlotPlan};
+use crate::types::slots::{LogicalSlot, LogicalWork, SlotPlan};
 use crate::types::sync_sample::SyncSample;
 
 /// One run of `decide`.
@@ -219,4 +219,113 @@ pub enum Effect {
     DisableWatchdog,
     /// Exit the agent.
     Exit(ExitReason),
+}
+
+/// A long task that runs in the background.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Task {
+    /// Bootstrap a new cluster.
+    Bootstrap,
+    /// Bootstrap a standby cluster: clone the remote member, then follow it.
+    BootstrapStandbyLeader {
+        /// The clone source.
+        source: CloneSource,
+        /// What to follow afterwards.
+        follow: FollowPlan,
+    },
+    /// Finish the bootstrap once the new server is a primary.
+    PostBootstrap,
+    /// Copy another node, then follow `follow`.
+    Clone {
+        /// The task's name: `bootstrap from leader '<x>'` and so on.
+        name: String,
+        /// The clone source.
+        source: CloneSource,
+        /// What to follow afterwards.
+        follow: FollowPlan,
+    },
+    /// Copy another node over an existing data directory: `reinitialize`, or `reinitializing due to diverged timelines`.
+    Reinitialize {
+        /// The task's name.
+        name: String,
+        /// The clone source.
+        source: CloneSource,
+        /// What to follow afterwards.
+        follow: FollowPlan,
+    },
+    /// `starting primary after failure`.
+    StartPrimaryAfterFailure {
+        /// The start timeout. `None`: unlimited.
+        timeout: Option<Duration>,
+    },
+    /// `doing crash recovery in a single user mode`.
+    CrashRecovery,
+    /// `running pg_rewind from <x>`.
+    Rewind {
+        /// The source.
+        source: Upstream,
+        /// Whether the source has finished its checkpoint after promotion.
+        checkpointed: bool,
+        /// Whether an earlier attempt has already reported and saved the WAL to be discarded.
+        accounted_for: bool,
+    },
+    /// Start or restart as a standby: `restarting after failure`, `starting after demotion`,
+    /// `changing primary_conninfo and restarting`.
+    Follow {
+        /// The task's name.
+        name: &'static str,
+        /// What to follow.
+        plan: FollowPlan,
+    },
+    /// `promote`.
+    Promote {
+        /// The highest timeline ID known to be in use.
+        taken: Option<Timeline>,
+    },
+    /// `restart`.
+    Restart {
+        /// How long the start may take.
+        timeout: Duration,
+    },
+    /// `switchover: demote`, `manual failover: demote`.
+    Demote {
+        /// The task's name.
+        name: String,
+        /// The request that is carried out.
+        request: FailoverRequest,
+    },
+    /// `copy_logical_slots`: logical slots of the leader, onto this standby, with one restart.
+    CopyLogicalSlots {
+        /// The leader.
+        leader: Upstream,
+        /// The slots.
+        slots: Vec<LogicalSlot>,
+    },
+    /// `demoting to a standby cluster`.
+    DemoteCluster {
+        /// What a node that keeps the lock follows.
+        remote: FollowPlan,
+        /// Whether this node holds the lock.
+        leads: bool,
+    },
+}
+
+impl Task {
+    /// The task's name, as operators see it.
+    pub fn name(&self) -> String {
+        match self {
+            Self::Bootstrap => "bootstrap".to_owned(),
+            Self::BootstrapStandbyLeader { .. } => "bootstrap_standby_leader".to_owned(),
+            Self::PostBootstrap => "post_bootstrap".to_owned(),
+            Self::Clone { name, .. } | Self::Reinitialize { name, .. } | Self::Demote { name, .. } => name.clone(),
+            Self::StartPrimaryAfterFailure { .. } => "starting primary after failure".to_owned(),
+            Self::CrashRecovery => "doing crash recovery in a single user mode".to_owned(),
+            Self::Rewind { source, .. } => format!("running pg_rewind from {}", source.name),
+            Self::Follow { name, .. } => (*name).to_owned(),
+            Self::Promote { .. } => "promote".to_owned(),
+            Self::DemoteCluster { .. } => "demoting to a standby cluster".to_owned(),
+            Self::Restart { .. } => "restart".to_owned(),
+            Self::CopyLogicalSlots { .. } => "copy_logical_slots".to_owned(),
+        }
+    }
 }

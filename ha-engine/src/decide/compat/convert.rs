@@ -1,8 +1,8 @@
 //! Conversions between the released types and the working types.
 
-use super::action::{Answer, Answers, Ask, Decision, DemoteKind, Effect};
+use super::action::{Answer, Answers, Ask, Decision, DemoteKind, Effect, Task};
 use crate::decide::cycle::Input;
-use crate::decide::state::action::{self as working, Answer as WorkingAnswer, Ask as WorkingAsk, Command};
+use crate::decide::state::action::{self as working, Answer as WorkingAnswer, Ask as WorkingAsk, Command, Task as WorkingTask};
 use crate::types::observation::Observation;
 
 /// Converts between two enums. The bracket lists the variants that both have, and match arms for the others follow.
@@ -57,6 +57,17 @@ convert! {
     Command::ForceRestart => Effect::StopImmediately
 }
 
+convert! {
+    WorkingTask => Task,
+    [
+        Bootstrap, BootstrapStandbyLeader { source, follow }, PostBootstrap, Clone { name, source, follow },
+        StartPrimaryAfterFailure { timeout }, CrashRecovery, Rewind { source, checkpointed, accounted_for }, Follow { name, plan },
+        Promote { taken }, Restart { timeout }, Demote { name, request }, CopyLogicalSlots { leader, slots },
+        DemoteCluster { remote, leads }
+    ],
+    WorkingTask::Reinitialize { reason, source, follow } => Task::Reinitialize { name: reason.task_name().to_owned(), source, follow }
+}
+
 impl From<&Answers> for working::Answers {
     fn from(released: &Answers) -> Self {
         let mut answers = Self::default();
@@ -71,7 +82,7 @@ impl From<working::Decision> for Decision {
     fn from(decision: working::Decision) -> Self {
         let working::Decision { state, commands, task, message, wake_at, watch_members, sync_watch, journal, .. } = decision;
         let effects = commands.into_iter().map(Into::into).collect();
-        Self { memory: state.into(), effects, task, message, wake_at, watch_members, sync_watch, journal }
+        Self { memory: state.into(), effects, task: task.map(Into::into), message, wake_at, watch_members, sync_watch, journal }
     }
 }
 

@@ -6,14 +6,11 @@ use dcs_core::model::{Lsn, Role};
 
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::journal::{Record, Rule};
-use crate::decide::state::action::{Answer, Ask, Command, Reload, Task};
+use crate::decide::state::action::{Answer, Ask, Command, Rebuild, Reload, Task};
 use crate::decide::state::memory::RewindState;
 use crate::decide::upstream;
 use crate::types::observation::Upstream;
 use crate::types::server::{DivergenceFacts, Namesake, RecoveryDiff};
-
-/// The name of the task that replaces a diverged data directory.
-pub(crate) const DIVERGED: &str = "reinitializing due to diverged timelines";
 
 /// The result of comparing two timeline histories.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -318,7 +315,7 @@ fn rebuild(c: &mut Cycle<'_>) -> Option<String> {
     if !c.obs.rewind_policy.rebuild_diverged || c.cfg.standby_cluster.is_some() {
         return None;
     }
-    let task = Task::Reinitialize { name: DIVERGED.to_owned(), source: upstream::clone_source(c), follow: upstream::plan(c) };
+    let task = Task::Reinitialize { reason: Rebuild::Diverged, source: upstream::clone_source(c), follow: upstream::plan(c) };
     let line = c.start(task);
     Some(c.noted(Rule::Rebuild, line))
 }

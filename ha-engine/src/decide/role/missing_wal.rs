@@ -13,7 +13,7 @@ use dcs_core::model::{Member, ServerState};
 
 use crate::decide::cycle::Cycle;
 use crate::decide::journal::{Record, Rule};
-use crate::decide::state::action::Task;
+use crate::decide::state::action::{Rebuild, Task};
 use crate::decide::state::wal::{AUTO_REINIT, MissingWal};
 use crate::decide::upstream;
 use crate::settings::ReplicaMethod;
@@ -82,26 +82,26 @@ pub(super) fn decide(c: &mut Cycle<'_>, plan: &FollowPlan) -> Option<String> {
     if !has_lasted || c.paused() || !has_leader {
         return None;
     }
-    let (name, methods) = next_clone(c)?;
+    let (reason, methods) = next_clone(c)?;
     let source = CloneSource { methods, ..upstream::clone_source(c) };
-    let line = c.start(Task::Reinitialize { name: name.to_owned(), source, follow: plan.clone() });
+    let line = c.start(Task::Reinitialize { reason, source, follow: plan.clone() });
     Some(c.noted(Rule::Rebuild, line))
 }
 
-/// The task's name and its methods, if the data may be replaced now. No methods stand for the configured ones.
-fn next_clone(c: &mut Cycle<'_>) -> Option<(&'static str, Vec<ReplicaMethod>)> {
+/// The task's reason and its methods, if the data may be replaced now. No methods stand for the configured ones.
+fn next_clone(c: &mut Cycle<'_>) -> Option<(Rebuild, Vec<ReplicaMethod>)> {
     let (missing, now) = (&c.state.missing_wal, c.now.moment);
     if let Some([_, later @ ..]) = missing.cloned_with.as_deref()
         && !later.is_empty()
     {
-        return Some(("cloning with the next method because WAL is missing", later.to_vec()));
+        return Some((Rebuild::NextMethod, later.to_vec()));
     }
     let is_due = missing.reinitialized_at.is_none_or(|at| now >= at + REINITIALIZE_AGAIN);
     if !c.cfg.wal().reinit_on_missing_wal || !is_due || !has_turn(c) {
         return None;
     }
     c.state.missing_wal.reinitialized_at = Some(now);
-    Some(("reinitializing because WAL is missing", Vec::new()))
+    Some((Rebuild::MissingWal, Vec::new()))
 }
 
 /// Claims the turn unless another member has it. Of two simultaneous claims, that of the greater name is withdrawn.

@@ -284,103 +284,56 @@ pub(crate) enum Command {
     Exit(ExitReason),
 }
 
-/// A long task that runs in the background.
+/// A long task that runs in the background. The [released type](crate::decide::action::Task) documents the variants.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Task {
-    /// Bootstrap a new cluster.
+pub(crate) enum Task {
     Bootstrap,
-    /// Bootstrap a standby cluster: clone the remote member, then follow it.
-    BootstrapStandbyLeader {
-        /// The clone source.
-        source: CloneSource,
-        /// What to follow afterwards.
-        follow: FollowPlan,
-    },
-    /// Finish the bootstrap once the new server is a primary.
+    BootstrapStandbyLeader { source: CloneSource, follow: FollowPlan },
     PostBootstrap,
-    /// Copy another node, then follow `follow`.
-    Clone {
-        /// The task's name: `bootstrap from leader '<x>'` and so on.
-        name: String,
-        /// The clone source.
-        source: CloneSource,
-        /// What to follow afterwards.
-        follow: FollowPlan,
-    },
-    /// Copy another node over an existing data directory: `reinitialize`, or `reinitializing due to diverged timelines`.
-    Reinitialize {
-        /// The task's name.
-        name: String,
-        /// The clone source.
-        source: CloneSource,
-        /// What to follow afterwards.
-        follow: FollowPlan,
-    },
-    /// `starting primary after failure`.
-    StartPrimaryAfterFailure {
-        /// The start timeout. `None`: unlimited.
-        timeout: Option<Duration>,
-    },
-    /// `doing crash recovery in a single user mode`.
+    Clone { name: String, source: CloneSource, follow: FollowPlan },
+    Reinitialize { reason: Rebuild, source: CloneSource, follow: FollowPlan },
+    StartPrimaryAfterFailure { timeout: Option<Duration> },
     CrashRecovery,
-    /// `running pg_rewind from <x>`.
-    Rewind {
-        /// The source.
-        source: Upstream,
-        /// Whether the source has finished its checkpoint after promotion.
-        checkpointed: bool,
-        /// Whether an earlier attempt has already reported and saved the WAL to be discarded.
-        accounted_for: bool,
-    },
-    /// Start or restart as a standby: `restarting after failure`, `starting after demotion`,
-    /// `changing primary_conninfo and restarting`.
-    Follow {
-        /// The task's name.
-        name: &'static str,
-        /// What to follow.
-        plan: FollowPlan,
-    },
-    /// `promote`.
-    Promote {
-        /// The highest timeline ID known to be in use.
-        taken: Option<Timeline>,
-    },
-    /// `restart`.
-    Restart {
-        /// How long the start may take.
-        timeout: Duration,
-    },
-    /// `switchover: demote`, `manual failover: demote`.
-    Demote {
-        /// The task's name.
-        name: String,
-        /// The request that is carried out.
-        request: FailoverRequest,
-    },
-    /// `copy_logical_slots`: logical slots of the leader, onto this standby, with one restart.
-    CopyLogicalSlots {
-        /// The leader.
-        leader: Upstream,
-        /// The slots.
-        slots: Vec<LogicalSlot>,
-    },
-    /// `demoting to a standby cluster`.
-    DemoteCluster {
-        /// What a node that keeps the lock follows.
-        remote: FollowPlan,
-        /// Whether this node holds the lock.
-        leads: bool,
-    },
+    Rewind { source: Upstream, checkpointed: bool, accounted_for: bool },
+    Follow { name: &'static str, plan: FollowPlan },
+    Promote { taken: Option<Timeline> },
+    Restart { timeout: Duration },
+    Demote { name: String, request: FailoverRequest },
+    CopyLogicalSlots { leader: Upstream, slots: Vec<LogicalSlot> },
+    DemoteCluster { remote: FollowPlan, leads: bool },
+}
+
+/// Why a node replaces its data with a clone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Rebuild {
+    Requested,
+    /// The task confirms the divergence with the server stopped.
+    Diverged,
+    MissingWal,
+    /// The last clone lacks WAL, and another method is left.
+    NextMethod,
+}
+
+impl Rebuild {
+    pub(crate) const fn task_name(self) -> &'static str {
+        match self {
+            Self::Requested => "reinitialize",
+            Self::Diverged => "reinitializing due to diverged timelines",
+            Self::MissingWal => "reinitializing because WAL is missing",
+            Self::NextMethod => "cloning with the next method because WAL is missing",
+        }
+    }
 }
 
 impl Task {
     /// The task's name, as operators see it.
-    pub fn name(&self) -> String {
+    pub(crate) fn name(&self) -> String {
         match self {
             Self::Bootstrap => "bootstrap".to_owned(),
             Self::BootstrapStandbyLeader { .. } => "bootstrap_standby_leader".to_owned(),
             Self::PostBootstrap => "post_bootstrap".to_owned(),
-            Self::Clone { name, .. } | Self::Reinitialize { name, .. } | Self::Demote { name, .. } => name.clone(),
+            Self::Clone { name, .. } | Self::Demote { name, .. } => name.clone(),
+            Self::Reinitialize { reason, .. } => reason.task_name().to_owned(),
             Self::StartPrimaryAfterFailure { .. } => "starting primary after failure".to_owned(),
             Self::CrashRecovery => "doing crash recovery in a single user mode".to_owned(),
             Self::Rewind { source, .. } => format!("running pg_rewind from {}", source.name),

@@ -8,9 +8,8 @@ use tokio::sync::oneshot;
 
 use super::{TaskEvent, TaskResult, Tools};
 use crate::cancel::Cancel;
-use crate::decide::DIVERGED;
 use crate::decide::divergence::discard::Discard;
-use crate::decide::state::action::Task;
+use crate::decide::state::action::{Rebuild, Task};
 use crate::driver::fence::Fence;
 use crate::settings::{BootstrapSettings, SyncMode};
 use crate::types::observation::Monitor;
@@ -53,8 +52,8 @@ impl Tools {
             Task::Clone { name, source, follow } => {
                 TaskResult::Clone(self.is_still_empty().await && self.clone_node(&name, source, &follow).await)
             }
-            Task::Reinitialize { name, source, follow } => {
-                if name == DIVERGED
+            Task::Reinitialize { reason, source, follow } => {
+                if reason == Rebuild::Diverged
                     && let Err(result) = self.confirm_divergence(self.leader().await.as_ref(), Discard::Removal).await
                 {
                     return result;
