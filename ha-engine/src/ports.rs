@@ -22,7 +22,7 @@ pub use crate::types::preflight::{Fault, HbaRule, Preflight, Rejection, Service}
 pub use crate::types::server::{
     CallbackEvent, CloneSource, ControlData, DivergenceFacts, FollowPlan, Inconclusive, KeptWal, LocalState, Namesake, OperationFailed,
     PromoteOutcome, RecoveryDiff, ReplicationConnection, RewindOutcome, ServerStatus, ShutdownPosition, SlotState, StartOutcome,
-    StatusReport, StopEvent, StopHook, StopMode, StopOutcome, StopRequest, WalToKeep,
+    StatusReport, StopEvent, StopHook, StopMode, StopOutcome, StopRequest, WalSender, WalToKeep,
 };
 use crate::types::slots::{LogicalSlot, LogicalWork, SlotPlan};
 use crate::types::sync_sample::SyncSample;
@@ -155,6 +155,14 @@ pub trait Postgres: Send + Sync + fmt::Debug {
     /// Stops the server and reports progress to `events`.
     async fn stop(&self, request: StopRequest, events: Option<mpsc::Sender<StopEvent>>) -> StopOutcome;
 
+    /// The WAL senders for which a fast shutdown is waiting now. The default finds none.
+    async fn blocking_wal_senders(&self) -> Vec<WalSender> {
+        Vec::new()
+    }
+
+    /// Terminates one of them.
+    async fn end_wal_sender(&self, _pid: i32) {}
+
     /// Kills a server that may be hung. Returns `true` once none of its processes can acknowledge a commit. A process that is
     /// stuck in the kernel may still exist then, so [`Postgres::stop`] must follow before the data directory is used again.
     async fn fence(&self, deadline: Deadline) -> bool {
@@ -246,6 +254,12 @@ pub trait Postgres: Send + Sync + fmt::Debug {
     /// Sets `synchronous_standby_names` to this text, or back to the configured value. Returns once the server has reloaded it. A primary
     /// also returns its state from after every process has had time to reload.
     async fn set_synchronous_names(&self, text: Option<&str>, deadline: Deadline) -> Result<Option<SyncSample>, OperationFailed>;
+
+    /// Sets `synchronous_standby_names` for the next [`Postgres::start_as_primary`] of a stopped server. The default returns `false`, and
+    /// the engine then starts the server in recovery and promotes it.
+    async fn preset_synchronous_names(&self, _text: &str) -> bool {
+        false
+    }
 
     /// Wakes the startup process of a standby (SIGHUP to the postmaster, without `on_reload`).
     async fn nudge(&self);

@@ -55,6 +55,8 @@ pub(crate) enum Event<'a> {
     DataRemoved,
     /// A cluster operation has installed other data, and rewritten the store.
     DataExchanged,
+    /// A cluster operation no longer keeps the lock holder's server stopped.
+    HoldEnded,
 }
 
 impl State {
@@ -119,6 +121,7 @@ impl State {
                 *self = Self { lock: self.lock.clone(), sites: self.sites.clone(), failsafe: self.failsafe.clone(), ..Self::default() };
                 self.logical.known = known_slots;
             }
+            Event::HoldEnded => self.server.was_held = true,
             Event::DataRemoved => self.repair.rewind = RewindState::Initial,
         }
         // A cycle can win the lock and then load a shorter `ttl`.

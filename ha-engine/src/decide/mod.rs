@@ -48,7 +48,7 @@ pub mod slots;
 pub(crate) mod state;
 pub mod sync;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 pub(crate) mod upstream;
 
 use dcs_core::model::Role;

@@ -2,16 +2,17 @@
 
 use std::sync::Arc;
 
-use dcs_core::model::{Lsn, Role};
+use dcs_core::Deadline;
+use dcs_core::model::Role;
 
 use super::Engine;
-use super::fenced::Fenced;
+use super::step_down::{Cause, Order};
 use crate::cancel::Cancel;
 use crate::decide::events::Event;
 use crate::decide::state::action::{Command, Decision, DemoteKind, Task};
 use crate::decide::{Follower, plan_nobody};
 use crate::types::observation::Observation;
-use crate::types::server::{StopHook, StopOutcome, StopRequest};
+use crate::types::server::StopHook;
 use crate::types::severity::Severity;
 
 impl Engine {
@@ -86,11 +87,12 @@ impl Engine {
                 self.touch_member().await;
             }
             Command::ForceRestart => {
-                let request = StopRequest { part_of_restart: true, ..StopRequest::immediate(self.settings.global.retry_timeout) };
-                self.renewing(postgres.stop(request, None)).await;
+                // This cause makes no request of the loop.
+                let mut running = self.executor().begin(Cause::InterruptRestart.into());
+                self.renewing(running.next()).await;
             }
             Command::StopImmediately => {
-                self.stop_immediately().await;
+                self.step_down(Cause::Interrupt.into()).await;
             }
             Command::Kill => {
                 let released = self.kill_and_release().await;
@@ -100,10 +102,7 @@ impl Engine {
             Command::CancelTask => {
                 self.cancel_task().await;
             }
-            Command::ReleaseLock(last_lsn) => match self.force_fenced(&obs.server).await {
-                Some(fenced) => self.release_lock(last_lsn, fenced).await,
-                None => tracing::error!("PostgreSQL could not be stopped; keeping the leader key until it is"),
-            },
+            Command::ReleaseLock(last_lsn) => self.yield_lock(&obs.server, last_lsn).await,
             Command::WriteInitialize(how, system_id) => {
                 let outcome = self.dcs.initialize(how, system_id.as_str(), self.short_write()).await;
                 log_failure("write the system identifier to the store", outcome);
@@ -146,11 +145,7 @@ impl Engine {
             Command::EndWalReceiver => self.postgres.end_wal_receiver().await,
             Command::Nudge => self.postgres.nudge().await,
             Command::MoveDataDirectoryAside => self.move_data_aside().await,
-            Command::DisableWatchdog => {
-                if let Some(fenced) = self.confirm_fenced(&obs.server).await {
-                    self.guards.watchdog.disable(fenced).await;
-                }
-            }
+            Command::DisableWatchdog => self.disarm_watchdog(&obs.server).await,
             Command::Exit(reason) => self.exit = Some(reason),
         }
     }
@@ -161,67 +156,22 @@ impl Engine {
         view.members.iter().filter_map(|member| member.record.version_parts()).any(|version| version.as_slice() < [2, 1, 0].as_slice())
     }
 
-    pub(super) async fn stop_immediately(&self) -> StopOutcome {
-        self.stop_and_disarm(StopRequest::immediate(self.settings.global.retry_timeout)).await
-    }
-
-    /// Releases the lock and disarms the fence.
-    pub(super) async fn release_lock(&mut self, last_lsn: Option<Lsn>, fenced: Fenced) {
-        // Another node can take the lock before the store's response arrives, so stop reporting the lease first.
-        self.report(Event::LeaseDropped);
-        self.publish();
-        if self.guards.work.is_running() {
-            // The wait may outlast the watchdog's timeout.
-            self.guards.watchdog.disable(fenced).await;
-            if !self.guards.work.ended(dcs_core::Deadline::after(self.guards.work_until.saturating_since(self.clock.now()))).await {
-                tracing::error!("work in `while_primary` has not stopped by the end of the lease: it blocks its thread or is not polled");
-            }
-        }
-        match self.dcs.release_leader(last_lsn, self.store_deadline_without_lease()).await {
-            Ok(was_held) => {
-                self.guards.exclusion.lock().let_go();
-                tracing::info!(
-                    "{}",
-                    if was_held { "Leader key released" } else { "not releasing the leader key: this node does not hold it" }
-                );
-            }
-            Err(error) => tracing::error!("could not release the leader key: {}", error.chain()),
-        }
-        self.guards.fence.disarm(fenced);
-        self.store.view = None;
-        self.store.view_loaded_at = None;
-        self.publish();
-    }
-
-    fn store_deadline_without_lease(&self) -> dcs_core::Deadline {
-        dcs_core::Deadline::after(self.settings.global.retry_timeout)
-    }
-
     /// Demotions in the foreground; the graceful one is a task.
     async fn demote(&mut self, kind: DemoteKind, obs: &Observation) {
         tracing::info!("Demoting self ({})", kind.as_str());
-        let request = match kind {
-            DemoteKind::Offline => {
-                StopRequest { hook: StopHook::RunUntil(self.store_deadline()), ..StopRequest::fast(self.settings.global.stop_timeout()) }
-            }
-            _ => StopRequest::immediate(self.settings.global.retry_timeout),
+        let order = match kind {
+            DemoteKind::Offline => Order { hook: StopHook::RunUntil(self.store_deadline()), ..Cause::LostStore.into() },
+            DemoteKind::Immediate => Cause::Unfit.into(),
+            DemoteKind::ImmediateNoLock | DemoteKind::Graceful => Cause::LostLock.into(),
         };
-        let outcome = self.stop_and_disarm(request).await;
-        let Some(fenced) = Fenced::by_stop(outcome) else {
-            // A server that is still there keeps its lock and its fence.
+        if !self.step_down(order).await.has_stopped() {
             tracing::error!("PostgreSQL could not be stopped; keeping the leader key until it is");
             return;
-        };
-        self.postgres.set_role(Role::Demoted);
-        self.report(Event::LeaseDropped);
-        self.guards.fence.disarm(fenced);
-        if kind == DemoteKind::Immediate {
-            self.release_lock(None, fenced).await;
         }
         // The view behind this decision may not show the current leader, and without the store the leader is unknown.
         let view = match kind {
             DemoteKind::Offline => None,
-            _ => self.dcs.load(self.store_deadline_without_lease()).await.ok(),
+            _ => self.dcs.load(Deadline::after(self.settings.global.retry_timeout)).await.ok(),
         };
         if view.is_some() && self.state.must_compare(obs.rewind_policy) {
             // The data may have diverged: the next cycle compares before anything is started on it.

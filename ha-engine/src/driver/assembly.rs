@@ -15,6 +15,7 @@ use super::handle::{Command, EngineHandle, Snapshot};
 use super::jobs::{RunningJob, TaskEvent};
 use super::operation::Gate;
 use super::prober::Prober;
+use super::step_down::Executor;
 use super::sync_monitor::SyncMonitor;
 use super::watchdog::Keeper;
 use super::{Engine, Fence, Parts, SharedExclusion};
@@ -145,6 +146,8 @@ pub(super) struct Suspension {
     pub(super) gate: watch::Sender<Gate>,
     /// A cluster operation has suspended the rules.
     pub(super) suspended: bool,
+    /// With this, the task may stop the server during a suspension.
+    pub(super) executor: watch::Sender<Option<Executor>>,
 }
 
 impl Engine {
@@ -219,6 +222,7 @@ impl Engine {
             work: self.guards.work.clone(),
             routers: self.routers.clone(),
             gate: self.operation.gate.clone(),
+            executor: self.operation.executor.subscribe(),
             supervisor: None,
         }
     }

@@ -16,12 +16,9 @@ use crate::types::server::{StopEvent, StopOutcome};
 /// How long killed backends may take to exit.
 const KILL_ORPHANS: Duration = Duration::from_secs(2);
 
-/// How long killing a hung server may take.
-const KILL_SERVER: Duration = Duration::from_secs(3);
-
 /// No local process can commit, or maintenance mode has suspended fencing.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Fenced(());
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Fenced(());
 
 impl Fenced {
     pub(super) fn by_stop(outcome: StopOutcome) -> Option<Self> {
@@ -66,46 +63,5 @@ impl Engine {
             return Some(Fenced(()));
         }
         self.postgres.kill_orphans(Deadline::after(KILL_ORPHANS)).await.then_some(Fenced(()))
-    }
-
-    /// Obtains the proof, by an immediate shutdown if necessary.
-    pub(super) async fn force_fenced(&self, server: &ServerObservation) -> Option<Fenced> {
-        if let Some(fenced) = self.confirm_fenced(server).await {
-            return Some(fenced);
-        }
-        tracing::warn!("PostgreSQL may still accept writes: stopping it before the leader lock is released");
-        Fenced::by_stop(self.stop_immediately().await)
-    }
-
-    /// Kills a server that may be hung and releases the lock, without waiting for processes that are stuck in the kernel.
-    /// Returns whether the lock was released.
-    pub(super) async fn kill_and_release(&mut self) -> bool {
-        let has_task = self.interrupt_task();
-        let mut killed = self.postgres.fence(Deadline::after(KILL_SERVER)).await;
-        if has_task {
-            // The task may have been launching a postmaster.
-            self.cancel_task().await;
-            killed = self.postgres.fence(Deadline::after(KILL_SERVER)).await;
-        }
-        if killed {
-            self.postgres.set_role(Role::Demoted);
-            self.release_lock(None, Fenced(())).await;
-            self.guards.watchdog.disable(Fenced(())).await;
-            self.touch_member().await;
-        }
-        killed
-    }
-
-    /// Before a decision takes effect: kills orphaned backends, and disarms the fence of a node that has no lease and cannot commit.
-    pub(super) async fn settle_fence(&self, server: &ServerObservation) {
-        let primary = matches!(self.postgres.local().role, Role::Primary | Role::Promoted);
-        let disarm = self.guards.fence.may_be_armed() && self.state.lease().is_none() && !primary;
-        let crashed = server.postmaster == Postmaster::None && self.tasks.job.is_none();
-        if (disarm || crashed)
-            && let Some(fenced) = self.confirm_fenced(server).await
-            && disarm
-        {
-            self.guards.fence.disarm(fenced);
-        }
     }
 }

@@ -202,6 +202,7 @@ pub struct EngineHandle {
     pub(crate) last_reload: watch::Receiver<Option<ReloadError>>,
     pub(crate) supervisor: Option<Arc<dyn Supervisor>>,
     pub(crate) gate: watch::Sender<super::operation::Gate>,
+    pub(crate) executor: watch::Receiver<Option<super::step_down::Executor>>,
 }
 
 impl EngineHandle {
@@ -234,6 +235,7 @@ impl EngineHandle {
             last_reload: watch::Sender::default().subscribe(),
             supervisor: None,
             gate: watch::Sender::default(),
+            executor: watch::Sender::default().subscribe(),
         }
     }
 
@@ -372,7 +374,9 @@ impl EngineHandle {
         let (scope, system_id) =
             (Some(snapshot.settings.scope.clone()), snapshot.view.as_ref().and_then(|view| Some(view.system_id()?.to_string())));
         let status = PeerStatus { in_recovery, position, timeline, tags, watchdog_failed: snapshot.watchdog_failed, scope, system_id };
-        PeerReport::new(self.me.clone(), PeerAnswer::Status(status), self.standing()).with_replayed(replayed)
+        PeerReport::new(self.me.clone(), PeerAnswer::Status(status), self.standing())
+            .with_replayed(replayed)
+            .with_failsafe(self.failsafe_is_active())
     }
 
     /// The standing in that response. `None` until the engine has started.

@@ -13,13 +13,12 @@ mod tasks;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dcs_core::model::{FailoverRequest, Lsn, Timeline};
+use dcs_core::model::FailoverRequest;
 use dcs_core::{Clock, Dcs, LeaderLease, Moment};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::fenced::Fenced;
 use super::handle::{Command, RestartAnswer};
-use super::watchdog::Keeper;
+use super::step_down::{Executor, Request};
 use super::{Engine, Next};
 use crate::cancel::{Cancel, CancelSource};
 use crate::decide::divergence::discard::removal_setting;
@@ -28,8 +27,7 @@ use crate::decide::journal::{Record, Rule};
 use crate::decide::state::action::Task;
 use crate::decide::state::rollback::Witness;
 use crate::decide::state::task_result::TaskResult;
-use crate::ports::{Peers, Postgres};
-use crate::routers::Routers;
+use crate::ports::Postgres;
 use crate::settings::EffectiveSettings;
 use crate::types::observation::{RunningTask, TaskKind};
 use crate::types::server::{RewindOutcome, StartOutcome};
@@ -60,10 +58,6 @@ impl RunningJob {
         RunningTask { name: self.name.clone(), kind: self.kind, since: self.since }
     }
 
-    pub(super) fn rename(&mut self, name: &str) {
-        name.clone_into(&mut self.name);
-    }
-
     pub(super) fn name(&self) -> &str {
         &self.name
     }
@@ -76,8 +70,7 @@ pub(super) enum TaskEvent {
     ConfirmElection(oneshot::Sender<()>),
     /// `pre_promote` has ended; whether it succeeded.
     PrePromote(bool),
-    /// The stopped primary has shipped all WAL: release the lock, and record the final position if known.
-    Release(Option<Lsn>, Fenced, oneshot::Sender<()>),
+    StepDown(Request),
     /// A switchover is aborted for this reason. The reply is whether this node may run as the primary.
     AbortSwitchover(FailoverRequest, String, oneshot::Sender<bool>),
     /// This node is about to stop and must leave the synchronous set. The reply is whether that was published.
@@ -98,15 +91,11 @@ pub(super) struct Tools {
     pub(super) me: dcs_core::model::MemberName,
     pub(super) dcs: Arc<dyn Dcs>,
     pub(super) postgres: Arc<dyn Postgres>,
-    pub(super) peers: Arc<dyn Peers>,
-    pub(super) watchdog: Keeper,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) settings: Arc<EffectiveSettings>,
     pub(super) lease: watch::Receiver<Option<LeaderLease>>,
-    routers: Routers,
+    executor: Executor,
     witness: Witness,
-    /// See [`Engine::timeline_as_primary`].
-    timeline: Option<Timeline>,
     /// See [`State::may_trail_consumers`](crate::decide::state::memory::State::may_trail_consumers).
     may_trail_consumers: bool,
     /// The start of the last cycle before the task.
@@ -139,14 +128,11 @@ impl Engine {
             me: self.me.clone(),
             dcs: Arc::clone(&self.dcs),
             postgres: Arc::clone(&self.postgres),
-            peers: Arc::clone(&self.peers),
-            watchdog: self.guards.watchdog.clone(),
             clock: Arc::clone(&self.clock),
             settings: Arc::clone(&self.settings),
             lease: self.tasks.lease.subscribe(),
-            routers: self.routers.clone(),
+            executor: self.executor(),
             witness: self.state.marker(&self.settings.api_url).witness,
-            timeline: self.timeline_as_primary(),
             may_trail_consumers: self.state.may_trail_consumers(),
             cycle_started: self.schedule.cycle_started,
             settled: self.config.settled.subscribe(),
@@ -284,10 +270,12 @@ impl Engine {
             TaskEvent::Failing(cause) => job.cause = Some(cause),
             TaskEvent::WalAccountedFor(source) => self.report(Event::WalAccountedFor(source)),
             TaskEvent::AbortSwitchover(request, reason, reply) => _ = reply.send(self.abort_switchover(&request, &reason).await),
-            TaskEvent::Release(final_lsn, fenced, reply) => {
-                self.release_lock(final_lsn, fenced).await;
-                let _ = reply.send(());
-                self.touch_member().await;
+            TaskEvent::StepDown(request) => {
+                let ends_lease = matches!(request, Request::Lease(..));
+                self.serve_step_down(request).await;
+                if ends_lease {
+                    self.touch_member().await;
+                }
             }
             TaskEvent::LeaveDuty(reply) => {
                 self.off_duty = true;
@@ -333,7 +321,7 @@ const fn kind_of(task: &Task) -> TaskKind {
         Task::Promote { .. } => TaskKind::Promote { pre_promote_pending: true },
         Task::CrashRecovery => TaskKind::CrashRecovery,
         Task::Restart { .. } => TaskKind::Restart,
-        Task::StartPrimaryAfterFailure { .. } => TaskKind::StartAfterFailure,
+        Task::StartPrimaryAfterFailure { .. } | Task::ResumePrimary => TaskKind::StartAfterFailure,
         Task::Rewind { .. } => TaskKind::Rewind,
         Task::Demote { .. } | Task::DemoteCluster { .. } => TaskKind::Demote,
         _ => TaskKind::Other,

@@ -33,6 +33,7 @@ mod renewal;
 mod rollback;
 mod shutdown;
 mod startup;
+pub(crate) mod step_down;
 mod sync_handoff;
 mod sync_monitor;
 #[cfg(test)]

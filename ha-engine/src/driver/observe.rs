@@ -7,7 +7,7 @@ use dcs_core::model::ClusterView;
 use dcs_core::{Deadline, Error, Moment, Renewal};
 
 use super::fence::Fence;
-use super::fenced::Fenced;
+use super::operation::LockStatus;
 use super::{Engine, STORE_ELECTION};
 use crate::decide::events::Event;
 use crate::decide::journal::{Record, Rule};
@@ -48,7 +48,12 @@ impl Engine {
         }
         if self.is_suspended() {
             let is_renewed = matches!(answers.get(&Ask::RenewLock), Some(Answer::Renewal(Ok(Renewal::Renewed(_)))));
-            return self.cycle_suspended(view.is_ok().then_some(is_renewed && self.lock_is_mine())).await;
+            let lock = match view {
+                Err(StoreFailed) => LockStatus::Unknown,
+                Ok(_) if is_renewed && self.lock_is_mine() => LockStatus::Renewed,
+                Ok(_) => LockStatus::NotHeld,
+            };
+            return self.cycle_suspended(lock).await;
         }
         let mut input = self.observe(view).await;
         for _ in 0..=MOST_ROUNDS {
@@ -220,7 +225,7 @@ impl Engine {
                 self.guards.watchdog.feed(lease);
             }
             // Outside maintenance mode the last deadline stays until the server is proven to accept no writes.
-            _ => Fenced::by_pause(&self.settings.global).into_iter().for_each(|paused| self.guards.fence.disarm(paused)),
+            _ => self.disarm_fence_if_paused(),
         }
         self.publish_fencing();
     }

@@ -10,18 +10,25 @@ use dcs_core::{Deadline, Error};
 use tokio::sync::watch;
 
 use super::Engine;
-use super::fenced::Fenced;
+use super::step_down::{self, Cause, StepDown};
 use crate::decide::events::Event;
-use crate::decide::state::action::Task;
 use crate::types::observation::TaskKind;
 use crate::types::operation::{FORMER_DATA, Record};
-use crate::types::server::StopOutcome;
 
 /// What the status and the refusals call a suspension.
 pub(super) const TASK: &str = "a cluster operation";
 
 /// Why a parked node does not start.
 pub(super) const PARKED: &str = "the data predate the last upgrade or restore: PostgreSQL stays stopped until `quoratectl reinit`";
+
+/// What a cycle has learned about this node's lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LockStatus {
+    Renewed,
+    NotHeld,
+    /// The store has not responded.
+    Unknown,
+}
 
 /// What the engine and the operation's task tell each other.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -35,7 +42,7 @@ pub(crate) struct Gate {
     /// From the task: it cannot make the data startable.
     pub(crate) is_stuck: bool,
     /// From the task, until the engine resumes: how it has stopped the server.
-    pub(crate) stopped: Option<StopOutcome>,
+    pub(crate) stopped: Option<StepDown>,
     /// From the task, until the engine resumes: what the engine remembers is about other data.
     pub(crate) has_new_data: bool,
     /// From the engine: it is suspended, and none of its work is running.
@@ -102,8 +109,8 @@ impl Engine {
         None
     }
 
-    /// Replaces a cycle's decision. `leads` says whether the lock was renewed, if the store has answered.
-    pub(super) async fn cycle_suspended(&mut self, leads: Option<bool>) {
+    /// Replaces a cycle's decision.
+    pub(super) async fn cycle_suspended(&mut self, lock: LockStatus) {
         self.schedule.wake_at = None;
         self.sync_monitor.watch_for(None);
         self.tasks.workers.abandon();
@@ -115,39 +122,46 @@ impl Engine {
         if self.server.is_none() {
             self.server = Some(Arc::new(self.postgres.observe(false, self.short_write()).await));
         }
-        self.fence_suspended(leads).await;
-        let (is_idle, mut has_new_data) = (self.tasks.job.is_none() && self.config.applying.is_none(), false);
+        self.fence_suspended(lock).await;
+        self.operation.executor.send_replace(Some(self.executor()));
+        let is_idle = self.tasks.job.is_none() && self.config.applying.is_none();
+        let mut has_new_data = false;
         change_gate(&self.operation.gate, |gate| {
             self.operation.suspended = gate.suspends();
             gate.is_granted = self.operation.suspended && is_idle;
             if !self.operation.suspended {
-                (has_new_data, gate.stopped) = (std::mem::take(&mut gate.has_new_data), None);
+                has_new_data = std::mem::take(&mut gate.has_new_data);
+                gate.stopped = None;
             }
         });
         if !self.operation.suspended {
-            return self.resume(has_new_data, leads == Some(true));
+            return self.resume(has_new_data);
         }
         self.published.message = if self.is_parked() { PARKED.to_owned() } else { format!("{TASK} in progress") };
         tracing::info!("{}", self.published.message);
-        if leads.is_some() {
+        if lock != LockStatus::Unknown {
             self.touch_member().await;
         }
     }
 
-    async fn fence_suspended(&mut self, leads: Option<bool>) {
-        let (local, mut stopped) = (self.postgres.local(), self.operation.gate.borrow().stopped);
-        if leads == Some(false) && matches!(local.role, Role::Primary | Role::Promoted) && local.state != ServerState::Stopped {
+    async fn fence_suspended(&mut self, lock: LockStatus) {
+        let local = self.postgres.local();
+        let may_write = matches!(local.role, Role::Primary | Role::Promoted) && local.state != ServerState::Stopped;
+        if lock == LockStatus::NotHeld && may_write {
             tracing::warn!("stopping this primary, because it does not hold the leader lock");
-            stopped = Some(self.stop_immediately().await);
+            self.step_down(Cause::LostLock.into()).await;
+            return;
         }
-        let yields = leads != Some(true) || self.is_parked() || self.operation.gate.borrow().is_stuck;
-        let Some(fenced) = stopped.and_then(Fenced::by_stop).filter(|_| yields) else { return };
-        self.give_up_role();
-        self.report(Event::LeaseDropped);
-        self.guards.watchdog.disable(fenced).await;
-        self.guards.fence.disarm(fenced);
-        if leads == Some(true) {
-            self.release_lock(None, fenced).await;
+        let Some(stopped) = self.operation.gate.borrow().stopped else { return };
+        let cannot_start = self.is_parked() || self.operation.gate.borrow().is_stuck;
+        let event = match lock {
+            LockStatus::Renewed if cannot_start => step_down::Event::Yield(None),
+            LockStatus::Renewed => return,
+            LockStatus::Unknown if self.stop_at().is_some() => step_down::Event::StoreUnreachable,
+            LockStatus::Unknown | LockStatus::NotHeld => step_down::Event::LockLost,
+        };
+        if self.continue_step_down(stopped, event).await == StepDown::Released {
+            self.give_up_role();
         }
     }
 
@@ -157,20 +171,20 @@ impl Engine {
         }
     }
 
-    /// A primary with an unbroken lease starts as one. The rules would start it in recovery, which empties its unlogged tables.
-    fn resume(&mut self, has_new_data: bool, leads: bool) {
-        let (local, now) = (self.postgres.local(), self.clock.now());
-        let restarts = leads && local.role == Role::Primary && self.state.may_restart_primary(&self.settings.global);
+    /// Returns the server to the rules, which start it in the next cycle.
+    fn resume(&mut self, has_new_data: bool) {
+        self.operation.executor.send_replace(None);
         if has_new_data {
             self.report(Event::DataExchanged);
-            (self.store.saved_marker, self.config.unsaved_dynamic) = (None, true);
+            self.store.saved_marker = None;
+            self.config.unsaved_dynamic = true;
         }
-        self.schedule.wake_at = Some(now);
-        if local.state != ServerState::Stopped {
+        self.schedule.wake_at = Some(self.clock.now());
+        if self.postgres.local().state != ServerState::Stopped {
             return;
         }
-        if restarts && self.start_task(Task::StartPrimaryAfterFailure { timeout: None }, None) {
-            self.tasks.job.iter_mut().for_each(|job| job.rename("starting the primary"));
+        if self.stop_at().is_some() {
+            self.report(Event::HoldEnded);
         } else {
             self.give_up_role();
         }

@@ -3,15 +3,16 @@
 use std::time::Duration;
 
 use dcs_core::Deadline;
-use dcs_core::model::{Role, SystemId};
+use dcs_core::model::SystemId;
 
 use super::Engine;
+use super::step_down::{Cause, Order};
 use crate::cancel::Cancel;
 use crate::decide::events::Event;
 use crate::decide::fencing::abandoned;
 use crate::decide::plan_nobody;
 use crate::types::observation::PeerTarget;
-use crate::types::server::{StopHook, StopOutcome, StopRequest};
+use crate::types::server::StopHook;
 use crate::types::sync_names::PLACEHOLDER;
 
 /// The initial backoff between attempts to read the store.
@@ -24,8 +25,6 @@ const NAMESAKE: Duration = Duration::from_secs(3);
 const ADOPT: Duration = Duration::from_secs(10);
 /// Timeout for reading the role of a server that is already running.
 const LOOK: Duration = Duration::from_secs(2);
-/// Timeout for the shutdown checkpoint of an abandoned primary. Its clients are disconnected immediately.
-const STOP: Duration = Duration::from_secs(10);
 
 impl Engine {
     /// Waits for the store, checks for a duplicate member name and adopts a running server. Returns the fatal error, if any.
@@ -132,12 +131,10 @@ impl Engine {
             "the store does not answer, and PostgreSQL runs as a primary whose leader lock cannot be confirmed: stopping it before \
              another node can be promoted"
         );
-        let request = StopRequest { hook: StopHook::Skip, ..StopRequest::fast(Some(STOP)) };
-        if self.postgres.stop(request, None).await == StopOutcome::Failed {
+        if !self.step_down(Order { hook: StopHook::Skip, ..Cause::Abandoned.into() }).await.has_stopped() {
             return false;
         }
         self.report(Event::AbandonedPrimaryStopped);
-        self.postgres.set_role(Role::Demoted);
         if !self.is_suspended() {
             self.postgres.follow(&plan_nobody(), false, None, &Cancel::never()).await;
         }

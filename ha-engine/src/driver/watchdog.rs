@@ -9,13 +9,11 @@ use std::time::Duration;
 use dcs_core::{Clock, Deadline, LeaderLease, Moment};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::Engine;
 use super::fenced::Fenced;
 use crate::decide::fencing::watchdog::{Attempt, Verdict, WatchdogPlan, description, judge};
 use crate::ports::{Watchdog, WatchdogInfo};
 use crate::settings::{EffectiveSettings, WatchdogDriver, WatchdogMode};
 use crate::types::observation::WatchdogObservation;
-use crate::types::server::{StopEvent, StopOutcome, StopRequest};
 use crate::types::severity::Severity;
 
 /// Capacity of the request queue. Keepalives that do not fit are dropped, because the device is hanging anyway.
@@ -347,24 +345,5 @@ fn say(severity: Severity, text: &str) {
         Severity::Info => tracing::info!("{text}"),
         Severity::Warning => tracing::warn!("{text}"),
         Severity::Error => tracing::error!("{text}"),
-    }
-}
-
-impl Engine {
-    /// Stops the server. The watchdog is disarmed only once no client is left: until then the machine must not outlive the lock.
-    pub(super) async fn stop_and_disarm(&self, request: StopRequest) -> StopOutcome {
-        let (events, mut heard) = mpsc::channel(4);
-        let listen = async {
-            while let Some(event) = heard.recv().await {
-                if event == StopEvent::BackendsGone {
-                    self.guards.watchdog.disable(Fenced::by_event(event)).await;
-                }
-            }
-        };
-        let (outcome, ()) = tokio::join!(self.postgres.stop(request, Some(events)), listen);
-        if let Some(fenced) = Fenced::by_stop(outcome) {
-            self.guards.watchdog.disable(fenced).await;
-        }
-        outcome
     }
 }

@@ -137,13 +137,17 @@ impl Operator {
         let has_run_hook = self.disk.await_consumers().await?;
         // A shutdown that has begun must be completed.
         let (hook, cancel) = if has_run_hook { (StopHook::Skip, &Cancel::never()) } else { (StopHook::Run, work.cancel) };
-        self.stop_postgres(hook, cancel).await?;
+        let notes = self.stop_postgres(hook, cancel).await?;
         let shutdown = self.disk.stopped_at(work).await?;
         if !operation.request.is_upgrade() {
             session.final_record = self.disk.final_record().await;
         }
         let next = if operation.request.is_upgrade() { Phase::Converting } else { Phase::Installing };
-        self.advance(operation, next, work, |operation| operation.shutdown = Some(shutdown.clone())).await
+        let publish = |operation: &mut Operation| {
+            operation.shutdown = Some(shutdown.clone());
+            notes.iter().for_each(|note| operation.note(note));
+        };
+        self.advance(operation, next, work, publish).await
     }
 
     async fn stop_standby(&self, session: &mut Session, operation: &Operation, work: Work<'_>) -> Result<()> {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use dcs_core::model::{Lsn, ServerState, Status, Timeline};
 use dcs_core::{Deadline, InitializeWrite};
 use serde_json::json;
@@ -15,12 +15,14 @@ use super::runner::Session;
 use super::{Loaded, Operator, plan, until_cancelled};
 use crate::cancel::Cancel;
 use crate::decide::election::history;
+use crate::decide::journal::{Record, Rule};
 use crate::decide::slots::published_logical_slots;
 use crate::driver::handle::Snapshot;
+use crate::driver::step_down::{self, Cause, Order};
 use crate::settings::SyncMode;
 use crate::types::observation::Monitor;
 use crate::types::operation::{Fate, Operation, Phase, Progress};
-use crate::types::server::{StopHook, StopOutcome, StopRequest};
+use crate::types::server::StopHook;
 use crate::types::sync_sample::SyncWord;
 
 /// How long a step waits for the standbys to stream again, or for the engine to complete a start.
@@ -29,8 +31,8 @@ const REJOIN: Duration = Duration::from_secs(15);
 /// How often it runs a cycle meanwhile.
 const HURRY: Duration = Duration::from_millis(100);
 
-/// The time limit of a shutdown without `primary_stop_timeout`. A stuck archiver or walsender must not hold the clients forever.
-const SHUTDOWN: Duration = Duration::from_secs(90);
+/// The time limit of the checkpoint before a drain.
+const CHECKPOINT: Duration = Duration::from_secs(90);
 
 impl Operator {
     pub(super) async fn carry_out(&self, step: &Step, session: &mut Session, loaded: &Loaded, work: Work<'_>) -> Result<()> {
@@ -89,17 +91,29 @@ impl Operator {
 
     /// Has the routers hold or move this server's clients.
     pub(super) async fn drain(&self) {
-        self.hold.set(self.engine.routers.drain(&*self.engine.postgres, &self.config(), Some(SHUTDOWN)).await);
+        self.hold.set(self.engine.routers.drain(&*self.engine.postgres, &self.config(), Some(CHECKPOINT)).await);
     }
 
-    /// The engine must be [suspended](Self::suspend).
-    pub(super) async fn stop_postgres(&self, hook: StopHook, cancel: &Cancel) -> Result<()> {
+    /// The engine must be [suspended](Self::suspend). Returns notes for the operator.
+    pub(super) async fn stop_postgres(&self, hook: StopHook, cancel: &Cancel) -> Result<Vec<String>> {
         ensure!(!cancel.is_cancelled(), "cancelled");
-        let request = StopRequest { hook, ..StopRequest::fast(self.config().stop_timeout().or(Some(SHUTDOWN))) };
-        let outcome = self.engine.postgres.stop(request, None).await;
-        ensure!(outcome != StopOutcome::Failed, "PostgreSQL could not be stopped");
-        self.tell_engine(|gate| gate.stopped = Some(outcome));
-        Ok(())
+        let executor = self.engine.executor.borrow().clone().context("the HA loop is not suspended")?;
+        let mut running = executor.begin(Order { hook, ..Cause::Operation.into() });
+        let mut notes = Vec::new();
+        let state = loop {
+            match running.next().await {
+                step_down::Progress::Request(step_down::Request::Note(note)) => {
+                    self.engine.note(Record::new(Rule::Effect, note.clone()));
+                    notes.push(note);
+                }
+                // The loop decides about the lease, from the state in the gate.
+                step_down::Progress::Request(step_down::Request::Lease(..)) => {}
+                step_down::Progress::Ended(outcome) => break outcome.state,
+            }
+        };
+        ensure!(state.has_stopped(), "PostgreSQL could not be stopped");
+        self.tell_engine(|gate| gate.stopped = Some(state));
+        Ok(notes)
     }
 
     async fn undo(&self, loaded: &Loaded, work: Work<'_>) -> Result<()> {

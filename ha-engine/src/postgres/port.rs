@@ -22,7 +22,7 @@ use crate::types::preflight::{Preflight, Rejection};
 use crate::types::server::{
     CallbackEvent, CloneSource, ControlData, DivergenceFacts, FollowPlan, Inconclusive, KeptWal, LocalState, OperationFailed,
     PromoteOutcome, RecoveryDiff, ReplicationConnection, RewindOutcome, SlotState, StartOutcome, StatusReport, StopEvent, StopOutcome,
-    StopRequest, WalToKeep,
+    StopRequest, WalSender, WalToKeep,
 };
 use crate::types::slots::{LogicalSlot, LogicalWork, SlotPlan};
 use crate::types::sync_sample::SyncSample;
@@ -157,6 +157,16 @@ impl Postgres for LocalPostgres {
         self.stop_server(request, events).await
     }
 
+    async fn blocking_wal_senders(&self) -> Vec<WalSender> {
+        self.find_blocking_wal_senders().await
+    }
+
+    async fn end_wal_sender(&self, pid: i32) {
+        if let Some(postmaster) = self.postmaster().await {
+            blocking(move || postmaster.end_wal_sender(pid)).await;
+        }
+    }
+
     async fn probe(&self, deadline: Deadline) -> Option<Probes> {
         self.run_probes(deadline).await
     }
@@ -241,6 +251,11 @@ impl Postgres for LocalPostgres {
     async fn write_store_marker(&self, text: String) -> Result<(), OperationFailed> {
         let data_dir = self.data_dir();
         blocking(move || Marker::Store.write(&data_dir, &text)).await.map_err(|error| OperationFailed(format!("cannot write {error}")))
+    }
+
+    async fn preset_synchronous_names(&self, text: &str) -> bool {
+        self.cache_synchronous_names(Some(text));
+        true
     }
 
     async fn set_synchronous_names(&self, text: Option<&str>, deadline: Deadline) -> Result<Option<SyncSample>, OperationFailed> {

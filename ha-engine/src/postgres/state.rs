@@ -124,6 +124,8 @@ pub(super) struct CachedState {
     pub(super) unread: bool,
     /// `synchronous_standby_names` as last decided; nothing: the agent has not decided.
     pub(super) synchronous_names: Option<String>,
+    /// The WAL senders just before the last fast shutdown, by the PID of their postmaster.
+    pub(super) wal_senders: Option<(i32, Vec<crate::types::server::WalSender>)>,
     /// Whether `hot_standby_feedback` is on whatever is configured.
     pub(super) feedback_enforced: bool,
     /// Extra recovery settings of replicas.

@@ -78,6 +78,37 @@ pub enum StopHook {
     Skip,
 }
 
+/// A WAL sender, as it was just before a shutdown.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct WalSender {
+    /// Its process.
+    pub pid: i32,
+    /// The name that its receiver has given.
+    pub application_name: String,
+    /// Where its receiver runs, unless that uses a Unix socket.
+    pub address: Option<String>,
+    /// Its replication slot.
+    pub slot: Option<String>,
+    /// Whether it sends decoded changes.
+    pub is_logical: bool,
+    /// Whether it had not sent all WAL.
+    pub(crate) has_backlog: bool,
+}
+
+impl std::fmt::Display for WalSender {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "the WAL sender (PID {}", self.pid)?;
+        if let Some(slot) = &self.slot {
+            write!(f, ", slot {slot}")?;
+        }
+        if !self.application_name.is_empty() {
+            write!(f, ", application {:?}", self.application_name)?;
+        }
+        write!(f, ", client {})", self.address.as_deref().unwrap_or("local"))
+    }
+}
+
 /// The stages of a shutdown, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StopEvent {

@@ -175,9 +175,9 @@ pub(crate) const VARIANTS: &[Variant] = &[
         rule: "switchover",
         fault: "a switchover releases the lock before PostgreSQL has stopped",
         changes: &[change(
-            "driver/jobs/switchover.rs",
-            "tracing::info!(\"Demoting self (graceful)\")",
-            "self.release(None, Fenced::by_event(crate::ports::StopEvent::BackendsGone)).await",
+            "driver/step_down/machine.rs",
+            "(StepDown::Draining, Event::Drained) => «stop»",
+            "(stop.0, vec![release(Fenced::by_event(crate::ports::StopEvent::BackendsGone), None, policy), Command::Stop])",
         )],
     },
     // ---- the race --------------------------------------------------------------------------------------------------
@@ -314,9 +314,9 @@ pub(crate) const VARIANTS: &[Variant] = &[
         rule: "X12",
         fault: "a hook runs before an immediate shutdown",
         changes: &[change(
-            "driver/act.rs",
-            "_ => «StopRequest::immediate(self.settings.global.retry_timeout)»",
-            "StopRequest { hook: StopHook::Run, ..StopRequest::immediate(self.settings.global.retry_timeout) }",
+            "driver/step_down/executor.rs",
+            "StopRequest::immediate(self.policy.timeout.unwrap_or_default())",
+            "StopRequest { hook: self.order.hook, ..StopRequest::immediate(self.policy.timeout.unwrap_or_default()) }",
         )],
     },
     Variant {
@@ -338,7 +338,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::CoveredBy("the fence"),
         rule: "X13",
         fault: "an exiting agent does not renew the lock while PostgreSQL shuts down",
-        changes: &[change("driver/shutdown.rs", "leads && !released && renewing", "false")],
+        changes: &[change("driver/shutdown.rs", "let mut renews = «holds_lock»", "false")],
     },
     Variant {
         name: "unreadable-history",
@@ -401,7 +401,11 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Safety,
         rule: "X19",
         fault: "a server that could not be stopped counts as stopped, and the lock is released",
-        changes: &[change("driver/act.rs", "Fenced::by_stop(outcome)", "Fenced::by_stop(StopOutcome::Stopped(None))")],
+        changes: &[change(
+            "driver/step_down/executor.rs",
+            "_ => «Event::StopFailed»",
+            "Event::Exited(Fenced::by_event(StopEvent::BackendsGone), None)",
+        )],
     },
     Variant {
         name: "failed-stop-of-a-switchover",
@@ -409,9 +413,9 @@ pub(crate) const VARIANTS: &[Variant] = &[
         rule: "X19",
         fault: "a switchover releases the lock although the server could not be stopped",
         changes: &[change(
-            "driver/jobs/switchover.rs",
-            "tracing::error!(\"PostgreSQL could not be stopped; keeping the leader key\")",
-            "self.release(None, Fenced::by_event(crate::ports::StopEvent::BackendsGone)).await",
+            "driver/step_down/machine.rs",
+            "(StepDown::Failed, «Vec::new()»)",
+            "vec![release(Fenced::by_event(crate::ports::StopEvent::BackendsGone), None, policy)]",
         )],
     },
     // ---- failsafe mode -----------------------------------------------------------------------------------------------
@@ -663,5 +667,27 @@ pub(crate) const VARIANTS: &[Variant] = &[
         rule: "X32",
         fault: "data is discarded without a second comparison",
         changes: &[change("driver/jobs/confirm.rs", "repair.is_justified_by(&facts, self.witness)", "true")],
+    },
+    // ---- planned stops and cluster operations --------------------------------------------------------------------------
+    Variant {
+        name: "resumed-primary-waits-for-no-standby",
+        harm: Harm::Safety,
+        rule: "SAF27",
+        fault: "a resumed primary does not wait for the standbys in `/sync`",
+        changes: &[change("decide/lifecycle/resume.rs", "!sync::prepare_restart(c)?", "false")],
+    },
+    Variant {
+        name: "clean-primary-starts-in-recovery",
+        harm: Harm::Safety,
+        rule: "SAF27",
+        fault: "a primary that stopped cleanly under its lease starts in recovery",
+        changes: &[change("decide/lifecycle/resume.rs", "!is_stopped_primary(c)", "true")],
+    },
+    Variant {
+        name: "rules-run-during-a-cutover",
+        harm: Harm::Safety,
+        rule: "SAF25",
+        fault: "the HA rules continue between the stop and the outcome of an operation",
+        changes: &[change("types/operation.rs", "(Phase::Stopping..=Phase::Committed).contains(&operation.phase)", "false")],
     },
 ];

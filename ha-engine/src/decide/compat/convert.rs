@@ -31,6 +31,7 @@ convert! {
         SetSynchronousNames { step, text }, UseConfiguredNames, ClaimData, WaitForLock(limit), ActivateWatchdog, OwnTimeline,
         HistoryFile(timeline)
     ],
+    WorkingAsk::PresetSynchronousNames(text) => Ask::SetSynchronousNames { step: 0, text },
     WorkingAsk::PollWithin(targets, _) => Ask::Poll(targets)
 }
 
@@ -65,6 +66,7 @@ convert! {
         Promote { taken }, Restart { timeout }, Demote { name, request }, CopyLogicalSlots { leader, slots },
         DemoteCluster { remote, leads }
     ],
+    WorkingTask::ResumePrimary => Task::StartPrimaryAfterFailure { timeout: None },
     WorkingTask::Reinitialize { reason, source, follow } => Task::Reinitialize { name: reason.task_name().to_owned(), source, follow }
 }
 

@@ -83,7 +83,7 @@ fn successor_before_rollback<'a>(c: &Cycle<'a>, own: Timeline) -> Outcome<Option
     Ok(None)
 }
 
-fn poll_members<'a>(c: &Cycle<'a>) -> Outcome<&'a [PeerReport]> {
+pub(crate) fn poll_members<'a>(c: &Cycle<'a>) -> Outcome<&'a [PeerReport]> {
     let mut members = peers::known_members(c);
     peers::add_remembered(c, &mut members);
     c.poll(&members.iter().filter_map(target).collect::<Vec<_>>())

@@ -4,4 +4,5 @@ pub(super) mod bootstrap;
 pub(super) mod busy;
 pub(super) mod identity;
 pub(super) mod recovery;
+mod resume;
 pub(super) mod starting;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use dcs_core::model::{Role, ServerState};
 
+use super::resume;
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::divergence::{rewind, shared_timeline};
 use crate::decide::election::successors::failover_is_possible;
@@ -48,6 +49,9 @@ pub(crate) fn judge_attempt(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
 
 /// Decides how to start a stopped server.
 pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome {
+    if let Some(line) = resume::decide(c)? {
+        return Ok(line);
+    }
     c.warn("Postgresql is not running.");
     let mine = c.lock_is_mine();
     if c.paused() {

@@ -1,15 +1,15 @@
 //! The steps of a switchover, which never loses a commit.
 //!
 //! ```text
-//!   Receive ──► Replay ──► fast shutdown ──► Final ──► release the lock, follow the new leader
-//!      └──────────┴ refuse                     └ no candidate in time: keep the lock, start as the primary again
+//!   Promises ──► Receive ──► Replay ──► fast shutdown ──► Final ──► release the lock, follow the new leader
+//!       └───────────┴──────────┴ refuse                     └ no candidate in time: keep the lock, start as the primary again
 //! ```
 
 use std::time::Duration;
 
 use dcs_core::model::{ClusterView, Lsn, MemberName, SyncRecord};
 
-use crate::decide::election::facts::exceeds_lag;
+use crate::decide::election::facts::{Election, exceeds_lag};
 use crate::decide::election::successors::Successors;
 use crate::decide::state::standing::PeerReport;
 use crate::settings::GlobalConfig;
@@ -24,12 +24,16 @@ const VOTERS: Duration = Duration::from_millis(300);
 /// What a candidate must do next.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Phase {
+    /// Outlast its failsafe promise, during which it cannot take the lock.
+    Promises,
     /// Receive WAL up to here while the leader still runs.
     Receive(Lsn),
     /// Replay it. The promotion would otherwise begin with that, while no primary runs.
     Replay(Lsn),
     /// Receive the end of the stopped primary's WAL.
     Final(ShutdownPosition),
+    /// Still be eligible, with the WAL up to here, after `primary_stop_timeout` has terminated the primary.
+    Terminated(Lsn),
 }
 
 /// What the task has seen in this phase.
@@ -60,8 +64,9 @@ pub(crate) fn time_limit(cfg: &GlobalConfig) -> Duration {
 pub(crate) fn next(phase: Phase, successors: &Successors<'_>, progress: &Progress<'_>) -> Step {
     let (Progress { reports, waited, replay }, cfg, request) = (progress, successors.election.cfg, &successors.election.request);
     let (goal, what) = match phase {
+        Phase::Promises => return await_promises(successors, progress),
         Phase::Receive(end) if cfg.standby_cluster.is_some() => (end, "the standby leader's WAL"),
-        Phase::Receive(marker) | Phase::Replay(marker) => (marker, "new WAL"),
+        Phase::Receive(marker) | Phase::Replay(marker) | Phase::Terminated(marker) => (marker, "new WAL"),
         // The archive ends with the segment switch that precedes the checkpoint. Every commit lies before it.
         Phase::Final(end) if end.final_lsn < end.checkpoint && *waited >= STREAMING => (end.final_lsn, "the shutdown checkpoint"),
         Phase::Final(end) => (end.checkpoint_end, "the shutdown checkpoint"),
@@ -79,6 +84,11 @@ pub(crate) fn next(phase: Phase, successors: &Successors<'_>, progress: &Progres
         Phase::Receive(_) if *waited >= STREAMING && cfg.standby_cluster.is_none() => Step::SwitchSegment,
         Phase::Replay(_) if ready.iter().any(replays) => Step::Proceed,
         Phase::Replay(_) if *waited >= limit => Step::Abort("WAL replay on the candidate is stalled or far behind".to_owned()),
+        // A terminated primary may have more WAL than any candidate, so its vote cannot be counted on.
+        Phase::Terminated(_) if !unaided.ready(reports, goal).is_empty() => Step::Proceed,
+        Phase::Terminated(_) if *waited >= STREAMING * 3 => {
+            Step::Abort("the primary did not shut down cleanly, and no candidate can take over".to_owned())
+        }
         Phase::Final(_) if !unaided.ready(reports, goal).is_empty() => Step::Proceed,
         Phase::Final(_) if !standbys.is_empty() && *waited >= VOTERS => Step::Certify(SyncRecord { leader, standbys, quorum: 0 }),
         // The former leader votes once it runs as a standby.
@@ -86,6 +96,31 @@ pub(crate) fn next(phase: Phase, successors: &Successors<'_>, progress: &Progres
         Phase::Final(_) if *waited >= limit => Step::Abort(late),
         _ => Step::Wait,
     }
+}
+
+/// A candidate that has acknowledged a failsafe request within the last `ttl`.
+pub(crate) fn promised_candidate<'a>(successors: &Successors<'_>, reports: &'a [PeerReport]) -> Option<&'a MemberName> {
+    reports.iter().find(|report| report.failsafe_is_active && successors.candidates.contains(&report.name)).map(|report| &report.name)
+}
+
+fn await_promises(successors: &Successors<'_>, progress: &Progress<'_>) -> Step {
+    let Election { cfg, request, .. } = &successors.election;
+    let Some(name) = promised_candidate(successors, progress.reports) else {
+        let has_responded = progress.reports.iter().any(|report| report.status.is_some() && successors.candidates.contains(&report.name));
+        return if has_responded || progress.reports.len() == successors.targets.len() { Step::Proceed } else { Step::Wait };
+    };
+    // The client of an immediate switchover waits only briefly, and can repeat its request.
+    let is_interactive = request.leader.is_some() && request.scheduled_at.is_none();
+    let limit = if is_interactive { time_limit(cfg) } else { cfg.ttl + time_limit(cfg) };
+    if progress.waited < limit {
+        return Step::Wait;
+    }
+    // A manual failover is never refused.
+    if request.leader.is_none() {
+        return Step::Proceed;
+    }
+    let left = cfg.ttl.saturating_sub(limit).as_secs().max(1);
+    Step::Abort(format!("failsafe mode is still active on {name} after a store outage; try again in {left} s"))
 }
 
 fn has_replayed(name: &MemberName, marker: Lsn, sample: &SyncSample, view: &ClusterView, cfg: &GlobalConfig) -> bool {
@@ -104,7 +139,6 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::decide::election::facts::Election;
     use crate::decide::sync::testing::sample;
     use crate::decide::tests::{Situation, global, standby_answer};
     use crate::types::sync_sample::SyncWord;
@@ -133,6 +167,28 @@ mod tests {
             let senders = sample("", &[("b", SyncWord::Async, replayed)]);
             let progress = Progress { reports: &reports, waited: Duration::from_millis(millis), replay: Some((senders, view.clone())) };
             assert_eq!(next(phase, &successors, &progress), expected, "{phase:?} after {millis} ms");
+        }
+    }
+
+    #[test]
+    fn a_leader_serves_while_its_candidate_has_a_promise() {
+        let view = Situation::primary().led_by("a").view;
+        let cfg = global(json!({}));
+        let refused = Step::Abort("failsafe mode is still active on b after a store outage; try again in 18 s".to_owned());
+        for (leader, promised, seconds, expected) in [
+            (Some("a"), "c", 0, Step::Proceed),
+            (Some("a"), "b", 11, Step::Wait),
+            (Some("a"), "b", 12, refused),
+            (None, "b", 41, Step::Wait),
+            (None, "b", 42, Step::Proceed),
+        ] {
+            let mut election = Election::new(&view, &cfg, "batman");
+            election.request.leader = leader.map(Into::into);
+            election.request.candidate = Some("b".into());
+            let successors = Successors::of(election, &"a".into(), None, None);
+            let reports = ["b", "c"].map(|name| PeerReport::new(name.into(), standby_answer(1000), None).with_failsafe(name == promised));
+            let progress = Progress { reports: &reports, waited: Duration::from_secs(seconds), replay: None };
+            assert_eq!(next(Phase::Promises, &successors, &progress), expected);
         }
     }
 

@@ -96,6 +96,8 @@ pub(crate) enum Ask {
         step: u32,
         text: String,
     },
+    /// Set it for the next start of a stopped primary.
+    PresetSynchronousNames(String),
     /// Restore the configured `synchronous_standby_names`, because synchronous mode is off.
     UseConfiguredNames,
     /// Record that a re-cloned data directory again has everything that this node had acknowledged.
@@ -288,19 +290,54 @@ pub(crate) enum Command {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Task {
     Bootstrap,
-    BootstrapStandbyLeader { source: CloneSource, follow: FollowPlan },
+    BootstrapStandbyLeader {
+        source: CloneSource,
+        follow: FollowPlan,
+    },
     PostBootstrap,
-    Clone { name: String, source: CloneSource, follow: FollowPlan },
-    Reinitialize { reason: Rebuild, source: CloneSource, follow: FollowPlan },
-    StartPrimaryAfterFailure { timeout: Option<Duration> },
+    Clone {
+        name: String,
+        source: CloneSource,
+        follow: FollowPlan,
+    },
+    Reinitialize {
+        reason: Rebuild,
+        source: CloneSource,
+        follow: FollowPlan,
+    },
+    StartPrimaryAfterFailure {
+        timeout: Option<Duration>,
+    },
+    /// Start a primary that has stopped cleanly.
+    ResumePrimary,
     CrashRecovery,
-    Rewind { source: Upstream, checkpointed: bool, accounted_for: bool },
-    Follow { name: &'static str, plan: FollowPlan },
-    Promote { taken: Option<Timeline> },
-    Restart { timeout: Duration },
-    Demote { name: String, request: FailoverRequest },
-    CopyLogicalSlots { leader: Upstream, slots: Vec<LogicalSlot> },
-    DemoteCluster { remote: FollowPlan, leads: bool },
+    Rewind {
+        source: Upstream,
+        checkpointed: bool,
+        accounted_for: bool,
+    },
+    Follow {
+        name: &'static str,
+        plan: FollowPlan,
+    },
+    Promote {
+        taken: Option<Timeline>,
+    },
+    Restart {
+        timeout: Duration,
+    },
+    Demote {
+        name: String,
+        request: FailoverRequest,
+    },
+    CopyLogicalSlots {
+        leader: Upstream,
+        slots: Vec<LogicalSlot>,
+    },
+    DemoteCluster {
+        remote: FollowPlan,
+        leads: bool,
+    },
 }
 
 /// Why a node replaces its data with a clone.
@@ -335,6 +372,7 @@ impl Task {
             Self::Clone { name, .. } | Self::Demote { name, .. } => name.clone(),
             Self::Reinitialize { reason, .. } => reason.task_name().to_owned(),
             Self::StartPrimaryAfterFailure { .. } => "starting primary after failure".to_owned(),
+            Self::ResumePrimary => "starting the primary".to_owned(),
             Self::CrashRecovery => "doing crash recovery in a single user mode".to_owned(),
             Self::Rewind { source, .. } => format!("running pg_rewind from {}", source.name),
             Self::Follow { name, .. } => (*name).to_owned(),

@@ -96,6 +96,8 @@ pub(crate) struct Server {
     pub(crate) start_timeout: Option<Duration>,
     /// Whether this agent has acted on the server since it started.
     pub(crate) managed: bool,
+    /// Whether a cluster operation has stopped the server, and no cycle has decided about its start yet.
+    pub(crate) was_held: bool,
     pub(crate) scheduled_restart: Option<ScheduledRestart>,
     /// Whether that restart was due in the last cycle and waits for new settings.
     pub(crate) restart_deferred: bool,

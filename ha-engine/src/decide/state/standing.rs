@@ -66,19 +66,34 @@ pub struct PeerReport {
     pub(crate) status: Option<PeerStatus>,
     pub(crate) standing: Standing,
     pub(crate) replayed: Option<Lsn>,
+    pub(crate) failsafe_is_active: bool,
 }
 
 impl PeerReport {
     /// Without a `standing`, the tags in `answer` stand in for it.
     pub fn new(name: MemberName, answer: PeerAnswer, standing: Option<Standing>) -> Self {
-        let PeerAnswer::Status(status) = answer else { return Self { name, status: None, standing: Standing::default(), replayed: None } };
-        Self { name, standing: standing.unwrap_or_else(|| Standing::from_tags(&status.tags)), status: Some(status), replayed: None }
+        let PeerAnswer::Status(status) = answer else {
+            return Self { name, status: None, standing: Standing::default(), replayed: None, failsafe_is_active: false };
+        };
+        Self {
+            name,
+            standing: standing.unwrap_or_else(|| Standing::from_tags(&status.tags)),
+            status: Some(status),
+            replayed: None,
+            failsafe_is_active: false,
+        }
     }
 
     /// Adds a standby's replay position. Unlike received WAL, replayed WAL is known to be on disk.
     #[must_use]
     pub fn with_replayed(self, replayed: Option<Lsn>) -> Self {
         Self { replayed, ..self }
+    }
+
+    /// Adds whether [failsafe mode is active](crate::EngineHandle::failsafe_is_active) there. A standby cannot take the lock meanwhile.
+    #[must_use]
+    pub fn with_failsafe(self, failsafe_is_active: bool) -> Self {
+        Self { failsafe_is_active, ..self }
     }
 
     /// The report that the member would send after a failed promotion. It then votes, but does not compete.

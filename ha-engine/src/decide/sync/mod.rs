@@ -29,10 +29,10 @@ pub(crate) mod testing;
 use std::collections::BTreeMap;
 
 use dcs_core::Moment;
-use dcs_core::model::{Member, MemberName, Revision, SyncRecord};
+use dcs_core::model::{Member, MemberName, Revision, Role, SyncRecord};
 
 pub(crate) use self::eligible::may_be_needed_for_commits;
-use super::cycle::{Cycle, Outcome};
+use super::cycle::{Cycle, Interrupt, Outcome};
 use super::journal::{Record, Rule};
 use super::state::action::{Answer, Ask, Command, SyncWrite};
 pub use super::state::sync::SyncMemory;
@@ -365,6 +365,30 @@ pub(super) fn prepare_promotion(c: &mut Cycle<'_>, overdue: bool) -> Outcome<Pre
     let done = matches!(c.need(Ask::SetSynchronousNames { step: 0, text: names })?, Answer::NamesSet { done: true, .. });
     c.state.sync.decides_names |= done;
     Ok(prepared(done))
+}
+
+/// Before a stopped primary starts as one: makes its commits wait for the standbys in `/sync`. Returns `false` if that is not possible.
+pub(super) fn prepare_restart(c: &mut Cycle<'_>) -> Outcome<bool> {
+    if c.role() == Role::Primary && c.state.may_restart_primary(c.cfg) && c.state.sync.decides_names {
+        return Ok(true);
+    }
+    let stored = c.view.sync.clone();
+    if c.cfg.synchronous_mode == SyncMode::Off {
+        return Ok(stored.is_empty());
+    }
+    let names_this_node = stored.record.leader.as_ref().is_some_and(|leader| leader.same_as_standby(c.me().as_str()));
+    if stored.damaged || !names_this_node {
+        return Ok(false);
+    }
+    // A delayed write of the previous agent could list another standby. It is refused after this one.
+    if write_key(c, &stored.record, stored.revision.as_ref())?.is_none() {
+        return Err(Interrupt::StoreFailed);
+    }
+    let names = promotion::names_for_restart(c.me(), &stored.record, c.cfg.synchronous_mode, c.cfg.synchronous_mode_strict);
+    let names = second_site::for_promotion(c, names);
+    let is_set = matches!(c.need(Ask::PresetSynchronousNames(names))?, Answer::NamesSet { done: true, .. });
+    c.state.sync.decides_names |= is_set;
+    Ok(is_set)
 }
 
 /// Starts a new cluster without synchronous standbys. In strict mode commits wait for the first one.

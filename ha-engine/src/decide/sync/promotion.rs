@@ -57,6 +57,17 @@ pub(crate) fn prepare(me: &MemberName, stored: &SyncRecord, mode: SyncMode, stri
     Preparation { record, names: text }
 }
 
+/// `synchronous_standby_names` under which `stored`, whose leader is `me`, stays true.
+pub(crate) fn names_for_restart(me: &MemberName, stored: &SyncRecord, mode: SyncMode, strict: bool) -> String {
+    if stored.standbys.is_empty() {
+        return names_of_nobody(mode, strict);
+    }
+    if mode == SyncMode::Quorum {
+        return prepare(me, stored, mode, strict).names;
+    }
+    sync_names::all_of(&stored.standbys.iter().cloned().collect())
+}
+
 #[cfg(test)]
 mod tests {
     use super::super::quorum::is_safe;

@@ -329,7 +329,7 @@ impl Situation {
                 false if self.unknown => SyncWrite::Unknown,
                 false => SyncWrite::Refused,
             }),
-            Ask::UseConfiguredNames => Answer::NamesSet { done: self.names_settable, sample: None },
+            Ask::UseConfiguredNames | Ask::PresetSynchronousNames(_) => Answer::NamesSet { done: self.names_settable, sample: None },
             Ask::SetSynchronousNames { text, .. } => Answer::NamesSet { done: self.names_settable, sample: self.sample_with(text) },
             Ask::Poll(targets) | Ask::PollWithin(targets, _) => Answer::Peers(
                 targets

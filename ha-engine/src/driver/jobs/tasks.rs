@@ -11,6 +11,7 @@ use crate::cancel::Cancel;
 use crate::decide::divergence::discard::Discard;
 use crate::decide::state::action::{Rebuild, Task};
 use crate::driver::fence::Fence;
+use crate::driver::step_down::{Cause, Order, StepDown};
 use crate::settings::{BootstrapSettings, SyncMode};
 use crate::types::observation::Monitor;
 use crate::types::server::{
@@ -77,13 +78,14 @@ impl Tools {
                     .map_or_else(|| "bootstrap (without leader)".to_owned(), |node| format!("bootstrap from '{}'", node.name));
                 TaskResult::Clone(self.clone_node(&from, source, &follow).await)
             }
-            Task::StartPrimaryAfterFailure { .. } if !self.may_be_primary() => {
+            Task::StartPrimaryAfterFailure { .. } | Task::ResumePrimary if !self.may_be_primary() => {
                 tracing::warn!("not starting as primary: the leader lock was not confirmed in time");
                 TaskResult::Start(StartOutcome::Failed)
             }
             Task::StartPrimaryAfterFailure { timeout } => {
                 TaskResult::Start(self.postgres.start_as_primary(timeout, &self.while_leading()).await)
             }
+            Task::ResumePrimary => TaskResult::Start(self.postgres.start_as_primary(None, &self.while_leading()).await),
             Task::CrashRecovery => TaskResult::CrashRecovery(self.succeeded(self.postgres.single_user_recovery(&self.cancel).await).await),
             Task::Rewind { source, checkpointed, accounted_for } => {
                 if let Err(result) = self.confirm_divergence(Some(&source), Discard::Rewind).await {
@@ -109,20 +111,9 @@ impl Tools {
                 tracing::warn!("not restarting: it would come up as a primary, and the leader lock was not confirmed in time");
                 TaskResult::Start(StartOutcome::Failed)
             }
-            Task::Restart { timeout } => {
-                self.wait_for_settings().await;
-                let _held = self.drain_routers().await;
-                if self.cancel.is_cancelled() {
-                    return TaskResult::Start(StartOutcome::Failed);
-                }
-                self.leave_sync_duty().await;
-                let tools = self.clone();
-                let cancel = self.cancel.or_when(move || tools.would_start_without_the_lock());
-                TaskResult::Start(self.postgres.restart(timeout, &cancel).await)
-            }
+            Task::Restart { timeout } => TaskResult::Start(self.restart(timeout).await),
             Task::DemoteCluster { remote, leads } => TaskResult::Demote(self.demote_cluster(&remote, leads).await),
-            Task::Demote { request, .. } if request.leader.is_some() => self.switch_over(&request).await,
-            Task::Demote { request, .. } => TaskResult::Demote(self.demote_gracefully(&request).await),
+            Task::Demote { request, .. } => self.hand_over(&request).await,
             Task::CopyLogicalSlots { leader, slots } => TaskResult::CopySlots(self.copy_logical_slots(&leader, &slots).await),
         }
     }
@@ -154,6 +145,22 @@ impl Tools {
     /// Whether starting the server would bring up a primary without the lock, typically after the fence has stopped it.
     fn would_start_without_the_lock(&self) -> bool {
         matches!(self.postgres.local().role, Role::Primary | Role::Promoted | Role::Demoted) && !self.may_be_primary()
+    }
+
+    async fn restart(&self, timeout: Duration) -> StartOutcome {
+        self.wait_for_settings().await;
+        let _held = self.drain_standby().await;
+        if self.cancel.is_cancelled() {
+            return StartOutcome::Failed;
+        }
+        self.leave_sync_duty().await;
+        let tools = self.clone();
+        let cancel = self.cancel.or_when(move || tools.would_start_without_the_lock());
+        let holds_lock = self.postgres.local().role == Role::Primary;
+        match self.step_down(Order { holds_lock, cancel, ..Cause::Restart(timeout).into() }).await.state {
+            StepDown::Restarted(outcome) => outcome,
+            _ => StartOutcome::Failed,
+        }
     }
 
     /// Waits for settings that were changed before a restart, which is usually requested for their sake.

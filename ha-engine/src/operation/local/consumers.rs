@@ -81,8 +81,10 @@ pub(super) async fn create(login: &Login, slots: &[Slot]) -> Result<()> {
 /// Ends all writes on the primary, and waits for the consumers of the active `slots`. Updates their positions, which an older version does
 /// not save when it stops. The server then admits no session, and must be stopped.
 pub(super) async fn catch_up(postgres: &LocalPostgres, connection: &mut Connection, slots: &mut [Slot]) -> Result<()> {
+    let postmaster = postgres.postmaster().await.context("PostgreSQL is not running")?;
+    postgres.list_wal_senders(&postmaster).await;
     // A smart shutdown keeps the WAL senders running for as long as `connection` is open.
-    postgres.postmaster().await.context("PostgreSQL is not running")?.signal(Signal::SIGTERM);
+    postmaster.signal(Signal::SIGTERM);
     let limit = Deadline::after(CATCH_UP);
     let mut end_of_writes = None;
     while !limit.has_passed() {

@@ -26,6 +26,8 @@ pub(crate) enum ClusterState {
     ShutDown,
     /// Stopped cleanly in recovery.
     ShutDownInRecovery,
+    /// `shutting down`: the shutdown checkpoint has begun.
+    ShuttingDown,
     /// In recovery.
     InArchiveRecovery,
     /// Writable.
@@ -47,6 +49,7 @@ impl ClusterState {
         Some(match word(16)? {
             1 => Self::ShutDown,
             2 => Self::ShutDownInRecovery,
+            3 => Self::ShuttingDown,
             5 => Self::InArchiveRecovery,
             6 => Self::InProduction,
             _ => Self::Other,
@@ -58,6 +61,7 @@ impl ClusterState {
         match words {
             "shut down" => Self::ShutDown,
             "shut down in recovery" => Self::ShutDownInRecovery,
+            "shutting down" => Self::ShuttingDown,
             "in archive recovery" => Self::InArchiveRecovery,
             "in production" => Self::InProduction,
             _ => Self::Other,

@@ -219,6 +219,21 @@ impl Process {
             .collect()
     }
 
+    /// The PIDs of its WAL senders.
+    pub(crate) fn wal_senders(&self) -> Vec<i32> {
+        let mut children = processes::child_pids(self.pid());
+        children.retain(|pid| processes::title(*pid).is_some_and(|title| is_of_kind(&title, &["walsender"])));
+        children
+    }
+
+    /// Does what `pg_terminate_backend` does, if `pid` is still one of its WAL senders.
+    pub(crate) fn end_wal_sender(&self, pid: i32) {
+        if self.wal_senders().contains(&pid) {
+            // It may have exited already, which is the goal.
+            let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);
+        }
+    }
+
     /// Asks its WAL receiver to end, unless it streams.
     pub(crate) fn end_wal_receiver(&self) {
         let receivers = processes::children(self.pid()).into_iter();

@@ -127,24 +127,27 @@ impl LocalPostgres {
         }
     }
 
+    /// Records the value for the next write of the configuration, and returns it.
+    pub(crate) fn cache_synchronous_names(&self, text: Option<&str>) -> String {
+        let settings = self.settings();
+        let names = text.map_or(SyncNames::Configured, |text| SyncNames::Decided(text.to_owned()));
+        let mut cached = self.cached();
+        cached.synchronous_names = text.map(str::to_owned);
+        names.apply(&mut cached.parameters, &settings.postgresql);
+        let cached = &mut *cached;
+        cached.parameters.substitute(&cached.substitutes);
+        cached.parameters.get(SyncNames::PARAMETER).unwrap_or_default().to_owned()
+    }
+
     pub(crate) async fn decide_synchronous_names(
         &self,
         text: Option<&str>,
         deadline: Deadline,
     ) -> Result<Option<SyncSample>, OperationFailed> {
-        let settings = self.settings();
         self.make_sure_of_parameters()
             .await
             .map_err(|error| OperationFailed(format!("could not read the parameters of the already running server: {error}")))?;
-        let wanted = {
-            let names = text.map_or(SyncNames::Configured, |text| SyncNames::Decided(text.to_owned()));
-            let mut cached = self.cached();
-            cached.synchronous_names = text.map(str::to_owned);
-            names.apply(&mut cached.parameters, &settings.postgresql);
-            let cached = &mut *cached;
-            cached.parameters.substitute(&cached.substitutes);
-            cached.parameters.get(SyncNames::PARAMETER).unwrap_or_default().to_owned()
-        };
+        let wanted = self.cache_synchronous_names(text);
         if self.server_state() != ServerState::Running {
             // The next start writes it.
             return Err(OperationFailed("PostgreSQL is not running".to_owned()));

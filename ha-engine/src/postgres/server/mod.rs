@@ -6,4 +6,5 @@ pub(super) mod orphans;
 pub(super) mod single_user;
 pub(super) mod start;
 pub(super) mod stop;
+mod wal_senders;
 pub(crate) mod write_config;

@@ -83,7 +83,11 @@ impl LocalPostgres {
             self.enter(ServerState::Stopping);
         }
         match request.hook {
-            StopHook::Run => self.call_before_stop(None).await,
+            // Only a planned stop has time for the hook and for a query.
+            StopHook::Run => {
+                self.call_before_stop(None).await;
+                self.list_wal_senders(&process).await;
+            }
             StopHook::RunUntil(deadline) => self.call_before_stop(Some(deadline)).await,
             StopHook::Skip => {}
         }

@@ -53,7 +53,11 @@ impl Postgres for LocalServer {
         });
         match found {
             None => {}
-            Some((standby, None)) => self.set_role(if standby { Role::Replica } else { Role::Demoted }),
+            Some((standby, None)) => {
+                self.set_role(if standby { Role::Replica } else { Role::Demoted });
+                // The next start writes the configuration, without the names that the previous agent had set.
+                self.change(|server, rng, now| server.set_names("", now, rng));
+            }
             Some((standby, Some((answers, primary)))) => {
                 // Like the real port, go by the files until the server answers.
                 let primary = if answers { primary } else { !standby };
@@ -466,6 +470,11 @@ impl Postgres for LocalServer {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         Err(OperationFailed("the server does not have it yet".to_owned()))
+    }
+
+    async fn preset_synchronous_names(&self, text: &str) -> bool {
+        self.change(|server, rng, now| server.set_names(text, now, rng));
+        true
     }
 
     async fn nudge(&self) {

@@ -136,6 +136,8 @@ pub struct Checker {
     /// The stored operation, and the revision of the store at which it was read.
     pub(crate) operation: Option<Operation>,
     pub(crate) operation_read_at: u64,
+    /// The nodes that a committed operation has left with former data, until they run again. They need no slot.
+    pub(crate) parked: BTreeSet<Name>,
     /// The last row that the old version acknowledged before a committed upgrade.
     pub(crate) upgraded_row: Option<Acknowledged>,
     /// The lock holder, from a planned stop of its primary until it starts, recovers from a crash or gives up the lock.

@@ -21,7 +21,8 @@ impl Inner {
     pub(crate) fn check_write(&mut self, node: Name, leads: bool, key: &str, value: &[u8], expect: Expect<'_>) {
         if key == crate::key("sync") {
             self.transition(Transition::SyncKeyWritten, node);
-            if !leads {
+            // Any node with the new data completes a committed operation whose coordinator is gone.
+            if !leads && self.servers[node].operation.replaced.is_none() {
                 self.violation(format!("SAF10: {node} writes /sync without the lock"));
             }
             if matches!(expect, Expect::Any) {
@@ -79,7 +80,8 @@ impl Inner {
 
     /// An agent drops a slot. No history lasts as long as `member_slots_ttl`, so whoever may lead keeps those of all others that stream.
     pub(crate) fn check_slot_dropped(&mut self, node: Name, slot: &str) {
-        let is_needed = slot != node && !self.servers.get(slot).is_some_and(|server| server.restores);
+        let restores = self.servers.get(slot).is_some_and(|server| server.restores);
+        let is_needed = slot != node && !restores && !self.checker.parked.contains(slot);
         // That key is where the cluster remembers absent members.
         let exemption = Exemption::KeyTampered.when(self.checker.tampered.contains(&StoreKey::Status));
         if !self.checker.never_lead.contains(node) && is_needed {

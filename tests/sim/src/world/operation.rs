@@ -46,6 +46,9 @@ impl Inner {
         let coordinator = crate::name_of(&operation.coordinator).expect("the coordinator is a member");
         self.trace.note(self.now, "store", &operation.to_string());
         self.transition(Transition::Operation(operation.phase), coordinator);
+        if operation.phase == Phase::Committed {
+            self.checker.parked = self.servers.keys().copied().filter(|name| record["cutover"]["fates"][name] != "installed").collect();
+        }
         match (operation.phase, &operation.request) {
             (Phase::Committed, Request::Restore { .. }) => self.discard_rows_missing_on(coordinator),
             (Phase::Committed, _) => self.checker.upgraded_row = self.checker.leaders_rows.last().copied(),
@@ -75,6 +78,7 @@ impl Inner {
             self.violation(format!("SAF26: {node} starts on the new version without row {}", last.row));
         }
         self.checker.stopped_leader.take_if(|leader| *leader == node);
+        self.checker.parked.remove(node);
     }
 
     /// An agent begins a planned stop.

@@ -3,6 +3,7 @@
 mod availability;
 mod cases;
 mod found;
+mod planned_stops;
 mod script;
 mod seeds;
 mod sites;

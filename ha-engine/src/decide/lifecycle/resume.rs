@@ -1,0 +1,150 @@
+//! A primary that stopped cleanly under an unbroken lease starts as a primary. A start in recovery would empty its unlogged tables.
+
+use dcs_core::model::{Role, ServerState};
+
+use crate::decide::cycle::{Cycle, Outcome};
+use crate::decide::election::{history, inherited, rollback};
+use crate::decide::fencing::watchdog;
+use crate::decide::journal::Rule;
+use crate::decide::state::action::{Answer, Ask, Task};
+use crate::decide::state::memory::RewindState;
+use crate::decide::{peers, sync};
+use crate::types::observation::DataDir;
+use crate::types::server::ControlData;
+
+/// An upper bound for the length of a shutdown checkpoint record, with a page header.
+const CHECKPOINT_RECORD: u64 = 200;
+
+/// Returns a status line if the server starts as the primary. In any doubt it starts in recovery, and is promoted after the usual checks.
+pub(super) fn decide(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
+    // Maintenance mode starts no server that an operator may have stopped.
+    let was_held = std::mem::take(&mut c.state.server.was_held);
+    if c.paused() && !was_held {
+        return Ok(None);
+    }
+    if !c.lock_is_mine() || !is_stopped_primary(c) {
+        return Ok(None);
+    }
+    if !c.renew()? {
+        return Ok(None);
+    }
+    let Answer::ControlData(Some(control)) = c.need(Ask::ControlData)? else {
+        return Ok(None);
+    };
+    if control.cluster_state != "shut down" {
+        return Ok(None);
+    }
+    let has_led_throughout = c.state.lock.is_verified && c.role() == Role::Primary;
+    if !has_led_throughout && !is_last_primary(c, control)? {
+        return Ok(None);
+    }
+    if !sync::prepare_restart(c)? {
+        return Ok(None);
+    }
+    if !c.paused() && !watchdog::is_armed(c)? {
+        return Ok(None);
+    }
+    c.state.lock.is_verified = true;
+    c.state.server.recovering = true;
+    c.state.repair.rewind = RewindState::Initial;
+    let line = c.start(Task::ResumePrimary);
+    Ok(Some(c.noted(Rule::StartPrimary, line)))
+}
+
+fn is_stopped_primary(c: &Cycle<'_>) -> bool {
+    let server = &c.obs.server;
+    if server.state != ServerState::Stopped || c.cfg.standby_cluster.is_some() {
+        return false;
+    }
+    // Single-user recovery also ends with a shutdown checkpoint.
+    if c.state.server.crash_recovery_started.is_some() || server.copied {
+        return false;
+    }
+    let has_primary_data = matches!(server.data_dir, DataDir::Present { recovery_file: false, backup_label: false, half_rewound: false });
+    has_primary_data && matches!(c.role(), Role::Primary | Role::Demoted)
+}
+
+/// Whether the data end where the cluster's history does. A lock from before this agent's start does not prove that: a store rollback or
+/// a delayed request can return it, and an operator can replace the data meanwhile.
+fn is_last_primary(c: &Cycle<'_>, control: &ControlData) -> Outcome<bool> {
+    let timeline = control.checkpoint_timeline;
+    if timeline != Some(history::published(&c.view)) || history::published_by_another(c).is_some() {
+        return Ok(false);
+    }
+    if control.checkpoint < c.view.status.last_lsn {
+        return Ok(false);
+    }
+    for report in inherited::poll_members(c)? {
+        let Some(status) = peers::status(c, report) else { continue };
+        if !status.in_recovery || status.timeline > timeline {
+            return Ok(false);
+        }
+        let may_share_timeline = status.timeline.is_none() || status.timeline == timeline;
+        if may_share_timeline && status.position.saturating_sub(control.checkpoint) > CHECKPOINT_RECORD {
+            return Ok(false);
+        }
+    }
+    // After the poll, because a response can announce a rollback.
+    Ok(!rollback::is_suspected(c))
+}
+
+#[cfg(test)]
+mod tests {
+    use dcs_core::model::{Lsn, SyncRecord, Timeline};
+
+    use super::*;
+    use crate::decide::tests::{Situation, standby_answer};
+    use crate::settings::SyncMode;
+
+    /// A restarted agent finds its lock, and a server that has shut down at position 1000.
+    fn restarted() -> Situation {
+        let mut situation = Situation::stopped(Role::Demoted).led_by("a").control_state("shut down").peer("b", standby_answer(1120));
+        situation.obs.server.state = ServerState::Stopped;
+        situation.obs.server.data_dir = DataDir::Present { recovery_file: false, backup_label: false, half_rewound: false };
+        situation.state.lock.is_verified = false;
+        let control = situation.control.as_mut().unwrap();
+        control.checkpoint = Lsn(1000);
+        control.checkpoint_timeline = Some(Timeline(1));
+        situation
+    }
+
+    fn changed(change: fn(&mut Situation)) -> Situation {
+        let mut situation = restarted();
+        change(&mut situation);
+        situation
+    }
+
+    #[test]
+    fn only_the_last_primary_resumes_after_an_agent_restart() {
+        assert_eq!(restarted().decide().task, Some(Task::ResumePrimary));
+        for (doubt, mut situation) in [
+            ("a crash", restarted().control_state("in production")),
+            ("another leader", restarted().led_by("b")),
+            ("maintenance mode", restarted().paused()),
+            ("a later timeline", restarted().history(&[(1, 500)])),
+            ("a standby with more WAL", restarted().peer("b", standby_answer(2000))),
+            ("data from a backup", changed(|it| it.view.status.last_lsn = Lsn(1001))),
+            ("single-user recovery", changed(|it| it.state.server.crash_recovery_started = Some(it.now))),
+            ("a store rollback", changed(|it| it.view.members[1].record.tags.0.extend([("store_rollback".to_owned(), true.into())]))),
+            ("a lost lock", changed(|it| it.renewal = Ok(dcs_core::Renewal::Lost))),
+        ] {
+            assert_ne!(situation.decide().task, Some(Task::ResumePrimary), "{doubt}");
+        }
+    }
+
+    #[test]
+    fn a_resumed_primary_waits_for_the_listed_standbys() {
+        for (mode, leader, quorum, names) in
+            [(SyncMode::On, "a", 0, Some("2 (b,c)")), (SyncMode::Quorum, "a", 1, Some("ANY 1 (b,c)")), (SyncMode::On, "d", 0, None)]
+        {
+            let mut situation = restarted();
+            situation.cfg.synchronous_mode = mode;
+            situation.view.sync.record = SyncRecord { leader: Some(leader.into()), standbys: vec!["b".into(), "c".into()], quorum };
+            assert_eq!(situation.decide().task == Some(Task::ResumePrimary), names.is_some());
+            if let Some(names) = names {
+                assert!(situation.asked.iter().any(|ask| matches!(ask, Ask::WriteSync(..))));
+                assert!(situation.asked.contains(&Ask::PresetSynchronousNames(names.to_owned())), "{:?}", situation.asked);
+            }
+        }
+    }
+}

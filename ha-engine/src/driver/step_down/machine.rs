@@ -1,0 +1,228 @@
+//! The order of a step-down. Pure.
+//!
+//! ```text
+//!   Preparing ─► Draining ─► Stopping ─► AwaitingSuccessor ─► Exiting ─► Released
+//!       └───────────┴► Refused   └► Failed                       └► HoldingLock ─► Released
+//! ```
+//!
+//! A cause skips the states that it does not need. Every command that gives up a guard carries the [`Fenced`] proof.
+
+use dcs_core::model::Lsn;
+
+use super::policy::{Lock, Policy, Preparation, Then};
+use crate::driver::fenced::Fenced;
+use crate::types::server::{ShutdownPosition, StartOutcome};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum StepDown {
+    Preparing,
+    Draining,
+    /// There is a proof once the sessions have ended, and an `end` once the shutdown checkpoint is written.
+    Stopping {
+        proof: Option<Fenced>,
+        end: Option<ShutdownPosition>,
+    },
+    AwaitingSuccessor {
+        proof: Fenced,
+        end: Option<ShutdownPosition>,
+        has_exited: bool,
+    },
+    /// The fate of the lock is decided, and the postmaster is still there.
+    Exiting(Fate),
+    /// The server has stopped, and the node still has whatever lease it had.
+    HoldingLock {
+        proof: Fenced,
+    },
+    /// The server has stopped, and the node has no lease.
+    Released,
+    /// The server was not stopped.
+    Refused,
+    /// The server could not be stopped. Unless its sessions have ended, it keeps the lock and all guards.
+    Failed,
+    Restarted(StartOutcome),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Fate {
+    Kept,
+    Released,
+    Lost,
+}
+
+impl StepDown {
+    pub(crate) fn has_stopped(self) -> bool {
+        matches!(self, Self::HoldingLock { .. } | Self::Released)
+    }
+
+    /// Whether the executor has nothing left to wait for.
+    pub(super) fn is_settled(self) -> bool {
+        self.has_stopped() || matches!(self, Self::Refused | Self::Failed | Self::Restarted(_))
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Event {
+    Requested,
+    SuccessorReady,
+    NoSuccessor,
+    Drained,
+    Cancelled,
+    SessionsEnded(Fenced),
+    Checkpointed(Fenced, ShutdownPosition),
+    /// With the end of the WAL, if a primary has shut down cleanly.
+    Exited(Fenced, Option<ShutdownPosition>),
+    StopFailed,
+    Restarted(StartOutcome),
+    /// Another member may lead now.
+    LockLost,
+    /// A renewal has failed, and the lease is still valid.
+    StoreUnreachable,
+    /// This node should release the lock without waiting any longer.
+    Yield(Option<Lsn>),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Command {
+    /// Results in [`Event::SuccessorReady`] or [`Event::NoSuccessor`], while the server still runs.
+    CheckSuccessor,
+    Drain,
+    Stop,
+    /// Makes the shutdown in progress immediate.
+    Abort,
+    /// Results in the same events, for a successor that has the WAL up to this end.
+    FindSuccessor(Option<ShutdownPosition>),
+    Demote,
+    DisarmWatchdog(Fenced),
+    Lease(LeaseCommand),
+}
+
+/// Only the loop executes these, so that they cannot race with a renewal. Both disarm the fence.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LeaseCommand {
+    /// With the position for `/status`.
+    Release(Fenced, Option<Lsn>),
+    Drop(Fenced),
+}
+
+type Transition = (StepDown, Vec<Command>);
+
+pub(super) fn next(state: StepDown, policy: &Policy, event: Event) -> Transition {
+    match (state, event) {
+        (StepDown::Preparing | StepDown::Draining, _) => before_stop(state, policy, event),
+        (StepDown::HoldingLock { proof }, _) => holding(proof, event),
+        (StepDown::Released | StepDown::Refused | StepDown::Failed | StepDown::Restarted(_), _) => (state, Vec::new()),
+        (_, Event::StopFailed) => (StepDown::Failed, Vec::new()),
+        (_, Event::Restarted(outcome)) => (StepDown::Restarted(outcome), Vec::new()),
+        (StepDown::Stopping { proof, end }, _) => stopping(proof, end, policy, event),
+        (StepDown::AwaitingSuccessor { proof, end, has_exited }, _) => awaiting_successor(proof, end, has_exited, policy, event),
+        (StepDown::Exiting(fate), Event::Exited(proof, _)) => exited(fate, proof, policy),
+        (StepDown::Exiting(Fate::Kept), Event::LockLost) => (StepDown::Exiting(Fate::Lost), Vec::new()),
+        (StepDown::Exiting(_), _) => (state, Vec::new()),
+    }
+}
+
+/// The server stops only if the next step can follow at once.
+fn before_stop(state: StepDown, policy: &Policy, event: Event) -> Transition {
+    let stop = (StepDown::Stopping { proof: None, end: None }, vec![Command::Stop]);
+    let drain = (StepDown::Draining, vec![Command::Drain]);
+    match (state, event) {
+        (StepDown::Preparing, Event::Requested) => match policy.preparation {
+            Preparation::Nothing => stop,
+            Preparation::Drain => drain,
+            Preparation::CheckAndDrain => (state, vec![Command::CheckSuccessor]),
+        },
+        (StepDown::Preparing, Event::SuccessorReady) => drain,
+        (StepDown::Draining, Event::Drained) => stop,
+        (_, Event::NoSuccessor | Event::Cancelled | Event::LockLost) => (StepDown::Refused, Vec::new()),
+        _ => (state, Vec::new()),
+    }
+}
+
+fn stopping(proof: Option<Fenced>, end: Option<ShutdownPosition>, policy: &Policy, event: Event) -> Transition {
+    match (event, proof) {
+        (Event::SessionsEnded(proof), _) => (StepDown::Stopping { proof: Some(proof), end }, disarm_watchdog(proof, policy)),
+        // The archiver and other standbys may keep the postmaster alive long after a successor has everything.
+        (Event::Checkpointed(proof, end), _) => match policy.lock {
+            Lock::HandOver | Lock::Offer | Lock::Release => find_successor(proof, Some(end), false, policy),
+            Lock::Forget | Lock::Keep => (StepDown::Stopping { proof: Some(proof), end: Some(end) }, Vec::new()),
+        },
+        (Event::Exited(proof, end), _) => match policy.lock {
+            Lock::HandOver if end.is_some() => find_successor(proof, end, true, policy),
+            // `primary_stop_timeout` applies only in the synchronous modes, whose elections keep every acknowledged commit.
+            Lock::HandOver if policy.timeout.is_some() => find_successor(proof, None, true, policy),
+            // Without a shutdown checkpoint the end of the WAL is unknown, so no successor can prove that it has all of it.
+            Lock::HandOver | Lock::Offer | Lock::Keep => exited(Fate::Kept, proof, policy),
+            Lock::Release => release_after_exit(proof, end, policy),
+            Lock::Forget => exited(Fate::Lost, proof, policy),
+        },
+        (Event::LockLost, _) => (StepDown::Exiting(Fate::Lost), vec![Command::Abort]),
+        (Event::Yield(_), Some(proof)) if policy.lock == Lock::Release => release_to_successor(proof, end, false, policy),
+        _ => (StepDown::Stopping { proof, end }, Vec::new()),
+    }
+}
+
+fn awaiting_successor(proof: Fenced, end: Option<ShutdownPosition>, has_exited: bool, policy: &Policy, event: Event) -> Transition {
+    match event {
+        Event::SuccessorReady => release_to_successor(proof, end, has_exited, policy),
+        Event::Yield(_) if policy.lock == Lock::Release => release_to_successor(proof, end, has_exited, policy),
+        Event::Exited(..) if policy.lock == Lock::Release => release_after_exit(proof, end, policy),
+        Event::Exited(..) => (StepDown::AwaitingSuccessor { proof, end, has_exited: true }, Vec::new()),
+        Event::NoSuccessor if has_exited => exited(Fate::Kept, proof, policy),
+        Event::LockLost if has_exited => exited(Fate::Lost, proof, policy),
+        // The checkpoint is on disk. The postmaster may only be waiting for a stalled standby or the archiver.
+        Event::NoSuccessor => (StepDown::Exiting(Fate::Kept), vec![Command::Abort]),
+        Event::LockLost => (StepDown::Exiting(Fate::Lost), vec![Command::Abort]),
+        _ => (StepDown::AwaitingSuccessor { proof, end, has_exited }, Vec::new()),
+    }
+}
+
+/// A stopped server needs no policy.
+pub(super) fn holding(proof: Fenced, event: Event) -> Transition {
+    let disarm = Command::DisarmWatchdog(proof);
+    match event {
+        Event::Yield(position) => (StepDown::Released, vec![Command::Lease(LeaseCommand::Release(proof, position)), disarm]),
+        Event::LockLost => (StepDown::Released, vec![Command::Lease(LeaseCommand::Drop(proof)), disarm]),
+        // The primary may still resume. Without renewals, the watchdog would reset the host before the lease ends.
+        Event::StoreUnreachable => (StepDown::HoldingLock { proof }, vec![disarm]),
+        _ => (StepDown::HoldingLock { proof }, Vec::new()),
+    }
+}
+
+fn find_successor(proof: Fenced, end: Option<ShutdownPosition>, has_exited: bool, policy: &Policy) -> Transition {
+    let mut commands = disarm_watchdog(proof, policy);
+    commands.push(Command::FindSuccessor(end));
+    (StepDown::AwaitingSuccessor { proof, end, has_exited }, commands)
+}
+
+fn release_to_successor(proof: Fenced, end: Option<ShutdownPosition>, has_exited: bool, policy: &Policy) -> Transition {
+    let state = if has_exited { StepDown::Released } else { StepDown::Exiting(Fate::Released) };
+    (state, vec![Command::Demote, release(proof, end, policy)])
+}
+
+fn release_after_exit(proof: Fenced, end: Option<ShutdownPosition>, policy: &Policy) -> Transition {
+    let (state, mut commands) = exited(Fate::Released, proof, policy);
+    commands.push(release(proof, end, policy));
+    (state, commands)
+}
+
+fn release(proof: Fenced, end: Option<ShutdownPosition>, policy: &Policy) -> Command {
+    // A standby leader continues on the same timeline, after the checkpoint.
+    let position = end.map(|end| if policy.lock == Lock::Offer { end.checkpoint } else { end.final_lsn });
+    Command::Lease(LeaseCommand::Release(proof, position))
+}
+
+fn exited(fate: Fate, proof: Fenced, policy: &Policy) -> Transition {
+    let mut commands = disarm_watchdog(proof, policy);
+    if policy.then == Then::Standby {
+        commands.push(Command::Demote);
+    }
+    if fate == Fate::Lost {
+        commands.push(Command::Lease(LeaseCommand::Drop(proof)));
+    }
+    let state = if fate == Fate::Kept { StepDown::HoldingLock { proof } } else { StepDown::Released };
+    (state, commands)
+}
+
+fn disarm_watchdog(proof: Fenced, policy: &Policy) -> Vec<Command> {
+    if policy.then == Then::Resumes { Vec::new() } else { vec![Command::DisarmWatchdog(proof)] }
+}

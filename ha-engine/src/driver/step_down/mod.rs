@@ -1,0 +1,104 @@
+//! The one way to stop a primary. A standby takes it too for a restart, an exit or a cluster operation.
+//!
+//! The [`policy`] table says how the server stops for each cause, and the pure [`machine`] orders the stop, the watchdog, the fence and the
+//! lock. The [`executor`] carries out its commands, and passes those for the lease to the loop, which executes them in [`lease`].
+//!
+//! The fence, the lease guard and the dead man's switch stop a primary by themselves, because they must work without the loop.
+
+mod executor;
+mod lease;
+mod machine;
+mod policy;
+mod successor;
+#[cfg(test)]
+mod tests;
+mod wal_senders;
+
+use std::sync::Arc;
+
+use dcs_core::model::{ClusterView, FailoverRequest, MemberName, Timeline};
+use dcs_core::{Clock, Dcs};
+use tokio::sync::{oneshot, watch};
+
+pub(crate) use self::executor::Progress;
+use self::machine::LeaseCommand;
+pub(crate) use self::machine::{Event, StepDown};
+pub(crate) use self::policy::Cause;
+use super::Engine;
+use super::watchdog::Keeper;
+use crate::cancel::Cancel;
+use crate::ports::{Peers, Postgres};
+use crate::routers::{Drained, Routers};
+use crate::settings::EffectiveSettings;
+use crate::types::server::StopHook;
+
+/// One step-down.
+#[derive(Debug)]
+pub(crate) struct Order {
+    pub(crate) cause: Cause,
+    pub(crate) holds_lock: bool,
+    /// Applies to a fast shutdown.
+    pub(crate) hook: StopHook,
+    /// Restricts the successors.
+    pub(crate) request: FailoverRequest,
+    /// Ends the preparation and the wait for a successor, but no shutdown that has begun.
+    pub(crate) cancel: Cancel,
+}
+
+impl From<Cause> for Order {
+    fn from(cause: Cause) -> Self {
+        Self { cause, holds_lock: true, hook: StopHook::Run, request: FailoverRequest::default(), cancel: Cancel::never() }
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Outcome {
+    pub(crate) state: StepDown,
+    /// Whether a primary has written its shutdown checkpoint.
+    pub(crate) is_clean: bool,
+    /// Why no successor could take over.
+    pub(crate) obstacle: Option<String>,
+    /// The routers hold their clients until this is dropped and a primary accepts writes.
+    held: Option<Drained>,
+}
+
+/// What the executor needs from the loop.
+#[derive(Debug)]
+pub(crate) enum Request {
+    Lease(LeaseCommand, oneshot::Sender<()>),
+    /// A line for the journal.
+    Note(String),
+}
+
+/// Runs step-downs, in the loop or in another task.
+#[derive(Clone, Debug)]
+pub(crate) struct Executor {
+    me: MemberName,
+    dcs: Arc<dyn Dcs>,
+    postgres: Arc<dyn Postgres>,
+    peers: Arc<dyn Peers>,
+    clock: Arc<dyn Clock>,
+    watchdog: Keeper,
+    routers: Routers,
+    settings: Arc<EffectiveSettings>,
+    last_view: watch::Receiver<Option<Arc<ClusterView>>>,
+    /// See [`Engine::timeline_as_primary`].
+    timeline: Option<Timeline>,
+}
+
+impl Engine {
+    pub(super) fn executor(&self) -> Executor {
+        Executor {
+            me: self.me.clone(),
+            dcs: Arc::clone(&self.dcs),
+            postgres: Arc::clone(&self.postgres),
+            peers: Arc::clone(&self.peers),
+            clock: Arc::clone(&self.clock),
+            watchdog: self.guards.watchdog.clone(),
+            routers: self.routers.clone(),
+            settings: Arc::clone(&self.settings),
+            last_view: self.published.last_view.subscribe(),
+            timeline: self.timeline_as_primary(),
+        }
+    }
+}

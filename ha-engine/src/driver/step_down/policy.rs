@@ -1,0 +1,151 @@
+//! How the server stops for each cause.
+
+use std::time::Duration;
+
+use crate::settings::GlobalConfig;
+
+/// Why the server stops.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Cause {
+    Switchover,
+    /// A manual failover, or the switchover of a standby leader.
+    Failover,
+    /// With the time limit of the start.
+    Restart(Duration),
+    /// The agent exits.
+    Shutdown,
+    /// The cluster becomes a standby cluster.
+    StandbyCluster,
+    /// The same with WAL archiving. The remote cluster may depend on the archive alone, so the archiver must finish.
+    ArchivedStandbyCluster,
+    /// An upgrade or a restore. It holds the routers' clients itself, because that outlasts the stop.
+    Operation,
+    LostStore,
+    /// A starting agent finds a primary, and cannot reach the store.
+    Abandoned,
+    LostLock,
+    /// The lock holder must not lead, or takes too long to start.
+    Unfit,
+    Hang,
+    /// The caller needs the sessions gone, and decides about the lock afterwards.
+    Interrupt,
+    /// The shutdown of a restart hangs. That restart continues.
+    InterruptRestart,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Preparation {
+    Nothing,
+    /// The routers drain and hold their clients.
+    Drain,
+    /// Before that, a successor must be able to take over at once.
+    CheckAndDrain,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Mode {
+    /// A checkpoint, then a fast shutdown.
+    Graceful,
+    Fast,
+    Immediate,
+    /// Does not wait for processes that are stuck in the kernel.
+    Kill,
+}
+
+/// When the shutdown escalates.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Limit {
+    Never,
+    /// `primary_stop_timeout`, where it applies.
+    StopTimeout,
+    /// The same, or else so many seconds.
+    StopTimeoutOr(u64),
+    RetryTimeout,
+    Seconds(u64),
+}
+
+/// Which WAL senders are terminated if they hold up the shutdown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Senders {
+    NoSenders,
+    /// A physical one may feed the cluster that takes over.
+    Logical,
+    NonMembers,
+}
+
+/// What becomes of the leader lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Lock {
+    /// It goes only to a successor that has all WAL, and the leader waits for one.
+    HandOver,
+    /// It goes to such a successor if there is one by the end of the shutdown.
+    Offer,
+    /// It is released for such a successor, and at the end of the shutdown in any case.
+    Release,
+    /// It is gone or cannot be released, so the node only drops its lease.
+    Forget,
+    Keep,
+}
+
+/// What the stopped server becomes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Then {
+    Standby,
+    /// It keeps its role, and may resume as the primary while the lease is unbroken.
+    MayResume,
+    /// It is expected to resume, so the watchdog stays armed. Some devices cannot be disarmed.
+    Resumes,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Policy {
+    pub(super) preparation: Preparation,
+    pub(super) mode: Mode,
+    pub(super) timeout: Option<Duration>,
+    pub(super) senders: Senders,
+    pub(super) lock: Lock,
+    pub(super) then: Then,
+}
+
+impl Policy {
+    pub(super) fn of(cause: Cause, cfg: &GlobalConfig) -> Self {
+        use self::Limit::*;
+        use self::Lock::*;
+        use self::Mode::*;
+        use self::Preparation::*;
+        use self::Senders::*;
+        use self::Then::*;
+
+        #[rustfmt::skip]
+        let (preparation, mode, limit, senders, lock, then) = match cause {
+            Cause::Switchover             => (CheckAndDrain, Graceful,  StopTimeout,       NonMembers, HandOver, MayResume),
+            Cause::Failover               => (CheckAndDrain, Graceful,  StopTimeout,       NonMembers, Release,  Standby),
+            Cause::Restart(_)             => (Drain,         Graceful,  Never,             NonMembers, Keep,     Resumes),
+            Cause::Shutdown               => (Nothing,       Fast,      StopTimeout,       NonMembers, Release,  MayResume),
+            Cause::StandbyCluster         => (Drain,         Fast,      StopTimeout,       Logical,    Offer,    Standby),
+            Cause::ArchivedStandbyCluster => (Drain,         Fast,      Never,             Logical,    Keep,     Standby),
+            Cause::Operation              => (Nothing,       Fast,      StopTimeoutOr(90), NonMembers, Keep,     Resumes),
+            Cause::LostStore              => (Nothing,       Fast,      StopTimeout,       NoSenders,  Forget,   Standby),
+            Cause::Abandoned              => (Nothing,       Fast,      Seconds(10),       NoSenders,  Keep,     Standby),
+            Cause::LostLock               => (Nothing,       Immediate, RetryTimeout,      NoSenders,  Forget,   Standby),
+            Cause::Unfit                  => (Nothing,       Immediate, RetryTimeout,      NoSenders,  Release,  Standby),
+            Cause::Hang                   => (Nothing,       Kill,      Seconds(3),        NoSenders,  Release,  Standby),
+            Cause::Interrupt              => (Nothing,       Immediate, RetryTimeout,      NoSenders,  Keep,     MayResume),
+            Cause::InterruptRestart       => (Nothing,       Immediate, RetryTimeout,      NoSenders,  Keep,     Resumes),
+        };
+        let timeout = match limit {
+            Never => None,
+            StopTimeout => cfg.stop_timeout(),
+            StopTimeoutOr(seconds) => cfg.stop_timeout().or(Some(Duration::from_secs(seconds))),
+            RetryTimeout => Some(cfg.retry_timeout),
+            Seconds(seconds) => Some(Duration::from_secs(seconds)),
+        };
+        Self { preparation, mode, timeout, senders, lock, then }
+    }
+
+    /// The policy of a node that has no lock to give away.
+    pub(super) fn without_lock(self) -> Self {
+        let lock = if self.lock == Lock::Keep { Lock::Keep } else { Lock::Forget };
+        Self { preparation: Preparation::Nothing, lock, ..self }
+    }
+}

@@ -1,0 +1,127 @@
+use std::time::Duration;
+
+use dcs_core::model::{ClusterView, Lsn};
+use serde_json::json;
+
+use super::machine::{Command, Event, LeaseCommand, StepDown, next};
+use super::policy::{Cause, Lock, Policy, Senders};
+use super::wal_senders::may_end;
+use crate::driver::fenced::Fenced;
+use crate::settings::GlobalConfig;
+use crate::types::server::{ShutdownPosition, StopEvent, WalSender};
+
+const END: ShutdownPosition = ShutdownPosition { checkpoint: Lsn(900), checkpoint_end: Lsn(1000), final_lsn: Lsn(800) };
+
+const CAUSES: [Cause; 14] = [
+    Cause::Switchover,
+    Cause::Failover,
+    Cause::Restart(Duration::ZERO),
+    Cause::Shutdown,
+    Cause::StandbyCluster,
+    Cause::ArchivedStandbyCluster,
+    Cause::Operation,
+    Cause::LostStore,
+    Cause::Abandoned,
+    Cause::LostLock,
+    Cause::Unfit,
+    Cause::Hang,
+    Cause::Interrupt,
+    Cause::InterruptRestart,
+];
+
+fn proof() -> Fenced {
+    Fenced::by_event(StopEvent::BackendsGone)
+}
+
+fn policy(cause: Cause, is_synchronous: bool) -> Policy {
+    let document = json!({"synchronous_mode": is_synchronous, "primary_stop_timeout": 8});
+    Policy::of(cause, &GlobalConfig::from_document(document.as_object().unwrap()).unwrap().0)
+}
+
+/// The state and all commands after `events`, which follow a successful preparation.
+fn after(policy: &Policy, events: &[Event]) -> (StepDown, Vec<Command>) {
+    let mut state = StepDown::Preparing;
+    let mut all = Vec::new();
+    for event in [Event::Requested, Event::SuccessorReady, Event::Drained].iter().chain(events) {
+        let (next_state, commands) = next(state, policy, *event);
+        state = next_state;
+        all.extend(commands);
+    }
+    (state, all)
+}
+
+fn is_release(command: &Command) -> bool {
+    matches!(command, Command::Lease(LeaseCommand::Release(..)))
+}
+
+/// Tries every sequence of four events for every cause.
+///
+/// Must hold: SAF2, X19
+#[test]
+fn no_event_order_gives_up_a_guard_early() {
+    let proofs =
+        [Event::SessionsEnded(proof()), Event::Checkpointed(proof(), END), Event::Exited(proof(), Some(END)), Event::Exited(proof(), None)];
+    let others =
+        [Event::SuccessorReady, Event::NoSuccessor, Event::StopFailed, Event::LockLost, Event::StoreUnreachable, Event::Yield(None)];
+    let alphabet = [&proofs[..], &others].concat();
+    for cause in CAUSES {
+        let policy = policy(cause, true);
+        for number in 0..alphabet.len().pow(4) {
+            let events = [0, 1, 2, 3].map(|digit| alphabet[number / alphabet.len().pow(digit) % alphabet.len()]);
+            let (state, commands) = after(&policy, &events);
+            let lease_commands = commands.iter().filter(|command| matches!(command, Command::Lease(_))).count();
+            assert!(lease_commands <= 1 && (state != StepDown::Released || lease_commands == 1), "{cause:?} {events:?}");
+            if events[0] == Event::StopFailed || !events.iter().any(|event| proofs.contains(event)) {
+                assert!(matches!(commands.last(), Some(Command::Stop | Command::Abort)) && lease_commands == 0, "{cause:?} {events:?}");
+            }
+            if commands.iter().any(is_release) {
+                let is_wanted =
+                    policy.lock == Lock::Release || events.contains(&Event::SuccessorReady) || events.contains(&Event::Yield(None));
+                assert!(is_wanted && events[0] != Event::LockLost, "{cause:?} {events:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_refused_or_cancelled_handover_stops_nothing() {
+    let policy = policy(Cause::Switchover, false);
+    assert_eq!(next(StepDown::Preparing, &policy, Event::NoSuccessor), (StepDown::Refused, Vec::new()));
+    assert_eq!(next(StepDown::Draining, &policy, Event::Cancelled), (StepDown::Refused, Vec::new()));
+}
+
+#[test]
+fn only_a_synchronous_switchover_completes_after_a_kill() {
+    let holding = StepDown::HoldingLock { proof: proof() };
+    for (is_synchronous, search, expected) in
+        [(true, Event::SuccessorReady, StepDown::Released), (true, Event::NoSuccessor, holding), (false, Event::SuccessorReady, holding)]
+    {
+        assert_eq!(after(&policy(Cause::Switchover, is_synchronous), &[Event::Exited(proof(), None), search]).0, expected);
+    }
+}
+
+#[test]
+fn a_failed_renewal_in_a_hold_disarms_only_the_watchdog() {
+    let policy = policy(Cause::Operation, false);
+    let (state, commands) = after(&policy, &[Event::SessionsEnded(proof()), Event::Exited(proof(), Some(END))]);
+    assert_eq!(commands, [Command::Stop]);
+    assert_eq!(next(state, &policy, Event::StoreUnreachable), (state, vec![Command::DisarmWatchdog(proof())]));
+}
+
+#[test]
+fn a_member_keeps_its_wal_sender() {
+    let mut view = ClusterView { members: vec![crate::decide::tests::member("b")], ..ClusterView::default() };
+    view.status.retain_slots = vec!["node_c".to_owned()];
+    for (cause, name, is_logical, is_ended) in [
+        (Cause::Switchover, "B", false, false),
+        (Cause::Switchover, "node-c", false, false),
+        (Cause::Switchover, "b", true, true),
+        (Cause::Switchover, "pg_receivewal", false, true),
+        (Cause::StandbyCluster, "remote", false, false),
+        (Cause::StandbyCluster, "debezium", true, true),
+    ] {
+        let sender = WalSender { application_name: name.to_owned(), is_logical, ..WalSender::default() };
+        assert_eq!(may_end(&sender, policy(cause, false).senders, Some(&view)), is_ended, "{cause:?} {name}");
+    }
+    assert!(!may_end(&WalSender::default(), Senders::NonMembers, None), "without a view, it may be a member");
+}

@@ -1,0 +1,77 @@
+//! Upgrades, restores and other planned stops of the primary.
+
+use std::time::Duration;
+
+use ha_engine::decide::journal::Rule;
+use ha_engine::operation::Phase::*;
+use simulation::Event::*;
+use simulation::Transition::*;
+use simulation::What::*;
+use simulation::{MODES, Mode, Outcome};
+
+use crate::script::{A, B, Script};
+
+#[track_caller]
+fn assert_no_promotion(outcome: &Outcome) {
+    assert!(outcome.promotions.is_empty(), "{}", outcome.history.join("\n"));
+}
+
+/// Must hold: SAF25, SAF26, SAF27
+#[test]
+fn the_primary_resumes_after_an_agent_restart_in_an_upgrade() {
+    for mode in MODES {
+        for (phase, end) in [(Converting, RolledBack), (Committed, Done)] {
+            let script = Script::new(mode).at(1, 0, Upgrade).on(1, Operation(phase), 2, AgentDies(A));
+            assert_no_promotion(&script.shows(&[Began(AgentDies(A)), Did("a", Operation(end))]));
+        }
+    }
+}
+
+/// The outage is longer than `retry_timeout` and shorter than the lease.
+///
+/// Must hold: SAF27
+#[test]
+fn a_failed_store_read_in_the_hold_keeps_the_primary() {
+    let script = Script::new(Mode::On).with(|scenario| scenario.timing = [40, 5, 3]);
+    let script = script.at(1, 0, Upgrade).on(1, Operation(Converting), 12, CutFromStore(A));
+    assert_no_promotion(&script.shows(&[Ended(CutFromStore(A)), StartedAsPrimary("a")]));
+}
+
+/// Must hold: SAF25, SAF26
+#[test]
+fn a_standby_takes_over_an_upgrade_without_losing_a_row() {
+    for (phase, end) in [(Installing, RolledBack), (Committed, Done)] {
+        let script = Script::new(Mode::Async).at(1, 0, Upgrade).on(1, Operation(phase), 90, MachineDies(A));
+        let outcome = script.shows(&[Did("a", Operation(end)), Ended(MachineDies(A))]);
+        assert!(outcome.lost.is_empty() && outcome.promotions.len() == 1, "{}", outcome.history.join("\n"));
+    }
+}
+
+#[test]
+fn a_restore_clones_the_standbys() {
+    assert_no_promotion(&Script::new(Mode::Strict).at(1, 60, Restore).shows(&[Did("a", Operation(Committed)), Cloned("b")]));
+}
+
+/// Must hold: SAF27
+#[test]
+fn the_primary_resumes_after_an_agent_restart_in_a_restart() {
+    for mode in MODES {
+        let script = Script::new(mode).at(1, 0, Restart(A)).on(1, StopBegun, 4, AgentDies(A));
+        assert_no_promotion(&script.shows(&[Ended(AgentDies(A)), StartedAsPrimary("a")]));
+    }
+}
+
+#[test]
+fn a_handover_after_failsafe_mode_causes_no_outage() {
+    for (second, request, result) in
+        [(18, SwitchoverTo(B), Noted("a", Rule::RequestImpossible)), (46, SwitchoverTo(B), Commits("b")), (18, Failover(B), Commits("b"))]
+    {
+        let script = Script::new(Mode::Async).with(|scenario| {
+            scenario.setup.failsafe = true;
+            scenario.timing = [40, 5, 3];
+        });
+        let outcome = script.at(1, 15, StoreRefuses).at(second, 60, request).shows(&[Did("a", FailsafeRequest), result]);
+        let longest_gap = outcome.acknowledged.windows(2).map(|pair| pair[1] - pair[0]).max();
+        assert!(longest_gap < Some(Duration::from_secs(5)), "{request:?} at {second}: {longest_gap:?}");
+    }
+}
