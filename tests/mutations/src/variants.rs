@@ -186,7 +186,11 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Safety,
         rule: "X2",
         fault: "WAL positions on different timelines are compared directly",
-        changes: &[change("decide/election/facts.rs", "rank(self).cmp(&rank(other))", "self.position.cmp(&other.position)")],
+        changes: &[change(
+            "decide/election/rank.rs",
+            "let reported = «reported_rank(node)»",
+            "Rank { position: node.position, ..Rank::default() }",
+        )],
     },
     Variant {
         name: "misleading-position",
@@ -225,7 +229,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Safety,
         rule: "election",
         fault: "a node wins although others have more WAL",
-        changes: &[change("decide/election/elect.rs", "self.is_rival(other) && other.compare(node).is_gt()", "false")],
+        changes: &[change("decide/election/elect.rs", "self.is_rival(other) && self.rank(other) > self.rank(node)", "false")],
     },
     Variant {
         name: "votes-are-not-counted",

@@ -179,7 +179,7 @@ impl<'a> Election<'a> {
     }
 
     fn is_primary_or_ahead(&self, node: &Node, other: &Node) -> bool {
-        other.has(Reason::Primary) || other.compare(node).is_gt()
+        other.has(Reason::Primary) || self.may_have_more_wal(other, node)
     }
 
     /// A fork waits one `ttl` for a leader that has given up the lock but is still a member, as when its agent restarts.
@@ -216,7 +216,7 @@ impl<'a> Election<'a> {
         if self.bar(other).is_some() {
             return false;
         }
-        self.is_appointed(other) || other.compare(node).is_ge()
+        self.is_appointed(other) || self.rank(other) >= self.rank(node)
     }
 
     /// The leader of a switchover takes the lock back only if no other member takes it.
@@ -225,7 +225,7 @@ impl<'a> Election<'a> {
             return false;
         }
         // In a standby cluster the successor gets its WAL from the remote cluster.
-        let loses_nothing = other.compare(node).is_ge() || self.cfg.standby_cluster.is_some();
+        let loses_nothing = self.rank(other) >= self.rank(node) || self.cfg.standby_cluster.is_some();
         loses_nothing && self.elect(other) == Verdict::Take
     }
 
@@ -240,7 +240,7 @@ impl<'a> Election<'a> {
     }
 
     fn is_rival_with_more_wal(&self, node: &Node, other: &Node) -> bool {
-        self.is_rival(other) && other.compare(node).is_gt()
+        self.is_rival(other) && self.rank(other) > self.rank(node)
     }
 
     fn wins_tie_by_site(&self, node: &Node, other: &Node) -> bool {
@@ -262,7 +262,7 @@ impl<'a> Election<'a> {
         if has_led || other.priority <= 0 {
             return false;
         }
-        self.is_rival(other) && other.compare(node).is_ge()
+        self.is_rival(other) && self.rank(other) >= self.rank(node)
     }
 
     fn is_rival(&self, node: &Node) -> bool {
@@ -289,7 +289,7 @@ impl<'a> Election<'a> {
     }
 
     fn would_defer_wrongly(&self, node: &Node, other: &Node) -> bool {
-        if !other.objections.is_empty() || other.compare(node).is_le() {
+        if !other.objections.is_empty() || self.rank(other) <= self.rank(node) {
             return false;
         }
         if !self.is_listed(other) || self.is_outside_failsafe(other) {

@@ -1,7 +1,5 @@
 //! The facts of one election.
 
-use std::cmp::Ordering;
-
 use dcs_core::model::{ClusterView, FailoverRequest, Lsn, MemberName, SystemId, Timeline};
 
 use super::history::published;
@@ -49,18 +47,6 @@ impl Node {
             History::Forked(fork) => fork.at,
             History::Unknown => Some(self.position),
         }
-    }
-
-    /// Ranks by history first and by position second. Greater is further ahead.
-    pub(crate) fn compare(&self, other: &Self) -> Ordering {
-        let has_timelines = self.timeline.is_some() && other.timeline.is_some();
-        let rank = |node: &Self| match node.history {
-            History::Forked(fork) => (None, fork.at, false, node.timeline, node.position),
-            _ if !has_timelines => (None, Some(node.position), true, None, node.position),
-            History::Shared { upto } => (None, Some(upto), true, node.timeline, node.position),
-            History::Unknown => (node.timeline, None, true, None, node.position),
-        };
-        rank(self).cmp(&rank(other))
     }
 }
 

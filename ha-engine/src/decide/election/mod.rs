@@ -1,7 +1,7 @@
 //! Leader election: who may take the lock, and which timeline the winner starts.
 //!
-//! `elect` gives the verdict on a node, from its `eligibility` and its `votes`. `race` gathers the facts for a free lock, `successors`
-//! those for a handover, and [`forecast`](super::forecast) those for `quoratectl check`.
+//! `elect` gives the verdict on a node, from its `eligibility`, `rank` and `votes`. `race` gathers the facts for a free lock,
+//! `successors` those for a handover, and [`forecast`](super::forecast) those for `quoratectl check`.
 
 pub(super) mod backoff;
 pub(super) mod elect;
@@ -13,6 +13,7 @@ pub(super) mod inherited;
 pub(super) mod lineage;
 mod policy;
 pub(super) mod race;
+mod rank;
 pub(super) mod report;
 pub(crate) mod rollback;
 pub(super) mod stray;

@@ -289,6 +289,7 @@ pub(crate) fn member_with_more_wal(c: &mut Cycle<'_>) -> Outcome<Option<MemberNa
     let others = targets(c, &election, &me).into_iter();
     // A member without a key is usually the failed leader, which must not delay the promotion much.
     let (registered, absent): (Vec<_>, Vec<_>) = others.partition(|target| view.member(&target.name).is_some());
+    election.nodes.push(me.clone());
     election.add(c.poll(&registered)?.iter().chain(c.reports(Ask::PollWithin(absent, BRIEFLY))?));
     Ok(election.rival_ahead_of(&me).map(|rival| rival.name.clone()))
 }

@@ -30,7 +30,7 @@ pub(super) fn verdict(c: &mut Cycle<'_>, election: &Election<'_>, me: &Node, ver
         }
         if election.votes_for(other, me) {
             c.info(format!("Got quorum vote from {}", other.name));
-        } else if election.wrote_sync(other) && other.compare(me).is_gt() {
+        } else if election.wrote_sync(other) && election.rank(other) > election.rank(me) {
             c.info("Ignoring the former leader being ahead of us");
         }
         c.asked.push(entry(other, relation(election, other, me)));
@@ -100,7 +100,7 @@ pub(super) fn limitation(why: Reason) -> String {
 }
 
 fn relation(election: &Election<'_>, other: &Node, me: &Node) -> String {
-    String::from(match (election.bar(other), other.compare(me)) {
+    String::from(match (election.bar(other), election.rank(other).cmp(&election.rank(me))) {
         (Some(Reason::Unreachable), _) => "did not answer",
         (Some(why), _) => return limitation(why),
         _ if election.steps_down(other) => "was asked to step down",

@@ -41,7 +41,7 @@ impl Election<'_> {
         if abstains || voter.position.is_zero() {
             return false;
         }
-        self.is_comparable(voter, node) && voter.compare(node).is_le()
+        self.is_comparable(voter, node) && !self.may_have_more_wal(voter, node)
     }
 
     fn is_comparable(&self, voter: &Node, node: &Node) -> bool {

@@ -16,6 +16,7 @@ const NAMES: [&str; 4] = ["a", "b", "c", "d"];
 fn random_report(rng: &mut fastrand::Rng, name: &str) -> PeerReport {
     let PeerAnswer::Status(mut status) = on_timeline(standby_answer(rng.u64(0..5) * 100), rng.u32(1..4)) else { unreachable!() };
     status.tags.0.insert("failover_priority".to_owned(), json!(rng.u8(1..3)));
+    status.timeline.take_if(|_| rng.u8(..5) == 0);
     let fork = (rng.u8(..4) == 0).then(|| Fork { at: rng.bool().then(|| Lsn(rng.u64(1..4) * 100)), is_manual: rng.bool() });
     let barred = [Reason::NoFailover, Reason::ServerFailed, Reason::PromotionFailed].get(rng.usize(..16)).copied();
     let answer = if rng.u8(..8) == 0 { PeerAnswer::Unreachable } else { PeerAnswer::Status(status) };
@@ -55,6 +56,38 @@ fn no_node_defers_to_a_barred_node_or_in_a_circle() {
         steps > 0
     });
     assert!(deferrals > 1000);
+}
+
+#[test]
+fn ranks_are_a_total_order_without_a_timeline_too() {
+    let without_timeline = for_each_node(|election, node| {
+        // In a total order, a node outranks everything that a lower node outranks.
+        let below = |node: &Node| election.nodes.iter().filter(|other| election.rank(other) < election.rank(node)).count();
+        let lacks_timeline = node.timeline.is_none() && !node.is_forked();
+        for other in &election.nodes {
+            assert_eq!(election.rank(node).cmp(&election.rank(other)), below(node).cmp(&below(other)));
+            if lacks_timeline && other.counted() > node.counted() {
+                assert!(election.rank(other) > election.rank(node) && !election.votes_for(other, node), "{:#?}", election.nodes);
+            }
+            assert!(!(lacks_timeline && node.counted() > other.counted() && election.votes_for(node, other)));
+        }
+        lacks_timeline
+    });
+    assert!(without_timeline > 1000);
+}
+
+/// `a` is on the current timeline, `b` has a long tail on the previous one, and `c` lies between them without a timeline.
+#[test]
+fn three_standbys_elect_one_although_a_timeline_is_missing() {
+    let Situation { view, cfg, .. } = Situation::replica().history(&[(1, 200)]);
+    let PeerAnswer::Status(mut status) = standby_answer(400) else { unreachable!() };
+    status.timeline = None;
+    let answers =
+        [("a", on_timeline(standby_answer(300), 2)), ("b", on_timeline(standby_answer(500), 1)), ("c", PeerAnswer::Status(status))];
+    let mut election = Election::new(&view, &cfg, "batman");
+    election.add(&answers.map(|(name, answer)| PeerReport::new(name.into(), answer, None)));
+    let takes: Vec<bool> = election.nodes.iter().map(|node| election.elect(node) == Verdict::Take).collect();
+    assert_eq!(takes, [false, false, true]);
 }
 
 /// Must hold: SAF6

@@ -1,0 +1,70 @@
+//! Orders the nodes of an election by their WAL. Each node has one rank, so no nodes can defer to each other in a circle.
+
+use dcs_core::model::{Lsn, Timeline};
+
+use super::facts::{Election, Node};
+use super::history::published;
+use super::lineage::History;
+
+/// Greater is further ahead. The fields are compared in order.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Rank {
+    /// A timeline that the store does not show may have the commits of a later leader.
+    unpublished_timeline: Option<Timeline>,
+    /// See [`Node::counted`].
+    counted: Option<Lsn>,
+    /// A fork loses to a standby that has as much of the leader's WAL.
+    is_shared: bool,
+    timeline: Option<Timeline>,
+    position: Lsn,
+}
+
+impl Election<'_> {
+    pub(crate) fn rank(&self, node: &Node) -> Rank {
+        let reported = reported_rank(node);
+        if !lacks_timeline(node) {
+            return reported;
+        }
+        let unpublished_timeline = self.assumed_timeline(node);
+        Rank { unpublished_timeline, timeline: unpublished_timeline.or(Some(published(self.view))), ..reported }
+    }
+
+    /// A node without a timeline counts as being on the newest one on which it outranks no node with more WAL. `None` stands for the
+    /// published timeline.
+    fn assumed_timeline(&self, node: &Node) -> Option<Timeline> {
+        if node.position.is_zero() {
+            return None;
+        }
+        let known: Vec<Rank> = self.nodes.iter().filter(|other| !lacks_timeline(other)).map(reported_rank).collect();
+        let mut assumed = known.iter().max()?.unpublished_timeline;
+        for other in known {
+            if other.counted > node.counted() {
+                assumed = assumed.min(other.unpublished_timeline);
+            }
+        }
+        assumed
+    }
+
+    /// Whether `other` may have commits that `node` lacks. An assumed timeline is no evidence against that.
+    pub(super) fn may_have_more_wal(&self, other: &Node, node: &Node) -> bool {
+        if lacks_timeline(other) || lacks_timeline(node) {
+            return other.counted() > node.counted();
+        }
+        self.rank(other) > self.rank(node)
+    }
+}
+
+/// A fork ranks by its branch point, and needs no timeline.
+fn lacks_timeline(node: &Node) -> bool {
+    node.timeline.is_none() && !node.is_forked()
+}
+
+fn reported_rank(node: &Node) -> Rank {
+    Rank {
+        unpublished_timeline: if node.history == History::Unknown { node.timeline } else { None },
+        counted: node.counted(),
+        is_shared: !node.is_forked(),
+        timeline: node.timeline,
+        position: node.position,
+    }
+}
