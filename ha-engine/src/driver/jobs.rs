@@ -152,9 +152,9 @@ impl Engine {
             cause: None,
             confirmation: None,
         });
-        // The handle is dropped: the task signals its end through `done` and an event. A panic signals it by dropping the sender.
+        // The handle is dropped: the task signals its end through `done` and an event.
         drop(tokio::spawn(async move {
-            let result = tools.run(task).await;
+            let result = tools.run_to_end(task).await;
             // Queue the result before signalling the end, so that no other task starts in between.
             tools.tell(TaskEvent::Ended(result)).await;
             done.send_replace(true);
@@ -199,7 +199,7 @@ impl Engine {
                         break true;
                     }
                 }
-                // A closed channel means that the task has panicked.
+                // A closed channel means that the runtime has dropped the task.
                 _ = ended.wait_for(|ended| *ended) => break true,
                 // A second shutdown request ends the wait.
                 Some(command) = self.mailbox.recv(), if patient => {

@@ -1,9 +1,11 @@
 //! The bodies of the background tasks.
 
+use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
 use dcs_core::Deadline;
 use dcs_core::model::{Role, ServerState, Timeline};
+use futures::FutureExt as _;
 use tokio::sync::oneshot;
 
 use super::{TaskEvent, TaskResult, Tools};
@@ -33,7 +35,22 @@ const SLOW_PRE_PROMOTE: Duration = Duration::from_secs(1);
 const SLOW_ELECTION: Duration = Duration::from_secs(4);
 
 impl Tools {
-    pub(super) async fn run(&self, task: Task) -> TaskResult {
+    /// A task that panics fails like any other. In a host that unwinds, the engine would otherwise wait for it forever.
+    pub(super) async fn run_to_end(&self, task: Task) -> TaskResult {
+        let failure = failure_of(&task);
+        if let Ok(result) = AssertUnwindSafe(self.run(task)).catch_unwind().await {
+            return result;
+        }
+        self.succeeded(Err(OperationFailed("the task panicked".to_owned()))).await;
+        // Only the task would have left its transitional state. The next observation corrects this one if the server runs.
+        let state = self.postgres.local().state;
+        if state != ServerState::Running && !state.is_starting() {
+            self.postgres.set_state(ServerState::Stopped);
+        }
+        failure
+    }
+
+    async fn run(&self, task: Task) -> TaskResult {
         match task {
             Task::Bootstrap => {
                 TaskResult::Bootstrap(self.succeeded(self.postgres.bootstrap(&self.how_to_bootstrap(), &self.cancel).await).await)
@@ -274,5 +291,23 @@ impl Tools {
             }
         }
         outcome
+    }
+}
+
+fn failure_of(task: &Task) -> TaskResult {
+    match task {
+        Task::Bootstrap => TaskResult::Bootstrap(false),
+        Task::BootstrapStandbyLeader { .. } => TaskResult::StandbyBootstrap(false),
+        Task::PostBootstrap => TaskResult::PostBootstrap(false),
+        Task::Clone { .. } | Task::Reinitialize { .. } => TaskResult::Clone(false),
+        Task::StartPrimaryAfterFailure { .. } | Task::ResumePrimary | Task::Follow { .. } | Task::Restart { .. } => {
+            TaskResult::Start(StartOutcome::Failed)
+        }
+        Task::CrashRecovery => TaskResult::CrashRecovery(false),
+        // A failed rewind may remove the data directory.
+        Task::Rewind { .. } => TaskResult::Rewind(RewindOutcome::NotYet("it did not finish".to_owned())),
+        Task::Promote { .. } => TaskResult::Promote(PromoteOutcome::Failed),
+        Task::Demote { .. } | Task::DemoteCluster { .. } => TaskResult::Demote(false),
+        Task::CopyLogicalSlots { .. } => TaskResult::CopySlots(Vec::new()),
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use dcs_core::Deadline;
-use dcs_core::model::Role;
+use dcs_core::model::{Role, ServerState};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
@@ -152,7 +152,11 @@ impl Run {
                 StopEvent::BackendsGone => Event::SessionsEnded(Fenced::by_event(stage)),
                 StopEvent::ShutDown(end) => Event::Checkpointed(Fenced::by_event(stage), end),
             },
-            Some(ended) = self.stop.join_next() => ended.unwrap_or(Event::StopFailed),
+            Some(ended) = self.stop.join_next() => ended.unwrap_or_else(|error| {
+                tracing::error!("the task that stops PostgreSQL ended unexpectedly: {error}");
+                self.executor.postgres.set_state(ServerState::StopFailed);
+                Event::StopFailed
+            }),
             Some(found) = self.searches.next() => self.search_ended(found),
         }
     }

@@ -382,6 +382,7 @@ impl Postgres for FakePostgres {
                 tokio::time::sleep(time).await;
                 true
             }
+            PrePromote::Panics => panic!("a bug in the host's port"),
             PrePromote::Fails => false,
             PrePromote::Hangs => {
                 cancel.cancelled().await;

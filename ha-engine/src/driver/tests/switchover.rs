@@ -8,6 +8,7 @@ use serde_json::json;
 
 use super::stops::{ask_for_switchover, owner, watched};
 use super::synchronous::{cluster_in, configure, view};
+use super::world::PrePromote;
 use super::{Cluster, Node, is_leader};
 use crate::decide::journal::Rule;
 
@@ -136,4 +137,15 @@ async fn the_old_primary_yields_briefly_to_the_promotion_unless_commits_may_need
         let took = cluster.until(SECOND * 2, "a follows b", || cluster.world.server("a").following.as_deref() == Some("b")).await;
         assert_eq!(took >= SECOND * 2 / 5, yields, "{mode}, strict {strict}: {took:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_task_that_panics_fails_and_frees_the_engine() {
+    let cluster = Cluster::new();
+    let [a, b, _c] = cluster.of_three().await;
+    cluster.world.change("b", |server| server.pre_promote = PrePromote::Panics);
+    ask_for_switchover(&a, Some("b")).await;
+    let has_failed = || b.handle.snapshot().journal.entries().any(|entry| entry.record.what == "promote: failed: the task panicked");
+    cluster.until(SECOND * 5, "the promotion fails", has_failed).await;
+    cluster.until(SECOND * 20, "another member leads", || cluster.world.writable().len() == 1 && !is_leader(&b)).await;
 }

@@ -128,6 +128,7 @@ pub(super) enum PrePromote {
     Takes(Duration),
     Fails,
     Hangs,
+    Panics,
 }
 
 /// All servers, by the name of their member.
