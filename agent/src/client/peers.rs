@@ -235,7 +235,7 @@ async fn read(response: &mut reqwest::Response) -> Result<Vec<u8>, String> {
 pub(crate) fn read_report(name: MemberName, document: &Value) -> PeerReport {
     PeerReport::new(name, read_answer(document), Standing::from_json(&document["quorate"]["standing"]))
         .with_replayed(document["xlog"]["replayed_location"].as_u64().map(Lsn))
-.with_failsafe(document["failsafe_mode_is_active"] == true)
+        .with_failsafe(document["failsafe_mode_is_active"] == true)
 }
 
 fn read_answer(document: &Value) -> PeerAnswer {

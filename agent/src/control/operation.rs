@@ -25,6 +25,16 @@ const PROGRESS_REQUEST: Duration = Duration::from_secs(10);
 const FASTEST_PROGRESS: Duration = Duration::from_secs(1);
 const SLOWEST_PROGRESS: Duration = Duration::from_secs(30);
 
+const EMPTIED: &str = "the unlogged tables were emptied, because the primary crashed or lost the leader lock; load them again";
+
+/// The cluster once it is back in service.
+#[derive(Default)]
+struct Aftermath {
+    /// The members whose agents are gone.
+    absent: Vec<String>,
+    has_emptied_unlogged_tables: bool,
+}
+
 /// Receives the operation at each change of its phase.
 pub(crate) type Observer<'a> = &'a mut (dyn FnMut(&Operation) + Send);
 
@@ -78,9 +88,12 @@ impl Session<'_> {
 
     /// Starts or resumes the operation, and returns it once it is prepared.
     pub(crate) async fn prepare_operation(self, request: &Request, observer: Observer<'_>) -> Result<Operation, Error> {
+        let mut earlier_loss = None;
         if let Some(last) = self.operation().await?.1.filter(|last| last.phase == Phase::RolledBack && !last.acknowledged) {
             // The operator has not seen its final result. `start` refuses members that are not back.
-            let _ = self.await_members(&last, || Wait::new(RECOVERY)).await;
+            if self.await_members(&last, || Wait::new(RECOVERY)).await.is_ok_and(|after| after.has_emptied_unlogged_tables) {
+                earlier_loss = Some(format!("the earlier {} was rolled back, and {EMPTIED}", last.request));
+            }
             if let Some(damage) = self.acknowledge_rollback(&last).await? {
                 return Err(Error::new(ErrorKind::Failed, format!("the earlier {} was rolled back, but {damage}", last.request)));
             }
@@ -89,7 +102,9 @@ impl Session<'_> {
         if operation.phase == Phase::Preparing {
             observer(&operation);
         }
-        self.watch(operation, Phase::Ready, observer).await
+        let mut operation = self.watch(operation, Phase::Ready, observer).await?;
+        operation.assessment.notes.extend(earlier_loss);
+        Ok(operation)
     }
 
     /// Confirms `operation`, and returns it once every member whose agent runs is back in service.
@@ -103,9 +118,12 @@ impl Session<'_> {
         }
         let operation = self.watch(operation, Phase::Done, observer).await?;
         let unfinished = |error: Error| Error { message: format!("the {} has succeeded, but {error}", operation.request), ..error };
-        let absent = self.await_members(&operation, || self.wait()).await.map_err(unfinished)?;
+        let Aftermath { absent, has_emptied_unlogged_tables } = self.await_members(&operation, || self.wait()).await.map_err(unfinished)?;
         let mut operation: Operation = self.ask("confirm", json!({"id": operation.id})).await.unwrap_or(operation);
         operation.assessment.notes.extend(absent.iter().map(|name| format!("the agent of {name} is down; it catches up when it starts")));
+        if has_emptied_unlogged_tables {
+            operation.assessment.notes.push(EMPTIED.to_owned());
+        }
         Ok(operation)
     }
 
@@ -151,9 +169,11 @@ impl Session<'_> {
     /// Fails with what is still amiss after the rollback. The running agents have verified their old data by then.
     async fn await_rollback(self, operation: &Operation) -> Result<(), Error> {
         let members = self.await_members(operation, || Wait::new(RECOVERY)).await;
+        let members =
+            members.and_then(|after| if after.has_emptied_unlogged_tables { Err(Error::new(ErrorKind::Failed, EMPTIED)) } else { Ok(()) });
         match (self.acknowledge_rollback(operation).await?, members) {
-            (None, members) => members.map(drop),
-            (Some(damage), Ok(_)) => Err(Error::new(ErrorKind::Failed, damage)),
+            (None, members) => members,
+            (Some(damage), Ok(())) => Err(Error::new(ErrorKind::Failed, damage)),
             (Some(damage), Err(error)) => Err(Error { message: format!("{damage}; and {}", error.message), ..error }),
         }
     }
@@ -173,8 +193,8 @@ impl Session<'_> {
         Ok((!problems.is_empty()).then(|| problems.join("; and ")))
     }
 
-    /// Returns the members whose agents are gone. A clone has no time limit.
-    async fn await_members(self, operation: &Operation, new_wait: impl Fn() -> Wait) -> Result<Vec<String>, Error> {
+    /// A clone has no time limit.
+    async fn await_members(self, operation: &Operation, new_wait: impl Fn() -> Wait) -> Result<Aftermath, Error> {
         let mut wait = new_wait();
         loop {
             let reason = match self.operation().await {
@@ -183,10 +203,14 @@ impl Session<'_> {
                         wait = new_wait();
                     }
                     let absent = current.members().filter(|(name, _)| view.member(&(*name).into()).is_none());
-                    let Some(reason) = unsettled(&view, &current) else { return Ok(absent.map(|(name, _)| name.to_owned()).collect()) };
-                    reason
+                    let absent = absent.map(|(name, _)| name.to_owned()).collect();
+                    match (unsettled(&view, &current), current.has_emptied_unlogged_tables(&view)) {
+                        (Some(reason), _) => reason,
+                        (None, None) => "the primary has not published its timeline".to_owned(),
+                        (None, Some(has_emptied_unlogged_tables)) => return Ok(Aftermath { absent, has_emptied_unlogged_tables }),
+                    }
                 }
-                Ok(_) => return Ok(Vec::new()),
+                Ok(_) => return Ok(Aftermath::default()),
                 Err(error) => error.message,
             };
             wait.again(reason).await?;

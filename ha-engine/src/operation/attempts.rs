@@ -115,8 +115,10 @@ impl Operator {
             self.disk.prepare_conversion(operation.id, to, work).await?;
         }
         until_cancelled(work.cancel, self.engine.postgres.flush_buffers(None)).await?;
+        let has_unlogged_tables = until_cancelled(work.cancel, self.disk.has_unlogged_tables()).await?;
+        let timeline = self.engine.postgres.control_data(self.deadline()).await?.checkpoint_timeline.filter(|_| has_unlogged_tables);
         self.check_again(operation).await?;
-        self.advance(operation, Phase::Stopping, work, |_| ()).await
+        self.advance(operation, Phase::Stopping, work, |operation| operation.unlogged_timeline = timeline.map(|timeline| timeline.0)).await
     }
 
     async fn check_again(&self, operation: &Operation) -> Result<()> {
@@ -212,6 +214,9 @@ impl Operator {
             let cloned = stored.standbys().filter(|(name, progress)| stored.links(name) && **progress != Progress::Linked);
             let notes: Vec<_> = cloned.map(|(name, progress)| format!("{name} is cloned: {}", plan::why_unfinished(progress))).collect();
             notes.iter().for_each(|note| stored.note(note));
+            // A restore has listed the unlogged tables among its losses.
+            let keeps_unlogged_tables = stored.request.is_upgrade() && stored.unlogged_timeline.is_some();
+            stored.unlogged_timeline = keeps_unlogged_tables.then_some(data.timeline);
             stored.phase = Phase::Committed;
             Ok(())
         };

@@ -63,6 +63,9 @@ pub(super) trait Disk: Send + Sync + fmt::Debug {
     /// Where the operation `id` keeps this node's former data.
     async fn former(&self, id: u64) -> PathBuf;
 
+    /// Whether the running primary has any, or that is unknown.
+    async fn has_unlogged_tables(&self) -> bool;
+
     /// Checks this node, and leaves no file behind. The coordinator gets the names of all `members`. `former_major` is the version that
     /// the cluster would go back to.
     async fn assess(&self, request: &Request, members: Option<&[String]>, former_major: Option<u32>, work: Work<'_>) -> Assessment;

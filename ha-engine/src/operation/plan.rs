@@ -60,6 +60,7 @@ pub(super) fn plan(request: &Request, view: &ClusterView, config: &GlobalConfig,
         members: members.iter().map(|member| (member.name.to_string(), Progress::Pending)).collect(),
         shutdown: None,
         bundle: None,
+        unlogged_timeline: None,
     }
 }
 

@@ -217,6 +217,10 @@ impl Disk for SimulatedDisk {
         Ok(PageFormat::default())
     }
 
+    async fn has_unlogged_tables(&self) -> bool {
+        true
+    }
+
     async fn former(&self, _: u64) -> PathBuf {
         PathBuf::new()
     }

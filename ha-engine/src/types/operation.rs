@@ -5,7 +5,7 @@ pub(crate) mod request;
 use std::collections::BTreeMap;
 use std::fmt;
 
-use dcs_core::model::{ClusterView, OperationKey};
+use dcs_core::model::{ClusterView, OperationKey, Role};
 use serde::{Deserialize, Serialize};
 
 use self::request::{Assessment, Request};
@@ -92,6 +92,9 @@ pub struct Operation {
     /// Where the old primary has stopped.
     pub(crate) shutdown: Option<Identity>,
     pub(crate) bundle: Option<Digest>,
+    /// If unlogged tables are meant to keep their rows: the primary's timeline. Every start in recovery ends with a promotion.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) unlogged_timeline: Option<u32>,
 }
 
 impl Operation {
@@ -113,6 +116,17 @@ impl Operation {
     pub fn when_ended(&self) -> String {
         let (word, ms) = self.ended_ms.map_or(("after", i64::try_from(self.id).unwrap_or_default().saturating_mul(1000)), |ms| ("at", ms));
         format!("{word} {}", jiff::Timestamp::from_millisecond(ms).unwrap_or_default().strftime("%Y-%m-%d %H:%M:%S UTC"))
+    }
+
+    /// Whether unlogged tables have lost rows that the operation should have kept. `None` until the primary has published its timeline.
+    pub fn has_emptied_unlogged_tables(&self, view: &ClusterView) -> Option<bool> {
+        let Some(expected) = self.unlogged_timeline else { return Some(false) };
+        let leader = view.leader_member()?;
+        // Right after a promotion, the key can have the standby's positions and timeline.
+        if leader.record.role() != Some(Role::Primary) || leader.record.replay_lsn.is_some() {
+            return None;
+        }
+        Some(leader.record.timeline?.0 != expected)
     }
 
     pub(crate) fn standbys(&self) -> impl Iterator<Item = (&str, &Progress)> {

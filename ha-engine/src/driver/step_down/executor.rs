@@ -205,7 +205,7 @@ impl Run {
     }
 
     fn begin_stop(&mut self) {
-        if self.policy.senders != Senders::NoSenders {
+        if self.policy.senders != Senders::Spared {
             self.sender_watch.spawn(self.executor.clone().end_blocking_senders(self.policy, self.to_loop.clone()));
         }
         let postgres = Arc::clone(&self.executor.postgres);

@@ -67,7 +67,7 @@ pub(super) enum Limit {
 /// Which WAL senders are terminated if they hold up the shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Senders {
-    NoSenders,
+    Spared,
     /// A physical one may feed the cluster that takes over.
     Logical,
     NonMembers,
@@ -125,13 +125,13 @@ impl Policy {
             Cause::StandbyCluster         => (Drain,         Fast,      StopTimeout,       Logical,    Offer,    Standby),
             Cause::ArchivedStandbyCluster => (Drain,         Fast,      Never,             Logical,    Keep,     Standby),
             Cause::Operation              => (Nothing,       Fast,      StopTimeoutOr(90), NonMembers, Keep,     Resumes),
-            Cause::LostStore              => (Nothing,       Fast,      StopTimeout,       NoSenders,  Forget,   Standby),
-            Cause::Abandoned              => (Nothing,       Fast,      Seconds(10),       NoSenders,  Keep,     Standby),
-            Cause::LostLock               => (Nothing,       Immediate, RetryTimeout,      NoSenders,  Forget,   Standby),
-            Cause::Unfit                  => (Nothing,       Immediate, RetryTimeout,      NoSenders,  Release,  Standby),
-            Cause::Hang                   => (Nothing,       Kill,      Seconds(3),        NoSenders,  Release,  Standby),
-            Cause::Interrupt              => (Nothing,       Immediate, RetryTimeout,      NoSenders,  Keep,     MayResume),
-            Cause::InterruptRestart       => (Nothing,       Immediate, RetryTimeout,      NoSenders,  Keep,     Resumes),
+            Cause::LostStore              => (Nothing,       Fast,      StopTimeout,       Spared,     Forget,   Standby),
+            Cause::Abandoned              => (Nothing,       Fast,      Seconds(10),       Spared,     Keep,     Standby),
+            Cause::LostLock               => (Nothing,       Immediate, RetryTimeout,      Spared,     Forget,   Standby),
+            Cause::Unfit                  => (Nothing,       Immediate, RetryTimeout,      Spared,     Release,  Standby),
+            Cause::Hang                   => (Nothing,       Kill,      Seconds(3),        Spared,     Release,  Standby),
+            Cause::Interrupt              => (Nothing,       Immediate, RetryTimeout,      Spared,     Keep,     MayResume),
+            Cause::InterruptRestart       => (Nothing,       Immediate, RetryTimeout,      Spared,     Keep,     Resumes),
         };
         let timeout = match limit {
             Never => None,

@@ -52,7 +52,7 @@ impl Executor {
 /// A member keeps its sender, because it may be the successor.
 pub(super) fn may_end(sender: &WalSender, senders: Senders, view: Option<&ClusterView>) -> bool {
     match (senders, view) {
-        (Senders::NoSenders, _) => false,
+        (Senders::Spared, _) => false,
         _ if sender.is_logical => true,
         (Senders::Logical, _) | (_, None) => false,
         (Senders::NonMembers, Some(view)) => !serves_member(sender, view),

@@ -10,6 +10,7 @@ use tokio::fs::File;
 use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _, AsyncWriteExt as _};
 
 use super::Node;
+use super::login::Login;
 use crate::cancel::Cancel;
 use crate::operation::disk::{Converted, Data, Disk, Ledger, Work};
 use crate::types::operation::request::{Assessment, RecoveryTarget, Request};
@@ -44,6 +45,11 @@ impl Disk for Node {
 
     async fn page_format(&self, work: Work<'_>) -> Result<PageFormat> {
         Node::page_format(self, work).await
+    }
+
+    async fn has_unlogged_tables(&self) -> bool {
+        const UNLOGGED: &str = "SELECT relname FROM pg_class WHERE relpersistence = 'u' LIMIT 1";
+        !Login::of(&self.postgres).everywhere(UNLOGGED).await.is_ok_and(|found| found.is_empty())
     }
 
     async fn former(&self, id: u64) -> PathBuf {

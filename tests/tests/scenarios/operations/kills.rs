@@ -132,6 +132,40 @@ async fn the_primarys_agent_after_the_commit_of_an_upgrade(store: StoreKind) -> 
     in_upgrades(store, &steps.map(|step| (PrimaryAgent, step))).await
 }
 
+/// The lease outlasts the restart of a killed agent. An agent that is stopped releases its lock.
+#[scenario(extended(etcd))]
+async fn unlogged_tables_survive_or_are_reported(store: StoreKind) -> Result<()> {
+    let Some(builder) = builder(store) else { return Ok(()) };
+    let cluster = start(builder.members(2).unhurried(), super::PLAIN).await?;
+    for (step, is_killed, succeeds) in
+        [("running pg_upgrade", true, false), ("running pg_upgrade", false, false), ("updating the store", true, true)]
+    {
+        let primary = cluster.eventually_settled().await?;
+        eventually_synchronous(&cluster, primary, 1).await?;
+        primary.execute("DROP TABLE IF EXISTS cache; CREATE UNLOGGED TABLE cache AS SELECT 1").await?;
+        let offset = primary.read_log().len();
+        let restart_agent = async {
+            eventually_logs(primary, offset, &format!("cluster operation: {step}")).await?;
+            if is_killed {
+                primary.kill_agent().await?;
+            } else {
+                primary.stop().await?;
+            }
+            primary.start()
+        };
+
+        let (done, ()) = tokio::try_join!(cluster.ctl(&UPGRADE), restart_agent)?;
+
+        let output = format!("{done:?}");
+        let rows = cluster.eventually_settled().await?.ask("SELECT count(*) FROM cache").await?;
+        ensure!(done.success().is_ok() == succeeds && (rows == "1") == is_killed, "{step}: {rows} rows; {output}");
+        ensure!(output.contains("unlogged tables were emptied") != is_killed, "{output}");
+        ensure!(is_killed || !output.contains("unchanged"), "{output}");
+        eventually_tidy(&cluster).await?;
+    }
+    cluster.finish(Loss::None).await
+}
+
 #[scenario(extended(etcd))]
 async fn the_primarys_node_in_an_upgrade(store: StoreKind) -> Result<()> {
     let kills = ["running pg_upgrade", "installing", "updating the store"].map(|step| (PrimaryNode, step));

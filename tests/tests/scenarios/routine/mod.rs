@@ -1,5 +1,6 @@
 //! Ordinary events that resemble an incident cause no crash, no failover and no loss.
 
+mod consumers;
 mod election;
 
 use std::time::Duration;
