@@ -25,15 +25,7 @@ const PROGRESS_REQUEST: Duration = Duration::from_secs(10);
 const FASTEST_PROGRESS: Duration = Duration::from_secs(1);
 const SLOWEST_PROGRESS: Duration = Duration::from_secs(30);
 
-const EMPTIED: &str = "the unlogged tables were emptied, because the primary crashed or lost the leader lock; load them again";
-
-/// The cluster once it is back in service.
-#[derive(Default)]
-struct Aftermath {
-    /// The members whose agents are gone.
-    absent: Vec<String>,
-    has_emptied_unlogged_tables: bool,
-}
+const EMPTIED: &str = "the unlogged tables were emptied, because the primary has started in recovery or was replaced";
 
 /// Receives the operation at each change of its phase.
 pub(crate) type Observer<'a> = &'a mut (dyn FnMut(&Operation) + Send);
@@ -88,23 +80,27 @@ impl Session<'_> {
 
     /// Starts or resumes the operation, and returns it once it is prepared.
     pub(crate) async fn prepare_operation(self, request: &Request, observer: Observer<'_>) -> Result<Operation, Error> {
-        let mut earlier_loss = None;
-        if let Some(last) = self.operation().await?.1.filter(|last| last.phase == Phase::RolledBack && !last.acknowledged) {
-            // The operator has not seen its final result. `start` refuses members that are not back.
-            if self.await_members(&last, || Wait::new(RECOVERY)).await.is_ok_and(|after| after.has_emptied_unlogged_tables) {
-                earlier_loss = Some(format!("the earlier {} was rolled back, and {EMPTIED}", last.request));
-            }
-            if let Some(damage) = self.acknowledge_rollback(&last).await? {
-                return Err(Error::new(ErrorKind::Failed, format!("the earlier {} was rolled back, but {damage}", last.request)));
-            }
-        }
+        let Some(last) = self.operation().await?.1.filter(|last| last.phase == Phase::RolledBack && !last.acknowledged) else {
+            return self.start_operation(request, observer).await;
+        };
+        // The operator has not seen its final result. `start` refuses members that are not back.
+        let _ = self.await_members(&last, || Wait::new(RECOVERY)).await;
+        let loss = self.unlogged_loss(&last).await?.map(|loss| format!("since the earlier {} began, {loss}", last.request));
+        let started = match self.acknowledge_rollback(&last).await? {
+            Some(damage) => Err(Error::new(ErrorKind::Failed, format!("the earlier {} was rolled back, but {damage}", last.request))),
+            None => self.start_operation(request, observer).await,
+        };
+        let mut operation = started.map_err(|error| with_loss(error, loss.as_deref()))?;
+        operation.assessment.notes.extend(loss);
+        Ok(operation)
+    }
+
+    async fn start_operation(self, request: &Request, observer: Observer<'_>) -> Result<Operation, Error> {
         let operation: Operation = self.ask("start", json!(request)).await?;
         if operation.phase == Phase::Preparing {
             observer(&operation);
         }
-        let mut operation = self.watch(operation, Phase::Ready, observer).await?;
-        operation.assessment.notes.extend(earlier_loss);
-        Ok(operation)
+        self.watch(operation, Phase::Ready, observer).await
     }
 
     /// Confirms `operation`, and returns it once every member whose agent runs is back in service.
@@ -118,12 +114,12 @@ impl Session<'_> {
         }
         let operation = self.watch(operation, Phase::Done, observer).await?;
         let unfinished = |error: Error| Error { message: format!("the {} has succeeded, but {error}", operation.request), ..error };
-        let Aftermath { absent, has_emptied_unlogged_tables } = self.await_members(&operation, || self.wait()).await.map_err(unfinished)?;
+        let members = self.await_members(&operation, || self.wait()).await;
+        let loss = self.unlogged_loss(&operation).await.map_err(unfinished)?;
+        let absent = members.map_err(|error| unfinished(with_loss(error, loss)))?;
         let mut operation: Operation = self.ask("confirm", json!({"id": operation.id})).await.unwrap_or(operation);
         operation.assessment.notes.extend(absent.iter().map(|name| format!("the agent of {name} is down; it catches up when it starts")));
-        if has_emptied_unlogged_tables {
-            operation.assessment.notes.push(EMPTIED.to_owned());
-        }
+        operation.assessment.notes.extend(loss.map(str::to_owned));
         Ok(operation)
     }
 
@@ -169,8 +165,11 @@ impl Session<'_> {
     /// Fails with what is still amiss after the rollback. The running agents have verified their old data by then.
     async fn await_rollback(self, operation: &Operation) -> Result<(), Error> {
         let members = self.await_members(operation, || Wait::new(RECOVERY)).await;
-        let members =
-            members.and_then(|after| if after.has_emptied_unlogged_tables { Err(Error::new(ErrorKind::Failed, EMPTIED)) } else { Ok(()) });
+        let members = match (members, self.unlogged_loss(operation).await?) {
+            (Ok(_), None) => Ok(()),
+            (Ok(_), Some(loss)) => Err(Error::new(ErrorKind::Failed, loss)),
+            (Err(error), loss) => Err(with_loss(error, loss)),
+        };
         match (self.acknowledge_rollback(operation).await?, members) {
             (None, members) => members,
             (Some(damage), Ok(())) => Err(Error::new(ErrorKind::Failed, damage)),
@@ -193,8 +192,14 @@ impl Session<'_> {
         Ok((!problems.is_empty()).then(|| problems.join("; and ")))
     }
 
-    /// A clone has no time limit.
-    async fn await_members(self, operation: &Operation, new_wait: impl Fn() -> Wait) -> Result<Aftermath, Error> {
+    /// Call it after [`Session::await_members`], which waits for the primary's timeline.
+    async fn unlogged_loss(self, operation: &Operation) -> Result<Option<&'static str>, Error> {
+        let view = self.cluster.view().await?;
+        Ok((operation.has_emptied_unlogged_tables(&view) == Some(true)).then_some(EMPTIED))
+    }
+
+    /// Returns the members whose agents are gone. A clone has no time limit.
+    async fn await_members(self, operation: &Operation, new_wait: impl Fn() -> Wait) -> Result<Vec<String>, Error> {
         let mut wait = new_wait();
         loop {
             let reason = match self.operation().await {
@@ -203,18 +208,21 @@ impl Session<'_> {
                         wait = new_wait();
                     }
                     let absent = current.members().filter(|(name, _)| view.member(&(*name).into()).is_none());
-                    let absent = absent.map(|(name, _)| name.to_owned()).collect();
-                    match (unsettled(&view, &current), current.has_emptied_unlogged_tables(&view)) {
-                        (Some(reason), _) => reason,
-                        (None, None) => "the primary has not published its timeline".to_owned(),
-                        (None, Some(has_emptied_unlogged_tables)) => return Ok(Aftermath { absent, has_emptied_unlogged_tables }),
-                    }
+                    let Some(reason) = unsettled(&view, &current) else { return Ok(absent.map(|(name, _)| name.to_owned()).collect()) };
+                    reason
                 }
-                Ok(_) => return Ok(Aftermath::default()),
+                Ok(_) => return Ok(Vec::new()),
                 Err(error) => error.message,
             };
             wait.again(reason).await?;
         }
+    }
+}
+
+fn with_loss(error: Error, loss: Option<&str>) -> Error {
+    match loss {
+        Some(loss) => Error { message: format!("{}; and {loss}", error.message), ..error },
+        None => error,
     }
 }
 
@@ -235,6 +243,9 @@ fn unsettled(view: &ClusterView, operation: &Operation) -> Option<String> {
     }
     if !view.members.iter().any(|member| is_primary(member) && member.record.is_running()) {
         return Some("the cluster has no primary".to_owned());
+    }
+    if operation.has_emptied_unlogged_tables(view).is_none() {
+        return Some("the primary has not published its timeline".to_owned());
     }
     let config = config_of(view);
     let may_confirm = |member: &&Member| streams(member) && !member.record.tags.nosync() && !member.record.tags.nofailover();

@@ -29,17 +29,17 @@ impl Election<'_> {
         Rank { unpublished_timeline, timeline: unpublished_timeline.or(Some(published(self.view))), ..reported }
     }
 
-    /// A node without a timeline counts as being on the newest one on which it outranks no node with more WAL. `None` stands for the
-    /// published timeline.
+    /// A node without a timeline counts as being on the newest one on which it outranks no eligible node with more WAL. `None` stands
+    /// for the published timeline.
     fn assumed_timeline(&self, node: &Node) -> Option<Timeline> {
         if node.position.is_zero() {
             return None;
         }
-        let known: Vec<Rank> = self.nodes.iter().filter(|other| !lacks_timeline(other)).map(reported_rank).collect();
-        let mut assumed = known.iter().max()?.unpublished_timeline;
+        let known: Vec<&Node> = self.nodes.iter().filter(|other| !lacks_timeline(other)).collect();
+        let mut assumed = known.iter().copied().map(reported_rank).max()?.unpublished_timeline;
         for other in known {
-            if other.counted > node.counted() {
-                assumed = assumed.min(other.unpublished_timeline);
+            if other.counted() > node.counted() && self.bar(other).is_none() {
+                assumed = assumed.min(reported_rank(other).unpublished_timeline);
             }
         }
         assumed

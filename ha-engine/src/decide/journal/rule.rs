@@ -187,7 +187,7 @@ rules! {
     StartStandby = "start.standby", "R15", Changed;
     /// PostgreSQL is stopped on the lock holder, and the agent starts it read-only first.
     StartReadOnly = "start.read_only", "R11", Changed;
-    /// The primary has crashed, and the agent restarts it as a primary.
+    /// The primary has crashed or was stopped under its lease, and the agent starts it as a primary.
     StartPrimary = "start.primary", "R6 X11", Changed;
     /// PostgreSQL was not stopped cleanly and recovers in single-user mode first.
     CrashRecovery = "start.crash_recovery", "R9 W1", Changed;

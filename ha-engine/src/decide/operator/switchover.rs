@@ -1,4 +1,4 @@
-//! The steps of a switchover, which never loses a commit.
+//! The steps of a switchover. It loses no commit, and if `primary_stop_timeout` ends the shutdown, no synchronous one.
 //!
 //! ```text
 //!   Promises ──► Receive ──► Replay ──► fast shutdown ──► Final ──► release the lock, follow the new leader
@@ -84,6 +84,9 @@ pub(crate) fn next(phase: Phase, successors: &Successors<'_>, progress: &Progres
         Phase::Receive(_) if *waited >= STREAMING && cfg.standby_cluster.is_none() => Step::SwitchSegment,
         Phase::Replay(_) if ready.iter().any(replays) => Step::Proceed,
         Phase::Replay(_) if *waited >= limit => Step::Abort("WAL replay on the candidate is stalled or far behind".to_owned()),
+        Phase::Terminated(_) if successors.election.electorate.is_none() => {
+            Step::Abort("the primary did not shut down cleanly, and no standby is synchronous".to_owned())
+        }
         // A terminated primary may have more WAL than any candidate, so its vote cannot be counted on.
         Phase::Terminated(_) if !unaided.ready(reports, goal).is_empty() => Step::Proceed,
         Phase::Terminated(_) if *waited >= STREAMING * 3 => {
@@ -103,10 +106,14 @@ pub(crate) fn promised_candidate<'a>(successors: &Successors<'_>, reports: &'a [
     reports.iter().find(|report| report.failsafe_is_active && successors.candidates.contains(&report.name)).map(|report| &report.name)
 }
 
+pub(crate) fn has_candidate_responded(successors: &Successors<'_>, reports: &[PeerReport]) -> bool {
+    reports.iter().any(|report| report.status.is_some() && successors.candidates.contains(&report.name))
+}
+
 fn await_promises(successors: &Successors<'_>, progress: &Progress<'_>) -> Step {
     let Election { cfg, request, .. } = &successors.election;
     let Some(name) = promised_candidate(successors, progress.reports) else {
-        let has_responded = progress.reports.iter().any(|report| report.status.is_some() && successors.candidates.contains(&report.name));
+        let has_responded = has_candidate_responded(successors, progress.reports);
         return if has_responded || progress.reports.len() == successors.targets.len() { Step::Proceed } else { Step::Wait };
     };
     // The client of an immediate switchover waits only briefly, and can repeat its request.
@@ -115,7 +122,7 @@ fn await_promises(successors: &Successors<'_>, progress: &Progress<'_>) -> Step 
     if progress.waited < limit {
         return Step::Wait;
     }
-    // A manual failover is never refused.
+    // The operator wants another leader even at the price of an outage.
     if request.leader.is_none() {
         return Step::Proceed;
     }
@@ -189,6 +196,22 @@ mod tests {
             let reports = ["b", "c"].map(|name| PeerReport::new(name.into(), standby_answer(1000), None).with_failsafe(name == promised));
             let progress = Progress { reports: &reports, waited: Duration::from_secs(seconds), replay: None };
             assert_eq!(next(Phase::Promises, &successors, &progress), expected);
+        }
+    }
+
+    #[test]
+    fn a_terminated_primary_hands_over_only_to_a_synchronous_standby() {
+        let mut view = Situation::primary().led_by("a").view;
+        let cfg = global(json!({"synchronous_mode": true}));
+        for (listed, proceeds) in [(Some("b"), true), (Some("c"), false), (None, false)] {
+            view.sync.record =
+                listed.map(|name| SyncRecord { leader: Some("a".into()), standbys: vec![name.into()], quorum: 0 }).unwrap_or_default();
+            let mut election = Election::new(&view, &cfg, "batman");
+            election.request.leader = Some("a".into());
+            let successors = Successors::of(election, &"a".into(), None, None);
+            let reports = [PeerReport::new("b".into(), standby_answer(1000), None)];
+            let progress = Progress { reports: &reports, ..Progress::default() };
+            assert_eq!(next(Phase::Terminated(Lsn(1000)), &successors, &progress) == Step::Proceed, proceeds, "{listed:?}");
         }
     }
 

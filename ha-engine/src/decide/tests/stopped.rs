@@ -259,8 +259,9 @@ fn hard_case_44_r8_a_backup_label_is_left_to_postgresql() {
 }
 
 #[test]
-fn a_stopped_leader_starts_read_only_and_is_promoted_later() {
+fn a_leader_starts_read_only_after_single_user_recovery() {
     let mut situation = Situation::stopped(Role::Demoted).led_by("a").control_state("shut down");
+    situation.state.server.crash_recovery_started = Some(situation.now);
     situation.obs.server.state = ServerState::Stopped;
     let decision = situation.decide();
     assert_eq!(decision.message, "starting as readonly because i had the session lock");

@@ -58,7 +58,8 @@ impl Tools {
 impl Engine {
     /// Reports why a switchover was aborted and clears its request. Returns whether the lock is renewed and the watchdog is armed.
     pub(super) async fn abort_switchover(&mut self, request: &FailoverRequest, reason: &str) -> bool {
-        let what = format!("switchover is not possible: {reason}");
+        let action = if request.leader.is_some() { "switchover" } else { "failover" };
+        let what = format!("{action} is not possible: {reason}");
         tracing::warn!("{what}");
         self.note(Record::new(Rule::RequestImpossible, what).fact("reason", reason));
         let Ok(view) = self.load_view(self.clock.now()).await else { return self.is_paused() };

@@ -38,7 +38,7 @@ impl Search {
     /// Waits until a candidate could take over at once, while the leader still serves.
     pub(super) async fn before_stop(&mut self) -> Result<(), String> {
         if self.view.failsafe.is_some() {
-            self.pass(Phase::Promises, self.node.clock.now()).await?;
+            self.await_promises().await?;
         }
         // A manual failover may lose commits.
         if self.request.leader.is_some() {
@@ -48,11 +48,29 @@ impl Search {
         Ok(())
     }
 
-    async fn probe(&mut self) -> Result<(), String> {
+    async fn reload(&mut self) -> Result<(), String> {
         self.view = Arc::new(self.node.dcs.load(self.budget()).await.map_err(|_| "the store cannot be reached")?);
-        if self.view.failover.as_ref().is_none_or(|key| key.request.is_empty()) {
-            return Err("its request was withdrawn".to_owned());
+        Ok(())
+    }
+
+    async fn await_promises(&mut self) -> Result<(), String> {
+        let began = self.node.clock.now();
+        self.pass(Phase::Promises, began).await?;
+        if self.node.clock.now() < began + PEER {
+            return Ok(());
         }
+        // The decision to step down is outdated after a longer wait.
+        self.reload().await?;
+        if self.view.failover.as_ref().is_none_or(|key| key.request != self.request) {
+            return Err("its request was withdrawn or replaced".to_owned());
+        }
+        let successors = self.successors();
+        let reports = self.node.peers.reports(&successors.targets, Deadline::after(PEER)).await;
+        if switchover::has_candidate_responded(&successors, &reports) { Ok(()) } else { Err("no candidate responds".to_owned()) }
+    }
+
+    async fn probe(&mut self) -> Result<(), String> {
+        self.reload().await?;
         if let Some(site) = self.requested_site()
             && self.successors().candidates.is_empty()
         {

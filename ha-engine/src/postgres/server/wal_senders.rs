@@ -11,7 +11,7 @@ use crate::postgres::{LocalPostgres, blocking};
 use crate::types::server::WalSender;
 
 /// How long the list may delay the shutdown.
-const QUERY: Duration = Duration::from_secs(1);
+const QUERY: Duration = Duration::from_secs(3);
 
 const SENDERS: &str = "SELECT w.pid, a.application_name, pg_catalog.host(a.client_addr), s.slot_name, s.slot_type = 'logical', \
     w.sent_lsn < CASE WHEN pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_last_wal_replay_lsn() \
@@ -28,7 +28,7 @@ impl LocalPostgres {
         }
         match self.heartbeat.query(&self.target(), SENDERS, Deadline::after(QUERY)).await {
             Ok((rows, _)) => self.cached().wal_senders = Some((postmaster.pid(), rows.iter().filter_map(read_sender).collect())),
-            Err(error) => tracing::debug!("could not list the WAL senders: {error}"),
+            Err(error) => tracing::warn!("could not list the WAL senders, so the shutdown waits for all of them: {error}"),
         }
     }
 

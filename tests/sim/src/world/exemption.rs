@@ -32,11 +32,11 @@ exemptions! {
     /// An operator deleted `/sync`. Applies to the rows that were acknowledged before
     SyncKeyDeleted: "SAF7 to SAF9",
     /// A key that the decision needs was deleted, damaged or rolled back. Ends when all members have been registered for 30 s
-    KeyTampered: "SAF21, SAF23, SAF24, LIV11",
+    KeyTampered: "SAF21, SAF23, SAF24, SAF27, LIV11",
     /// Synchronous mode was turned off, or `/sync` names no leader yet
     NotSynchronous: "SAF7 to SAF9",
     /// The store was rolled back within the last 150 s, so its keys say nothing about the cluster
-    StaleStore: "SAF2, SAF5, SAF6, SAF9, SAF15, SAF20, LIV11",
+    StaleStore: "SAF2, SAF5, SAF6, SAF9, SAF15, SAF20, SAF27, LIV11",
     /// Other faults may have hidden a rollback from every agent. Rows count again once the cluster has recovered
     BlindRollback: "lock, SAF7 to SAF9, SAF11, SAF24",
     /// An operator promoted this server. Covers its own writes, and the rows that it lacks if it leads in maintenance mode

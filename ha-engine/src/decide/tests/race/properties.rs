@@ -67,7 +67,8 @@ fn ranks_are_a_total_order_without_a_timeline_too() {
         for other in &election.nodes {
             assert_eq!(election.rank(node).cmp(&election.rank(other)), below(node).cmp(&below(other)));
             if lacks_timeline && other.counted() > node.counted() {
-                assert!(election.rank(other) > election.rank(node) && !election.votes_for(other, node), "{:#?}", election.nodes);
+                let is_outranked = election.rank(other) > election.rank(node) || election.bar(other).is_some();
+                assert!(is_outranked && !election.votes_for(other, node), "{:#?}", election.nodes);
             }
             assert!(!(lacks_timeline && node.counted() > other.counted() && election.votes_for(node, other)));
         }
