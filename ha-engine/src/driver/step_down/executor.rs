@@ -42,9 +42,10 @@ impl Running {
         let outcome = match self.outcome.take() {
             Some(outcome) => outcome,
             None => tokio::select! {
+                // In this order a release reaches the loop before it publishes the demotion, which takes a write to the store.
                 biased;
-                Some(request) = self.requests.recv() => return Progress::Request(request),
                 outcome = &mut self.work => outcome,
+                Some(request) = self.requests.recv() => return Progress::Request(request),
             },
         };
         // A note may have been queued just before the end.
@@ -127,6 +128,9 @@ impl Run {
             let (state, commands) = machine::next(self.outcome.state, &self.policy, event);
             self.outcome.state = state;
             self.published.send_replace(state);
+            if !matches!(state, StepDown::AwaitingSuccessor { .. }) {
+                self.searches.clear();
+            }
             let mut result = None;
             for command in commands {
                 result = self.execute(command).await.or(result);

@@ -13,8 +13,12 @@ use crate::sync::eventually_synchronous;
 
 /// Starts `program` as a replication client of `leader`, and waits until it streams.
 async fn connect(cluster: &Cluster, leader: &Node, name: &str, program: &str, arguments: &[&str]) -> Result<Child> {
-    let login = if program == "pg_receivewal" { "user=replicator password=rep-secret" } else { "" };
-    let source = format!("{} {login} application_name={name}", tests::outside::conninfo(&leader.postgres));
+    let address = leader.postgres.address;
+    let login = match program {
+        "pg_receivewal" => format!("host={} port={} user=replicator password=rep-secret", address.ip(), address.port()),
+        _ => tests::outside::conninfo(&leader.postgres),
+    };
+    let source = format!("{login} application_name={name}");
     let program = leader.program(&postgres::bin_dir()?.join(program)).arguments(["--no-loop", "--dbname", &source]).arguments(arguments);
     let child = program.spawn(&cluster.sandbox().directory().join(format!("{name}.log")))?;
     let state = format!("SELECT state FROM pg_stat_replication WHERE application_name = '{name}'");
