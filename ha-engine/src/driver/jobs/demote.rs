@@ -105,6 +105,11 @@ impl Tools {
         while !self.cancel.is_cancelled() {
             if let Ok(view) = self.dcs.load(self.budget()).await {
                 plan = Follower::of(&self.settings).plan(&view);
+                // The successor has cleared the request and lost the lock again. This node must stand in the next election.
+                let has_request = view.failover.as_ref().is_some_and(|key| !key.request.is_empty());
+                if view.is_unlocked() && !has_request && self.settings.global.standby_cluster.is_none() {
+                    break;
+                }
                 // Without a leader, members of a standby cluster would follow the remote cluster.
                 if plan.upstream.as_ref().is_some_and(|upstream| !upstream.remote || !view.is_unlocked()) {
                     break;

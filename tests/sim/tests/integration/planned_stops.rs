@@ -9,7 +9,7 @@ use simulation::Transition::*;
 use simulation::What::*;
 use simulation::{MODES, Mode, Outcome};
 
-use crate::script::{A, B, Script};
+use crate::script::{A, B, C, Script};
 
 #[track_caller]
 fn assert_no_promotion(outcome: &Outcome) {
@@ -74,4 +74,14 @@ fn a_handover_after_failsafe_mode_causes_no_outage() {
         let longest_gap = outcome.acknowledged.windows(2).map(|pair| pair[1] - pair[0]).max();
         assert!(longest_gap < Some(Duration::from_secs(5)), "{request:?} at {second}: {longest_gap:?}");
     }
+}
+
+/// `c` has missed rows, and returns two seconds after the successor has failed.
+///
+/// Must hold: SAF23
+#[test]
+fn the_former_primary_returns_at_once_if_its_successor_fails() {
+    let script = Script::new(Mode::Async).at(1, 14, AgentEnds(C)).at(11, 0, SwitchoverTo(B));
+    let outcome = script.after(11, LockTaken, 70, 30, NoStart(B)).shows(&[Did("b", LockFreed), Did("a", LockTaken), Ended(AgentEnds(C))]);
+    assert!(outcome.lost.is_empty());
 }

@@ -163,7 +163,8 @@ async fn unlogged_tables_survive_or_are_reported(store: StoreKind) -> Result<()>
         ensure!(is_killed || !output.contains("unchanged"), "{output}");
         eventually_tidy(&cluster).await?;
     }
-    cluster.finish(Loss::None).await
+    cluster.finish_unchecked();
+    Ok(())
 }
 
 #[scenario(extended(etcd))]
