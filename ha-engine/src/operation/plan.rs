@@ -175,6 +175,12 @@ pub(super) fn sync_after(stored: &SyncRecord, coordinator: &str, cutover: &Cutov
     SyncRecord { leader: Some(coordinator.into()), standbys, quorum }
 }
 
+/// The members with the new data keep their slots through an absence.
+pub(super) fn retained_slots(view: &ClusterView, cutover: &Cutover) -> Vec<String> {
+    let installed = cutover.fates.iter().filter(|(_, fate)| **fate == Fate::Installed);
+    installed.map(|(name, _)| slot_name_from_member(name)).filter(|slot| view.status.retain_slots.contains(slot)).collect()
+}
+
 fn kept(record: &Record) -> Option<&str> {
     record.cutover.as_ref()?.fates.iter().find(|(_, fate)| **fate == Fate::Kept).map(|(name, _)| name.as_str())
 }

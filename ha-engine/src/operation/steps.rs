@@ -162,12 +162,14 @@ impl Operator {
             history::rebuild(&lines, &written, view.history.as_ref(), timeline, &operation.coordinator, self.config().max_timelines_history)
         });
         let slots = self.logical_slots_after(loaded).await?;
+        let retain_slots = plan::retained_slots(view, cutover);
+        let status = Status { last_lsn: Lsn(cutover.data.checkpoint), slots, retain_slots };
         // The next writes are unconditional, so they must not follow a stale read.
         ensure!(self.store(loaded).await?, "the record has changed");
         let deadline = self.deadline();
         dcs.initialize(InitializeWrite::Overwrite, &cutover.data.system_id, deadline).await?;
         dcs.set_history(&history, deadline).await?;
-        dcs.write_status(&Status { last_lsn: Lsn(cutover.data.checkpoint), slots, ..Status::default() }, false, deadline).await?;
+        dcs.write_status(&status, false, deadline).await?;
         if !view.sync.is_empty() {
             let sync = plan::sync_after(&view.sync.record, &operation.coordinator, cutover);
             ensure!(dcs.set_sync(&sync, view.sync.revision.as_ref(), deadline).await?.is_applied(), "/sync has changed");

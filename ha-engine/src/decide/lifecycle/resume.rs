@@ -53,7 +53,10 @@ pub(super) fn decide(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
 
 fn is_stopped_primary(c: &Cycle<'_>) -> bool {
     let server = &c.obs.server;
-    if server.state != ServerState::Stopped || c.cfg.standby_cluster.is_some() {
+    // A new agent takes a server that is still shutting down for one that is starting.
+    let was_adopted_in_shutdown = server.state == ServerState::StartFailed && !c.state.server.managed;
+    let has_stopped = server.state == ServerState::Stopped || was_adopted_in_shutdown;
+    if !has_stopped || c.cfg.standby_cluster.is_some() {
         return false;
     }
     // Single-user recovery also ends with a shutdown checkpoint.

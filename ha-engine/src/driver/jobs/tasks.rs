@@ -19,6 +19,7 @@ use crate::types::observation::Monitor;
 use crate::types::server::{
     CloneSource, FollowPlan, OperationFailed, PromoteOutcome, RewindOutcome, StartOutcome, StopOutcome, StopRequest,
 };
+use crate::types::sync_names::PLACEHOLDER;
 
 /// How long a new standby waits for its slot on the upstream before it starts anyway.
 const WAIT_FOR_SLOT: Duration = Duration::from_secs(5);
@@ -171,6 +172,12 @@ impl Tools {
             return StartOutcome::Failed;
         }
         self.leave_sync_duty().await;
+        // In maintenance mode this starts a former primary, whose synchronous standbys a new agent does not know.
+        let global = &self.settings.global;
+        let is_strict = global.synchronous_mode != SyncMode::Off && global.synchronous_mode_strict;
+        if is_strict && self.postgres.local().role == Role::Demoted {
+            self.postgres.preset_synchronous_names(PLACEHOLDER).await;
+        }
         let tools = self.clone();
         let cancel = self.cancel.or_when(move || tools.would_start_without_the_lock());
         let holds_lock = self.postgres.local().role == Role::Primary;

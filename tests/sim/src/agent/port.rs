@@ -214,6 +214,10 @@ impl Postgres for LocalServer {
     }
 
     async fn stop(&self, request: StopRequest, events: Option<mpsc::Sender<StopEvent>>) -> StopOutcome {
+        // A leader that has lost the store gives up its lease.
+        if matches!(request.hook, StopHook::RunUntil(_)) {
+            self.world.lock().checker.stopped_leader.take_if(|leader| *leader == self.me);
+        }
         let id = self.look(|server, _| server.process.as_ref().map(|process| process.id));
         let Some(id) = id else {
             self.change(|server, _, _| server.orphan = None);

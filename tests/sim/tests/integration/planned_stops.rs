@@ -61,6 +61,20 @@ fn the_primary_resumes_after_an_agent_restart_in_a_restart() {
     }
 }
 
+/// Must hold: SAF27
+#[test]
+fn the_primary_resumes_if_its_new_agent_finds_it_stopping() {
+    let script = Script::new(Mode::On).at(0, 70, SlowStop(A)).at(1, 0, Restart(A)).on(1, StopBegun, 2, AgentDies(A));
+    assert_no_promotion(&script.shows(&[Ended(AgentDies(A)), StartedAsPrimary("a")]));
+}
+
+/// Must hold: SAF11
+#[test]
+fn a_primary_that_a_new_agent_restarts_stays_strict() {
+    let script = Script::new(Mode::Strict).at(1, 70, Paused).at(15, 0, StoppedByHand(A)).at(25, 2, AgentDies(A));
+    script.at(30, 30, CutReplication(A)).at(35, 0, Restart(A)).shows(&[Ended(AgentDies(A)), StartedAsPrimary("a")]);
+}
+
 #[test]
 fn a_handover_after_failsafe_mode_causes_no_outage() {
     for (second, request, result) in
