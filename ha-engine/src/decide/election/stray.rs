@@ -11,7 +11,7 @@ use crate::decide::state::action::{Answer, Ask};
 use crate::decide::state::memory::RewindState;
 use crate::decide::state::standing::Fork;
 use crate::decide::sync::electorate::Electorate;
-use crate::types::observation::{Monitor, STREAMING};
+use crate::types::observation::{DataDir, Monitor, STREAMING};
 
 /// The timeline of another member that holds the lock as a primary.
 fn leaders_timeline(c: &Cycle<'_>) -> Option<Timeline> {
@@ -96,6 +96,18 @@ pub(crate) fn note_manual_promotion(c: &mut Cycle<'_>) {
         Monitor::Standby(_) if c.role() == Role::Replica => c.state.timelines.is_follower = true,
         Monitor::Primary(_) if c.state.timelines.is_follower => c.state.timelines.stray.is_manual = true,
         _ => {}
+    }
+}
+
+/// The same for a server that crashed before a cycle saw it as a primary. `cluster_state` is from its control file.
+pub(crate) fn note_crashed_manual_promotion(c: &mut Cycle<'_>, cluster_state: &str) {
+    // A copy has the control file of its source.
+    let is_own_control_file = matches!(c.obs.server.data_dir, DataDir::Present { recovery_file: false, backup_label: false, .. });
+    if !is_own_control_file || c.obs.server.copied {
+        return;
+    }
+    if c.state.timelines.is_follower && cluster_state == "in production" {
+        c.state.timelines.stray.is_manual = true;
     }
 }
 

@@ -7,6 +7,7 @@ use dcs_core::model::{Role, ServerState};
 use super::resume;
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::divergence::{rewind, shared_timeline};
+use crate::decide::election::stray;
 use crate::decide::election::successors::failover_is_possible;
 use crate::decide::fencing::watchdog;
 use crate::decide::journal::{Record, Rule};
@@ -96,6 +97,7 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome {
         return rewind::finish_interrupted(c);
     }
     let state = control.as_ref().map(|control| control.cluster_state.as_str()).unwrap_or_default();
+    stray::note_crashed_manual_promotion(c, state);
     let (recovery_file, backup_label) = match c.obs.server.data_dir {
         DataDir::Present { recovery_file, backup_label, .. } => (recovery_file, backup_label),
         _ => (false, false),

@@ -596,3 +596,18 @@ fn a_crashed_standby_gets_single_user_recovery_only_if_it_does_not_start() {
     situation.state = decision.state;
     assert_eq!(situation.decide().task, Some(Task::CrashRecovery));
 }
+
+#[test]
+fn a_manual_promotion_is_noticed_after_a_crash() {
+    for (state, backup_label, is_follower, is_manual) in [
+        ("in production", false, true, true),
+        ("in production", true, true, false),
+        ("in production", false, false, false),
+        ("in archive recovery", false, true, false),
+    ] {
+        let mut situation = Situation::stopped(Role::Replica).control_state(state);
+        situation.obs.server.data_dir = DataDir::Present { recovery_file: false, backup_label, half_rewound: false };
+        situation.state.timelines.is_follower = is_follower;
+        assert_eq!(situation.decide().state.timelines.stray.is_manual, is_manual, "{state}, {backup_label}, {is_follower}");
+    }
+}

@@ -44,7 +44,12 @@ impl Inner {
         let is_clean = data.control.state == ControlState::ShutDown;
         // The others go by the final position in `/status`.
         let has_told = is_clean && self.json("status").is_some_and(|status| status["optime"] == data.control.checkpoint);
-        let wait = if has_told { self.checker.shortest_ttl.saturating_sub(Duration::from_secs(1)) } else { Duration::ZERO };
+        // A member key that has expired with the lock makes this a failover.
+        let wait = if has_told && self.is_member(former) {
+            self.checker.shortest_ttl.saturating_sub(Duration::from_secs(1))
+        } else {
+            Duration::ZERO
+        };
         self.checker.handover = Some(Handover { former, awaited_until: self.now + wait, has_failed: !is_clean, exemption: None });
     }
 
