@@ -38,8 +38,8 @@ impl LocalPostgres {
         let data_dir = self.data_dir();
         blocking(move || {
             let is_stopping = PidFile::read(&data_dir).is_some_and(|file| file.status.as_deref() == Some("stopping"));
-            // The senders are asked to finish only after the last session.
-            if !is_stopping || !postmaster.client_backends().is_empty() {
+            // The senders are asked to finish only after the last session. A child that only rejects a connection sets no title.
+            if !is_stopping || postmaster.client_backends().iter().any(|title| title.starts_with("postgres: ")) {
                 return Vec::new();
             }
             let alive = postmaster.wal_senders();
