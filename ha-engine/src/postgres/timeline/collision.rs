@@ -30,9 +30,9 @@ struct Place {
 }
 
 impl Place {
-    /// The place of the first record on `timeline`, which begins at `switch`. `None` if its header goes on on the next page, which
-    /// is rare, or if the sizes cannot be.
+    /// The place of the first record on `timeline`, which begins at `switch`. `None` if the sizes are invalid.
     fn of_first_record(timeline: Timeline, switch: Lsn, segment: u64, page: u64) -> Option<Self> {
+        let switch = on_page_of_checksum(switch, page)?;
         let in_segment = switch.0.checked_rem(segment)?;
         let offset = match (in_segment, in_segment.checked_rem(page)?) {
             (0, _) => FIRST_PAGE_HEADER,
@@ -42,8 +42,14 @@ impl Place {
         let number = switch.0 / segment;
         let per_group = (1 << 32) / segment;
         let file = format!("{:08X}{:08X}{:08X}", timeline.0, number.checked_div(per_group)?, number.checked_rem(per_group)?);
-        (page - offset % page >= RECORD_HEADER).then_some(Self { file, offset })
+        Some(Self { file, offset })
     }
+}
+
+/// The position of `record`, or that of the next page if its header continues there.
+fn on_page_of_checksum(record: Lsn, page: u64) -> Option<Lsn> {
+    let left = page - record.0.checked_rem(page)?;
+    if left < RECORD_HEADER { record.0.checked_add(left).map(Lsn) } else { Some(record) }
 }
 
 /// One timeline of a server's history.
@@ -70,7 +76,8 @@ impl Span {
     /// Where a server with `history` has the first record of this timeline. A later timeline that begins in the same segment has a
     /// copy of it, and the original may have been renamed or removed.
     fn place_in(&self, history: &[Self], segment: u64, page: u64) -> Option<Place> {
-        let last = history.iter().rfind(|span| span.begin.0.checked_div(segment) == self.begin.0.checked_div(segment))?;
+        let number = on_page_of_checksum(self.begin, page)?.0.checked_div(segment)?;
+        let last = history.iter().rfind(|span| span.begin.0 / segment <= number)?;
         Place::of_first_record(last.timeline, self.begin, segment, page)
     }
 }
@@ -165,7 +172,9 @@ mod tests {
         assert_eq!(place("0/50000A0"), file("000000020000000000000005", 0xA0));
         assert_eq!(place("0/5000000"), file("000000020000000000000005", 40));
         assert_eq!(place("1/FF002000"), file("0000000200000001000000FF", 0x2000 + 24));
-        assert_eq!(place("0/5001FF0"), None, "its header goes on on the next page");
+        assert_eq!(place("0/5001FE8"), file("000000020000000000000005", 0x1FE8));
+        assert_eq!(place("0/5001FF0"), file("000000020000000000000005", 0x2000 + 24), "the checksum is on the next page");
+        assert_eq!(place("0/5FFFFF8"), file("000000020000000000000006", 40));
         assert_eq!(Place::of_first_record(Timeline(2), Lsn(1), 0, 0), None);
     }
 }
