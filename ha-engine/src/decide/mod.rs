@@ -212,6 +212,7 @@ fn run(c: &mut Cycle<'_>) -> Outcome {
 fn remember_view(c: &mut Cycle<'_>) {
     note_change_of_leader(c);
     history::note_pending_promotion(c);
+    replica::note_promoting_postmaster(c);
     if !c.view.is_unlocked() || c.state.cluster.last_locked_view.is_none() {
         c.state.cluster.last_locked_view = Some(c.view.clone());
         c.state.cluster.last_locked_at = Some(c.now.moment);

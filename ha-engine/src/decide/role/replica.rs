@@ -24,6 +24,10 @@ pub(crate) fn follow(c: &mut Cycle<'_>, demoted: &str, following: &str, reload: 
     let primary = c.is_primary();
     let rewind_pending = c.state.repair.rewind == RewindState::Need && c.obs.rewind_policy.can_act();
     if c.paused() {
+        // PostgreSQL cannot cancel a promotion. The role must outlast maintenance mode, so that the server is then stopped or elected.
+        if !primary && c.state.server.promoting == Some(c.obs.server.postmaster) {
+            return Ok("waiting to become primary after promote...".to_owned());
+        }
         if c.view.is_unlocked() || !rewind_pending {
             if primary {
                 c.set_role(Role::Primary);
@@ -120,6 +124,15 @@ pub(crate) fn follow(c: &mut Cycle<'_>, demoted: &str, following: &str, reload: 
         }
     }
     Ok(following.to_owned())
+}
+
+/// Remembers which postmaster is being promoted. In maintenance mode an operator may replace it with an ordinary standby.
+pub(crate) fn note_promoting_postmaster(c: &mut Cycle<'_>) {
+    if c.role() == Role::Promoted {
+        c.state.server.promoting.get_or_insert(c.obs.server.postmaster);
+    } else {
+        c.state.server.promoting = None;
+    }
 }
 
 /// A standby that can neither follow nor be promoted yet disconnects from its former upstream. That node may be

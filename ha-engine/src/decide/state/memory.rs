@@ -98,6 +98,8 @@ pub(crate) struct Server {
     pub(crate) managed: bool,
     /// Whether a cluster operation has stopped the server, and no cycle has decided about its start yet.
     pub(crate) was_held: bool,
+    /// The postmaster that has accepted a promotion request and is still in recovery.
+    pub(crate) promoting: Option<Postmaster>,
     pub(crate) scheduled_restart: Option<ScheduledRestart>,
     /// Whether that restart was due in the last cycle and waits for new settings.
     pub(crate) restart_deferred: bool,

@@ -196,3 +196,16 @@ fn in_pause_a_starting_server_is_what_its_process_says() {
     let decision = situation.decide();
     assert!(deeds(&decision).contains(&&Command::SetState(ServerState::Running)));
 }
+
+#[test]
+fn pause_forgets_a_promotion_only_with_its_postmaster() {
+    for mut situation in [Situation::replica().paused(), Situation::replica().paused().led_by("b")] {
+        situation.obs.server.role = Role::Promoted;
+        let decision = situation.decide();
+        assert!(!decision.commands.contains(&Command::SetRole(Role::Replica)));
+
+        situation.state = decision.state;
+        situation.obs.server.postmaster = super::Postmaster::Running { pid: 43, started_at: 2 };
+        assert!(situation.decide().commands.contains(&Command::SetRole(Role::Replica)));
+    }
+}

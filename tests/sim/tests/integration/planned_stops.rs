@@ -99,3 +99,12 @@ fn the_former_primary_returns_at_once_if_its_successor_fails() {
     let outcome = script.after(11, LockTaken, 70, 30, NoStart(B)).shows(&[Did("b", LockFreed), Did("a", LockTaken), Ended(AgentEnds(C))]);
     assert!(outcome.lost.is_empty());
 }
+
+#[test]
+fn a_promotion_that_stalls_through_a_pause_causes_no_split_brain() {
+    for mode in MODES {
+        let script = Script::new(mode).at(1, 120, MachineDies(A)).on(1, PromotionRequested, 100, DiskStalls(B));
+        let script = script.after(1, PromotionRequested, 1000, 45, Paused);
+        script.shows(&[Did("b", LockFreed), Ended(Paused), Did("b", StopBegun), Ended(DiskStalls(B))]);
+    }
+}
