@@ -131,7 +131,11 @@ impl<'a> Election<'a> {
         }
         self.first_obstacle(
             node,
-            &[(Reason::UnpublishedTimeline, Self::may_have_unpublished_commits), (Reason::PositionPending, Self::withholds_position)],
+            &[
+                (Reason::UnpublishedTimeline, Self::may_have_unpublished_commits),
+                (Reason::PositionPending, Self::withholds_position),
+                (Reason::MoreWal, Self::is_ahead_of_returning_leader),
+            ],
         )
     }
 
@@ -160,6 +164,15 @@ impl<'a> Election<'a> {
         }
         // It may be about to report a store rollback.
         !self.is_listed(other) || bar == Some(Reason::NoFailover)
+    }
+
+    /// The leader of a switchover may never have been promoted, and then lacks the final WAL too. It must not take the lock back ahead of
+    /// a member that only waits for that WAL.
+    fn is_ahead_of_returning_leader(&self, node: &Node, other: &Node) -> bool {
+        if !self.steps_down(node) || self.bar(other) != Some(Reason::LacksFinalWal) {
+            return false;
+        }
+        self.competes(other) && !other.is_forked() && other.counted() > node.counted()
     }
 
     fn withholds_position(&self, _: &Node, other: &Node) -> bool {

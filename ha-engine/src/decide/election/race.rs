@@ -14,7 +14,7 @@ use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::journal::Rule;
 use crate::decide::limits::RACE_AGAIN;
 use crate::decide::peers::{self, is_listed_as_primary, target};
-use crate::decide::state::action::{Answer, Ask};
+use crate::decide::state::action::{Answer, Ask, Reload};
 use crate::decide::state::reason::Reason;
 use crate::decide::state::standing::PeerReport;
 use crate::decide::{failsafe, publication};
@@ -44,6 +44,12 @@ pub(crate) fn wins(c: &mut Cycle<'_>) -> Outcome<bool> {
 /// Patroni's agents defer to the candidate for as long as the request stands.
 fn withdraw_overdue_switchover(c: &mut Cycle<'_>) -> Outcome<()> {
     if c.paused() || c.is_in_first_ttl() {
+        return Ok(());
+    }
+    // Another member may have taken the lock during the poll.
+    let request = c.view.failover.clone();
+    c.reload(Reload::BeforeFollowing)?;
+    if !c.view.is_unlocked() || c.view.failover != request {
         return Ok(());
     }
     // After a stall the view is too old to act on.

@@ -58,14 +58,36 @@ fn no_node_defers_to_a_barred_node_or_in_a_circle() {
     assert!(deferrals > 1000);
 }
 
+/// Every deferral for WAL follows the order of the ranks, and no node takes the lock ahead of its rival.
 #[test]
-fn ranks_are_a_total_order_without_a_timeline_too() {
+fn deferrals_follow_one_total_order() {
+    let deferrals = for_each_node(|election, node| {
+        let Some(rival) = election.rival_ahead_of(node) else { return false };
+        assert!(election.rank(rival) > election.rank(node), "{:#?}", election.nodes);
+        assert!(election.elect(node) != Verdict::Take || election.is_appointed(node), "{:#?}", election.nodes);
+        true
+    });
+    assert!(deferrals > 1000);
+}
+
+#[test]
+fn a_returning_leader_waits_only_for_more_wal() {
+    let Situation { mut view, cfg, .. } = Situation::replica();
+    view.status.last_lsn = Lsn(500);
+    for (position, expected) in [(300, Verdict::Take), (400, Verdict::Wait(Reason::MoreWal, Some("b".into())))] {
+        let mut election = Election::new(&view, &cfg, "batman");
+        election.request.leader = Some("a".into());
+        election.is_handover = true;
+        election.add(&[("a", 300), ("b", position)].map(|(name, at)| PeerReport::new(name.into(), standby_answer(at), None)));
+        assert_eq!(election.elect(&election.nodes[0]), expected);
+    }
+}
+
+#[test]
+fn a_missing_timeline_never_outranks_more_wal() {
     let without_timeline = for_each_node(|election, node| {
-        // In a total order, a node outranks everything that a lower node outranks.
-        let below = |node: &Node| election.nodes.iter().filter(|other| election.rank(other) < election.rank(node)).count();
         let lacks_timeline = node.timeline.is_none() && !node.is_forked();
         for other in &election.nodes {
-            assert_eq!(election.rank(node).cmp(&election.rank(other)), below(node).cmp(&below(other)));
             if lacks_timeline && other.counted() > node.counted() {
                 let is_outranked = election.rank(other) > election.rank(node) || election.bar(other).is_some();
                 assert!(is_outranked && !election.votes_for(other, node), "{:#?}", election.nodes);

@@ -481,6 +481,11 @@ fn a_switchover_candidate_without_votes_withdraws_the_request_after_a_ttl() {
     };
     assert_eq!([29, 1].map(std::time::Duration::from_secs).map(|wait| withdraws_after(wait, false)), [false, true]);
     assert!(!withdraws_after(std::time::Duration::from_secs(10), true), "the view is older than `retry_timeout`");
+
+    candidate.obs.cycle_started = candidate.now;
+    candidate.reloaded = Some(Situation::replica().led_by("c").requested(Some("b"), Some("a")).view);
+    candidate.decide();
+    assert!(!candidate.asked.iter().any(|ask| matches!(ask, Ask::WriteFailover(..))), "the lock was taken during the poll");
 }
 
 /// Must hold: SAF9
