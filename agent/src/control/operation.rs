@@ -84,8 +84,8 @@ impl Session<'_> {
             return self.start_operation(request, observer).await;
         };
         // The operator has not seen its final result. `start` refuses members that are not back.
-        let _ = self.await_members(&last, || Wait::new(RECOVERY)).await;
-        let loss = self.unlogged_loss(&last).await?.map(|loss| format!("since the earlier {} began, {loss}", last.request));
+        let members = self.await_members(&last, || Wait::new(RECOVERY)).await;
+        let loss = self.unlogged_loss(&last, &members).await?.map(|loss| format!("since the earlier {} began, {loss}", last.request));
         let started = match self.acknowledge_rollback(&last).await? {
             Some(damage) => Err(Error::new(ErrorKind::Failed, format!("the earlier {} was rolled back, but {damage}", last.request))),
             None => self.start_operation(request, observer).await,
@@ -115,8 +115,8 @@ impl Session<'_> {
         let operation = self.watch(operation, Phase::Done, observer).await?;
         let unfinished = |error: Error| Error { message: format!("the {} has succeeded, but {error}", operation.request), ..error };
         let members = self.await_members(&operation, || self.wait()).await;
-        let loss = self.unlogged_loss(&operation).await.map_err(unfinished)?;
-        let absent = members.map_err(|error| unfinished(with_loss(error, loss)))?;
+        let loss = self.unlogged_loss(&operation, &members).await.map_err(unfinished)?;
+        let absent = members.map_err(|error| unfinished(with_loss(error, loss)))?.absent;
         let mut operation: Operation = self.ask("confirm", json!({"id": operation.id})).await.unwrap_or(operation);
         operation.assessment.notes.extend(absent.iter().map(|name| format!("the agent of {name} is down; it catches up when it starts")));
         operation.assessment.notes.extend(loss.map(str::to_owned));
@@ -165,7 +165,8 @@ impl Session<'_> {
     /// Fails with what is still amiss after the rollback. The running agents have verified their old data by then.
     async fn await_rollback(self, operation: &Operation) -> Result<(), Error> {
         let members = self.await_members(operation, || Wait::new(RECOVERY)).await;
-        let members = match (members, self.unlogged_loss(operation).await?) {
+        let loss = self.unlogged_loss(operation, &members).await?;
+        let members = match (members, loss) {
             (Ok(_), None) => Ok(()),
             (Ok(_), Some(loss)) => Err(Error::new(ErrorKind::Failed, loss)),
             (Err(error), loss) => Err(with_loss(error, loss)),
@@ -192,14 +193,18 @@ impl Session<'_> {
         Ok((!problems.is_empty()).then(|| problems.join("; and ")))
     }
 
-    /// Call it after [`Session::await_members`], which waits for the primary's timeline.
-    async fn unlogged_loss(self, operation: &Operation) -> Result<Option<&'static str>, Error> {
-        let view = self.cluster.view().await?;
-        Ok((operation.has_emptied_unlogged_tables(&view) == Some(true)).then_some(EMPTIED))
+    /// Reads the store again only if the wait for `members` has not seen the primary's timeline.
+    async fn unlogged_loss(self, operation: &Operation, members: &Result<Settled, Error>) -> Result<Option<&'static str>, Error> {
+        let mut is_emptied = members.as_ref().ok().and_then(|settled| settled.has_emptied_unlogged_tables);
+        if is_emptied.is_none() {
+            let view = self.cluster.view().await?;
+            is_emptied = operation.has_emptied_unlogged_tables(&view);
+        }
+        Ok((is_emptied == Some(true)).then_some(EMPTIED))
     }
 
-    /// Returns the members whose agents are gone. A clone has no time limit.
-    async fn await_members(self, operation: &Operation, new_wait: impl Fn() -> Wait) -> Result<Vec<String>, Error> {
+    /// Waits until the members are back in service. A clone has no time limit.
+    async fn await_members(self, operation: &Operation, new_wait: impl Fn() -> Wait) -> Result<Settled, Error> {
         let mut wait = new_wait();
         loop {
             let reason = match self.operation().await {
@@ -208,15 +213,27 @@ impl Session<'_> {
                         wait = new_wait();
                     }
                     let absent = current.members().filter(|(name, _)| view.member(&(*name).into()).is_none());
-                    let Some(reason) = unsettled(&view, &current) else { return Ok(absent.map(|(name, _)| name.to_owned()).collect()) };
+                    let Some(reason) = unsettled(&view, &current) else {
+                        let absent = absent.map(|(name, _)| name.to_owned()).collect();
+                        return Ok(Settled { absent, has_emptied_unlogged_tables: current.has_emptied_unlogged_tables(&view) });
+                    };
                     reason
                 }
-                Ok(_) => return Ok(Vec::new()),
+                Ok(_) => return Ok(Settled::default()),
                 Err(error) => error.message,
             };
             wait.again(reason).await?;
         }
     }
+}
+
+/// What the store showed when the members were back in service.
+#[derive(Default)]
+struct Settled {
+    /// The members whose agents are gone.
+    absent: Vec<String>,
+    /// `None` if another operation has replaced the record.
+    has_emptied_unlogged_tables: Option<bool>,
 }
 
 fn with_loss(error: Error, loss: Option<&str>) -> Error {
