@@ -126,6 +126,10 @@ fn acquired(c: &mut Cycle<'_>, appointed: bool) -> Outcome {
             return Ok(if sync_changed { leader::race_again(c) } else { leader::release_before_promotion(c, Rule::PromotePostponed, why) });
         }
         if !incumbent::is_current(c)? {
+            if c.paused() {
+                c.release_lock();
+                return Ok(c.noted(Rule::DemotePaused, "continue to run as primary without lock"));
+            }
             c.demote(DemoteKind::Immediate);
             return Ok("demoting self because i am not the healthiest node".to_owned());
         }

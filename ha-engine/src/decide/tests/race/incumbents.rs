@@ -56,3 +56,19 @@ fn an_unreadable_control_file_costs_the_lock_unless_it_is_brief_or_the_primary_r
         assert_eq!(situation.decide().commands.contains(&Command::ReleaseLock(None)), releases);
     }
 }
+
+/// `b` has led between this primary's decision and its lock request.
+#[test]
+fn an_outdated_primary_is_stopped_only_outside_maintenance_mode() {
+    for is_paused in [false, true] {
+        let mut situation = if is_paused { Situation::primary().paused() } else { Situation::primary() };
+        situation.cfg.synchronous_mode = crate::settings::SyncMode::On;
+        situation.view.sync.record.leader = Some("a".into());
+        let mut later = Situation::primary().led_by("a").history(&[(1, 900)]).view;
+        later.sync.record.leader = Some("b".into());
+        situation.reloaded = Some(later);
+        let commands = situation.decide().commands;
+        assert_eq!(commands.iter().any(|command| matches!(command, Command::Demote(_))), !is_paused);
+        assert_eq!(commands.contains(&Command::ReleaseLock(None)), is_paused);
+    }
+}
