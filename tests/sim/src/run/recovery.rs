@@ -132,5 +132,6 @@ fn most_advanced(sim: &Simulation) -> Option<Name> {
     let world = sim.world.lock();
     let lacks = |node: Name| world.missing_on(node).filter(|row| row.is_protected()).count();
     let rank = |node: &Name| world.wal_of(node).map(|wal| (Reverse(lacks(node)), wal.timeline, wal.end()));
-    sim.names().iter().copied().filter(|node| !world.checker.never_lead.contains(node)).max_by_key(rank)
+    let is_half_rewound = |node: Name| world.servers[node].data.as_ref().is_some_and(|data| data.torn);
+    sim.names().iter().copied().filter(|node| !world.checker.never_lead.contains(node) && !is_half_rewound(node)).max_by_key(rank)
 }
