@@ -176,7 +176,6 @@ pub(crate) fn enforce_primary(c: &mut Cycle<'_>, as_primary: &str, promoting: &s
     c.state.archive.after_failover = !c.state.lock.in_switchover;
     c.state.timelines.own = None;
     c.state.server.critical = Critical::Pending;
-    c.state.server.promoting = None;
     // This promotion needs its own checkpoint.
     c.state.repair.rewind = RewindState::Initial;
     c.task = Some(Task::Promote { taken });

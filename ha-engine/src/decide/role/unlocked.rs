@@ -125,11 +125,8 @@ fn acquired(c: &mut Cycle<'_>, appointed: bool) -> Outcome {
             let why = "another leader wrote to the store after the election";
             return Ok(if sync_changed { leader::race_again(c) } else { leader::release_before_promotion(c, Rule::PromotePostponed, why) });
         }
+        // Also in maintenance mode: if it only released the lock and that failed, the others would be rewound to it.
         if !incumbent::is_current(c)? {
-            if c.paused() {
-                c.release_lock();
-                return Ok(c.noted(Rule::DemotePaused, "continue to run as primary without lock"));
-            }
             c.demote(DemoteKind::Immediate);
             return Ok("demoting self because i am not the healthiest node".to_owned());
         }

@@ -425,6 +425,7 @@ impl Inner {
 
     /// An agent sends the release of its lock.
     pub(crate) fn check_release(&mut self, node: Name) {
+        self.checker.stopped_leader.take_if(|leader| *leader == node);
         if let Some(what) = self.lossy_release(node) {
             self.violation(what);
         }

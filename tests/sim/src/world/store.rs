@@ -263,10 +263,6 @@ impl KeyValueStore for Client {
     }
 
     async fn get(&self, key: &str, deadline: Deadline) -> Result<Option<Entry>, Error> {
-        // Only a release reads this key alone. The agent cannot tell whether a failed one will still arrive, so its lease has ended.
-        if key == crate::key("leader") {
-            self.world.lock().checker.stopped_leader.take_if(|leader| *leader == self.me);
-        }
         let key = key.to_owned();
         self.call("read a key", deadline, move |state, _| state.get(&key)).await
     }

@@ -59,7 +59,7 @@ fn an_unreadable_control_file_costs_the_lock_unless_it_is_brief_or_the_primary_r
 
 /// `b` has led between this primary's decision and its lock request.
 #[test]
-fn an_outdated_primary_is_stopped_only_outside_maintenance_mode() {
+fn an_outdated_primary_that_has_taken_the_lock_is_stopped() {
     for is_paused in [false, true] {
         let mut situation = if is_paused { Situation::primary().paused() } else { Situation::primary() };
         situation.cfg.synchronous_mode = crate::settings::SyncMode::On;
@@ -68,7 +68,6 @@ fn an_outdated_primary_is_stopped_only_outside_maintenance_mode() {
         later.sync.record.leader = Some("b".into());
         situation.reloaded = Some(later);
         let commands = situation.decide().commands;
-        assert_eq!(commands.iter().any(|command| matches!(command, Command::Demote(_))), !is_paused);
-        assert_eq!(commands.contains(&Command::ReleaseLock(None)), is_paused);
+        assert!(commands.iter().any(|command| matches!(command, Command::Demote(_))), "paused: {is_paused}");
     }
 }
