@@ -12,6 +12,7 @@ use serde_json::Value;
 use super::finding::Diagnostics;
 use crate::client::http::endpoint_url;
 use crate::client::peers::read_report;
+use crate::format::bounded;
 
 /// The timeout of `GET /patroni`, as in an election.
 const STATUS: Duration = Duration::from_secs(2);
@@ -47,7 +48,7 @@ pub(crate) async fn statuses<F: Future<Output = Reply>>(members: &[PeerTarget], 
 
 async fn fetch(request: impl Future<Output = Reply>, limit: Duration) -> Result<Value, String> {
     let (status, body) = tokio::time::timeout(limit, request).await.map_err(|_| format!("no response within {} s", limit.as_secs()))??;
-    serde_json::from_str(&body).ok().filter(Value::is_object).ok_or_else(|| format!("status {status} without a JSON object"))
+    bounded::parse(&body).ok().filter(Value::is_object).ok_or_else(|| format!("status {status} without a JSON object"))
 }
 
 /// Everything that a check observes.

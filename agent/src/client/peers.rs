@@ -16,6 +16,7 @@ use ha_engine::ports::{PeerReport, Peers, Standing};
 use serde_json::{Map, Value, json};
 
 use super::http::{endpoint_url, explain};
+use crate::format::bounded;
 
 /// Timeout of a status request.
 const STATUS_LIMIT: Duration = Duration::from_secs(2);
@@ -114,7 +115,7 @@ impl Peers for HttpPeers {
         }
         // The status of an agent whose PostgreSQL hangs may time out.
         let Ok(body) = fetch(&self.client(), &target.api_url, deadline.remaining()).await else { return true };
-        let status: Value = serde_json::from_slice(&body).unwrap_or_default();
+        let status: Value = bounded::parse(&body).unwrap_or_default();
         let is_other = !status["patroni"].is_object()
             || differs(&status["patroni"]["name"], target.name.as_str())
             || differs(&status["patroni"]["scope"], scope)
@@ -134,7 +135,7 @@ fn differs(reported: &Value, expected: &str) -> bool {
 /// Parses the status of `target`. It is null if a standby of another name has received the address, because that node would vote twice.
 /// A primary counts under any name.
 fn status_of(target: &PeerTarget, body: &[u8]) -> Value {
-    let status: Value = serde_json::from_slice(body).unwrap_or_default();
+    let status: Value = bounded::parse(body).unwrap_or_default();
     let responder = &status["patroni"]["name"];
     if differs(responder, target.name.as_str()) && read_status(&status).is_none_or(|status| status.in_recovery) {
         tracing::warn!("Request failed to {}: GET {} (the member {responder} has this address)", target.name, target.api_url);
@@ -221,10 +222,14 @@ async fn fetch(client: &reqwest::Client, url: &str, limit: Duration) -> Result<V
 }
 
 async fn read(response: &mut reqwest::Response) -> Result<Vec<u8>, String> {
+    read_at_most(response, MAX_BODY).await
+}
+
+pub(crate) async fn read_at_most(response: &mut reqwest::Response, limit: usize) -> Result<Vec<u8>, String> {
     let mut body = Vec::new();
     while let Some(chunk) = response.chunk().await.map_err(explain)? {
-        if body.len() + chunk.len() > MAX_BODY {
-            return Err(format!("the response exceeds {MAX_BODY} bytes"));
+        if body.len() + chunk.len() > limit {
+            return Err(format!("the response exceeds {limit} bytes"));
         }
         body.extend_from_slice(&chunk);
     }
@@ -438,7 +443,7 @@ mod tests {
         let expected = json!({
             "name": "a", "conn_url": "postgres://a:5432/postgres", "api_url": "http://a:8008/patroni", "slots": {"a": 7},
         });
-        assert_eq!(serde_json::from_str::<Value>(body).unwrap(), expected);
+        assert_eq!(bounded::parse::<Value>(body).unwrap(), expected);
     }
 
     /// Must hold: X7

@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep};
 use super::error::{Error, ErrorKind};
 use super::session::{self, Session};
 use crate::config::review;
+use crate::format::bounded;
 use crate::format::python;
 use crate::format::status_json::config_of;
 
@@ -45,6 +46,7 @@ impl Session<'_> {
 
     /// Stores `document` if the configuration still has `revision`.
     pub(crate) async fn replace_config(self, revision: &Revision, document: Map<String, Value>) -> Result<Config, Error> {
+        bounded::check_config(&document).map_err(|problem| Error::new(ErrorKind::Invalid, problem))?;
         let written = self.cluster.dcs.set_config(&document, Some(revision), self.cluster.deadline()).await;
         self.cluster.wake_engine();
         match written.map_err(|error| self.cluster.store_error(&error))? {

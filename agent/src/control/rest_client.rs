@@ -17,6 +17,8 @@ use crate::config::{CtlSettings, LocalConfig};
 /// The number of connection attempts.
 const ATTEMPTS: usize = 4;
 
+const MAX_RESPONSE: usize = 16 << 20;
+
 /// Calls agents over HTTP.
 #[derive(Debug)]
 pub(crate) struct RestClient {
@@ -77,7 +79,7 @@ impl Agents for RestClient {
     async fn call(&self, method: Method, url: &str, body: Option<&Value>) -> Result<Answer, Unreachable> {
         let client = self.client().await?;
         let mut attempt = 1;
-        let response = loop {
+        let mut response = loop {
             let mut request = client.request(method.clone(), url);
             if let Some(body) = body {
                 request = request.json(body);
@@ -90,8 +92,10 @@ impl Agents for RestClient {
             }
         };
         let status = response.status().as_u16();
-        let text = response.text().await.map_err(|error| Unreachable(format!("{url}: {}", explain(error))))?;
-        Ok(Answer { status, text })
+        let body = crate::client::peers::read_at_most(&mut response, MAX_RESPONSE)
+            .await
+            .map_err(|error| Unreachable(format!("{url}: {error}")))?;
+        Ok(Answer { status, text: String::from_utf8_lossy(&body).into_owned() })
     }
 }
 

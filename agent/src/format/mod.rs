@@ -1,5 +1,6 @@
 //! Output formats that the REST API and `quoratectl` share.
 
+pub(crate) mod bounded;
 pub mod cluster_json;
 pub mod python;
 #[cfg(feature = "raft")]

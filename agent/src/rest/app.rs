@@ -12,7 +12,7 @@ use http::{HeaderMap, StatusCode};
 use serde_json::{Map, Value};
 
 use super::auth::Access;
-use super::body::{Presence, read_within};
+use super::body::{Budget, Presence, read_within};
 use super::cache::Cache;
 use super::host::Host;
 use super::reply::{Decoration, Reply};
@@ -43,6 +43,7 @@ pub(super) struct App {
     /// This agent's embedded Raft node.
     pub(super) raft: Option<RaftNode>,
     pub(super) host: Option<Host>,
+    pub(super) budget: Budget,
     live: RwLock<Arc<Live>>,
 }
 
@@ -50,7 +51,7 @@ impl App {
     pub(super) fn new(handle: EngineHandle, peers: Arc<dyn Peers>, raft: Option<RaftNode>, host: Option<Host>, live: Live) -> Self {
         let cache = Cache::new(handle.clone());
         let cache = if host.is_some() { cache.with_start_time() } else { cache };
-        Self { handle, peers, cache, raft, host, live: RwLock::new(Arc::new(live)) }
+        Self { handle, peers, cache, raft, host, budget: Budget::new(), live: RwLock::new(Arc::new(live)) }
     }
 
     pub(super) fn live(&self) -> Arc<Live> {

@@ -6,9 +6,11 @@ use axum::body::{Body, to_bytes};
 use http::header::CONTENT_LENGTH;
 use http::{HeaderMap, StatusCode};
 use serde_json::{Map, Value};
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::reply::Reply;
 use crate::config::RestTimeouts;
+use crate::format::bounded;
 
 /// Larger bodies are refused.
 pub const MAX_BODY: usize = 4 << 20;
@@ -34,15 +36,14 @@ pub async fn read_object(headers: &HeaderMap, body: Body, presence: Presence) ->
 /// Like [`read_object`], for a body that must arrive within `limit`.
 pub(super) async fn read_within(headers: &HeaderMap, body: Body, presence: Presence, limit: Duration) -> Result<Map<String, Value>, Reply> {
     let required = presence == Presence::Required;
-    let Some(length) = headers.get(CONTENT_LENGTH) else {
+    if !headers.contains_key(CONTENT_LENGTH) {
         return if required {
             Err(Reply::error_page(StatusCode::LENGTH_REQUIRED, "The request needs a body and a Content-Length"))
         } else {
             Ok(Map::new())
         };
-    };
-    let length: Option<usize> = length.to_str().ok().and_then(|text| text.trim().parse().ok());
-    match length {
+    }
+    match content_length(headers) {
         None => return Err(bad("Content-Length is not a number")),
         Some(0) => return if required { Err(bad("The request needs a body")) } else { Ok(Map::new()) },
         Some(length) if length > MAX_BODY => return Err(too_large()),
@@ -53,11 +54,47 @@ pub(super) async fn read_within(headers: &HeaderMap, body: Body, presence: Prese
         Ok(Err(_)) => return Err(bad("The body ended early")),
         Err(_) => return Err(Reply::error_page(StatusCode::REQUEST_TIMEOUT, "The body did not arrive in time")),
     };
+    bounded::check(&bytes).map_err(|excess| Reply::error_page(StatusCode::PAYLOAD_TOO_LARGE, format!("The body has {excess}")))?;
     match serde_json::from_slice(&bytes) {
         Ok(Value::Object(object)) if required && object.is_empty() => Err(bad("The body is an empty JSON object")),
         Ok(Value::Object(object)) => Ok(object),
         Ok(_) => Err(bad("The body is not a JSON object")),
         Err(problem) => Err(bad(&format!("The body is not JSON: {problem}"))),
+    }
+}
+
+fn content_length(headers: &HeaderMap) -> Option<usize> {
+    headers.get(CONTENT_LENGTH)?.to_str().ok()?.trim().parse().ok()
+}
+
+/// Bounds the memory of concurrent requests. Large ones wait for each other before their bodies are read.
+#[derive(Debug)]
+pub(super) struct Budget(Semaphore);
+
+impl Budget {
+    /// Smaller bodies never wait.
+    const SMALL: usize = 2 << 10;
+    /// A body of this size can have the most values that are accepted, so it is served alone.
+    const WHOLE: u32 = 256 << 10;
+    /// The same as `SMALL` for the requests that keep a cluster available. They keep no parsed JSON while they wait.
+    const URGENT: usize = 128 << 10;
+
+    pub(super) fn new() -> Self {
+        Self(Semaphore::new(Self::WHOLE as usize))
+    }
+
+    /// Waits at most `limit` for a request's share, which it holds until it is answered.
+    pub(super) async fn admit(&self, headers: &HeaderMap, is_urgent: bool, limit: Duration) -> Result<Option<SemaphorePermit<'_>>, Reply> {
+        let length = content_length(headers).unwrap_or_default();
+        let exempt = if is_urgent { Self::URGENT } else { Self::SMALL };
+        if length <= exempt || length > MAX_BODY {
+            return Ok(None);
+        }
+        let share = u32::try_from(length).unwrap_or(u32::MAX).min(Self::WHOLE);
+        match tokio::time::timeout(limit, self.0.acquire_many(share)).await {
+            Ok(Ok(share)) => Ok(Some(share)),
+            _ => Err(Reply::error_page(StatusCode::SERVICE_UNAVAILABLE, "Other large requests are in progress; retry the request")),
+        }
     }
 }
 

@@ -7,6 +7,7 @@ use http::{HeaderMap, HeaderValue, StatusCode};
 use serde_json::{Map, Value};
 
 use crate::config::review;
+use crate::format::bounded;
 use crate::rest::app::App;
 use crate::rest::body::Presence;
 use crate::rest::reply::Reply;
@@ -38,6 +39,9 @@ pub(super) async fn patch(app: &App, headers: &HeaderMap, body: Body) -> Reply {
         return Reply::error_page(StatusCode::SERVICE_UNAVAILABLE, explanation);
     };
     if merge_patch(&mut data, &patch) {
+        if let Err(problem) = bounded::check_config(&data) {
+            return Reply::error_page(StatusCode::PAYLOAD_TOO_LARGE, problem);
+        }
         match app.handle.dcs().set_config(&data, Some(revision), deadline).await {
             Ok(Write::Applied(_)) => {}
             Ok(Write::Refused) => {

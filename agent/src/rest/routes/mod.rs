@@ -146,6 +146,11 @@ impl Action {
     }
 
     async fn run(self, app: &App, uri: &http::Uri, headers: &HeaderMap, body: Body) -> Reply {
+        let is_urgent = matches!(self, Self::Failsafe | Self::Router);
+        let _share = match app.budget.admit(headers, is_urgent, app.live().timeouts.request).await {
+            Ok(share) => share,
+            Err(refusal) => return refusal,
+        };
         match self {
             Self::PatchConfig => config::patch(app, headers, body).await,
             Self::PutConfig => config::put(app, headers, body).await,

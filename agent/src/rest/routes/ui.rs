@@ -11,6 +11,7 @@ use serde_json::{Map, Value, json};
 use super::{cluster, raft};
 use crate::check;
 use crate::client::http::endpoint_url;
+use crate::format::bounded;
 use crate::format::cluster_json::cluster_json;
 use crate::rest::app::App;
 use crate::rest::host::Host;
@@ -86,6 +87,6 @@ async fn events(app: &App, host: &Host) -> Value {
 async fn journal(host: &Host, member: &PeerTarget) -> Option<(String, Value)> {
     let url = format!("{}?limit={CAPACITY}", endpoint_url(&member.api_url, "journal")?);
     let (_, body) = tokio::time::timeout(JOURNAL, host.get(url)).await.ok()?.ok()?;
-    let entries = serde_json::from_str::<Value>(&body).ok()?.get_mut("entries").filter(|entries| entries.is_array())?.take();
+    let entries = bounded::parse::<Value>(&body).ok()?.get_mut("entries").filter(|entries| entries.is_array())?.take();
     Some((member.name.to_string(), entries))
 }

@@ -118,3 +118,12 @@ async fn a_mistake_is_stored_and_named_in_a_warning_header() {
     let warning = "299 - \"`synchronous_mode` is qourum, and must be on, off or quorum: synchronous replication is off\"";
     assert_eq!((answer.status, answer.header("warning")), (200, Some(warning)));
 }
+
+#[tokio::test]
+async fn a_configuration_cannot_grow_past_the_limit_of_values() {
+    let node = Node::start().await;
+    node.store(json!({"ttl": 30})).await;
+    for (key, count, status) in [("a", 2_000_000, 413), ("a", 60_000, 200), ("b", 60_000, 413), ("b", 1, 200)] {
+        assert_eq!(node.patch(json!({key: vec![0; count]})).await.0, status, "{key} {count}");
+    }
+}

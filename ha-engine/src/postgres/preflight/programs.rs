@@ -22,6 +22,12 @@ const OPAQUE: &str = "! . [[ alias break builtin case cd command continue declar
 const WRAPPERS: &str = "chronic doas env flock ionice nice nohup setsid ssh stdbuf su sudo systemd-run taskset time timeout envdir xargs";
 const SHELLS: &str = "bash dash ksh sh zsh";
 
+/// Linux passes no longer argument to the shell.
+const LONGEST_COMMAND: usize = (128 << 10) - 1;
+
+/// Commands that are nested deeper are not checked.
+const MOST_WRAPPERS: usize = 16;
+
 #[derive(Debug, PartialEq, Eq)]
 enum Problem {
     Unusable(String),
@@ -90,11 +96,18 @@ fn cannot_run(setting: &str, error: &str) -> String {
 
 /// Whether a later command may replace the exit status of a missing program.
 fn may_hide_status(text: &str) -> bool {
-    text.contains(['|', ';', '\n'])
+    text.len() <= LONGEST_COMMAND && text.contains(['|', ';', '\n'])
 }
 
 /// Checks each simple command of a shell script that runs in `directory`.
 fn script(text: &str, directory: &Path) -> Result<(), Problem> {
+    if text.len() > LONGEST_COMMAND {
+        return Err(Problem::Unusable(format!("it has more than {LONGEST_COMMAND} bytes; move it into a script")));
+    }
+    nested_script(text, directory, 0)
+}
+
+fn nested_script(text: &str, directory: &Path, depth: usize) -> Result<(), Problem> {
     for command in commands(text) {
         let all = shell_words::split(command).map_err(|_| Problem::Unresolved)?;
         let is_prefix = |word: &&String| *word == "exec" || (word.contains('=') && !word.starts_with("PATH="));
@@ -104,7 +117,7 @@ fn script(text: &str, directory: &Path) -> Result<(), Problem> {
             _ if is_computed && rest.len() < all.len() => return Err(Problem::Unresolved),
             Some(first) if is_among(BUILT_IN, first) => {}
             Some(first) if is_among(OPAQUE, first) || !is_literal(first) => return Err(Problem::Unresolved),
-            _ => words(&rest, directory)?,
+            _ => nested_words(&rest, directory, depth)?,
         }
         if is_computed {
             return Err(Problem::Unresolved);
@@ -133,6 +146,13 @@ fn commands(text: &str) -> Vec<&str> {
 
 /// Checks a program, and the command or script that it is given to run.
 fn words(all: &[String], directory: &Path) -> Result<(), Problem> {
+    nested_words(all, directory, 0)
+}
+
+fn nested_words(all: &[String], directory: &Path, depth: usize) -> Result<(), Problem> {
+    if depth > MOST_WRAPPERS {
+        return Err(Problem::Unresolved);
+    }
     let Some((program, arguments)) = all.split_first() else { return Ok(()) };
     executable(program, directory).map_err(|problem| match program.split_once('=') {
         Some((name, _)) => Problem::Unusable(format!("it begins with `{name}=`, but no shell runs it")),
@@ -141,12 +161,12 @@ fn words(all: &[String], directory: &Path) -> Result<(), Problem> {
     let name = program.rsplit('/').next().unwrap_or_default();
     let interprets = is_among(SHELLS, name) || name.starts_with("python") || name == "perl";
     match arguments {
-        [option, text, ..] if is_among(SHELLS, name) && option == "-c" => script(text, directory),
+        [option, text, ..] if is_among(SHELLS, name) && option == "-c" => nested_script(text, directory, depth + 1),
         [file, ..] if interprets && is_literal(file) => {
             access(&directory.join(file), AccessFlags::R_OK).map_err(|error| Problem::Unusable(format!("{file}: {}", error.desc())))
         }
         [first, inner, ..] if matches!(name, "timeout" | "envdir") && is_literal(first) && is_literal(inner) => {
-            words(&arguments[1..], directory)
+            nested_words(&arguments[1..], directory, depth + 1)
         }
         _ if interprets || is_among(WRAPPERS, name) => Err(Problem::Unresolved),
         _ => Ok(()),
@@ -234,5 +254,12 @@ mod tests {
         fn no_command_panics(text in "[a-cé'\"\\\\;&|# <>$(\n]{0,20}") {
             let _ = script(&text, Path::new("/nonexistent"));
         }
+    }
+
+    #[test]
+    fn nesting_and_length_are_bounded() {
+        let check = |wrappers| script(&format!("{}cp", "timeout 1 ".repeat(wrappers)), Path::new("/"));
+        assert_eq!([check(3), check(13_000)], [Ok(()), Err(Problem::Unresolved)]);
+        assert!(matches!(check(60_000), Err(Problem::Unusable(_))));
     }
 }

@@ -7,6 +7,9 @@ use serde_json::{Map, Value};
 use crate::config::{Source, yaml};
 use crate::console::failure::Failure;
 
+/// With the deepest YAML value, the document stays within the 128 levels that agents parse.
+const MAX_PATH: usize = 60;
+
 /// Reads a YAML document that must be an object. `name` says where it comes from.
 pub(super) fn parse_object(text: &str, name: &str) -> Result<Map<String, Value>, Failure> {
     match parse(text, name)? {
@@ -32,7 +35,11 @@ pub(super) fn assign(config: &mut Map<String, Value>, assignment: &str) -> Resul
     let invalid = || Failure::error(format!("Invalid parameter setting {assignment}"));
     let (key, text) = assignment.split_once('=').ok_or_else(invalid)?;
     let value = parse(text, &format!("the value of {}", key.trim()))?;
-    set(config, &path(key.trim()), value);
+    let path = path(key.trim());
+    if path.len() > MAX_PATH {
+        return Err(Failure::error(format!("Invalid parameter setting: its key has more than {MAX_PATH} parts")));
+    }
+    set(config, &path, value);
     Ok(())
 }
 
@@ -108,6 +115,12 @@ mod tests {
             assigned(json!({"ttl": 30}), &[" ttl =31", "a.b.c=off", "a.b.d=4MB", "a.e=[1, x]", "s='on'", "f=1.5"]),
             json!({"ttl": 31, "a": {"b": {"c": false, "d": "4MB"}, "e": [1, "x"]}, "s": "on", "f": 1.5})
         );
+    }
+
+    #[test]
+    fn a_very_deep_key_is_refused() {
+        let mut config = serde_json::Map::new();
+        assert!(assign(&mut config, &format!("{}a=1", "a.".repeat(60_000))).is_err() && config.is_empty());
     }
 
     #[test]
