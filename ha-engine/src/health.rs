@@ -125,6 +125,7 @@ pub struct Health {
     pub(crate) idle: Duration,
     /// How long the quietest probe has been without an answer or other progress.
     pub(crate) stuck: Duration,
+    pub(crate) unresponsive: bool,
     /// How long the agent's query has returned errors since it last succeeded.
     pub(crate) rejected: Duration,
 }
@@ -143,6 +144,11 @@ impl Health {
     /// Whether writes to the data or WAL volume are slow or do not complete. Sessions continue if the storage recovers.
     pub const fn is_storage_stalled(&self) -> bool {
         self.storage_stalled
+    }
+
+    /// Whether the server hangs. If it answers neither queries nor new connections, that is known before the verdict is `failed`.
+    pub const fn is_unresponsive(&self) -> bool {
+        self.unresponsive || self.hung
     }
 
     pub(crate) fn is_failed(&self) -> bool {

@@ -56,6 +56,9 @@ pub(crate) struct Report {
     /// Whether it is healthy and within the lag limit. Only for a router with [`Reads`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) readable: Option<bool>,
+    /// Whether it is unreadable because it hangs. Older routers do not send this back, so it is no news by itself.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) hung: bool,
 }
 
 impl Report {

@@ -130,11 +130,12 @@ impl Caller {
             lost_at = lost_at.or(seen.map(|_| Instant::now())).filter(|_| is_away);
             let unheard = if lost_at.is_some_and(|at| at.elapsed() >= RESTART) { Heard::Silence } else { Heard::Nothing };
             seen = answer.as_ref().ok().copied();
-            let heard = seen.map_or(unheard, |Report { serving, hold, readable }| {
+            let heard = seen.map_or(unheard, |Report { serving, hold, readable, hung }| {
                 let until = |millis: u32| Instant::now() + Duration::from_millis(millis.into()).min(MAX_HOLD);
                 Heard::Report {
                     serving,
                     readable,
+                    hung,
                     hold: hold.map(|hold| Request { id: hold.id, drain_by: until(hold.drain_ms), until: until(hold.remaining_ms) }),
                 }
             });

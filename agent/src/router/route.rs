@@ -67,8 +67,8 @@ pub(super) enum Heard {
     Nothing,
     /// It has stopped responding.
     Silence,
-    /// Whether it runs a primary, whether it can serve reads (older agents do not say), and the hold that it requests.
-    Report { serving: bool, readable: Option<bool>, hold: Option<Request> },
+    /// Whether it runs a primary, whether it can serve reads (older agents do not say) or hangs, and the hold that it requests.
+    Report { serving: bool, readable: Option<bool>, hung: bool, hold: Option<Request> },
 }
 
 /// An agent's request for a hold.
@@ -108,6 +108,8 @@ pub(super) struct Routing {
     pub(super) drains: Vec<Drain>,
     /// The members that are known not to run a primary.
     pub(super) standbys: Vec<Address>,
+    /// The members whose agents report a hang.
+    pub(super) hung: Vec<Address>,
     /// PgBouncer cannot use an entry with several servers.
     pub(super) needs_one_host: bool,
     /// The replicas that may serve reads.
@@ -161,6 +163,7 @@ impl Routing {
             }),
             hold: requested.or(kept),
             standbys: view.members.iter().filter(|member| is_primary(member, reports) == Some(false)).filter_map(Address::of).collect(),
+            hung: view.members.iter().filter(|member| is_hung(member, reports)).filter_map(Address::of).collect(),
             needs_one_host: self.needs_one_host,
             drains,
             readers,
@@ -196,6 +199,10 @@ impl Routing {
         let serves = record.is_running() && record.role() == Some(Role::Replica) && !record.other.contains_key(MISSING_WAL);
         keeps_up && serves && !record.tags.noloadbalance()
     }
+}
+
+fn is_hung(member: &Member, reports: &Reports) -> bool {
+    matches!(reports.get(&member.name), Some(Heard::Report { hung: true, .. }))
 }
 
 fn request_of(member: &MemberName, reports: &Reports, now: Instant) -> Option<Request> {

@@ -212,7 +212,10 @@ pub(super) fn next(wanted: Wanted<'_>, seen: &Observed, pauses: &Pauses, progres
     }
     let (mut lost, mut undecided) = (Vec::new(), BTreeSet::new());
     for (entry, server, may_write) in wanted.stranded(seen, pauses) {
+        // After a probe, `KILL` would also disconnect the clients that have reached another replica meanwhile.
+        let is_hung = wanted.routing.hung.iter().any(|address| seen.leads_to(server, address));
         match (seen.probes.get(&server.peer), may_write) {
+            _ if is_hung => lost.push(server.clone()),
             (Some(Liveness::Silent), _) | (Some(Liveness::Accepting), true) => lost.push(server.clone()),
             (None, true) => drop(undecided.insert(&entry.name)),
             _ => {}

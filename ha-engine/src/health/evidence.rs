@@ -117,6 +117,7 @@ impl Evidence {
             unblocked: server.is_some_and(|server| server.last.unblocked),
             replay_stalled: server.is_some_and(|server| server.role != Some(Role::Primary) && server.wal.is_slow()),
             idle: server.map_or(Duration::ZERO, |server| server.work.stuck),
+            unresponsive: server.is_some_and(|server| !server.query.stuck.is_zero() && !server.connection.stuck.is_zero()),
             stuck: server.map_or(Duration::ZERO, |server| server.query.stuck.max(server.connection.stuck)),
             rejected: server.and_then(|server| server.rejected).unwrap_or_default(),
         }

@@ -17,6 +17,8 @@ use crate::rest::cache;
 use crate::rest::reply::Reply;
 
 const MAX_NAME: usize = 512;
+/// How long the check of a silent replica may take with the wait for the health probes. It must fit into one `HEARTBEAT`.
+const HANG_VERDICT: Duration = Duration::from_millis(4600);
 /// The time between two health checks of a replica.
 const CHECK_PERIOD: Duration = Duration::from_millis(2500);
 /// How long a router's first call waits for that check.
@@ -70,10 +72,23 @@ async fn readability_other_than(app: &App, reads: Reads, known: Option<bool>) ->
     // Each change of the route closes server connections, so a replica near the limit must not flap.
     let reads = Reads { max_lag: reads.max_lag.map(|limit| if known == Some(false) { limit / 2 } else { limit }) };
     loop {
+        let deadline = Deadline::after(HANG_VERDICT);
         match is_readable(app, reads).await {
+            false if known == Some(true) => {
+                await_hang_verdict(app, deadline).await;
+                return false;
+            }
             now if Some(now) != known => return now,
             _ => tokio::time::sleep(CHECK_PERIOD).await,
         }
+    }
+}
+
+/// The status query times out before the probes confirm a hang. With their verdict, the router reroutes and disconnects in one step.
+async fn await_hang_verdict(app: &App, deadline: Deadline) {
+    let has_timed_out = deadline.remaining() < HANG_VERDICT - FIRST_CHECK;
+    while has_timed_out && !deadline.has_passed() && !app.handle.health().is_unresponsive() {
+        tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
@@ -81,6 +96,9 @@ async fn is_readable(app: &App, reads: Reads) -> bool {
     let local = app.handle.postgres().local();
     if local.role != Role::Replica {
         return local.state == ServerState::Running;
+    }
+    if app.handle.health().is_unresponsive() {
+        return false;
     }
     let facts = &app.cache.status(cache::Report::Persistent).await.facts;
     let lag = if facts.role == Role::Replica { facts.leader_position.0.saturating_sub(facts.replayed.0) } else { 0 };
@@ -93,5 +111,11 @@ fn report(app: &App, readable: Option<bool>) -> Report {
     let millis = |until| u32::try_from(Deadline::at(until).remaining().as_millis()).unwrap_or(u32::MAX);
     let hold = hold.map(|hold| HoldRequest { id: hold.id, drain_ms: millis(hold.drain_by), remaining_ms: millis(hold.until) });
     let local = app.handle.postgres().local();
-    Report { serving: matches!(local.role, Role::Primary | Role::StandbyLeader) && local.state == ServerState::Running, hold, readable }
+    let hung = readable == Some(false) && app.handle.health().is_unresponsive();
+    Report {
+        serving: matches!(local.role, Role::Primary | Role::StandbyLeader) && local.state == ServerState::Running,
+        hold,
+        readable,
+        hung,
+    }
 }

@@ -27,8 +27,8 @@ fn reports(a: Heard, b: Heard) -> Reports {
     [("a".into(), a), ("b".into(), b)].into()
 }
 
-const SERVING: Heard = Heard::Report { serving: true, readable: None, hold: None };
-const STANDBY: Heard = Heard::Report { serving: false, readable: None, hold: None };
+const SERVING: Heard = Heard::Report { serving: true, readable: None, hung: false, hold: None };
+const STANDBY: Heard = Heard::Report { serving: false, readable: None, hung: false, hold: None };
 
 fn summary(routing: &Routing) -> (&str, bool) {
     (routing.route.as_ref().map_or("", |route| &route.primary.hosts), routing.hold.is_some())
@@ -37,7 +37,8 @@ fn summary(routing: &Routing) -> (&str, bool) {
 #[test]
 fn a_hold_ends_when_a_primary_accepts_writes_or_its_lease_expires() {
     let now = Instant::now();
-    let asking = |serving| Heard::Report { serving, readable: None, hold: Some(Request { id: 1, drain_by: now, until: now + LEASE }) };
+    let asking =
+        |serving| Heard::Report { serving, readable: None, hung: false, hold: Some(Request { id: 1, drain_by: now, until: now + LEASE }) };
     let held = Routing::default().next(&view(Some("a"), "a"), &reports(asking(true), STANDBY), None, now);
     assert_eq!(summary(&held), ("a", true));
     for (case, leader, a, b, later, expected) in [
@@ -61,7 +62,8 @@ fn a_hold_ends_when_a_primary_accepts_writes_or_its_lease_expires() {
 #[test]
 fn only_the_leader_can_request_a_hold() {
     let now = Instant::now();
-    let asking = Heard::Report { serving: true, readable: None, hold: Some(Request { id: 1, drain_by: now, until: now + LEASE }) };
+    let asking =
+        Heard::Report { serving: true, readable: None, hung: false, hold: Some(Request { id: 1, drain_by: now, until: now + LEASE }) };
     assert_eq!(summary(&Routing::default().next(&view(Some("a"), "a"), &reports(SERVING, asking), None, now)), ("a", false));
 }
 
@@ -69,7 +71,8 @@ fn only_the_leader_can_request_a_hold() {
 fn an_inherited_pause_ends_at_once_unless_the_leader_still_asks() {
     let now = Instant::now();
     let (start, view) = (Routing::at_start(true, now), view(Some("a"), "a"));
-    let asking = Heard::Report { serving: false, readable: None, hold: Some(Request { id: 1, drain_by: now, until: now + LEASE }) };
+    let asking =
+        Heard::Report { serving: false, readable: None, hung: false, hold: Some(Request { id: 1, drain_by: now, until: now + LEASE }) };
     assert_eq!(summary(&start.next(&view, &reports(SERVING, STANDBY), None, now)), ("a", false));
     assert_eq!(summary(&start.next(&view, &reports(Heard::NotYet, STANDBY), None, now)), ("", true));
     assert_eq!(summary(&start.next(&view, &reports(asking, STANDBY), None, now + INHERITED)), ("", true));
@@ -109,7 +112,7 @@ fn reads_go_to_usable_replicas_or_else_to_the_primary() {
 #[test]
 fn a_replica_leaves_the_route_before_it_stops_and_returns_when_it_is_fit() {
     let (start, view) = (Instant::now(), view(Some("a"), "a"));
-    let report = |readable, hold| Heard::Report { serving: false, readable: Some(readable), hold };
+    let report = |readable, hold| Heard::Report { serving: false, readable: Some(readable), hung: false, hold };
     let mut routing = Routing::default();
     for (second, case, b, hosts, drains) in [
         (0, "no report yet", Heard::NotYet, "", 0),

@@ -22,6 +22,7 @@ fn with<T>(name: &str, host: &str, facts: &str, judge: impl FnOnce(Wanted<'_>, &
     let mut routing = Routing::at_start(has("hold"), Instant::now());
     routing.route = Some(Route { leader: "new".into(), primary: address("new"), replicas: address("replica") });
     routing.standbys.extend(has("demoted").then(|| address("old")));
+    routing.hung.extend(has("hung").then(|| address("old")));
     let pool = |host, paused| Pool { address: Some(address(host)), paused, ..Pool::default() };
     let pools = [
         ("app", pool(host, false)),
@@ -92,6 +93,8 @@ fn every_state_of_pgbouncer_has_a_step_towards_the_wanted_one() {
             ("replica", "read-only stranded ours paused", Step::Resume(app())),
             ("replica", "read-only stranded accepting", Step::Done),
             ("replica", "read-only stranded silent", drop()),
+            ("replica", "read-only stranded ours paused hung", drop()),
+            ("replica", "read-only dirty ours paused hung", Step::Resume(app())),
             ("new", "busy readers-move", Step::Reload),
             ("new", "busy readers-move tls", pause()),
         ] {

@@ -1,6 +1,7 @@
 //! The router with TLS, readers, several processes, `*`, slow clients and mistakes in its settings.
 
 use std::fs;
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
@@ -119,9 +120,25 @@ async fn a_lagging_replica_keeps_its_clients_and_a_frozen_one_loses_them(store: 
     eventually_reads_from(&pooler, replica).await?;
     session.batch_execute("SELECT").await?;
 
+    // Its agent reports the hang.
+    let frozen = process::working_in(&replica.data_dir);
+    process::signal_all(&frozen, Signal::SIGSTOP);
+    poll::until("the route has changed", PATIENCE, async || {
+        let read = async { anyhow::Ok(pooler.connect("readonly").await?.batch_execute("SELECT").await?) };
+        timeout(Duration::from_millis(500), read).await?
+    })
+    .await?;
+    let newcomer = pooler.connect("readonly").await?;
+    ensure!(timeout(PATIENCE, session.batch_execute("COMMIT")).await?.is_err(), "a frozen server has responded");
+    timeout(PATIENCE, newcomer.batch_execute("SELECT")).await??;
+    process::signal_all(&frozen, Signal::SIGCONT);
+    eventually_reads_from(&pooler, replica).await?;
+
+    // Its agent is frozen too.
+    newcomer.batch_execute("BEGIN; SELECT").await?;
     let frozen = process::working_in(&replica.directory);
     process::signal_all(&frozen, Signal::SIGSTOP);
-    ensure!(timeout(PATIENCE, session.batch_execute("COMMIT")).await?.is_err(), "a frozen server has responded");
+    ensure!(timeout(PATIENCE, newcomer.batch_execute("COMMIT")).await?.is_err(), "a frozen server has responded");
     timeout(PATIENCE, pooler.connect("readonly").await?.batch_execute("SELECT")).await??;
     process::signal_all(&frozen, Signal::SIGCONT);
     eventually_reads_from(&pooler, replica).await?;
