@@ -819,7 +819,7 @@ components:
     Timeout: {description: The body did not arrive within 10 s., content: {text/html: {}}}
     Conflict: {description: Another client changed the key at the same time., content: {text/html: {}}}
     LengthRequired: {description: The request has no `Content-Length`., content: {text/html: {}}}
-    TooLarge: {description: The body exceeds 4 MiB., content: {text/html: {}}}
+    TooLarge: {description: The body exceeds 4 MiB or 100000 JSON values., content: {text/html: {}}}
     Unavailable: {description: "The store did not respond within `retry_timeout`, or the agent is shutting down.", content: {text/html: {}}}
 
   schemas:
@@ -912,6 +912,8 @@ components:
                 branch_point: {type: [integer, "null"], description: "Where a fork leaves the leader's history, if known."}
                 barred: {type: [string, "null"], description: The journal code that keeps the node out of elections.}
                 store_rollback: {type: boolean}
+                store_lost: {type: boolean}
+                lag_exempt: {type: boolean}
 
     Health:
       type: object
@@ -1099,6 +1101,7 @@ components:
             drain_ms: {type: integer, description: The time that is left for draining.}
             remaining_ms: {type: integer, description: The time until the hold expires.}
         readable: {type: boolean, description: The member is healthy and within `reads.max_lag`. Present only for a request with `reads`.}
+        hung: {type: boolean, description: Present if the server is unreadable because it hangs.}
 
     RouterState:
       type: [object, "null"]

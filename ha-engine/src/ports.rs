@@ -12,6 +12,7 @@ use tokio::sync::{mpsc, watch};
 
 use crate::cancel::Cancel;
 pub use crate::decide::state::standing::{PeerReport, Standing};
+pub use crate::decide::state::walsenders::SYNC_EXCLUDED;
 use crate::health::{Level, Probes};
 use crate::settings::{BootstrapSettings, EffectiveSettings, WatchdogSettings};
 pub use crate::types::diagnosis::{Diagnosis, Fencing, Space};
@@ -139,6 +140,11 @@ pub trait Postgres: Send + Sync + fmt::Debug {
 
     /// Runs the callback for `event` in the background.
     fn call(&self, event: CallbackEvent);
+
+    /// The configured values that are not installed, because the server would fail with them. Does not wait. The default is none.
+    fn withheld_settings(&self) -> Vec<Rejection> {
+        Vec::new()
+    }
 
     /// Applies new settings: rewrites files, reloads the server and determines which changes need a restart. `force_reload` reloads even if
     /// nothing changed (SIGHUP). Returns `false` as [`Postgres::adopt`] does; nothing was written, and the next attempt must be forced.
@@ -306,6 +312,12 @@ pub trait Postgres: Send + Sync + fmt::Debug {
     /// the archive status that it has inherited. `None`, the default, means that the running postmaster needs none of this.
     async fn tend_archive(&self, _work: &ArchiveWork, _cancel: &Cancel) -> Result<Option<ArchiveReport>, OperationFailed> {
         Ok(None)
+    }
+
+    /// After a primary has shut down with this `checkpoint`: the start of the oldest segment that it has not archived. The default, `None`,
+    /// means unknown.
+    async fn first_unarchived(&self, _checkpoint: Lsn) -> Option<Lsn> {
+        None
     }
 
     /// Removes the data directory. Used only to reinitialize or clone, or when a setting asks for it.

@@ -172,7 +172,6 @@ spec:
           bootstrap:
             dcs:
               loop_wait: 10
-              maximum_lag_on_failover: 1048576
               postgresql:
                 parameters:
                   password_encryption: scram-sha-256

@@ -7,7 +7,7 @@ use dcs_core::model::{ClusterView, Member, MemberName};
 use ha_engine::decide::forecast::{Forecast, Prospect, forecast_from};
 use ha_engine::decide::journal::Rule;
 use ha_engine::operation::FORMER_DATA;
-use ha_engine::ports::PeerReport;
+use ha_engine::ports::{PeerReport, SYNC_EXCLUDED};
 use ha_engine::settings::{GlobalConfig, SyncMode};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -233,6 +233,7 @@ impl Cluster<'_> {
         findings.extend(self.view.members.iter().filter_map(|member| self.replication(member)));
         let Some(leader) = self.view.leader_name() else {
             findings.push(Critical.finding("leader.none", "no member holds the leader lock", "run `quoratectl why` to see each reason"));
+            findings.extend(self.excluded().filter(|_| !self.cfg.pause));
             return Failover::none("The cluster has no leader.");
         };
         let premise = self.premise(leader);
@@ -347,8 +348,9 @@ impl Cluster<'_> {
     fn excluded(&self) -> impl Iterator<Item = Finding> {
         self.election.standbys.iter().filter_map(|(name, prospect)| {
             let Prospect::Excluded { rule, reason } = prospect else { return None };
-            let tags = &self.view.member(name)?.record.tags;
-            let is_intended = tags.nofailover() || *rule == Some(Rule::RaceNotSynchronous);
+            let member = self.view.member(name)?;
+            let has_name_problem = matches!(self.sync_exclusion(name), Some("name_in_use" | "name_unusable"));
+            let is_intended = member.record.tags.nofailover() || (*rule == Some(Rule::RaceNotSynchronous) && !has_name_problem);
             let has_own_finding =
                 self.survey.diagnostics_of(name).is_some_and(|node| node.promotion_obstacle(promotion_awaits_reload(&self.cfg)).is_some());
             // Listing these on every sound cluster would be noise.
@@ -356,9 +358,11 @@ impl Cluster<'_> {
                 return None;
             }
             let fix = match rule {
+                _ if self.view.is_unlocked() => "start the members that are down, or accept a loss with `quoratectl failover`",
                 Some(Rule::RaceLag) => "let it catch up, or raise `maximum_lag_on_failover`",
                 Some(Rule::RaceNoFailover) if is_intended => "remove the tag if it should be able to lead",
-                Some(Rule::RaceNotSynchronous) => "let it stream without the tag `nosync` until the leader lists it",
+                Some(Rule::RaceNotSynchronous) => self.way_into_sync(member),
+                Some(Rule::RaceNotInFailsafe) => "wait until the leader lists it, or check the leader's access to the store",
                 Some(Rule::RaceOldTimeline) => "if it cannot follow the leader, run `quoratectl reinit` for it",
                 Some(Rule::RaceNoQuorum) => "start the other standbys",
                 _ => "read its agent's log",
@@ -366,6 +370,29 @@ impl Cluster<'_> {
             let severity = if is_intended { Info } else { Warning };
             Some(severity.finding("failover.excluded", format!("it could not take over: {reason}"), fix).on(name.as_str()))
         })
+    }
+
+    /// The code with which the leader explains why it does not choose `name`.
+    fn sync_exclusion(&self, name: &MemberName) -> Option<&str> {
+        self.view.leader_member()?.record.other.get(SYNC_EXCLUDED)?[name.as_str()].as_str()
+    }
+
+    fn way_into_sync(&self, member: &Member) -> &'static str {
+        let tags = &member.record.tags;
+        match self.sync_exclusion(&member.name) {
+            Some("name_in_use") => "another replication connection to the leader uses its name: give that one its own `application_name`",
+            Some("name_unusable") => "give it a `name` of at most 63 printable ASCII characters",
+            Some("stalled") => "it stopped acknowledging commits: check its disk and its network, and let it catch up",
+            Some("site") => "with `quorate.sync_second_site`, it needs another `site` than the leader",
+            _ if tags.nosync() => "remove its tag `nosync`, or its `sync_priority` of 0",
+            _ if tags.nostream() => "remove its tag `nostream`",
+            _ if tags.replicatefrom().is_some() => "remove its tag `replicatefrom`, so that it streams from the leader",
+            _ if self.view.sync.lists(&member.name) => "let it catch up",
+            _ if self.view.sync.record.standbys.len() >= self.cfg.synchronous_node_count as usize => {
+                "repair the standbys that `/sync` lists, or raise `synchronous_node_count`"
+            }
+            _ => "let it stream from the leader and catch up",
+        }
     }
 
     fn synchronous_standbys(&self) -> Option<Finding> {

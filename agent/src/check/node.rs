@@ -157,7 +157,7 @@ fn wal(node: &Node<'_>) -> Vec<Finding> {
     });
     let pending = wal.archive_failing.then(|| {
         let cause = format!("{} WAL files from before its promotion are not archived", wal.archive_pending);
-        Warning.finding("archive.pending", cause, "make `archive_command` succeed; the agent keeps trying")
+        Warning.finding("archive.pending", cause, "wait for the archiver; if it fails, make `archive_command` succeed")
     });
     let missing = wal.missing_wal.iter().map(|segment| {
         let cause = format!("it cannot catch up: neither its upstream nor the archive has the WAL file {segment}");

@@ -118,3 +118,14 @@ async fn an_unfinished_request_for_the_known_members_delays_nothing() {
     let survey = Survey::take("demo", load, known, get).await;
     assert_eq!(survey.statuses.0.iter().filter(|(_, status)| status.is_ok()).count(), 3, "{survey:?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_leader_explains_why_a_standby_is_not_synchronous() {
+    let mut view = view(&[&DEMO[..], &[("config", r#"{"synchronous_mode":true}"#), ("sync", r#"{"leader":"pg0"}"#)]].concat());
+    view.members[0].record.other.insert("sync_excluded".to_owned(), json!({"pg1": "name_in_use"}));
+    let status = json!({"state": "running", "role": "replica", "xlog": {"received_location": 67_171_424}});
+    let survey = Survey::take("demo", ready(Ok(view)), pending(), async |_| Ok((200, status.to_string()))).await;
+    let findings = assess(&survey, Vec::new(), jiff::Timestamp::UNIX_EPOCH).findings;
+    let finding = findings.iter().find(|it| it.code == "failover.excluded" && it.member.as_deref() == Some("pg1")).unwrap();
+    assert!(finding.severity == Warning && format!("{finding:?}").contains("application_name"), "{finding:?}");
+}

@@ -94,8 +94,13 @@ impl Session<'_> {
         self.cluster.view().await?.member(&name.into()).cloned().ok_or_else(unknown)
     }
 
-    /// Restarts the member's server, or schedules that for `at`. Returns whether it was scheduled.
-    pub(crate) async fn request_restart(self, member: &Member, restart: &Restart, at: Option<ScheduledTime>) -> Result<bool, Error> {
+    /// Requests a restart, and returns the response.
+    pub(crate) async fn request_restart(
+        self,
+        member: &Member,
+        restart: &Restart,
+        at: Option<ScheduledTime>,
+    ) -> Result<super::agents::Answer, Error> {
         let fields = [
             ("restart_pending", json!(restart.pending.then_some(true))),
             ("postgres_version", json!(restart.older_than)),
@@ -104,7 +109,7 @@ impl Session<'_> {
         ];
         let body: Map<_, _> =
             fields.into_iter().filter(|(_, value)| !value.is_null()).map(|(key, value)| (key.to_owned(), value)).collect();
-        Ok(self.send(member, Method::POST, "restart", Some(&body.into())).await?.status == 202)
+        self.send(member, Method::POST, "restart", Some(&body.into())).await
     }
 
     /// Restarts the member's server and waits until it runs.

@@ -20,7 +20,7 @@ use super::state::standing::PeerReport;
 use super::state::sync_watch::SyncWatch;
 use crate::settings::{GlobalConfig, SyncMode};
 use crate::types::exclusion::Promise;
-use crate::types::observation::{Observation, PeerTarget, StandbyMonitor};
+use crate::types::observation::{Observation, PeerTarget, StandbyMonitor, Upstream};
 use crate::types::severity::Severity;
 use crate::types::wal::{ArchiveReport, MissingSegment};
 
@@ -70,6 +70,13 @@ pub(crate) enum Interrupt {
 /// What a rule returns: the cycle's status line, or an interruption.
 pub(super) type Outcome<T = String> = Result<T, Interrupt>;
 
+/// What a standby streams from while the lock is free.
+#[derive(Debug)]
+pub(crate) enum InterimUpstream {
+    Current,
+    Standby(Upstream),
+}
+
 /// The state of one run.
 pub(crate) struct Cycle<'a> {
     pub(super) input: &'a Input,
@@ -81,6 +88,8 @@ pub(crate) struct Cycle<'a> {
     pub(super) view: Arc<ClusterView>,
     /// The failsafe promise that keeps this node out of elections.
     pub(super) promise: Option<Promise>,
+    /// Set by an election that this node has not won.
+    pub(super) interim_upstream: Option<InterimUpstream>,
     // The parts of the `Decision` so far.
     pub(super) state: State,
     pub(super) commands: Vec<Command>,
@@ -111,6 +120,7 @@ impl<'a> Cycle<'a> {
             answers,
             view,
             promise: input.obs.promise.clone(),
+            interim_upstream: None,
             state: state.clone(),
             commands: Vec::new(),
             task: None,
@@ -243,6 +253,8 @@ impl<'a> Cycle<'a> {
     /// once no primary is running here.
     pub(super) fn stand_back(&mut self) {
         let view = failsafe_view::complete(&self.view, self.obs, self.promise.as_ref());
+        // The key of the promise's leader shows when it has stopped.
+        self.watch_members |= self.promise.is_some() && self.view.is_unlocked();
         let unwanted = self.lock_is_mine() && view.leader_name() != Some(self.me());
         self.view = view;
         let released = self.commands.iter().any(|command| matches!(command, Command::ReleaseLock(_)));

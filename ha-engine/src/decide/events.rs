@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dcs_core::model::{ClusterView, MemberName, Sites};
+use dcs_core::model::{ClusterView, Lsn, MemberName, Sites};
 use dcs_core::{LeaderLease, Moment};
 use serde_json::{Map, Value};
 
@@ -17,7 +17,7 @@ use super::state::sync::SyncMemory;
 use super::state::task_result::TaskResult;
 use super::state::walsenders::Waits;
 use crate::health::{Health, Level};
-use crate::settings::EffectiveSettings;
+use crate::settings::{EffectiveSettings, value};
 use crate::types::observation::Postmaster;
 use crate::types::restart::ScheduledRestart;
 use crate::types::server::{DivergenceFacts, ReplicationConnection, RewindOutcome};
@@ -29,6 +29,12 @@ pub(crate) enum Event<'a> {
     MarkerRead(Marker),
     /// With the sites that the store names, and whether its client has seen it lose confirmed writes.
     ViewLoaded(&'a ClusterView, Sites, bool),
+    /// This node has never been a member.
+    JoinedAsNewMember,
+    StoreWasSlow,
+    SettingsWithheld(Vec<String>),
+    /// This primary has shut down, and has archived its WAL up to here.
+    ArchiverStopped(Lsn),
     LockAcquired,
     /// With whether the previous lease was still valid.
     LockRenewed(LeaderLease, bool),
@@ -71,6 +77,7 @@ impl State {
                 (self.archive.progress, self.logical.known) = (marker.archive, marker.logical_slots);
                 if marker.writer == settings.api_url {
                     (self.cluster.addresses, self.timelines.stray) = (marker.members, marker.stray);
+                    self.cluster.knows_promises |= marker.unpromised;
                 } else {
                     self.disown_wal();
                 }
@@ -79,6 +86,10 @@ impl State {
                 self.sites.named = sites;
                 return self.see_view(view, rolled_back, settings, now);
             }
+            Event::JoinedAsNewMember => self.cluster.knows_promises = true,
+            Event::StoreWasSlow => self.cluster.cut_off_at = Some(now),
+            Event::SettingsWithheld(names) => self.server.withheld_settings = names,
+            Event::ArchiverStopped(next) => self.archive.note_stop(next),
             Event::LockAcquired => self.lock.is_verified = true,
             Event::LockRenewed(lease, is_unbroken) => {
                 // The renewal may have recreated an expired lock, which other nodes have held since the election or the operator's choice.
@@ -111,6 +122,9 @@ impl State {
                 let methods = if source.methods.is_empty() { &settings.postgresql.create_replica_methods } else { &source.methods };
                 self.missing_wal.cloning_with.clone_from(methods);
             }
+            Event::TaskStarted(Task::Rewind { source, .. }) => {
+                self.repair.rewind_source = (!source.remote).then(|| source.name.as_str().into())
+            }
             Event::TaskStarted(_) => {}
             Event::PrePromoteEnded(ok) => self.server.critical = Critical::Done(ok),
             Event::WalAccountedFor(source) => self.repair.wal_accounted_for = Some(source),
@@ -131,6 +145,7 @@ impl State {
 
     fn see_view(&mut self, view: &ClusterView, rolled_back: bool, settings: &EffectiveSettings, now: Moment) -> Option<Record> {
         self.cluster.store_reached_at.get_or_insert(now);
+        self.server.commits_locally = commits_locally(settings);
         self.failsafe.map.clone_from(&view.failsafe);
         self.lock.is_verified &= view.leader_name() == Some(&settings.name);
         let evidence = self.rollback.see(view, self.cluster.last_locked_view.as_deref(), rolled_back, &settings.global, now)?;
@@ -174,4 +189,9 @@ impl State {
     fn disown_wal(&mut self) {
         self.archive.progress.iter_mut().for_each(|progress| (progress.own_since, progress.handed_over) = (None, false));
     }
+}
+
+fn commits_locally(settings: &EffectiveSettings) -> bool {
+    let level = settings.postgresql.parameters.iter().find(|(name, _)| name.eq_ignore_ascii_case("synchronous_commit"));
+    level.is_some_and(|(_, level)| value::bool_word(level) == Some(false) || level.eq_ignore_ascii_case("local"))
 }

@@ -221,6 +221,7 @@ fn remember_view(c: &mut Cycle<'_>) {
     c.state.cluster.led_as = led_as.filter(|_| c.role() != Role::Replica);
     peers::remember_addresses(c);
     failsafe::note_mode(c);
+    failsafe::note_own_term(c);
     history::note_pause(c);
     stray::note_own_timeline(c);
     c.state.sites.see(&c.view);

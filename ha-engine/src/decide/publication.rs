@@ -8,9 +8,11 @@ use super::limits::PROMOTION_ATTEMPTS;
 use super::state::memory::{RewindState, State};
 use super::state::reason::Reason;
 use super::state::standing::{ROLLBACK_TAG, Standing};
-use super::state::wal::{self, ARCHIVE, AUTO_REINIT, LOGICAL_SLOTS};
+use super::state::wal::{self, ARCHIVE, ARCHIVE_END, AUTO_REINIT, LOGICAL_SLOTS};
+use super::state::walsenders::SYNC_EXCLUDED;
 use crate::settings::{GlobalConfig, SyncMode};
 use crate::types::observation::{DataDir, Monitor, ServerObservation, TaskKind};
+use crate::types::preflight::WITHHELD_SETTINGS;
 use crate::types::restart::ScheduledRestart;
 use crate::types::wal::{MISSING_WAL, WalStatus};
 
@@ -61,6 +63,12 @@ pub(crate) fn record(server: &ServerObservation, state: &State, about: &Publicat
     record.tags.0.extend(state.rollback.is_open().then(|| (ROLLBACK_TAG.to_owned(), true.into())));
     record.other.extend(state.sites.own.clone().map(|site| ("site".to_owned(), site.into())));
     add_wal_fields(&mut record, server, state);
+    if !state.server.withheld_settings.is_empty() {
+        record.other.insert(WITHHELD_SETTINGS.to_owned(), state.server.withheld_settings.clone().into());
+    }
+    if about.leads && !state.receivers.excluded.is_empty() {
+        record.other.insert(SYNC_EXCLUDED.to_owned(), state.receivers.excluded.iter().map(|(name, code)| (name.as_str(), *code)).collect());
+    }
     let undisturbed = matches!(about.task, None | Some(TaskKind::Promote { .. }));
     let has_positions = matches!(server.state, ServerState::Running | ServerState::Restarting | ServerState::Starting);
     if undisturbed && has_positions {
@@ -75,6 +83,7 @@ fn add_wal_fields(record: &mut MemberRecord, server: &ServerObservation, state: 
     let slots = || conditions.iter().map(|(name, condition)| (name.clone(), Value::from(condition.as_str()))).collect::<Map<_, _>>().into();
     let fields = [
         (ARCHIVE, state.archive.progress.as_ref().filter(|_| server.role == Role::Primary).map(wal::published)),
+        (ARCHIVE_END, state.archive.own_end.map(|next| next.0.into())),
         (LOGICAL_SLOTS, (!conditions.is_empty()).then(slots)),
         (MISSING_WAL, state.missing_wal.segment.as_ref().map(|(segment, _)| segment.as_str().into())),
         (AUTO_REINIT, state.missing_wal.claims_turn.then_some(true.into())),
@@ -129,7 +138,13 @@ pub(crate) fn standing(state: &State, server: Option<&ServerObservation>, tags: 
         None if fitness.health.is_failed() && !cfg.pause => Some(Reason::ServerFailed),
         None => (is_stray && cfg.synchronous_mode != SyncMode::Off).then_some(Reason::Forked),
     };
-    Standing { fork: state.timelines.fork.or(state.timelines.stray.fork()), barred, store_rollback: state.rollback.is_open() }
+    Standing {
+        fork: state.timelines.fork.or(state.timelines.stray.fork()),
+        barred,
+        store_rollback: state.rollback.is_open(),
+        store_lost: state.cluster.store_reached_at.is_none(),
+        lag_exempt: cfg.synchronous_mode != SyncMode::Off && !cfg.has_lag_limit() && !state.server.commits_locally,
+    }
 }
 
 /// A scheduled restart as published in the member key.

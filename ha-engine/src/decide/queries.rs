@@ -37,6 +37,11 @@ impl State {
         &self.failsafe
     }
 
+    /// Whether this agent, which started at `started_at`, knows every failsafe promise that binds its node.
+    pub(crate) fn knows_promises(&self, started_at: Moment, cfg: &GlobalConfig, now: Moment) -> bool {
+        self.cluster.knows_promises || now >= started_at + cfg.ttl
+    }
+
     pub(crate) fn last_locked_view(&self) -> Option<&ClusterView> {
         self.cluster.last_locked_view.as_deref()
     }
@@ -94,7 +99,16 @@ impl State {
         let (members, stray) = (self.cluster.addresses.clone(), self.timelines.stray);
         let (archive, logical_slots) = (self.archive.progress.clone(), self.logical.known.clone());
         let writer = if members.is_empty() && stray == Stray::default() && archive.is_none() { "" } else { api_url }.to_owned();
-        Marker { witness: self.rollback.witness, writer, members, stray, led_as: self.cluster.led_as.clone(), archive, logical_slots }
+        Marker {
+            witness: self.rollback.witness,
+            writer,
+            members,
+            stray,
+            led_as: self.cluster.led_as.clone(),
+            archive,
+            logical_slots,
+            unpromised: false,
+        }
     }
 
     pub(crate) fn has_complete_data(&self, server: &ServerObservation) -> bool {

@@ -61,6 +61,8 @@ pub(super) struct Configuration {
     pub(super) applying: Option<JoinHandle<bool>>,
     /// Whether no new settings are on their way to the server. A restart waits for this.
     pub(super) settled: watch::Sender<bool>,
+    /// When the withheld settings are tried again.
+    pub(super) next_trial: Option<Moment>,
     /// The role whose own settings were last applied.
     pub(super) role_applied: Option<&'static str>,
 }

@@ -41,7 +41,7 @@ impl<R> Default for Worker<R> {
 
 impl<R: Send + 'static> Worker<R> {
     /// Starts `work` unless a task is running.
-    fn begin<F: Future<Output = Ended<R>> + Send + 'static>(&mut self, work: impl FnOnce(Cancel) -> F) {
+    pub(super) fn begin<F: Future<Output = Ended<R>> + Send + 'static>(&mut self, work: impl FnOnce(Cancel) -> F) {
         if self.running.is_none() {
             let source = CancelSource::new();
             (self.running, self.is_abandoned) = (Some((tokio::spawn(work(source.token())), source)), false);
@@ -97,6 +97,8 @@ pub(super) struct Workers {
     pub(super) slots: Worker<LogicalReport>,
     pub(super) archive: Worker<Option<ArchiveReport>>,
     pub(super) wal_probe: Worker<Option<MissingSegment>>,
+    /// Whether the server would now accept a withheld setting.
+    pub(super) settings_trial: Worker<bool>,
 }
 
 impl Workers {
@@ -137,6 +139,7 @@ impl Workers {
         self.slots.abandon();
         self.archive.abandon();
         self.wal_probe.abandon();
+        self.settings_trial.abandon();
     }
 
     /// Lets a running `archive_command` finish, because killing it can leave a truncated file in the archive.
@@ -154,6 +157,7 @@ impl Workers {
             is_news = self.slots.ended() => is_news,
             is_news = self.archive.ended() => is_news,
             is_news = self.wal_probe.ended() => is_news,
+            is_news = self.settings_trial.ended() => is_news,
         }
     }
 }

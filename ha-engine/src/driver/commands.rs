@@ -200,6 +200,7 @@ impl Engine {
     /// After a cycle: reloads the local files if requested, applies new settings to the server and caches the dynamic configuration.
     pub(super) async fn apply_changed_settings(&mut self) {
         self.reload_local().await;
+        self.retry_withheld_settings();
         let local = self.postgres.local();
         if local.state == ServerState::Running {
             let role = by_role::suffix(local.role);

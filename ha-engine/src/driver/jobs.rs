@@ -271,9 +271,9 @@ impl Engine {
             TaskEvent::WalAccountedFor(source) => self.report(Event::WalAccountedFor(source)),
             TaskEvent::AbortSwitchover(request, reason, reply) => _ = reply.send(self.abort_switchover(&request, &reason).await),
             TaskEvent::StepDown(request) => {
-                let ends_lease = matches!(request, Request::Lease(..));
+                let is_news = matches!(request, Request::Lease(..) | Request::ArchiverStopped(_));
                 self.serve_step_down(request).await;
-                if ends_lease {
+                if is_news {
                     self.touch_member().await;
                 }
             }

@@ -183,6 +183,7 @@ impl Engine {
         }
         self.tasks.workers.archive.stop();
         let has_stopped = self.shut_down().await;
+        self.record_absence_of_promises().await;
         self.tasks.workers.finish().await;
         (Ended::Shutdown, has_stopped)
     }

@@ -22,6 +22,9 @@ const OBSERVE_SERVER: Duration = Duration::from_secs(6);
 const OBSERVE_AT_LEAST: Duration = Duration::from_secs(1);
 /// The delay after the store refuses a request.
 const AFTER_A_REFUSAL: Duration = Duration::from_secs(1);
+/// A load and a renewal that take longer suggest lost packets.
+const SLOW_STORE: Duration = Duration::from_secs(1);
+
 /// More rounds of requests than any cycle needs. Exceeding it indicates a bug in a rule.
 const MOST_ROUNDS: usize = 32;
 
@@ -42,6 +45,12 @@ impl Engine {
         {
             answers = Answers::default();
             view = self.load_and_renew(started, &mut answers).await;
+        }
+        if view.is_err() || self.clock.now() > started + SLOW_STORE {
+            self.report(Event::StoreWasSlow);
+        }
+        if let Ok(view) = &view {
+            self.guards.exclusion.lock().discharge(started, |promise| decide::failsafe::is_discharged(promise, &self.state, view));
         }
         if self.asks_again_soon() {
             return;
@@ -245,6 +254,7 @@ impl Engine {
         let postgres = Arc::clone(&self.postgres);
         let server = self.renewing(postgres.observe(with_slots, deadline)).await;
         self.server = Some(Arc::new(server.clone()));
+        self.report(Event::SettingsWithheld(postgres.withheld_settings().into_iter().map(|rejection| rejection.setting).collect()));
         self.poll_peer_health().await;
         let health = self.report_health();
         self.report(Event::Probed(health, server.postmaster));

@@ -1,12 +1,40 @@
 //! Applies new settings without blocking the loop. A stuck disk or server can make that slow, and a leader that waited would lose its lock.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use dcs_core::Deadline;
 use tokio::task::JoinError;
 
 use super::Engine;
 
+/// The time between two trials of withheld settings, and the limit of each.
+const TRIAL_PERIOD: Duration = Duration::from_secs(15);
+
 impl Engine {
+    /// Tries withheld settings in the background, and has them applied once the server accepts them. A missing file may have arrived.
+    pub(super) fn retry_withheld_settings(&mut self) {
+        let is_accepted = self.tasks.workers.settings_trial.take() == Some(true);
+        let withheld = self.postgres.withheld_settings();
+        // In maintenance mode an operator may be editing the files that a reload reads.
+        if withheld.is_empty() || self.is_paused() || self.operation.suspended || self.tasks.job.is_some() {
+            self.config.next_trial = None;
+            return;
+        }
+        self.config.unapplied_settings |= is_accepted;
+        let now = self.clock.now();
+        if now < *self.config.next_trial.get_or_insert(now + TRIAL_PERIOD) {
+            return;
+        }
+        self.config.next_trial = Some(now + TRIAL_PERIOD);
+        let (postgres, settings) = (Arc::clone(&self.postgres), Arc::clone(&self.settings));
+        self.tasks.workers.settings_trial.begin(|_| async move {
+            let rejected = postgres.preview_settings(settings, Deadline::after(TRIAL_PERIOD)).await.rejected;
+            let is_accepted = withheld.iter().any(|old| rejected.iter().all(|new| new.setting != old.setting));
+            Some((is_accepted, is_accepted))
+        });
+    }
+
     /// Applies new settings to the server. A leader waits only as long as the next renewal allows, and the rest continues in the
     /// background. It is never cancelled, because the port would treat half-applied settings as applied.
     ///

@@ -80,6 +80,7 @@ impl Engine {
                 Err(error) => return Some(error.message),
             }
         }
+        self.take_over_promises(&view).await;
         self.postgres.apply_settings(std::sync::Arc::clone(&self.settings), false).await;
         self.config.unapplied_settings = false;
         // The loop applies any remaining settings.

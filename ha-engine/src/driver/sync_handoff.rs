@@ -8,7 +8,7 @@ use dcs_core::{Dcs, Deadline, Interest};
 use super::Engine;
 use super::jobs::{TaskEvent, Tools};
 use crate::cancel::Cancel;
-use crate::decide::sync::handoff;
+use crate::decide::sync::handoff::{self, Data};
 use crate::settings::{GlobalConfig, SyncMode};
 
 /// The longest wait for one change; a watch may miss something.
@@ -49,7 +49,7 @@ fn unpublished() {
 
 impl Tools {
     /// Before a task stops a standby: asks the leader to release it, and waits.
-    pub(super) async fn leave_sync_duty(&self) {
+    pub(super) async fn leave_sync_duty(&self, data: Data) {
         let global = &self.settings.global;
         let should_announce = |view| handoff::should_announce(global, &self.settings.tags, view, &self.me);
         if !should_announce(None) {
@@ -57,6 +57,9 @@ impl Tools {
         }
         let view = self.dcs.load(Deadline::after(global.retry_timeout)).await.ok();
         if !should_announce(view.as_ref()) {
+            return;
+        }
+        if data == Data::Kept && view.as_ref().is_some_and(|view| handoff::stays_listed(global, view, &self.me)) {
             return;
         }
         if self.request(TaskEvent::LeaveDuty).await != Some(true) {
@@ -79,6 +82,13 @@ impl Engine {
         let global = &self.settings.global;
         let limit = patience(global);
         if !handoff::should_announce(global, &self.settings.tags, self.store.view.as_deref(), &self.me) {
+            return;
+        }
+        // Another standby may have stopped since the last cycle.
+        if global.synchronous_mode_strict
+            && let Ok(view) = self.dcs.load(self.short_write()).await
+            && handoff::stays_listed(global, &view, &self.me)
+        {
             return;
         }
         self.off_duty = true;

@@ -22,6 +22,7 @@
 pub mod lease_guard;
 
 mod archive;
+mod archiver;
 pub(crate) mod client;
 pub(crate) mod config;
 pub(crate) mod datadir;
@@ -96,6 +97,8 @@ pub struct LocalPostgres {
     modes: files::Modes,
     /// Held while `postgresql.conf` is written, so that the latest settings are written last.
     writing: tokio::sync::Mutex<()>,
+    /// Held while the agent runs `archive_command`, which it does only while PostgreSQL has no archiver.
+    archive_turn: tokio::sync::Mutex<()>,
     launcher: Arc<Mutex<halt::Launcher>>,
 }
 
@@ -127,6 +130,7 @@ impl LocalPostgres {
             probes: probes::InFlight::default(),
             modes: files::Modes::from_umask(umask::inherited()),
             writing: tokio::sync::Mutex::default(),
+            archive_turn: tokio::sync::Mutex::default(),
             launcher: Arc::default(),
         });
         postgres.assemble_parameters();

@@ -140,6 +140,10 @@ impl Postgres for LocalPostgres {
         self.notify(event);
     }
 
+    fn withheld_settings(&self) -> Vec<Rejection> {
+        self.cached().rejections().into_iter().filter(|rejection| rejection.is_fatal).collect()
+    }
+
     async fn apply_settings(&self, settings: Arc<EffectiveSettings>, force_reload: bool) -> bool {
         self.cached().configured_bin_dir.clone_from(&settings.postgresql.bin_dir);
         self.adopt_settings(self.with_programs(settings), force_reload).await
@@ -318,6 +322,10 @@ impl Postgres for LocalPostgres {
 
     async fn archive_shutdown_checkpoint(&self, cancel: &Cancel) -> Result<(), OperationFailed> {
         self.archive_checkpoint(cancel).await
+    }
+
+    async fn first_unarchived(&self, checkpoint: Lsn) -> Option<Lsn> {
+        self.find_first_unarchived(checkpoint).await
     }
 
     async fn tend_archive(&self, work: &ArchiveWork, cancel: &Cancel) -> Result<Option<ArchiveReport>, OperationFailed> {

@@ -164,6 +164,10 @@ pub(super) struct CachedState {
     pub(super) without_leftover_slots: Option<i32>,
     /// The task that archives the history files of skipped timeline IDs.
     pub(super) archiving: Option<tokio::task::AbortHandle>,
+    /// Cancels the `archive_command` that the agent runs on a standby.
+    pub(super) archive_command: crate::cancel::CancelSource,
+    /// How often `pg_rewind` has lost its connection to a healthy source since the data were last whole.
+    pub(super) dropped_rewinds: u32,
     /// The modification time of `pg_tblspc` when the volumes were last listed.
     pub(super) tablespaces_changed: Option<std::time::SystemTime>,
     /// The pid and start time of the last postmaster for which `on_stop` was due.

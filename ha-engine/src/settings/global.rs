@@ -14,6 +14,8 @@ use super::health::HealthPolicy;
 use super::values;
 use super::wal::WalPolicy;
 
+const DEFAULT_MAXIMUM_LAG: i64 = 1_048_576;
+
 /// Whether and how commits wait for standbys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SyncMode {
@@ -114,6 +116,12 @@ impl GlobalConfig {
     /// The timings, as the store needs them.
     pub fn timing(&self) -> Timing {
         Timing { ttl: self.ttl, loop_wait: self.loop_wait, retry_timeout: self.retry_timeout }
+    }
+
+    /// Whether the user has set `maximum_lag_on_failover`.
+    pub(crate) fn has_lag_limit(&self) -> bool {
+        let is_in_document = self.document.get("maximum_lag_on_failover").is_some_and(|limit| !limit.is_null());
+        is_in_document || self.maximum_lag_on_failover != DEFAULT_MAXIMUM_LAG
     }
 
     /// How long a standby that still receives WAL delays an election.

@@ -91,6 +91,8 @@ pub struct Exclusion {
     /// Until then the lock counts as ours, unless a view shows that it is not.
     ours_until: Option<Moment>,
     promise: Option<Promise>,
+    /// The store marker says, or is about to say, that there is no promise.
+    refuses_promises: bool,
 }
 
 impl Exclusion {
@@ -110,7 +112,7 @@ impl Exclusion {
     ///
     /// This node claims the lock itself. No promise was made.
     pub fn answer(&mut self, call: FailsafeCall, ttl: Duration, now: Moment) -> Result<(), Claimed> {
-        if self.claims(now) {
+        if self.claims(now) || self.refuses_promises {
             return Err(Claimed);
         }
         let earlier = self.promise.take().map_or(now, |earlier| earlier.until);
@@ -146,6 +148,15 @@ impl Exclusion {
     pub fn see(&mut self, is_ours: bool, ttl: Duration, now: Moment) {
         self.unsettled = false;
         self.ours_until = is_ours.then(|| self.ours_until.filter(|until| now < *until).unwrap_or(now + ttl));
+    }
+
+    pub(crate) fn refuse_promises(&mut self, refuses: bool) {
+        self.refuses_promises = refuses;
+    }
+
+    /// Ends a promise that was made before `before`, if its leader no longer needs it.
+    pub(crate) fn discharge(&mut self, before: Moment, is_unneeded: impl FnOnce(&Promise) -> bool) {
+        self.promise.take_if(|promise| promise.made_at < before && is_unneeded(promise));
     }
 
     /// Records that the lock was released.

@@ -4,6 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::page_format::PageFormat;
 
+/// The field of the member key that names the [withheld settings](crate::ports::Postgres::withheld_settings).
+pub(crate) const WITHHELD_SETTINGS: &str = "withheld_settings";
+
 /// The result of [`Postgres::preflight`](crate::ports::Postgres::preflight).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]

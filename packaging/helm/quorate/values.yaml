@@ -35,7 +35,6 @@ bootstrap:
     ttl: 30
     loop_wait: 10
     retry_timeout: 10
-    maximum_lag_on_failover: 1048576
     synchronous_mode: true
     postgresql:
       use_pg_rewind: true

@@ -81,8 +81,13 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
             }
         }
         match context.on(&cluster).request_restart(&member, &restart, at).await {
-            Ok(scheduled) => {
-                context.console.line(format!("Success: restart {}on member {name}", if scheduled { "scheduled " } else { "" }))?
+            Ok(answer) => {
+                context
+                    .console
+                    .line(format!("Success: restart {}on member {name}", if answer.status == 202 { "scheduled " } else { "" }))?;
+                for withheld in answer.text.lines().skip(1) {
+                    context.console.line(format!("Warning: on member {name}, {withheld}"))?;
+                }
             }
             Err(Error { status: Some(409), .. }) => {
                 context.console.line(format!("Failed: another restart is already scheduled on member {name}"))?;

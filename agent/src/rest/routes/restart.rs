@@ -37,16 +37,23 @@ pub(super) async fn post(app: &App, headers: &HeaderMap, body: Body) -> Reply {
             Err(ha_engine::EngineGone) => app.engine_gone(),
         },
         None => match app.handle.restart(wanted.request).await {
-            Ok(answer) => outcome(answer),
+            Ok(answer) => outcome(app, answer),
             Err(ha_engine::EngineGone) => app.engine_gone(),
         },
     }
 }
 
-fn outcome(answer: RestartAnswer) -> Reply {
+/// Each withheld setting adds a line.
+fn restarted(app: &App) -> String {
+    let withheld = app.handle.postgres().withheld_settings();
+    let lines = withheld.iter().map(|rejection| format!("\n`{}` was withheld: {}", rejection.setting, rejection.error.replace('\n', " ")));
+    format!("restarted successfully{}", lines.collect::<String>())
+}
+
+fn outcome(app: &App, answer: RestartAnswer) -> Reply {
     let refused = |text: &str| Reply::text(StatusCode::SERVICE_UNAVAILABLE, text);
     match answer {
-        RestartAnswer::Restarted => Reply::text(StatusCode::OK, "restarted successfully"),
+        RestartAnswer::Restarted => Reply::text(StatusCode::OK, restarted(app)),
         RestartAnswer::ConditionsNotMet => refused("restart conditions are not satisfied"),
         RestartAnswer::Busy(task) => refused(&format!("{task} already in progress")),
         RestartAnswer::StaysOut(reason) => refused(reason),

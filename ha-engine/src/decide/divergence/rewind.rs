@@ -233,7 +233,13 @@ pub(crate) fn rewind_or_reinitialize(c: &mut Cycle<'_>) -> Outcome<Option<String
         let again_at = refused.map(|refused| refused.again_at);
         if let Some(again_at) = again_at.filter(|again_at| c.now.moment < *again_at) {
             c.wake_at(again_at);
-            let line = format!("pg_rewind from {} has failed and changed nothing: retrying with backoff", source.name);
+            let name = &source.name;
+            let line = match half_rewound {
+                true => {
+                    format!("the data are partly rewound, and pg_rewind from {name} fails: correct its error, or run `quoratectl reinit`")
+                }
+                false => format!("pg_rewind from {name} has failed and changed nothing: retrying with backoff"),
+            };
             return Ok(Some(c.noted(Rule::RewindWaits, line)));
         }
         let accounted_for = half_rewound || c.state.repair.wal_accounted_for.as_deref() == Some(source.name.as_str());

@@ -6,6 +6,7 @@ use super::rollback;
 use crate::decide::cycle::Cycle;
 use crate::decide::limits::RACE_AGAIN;
 use crate::decide::peers::known_members;
+use crate::decide::state::member_key::has_stopped;
 use crate::decide::state::reason::Reason;
 use crate::decide::sync::electorate::Electorate;
 use crate::types::observation::Monitor;
@@ -46,6 +47,10 @@ pub(super) fn delays(c: &Cycle<'_>, is_requested: bool) -> Vec<Reason> {
 /// `primary_race_backoff`: a primary that has lost only the store gets one `loop_wait`, and longer while it still sends WAL.
 fn awaits_primary(c: &Cycle<'_>) -> bool {
     if c.cfg.standby_cluster.is_some() || c.free_for() >= c.cfg.primary_race_backoff() {
+        return false;
+    }
+    // A leader that has stopped and released the lock is not about to take it back.
+    if c.state.last_locked_view().and_then(|view| view.leader_name()).is_some_and(|leader| has_stopped(&c.view, leader)) {
         return false;
     }
     let Some((_, advanced_at)) = c.state.replication.last_advance else {

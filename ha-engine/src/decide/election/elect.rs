@@ -215,7 +215,9 @@ impl<'a> Election<'a> {
             &[
                 (Reason::Candidate, Self::is_requested_candidate),
                 (Reason::SteppedDown, Self::succeeds_in_switchover),
+                (Reason::CutOffAhead, Self::is_cut_off_with_more_wal),
                 (Reason::MoreWal, Self::is_rival_with_more_wal),
+                (Reason::SettingsWithheld, Self::has_more_settings),
                 (Reason::Site, Self::wins_tie_by_site),
                 (Reason::Priority, Self::wins_tie_by_priority),
             ],
@@ -244,7 +246,7 @@ impl<'a> Election<'a> {
 
     /// A member without a key has lost the store, and cannot carry out a request.
     fn is_registered(&self, node: &Node) -> bool {
-        self.view.member(&node.name).is_some()
+        self.view.member(&node.name).is_some() && !self.is_cut_off(node)
     }
 
     /// A member that may lead and has more of the leader's WAL than `node`.
@@ -253,7 +255,29 @@ impl<'a> Election<'a> {
     }
 
     fn is_rival_with_more_wal(&self, node: &Node, other: &Node) -> bool {
+        // Commits have waited for each listed standby, so WAL that only the other one has on their timeline was never acknowledged.
+        let has_every_commit = self.electorate.is_some() && self.quorum() == 0 && self.is_listed(node) && node.shares_timeline_with(other);
+        if has_every_commit && self.is_cut_off(other) && !self.awaits_catch_up {
+            return false;
+        }
         self.is_rival(other) && self.rank(other) > self.rank(node)
+    }
+
+    fn is_cut_off_with_more_wal(&self, node: &Node, other: &Node) -> bool {
+        self.is_cut_off(other) && self.is_rival_with_more_wal(node, other)
+    }
+
+    /// Whether `node` cannot take the lock, although the store works.
+    fn is_cut_off(&self, node: &Node) -> bool {
+        node.lacks_store && !self.awaits_reconnections
+    }
+
+    fn has_more_settings(&self, node: &Node, other: &Node) -> bool {
+        if other.withheld_settings >= node.withheld_settings || !self.may_be_preferred(node, other) {
+            return false;
+        }
+        let can_catch_up = self.positions_can_change && node.shares_timeline_with(other);
+        can_catch_up || self.rank(other) >= self.rank(node)
     }
 
     fn wins_tie_by_site(&self, node: &Node, other: &Node) -> bool {
@@ -266,6 +290,10 @@ impl<'a> Election<'a> {
     }
 
     fn may_win_tie(&self, node: &Node, other: &Node) -> bool {
+        other.withheld_settings <= node.withheld_settings && self.may_be_preferred(node, other) && self.rank(other) >= self.rank(node)
+    }
+
+    fn may_be_preferred(&self, node: &Node, other: &Node) -> bool {
         // The operator's choice overrides the configured preferences.
         if self.is_named(node) {
             return false;
@@ -275,7 +303,7 @@ impl<'a> Election<'a> {
         if has_led || other.priority <= 0 {
             return false;
         }
-        self.is_rival(other) && self.rank(other) >= self.rank(node)
+        self.is_rival(other) && !self.is_cut_off(other)
     }
 
     fn is_rival(&self, node: &Node) -> bool {

@@ -63,7 +63,7 @@ impl Election<'_> {
 
     /// What `maximum_lag_on_failover` and `check_timeline` hold against `node`.
     pub(crate) fn staleness(&self, node: &Node) -> Option<Reason> {
-        if exceeds_lag(self.cfg, self.lag(node)) {
+        if exceeds_lag(self.cfg, self.lag(node)) && !self.is_exempt_from_lag_limit(node) {
             return Some(Reason::Lag);
         }
         if !self.cfg.check_timeline || self.cfg.standby_cluster.is_some() {
@@ -76,6 +76,17 @@ impl Election<'_> {
             return Some(Reason::OldTimeline);
         }
         None
+    }
+
+    /// The default limit bounds the loss of commits. `/sync` and the votes admit only a node with every acknowledged commit, so the WAL that
+    /// it lacks was promised to no client.
+    fn is_exempt_from_lag_limit(&self, node: &Node) -> bool {
+        if !node.lag_exempt || node.is_forked() {
+            return false;
+        }
+        // A leader that is behind its own published position has lost data.
+        let sync_key_applies = self.electorate.is_some() && !self.after_rollback;
+        sync_key_applies && !self.wrote_sync(node)
     }
 
     pub(crate) fn lag(&self, node: &Node) -> u64 {

@@ -5,6 +5,7 @@ use dcs_core::model::{ClusterView, FailoverRequest, Lsn, MemberName, SystemId, T
 use super::history::published;
 use super::lineage::{History, Lineage};
 use super::stray::forked_members;
+use crate::decide::state::member_key::withheld_settings;
 use crate::decide::state::reason::Reason;
 use crate::decide::state::sites::SiteState;
 use crate::decide::state::standing::PeerReport;
@@ -27,6 +28,10 @@ pub(crate) struct Node {
     /// How much its site is preferred.
     pub(crate) site: u8,
     pub(crate) priority: i64,
+    /// Whether it has no member key, or reports that it cannot reach the store.
+    pub(crate) lacks_store: bool,
+    pub(crate) lag_exempt: bool,
+    pub(crate) withheld_settings: usize,
     /// What its own answer and its member key hold against it.
     pub(crate) objections: Vec<Reason>,
 }
@@ -38,6 +43,12 @@ impl Node {
 
     pub(crate) fn is_forked(&self) -> bool {
         matches!(self.history, History::Forked(_))
+    }
+
+    /// Whether all WAL of both nodes is on the same timeline of the leader's history, so that one is a prefix of the other.
+    pub(crate) fn shares_timeline_with(&self, other: &Self) -> bool {
+        let is_within_history = |node: &Self| node.history == History::Shared { upto: node.position };
+        self.timeline.is_some() && self.timeline == other.timeline && is_within_history(self) && is_within_history(other)
     }
 
     /// How much of the leader's WAL it has. `None` for a fork whose branch point is unknown.
@@ -80,6 +91,12 @@ pub(crate) struct Election<'a> {
     pub(crate) after_rollback: bool,
     /// Whether standbys may still withhold their positions, because synchronous mode has just been turned off.
     pub(crate) awaits_positions: bool,
+    /// Whether members may lack the store only because an outage has just ended.
+    pub(crate) awaits_reconnections: bool,
+    /// Whether a node still waits for a better outcome that no commit depends on. That ends soon, because the others may wait for it in turn.
+    pub(crate) awaits_catch_up: bool,
+    /// Whether standbys can still fetch WAL from each other. A prediction takes the positions as they are.
+    pub(crate) positions_can_change: bool,
     /// Whether the node that hands over will vote for its successor.
     pub(crate) leader_votes: bool,
     /// Reasons to wait that only the deciding agent knows.
@@ -107,6 +124,9 @@ impl<'a> Election<'a> {
             failsafe: cfg.failsafe_mode,
             after_rollback: false,
             awaits_positions: false,
+            awaits_reconnections: true,
+            awaits_catch_up: true,
+            positions_can_change: false,
             leader_votes: false,
             delays: Vec::new(),
         }
@@ -133,6 +153,9 @@ impl<'a> Election<'a> {
             history: History::Unknown,
             site: self.sites.rank(site),
             priority: 0,
+            lag_exempt: report.standing.lag_exempt,
+            lacks_store: report.standing.store_lost || self.view.member(&report.name).is_none(),
+            withheld_settings: self.view.member(&report.name).filter(|_| self.awaits_catch_up).map_or(0, withheld_settings),
             objections: vec![Reason::Unreachable],
         };
         if let Some(status) = &report.status

@@ -4,6 +4,7 @@
 //! `successors` those for a handover, and [`forecast`](super::forecast) those for `quoratectl check`.
 
 pub(super) mod backoff;
+mod catch_up;
 pub(super) mod elect;
 mod eligibility;
 pub(crate) mod facts;

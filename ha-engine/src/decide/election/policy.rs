@@ -21,6 +21,7 @@ impl Policy {
         #[rustfmt::skip]
         let [switchover, manual, rollback, pause] = match reason {
             MoreWal | Site | Priority | NoQuorum | NoPosition               => [true,  true,  true,  false],
+            CutOffAhead | SettingsWithheld                                  => [true,  true,  true,  false],
             LeaderLease | UnpublishedTimeline | PositionPending             => [true,  true,  true,  false],
             Lag | OldTimeline | NoTimeline                                  => [true,  true,  true,  true],
             MembersPending | JustRecovered | ReplayStalled | PrimaryBackoff => [true,  true,  false, true],

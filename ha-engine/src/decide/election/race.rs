@@ -9,7 +9,7 @@ use super::elect::Verdict;
 use super::facts::{Election, Node};
 use super::lineage::Lineage;
 use super::policy::Policy;
-use super::{backoff, history, report, rollback, stray};
+use super::{backoff, catch_up, history, report, rollback, stray};
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::journal::Rule;
 use crate::decide::limits::RACE_AGAIN;
@@ -24,6 +24,9 @@ use crate::types::observation::{Monitor, PeerAnswer, PeerStatus, PeerTarget};
 /// How long a poll waits after a clean handover, when no member can have more WAL. A node that would defer to another waits twice as long.
 const BRIEFLY: Duration = Duration::from_millis(400);
 
+/// How long standbys get to fetch WAL from each other, if no synchronous commit depends on it.
+const CATCH_UP: Duration = Duration::from_secs(10);
+
 /// Whether this standby takes the free lock.
 pub(crate) fn wins(c: &mut Cycle<'_>) -> Outcome<bool> {
     let view = Arc::clone(&c.view);
@@ -34,6 +37,9 @@ pub(crate) fn wins(c: &mut Cycle<'_>) -> Outcome<bool> {
     if verdict == Verdict::Take {
         return Ok(true);
     }
+    c.interim_upstream = catch_up::interim_upstream(c, &election, &me, &verdict);
+    // These waits end when the last leader publishes its stop.
+    c.watch_members |= matches!(verdict, Verdict::Wait(Reason::ForgottenPromise | Reason::PrimaryBackoff, _));
     if election.is_named(&me) && election.request.leader.is_some() {
         c.wake_at(c.now.moment + RACE_AGAIN);
         withdraw_overdue_switchover(c)?;
@@ -130,6 +136,10 @@ pub(super) fn facts<'a>(c: &Cycle<'a>, view: &'a ClusterView) -> Election<'a> {
     election.system_id.clone_from(&c.obs.server.system_id);
     election.lineage = Lineage::of(view, c.state.timelines.forked_members.clone());
     election.is_recent = c.is_in_first_ttl();
+    election.positions_can_change = true;
+    election.awaits_catch_up = c.free_for() < CATCH_UP + c.cfg.primary_race_backoff();
+    election.awaits_reconnections =
+        c.state.cluster.store_reached_at.is_none_or(|at| c.now.moment < at + c.cfg.loop_wait + c.cfg.retry_timeout);
     if election.electorate.is_none() {
         election.former_leader = c.state.last_locked_view().and_then(ClusterView::leader_name).cloned();
     }

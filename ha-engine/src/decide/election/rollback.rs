@@ -193,6 +193,7 @@ mod tests {
         let witness = Witness { timeline: Some(Timeline(7)), rolled_back: true };
         let stray = Stray { lacks_commits: true, unelected_timeline: Some(Timeline(8)), is_manual: true };
         let marker = Marker {
+            unpromised: true,
             led_as: Some("a".into()),
             witness,
             writer: "http://a/patroni".to_owned(),

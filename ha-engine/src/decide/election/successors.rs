@@ -41,7 +41,7 @@ impl<'a> Successors<'a> {
         let mut candidates = Vec::new();
         let mut targets = Vec::new();
         for member in &election.view.members {
-            if member.name == *me || member.record.tags.nofailover() {
+            if member.name == *me {
                 continue;
             }
             if let Some(electorate) = &election.electorate
@@ -51,6 +51,7 @@ impl<'a> Successors<'a> {
             }
             let Some(target) = target(member) else { continue };
             let is_wanted = match &request.candidate {
+                _ if member.record.tags.nofailover() => false,
                 Some(candidate) => *candidate == member.name,
                 None => site.is_none() || member.record.site() == site,
             };

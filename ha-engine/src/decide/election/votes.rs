@@ -2,7 +2,6 @@
 
 use super::facts::{Election, Node};
 use super::history::published;
-use crate::decide::state::reason::Reason;
 use crate::decide::state::rollback::cluster_timeline;
 use crate::decide::sync::electorate::Electorate;
 
@@ -37,8 +36,8 @@ impl Election<'_> {
         if !self.counts_votes() || !self.is_listed(voter) {
             return false;
         }
-        let abstains = voter.has(Reason::NoFailover) || voter.has(Reason::Watchdog);
-        if abstains || voter.position.is_zero() {
+        // Its position is evidence whether or not it may lead.
+        if voter.position.is_zero() {
             return false;
         }
         self.is_comparable(voter, node) && !self.may_have_more_wal(voter, node)

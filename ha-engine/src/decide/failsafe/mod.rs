@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use dcs_core::keys::slot_name_from_member;
-use dcs_core::model::{ClusterView, Lsn, Member, MemberName, MemberRecord, Revision};
+use dcs_core::model::{ClusterView, Lsn, Member, MemberName, MemberRecord, Revision, Role};
 use serde_json::Map;
 
 use super::cycle::Cycle;
@@ -18,8 +18,11 @@ use super::slots;
 use super::state::action::{Answer, Ask};
 pub use super::state::failsafe::{Appeal, Extension, FailsafeMemory};
 use super::state::failsafe::{Usage, usable};
+use super::state::member_key::{has_stopped, is_listed_as_stopped};
+use super::state::memory::State;
 use super::state::standing::PeerReport;
 pub use crate::types::exclusion;
+use crate::types::exclusion::Promise;
 use crate::types::observation::Observation;
 
 /// Whether `/failsafe` excludes `me` from elections. A damaged or empty key excludes no node.
@@ -46,20 +49,47 @@ pub(super) fn note_mode(c: &mut Cycle<'_>) {
 
 /// Whether `/failsafe` restricts the election that has received `answers`.
 pub(super) fn applies(c: &Cycle<'_>, answers: &[PeerReport]) -> bool {
-    c.cfg.failsafe_mode || (may_be_in_use(c) && has_silent_member(c, answers, None))
+    c.cfg.failsafe_mode || (may_be_in_use(c) && !silent_members(c, answers).is_empty())
+}
+
+/// Notes that no promise of an earlier agent can matter: this node is the primary, and holds the lock.
+pub(super) fn note_own_term(c: &mut Cycle<'_>) {
+    c.state.cluster.knows_promises |= c.lock_is_mine() && c.state.lock.is_verified && c.is_primary();
 }
 
 /// Whether a promise made before this agent restarted may still be in force. A node that relies on one is a primary listed in
-/// `/failsafe`, so there is none if every listed member has answered.
+/// `/failsafe`, so there is none if every listed member has answered or has stopped.
 pub(super) fn may_have_promised(c: &Cycle<'_>, answers: &[PeerReport], except: Option<&MemberName>) -> bool {
-    may_be_in_use(c) && c.now.moment < c.obs.started_at + c.cfg.ttl && has_silent_member(c, answers, except)
+    if !may_be_in_use(c) || c.state.knows_promises(c.obs.started_at, c.cfg, c.now.moment) {
+        return false;
+    }
+    // A rollback can restore the key of a member that has started since.
+    let is_harmless = |name: &MemberName| except == Some(name) || (has_stopped(&c.view, name) && !c.state.rollback.is_open());
+    !silent_members(c, answers).iter().all(is_harmless)
 }
 
-/// Whether another member in `/failsafe` has not answered.
-fn has_silent_member(c: &Cycle<'_>, answers: &[PeerReport], except: Option<&MemberName>) -> bool {
-    let has_answered = |name: &str| answers.iter().any(|report| report.name == name && report.status.is_some());
-    let others = usable(c.view.failsafe.as_ref()).into_iter().flat_map(Map::keys).filter(|name| *name != c.me().as_str());
-    others.filter(|name| except.is_none_or(|except| *except != name.as_str())).any(|name| !has_answered(name))
+/// Whether the leader that got `promise` has since stopped its server and released the lock. To lead again, it needs the lock and, without
+/// the store, a new promise. `view` must have been requested after the promise was made.
+pub(crate) fn is_discharged(promise: &Promise, state: &State, view: &ClusterView) -> bool {
+    let Some(leader) = state.last_locked_view().and_then(ClusterView::leader_member) else {
+        return false;
+    };
+    let was_seen_leading = leader.name == promise.to.name && !is_listed_as_stopped(leader);
+    // A server that has only crashed keeps its role, and may run again before the key shows it.
+    let may_resume = view.member(&leader.name).is_some_and(|member| member.record.role() == Some(Role::Primary));
+    was_seen_leading && has_stopped(view, &leader.name) && !may_resume && !state.rollback.is_open()
+}
+
+/// Whether the store shows no trace of `me`. A leader sends failsafe requests only to members whose keys it has seen.
+pub(crate) fn is_unknown(view: &ClusterView, me: &MemberName) -> bool {
+    view.member(me).is_none() && usable(view.failsafe.as_ref()).is_none_or(|map| !map.contains_key(me.as_str()))
+}
+
+/// The other members in `/failsafe` that have not answered.
+fn silent_members(c: &Cycle<'_>, answers: &[PeerReport]) -> Vec<MemberName> {
+    let has_answered = |name: &MemberName| answers.iter().any(|report| report.name == *name && report.status.is_some());
+    let listed = usable(c.view.failsafe.as_ref()).into_iter().flat_map(Map::keys).map(|name| MemberName::from(name.as_str()));
+    listed.filter(|name| name != c.me() && !has_answered(name)).collect()
 }
 
 /// The entries of `/failsafe` as members with only a name and a URL.

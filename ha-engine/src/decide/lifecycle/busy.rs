@@ -3,8 +3,10 @@
 use dcs_core::model::Role;
 
 use crate::decide::cycle::{Cycle, Outcome};
+use crate::decide::election::rollback;
 use crate::decide::election::successors::failover_is_possible;
 use crate::decide::journal::Rule;
+use crate::decide::limits::PREPARE_AGAIN;
 use crate::decide::role::{leader, replica};
 use crate::decide::state::action::{Command, DemoteKind};
 use crate::types::observation::{RunningTask, TaskKind};
@@ -53,9 +55,25 @@ pub(crate) fn decide(c: &mut Cycle<'_>, task: &RunningTask) -> Outcome {
             return Ok(c.noted(Rule::DemoteLockLost, format!("lost leader lock during {name}")));
         }
     }
+    if task.kind == TaskKind::Rewind && has_source_been_replaced(c) {
+        c.push(Command::CancelTask);
+        c.wake_at(c.now.moment + PREPARE_AGAIN);
+        return Ok(c.warned(Rule::RewindInterrupted, format!("cancelling the task `{name}`: its source no longer leads")));
+    }
     replica::while_task_waits_for_start(c, task)?;
     if c.view.is_unlocked() {
         c.info("not healthy enough for leader race");
     }
     Ok(format!("{name} in progress"))
+}
+
+/// Whether another member than the source of the rewind is the primary now. A free lock is no reason: the source may take it back.
+fn has_source_been_replaced(c: &Cycle<'_>) -> bool {
+    let (Some(source), Some(leader)) = (&c.state.repair.rewind_source, c.view.leader_member()) else {
+        return false;
+    };
+    if c.paused() || rollback::is_suspected(c) {
+        return false;
+    }
+    leader.name != *source && leader.record.role() == Some(Role::Primary)
 }

@@ -10,10 +10,12 @@ use std::time::Duration;
 use dcs_core::model::{ClusterView, Lsn, MemberName, SyncRecord};
 
 use crate::decide::election::facts::{Election, exceeds_lag};
+use crate::decide::election::rollback;
 use crate::decide::election::successors::Successors;
 use crate::decide::state::standing::PeerReport;
 use crate::settings::GlobalConfig;
 use crate::types::server::ShutdownPosition;
+use crate::types::sync_names::Names;
 use crate::types::sync_sample::SyncSample;
 
 /// After this time without progress, a candidate may be one that depends on the archive.
@@ -99,6 +101,38 @@ pub(crate) fn next(phase: Phase, successors: &Successors<'_>, progress: &Progres
         Phase::Final(_) if *waited >= limit => Step::Abort(late),
         _ => Step::Wait,
     }
+}
+
+/// What an exiting primary does before it releases the lock. `reports` come from all members.
+///
+/// Every commit precedes the shutdown checkpoint. A standby that has replayed it therefore has them all on disk, and may be listed in `/sync`
+/// even if commits never waited for it.
+pub(crate) fn before_exit(successors: &Successors<'_>, end: ShutdownPosition, progress: &Progress<'_>) -> Step {
+    let Election { view, lineage, .. } = &successors.election;
+    let is_rolled_back = rollback::is_announced(view, None, progress.reports.iter());
+    if is_rolled_back || !successors.ready(progress.reports, end.checkpoint_end).is_empty() {
+        return Step::Proceed;
+    }
+    if progress.waited < VOTERS {
+        return Step::Wait;
+    }
+    let mut complete = Names::default();
+    for report in progress.reports {
+        let node = successors.election.node(report);
+        let is_on_own_timeline = node.timeline.is_some() && node.timeline == lineage.ceiling && !node.is_forked();
+        let has_checkpoint = report.replayed >= Some(end.checkpoint_end);
+        if node.objections.is_empty() && is_on_own_timeline && has_checkpoint {
+            complete.insert(node.name);
+        }
+    }
+    if complete.is_empty() {
+        return Step::Wait;
+    }
+    // Without a quorum, each listed standby has every acknowledged commit too.
+    if view.sync.record.quorum == 0 {
+        complete = complete.union(&view.sync.record.standbys.iter().cloned().collect());
+    }
+    Step::Certify(SyncRecord { leader: view.sync.record.leader.clone(), standbys: complete.sorted(), quorum: 0 })
 }
 
 /// A candidate that has acknowledged a failsafe request within the last `ttl`.

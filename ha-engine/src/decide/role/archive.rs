@@ -3,17 +3,17 @@
 //! ```text
 //!   primary       publishes the oldest segment that its archiver has not archived
 //!   standby       remembers that position, and keeps the WAL after it with a slot
-//!   new primary   archives the WAL from there up to its own timeline, in the background
+//!   new primary   queues the WAL from there up to its own timeline for its archiver
 //! ```
 
 use std::time::Duration;
 
-use dcs_core::model::{Role, ServerState};
+use dcs_core::model::{Lsn, Role, ServerState};
 
 use crate::decide::cycle::Cycle;
 use crate::decide::journal::{Record, Rule};
 use crate::decide::state::backoff::Backoff;
-use crate::decide::state::wal::{ARCHIVE, Archive, read_progress};
+use crate::decide::state::wal::{ARCHIVE, ARCHIVE_END, Archive, read_progress};
 use crate::types::observation::Monitor;
 use crate::types::wal::{ArchiveProgress, ArchiveReport, ArchiveWork};
 
@@ -38,6 +38,11 @@ pub(crate) fn observe(c: &mut Cycle<'_>) {
     }
     if !is_primary && archive.off_for != Some(c.obs.server.postmaster) {
         follow_leader(c);
+    }
+    if is_primary && c.lock_is_mine() {
+        let archive = &mut c.state.archive;
+        archive.own_end = None;
+        archive.unqueued = archive.progress.as_ref().filter(|progress| !progress.handed_over).map(|progress| progress.next);
     }
     if let Some(progress) = &mut c.state.archive.progress {
         progress.gap.take_if(|gap| Some(gap.end) <= c.cfg.wal().last_backup_lsn);
@@ -77,11 +82,40 @@ fn follow_leader(c: &mut Cycle<'_>) {
     }
     let (archive, now) = (&mut c.state.archive, c.now.moment);
     let told = leader.record.other.get(ARCHIVE).and_then(read_progress);
+    if let Some(told) = &told {
+        archive.predecessor = Some(leader.name.clone());
+        archive.own_end.take_if(|end| told.next > *end);
+    }
     archive.unpublished_since = told.is_none().then(|| archive.unpublished_since.unwrap_or(now));
     // The leader does not archive, is a standby, or runs another agent. A position from an earlier leader would later look like a gap.
     let is_outdated = archive.unpublished_since.is_some_and(|since| now >= since + c.cfg.ttl);
     let progress = told.or(archive.progress.take()).filter(|_| !is_outdated);
     archive.progress = progress.map(|progress| ArchiveProgress { own_since: None, handed_over: false, ..progress });
+}
+
+/// Takes the predecessor's final position. The one that it published as the leader predates its shutdown.
+fn take_final_position(c: &mut Cycle<'_>) {
+    let archive = &mut c.state.archive;
+    let Some(predecessor) = archive.predecessor.as_ref().and_then(|name| c.view.member(name)) else { return };
+    let Some(end) = predecessor.record.other.get(ARCHIVE_END).and_then(|end| end.as_u64()) else { return };
+    if let Some(progress) = archive.progress.as_mut().filter(|progress| !progress.handed_over) {
+        progress.next = progress.next.max(Lsn(end));
+    }
+    archive.predecessor = None;
+}
+
+/// Whether the archiver of an earlier primary may still be at work, or its final position is about to be published.
+fn awaits_predecessor(c: &Cycle<'_>) -> bool {
+    if c.view.members.iter().any(|member| member.record.state.as_deref() == Some(ServerState::Stopping.as_str())) {
+        return true;
+    }
+    let Some(predecessor) = c.state.archive.predecessor.as_ref().and_then(|name| c.view.member(name)) else { return false };
+    match predecessor.record.role() {
+        Some(Role::Demoted) => !c.state.archive.after_failover,
+        // An exiting agent publishes nothing during the shutdown. The key of a failed one expires with the lock.
+        Some(Role::Primary) => !c.state.archive.after_failover || predecessor.handle.is_some(),
+        _ => false,
+    }
 }
 
 /// Orders this cycle's work, unless the last one is still running.
@@ -91,14 +125,17 @@ pub(crate) fn tend(c: &mut Cycle<'_>) {
         (Monitor::Standby(_), Some(timeline)) if c.task.is_none() => (timeline, None),
         _ => return,
     };
-    let (archive, now) = (&mut c.state.archive, c.now.moment);
-    if archive.off_for == Some(c.obs.server.postmaster) || c.input.archive_is_busy {
+    if c.state.archive.off_for == Some(c.obs.server.postmaster) || c.input.archive_is_busy {
         return;
     }
+    if flushed.is_some() {
+        take_final_position(c);
+    }
+    let awaits_predecessor = flushed.is_some() && awaits_predecessor(c);
+    let (archive, now) = (&mut c.state.archive, c.now.moment);
     let has_gap = flushed.is_some() && archive.progress.as_ref().is_some_and(|progress| progress.gap.is_some());
     let has_work = archive.pending.is_some_and(|(_, pending)| pending > 0 || has_gap);
-    let is_stopping = c.view.members.iter().any(|member| member.record.state.as_deref() == Some(ServerState::Stopping.as_str()));
-    let waits = is_stopping && archive.pending_since.is_some_and(|since| now < since + SHUTDOWN);
+    let waits = awaits_predecessor && archive.pending_since.is_some_and(|since| now < since + SHUTDOWN);
     archive.retry.take_if(|_| !has_work);
     archive.is_attempting = has_work && !waits && archive.retry.is_none_or(|retry| retry.is_due(now));
     if archive.is_attempting {

@@ -3,7 +3,7 @@
 use dcs_core::model::{MemberName, Role, ServerState, Timeline};
 
 use super::{missing_wal, reconnect};
-use crate::decide::cycle::{Cycle, Outcome};
+use crate::decide::cycle::{Cycle, InterimUpstream, Outcome};
 use crate::decide::divergence::{rewind, shared_timeline};
 use crate::decide::journal::{Record, Rule};
 use crate::decide::state::action::{Answer, Ask, Command, DemoteKind, Reload, Task};
@@ -73,7 +73,12 @@ pub(crate) fn follow(c: &mut Cycle<'_>, demoted: &str, following: &str, reload: 
             c.note(Record::new(Rule::ReplayResumed, "resuming paused WAL replay"));
         }
     }
-    let plan = plan(c);
+    let plan = match c.interim_upstream.take().filter(|_| c.view.is_unlocked()) {
+        Some(InterimUpstream::Current) => return Ok(following.to_owned()),
+        // That standby may have no slot for this node.
+        Some(InterimUpstream::Standby(source)) => FollowPlan { upstream: Some(source), ..plan_nobody() },
+        None => plan(c),
+    };
     // The lock names an absent member. Keep the current upstream.
     if plan.role == Role::Replica && plan.upstream.is_none() && !c.obs.tags.nostream() {
         if c.cfg.standby_cluster.is_some() {

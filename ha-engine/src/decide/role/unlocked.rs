@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dcs_core::model::{FailoverRequest, Timeline};
+use dcs_core::model::{FailoverRequest, Status, Timeline};
 
 use super::{leader, replica, standby};
 use crate::decide::cycle::{Cycle, Outcome};
@@ -137,6 +137,14 @@ fn acquired(c: &mut Cycle<'_>, appointed: bool) -> Outcome {
     if c.is_primary() && c.cfg.synchronous_mode != SyncMode::Off {
         // `/sync` may describe another primary until this leader has sampled its standbys.
         c.wake_at(c.now.moment);
+    }
+    // `/sync` now names this node as the leader. If it failed before its next cycle, its predecessor's position would bar it.
+    if premises.lags
+        && c.state.sync.confirmed
+        && !c.is_primary()
+        && let Some(last_lsn) = c.obs.server.monitor.lsn()
+    {
+        c.push(Command::WriteStatus(Status { last_lsn, ..c.view.status.clone() }));
     }
     // Publish the new state at once.
     c.push(Command::TouchMember);

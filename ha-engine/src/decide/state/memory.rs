@@ -80,6 +80,10 @@ pub(crate) struct Cluster {
     pub(crate) store_reached_at: Option<Moment>,
     pub(crate) was_paused: bool,
     pub(crate) failsafe_usage: Usage,
+    /// Whether it is proven that no earlier agent of this node has left a failsafe promise.
+    pub(crate) knows_promises: bool,
+    /// When a request to the store last failed or was slow, which suggests that this node was cut off.
+    pub(crate) cut_off_at: Option<Moment>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -103,6 +107,10 @@ pub(crate) struct Server {
     pub(crate) scheduled_restart: Option<ScheduledRestart>,
     /// Whether that restart was due in the last cycle and waits for new settings.
     pub(crate) restart_deferred: bool,
+    /// Whether its configured `synchronous_commit` waits for no standby.
+    pub(crate) commits_locally: bool,
+    /// The names of the configured settings that the server runs without.
+    pub(crate) withheld_settings: Vec<String>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -140,6 +148,8 @@ pub(crate) struct Repair {
     /// The server was started without a divergence check and none has completed since, so it may be on an unknown timeline.
     pub(crate) uncompared: bool,
     pub(crate) refused_rewind: Option<RefusedRewind>,
+    /// The source of the last rewind task, if that is a member.
+    pub(crate) rewind_source: Option<MemberName>,
     /// The rewind source for which the discarded WAL was already reported and, if configured, saved. Retries do not repeat that.
     pub(crate) wal_accounted_for: Option<String>,
     /// Whether this crashed standby was started to prepare its rewind, and has not accepted connections since.

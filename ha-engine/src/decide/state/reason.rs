@@ -69,6 +69,8 @@ reasons! {
     Candidate = "candidate", RaceForCandidate, "the request names another candidate, which can take over";
     SteppedDown = "stepped_down", RaceSteppedDown, "it has stepped down, and others are able to take over";
     MoreWal = "more_wal", RaceBehind, "{} has more WAL";
+    CutOffAhead = "cut_off_ahead", RaceBehind, "{} has more WAL and cannot reach the store";
+    SettingsWithheld = "settings_withheld", RacePriority, "it runs without configured settings that {} has";
     Site = "site", RacePriority, "{} has as much WAL and is in the preferred site";
     Priority = "priority", RacePriority, "{} has as much WAL and a higher failover_priority";
     JustRecovered = "just_recovered", RaceBackoff, "PostgreSQL has just recovered, and other members get time to report their recovery";
@@ -93,7 +95,26 @@ impl Reason {
     pub(crate) fn record(self, other: Option<&MemberName>) -> Record {
         let after_rollback = matches!(self, Self::RollbackSilent | Self::RollbackTimeline | Self::RollbackBehind);
         let context = if after_rollback { "the store was rolled back, and " } else { "" };
-        Record::new(self.rule(), format!("this node does not take the free leader lock: {context}{}", self.text(other)))
+        let remedy = self.remedy().map(|remedy| format!(". {remedy}")).unwrap_or_default();
+        Record::new(self.rule(), format!("this node does not take the free leader lock: {context}{}{remedy}", self.text(other)))
             .fact("code", self.code())
+    }
+
+    /// What an operator can do about a refusal that does not end by itself.
+    const fn remedy(self) -> Option<&'static str> {
+        Some(match self {
+            Self::NotSynchronous | Self::Recloned | Self::NoQuorum => {
+                "Start the members that /sync names, or accept a loss with `quoratectl failover`"
+            }
+            Self::Lag | Self::OldTimeline | Self::Forked | Self::SyncDamaged => {
+                "Start the last leader, or accept a loss with `quoratectl failover`"
+            }
+            Self::NotInFailsafe => "Start a member that the key lists. If all of them are down, run `quoratectl failover`",
+            Self::RollbackSilent => "Start that member, or accept a loss with `quoratectl failover`",
+            Self::CutOffAhead => "If this node cannot stream from it, restore its access, or accept a loss with `quoratectl failover`",
+            Self::ConfigMissing => "Restore it with PUT /config",
+            Self::HalfRewound => "Start another member as the leader",
+            _ => return None,
+        })
     }
 }

@@ -35,6 +35,8 @@ pub(crate) struct Marker {
     pub(crate) archive: Option<ArchiveProgress>,
     /// The permanent logical slots that have existed.
     pub(crate) logical_slots: BTreeSet<String>,
+    /// The writer has exited without a failsafe promise in force.
+    pub(crate) unpromised: bool,
 }
 
 impl Marker {
@@ -42,7 +44,7 @@ impl Marker {
         let Witness { timeline, rolled_back } = self.witness;
         let timeline = timeline.map_or(1, |timeline| timeline.0);
         let mut value = json!({"timeline": timeline, "rolled_back": rolled_back, "writer": self.writer, "members": self.members});
-        let flags = [("stray", self.stray.lacks_commits), ("promoted", self.stray.is_manual)];
+        let flags = [("stray", self.stray.lacks_commits), ("promoted", self.stray.is_manual), ("unpromised", self.unpromised)];
         flags.into_iter().filter(|(_, is_set)| *is_set).for_each(|(name, _)| value[name] = true.into());
         self.stray.unelected_timeline.iter().for_each(|timeline| value["unelected_timeline"] = timeline.0.into());
         self.led_as.iter().for_each(|name| value["led_as"] = name.as_str().into());
@@ -64,7 +66,16 @@ impl Marker {
         let led_as = value["led_as"].as_str().map(Into::into);
         let (writer, archive) = (value["writer"].as_str().unwrap_or_default().to_owned(), wal::read_progress(&value["archive"]));
         let slots = value["logical_slots"].as_array().into_iter().flatten().filter_map(|name| Some(name.as_str()?.to_owned()));
-        Some(Self { witness, led_as, writer, members: members.collect(), stray, archive, logical_slots: slots.collect() })
+        Some(Self {
+            witness,
+            led_as,
+            writer,
+            members: members.collect(),
+            stray,
+            archive,
+            logical_slots: slots.collect(),
+            unpromised: value["unpromised"] == true,
+        })
     }
 }
 

@@ -26,13 +26,24 @@ pub struct Standing {
     pub(crate) fork: Option<Fork>,
     pub(crate) barred: Option<Reason>,
     pub(crate) store_rollback: bool,
+    /// Its last cycle could not reach the store.
+    pub(crate) store_lost: bool,
+    /// It applies no lag limit to itself where `/sync` proves it complete. Patroni and older agents always apply one.
+    pub(crate) lag_exempt: bool,
 }
 
 impl Standing {
     /// The JSON form.
     pub fn to_json(self) -> Value {
         let (history, at) = self.fork.map_or(("shared", None), |fork| (if fork.is_manual { "promoted" } else { "forked" }, fork.at));
-        json!({"history": history, "branch_point": at, "barred": self.barred.map(Reason::code), "store_rollback": self.store_rollback})
+        let mut json =
+            json!({"history": history, "branch_point": at, "barred": self.barred.map(Reason::code), "store_rollback": self.store_rollback});
+        for (flag, is_set) in [("store_lost", self.store_lost), ("lag_exempt", self.lag_exempt)] {
+            if is_set {
+                json[flag] = true.into();
+            }
+        }
+        json
     }
 
     /// Reads the JSON form. A code from a later release still bars the member.
@@ -40,7 +51,13 @@ impl Standing {
         let (history, at) = (value["history"].as_str()?, value["branch_point"].as_u64().map(Lsn));
         let fork = matches!(history, "forked" | "promoted").then_some(Fork { at, is_manual: history == "promoted" });
         let barred = value["barred"].as_str().map(|code| REASONS.iter().find(|row| row.1 == code).map_or(Reason::Withdrawn, |row| row.0));
-        Some(Self { fork, barred, store_rollback: value["store_rollback"] == true })
+        Some(Self {
+            fork,
+            barred,
+            store_rollback: value["store_rollback"] == true,
+            store_lost: value["store_lost"] == true,
+            lag_exempt: value["lag_exempt"] == true,
+        })
     }
 
     /// Adds the tags for members that read no standing. `misleads`: they would wrongly defer to this node.
@@ -54,7 +71,7 @@ impl Standing {
     pub(crate) fn from_tags(tags: &Tags) -> Self {
         let has = |tag: &str| tags.0.get(tag) == Some(&Value::Bool(true));
         let barred = if has(PROMOTING) { Some(Reason::Primary) } else { tags.nofailover().then_some(Reason::Withdrawn) };
-        Self { fork: has(STRAY_TAG).then(Fork::default), barred, store_rollback: has(ROLLBACK_TAG) }
+        Self { fork: has(STRAY_TAG).then(Fork::default), barred, store_rollback: has(ROLLBACK_TAG), ..Self::default() }
     }
 }
 

@@ -44,7 +44,7 @@ impl TaskResult {
             Self::Start(StartOutcome::Failed) => "PostgreSQL could not be started".to_owned(),
             Self::Rewind(RewindOutcome::Done) | Self::Promote(PromoteOutcome::Promoted) => "done".to_owned(),
             Self::Rewind(RewindOutcome::NotYet(reason)) => format!("not possible now: {reason}"),
-            Self::Rewind(RewindOutcome::Refused(_)) => "failed, and nothing was changed".to_owned(),
+            Self::Rewind(RewindOutcome::Refused(_)) => "this attempt failed before it wrote anything".to_owned(),
             Self::Rewind(RewindOutcome::Failed) | Self::Promote(PromoteOutcome::Failed) => "failed".to_owned(),
             Self::Promote(PromoteOutcome::Requested) => "requested, and not finished yet".to_owned(),
             Self::Promote(PromoteOutcome::Cancelled) => "cancelled before it began".to_owned(),

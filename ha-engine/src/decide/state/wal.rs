@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dcs_core::Moment;
-use dcs_core::model::{Lsn, Revision, Timeline};
+use dcs_core::model::{Lsn, MemberName, Revision, Timeline};
 use serde_json::{Value, json};
 
 use super::backoff::Backoff;
@@ -13,6 +13,9 @@ use crate::types::wal::{ArchiveProgress, SlotCondition};
 
 /// The field of a primary's member key with its [`ArchiveProgress`].
 pub(crate) const ARCHIVE: &str = "archive";
+/// The field of a former primary's member key with the start of the oldest segment that it had not archived when it shut down.
+pub(crate) const ARCHIVE_END: &str = "archive_end";
+
 /// The field of the member key with the conditions of the logical slots.
 pub(crate) const LOGICAL_SLOTS: &str = "logical_slots";
 /// The field of the member key by which a standby claims the turn to reinitialize itself.
@@ -41,6 +44,19 @@ pub(crate) struct Archive {
     pub(crate) pending_since: Option<Moment>,
     /// Since when the leader has run a primary without publishing its progress.
     pub(crate) unpublished_since: Option<Moment>,
+    /// The primary whose progress this node has taken, until it has published its [`ARCHIVE_END`].
+    pub(crate) predecessor: Option<MemberName>,
+    /// Where the WAL began that this node, when it was last a primary, had not yet queued for its archiver.
+    pub(crate) unqueued: Option<Lsn>,
+    /// The content of this node's [`ARCHIVE_END`].
+    pub(crate) own_end: Option<Lsn>,
+}
+
+impl Archive {
+    /// This primary has shut down, and its archiver has got to `next`.
+    pub(crate) fn note_stop(&mut self, next: Lsn) {
+        self.own_end = self.progress.is_some().then(|| self.unqueued.unwrap_or(next));
+    }
 }
 
 /// The part of `progress` that other members need.

@@ -4,11 +4,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use dcs_core::Moment;
-use dcs_core::model::Lsn;
+use dcs_core::model::{Lsn, MemberName};
 
 use crate::types::server::ReplicationConnection;
 use crate::types::sync_names::Names;
 use crate::types::sync_sample::{CommitLevel, SyncSample, Walsender};
+
+/// The field of a primary's member key that maps members to the reason why they cannot be synchronous standbys.
+#[doc(hidden)]
+pub const SYNC_EXCLUDED: &str = "sync_excluded";
 
 /// What the primary knows about its replication connections.
 #[derive(Clone, Debug, Default)]
@@ -21,6 +25,8 @@ pub(crate) struct Receivers {
     pub(crate) distrusted: Names,
     /// The members whose names cannot be an `application_name`.
     pub(crate) unusable: Names,
+    /// The content of [`SYNC_EXCLUDED`].
+    pub(crate) excluded: BTreeMap<MemberName, &'static str>,
     /// Whether the last pass of strict mode found no eligible standby.
     pub(crate) none_eligible: bool,
 }

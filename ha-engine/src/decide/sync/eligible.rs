@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use dcs_core::model::{Lsn, Member, MemberName};
 
+use crate::decide::state::member_key::withheld_settings;
 use crate::settings::{GlobalConfig, SyncMode};
 use crate::types::sync_names::{EVERYBODY, Names};
 use crate::types::sync_sample::{SyncSample, SyncWord};
@@ -29,6 +30,7 @@ struct Candidate<'a> {
     sync: SyncWord,
     position: Lsn,
     nofailover: bool,
+    withheld_settings: usize,
 }
 
 /// The other members that are running and not tagged `nosync`.
@@ -90,11 +92,12 @@ pub(crate) fn active(sample: &SyncSample, choice: &Choice<'_>) -> Names {
                 sync: sender.sync,
                 position,
                 nofailover: member.record.tags.nofailover(),
+                withheld_settings: withheld_settings(member),
             })
         })
         .collect();
     candidates.sort_by(|a, b| (b.priority, b.sync, b.position).cmp(&(a.priority, a.sync, a.position)).then_with(|| a.name.cmp(b.name)));
-    candidates.sort_by_key(|candidate| candidate.nofailover);
+    candidates.sort_by_key(|candidate| (candidate.nofailover, candidate.withheld_settings));
     let furthest = match candidates.as_slice() {
         [_, _, ..] => candidates.iter().map(|candidate| candidate.position).max(),
         _ => None,

@@ -6,14 +6,32 @@
 //!   member key: nosync ─► the leader removes it from /sync ─► restart, reinitialize or exit
 //! ```
 
-use dcs_core::model::{ClusterView, MemberName, Tags};
+use dcs_core::model::{ClusterView, Member, MemberName, Tags};
 
+use super::eligible::may_have_duty;
 use crate::settings::{GlobalConfig, SyncMode};
+
+/// What becomes of a standby's data after the stop.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Data {
+    Kept,
+    Discarded,
+}
 
 /// Whether a node with these tags should announce a planned stop.
 pub(crate) fn should_announce(cfg: &GlobalConfig, tags: &Tags, view: Option<&ClusterView>, me: &MemberName) -> bool {
     let leads = view.is_some_and(|view| view.leader_name() == Some(me));
     cfg.synchronous_mode != SyncMode::Off && !tags.nosync() && !leads
+}
+
+/// Whether `me` stays listed during a stop that keeps its data. In strict mode without a replacement, commits wait either way. They then
+/// wait for this node, so it returns with all of them and can take over if the primary has failed meanwhile.
+pub(crate) fn stays_listed(cfg: &GlobalConfig, view: &ClusterView, me: &MemberName) -> bool {
+    if !cfg.synchronous_mode_strict {
+        return false;
+    }
+    let may_replace = |member: &Member| view.leader_name() != Some(&member.name) && !member.record.tags.nostream();
+    !may_have_duty(&view.members, me).any(may_replace)
 }
 
 /// Whether commits still wait for `me`: the current leader lists it.

@@ -9,6 +9,7 @@
 //!     └─────────── watch: polls between the cycles ◄──────┘ until nothing is left to do, or a proof is awaited
 //! ```
 
+mod absences;
 pub mod copies;
 pub(crate) mod electorate;
 mod eligible;
@@ -31,7 +32,7 @@ use std::collections::BTreeMap;
 use dcs_core::Moment;
 use dcs_core::model::{Member, MemberName, Revision, Role, SyncRecord};
 
-pub(crate) use self::eligible::may_be_needed_for_commits;
+pub(crate) use self::eligible::{may_be_needed_for_commits, may_have_duty};
 use super::cycle::{Cycle, Interrupt, Outcome};
 use super::journal::{Record, Rule};
 use super::state::action::{Answer, Ask, Command, SyncWrite};
@@ -218,6 +219,7 @@ pub(super) fn maintain(c: &mut Cycle<'_>) -> Outcome<()> {
     };
     receivers::check(c, &sample)?;
     stalls::check(c, &sample);
+    receivers::note_exclusions(c);
     let since = *c.state.sync.primary_since.get_or_insert(c.now.moment);
     let mut pass = Pass { record: c.view.sync.record.clone(), revision: c.view.sync.revision.clone(), sample: held.unwrap_or(sample) };
     if !c.state.sync.decides_names {
@@ -225,8 +227,10 @@ pub(super) fn maintain(c: &mut Cycle<'_>) -> Outcome<()> {
         let text = pass.sample.names.clone();
         c.state.sync.decides_names = matches!(c.need(Ask::SetSynchronousNames { step: 0, text })?, Answer::NamesSet { done: true, .. });
     }
-    let awaited =
-        if !confirm_key(c, &mut pass)? || waits_for_reconnection(c, &pass, since) { Names::default() } else { run(c, &mut pass)? };
+    let waits = !confirm_key(c, &mut pass)?
+        || waits_for_reconnection(c, &pass, since)
+        || absences::awaits_member_keys(c, &pass.record, &pass.sample);
+    let awaited = if waits { Names::default() } else { run(c, &mut pass)? };
     look_out(c, pass, awaited);
     Ok(())
 }
@@ -301,6 +305,7 @@ pub(super) fn clear_key(c: &mut Cycle<'_>) -> Outcome<bool> {
 pub(super) fn turn_off(c: &mut Cycle<'_>) -> Outcome<bool> {
     (c.state.sync.proof, c.state.sync.confirmed, c.state.replication.pending_names) = (Proof::default(), false, None);
     c.state.replication.was_paused_standby = false;
+    c.state.receivers.excluded.clear();
     // The previous agent of this primary may have set the names.
     c.state.sync.decides_names |= c.is_primary() && !c.view.sync.is_empty();
     if !clear_key(c)? {
@@ -350,8 +355,10 @@ pub(super) fn prepare_promotion(c: &mut Cycle<'_>, overdue: bool) -> Outcome<Pre
     if mode == SyncMode::Off {
         return turn_off(c).map(prepared);
     }
-    // A stuck checkpointer never makes commits wait. Outside strict mode the node then starts without voters, as in mode `on`.
-    let mode = if overdue && !c.cfg.synchronous_mode_strict { SyncMode::On } else { mode };
+    // Outside strict mode the node starts without voters, as in mode `on`, if there is none to wait for, or if a stuck checkpointer never
+    // makes commits wait. That is safe because `/sync` then lets no other node win.
+    let starts_alone = overdue || !absences::expects_voter(c);
+    let mode = if starts_alone && !c.cfg.synchronous_mode_strict { SyncMode::On } else { mode };
     let promotion::Preparation { record, names } = promotion::prepare(c.me(), &c.view.sync.record, mode, c.cfg.synchronous_mode_strict);
     let names = second_site::for_promotion(c, names);
     // Also what is there already is written: so it is known to be what this node was elected by.

@@ -109,3 +109,12 @@ pub(super) fn members(c: &Cycle<'_>) -> Vec<Member> {
         .chain(distrusted.iter().map(barred))
         .collect()
 }
+
+/// Records why members are not chosen, where their own keys do not show it.
+pub(super) fn note_exclusions(c: &mut Cycle<'_>) {
+    let known = c.view.members.iter().map(|member| &member.name).chain(&c.view.sync.record.standbys);
+    let stalled: Names = known.filter(|name| c.state.stalls.bars(name.as_str())).cloned().collect();
+    let Receivers { distrusted, unusable, .. } = &c.state.receivers;
+    let causes = [("stalled", &stalled), ("site", &second_site::barred(c)), ("name_in_use", distrusted), ("name_unusable", unusable)];
+    c.state.receivers.excluded = causes.into_iter().flat_map(|(code, names)| names.iter().map(move |name| (name.clone(), code))).collect();
+}

@@ -20,9 +20,22 @@ pub(super) fn able(c: &Cycle<'_>) -> Names {
 }
 
 /// How long commits wait for a stalled standby that has no replacement. Strict mode waits in any case.
-pub(super) fn limit_without_replacement(c: &Cycle<'_>) -> Option<Duration> {
+///
+/// The time in which this primary was cut off itself does not count. TCP's backoff can double that time before the standbys get WAL again,
+/// and an empty `/sync` would prevent a failover.
+pub(super) fn limit_without_replacement(c: &mut Cycle<'_>) -> Option<Duration> {
     let policy = c.cfg.health();
-    (policy.detects_hangs && !c.cfg.synchronous_mode_strict).then_some(policy.hang_timeout)
+    if !policy.detects_hangs || c.cfg.synchronous_mode_strict {
+        return None;
+    }
+    if let Some(cut_off_at) = c.state.cluster.cut_off_at
+        && c.obs.cycle_started < cut_off_at + policy.hang_timeout
+    {
+        c.wake_at(cut_off_at + policy.hang_timeout);
+        // The store may always be slow.
+        return Some(policy.hang_timeout * 2 + c.cfg.retry_timeout);
+    }
+    Some(policy.hang_timeout)
 }
 
 /// Bars the standbys that have stalled, and admits those that have caught up.
@@ -31,7 +44,8 @@ pub(super) fn check(c: &mut Cycle<'_>, sample: &SyncSample) {
     c.state.stalls.barred.retain(|name, goal| is_behind(name, *goal));
     // The sample is as old as the cycle, however long the decision takes.
     c.state.stalls.waits.see(sample, c.obs.cycle_started);
-    let stalled = c.state.stalls.waits.stalled(sample, &able(c), limit_without_replacement(c), c.obs.cycle_started);
+    let limit = limit_without_replacement(c);
+    let stalled = c.state.stalls.waits.stalled(sample, &able(c), limit, c.obs.cycle_started);
     for name in stalled.iter() {
         let what = format!("{name} cannot be a synchronous standby until it has caught up: it stopped acknowledging while commits waited");
         c.warned(Rule::SyncRefused, what);

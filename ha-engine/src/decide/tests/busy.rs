@@ -70,3 +70,14 @@ fn losing_the_lock_during_a_demotion_stops_the_server_at_once() {
     assert_eq!(decision.message, "lost leader lock during a task");
     assert_eq!(deeds(&decision), [&Command::StopImmediately]);
 }
+
+#[test]
+fn a_rewind_is_cancelled_only_when_another_member_has_replaced_its_source() {
+    let stopped = || Situation::stopped(Role::Demoted).busy(TaskKind::Rewind);
+    for (mut situation, is_cancelled) in
+        [(stopped().led_by("c"), true), (stopped().led_by("b"), false), (stopped(), false), (stopped().led_by("c").paused(), false)]
+    {
+        situation.state.repair.rewind_source = Some("b".into());
+        assert_eq!(situation.decide().commands.contains(&Command::CancelTask), is_cancelled);
+    }
+}

@@ -4,6 +4,7 @@ mod forks;
 mod incumbents;
 mod properties;
 mod timeline_ids;
+mod waits;
 
 use dcs_core::Acquisition;
 use dcs_core::model::{Lsn, MemberName, Role, Timeline};

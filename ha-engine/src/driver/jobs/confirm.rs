@@ -10,6 +10,7 @@ use dcs_core::Deadline;
 use super::{TaskResult, Tools};
 use crate::decide::divergence::discard::{Discard, removal_setting};
 use crate::decide::plan_nobody;
+use crate::decide::sync::handoff::Data;
 use crate::types::observation::{DataDir, Upstream};
 use crate::types::server::RewindOutcome;
 
@@ -48,7 +49,7 @@ impl Tools {
 
     /// Leaves the synchronous set. An error ends the task, because this node may hold the only copy of some commits.
     pub(super) async fn confirm_dispensable(&self) -> Result<(), TaskResult> {
-        self.leave_sync_duty().await;
+        self.leave_sync_duty(Data::Discarded).await;
         // A leader that does not release this standby may be down. Then only this node can take over without data loss.
         if self.may_be_needed().await {
             let reason = "not reinitializing: by the /sync key, only this node and the leader may have some commits";

@@ -5,6 +5,7 @@ use std::time::Duration;
 use dcs_core::Deadline;
 
 use super::Tools;
+use crate::decide::sync::handoff::Data;
 use crate::types::observation::Upstream;
 use crate::types::server::{StopOutcome, StopRequest};
 use crate::types::slots::LogicalSlot;
@@ -28,7 +29,7 @@ impl Tools {
         }
         let _held = self.drain_standby().await;
         // Commits must not wait for a standby that restarts.
-        self.leave_sync_duty().await;
+        self.leave_sync_duty(Data::Kept).await;
         if self.cancel.is_cancelled() {
             return Vec::new();
         }

@@ -12,6 +12,7 @@ use super::{TaskEvent, TaskResult, Tools};
 use crate::cancel::Cancel;
 use crate::decide::divergence::discard::Discard;
 use crate::decide::state::action::{Rebuild, Task};
+use crate::decide::sync::handoff::Data;
 use crate::driver::fence::Fence;
 use crate::driver::step_down::{Cause, Order, StepDown};
 use crate::settings::{BootstrapSettings, SyncMode};
@@ -171,7 +172,7 @@ impl Tools {
         if self.cancel.is_cancelled() {
             return StartOutcome::Failed;
         }
-        self.leave_sync_duty().await;
+        self.leave_sync_duty(Data::Kept).await;
         // In maintenance mode this starts a former primary, whose synchronous standbys a new agent does not know.
         let global = &self.settings.global;
         let is_strict = global.synchronous_mode != SyncMode::Off && global.synchronous_mode_strict;

@@ -1,9 +1,10 @@
 //! Executes the machine's commands, and turns their results into its events.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use dcs_core::Deadline;
-use dcs_core::model::{Role, ServerState};
+use dcs_core::model::{Lsn, Role, ServerState};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
@@ -21,6 +22,9 @@ use crate::types::server::{StopEvent, StopOutcome, StopRequest};
 
 /// The capacity of each queue. A step-down has only a few events.
 const QUEUE: usize = 8;
+
+/// The time limit of optional work after the shutdown.
+const BRIEFLY: Duration = Duration::from_millis(1500);
 
 /// A step-down in progress. It advances while [`Running::next`] is polled, and a shutdown that has begun continues meanwhile.
 pub(crate) struct Running {
@@ -123,8 +127,12 @@ struct Run {
 impl Run {
     async fn complete(mut self) -> Outcome {
         let mut event = Event::Requested;
+        let mut checkpoint = None;
         loop {
-            self.outcome.is_clean |= matches!(event, Event::Checkpointed(..) | Event::Exited(_, Some(_)));
+            if let Event::Checkpointed(_, end) | Event::Exited(_, Some(end)) = event {
+                self.outcome.is_clean = true;
+                checkpoint = Some(end.checkpoint);
+            }
             let (state, commands) = machine::next(self.outcome.state, &self.policy, event);
             self.outcome.state = state;
             self.published.send_replace(state);
@@ -138,12 +146,23 @@ impl Run {
             if state.is_settled() {
                 // A stop that is still running would cancel the next start.
                 self.abort.join_next().await;
+                if let (StepDown::Released, Some(checkpoint)) = (state, checkpoint) {
+                    self.report_archive(checkpoint).await;
+                }
                 return self.outcome;
             }
             event = match result {
                 Some(event) => event,
                 None => self.next_event().await,
             };
+        }
+    }
+
+    /// Tells the successor which WAL is left to archive.
+    async fn report_archive(&mut self, checkpoint: Lsn) {
+        if let Ok(Some(next)) = tokio::time::timeout(BRIEFLY, self.executor.postgres.first_unarchived(checkpoint)).await {
+            // The receiver outlives this future.
+            let _ = self.to_loop.send(Request::ArchiverStopped(next)).await;
         }
     }
 
@@ -181,6 +200,9 @@ impl Run {
             }
             Command::FindSuccessor(end) => {
                 self.searches.push(self.search.clone().after_stop(end, self.policy.lock, self.published.subscribe()).boxed());
+            }
+            Command::Certify(end) => {
+                let _ = tokio::time::timeout(BRIEFLY, self.search.clone().certify(end)).await;
             }
             Command::Demote => self.executor.postgres.set_role(Role::Demoted),
             Command::DisarmWatchdog(proof) => self.executor.watchdog.disable(proof).await,

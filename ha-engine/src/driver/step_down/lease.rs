@@ -28,6 +28,7 @@ impl Engine {
     pub(in crate::driver) async fn serve_step_down(&mut self, request: Request) {
         match request {
             Request::Note(what) => self.note(Record::new(Rule::Effect, what)),
+            Request::ArchiverStopped(next) => self.report(events::Event::ArchiverStopped(next)),
             Request::Lease(command, reply) => {
                 self.end_lease(command).await;
                 // The task may have been cancelled.

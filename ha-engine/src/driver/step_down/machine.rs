@@ -91,6 +91,8 @@ pub(super) enum Command {
     Abort,
     /// Results in the same events, for a successor that has the WAL up to this end.
     FindSuccessor(Option<ShutdownPosition>),
+    /// Lets the standbys that have the WAL up to this end win the election.
+    Certify(ShutdownPosition),
     Demote,
     DisarmWatchdog(Fenced),
     Lease(LeaseCommand),
@@ -201,6 +203,11 @@ fn release_to_successor(proof: Fenced, end: Option<ShutdownPosition>, has_exited
 
 fn release_after_exit(proof: Fenced, end: Option<ShutdownPosition>, policy: &Policy) -> Transition {
     let (state, mut commands) = exited(Fate::Released, proof, policy);
+    commands.extend(end.map(Command::Certify));
+    if end.is_some() && policy.then != Then::Standby {
+        // The role in the member key tells the others that this primary will not resume.
+        commands.push(Command::Demote);
+    }
     commands.push(release(proof, end, policy));
     (state, commands)
 }

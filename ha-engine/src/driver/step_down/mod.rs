@@ -16,7 +16,7 @@ mod wal_senders;
 
 use std::sync::Arc;
 
-use dcs_core::model::{ClusterView, FailoverRequest, MemberName, Timeline};
+use dcs_core::model::{ClusterView, FailoverRequest, Lsn, MemberName, Timeline};
 use dcs_core::{Clock, Dcs};
 use tokio::sync::{oneshot, watch};
 
@@ -68,6 +68,8 @@ pub(crate) enum Request {
     Lease(LeaseCommand, oneshot::Sender<()>),
     /// A line for the journal.
     Note(String),
+    /// The primary has archived its WAL up to here.
+    ArchiverStopped(Lsn),
 }
 
 /// Runs step-downs, in the loop or in another task.

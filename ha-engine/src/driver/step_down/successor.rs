@@ -13,7 +13,10 @@ use crate::cancel::Cancel;
 use crate::decide::election::facts::Election;
 use crate::decide::election::successors::Successors;
 use crate::decide::operator::switchover::{self, Phase, Progress, Step};
+use crate::decide::sync::may_have_duty;
+use crate::decide::target;
 use crate::driver::polling::{PEER, Polling};
+use crate::settings::SyncMode;
 use crate::types::observation::Monitor;
 use crate::types::server::ShutdownPosition;
 use crate::types::sync_sample::SyncSample;
@@ -117,6 +120,33 @@ impl Search {
             let has_exited = matches!(*state.borrow(), StepDown::AwaitingSuccessor { has_exited: true, .. });
             if has_exited && reports.len() == successors.targets.len() {
                 return Err("no member can take over at once".to_owned());
+            }
+        }
+    }
+
+    /// Lists the standbys with all WAL in `/sync`, if no other member would take the lock. After a failure the election uses the key as it is.
+    pub(super) async fn certify(mut self, end: ShutdownPosition) {
+        if self.node.settings.global.synchronous_mode == SyncMode::Off || self.reload().await.is_err() {
+            return;
+        }
+        let me = &self.node.me;
+        let leads = self.view.leader_name() == Some(me) && self.view.sync.record.leader.as_ref() == Some(me);
+        let targets: Vec<_> = may_have_duty(&self.view.members, me).filter_map(target).collect();
+        if !leads || targets.is_empty() {
+            return;
+        }
+        let (successors, began) = (self.successors(), self.node.clock.now());
+        let mut polling = Polling::new(&*self.node.peers, &targets);
+        loop {
+            let progress = Progress { reports: polling.next().await, waited: self.node.clock.now().saturating_since(began), replay: None };
+            match switchover::before_exit(&successors, end, &progress) {
+                Step::Wait => {}
+                Step::Certify(record) => {
+                    tracing::info!("listing the standbys that have every commit in /sync: {}", record.standbys.join(", "));
+                    let _ = self.node.dcs.set_sync(&record, self.view.sync.revision.as_ref(), self.budget()).await;
+                    return;
+                }
+                _ => return,
             }
         }
     }

@@ -23,7 +23,8 @@ const UPGRADE_OBSTACLES: [(&str, &str); 3] = [
         "pg_upgrade needs connections to every database except template0; change ALLOW_CONNECTIONS of these, or drop them",
     ),
     (
-        "SELECT last_failed_wal FROM pg_stat_archiver JOIN pg_ls_archive_statusdir() ON name = last_failed_wal || '.ready'",
+        "SELECT last_failed_wal FROM pg_stat_archiver JOIN pg_ls_archive_statusdir() ON name = last_failed_wal || '.ready' \
+         UNION SELECT left(name, -9) FROM pg_ls_archive_statusdir() WHERE name LIKE '%.deferred'",
         "the old version's WAL must be archived first; repair `archive_command`, which fails for",
     ),
 ];

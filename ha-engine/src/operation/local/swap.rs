@@ -169,6 +169,7 @@ impl Places {
             // Both servers would recycle a hard link.
             let live = self.data.join("pg_wal");
             fs::copy(live.join(name), staged.join(name)).with_context(|| format!("cannot copy the unarchived WAL file {name}"))?;
+            wal::mark(&self.data, name, wal::Status::Ready)?;
             fs::copy(live.join(format!("archive_status/{name}.ready")), status("ready"))?;
         }
         Ok(())

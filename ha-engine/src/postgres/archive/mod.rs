@@ -2,15 +2,19 @@
 
 mod backlog;
 mod offer;
+mod standby;
 mod stopped;
 
 use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
 
 use dcs_core::Deadline;
 use dcs_core::model::{Lsn, Timeline};
 
 use self::backlog::Listing;
-use self::offer::{Archived, Archiver};
+use self::offer::{Archive, Archived, is_needed};
+use super::archiver::Archiver;
 use super::datadir::layout::LABEL;
 use super::datadir::wal::{self, Status, timeline_of};
 use super::monitor::query;
@@ -35,6 +39,19 @@ fn widen(gap: &mut Option<Range<Lsn>>, more: Range<Lsn>) {
     *gap = Some(gap.take().map_or(more.clone(), |gap| gap.start.min(more.start)..gap.end.max(more.end)));
 }
 
+/// The deferred files, without those that PostgreSQL has archived or removed meanwhile. Blocks.
+fn deferred_files(data_dir: &Path) -> std::io::Result<Vec<String>> {
+    let mut deferred = Vec::new();
+    for name in wal::with_status(data_dir, &[Status::Deferred])? {
+        if wal::status_file(data_dir, &name, Status::Done).try_exists()? || !data_dir.join("pg_wal").join(&name).try_exists()? {
+            std::fs::remove_file(wal::status_file(data_dir, &name, Status::Deferred))?;
+        } else {
+            deferred.push(name);
+        }
+    }
+    Ok(deferred)
+}
+
 impl LocalPostgres {
     pub(super) async fn work_on_archive(&self, work: &ArchiveWork, cancel: &Cancel) -> Result<Option<ArchiveReport>, OperationFailed> {
         let sql = survey_sql(self.major().await.unwrap_or_default());
@@ -44,23 +61,27 @@ impl LocalPostgres {
         if row.flag(0) == work.flushed.is_some() {
             return Err(OperationFailed("the server's role has changed".to_owned()));
         }
-        let mut archiver = Archiver {
+        let mut archive = Archive {
             postgres: self,
             timeline: work.timeline,
             segments: self.segments().await?,
-            command: row.text(1).filter(|command| !command.is_empty()).map(str::to_owned),
+            archiver: Archiver {
+                data_dir: self.data_dir(),
+                session: Arc::clone(&self.heartbeat),
+                target: self.target(),
+                cancel: cancel.clone(),
+            },
             restore_command: self.cached().recovery_conf.get("restore_command").filter(|command| !command.is_empty()).cloned(),
             damaged: Vec::new(),
             cancel,
         };
         let mut report = ArchiveReport { slot_capacity: row.value(3).unwrap_or_default(), ..ArchiveReport::default() };
-        match (work.flushed, &work.known) {
-            (Some(flushed), _) => {
-                let (progress, pending) = self.archive_as_primary(&mut archiver, work, flushed, row.text(2)).await?;
-                (report.progress, report.pending) = (Some(progress), pending);
-            }
-            (None, Some(known)) => report.pending = self.clear_stale_marks(&archiver, known, work.may_archive).await?,
-            (None, None) => {}
+        if let Some(flushed) = work.flushed {
+            self.queue_pinned_wal(&archive).await;
+            let (progress, pending) = self.archive_as_primary(&mut archive, work, flushed, row.text(2)).await?;
+            (report.progress, report.pending) = (Some(progress), pending);
+        } else {
+            report.pending = self.archive_as_standby(&archive, work, row.text(1).filter(|command| !command.is_empty())).await?;
         }
         Ok(Some(report))
     }
@@ -76,13 +97,13 @@ impl LocalPostgres {
     /// Returns the new progress and the number of pending files. `failed` is the file on which PostgreSQL's archiver last failed.
     async fn archive_as_primary(
         &self,
-        archiver: &mut Archiver<'_>,
+        archive: &mut Archive<'_>,
         work: &ArchiveWork,
         flushed: Lsn,
         failed: Option<&str>,
     ) -> Result<(ArchiveProgress, usize), OperationFailed> {
         let mut listing = self.list_wal(work.timeline).await?;
-        let inferred = if work.known.is_none() && work.after_failover { archiver.infer_progress(&listing).await } else { None };
+        let inferred = if work.known.is_none() && work.after_failover { archive.infer_progress(&listing).await } else { None };
         let mut progress = work.known.clone().or(inferred).unwrap_or(ArchiveProgress { handed_over: true, ..ArchiveProgress::default() });
         let own = progress.own_since.filter(|own| listing.lineage.begin(own.0).is_some()).unwrap_or(work.timeline);
         progress.own_since = Some(own);
@@ -90,20 +111,25 @@ impl LocalPostgres {
         progress.handed_over = backlog.len() == 0;
         let is_blocking = |listing: &Listing, name: &str| listing.ready.contains(name) && timeline_of(name) < Some(work.timeline.0);
         if work.may_archive {
-            archiver.close(&mut progress.gap, &listing).await;
+            archive.close(&mut progress.gap, &listing).await;
             if let Some(failed) = failed.filter(|failed| is_blocking(&listing, failed)) {
                 let others = listing.ready.iter().filter(|name| *name != failed && is_blocking(&listing, name)).cloned();
-                archiver.unblock(&std::iter::once(failed.to_owned()).chain(others).collect::<Vec<_>>(), own).await;
+                archive.unblock(&std::iter::once(failed.to_owned()).chain(others).collect::<Vec<_>>(), own).await;
             }
-            if !progress.handed_over && archiver.hand_over(&backlog.files).await {
+            if !progress.handed_over && archive.hand_over(&backlog.files).await {
                 progress.handed_over = true;
                 // An archiver works in order, so the last segment shows whether the former primary got further than it published.
                 let (missing, segments) = (&backlog.missing, listing.segments);
-                if !missing.is_empty() && archiver.find(&listing.lineage.file(segments, missing.end - 1)).await != Some(Archived::Yes) {
+                if !missing.is_empty() && archive.find(&listing.lineage.file(segments, missing.end - 1)).await != Some(Archived::Yes) {
                     widen(&mut progress.gap, segments.start(missing.start)..segments.start(missing.end));
                 }
             }
-            for number in archiver.damaged.drain(..) {
+            let data_dir = self.data_dir();
+            let deferred = blocking(move || deferred_files(&data_dir)).await.map_err(|error| OperationFailed(error.to_string()))?;
+            if !deferred.is_empty() {
+                archive.resolve(&deferred).await;
+            }
+            for number in archive.damaged.drain(..) {
                 widen(&mut progress.gap, listing.segments.start(number)..listing.segments.start(number + 1));
             }
             listing = self.list_wal(work.timeline).await?;
@@ -117,7 +143,8 @@ impl LocalPostgres {
             progress.next = listing.next(&progress, flushed);
         }
         let blocking = usize::from(failed.is_some_and(|failed| is_blocking(&listing, failed)));
-        let pending = blocking + if progress.handed_over { 0 } else { backlog.len() };
+        let queued = listing.ready.iter().filter(|name| is_needed(name) && timeline_of(name) < Some(own.0)).count();
+        let pending = blocking.max(queued) + if progress.handed_over { 0 } else { backlog.len() };
         Ok((progress, pending))
     }
 
@@ -125,23 +152,5 @@ impl LocalPostgres {
     async fn has_backup_among(&self, names: Vec<String>) -> bool {
         let wal = self.data_dir().join("pg_wal");
         blocking(move || names.iter().any(|name| std::fs::read_to_string(wal.join(name)).is_ok_and(|text| !text.contains(LABEL)))).await
-    }
-
-    /// A former primary keeps its `.ready` marks, and `pg_rewind` copies those of its source. After a promotion they would be duplicates.
-    /// Each file is offered once more, in case the leader did not have it. Returns the number of files that are left.
-    async fn clear_stale_marks(
-        &self,
-        archiver: &Archiver<'_>,
-        known: &ArchiveProgress,
-        may_archive: bool,
-    ) -> Result<usize, OperationFailed> {
-        let stale = self.list_wal(archiver.timeline).await?.stale(known.next);
-        let mut left = stale.len();
-        for (name, position) in stale.iter().filter(|_| may_archive) {
-            let is_in_gap = known.gap.as_ref().is_some_and(|gap| gap.contains(position));
-            let is_settled = archiver.push(name).await == Some(true) || !(is_in_gap || archiver.cancel.is_cancelled());
-            left -= usize::from(is_settled && archiver.mark(name, Status::Done).await);
-        }
-        Ok(left)
     }
 }

@@ -1,28 +1,23 @@
 //! Offers files to the archive that may already be there.
 //!
-//! A command such as `test ! -f … && cp` rejects a duplicate, and PostgreSQL's archiver would retry that file forever. The agent therefore
-//! runs the command itself. Its exit status does not tell a duplicate from an outage, so `restore_command` decides. Without one, a file is
-//! a duplicate if it is rejected both before and after the archive has accepted a new file.
+//! A command such as `test ! -f … && cp` rejects a duplicate, and PostgreSQL's archiver would retry that file forever. Its exit status does
+//! not tell a duplicate from an outage, so `restore_command` decides. Without one, a file is a duplicate if the archiver repeatedly fails on
+//! it and succeeds with a new segment.
 
 use std::ops::Range;
-use std::time::Duration;
 
 use dcs_core::Deadline;
 use dcs_core::model::{Lsn, Timeline};
 
 use super::backlog::Listing;
 use crate::cancel::Cancel;
+use crate::postgres::archiver::{Archiver, ONE_FILE};
 use crate::postgres::datadir::wal::{self, Segments, Status, timeline_of};
-use crate::postgres::process::archive_commands::wal_command;
 use crate::postgres::{LocalPostgres, PROGRAM, blocking};
 use crate::types::wal::{ArchiveProgress, is_segment};
 
-/// How long one call of a command may take, and PostgreSQL's archiver for one file.
-const ONE_FILE: Duration = Duration::from_secs(600);
-/// How often the archiver's statistics are read meanwhile.
-const POLL: Duration = Duration::from_millis(250);
 /// How often a file must be rejected by an archive that works.
-const REJECTIONS: usize = 3;
+const REJECTIONS: usize = 2;
 
 /// What `restore_command` shows about a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,13 +29,12 @@ pub(super) enum Archived {
     No,
 }
 
-pub(super) struct Archiver<'a> {
+pub(super) struct Archive<'a> {
     pub(super) postgres: &'a LocalPostgres,
     /// The server's timeline.
     pub(super) timeline: Timeline,
     pub(super) segments: Segments,
-    /// `None` with `archive_library`.
-    pub(super) command: Option<String>,
+    pub(super) archiver: Archiver,
     pub(super) restore_command: Option<String>,
     /// The numbers of the segments that were found truncated.
     pub(super) damaged: Vec<u64>,
@@ -48,66 +42,117 @@ pub(super) struct Archiver<'a> {
 }
 
 /// Whether a restore reads this file. It reads neither partial segments nor backup history files.
-fn is_needed(name: &str) -> bool {
+pub(super) fn is_needed(name: &str) -> bool {
     is_segment(name) || name.ends_with(".history")
 }
 
-impl Archiver<'_> {
-    /// Archives files of earlier timelines, or leaves them to PostgreSQL's archiver. Returns whether none remains.
+impl Archive<'_> {
+    /// Queues the files of earlier timelines that the archive may lack. Returns `false` if a checkpoint has removed one, so that the next
+    /// listing shows a gap.
     pub(super) async fn hand_over(&mut self, files: &[String]) -> bool {
-        let (mut rejected, mut complete, mut pushes) = (Vec::new(), true, true);
+        // This keeps them while the archive is searched.
         for name in files {
-            let accepted = if pushes { self.push(name).await } else { None };
-            if accepted == Some(true) {
-                tracing::info!("archived {name}, which the former primary may not have archived");
-                complete &= self.mark(name, Status::Done).await;
-                continue;
-            }
-            match self.find(name).await {
-                _ if self.cancel.is_cancelled() => return false,
-                Some(found @ (Archived::Yes | Archived::Truncated)) => complete &= self.settle(name, found).await,
-                None if accepted.is_some() => rejected.push(name.as_str()),
-                // PostgreSQL keeps the file and retries. A library, or pgBackRest's asynchronous mode, takes it only that way.
-                None | Some(Archived::No) => {
-                    tracing::warn!("could not archive {name}: leaving it to PostgreSQL's archiver");
-                    pushes = false;
-                    complete &= self.keep(name).await;
-                }
+            let path = self.archiver.data_dir.join("pg_wal").join(name);
+            if !self.archiver.mark(name, Status::Deferred).await || !tokio::fs::try_exists(path).await.unwrap_or(false) {
+                return false;
             }
         }
-        if !rejected.is_empty() {
-            complete &= self.archiver_succeeds().await && self.confirm_duplicates(&rejected).await;
+        // The former primary has archived them in order.
+        let mut rest = files;
+        while let [name, later @ ..] = rest
+            && self.find(name).await == Some(Archived::Yes)
+        {
+            self.archiver.mark(name, Status::Done).await;
+            rest = later;
         }
-        if !pushes {
-            self.wake_archiver().await;
+        if let (Some(first), Some(last)) = (rest.first(), rest.last()) {
+            tracing::info!("queued {first} to {last} for the archiver: the former primary may not have archived them");
+            self.queue(rest).await;
         }
-        complete
+        true
+    }
+
+    async fn queue(&self, deferred: &[String]) {
+        self.archiver.change(deferred, Status::Deferred, Status::Ready).await;
+        self.archiver.wake().await;
     }
 
     /// Takes duplicates out of the queue of PostgreSQL's archiver, which has failed on the first of `queued`. This node has written the
     /// timelines from `own` on, so only `restore_command` can show that the archive has such a file.
     pub(super) async fn unblock(&mut self, queued: &[String], own: Timeline) {
-        let mut rejected = Vec::new();
-        for (index, name) in queued.iter().enumerate() {
-            let is_own = is_needed(name) && timeline_of(name) >= Some(own.0);
+        let is_own = |name: &str| is_needed(name) && timeline_of(name) >= Some(own.0);
+        let mut has_settled = false;
+        for name in queued {
             match self.find(name).await {
-                Some(found @ (Archived::Yes | Archived::Truncated)) if !is_own || self.is_identical(name).await => {
-                    self.settle(name, found).await;
+                Some(found @ (Archived::Yes | Archived::Truncated)) if !is_own(name) || self.is_identical(name).await => {
+                    has_settled |= self.settle(name, found).await;
                 }
-                found if is_own || (found.is_some() && is_needed(name)) => break,
-                _ => match self.push(name).await {
-                    Some(false) => rejected.push(name.as_str()),
-                    // Once the first file is gone, PostgreSQL's archiver continues with the others.
-                    Some(true) if self.mark(name, Status::Done).await && index > 0 => {}
-                    Some(true) | None => break,
-                },
+                _ => break,
             }
         }
-        if !rejected.is_empty() && self.push_new_segment().await {
-            rejected.reverse();
-            self.confirm_duplicates(&rejected).await;
+        if has_settled || queued.first().is_none_or(|failed| is_own(failed)) {
+            return self.archiver.wake().await;
         }
-        self.wake_archiver().await;
+        let foreign: Vec<String> = queued.iter().filter(|name| !is_own(name)).cloned().collect();
+        self.archiver.change(&foreign, Status::Ready, Status::Deferred).await;
+    }
+
+    /// Offers the `deferred` files one by one while the archive rejects them, and queues the rest.
+    pub(super) async fn resolve(&mut self, deferred: &[String]) {
+        let mut rest = deferred;
+        while let [name, later @ ..] = rest {
+            let found = self.find(name).await;
+            if found != Some(Archived::Yes) && !self.is_rejected(name).await {
+                break;
+            }
+            match found {
+                Some(Archived::No) if is_needed(name) => {
+                    tracing::warn!("archive_command rejects {name} but accepts new files, and restore_command does not find it; retrying");
+                }
+                Some(found) => _ = self.settle(name, found).await,
+                None => {
+                    tracing::warn!(
+                        "archive_command rejects {name} but accepts new files, so the archive is assumed to have it; with a \
+                         restore_command in recovery_conf, the agent verifies that"
+                    );
+                    self.settle(name, Archived::Yes).await;
+                }
+            }
+            rest = later;
+        }
+        self.queue(rest).await;
+    }
+
+    /// Whether the archive rejects `name` although it works. The file is then deferred again.
+    async fn is_rejected(&self, name: &String) -> bool {
+        for _ in 0..REJECTIONS {
+            if self.cancel.is_cancelled() || self.archiver.offer(name).await != Some(false) {
+                return false;
+            }
+            let Some(before) = self.archiver.statistics().await else { return false };
+            self.complete_segment().await;
+            self.archiver.change(std::slice::from_ref(name), Status::Ready, Status::Deferred).await;
+            if !self.archiver.succeeds(&before, name).await {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Makes sure that a segment of the server's timeline waits, which no other node can have archived.
+    async fn complete_segment(&self) {
+        let data_dir = self.postgres.data_dir();
+        let ready = blocking(move || wal::ready(&data_dir)).await.unwrap_or_default();
+        if !ready.iter().any(|name| is_segment(name) && timeline_of(name) == Some(self.timeline.0)) {
+            self.postgres.write_marker_record(true, Deadline::after(PROGRAM)).await;
+        }
+    }
+
+    async fn accepts_duplicate(&self, archived: &str) -> bool {
+        let is_accepted = self.archiver.offer(archived).await == Some(true);
+        self.archiver.mark(archived, Status::Done).await;
+        self.archiver.wake().await;
+        is_accepted
     }
 
     /// Looks for the end of the archive after a primary that published no progress. `None` if `restore_command` finds nothing.
@@ -123,7 +168,7 @@ impl Archiver<'_> {
             // The former primary still has the later files marked as ready, and its agent does not clear duplicates. They are archived
             // only if the archive accepts duplicates.
             let (next, end) = (segments.start(number + 1), segments.start(end));
-            return Some(match next == end || (number >= oldest && self.push(&file(number)).await == Some(true)) {
+            return Some(match next == end || (number >= oldest && self.accepts_duplicate(&file(number)).await) {
                 true => ArchiveProgress { next, ..ArchiveProgress::default() },
                 false => ArchiveProgress { next: end, gap: Some(next..end), handed_over: true, own_since: None },
             });
@@ -140,31 +185,6 @@ impl Archiver<'_> {
             }
             *gap = Some(self.segments.start(number + 1)..*end).filter(|rest| !rest.is_empty());
         }
-    }
-
-    /// Runs `archive_command`. `None` if there is none, or it did not run to its end. A cancellation lets a running command finish,
-    /// because killing it can leave a truncated file in the archive.
-    pub(super) async fn push(&self, name: &str) -> Option<bool> {
-        let command = self.command.as_ref().filter(|_| !self.cancel.is_cancelled())?;
-        let program = wal_command(command, &self.postgres.data_dir(), &format!("pg_wal/{name}"), name);
-        let done = program.run(&Cancel::never(), Some(Deadline::after(ONE_FILE))).await.ok()?;
-        if !done.success() {
-            tracing::debug!("archive_command exited with code={} for {name}: {}", done.code(), done.stderr.trim());
-        }
-        // As for PostgreSQL, higher codes come from the shell or from a signal.
-        (0..=125).contains(&done.code()).then(|| done.success())
-    }
-
-    pub(super) async fn mark(&self, name: &str, status: Status) -> bool {
-        let (data_dir, name) = (self.postgres.data_dir(), name.to_owned());
-        let marked = blocking(move || wal::mark(&data_dir, &name, status)).await;
-        marked.inspect_err(|error| tracing::error!("cannot set an archive status: {error}")).is_ok()
-    }
-
-    /// Marks a file as ready, so that no checkpoint removes it. `false` if one already has: the next listing then shows a gap.
-    async fn keep(&self, name: &str) -> bool {
-        let path = self.postgres.data_dir().join("pg_wal").join(name);
-        self.mark(name, Status::Ready).await && tokio::fs::try_exists(path).await.unwrap_or(false)
     }
 
     /// `None` without a `restore_command`.
@@ -189,76 +209,6 @@ impl Archiver<'_> {
             tracing::error!("{name} is truncated in the archive, and archive_command does not replace it: copy it there from pg_wal now");
             self.damaged.extend(self.segments.parse(name).map(|(_, number)| number));
         }
-        self.mark(name, Status::Done).await
-    }
-
-    /// Offers the `rejected` files again, now that the archive is known to work. Returns whether none remains.
-    async fn confirm_duplicates(&self, rejected: &[&str]) -> bool {
-        for name in rejected {
-            // pgBackRest's asynchronous mode takes only files that are marked as ready.
-            let mut accepted = self.keep(name).await.then_some(false);
-            for _ in 0..REJECTIONS {
-                if accepted == Some(false) {
-                    accepted = self.push(name).await;
-                }
-            }
-            match accepted {
-                Some(true) => tracing::info!("archived {name}, which the former primary had not archived"),
-                Some(false) => tracing::warn!(
-                    "archive_command rejects {name} but accepts new files, so the archive is assumed to have it; with a restore_command \
-                     in recovery_conf, the agent verifies that"
-                ),
-                None => return false,
-            }
-            if !self.mark(name, Status::Done).await {
-                return false;
-            }
-        }
-        true
-    }
-
-    /// A waiting segment of the server's timeline, which no other node can have archived. Completes one if there is none.
-    async fn new_segment(&self) -> Option<String> {
-        let waiting = async || {
-            let data_dir = self.postgres.data_dir();
-            let ready = blocking(move || wal::ready(&data_dir)).await.ok()?;
-            ready.into_iter().find(|name| is_segment(name) && timeline_of(name) == Some(self.timeline.0))
-        };
-        if let Some(name) = waiting().await {
-            return Some(name);
-        }
-        self.postgres.write_marker_record(true, Deadline::after(PROGRAM)).await?;
-        waiting().await
-    }
-
-    /// Whether the archive accepts a new file while PostgreSQL's archiver is blocked.
-    async fn push_new_segment(&self) -> bool {
-        let Some(name) = self.new_segment().await else { return false };
-        self.push(&name).await == Some(true) && self.mark(&name, Status::Done).await
-    }
-
-    /// Whether the next attempt of PostgreSQL's archiver succeeds.
-    async fn archiver_succeeds(&self) -> bool {
-        let counts = async || {
-            let sql = "SELECT archived_count, failed_count FROM pg_catalog.pg_stat_archiver";
-            let (rows, _) = self.postgres.heartbeat.query(&self.postgres.target(), sql, Deadline::after(PROGRAM)).await.ok()?;
-            rows.first().and_then(|row| row.value::<u64>(0).zip(row.value::<u64>(1)))
-        };
-        let (Some((archived, failed)), deadline) = (counts().await, Deadline::after(ONE_FILE)) else { return false };
-        self.new_segment().await;
-        while !self.cancel.is_cancelled() && !deadline.has_passed() {
-            match counts().await {
-                Some(now) if now == (archived, failed) => tokio::time::sleep(POLL).await,
-                now => return now.is_some_and(|now| now.0 > archived && now.1 == failed),
-            }
-        }
-        false
-    }
-
-    /// The archiver otherwise sleeps for up to a minute. In maintenance mode an operator may be editing the files that a reload reads.
-    async fn wake_archiver(&self) {
-        if !self.postgres.settings().global.pause {
-            self.postgres.signal_reload().await;
-        }
+        self.archiver.mark(name, Status::Done).await
     }
 }

@@ -3,17 +3,25 @@
 use std::path::Path;
 use std::time::Duration;
 
+use dcs_core::model::Lsn;
 use dcs_core::{Deadline, chain};
+use tokio::sync::MutexGuard;
 
 use crate::cancel::Cancel;
+use crate::postgres::archiver::ONE_FILE;
+use crate::postgres::datadir::pinned_wal;
 use crate::postgres::datadir::wal::{self, Status};
 use crate::postgres::process::archive_commands::{substitute, wal_command};
+use crate::postgres::process::server_processes;
 use crate::postgres::{LocalPostgres, PROGRAM, blocking};
 use crate::types::server::OperationFailed;
 use crate::types::wal::is_segment;
 
 /// How long a cancelled `archive_command` may continue. Terminating it can leave a truncated file, but a failover may be waiting.
 const LAST_SEGMENT: Duration = Duration::from_secs(3);
+
+/// How long the agent waits for a command that it did not start.
+const ORPHAN: Duration = Duration::from_secs(10);
 
 impl LocalPostgres {
     /// Archives the segments that are ready. A server that becomes a standby would no longer archive them, and the promoted node may have
@@ -22,7 +30,12 @@ impl LocalPostgres {
         let Some(command) = self.archive_command().await else { return };
         let data_dir = self.data_dir();
         let ready = blocking(move || ready_segments(&data_dir)).await;
-        for segment in ready.inspect_err(|error| tracing::error!("Unable to list {error}")).unwrap_or_default() {
+        let ready = ready.inspect_err(|error| tracing::error!("Unable to list {error}")).unwrap_or_default();
+        let _turn = self.take_archive_turn().await;
+        if !self.outlast_archive_commands(ready.clone(), cancel).await {
+            return;
+        }
+        for segment in ready {
             if cancel.is_cancelled() {
                 return;
             }
@@ -31,7 +44,9 @@ impl LocalPostgres {
                 continue;
             }
             let (data_dir, name) = (self.data_dir(), segment.clone());
-            if let Err(error) = blocking(move || wal::mark(&data_dir, &name, Status::Done)).await {
+            if let Err(error) =
+                blocking(move || wal::mark(&data_dir, &name, Status::Done).map(|()| pinned_wal::unpin(&data_dir, &name))).await
+            {
                 tracing::error!("Unable to mark {segment} as archived: {error}");
             }
         }
@@ -47,11 +62,43 @@ impl LocalPostgres {
         self.archive_segment(&command, segment, cancel).await
     }
 
-    async fn archive_segment(&self, command: &str, segment: &str, cancel: &Cancel) -> Result<(), OperationFailed> {
+    /// See [`Postgres::first_unarchived`](crate::ports::Postgres::first_unarchived).
+    pub(crate) async fn find_first_unarchived(&self, checkpoint: Lsn) -> Option<Lsn> {
+        // It is known on a server that archives.
+        let segments = self.cached().segments?;
+        let data_dir = self.data_dir();
+        let ready = blocking(move || wal::ready(&data_dir)).await.ok()?;
+        Some(segments.start(segments.numbers(&ready).into_iter().fold(segments.number(checkpoint), u64::min)))
+    }
+
+    /// Waits until the agent runs no `archive_command`. One that it runs on a standby gets [`LAST_SEGMENT`].
+    pub(crate) async fn take_archive_turn(&self) -> MutexGuard<'_, ()> {
+        self.cached().archive_command.cancel();
+        self.archive_turn.lock().await
+    }
+
+    /// Waits for a command on one of `files` that a crashed server or agent has left running. Returns whether there is none.
+    pub(super) async fn outlast_archive_commands(&self, files: Vec<String>, cancel: &Cancel) -> bool {
+        let deadline = Deadline::after(ORPHAN);
+        while !deadline.has_passed() && !cancel.is_cancelled() {
+            let (data_dir, files) = (self.data_dir(), files.clone());
+            if files.is_empty() || !blocking(move || server_processes::handles_any(&data_dir, &files)).await {
+                return true;
+            }
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+        false
+    }
+
+    pub(super) async fn archive_segment(&self, command: &str, segment: &str, cancel: &Cancel) -> Result<(), OperationFailed> {
         let path = format!("pg_wal/{segment}");
         let text = substitute(command, Path::new(&path), segment);
         tracing::info!("Trying to archive {segment}: {text}");
-        match wal_command(command, &self.data_dir(), &path, segment).finishing_within(LAST_SEGMENT).run(cancel, None).await {
+        match wal_command(command, &self.data_dir(), &path, segment)
+            .finishing_within(LAST_SEGMENT)
+            .run(cancel, Some(Deadline::after(ONE_FILE)))
+            .await
+        {
             Ok(done) if done.success() => Ok(()),
             Ok(done) => Err(OperationFailed(format!("`{text}` exited with code={}", done.code()))),
             Err(error) => Err(OperationFailed(chain(&error))),

@@ -83,11 +83,6 @@ impl ConnInfo {
         if let Some(service) = &settings.krbsrvname {
             conninfo.set("krbsrvname", service);
         }
-        // Of several remote hosts only the primary will do, with or without a slot.
-        if upstream.remote && upstream.host.contains(',') {
-            // `read-write` also rejects a primary with `default_transaction_read_only`, but older versions know nothing else.
-            conninfo.set("target_session_attrs", if major >= 140_000 { "primary" } else { "read-write" });
-        }
         conninfo.0.retain(|keyword, _| since(keyword) <= major);
         conninfo
     }
@@ -168,6 +163,11 @@ impl fmt::Debug for ConnInfo {
         let secret = |keyword: &str| matches!(keyword, "password" | "sslpassword");
         f.debug_map().entries(self.iter().map(|(k, v)| (k, if secret(k) { "***" } else { v }))).finish()
     }
+}
+
+/// `connstring` for a program that gives up once the server's machine has been silent for `limit`. A busy server still acknowledges packets.
+pub(crate) fn with_keepalives(connstring: &str, limit: std::time::Duration) -> String {
+    format!("{connstring} keepalives_idle=5 keepalives_interval=5 tcp_user_timeout={}", limit.as_millis())
 }
 
 /// A value in a connection string.

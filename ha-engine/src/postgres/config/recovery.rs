@@ -31,6 +31,7 @@ pub(crate) struct Recovery {
 
 pub(crate) const TARGET_TIMELINE: &str = "recovery_target_timeline";
 pub(crate) const LATEST: &str = "latest";
+const SESSION_ATTRS: &str = "target_session_attrs";
 
 /// Targets are set to nothing, so that a leftover in an included file does not pause or promote a standby.
 const TARGETS: [&str; 5] =
@@ -52,7 +53,15 @@ impl Recovery {
             recovery_conf.iter().map(|(name, value)| (name.to_ascii_lowercase(), value.clone())).filter(|(name, _)| !ours(name)).collect();
         wanted.insert(TARGET_TIMELINE.to_owned(), LATEST.to_owned());
         wanted.extend(TARGETS.map(|name| (name.to_owned(), String::new())));
-        let primary_conninfo = plan.upstream.as_ref().map(|upstream| ConnInfo::primary(settings, upstream, name, major));
+        let primary_conninfo = plan.upstream.as_ref().map(|upstream| {
+            let conninfo = ConnInfo::primary(settings, upstream, name, major);
+            // A slot must be used on the primary. Without one any host will do, and all of them may be standbys.
+            if !upstream.remote || !upstream.host.contains(',') || plan.slot.is_none() {
+                return conninfo;
+            }
+            // `read-write` also rejects a primary with `default_transaction_read_only`, but older versions know nothing else.
+            conninfo.with(SESSION_ATTRS, if major >= 140_000 { "primary" } else { "read-write" })
+        });
         if let Some(slot) = plan.slot.as_ref().filter(|_| primary_conninfo.is_some()) {
             wanted.insert("primary_slot_name".to_owned(), slot.clone());
         }
@@ -293,6 +302,9 @@ fn same_upstream<F: Fn(&str) -> Option<String>>(comparison: &Comparison<'_, F>, 
         return configured.is_empty();
     };
     if configured.is_empty() {
+        return false;
+    }
+    if wanted.get(SESSION_ATTRS).is_none() && configured.get(SESSION_ATTRS).is_some_and(|attrs| attrs != "any") {
         return false;
     }
     // Up to 16 the database of a replication connection does not matter.

@@ -6,6 +6,8 @@ pub(crate) mod data_dir;
 pub(super) mod durable;
 pub(crate) mod layout;
 pub(crate) mod markers;
+pub(crate) mod pinned_wal;
+pub(crate) mod rewind_undo;
 mod version;
 pub(crate) mod volumes;
 pub(crate) mod wal;

@@ -69,7 +69,7 @@ pub(crate) fn timeline_of(name: &str) -> Option<u32> {
     u32::from_str_radix(name.get(..8)?, 16).ok()
 }
 
-fn list(directory: &Path) -> io::Result<impl Iterator<Item = String>> {
+pub(super) fn list(directory: &Path) -> io::Result<impl Iterator<Item = String> + use<>> {
     let entries = fs::read_dir(directory).map_err(|error| durable::about(directory, &error))?;
     Ok(entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()))
 }
@@ -79,32 +79,62 @@ pub(crate) fn files(data_dir: &Path) -> io::Result<BTreeSet<String>> {
     Ok(list(&data_dir.join("pg_wal"))?.collect())
 }
 
-/// The files that wait for the archiver.
+/// The files that wait for the archiver, including the deferred ones.
 pub(crate) fn ready(data_dir: &Path) -> io::Result<BTreeSet<String>> {
-    Ok(list(&data_dir.join("pg_wal/archive_status"))?.filter_map(|name| name.strip_suffix(".ready").map(str::to_owned)).collect())
+    with_status(data_dir, &[Status::Ready, Status::Deferred])
+}
+
+pub(crate) fn with_status(data_dir: &Path, wanted: &[Status]) -> io::Result<BTreeSet<String>> {
+    let marked = |file: String| wanted.iter().find_map(|status| Some(file.strip_suffix(status.suffix())?.to_owned()));
+    Ok(list(&data_dir.join("pg_wal/archive_status"))?.filter_map(marked).collect())
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Status {
     Ready,
+    /// Out of the archiver's queue for now. To PostgreSQL the file has no status, so a primary's checkpoint queues it instead of removing it.
+    Deferred,
     Done,
 }
 
-fn status_file(data_dir: &Path, name: &str, status: Status) -> PathBuf {
-    data_dir.join(format!("pg_wal/archive_status/{name}.{}", if status == Status::Ready { "ready" } else { "done" }))
+impl Status {
+    const fn suffix(self) -> &'static str {
+        match self {
+            Self::Ready => ".ready",
+            Self::Deferred => ".deferred",
+            Self::Done => ".done",
+        }
+    }
+}
+
+pub(crate) fn status_file(data_dir: &Path, name: &str, status: Status) -> PathBuf {
+    data_dir.join(format!("pg_wal/archive_status/{name}{}", status.suffix()))
 }
 
 /// Durably sets the archive status of the file `name`.
 pub(crate) fn mark(data_dir: &Path, name: &str, status: Status) -> io::Result<()> {
-    let other = if status == Status::Ready { Status::Done } else { Status::Ready };
-    let path = status_file(data_dir, name, status);
-    let marked = match fs::rename(status_file(data_dir, name, other), &path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            OpenOptions::new().create(true).append(true).mode(layout::file_mode(data_dir).mode()).open(&path).map(drop)
+    let mut had_status = false;
+    for other in [Status::Done, Status::Deferred, Status::Ready] {
+        if other != status {
+            had_status |= change_status(data_dir, name, other, status)?;
         }
-        renamed => renamed,
-    };
-    marked.and_then(|()| layout::sync_directory(&path)).map_err(|error| durable::about(&path, &error))
+    }
+    let path = status_file(data_dir, name, status);
+    if !had_status {
+        let created = OpenOptions::new().create(true).append(true).mode(layout::file_mode(data_dir).mode()).open(&path);
+        created.map_err(|error| durable::about(&path, &error))?;
+    }
+    layout::sync_directory(&path).map_err(|error| durable::about(&path, &error))
+}
+
+/// Returns `false` if the status was not `from`: the archiver may have just finished with the file.
+pub(crate) fn change_status(data_dir: &Path, name: &str, from: Status, to: Status) -> io::Result<bool> {
+    let path = status_file(data_dir, name, to);
+    match fs::rename(status_file(data_dir, name, from), &path) {
+        Ok(()) => Ok(true),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(durable::about(&path, &error)),
+    }
 }
 
 /// Puts a file from another server or from the archive into `pg_wal`, so that this server never archives it.

@@ -234,6 +234,16 @@ impl Process {
         }
     }
 
+    /// Has its archiver look for files. It otherwise sleeps for up to a minute.
+    pub(crate) fn wake_archiver(&self) {
+        for child in processes::children(self.pid()) {
+            if processes::title(child.pid).is_some_and(|title| is_of_kind(&title, &["archiver"])) {
+                // A new archiver looks by itself.
+                let _ = kill(Pid::from_raw(child.pid), Signal::SIGUSR1);
+            }
+        }
+    }
+
     /// Asks its WAL receiver to end, unless it streams.
     pub(crate) fn end_wal_receiver(&self) {
         let receivers = processes::children(self.pid()).into_iter();

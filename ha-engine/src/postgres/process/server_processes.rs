@@ -35,6 +35,14 @@ pub(crate) fn of(data_dir: &Path) -> Vec<Stat> {
         .collect()
 }
 
+/// Whether a program runs in `data_dir` with one of `files` among its arguments, as an `archive_command` that has outlived its caller does.
+pub(crate) fn handles_any(data_dir: &Path, files: &[String]) -> bool {
+    let mut lines = processes::pids()
+        .filter(|pid| works_in(*pid, data_dir) && !is_server(*pid))
+        .filter_map(|pid| processes::read_entry(pid, "cmdline"));
+    lines.any(|line| files.iter().any(|file| line.contains(file)))
+}
+
 /// Whether `pid` is a backend without a postmaster that may belong to `data_dir`. With file capabilities, only its owner and title are
 /// visible. It may then belong to another crashed server of that user, which cannot restart either until its orphans are gone.
 fn may_be_hidden_orphan(pid: i32, data_dir: &Path) -> bool {

@@ -10,11 +10,12 @@ use serde_json::Value;
 
 use crate::cancel::Cancel;
 use crate::postgres::client::conninfo::ConnInfo;
+use crate::postgres::client::conninfo::with_keepalives;
 use crate::postgres::client::libpq_env::Handover;
 use crate::postgres::client::walsender::{Readiness, probe};
 use crate::postgres::config::files;
 use crate::postgres::datadir::layout::{self, LABEL};
-use crate::postgres::datadir::markers::Marker;
+use crate::postgres::datadir::markers;
 use crate::postgres::datadir::{data_dir, volumes};
 use crate::postgres::process::options::{self, MethodContext};
 use crate::postgres::process::runner::Program;
@@ -35,6 +36,9 @@ const LOOK_FOR_LABEL: Duration = Duration::from_millis(100);
 /// How long a base backup may neither read nor write anything. It waits for a checkpoint first, which takes as long as
 /// the source's `checkpoint_timeout` says.
 const PATIENCE: Duration = Duration::from_secs(60 * 60);
+
+/// How long the machine of the source may acknowledge no packet. By default, its WAL sender gives up after half of that.
+const SILENCE: Duration = Duration::from_secs(120);
 
 const BASE_BACKUP: &str = "basebackup";
 
@@ -165,7 +169,7 @@ impl LocalPostgres {
         let mut program = Program::new(self.program("pg_basebackup"))
             .arg(format!("--pgdata={}", shown(&self.data_dir())))
             .args(["-X", "stream"])
-            .arg(format!("--dbname={}", source.handover.connstring))
+            .arg(format!("--dbname={}", with_keepalives(&source.handover.connstring, SILENCE)))
             .arg(format!("--label={}", LABEL))
             .args(&options.arguments)
             .patience(PATIENCE)
@@ -317,7 +321,7 @@ impl LocalPostgres {
         }
         self.state.send_modify(|local| local.role = Role::Uninitialized);
         let path = self.data_dir();
-        let removed = blocking(move || data_dir::remove(&path).and_then(|()| Marker::Rewind.remove(&path))).await;
+        let removed = blocking(move || data_dir::remove(&path).and_then(|()| markers::rewind::remove(&path))).await;
         self.after_removal();
         removed.map_err(|error| OperationFailed(format!("the data directory could not be removed: {error}")))
     }
@@ -327,7 +331,7 @@ impl LocalPostgres {
             return Err(OperationFailed("the data directory of a running server is not renamed".to_owned()));
         }
         let path = self.data_dir();
-        let moved = blocking(move || data_dir::move_aside(&path).and_then(|()| Marker::Rewind.remove(&path))).await;
+        let moved = blocking(move || data_dir::move_aside(&path).and_then(|()| markers::rewind::remove(&path))).await;
         self.after_removal();
         moved.map_err(|error| OperationFailed(format!("the data directory could not be renamed: {error}")))?;
         self.unmark_unfinished().await

@@ -202,6 +202,7 @@ impl LocalPostgres {
             self.forget_synchronous_names();
         }
         let outcome = if self.postmaster().await.is_none() {
+            self.pin_unarchived_wal().await;
             self.start_server(start(Callback::OnStart), cancel).await
         } else if reload_only {
             self.follow_by_reload(plan, changes_role, major).await

@@ -50,6 +50,8 @@ impl LocalPostgres {
         if self.role() == Role::Primary {
             return PromoteOutcome::Promoted;
         }
+        // The promotion starts PostgreSQL's archiver.
+        let _turn = self.take_archive_turn().await;
         if cancel.is_cancelled() {
             tracing::info!("PostgreSQL promote cancelled.");
             return PromoteOutcome::Cancelled;

@@ -65,6 +65,7 @@ impl LocalPostgres {
         *locked(&self.settings) = Arc::clone(&settings);
         let mut plan = plan;
         plan.conf_changed |= former.manages_standby_slots() != settings.manages_standby_slots();
+        plan.conf_changed |= has_new_verdict;
         plan.hba_changed |= has_new_verdict;
         plan.ident_changed |= has_new_verdict;
         plan.hosts_changed |= former.postgresql.pg_hosts() != settings.postgresql.pg_hosts();
@@ -256,12 +257,17 @@ impl LocalPostgres {
         let (rows, _) = self.heartbeat.query(&self.target(), &sql, deadline).await?;
         let pairs: Vec<(&str, &str)> = rows.iter().filter_map(|row| Some((row.text(0)?, row.text(1).unwrap_or_default()))).collect();
         let (recovery, server): (Vec<_>, Vec<_>) = pairs.into_iter().partition(|(name, _)| gucs::is_recovery(name));
+        let has_pinned_wal = self.has_pinned_wal().await;
         let mut cached = self.cached();
         let ours: Vec<(String, String)> =
             OURS.iter().filter_map(|name| Some(((*name).to_owned(), cached.parameters.get(name)?.to_owned()))).collect();
         let mut parameters: Parameters = server.into_iter().collect();
         for (name, value) in ours {
             parameters.insert(name, value);
+        }
+        if has_pinned_wal {
+            // The previous agent has overridden it for a while.
+            parameters.set("wal_recycle", cached.parameters.get("wal_recycle"));
         }
         cached.parameters = parameters;
         cached.unread = false;

@@ -24,6 +24,7 @@ impl LocalPostgres {
         if cancel.is_cancelled() {
             return Err(OperationFailed("crash recovery was cancelled".to_owned()));
         }
+        self.pin_unarchived_wal().await;
         let (data_dir, paths) = (self.data_dir(), self.paths());
         let options = blocking(move || {
             clear_archive_status(&data_dir.join("pg_wal").join("archive_status"));

@@ -137,6 +137,7 @@ impl LocalPostgres {
         let binary = self.binary().await;
         let described = &binary.described;
         let _writing = self.writing.lock().await;
+        let has_pinned_wal = self.has_pinned_wal().await;
         let manages_slots = version >= 170_000 && self.settings().manages_standby_slots();
         let (parameters, recovery, stage) = {
             let cached = self.cached();
@@ -144,6 +145,9 @@ impl LocalPostgres {
             parameters.substitute(&cached.substitutes);
             if cached.feedback_enforced {
                 parameters.insert("hot_standby_feedback", "on");
+            }
+            if has_pinned_wal {
+                parameters.insert("wal_recycle", "off");
             }
             if manages_slots {
                 parameters::hold_logical_slots_back(&mut parameters);

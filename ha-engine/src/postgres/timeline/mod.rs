@@ -3,6 +3,7 @@
 pub(super) mod collision;
 pub(super) mod divergence;
 pub(crate) mod history;
+mod interrupted;
 pub(super) mod keep_wal;
 pub(crate) mod lineage;
 pub(super) mod rewind;

@@ -10,10 +10,11 @@ use super::history;
 use super::lineage::Lineage;
 use crate::cancel::Cancel;
 use crate::postgres::client::connection::{Connection, NEUTRAL_OPTIONS, PATIENT_OPTIONS, SHORT_OPTIONS};
+use crate::postgres::client::conninfo::with_keepalives;
 use crate::postgres::client::walsender::{Walsender, WalsenderError};
 use crate::postgres::datadir::control::{ClusterState, ReadError};
-use crate::postgres::datadir::markers::{self, Marker};
-use crate::postgres::datadir::volumes;
+use crate::postgres::datadir::markers;
+use crate::postgres::datadir::{pinned_wal, volumes};
 use crate::postgres::process::archive_commands::missing_segment;
 use crate::postgres::process::runner::{Program, RunError};
 use crate::postgres::process::{options, processes};
@@ -28,13 +29,21 @@ const QUESTION: Duration = Duration::from_secs(6);
 /// How long `pg_rewind` may do no I/O. An unresponsive source must not block the node forever.
 const PATIENCE: Duration = Duration::from_secs(15 * 60);
 
+/// How long the machine of the source may acknowledge no packet.
+const SILENCE: Duration = Duration::from_secs(30);
+
 /// The least free space, in MiB, at which `pg_rewind` starts. It copies whole WAL segments, and cannot resume after a failed write.
 const LEAST_SPACE: u64 = 64;
+
+/// How often a rewind is repeated after a source that still responds has dropped its connection.
+const MOST_DROPS: u32 = 3;
 
 /// How running `pg_rewind` ended.
 enum Attempt {
     Done,
     Cancelled,
+    /// It has lost its connection after it began to write.
+    Disconnected,
     Failed {
         /// It may have changed something.
         begun: bool,
@@ -62,6 +71,7 @@ impl LocalPostgres {
         // Files may be partially written now, and must not be archived.
         if !half_rewound {
             self.archive_ready_wal(cancel).await;
+            self.pin_unarchived_wal().await;
         }
         if cancel.is_cancelled() {
             return not_yet("cancelled".to_owned());
@@ -72,23 +82,8 @@ impl LocalPostgres {
         let Some(timelines) = self.timelines_of(source).await else {
             return not_yet(format!("could not read the timeline history of {}", source.name));
         };
-        if half_rewound && !self.was_rewound_to(&timelines).await {
-            tracing::error!("Can not run pg_rewind again: the data have pages of a history that {} does not share", source.name);
-            return RewindOutcome::Failed;
-        }
-        if half_rewound {
-            let Ok(control) = self.read_control_data(Deadline::after(PROGRAM)).await else {
-                let damaged = self.control_file_is_damaged().await;
-                return if damaged { RewindOutcome::Failed } else { not_yet("cannot read the control file".to_owned()) };
-            };
-            let local = control.checkpoint_timeline.max(control.minimum_recovery_timeline).unwrap_or(Timeline(1));
-            if self.has_reused_timeline(&timelines, local).await {
-                tracing::error!(
-                    "cannot resume pg_rewind: {} has since started another timeline {local}; reinitialize this node",
-                    source.name
-                );
-                return RewindOutcome::Failed;
-            }
+        if half_rewound && let Err(outcome) = self.prepare_another_rewind(source, &timelines).await {
+            return outcome;
         }
         if self.may_read_files_of(source).await == Some(false) {
             let function = "pg_catalog.pg_read_binary_file(text, bigint, bigint, boolean)";
@@ -108,9 +103,31 @@ impl LocalPostgres {
             tracing::error!("cannot rewind: the volume of {} has less than {LEAST_SPACE} MiB available; free some space", shown(&full));
             return RewindOutcome::Refused(source.name.clone());
         }
-        match self.without_lost_and_found(Vec::new(), self.run_rewind(source, &timelines, half_rewound, cancel)).await {
-            Attempt::Done => RewindOutcome::Done,
+        if !half_rewound {
+            self.cached().dropped_rewinds = 0;
+            self.make_rewind_repeatable().await;
+        }
+        let attempt = self.without_lost_and_found(Vec::new(), self.run_rewind(source, &timelines, half_rewound, cancel)).await;
+        let path = self.data_dir();
+        if let Err(error) = blocking(move || markers::rewind::clean_up(&path)).await {
+            tracing::warn!("cannot remove the WAL that was saved for the rewind: {error}");
+        }
+        match attempt {
+            Attempt::Done => {
+                let path = self.data_dir();
+                blocking(move || pinned_wal::forget_status(&path)).await;
+                RewindOutcome::Done
+            }
             Attempt::Cancelled => not_yet("cancelled".to_owned()),
+            Attempt::Disconnected => {
+                let is_healthy = self.is_not_in_recovery(source, Deadline::after(QUESTION)).await;
+                self.cached().dropped_rewinds += u32::from(is_healthy);
+                if self.cached().dropped_rewinds > MOST_DROPS {
+                    tracing::error!("Failed to rewind from healthy primary: {}", source.name);
+                    return RewindOutcome::Failed;
+                }
+                not_yet(format!("pg_rewind has lost its connection to {}, and will be repeated", source.name))
+            }
             Attempt::Failed { begun } if self.is_not_in_recovery(source, Deadline::after(QUESTION)).await => {
                 tracing::error!("Failed to rewind from healthy primary: {}", source.name);
                 if begun { RewindOutcome::Failed } else { RewindOutcome::Refused(source.name.clone()) }
@@ -145,7 +162,7 @@ impl LocalPostgres {
     }
 
     /// Whether the control file was read and rules out another attempt. A read timeout is no evidence of damage.
-    async fn control_file_is_damaged(&self) -> bool {
+    pub(super) async fn control_file_is_damaged(&self) -> bool {
         match self.control.read(self.program("pg_controldata"), &self.data_dir(), Deadline::after(PROGRAM)).await {
             Ok(data) => !data.rewindable,
             Err(error) => matches!(error, ReadError::Rejected(_)),
@@ -165,8 +182,12 @@ impl LocalPostgres {
 
     /// Removes the marker once the data is fully rewound or replaced.
     pub(crate) async fn remove_rewind_mark(&self) {
+        self.remove_mark_with(markers::rewind::remove).await;
+    }
+
+    async fn remove_mark_with(&self, remove: fn(&Path) -> std::io::Result<()>) {
         let path = self.data_dir();
-        if let Err(error) = blocking(move || Marker::Rewind.remove(&path)).await {
+        if let Err(error) = blocking(move || remove(&path)).await {
             tracing::error!("could not remove the rewind marker, which may prevent PostgreSQL from starting: {error}");
         }
     }
@@ -197,21 +218,6 @@ impl LocalPostgres {
                 None
             }
         }
-    }
-
-    /// Whether this history includes the one from which an interrupted rewind copied pages. Pages of another history would go undetected.
-    async fn was_rewound_to(&self, timelines: &[String]) -> bool {
-        let path = self.data_dir();
-        blocking(move || markers::rewind::source(&path)).await.is_some_and(|source| timelines.contains(&source))
-    }
-
-    /// Whether the source has started a timeline with the ID `local` since the interrupted rewind. `pg_rewind` would take it for ours,
-    /// report that there is nothing to do, and leave the mixed pages in place.
-    async fn has_reused_timeline(&self, timelines: &[String], local: Timeline) -> bool {
-        let path = self.data_dir();
-        let marked = blocking(move || markers::rewind::source(&path)).await;
-        let mut later = timelines.iter().skip_while(|timeline| Some(*timeline) != marked.as_ref()).skip(1);
-        later.any(|timeline| timeline.starts_with(&format!("{} ", local.0)))
     }
 
     /// Whether `pg_rewind` has written its last file. Another attempt would take the data for a part of the source's history, and leave
@@ -353,7 +359,7 @@ impl LocalPostgres {
             .args(&extra.arguments)
             .arg("-D")
             .arg(&settings.data_dir)
-            .args(["--source-server", &handover.connstring])
+            .args(["--source-server", &with_keepalives(&handover.connstring, SILENCE)])
             .in_english()
             .patience(PATIENCE)
             .env("PGOPTIONS", format!("{NEUTRAL_OPTIONS} -c statement_timeout=0"));
@@ -365,6 +371,9 @@ impl LocalPostgres {
         let mut begun = false;
         let mut fetched = std::collections::BTreeSet::new();
         loop {
+            if cancel.is_cancelled() {
+                return Attempt::Cancelled;
+            }
             self.put_rewind_mark(timelines).await;
             let done = match program.run(cancel, None).await {
                 Ok(done) => done,
@@ -389,10 +398,14 @@ impl LocalPostgres {
             tracing::info!(" stderr={}", done.stderr);
             begun |= has_begun(&done.stdout, &done.stderr, done.code() == 1);
             if done.success() || !(half_rewound || begun) {
-                self.remove_rewind_mark().await;
+                // Another run may follow, so the saved WAL stays.
+                self.remove_mark_with(|path| markers::Marker::Rewind.remove(path)).await;
             }
             if done.success() {
                 return Attempt::Done;
+            }
+            if begun && has_lost_connection(&done.stderr) {
+                return Attempt::Disconnected;
             }
             let missing = missing_segment(&done.stderr).or_else(|| missing_segment(&done.stdout));
             let Some(missing) = missing.filter(|_| !restore_commands.is_empty()) else { return Attempt::Failed { begun } };
@@ -425,6 +438,20 @@ fn has_begun(stdout: &str, stderr: &str, gave_up: bool) -> bool {
     let reason = stderr.lines().rfind(|line| line.starts_with("pg_rewind: error: ") || line.starts_with("pg_rewind: fatal: "));
     let was_reading = gave_up && reason.is_some_and(|line| WHILE_READING.iter().any(|error| line.contains(error)));
     !was_reading && [stdout, stderr].iter().any(|said| said.contains("rewinding from last common checkpoint"))
+}
+
+fn has_lost_connection(stderr: &str) -> bool {
+    const ERRORS: [&str; 8] = [
+        "server closed the connection",
+        "terminating connection",
+        "could not receive data from server",
+        "could not send data to server",
+        "no connection to the server",
+        "SSL SYSCALL error",
+        "SSL error",
+        "SSL connection has been closed",
+    ];
+    ERRORS.iter().any(|error| stderr.contains(error))
 }
 
 /// The data or WAL directory whose volume is known to have less than `mebibytes` available. It blocks.

@@ -16,9 +16,9 @@ use dcs_core::model::Timeline;
 
 use crate::cancel::Cancel;
 use crate::ports::Postgres;
+use crate::postgres::archiver::Archiver;
 use crate::postgres::client::connection::{Session, Target};
 use crate::postgres::config::files;
-use crate::postgres::process::archive_commands::wal_command;
 use crate::postgres::{LocalPostgres, PROGRAM, blocking};
 
 /// The content of a placeholder.
@@ -31,9 +31,6 @@ const MOST: u32 = 16;
 const PAUSE: Duration = Duration::from_millis(500);
 /// These span about four and a half hours.
 const ATTEMPTS: u32 = 16;
-/// How long one call of `archive_command` may take.
-const ARCHIVE: Duration = Duration::from_secs(600);
-
 /// No row on a standby, or if archiving is off.
 const ARCHIVE_COMMAND: &str = "SELECT pg_catalog.current_setting('archive_command') \
     WHERE pg_catalog.current_setting('archive_mode') <> 'off' AND NOT pg_catalog.pg_is_in_recovery()";
@@ -83,9 +80,13 @@ async fn archive_when_due(data_dir: PathBuf, session: Weak<Session>, target: Tar
         let Some((pending, is_due)) = blocking(move || unarchived(&wal)).await else { return };
         let pause = PAUSE * (1 << attempts);
         if is_due && let Ok((rows, _)) = session.query(&target, ARCHIVE_COMMAND, Deadline::after(PROGRAM)).await {
-            let Some(command) = rows.first().and_then(|row| row.text(0)).filter(|command| !command.is_empty()) else { return };
+            if rows.first().and_then(|row| row.text(0)).is_none_or(str::is_empty) {
+                return;
+            }
+            let archiver =
+                Archiver { data_dir: data_dir.clone(), session: Arc::clone(&session), target: target.clone(), cancel: Cancel::never() };
             for timeline in pending {
-                if !archive(&data_dir, command, timeline).await && attempts == 0 {
+                if !archive(&archiver, timeline).await && attempts == 0 {
                     tracing::warn!(
                         "archive_command rejected pg_wal/{}, the history file of a skipped timeline ID; retrying. That is expected if the \
                          archive has a file of this name. While it has none, a restore of an older backup stops before this timeline",
@@ -100,18 +101,17 @@ async fn archive_when_due(data_dir: PathBuf, session: Weak<Session>, target: Tar
     }
 }
 
-/// Runs `archive_command` for a placeholder as PostgreSQL would. Returns whether it succeeded.
-async fn archive(data_dir: &Path, command: &str, timeline: u32) -> bool {
+/// Offers a placeholder to PostgreSQL's archiver. Returns whether it was archived.
+async fn archive(archiver: &Archiver, timeline: u32) -> bool {
     let name = file_name(timeline);
-    let program = wal_command(command, data_dir, &format!("pg_wal/{name}"), &name);
-    let is_archived = program.run(&Cancel::never(), Some(Deadline::after(ARCHIVE))).await.is_ok_and(|done| done.success());
-    if is_archived {
+    if archiver.offer(&name).await == Some(true) {
         tracing::info!("archived {name}, the history file of a skipped timeline ID");
-        let done = status_file(&data_dir.join("pg_wal"), timeline, "done");
-        // Without the mark, the same file is archived again.
-        let _ = blocking(move || fs::write(done, "")).await;
+        return true;
     }
-    is_archived
+    // A later attempt withdraws it if this fails.
+    let _ = tokio::fs::remove_file(status_file(&archiver.data_dir.join("pg_wal"), timeline, "ready")).await;
+    archiver.wake().await;
+    false
 }
 
 impl LocalPostgres {
@@ -121,7 +121,7 @@ impl LocalPostgres {
         if taken.0 == 1 || blocking(move || file.exists()).await {
             return;
         }
-        // With `restore_command`, PostgreSQL looks for history files in the archive. With `archive_library`, the agent cannot add any.
+        // With `restore_command`, PostgreSQL looks for history files in the archive. Only `archive_command` gets placeholders.
         let settings = self.setting_rows(&["restore_command", "archive_library"].map(str::to_owned), deadline).await;
         if !settings.is_ok_and(|rows| rows.iter().all(|row| row.setting.is_empty())) {
             return;
@@ -139,7 +139,7 @@ impl LocalPostgres {
 
     /// Archives this primary's placeholders in the background, after its own history file, so that none is ever the newest in the archive.
     ///
-    /// PostgreSQL's archiver must not get them. The archive may hold the other node's file of that name and reject ours, and the archiver
+    /// They must not stay in the archiver's queue. The archive may hold the other node's file of that name and reject ours, and the archiver
     /// would then retry forever instead of archiving WAL.
     pub(crate) fn archive_placeholders(&self) {
         let work = archive_when_due(self.data_dir(), Arc::downgrade(&self.heartbeat), self.target());

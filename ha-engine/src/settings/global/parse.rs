@@ -102,7 +102,7 @@ impl GlobalConfig {
         let word = |key: &str| document.get(key).and_then(values::bool_word).unwrap_or(false);
 
         self.standby_cluster = standby_cluster(document);
-        self.maximum_lag_on_failover = int("maximum_lag_on_failover", 1_048_576);
+        self.maximum_lag_on_failover = int("maximum_lag_on_failover", super::DEFAULT_MAXIMUM_LAG);
         self.maximum_lag_on_syncnode = int("maximum_lag_on_syncnode", -1);
         self.max_timelines_history = usize::try_from(int("max_timelines_history", 0)).unwrap_or(0);
         self.check_timeline = word("check_timeline");

@@ -20,7 +20,7 @@ fn random_report(rng: &mut fastrand::Rng, name: &str) -> PeerReport {
     let fork = (rng.u8(..4) == 0).then(|| Fork { at: rng.bool().then(|| Lsn(rng.u64(1..4) * 100)), is_manual: rng.bool() });
     let barred = [Reason::NoFailover, Reason::ServerFailed, Reason::PromotionFailed].get(rng.usize(..16)).copied();
     let answer = if rng.u8(..8) == 0 { PeerAnswer::Unreachable } else { PeerAnswer::Status(status) };
-    PeerReport::new(name.into(), answer, Some(Standing { fork, barred, store_rollback: false }))
+    PeerReport::new(name.into(), answer, Some(Standing { fork, barred, ..Standing::default() }))
 }
 
 /// Calls `check` for each node of many elections, and returns how often it applied.

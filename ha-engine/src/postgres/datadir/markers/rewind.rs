@@ -7,7 +7,7 @@ use std::{fs, io};
 
 use super::{Marker, modified};
 use crate::postgres::datadir::control::ClusterState;
-use crate::postgres::datadir::layout;
+use crate::postgres::datadir::{layout, rewind_undo};
 
 /// The kernel's boot ID.
 const BOOT: &str = "/proc/sys/kernel/random/boot_id";
@@ -27,6 +27,17 @@ pub(crate) fn put(data_dir: &Path, source: &str) -> io::Result<()> {
     let what = format!("pg_rewind has begun to change {} and has not ended.", data_dir.display());
     let remedy = "Remove this file if you have put other data there since. Otherwise PostgreSQL must not be started on them.";
     Marker::Rewind.write(data_dir, &format!("{}\n{source}\n{what}\n{remedy}\n", boot.trim()))
+}
+
+/// Removes the marker, and what was saved for another attempt.
+pub(crate) fn remove(data_dir: &Path) -> io::Result<()> {
+    Marker::Rewind.remove(data_dir)?;
+    clean_up(data_dir)
+}
+
+/// Removes what was saved for another attempt, unless the marker exists.
+pub(crate) fn clean_up(data_dir: &Path) -> io::Result<()> {
+    if Marker::Rewind.path(data_dir).try_exists()? { Ok(()) } else { rewind_undo::remove(data_dir) }
 }
 
 /// The history that the data were being rewound to.

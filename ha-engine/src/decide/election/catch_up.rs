@@ -1,0 +1,48 @@
+//! Where a standby gets WAL while it cannot take the free lock.
+
+use super::elect::Verdict;
+use super::facts::{Election, Node};
+use crate::decide::cycle::{Cycle, InterimUpstream};
+use crate::decide::divergence::shared_timeline;
+use crate::decide::state::reason::Reason;
+use crate::decide::upstream;
+use crate::settings::SyncMode;
+use crate::types::observation::Monitor;
+
+pub(super) fn interim_upstream(c: &Cycle<'_>, election: &Election<'_>, me: &Node, verdict: &Verdict) -> Option<InterimUpstream> {
+    if c.paused() || c.cfg.standby_cluster.is_some() || c.obs.tags.nostream() || super::rollback::is_suspected(c) {
+        return None;
+    }
+    let (why, _) = verdict.refusal()?;
+    // In the synchronous modes the standby disconnects, so that it acknowledges nothing after its vote.
+    if c.cfg.synchronous_mode == SyncMode::Off && may_last_leader_commit(c, election, why) {
+        return Some(InterimUpstream::Current);
+    }
+    if !matches!(why, Reason::MoreWal | Reason::CutOffAhead | Reason::NoQuorum | Reason::Lag | Reason::LacksFinalWal) {
+        return None;
+    }
+    let source = wal_source(election, me)?;
+    if shared_timeline::is_in_doubt(c, &source.name, me.timeline) {
+        return None;
+    }
+    let last_known = c.state.last_locked_view().and_then(|view| view.member(&source.name));
+    c.view.member(&source.name).or(last_known).and_then(upstream::of_member).map(InterimUpstream::Standby)
+}
+
+/// Whether the last leader responds as a primary, or still sends WAL while the election is delayed.
+fn may_last_leader_commit(c: &Cycle<'_>, election: &Election<'_>, why: Reason) -> bool {
+    if election.nodes.iter().any(|node| election.former_leader.as_ref() == Some(&node.name) && node.has(Reason::Primary)) {
+        return true;
+    }
+    election.delays.contains(&why) && matches!(&c.obs.server.monitor, Monitor::Standby(standby) if standby.is_streaming())
+}
+
+/// The most advanced standby, if it will not take the lock. With its WAL, `me` can win without a loss.
+fn wal_source<'e>(election: &'e Election<'_>, me: &Node) -> Option<&'e Node> {
+    let best = election.nodes.iter().max_by_key(|node| election.rank(node))?;
+    if best.position <= me.position || !best.shares_timeline_with(me) || best.has(Reason::Primary) {
+        return None;
+    }
+    let stays_out = best.lacks_store || election.bar(best).is_some() || best.withheld_settings > me.withheld_settings;
+    stays_out.then_some(best)
+}
