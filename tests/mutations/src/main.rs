@@ -34,6 +34,8 @@ struct Detectors {
     tests: PathBuf,
     /// Whole clusters.
     simulation: PathBuf,
+    /// The tests of the simulation.
+    scripts: PathBuf,
     seeds: String,
 }
 
@@ -61,6 +63,7 @@ fn main() -> Result<ExitCode> {
     let detectors = Detectors {
         tests: build(&["test", "--no-run", "-p", "ha-engine", "--lib"], "ha_engine")?,
         simulation: build(&["build", "--profile", "simulation", "-p", "simulation", "--bins"], "sim")?,
+        scripts: build(&["test", "--no-run", "--profile", "simulation", "-p", "simulation", "--test", "integration"], "integration")?,
         seeds,
     };
 
@@ -71,13 +74,19 @@ fn main() -> Result<ExitCode> {
     for Variant { name, rule, fault, harm, .. } in
         VARIANTS.iter().filter(|variant| names.is_empty() || names.iter().any(|name| name == variant.name))
     {
+        if let Harm::FakedProof(script) = harm {
+            let found = detectors.invariant_broken_in(script, name)?;
+            missed += usize::from(found.is_none());
+            println!("| {rule} | {fault} | safety | {} | `{script}` |", found.as_deref().unwrap_or("missed"));
+            continue;
+        }
         let failed = detectors.failing_tests(name)?;
         // The simulation runs all its seeds when it finds nothing, so it gets only the variants that it should find.
         let found = if *harm == Harm::Safety { detectors.broken_invariant(name)? } else { None };
         unsafe_variants += usize::from(*harm == Harm::Safety);
         simulated += usize::from(found.as_ref().is_some_and(|invariant| invariant.starts_with("SAF")));
         let (harm, otherwise) = match harm {
-            Harm::Safety => ("safety".to_owned(), "missed"),
+            Harm::Safety | Harm::FakedProof(_) => ("safety".to_owned(), "missed"),
             Harm::CoveredBy(other) => (format!("covered by {other}"), "–"),
             Harm::Availability => ("availability".to_owned(), "–"),
         };
@@ -150,6 +159,14 @@ impl Detectors {
             failed.push("a test that does not end".to_owned());
         }
         Ok(failed)
+    }
+
+    /// The safety invariant with which `script` fails.
+    fn invariant_broken_in(&self, script: &str, variant: &str) -> Result<Option<String>> {
+        ensure!(run(&self.scripts, &[script], "")?.status.success(), "`{script}` fails although no rule is broken");
+        let output = run(&self.scripts, &[script], variant)?;
+        let said = String::from_utf8_lossy(&output.stdout);
+        Ok(said.split([' ', ':', '\n']).find(|word| word.starts_with("SAF")).map(str::to_owned))
     }
 
     /// The first safety invariant that a history violates, or else the first liveness invariant. Logs the history's seed.

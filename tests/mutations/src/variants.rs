@@ -21,6 +21,8 @@ pub(crate) struct Variant {
 pub(crate) enum Harm {
     /// A safety invariant breaks.
     Safety,
+    /// The same, and this script of the simulation must show it.
+    FakedProof(&'static str),
     /// This other mechanism still keeps the invariants.
     CoveredBy(&'static str),
     /// Downtime, a delay or needless work.
@@ -335,7 +337,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Availability,
         rule: "X13",
         fault: "a stopping leader releases the lock to a node that has only the start of its last WAL record",
-        changes: &[change("decide/operator/switchover.rs", "end.checkpoint_end", "end.checkpoint")],
+        changes: &[change("decide/operator/switchover.rs", "=> («end.checkpoint_end»,", "end.checkpoint")],
     },
     Variant {
         name: "lock-lost-while-stopping",
@@ -384,7 +386,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Availability,
         rule: "X16",
         fault: "a synchronous standby is reinitialized while commits wait for it",
-        changes: &[change("driver/jobs/confirm.rs", "self.leave_sync_duty().await", "()")],
+        changes: &[change("driver/jobs/confirm.rs", "self.leave_sync_duty(Data::Discarded).await", "()")],
     },
     Variant {
         name: "late-member-key",
@@ -446,7 +448,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Safety,
         rule: "X20",
         fault: "a node acknowledges a failsafe request while it acquires the lock",
-        changes: &[change("types/exclusion.rs", "if «self.claims(now)» {", "false")],
+        changes: &[change("types/exclusion.rs", "if «self.claims(now)» ||", "false")],
     },
     Variant {
         name: "word-broken",
@@ -693,5 +695,84 @@ pub(crate) const VARIANTS: &[Variant] = &[
         rule: "SAF25",
         fault: "the HA rules continue between the stop and the outcome of an operation",
         changes: &[change("types/operation.rs", "(Phase::Stopping..=Phase::Committed).contains(&operation.phase)", "false")],
+    },
+    // ---- proofs that end a wait ------------------------------------------------------------------------------------
+    Variant {
+        name: "exit-denies-a-promise",
+        harm: Harm::FakedProof("a_promise_outlasts_a_partition_and_a_restart_of_the_agent"),
+        rule: "proof",
+        fault: "an exiting agent records that it has made no failsafe promise",
+        changes: &[change("driver/failsafe.rs", "self.promise().is_none()", "true")],
+    },
+    Variant {
+        name: "silent-member-has-stopped",
+        harm: Harm::FakedProof("a_promise_outlasts_a_partition_and_a_restart_of_the_agent"),
+        rule: "proof",
+        fault: "a restarted agent takes a silent leader for stopped",
+        changes: &[change("decide/failsafe/mod.rs", "has_stopped(&c.view, name)", "true")],
+    },
+    Variant {
+        name: "promise-discharged-early",
+        harm: Harm::FakedProof("a_promise_outlasts_a_partition_and_a_restart_of_the_agent"),
+        rule: "proof",
+        fault: "a free lock ends a failsafe promise",
+        changes: &[change("decide/failsafe/mod.rs", "has_stopped(view, &leader.name)", "view.is_unlocked()")],
+    },
+    Variant {
+        name: "lag-bars-synchronous",
+        harm: Harm::Availability,
+        rule: "election",
+        fault: "the default lag limit bars a synchronous standby",
+        changes: &[change("decide/election/eligibility.rs", "self.is_exempt_from_lag_limit(node)", "false")],
+    },
+    Variant {
+        name: "lag-without-sync",
+        harm: Harm::FakedProof("the_lag_limit_applies_without_synchronous_mode_and_if_it_is_set"),
+        rule: "proof",
+        fault: "the default lag limit is lifted without `/sync`",
+        changes: &[change("decide/election/eligibility.rs", "self.is_exempt_from_lag_limit(node)", "true")],
+    },
+    Variant {
+        name: "cut-off-rival-ignored",
+        harm: Harm::FakedProof("a_standby_fetches_the_wal_of_a_member_without_the_store"),
+        rule: "proof",
+        fault: "any standby ignores the WAL of a member without the store",
+        changes: &[change("decide/election/elect.rs", "if «has_every_commit» &&", "true")],
+    },
+    Variant {
+        name: "barred-voter-always-votes",
+        harm: Harm::FakedProof("a_standby_that_cannot_lead_votes_with_its_position"),
+        rule: "proof",
+        fault: "a standby that cannot lead votes for one that is behind it",
+        changes: &[change(
+            "decide/election/votes.rs",
+            "&& «self.votes_for(voter, node)» {",
+            "self.votes_for(voter, node) || voter.has(crate::decide::state::reason::Reason::Watchdog)",
+        )],
+    },
+    Variant {
+        name: "absent-standby-not-awaited",
+        harm: Harm::FakedProof("the_last_standby_of_a_strict_cluster_takes_over_after_its_reboot"),
+        rule: "proof",
+        fault: "commits do not wait for a stopped standby that stays listed",
+        changes: &[change("decide/sync/strict.rs", "sync_names::all_of(&listed)", "String::new()")],
+    },
+    Variant {
+        name: "gone-voters-stay-listed",
+        harm: Harm::FakedProof("a_new_primary_waits_for_no_voter_that_is_gone"),
+        rule: "proof",
+        fault: "a primary that starts without voters leaves them in `/sync`",
+        changes: &[change(
+            "decide/sync/promotion.rs",
+            "..«SyncRecord::default()» }, names: nobody",
+            "SyncRecord { standbys: former.sorted(), ..SyncRecord::default() }",
+        )],
+    },
+    Variant {
+        name: "certified-without-checkpoint",
+        harm: Harm::FakedProof("a_clean_shutdown_proves_a_standby_that_commits_did_not_wait_for"),
+        rule: "proof",
+        fault: "an exiting primary lists a standby that lacks its shutdown checkpoint",
+        changes: &[change("decide/operator/switchover.rs", "report.replayed >= Some(end.checkpoint_end)", "true")],
     },
 ];

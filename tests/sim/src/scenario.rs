@@ -22,6 +22,8 @@ use self::schedule::schedule;
 use self::setup::Setup;
 use crate::{NODES, Name, SCOPE};
 
+const DEFAULT_LAG: u64 = 1_048_576;
+
 /// How commits wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
@@ -103,7 +105,7 @@ impl Scenario {
             use_pg_rewind: rng.u8(..) < 200,
             reinitializes: true,
             timing: if rng.bool() { [30, 10, 10] } else { [20, 5, 5] },
-            maximum_lag: if rng.bool() { 1_048_576 } else { 4_000 },
+            maximum_lag: if rng.bool() { DEFAULT_LAG } else { 4_000 },
             setup: Setup::default(),
             faults: Vec::new(),
             ambushes: Vec::new(),
@@ -128,7 +130,7 @@ impl Scenario {
             use_pg_rewind: true,
             reinitializes: true,
             timing: [30, 10, 10],
-            maximum_lag: 1_048_576,
+            maximum_lag: DEFAULT_LAG,
             setup: Setup::default(),
             faults,
             ambushes: Vec::new(),
@@ -172,6 +174,10 @@ impl Scenario {
             ("maximum_lag_on_failover", self.maximum_lag),
         ];
         let mut document: Map<String, Value> = numbers.into_iter().map(|(name, value)| (name.to_owned(), json!(value))).collect();
+        // A limit that is set also applies to synchronous standbys.
+        if self.maximum_lag == DEFAULT_LAG {
+            document.remove("maximum_lag_on_failover");
+        }
         document.extend(self.mode.settings());
         document.extend(self.setup.settings());
         if self.has_low_ttl() {

@@ -13,6 +13,7 @@ pub mod replication;
 pub mod rows;
 pub mod store;
 pub(super) mod switchover;
+mod takeover;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -55,6 +55,45 @@ async fn a_diverged_primary_is_rewound_and_keeps_its_data_directory(store: Store
     cluster.finish(UNREPLICATED).await
 }
 
+/// The first source has pages that its successor never gets.
+#[scenario(extended(etcd))]
+async fn an_interrupted_rewind_is_completed_from_the_next_leader(store: StoreKind) -> Result<()> {
+    if tests::skip::unless_quorate("Patroni cannot repeat a rewind")? {
+        return Ok(());
+    }
+    let cluster = Cluster::builder().store(store).with_links().dynamic(&json!({"maximum_lag_on_failover": 1 << 30})).start().await?;
+    let old = diverge(&cluster).await?;
+    let (born, source) = (old.data_born()?, cluster.leader().await?);
+    let last = cluster.others(old).find(|node| node.name != source.name).context("a third node")?;
+    source.execute("CREATE TABLE later AS SELECT generate_series(1, 1000) AS i; CHECKPOINT").await?;
+    poll::until("the table is replicated", PATIENCE, async || last.ask("SELECT count(*) FROM later").await).await?;
+    last.stop().await?;
+    source.execute("INSERT INTO later SELECT -i FROM later; DELETE FROM later WHERE i > 0").await?;
+    source.execute("CHECKPOINT").await?;
+    // `pg_rewind` stalls at its last directory.
+    let stall = "ALTER FUNCTION pg_catalog.pg_read_binary_file(text, bigint, bigint, boolean) RENAME TO read_file; \
+        CREATE FUNCTION pg_catalog.pg_read_binary_file(text, bigint, bigint, boolean) RETURNS bytea LANGUAGE sql AS \
+        $$SELECT pg_sleep(CASE WHEN $1 LIKE 'pg_xact/%' THEN 600 END); SELECT pg_catalog.read_file($1, $2, $3, $4)$$";
+    source.execute(stall).await?;
+    old.start()?;
+    poll::until("the rewind has stalled", PATIENCE, async || {
+        ensure!(source.ask("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'").await? == "1");
+        Ok(())
+    })
+    .await?;
+    source.kill().await?;
+    last.start()?;
+
+    cluster.eventually_follows(old, last).await?;
+    has_forgotten(old).await?;
+    ensure!(old.ask("SELECT sum(i) FROM later").await? == "500500" && old.data_born()? == born);
+    ensure!(!old.data_dir.with_extension("rewind-undo").exists());
+    source.start()?;
+    cluster.eventually_returns(source).await?;
+    // The third node was down on purpose, so any number of rows may be lost.
+    cluster.finish(Loss::UnreplicatedTail(PATIENCE)).await
+}
+
 /// Must hold: P13-4
 #[scenario(ci(etcd), extended(raft), safety)]
 async fn a_diverged_primary_that_may_not_be_rewound_is_copied_anew_where_that_is_allowed(store: StoreKind) -> Result<()> {

@@ -121,6 +121,9 @@ impl What {
             Self::SlowCommand(Whom::Node(node)) => sim.with_server(node, |server| server.ailments.slow_command = begins),
             Self::ShutdownStalls(Whom::Node(node)) => sim.with_server(node, |server| server.ailments.shutdown_stalls = begins),
             Self::Overloaded(Whom::Node(node)) => sim.with_server(node, |server| server.ailments.overloaded = begins),
+            Self::BulkLoad(Whom::Node(node)) if begins => {
+                sim.with_server(node, |server| server.process.iter_mut().for_each(|process| process.bulk_load = operators::BULK_LOAD));
+            }
             Self::ShortLeases(Whom::Node(node), seconds) => {
                 sim.with_server(node, |server| server.ailments.longest_lease = begins.then(|| Duration::from_secs(seconds)))
             }

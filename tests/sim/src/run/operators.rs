@@ -20,7 +20,7 @@ const NONSENSE: &[u8] = b"{\"oops";
 /// How long agents may go on believing what the lock was before somebody laid hands on it: the longest lease there is.
 const LONGEST_LEASE: Duration = Duration::from_secs(65);
 /// The size of [`TestWrites::Bulk`] in bytes: more than a leader writes in any history.
-const BULK_LOAD: u64 = 4 << 20;
+pub(super) const BULK_LOAD: u64 = 4 << 20;
 
 impl Inner {
     /// What `PATCH /config` does; null removes a setting.

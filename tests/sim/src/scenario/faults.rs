@@ -108,6 +108,8 @@ pub enum What {
     SlowCommand(Whom),
     /// The CPU and the disk are saturated: every probe times out, and the server still commits.
     Overloaded(Whom),
+    /// The next transaction writes more WAL than the default `maximum_lag_on_failover`.
+    BulkLoad(Whom),
     /// The store grants the node leases of so many seconds at most.
     ShortLeases(Whom, u64),
     /// The watchdog device cannot be opened.
@@ -222,6 +224,7 @@ impl What {
             | Self::SlowCommand(whom)
             | Self::ShutdownStalls(whom)
             | Self::Overloaded(whom)
+            | Self::BulkLoad(whom)
             | Self::ShortLeases(whom, _)
             | Self::Failover(whom)
             | Self::Restart(whom)

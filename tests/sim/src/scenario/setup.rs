@@ -16,6 +16,7 @@ pub enum Tag {
     NoFailover,
     FailoverPriority(i64),
     NoSync,
+    SyncPriority(i64),
     CloneFrom,
     /// It gets its log from the archive alone.
     NoStream,
@@ -28,6 +29,7 @@ impl Tag {
             Self::NoFailover => ("nofailover", json!(true)),
             Self::FailoverPriority(priority) => ("failover_priority", json!(priority)),
             Self::NoSync => ("nosync", json!(true)),
+            Self::SyncPriority(priority) => ("sync_priority", json!(priority)),
             Self::CloneFrom => ("clonefrom", json!(true)),
             Self::NoStream => ("nostream", json!(true)),
             Self::ReplicateFrom(name) => ("replicatefrom", json!(name)),

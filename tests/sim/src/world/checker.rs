@@ -310,6 +310,7 @@ impl Inner {
         for node in self.checker.agents.keys().copied().collect::<Vec<_>>() {
             found.extend(self.check_duties(node, writable.contains(&node), owner.as_deref()));
             found.extend(self.check_service(node, owner.as_deref()));
+            found.extend(self.check_takeover(node, owner.as_deref()));
         }
         self.checker.owner = owner;
         found.extend(self.overlong_lease());

@@ -32,7 +32,7 @@ exemptions! {
     /// An operator deleted `/sync`. Applies to the rows that were acknowledged before
     SyncKeyDeleted: "SAF7 to SAF9",
     /// A key that the decision needs was deleted, damaged or rolled back. Ends when all members have been registered for 30 s
-    KeyTampered: "SAF21, SAF23, SAF24, SAF27, LIV11",
+    KeyTampered: "SAF21, SAF23, SAF24, SAF27, LIV11, LIV12",
     /// Synchronous mode was turned off, or `/sync` names no leader yet
     NotSynchronous: "SAF7 to SAF9",
     /// The store was rolled back within the last 150 s, so its keys say nothing about the cluster
@@ -62,7 +62,7 @@ exemptions! {
     /// After the faults, an operator reinitializes a node that has diverged and that the settings cannot repair
     OperatorReinitializes: "LIV6",
     /// After the faults, an operator resolves a store rollback, a timeline ID collision or a manual promotion as the manual says
-    OperatorDecides: "LIV6",
+    OperatorDecides: "LIV6, LIV12",
 }
 
 impl Exemption {

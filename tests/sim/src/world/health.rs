@@ -26,6 +26,7 @@ const BACKOFF: Duration = Duration::from_secs(60);
 pub(crate) struct Liveness {
     stuck: Lasting,
     unserved: Lasting,
+    pub(super) leaderless: Lasting,
     /// When each node last lost the lock, and how often it has.
     releases: BTreeMap<Name, (Duration, u32)>,
 }

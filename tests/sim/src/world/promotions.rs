@@ -132,7 +132,7 @@ impl Inner {
             && self.excessive_lag(name).is_none()
     }
 
-    fn is_unfit(&self, server: &Server) -> bool {
+    pub(super) fn is_unfit(&self, server: &Server) -> bool {
         let (Some(process), Some(agent)) = (&server.process, self.checker.agents.get(server.name)) else { return true };
         let withdrawn = agent.sees.withdrawn && (process.deaf || self.checker.liveness.has_led(server.name, self.now));
         let lacks_watchdog = agent.sees.watchdog_failed && self.fencing.get(server.name).is_some_and(|fencing| fencing.device.broken);

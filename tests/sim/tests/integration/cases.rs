@@ -132,11 +132,12 @@ fn hard_case_58_a_node_with_another_timeline_of_the_same_number_is_built_anew() 
 
 /// In strict mode the standbys are stopped one after the other, and then the leader dies.
 #[test]
-fn hard_case_71_standbys_that_were_stopped_before_the_leader_died_are_not_promoted() {
+fn hard_case_71_only_the_standby_that_stopped_last_is_promoted() {
     let stops = |name, at| fault(at, 70 - at, What::AgentEnds(Whom::Node(name)));
-    let outcome = play(Mode::Strict, vec![stops("b", 5), stops("c", 20), fault(40, 90, What::MachineDies(A))]);
+    let outcome =
+        play(Mode::Strict, vec![stops("b", 5), fault(20, 80, What::AgentEnds(Whom::Node("c"))), fault(40, 90, What::MachineDies(A))]);
     let promoted = promotions(&outcome);
-    assert!(promoted.iter().all(|(who, at)| *who == "a" && *at >= seconds(130)), "{promoted:?}");
+    assert!(matches!(promoted[..], [("c", at)] if at < seconds(130)), "{promoted:?}");
     assert!(noted(&outcome, Rule::RaceNotSynchronous));
 }
 

@@ -4,6 +4,7 @@ mod availability;
 mod cases;
 mod found;
 mod planned_stops;
+mod proofs;
 mod script;
 mod seeds;
 mod sites;

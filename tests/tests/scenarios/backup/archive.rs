@@ -193,6 +193,70 @@ async fn hand_over(store: StoreKind, tool: Tool) -> Result<()> {
     cluster.finish(Loss::SUDDEN_DEATH).await
 }
 
+#[scenario(extended(etcd))]
+async fn a_planned_stop_archives_each_file_once_and_one_at_a_time(store: StoreKind) -> Result<()> {
+    if skip::unless_quorate("it waits for our own slot")? {
+        return Ok(());
+    }
+    let (cluster, archive) = archiving(store, 2, Tool::Copy, &json!({})).await?;
+    let calls = archive.join("calls");
+    for node in cluster.nodes() {
+        let (archive, calls) = (archive.display(), calls.display());
+        let command = format!("echo %f >> {calls} && mkdir ../busy && sleep 0.5 && cp %p {archive}/%f && rmdir ../busy");
+        node.change_file(|file| file["postgresql"]["parameters"]["archive_command"] = command.into())?;
+        node.send("POST", "/reload", &json!({})).await?;
+        eventually_true(node, "SELECT current_setting('archive_command') LIKE 'echo%'").await?;
+    }
+    let first = cluster.leader().await?;
+    let second = cluster.another(first)?;
+    eventually_keeps_wal(second, true).await?;
+    let mut names = write_segments(first, 4).await?;
+    switch_over(&cluster, first, second).await?;
+    eventually_keeps_wal(second, false).await?;
+    eventually_keeps_wal(first, true).await?;
+    names.extend(write_segments(second, 4).await?);
+    second.stop().await?;
+    cluster.eventually_leads(first).await?;
+    eventually_keeps_wal(first, false).await?;
+    names.extend(write_segments(first, 1).await?);
+    eventually_archived(&archive, &names).await?;
+    let calls = fs::read_to_string(calls)?;
+    ensure!(calls.lines().count() == calls.lines().collect::<BTreeSet<_>>().len(), "{calls}");
+    second.start()?;
+    cluster.finish(Loss::None).await
+}
+
+#[scenario(extended(etcd))]
+async fn a_former_primary_keeps_the_only_copy_of_its_wal_through_an_archive_outage(store: StoreKind) -> Result<()> {
+    if skip::unless_quorate("Patroni loses that WAL")? {
+        return Ok(());
+    }
+    let (cluster, archive) = archiving(store, 2, Tool::CopyAndRestore, &json!({"quorate": {"archive_keep_size": "4MB"}})).await?;
+    let old = cluster.leader().await?;
+    let new = cluster.another(old)?;
+    eventually_keeps_wal(new, true).await?;
+    cluster.nodes().iter().try_for_each(|node| fs::write(outage(node), ""))?;
+    let backlog = write_segments(old, 24).await?;
+    let content = fs::read(old.data_dir.join("pg_wal").join(&backlog[0]))?;
+    recycle_wal(old, new).await?;
+    switch_over(&cluster, old, new).await?;
+    for _ in 0..2 {
+        write_segments(new, 24).await?;
+        recycle_wal(new, old).await?;
+    }
+    finds(&cluster, "archive.gap", Some(new)).await?;
+
+    cluster.nodes().iter().try_for_each(|node| fs::remove_file(outage(node)))?;
+    eventually_archived(&archive, &write_segments(new, 1).await?).await?;
+    // A new agent starts without a backoff.
+    old.kill_agent().await?;
+    old.start()?;
+    eventually_archived(&archive, &backlog).await?;
+    eventually_true(old, "SELECT current_setting('wal_recycle') = 'on'").await?;
+    ensure!(fs::read(archive.join(&backlog[0]))? == content && !old.data_dir.with_extension("unarchived").exists());
+    cluster.finish(Loss::None).await
+}
+
 /// Must hold: quorate_archive_gap
 #[scenario(extended(etcd))]
 async fn a_gap_is_critical_until_the_next_backup(store: StoreKind) -> Result<()> {

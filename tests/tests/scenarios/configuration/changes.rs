@@ -2,6 +2,7 @@
 
 use anyhow::{Result, ensure};
 use serde_json::json;
+use tests::incidents::eventually_answers;
 use tests::poll::{self, PATIENCE};
 use tests::{Cluster, Loss, Node, StoreKind, skip};
 
@@ -91,4 +92,33 @@ async fn a_restart_scheduled_during_a_restart_is_carried_out(store: StoreKind) -
     eventually_stops(2).await?;
     cluster.finish_unchecked();
     Ok(())
+}
+
+#[scenario(extended(etcd))]
+async fn a_standby_with_a_withheld_setting_gives_way_until_its_cause_ends(store: StoreKind) -> Result<()> {
+    if skip::unless_quorate("Patroni withholds no setting")? {
+        return Ok(());
+    }
+    let builder = Cluster::builder().store(store).unhurried().dynamic(&json!({"synchronous_mode": true}));
+    let mut cluster = builder.local_of(1, json!({"tags": {"sync_priority": 2}})).start_led_by_the_first().await?;
+    cluster.begin_checking().await?;
+    let (lacking, complete) = (&cluster.nodes()[1], &cluster.nodes()[2]);
+    let library = cluster.leader().await?.ask("SELECT setting || '/auto_explain.so' FROM pg_config WHERE name = 'PKGLIBDIR'").await?;
+    let path = lacking.directory.join("audit.so");
+    eventually_answers(lacking, "/sync", 200).await?;
+    lacking.change_file(|file| file["postgresql"]["parameters"]["shared_preload_libraries"] = json!(path))?;
+    lacking.send("POST", "/reload", &json!({})).await?;
+    eventually_answers(complete, "/sync", 200).await?;
+    let restart = async || cluster.ctl(&["restart", &cluster.scope, &lacking.name, "--force"]).await?.success();
+    ensure!(restart().await?.contains("`shared_preload_libraries` was withheld"));
+
+    std::fs::copy(library, &path)?;
+    poll::until("the setting is installed", PATIENCE, async || {
+        ensure!(lacking.status().await?["pending_restart"] == true);
+        Ok(())
+    })
+    .await?;
+    ensure!(!restart().await?.contains("withheld") && lacking.ask("SHOW shared_preload_libraries").await?.ends_with("audit.so"));
+    eventually_answers(lacking, "/sync", 200).await?;
+    cluster.finish(Loss::None).await
 }

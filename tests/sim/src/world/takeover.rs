@@ -1,0 +1,79 @@
+//! LIV12: a healthy, reachable node that provably has every acknowledged commit leads in time, while the failed nodes stay down.
+
+use std::time::Duration;
+
+use super::exemption::Exemption;
+use super::{Inner, StoreMode};
+use crate::model::network::{PLANES, Plane};
+use crate::model::server::{Phase, Server};
+use crate::{Name, REMOTE, STORE};
+
+/// How long the lock may stay free: a `loop_wait` and a `retry_timeout` of 10 s each, and two polls.
+const LIMIT: Duration = Duration::from_secs(25);
+
+/// The longest `ttl` of any history, for which a lease or a promise that no node can rule out adds to the limit.
+const LONGEST_TTL: Duration = Duration::from_secs(60);
+
+impl Inner {
+    pub(crate) fn check_takeover(&mut self, node: Name, owner: Option<&str>) -> Option<String> {
+        let may_lead = owner.is_none() && !self.follows_another() && self.can_serve(node) && self.has_proof(node);
+        let exemption = || {
+            let awaits_operator = self.checker.blind || !self.checker.chosen.is_empty() || self.checker.stale_until > Duration::ZERO;
+            self.lock_waiver()
+                .or(Exemption::KeyTampered.when(!self.checker.tampered.is_empty()))
+                .or(Exemption::OperatorDecides.when(awaits_operator))
+        };
+        let exemption = if may_lead { exemption() } else { None };
+        let waited = self.checker.liveness.leaderless.note(node, may_lead && self.lock_waiver().is_none(), self.now);
+        if waited <= LIMIT {
+            return None;
+        }
+        let former_leader_may_return = self.json("failsafe").is_some() || self.json("failover").is_some_and(|it| !it["leader"].is_null());
+        if former_leader_may_return && waited <= LIMIT + LONGEST_TTL {
+            return None;
+        }
+        let what = format!("LIV12: the lock has been free for {} s, and {node} provably has every acknowledged commit", waited.as_secs());
+        self.checker.used.unless(exemption).then_some(what)
+    }
+
+    /// Whether the agent and the standby of `server` answer polls with their position.
+    fn is_healthy_standby(&self, server: &Server) -> bool {
+        let agent = self.checker.agents[server.name];
+        let runs = server.process.as_ref().is_some_and(|it| it.answers() && !it.deaf && matches!(it.phase, Phase::Recovery { .. }));
+        let has_own_data = server.data.as_ref().is_some_and(|data| !data.copied);
+        let works = agent.decides && !agent.ends && !server.hangs && !server.frozen && !server.ailments.overloaded;
+        runs && has_own_data && works && !self.is_unfit(server)
+    }
+
+    fn can_serve(&self, node: Name) -> bool {
+        let has_store = self.store_mode == StoreMode::Up && self.network.is_reliable(Plane::Store, node, STORE);
+        let is_allowed = !self.checker.never_lead.contains(node) && self.json("failsafe").is_none_or(|members| members.get(node).is_some());
+        let may_write =
+            |server: &Server| server.process.as_ref().is_some_and(|it| matches!(it.phase, Phase::Production | Phase::Promoting { .. }));
+        let has_primary = self.servers.values().any(|server| may_write(server));
+        has_store && is_allowed && !has_primary && self.is_healthy_standby(&self.servers[node])
+    }
+
+    /// Whether `/sync` and the votes show that `node` is complete. In asynchronous mode, it must be level with every other node.
+    fn has_proof(&self, node: Name) -> bool {
+        let position = |name: Name| self.wal_of(name).map(|wal| (wal.timeline, wal.end()));
+        let others = || self.servers.values().filter(|other| other.name != node && other.name != REMOTE);
+        let last = self.json("status").and_then(|status| status["optime"].as_u64()).unwrap_or(0);
+        let lags = position(node).is_none_or(|(_, end)| last.saturating_sub(end) > self.checker.maximum_lag);
+        if !self.checker.synchronous {
+            return !lags && others().all(|other| position(other.name) <= position(node));
+        }
+        let (Some(sync), listed) = (self.sync_key(), self.synchronous_standbys()) else { return false };
+        if sync["leader"] == node {
+            return !lags;
+        }
+        if !listed.contains(&node) || (lags && self.wanted.contains_key("maximum_lag_on_failover")) {
+            return false;
+        }
+        let votes = |other: &Server| {
+            let is_reachable = PLANES.iter().all(|plane| *plane == Plane::Store || self.network.is_reliable(*plane, node, other.name));
+            listed.contains(&other.name) && is_reachable && self.is_healthy_standby(other) && position(other.name) <= position(node)
+        };
+        others().filter(|other| votes(other)).count() as u64 >= sync["quorum"].as_u64().unwrap_or(0)
+    }
+}
