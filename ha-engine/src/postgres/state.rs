@@ -134,6 +134,9 @@ pub(super) struct CachedState {
     pub(super) recovery: Option<Recovery>,
     /// The server that this standby follows.
     pub(super) upstream: Option<Upstream>,
+    /// Whether the hosts of `standby_cluster` that respond are all standbys, and the task that finds out.
+    pub(super) lists_only_standbys: Option<bool>,
+    pub(super) host_survey: Option<tokio::task::JoinHandle<Option<bool>>>,
     /// The cluster's timeline, as the store shows it.
     pub(super) cluster_timeline: Option<Timeline>,
     /// The standby's `recovery_target_timeline`, if that is a number.

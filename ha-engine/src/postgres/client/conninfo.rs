@@ -83,6 +83,11 @@ impl ConnInfo {
         if let Some(service) = &settings.krbsrvname {
             conninfo.set("krbsrvname", service);
         }
+        // Of several remote hosts the primary is preferred, with or without a slot.
+        if upstream.remote && upstream.host.contains(',') {
+            // `read-write` also rejects a primary with `default_transaction_read_only`, but older versions know nothing else.
+            conninfo.set("target_session_attrs", if major >= 140_000 { "primary" } else { "read-write" });
+        }
         conninfo.0.retain(|keyword, _| since(keyword) <= major);
         conninfo
     }

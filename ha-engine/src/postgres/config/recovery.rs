@@ -53,20 +53,17 @@ impl Recovery {
             recovery_conf.iter().map(|(name, value)| (name.to_ascii_lowercase(), value.clone())).filter(|(name, _)| !ours(name)).collect();
         wanted.insert(TARGET_TIMELINE.to_owned(), LATEST.to_owned());
         wanted.extend(TARGETS.map(|name| (name.to_owned(), String::new())));
-        let primary_conninfo = plan.upstream.as_ref().map(|upstream| {
-            let conninfo = ConnInfo::primary(settings, upstream, name, major);
-            // A slot must be used on the primary. Without one any host will do, and all of them may be standbys.
-            if !upstream.remote || !upstream.host.contains(',') || plan.slot.is_none() {
-                return conninfo;
-            }
-            // `read-write` also rejects a primary with `default_transaction_read_only`, but older versions know nothing else.
-            conninfo.with(SESSION_ATTRS, if major >= 140_000 { "primary" } else { "read-write" })
-        });
+        let primary_conninfo = plan.upstream.as_ref().map(|upstream| ConnInfo::primary(settings, upstream, name, major));
         if let Some(slot) = plan.slot.as_ref().filter(|_| primary_conninfo.is_some()) {
             wanted.insert("primary_slot_name".to_owned(), slot.clone());
         }
         wanted.extend(plan.overrides.iter().map(|(name, value)| (name.to_ascii_lowercase(), value.clone())));
         Self { standby: true, primary_conninfo, settings: wanted }
+    }
+
+    /// Lets the standby stream from any listed host, and not only from a primary.
+    pub(crate) fn accept_standbys(&mut self) {
+        self.primary_conninfo = self.primary_conninfo.take().map(|conninfo| conninfo.without(SESSION_ATTRS));
     }
 
     /// The settings that a custom bootstrap configures for its first start.
@@ -203,6 +200,10 @@ impl Current {
         Self { settings: settings.collect(), primary_conninfo: conninfo.map(|info| with_passfile(info, passfile)).unwrap_or_default() }
     }
 
+    pub(crate) fn accepts_standbys(&self) -> bool {
+        self.primary_conninfo.get(SESSION_ATTRS).is_none_or(|attrs| attrs == "any")
+    }
+
     pub(crate) fn target_timeline(&self) -> Option<&str> {
         self.settings.get(TARGET_TIMELINE).map(|setting| setting.value.as_str())
     }
@@ -304,7 +305,7 @@ fn same_upstream<F: Fn(&str) -> Option<String>>(comparison: &Comparison<'_, F>, 
     if configured.is_empty() {
         return false;
     }
-    if wanted.get(SESSION_ATTRS).is_none() && configured.get(SESSION_ATTRS).is_some_and(|attrs| attrs != "any") {
+    if wanted.get(SESSION_ATTRS).is_none() && !current.accepts_standbys() {
         return false;
     }
     // Up to 16 the database of a replication connection does not matter.

@@ -23,6 +23,9 @@ impl LocalPostgres {
         let recovery_conf = self.cached().recovery_conf.clone();
         let mut recovery = Recovery::for_plan(plan, &settings.postgresql, &recovery_conf, settings.name.as_str(), major)
             .substituted(&self.cached().substitutes);
+        if self.cached().lists_only_standbys == Some(true) {
+            recovery.accept_standbys();
+        }
         // The target changes only with a start.
         if let (Some(pinned), Some(target)) = (self.cached().pinned_timeline, recovery.settings.get_mut(TARGET_TIMELINE))
             && target == LATEST
@@ -58,6 +61,7 @@ impl LocalPostgres {
         if self.has_outdated_target(plan.upstream.as_ref(), deadline).await {
             return RecoveryDiff::Restart;
         }
+        self.survey_remote_hosts(plan, current.as_ref(), receiver.as_ref());
         // The caller may decide not to follow yet, so only a write clears this.
         let first_look = !starting && self.cached().reload_after_adoption;
         let wanted = self.wanted_recovery(plan, major);

@@ -51,6 +51,9 @@ fn a_remote_upstream_is_taken_as_it_is_written() {
     let primary = ConnInfo::primary(&settings, &remote, "pg2", 150_000);
     assert_eq!(primary.get("port"), None);
     assert_eq!(primary.get("dbname"), Some("postgres"));
+    assert_eq!(primary.get("target_session_attrs"), Some("primary"));
+    let one = ConnInfo::primary(&settings, &Upstream { host: "a".to_owned(), ..remote }, "pg2", 150_000);
+    assert_eq!(one.get("target_session_attrs"), None);
 }
 
 #[test]

@@ -384,20 +384,16 @@ proptest! {
 }
 
 #[test]
-fn only_a_slot_restricts_a_list_of_remote_hosts_to_the_primary() {
-    let recovery = |hosts: &str, slot: Option<&str>| {
-        wanted(&FollowPlan { slot: slot.map(str::to_owned), ..follow(Some(Upstream { remote: true, ..upstream(hosts) })) }, &[])
-    };
-    for (hosts, slot, expected) in [("a,b", Some("s"), Some("primary")), ("a,b", None, None), ("a", Some("s"), None)] {
-        assert_eq!(recovery(hosts, slot).primary_conninfo.unwrap().get(SESSION_ATTRS), expected);
-    }
-    // An earlier release has written the restriction without a slot.
-    let wanted = recovery("a,b", None);
-    let former = Recovery { primary_conninfo: recovery("a,b", Some("s")).primary_conninfo, ..wanted.clone() };
-    for (written, expected) in [(&former, RecoveryDiff::Reload), (&wanted, RecoveryDiff::None)] {
+fn a_reload_lifts_or_restores_the_restriction_to_a_primary() {
+    let restricted = wanted(&follow(Some(Upstream { remote: true, ..upstream("a,b") })), &[]);
+    let mut open = restricted.clone();
+    open.accept_standbys();
+    for (written, wanted, expected) in
+        [(&restricted, &open, RecoveryDiff::Reload), (&open, &restricted, RecoveryDiff::Reload), (&open, &open, RecoveryDiff::None)]
+    {
         let current = Current::as_written(written, 150_000, None);
         let comparison = Comparison {
-            wanted: &wanted,
+            wanted,
             current: Some(&current),
             receiver: None,
             major: 150_000,
