@@ -292,7 +292,7 @@ fn a_quorum_needs_its_votes() {
     assert_eq!(voter(1).line(), NOT_HEALTHIEST, "nobody answers");
     assert_eq!(voter(1).peer("b", standby_answer(2000)).line(), NOT_HEALTHIEST, "a leader ahead of me gives no vote");
     assert_eq!(voter(0).line(), PROMOTED, "everybody has everything");
-    let again = || key(in_mode(Situation::replica(), json!("quorum"), false), "a", 1, &["b", "c"]).peer("c", standby_answer(1000));
+    let again = || key(in_mode(Situation::replica(), json!("quorum"), false), "a", 1, &["b", "c"]);
     assert_eq!(again().line(), PROMOTED, "the leader itself has everything");
     let succeeded = || again().history(&[(1, 900)]);
     assert_eq!(succeeded().line(), NOT_HEALTHIEST, "an agent of Patroni was promoted since, and died before the key said so");
