@@ -42,6 +42,10 @@ impl State {
         self.cluster.knows_promises || now >= started_at + cfg.ttl
     }
 
+    pub(crate) fn was_recently_cut_off(&self, cfg: &GlobalConfig, now: Moment) -> bool {
+        self.cluster.cut_off_at.is_some_and(|at| now < at + cfg.ttl)
+    }
+
     pub(crate) fn last_locked_view(&self) -> Option<&ClusterView> {
         self.cluster.last_locked_view.as_deref()
     }

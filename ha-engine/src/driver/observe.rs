@@ -225,7 +225,8 @@ impl Engine {
             // Whatever the role is now: a promotion or a start may make it a primary while the loop is busy.
             Some(lease) if !self.is_paused() => {
                 let view = self.store.view.as_deref().or(self.state.last_locked_view());
-                let guard = decide::fencing::lease_guard::is_wanted(&self.settings.global, view, &self.me, primary);
+                let after_outage = self.state.was_recently_cut_off(&self.settings.global, self.clock.now());
+                let guard = decide::fencing::lease_guard::is_wanted(&self.settings.global, view, &self.me, primary, after_outage);
                 let postmaster = match self.server.as_ref().map(|server| server.postmaster) {
                     Some(Postmaster::Running { pid, started_at }) => Some((pid, started_at)),
                     _ => None,

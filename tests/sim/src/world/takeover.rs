@@ -60,6 +60,11 @@ impl Inner {
         let others = || self.servers.values().filter(|other| other.name != node && other.name != REMOTE);
         let last = self.json("status").and_then(|status| status["optime"].as_u64()).unwrap_or(0);
         let lags = position(node).is_none_or(|(_, end)| last.saturating_sub(end) > self.checker.maximum_lag);
+        // A node that has diverged from the last leader needs a rewind, and `/sync` says nothing about its WAL.
+        let leaders = self.checker.last_leader.and_then(|(leader, _)| self.wal_of(leader));
+        if leaders.zip(self.wal_of(node)).is_some_and(|(leaders, own)| !own.agrees_with(leaders)) {
+            return false;
+        }
         if !self.checker.synchronous {
             return !lags && others().all(|other| position(other.name) <= position(node));
         }
