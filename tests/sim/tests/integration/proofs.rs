@@ -145,9 +145,10 @@ fn a_new_primary_waits_for_no_voter_that_is_gone() {
 #[test]
 fn a_clean_shutdown_proves_a_standby_that_commits_did_not_wait_for() {
     for mode in SYNCHRONOUS {
-        let script = Script::new(mode).tag("b", Tag::SyncPriority(2)).at(10, 70, AgentEnds(A)).on(10, StopBegun, 70, AgentDies(B));
+        let script = Script::new(mode).tag("b", Tag::SyncPriority(2)).at(70, 40, AgentEnds(A)).on(70, StopBegun, 40, AgentDies(B));
         assert_prompt(&script, Did("a", LockFreed), Did("c", Promoted), 6);
-        let outcome = script.at(1, 6, AgentEnds(C)).at(5, 80, CutReplication(C)).shows(&[Did("a", LockFreed), Ended(AgentEnds(A))]);
+        // The walsender must time out first, or it blocks the shutdown.
+        let outcome = script.at(1, 110, CutReplication(C)).shows(&[Did("a", LockFreed), Ended(AgentEnds(A))]);
         assert_not_between(&outcome, Did("c", LockTaken), Did("a", LockFreed), Ended(AgentEnds(A)));
     }
 }
