@@ -1,11 +1,15 @@
 //! The effects of failsafe mode: sending and acknowledging failsafe requests.
 
+use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use dcs_core::model::ClusterView;
 use dcs_core::{Acquisition, Deadline, Error, LeaderLease, Moment};
+use futures::FutureExt as _;
+use futures::future::maybe_done;
 use serde_json::{Map, Value};
+use tokio::time::timeout;
 
 use super::fence::Fence;
 use super::{Engine, STORE_ELECTION};
@@ -21,6 +25,9 @@ const FOR_THE_OTHERS: Duration = Duration::from_secs(4);
 
 /// The part of that time reserved for a clean shutdown.
 const FOR_THE_STOP: Duration = Duration::from_secs(2);
+
+/// How long the members may take to acknowledge before the store is tried again. Running agents respond in milliseconds.
+const PROMPT_RESPONSE: Duration = Duration::from_millis(300);
 
 /// Makes acknowledging a failsafe request and acquiring the leader lock mutually exclusive. The loop shares it with the request handlers,
 /// which must respond while the loop waits for the store. The mutex is held only briefly.
@@ -94,7 +101,10 @@ impl Engine {
     }
 
     /// Sends a failsafe request to all other members, waiting at most until this server must be stopped.
-    pub(super) async fn ask_for_word(&self, appeal: &Appeal) -> Answer {
+    ///
+    /// The store's time was cut short for this request. If a member rejects it or is slow, the store gets the rest of `retry_timeout`:
+    /// one failed host can both start an election in the store and leave a member silent.
+    pub(super) async fn ask_for_word(&mut self, appeal: &Appeal) -> Answer {
         let known = self.state.lease();
         let started = self.clock.now();
         let budget = known.map_or(self.settings.global.retry_timeout, |lease| {
@@ -109,13 +119,38 @@ impl Engine {
             slots: appeal.slots.clone(),
         };
         let deadline = Deadline::after(budget);
-        let asked = deadline.bound("the failsafe check", self.peers.ask_for_word(&appeal.targets, &call, deadline)).await;
-        let Ok(Some(positions)) = asked else { return Answer::Word(None) };
+        let peers = Arc::clone(&self.peers);
+        let request = deadline.bound("the failsafe check", peers.ask_for_word(&appeal.targets, &call, deadline));
+        let mut request = pin!(maybe_done(request.map(|asked| asked.ok().flatten())));
+        let _ = timeout(PROMPT_RESPONSE, request.as_mut()).await;
+
+        let is_acknowledged = request.as_mut().output_mut().is_some_and(|positions| positions.is_some());
+        if !is_acknowledged && self.renew_beside(request.as_mut(), deadline).await {
+            return Answer::Word(None);
+        }
+        request.as_mut().await;
+        let Some(positions) = request.take_output().flatten() else { return Answer::Word(None) };
         // The fence may have stopped the server meanwhile, and then this node no longer leads.
         if known.is_some_and(|lease| self.clock.now() >= Fence::stop_at(lease)) {
             return Answer::Word(None);
         }
         Answer::Word(Some(Extension { lease: LeaderLease::granted(started, self.settings.global.ttl), positions }))
+    }
+
+    /// Tries to renew the lock in what is left of this cycle's `retry_timeout`, while `request` goes on. Returns whether it was renewed.
+    async fn renew_beside(&mut self, request: impl Future<Output = ()>, deadline: Deadline) -> bool {
+        let left = (self.schedule.cycle_started + self.settings.global.retry_timeout).saturating_since(self.clock.now());
+        if left.is_zero() || self.stop_at().is_none() {
+            return false;
+        }
+        let deadline = deadline.at_most(left);
+        let mut renewal = pin!(self.try_to_renew(deadline, |_| deadline));
+        // The renewal is never dropped, because its outcome must be settled.
+        tokio::select! {
+            biased;
+            is_renewed = &mut renewal => is_renewed,
+            () = request => renewal.await,
+        }
     }
 
     /// Writes the map of members that receive failsafe requests.

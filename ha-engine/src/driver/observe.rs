@@ -73,7 +73,17 @@ impl Engine {
                     self.store.acquired = None;
                     return self.act(decision, &input.obs).await;
                 }
-                Err(asks) => self.answer(asks).await.into_iter().for_each(|(ask, answer)| answers.add(ask, answer)),
+                Err(asks) => {
+                    let is_failsafe_check = asks.iter().any(|ask| matches!(ask, Ask::Word(_)));
+                    let before = self.state.lease();
+                    self.answer(asks).await.into_iter().for_each(|(ask, answer)| answers.add(ask, answer));
+                    // The observation of a lost store is outdated then, and the next cycle starts at once.
+                    if is_failsafe_check && self.state.lease().is_some_and(|lease| Some(lease) != before) {
+                        tracing::info!("the store responds again, and the leader lock is renewed");
+                        self.schedule.wake_at = Some(self.clock.now());
+                        return;
+                    }
+                }
             }
         }
         tracing::error!("Unexpected exception raised, please report it as a BUG: no decision after {MOST_ROUNDS} rounds of requests");

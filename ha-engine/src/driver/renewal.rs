@@ -114,14 +114,20 @@ impl Engine {
 
     /// Only a success has an effect. After anything else the next cycle starts at once and decides.
     async fn renew_in_cycle(&mut self) {
-        let (before, deadline) = (self.state.lease(), self.deadline_before_renewal(self.clock.now()));
-        let view = self.dcs.load(deadline).await.ok().filter(|_| self.dcs.rollbacks() == self.store.rollbacks);
+        let for_load = self.deadline_before_renewal(self.clock.now());
+        self.store.renewal_failed = !self.try_to_renew(for_load, Self::store_deadline).await;
+    }
+
+    /// Reads the lock and renews it, apart from the cycle's view. Returns whether the lease has changed.
+    pub(super) async fn try_to_renew(&mut self, for_load: Deadline, for_renewal: impl FnOnce(&Self) -> Deadline) -> bool {
+        let before = self.state.lease();
+        let view = self.dcs.load(for_load).await.ok().filter(|_| self.dcs.rollbacks() == self.store.rollbacks);
         // The fence may have acted during the load.
         if let Some(leader) = view.and_then(|view| view.leader).filter(|leader| leader.name == self.me && self.stop_at().is_some())
-            && let Err(error) = self.send_renewal(&leader, self.store_deadline()).await
+            && let Err(error) = self.send_renewal(&leader, for_renewal(self)).await
         {
             tracing::warn!("could not renew the leader lock: {}", error.chain());
         }
-        self.store.renewal_failed = self.state.lease() == before;
+        self.state.lease() != before
     }
 }

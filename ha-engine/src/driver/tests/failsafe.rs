@@ -216,3 +216,51 @@ async fn a_word_is_given_while_the_loop_waits_for_the_store() {
     assert_eq!(cluster.clock.now(), before);
     assert!(is_active(b));
 }
+
+/// A cluster in failsafe mode with the timings of `quorate init`.
+async fn with_ttl_10() -> (Cluster, [Node; 3]) {
+    let (cluster, nodes) = of_three(true).await;
+    let document = json!({"ttl": 10, "loop_wait": 2, "retry_timeout": 4, "failsafe_mode": true, "quorate": {"low_ttl": true}});
+    let document = document.as_object().cloned().expect("an object");
+    nodes[0].handle.dcs().set_config(&document, None, Deadline::after(Duration::from_secs(5))).await.expect("written");
+    tokio::time::sleep(Duration::from_secs(12)).await;
+    (cluster, nodes)
+}
+
+/// A standby's host that leads embedded Raft fails: the store holds an election, and that member cannot acknowledge.
+#[tokio::test(start_paused = true)]
+async fn short_store_outage_with_a_lost_member_keeps_the_primary() {
+    for is_frozen in [true, false] {
+        let (cluster, nodes) = with_ttl_10().await;
+        let starts = cluster.world.server("a").starts;
+        if is_frozen {
+            cluster.world.change("c", |server| server.hesitates = Duration::from_secs(600));
+        } else {
+            cluster.world.set_reachable("c", false);
+        }
+        // Of two outages, at least one covers the start of a cycle.
+        for delay in [0, 1] {
+            let lease = nodes[0].handle.snapshot().lease;
+            cluster.until(Duration::from_secs(5), "a renews", || nodes[0].handle.snapshot().lease != lease).await;
+            tokio::time::sleep(Duration::from_secs(delay)).await;
+            cut(&nodes, Connection::Silent);
+            tokio::time::sleep(Duration::from_millis(1500)).await;
+            cut(&nodes, Connection::Up);
+            for _ in 0..12 {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                assert_eq!(cluster.world.writable(), ["a"], "frozen: {is_frozen}, delay: {delay} s");
+            }
+        }
+        assert_eq!(cluster.world.server("a").starts, starts);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn lasting_store_outage_with_a_frozen_member_stops_the_primary_within_its_lease() {
+    let (cluster, nodes) = with_ttl_10().await;
+    let lease = nodes[0].handle.snapshot().lease.expect("it leads");
+    cluster.world.change("c", |server| server.hesitates = Duration::from_secs(600));
+    cut(&nodes, Connection::Silent);
+    cluster.until(Duration::from_secs(30), "a has stopped", || cluster.world.writable().is_empty()).await;
+    assert!(cluster.clock.now() + Duration::from_secs(1) < lease.valid_until());
+}
