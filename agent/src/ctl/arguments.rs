@@ -43,6 +43,8 @@ pub(crate) enum Job {
     RollingRestart(restart::Options),
     UpgradeAgent(upgrade_agent::Options),
     Operation(operation::Options),
+    #[cfg(feature = "raft")]
+    RaftByName(super::raft_names::ByName),
 }
 
 impl Job {
@@ -55,6 +57,8 @@ impl Job {
             Self::UpgradeAgent(_) => "upgrade-agent",
             Self::Operation(options) if options.is_restore => "restore",
             Self::Operation(_) => "upgrade-postgres",
+            #[cfg(feature = "raft")]
+            Self::RaftByName(_) => "raft",
         }
     }
 }

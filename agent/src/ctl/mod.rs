@@ -22,6 +22,8 @@ pub mod members;
 #[path = "../../tests/unit/ctl_parity.rs"]
 mod parity;
 #[cfg(feature = "raft")]
+mod raft_names;
+#[cfg(feature = "raft")]
 pub mod raft_nodes;
 mod render;
 pub mod settings;

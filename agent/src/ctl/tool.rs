@@ -110,6 +110,8 @@ async fn run(registry: &Registry, global: Global, job: Job) -> Result<u8, Failur
     for topic in ["`ctl.insecure` is not", "`ctl.keyfile` has no effect", "the connection to the store is not encrypted"] {
         config.log_warnings_about(topic);
     }
+    #[cfg(feature = "raft")]
+    let job = with_raft_names(job, &config);
     let mut context = Context {
         program: arguments::program(env::args_os().next().as_ref()),
         command: job.name(),
@@ -126,6 +128,14 @@ async fn run(registry: &Registry, global: Global, job: Job) -> Result<u8, Failur
     execute_job(&mut context, job).await
 }
 
+#[cfg(feature = "raft")]
+fn with_raft_names(mut job: Job, config: &crate::config::LocalConfig) -> Job {
+    if let Job::RaftByName(command) = &mut job {
+        command.read_names(config);
+    }
+    job
+}
+
 /// Runs `job`, and returns the exit status.
 pub(super) async fn execute_job(context: &mut Context, job: Job) -> Result<u8, Failure> {
     match job {
@@ -133,6 +143,11 @@ pub(super) async fn execute_job(context: &mut Context, job: Job) -> Result<u8, F
         Job::RollingRestart(options) => rolling::run(context, options).await?,
         Job::Operation(options) => operation::run(context, options).await?,
         Job::UpgradeAgent(options) => upgrade_agent::run(context, options).await?,
+        #[cfg(feature = "raft")]
+        Job::RaftByName(command) => {
+            let options = command.resolve(context).await?.options(&context.program)?;
+            execute(context, Command::Raft(options)).await?;
+        }
         Job::Command(command, extras) => execute_with(context, command, extras).await?,
     }
     Ok(0)

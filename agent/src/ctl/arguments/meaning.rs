@@ -145,7 +145,7 @@ impl OnClusters {
                 force: typed.force.force,
             }),
             #[cfg(feature = "raft")]
-            Self::Raft(typed) => Command::Raft(typed.options(program)?),
+            Self::Raft(typed) => return typed.job(program),
             Self::Reinit(typed) => Command::Reinit(reinit::Options {
                 target: typed.cluster.target(),
                 members: typed.members,

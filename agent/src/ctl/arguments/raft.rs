@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use dcs_raft::transport::Address;
 
+use super::{Command, Extras, Job};
 use crate::console::failure::Failure;
 use crate::ctl::commands::raft::{Options, Shown};
+use crate::ctl::raft_names::{ByName, is_name};
 use crate::ctl::render::output::Format;
 use crate::ctl::syntax::raft::{RaftCommand, RaftFormat, Timeout, TypedRaft};
 use crate::ctl::syntax::usage;
@@ -29,6 +31,14 @@ impl Timeout {
 }
 
 impl TypedRaft {
+    /// Names become addresses later, when the configuration has been read.
+    pub(super) fn job(mut self, program: &str) -> Result<Job, Failure> {
+        if self.nodes_mut().into_iter().any(|node| is_name(node)) {
+            return Ok(Job::RaftByName(ByName::new(self)));
+        }
+        Ok(Job::Command(Command::Raft(self.options(program)?), Extras::default()))
+    }
+
     /// Converts the parsed arguments to options.
     pub(crate) fn options(self, program: &str) -> Result<Options, Failure> {
         let address = |text: String| {

@@ -11,6 +11,17 @@ pub(crate) struct TypedRaft {
     pub(crate) command: RaftCommand,
 }
 
+impl TypedRaft {
+    /// The arguments that denote a node.
+    pub(crate) fn nodes_mut(&mut self) -> Vec<&mut String> {
+        match &mut self.command {
+            RaftCommand::Add(TypedAdd { node, .. }) | RaftCommand::Remove(TypedRemove { node, .. }) => vec![node],
+            RaftCommand::Replace(TypedReplace { old, new, .. }) => vec![old, new],
+            RaftCommand::Status(TypedStatus { node, .. }) | RaftCommand::Transfer(TypedTransfer { node }) => node.iter_mut().collect(),
+        }
+    }
+}
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum RaftCommand {
     /// Wait until a new node has joined; nodes join automatically through their partners
@@ -38,7 +49,7 @@ pub(crate) enum RaftFormat {
 
 #[derive(Debug, Args)]
 pub(crate) struct TypedStatus {
-    /// Show the view of this node instead of the leader's
+    /// Show the view of this node, by name or address, instead of the leader's
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) node: Option<String>,
     /// Output format
@@ -55,7 +66,7 @@ pub(crate) struct Timeout {
 
 #[derive(Debug, Args)]
 pub(crate) struct TypedAdd {
-    /// The `raft.self_addr` of the node
+    /// The member's name, or the `raft.self_addr` of the node
     #[arg(value_name = "HOST:PORT")]
     pub(crate) node: String,
     #[command(flatten)]
@@ -64,7 +75,7 @@ pub(crate) struct TypedAdd {
 
 #[derive(Debug, Args)]
 pub(crate) struct TypedRemove {
-    /// The `raft.self_addr` of the node
+    /// The member's name, or the `raft.self_addr` of the node
     #[arg(value_name = "HOST:PORT")]
     pub(crate) node: String,
     #[command(flatten)]
@@ -73,10 +84,10 @@ pub(crate) struct TypedRemove {
 
 #[derive(Debug, Args)]
 pub(crate) struct TypedReplace {
-    /// The `raft.self_addr` of the node to remove
+    /// The member's name, or the `raft.self_addr` of the node to remove
     #[arg(value_name = "OLD")]
     pub(crate) old: String,
-    /// The `raft.self_addr` of the node to add
+    /// The member's name, or the `raft.self_addr` of the node to add
     #[arg(value_name = "NEW")]
     pub(crate) new: String,
     #[command(flatten)]
@@ -87,7 +98,7 @@ pub(crate) struct TypedReplace {
 
 #[derive(Debug, Args)]
 pub(crate) struct TypedTransfer {
-    /// The new leader; by default the voter with the most complete log
+    /// The new leader's name or address; by default the voter with the most complete log
     #[arg(value_name = "HOST:PORT")]
     pub(crate) node: Option<String>,
 }

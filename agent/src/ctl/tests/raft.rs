@@ -174,3 +174,27 @@ async fn without_nodes_there_is_an_error_that_says_what_is_missing() {
     let outcome = tool.run(&["raft", "add", "nonsense"]).await;
     assert!(outcome.whole().contains("Invalid value for 'HOST:PORT'") && outcome.whole().contains("exit 2"), "{}", outcome.whole());
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_names_stand_for_addresses() {
+    let mut nodes = Nodes::start(3).await;
+    let host = nodes.addresses[0].split(':').next().unwrap();
+    let [alive, dead] = [8008, 8009].map(|port| format!(r#"{{"api_url":"http://{host}:{port}/patroni"}}"#));
+    let status = format!(r#"{{"address":"{}"}}"#, nodes.addresses[1]);
+    let mut tool = Tool::with(&[("members/alive", &alive), ("members/dead", &dead)]).await.agent(
+        &format!("GET http://{host}:8008/raft"),
+        200,
+        &status,
+    );
+    tool.raft = configured(&nodes.config(0, 3));
+    tool.settings.scope = Some("demo".to_owned());
+
+    let outcome = tool.run(&["raft", "transfer", "alive"]).await;
+    assert!(succeeded(&outcome) && outcome.printed.contains(&nodes.addresses[1]), "{}", outcome.whole());
+    // While every node on its host responds, none of them is that of the silent agent.
+    let outcome = tool.run(&["raft", "remove", "dead", "--force"]).await;
+    assert!(outcome.whole().contains("agent does not respond"), "{}", outcome.whole());
+    nodes.stop_node(2).await;
+    let outcome = tool.run(&["raft", "remove", "dead", "--force"]).await;
+    assert_eq!(outcome.printed, format!("Success: {} is removed from the Raft cluster\n", nodes.addresses[2]), "{}", outcome.whole());
+}
