@@ -71,7 +71,7 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Write the configuration, passwords and certificates of a new cluster, add a member to it, or renew its certificates.
+    /// Write the configuration, passwords and certificates of a new cluster, change its members, or renew its certificates.
     Init(Box<init::Options>),
     /// Start a temporary three-node cluster on this machine, kill its primary, and show the failover.
     Demo(demo::Options),

@@ -46,6 +46,7 @@ pub(super) fn describe(node: &str, bin_dir: String, mut parameters: BTreeMap<Str
     }
     let config_dir = config_file.strip_suffix("/postgresql.conf");
     let slots = fs::read_dir(format!("{data_dir}/pg_replslot")).with_context(|| format!("cannot list {data_dir}/pg_replslot"))?;
+    let pg_hba = rules(&take("hba_file")?)?;
     let mut server = Adopted {
         node: node.to_owned(),
         port: take("port")?.parse()?,
@@ -54,7 +55,8 @@ pub(super) fn describe(node: &str, bin_dir: String, mut parameters: BTreeMap<Str
             .with_context(|| format!("{config_file} is not named postgresql.conf\n\nhint: rename it, {BY_HAND}"))?
             .to_owned(),
         socket_dirs: take("unix_socket_directories").ok(),
-        pg_hba: rules(&take("hba_file")?)?,
+        has_dynamic_rules: !pg_hba.iter().any(|rule| has_secret(rule)),
+        pg_hba,
         pg_ident: rules(&take("ident_file")?)?,
         slots: slots.flatten().map(|slot| slot.file_name().to_string_lossy().into_owned()).collect(),
         shared: BTreeMap::new(),
@@ -79,6 +81,11 @@ fn rules(path: &str) -> Result<Vec<String>> {
     };
     ensure!(!rules.iter().any(names_file), "{path} includes a file, which the other nodes lack\n\nhint: inline that file, {BY_HAND}");
     Ok(rules.into_iter().map(str::to_owned).collect())
+}
+
+/// Whether an HBA rule holds a password, which the dynamic configuration would publish.
+fn has_secret(rule: &str) -> bool {
+    ["ldapbindpasswd", "radiussecret"].iter().any(|option| rule.contains(option))
 }
 
 /// The statements that create the agent's users. They hold SCRAM verifiers, so the server's log gets no password.

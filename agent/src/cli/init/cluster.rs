@@ -10,13 +10,14 @@ use rustls::pki_types::DnsName;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-/// The version of `cluster.json`.
-pub(super) const FORMAT: u32 = 1;
+/// The version of `cluster.json`. Format 2 has only added fields, whose defaults describe a cluster of format 1.
+pub(super) const FORMAT: u32 = 2;
 pub(super) const CA_CERT: &str = "ca.crt";
 /// The name of the administrator's certificate, and the REST API's user.
 pub(super) const ADMIN: &str = "admin";
 pub(super) const PGBOUNCER_PORT: u16 = 6432;
-const MOST_MEMBERS: usize = 100;
+/// The limit for members, for databases and for certificate names.
+const MOST_ITEMS: usize = 100;
 
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
@@ -33,6 +34,22 @@ pub(super) struct Cluster {
     pub(super) store: Option<Store>,
     pub(super) adopted: Option<Adopted>,
     pub(super) members: Vec<Member>,
+    /// The initial `ttl` in seconds. Absent with Patroni's default.
+    #[serde(default)]
+    pub(super) ttl: Option<u16>,
+    /// Further names and addresses in the certificates of nodes and routers.
+    #[serde(default)]
+    pub(super) cert_names: Vec<String>,
+    #[serde(default)]
+    pub(super) databases: Vec<Database>,
+}
+
+/// An application's database, and its owner of the same name.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(super) struct Database {
+    pub(super) name: String,
+    /// The SCRAM verifier of the owner's password. PgBouncer needs the same one as the server.
+    pub(super) verifier: String,
 }
 
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
@@ -58,6 +75,7 @@ pub(super) struct Store {
 /// The server that existed before the cluster.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(super) struct Adopted {
+    /// Empty once that node has left the cluster.
     pub(super) node: String,
     pub(super) port: u16,
     pub(super) listen_addresses: String,
@@ -71,10 +89,13 @@ pub(super) struct Adopted {
     pub(super) local: BTreeMap<String, String>,
     pub(super) pg_hba: Vec<String>,
     pub(super) pg_ident: Vec<String>,
+    /// Whether `pg_hba` and `pg_ident` are in the dynamic configuration, and not in each node's file.
+    #[serde(default)]
+    pub(super) has_dynamic_rules: bool,
     pub(super) slots: Vec<String>,
 }
 
-#[derive(Clone, Debug, Deserialize, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub(super) struct Member {
     pub(super) kind: Kind,
     pub(super) name: String,
@@ -109,7 +130,7 @@ impl Cluster {
     pub(super) fn parse(text: &str) -> Result<Self> {
         let text = text.trim_start_matches('\u{feff}');
         let format = serde_json::from_str::<Value>(text)?["format"].as_u64();
-        ensure!(format.is_none_or(|format| format == u64::from(FORMAT)), "a later version of Quorate wrote it; use that version");
+        ensure!(format.is_none_or(|format| (1..=FORMAT.into()).contains(&format)), "a later version of Quorate wrote it; use that version");
         let cluster: Self = serde_json::from_str(text)?;
         cluster.check()?;
         Ok(cluster)
@@ -126,34 +147,69 @@ impl Cluster {
             if let Some(member) = self.members[..known].iter().find(|member| member.name == *name) {
                 ensure!(
                     (member.kind, &member.host) == (kind, host),
-                    "`{name}` is already a {} at {}\n\nhint: choose another name, or pass --renew if it has moved",
+                    "`{name}` is already a {} at {}\n\nhint: choose another name, pass --replace for a new host, or --renew for a new address",
                     member.kind,
                     member.host
                 );
                 continue;
             }
-            let neighbours = self.members.iter().filter(|it| it.host == *host && (it.kind == Kind::Router) == (kind == Kind::Router));
-            let offset = neighbours.map(|member| member.offset.saturating_add(1)).max().unwrap_or(0);
-            self.members.push(Member { kind, name: name.clone(), host: host.clone(), offset });
+            let mut new = Member { kind, name: name.clone(), host: host.clone(), offset: 0 };
+            while self.members.iter().any(|member| member.has_ports_of(&new)) {
+                new.offset += 1;
+            }
+            self.members.push(new);
             self.check()?;
         }
         Ok(self.members[known..].to_vec())
     }
 
-    /// Records the present hosts of existing members. Returns whether one has changed.
-    pub(super) fn relocate<'a>(&mut self, wanted: impl Iterator<Item = (Kind, &'a NamedHost)>) -> Result<bool> {
-        let mut has_moved = false;
+    /// Removes a member, and returns it.
+    pub(super) fn remove(&mut self, name: &str) -> Result<Member> {
+        let Some(position) = self.members.iter().position(|member| member.name == name) else {
+            let names = Vec::from_iter(self.members.iter().map(|member| member.name.as_str())).join(", ");
+            bail!("the cluster has no member `{name}`\n\nhint: its members are {names}");
+        };
+        if let Some(server) = self.adopted.as_mut().filter(|server| server.node == name) {
+            server.node.clear();
+        }
+        Ok(self.members.remove(position))
+    }
+
+    /// Adds the certificate names that the cluster does not have yet.
+    pub(super) fn add_cert_names(&mut self, names: &[String]) -> Result<()> {
+        for name in names {
+            if !self.cert_names.contains(name) {
+                self.cert_names.push(name.clone());
+                self.check()?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn add_database(&mut self, database: Database) -> Result<()> {
+        self.databases.push(database);
+        self.check()
+    }
+
+    /// Records the present hosts of existing members.
+    pub(super) fn relocate<'a>(&mut self, wanted: impl Iterator<Item = (Kind, &'a NamedHost)>) -> Result<()> {
         for (kind, NamedHost { name, host }) in wanted {
             let member = self.members.iter_mut().find(|member| (member.kind, &member.name) == (kind, name));
             let member = member.with_context(|| format!("the cluster has no {kind} `{name}`\n\nhint: omit --renew to add it"))?;
-            has_moved |= std::mem::replace(&mut member.host, host.clone()) != *host;
+            member.host.clone_from(host);
         }
-        self.check()?;
-        Ok(has_moved)
+        self.check()
     }
 
     fn check(&self) -> Result<()> {
-        ensure!(self.members.len() <= MOST_MEMBERS, "a cluster may have at most {MOST_MEMBERS} members");
+        let counts = [("members", self.members.len()), ("databases", self.databases.len()), ("certificate names", self.cert_names.len())];
+        for (items, count) in counts {
+            ensure!(count <= MOST_ITEMS, "a cluster may have at most {MOST_ITEMS} {items}");
+        }
+        for name in &self.cert_names {
+            checked_host(name).with_context(|| format!("the certificate name {name:?} is invalid"))?;
+        }
+        self.databases.iter().try_for_each(|database| self.check_database(database))?;
         self.shared_files(Kind::Node).iter().try_for_each(|name| checked_name(name).map(drop))?;
         let (mut slots, mut sockets) = (BTreeMap::new(), BTreeSet::new());
         for member @ Member { kind, name, host, .. } in &self.members {
@@ -182,6 +238,20 @@ impl Cluster {
         Ok(())
     }
 
+    /// Names and verifiers go into SQL and shell commands.
+    fn check_database(&self, Database { name, verifier }: &Database) -> Result<()> {
+        checked_name(name).with_context(|| format!("the database {name:?} is invalid"))?;
+        let Roles { superuser, replication, rewind } = self.roles();
+        let reserved = [superuser, replication, rewind, "postgres", "template0", "template1", "public", "none", "pgbouncer"];
+        ensure!(
+            !reserved.contains(&name.as_str()) && !name.starts_with("pg_"),
+            "`{name}` is a reserved name of a database or user\n\nhint: choose another --database"
+        );
+        let is_scram = verifier.chars().all(|letter| letter.is_ascii_alphanumeric() || "-$:+/=".contains(letter));
+        ensure!(is_scram, "the password of `{name}` is not a SCRAM verifier");
+        Ok(())
+    }
+
     /// The ports on which the first such member of a host listens.
     pub(super) fn ports_of(&self, kind: Kind) -> Vec<u16> {
         match kind {
@@ -200,6 +270,15 @@ impl Cluster {
     /// The members that run a Raft node.
     pub(super) fn voters(&self) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(|member| self.store.is_none() && member.kind != Kind::Router)
+    }
+
+    pub(super) fn member(&self, name: &str) -> Option<&Member> {
+        self.members.iter().find(|member| member.name == name)
+    }
+
+    /// Whether the store renews and expires locks promptly enough for a `ttl` below Patroni's minimum.
+    pub(super) fn has_fast_store(&self) -> bool {
+        self.store.as_ref().is_none_or(|store| ["etcd", "etcd3"].contains(&store.section.as_str()))
     }
 
     /// An adopted server's users keep their passwords, so the agent gets users of its own there.
@@ -253,6 +332,11 @@ impl Cluster {
 }
 
 impl Member {
+    /// Whether the two cannot run at the same time, because they listen on the same port.
+    pub(super) fn has_ports_of(&self, other: &Self) -> bool {
+        self.host == other.host && self.offset == other.offset && (self.kind == Kind::Router) == (other.kind == Kind::Router)
+    }
+
     pub(super) fn port(&self, first: u16) -> u32 {
         u32::from(first) + u32::from(self.offset)
     }
@@ -300,7 +384,7 @@ pub(super) fn checked_name(name: &str) -> Result<String> {
     Ok(name.to_owned())
 }
 
-fn checked_host(host: &str) -> Result<String> {
+pub(super) fn checked_host(host: &str) -> Result<String> {
     if let Ok(address) = host.strip_prefix('[').and_then(|inner| inner.strip_suffix(']')).unwrap_or(host).parse::<IpAddr>() {
         ensure!(!address.is_unspecified() && !address.is_multicast(), "other members cannot connect to {address}; name the host itself");
         return Ok(address.to_canonical().to_string());

@@ -8,7 +8,7 @@ use rcgen::{BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 
-use super::cluster::{ADMIN, Member, is_address};
+use super::cluster::{ADMIN, Kind, Member, is_address};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -64,16 +64,15 @@ impl Authority {
     }
 
     /// A member's certificate for both ends of a connection, or the administrator's client certificate.
-    pub(super) fn issue(&self, holder: Option<&Member>, key: &str, days: u16) -> Result<String> {
+    pub(super) fn issue(&self, holder: Option<&Member>, cert_names: &[String], key: &str, days: u16) -> Result<String> {
         let (name, hosts, usages) = match holder {
-            // An agent connects to `localhost` if its server listens there.
-            Some(member) => (member.name.as_str(), vec![member.host.clone(), "localhost".to_owned()], vec![ServerAuth, ClientAuth]),
+            Some(member) => (member.name.as_str(), hosts_of(member, cert_names), vec![ServerAuth, ClientAuth]),
             None => (ADMIN, Vec::new(), vec![ClientAuth]),
         };
-        let mut params = template(&self.cluster, name, hosts, days)?;
+        let mut params = template(&self.cluster, name, hosts.clone(), days)?;
         // Before version 15, libpq compares an IP address only with the DNS names.
-        if let Some(member) = holder.filter(|member| is_address(&member.host)) {
-            params.subject_alt_names.push(SanType::DnsName(member.host.as_str().try_into()?));
+        for address in hosts.iter().filter(|host| is_address(host)) {
+            params.subject_alt_names.push(SanType::DnsName(address.as_str().try_into()?));
         }
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -81,6 +80,15 @@ impl Authority {
         params.use_authority_key_identifier_extension = true;
         Ok(params.signed_by(&KeyPair::from_pem(key)?, &self.issuer)?.pem())
     }
+}
+
+/// The names under which `member` is reached. An agent connects to `localhost` if its server listens there.
+fn hosts_of(member: &Member, cert_names: &[String]) -> Vec<String> {
+    let mut hosts = vec![member.host.clone(), "localhost".to_owned()];
+    if member.kind != Kind::Witness {
+        hosts.extend(cert_names.iter().filter(|name| **name != member.host).cloned());
+    }
+    hosts
 }
 
 fn template(cluster: &str, name: &str, hosts: Vec<String>, days: u16) -> Result<CertificateParams> {

@@ -5,7 +5,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, lchown};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use nix::unistd::Uid;
 use tempfile::NamedTempFile;
 
@@ -18,6 +18,7 @@ pub(super) struct Directory {
     _lock: Option<File>,
     new: Vec<(PathBuf, String)>,
     replaced: Vec<(PathBuf, String)>,
+    moved: Vec<(PathBuf, PathBuf)>,
 }
 
 impl Directory {
@@ -28,7 +29,7 @@ impl Directory {
         // Some network file systems cannot lock a directory.
         let is_busy = matches!(lock.as_ref().map(File::try_lock), Some(Err(fs::TryLockError::WouldBlock)));
         ensure!(!is_busy, "another `quorate init` is writing {path}");
-        Ok(Self { root, _lock: lock, new: Vec::new(), replaced: Vec::new() })
+        Ok(Self { root, _lock: lock, new: Vec::new(), replaced: Vec::new(), moved: Vec::new() })
     }
 
     pub(super) fn path_of(&self, name: &str) -> String {
@@ -36,7 +37,7 @@ impl Directory {
     }
 
     pub(super) fn has(&self, name: &str) -> bool {
-        self.root.join(name).symlink_metadata().is_ok()
+        self.will_exist(&self.root.join(name))
     }
 
     pub(super) fn read(&self, name: &str) -> Result<String> {
@@ -52,25 +53,64 @@ impl Directory {
         self.replaced.push((self.root.join(name), content));
     }
 
-    /// Writes the files. If a new one cannot be written, removes what it has created.
+    /// Moves `name` out of the way before anything is written. Returns its new path.
+    pub(super) fn set_aside(&mut self, name: &str) -> String {
+        let mut aside = format!("{name}.removed");
+        let mut number = 1;
+        while self.has(&aside) {
+            number += 1;
+            aside = format!("{name}.removed-{number}");
+        }
+        self.moved.push((self.root.join(name), self.root.join(&aside)));
+        self.path_of(&aside)
+    }
+
+    /// Writes the files. Existing ones are replaced last, and only after everything has been written.
     pub(super) fn commit(self) -> Result<()> {
-        for (path, _) in &self.new {
-            let hint = "hint: move it away, or choose another --out";
-            ensure!(path.symlink_metadata().is_err(), "{} already exists, and nothing was changed\n\n{hint}", path.display());
+        if let Some((path, _)) = self.new.iter().find(|(path, _)| self.will_exist(path)) {
+            bail!("{} already exists, and nothing was changed\n\nhint: move it away, or choose another --out", path.display());
         }
-        let failed = |path: &Path| format!("cannot write {}", path.display());
         let mut created = Vec::new();
-        for (path, content) in &self.new {
-            if let Err(error) = self.stage(path, content, &mut created).and_then(|file| Ok(file.persist_noclobber(path)?)) {
-                created.iter().rev().for_each(|path| drop(fs::remove_file(path).or_else(|_| fs::remove_dir(path))));
-                return Err(error).context(failed(path));
-            }
-            created.push(path.clone());
-        }
-        for (path, content) in &self.replaced {
-            self.stage(path, content, &mut created).and_then(|file| Ok(file.persist(path)?)).with_context(|| failed(path))?;
+        let staged = self.prepare(&mut created).inspect_err(|_| self.undo(&created))?;
+        for (file, path) in staged {
+            file.persist(&path).with_context(|| cannot_write(&path))?;
         }
         Ok(())
+    }
+
+    fn will_exist(&self, path: &Path) -> bool {
+        path.symlink_metadata().is_ok() && !self.moved.iter().any(|(from, _)| path.starts_with(from))
+    }
+
+    /// Does what can be undone. Returns the replacements, each with its destination.
+    fn prepare(&self, created: &mut Vec<PathBuf>) -> Result<Vec<(NamedTempFile, PathBuf)>> {
+        for (from, to) in &self.moved {
+            fs::rename(from, to).with_context(|| format!("cannot move {}", from.display()))?;
+        }
+        for (path, content) in &self.new {
+            self.stage(path, content, created).and_then(|file| Ok(file.persist_noclobber(path)?)).with_context(|| cannot_write(path))?;
+            created.push(path.clone());
+        }
+        let mut staged = Vec::new();
+        for (path, content) in &self.replaced {
+            // The user may have made the file a link, or readable for others.
+            let path = path.canonicalize().unwrap_or_else(|_| path.clone());
+            let file = self.stage(&path, content, created).with_context(|| cannot_write(&path))?;
+            if let Ok(former) = path.metadata() {
+                file.as_file().set_permissions(former.permissions()).with_context(|| cannot_write(&path))?;
+            }
+            staged.push((file, path));
+        }
+        Ok(staged)
+    }
+
+    fn undo(&self, created: &[PathBuf]) {
+        for path in created.iter().rev() {
+            let _ = fs::remove_file(path).or_else(|_| fs::remove_dir(path));
+        }
+        for (from, to) in &self.moved {
+            let _ = fs::rename(to, from);
+        }
     }
 
     /// A temporary file beside `path`. Adds the directories that it makes to `created`.
@@ -90,6 +130,10 @@ impl Directory {
         inherit_owner(file.path(), parent)?;
         Ok(file)
     }
+}
+
+fn cannot_write(path: &Path) -> String {
+    format!("cannot write {}", path.display())
 }
 
 /// A member that runs in its directory must be able to read a certificate that root has renewed.

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use clap::{ValueHint, value_parser};
 use ipnet::IpNet;
 
-use super::cluster::{Kind, NamedHost, checked_name};
+use super::cluster::{Kind, NamedHost, checked_host, checked_name};
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct Options {
@@ -26,7 +26,27 @@ pub(in crate::cli) struct Options {
     #[arg(long = "router", value_name = "NAME=HOST", value_parser = NamedHost::parse)]
     routers: Vec<NamedHost>,
 
-    /// The directory to write. If it holds this cluster already, the named members are added [default: ./NAME]
+    /// Remove a member from the cluster in --out. With a new --node, that one joins first.
+    #[arg(long, value_name = "NAME", value_parser = checked_name, conflicts_with = "renew")]
+    pub(super) remove: Vec<String>,
+
+    /// Replace a member by an empty one of the same name, on a new or reinstalled host.
+    #[arg(long, value_name = "NAME=HOST", value_parser = NamedHost::parse, conflicts_with = "renew")]
+    pub(super) replace: Option<NamedHost>,
+
+    /// A database for an application, with an owner of the same name and its password file. Repeat it for each database.
+    #[arg(long = "database", value_name = "NAME", value_parser = checked_name)]
+    pub(super) databases: Vec<String>,
+
+    /// A further DNS name or IP address for the certificates, such as HAProxy's or a virtual IP. Repeat it for each name.
+    #[arg(long = "cert-name", value_name = "HOST", value_delimiter = ',', value_parser = checked_host)]
+    pub(super) cert_names: Vec<String>,
+
+    /// The seconds after which a dead primary is replaced [default: 10 with Raft and etcd, otherwise 30]
+    #[arg(long, value_name = "SECONDS", value_parser = value_parser!(u16).range(5..=3600))]
+    pub(super) ttl: Option<u16>,
+
+    /// The directory to write. If it holds this cluster already, the options describe a change [default: ./NAME]
     #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath, value_parser = absolute)]
     pub(super) out: Option<String>,
 
@@ -77,8 +97,18 @@ impl Options {
         lists.into_iter().flat_map(|(kind, list)| list.iter().map(move |member| (kind, member)))
     }
 
-    /// Refuses the options that would have to change the files of existing members.
+    /// Whether an option applies only to an existing cluster.
+    pub(super) fn needs_a_cluster(&self) -> bool {
+        self.renew || self.replace.is_some() || !self.remove.is_empty()
+    }
+
+    /// Refuses the options that apply only to a new cluster.
     pub(super) fn ensure_no_cluster_settings(&self) -> Result<()> {
+        ensure!(
+            self.ttl.is_none(),
+            "the cluster already exists, and --ttl applies only to a new one\n\n\
+             hint: change `ttl`, `loop_wait` and `retry_timeout` with `quoratectl edit-config`"
+        );
         let given = [
             ("--client-network", !self.client_networks.is_empty()),
             ("--store", self.store.is_some()),

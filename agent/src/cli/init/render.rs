@@ -3,12 +3,20 @@
 use dcs_core::host_port::Bracketed;
 use serde_json::json;
 
-use super::Files;
-use super::cluster::{ADMIN, CA_CERT, Cluster, Kind, Member, PGBOUNCER_PORT, Roles, is_address};
+use super::cluster::{ADMIN, Adopted, CA_CERT, Cluster, Kind, Member, PGBOUNCER_PORT, Roles, is_address};
+use super::{Files, database};
 use crate::config::yaml;
 
 /// Where the systemd units read their files.
 pub(super) const INSTALLED: &str = "/etc/quorate";
+
+/// The lowest `ttl` that Patroni accepts, and that the agent accepts without `quorate.low_ttl`.
+pub(super) const USUAL_LOWEST_TTL: u16 = 20;
+
+/// The starts of the lines that list members. Each list is on one line, so that later runs can update it.
+pub(super) const PARTNERS: &str = "  partner_addrs: ";
+pub(super) const RAFT_NAMES: &str = "  raft_names: ";
+pub(super) const TARGETS: &str = "  - targets: ";
 
 /// The configuration files of `member`, whose directory is written to `path`. Only a founder may create the database.
 pub(super) fn files(cluster: &Cluster, member: &Member, is_founder: bool, path: &str) -> Files {
@@ -21,7 +29,10 @@ pub(super) fn files(cluster: &Cluster, member: &Member, is_founder: bool, path: 
             let identity = format!("{head}{}name: {}\n", scope(cluster), text(name));
             let bootstrap =
                 if is_founder { bootstrap(cluster) } else { "# Without `bootstrap`, this node never creates a cluster.\n".to_owned() };
-            vec![identity, rest_api(cluster, member), store, bootstrap, postgresql(cluster, member), quorate]
+            let mut sections = vec![identity, rest_api(cluster, member), store, bootstrap, postgresql(cluster, member)];
+            sections.extend(watchdog(cluster));
+            sections.push(quorate);
+            sections
         }
         Kind::Witness => vec![head + &store, quorate],
         Kind::Router => {
@@ -34,9 +45,53 @@ pub(super) fn files(cluster: &Cluster, member: &Member, is_founder: bool, path: 
     files
 }
 
+/// The administrator's file, as the record's format had it.
 pub(super) fn control_tool(cluster: &Cluster) -> String {
     let head = format!("# For `quoratectl -c`. Relative paths start at this file.\n{}", scope(cluster));
-    [head, store(cluster, None), client(ADMIN), quorate(cluster, Kind::Router)].join("\n")
+    let mut file = [head, store(cluster, None), client(ADMIN), quorate(cluster, Kind::Router)].join("\n");
+    if cluster.format == 1 {
+        return file;
+    }
+    file += "    postgresql.authentication.superuser.password: superuser.password\n";
+    if cluster.store.is_none() {
+        let names = cluster.voters().map(|voter| format!("{}: {}", json!(voter.name), json!(voter.address(cluster.ports.raft))));
+        file += &format!("{RAFT_NAMES}{{{}}}\n", Vec::from_iter(names).join(", "));
+    }
+    let superuser = cluster.roles().superuser;
+    file + &format!(
+        "
+postgresql:  # for `quoratectl query`
+  authentication:
+    superuser: {{username: {superuser}, sslmode: verify-full, sslrootcert: ca.crt, sslcert: admin.crt, sslkey: admin.key}}
+"
+    )
+}
+
+/// A Prometheus configuration that scrapes the nodes. Job names must differ between clusters, and the alert rules need one label.
+pub(super) fn prometheus(cluster: &Cluster) -> String {
+    let job = text(&format!("quorate-{}", cluster.name));
+    let targets = addresses(cluster.of_kind(Kind::Node), cluster.ports.rest);
+    format!(
+        "# For Prometheus. `ca_file` starts at the directory of Prometheus's own configuration.
+scrape_configs:
+- job_name: {job}
+  scrape_interval: 15s
+  scheme: https
+  tls_config: {{ca_file: ca.crt}}
+  static_configs:
+{TARGETS}{targets}
+    labels: {{job: quorate}}
+"
+    )
+}
+
+/// The Raft addresses of all voters, as a YAML list on one line.
+pub(super) fn partners(cluster: &Cluster) -> String {
+    addresses(cluster.voters(), cluster.ports.raft)
+}
+
+fn addresses<'a>(members: impl Iterator<Item = &'a Member>, port: u16) -> String {
+    format!("[{}]", Vec::from_iter(members.map(|member| json!(member.address(port)).to_string())).join(", "))
 }
 
 /// `value` as a YAML string on one line.
@@ -73,6 +128,11 @@ fn in_home(cluster: &Cluster, member: &Member, name: &str) -> String {
 /// A host may resolve its own name to a loopback address, so a member with a DNS name listens on all addresses.
 fn listen_host<'a>(cluster: &Cluster, member: &'a Member) -> &'a str {
     if cluster.is_local || is_address(&member.host) { &member.host } else { "0.0.0.0" }
+}
+
+/// Where `member` listens for clients. An extra certificate name may be a virtual IP, which the host has only at times.
+fn client_host<'a>(cluster: &Cluster, member: &'a Member) -> &'a str {
+    if cluster.is_local || cluster.cert_names.is_empty() { listen_host(cluster, member) } else { "*" }
 }
 
 fn listen(cluster: &Cluster, member: &Member, port: u16) -> String {
@@ -113,7 +173,7 @@ fn store(cluster: &Cluster, member: Option<&Member>) -> String {
     }
     let (stem, ca) =
         member.map_or((ADMIN.to_owned(), CA_CERT.to_owned()), |member| (member.kind.to_string(), member.kind.copy_of(CA_CERT)));
-    keys.push(format!("partner_addrs: [{}]", Vec::from_iter(cluster.voters().map(|voter| text(&voter.address(port)))).join(", ")));
+    keys.push(format!("partner_addrs: {}", partners(cluster)));
     keys.push(format!("tls: {{cert: {stem}.crt, key: {stem}.key, ca: {ca}}}"));
     format!("raft:  # the store of the leader lock\n{}", lines(2, keys))
 }
@@ -122,23 +182,55 @@ fn bootstrap(cluster: &Cluster) -> String {
     let rest = match &cluster.adopted {
         None => format!(
             "      parameters: {{password_encryption: scram-sha-256}}\n{}  \
-             initdb: [data-checksums, {{encoding: UTF8}}, {{auth-host: scram-sha-256}}, {{auth-local: peer}}]\n",
-            access_rules(6, cluster)
+             initdb: [data-checksums, {{encoding: UTF8}}, {{auth-host: scram-sha-256}}, {{auth-local: peer}}]\n{}",
+            access_rules(6, cluster),
+            lines(2, database::bootstrap_command(cluster).map(|command| format!("post_bootstrap: {}", json!(command))))
         ),
         Some(server) => {
             let slots = Vec::from_iter(server.slots.iter().map(|name| format!("{{name: {}}}", text(name)))).join(", ");
             let parameters = lines(8, server.shared.iter().map(pair));
-            format!("      parameters:\n{parameters}    ignore_slots: [{slots}]  # the agent drops other unknown slots\n")
+            let rules = if server.has_dynamic_rules { adopted_rules(6, cluster, server) } else { String::new() };
+            format!("      parameters:\n{parameters}{rules}    ignore_slots: [{slots}]  # the agent drops other unknown slots\n")
         }
     };
+    let timings = lines(4, timings(cluster));
     format!(
         "bootstrap:  # read once; afterwards change `dcs` with `quoratectl edit-config`
   dcs:
-    synchronous_mode: true  # commits wait for a standby, if one is available
+{timings}    synchronous_mode: true  # commits wait for a standby, if one is available
     postgresql:
       use_pg_rewind: true  # a former primary rejoins without a base backup
+      remove_data_directory_on_rewind_failure: true  # or with one, if the rewind fails
 {rest}"
     )
+}
+
+/// The settings that follow from `ttl`. The store gets the longest timeout that `loop_wait + 2 * retry_timeout <= ttl` allows.
+fn timings(cluster: &Cluster) -> Vec<String> {
+    let Some(ttl) = cluster.ttl else { return Vec::new() };
+    let loop_wait = (ttl / 5).clamp(1, 10);
+    let mut settings = vec![
+        format!("ttl: {ttl}  # a dead primary is replaced after this many seconds"),
+        format!("loop_wait: {loop_wait}"),
+        format!("retry_timeout: {}", ttl.saturating_sub(loop_wait) / 2),
+    ];
+    if ttl < USUAL_LOWEST_TTL {
+        settings.push("quorate: {low_ttl: true}".to_owned());
+    }
+    if cluster.has_fast_store() {
+        settings.push("failsafe_mode: true  # the primary keeps running without the store while it reaches all nodes".to_owned());
+    }
+    settings
+}
+
+/// With the default margin of 5 s, a watchdog would reset the machine during a store outage that a short `ttl` otherwise tolerates.
+fn watchdog(cluster: &Cluster) -> Option<String> {
+    let is_short = cluster.ttl.is_some_and(|ttl| ttl < USUAL_LOWEST_TTL);
+    is_short.then(|| "watchdog:  # used only if the agent may write to /dev/watchdog\n  safety_margin: 2\n".to_owned())
+}
+
+fn adopted_rules(indent: usize, cluster: &Cluster, server: &Adopted) -> String {
+    access_rules(indent, cluster) + &list(indent, "pg_ident", &server.pg_ident)
 }
 
 fn client_rules(cluster: &Cluster) -> impl Iterator<Item = String> {
@@ -163,19 +255,22 @@ fn access_rules(indent: usize, cluster: &Cluster) -> String {
 
 fn postgresql(cluster: &Cluster, member: &Member) -> String {
     let (port, Roles { superuser, replication, rewind }) = (cluster.ports.postgresql, cluster.roles());
-    let mut listen = listen(cluster, member, port);
+    let mut listen = format!("{}:{}", Bracketed(client_host(cluster, member)), member.port(port));
     let mut directories = format!("data_dir: {}", in_home(cluster, member, "data"));
     let has_own_socket = cluster.is_local || cluster.data_dir.is_some();
     let mut socket = has_own_socket.then(|| "'..'  # beside the data directory; remove this line for the system's default".to_owned());
     if let Some(server) = cluster.adopted_by(member) {
-        listen = format!("{}:{port}", widened(&server.listen_addresses, listen_host(cluster, member)));
+        listen = format!("{}:{port}", widened(&server.listen_addresses, client_host(cluster, member)));
         directories = format!("data_dir: {}\n  config_dir: {}", text(&server.data_dir), text(&server.config_dir));
         socket = server.socket_dirs.as_deref().map(text);
     }
     let mut rest = lines(4, socket.map(|socket| format!("unix_socket_directories: {socket}")));
     if let Some(server) = &cluster.adopted {
         // These may hold passwords, and the dynamic configuration is public.
-        rest += &[lines(4, server.local.iter().map(pair)), access_rules(2, cluster), list(2, "pg_ident", &server.pg_ident)].concat();
+        rest += &lines(4, server.local.iter().map(pair));
+        if !server.has_dynamic_rules {
+            rest += &adopted_rules(2, cluster, server);
+        }
     }
     let [listen, address, bin_dir] = [&listen, &member.address(port), &cluster.bin_dir].map(|value| text(value));
     let pgpass = in_home(cluster, member, "pgpass");
@@ -219,7 +314,7 @@ fn quorate(cluster: &Cluster, kind: Kind) -> String {
 fn router(cluster: &Cluster, member: &Member, path: &str) -> (String, Files) {
     let (etc, sockets) = if cluster.is_local { (path, path) } else { (INSTALLED, "/run/postgresql") };
     let include = format!("{}/databases.ini", cluster.home_of(member).as_deref().unwrap_or(path));
-    let (host, port) = (listen_host(cluster, member), member.port(PGBOUNCER_PORT));
+    let (host, port) = (client_host(cluster, member), member.port(PGBOUNCER_PORT));
     let console = text(&format!("host={} port={port}", conninfo_value(sockets)));
     let section = format!("  router:\n    include: {}\n    console: {console}\n    databases: {{'*': ''}}\n", text(&include));
     let ini = format!(
@@ -246,8 +341,7 @@ server_tls_key_file = {etc}/router.key
     );
     let own = member.host.parse::<std::net::IpAddr>().map(|address| ipnet::IpNet::from(address).to_string());
     let own = ["127.0.0.0/8".to_owned()].into_iter().chain(own).map(|network| format!("hostssl all all {network} scram-sha-256"));
-    let files =
-        [("pgbouncer.ini", ini), ("pgbouncer_hba.conf", lines(0, own.chain(client_rules(cluster)))), ("userlist.txt", String::new())];
+    let files = [("pgbouncer.ini", ini), ("pgbouncer_hba.conf", lines(0, own.chain(client_rules(cluster))))];
     (section, files.map(|(name, content)| (name.to_owned(), content)).into())
 }
 

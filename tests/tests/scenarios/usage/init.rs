@@ -149,12 +149,24 @@ async fn a_cluster_returns_from_a_power_loss_on_each_others_addresses() -> Resul
     site.run("sql 'CREATE TABLE t AS SELECT 7'; cat n?.pid > all; head -qn 1 out/n?/data/postmaster.pid >> all; kill -9 $(cat all)")
         .await?;
     site.until("! ps -p $(paste -sd, all)").await?;
-    site.run(&format!(
-        "quorate init main --renew --node n1=$H2 --node n2=$H3 --node n3=$H4 --out out
-         sed -i \"s/$H3/$H4/g; s/$H2/$H3/g; s/$H1/$H2/g\" out/*.yml out/*/*.yml; {start}"
-    ))
-    .await?;
+    site.run(&format!("quorate init main --renew --node n1=$H2 --node n2=$H3 --node n3=$H4 --out out; {start}")).await?;
     site.until("whole 2; [ $(sql 'TABLE t') = 7 ]").await.map(drop)
+}
+
+/// The members were started with relative paths, and not as printed.
+#[scenario(extended)]
+async fn printed_steps_renew_and_replace_members_on_loopback() -> Result<()> {
+    let Some(site) = Site::open(&[])? else { return Ok(()) };
+    let start = "for n in n1 n2 n3; do start $n out/$n/patroni.yml; done";
+    site.run(&format!("quorate init main --node n1=$H1 --node n2=$H2 --node n3=$H3 --database app --out out; {start}")).await?;
+    site.until("whole 2").await?;
+    let follow = "sed -n '/Check the cluster/q; s/^     //p' steps > steps.sh; bash -e steps.sh";
+
+    site.run(&format!("quorate init main --renew --out out > steps; {follow}")).await?;
+    site.until("openssl s_client -connect $H2:8008 | openssl x509 | cmp - out/n2/node.crt").await?;
+    site.run(&format!("quorate init main --remove n1 --node n4=$H4 --out out > steps; {follow}")).await?;
+    site.until("[ ! -e out/n1/data/postmaster.pid ]; ctl list | grep -c streaming | grep 2").await?;
+    site.run("[ -e out/n1/data/PG_VERSION ]; sql 'CREATE TABLE t ()' 'user=app dbname=app passfile=out/app.pgpass'").await.map(drop)
 }
 
 #[scenario(extended)]
@@ -197,6 +209,9 @@ mod released {
         site.run("cp out/n1/node.crt former.crt; quorate init main --renew --out out; kill -HUP $(cat n?.pid w.pid)").await?;
         site.until("openssl s_client -connect $H1:8008 | openssl x509 | cmp - out/n1/node.crt").await?;
         site.until("whole 2").await?;
-        site.run("[ $(sql 'TABLE t') = 7 ]; ! cmp former.crt out/n1/node.crt").await.map(drop)
+        site.run("[ $(sql 'TABLE t') = 7 ]; ! cmp former.crt out/n1/node.crt").await?;
+        site.run("grep $H4 out/r/router.yml; grep $H4 out/prometheus.yml; ctl raft transfer n4; ctl query -c 'TABLE t' | grep 7")
+            .await
+            .map(drop)
     }
 }

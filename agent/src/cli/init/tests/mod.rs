@@ -1,8 +1,11 @@
+mod later;
+
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use clap::{Args as _, FromArgMatches as _};
+use ha_engine::settings::GlobalConfig;
 use serde_json::{Value, json};
 
 use super::*;
@@ -74,6 +77,23 @@ async fn a_refusal_changes_nothing() {
         (true, "main --node n1=192.0.2.4", "already a node at 192.0.2.1"),
         (true, "main --node n4=192.0.2.4 --pg-port 1", "only to a new one"),
         (true, "main --node n4=192.0.2.4 --renew", "has no node `n4`"),
+        (false, "main --remove n1", "does not exist"),
+        (false, "main --node a=192.0.2.1 --ttl 4", "not in 5..=3600"),
+        (false, "main --node a=192.0.2.1 --cert-name a:5432", "an IP address or a DNS name"),
+        (false, "main --node a=192.0.2.1 --database postgres", "reserved"),
+        (false, "main --node a=192.0.2.1 --database pg_app", "reserved"),
+        (false, "main --node a=192.0.2.1 --database a'b", "a name has"),
+        (false, "main --node a=192.0.2.1 --adopt", "not this machine"),
+        (false, "main --node a=192.0.2.1 --node b=127.0.1.1 --adopt", "`--node b=127.0.1.1` first"),
+        (true, "main --ttl 20", "edit-config"),
+        (true, "main --remove n9", "its members are n1, n2, n3"),
+        (true, "main --replace n9=192.0.2.9", "no member `n9`"),
+        (true, "main --remove n1 --node n1=192.0.2.1", "--replace n1=HOST"),
+        (true, "main --remove n1 --remove n2 --remove n3", "no node left"),
+        (true, "main --remove n2 --remove n3 --replace n1=192.0.2.9", "before its replacement has the data"),
+        (true, "main --replace n1=192.0.2.9 --remove n2 --node n4=db2.example", "one member at a time"),
+        (true, "main --remove n1 --node notes=192.0.2.9", "already exists"),
+        (true, "main --remove n1 --node app.pgpass=192.0.2.9 --database app", "cannot write"),
     ] {
         let out = tempfile::tempdir().unwrap();
         fs::write(out.path().join("notes"), "mine").unwrap();
@@ -88,23 +108,42 @@ async fn a_refusal_changes_nothing() {
 }
 
 #[tokio::test]
-async fn later_runs_change_only_the_record_and_renewed_certificates() {
-    let out = tempfile::tempdir().unwrap();
-    let out = out.path();
-    init(out, THREE).await.unwrap();
-    let changed_by = async |line: &str| {
-        let before = contents(out);
-        init(out, line).await.unwrap();
-        let changed = before.into_iter().filter(|(path, text)| fs::read_to_string(path).unwrap() != *text);
-        Vec::from_iter(changed.map(|(path, _)| path.strip_prefix(out).unwrap().display().to_string()))
-    };
-    assert_eq!(changed_by("main --renew").await, ["admin.crt", "n1/node.crt", "n2/node.crt", "n3/node.crt"]);
-    assert_eq!(changed_by(&format!("{THREE} --node n4=192.0.2.4 --node n5=192.0.2.5")).await, [RECORD]);
-    let added = load(out.join("n5/patroni.yml"));
-    assert!(added["bootstrap"].is_null() && !added.to_string().contains("192.0.2.4"), "{added}");
+async fn timings_follow_the_store_and_ttl() {
+    for (options, expected) in [
+        ("", json!([10, 2, 4, true])),
+        (" --store etcd3://h", json!([10, 2, 4, true])),
+        (" --ttl 5", json!([5, 1, 2, true])),
+        (" --ttl 30", json!([30, 6, 12, true])),
+        (" --ttl 3600", json!([3600, 10, 1795, true])),
+        #[cfg(feature = "consul")]
+        (" --store consul://h", json!([30, 10, 10, false])),
+        #[cfg(feature = "consul")]
+        (" --store consul://h --ttl 20", json!([20, 4, 8, false])),
+    ] {
+        let out = tempfile::tempdir().unwrap();
+        init(out.path(), &format!("{THREE}{options}")).await.unwrap();
+        let dynamic = load(out.path().join("n1/patroni.yml"))["bootstrap"]["dcs"].take();
+        let (config, warnings) = GlobalConfig::from_document(dynamic.as_object().unwrap()).unwrap();
+        let found = json!([config.ttl.as_secs(), config.loop_wait.as_secs(), config.retry_timeout.as_secs(), config.failsafe_mode]);
+        assert_eq!((found, warnings), (expected, Vec::new()), "{options}");
+        assert_eq!(dynamic["postgresql"]["remove_data_directory_on_rewind_failure"], true);
+    }
+}
 
-    fs::write(out.join(CA_KEY), credentials::private_key().unwrap()).unwrap();
-    assert!(format!("{:#}", init(out, "main --renew").await.unwrap_err()).contains("not the key of ca.crt"));
+#[tokio::test]
+async fn application_gets_a_complete_connection_string_and_a_private_password() {
+    let out = tempfile::tempdir().unwrap();
+    let steps = init(out.path(), "main --node a=192.0.2.1 --router r=192.0.2.2 --database shop --cert-name db.example").await.unwrap();
+    let expected =
+        "host=192.0.2.2 port=6432 connect_timeout=3 sslmode=verify-full sslrootcert=ca.crt dbname=shop user=shop passfile=shop.pgpass";
+    assert!(steps.contains(expected) && steps.contains("https://192.0.2.1:8008/ui"), "{steps}");
+    let files = contents(out.path());
+    let password = files[&out.path().join("shop.pgpass")].strip_prefix("*:*:*:shop:").unwrap().trim();
+    assert_eq!(files.values().chain([&steps]).filter(|text| text.contains(password)).count(), 1);
+    let verifier = files[&out.path().join("r/userlist.txt")].split('"').nth(3).unwrap();
+    let node = load(out.path().join("a/patroni.yml"));
+    assert!(node["bootstrap"]["post_bootstrap"].as_str().unwrap().contains(verifier), "{node}");
+    assert_eq!(node["postgresql"]["listen"], "*:5432");
 }
 
 #[tokio::test]
@@ -143,5 +182,24 @@ fn adoption_refuses_only_what_it_would_break() {
         let error = adopt::describe("n1", String::new(), serde_json::from_value(parameters).unwrap()).err().map(|error| error.to_string());
         assert_eq!(error.is_some(), expected.is_some(), "{content}: {error:?}");
         assert!(error.unwrap_or_default().contains(expected.unwrap_or_default()), "{content}");
+    }
+}
+
+#[test]
+fn adopted_access_rules_are_dynamic_unless_they_hold_a_password() {
+    for (rule, is_dynamic) in [("host all all all password", true), ("host all all all ldap ldapbindpasswd=x", false)] {
+        let data = tempfile::tempdir().unwrap();
+        let path = |name: &str| data.path().join(name).display().to_string();
+        fs::create_dir(path("pg_replslot")).unwrap();
+        fs::write(path("rules"), rule).unwrap();
+        let parameters = json!({
+            "data_directory": path(""), "config_file": path("postgresql.conf"), "hba_file": path("rules"),
+            "ident_file": path("rules"), "port": "5432", "listen_addresses": "localhost", "work_mem": "1MB",
+        });
+        let mut cluster = Cluster::parse(later::RECORD_OF_FORMAT_1).unwrap();
+        cluster.adopted = Some(adopt::describe("n1", String::new(), serde_json::from_value(parameters).unwrap()).unwrap());
+        let file = render::files(&cluster, &cluster.members[0], true, "/").remove("patroni.yml").unwrap();
+        let (dynamic, local) = file.split_once("\npostgresql:").unwrap();
+        assert_eq!((dynamic.contains(rule), local.contains(rule)), (is_dynamic, !is_dynamic), "{file}");
     }
 }

@@ -1,0 +1,211 @@
+//! A later run: changes the description of a cluster, and updates the files that depend on it.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Result, bail, ensure};
+
+use super::cluster::{Cluster, Database, FORMAT, Kind, Member};
+use super::credentials::Authority;
+use super::directory::Directory;
+use super::edits::{Edits, LineEdit};
+use super::members::{self, Issuer};
+use super::{CONTROL_TOOL, Files, Options, PROMETHEUS, RECORD, database, render};
+
+/// What a run has changed.
+pub(super) struct Change {
+    pub(super) before: Cluster,
+    pub(super) after: Cluster,
+    pub(super) added: Vec<Member>,
+    pub(super) removed: Vec<Member>,
+    pub(super) databases: Vec<Database>,
+    /// The validity of the renewed certificates, if they were renewed.
+    pub(super) renewed_for_days: Option<u16>,
+    /// For each member that stays and each of its files, the changes other than those to member lists.
+    pub(super) line_edits: BTreeMap<String, BTreeMap<String, Vec<LineEdit>>>,
+    /// For the path of each file in which the user's edits are in the way, the lines that it needs.
+    pub(super) unplaced: BTreeMap<String, Vec<String>>,
+    /// The new paths of the removed members' directories.
+    pub(super) set_aside: Vec<String>,
+}
+
+pub(super) fn make(options: &Options, before: Cluster, authority: &Authority, directory: &mut Directory) -> Result<Change> {
+    let mut change = Change::plan(options, before, directory)?;
+    change.check(directory)?;
+
+    // A member on loopback may still be running in its directory.
+    if !change.after.is_local {
+        for member in &change.removed {
+            if directory.has(&member.name) {
+                change.set_aside.push(directory.set_aside(&member.name));
+            }
+        }
+    }
+    let issuer = Issuer { authority, cert_names: &change.after.cert_names, days: options.days };
+    change.add_members(options, &issuer, directory)?;
+    if change.renewed_for_days.is_some() {
+        for holder in change.staying().map(Some).chain([None]) {
+            issuer.renew(holder, directory)?;
+        }
+    }
+    change.update_members(directory)?;
+    change.update_own_files(directory)?;
+    directory.replace(RECORD, change.after.to_json()?);
+    Ok(change)
+}
+
+impl Change {
+    fn plan(options: &Options, before: Cluster, directory: &mut Directory) -> Result<Self> {
+        let mut after = Cluster { format: FORMAT, ..before.clone() };
+        let mut removed = Vec::new();
+        for name in &options.remove {
+            ensure!(
+                options.members().all(|(_, member)| member.name != *name),
+                "`{name}` is both removed and added\n\nhint: name it only after --remove, or pass `--replace {name}=HOST`"
+            );
+            removed.push(after.remove(name)?);
+        }
+        let mut wanted = Vec::from_iter(options.members());
+        if let Some(new) = &options.replace {
+            let old = after.remove(&new.name)?;
+            wanted.insert(0, (old.kind, new));
+            removed.push(old);
+        }
+        let mut added = Vec::new();
+        if options.renew {
+            after.relocate(wanted.into_iter())?;
+        } else {
+            added = after.add(wanted.into_iter())?;
+        }
+        // A replacement keeps its place in the lists of members.
+        after.members.sort_by_key(|member| before.members.iter().position(|former| former.name == member.name).unwrap_or(usize::MAX));
+        after.add_cert_names(&options.cert_names)?;
+        let databases = database::add(&mut after, &options.databases, directory)?;
+        let renewed_for_days = (options.renew || after.cert_names != before.cert_names).then_some(options.days);
+        Ok(Self {
+            before,
+            after,
+            added,
+            removed,
+            databases,
+            renewed_for_days,
+            line_edits: BTreeMap::new(),
+            unplaced: BTreeMap::new(),
+            set_aside: Vec::new(),
+        })
+    }
+
+    /// Refuses a change that does nothing, or that would at some point leave no node with the data.
+    fn check(&self, directory: &Directory) -> Result<()> {
+        if self.added.is_empty() && self.removed.is_empty() && self.databases.is_empty() && self.renewed_for_days.is_none() {
+            bail!(
+                "{} already exists, and nothing was changed\n\n\
+                 hint: name a new member or --database, pass --remove, --replace or --renew, or choose another --out",
+                directory.path_of(RECORD)
+            );
+        }
+        ensure!(
+            self.after.of_kind(Kind::Node).next().is_some(),
+            "the cluster would have no node left\n\nhint: pass a new --node too, which takes over the data first"
+        );
+        let successors = Vec::from_iter(self.added.iter().filter(|member| self.predecessor_of(member).is_some()));
+        if let [first, second, ..] = successors[..] {
+            bail!(
+                "`{}` and `{}` each take the place of a member that must stop first\n\nhint: replace one member at a time",
+                first.name,
+                second.name
+            );
+        }
+        let keeps_the_data = self.after.of_kind(Kind::Node).any(|node| !successors.contains(&node));
+        ensure!(
+            keeps_the_data,
+            "the only node would stop before its replacement has the data\n\nhint: first add a --node with another name and host"
+        );
+        Ok(())
+    }
+
+    /// The removed member that must stop before `new` can start, because it has the same name or ports.
+    pub(super) fn predecessor_of(&self, new: &Member) -> Option<&Member> {
+        self.removed.iter().find(|old| old.name == new.name || old.has_ports_of(new))
+    }
+
+    /// The members that the cluster has before and after the change.
+    pub(super) fn staying(&self) -> impl Iterator<Item = &Member> {
+        self.after.members.iter().filter(|member| !self.added.contains(member))
+    }
+
+    fn add_members(&self, options: &Options, issuer: &Issuer<'_>, directory: &mut Directory) -> Result<()> {
+        for member in &self.added {
+            let read = |name: String| directory.read(&name).map(|content| (name, content));
+            let shared = self.after.shared_files(member.kind).into_iter().map(read).collect::<Result<Files>>()?;
+            let mut known = Cluster { members: self.partners_of(member), ..self.after.clone() };
+            known.bin_dir = options.bin_dir.clone().unwrap_or(known.bin_dir);
+            known.data_dir = options.data_dir.clone().or(known.data_dir);
+            members::add_files(&known, member, false, &shared, directory)?;
+            issuer.issue(Some(member), directory)?;
+        }
+        Ok(())
+    }
+
+    /// The members that the file of `new` lists. New voters do not list each other: together they could found a second Raft cluster.
+    fn partners_of(&self, new: &Member) -> Vec<Member> {
+        if new.kind == Kind::Router {
+            return self.after.members.clone();
+        }
+        let mut partners = Vec::from_iter(self.staying().cloned());
+        if partners.iter().all(|member| member.kind == Kind::Router) {
+            // Every voter leaves, so the new one joins through the members that are running when it starts.
+            let joined_earlier = self.added.iter().filter(|member| self.predecessor_of(member).is_none());
+            let is_successor = self.predecessor_of(new).is_some();
+            partners = if is_successor { joined_earlier.cloned().collect() } else { self.removed.clone() };
+        }
+        partners.push(new.clone());
+        partners
+    }
+
+    fn update_members(&mut self, directory: &mut Directory) -> Result<()> {
+        for member in Vec::from_iter(self.staying().cloned()) {
+            let path = directory.path_of(&member.name);
+            let before = render::files(&self.before, self.before.member(&member.name).unwrap_or(&member), false, &path);
+            for (file, after) in render::files(&self.after, &member, false, &path) {
+                let edits = Edits::between(before.get(&file).unwrap_or(&after), &after);
+                let name = format!("{}/{file}", member.name);
+                // The user may have moved the directory to its host.
+                if directory.has(&name) {
+                    self.edit(&name, &edits, directory)?;
+                }
+                if !edits.lines.is_empty() {
+                    self.line_edits.entry(member.name.clone()).or_default().insert(file, edits.lines);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Updates the administrator's files, and writes those that are missing.
+    fn update_own_files(&mut self, directory: &mut Directory) -> Result<()> {
+        let files = [
+            (CONTROL_TOOL, render::control_tool(&self.before), render::control_tool(&self.after)),
+            (PROMETHEUS, render::prometheus(&self.before), render::prometheus(&self.after)),
+        ];
+        for (name, before, after) in files {
+            if directory.has(name) {
+                self.edit(name, &Edits::between(&before, &after), directory)?;
+            } else {
+                directory.create(name, after);
+            }
+        }
+        Ok(())
+    }
+
+    fn edit(&mut self, name: &str, edits: &Edits, directory: &mut Directory) -> Result<()> {
+        let text = directory.read(name)?;
+        let edited = edits.apply(&text);
+        if edited.text != text {
+            directory.replace(name, edited.text);
+        }
+        if !edited.unplaced.is_empty() {
+            self.unplaced.insert(directory.path_of(name), edited.unplaced);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,99 @@
+//! The first run: describes a new cluster, and collects all of its files.
+
+use anyhow::{Context as _, Result, ensure};
+use dcs_core::registry::Registry;
+use nix::unistd::{Uid, User};
+
+use super::cluster::{CA_CERT, Cluster, FORMAT, Kind, Ports};
+use super::credentials::{self, Authority};
+use super::directory::Directory;
+use super::members::{self, Issuer};
+use super::render::{self, USUAL_LOWEST_TTL};
+use super::{CA_KEY, CONTROL_TOOL, Files, Options, PROMETHEUS, RECORD, adopt, database, hosts, store};
+use crate::cli::programs::find_postgresql;
+
+/// The `ttl` on embedded Raft and etcd, in seconds.
+const FAST_TTL: u16 = 10;
+
+pub(super) async fn make(options: &Options, registry: &Registry, directory: &mut Directory) -> Result<Cluster> {
+    let mut shared = Files::new();
+    let mut cluster = describe(options, registry, &mut shared).await?;
+    database::add(&mut cluster, &options.databases, directory)?;
+
+    let authority = Authority::create(&cluster.name)?;
+    shared.insert(CA_CERT.to_owned(), authority.certificate.clone());
+    for (_, file) in cluster.secrets(Kind::Node) {
+        shared.entry(file).or_insert(credentials::password()?);
+    }
+    directory.create(CA_KEY, authority.key());
+    shared.iter().for_each(|(name, content)| directory.create(name, content.clone()));
+    directory.create(CONTROL_TOOL, render::control_tool(&cluster));
+    directory.create(PROMETHEUS, render::prometheus(&cluster));
+    directory.create("pgpass", format!("*:*:*:{}:{}", cluster.roles().superuser, shared["superuser.password"]));
+
+    let issuer = Issuer { authority: &authority, cert_names: &cluster.cert_names, days: options.days };
+    issuer.issue(None, directory)?;
+    for member in &cluster.members {
+        // No other node may create an empty cluster beside an adopted server.
+        let is_founder = cluster.adopted.as_ref().is_none_or(|server| server.node == member.name);
+        members::add_files(&cluster, member, is_founder, &shared, directory)?;
+        issuer.issue(Some(member), directory)?;
+    }
+    if cluster.adopted.is_some() {
+        directory.create("adopt.sql", adopt::roles_script(&cluster.roles(), &shared));
+    }
+    directory.create(RECORD, cluster.to_json()?);
+    Ok(cluster)
+}
+
+/// The cluster that the options describe. Adds the credentials of an external store to `shared`.
+async fn describe(options: &Options, registry: &Registry, shared: &mut Files) -> Result<Cluster> {
+    let (first, others) =
+        options.nodes.split_first().context("a cluster needs a node\n\nhint: pass `--node NAME=HOST` for each PostgreSQL host")?;
+    let store = options.store.as_deref().map(|url| store::read(url, registry, shared)).transpose()?;
+    ensure!(store.is_some() || registry.factory("raft").is_ok(), "this program was built without embedded Raft\n\nhint: pass --store");
+    let mut adopted = None;
+    if let Some(dsn) = &options.adopt {
+        hosts::ensure_adoptable(first, others).await?;
+        adopted = Some(adopt::inspect(dsn, &first.name).await?);
+    }
+    let bin_dir = options.bin_dir.clone().or_else(|| adopted.as_ref().map(|server| server.bin_dir.clone()));
+    let mut cluster = Cluster {
+        format: FORMAT,
+        name: options.name.clone(),
+        is_local: hosts::are_all_loopback(options).await,
+        ports: Ports {
+            postgresql: options.pg_port.or(adopted.as_ref().map(|server| server.port)).unwrap_or(5432),
+            rest: options.rest_port.unwrap_or(8008),
+            raft: options.raft_port.unwrap_or(2222),
+        },
+        bin_dir: bin_dir.map_or_else(installed_bin_dir, Ok)?,
+        data_dir: options.data_dir.clone(),
+        client_networks: options.client_networks.iter().map(ToString::to_string).collect(),
+        store,
+        adopted,
+        members: Vec::new(),
+        ttl: options.ttl,
+        cert_names: Vec::new(),
+        databases: Vec::new(),
+    };
+    if cluster.has_fast_store() {
+        cluster.ttl.get_or_insert(FAST_TTL);
+    }
+    ensure!(
+        cluster.has_fast_store() || cluster.ttl.is_none_or(|ttl| ttl >= USUAL_LOWEST_TTL),
+        "only embedded Raft and etcd support a --ttl below {USUAL_LOWEST_TTL}\n\nhint: raise --ttl, or omit it"
+    );
+    cluster.add_cert_names(&options.cert_names)?;
+    cluster.add(options.members())?;
+    ensure!(
+        cluster.voters().count() != 2,
+        "embedded Raft on two hosts stops when either fails\n\nhint: add a third --node, or `--witness NAME=HOST`, or use --store"
+    );
+    Ok(cluster)
+}
+
+fn installed_bin_dir() -> Result<String> {
+    let user = User::from_uid(Uid::effective())?.map_or_else(|| Uid::effective().to_string(), |user| user.name);
+    Ok(find_postgresql(&user)?.1.to_string_lossy().into_owned())
+}

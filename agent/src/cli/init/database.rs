@@ -1,0 +1,75 @@
+//! `--database`: an application's database, its owner and the owner's password.
+
+use anyhow::Result;
+use postgres_protocol::password::scram_sha_256;
+
+use super::cluster::{Cluster, Database};
+use super::credentials;
+use super::directory::Directory;
+use super::shell::quoted;
+
+/// Adds the databases that the cluster does not have yet, with their files, and returns them.
+pub(super) fn add(cluster: &mut Cluster, names: &[String], directory: &mut Directory) -> Result<Vec<Database>> {
+    let known = cluster.databases.len();
+    for name in names {
+        if cluster.databases.iter().any(|database| database.name == *name) {
+            continue;
+        }
+        let password = credentials::password()?;
+        let database = Database { name: name.clone(), verifier: scram_sha_256(password.trim().as_bytes()) };
+        directory.create(&database.passfile(), format!("*:*:*:{name}:{password}"));
+        directory.create(&database.script_file(), database.script());
+        cluster.add_database(database)?;
+    }
+    Ok(cluster.databases[known..].to_vec())
+}
+
+/// The `post_bootstrap` command that creates the databases. `psql` continues after an error and exits with the status of its last
+/// statement, so a cluster that is bootstrapped from a backup may have them already.
+pub(super) fn bootstrap_command(cluster: &Cluster) -> Option<String> {
+    if cluster.databases.is_empty() {
+        return None;
+    }
+    let mut statements = Vec::from_iter(cluster.databases.iter().flat_map(Database::statements));
+    let checks = cluster.databases.iter().map(|Database { name, .. }| format!("has_database_privilege('{name}', '{name}', 'CONNECT')"));
+    statements.push(format!("SELECT {}", Vec::from_iter(checks).join(" AND ")));
+    let options = Vec::from_iter(statements.iter().map(|statement| format!("-c {}", quoted(statement)))).join(" ");
+    Some(format!("{} -Xqw -o /dev/null {options} -d", quoted(&format!("{}/psql", cluster.bin_dir))))
+}
+
+/// PgBouncer's `auth_file`.
+pub(super) fn user_list(cluster: &Cluster) -> String {
+    cluster.databases.iter().map(|Database { name, verifier }| format!("\"{name}\" \"{verifier}\"\n")).collect()
+}
+
+impl Database {
+    pub(super) fn passfile(&self) -> String {
+        format!("{}.pgpass", self.name)
+    }
+
+    pub(super) fn script_file(&self) -> String {
+        format!("create-{}.sql", self.name)
+    }
+
+    fn statements(&self) -> [String; 2] {
+        let Self { name, verifier } = self;
+        [format!("CREATE ROLE \"{name}\" LOGIN PASSWORD '{verifier}'"), format!("CREATE DATABASE \"{name}\" OWNER \"{name}\"")]
+    }
+
+    /// The script for a running cluster. It fails without a change if the database or the role exists.
+    fn script(&self) -> String {
+        let name = &self.name;
+        let [create_role, create_database] = self.statements();
+        format!(
+            "\\set ON_ERROR_STOP on
+DO $$ BEGIN
+  IF EXISTS (SELECT FROM pg_database WHERE datname = '{name}') THEN
+    RAISE 'the database {name} already exists';
+  END IF;
+END $$;
+{create_role};
+{create_database};
+"
+        )
+    }
+}

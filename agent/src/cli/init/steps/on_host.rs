@@ -1,0 +1,103 @@
+//! The commands that run where a member does: under systemd on its own host, or in its directory on this machine.
+
+use nix::unistd::Uid;
+
+use crate::cli::init::cluster::{Cluster, Kind, Member, PGBOUNCER_PORT};
+use crate::cli::init::directory::Directory;
+use crate::cli::init::edits::LineEdit;
+use crate::cli::init::render::{self, INSTALLED, PARTNERS};
+use crate::cli::init::shell::{pattern, quoted, replacement};
+
+/// Installs the copied directory and starts the member. `before_start` runs in between.
+pub(super) fn install(cluster: &Cluster, member: &Member, before_start: Vec<String>) -> Vec<String> {
+    let mut commands = vec![install_files(member, &format!("{}/*", member.name))];
+    if cluster.data_dir.is_some() && member.kind != Kind::Router {
+        commands.extend(cluster.home_of(member).map(|home| format!("install -d -o {} -m 700 {}", user(member), quoted(&home))));
+    }
+    commands.extend(before_start);
+    let packaged = cluster.bin_dir.strip_prefix("/usr/pgsql").and_then(|rest| rest.split('/').next()).unwrap_or_default();
+    commands.extend(match member.kind {
+        Kind::Node => {
+            vec![
+                format!("systemctl disable --now {}", quoted(&format!("postgresql{packaged}"))),
+                "systemctl enable --now quorate".to_owned(),
+            ]
+        }
+        Kind::Witness => vec!["systemctl enable --now quorate-witness".to_owned()],
+        Kind::Router => vec![
+            format!("ln -s --backup=numbered {INSTALLED}/pgbouncer.ini /etc/pgbouncer/"),
+            "systemctl enable --now quorate-router && systemctl restart pgbouncer".to_owned(),
+        ],
+    });
+    commands
+}
+
+/// Installs only the certificate and the key from the copied directory: the user may have edited the other files on the host.
+pub(super) fn install_certificate(member: &Member) -> String {
+    let Member { kind, name, .. } = member;
+    install_files(member, &format!("{name}/{kind}.crt {name}/{kind}.key"))
+}
+
+fn install_files(member: &Member, files: &str) -> String {
+    format!("install -CD --backup=numbered -o {} -m 600 -t {INSTALLED} {files} && rm -r {}", user(member), member.name)
+}
+
+fn user(member: &Member) -> &'static str {
+    if member.kind == Kind::Witness { "quorate" } else { "postgres" }
+}
+
+/// The systemd units of a member.
+pub(super) fn units(kind: Kind) -> &'static str {
+    match kind {
+        Kind::Node => "quorate",
+        Kind::Witness => "quorate-witness",
+        Kind::Router => "quorate-router pgbouncer",
+    }
+}
+
+/// Sets the list of Raft partners in the installed file, and leaves the rest of it alone.
+pub(super) fn set_partners(cluster: &Cluster, member: &Member) -> String {
+    let script = format!(r"s|^{PARTNERS}\[.*\]|{PARTNERS}{}|", replacement(&render::partners(cluster)));
+    format!("sed -i {} {INSTALLED}/{}", quoted(&script), member.kind.configuration())
+}
+
+pub(super) fn edit_line(file: &str, edit: &LineEdit) -> String {
+    let script = format!("s|^{}$|{}|", pattern(&edit.old), replacement(&edit.new.join("\n")));
+    format!("sed -i {} {INSTALLED}/{file}", quoted(&script))
+}
+
+pub(super) fn start_here(cluster: &Cluster, member: &Member, directory: &Directory) -> Vec<String> {
+    let path = |name: &str| quoted(&directory.path_of(&format!("{}/{name}", member.name)));
+    let mut commands = Vec::new();
+    let mut user = "";
+    // PostgreSQL refuses to run as root.
+    if Uid::effective().is_root() {
+        commands.push(format!("chown -R postgres: {}", path("")));
+        commands.extend(cluster.home_of(member).map(|home| format!("install -d -o postgres -m 700 {}", quoted(&home))));
+        user = "runuser -u postgres -- ";
+    }
+    let program = match member.kind {
+        Kind::Node => "quorate",
+        Kind::Witness => "quorate raft-controller",
+        Kind::Router => "quorate router",
+    };
+    commands.push(format!("{user}{program} {} > {} 2>&1 &", path(&member.kind.configuration()), path("log")));
+    if member.kind == Kind::Router {
+        commands.push(format!("until [ -e {} ]; do sleep 1; done", path("databases.ini")));
+        commands.push(format!("{user}/usr/sbin/pgbouncer {} > {} 2>&1 &", path("pgbouncer.ini"), path("pgbouncer.log")));
+    }
+    commands
+}
+
+/// A shell expression for the process IDs of a member on this machine. An address finds it however it was started.
+pub(super) fn processes_here(cluster: &Cluster, member: &Member, directory: &Directory) -> String {
+    let listener = |port: u16| format!(r"$(ss -Hltnp src {} | grep -oP 'pid=\K\d+')", quoted(&member.address(port)));
+    match member.kind {
+        Kind::Node => listener(cluster.ports.rest),
+        Kind::Witness => listener(cluster.ports.raft),
+        Kind::Router => {
+            let file = directory.path_of(&format!("{}/router.yml", member.name));
+            format!("$(pgrep -xf {}) {}", quoted(&format!("[^ ]*quorate router {}", pattern(&file))), listener(PGBOUNCER_PORT))
+        }
+    }
+}

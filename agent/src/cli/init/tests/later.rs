@@ -1,0 +1,141 @@
+//! Runs on a directory that exists.
+
+use std::process::Command;
+
+use super::*;
+
+/// Files that the release `cd500ab` wrote for three nodes.
+pub(super) const RECORD_OF_FORMAT_1: &str = include_str!("../../../../tests/fixtures/init/cluster.json");
+const CONTROL_TOOL_OF_FORMAT_1: &str = include_str!("../../../../tests/fixtures/init/quoratectl.yml");
+
+async fn cluster_with_a_router() -> tempfile::TempDir {
+    let out = tempfile::tempdir().unwrap();
+    init(out.path(), "main --node n1=192.0.2.1 --node n2=192.0.2.2 --node n3=192.0.2.3 --router r=192.0.2.9").await.unwrap();
+    out
+}
+
+fn edit(path: PathBuf, change: impl FnOnce(String) -> String) {
+    fs::write(&path, change(fs::read_to_string(&path).unwrap())).unwrap();
+}
+
+fn assert_in_order(text: &str, parts: &[&str]) {
+    let mut rest = text;
+    for part in parts {
+        rest = rest.split_once(part).unwrap_or_else(|| panic!("`{part}` is missing or too early in:\n{text}")).1;
+    }
+}
+
+#[tokio::test]
+async fn renewal_changes_only_certificates() {
+    let out = cluster_with_a_router().await;
+    let before = contents(out.path());
+    let steps = init(out.path(), "main --renew").await.unwrap();
+    let changed = before.into_iter().filter(|(path, text)| fs::read_to_string(path).unwrap() != *text);
+    let changed = Vec::from_iter(changed.map(|(path, _)| path.strip_prefix(out.path()).unwrap().display().to_string()));
+    assert_eq!(changed, ["admin.crt", "n1/node.crt", "n2/node.crt", "n3/node.crt", "r/router.crt"]);
+    assert_in_order(&steps, &["n1/node.crt n1/node.key", "systemctl reload quorate\n", "systemctl reload quorate-router pgbouncer"]);
+    assert!(!steps.contains("sed") && !steps.contains("connection string"), "{steps}");
+
+    fs::write(out.path().join(CA_KEY), credentials::private_key().unwrap()).unwrap();
+    assert!(format!("{:#}", init(out.path(), "main --renew").await.unwrap_err()).contains("not the key of ca.crt"));
+}
+
+#[tokio::test]
+async fn new_members_do_not_list_each_other() {
+    let out = cluster_with_a_router().await;
+    init(out.path(), "main --node n1=192.0.2.1 --node n4=192.0.2.4 --node n5=192.0.2.5").await.unwrap();
+    let added = load(out.path().join("n5/patroni.yml"));
+    assert!(added["bootstrap"].is_null() && !added.to_string().contains("192.0.2.4"), "{added}");
+}
+
+#[tokio::test]
+async fn no_file_names_a_replaced_host() {
+    let out = cluster_with_a_router().await;
+    for change in ["--remove n1 --node n4=192.0.2.4", "--replace n2=192.0.2.5", "--remove n3", "--witness w=192.0.2.6"] {
+        init(out.path(), &format!("main {change}")).await.unwrap();
+    }
+    let partners = ["192.0.2.5:2222", "192.0.2.4:2222", "192.0.2.6:2222"];
+    for file in ["n4/patroni.yml", "n2/patroni.yml", "w/witness.yml", "r/router.yml", CONTROL_TOOL] {
+        assert_eq!(load(out.path().join(file))["raft"]["partner_addrs"], json!(partners), "{file}");
+    }
+    let names = load(out.path().join(CONTROL_TOOL))["quorate"]["raft_names"].take();
+    assert_eq!(names, json!({"n2": partners[0], "n4": partners[1], "w": partners[2]}));
+    assert!(fs::read_to_string(out.path().join(PROMETHEUS)).unwrap().contains(r#"targets: ["192.0.2.5:8008", "192.0.2.4:8008"]"#));
+    assert!(fs::read_to_string(out.path().join("n2.removed/patroni.yml")).unwrap().contains("192.0.2.2:8008"));
+}
+
+#[tokio::test]
+async fn steps_keep_the_data_and_the_majority() {
+    for (change, order) in [
+        (
+            "--remove n1 --node n4=192.0.2.4",
+            &["enable --now", "streaming", "reload quorate-router", "disable --now quorate", "raft remove"][..],
+        ),
+        ("--replace n1=192.0.2.4", &["disable --now quorate", "raft remove 192.0.2.1:2222", "enable --now", "streaming"]),
+        ("--remove n1 --remove n2", &["stop n1", "Remove n1", "Remove n2", "switchover", "raft remove", "stop n2", "three hosts"]),
+    ] {
+        let out = cluster_with_a_router().await;
+        let steps = init(out.path(), &format!("main {change}")).await.unwrap();
+        assert_in_order(&steps, order);
+    }
+    // A reinstalled host takes over its own place in Raft.
+    let out = cluster_with_a_router().await;
+    let steps = init(out.path(), "main --replace n1=192.0.2.1").await.unwrap();
+    assert!(!steps.contains("raft remove") && !steps.contains("sed"), "{steps}");
+}
+
+#[tokio::test]
+async fn edits_survive_a_change_of_members() {
+    let out = cluster_with_a_router().await;
+    let file = |name: &str| out.path().join(name);
+    edit(file("n2/patroni.yml"), |text| text.replace(r#"2222"]"#, r#"2222", '192.0.2.77:1']  # mine"#) + "tags: {nosync: true}\n");
+    edit(file(CONTROL_TOOL), |text| format!("\u{feff}{}", text.replace('\n', "\r\n")));
+    edit(file("r/router.yml"), |text| text.replace("partner_addrs: [", "partner_addrs:\n    ["));
+    fs::set_permissions(file(PROMETHEUS), fs::Permissions::from_mode(0o644)).unwrap();
+    fs::remove_dir_all(file("n3")).unwrap();
+    let router = fs::read_to_string(file("r/router.yml")).unwrap();
+
+    let steps = init(out.path(), "main --remove n1 --node n4=192.0.2.4").await.unwrap();
+    let node = load(file("n2/patroni.yml"));
+    assert_eq!(node["raft"]["partner_addrs"], json!(["192.0.2.2:2222", "192.0.2.3:2222", "192.0.2.4:2222", "192.0.2.77:1"]));
+    assert!(node["tags"]["nosync"] == true && fs::read_to_string(file("n2/patroni.yml")).unwrap().contains("# mine"));
+    assert!(fs::read_to_string(file(CONTROL_TOOL)).unwrap().contains("192.0.2.4:2222\"]\r\n"));
+    assert_eq!(file(PROMETHEUS).metadata().unwrap().permissions().mode() & 0o777, 0o644);
+    assert_eq!(fs::read_to_string(file("r/router.yml")).unwrap(), router);
+    assert_in_order(&steps, &["r/router.yml. Set them by hand", "192.0.2.4:2222", "On 192.0.2.3, update"]);
+    assert_eq!(steps.matches("by hand").count(), 1, "{steps}");
+}
+
+/// The commands for a host turn its files into those of the directory.
+#[tokio::test]
+async fn printed_edits_match_the_updated_files() {
+    for change in ["--renew --node n1=db1.example", "--renew --node n1=2001:db8::1", "--cert-name 192.0.2.100", "--node n4=192.0.2.4"] {
+        let out = cluster_with_a_router().await;
+        let etc = tempfile::tempdir().unwrap();
+        fs::copy(out.path().join("n1/patroni.yml"), etc.path().join("patroni.yml")).unwrap();
+        let steps = init(out.path(), &format!("main {change}")).await.unwrap();
+        let step = steps.split("\n\n").find(|step| step.contains("update the files of n1")).unwrap();
+        let script = Vec::from_iter(step.lines().filter(|line| line.contains(" sed "))).join("\n").replace("/etc/quorate/", "");
+        assert!(Command::new("sh").args(["-ec", &script]).current_dir(etc.path()).status().unwrap().success(), "{script}");
+        let [on_host, updated] =
+            [etc.path().join("patroni.yml"), out.path().join("n1/patroni.yml")].map(|path| fs::read_to_string(path).unwrap());
+        assert_eq!(on_host, updated, "{change}");
+        assert!(!script.is_empty() && !load(out.path().join("n1/patroni.yml")).is_null());
+    }
+}
+
+#[tokio::test]
+async fn directory_in_the_released_format_is_migrated() {
+    let out = cluster_with_a_router().await;
+    fs::write(out.path().join(RECORD), RECORD_OF_FORMAT_1).unwrap();
+    // That release did not add later members to this file.
+    fs::write(out.path().join(CONTROL_TOOL), CONTROL_TOOL_OF_FORMAT_1.replace(", '192.0.2.3:2222'", "")).unwrap();
+    fs::remove_file(out.path().join(PROMETHEUS)).unwrap();
+
+    let steps = init(out.path(), "main --renew").await.unwrap();
+    let cluster = Cluster::parse(&fs::read_to_string(out.path().join(RECORD)).unwrap()).unwrap();
+    assert_eq!((cluster.format, cluster.ttl, cluster.members.len()), (2, None, 3));
+    assert_eq!(fs::read_to_string(out.path().join(CONTROL_TOOL)).unwrap(), render::control_tool(&cluster));
+    assert!(out.path().join(PROMETHEUS).exists() && !steps.contains("by hand"), "{steps}");
+    assert!(Cluster::parse(&RECORD_OF_FORMAT_1.replace(r#""format": 1"#, r#""format": 3"#)).is_err());
+}
