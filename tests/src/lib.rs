@@ -19,6 +19,7 @@ pub mod checker;
 pub mod cluster;
 pub mod cutovers;
 pub mod history;
+pub mod hosts;
 pub mod incidents;
 pub mod namespaces;
 pub mod node;

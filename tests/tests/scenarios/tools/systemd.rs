@@ -41,7 +41,7 @@ async fn under_systemd_postgresql_outlives_an_agent_that_crashes_and_ends_with_t
     ensure!(verified.code == Some(0) && !verified.stderr.contains("quorate.service"), "{verified:?}");
 
     let log = directory.join("systemd.log");
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scenarios/tools/machine.sh");
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/hosts/machine.sh");
     let mut running = program("sh")?.arguments([script, units]).spawn(&log)?;
     let started = poll::until("systemd is up", PATIENCE, async || {
         if let Some(ended) = running.try_wait()? {

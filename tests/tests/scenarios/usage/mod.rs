@@ -4,6 +4,7 @@ pub(crate) mod check;
 pub(crate) mod client;
 mod control_tool;
 mod demo;
+mod deployment;
 mod embedding;
 mod host;
 mod init;

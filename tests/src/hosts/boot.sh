@@ -1,0 +1,34 @@
+#!/usr/bin/env bash
+# boot.sh SITE REPOSITORY: turns the current directory into a host's /etc and /var/lib, and starts its systemd. It runs in a new mount
+# namespace. The first boot leaves what the packages of Quorate, PostgreSQL and PgBouncer would.
+set -euo pipefail
+site=$1 repository=$2
+
+install_packages() {
+  cp -a /etc etc
+  rm -rf etc/{init.d,quorate,systemd/system,postgresql/*}
+  local units=etc/systemd/system unit target
+  mkdir -p $units/service.d
+  for unit in "$repository"/packaging/systemd/*.service /lib/systemd/system/{postgresql,postgresql@,pgbouncer}.service; do
+    [ ! -e "$unit" ] || sed "s|/usr/bin/quorate|$site/bin/quorate|" "$unit" >"$units/${unit##*/}"
+  done
+  for target in sysinit shutdown multi-user; do
+    printf '[Unit]\n' >$units/$target.target
+  done
+  printf '[Unit]\nWants=multi-user.target\n' >$units/basic.target
+  printf '[Service]\nStandardOutput=append:/var/lib/services.log\nStandardError=inherit\n' >$units/service.d/log.conf
+  useradd --prefix "$PWD" --system --user-group quorate
+  install -d -o postgres -g postgres lib/postgresql
+}
+
+[ -d etc ] || install_packages
+mount --bind etc /etc
+mount --bind lib /var/lib
+mount -t tmpfs tmpfs /var/log
+install -d -o postgres /var/log/postgresql
+
+# The site may be in /dev/shm, and must stay visible.
+mount --mkdir --rbind "$site" /run/site
+mount -t tmpfs tmpfs /dev/shm
+mount --mkdir --rbind /run/site "$site"
+exec sh "$repository/tests/src/hosts/machine.sh" /etc/systemd/system

@@ -1,0 +1,146 @@
+//! The steps that `quorate init` prints, run as printed on separate hosts with systemd and the default directories.
+
+use anyhow::{Context as _, Result, ensure};
+use tests::hosts::Hosts;
+use tests::poll::{self, PATIENCE};
+use tests::{namespaces, skip};
+
+const THREE_NODES: &str = "main --node n1=$H1 --node n2=$H2 --node n3=$H3";
+const APPLICATION: &str = "--database app --client-network $H1/24";
+const CTL: &str = "quoratectl -c main/quoratectl.yml";
+
+/// `None` if the test cannot run here, or has already passed in its own namespaces.
+async fn start(numbers: &[u8]) -> Result<Option<Hosts>> {
+    if let Some(lacks) = Hosts::lacking() {
+        skip::report(lacks);
+        return Ok(None);
+    }
+    if !namespaces::is_test_inside()? {
+        return Ok(None);
+    }
+    Hosts::start(numbers).await.map(Some)
+}
+
+/// Runs `quorate init` and its steps from the separate machine. Returns the application's connection string, or an empty one.
+async fn init(hosts: &Hosts, arguments: &str) -> Result<String> {
+    Ok(hosts.init(&hosts.shell()?, arguments).await?.unwrap_or_default())
+}
+
+/// Runs a statement as the application, and repeats it during a failover.
+async fn sql(hosts: &Hosts, connection: &str, statement: &str) -> Result<String> {
+    hosts.until(&format!("cd main; psql -XAtqw '{connection}' -c '{statement}'")).await
+}
+
+#[scenario(extended)]
+async fn raft_cluster_survives_the_replacement_of_every_host() -> Result<()> {
+    let Some(hosts) = start(&[1, 2, 3, 4, 5, 6, 7]).await? else { return Ok(()) };
+    let connection = init(&hosts, &format!("{THREE_NODES} --router r=$H7 {APPLICATION}")).await?;
+    sql(&hosts, &connection, "CREATE TABLE t AS SELECT 1 AS n").await?;
+    hosts.run("echo '# mine' >> main/quoratectl.yml").await?;
+    hosts.run_on(7, "echo '# mine' >> /etc/quorate/router.yml").await?;
+
+    init(&hosts, "main --remove n1 --node n4=$H4").await?;
+    sql(&hosts, &connection, "INSERT INTO t VALUES (2)").await?;
+    hosts.power_off(2).await?;
+    init(&hosts, "main --remove n2 --node n5=$H5").await?;
+    sql(&hosts, &connection, "INSERT INTO t VALUES (3)").await?;
+    init(&hosts, "main --replace n3=$H6").await?;
+    hosts.power_off(1).await?;
+    hosts.power_off(3).await?;
+
+    // Everything that remains must find the cluster without the first hosts, also after a restart.
+    for host in [4, 5, 6, 7] {
+        hosts.power_off(host).await?;
+    }
+    for host in [4, 5, 6, 7] {
+        hosts.power_on(host).await?;
+    }
+    hosts.run_on(7, "grep '# mine' /etc/quorate/router.yml; systemctl start quorate-router pgbouncer").await?;
+    hosts.until(&format!("{CTL} list | grep -c streaming | grep 2; {CTL} list | grep 'Sync Standby'")).await?;
+    hosts.run(&format!("grep '# mine' main/quoratectl.yml; {CTL} raft transfer n5; {CTL} switchover --force")).await?;
+    ensure!(sql(&hosts, &connection, "SELECT count(DISTINCT n) FROM t").await? == "3");
+    let voters = hosts.run(&format!("{CTL} raft status -f tsv | grep -c :2222")).await?;
+    ensure!(voters == "3", "{voters} voters");
+    hosts.finish().await
+}
+
+#[scenario(extended)]
+async fn etcd_cluster_fails_over_and_replaces_its_dead_host() -> Result<()> {
+    let Some(hosts) = start(&[1, 2, 3, 4, 101]).await? else { return Ok(()) };
+    let store = hosts.start_etcd(&[101]).await?;
+    let connection = init(&hosts, &format!("{THREE_NODES} --store {store} {APPLICATION}")).await?;
+    sql(&hosts, &connection, "CREATE TABLE t AS SELECT 7").await?;
+    hosts.until(&format!("{CTL} list | grep '^| n1 .* Leader' || ! {CTL} switchover --candidate n1 --force")).await?;
+    hosts.until(&format!("{CTL} check && {CTL} list | grep '^| n1 .* Leader'")).await?;
+
+    hosts.power_off(1).await?;
+    ensure!(sql(&hosts, &connection, "TABLE t").await? == "7");
+    let connection = init(&hosts, "main --replace n1=$H4").await?;
+    ensure!(connection.contains(&hosts.address(4)), "{connection}");
+    ensure!(sql(&hosts, &connection, "TABLE t").await? == "7");
+    hosts.run_on(4, "quoratectl list | grep -c streaming | grep 2").await?;
+    hosts.run(&format!("{CTL} query -c 'SELECT 6 * 7' | grep 42")).await?;
+    hosts.finish().await
+}
+
+#[scenario(extended)]
+async fn adoption_restarts_a_debian_server_once_and_last() -> Result<()> {
+    let Some(hosts) = start(&[1, 2, 3]).await? else { return Ok(()) };
+    let version = hosts.run("pg_ctl --version | grep -oP '\\d+' | head -n 1").await?;
+    hosts.run_on(1, &format!("pg_createcluster {version} main; systemctl start postgresql postgresql@{version}-main")).await?;
+    let admin = hosts.shell_on(1, "postgres")?;
+    let as_admin = async |script: &str| admin.clone().arguments([script]).run().await?.success();
+    as_admin("psql -c 'CREATE TABLE kept AS SELECT 7'").await?;
+
+    let refusal = as_admin("! quorate init main --adopt --node n2=$H2 --node n1=$H1 --node n3=$H3 2>&1").await?;
+    ensure!(refusal.contains("not this machine") && refusal.contains("--node n1="), "{refusal}");
+    let connection = hosts.init(&admin, &format!("{THREE_NODES} --adopt {APPLICATION}")).await?.context("a connection string")?;
+    // The other agents were running, and so the store had a majority, before the server was stopped.
+    let started = async |host| {
+        anyhow::Ok(hosts.run_on(host, "systemctl show --value --property=ActiveEnterTimestampMonotonic quorate").await?.parse::<u64>()?)
+    };
+    let stop = format!("systemctl show --value --property=ActiveExitTimestampMonotonic postgresql@{version}-main");
+    let stopped: u64 = hosts.run_on(1, &stop).await?.parse()?;
+    ensure!(started(2).await? < stopped && started(3).await? < stopped);
+    as_admin("psql -c 'TABLE kept' | grep 7").await?;
+    let log_in = format!("cd main; psql -Xw '{connection}' -c SELECT");
+    as_admin(&log_in).await?;
+
+    let rules =
+        "[host all app all reject, local all all peer, hostssl all all all scram-sha-256, hostssl replication all all scram-sha-256]";
+    as_admin(&format!("{CTL} edit-config --force -s 'postgresql.pg_hba={rules}'")).await?;
+    poll::until("the new rule applies", PATIENCE, async || as_admin(&format!("({log_in}) 2>&1 | grep rejects")).await).await?;
+    hosts.finish().await
+}
+
+#[scenario(extended)]
+async fn later_runs_add_a_virtual_ip_and_a_database_beside_a_witness() -> Result<()> {
+    let Some(hosts) = start(&[1, 2, 3, 9]).await? else { return Ok(()) };
+    // Host 9 only reserves the virtual IP.
+    hosts.power_off(9).await?;
+    init(&hosts, "main --node n1=$H1 --node n2=$H2 --witness w=$H3 --client-network $H1/24").await?;
+    let connection = init(&hosts, "main --cert-name $H9,db.example --database shop").await?;
+
+    hosts.run_on(1, "ip address add $H9/24 dev eth0").await?;
+    for name in ["$H9", "db.example"] {
+        let through_address = format!("host={name} hostaddr=$H9 port=5432 target_session_attrs=any");
+        hosts.until(&format!("cd main; psql -Xw \"{connection} {through_address}\" -c SELECT")).await?;
+    }
+    for (host, file, port) in [(2, "n2/node.crt", 8008), (1, "n1/node.crt", 8008)] {
+        hosts.until(&format!("openssl s_client -connect $H{host}:{port} | openssl x509 | cmp - main/{file}")).await?;
+    }
+    hosts.run_on(3, "openssl x509 -noout -checkend 0 -in /etc/quorate/witness.crt; [ ! -e w ]").await?;
+    hosts.finish().await
+}
+
+/// With two voters, the old node must leave Raft before it stops.
+#[scenario(extended)]
+async fn single_node_moves_to_another_host() -> Result<()> {
+    let Some(hosts) = start(&[1, 2]).await? else { return Ok(()) };
+    let connection = init(&hosts, &format!("main --node n1=$H1 {APPLICATION}")).await?;
+    sql(&hosts, &connection, "CREATE TABLE t AS SELECT 7").await?;
+    let connection = init(&hosts, "main --remove n1 --node n2=$H2").await?;
+    hosts.power_off(1).await?;
+    ensure!(sql(&hosts, &connection, "UPDATE t SET \"?column?\" = 8 RETURNING *").await? == "8");
+    hosts.finish().await
+}
