@@ -23,7 +23,8 @@
 # make reference   regenerates docs/reference/quoratectl.md and metrics.md
 # make bench   the embedded store beside etcd, our agent beside Patroni (QUICK=1: one round of each; ONLY=stores, agents or
 #              requests, those of idle agents to each store: that part alone; STORE="Kubernetes Endpoints": to that store alone)
-#              ONLY=incidents: outages beside Patroni; ONLY=overload: 20 minutes of saturation at ttl 5 (TTL=8: at another);
+#              ONLY=incidents: outages beside Patroni; ONLY=overload: 20 minutes of saturation, and ONLY=faults: power losses and
+#              stalls, both as root on hosts from `quorate init` (TTL=5: with that --ttl);
 #              ONLY=elections: 100 and 1,000 elections on one client; ONLY=switchover: start-up, idle cost and switchovers, beside
 #              Patroni and the same steps by hand; ONLY=loaded: switchovers under pgbench at scale 10 and 100; ONLY=clients: pgbench
 #              through two PgBouncers during 100 switchovers (SWITCHOVERS=20: so many), which fails on a client error or a lost row;
@@ -178,6 +179,7 @@ check: book check-ui check-chart
 	scripts/check-paths
 	scripts/check-layout
 	scripts/ledger check
+	shellcheck tests/src/hosts/boot.sh
 	shellcheck --external-sources .ci/run scripts/{check-builds,check-tiers,dependency-cache,install-test-worker,package,protoc-shim,run-tests,test-compat} tests/package/* packaging/debian/postinst
 	shellcheck --external-sources scripts/manifests tests/pods/{base-image,cluster,isolate,run} packaging/helm/quorate/files/*.sh
 	@# Without a suite it only builds. `make test` reuses that build.

@@ -8,7 +8,9 @@
 mod clients;
 mod databases;
 mod elections;
+mod faults;
 mod floor;
+mod generated;
 mod incidents;
 mod load;
 mod loaded;
@@ -30,8 +32,8 @@ use crate::measure::Plan;
 use crate::table::StoreResult;
 
 /// What can be measured alone.
-const PARTS: [&str; 10] =
-    ["stores", "agents", "requests", "switchover", "loaded", "clients", "incidents", "overload", "elections", "upgrade"];
+const PARTS: [&str; 11] =
+    ["stores", "agents", "requests", "switchover", "loaded", "clients", "incidents", "faults", "overload", "elections", "upgrade"];
 /// So many of them run by default.
 const USUAL_PARTS: usize = 3;
 
@@ -58,8 +60,12 @@ struct Wanted {
     parts: Vec<&'static str>,
     /// Whose requests.
     stores: Vec<StoreKind>,
-    /// The ttl and the length of the overload run.
-    overload: (Duration, Duration),
+    /// The `--ttl` for `quorate init`.
+    ttl: Option<Duration>,
+    /// The length of the overload run.
+    overload: Duration,
+    /// How often each fault is injected.
+    faults: usize,
     /// The one store of the elections, in the child process that measures it.
     elections_on: Option<String>,
 }
@@ -69,15 +75,17 @@ fn read(arguments: &[String]) -> Option<Wanted> {
         plan: Plan::FULL,
         parts: PARTS[..USUAL_PARTS].to_vec(),
         stores: StoreKind::OUTSIDE.to_vec(),
-        overload: (incidents::FAST.ttl, Duration::from_secs(20 * 60)),
+        ttl: None,
+        overload: Duration::from_secs(20 * 60),
+        faults: 6,
         elections_on: None,
     };
     let mut switchovers: Option<usize> = None;
     let mut arguments = arguments.iter().map(String::as_str);
     while let Some(argument) = arguments.next() {
         match argument {
-            "--quick" => (wanted.plan, wanted.overload.1) = (Plan::QUICK, Duration::from_secs(2 * 60)),
-            "--ttl" => wanted.overload.0 = Duration::from_secs(arguments.next()?.parse().ok().filter(|ttl| *ttl >= 5)?),
+            "--quick" => wanted = Wanted { plan: Plan::QUICK, overload: Duration::from_secs(2 * 60), faults: 2, ..wanted },
+            "--ttl" => wanted.ttl = Some(Duration::from_secs(arguments.next()?.parse().ok().filter(|ttl| *ttl >= 5)?)),
             "--switchovers" => switchovers = Some(arguments.next()?.parse().ok().filter(|count| *count > 0)?),
             "--only" => {
                 let only = arguments.next()?;
@@ -96,7 +104,7 @@ fn read(arguments: &[String]) -> Option<Wanted> {
 }
 
 async fn compare(wanted: &Wanted) -> Result<()> {
-    let Wanted { plan, parts, stores, overload: (ttl, span), elections_on } = wanted;
+    let Wanted { plan, parts, stores, ttl, overload, faults, elections_on } = wanted;
     if parts.contains(&"elections") {
         elections::run(elections_on.as_deref()).await?;
     }
@@ -104,7 +112,12 @@ async fn compare(wanted: &Wanted) -> Result<()> {
         incidents::compare(&version_of_patroni().await?).await?;
     }
     if parts.contains(&"overload") {
-        overload::run(*ttl, *span).await?;
+        generated::enter()?;
+        overload::run(*ttl, *overload).await?;
+    }
+    if parts.contains(&"faults") {
+        generated::enter()?;
+        faults::run(*faults, *ttl).await?;
     }
     if parts.contains(&"switchover") {
         compare_agents(plan, false).await?;

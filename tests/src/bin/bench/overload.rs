@@ -1,4 +1,4 @@
-//! Whether the fast profile holds on a saturated machine: pgbench on a Raft and an etcd cluster, beside CPU and disk hogs.
+//! Whether the timings of `quorate init` hold on a saturated machine: pgbench on a Raft and an etcd cluster, beside CPU and disk hogs.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -7,53 +7,60 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use tests::settings::Times;
-use tests::{Agent, Cluster, StoreKind, pgbench};
+use tests::StoreKind;
+use tests::hosts::Hosts;
 
-use crate::incidents::FAST;
-use crate::measure;
+use crate::generated::Generated;
 
 /// The disk hog writes so many MiB between two calls of fsync, over and over in a file of [`FILE_MIB`].
 const BURST_MIB: u64 = 64;
 const FILE_MIB: u64 = 2048;
 
-pub(crate) async fn run(ttl: Duration, span: Duration) -> Result<()> {
-    let times = Times { ttl, retry_timeout: Duration::from_secs(ttl.as_secs().saturating_sub(1) / 2), ..FAST };
+pub(crate) async fn run(ttl: Option<Duration>, span: Duration) -> Result<()> {
     let cores = std::thread::available_parallelism()?.get();
+    let settings = ttl.map(|ttl| format!(" --ttl {}", ttl.as_secs())).unwrap_or_default();
     println!(
-        "{} min of pgbench with fsync on, {} busy threads and a disk hog, at ttl {}.\n",
+        "{} min of pgbench with fsync on, {} busy threads and a disk hog, on clusters from `quorate init{settings}`.\n",
         span.as_secs() / 60,
-        cores * 2,
-        ttl.as_secs()
+        cores * 2
     );
-    let (raft, etcd) = tokio::try_join!(start(StoreKind::Raft, times), start(StoreKind::Etcd, times))?;
+    let hosts = Hosts::start(&Generated::HOSTS).await?;
+    let (raft, etcd) = tokio::try_join!(start(&hosts, StoreKind::Raft, ttl), start(&hosts, StoreKind::Etcd, ttl))?;
+    let primaries = tokio::try_join!(raft.eventually_healthy(), etcd.eventually_healthy())?;
     let (done, file) = (Arc::new(AtomicBool::new(false)), tempfile::tempfile()?);
     let (for_disk, for_cpu) = (Arc::clone(&done), || Arc::clone(&done));
     let disk = std::thread::spawn(move || hog_disk(&file, &for_disk));
     for done in std::iter::repeat_with(for_cpu).take(cores * 2) {
         std::thread::spawn(move || while !done.load(Ordering::Relaxed) {});
     }
-    let (on_raft, on_etcd) = tokio::join!(load(&raft, span), load(&etcd, span));
+    let (on_raft, on_etcd) = tokio::join!(load(&raft, primaries.0, span), load(&etcd, primaries.1, span));
     done.store(true, Ordering::Relaxed);
     let written = disk.join().unwrap_or(Ok(0))?;
     println!("disk hog: {} MiB/s", written / span.as_secs().max(1));
-    let held = [report("Raft", raft, on_raft?).await?, report("etcd", etcd, on_etcd?).await?];
+    let held = [report("Raft", &raft, on_raft?).await?, report("etcd", &etcd, on_etcd?).await?];
     ensure!(held == [true; 2], "a primary was stopped; try a higher TTL");
-    Ok(())
+    hosts.finish().await
 }
 
-async fn start(store: StoreKind, times: Times) -> Result<Cluster> {
-    let builder = Cluster::builder().agent(Agent::Quorate).store(store).times(times).dynamic(&measure::fsync_on()).keep_if_failed();
-    let cluster = builder.bootstrapped().start_led_by_the_first().await?;
-    pgbench::initialize(&cluster, cluster.node("pg1")?, 5).await?;
+async fn start(hosts: &Hosts, store: StoreKind, ttl: Option<Duration>) -> Result<Generated<'_>> {
+    let cluster = Generated::start(hosts, store, ttl).await?;
+    hosts.run(&cluster.client("pgbench --initialize --scale=5", "")).await?;
     Ok(cluster)
 }
 
-/// Runs pgbench against the first node. Returns whether every client ran to the end, and its output.
-async fn load(cluster: &Cluster, span: Duration) -> Result<(bool, String)> {
-    let program = pgbench::program(cluster, cluster.node("pg1")?.postgres.address, &["--client=8", &format!("--time={}", span.as_secs())])?;
-    let output = program.command().kill_on_drop(true).output().await?;
-    Ok((output.status.success(), String::from_utf8_lossy(&output.stdout).into_owned()))
+/// What pgbench saw.
+struct Outcome {
+    primary: u8,
+    /// Whether every client ran to the end.
+    is_complete: bool,
+    output: String,
+}
+
+async fn load(cluster: &Generated<'_>, primary: u8, span: Duration) -> Result<Outcome> {
+    // A login on this machine can take longer than the printed connection string allows.
+    let pgbench = cluster.client(&format!("pgbench --client=8 --time={}", span.as_secs()), "connect_timeout=60");
+    let output = cluster.hosts.shell()?.arguments([pgbench]).command().kill_on_drop(true).output().await?;
+    Ok(Outcome { primary, is_complete: output.status.success(), output: String::from_utf8_lossy(&output.stdout).into_owned() })
 }
 
 /// Returns how many MiB were written.
@@ -70,15 +77,11 @@ fn hog_disk(file: &File, done: &AtomicBool) -> std::io::Result<u64> {
 }
 
 /// Prints the result for one store, and returns whether its primary ran throughout.
-async fn report(name: &str, cluster: Cluster, (held, output): (bool, String)) -> Result<bool> {
-    let metrics = cluster.node("pg1")?.get("/metrics").await?.body;
-    let margin =
-        metrics.lines().find_map(|line| line.strip_prefix("quorate_lease_margin_min_seconds{")?.rsplit(' ').next()?.parse::<f64>().ok());
+async fn report(name: &str, cluster: &Generated<'_>, Outcome { primary, is_complete, output }: Outcome) -> Result<bool> {
+    let margin = cluster.lowest_margin(primary).await?;
     let tps = output.lines().find_map(|line| line.strip_prefix("tps = ")?.split('.').next()).unwrap_or("?");
-    let verdict = if held { "no failover, no session lost" } else { "THE PRIMARY WAS STOPPED" };
-    println!("{name}: {verdict}; {tps} tps; lowest lease margin {:.2} s", margin.unwrap_or_default());
-    if held {
-        cluster.finish_unchecked();
-    }
-    Ok(held)
+    let in_failsafe = cluster.hosts.log(primary).matches("because failsafe mode is enabled").count();
+    let verdict = if is_complete { "no failover, no session lost" } else { "THE PRIMARY WAS STOPPED" };
+    println!("{name}: {verdict}; {tps} tps; lowest lease margin {margin:.2} s; {in_failsafe} cycles in failsafe mode");
+    Ok(is_complete)
 }
