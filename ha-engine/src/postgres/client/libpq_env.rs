@@ -31,8 +31,13 @@ impl LocalPostgres {
         let mut environment = Vec::new();
         // In a password file `localhost` stands for the default socket too.
         let entry = conninfo.clone().with("host", conninfo.get("host").unwrap_or("localhost"));
-        if let Some(path) = self.write_passfile(&entry).await {
-            environment.push(("PGPASSFILE", path.into()));
+        // A clone begins by emptying the data directory, which would remove a password file in there.
+        let is_in_data_dir = self.settings().postgresql.pgpass.starts_with(self.data_dir());
+        let passfile = if is_in_data_dir { None } else { self.write_passfile(&entry).await };
+        match passfile {
+            Some(path) => environment.push(("PGPASSFILE", path.into())),
+            // Only the same user can read a process's environment.
+            None => environment.extend(conninfo.get("password").map(|password| ("PGPASSWORD", password.into()))),
         }
         if let Some(password) = conninfo.get("sslpassword").filter(|_| conninfo::since("sslpassword") <= version)
             && let Some(path) = self.write_service_file(password).await

@@ -5,6 +5,7 @@
 
 use std::collections::VecDeque;
 use std::fmt;
+use std::process::Stdio;
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -127,7 +128,8 @@ fn spawn(call: &Call) -> std::io::Result<Child> {
     for name in processes::configuration_variables() {
         command.env_remove(name);
     }
-    command.args(&call.arguments).process_group(0).kill_on_drop(false).spawn()
+    super::terminal::detach(command.as_std_mut());
+    command.args(&call.arguments).stdin(Stdio::null()).kill_on_drop(false).spawn()
 }
 
 /// Ends a command with all its descendants and waits for it.

@@ -8,4 +8,5 @@ pub(crate) mod postmaster;
 pub(crate) mod processes;
 pub(crate) mod runner;
 pub(crate) mod server_processes;
+mod terminal;
 pub mod umask;

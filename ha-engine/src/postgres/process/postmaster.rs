@@ -10,7 +10,6 @@ use std::fs;
 use std::io::Read;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
@@ -355,7 +354,8 @@ impl Launch {
         // A small system may have no such program, or one that cannot fork.
         if !launched.is_ok_and(|status| status.success()) {
             let mut command = std::process::Command::new("/bin/sh");
-            command.args(["-c", BACKGROUND, "postgres"]).process_group(0);
+            command.args(["-c", BACKGROUND, "postgres"]);
+            super::terminal::detach(&mut command);
             self.prepare(&mut command, &arguments, channel.try_clone()?);
             let status = command.status()?;
             if !status.success() {

@@ -16,6 +16,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader};
 use tokio::process::{Child, Command};
+use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
 use super::processes;
@@ -35,6 +36,10 @@ const SHORTEST_LOOK: Duration = Duration::from_millis(20);
 
 /// Output beyond this is logged and not kept. What has no line ends is read in pieces of this size.
 const KEEP: usize = 1 << 20;
+
+/// A program is ended after so many password prompts. `pg_basebackup` without `--no-password` takes the end of its input for an empty
+/// password, and prompts again without a pause or a limit.
+const MOST_PROMPTS: usize = 10;
 
 /// A program to run.
 #[derive(Clone, Debug)]
@@ -85,6 +90,9 @@ pub(crate) enum RunError {
     /// It was ended because it made no progress.
     #[error("`{0}` has neither read nor written anything for {1:?} and was ended")]
     Stalled(String, Duration),
+    /// It was ended because it kept prompting.
+    #[error("`{0}` keeps asking for a password and was ended; check the password in `postgresql.authentication`")]
+    Prompts(String),
 }
 
 /// What helps if a program is not there.
@@ -202,6 +210,7 @@ impl Program {
         tracing::debug!("calling: {self}");
         let mut command = Command::new(&self.program);
         super::umask::apply(command.as_std_mut());
+        super::terminal::detach(command.as_std_mut());
         for name in processes::configuration_variables() {
             command.env_remove(name);
         }
@@ -214,7 +223,6 @@ impl Program {
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
-            .process_group(0)
             .kill_on_drop(!self.outlives)
             .spawn()
             .map_err(io)?;
@@ -245,6 +253,8 @@ impl Program {
             },
             () = cancelled => Err(RunError::Cancelled(name.clone())),
             patience = stalled(child_id, self.patience) => Err(RunError::Stalled(name.clone(), patience)),
+            () = stdout.keeps_prompting.notified() => Err(RunError::Prompts(name.clone())),
+            () = stderr.keeps_prompting.notified() => Err(RunError::Prompts(name.clone())),
         };
         let status = match result {
             Ok(status) => status,
@@ -332,6 +342,7 @@ impl Drop for TreeGuard {
 /// Reads one stream of a program.
 struct Collector {
     kept: Arc<Mutex<String>>,
+    keeps_prompting: Arc<Notify>,
     task: JoinHandle<()>,
 }
 
@@ -339,14 +350,20 @@ impl Collector {
     fn start(stream: Option<impl AsyncRead + Unpin + Send + 'static>, name: &str, loud: bool) -> Self {
         let kept = Arc::new(Mutex::new(String::new()));
         let (sink, name) = (Arc::clone(&kept), name.to_owned());
+        let keeps_prompting = Arc::new(Notify::new());
+        let alarm = Arc::clone(&keeps_prompting);
         let task = tokio::spawn(async move {
             let Some(stream) = stream else { return };
             let mut reader = BufReader::new(stream);
             let mut line = Vec::new();
+            let mut prompts = 0;
             // Progress meters end their lines with a carriage return; reading up to line feeds only delays them.
             while matches!((&mut reader).take(KEEP as u64).read_until(b'\n', &mut line).await, Ok(1..)) {
                 let text = String::from_utf8_lossy(&line);
-                if loud {
+                prompts = if text.trim_end() == "Password:" { prompts + 1 } else { 0 };
+                if prompts >= MOST_PROMPTS {
+                    alarm.notify_one();
+                } else if loud {
                     for part in text.trim_end().split('\r').filter(|part| !part.trim().is_empty()) {
                         tracing::info!("{name}: {}", part.trim_end());
                     }
@@ -359,7 +376,7 @@ impl Collector {
                 line.clear();
             }
         });
-        Self { kept, task }
+        Self { kept, keeps_prompting, task }
     }
 
     /// What was read. If somebody else still holds the stream, reading goes on without us.
@@ -468,5 +485,11 @@ mod tests {
         let done = shell("sleep 60 & echo $!").run(&Cancel::never(), None).await.expect("it runs");
         let daemon = Pid::from_raw(done.stdout.trim().parse().expect("a pid"));
         kill(daemon, Signal::SIGKILL).expect("it still runs");
+    }
+
+    #[tokio::test]
+    async fn a_program_that_keeps_prompting_is_ended() {
+        let error = shell("while :; do echo 'Password: ' >&2; done").run(&Cancel::never(), None).await.expect_err("it never ends");
+        assert!(matches!(error, RunError::Prompts(_)), "{error}");
     }
 }

@@ -172,6 +172,7 @@ impl LocalPostgres {
             .arg(format!("--dbname={}", with_keepalives(&source.handover.connstring, SILENCE)))
             .arg(format!("--label={}", LABEL))
             .args(&options.arguments)
+            .arg("--no-password")
             .patience(PATIENCE)
             .loud();
         // A spread checkpoint takes seconds on an idle cluster and minutes on a busy one. A new primary has no clients that

@@ -349,7 +349,7 @@ impl LocalPostgres {
         match blocking(move || conninfo::write_passfile(&target, &lines)).await {
             Ok(()) => Some(path),
             Err(error) => {
-                tracing::error!("the password file {} could not be written: {error}", path.display());
+                tracing::error!("the password file {} could not be written: {error}; correct `postgresql.pgpass`", path.display());
                 None
             }
         }

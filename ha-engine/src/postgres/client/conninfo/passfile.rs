@@ -1,8 +1,8 @@
 //! The password file.
 
-use std::fs::{OpenOptions, Permissions};
+use std::fs::{DirBuilder, OpenOptions, Permissions};
 use std::io::{self, Write as _};
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::Path;
 
 use super::ConnInfo;
@@ -40,12 +40,15 @@ fn field(text: Option<&str>) -> String {
     }
 }
 
-/// Writes a password file. It is truncated and made private before any secret is written.
+/// Writes a password file, and creates its directory if that is missing. The file is truncated and made private before any secret is written.
 ///
 /// # Errors
 ///
 /// The file could not be written.
 pub(crate) fn write_passfile(path: &Path, lines: &str) -> io::Result<()> {
+    if let Some(directory) = path.parent() {
+        DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+    }
     let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?;
     file.set_permissions(Permissions::from_mode(0o600))?;
     file.write_all(lines.as_bytes())
@@ -82,7 +85,16 @@ fn fields(line: &str) -> impl Iterator<Item = String> {
 
 #[cfg(test)]
 mod tests {
-    use super::password_of;
+    use super::*;
+
+    #[test]
+    fn a_missing_directory_is_created_private() {
+        let root = tempfile::tempdir().unwrap();
+        let path = root.path().join("new/cluster/pgpass");
+        write_passfile(&path, "*:*:*:a:b\n").unwrap();
+        let mode = |path: &Path| path.metadata().unwrap().permissions().mode() & 0o777;
+        assert_eq!((mode(path.parent().unwrap()), mode(&path)), (0o700, 0o600));
+    }
 
     #[test]
     fn the_first_line_that_fits_has_the_password() {
