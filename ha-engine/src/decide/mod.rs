@@ -32,6 +32,8 @@ mod compat;
 mod cycle;
 pub(crate) mod divergence;
 pub(crate) mod election;
+#[doc(hidden)]
+pub mod empty_node;
 pub(crate) mod events;
 pub mod failsafe;
 pub(crate) mod fencing;

@@ -6,8 +6,9 @@ use dcs_core::model::{ClusterView, Member, Role, ServerState, Timeline};
 use dcs_core::{InitializeWrite, Moment};
 
 use crate::decide::cycle::{Cycle, Outcome};
+use crate::decide::empty_node::EmptyNode;
 use crate::decide::fencing::watchdog;
-use crate::decide::journal::Rule;
+use crate::decide::journal::{Record, Rule};
 use crate::decide::limits::RACE_AGAIN;
 use crate::decide::state::action::{Ask, AtExit, Command, ExitReason, Task};
 use crate::decide::state::memory::Critical;
@@ -39,9 +40,29 @@ pub(crate) fn without_data(c: &mut Cycle<'_>) -> Outcome {
         return Ok(c.noted(Rule::ReleaseNoData, "released leader key voluntarily as data dir empty and currently leader"));
     }
     if c.paused() {
+        explain_wait(c);
         return Ok("running with empty data directory".to_owned());
     }
     fill(c)
+}
+
+/// Records why this node waits, and logs it when it changes. The status lines match Patroni's, and give no reason.
+fn explain_wait(c: &mut Cycle<'_>) {
+    let node = EmptyNode {
+        name: c.me(),
+        scope: &c.obs.scope,
+        has_bootstrap: c.obs.may_bootstrap,
+        is_nofailover: c.obs.tags.nofailover(),
+        is_paused: c.paused(),
+    };
+    let Some(wait) = node.wait(&c.view) else { return };
+    let line = format!("this node has no data and waits: {}; {}", wait.cause, wait.remedy);
+    c.note(Record::new(Rule::CloneWaits, wait.cause).fact("remedy", wait.remedy));
+    if c.state.server.logged_wait.as_ref() == Some(&line) {
+        return;
+    }
+    c.state.server.logged_wait = Some(line.clone());
+    if wait.is_routine { c.info(line) } else { c.warn(line) }
 }
 
 /// Fills the data directory by bootstrapping or cloning.
@@ -71,6 +92,7 @@ fn fill(c: &mut Cycle<'_>) -> Outcome {
         return Ok(c.noted(Rule::Bootstrap, "trying to bootstrap a new cluster"));
     }
     if let Some((source, from)) = clone_member(c) {
+        c.state.server.logged_wait = None;
         let name = format!("bootstrap {from}");
         let task = Task::Clone { name, source, follow: upstream::plan(c) };
         c.task = Some(task);
@@ -91,6 +113,7 @@ fn fill(c: &mut Cycle<'_>) -> Outcome {
         c.task = Some(task);
         return Ok(c.noted(Rule::Clone, "trying to bootstrap (without leader)"));
     }
+    explain_wait(c);
     let whom = if c.cfg.standby_cluster.is_some() { "standby_leader" } else { "leader" };
     Ok(c.noted(Rule::CloneWaits, format!("waiting for {whom} to bootstrap")))
 }

@@ -94,6 +94,8 @@ pub(crate) struct Server {
     /// The progress of `pre_promote` or `post_bootstrap`.
     pub(crate) critical: Critical,
     pub(crate) bootstrapping: bool,
+    /// The last logged explanation of why this node waits without data.
+    pub(crate) logged_wait: Option<String>,
     /// When single-user recovery was begun since the last good start.
     pub(crate) crash_recovery_started: Option<Moment>,
     /// Overrides `primary_start_timeout` during a requested restart.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use dcs_core::model::Role;
 
 use super::{Situation, standby_answer};
-use crate::decide::state::action::Ask;
+use crate::decide::state::action::{Ask, Command};
 use crate::settings::SyncMode;
 use crate::types::observation::DataDir;
 
@@ -39,5 +39,67 @@ fn an_election_after_a_store_rollback_needs_no_position_from_an_empty_node() {
         (situation.state.rollback.detected_at, situation.state.lock.free_since) = (since, since);
         situation.decide();
         assert_eq!(situation.asked.contains(&Ask::AcquireLock), wins, "{is_empty} after {seconds} s");
+    }
+}
+
+/// Three empty nodes of a cluster that the store still knows.
+fn wiped() -> Situation {
+    let mut situation = Situation::stopped(Role::Uninitialized);
+    situation.obs.server.data_dir = DataDir::Empty;
+    situation.view.status.retain_slots = ["a", "b", "c"].map(String::from).to_vec();
+    for member in &mut situation.view.members {
+        member.record.role = Some("uninitialized".to_owned());
+        member.record.state = Some("stopped".to_owned());
+        member.record.other.insert("empty_data".to_owned(), true.into());
+    }
+    situation
+}
+
+fn explanation(commands: &[Command]) -> Option<&str> {
+    commands.iter().find_map(|command| match command {
+        Command::Log(_, line) if line.starts_with("this node has no data") => Some(line.as_str()),
+        _ => None,
+    })
+}
+
+#[test]
+fn an_empty_node_explains_its_wait_once() {
+    type Change = fn(&mut Situation);
+    let cases: [(Change, &str, bool); 9] = [
+        (|_| {}, "no running member has data", true),
+        (|it| it.view.members.truncate(2), "are down: c;", false),
+        (|it| it.view.sync.record.leader = Some("old-1".into()), "are down: old-1;", false),
+        (|it| it.view.members[1].record.role = Some("replica".to_owned()), "b may have the cluster's data", false),
+        (|it| it.view.members[1].record.other.clear(), "b may have the cluster's data", false),
+        (|it| it.view.initialize = Some(String::new()), "has begun to create the cluster", true),
+        (|it| it.cfg.pause = true, "quoratectl resume", false),
+        (
+            |it| {
+                it.view.initialize = None;
+                it.obs.may_bootstrap = false;
+            },
+            "without a `bootstrap` section",
+            false,
+        ),
+        (
+            |it| {
+                it.view.initialize = None;
+                it.obs.tags.0.insert("nofailover".to_owned(), true.into());
+            },
+            "tagged `nofailover`",
+            false,
+        ),
+    ];
+    for (change, words, suggests_removal) in cases {
+        let mut situation = wiped();
+        change(&mut situation);
+        let decision = situation.decide();
+        let line = explanation(&decision.commands).unwrap_or_default();
+        assert!(line.contains(words), "{words}: {line}");
+        assert_eq!(line.contains("quoratectl remove"), suggests_removal, "{line}");
+        assert_eq!(line.contains("empty database"), suggests_removal, "{line}");
+        assert!(decision.journal.iter().any(|record| line.contains(&record.what)), "{:?}", decision.journal);
+        situation.state = decision.state.clone();
+        assert_eq!(explanation(&situation.decide().commands), None, "{line}");
     }
 }
