@@ -88,6 +88,14 @@ struct Remote {
     connecting: tokio::sync::Mutex<()>,
 }
 
+/// Names the node whose certificate was refused, or that refused ours.
+#[derive(Debug, thiserror::Error)]
+#[error("TLS failed with the node at {node}")]
+struct TlsFailure {
+    node: Address,
+    source: std::io::Error,
+}
+
 #[derive(Debug, Default)]
 struct Current {
     /// Which of the nodes is in use, or will be tried next.
@@ -147,6 +155,7 @@ impl Remote {
         let security = self.security().await?;
         let first = self.current().node;
         let mut last_problem: Option<TransportError> = None;
+        let mut tls_failure = None;
         let mut refusals = 0;
         for node in (first..first + self.nodes.len()).map(|node| node % self.nodes.len()) {
             match ClientConnection::open(&self.nodes[node], security, deadline.at_most(CONNECT)).await {
@@ -158,16 +167,20 @@ impl Remote {
                 Err(error) => {
                     tracing::debug!("cannot use the node at {}: {}", self.nodes[node], error.chain());
                     refusals += usize::from(error.needs_a_person());
-                    last_problem = Some(error);
+                    match error {
+                        TransportError::Tls(source) => tls_failure = Some(TlsFailure { node: self.nodes[node].clone(), source }),
+                        other => last_problem = Some(other),
+                    }
                 }
             }
             if deadline.has_passed() {
                 break;
             }
         }
-        Err(match last_problem {
-            Some(error) if refusals == self.nodes.len() => AskError::Denied(error.into()),
-            Some(error) => AskError::NotSent(error.into()),
+        // A node that is down must not hide that the others have expired certificates.
+        Err(match tls_failure.map(Into::into).or(last_problem.map(Into::into)) {
+            Some(error) if refusals == self.nodes.len() => AskError::Denied(error),
+            Some(error) => AskError::NotSent(error),
             None => AskError::NotSent("no node is known".into()),
         })
     }
