@@ -17,13 +17,15 @@ use ha_engine::postgres::{LocalPostgres, umask};
 use ha_engine::settings::{EffectiveSettings, SettingsError, SettingsSource};
 use ha_engine::watchdog::MachineWatchdog;
 use tokio::sync::{oneshot, watch};
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 
 use self::builder::{AgentBuilder, Process};
 use self::lifetime::{Lifetime, StopOnDrop};
 use self::operation::{AgentHost, OperatorTask};
 use self::reload::{Link, ReloadingSource};
+use self::renewals::Renewals;
 use self::running::Running;
+use crate::certificates::{Files, log_expiry};
 use crate::client::http::{HttpClientError, HttpClientSettings};
 use crate::client::peers::HttpPeers;
 use crate::config::{AgentSettings, ConfigError, CtlSettings, LocalConfig, RestApiSettings, RestTimeouts, stores};
@@ -118,9 +120,10 @@ impl Agent {
         let mut stop = std::pin::pin!(stop);
         let open = async {
             let lifetime = Lifetime::begin(effective.postgresql.data_dir.clone()).await;
-            stores::open(&store, effective.global.timing(), Arc::clone(&clock)).await.map(|opened| (lifetime, opened))
+            let renewals = Renewals::before_opening(settings.local()).await;
+            stores::open(&store, effective.global.timing(), Arc::clone(&clock)).await.map(|opened| (lifetime, renewals, opened))
         };
-        let ((lifetime, owner, alive), stores::Opened { dcs, access: mut store }) = tokio::select! {
+        let ((lifetime, owner, alive), renewals, stores::Opened { dcs, access: mut store }) = tokio::select! {
             biased;
             () = &mut stop => return Ok(None),
             opened = open => opened?,
@@ -129,7 +132,7 @@ impl Agent {
         // Spawned now, so that the store is also closed after a start that fails or is cancelled.
         let task = tokio::spawn(async move {
             let _alive = alive;
-            let ended = match running.await {
+            let ended = match renewals.follow_until(running, &mut store).await {
                 Ok(running) => running.supervise(&mut store, &supervised).await,
                 Err(_) => Ended::Shutdown,
             };
@@ -194,6 +197,7 @@ impl Agent {
         };
         let (mut engine, handle) = Engine::new(parts);
         let handle = handle.supervised_by(Arc::new(link.clone()));
+        let expiry_log = start_expiry_log(&handle, Arc::clone(&settings), reloads.clone());
         let host = Arc::new(AgentHost { settings: Arc::clone(&settings), peers: Arc::clone(&peers) });
         let operator = Arc::new(Operator::open(handle.clone(), postgres, host).await.map_err(StartError::Refused)?);
         let (rest_settings, mut warnings) = settings.local().rest_api()?;
@@ -213,7 +217,8 @@ impl Agent {
         let has_router = settings.local().router().is_ok_and(|router| router.is_some());
         handle.routers().await_calls(Duration::from_millis(if has_router { 5000 } else { 1500 }));
         let (engine, operator) = (tokio::spawn(engine.run()), OperatorTask::start(operator));
-        Ok((Running { handle, engine, operator, rest, settings, peers, guard, upgrader: process.upgrader, reloads, followed }, link))
+        let upgrader = process.upgrader;
+        Ok((Running { handle, engine, operator, rest, settings, peers, guard, upgrader, reloads, followed, _expiry_log: expiry_log }, link))
     }
 
     /// A handle to the engine. A clone keeps the agent running after the `Agent` is dropped, but not after [`Agent::run`] is cancelled.
@@ -294,6 +299,16 @@ async fn start_with_raft(engine: &mut Engine, rest: &RestApiSettings, timeouts: 
     started
 }
 
+/// Logs the expiry of the agent's certificates until the result is dropped. An expired one may be why the agent waits for the store.
+fn start_expiry_log(handle: &EngineHandle, settings: Arc<AgentSettings>, reloads: watch::Receiver<u64>) -> JoinSet<()> {
+    let scope = handle.snapshot().settings.scope.clone();
+    let snapshots = handle.subscribe();
+    let files = move |_: &u64| Files::of_agent(&settings.local(), &snapshots.borrow().settings.postgresql);
+    let mut task = JoinSet::new();
+    task.spawn(log_expiry(Some(scope), reloads, files));
+    task
+}
+
 /// The client for calling other agents.
 async fn client(ctl: CtlSettings) -> Result<reqwest::Client, HttpClientError> {
     HttpClientSettings::for_peers(ctl).load().await
@@ -304,6 +319,7 @@ pub(super) mod guard;
 mod lifetime;
 mod operation;
 mod reload;
+mod renewals;
 mod running;
 #[cfg(feature = "raft")]
 #[cfg(test)]

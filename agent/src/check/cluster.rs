@@ -14,11 +14,12 @@ use serde_json::{Map, Value};
 
 use super::finding::Severity::{self, Critical, Info, Warning};
 use super::finding::{Finding, size};
-use super::node::MISSING_WAL;
+use super::node::{EMPTY, EXPIRY, MISSING_WAL};
 use super::preflight::{RECOVERY, SKIPPED, promotion_awaits_reload, skipped};
 use super::routers::{self, Route};
 use super::service;
 use super::survey::Survey;
+use crate::certificates;
 use crate::config::review;
 use crate::format::status_json::{Status, config_of};
 
@@ -101,7 +102,9 @@ impl Report {
 
 /// Judges `survey`. `extra` are the caller's own findings.
 pub(crate) fn assess(survey: &Survey, extra: Vec<Finding>, now: jiff::Timestamp) -> Report {
-    let mut findings = extra;
+    let is_reported = |own: &Finding| survey.diagnostics.iter().flat_map(|node| &node.findings).any(|other| other.cause == own.cause);
+    // With a node's file, the caller has that node's certificates.
+    let mut findings: Vec<Finding> = extra.into_iter().filter(|own| !is_reported(own)).collect();
     findings.extend(survey.statuses.0.iter().flat_map(|(name, status)| member(survey, name, status)));
     // A member that is down has one finding, not one from each of its peers.
     let is_up = |peer: &String| survey.statuses.of(&peer.as_str().into()).is_some_and(|status| Status(status).is_running());
@@ -129,8 +132,9 @@ pub(crate) fn assess(survey: &Survey, extra: Vec<Finding>, now: jiff::Timestamp)
     };
     let routers = survey.view.as_ref().map(|view| routers::assess(view, &survey.diagnostics, &mut findings)).unwrap_or_default();
     // Waiting does not help a standby whose WAL is gone, so its other findings would give the wrong advice.
-    let stuck: Vec<_> = findings.iter().filter(|finding| finding.code == MISSING_WAL).map(|finding| finding.member.clone()).collect();
-    findings.retain(|finding| !(stuck.contains(&finding.member) && ["replication.stopped", "failover.excluded"].contains(&&*finding.code)));
+    drop_symptoms(&mut findings, MISSING_WAL, &["replication.stopped", "failover.excluded"]);
+    drop_symptoms(&mut findings, EMPTY, &["member.down"]);
+    advise_renewal(&mut findings, &survey.scope);
     merge_skipped(&mut findings, survey.diagnostics.len());
     findings.sort_by(|one, other| other.severity.cmp(&one.severity).then_with(|| one.member.cmp(&other.member)));
     let leader = survey.view.as_ref().ok().and_then(ClusterView::leader_name).map(ToString::to_string);
@@ -140,6 +144,25 @@ pub(crate) fn assess(survey: &Survey, extra: Vec<Finding>, now: jiff::Timestamp)
         report.severity().as_str().clone_into(&mut report.status);
     }
     report
+}
+
+/// Removes the findings with a code in `symptoms` from each member that has the finding `cause`.
+fn drop_symptoms(findings: &mut Vec<Finding>, cause: &str, symptoms: &[&str]) {
+    let affected: Vec<_> = findings.iter().filter(|finding| finding.code == cause).map(|finding| finding.member.clone()).collect();
+    findings.retain(|finding| !(affected.contains(&finding.member) && symptoms.contains(&finding.code.as_str())));
+}
+
+/// An expired certificate makes a sound store or agent look unreachable, so the usual advice would be wrong.
+fn advise_renewal(findings: &mut [Finding], scope: &str) {
+    let is_refusal = |finding: &Finding| certificates::is_about_expiry(&finding.cause);
+    let is_expired_file = |finding: &Finding| finding.code == EXPIRY && finding.severity == Critical;
+    if !findings.iter().any(|finding| is_refusal(finding) || is_expired_file(finding)) {
+        return;
+    }
+    // A store that has lost its majority to expired certificates does not report the cause.
+    for finding in findings.iter_mut().filter(|finding| finding.code == NO_STORE || is_refusal(finding)) {
+        finding.fix = format!("a certificate has expired, so first {}", certificates::renewal(Some(scope)));
+    }
 }
 
 /// The members' reports as they would be in the election. A standby whose recovery fails would be down by then.

@@ -1,19 +1,21 @@
 //! Judges the probes of one node.
 
-use std::ops::Range;
-use std::path::PathBuf;
-
 use ha_engine::Snapshot;
+use ha_engine::decide::empty_node;
 use ha_engine::ports::{Diagnosis, SlotCondition, WalStatus};
 use ha_engine::settings::SyncMode;
 
 use super::finding::Severity::{Critical, Info, Warning};
 use super::finding::{Finding, size};
+use crate::certificates::{self, Certificate};
+use crate::config::Override;
 
 /// The code of the finding that a standby can never catch up.
 pub(super) const MISSING_WAL: &str = "replication.missing_wal";
-
-const DAY: i64 = 24 * 60 * 60;
+/// The code of the finding that a member has no data and no source for it.
+pub(super) const EMPTY: &str = "member.empty";
+/// The code of the finding that a certificate has expired, or will soon.
+pub(super) const EXPIRY: &str = "certificate.expiry";
 
 /// What an agent has observed.
 pub(super) struct Node<'a> {
@@ -27,6 +29,7 @@ pub(super) struct Node<'a> {
     pub(super) alarms: Vec<String>,
     pub(super) can_rewind: bool,
     pub(super) certificates: Vec<Certificate>,
+    pub(super) overrides: Vec<Override>,
     /// Seconds since the epoch.
     pub(super) now: i64,
 }
@@ -38,12 +41,6 @@ pub(super) enum PeerFault {
     Denied(String),
 }
 
-pub(super) struct Certificate {
-    pub(super) path: PathBuf,
-    /// In seconds since the epoch.
-    pub(super) validity: Result<Range<i64>, String>,
-}
-
 pub(super) fn findings(node: &Node<'_>) -> Vec<Finding> {
     let mut found = connections(node);
     found.extend(store(node));
@@ -51,8 +48,15 @@ pub(super) fn findings(node: &Node<'_>) -> Vec<Finding> {
     found.extend(server(node));
     found.extend(wal(node));
     found.extend(node.diagnosis.volumes.iter().filter_map(|volume| disk(&volume.path, volume.used, volume.available)));
-    found.extend(node.certificates.iter().filter_map(|file| certificate(file, node.now)));
+    found.extend(node.certificates.iter().filter_map(|file| certificate(file, &node.snapshot.settings.scope, node.now)));
+    found.extend(node.overrides.iter().map(|found| Warning.finding("config.overridden", found.to_string(), Override::REMEDY)));
+    found.extend(empty(node.snapshot));
     found
+}
+
+fn empty(snapshot: &Snapshot) -> Option<Finding> {
+    let wait = empty_node::wait_of(snapshot.view.as_ref()?, &snapshot.settings)?;
+    Some(Warning.finding(EMPTY, format!("it has no data and waits: {}", wait.cause), wait.remedy))
 }
 
 fn connections(node: &Node<'_>) -> Vec<Finding> {
@@ -189,19 +193,16 @@ pub(super) fn disk(path: &std::path::Path, used: u64, available: u64) -> Option<
     Some(severity.finding("disk.low", cause, "free some space or enlarge the volume"))
 }
 
-pub(super) fn certificate(Certificate { path, validity }: &Certificate, now: i64) -> Option<Finding> {
-    let validity = match validity {
-        Ok(validity) => validity,
-        Err(error) => return Some(Warning.finding("certificate.unreadable", error, "restore the file, which the next start needs")),
-    };
-    let left = validity.end.saturating_sub(now);
-    // A short-lived certificate is normally renewed after two thirds of its life.
-    let notice = (validity.end.saturating_sub(validity.start) / 4).min(30 * DAY);
-    let (severity, when) = match left {
-        ..=0 => (Critical, "expired"),
-        _ if left < notice => (Warning, "expires"),
-        _ => return None,
-    };
-    let end = jiff::Timestamp::from_second(validity.end).ok()?;
-    Some(severity.finding("certificate.expiry", format!("the certificate in {} {when} at {end}", path.display()), "renew it and reload"))
+pub(super) fn certificate(certificate: &Certificate, scope: &str, now: i64) -> Option<Finding> {
+    match &certificate.validity {
+        Ok(_) => expiry(certificate, scope, now),
+        Err(error) => Some(Warning.finding("certificate.unreadable", error, "restore the file, which the next start needs")),
+    }
+}
+
+/// The finding for a certificate that needs to be renewed.
+pub(crate) fn expiry(certificate: &Certificate, scope: &str, now: i64) -> Option<Finding> {
+    let expiry = certificate.expiry(now)?;
+    let severity = if expiry.has_expired { Critical } else { Warning };
+    Some(severity.finding(EXPIRY, expiry.text, certificates::renewal(Some(scope))))
 }

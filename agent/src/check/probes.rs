@@ -1,33 +1,90 @@
 //! The probes that an agent runs on its own node.
 
 use std::collections::BTreeSet;
-use std::ops::Range;
-use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use dcs_core::model::{ClusterView, Role};
-use dcs_core::{Deadline, chain};
+use dcs_core::Deadline;
+use dcs_core::model::{ClusterView, Role, ServerState};
 use futures::future::join_all;
 use ha_engine::EngineHandle;
 use ha_engine::decide::observation::PeerTarget;
 use ha_engine::endpoint::ConnUrl;
-use ha_engine::ports::Diagnosis;
+use ha_engine::ports::{Diagnosis, Preflight};
+use ha_engine::settings::PostgresSettings;
 use http::Method;
+use tokio::time::Instant;
 
 use super::finding::Severity::Warning;
 use super::finding::{Diagnostics, Finding, Voters, is_fenced};
-use super::node::{self, Certificate, Node, PeerFault};
+use super::node::{self, Node, PeerFault};
 use super::routers::RouterLog;
 use super::{logins, own_file, preflight, service, survey};
+use crate::certificates::Files;
 use crate::client::http::endpoint_url;
 use crate::client::peers::HttpPeers;
+use crate::config::AgentSettings;
 use crate::config::stores::RaftNode;
-use crate::config::{AgentSettings, LocalConfig};
 use crate::format::status_json::Status;
 
 /// The timeout of all probes, which run concurrently.
 const LIMIT: Duration = Duration::from_millis(2500);
+/// How long monitoring reuses an [`Inspection`].
+const INSPECTION_AGE: Duration = Duration::from_secs(10 * 60);
+
+/// How much work a diagnosis may cause.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Depth {
+    /// It runs every probe.
+    Full,
+    /// It reuses the recent results of the expensive probes.
+    Monitoring,
+}
+
+/// The results of the probes that start programs or query the store.
+#[derive(Clone, Debug)]
+struct Inspection {
+    began: Instant,
+    subject: Subject,
+    preflight: Preflight,
+    own_file: Option<Finding>,
+    alarms: Vec<String>,
+}
+
+/// What was inspected. A change makes the results obsolete.
+#[derive(Clone, Debug, PartialEq)]
+struct Subject {
+    settings: PostgresSettings,
+    state: ServerState,
+    role: Role,
+}
+
+/// An agent's latest [`Inspection`].
+#[derive(Debug, Default)]
+pub(crate) struct LastInspection(Mutex<Option<Inspection>>);
+
+impl LastInspection {
+    async fn reuse_or_run(&self, depth: Depth, handle: &EngineHandle, source: &Arc<AgentSettings>, deadline: Deadline) -> Inspection {
+        let server = handle.postgres().local();
+        let subject = Subject { settings: handle.snapshot().settings.postgresql.clone(), state: server.state, role: server.role };
+        let last = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let current = last.filter(|last| last.subject == subject && last.began.elapsed() < INSPECTION_AGE);
+        if let Some(current) = current.filter(|_| depth == Depth::Monitoring) {
+            return current;
+        }
+        let began = Instant::now();
+        let (preflight, own_file, alarms) = tokio::join!(
+            handle.postgres().preflight(deadline),
+            deadline.bound("the agent's file", own_file::check(handle, source, deadline)),
+            handle.dcs().alarms(deadline),
+        );
+        let own_file = own_file.unwrap_or_else(|_| Some(preflight::skipped("its agent's file, which took too long")));
+        // A store that does not respond has its own finding.
+        let inspection = Inspection { began, subject, preflight, own_file, alarms: alarms.unwrap_or_default() };
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(inspection.clone());
+        inspection
+    }
+}
 
 /// Runs the probes and judges them.
 pub(crate) async fn diagnose(
@@ -36,6 +93,8 @@ pub(crate) async fn diagnose(
     source: &Arc<AgentSettings>,
     raft: Option<&RaftNode>,
     routers: &RouterLog,
+    last_inspection: &LastInspection,
+    depth: Depth,
 ) -> Diagnostics {
     let (deadline, snapshot) = (Deadline::after(LIMIT), handle.snapshot());
     let settings = &snapshot.settings;
@@ -43,36 +102,32 @@ pub(crate) async fn diagnose(
     others.retain(|member| member.name != handle.me);
     let leads = snapshot.is_leader(handle.clock().now()) && matches!(handle.postgres().local().role, Role::Primary | Role::StandbyLeader);
     let view = handle.last_view().unwrap_or_default();
-    let ((diagnosis, untried), flight, own_file, hosts, peer_faults, alarms, can_rewind, (voters, raft_problem)) = tokio::join!(
+    let ((diagnosis, untried), inspection, hosts, peer_faults, can_rewind, (voters, raft_problem)) = tokio::join!(
         try_logins(handle, peers, &view, deadline),
-        handle.postgres().preflight(deadline),
-        deadline.bound("the agent's file", own_file::check(handle, source, deadline)),
+        last_inspection.reuse_or_run(depth, handle, source, deadline),
         hosts_of(&view, deadline),
         join_all(others.iter().map(|peer| call(peers, peer, settings.global.failsafe_mode, deadline))),
-        handle.dcs().alarms(deadline),
         deadline.bound("pg_rewind's prerequisites", handle.postgres().can_rewind()),
         voters(raft, deadline),
     );
-    let logins = &settings.postgresql.authentication;
-    let of_logins = [&logins.superuser, &logins.replication, logins.rewind()].into_iter().flat_map(|login| &login.options);
-    let mut files = certificate_files(&source.local());
-    files.extend(of_logins.filter(|(key, _)| ["sslcert", "sslrootcert"].contains(&key.as_str())).map(|(_, path)| path.into()));
-    files.extend(diagnosis.certificate.clone());
+    let Inspection { preflight: flight, own_file, alarms, .. } = inspection;
+    let local = source.local();
+    let files = Files::of_agent(&local, &settings.postgresql).with_server(diagnosis.certificate.clone());
+    let dynamic = view.config.as_ref().and_then(|config| config.data.as_ref());
     let (now, wal) = (handle.clock().wall(), handle.wal_status());
     let node = Node {
         snapshot: &snapshot,
         is_leader: snapshot.is_leader(handle.clock().now()),
-        is_running: handle.postgres().local().state == dcs_core::model::ServerState::Running,
+        is_running: handle.postgres().local().state == ServerState::Running,
         diagnosis,
         wal: &wal,
         peer_faults: peer_faults.into_iter().flatten().collect(),
-        // A store that does not respond has its own finding.
-        alarms: alarms.unwrap_or_default().into_iter().chain(raft_problem).collect(),
+        alarms: alarms.into_iter().chain(raft_problem).collect(),
         can_rewind: can_rewind.unwrap_or(true),
-        certificates: read_certificates(files).await,
+        certificates: files.read().await,
+        overrides: dynamic.map(|dynamic| local.overrides(dynamic)).unwrap_or_default(),
         now: now.as_second(),
     };
-    let own_file = own_file.unwrap_or_else(|_| Some(preflight::skipped("its agent's file, which took too long")));
     let all = [node::findings(&node), preflight::findings(&flight, node.is_leader), untried].concat();
     let findings = all.into_iter().chain(own_file).map(|finding| finding.on(handle.me.as_str())).collect();
     Diagnostics {
@@ -164,31 +219,4 @@ async fn voters(raft: Option<&RaftNode>, deadline: Deadline) -> (Option<Voters>,
 #[cfg(not(feature = "raft"))]
 async fn voters(_: Option<&RaftNode>, _: Deadline) -> (Option<Voters>, Option<String>) {
     (None, None)
-}
-
-/// The certificate files of the REST API, its client and the store.
-fn certificate_files(local: &LocalConfig) -> Vec<PathBuf> {
-    let server = local.rest_api().ok().and_then(|(rest, _)| rest.tls).map(|tls| [Some(tls.certfile), tls.cafile]);
-    let client = local.ctl().ok().map(|ctl| [ctl.certfile, ctl.cacert]);
-    let store = local.store().ok().map(|store| ["cert", "cacert"].map(|key| store.options.get(key)?.as_str().map(PathBuf::from)));
-    [server, client, store].into_iter().flatten().flatten().flatten().collect()
-}
-
-async fn read_certificates(mut files: Vec<PathBuf>) -> Vec<Certificate> {
-    // libpq's `sslrootcert=system` names no file.
-    files.retain(|path| path.as_os_str() != "system");
-    files.sort();
-    files.dedup();
-    let read = |path: PathBuf| Certificate { validity: validity(&path), path };
-    let reading = tokio::task::spawn_blocking(move || files.into_iter().map(read).collect());
-    tokio::time::timeout(Duration::from_secs(1), reading).await.ok().and_then(Result::ok).unwrap_or_default()
-}
-
-/// The validity of the first certificate, which in a chain is the server's own. A larger bundle may keep expired roots, so its latest counts.
-fn validity(path: &std::path::Path) -> Result<Range<i64>, String> {
-    const LONGEST_CHAIN: usize = 4;
-
-    let all = dcs_core::tls::validities(path).map_err(|error| chain(&error))?;
-    let chosen = if all.len() > LONGEST_CHAIN { all.into_iter().max_by_key(|validity| validity.end) } else { all.into_iter().next() };
-    chosen.ok_or_else(|| format!("`{}` has no readable certificate", path.display()))
 }

@@ -11,8 +11,9 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::Severity::{Critical, Info, Warning};
-use super::node::{Certificate, certificate, disk};
+use super::node::{certificate, disk};
 use super::{Survey, assess};
+use crate::certificates::Certificate;
 use crate::ctl::testing::{DEMO, view};
 
 #[test]
@@ -30,7 +31,7 @@ fn a_certificate_gets_notice_by_its_lifetime() {
     let cases = [(24, 7, None), (24, 5, Some(Warning)), (8760, 721, None), (8760, 719, Some(Warning)), (8760, 0, Some(Critical))];
     for (lifetime, left, expected) in cases {
         let file = Certificate { path: "c.pem".into(), validity: Ok(0..lifetime * HOUR) };
-        assert_eq!(certificate(&file, (lifetime - left) * HOUR).map(|finding| finding.severity), expected, "{lifetime} {left}");
+        assert_eq!(certificate(&file, "demo", (lifetime - left) * HOUR).map(|finding| finding.severity), expected, "{lifetime} {left}");
     }
 }
 
@@ -128,4 +129,21 @@ async fn the_leader_explains_why_a_standby_is_not_synchronous() {
     let findings = assess(&survey, Vec::new(), jiff::Timestamp::UNIX_EPOCH).findings;
     let finding = findings.iter().find(|it| it.code == "failover.excluded" && it.member.as_deref() == Some("pg1")).unwrap();
     assert!(finding.severity == Warning && format!("{finding:?}").contains("application_name"), "{finding:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_expired_certificate_replaces_the_advice_to_restore_the_store() {
+    let expired = certificate(&Certificate { path: "admin.crt".into(), validity: Ok(0..1) }, "demo", 2);
+    for (error, own, is_renewal) in [
+        ("TLS failed: invalid peer certificate: certificate expired: verification time 2 (UNIX)", None, true),
+        ("TLS failed: received fatal alert: CertificateExpired", None, true),
+        ("connection reset", expired, true),
+        ("connection reset", None, false),
+    ] {
+        let survey = Survey::take("demo", ready(Err(error.to_owned())), ready(Vec::new()), async |_| pending().await).await;
+        let findings = assess(&survey, Vec::from_iter(own), jiff::Timestamp::UNIX_EPOCH).findings;
+        let fix = &findings.iter().find(|finding| finding.code == "store.unreachable").unwrap().fix;
+        assert_eq!(fix.contains("`quorate init demo --renew`"), is_renewal, "{error}: {fix}");
+        assert_eq!(fix.contains("restore a majority"), !is_renewal, "{error}: {fix}");
+    }
 }

@@ -11,7 +11,9 @@ use ha_engine::driver::Ended;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 
+use crate::certificates::{Files, log_expiry};
 use crate::config::{Environment, LocalConfig, LogLevel};
+use crate::control::settings::Settings;
 use crate::process::pid1;
 use crate::process::upgrade::{self, Upgrader};
 use crate::router::{self, Router};
@@ -226,6 +228,7 @@ async fn run_router(mut local: LocalConfig, log: &Mutex<Log>, mut signals: Signa
         }
     };
     let (configs, reloads) = watch::channel(local.clone());
+    let expiry = log_expiry(Settings::of(&local).scope, reloads.clone(), Files::of_client);
     let control = async move {
         crate::process::systemd::ready();
         let mut asked_to_stop = std::pin::pin!(signals.asked_to_stop());
@@ -249,7 +252,7 @@ async fn run_router(mut local: LocalConfig, log: &Mutex<Log>, mut signals: Signa
         }
         crate::process::systemd::stopping();
     };
-    let (ended, ()) = tokio::join!(tokio::spawn(router::run(Some(router), reloads)), control);
+    let (ended, (), ()) = tokio::join!(tokio::spawn(router::run(Some(router), reloads)), control, expiry);
     if ended.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
@@ -307,6 +310,9 @@ async fn run_raft_controller(local: LocalConfig, log: &Mutex<Log>, mut signals: 
     for warning in local.warnings() {
         tracing::debug!("{warning}");
     }
+    let (configs, reloads) = watch::channel(local.clone());
+    let mut expiry = tokio::task::JoinSet::new();
+    expiry.spawn(log_expiry(Settings::of(&local).scope, reloads, Files::of_client));
     let mut controller = match crate::raft::controller::RaftController::start(local).await {
         Ok(controller) => controller,
         Err(error) => {
@@ -325,7 +331,9 @@ async fn run_raft_controller(local: LocalConfig, log: &Mutex<Log>, mut signals: 
             Some(()) = signals.hangup.recv() => {}
         }
         crate::process::systemd::reloading();
-        apply_log_settings(log, controller.reload().await);
+        let local = controller.reload().await;
+        apply_log_settings(log, local);
+        configs.send_replace(local.clone());
         crate::process::systemd::ready();
     };
     crate::process::systemd::stopping();

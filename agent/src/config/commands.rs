@@ -33,6 +33,10 @@ pub(crate) fn validate_config_with(
         Ok(local) => local.with_registry(registry),
         Err(error) => return failed(&error.to_string()),
     };
+    // Patroni accepts such files, so they do not affect the exit status.
+    for warning in local.repeated_keys() {
+        let _ = writeln!(io::stderr(), "warning: {warning}");
+    }
     let findings = validate::validate(&local, options);
     if !findings.is_empty() {
         return failed(&findings.join("\n"));

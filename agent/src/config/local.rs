@@ -4,11 +4,13 @@ use std::fmt;
 use std::path::Path;
 
 use dcs_core::registry::{Registry, StoreConfig};
+use ha_engine::settings::Credentials;
 use serde_json::{Map, Value};
 
 use super::env::Environment;
 use super::error::{ConfigError, KeyError, KeyPlace};
 use super::overlay::Overlay;
+use super::overrides::{self, Override};
 use super::section::Section;
 use super::sections::ctl::CtlSettings;
 use super::sections::log::LogSettings;
@@ -18,7 +20,7 @@ use super::sections::store::{StoreSettings, Stores};
 use super::source::{self, Origin};
 use super::stores::builtin_stores;
 use super::tree::{Mapping, Places, deep_equal};
-use super::{files, merge, schema, security};
+use super::{files, merge, schema, security, yaml};
 
 /// The local configuration of one node: files or variables, with the environment laid over.
 #[derive(Clone)]
@@ -187,7 +189,7 @@ impl LocalConfig {
     }
 
     /// The value at a dotted path.
-    pub(super) fn value(&self, path: &str) -> Option<&Value> {
+    pub(crate) fn value(&self, path: &str) -> Option<&Value> {
         let mut keys = path.split('.');
         let first = self.tree.get(keys.next()?)?;
         keys.try_fold(first, |value, key| value.get(key))
@@ -209,6 +211,27 @@ impl LocalConfig {
         for warning in self.warnings.iter().filter(|warning| warning.contains(topic)) {
             tracing::warn!("{warning}");
         }
+    }
+
+    /// The warnings about keys that a file repeats. They often explain an error about another key.
+    pub(crate) fn repeated_keys(&self) -> impl Iterator<Item = &String> {
+        self.warnings.iter().filter(|warning| yaml::is_about_repeated_key(warning))
+    }
+
+    /// Logs [`LocalConfig::repeated_keys`].
+    pub(crate) fn log_repeated_keys(&self) {
+        self.repeated_keys().for_each(|warning| tracing::warn!("{warning}"));
+    }
+
+    /// The settings of `dynamic` that have no effect on this node.
+    pub(crate) fn overrides(&self, dynamic: &Map<String, Value>) -> Vec<Override> {
+        overrides::find(dynamic, &self.tree, &self.places)
+    }
+
+    /// The superuser's login, if the configuration has a usable one.
+    pub(crate) fn superuser(&self) -> Option<Credentials> {
+        let section = self.root().section("postgresql").ok()??;
+        Some(super::sections::postgresql::authentication(&section).ok()?.superuser)
     }
 
     /// The environment at start.

@@ -21,6 +21,7 @@ mod local;
 mod merge;
 mod node;
 mod overlay;
+mod overrides;
 #[cfg(test)]
 #[path = "../../tests/unit/config_parity.rs"]
 mod parity;
@@ -46,6 +47,7 @@ pub use self::env::{CONFIGURATION, Environment, PREFIX};
 pub use self::error::{ConfigError, KeyError, KeyPlace};
 pub(crate) use self::generate::running::{OWN_PARAMETERS, RunningServer};
 pub use self::local::LocalConfig;
+pub(crate) use self::overrides::Override;
 pub use self::reload::AgentSettings;
 pub use self::sections::address::{NotAnAddress, split_host_port, url};
 pub use self::sections::ctl::CtlSettings;

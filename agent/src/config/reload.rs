@@ -11,7 +11,7 @@ use super::local::LocalConfig;
 use super::sections::bootstrap;
 use super::sections::rest_api::RestApiSettings;
 use super::tree::{deep_equal, join};
-use super::{cache, node};
+use super::{cache, node, yaml};
 
 /// Keys that need an agent restart: the member's name and its location in the store.
 const BOUND_TO: [&str; 4] = ["site", "scope", "namespace", "name"];
@@ -51,6 +51,7 @@ impl AgentSettings {
     /// A key is missing, invalid or unsupported.
     pub fn new(local: LocalConfig) -> Result<Self, ConfigError> {
         // Log warnings first: a misspelled key often explains the error about a missing one.
+        local.log_repeated_keys();
         log_remarks(&local);
         let (settings, _) = node::effective(&local, &Map::new())?;
         local.store()?;
@@ -96,6 +97,7 @@ impl AgentSettings {
     ) -> Result<bool, SettingsError> {
         let current = self.local();
         let Some(next) = current.read_again().map_err(|error| settings_error(&error))? else { return Ok(false) };
+        next.log_repeated_keys();
         if next.says_the_same_as(&current) {
             return Ok(false);
         }
@@ -198,9 +200,9 @@ fn adjusted(document: Map<String, Value>) -> Map<String, Value> {
     GlobalConfig::adjusted_document(&document).unwrap_or(document)
 }
 
-/// Logs the warnings about `local`.
+/// Logs the warnings about `local`, except for repeated keys.
 fn log_remarks(local: &LocalConfig) {
-    for line in local.warnings() {
+    for line in local.warnings().iter().filter(|line| !yaml::is_about_repeated_key(line)) {
         warn!("{line}");
     }
     for (level, line) in node::remarks(local) {

@@ -7,7 +7,7 @@ use ha_engine::postgres::{catalog, cluster_wide};
 use ha_engine::settings::{GlobalConfig, values};
 use serde_json::{Map, Value};
 
-use super::{merge, schema, secrets, spelling};
+use super::{merge, overrides, schema, secrets, spelling};
 
 /// The limit of mistakes in one review.
 const MOST: usize = 50;
@@ -171,7 +171,9 @@ fn parameter(name: &str, value: &Value) -> Option<Mistake> {
 
 /// Whether a change from `before` to `after` needs a review by the servers.
 pub(crate) fn concerns_servers(before: &Map<String, Value>, after: &Map<String, Value>) -> bool {
-    ["postgresql", "standby_cluster"].into_iter().any(|key| before.get(key) != after.get(key))
+    let of_quorate = overrides::QUORATE_KEYS.map(|key| format!("quorate.{key}"));
+    let mut keys = ["postgresql", "standby_cluster"].into_iter().chain(of_quorate.iter().map(String::as_str));
+    keys.any(|key| at(before, key) != at(after, key))
 }
 
 /// The parameters whose change from `before` to `after` needs a restart of PostgreSQL.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::blanks::Blanks;
 use super::env::{CONFIGURATION, Environment};
-use super::error::ConfigError;
+use super::error::{ConfigError, KeyError};
 use super::tree::{Content, Mapping, Source};
 use super::{files, yaml};
 
@@ -58,10 +58,23 @@ struct Findings {
 
 impl Findings {
     fn finish(mut self, origin: Origin, mut tree: Mapping) -> Result<Loaded, ConfigError> {
-        files::resolve_paths(&mut tree)?;
-        self.warnings.extend(files::read_secrets(&mut tree)?);
-        self.warnings.extend(self.blanks.check(&tree)?);
+        self.complete(&mut tree).map_err(|error| self.with_repeated_keys(error))?;
         Ok(Loaded { origin, tree, warnings: self.warnings })
+    }
+
+    fn complete(&mut self, tree: &mut Mapping) -> Result<(), KeyError> {
+        files::resolve_paths(tree)?;
+        self.warnings.extend(files::read_secrets(tree)?);
+        self.warnings.extend(self.blanks.check(tree)?);
+        Ok(())
+    }
+
+    /// A failed load has no warnings, so its error names the repeated keys, which may be the cause.
+    fn with_repeated_keys(&self, mut error: KeyError) -> KeyError {
+        for warning in self.warnings.iter().filter(|warning| yaml::is_about_repeated_key(warning)) {
+            error.problem = format!("{}\n{warning}", error.problem);
+        }
+        error
     }
 }
 

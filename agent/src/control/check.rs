@@ -9,6 +9,7 @@ use http::Method;
 use super::agents::Agents;
 use super::journal;
 use super::session::Cluster;
+use crate::certificates::Certificate;
 use crate::check::{self, Reply, Report, Severity, Survey};
 
 /// The timeout for reading the store.
@@ -20,6 +21,7 @@ pub(crate) async fn report(
     scope: &str,
     cluster: impl Future<Output = Result<Cluster, String>>,
     is_citus: bool,
+    own_certificates: &[Certificate],
     now: impl FnOnce() -> jiff::Timestamp,
 ) -> Report {
     let view = async {
@@ -34,7 +36,9 @@ pub(crate) async fn report(
     let citus = is_citus.then(|| {
         Severity::Info.finding("migration.blocked", "Quorate's agent does not support Citus", "keep Patroni on the nodes of this cluster")
     });
-    check::assess(&survey, citus.into_iter().collect(), now())
+    let now = now();
+    let expiring = own_certificates.iter().filter_map(|certificate| check::expiry(certificate, scope, now.as_second()));
+    check::assess(&survey, citus.into_iter().chain(expiring).collect(), now)
 }
 
 /// Fetches `url` from an agent, without a timeout.

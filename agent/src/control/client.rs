@@ -276,7 +276,7 @@ impl Client {
     /// Whether the cluster would survive the loss of its primary. An unreachable store or member is a finding.
     pub async fn check(&self) -> Report {
         let (cluster, is_citus) = (std::future::ready(Ok(self.cluster.clone())), self.cluster.settings.citus);
-        check::report(&*self.agents, &self.cluster.name, cluster, is_citus, jiff::Timestamp::now).await
+        check::report(&*self.agents, &self.cluster.name, cluster, is_citus, &[], jiff::Timestamp::now).await
     }
 }
 

@@ -1,12 +1,15 @@
 //! Connections to PostgreSQL, for `query`.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use dcs_core::Deadline;
 use ha_engine::endpoint::ConnUrl;
 use ha_engine::postgres::inquiry::{Answer, Inquiry, Login, Refusal};
+use ha_engine::settings::Credentials;
 
-use dcs_core::Deadline;
+use crate::config::LocalConfig;
 
 /// How long a login may take.
 const CONNECT: Duration = Duration::from_secs(5);
@@ -47,19 +50,99 @@ pub trait Databases: Send + Sync {
 }
 
 /// Connects to real servers.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Servers;
+#[derive(Clone, Debug)]
+pub(super) struct Servers {
+    /// `postgresql.authentication.superuser`, if it is configured.
+    superuser: Option<Credentials>,
+    /// The database that the agent uses.
+    database: String,
+}
+
+impl Servers {
+    pub(super) fn new(config: &LocalConfig) -> Self {
+        let superuser = config.superuser().filter(|login| login.username.is_some() || !login.options.is_empty());
+        let database = config.value("postgresql.database").and_then(|name| name.as_str()).unwrap_or("postgres");
+        Self { superuser, database: database.to_owned() }
+    }
+
+    /// `login`, with the superuser's settings for what neither the command line nor one of libpq's variables gives.
+    fn completed(&self, login: &Login, superuser: &Credentials, variable: impl Fn(&str) -> Option<String>) -> Login {
+        let mut login = login.clone();
+        let named_user = login.user.clone().or_else(|| variable("PGUSER"));
+        if named_user.is_some() && named_user != superuser.username {
+            return login;
+        }
+        if named_user.is_none() && superuser.username.is_some() {
+            login.user.clone_from(&superuser.username);
+            login.dbname = login.dbname.or_else(|| variable("PGDATABASE")).or_else(|| Some(self.database.clone()));
+        }
+        if login.password.is_none() && variable("PGPASSWORD").is_none() {
+            login.password.clone_from(&superuser.password);
+        }
+        login
+    }
+
+    async fn connect(&self, address: &ConnUrl, login: &Login, deadline: Deadline) -> Result<Inquiry, Refusal> {
+        let Some(superuser) = &self.superuser else { return Inquiry::open(address, login, deadline).await };
+        let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
+        let refusal = match Inquiry::open_with(address, &self.completed(login, superuser, variable), &superuser.options, deadline).await {
+            Ok(inquiry) => return Ok(inquiry),
+            Err(refusal) => refusal,
+        };
+        // `patronictl` ignores the file's login. Its way must still work where the superuser may only log in locally.
+        Inquiry::open_with(address, login, &server_verification(superuser).await, deadline).await.map_err(|_| refusal)
+    }
+}
+
+/// The settings that verify the server, if this user can read their file. An impostor must not gain from making a login fail.
+async fn server_verification(superuser: &Credentials) -> BTreeMap<String, String> {
+    let mut options = superuser.options.clone();
+    options.retain(|keyword, _| ["sslmode", "sslrootcert"].contains(&keyword.as_str()));
+    if let Some(file) = options.get("sslrootcert").filter(|file| *file != "system")
+        && tokio::fs::File::open(file).await.is_err()
+    {
+        options.clear();
+    }
+    options
+}
 
 #[async_trait]
 impl Databases for Servers {
     async fn ask(&self, question: Question<'_>) -> Result<Outcome, Refusal> {
         let deadline = Deadline::after(CONNECT);
-        let mut inquiry = Inquiry::open(question.address, question.login, deadline).await?;
+        let mut inquiry = self.connect(question.address, question.login, deadline).await?;
         if let Some(expected) = question.in_recovery
             && inquiry.is_in_recovery(deadline).await? != expected
         {
             return Ok(Outcome::AnotherRole);
         }
         Ok(inquiry.ask(question.statements).await?.map_or(Outcome::Done, Outcome::Rows))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ha_engine::settings::Secret;
+
+    use super::*;
+
+    #[test]
+    fn options_and_variables_win_over_the_configured_superuser() {
+        let superuser = Credentials::new("admin", "configured");
+        let servers = Servers { superuser: Some(superuser.clone()), database: "postgres".to_owned() };
+        // -U and a variable that is set, then the user, password and database. `-` leaves it to libpq's rules.
+        for (user, variable, expected) in [
+            (None, "", "admin configured postgres"),
+            (Some("admin"), "", "admin configured -"),
+            (Some("app"), "", "app - -"),
+            (None, "PGUSER", "- - -"),
+            (None, "PGPASSWORD", "admin - postgres"),
+            (None, "PGDATABASE", "admin configured other"),
+        ] {
+            let typed = Login { user: user.map(str::to_owned), ..Login::default() };
+            let login = servers.completed(&typed, &superuser, |name| (name == variable).then(|| "other".to_owned()));
+            let parts = [login.user.as_deref(), login.password.as_ref().map(Secret::expose), login.dbname.as_deref()];
+            assert_eq!(parts.map(|part| part.unwrap_or("-")).join(" "), expected, "{user:?} {variable}");
+        }
     }
 }

@@ -3,15 +3,18 @@
 mod url;
 
 use std::path::{Path, PathBuf};
-use std::{env, fs};
+use std::{env, fs, io};
 
 use dcs_core::registry::Registry;
 
 use super::target::Global;
-use crate::config::{ConfigError, Environment, LocalConfig};
+use crate::config::{ConfigError, Environment, LocalConfig, Origin};
 use crate::console::failure::Failure;
 use crate::control::open;
 pub use crate::control::settings::Settings;
+
+/// Where the packaged services read their files.
+pub(super) const INSTALLED: &str = "/etc/quorate";
 
 /// Finds and loads the configuration. The store given with `-d` replaces the configured one.
 ///
@@ -19,11 +22,16 @@ pub use crate::control::settings::Settings;
 ///
 /// A named file is missing, a file cannot be read, or the store URL is invalid.
 pub fn load(global: &Global, environment: Environment) -> Result<LocalConfig, Failure> {
-    load_with(&crate::builtin_stores(), global, environment)
+    load_with(&crate::builtin_stores(), global, environment, None)
 }
 
-/// Like [`load`], with the stores of `registry`.
-pub(super) fn load_with(registry: &Registry, global: &Global, environment: Environment) -> Result<LocalConfig, Failure> {
+/// Like [`load`], with the stores of `registry`. If nothing else names a store, it reads the service's file in `installed`.
+pub(super) fn load_with(
+    registry: &Registry,
+    global: &Global,
+    environment: Environment,
+    installed: Option<&Path>,
+) -> Result<LocalConfig, Failure> {
     let path = match &global.config_file {
         Some(path) if is_readable(path) => Some(path.clone()),
         Some(path) => {
@@ -38,10 +46,36 @@ pub(super) fn load_with(registry: &Registry, global: &Global, environment: Envir
         Some(path) => tracing::debug!("Loading configuration from file {}", path.display()),
         None => tracing::debug!("There is no configuration file; using the environment"),
     }
-    let config =
-        LocalConfig::load_unchecked(path.as_deref(), environment).map_err(|error| unusable(&error))?.with_registry(registry.clone());
-    let Some(url) = &global.dcs_url else { return Ok(config) };
-    Ok(config.with_store(url::parse(registry, url)?))
+    let read = |path: Option<&Path>| match LocalConfig::load_unchecked(path, environment.clone()) {
+        Ok(config) => Ok(config.with_registry(registry.clone())),
+        Err(error) => Err(unusable(&error)),
+    };
+    let config = read(path.as_deref())?;
+    if let Some(url) = &global.dcs_url {
+        return Ok(config.with_store(url::parse(registry, url)?));
+    }
+    let has_store = config.store_sections().iter().any(|section| config.tree().contains_key(*section));
+    if has_store || *config.origin() != Origin::Environment {
+        return Ok(config);
+    }
+    let Some(file) = installed.map(service_file).transpose()?.flatten() else { return Ok(config) };
+    tracing::debug!("Loading configuration from file {}", file.display());
+    read(Some(&file))
+}
+
+/// The file of the agent in `directory`, or else that of the router.
+fn service_file(directory: &Path) -> Result<Option<PathBuf>, Failure> {
+    for file in ["patroni.yml", "router.yml"].map(|name| directory.join(name)) {
+        match fs::File::open(&file) {
+            Ok(_) => return Ok(Some(file)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => {
+                let hint = "run this command as the service's user, as in `sudo -u postgres`, or name another file with -c";
+                return Err(Failure::error(format!("cannot read `{}`: {error}\n\nhint: {hint}", file.display())));
+            }
+        }
+    }
+    Ok(None)
 }
 
 /// The failure for a configuration that cannot be used.

@@ -3,6 +3,7 @@
 use std::env;
 use std::future::Future;
 use std::io::Write as _;
+use std::path::Path;
 use std::process::ExitCode;
 
 use dcs_core::registry::Registry;
@@ -21,7 +22,8 @@ use super::settings::{self, Settings};
 use super::stores::ConfiguredStores;
 use super::target::Global;
 use super::time::LocalTime;
-use crate::config::Environment;
+use crate::certificates::{self, Files};
+use crate::config::{Environment, LocalConfig};
 use crate::console::failure::Failure;
 use crate::console::prompt::Console;
 use crate::control::rest_client::RestClient;
@@ -102,8 +104,10 @@ async fn until_interrupted(command: impl Future<Output = Result<u8, Failure>>, i
     }
 }
 
-async fn run(registry: &Registry, global: Global, job: Job) -> Result<u8, Failure> {
-    let config = settings::load_with(registry, &global, Environment::of_this_process())?;
+async fn run(registry: &Registry, global: Global, mut job: Job) -> Result<u8, Failure> {
+    let needs_store = !matches!(&job, Job::Command(Command::Version(options), _) if options.cluster.is_none());
+    let installed = needs_store.then_some(Path::new(settings::INSTALLED));
+    let config = settings::load_with(registry, &global, Environment::of_this_process(), installed)?;
     for warning in config.warnings() {
         tracing::debug!("{warning}");
     }
@@ -111,29 +115,52 @@ async fn run(registry: &Registry, global: Global, job: Job) -> Result<u8, Failur
         config.log_warnings_about(topic);
     }
     #[cfg(feature = "raft")]
-    let job = with_raft_names(job, &config);
+    if let Job::RaftByName(command) = &mut job {
+        command.read_names(&config);
+    }
+    if let Job::Check(options) = &mut job {
+        options.certificates = Files::of_client(&config).read().await;
+    }
+    let outcome = run_with(&config, &global, job).await;
+    if !matches!(outcome, Ok(0)) {
+        config.log_repeated_keys();
+    }
+    match outcome {
+        Err(Failure::Error(message)) => Err(Failure::Error(with_expiry_hint(message, &config).await)),
+        other => other,
+    }
+}
+
+/// Adds the remedy to the `message` of a failure that an expired certificate may have caused.
+async fn with_expiry_hint(message: String, config: &LocalConfig) -> String {
+    let now = jiff::Timestamp::now().as_second();
+    let own = Files::of_client(config).read().await;
+    let expired = own.iter().filter_map(|certificate| certificate.expiry(now)).filter(|expiry| expiry.has_expired);
+    let mut causes: Vec<String> = expired.map(|expiry| expiry.text).collect();
+    if causes.is_empty() && certificates::is_about_expiry(&message) {
+        causes.push("the certificate of a server has expired".to_owned());
+    }
+    if causes.is_empty() {
+        return message;
+    }
+    format!("{message}\n\nhint: {}; {}", causes.join("; "), certificates::renewal(Settings::of(config).scope.as_deref()))
+}
+
+async fn run_with(config: &LocalConfig, global: &Global, job: Job) -> Result<u8, Failure> {
     let mut context = Context {
         program: arguments::program(env::args_os().next().as_ref()),
         command: job.name(),
-        settings: Settings::of(&config),
+        settings: Settings::of(config),
         console: Console::standard(),
         time: LocalTime::system(),
-        agents: Box::new(RestClient::new(&config, global.insecure)?),
+        agents: Box::new(RestClient::new(config, global.insecure)?),
         #[cfg(feature = "raft")]
-        raft: super::raft_nodes::configured(&config),
-        stores: Box::new(ConfiguredStores::new(config)),
-        databases: Box::new(Servers),
+        raft: super::raft_nodes::configured(config),
+        stores: Box::new(ConfiguredStores::new(config.clone())),
+        databases: Box::new(Servers::new(config)),
         programs: Programs::of_this_process(),
     };
     execute_job(&mut context, job).await
-}
-
-#[cfg(feature = "raft")]
-fn with_raft_names(mut job: Job, config: &crate::config::LocalConfig) -> Job {
-    if let Job::RaftByName(command) = &mut job {
-        command.read_names(config);
-    }
-    job
 }
 
 /// Runs `job`, and returns the exit status.

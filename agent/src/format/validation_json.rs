@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) struct Validation {
     /// The values that its PostgreSQL rejects.
     pub(crate) rejected: Vec<String>,
-    /// The programs that it lacks.
+    /// The programs that it lacks, and the settings that its local configuration overrides.
     pub(crate) warnings: Vec<String>,
     pub(crate) unchecked: Vec<String>,
     /// The parameters that its PostgreSQL accepts, and Quorate's table lacks.

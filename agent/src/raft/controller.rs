@@ -33,6 +33,7 @@ impl RaftController {
     ///
     /// The `raft` section is missing, has no `self_addr` or an unusable value, or its files or address cannot be used.
     pub async fn start(local: LocalConfig) -> Result<Self, ControllerError> {
+        local.log_repeated_keys();
         local.log_warnings_about("`raft.");
         let settings = local.raft()?;
         let config = stores::raft_config(&settings)?;
@@ -54,7 +55,9 @@ impl RaftController {
     /// Reloads the configuration. Certificates and the password apply to new connections; other changes need a restart. Errors are logged.
     /// Returns the active configuration, for the log settings.
     pub async fn reload(&mut self) -> &LocalConfig {
-        match self.local.read_again() {
+        let read = self.local.read_again();
+        read.iter().flatten().for_each(LocalConfig::log_repeated_keys);
+        match read {
             Ok(Some(local)) => match secrets_of(&local, &self.node).await {
                 Ok(()) => {
                     local.log_warnings_about("`raft.");

@@ -7,14 +7,16 @@ use bytes::Bytes;
 use ha_engine::operation::Operator;
 use http::Method;
 
+use super::background::Background;
 use super::throttle::Throttle;
-use crate::check::{Reply, RouterLog};
+use crate::certificates::Certificate;
+use crate::check::{LastInspection, Reply, Report, RouterLog};
 use crate::client::peers::HttpPeers;
 use crate::config::AgentSettings;
 use crate::process::upgrade::Upgrader;
 
 /// The longest request to another agent. Callers set shorter limits.
-const REQUEST: Duration = Duration::from_secs(5);
+pub(super) const REQUEST: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(crate) struct Host {
@@ -25,6 +27,11 @@ pub(crate) struct Host {
     pub(super) operator: Arc<Operator>,
     pub(super) routers: RouterLog,
     pub(super) diagnostics: Throttle<Bytes>,
+    pub(super) monitoring_diagnostics: Throttle<Bytes>,
+    pub(super) last_inspection: LastInspection,
+    /// The check that the metrics show.
+    pub(super) monitoring_check: Background<Report>,
+    pub(super) certificates: Throttle<Vec<Certificate>>,
     pub(super) check: Throttle<Bytes>,
     pub(super) fresh_check: Throttle<Bytes>,
     pub(super) state: Throttle<Bytes>,
@@ -42,6 +49,10 @@ impl Host {
             operator,
             routers: RouterLog::default(),
             diagnostics: Throttle::new(seconds(1)),
+            monitoring_diagnostics: Throttle::new(seconds(30)),
+            last_inspection: LastInspection::default(),
+            monitoring_check: Background::new(seconds(60)),
+            certificates: Throttle::new(seconds(10)),
             check: Throttle::new(seconds(5)),
             fresh_check: Throttle::new(Duration::from_millis(250)),
             state: Throttle::new(Duration::from_millis(900)),

@@ -10,8 +10,10 @@
 
 mod app;
 pub mod auth;
+mod background;
 pub mod body;
 pub mod cache;
+mod check_metrics;
 mod connection;
 pub mod dto;
 pub mod health;

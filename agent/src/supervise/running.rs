@@ -10,7 +10,7 @@ use ha_engine::postgres::lease_guard::GuardProcess;
 use ha_engine::routers::Drained;
 use ha_engine::{Command, EngineHandle};
 use tokio::sync::watch;
-use tokio::task::{JoinError, JoinHandle};
+use tokio::task::{JoinError, JoinHandle, JoinSet};
 
 use super::lifetime::Lifetime;
 use super::operation::OperatorTask;
@@ -36,6 +36,8 @@ pub(super) struct Running {
     pub(super) upgrader: Option<Upgrader>,
     pub(super) reloads: watch::Receiver<u64>,
     pub(super) followed: watch::Sender<Followed>,
+    /// Dropping it ends the task.
+    pub(super) _expiry_log: JoinSet<()>,
 }
 
 impl Running {

@@ -211,7 +211,7 @@ fn lines(section: &Section<'_>, key: &str) -> Result<Option<Vec<String>>, KeyErr
     Ok(section.texts(key)?.filter(|lines| !lines.is_empty()))
 }
 
-fn authentication(section: &Section<'_>) -> Result<Authentication, KeyError> {
+pub(crate) fn authentication(section: &Section<'_>) -> Result<Authentication, KeyError> {
     let Some(users) = section.section("authentication")? else { return Ok(Authentication::default()) };
     let credentials = |user: &str| -> Result<Option<Credentials>, KeyError> {
         let Some(user) = users.section(user)? else { return Ok(None) };

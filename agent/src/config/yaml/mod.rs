@@ -1,10 +1,11 @@
 //! YAML in and out. Nothing else knows which library reads it.
 //!
 //! The dialect is the one existing files were written for (YAML 1.1, see the module `plain`). Every key and value keeps its place;
-//! a key that is written twice counts with its last value and is warned about.
+//! a key that is written twice counts with its last value and is warned about. The module `repeated` has the one exception.
 
 mod lenient;
 mod plain;
+mod repeated;
 mod tags;
 mod write;
 
@@ -16,6 +17,7 @@ use serde_json::Value;
 use serde_saphyr::options::DuplicateKeyPolicy;
 use serde_saphyr::{DefaultMessageFormatter, Location, Spanned};
 
+pub(super) use self::repeated::is_about_repeated_key;
 pub use self::write::{block, flow};
 use super::secrets;
 use super::tree::{Content, Entry, Mapping, Node, Place, Source, join};
@@ -222,11 +224,7 @@ impl Reader<'_> {
                     let path = join(path, &key.value);
                     let node = self.node(value, &path);
                     let place = self.place(key.referenced);
-                    let entry = Entry { key: key.value, place: place.clone(), node };
-                    if let Some(earlier) = mapping.insert(entry) {
-                        self.warnings
-                            .push(format!("{place}: `{path}` is written twice (first at {}); the last value counts", earlier.place));
-                    }
+                    self.warnings.extend(repeated::insert(&mut mapping, Entry { key: key.value, place, node }, &path));
                 }
                 Content::Mapping(mapping)
             }

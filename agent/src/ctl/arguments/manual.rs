@@ -27,6 +27,7 @@ pub(super) const SECTIONS: [Section; 3] = [
         terms: &[
             ("~/.config/quorate/quoratectl.yaml", "The default configuration file."),
             ("~/.config/patroni/patronictl.yaml", "Used if the default configuration file does not exist."),
+            ("/etc/quorate/patroni.yml, /etc/quorate/router.yml", "Used if no other file, URL or variable names a store."),
         ],
     },
 ];

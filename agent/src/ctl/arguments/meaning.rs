@@ -89,7 +89,8 @@ impl OnClusters {
         let extras = self.extras();
         let command = match self {
             Self::Check(typed) => {
-                return Ok(Job::Check(check::Options { target: typed.cluster.target_in_configured_group(), json: typed.format == "json" }));
+                let target = typed.cluster.target_in_configured_group();
+                return Ok(Job::Check(check::Options { target, json: typed.format == "json", certificates: Vec::new() }));
             }
             Self::UpgradeAgent(TypedUpgradeAgent { cluster, members, force }) => {
                 return Ok(Job::UpgradeAgent(upgrade_agent::Options { target: cluster.target(), members, force: force.force }));

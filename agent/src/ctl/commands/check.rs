@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
+use crate::certificates::Certificate;
 use crate::check::{Report, Severity};
 use crate::client::http::endpoint_url;
 use crate::console::failure::Failure;
@@ -25,12 +26,14 @@ pub(crate) const CRITICAL: u8 = 2;
 pub(crate) struct Options {
     pub(crate) target: Target,
     pub(crate) json: bool,
+    /// Those that the tool itself uses.
+    pub(crate) certificates: Vec<Certificate>,
 }
 
 /// Prints the report, and returns the exit status.
 pub(crate) async fn run(context: &mut Context, options: Options) -> Result<u8, Failure> {
     let scope = context.cluster_name(&options.target)?;
-    let report = prefer(report_of_own_agent(context, &options.target, &scope), survey(context, &options.target, &scope)).await;
+    let report = prefer(report_of_own_agent(context, &options.target, &scope), survey(context, &options, &scope)).await;
     context.console.write(&if options.json { format!("{}\n", python::json(&json!(report))) } else { text(&report) })?;
     Ok(match report.severity() {
         Severity::Info => 0,
@@ -73,9 +76,9 @@ const fn is_raft_node(_: &Context) -> bool {
     false
 }
 
-async fn survey(context: &Context, target: &Target, scope: &str) -> Report {
-    let cluster = async { context.open_one(target).await.map_err(|failure| failure.to_string()) };
-    check::report(&*context.agents, scope, cluster, context.settings.citus, || context.time.instant()).await
+async fn survey(context: &Context, options: &Options, scope: &str) -> Report {
+    let cluster = async { context.open_one(&options.target).await.map_err(|failure| failure.to_string()) };
+    check::report(&*context.agents, scope, cluster, context.settings.citus, &options.certificates, || context.time.instant()).await
 }
 
 fn text(report: &Report) -> String {

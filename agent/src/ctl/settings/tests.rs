@@ -81,3 +81,30 @@ fn messages_name_the_store_without_its_password() {
     let tree = serde_json::json!({"etcd3": {"url": "https://root:geheim@h:2379"}});
     assert_eq!(crate::control::settings::servers(tree.as_object().expect("a mapping"), &["etcd3"]), "etcd3 at https://***@h:2379");
 }
+
+#[test]
+fn the_installed_file_is_used_only_if_nothing_else_names_a_store() {
+    if super::usual_files().iter().any(|file| file.exists()) {
+        return;
+    }
+    let installed = tempfile::tempdir().expect("a temporary directory");
+    let scope = |global: &Global, variables: &[(&str, &str)]| {
+        let config = super::load_with(&crate::builtin_stores(), global, environment(variables), Some(installed.path()));
+        config.map(|config| Settings::of(&config).scope.unwrap_or_default()).map_err(|failure| failure.to_string())
+    };
+    let nothing = Global::default();
+    assert_eq!(scope(&nothing, &[]).as_deref(), Ok(""));
+    for name in ["router", "patroni"] {
+        fs::write(installed.path().join(format!("{name}.yml")), format!("scope: {name}\netcd3: {{host: a}}\n")).expect("it is writable");
+        assert_eq!(scope(&nothing, &[]).as_deref(), Ok(name));
+    }
+    assert_eq!(scope(&nothing, &[("PATRONI_ETCD3_HOST", "b")]).as_deref(), Ok(""));
+    assert_eq!(scope(&Global { dcs_url: Some("etcd3://b".to_owned()), ..Global::default() }, &[]).as_deref(), Ok(""));
+    let (_directory, named) = file("scope: named\n");
+    assert_eq!(scope(&named, &[]).as_deref(), Ok("named"));
+
+    // Even root cannot open a link to itself.
+    let unreadable = installed.path().join("patroni.yml");
+    fs::remove_file(&unreadable).and_then(|()| std::os::unix::fs::symlink(&unreadable, &unreadable)).expect("it is writable");
+    assert!(scope(&nothing, &[]).is_err_and(|message| message.contains("patroni.yml") && message.contains("sudo -u postgres")));
+}

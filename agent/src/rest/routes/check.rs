@@ -1,15 +1,21 @@
-//! `GET /check` and `GET /diagnostics`.
+//! `GET /check`, `GET /diagnostics`, and their part of the metrics.
 
 use std::future::ready;
+use std::sync::Arc;
 use std::time::Duration;
 
 use dcs_core::Deadline;
+use dcs_core::model::ClusterView;
+use ha_engine::EngineHandle;
 use ha_engine::decide::forecast::forecast_from;
 use http::{Method, StatusCode, Uri};
 
-use crate::check::{self, Survey};
+use crate::certificates::Files;
+use crate::check::{self, Depth, Report, Survey};
+use crate::client::peers::HttpPeers;
 use crate::rest::app::App;
-use crate::rest::host::Host;
+use crate::rest::check_metrics;
+use crate::rest::host::{Host, REQUEST};
 use crate::rest::query::Query;
 use crate::rest::reply::{Reply, rendered};
 
@@ -19,16 +25,49 @@ const STORE: Duration = Duration::from_secs(3);
 const SCRAPE: Duration = Duration::from_millis(700);
 
 pub(super) async fn diagnostics(app: &App, host: &Host, uri: &Uri) -> Reply {
-    let work = async { rendered(&check::diagnose(&app.handle, &host.peers, &host.settings, app.raft.as_ref(), &host.routers).await) };
-    let is_fresh = Query::parse(uri.query()).get("fresh") == Some("true");
-    Reply::rendered_json(StatusCode::OK, if is_fresh { host.diagnostics.get_fresh(work).await } else { host.diagnostics.get(work).await })
+    let work = async |depth| {
+        let raft = app.raft.as_ref();
+        rendered(&check::diagnose(&app.handle, &host.peers, &host.settings, raft, &host.routers, &host.last_inspection, depth).await)
+    };
+    let query = Query::parse(uri.query());
+    let body = if query.get("fresh") == Some("true") {
+        host.diagnostics.get_fresh(work(Depth::Full)).await
+    } else if query.get("monitoring") == Some("true") {
+        host.monitoring_diagnostics.get(work(Depth::Monitoring)).await
+    } else {
+        host.diagnostics.get(work(Depth::Full)).await
+    };
+    Reply::rendered_json(StatusCode::OK, body)
+}
+
+/// The metrics of the last check and of the certificates. A scrape starts the next check if it is due, and does not wait for it.
+pub(super) async fn metrics(app: &App) -> String {
+    let Some(host) = &app.host else { return String::new() };
+    let report = host.monitoring_check.get(check_for_monitoring(app.handle.clone(), Arc::clone(&host.peers)));
+    let settings = Arc::clone(&app.handle.snapshot().settings);
+    let certificates = host.certificates.get(async { Files::of_agent(&host.settings.local(), &settings.postgresql).read().await }).await;
+    check_metrics::metrics_text(&settings.scope, app.handle.me.as_str(), report.as_deref(), &certificates)
+}
+
+/// A check that uses the engine's view instead of reading the store, and lets the members reuse their recent results.
+async fn check_for_monitoring(handle: EngineHandle, peers: Arc<HttpPeers>) -> Report {
+    let snapshot = handle.snapshot();
+    let view = snapshot.fresh_view(handle.clock().now()).map(|view| ClusterView::clone(view));
+    let view = view.ok_or_else(|| format!("{} cannot read the store", handle.me));
+    let get = |url: String| {
+        let url = if url.ends_with("/diagnostics") { url + "?monitoring=true" } else { url };
+        let peers = &peers;
+        async move { peers.request(Method::GET, &url, REQUEST).await }
+    };
+    let survey = Survey::take(&snapshot.settings.scope, ready(view), ready(handle.known_members()), get).await;
+    check::assess(&survey, Vec::new(), handle.clock().wall())
 }
 
 pub(super) async fn cluster(app: &App, host: &Host, uri: &Uri) -> Reply {
     let work = async {
         // The store's error may name its servers, and this route needs no credentials.
         let view = app.load(Deadline::after(STORE)).await.map_err(|_| format!("{} cannot read the store", app.handle.me));
-        let (view, scope) = (view.map(std::sync::Arc::unwrap_or_clone), app.handle.snapshot().settings.scope.clone());
+        let (view, scope) = (view.map(Arc::unwrap_or_clone), app.handle.snapshot().settings.scope.clone());
         let survey = Survey::take(&scope, ready(view), ready(app.handle.known_members()), |url| host.get(url)).await;
         rendered(&check::assess(&survey, Vec::new(), app.handle.clock().wall()))
     };

@@ -106,6 +106,7 @@ pub(super) async fn metrics(app: &App) -> Reply {
     let snapshot = &status.snapshot;
     text.push_str(&timing_metrics::metrics_text(&snapshot.timings, &snapshot.settings.scope, app.handle.me.as_str()));
     text.push_str(&health_metrics::metrics_text(&app.handle, snapshot, successors));
+    text.push_str(&check::metrics(app).await);
     text.push_str(&raft::metrics(app).await);
     Reply::metrics(text)
 }

@@ -9,6 +9,7 @@ use http::{HeaderMap, StatusCode};
 use serde_json::json;
 
 use crate::check::rejection_text;
+use crate::config::Override;
 use crate::format::validation_json::Validation;
 use crate::rest::app::App;
 use crate::rest::body::Presence;
@@ -18,16 +19,20 @@ use crate::rest::reply::Reply;
 const LIMIT: Duration = Duration::from_secs(4);
 
 pub(super) async fn post(app: &App, host: &Host, headers: &HeaderMap, body: Body) -> Reply {
-    let settings = match app.read_object(headers, body, Presence::Required).await.map(|document| host.settings.preview(&document)) {
-        Ok(Ok(settings)) => settings,
-        Ok(Err(error)) => return Reply::plain(StatusCode::UNPROCESSABLE_ENTITY, error.to_string()),
+    let document = match app.read_object(headers, body, Presence::Required).await {
+        Ok(document) => document,
         Err(reply) => return reply,
     };
+    let settings = match host.settings.preview(&document) {
+        Ok(settings) => settings,
+        Err(error) => return Reply::plain(StatusCode::UNPROCESSABLE_ENTITY, error.to_string()),
+    };
+    let overrides = host.settings.local().overrides(&document).into_iter().map(|found| format!("{found}; {}", Override::REMEDY));
     let found = app.handle.postgres().preview_settings(settings, Deadline::after(LIMIT)).await;
     let faults = |fatal| found.faults.iter().filter(move |(fault, _)| (*fault == Fault::Start) == fatal).map(|(_, error)| error.clone());
     let validation = Validation {
         rejected: found.rejected.iter().filter(|rejection| rejection.is_fatal).map(rejection_text).chain(faults(true)).collect(),
-        warnings: faults(false).collect(),
+        warnings: faults(false).chain(overrides).collect(),
         unchecked: found.unchecked,
         uncatalogued: found.uncatalogued,
     };

@@ -2,11 +2,14 @@
 //!
 //! Login parameters are resolved as in libpq: explicit values, then environment variables, then the password file.
 
+use std::collections::BTreeMap;
+
 use dcs_core::{Deadline, chain};
 use tokio_postgres::SimpleQueryMessage;
 use tokio_postgres::types::Type;
 
 use super::connection::{Connection, SqlError, Target};
+use super::tls;
 use crate::endpoint::ConnUrl;
 use crate::settings::{Credentials, Secret};
 
@@ -91,7 +94,20 @@ impl Inquiry {
     ///
     /// The deadline passes, or the login is refused.
     pub async fn open(address: &ConnUrl, login: &Login, deadline: Deadline) -> Result<Self, Refusal> {
-        let credentials = Credentials { username: login.user.clone(), password: login.password.clone(), ..Credentials::default() };
+        Self::open_with(address, login, &BTreeMap::new(), deadline).await
+    }
+
+    /// Like [`Inquiry::open`], with `defaults` for libpq's TLS keywords. Environment variables override them.
+    #[doc(hidden)]
+    pub async fn open_with(
+        address: &ConnUrl,
+        login: &Login,
+        defaults: &BTreeMap<String, String>,
+        deadline: Deadline,
+    ) -> Result<Self, Refusal> {
+        let mut options = defaults.clone();
+        options.extend(tls::with_environment(&BTreeMap::new()));
+        let credentials = Credentials { username: login.user.clone(), password: login.password.clone(), options };
         let mut target = Target::new(&address.host, address.port, &credentials, "");
         let usual = || std::env::var("PGDATABASE").ok().filter(|name| !name.is_empty());
         target.dbname = login.dbname.clone().or_else(usual).unwrap_or_else(|| target.user_name());

@@ -1,0 +1,54 @@
+//! Gives the store renewed certificates while the agent starts.
+//!
+//! An agent with expired certificates waits for the store, and handles a reload only after it has reached it. Until then systemd may not
+//! even deliver the reload, so the agent watches the files.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use dcs_core::chain;
+
+use super::StartError;
+use crate::certificates::{Certificate, Files};
+use crate::config::{LocalConfig, stores};
+
+/// The time between two reads of the files.
+const POLL: Duration = Duration::from_secs(2);
+
+pub(super) struct Renewals {
+    local: Arc<LocalConfig>,
+    in_use: Vec<Certificate>,
+}
+
+impl Renewals {
+    /// Reads the certificates before the store does, so that no later change is missed.
+    pub(super) async fn before_opening(local: Arc<LocalConfig>) -> Self {
+        Self { in_use: Files::of_client(&local).read().await, local }
+    }
+
+    /// Reloads `store` whenever the certificates change, until `started` completes.
+    pub(super) async fn follow_until<T>(mut self, started: impl Future<Output = T>, store: &mut stores::Access) -> T {
+        let mut started = std::pin::pin!(started);
+        loop {
+            if let Ok(outcome) = tokio::time::timeout(POLL, &mut started).await {
+                return outcome;
+            }
+            let on_disk = Files::of_client(&self.local).read().await;
+            if on_disk == self.in_use {
+                continue;
+            }
+            // A certificate may arrive before its key, so a failure is retried.
+            match self.reload(store).await {
+                Ok(()) => {
+                    tracing::info!("the certificates have changed: using the new ones for the store");
+                    self.in_use = on_disk;
+                }
+                Err(error) => tracing::warn!("the certificates have changed and cannot be used: {}", chain(&error)),
+            }
+        }
+    }
+
+    async fn reload(&self, store: &mut stores::Access) -> Result<(), StartError> {
+        Ok(store.follow(&self.local.store()?).await?)
+    }
+}
