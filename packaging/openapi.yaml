@@ -237,6 +237,10 @@ paths:
         in: query
         description: Waits for probes that start after the request.
         schema: {type: boolean, default: false}
+      - name: monitoring
+        in: query
+        description: Accepts probes that are 30 s old, and a preflight that is 10 minutes old.
+        schema: {type: boolean, default: false}
       responses:
         "200":
           description: The results of the probes.
@@ -1119,7 +1123,7 @@ components:
       required: [rejected, warnings, unchecked, uncatalogued]
       properties:
         rejected: {type: array, description: "The settings that PostgreSQL rejects, with its errors.", items: {type: string}}
-        warnings: {type: array, description: "Other faults, such as a missing program.", items: {type: string}}
+        warnings: {type: array, description: "Other faults, such as a missing program or a local override.", items: {type: string}}
         unchecked: {type: array, description: What could not be checked., items: {type: string}}
         uncatalogued: {type: array, description: The parameters that PostgreSQL accepts and Quorate's table lacks., items: {type: string}}
 

@@ -411,3 +411,60 @@ tests:
     exp_alerts:
     - exp_labels: {severity: warning, scope: stuck, name: a}
       exp_annotations: {summary: "a of stuck cannot catch up: reinitialize it"}
+
+- name: certificates get notice by their lifetime
+  interval: 1m
+  input_series:
+  - {series: 'quorate_certificate_expiry_timestamp_seconds{scope="healthy", name="a", file="c"}', values: 2678400x10}
+  - {series: 'quorate_certificate_start_timestamp_seconds{scope="healthy", name="a", file="c"}', values: -31536000x10}
+  - {series: 'quorate_certificate_expiry_timestamp_seconds{scope="short-lived", name="a", file="c"}', values: 43200x10}
+  - {series: 'quorate_certificate_start_timestamp_seconds{scope="short-lived", name="a", file="c"}', values: -43200x10}
+  - {series: 'quorate_certificate_expiry_timestamp_seconds{scope="expiring", name="a", file="c"}', values: 259320x10}
+  - {series: 'quorate_certificate_start_timestamp_seconds{scope="expiring", name="a", file="c"}', values: -31536000x10}
+  - {series: 'quorate_certificate_expiry_timestamp_seconds{scope="expired", name="a", file="c"}', values: 60x10}
+  - {series: 'quorate_certificate_start_timestamp_seconds{scope="expired", name="a", file="c"}', values: -31536000x10}
+  alert_rule_test:
+  - eval_time: 2m
+    alertname: CertificateExpiring
+    exp_alerts:
+    - exp_labels: {severity: warning, scope: expiring, name: a, file: c}
+      exp_annotations: {summary: "c on a of expiring expires in 3d 0h 0m 0s"}
+  - eval_time: 2m
+    alertname: CertificateExpired
+    exp_alerts:
+    - exp_labels: {severity: critical, scope: expired, name: a, file: c}
+      exp_annotations: {summary: "c on a of expired has expired: replace it and reload"}
+
+- name: lasting findings of the check raise one alert for all agents
+  interval: 1m
+  input_series:
+  - {series: 'quorate_check_findings{scope="broken", name="a", severity="critical", code="store.quorum"}', values: 1x20}
+  - {series: 'quorate_check_findings{scope="broken", name="b", severity="critical", code="store.quorum"}', values: 1x20}
+  - {series: 'quorate_check_findings{scope="broken", name="a", severity="warning", code="disk.low", member="b"}', values: 1x20}
+  - {series: 'quorate_check_findings{scope="healthy", name="a", severity="info", code="check.skipped"}', values: 1x20}
+  - {series: 'quorate_check_findings{scope="paused", name="a", severity="critical", code="cluster.paused"}', values: 1x20}
+  - {series: 'quorate_check_findings{scope="brief", name="a", severity="critical", code="member.down", member="a"}', values: 1 1 stale}
+  alert_rule_test:
+  - eval_time: 6m
+    alertname: CheckCritical
+    exp_alerts:
+    - exp_labels: {severity: critical, scope: broken, code: store.quorum}
+      exp_annotations: {summary: "store.quorum on broken: run `quoratectl check broken`"}
+  - {eval_time: 14m, alertname: CheckWarning, exp_alerts: []}
+  - eval_time: 16m
+    alertname: CheckWarning
+    exp_alerts:
+    - exp_labels: {severity: warning, scope: broken, code: disk.low, member: b}
+      exp_annotations: {summary: "disk.low on b: run `quoratectl check broken`"}
+
+- name: a check that does not complete
+  interval: 1m
+  input_series:
+  - {series: 'quorate_check_timestamp_seconds{scope="healthy", name="a"}', values: 0+60x20}
+  - {series: 'quorate_check_timestamp_seconds{scope="stuck", name="a"}', values: 60x20}
+  alert_rule_test:
+  - eval_time: 12m
+    alertname: CheckStale
+    exp_alerts:
+    - exp_labels: {severity: warning, scope: stuck, name: a}
+      exp_annotations: {summary: "a of stuck does not complete its cluster check"}

@@ -29,6 +29,45 @@ groups:
     labels: {severity: critical}
     annotations: {summary: "the primary of {{ $labels.scope }} has lost a logical slot"}
 
+  - alert: CertificateExpired
+    expr: quorate_certificate_expiry_timestamp_seconds <= time()
+    labels: {severity: critical}
+    annotations: {summary: "{{ $labels.file }} on {{ $labels.name }} of {{ $labels.scope }} has expired: replace it and reload"}
+
+  # The same notice as `quoratectl check` gives: 30 days, or a quarter of a shorter lifetime.
+  - alert: CertificateExpiring
+    expr: |
+      quorate_certificate_expiry_timestamp_seconds - time() > 0
+      < clamp_max((quorate_certificate_expiry_timestamp_seconds - quorate_certificate_start_timestamp_seconds) / 4, 30 * 86400)
+    labels: {severity: warning}
+    annotations: {summary: "{{ $labels.file }} on {{ $labels.name }} of {{ $labels.scope }} expires in {{ $value | humanizeDuration }}"}
+
+  # Every agent reports the findings of the whole cluster. The excluded codes have alerts of their own.
+  - alert: CheckCritical
+    expr: |
+      max by (scope, code, member) (
+        quorate_check_findings{severity="critical", code!~"cluster.paused|failover.none|leader.none|certificate.expiry|archive.gap"}
+      ) > 0
+    for: 5m
+    labels: {severity: critical}
+    annotations: {summary: "{{ $labels.code }} on {{ or $labels.member $labels.scope }}: run `quoratectl check {{ $labels.scope }}`"}
+
+  - alert: CheckWarning
+    expr: |
+      max by (scope, code, member) (
+        quorate_check_findings{severity="warning", code!~"restart.pending|fencing.none|certificate.expiry|replication.missing_wal"}
+      ) > 0
+    for: 15m
+    labels: {severity: warning}
+    annotations: {summary: "{{ $labels.code }} on {{ or $labels.member $labels.scope }}: run `quoratectl check {{ $labels.scope }}`"}
+
+  # The metric is 0 until the first check has ended.
+  - alert: CheckStale
+    expr: time() - quorate_check_timestamp_seconds > 300
+    for: 5m
+    labels: {severity: warning}
+    annotations: {summary: "{{ $labels.name }} of {{ $labels.scope }} does not complete its cluster check"}
+
   - alert: ArchivePending
     expr: max by (scope) (quorate_archive_pending_files) > 0
     for: 15m

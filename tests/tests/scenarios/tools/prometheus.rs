@@ -166,8 +166,8 @@ impl Prometheus {
             let rules = rules["groups"][0]["rules"].as_array().context("no alerts")?;
             ensure!(rules.iter().all(|rule| rule["health"] == "ok"), "{rules:?}");
             let raised = rules.iter().filter(|rule| rule["state"] != "inactive").filter_map(|rule| rule["name"].as_str());
-            // One slow renewal on a busy machine raises `LowLeaseMargin` for five minutes.
-            let raised: Vec<&str> = raised.filter(|alert| *alert != "LowLeaseMargin").collect();
+            // One slow renewal on a busy machine raises `LowLeaseMargin` for five minutes. The check runs only once a minute.
+            let raised: Vec<&str> = raised.filter(|alert| !["LowLeaseMargin", "CheckCritical", "CheckWarning"].contains(alert)).collect();
             ensure!(raised == expected, "{raised:?}");
             Ok(())
         })
