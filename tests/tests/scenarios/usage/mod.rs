@@ -5,6 +5,7 @@ pub(crate) mod client;
 mod control_tool;
 mod demo;
 mod deployment;
+mod diagnostics;
 mod embedding;
 mod host;
 mod init;
