@@ -129,6 +129,12 @@ impl Walsender {
             .map(|content| String::from_utf8_lossy(&content).into_owned()))
     }
 
+    /// Ends the session in order, so that the server logs no reset connection.
+    pub(crate) async fn close(self, deadline: Deadline) {
+        // Dropping the connection closes it too.
+        let _ = deadline.bound("the end of a replication connection", self.wire.close()).await;
+    }
+
     /// Whether the server is a standby.
     pub(crate) async fn is_in_recovery(&mut self, deadline: Deadline) -> Result<bool, WalsenderError> {
         bounded(&self.target, deadline, is_in_recovery(&mut self.wire)).await

@@ -58,8 +58,10 @@ impl LocalPostgres {
 
     async fn try_replication_login(&self, other: &Upstream, deadline: Deadline) -> Result<(), String> {
         let target = self.upstream_target(other, &self.settings().postgresql.authentication.replication);
-        let login = async { Walsender::open(&target, deadline).await?.identify(deadline).await };
-        login.await.map(drop).map_err(|error| chain(&error))
+        let mut walsender = Walsender::open(&target, deadline).await.map_err(|error| chain(&error))?;
+        let identity = walsender.identify(deadline).await;
+        walsender.close(deadline).await;
+        identity.map(drop).map_err(|error| chain(&error))
     }
 
     async fn try_rewind_login(&self, other: &Upstream, deadline: Deadline) -> Result<(), String> {

@@ -40,7 +40,7 @@ fn field(text: Option<&str>) -> String {
     }
 }
 
-/// Writes a password file, and creates its directory if that is missing. The file is truncated and made private before any secret is written.
+/// Writes a password file, creating its directory if needed. The file is truncated and made private before any secret is written.
 ///
 /// # Errors
 ///
