@@ -70,7 +70,7 @@ impl Edits {
         }
         let pending = Vec::from_iter(self.lines.iter().filter(|edit| !edit.is_done(&lines)));
         // These edits depend on each other, so they are applied together or not at all.
-        if pending.iter().all(|edit| lines.iter().filter(|line| **line == edit.old).count() == 1) {
+        if pending.iter().all(|edit| edit.fits(&lines)) {
             let replace = |line: String| pending.iter().find(|edit| edit.old == line).map_or_else(|| vec![line], |edit| edit.new.clone());
             lines = lines.into_iter().flat_map(replace).collect();
         } else {
@@ -85,6 +85,13 @@ impl Edits {
 }
 
 impl LineEdit {
+    /// Whether the old line is unmistakable, and no new section would override one that the user has added.
+    fn fits(&self, lines: &[String]) -> bool {
+        let sections = Vec::from_iter(self.new.iter().filter(|line| **line != self.old).filter_map(|line| section_of(line)));
+        let repeats_a_section = lines.iter().filter_map(|line| section_of(line)).any(|section| sections.contains(&section));
+        lines.iter().filter(|line| **line == self.old).count() == 1 && !repeats_a_section
+    }
+
     fn is_done(&self, lines: &[String]) -> bool {
         let has_new = self.new.iter().all(|line| lines.contains(line));
         has_new && (self.new.contains(&self.old) || !lines.contains(&self.old))
@@ -133,6 +140,12 @@ fn items(line: &str, key: &str) -> Vec<String> {
     let mut items = Vec::from_iter(Flow::parse(line, key).into_iter().flat_map(|flow| flow.items).map(unquoted));
     items.sort();
     items
+}
+
+/// The top-level YAML key on `line`.
+fn section_of(line: &str) -> Option<&str> {
+    let (key, _) = line.split_once(':')?;
+    key.chars().all(|letter| letter.is_ascii_alphanumeric()).then_some(key)
 }
 
 fn unquoted(item: &str) -> String {

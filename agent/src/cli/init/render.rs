@@ -48,23 +48,25 @@ pub(super) fn files(cluster: &Cluster, member: &Member, is_founder: bool, path: 
 /// The administrator's file, as the record's format had it.
 pub(super) fn control_tool(cluster: &Cluster) -> String {
     let head = format!("# For `quoratectl -c`. Relative paths start at this file.\n{}", scope(cluster));
-    let mut file = [head, store(cluster, None), client(ADMIN), quorate(cluster, Kind::Router)].join("\n");
-    if cluster.format == 1 {
-        return file;
+    let mut logins = client(ADMIN);
+    let mut secrets = cluster.secrets(Kind::Router);
+    let mut names = String::new();
+    if cluster.format > 1 {
+        let tls = "sslmode: verify-full, sslrootcert: ca.crt, sslcert: admin.crt, sslkey: admin.key";
+        let superuser = cluster.roles().superuser;
+        logins += &format!("postgresql:  # for `quoratectl query`\n  authentication:\n    superuser: {{username: {superuser}, {tls}}}\n");
+        secrets.push(("postgresql.authentication.superuser.password".to_owned(), "superuser.password".to_owned()));
+        names = raft_names(cluster);
     }
-    file += "    postgresql.authentication.superuser.password: superuser.password\n";
-    if cluster.store.is_none() {
-        let names = cluster.voters().map(|voter| format!("{}: {}", json!(voter.name), json!(voter.address(cluster.ports.raft))));
-        file += &format!("{RAFT_NAMES}{{{}}}\n", Vec::from_iter(names).join(", "));
+    [head, store(cluster, None), logins, quorate_with(&names, &secrets)].join("\n")
+}
+
+fn raft_names(cluster: &Cluster) -> String {
+    if cluster.store.is_some() {
+        return String::new();
     }
-    let superuser = cluster.roles().superuser;
-    file + &format!(
-        "
-postgresql:  # for `quoratectl query`
-  authentication:
-    superuser: {{username: {superuser}, sslmode: verify-full, sslrootcert: ca.crt, sslcert: admin.crt, sslkey: admin.key}}
-"
-    )
+    let names = cluster.voters().map(|voter| format!("{}: {}", json!(voter.name), json!(voter.address(cluster.ports.raft))));
+    format!("{RAFT_NAMES}{{{}}}\n", Vec::from_iter(names).join(", "))
 }
 
 /// A Prometheus configuration that scrapes the nodes. Job names must differ between clusters, and the alert rules need one label.
@@ -306,8 +308,13 @@ fn widened(addresses: &str, host: &str) -> String {
 }
 
 fn quorate(cluster: &Cluster, kind: Kind) -> String {
-    let files = lines(4, cluster.secrets(kind).iter().map(|(key, file)| pair((key, &kind.copy_of(file)))));
-    format!("quorate:\n  relative_paths: true\n  secret_files:  # read again on reload\n{files}")
+    quorate_with("", &Vec::from_iter(cluster.secrets(kind).into_iter().map(|(key, file)| (key, kind.copy_of(&file)))))
+}
+
+/// The section `quorate`, with the lines of further `settings`.
+fn quorate_with(settings: &str, secrets: &[(String, String)]) -> String {
+    let files = lines(4, secrets.iter().map(|(key, file)| pair((key, file))));
+    format!("quorate:\n  relative_paths: true\n{settings}  secret_files:  # read again on reload\n{files}")
 }
 
 /// The section `quorate.router`, and PgBouncer's files, in which paths must be absolute.

@@ -1,6 +1,6 @@
 //! The steps after a change to an existing cluster. New members join before others leave, so that redundancy does not drop.
 
-use super::{Steps, entry, monitoring, names, notes, on_host};
+use super::{Step, Steps, entry, monitoring, names, notes, on_host};
 use crate::cli::init::change::Change;
 use crate::cli::init::cluster::{Kind, Member};
 use crate::cli::init::directory::Directory;
@@ -18,6 +18,7 @@ pub(in crate::cli::init) fn after_change(change: &Change, directory: &Directory)
     // Members with expired certificates accept no new member, so the renewal comes first.
     steps.update(change);
     let (successors, joiners): (Vec<_>, Vec<_>) = change.added.iter().partition(|member| change.predecessor_of(member).is_some());
+    steps.announce_hosts(change);
     steps.join(&joiners);
     steps.reload_routers(change);
     steps.remove(change, &joiners);
@@ -42,6 +43,18 @@ pub(in crate::cli::init) fn after_change(change: &Change, directory: &Directory)
 }
 
 impl Steps<'_> {
+    /// A new node can become the primary as soon as it streams, so applications that connect directly must know it before.
+    fn announce_hosts(&mut self, change: &Change) {
+        let is_new_host = |node: &&Member| node.kind == Kind::Node && !change.before.members.iter().any(|old| old.has_ports_of(node));
+        let hosts = Vec::from_iter(change.added.iter().filter(is_new_host).map(|node| node.address(self.cluster.ports.postgresql)));
+        if hosts.is_empty() || change.before.of_kind(Kind::Router).next().is_some() {
+            return;
+        }
+        let heading =
+            format!("Add {} to your applications' connection strings or load balancer: it may become the primary", hosts.join(", "));
+        self.list.push(Step { heading, commands: Vec::new() });
+    }
+
     /// Starts new members, and waits until they vote and stream.
     fn join(&mut self, members: &[&Member]) {
         self.start(members);

@@ -139,3 +139,15 @@ async fn directory_in_the_released_format_is_migrated() {
     assert!(out.path().join(PROMETHEUS).exists() && !steps.contains("by hand"), "{steps}");
     assert!(Cluster::parse(&RECORD_OF_FORMAT_1.replace(r#""format": 1"#, r#""format": 3"#)).is_err());
 }
+
+#[tokio::test]
+async fn migration_keeps_the_users_own_login() {
+    let out = cluster_with_a_router().await;
+    let edited = format!("{CONTROL_TOOL_OF_FORMAT_1}postgresql: {{authentication: {{superuser: {{username: me}}}}}}\n");
+    fs::write(out.path().join(RECORD), RECORD_OF_FORMAT_1).unwrap();
+    fs::write(out.path().join(CONTROL_TOOL), &edited).unwrap();
+
+    let steps = init(out.path(), "main --node n4=192.0.2.4").await.unwrap();
+    assert_eq!(load(out.path().join(CONTROL_TOOL))["postgresql"], json!({"authentication": {"superuser": {"username": "me"}}}));
+    assert_in_order(&steps, &["by hand", "raft_names", "Add 192.0.2.4:5432 to your applications", "enable --now quorate"]);
+}
