@@ -245,9 +245,9 @@ mod tests {
         logins
             .replication
             .options
-            .extend([("sslcert", "/login"), ("sslrootcert", "system")].map(|(key, value)| (key.into(), value.into())));
+            .extend([("sslcert", "/login"), ("sslrootcert", "system")].map(|(key, value)| (key.to_owned(), value.to_owned())));
         let mut postgresql = PostgresSettings::new("demo", "/data", ServerAddress { hosts: vec!["a".to_owned()], port: 5432 }, logins);
-        postgresql.parameters.extend([("ssl", "on"), ("ssl_ca_file", "ca.crt")].map(|(key, value)| (key.into(), value.into())));
+        postgresql.parameters.extend([("ssl", "on"), ("ssl_ca_file", "ca.crt")].map(|(key, value)| (key.to_owned(), value.to_owned())));
         let expected = ["/ctl", "/ctl-ca", "/data/ca.crt", "/data/server.crt", "/login", "/raft", "/raft-ca", "/rest", "/rest-ca"];
         assert_eq!(Vec::from_iter(Files::of_agent(&local, &postgresql).0.into_keys()), expected.map(PathBuf::from));
     }

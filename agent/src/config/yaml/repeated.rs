@@ -71,7 +71,7 @@ quorate: {relative_paths: true, secret_files: {restapi.authentication.password: 
         for (first, last) in [
             ("quorate: {lease_guard: 'off'}\n", json!({"restore_method": "cp"})),
             (GENERATED, json!({"secret_files": {"restapi.authentication.password": "other"}})),
-            (&GENERATED.replace("admin", "admin, password: inline"), json!({"restore_method": "cp"})),
+            (GENERATED.replace("admin", "admin, password: inline").as_str(), json!({"restore_method": "cp"})),
         ] {
             let parsed = document(&format!("{first}quorate: {last}\n"));
             assert_eq!(parsed.root.to_value()["quorate"], last);
