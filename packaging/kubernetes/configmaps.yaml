@@ -17,7 +17,13 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: "demo"
-  labels: {application: quorate, cluster-name: "demo"}
+  labels:
+    application: quorate
+    cluster-name: demo
+    app.kubernetes.io/name: "quorate"
+    app.kubernetes.io/instance: "demo"
+    app.kubernetes.io/component: postgresql
+    app.kubernetes.io/version: "0.1.2"
 spec:
   maxUnavailable: 1
   selector:
@@ -27,13 +33,25 @@ apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: "demo"
-  labels: {application: quorate, cluster-name: "demo"}
+  labels:
+    application: quorate
+    cluster-name: demo
+    app.kubernetes.io/name: "quorate"
+    app.kubernetes.io/instance: "demo"
+    app.kubernetes.io/component: postgresql
+    app.kubernetes.io/version: "0.1.2"
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: "demo"
-  labels: {application: quorate, cluster-name: "demo"}
+  labels:
+    application: quorate
+    cluster-name: demo
+    app.kubernetes.io/name: "quorate"
+    app.kubernetes.io/instance: "demo"
+    app.kubernetes.io/component: postgresql
+    app.kubernetes.io/version: "0.1.2"
 rules:
   # The state of the cluster.
   - apiGroups: [""]
@@ -54,6 +72,13 @@ kind: Role
 metadata:
   name: "quorate-api-servers"
   namespace: default
+  labels:
+    application: quorate
+    cluster-name: demo
+    app.kubernetes.io/name: "quorate"
+    app.kubernetes.io/instance: "demo"
+    app.kubernetes.io/component: postgresql
+    app.kubernetes.io/version: "0.1.2"
 rules:
   - apiGroups: [""]
     resources: [endpoints]
@@ -64,7 +89,13 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
   name: "demo"
-  labels: {application: quorate, cluster-name: "demo"}
+  labels:
+    application: quorate
+    cluster-name: demo
+    app.kubernetes.io/name: "quorate"
+    app.kubernetes.io/instance: "demo"
+    app.kubernetes.io/component: postgresql
+    app.kubernetes.io/version: "0.1.2"
 subjects:
   - kind: ServiceAccount
     name: "demo"
@@ -78,6 +109,13 @@ kind: RoleBinding
 metadata:
   name: "quorate-api-servers-demo"
   namespace: default
+  labels:
+    application: quorate
+    cluster-name: demo
+    app.kubernetes.io/name: "quorate"
+    app.kubernetes.io/instance: "demo"
+    app.kubernetes.io/component: postgresql
+    app.kubernetes.io/version: "0.1.2"
 subjects:
   - kind: ServiceAccount
     name: "demo"
@@ -93,7 +131,13 @@ apiVersion: v1
 kind: Service
 metadata:
   name: "demo"
-  labels: {application: quorate, cluster-name: "demo"}
+  labels:
+    application: quorate
+    cluster-name: demo
+    app.kubernetes.io/name: "quorate"
+    app.kubernetes.io/instance: "demo"
+    app.kubernetes.io/component: postgresql
+    app.kubernetes.io/version: "0.1.2"
 spec:
   selector: {application: quorate, cluster-name: "demo", role: primary}
   ports:
@@ -104,7 +148,13 @@ apiVersion: v1
 kind: Service
 metadata:
   name: "demo-replicas"
-  labels: {application: quorate, cluster-name: "demo"}
+  labels:
+    application: quorate
+    cluster-name: demo
+    app.kubernetes.io/name: "quorate"
+    app.kubernetes.io/instance: "demo"
+    app.kubernetes.io/component: postgresql
+    app.kubernetes.io/version: "0.1.2"
 spec:
   selector: {application: quorate, cluster-name: "demo", role: replica}
   ports:
@@ -115,7 +165,13 @@ apiVersion: v1
 kind: Service
 metadata:
   name: demo-members
-  labels: {application: quorate, cluster-name: "demo"}
+  labels:
+    application: quorate
+    cluster-name: demo
+    app.kubernetes.io/name: "quorate"
+    app.kubernetes.io/instance: "demo"
+    app.kubernetes.io/component: postgresql
+    app.kubernetes.io/version: "0.1.2"
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -127,7 +183,16 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: "demo"
-  labels: {application: quorate, cluster-name: "demo"}
+  labels:
+    application: quorate
+    cluster-name: demo
+    app.kubernetes.io/name: "quorate"
+    app.kubernetes.io/instance: "demo"
+    app.kubernetes.io/component: postgresql
+    app.kubernetes.io/version: "0.1.2"
+  annotations:
+    # Distinguishes the clusters of one release, so that the chart can refuse to rename one.
+    quorate/chart-path: "quorate"
 spec:
   replicas: 3
   serviceName: demo-members
@@ -139,6 +204,9 @@ spec:
     metadata:
       # The agents find each other by these, and add `role`.
       labels:
+        app.kubernetes.io/component: postgresql
+        app.kubernetes.io/instance: demo
+        app.kubernetes.io/name: quorate
         application: quorate
         cluster-name: demo
       annotations:
@@ -203,11 +271,13 @@ spec:
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
-            - weight: 100
-              podAffinityTerm:
-                topologyKey: "kubernetes.io/hostname"
-                labelSelector:
-                  matchLabels: {application: quorate, cluster-name: "demo"}
+          - podAffinityTerm:
+              labelSelector:
+                matchLabels:
+                  application: quorate
+                  cluster-name: demo
+              topologyKey: kubernetes.io/hostname
+            weight: 100
       containers:
         - name: quorate
           image: "quorate:0.1.2"

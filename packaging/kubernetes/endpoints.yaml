@@ -17,7 +17,13 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: "demo"
-  labels: {application: quorate, cluster-name: "demo"}
+  labels:
+    application: quorate
+    cluster-name: demo
+    app.kubernetes.io/name: "quorate"
+    app.kubernetes.io/instance: "demo"
+    app.kubernetes.io/component: postgresql
+    app.kubernetes.io/version: "0.1.2"
 spec:
   maxUnavailable: 1
   selector:
@@ -27,13 +33,25 @@ apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: "demo"
-  labels: {application: quorate, cluster-name: "demo"}
+  labels:
+    application: quorate
+    cluster-name: demo
+    app.kubernetes.io/name: "quorate"
+    app.kubernetes.io/instance: "demo"
+    app.kubernetes.io/component: postgresql
+    app.kubernetes.io/version: "0.1.2"
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: "demo"
-  labels: {application: quorate, cluster-name: "demo"}
+  labels:
+    application: quorate
+    cluster-name: demo
+    app.kubernetes.io/name: "quorate"
+    app.kubernetes.io/instance: "demo"
+    app.kubernetes.io/component: postgresql
+    app.kubernetes.io/version: "0.1.2"
 rules:
   # The state of the cluster.
   - apiGroups: [""]
@@ -58,6 +76,13 @@ kind: Role
 metadata:
   name: "quorate-api-servers"
   namespace: default
+  labels:
+    application: quorate
+    cluster-name: demo
+    app.kubernetes.io/name: "quorate"
+    app.kubernetes.io/instance: "demo"
+    app.kubernetes.io/component: postgresql
+    app.kubernetes.io/version: "0.1.2"
 rules:
   - apiGroups: [""]
     resources: [endpoints]
@@ -68,7 +93,13 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
   name: "demo"
-  labels: {application: quorate, cluster-name: "demo"}
+  labels:
+    application: quorate
+    cluster-name: demo
+    app.kubernetes.io/name: "quorate"
+    app.kubernetes.io/instance: "demo"
+    app.kubernetes.io/component: postgresql
+    app.kubernetes.io/version: "0.1.2"
 subjects:
   - kind: ServiceAccount
     name: "demo"
@@ -82,6 +113,13 @@ kind: RoleBinding
 metadata:
   name: "quorate-api-servers-demo"
   namespace: default
+  labels:
+    application: quorate
+    cluster-name: demo
+    app.kubernetes.io/name: "quorate"
+    app.kubernetes.io/instance: "demo"
+    app.kubernetes.io/component: postgresql
+    app.kubernetes.io/version: "0.1.2"
 subjects:
   - kind: ServiceAccount
     name: "demo"
@@ -97,7 +135,13 @@ apiVersion: v1
 kind: Service
 metadata:
   name: "demo"
-  labels: {application: quorate, cluster-name: "demo"}
+  labels:
+    application: quorate
+    cluster-name: demo
+    app.kubernetes.io/name: "quorate"
+    app.kubernetes.io/instance: "demo"
+    app.kubernetes.io/component: postgresql
+    app.kubernetes.io/version: "0.1.2"
 spec:
   # No selector: the leader writes the Endpoints of the same name, together with the lock.
   ports:
@@ -108,7 +152,13 @@ apiVersion: v1
 kind: Service
 metadata:
   name: "demo-replicas"
-  labels: {application: quorate, cluster-name: "demo"}
+  labels:
+    application: quorate
+    cluster-name: demo
+    app.kubernetes.io/name: "quorate"
+    app.kubernetes.io/instance: "demo"
+    app.kubernetes.io/component: postgresql
+    app.kubernetes.io/version: "0.1.2"
 spec:
   selector: {application: quorate, cluster-name: "demo", role: replica}
   ports:
@@ -119,7 +169,13 @@ apiVersion: v1
 kind: Service
 metadata:
   name: demo-members
-  labels: {application: quorate, cluster-name: "demo"}
+  labels:
+    application: quorate
+    cluster-name: demo
+    app.kubernetes.io/name: "quorate"
+    app.kubernetes.io/instance: "demo"
+    app.kubernetes.io/component: postgresql
+    app.kubernetes.io/version: "0.1.2"
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -132,7 +188,13 @@ apiVersion: v1
 kind: Service
 metadata:
   name: demo-config
-  labels: {application: quorate, cluster-name: "demo"}
+  labels:
+    application: quorate
+    cluster-name: demo
+    app.kubernetes.io/name: "quorate"
+    app.kubernetes.io/instance: "demo"
+    app.kubernetes.io/component: postgresql
+    app.kubernetes.io/version: "0.1.2"
   annotations: {helm.sh/resource-policy: keep}
 spec:
   clusterIP: None
@@ -142,7 +204,13 @@ apiVersion: v1
 kind: Service
 metadata:
   name: demo-sync
-  labels: {application: quorate, cluster-name: "demo"}
+  labels:
+    application: quorate
+    cluster-name: demo
+    app.kubernetes.io/name: "quorate"
+    app.kubernetes.io/instance: "demo"
+    app.kubernetes.io/component: postgresql
+    app.kubernetes.io/version: "0.1.2"
   annotations: {helm.sh/resource-policy: keep}
 spec:
   clusterIP: None
@@ -151,7 +219,16 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: "demo"
-  labels: {application: quorate, cluster-name: "demo"}
+  labels:
+    application: quorate
+    cluster-name: demo
+    app.kubernetes.io/name: "quorate"
+    app.kubernetes.io/instance: "demo"
+    app.kubernetes.io/component: postgresql
+    app.kubernetes.io/version: "0.1.2"
+  annotations:
+    # Distinguishes the clusters of one release, so that the chart can refuse to rename one.
+    quorate/chart-path: "quorate"
 spec:
   replicas: 3
   serviceName: demo-members
@@ -163,6 +240,9 @@ spec:
     metadata:
       # The agents find each other by these, and add `role`.
       labels:
+        app.kubernetes.io/component: postgresql
+        app.kubernetes.io/instance: demo
+        app.kubernetes.io/name: quorate
         application: quorate
         cluster-name: demo
       annotations:
@@ -231,11 +311,13 @@ spec:
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
-            - weight: 100
-              podAffinityTerm:
-                topologyKey: "kubernetes.io/hostname"
-                labelSelector:
-                  matchLabels: {application: quorate, cluster-name: "demo"}
+          - podAffinityTerm:
+              labelSelector:
+                matchLabels:
+                  application: quorate
+                  cluster-name: demo
+              topologyKey: kubernetes.io/hostname
+            weight: 100
       containers:
         - name: quorate
           image: "quorate:0.1.2"

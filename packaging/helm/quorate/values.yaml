@@ -1,4 +1,10 @@
-# The release's name is the name of the cluster, NAME below.
+# The name of the cluster, NAME below, is that of the release. With nameOverride it is RELEASE-OVERRIDE, unless the release's name
+# contains the override. fullnameOverride replaces it. It cannot change later.
+nameOverride: ""
+fullnameOverride: ""
+
+# Only for the `condition` of a chart that depends on this one.
+enabled: true
 
 # Members, including the primary. Lower it by one at a time: without both the primary and its synchronous standby, no member may lead.
 replicas: 3
@@ -123,6 +129,9 @@ terminationGracePeriodSeconds: 120
 extraEnv: []
 extraVolumes: []
 extraVolumeMounts: []
+# Further containers, as in a pod. They can mount the volume `data` and the extraVolumes.
+sidecars: []
+initContainers: []
 serviceAccountAnnotations: {}
 
 # All pods.
@@ -130,6 +139,10 @@ antiAffinity:
   # Set it in production. As a preference, it also works on a single node.
   required: false
   topologyKey: kubernetes.io/hostname
+# As in a pod. The chart adds the rule of antiAffinity.
+affinity: {}
+# As in a pod. Without a labelSelector, a constraint spreads the members and the PgBouncers separately.
+topologySpreadConstraints: []
 nodeSelector: {}
 tolerations: []
 priorityClassName: ""

@@ -19,7 +19,7 @@ insecure: true
 {{- end }}
 
 {{- define "quorate.agentDefaults" -}}
-scope: {{ quote .Release.Name }}
+scope: {{ include "quorate.name" . | quote }}
 kubernetes:
   labels: {application: quorate}
   {{- if eq .Values.store "endpoints" }}
@@ -77,7 +77,7 @@ quorate:
 {{- end }}
 
 {{- define "quorate.routerConfig" -}}
-scope: {{ quote .Release.Name }}
+scope: {{ include "quorate.name" . | quote }}
 kubernetes:
   namespace: {{ quote .Release.Namespace }}
   labels: {application: quorate}

@@ -1,19 +1,19 @@
 {{- if .Values.podDisruptionBudget.enabled }}
-{{- $groups := dict .Release.Name (include "quorate.labels" .) }}
+{{- $groups := dict (include "quorate.name" .) (include "quorate.selector" .) }}
 {{- if .Values.pgbouncer.enabled }}
-{{- $groups = set $groups (print .Release.Name "-pgbouncer") (include "quorate.pgbouncerLabels" .) }}
+{{- $groups = set $groups (print (include "quorate.name" .) "-pgbouncer") (include "quorate.pgbouncerSelector" .) }}
 {{- end }}
-{{- range $name, $labels := $groups }}
+{{- range $name, $selector := $groups }}
 ---
 # A node drain evicts one pod at a time.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: {{ quote $name }}
-  labels: {{ $labels }}
+  labels: {{- include "quorate.labels" (list $ $selector) | nindent 4 }}
 spec:
   maxUnavailable: 1
   selector:
-    matchLabels: {{ $labels }}
+    matchLabels: {{ $selector }}
 {{- end }}
 {{- end }}

@@ -1,20 +1,21 @@
 {{- if .Values.networkPolicy.enabled }}
+{{- $labels := include "quorate.labels" (list . (include "quorate.selector" .)) }}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  name: {{ quote .Release.Name }}
-  labels: {{ include "quorate.labels" . }}
+  name: {{ include "quorate.name" . | quote }}
+  labels: {{- $labels | nindent 4 }}
 spec:
   podSelector:
-    matchLabels: {cluster-name: {{ quote .Release.Name }}}
+    matchLabels: {cluster-name: {{ include "quorate.name" . | quote }}}
     matchExpressions:
       - {key: application, operator: In, values: [quorate, quorate-pgbouncer]}
   policyTypes: [Ingress]
   ingress:
     - ports: [{port: 5432}, {port: 8008}]
       from:
-        - podSelector: {matchLabels: {{ include "quorate.labels" . }}}
-        - podSelector: {matchLabels: {{ include "quorate.pgbouncerLabels" . }}}
+        - podSelector: {matchLabels: {{ include "quorate.selector" . }}}
+        - podSelector: {matchLabels: {{ include "quorate.pgbouncerSelector" . }}}
     {{- /* A rule with an empty `from` would admit everyone. */}}
     {{- with .Values.networkPolicy.clients }}
     - ports: [{port: 5432}, {port: 6432}]

@@ -7,28 +7,29 @@
 {{- end }}
 
 {{- if .Values.pgbouncer.enabled }}
-{{- $name := print .Release.Name "-pgbouncer" }}
-{{- $labels := include "quorate.pgbouncerLabels" . }}
+{{- $name := print (include "quorate.name" .) "-pgbouncer" }}
+{{- $selector := include "quorate.pgbouncerSelector" . }}
+{{- $labels := include "quorate.labels" (list . $selector) }}
 {{- $files := dict "router.yml" (include "quorate.routerConfig" .) "pgbouncer.ini" (include "quorate.pgbouncerConfig" .) }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ $name }}-setup
-  labels: {{ $labels }}
+  labels: {{- $labels | nindent 4 }}
 data: {{- (.Files.Glob "files/pgbouncer-*").AsConfig | nindent 2 }}
 ---
 apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: {{ $name }}
-  labels: {{ $labels }}
+  labels: {{- $labels | nindent 4 }}
 ---
 # The router only reads the state of the cluster.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: {{ $name }}
-  labels: {{ $labels }}
+  labels: {{- $labels | nindent 4 }}
 rules:
   - apiGroups: [""]
     resources: [{{ .Values.store }}]
@@ -41,7 +42,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
   name: {{ $name }}
-  labels: {{ $labels }}
+  labels: {{- $labels | nindent 4 }}
 subjects:
   - kind: ServiceAccount
     name: {{ $name }}
@@ -54,13 +55,13 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}
-  labels: {{ $labels }}
+  labels: {{- $labels | nindent 4 }}
   {{- with .Values.pgbouncer.service.annotations }}
   annotations: {{- toYaml . | nindent 4 }}
   {{- end }}
 spec:
   type: {{ .Values.pgbouncer.service.type }}
-  selector: {{ $labels }}
+  selector: {{ $selector }}
   ports:
     - {name: postgresql, port: 5432, targetPort: 6432}
 ---
@@ -68,7 +69,7 @@ apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: {{ $name }}
-  labels: {{ $labels }}
+  labels: {{- $labels | nindent 4 }}
 spec:
   replicas: {{ .Values.pgbouncer.replicas }}
   {{- if .Values.antiAffinity.required }}
@@ -77,14 +78,14 @@ spec:
     rollingUpdate: {maxUnavailable: 1}
   {{- end }}
   selector:
-    matchLabels: {{ $labels }}
+    matchLabels: {{ $selector }}
   template:
     metadata:
-      labels: {{- merge (fromYaml $labels) (.Values.podLabels | default dict) | toYaml | nindent 8 }}
+      labels: {{- include "quorate.podLabels" (list . $selector) | nindent 8 }}
       annotations: {{- merge dict $files (.Values.podAnnotations | default dict) | toYaml | nindent 8 }}
     spec:
       serviceAccountName: {{ $name }}
-      {{- include "quorate.pod" (dict "Values" .Values "labels" $labels) | nindent 6 }}
+      {{- include "quorate.pod" (dict "Values" .Values "selector" $selector) | nindent 6 }}
       initContainers:
         - name: setup
           {{- include "quorate.container" . | nindent 10 }}

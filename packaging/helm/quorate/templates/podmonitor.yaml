@@ -1,14 +1,16 @@
 {{- if .Values.podMonitor.enabled }}
+{{- $selector := include "quorate.selector" . }}
+{{- $labels := include "quorate.labels" (list . $selector) | fromYaml }}
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
-  name: {{ quote .Release.Name }}
-  labels: {{- merge (include "quorate.labels" . | fromYaml) .Values.podMonitor.labels | toYaml | nindent 4 }}
+  name: {{ include "quorate.name" . | quote }}
+  labels: {{- merge (fromYaml $selector) .Values.podMonitor.labels $labels | toYaml | nindent 4 }}
 spec:
   # Names the job `quorate`, as the alert rules expect.
   jobLabel: application
   selector:
-    matchLabels: {{ include "quorate.labels" . }}
+    matchLabels: {{ $selector }}
   podMetricsEndpoints:
     - port: rest
       path: /metrics
@@ -16,7 +18,7 @@ spec:
       {{- if .Values.tls.enabled }}
       scheme: https
       tlsConfig:
-        serverName: {{ .Release.Name }}.{{ .Release.Namespace }}.svc
+        serverName: {{ include "quorate.name" . }}.{{ .Release.Namespace }}.svc
         ca:
           secret: {name: {{ include "quorate.tlsSecret" . }}, key: ca.crt}
       {{- end }}

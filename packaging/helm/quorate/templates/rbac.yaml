@@ -1,10 +1,11 @@
-{{- $name := quote .Release.Name }}
-{{- $labels := include "quorate.labels" . -}}
+{{- $name := quote (include "quorate.name" .) }}
+{{- $selector := include "quorate.selector" . }}
+{{- $labels := include "quorate.labels" (list . $selector) -}}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: {{ $name }}
-  labels: {{ $labels }}
+  labels: {{- $labels | nindent 4 }}
   {{- with .Values.serviceAccountAnnotations }}
   annotations: {{- toYaml . | nindent 4 }}
   {{- end }}
@@ -13,7 +14,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: {{ $name }}
-  labels: {{ $labels }}
+  labels: {{- $labels | nindent 4 }}
 rules:
   # The state of the cluster.
   - apiGroups: [""]
@@ -24,7 +25,7 @@ rules:
     resources: [pods]
     verbs: [list, patch, watch]
   {{- if eq .Values.store "endpoints" }}
-  # Recreates the Service {{ .Release.Name }}-config.
+  # Recreates the Service {{ include "quorate.name" . }}-config.
   - apiGroups: [""]
     resources: [services]
     verbs: [create]
@@ -44,7 +45,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
   name: {{ $name }}
-  labels: {{ $labels }}
+  labels: {{- $labels | nindent 4 }}
 subjects:
   - kind: ServiceAccount
     name: {{ $name }}
@@ -60,6 +61,7 @@ kind: Role
 metadata:
   name: {{ quote . }}
   namespace: default
+  labels: {{- $labels | nindent 4 }}
 rules:
   - apiGroups: [""]
     resources: [endpoints]
@@ -69,8 +71,9 @@ rules:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
-  name: {{ print . "-" $.Release.Name | quote }}
+  name: {{ print . "-" (include "quorate.name" $) | quote }}
   namespace: default
+  labels: {{- $labels | nindent 4 }}
 subjects:
   - kind: ServiceAccount
     name: {{ $name }}

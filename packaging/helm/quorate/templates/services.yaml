@@ -1,12 +1,13 @@
-{{- $labels := include "quorate.labels" . }}
+{{- $selector := include "quorate.selector" . }}
+{{- $labels := include "quorate.labels" (list . $selector) }}
 {{- range $role, $suffix := dict "primary" "" "replica" "-replicas" }}
 ---
 # For {{ ternary "read-write" "read-only" (eq $role "primary") }} clients.
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ print $.Release.Name $suffix | quote }}
-  labels: {{ $labels }}
+  name: {{ print (include "quorate.name" $) $suffix | quote }}
+  labels: {{- $labels | nindent 4 }}
   {{- with $.Values.service.annotations }}
   annotations: {{- toYaml . | nindent 4 }}
   {{- end }}
@@ -17,22 +18,22 @@ spec:
   {{- if and (eq $role "primary") (eq $.Values.store "endpoints") }}
   # No selector: the leader writes the Endpoints of the same name, together with the lock.
   {{- else }}
-  selector: {application: quorate, cluster-name: {{ quote $.Release.Name }}, role: {{ $role }}}
+  selector: {application: quorate, cluster-name: {{ include "quorate.name" $ | quote }}, role: {{ $role }}}
   {{- end }}
   ports:
     - {name: postgresql, port: 5432, targetPort: 5432}
 {{- end }}
 ---
-# Gives each pod a DNS name: {{ .Release.Name }}-0.{{ .Release.Name }}-members.
+# Gives each pod a DNS name: {{ include "quorate.name" . }}-0.{{ include "quorate.name" . }}-members.
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}-members
-  labels: {{ $labels }}
+  name: {{ include "quorate.name" . }}-members
+  labels: {{- $labels | nindent 4 }}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
-  selector: {{ $labels }}
+  selector: {{ $selector }}
   ports:
     - {name: postgresql, port: 5432}
 {{- if eq .Values.store "endpoints" }}
@@ -42,8 +43,8 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ $.Release.Name }}-{{ . }}
-  labels: {{ $labels }}
+  name: {{ include "quorate.name" $ }}-{{ . }}
+  labels: {{- $labels | nindent 4 }}
   annotations: {helm.sh/resource-policy: keep}
 spec:
   clusterIP: None

@@ -1,21 +1,25 @@
-{{- $labels := include "quorate.labels" . }}
+{{- $selector := include "quorate.selector" . }}
+{{- $labels := include "quorate.labels" (list . $selector) }}
 {{- $scheme := ternary "HTTPS" "HTTP" .Values.tls.enabled -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: {{ quote .Release.Name }}
-  labels: {{ $labels }}
+  name: {{ include "quorate.name" . | quote }}
+  labels: {{- $labels | nindent 4 }}
+  annotations:
+    # Distinguishes the clusters of one release, so that the chart can refuse to rename one.
+    quorate/chart-path: {{ dir .Template.BasePath | quote }}
 spec:
   replicas: {{ .Values.replicas }}
-  serviceName: {{ .Release.Name }}-members
+  serviceName: {{ include "quorate.name" . }}-members
   # Start all pods at once: the members elect the first leader themselves.
   podManagementPolicy: Parallel
   selector:
-    matchLabels: {{ $labels }}
+    matchLabels: {{ $selector }}
   template:
     metadata:
       # The agents find each other by these, and add `role`.
-      labels: {{- merge (fromYaml $labels) (.Values.podLabels | default dict) | toYaml | nindent 8 }}
+      labels: {{- include "quorate.podLabels" (list . $selector) | nindent 8 }}
       annotations:
         {{- with .Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
@@ -25,10 +29,13 @@ spec:
         quorate.yml: |
           {{- include "quorate.agentConfig" . | nindent 10 }}
     spec:
-      serviceAccountName: {{ quote .Release.Name }}
+      serviceAccountName: {{ include "quorate.name" . | quote }}
       # Longer than a clean shutdown of PostgreSQL takes.
       terminationGracePeriodSeconds: {{ int .Values.terminationGracePeriodSeconds }}
-      {{- include "quorate.pod" (dict "Values" .Values "labels" $labels) | nindent 6 }}
+      {{- include "quorate.pod" (dict "Values" .Values "selector" $selector) | nindent 6 }}
+      {{- with .Values.initContainers }}
+      initContainers: {{- toYaml . | nindent 8 }}
+      {{- end }}
       containers:
         - name: quorate
           {{- include "quorate.container" . | nindent 10 }}
@@ -79,6 +86,9 @@ spec:
             {{- with .Values.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
+        {{- with .Values.sidecars }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
       volumes:
         - name: config
           downwardAPI:
@@ -99,7 +109,7 @@ spec:
   volumeClaimTemplates:
     - metadata:
         name: data
-        labels: {{ $labels }}
+        labels: {{ $selector }}
       spec:
         accessModes: [ReadWriteOnce]
         {{- with .Values.storage.className }}

@@ -1,6 +1,20 @@
 {{- /* Mistakes that the schema cannot detect or explain. This file renders no object. */}}
-{{- if not (regexMatch "^[a-z]([-a-z0-9]{0,50}[a-z0-9])?$" .Release.Name) }}
-{{- fail "the release name must start with a letter and have at most 52 lowercase letters, digits and hyphens" }}
+{{- $name := include "quorate.name" . }}
+{{- if not (regexMatch "^[a-z]([-a-z0-9]{0,50}[a-z0-9])?$" $name) }}
+{{- fail (printf "the name %q, from the release name or its override, must start with a letter and have at most 52 lowercase letters, digits and hyphens" $name) }}
+{{- end }}
+
+{{- if .Release.IsUpgrade }}
+{{- $path := dir .Template.BasePath }}
+{{- range (lookup "apps/v1" "StatefulSet" .Release.Namespace "").items }}
+{{- $isOfRelease := eq (dig "annotations" "meta.helm.sh/release-name" "" .metadata) $.Release.Name }}
+{{- $isCluster := eq (dig "labels" "application" "" .metadata) "quorate" }}
+{{- /* Chart 0.1.1 recorded no path, and allowed one cluster in a release. */}}
+{{- $isOfChart := eq (dig "annotations" "quorate/chart-path" $path .metadata) $path }}
+{{- if and $isOfRelease $isCluster $isOfChart (ne .metadata.name $name) }}
+{{- fail (printf "the name cannot change from %s to %s, which would start an empty cluster: set fullnameOverride=%s" .metadata.name $name .metadata.name) }}
+{{- end }}
+{{- end }}
 {{- end }}
 
 {{- $clusterWide := list "max_connections" "max_locks_per_transaction" "max_worker_processes" "max_prepared_transactions" "wal_level"
@@ -19,13 +33,13 @@
 {{- fail "pgbouncer.enabled needs the sidecar containers of Kubernetes 1.29" }}
 {{- end }}
 
-{{- with lookup "v1" "Service" .Release.Namespace .Release.Name }}
+{{- with lookup "v1" "Service" .Release.Namespace $name }}
 {{- if ne $.Values.store (ternary "endpoints" "configmaps" (empty .spec.selector)) }}
 {{- fail "store cannot change: old and new pods would not see each other, and each group would elect a primary" }}
 {{- end }}
 {{- end }}
 
-{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
 {{- $running := dig "spec" "template" "metadata" "annotations" "quorate.yml" "" . | fromYaml }}
 {{- $serves := dig "restapi" "certfile" "" $running }}
 {{- $requires := eq (dig "postgresql" "authentication" "replication" "sslmode" "" $running) "verify-ca" }}
