@@ -41,6 +41,198 @@ metadata:
     app.kubernetes.io/component: postgresql
     app.kubernetes.io/version: "0.1.2"
 ---
+# What a member needs only to start and to stop. A change here replaces no pod.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: demo-setup
+  labels:
+    application: quorate-setup
+    cluster-name: demo
+    app.kubernetes.io/name: "quorate"
+    app.kubernetes.io/instance: "demo"
+    app.kubernetes.io/component: setup
+    app.kubernetes.io/version: "0.1.2"
+data:
+  bootstrap.yml: |
+    bootstrap:
+      dcs:
+        failsafe_mode: true
+        loop_wait: 10
+        postgresql:
+          parameters:
+            password_encryption: scram-sha-256
+          pg_hba:
+          - local all postgres peer
+          - host all postgres 127.0.0.1/32 scram-sha-256
+          - host replication replicator 127.0.0.1/32 scram-sha-256
+          - host all all all scram-sha-256
+          - host replication replicator all scram-sha-256
+          use_pg_rewind: true
+        retry_timeout: 10
+        synchronous_mode: true
+        ttl: 30
+      initdb:
+      - encoding: UTF8
+      - data-checksums
+      - auth-host: scram-sha-256
+  member-api.sh: |
+    #!/bin/sh
+    # member-api.sh GROUP RESOURCE: prints a resource of the pod's namespace, as JSON. The image has no HTTP client.
+    set -eu
+    account=/var/run/secrets/kubernetes.io/serviceaccount
+    host=$KUBERNETES_SERVICE_HOST
+    case $host in
+      *[a-z]*) verify=-verify_hostname ;;
+      *) verify=-verify_ip ;;
+    esac
+  
+    # An HTTP/1.0 response is not chunked.
+    response=$(
+      printf 'GET /%s/namespaces/%s/%s HTTP/1.0\r\nHost: %s\r\nAuthorization: Bearer %s\r\n\r\n' \
+        "$1" "$(cat $account/namespace)" "$2" "$host" "$(cat $account/token)" |
+        timeout 3 openssl s_client -quiet -verify_quiet -verify_return_error -CAfile $account/ca.crt "$verify" "$host" \
+          -connect "$host:$KUBERNETES_SERVICE_PORT"
+    ) || response="no response"
+  
+    case $response in
+      'HTTP/1.'?' 200 '*) printf '%s\n' "$response" | sed '1,/^\r$/d' ;;
+      *)
+        printf 'cannot read %s: %s\n' "$2" "$(printf '%s\n' "$response" | sed 's/\r//; q')" >&2
+        exit 1
+        ;;
+    esac
+  member-pre-stop.pl: |
+    #!/usr/bin/perl
+    # member-pre-stop.pl CLUSTER STORE GRACE_PERIOD: keeps the leader of a deleted pod running until a pod that stays can succeed it.
+    #
+    # It changes nothing. When it exits, for whatever reason, the agent receives SIGTERM and hands over as in any shutdown. The caller limits
+    # its time. Perl comes with Debian's PostgreSQL packages, and is the image's only JSON parser.
+    use strict;
+    use warnings;
+    use File::Basename qw(dirname);
+    use JSON::PP qw(decode_json);
+    use List::Util qw(any first max);
+  
+    my ($cluster, $store, $grace_period) = @ARGV;
+    my $me = $ENV{PATRONI_NAME};
+    my $selector = "labelSelector=application%3Dquorate,cluster-name%3D$cluster";
+  
+    sub get {
+        my ($group, $resource) = @_;
+        open(my $response, '-|', 'sh', dirname($0) . '/member-api.sh', $group, $resource) or die "cannot start sh: $!\n";
+        my $json = join('', <$response>);
+        close($response) or die "preStop: not waiting for a successor\n";
+        return decode_json($json);
+    }
+  
+    # The annotations of the objects that hold the cluster state, by the object's name.
+    sub read_state {
+        my $objects = get('api/v1', "$store?$selector")->{items};
+        return {map { $_->{metadata}{name} => $_->{metadata}{annotations} // {} } @$objects};
+    }
+  
+    sub is_on {
+        my ($setting) = @_;
+        return ($setting // '') =~ /^(1|true|on|yes|quorum)$/i;
+    }
+  
+    sub member {
+        my ($pod, $replicas) = @_;
+        my $metadata = $pod->{metadata};
+        my $status = decode_json($metadata->{annotations}{status} // '{}');
+        my ($ordinal) = $metadata->{name} =~ /(\d+)$/;
+        my $is_ready = any { $_->{type} eq 'Ready' && $_->{status} eq 'True' } @{$pod->{status}{conditions} // []};
+        return {
+            name => $metadata->{name},
+            tags => $status->{tags} // {},
+            priority => $status->{tags}{sync_priority} // 1,
+            grace_period => $metadata->{deletionGracePeriodSeconds} // 0,
+            # A scale-down deletes its pods one after another.
+            is_leaving => defined($metadata->{deletionTimestamp}) || $ordinal >= $replicas,
+            is_running => ($status->{state} // '') eq 'running',
+            is_streaming => ($status->{replication_state} // '') eq 'streaming',
+            is_ready => $is_ready,
+        };
+    }
+  
+    sub read_members {
+        my $replicas = get('apis/apps/v1', "statefulsets/$cluster")->{spec}{replicas};
+        return map { member($_, $replicas) } @{get('api/v1', "pods?$selector")->{items}};
+    }
+  
+    # The leader makes a standby synchronous as soon as it streams, which can be before its pod is ready.
+    sub can_succeed {
+        my ($member, $is_synchronous) = @_;
+        return 0 if $member->{is_leaving} || $member->{tags}{nofailover};
+        return 0 if $is_synchronous && ($member->{tags}{nosync} || $member->{priority} <= 0);
+        return $member->{is_ready} || $member->{is_streaming};
+    }
+  
+    # Returns what the leader must wait for, or nothing if the agent may stop.
+    sub obstacle {
+        my $state = read_state();
+        my $lock = $state->{$store eq 'endpoints' ? $cluster : "$cluster-leader"};
+        my $config = decode_json($state->{"$cluster-config"}{config} // '{}');
+        return if ($lock->{leader} // '') ne $me || is_on($config->{pause});
+  
+        my @members = read_members();
+        my $leader = first { $_->{name} eq $me } @members;
+        return unless $leader && $leader->{is_running};
+        # A failed probe or a shorter grace period leaves no time to spare.
+        return if $leader->{grace_period} < $grace_period;
+  
+        my $is_synchronous = is_on($config->{synchronous_mode}) && !$config->{standby_cluster};
+        my @others = grep { $_ != $leader } @members;
+        my @candidates = grep { can_succeed($_, $is_synchronous) } @others;
+        return unless @candidates;
+  
+        # It could win the election and then stop, before any other member has its commits.
+        my $leaving = first { $_->{is_leaving} && $_->{is_running} && $_->{is_ready} } @others;
+        return "$leaving->{name} to stop" if $leaving;
+  
+        # While the leader replaces its synchronous standby, no member may succeed it. So wait for its final choice.
+        my $highest = max(map { $_->{priority} } @candidates);
+        my @successors = map { $_->{name} } grep { $_->{priority} == $highest } @candidates;
+        my $names = join(' or ', @successors);
+        if ($is_synchronous) {
+            my %listed = map { $_ => 1 } split(/,/, $state->{"$cluster-sync"}{sync_standby} // '');
+            return "$names to become synchronous" unless any { $listed{$_} } @successors;
+        }
+        if (is_on($config->{failsafe_mode})) {
+            my $listed = decode_json($lock->{failsafe} || '{}');
+            return "$names to enter the failsafe list" unless any { $listed->{$_} } @successors;
+        }
+        return;
+    }
+  
+    my $logged = '';
+    while (my $obstacle = obstacle()) {
+        warn "preStop: waiting for $obstacle\n" if $obstacle ne $logged;
+        $logged = $obstacle;
+        select(undef, undef, undef, 0.5);
+    }
+  member-start.sh: |
+    #!/bin/sh
+    # Starts the agent with its priority as a successor and as a synchronous standby.
+    #
+    # A pod of a newer revision ranks first, because a rolling update does not replace it again. Within a revision the lower ordinal ranks
+    # first, because an update and a scale-down reach it last.
+    set -eu
+    chart=${0%/*}
+    config=/tmp/quorate.d
+  
+    revision=$(sh "$chart/member-api.sh" apis/apps/v1 "controllerrevisions/$POD_REVISION" | sed -n 's/.*"revision": *\([0-9]\{1,\}\).*/\1/p')
+    [ -n "$revision" ] || echo "the pod's revision is unknown, so it gets the priority of the first one" >&2
+    priority=$((${revision:-1} * 1000 - ${PATRONI_NAME##*-}))
+  
+    # Later files take precedence.
+    mkdir -p $config
+    echo "tags: {failover_priority: $priority, sync_priority: $priority}" >$config/1-priority.yml
+    ln -sf "$chart/bootstrap.yml" $config/2-bootstrap.yml
+    ln -sf /etc/quorate/quorate.yml $config/3-quorate.yml
+    exec quorate $config
+---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -61,6 +253,14 @@ rules:
   - apiGroups: [""]
     resources: [pods]
     verbs: [list, patch, watch]
+  # The chart's scripts: which pods are updated, and which a scale-down removes.
+  - apiGroups: [apps]
+    resources: [controllerrevisions]
+    verbs: [get]
+  - apiGroups: [apps]
+    resources: [statefulsets]
+    resourceNames: ["demo"]
+    verbs: [get]
   # Only for `quoratectl remove`.
   - apiGroups: [""]
     resources: [configmaps]
@@ -213,26 +413,6 @@ spec:
         # The agent's configuration. Unlike a ConfigMap it changes only with the pod, so that during a rolling update no old pod
         # reads settings that need a new image or volume.
         quorate.yml: |
-          bootstrap:
-            dcs:
-              loop_wait: 10
-              postgresql:
-                parameters:
-                  password_encryption: scram-sha-256
-                pg_hba:
-                - local all postgres peer
-                - host all postgres 127.0.0.1/32 scram-sha-256
-                - host replication replicator 127.0.0.1/32 scram-sha-256
-                - host all all all scram-sha-256
-                - host replication replicator all scram-sha-256
-                use_pg_rewind: true
-              retry_timeout: 10
-              synchronous_mode: true
-              ttl: 30
-            initdb:
-            - encoding: UTF8
-            - data-checksums
-            - auth-host: scram-sha-256
           kubernetes:
             labels:
               application: quorate
@@ -257,8 +437,8 @@ spec:
           scope: demo
     spec:
       serviceAccountName: "demo"
-      # Longer than a clean shutdown of PostgreSQL takes.
-      terminationGracePeriodSeconds: 120
+      # Covers the preStop hook and a clean shutdown of PostgreSQL.
+      terminationGracePeriodSeconds: 150
       enableServiceLinks: false
       securityContext:
         fsGroup: 999
@@ -285,13 +465,15 @@ spec:
           securityContext:
             allowPrivilegeEscalation: false
             capabilities: {drop: [ALL]}
-          args: [quorate, /etc/quorate/quorate.yml]
+          args: [sh, /etc/quorate/chart/member-start.sh]
           env:
             # The name of a member must be that of its pod.
             - name: PATRONI_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: POD_IP
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
+            - name: POD_REVISION
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['controller-revision-hash']"}}
             - name: PATRONI_KUBERNETES_NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: PATRONI_KUBERNETES_POD_IP
@@ -321,9 +503,18 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
+          lifecycle:
+            # The leader waits for a successor. The messages go to the container's log.
+            preStop:
+              exec:
+                command:
+                  - sh
+                  - -c
+                  - timeout 30 perl /etc/quorate/chart/member-pre-stop.pl demo configmaps 150 2>/proc/1/fd/2
           volumeMounts:
             - {name: data, mountPath: /var/lib/postgresql/data}
             - {name: config, mountPath: /etc/quorate/quorate.yml, subPath: quorate.yml}
+            - {name: quorate-setup, mountPath: /etc/quorate/chart}
             - {name: passwords, mountPath: /etc/quorate/secrets}
             - {name: shm, mountPath: /dev/shm}
       volumes:
@@ -331,6 +522,8 @@ spec:
           downwardAPI:
             items:
               - {path: quorate.yml, fieldRef: {fieldPath: "metadata.annotations['quorate.yml']"}}
+        - name: quorate-setup
+          configMap: {name: demo-setup}
         - name: passwords
           secret:
             secretName: "demo-passwords"

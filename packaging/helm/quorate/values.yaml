@@ -6,7 +6,7 @@ fullnameOverride: ""
 # Only for the `condition` of a chart that depends on this one.
 enabled: true
 
-# Members, including the primary. Lower it by one at a time: without both the primary and its synchronous standby, no member may lead.
+# Members, including the primary.
 replicas: 3
 
 # Where the agents keep the cluster state: endpoints or configmaps. It cannot change later.
@@ -35,13 +35,16 @@ sharedMemory: 1Gi
 # passwords every time. Its keys: superuser, replication, restapi and, with PgBouncer, pgbouncer.
 existingSecret: ""
 
-# Read once, when the cluster is created. Afterwards, change the settings under `dcs` with `quoratectl edit-config`.
+# Read once, when the cluster is created. A later change has no effect and replaces no pod: use `quoratectl edit-config` for the
+# settings under `dcs`.
 bootstrap:
   dcs:
     ttl: 30
     loop_wait: 10
     retry_timeout: 10
     synchronous_mode: true
+    # Commits continue while the API server is unreachable.
+    failsafe_mode: true
     postgresql:
       use_pg_rewind: true
       parameters:
@@ -124,7 +127,8 @@ pgbouncer:
 podDisruptionBudget:
   enabled: true
 
-# The members' pods. The grace period must exceed a clean shutdown of PostgreSQL.
+# The members' pods. The grace period must exceed a clean shutdown of PostgreSQL. The chart adds 30 s, in which the leader can wait
+# for a successor.
 terminationGracePeriodSeconds: 120
 extraEnv: []
 extraVolumes: []

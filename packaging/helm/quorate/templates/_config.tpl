@@ -76,6 +76,16 @@ quorate:
 {{- mustMergeOverwrite $config ($values.config | default dict) | toYaml }}
 {{- end }}
 
+{{/* Not empty if an installed release has other values under `bootstrap`. Chart 0.1.1 kept them in the pods' configuration. */}}
+{{- define "quorate.bootstrapHasChanged" -}}
+{{- $name := include "quorate.name" . }}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- $former := dig "spec" "template" "metadata" "annotations" "quorate.yml" "" . }}
+{{- $installed := lookup "v1" "ConfigMap" $.Release.Namespace (print $name "-setup") | dig "data" "bootstrap.yml" $former | fromYaml }}
+{{- if not (deepEqual $installed.bootstrap (include "quorate.agentConfig" $ | fromYaml).bootstrap) }}true{{ end }}
+{{- end }}
+{{- end }}
+
 {{- define "quorate.routerConfig" -}}
 scope: {{ include "quorate.name" . | quote }}
 kubernetes:

@@ -14,9 +14,9 @@
 {application: quorate, cluster-name: {{ include "quorate.name" . | quote }}}
 {{- end }}
 
-{{/* With the members' labels, a PgBouncer pod would count as a member. */}}
-{{- define "quorate.pgbouncerSelector" -}}
-{application: quorate-pgbouncer, cluster-name: {{ include "quorate.name" . | quote }}}
+{{/* With the members' labels, any other pod would count as a member. Takes the root context and the component. */}}
+{{- define "quorate.componentSelector" -}}
+{application: quorate-{{ last . }}, cluster-name: {{ include "quorate.name" (first .) | quote }}}
 {{- end }}
 
 {{/* The labels that no upgrade of the chart changes. Takes the root context and a selector. */}}

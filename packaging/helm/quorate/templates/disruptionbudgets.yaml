@@ -1,7 +1,7 @@
 {{- if .Values.podDisruptionBudget.enabled }}
 {{- $groups := dict (include "quorate.name" .) (include "quorate.selector" .) }}
 {{- if .Values.pgbouncer.enabled }}
-{{- $groups = set $groups (print (include "quorate.name" .) "-pgbouncer") (include "quorate.pgbouncerSelector" .) }}
+{{- $groups = set $groups (print (include "quorate.name" .) "-pgbouncer") (include "quorate.componentSelector" (list . "pgbouncer")) }}
 {{- end }}
 {{- range $name, $selector := $groups }}
 ---

@@ -15,7 +15,7 @@ spec:
     - ports: [{port: 5432}, {port: 8008}]
       from:
         - podSelector: {matchLabels: {{ include "quorate.selector" . }}}
-        - podSelector: {matchLabels: {{ include "quorate.pgbouncerSelector" . }}}
+        - podSelector: {matchLabels: {{ include "quorate.componentSelector" (list . "pgbouncer") }}}
     {{- /* A rule with an empty `from` would admit everyone. */}}
     {{- with .Values.networkPolicy.clients }}
     - ports: [{port: 5432}, {port: 6432}]

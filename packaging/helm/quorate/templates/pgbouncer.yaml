@@ -8,7 +8,7 @@
 
 {{- if .Values.pgbouncer.enabled }}
 {{- $name := print (include "quorate.name" .) "-pgbouncer" }}
-{{- $selector := include "quorate.pgbouncerSelector" . }}
+{{- $selector := include "quorate.componentSelector" (list . "pgbouncer") }}
 {{- $labels := include "quorate.labels" (list . $selector) }}
 {{- $files := dict "router.yml" (include "quorate.routerConfig" .) "pgbouncer.ini" (include "quorate.pgbouncerConfig" .) }}
 apiVersion: v1

@@ -36,6 +36,14 @@ rules:
     verbs: [create]
   {{- end }}
   {{- end }}
+  # The chart's scripts: which pods are updated, and which a scale-down removes.
+  - apiGroups: [apps]
+    resources: [controllerrevisions]
+    verbs: [get]
+  - apiGroups: [apps]
+    resources: [statefulsets]
+    resourceNames: [{{ $name }}]
+    verbs: [get]
   # Only for `quoratectl remove`.
   - apiGroups: [""]
     resources: [{{ .Values.store }}]

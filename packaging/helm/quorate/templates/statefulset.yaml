@@ -1,5 +1,7 @@
 {{- $selector := include "quorate.selector" . }}
 {{- $labels := include "quorate.labels" (list . $selector) }}
+{{- $handoverSeconds := 30 }}
+{{- $gracePeriod := add .Values.terminationGracePeriodSeconds $handoverSeconds }}
 {{- $scheme := ternary "HTTPS" "HTTP" .Values.tls.enabled -}}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -27,11 +29,11 @@ spec:
         # The agent's configuration. Unlike a ConfigMap it changes only with the pod, so that during a rolling update no old pod
         # reads settings that need a new image or volume.
         quorate.yml: |
-          {{- include "quorate.agentConfig" . | nindent 10 }}
+          {{- omit (include "quorate.agentConfig" . | fromYaml) "bootstrap" | toYaml | nindent 10 }}
     spec:
       serviceAccountName: {{ include "quorate.name" . | quote }}
-      # Longer than a clean shutdown of PostgreSQL takes.
-      terminationGracePeriodSeconds: {{ int .Values.terminationGracePeriodSeconds }}
+      # Covers the preStop hook and a clean shutdown of PostgreSQL.
+      terminationGracePeriodSeconds: {{ $gracePeriod }}
       {{- include "quorate.pod" (dict "Values" .Values "selector" $selector) | nindent 6 }}
       {{- with .Values.initContainers }}
       initContainers: {{- toYaml . | nindent 8 }}
@@ -39,13 +41,15 @@ spec:
       containers:
         - name: quorate
           {{- include "quorate.container" . | nindent 10 }}
-          args: [quorate, /etc/quorate/quorate.yml]
+          args: [sh, /etc/quorate/chart/member-start.sh]
           env:
             # The name of a member must be that of its pod.
             - name: PATRONI_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: POD_IP
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
+            - name: POD_REVISION
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['controller-revision-hash']"}}
             - name: PATRONI_KUBERNETES_NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: PATRONI_KUBERNETES_POD_IP
@@ -75,9 +79,18 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
+          lifecycle:
+            # The leader waits for a successor. The messages go to the container's log.
+            preStop:
+              exec:
+                command:
+                  - sh
+                  - -c
+                  - timeout {{ $handoverSeconds }} perl /etc/quorate/chart/member-pre-stop.pl {{ include "quorate.name" . }} {{ .Values.store }} {{ $gracePeriod }} 2>/proc/1/fd/2
           volumeMounts:
             - {name: data, mountPath: /var/lib/postgresql/data}
             - {name: config, mountPath: /etc/quorate/quorate.yml, subPath: quorate.yml}
+            - {name: quorate-setup, mountPath: /etc/quorate/chart}
             - {name: passwords, mountPath: /etc/quorate/secrets}
             - {name: shm, mountPath: /dev/shm}
             {{- if .Values.tls.enabled }}
@@ -94,6 +107,8 @@ spec:
           downwardAPI:
             items:
               - {path: quorate.yml, fieldRef: {fieldPath: "metadata.annotations['quorate.yml']"}}
+        - name: quorate-setup
+          configMap: {name: {{ include "quorate.name" . }}-setup}
         - name: passwords
           secret:
             secretName: {{ include "quorate.passwordsSecret" . }}

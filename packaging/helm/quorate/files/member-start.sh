@@ -1,0 +1,19 @@
+#!/bin/sh
+# Starts the agent with its priority as a successor and as a synchronous standby.
+#
+# A pod of a newer revision ranks first, because a rolling update does not replace it again. Within a revision the lower ordinal ranks
+# first, because an update and a scale-down reach it last.
+set -eu
+chart=${0%/*}
+config=/tmp/quorate.d
+
+revision=$(sh "$chart/member-api.sh" apis/apps/v1 "controllerrevisions/$POD_REVISION" | sed -n 's/.*"revision": *\([0-9]\{1,\}\).*/\1/p')
+[ -n "$revision" ] || echo "the pod's revision is unknown, so it gets the priority of the first one" >&2
+priority=$((${revision:-1} * 1000 - ${PATRONI_NAME##*-}))
+
+# Later files take precedence.
+mkdir -p $config
+echo "tags: {failover_priority: $priority, sync_priority: $priority}" >$config/1-priority.yml
+ln -sf "$chart/bootstrap.yml" $config/2-bootstrap.yml
+ln -sf /etc/quorate/quorate.yml $config/3-quorate.yml
+exec quorate $config
