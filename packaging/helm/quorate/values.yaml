@@ -35,6 +35,20 @@ sharedMemory: 1Gi
 # passwords every time. Its keys: superuser, replication, restapi and, with PgBouncer, pgbouncer.
 existingSecret: ""
 
+# A database for your application, and its owner. The Secret NAME-database has the keys host, port, dbname, username, password, uri
+# and, with PgBouncer, pgbouncer-uri.
+database:
+  # At most 61 letters, digits, `_`, `-` and `.`. Empty: no database.
+  name: ""
+  # The default is the database's name.
+  owner: ""
+  # Your own Secret with the key `password`. NAME-database and its URIs then have no password. Set it if you deploy the output of
+  # `helm template`.
+  existingSecret: ""
+  # Of the Job that creates them.
+  resources:
+    requests: {cpu: 20m, memory: 32Mi}
+
 # Read once, when the cluster is created. A later change has no effect and replaces no pod: use `quoratectl edit-config` for the
 # settings under `dcs`.
 bootstrap:

@@ -86,12 +86,23 @@ quorate:
 {{- end }}
 {{- end }}
 
-{{- define "quorate.routerConfig" -}}
+{{/* How a pod that is no member finds the cluster. */}}
+{{- define "quorate.storeConfig" -}}
 scope: {{ include "quorate.name" . | quote }}
 kubernetes:
   namespace: {{ quote .Release.Namespace }}
   labels: {application: quorate}
   use_endpoints: {{ eq .Values.store "endpoints" }}
+{{- end }}
+
+{{- define "quorate.routerConfig" -}}
+{{- $databases := .Values.pgbouncer.databases | default (dict "*" "") }}
+{{- with (.Values.database).name }}
+{{- if not (or (hasKey $databases "*") (hasKey ($.Values.pgbouncer.replicaDatabases | default dict) .)) }}
+{{- $databases = mustMergeOverwrite (dict . "") $databases }}
+{{- end }}
+{{- end }}
+{{- include "quorate.storeConfig" . }}
 ctl:
   authentication: {username: admin}
   {{- if .Values.tls.enabled }}
@@ -105,7 +116,7 @@ quorate:
     console: host=/run/pgbouncer port=6432
     databases:
       quorate_auth: dbname=postgres pool_size=2
-      {{- .Values.pgbouncer.databases | default (dict "*" "") | toYaml | nindent 6 }}
+      {{- toYaml $databases | nindent 6 }}
     {{- with .Values.pgbouncer.replicaDatabases }}
     replica_databases: {{- toYaml . | nindent 6 }}
     {{- end }}

@@ -16,6 +16,11 @@ spec:
       from:
         - podSelector: {matchLabels: {{ include "quorate.selector" . }}}
         - podSelector: {matchLabels: {{ include "quorate.componentSelector" (list . "pgbouncer") }}}
+    {{- if (.Values.database).name }}
+    - ports: [{port: 5432}]
+      from:
+        - podSelector: {matchLabels: {{ include "quorate.componentSelector" (list . "database") }}}
+    {{- end }}
     {{- /* A rule with an empty `from` would admit everyone. */}}
     {{- with .Values.networkPolicy.clients }}
     - ports: [{port: 5432}, {port: 6432}]

@@ -29,6 +29,25 @@
 {{- fail "tls.existingSecret has no effect without tls.enabled" }}
 {{- end }}
 
+{{- with .Values.database }}
+{{- $owner := .owner | default .name | default "" }}
+{{- if and (not .name) (or .owner .existingSecret) }}
+{{- fail "database.owner and database.existingSecret have no effect without database.name" }}
+{{- end }}
+{{- if has .name (list "postgres" "template0" "template1" "pgbouncer" "quorate_auth") }}
+{{- fail (printf "database.name cannot be %s, which is reserved" .name) }}
+{{- end }}
+{{- if or (has $owner (list "postgres" "replicator" "pgbouncer" "quorate_pgbouncer" "public" "none")) (hasPrefix "pg_" $owner) }}
+{{- fail (printf "the role name %s is reserved: set database.owner to another" $owner) }}
+{{- end }}
+{{- if gt (len $owner) 63 }}
+{{- fail "database.owner must have at most 63 bytes" }}
+{{- end }}
+{{- if eq (.existingSecret | default "") (print $name "-database") }}
+{{- fail (printf "the chart writes the Secret %s: give database.existingSecret another name" .existingSecret) }}
+{{- end }}
+{{- end }}
+
 {{- if and .Values.pgbouncer.enabled (semverCompare "<1.29.0-0" .Capabilities.KubeVersion.Version) }}
 {{- fail "pgbouncer.enabled needs the sidecar containers of Kubernetes 1.29" }}
 {{- end }}
