@@ -5,12 +5,14 @@ import itertools
 import json
 import os
 import re
+import signal
 import subprocess
 import sys
 import threading
 import time
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from urllib.parse import urlsplit
 
 ROOT = Path(__file__).resolve().parents[2]
 CHART = ROOT / "packaging/helm/quorate"
@@ -46,23 +48,42 @@ def until(what, condition, seconds=150):
     raise AssertionError(f"timed out waiting until {what}: {last}")
 
 
+def released_chart(commit, directory):
+    """Extracts the chart of a commit, and returns its path."""
+    archive = Path(directory) / f"{commit}.tar"
+    run("git", "-C", ROOT, "archive", f"--output={archive}", f"--prefix={commit}/", f"{commit}:{CHART.relative_to(ROOT)}")
+    run("tar", "--extract", f"--file={archive}", f"--directory={directory}")
+    return Path(directory) / commit
+
+
+@contextmanager
+def frozen_api_server():
+    pid = int(os.environ["API_SERVER_PID"])
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
+
+
 def is_ready(pod):
     conditions = {condition["type"]: condition["status"] for condition in pod["status"].get("conditions", [])}
     return conditions.get("Ready") == "True" and "deletionTimestamp" not in pod["metadata"]
 
 
 class Client:
-    """Runs each statement in a new session. The settings are libpq's variables, without `PG`."""
+    """Runs each statement in a new session. The settings are libpq's variables, without `PG`. A URI overrides them."""
 
-    def __init__(self, **settings):
+    def __init__(self, uri="", **settings):
+        self.uri = uri
         self.settings = {"user": "postgres", "database": "postgres", "connect_timeout": "2"} | settings
 
     def using(self, **settings):
-        return Client(**self.settings | settings)
+        return Client(self.uri, **self.settings | settings)
 
     def sql(self, statement):
         env = {f"PG{key.upper()}": value for key, value in self.settings.items()} | {"PATH": os.environ["PATH"]}
-        return run(PSQL, "-XAtqw", "-c", statement, timeout=40, env=env)
+        return run(PSQL, "-XAtqw", "-c", statement, *filter(None, [self.uri]), timeout=40, env=env)
 
 
 class Writer(threading.Thread):
@@ -109,7 +130,7 @@ class Installation:
                 with suppress(Failed):
                     print(self.kubectl(*command), file=sys.stderr)
         # A cascading deletion would grant the pods their whole grace period.
-        for owners in ("statefulsets,deployments", "replicasets"):
+        for owners in ("statefulsets,deployments,jobs", "replicasets"):
             self.kubectl("delete", owners, "--all", "--cascade=orphan")
         self.kubectl("delete", "pods", "--all", "--now")
 
@@ -149,10 +170,11 @@ class Installation:
     def secret(self, name="demo-passwords"):
         return {key: base64.b64decode(value).decode() for key, value in self.get("secret", name)["data"].items()}
 
-    def helm(self, **values):
-        """Installs or upgrades the chart. Earlier values remain."""
-        run("helm", "upgrade", "--install", "demo", CHART, "--values=-", stdin=json.dumps(self.values | values))
+    def helm(self, *options, chart=CHART, **values):
+        """Installs or upgrades the chart, and returns its notes. Earlier values remain."""
+        notes = run("helm", "upgrade", "--install", "demo", chart, *options, "--values=-", stdin=json.dumps(self.values | values))
         self.values |= values
+        return notes
 
     def pods(self, application="quorate"):
         return {pod["metadata"]["name"]: pod for pod in self.get("pods", f"--selector=application={application}")["items"]}
@@ -180,12 +202,52 @@ class Installation:
                 assert is_ready(pod) and pod["metadata"]["labels"]["controller-revision-hash"] == revision, f"{name} is unready or outdated"
             states = client.sql("SELECT sync_state FROM pg_stat_replication WHERE state = 'streaming'").split()
             assert len(states) == len(pods) - 1, states
-            assert not synchronous or "Sync Standby" in self.execute("demo-0", "quoratectl", "list"), "no synchronous standby"
+            needs_standby = synchronous and len(pods) > 1
+            assert not needs_standby or "Sync Standby" in self.execute("demo-0", "quoratectl", "list"), "no synchronous standby"
             primaries = [name for name, pod in pods.items() if pod["metadata"]["labels"].get("role") == "primary"]
             assert len(primaries) == 1, primaries
             return primaries[0]
 
         return until("the cluster is healthy", primary)
+
+    def uids(self):
+        return {pod["metadata"]["uid"] for pod in self.pods().values()}
+
+    def members(self, role):
+        listed = json.loads(self.execute("demo-0", "quoratectl", "list", "--format=json"))
+        return {member["Member"] for member in listed if member["Role"] == role}
+
+    def timeline(self):
+        return int(self.client().sql("SELECT pg_walfile_name(pg_current_wal_lsn())")[:8], 16)
+
+    def edit_config(self, setting):
+        self.execute("demo-0", "quoratectl", "edit-config", "--force", "--set", setting)
+
+    def make_leader(self, pod):
+        """Switches over to any of three members in synchronous mode."""
+        if self.healthy() == pod:
+            return
+        if pod not in self.members("Sync Standby"):
+            self.edit_config("synchronous_node_count=2")
+        until(f"{pod} is synchronous", lambda: pod in self.members("Sync Standby"))
+        self.execute(pod, "quoratectl", "switchover", "--force", "--candidate", pod)
+        self.edit_config("synchronous_node_count=1")
+        until(f"{pod} leads", lambda: self.healthy() == pod and len(self.members("Sync Standby")) == 1)
+
+    def make_synchronous(self, pod):
+        """Restarts the other standby if it is synchronous. The members must have equal priorities."""
+        for other in self.members("Sync Standby") - {pod}:
+            self.execute(other, "quoratectl", "restart", "--force", "demo", other)
+        until(f"{pod} is synchronous", lambda: self.healthy() and self.members("Sync Standby") == {pod})
+
+    def await_database(self):
+        self.kubectl("wait", "jobs", "--selector=application=quorate-database", "--for=condition=Complete", "--timeout=120s")
+
+    def application_client(self, key="uri", secret="demo-database", **settings):
+        """A client with nothing but the connection string. The cluster has no DNS."""
+        uri = self.secret(secret)[key]
+        service = urlsplit(uri).hostname.removesuffix(f".{self.namespace}.svc")
+        return Client(uri=uri, hostaddr=self.get("service", service)["spec"]["clusterIP"], **settings)
 
     def delete_pods(self, *selection):
         # kubectl's own wait can hang once a new pod has taken the name.

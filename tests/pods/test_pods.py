@@ -5,15 +5,21 @@ import ipaddress
 import json
 import os
 import re
+import shutil
+import sys
+import time
 import unittest
 from contextlib import closing
+from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
 
-from harness import IMAGE, ROOT, Failed, Installation, is_ready, run, until
+from harness import CHART, IMAGE, ROOT, Failed, Installation, frozen_api_server, is_ready, released_chart, run, until
 
 # Each character has a meaning in YAML, SQL, a pgpass file or PgBouncer's user list.
 AWKWARD = "!a: #'b\" \\$(c)"
+# The limit of the preStop hook.
+HANDOVER_SECONDS = 30
 
 
 def setUpModule():
@@ -34,6 +40,30 @@ def pooled_client(demo, **settings):
     demo.kubectl("rollout", "status", "deployment/demo-pgbouncer", "--timeout=60s")
     # A login looks up the password on the primary, so it also waits during a hold.
     return demo.client("demo-pgbouncer", user="app", password="app", database="app", connect_timeout="35", **settings)
+
+
+def leader_changes_in_update(demo, leader, synchronous=True):
+    timeline = demo.timeline()
+    with demo.writing(f"update while {leader} leads"):
+        demo.helm(podAnnotations={"update": str(timeline)})
+        demo.healthy(synchronous)
+    changes = demo.timeline() - timeline
+    print(f"({changes} leader changes)", end=" ", file=sys.stderr)
+    return changes
+
+
+def seconds_until_gone(demo, uids, action):
+    start = time.monotonic()
+    action()
+    until("the pods are gone", lambda: not uids & demo.uids())
+    seconds = time.monotonic() - start
+    print(f"\n  {len(uids)} of the pods gone in {seconds:.0f} s", end=" ", file=sys.stderr)
+    return seconds
+
+
+def seconds_to_delete(demo, *pods):
+    uids = {demo.get("pod", pod)["metadata"]["uid"] for pod in pods}
+    return seconds_until_gone(demo, uids, lambda: demo.delete_pods(*pods))
 
 
 class Chart(unittest.TestCase):
@@ -62,12 +92,11 @@ class Chart(unittest.TestCase):
                 demo.helm(replicas=3)
                 demo.healthy()
             with demo.writing("delete all pods"):
-                demo.delete_pods("--all")
+                self.assertLess(seconds_to_delete(demo, *demo.pods()), HANDOVER_SECONDS)
                 demo.healthy()
 
             demo.execute("demo-0", "quoratectl", "edit-config", "--force", "--pg", "temp_buffers=9MB")
-            run("helm", "uninstall", "demo")
-            until("the pods are gone", lambda: not demo.pods())
+            self.assertLess(seconds_until_gone(demo, demo.uids(), lambda: run("helm", "uninstall", "demo")), HANDOVER_SECONDS)
             demo.helm()
             demo.healthy()
             demo.assert_no_row_lost(demo.client())
@@ -151,6 +180,194 @@ class Chart(unittest.TestCase):
                 demo.healthy()
             pooled = pooled_client(demo, sslmode="require")
             until("PgBouncer leads to the primary", lambda: pooled.sql("SELECT pg_is_in_recovery()") == "f", 30)
+
+    def test_commits_continue_while_the_api_server_is_frozen(self):
+        """The outage outlasts `ttl`. The failsafe requests need a client certificate and the password."""
+        with Installation("failsafe") as demo:
+            demo.helm(tls={"enabled": True}, networkPolicy={"enabled": True})
+            primary, timeline = demo.healthy(), demo.timeline()
+            until(
+                "the failsafe list is complete",
+                lambda: len(json.loads(demo.get("endpoints", "demo")["metadata"]["annotations"].get("failsafe", "{}"))) == 3,
+                30,
+            )
+            with demo.writing("freeze the API server for 40 s") as writer:
+                with frozen_api_server():
+                    time.sleep(40)
+                    writer.await_commit()
+                until("the agents have the store again", lambda: demo.execute(primary, "quoratectl", "check"))
+            self.assertEqual((writer.errors, demo.healthy(), demo.timeline()), ([], primary, timeline))
+            self.assertEqual([pod["status"]["containerStatuses"][0]["restartCount"] for pod in demo.pods().values()], [0, 0, 0])
+
+    def test_the_released_chart_upgrades_under_writes(self):
+        """`--reuse-values` hides the defaults of all values that the released chart lacks."""
+        with Installation("released-chart") as demo:
+            released = released_chart("cd500ab", demo.directory)
+            demo.helm(chart=released, image={"tag": IMAGE.partition(":")[2]}, pgbouncer={"enabled": True, "replicas": 1})
+            demo.healthy()
+            pooled, passwords = pooled_client(demo), demo.secret()
+            self.assertRaisesRegex(Failed, "set fullnameOverride=demo", demo.helm, nameOverride="db")
+            with demo.writing("upgrade from cd500ab", pooled):
+                self.assertNotIn("bootstrap", demo.helm("--reuse-values"))
+                demo.kubectl("rollout", "status", "deployment/demo-pgbouncer")
+                demo.healthy()
+            self.assertEqual(demo.secret(), passwords)
+            self.assertEqual(len(demo.get("pods", "--selector=app.kubernetes.io/instance=demo,application=quorate")["items"]), 3)
+            self.assertRaisesRegex(Failed, "set fullnameOverride=demo", demo.helm, fullnameOverride="db")
+
+            # The new defaults add failsafe mode to `bootstrap`.
+            uids = demo.uids()
+            self.assertIn("apply only to a new cluster", demo.helm("--reset-values", fullnameOverride="demo"))
+            self.assertNotIn("bootstrap", demo.helm())
+            self.assertIn("apply only to a new cluster", demo.helm(bootstrap={"dcs": {"ttl": 40}}))
+            demo.healthy()
+            self.assertEqual(demo.uids(), uids)
+            self.assertNotIn("failsafe_mode", demo.execute("demo-0", "quoratectl", "show-config"))
+
+    def test_a_parent_chart_has_two_clusters(self):
+        """The check for a renamed cluster must not mistake one for the other."""
+        with Installation("parent") as demo:
+            parent = demo.directory / "shop"
+            shutil.copytree(CHART, parent / "charts/quorate")
+            dependencies = [{"name": "quorate", "version": "*", "alias": alias, "condition": f"{alias}.enabled"} for alias in ("a", "b")]
+            (parent / "Chart.yaml").write_text(
+                json.dumps({"apiVersion": "v2", "name": "shop", "version": "1.0.0", "dependencies": dependencies})
+            )
+            sidecar = {"name": "sidecar", "image": IMAGE, "args": ["sleep", "infinity"]}
+            sidecar["securityContext"] = {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
+            first = {
+                "nameOverride": "a",
+                "replicas": 0,
+                "sidecars": [sidecar],
+                "initContainers": [sidecar | {"name": "init", "args": ["true"]}],
+                "topologySpreadConstraints": [
+                    {"maxSkew": 1, "topologyKey": "kubernetes.io/hostname", "whenUnsatisfiable": "DoNotSchedule"}
+                ],
+                "database": {"name": "shop"},
+            }
+            demo.create_volume("demo-a-0")
+            demo.helm(chart=parent, a=first, b={"enabled": False})
+            demo.helm(chart=parent, a=first | {"replicas": 1}, b={"nameOverride": "b", "replicas": 0})
+            demo.await_database()
+            self.assertEqual(
+                demo.kubectl("get", "statefulsets", "--output=name").split(), [f"statefulset.apps/demo-{name}" for name in "ab"]
+            )
+            self.assertEqual(demo.application_client(secret="demo-a-database").sql("SELECT current_database()"), "shop")
+            self.assertRaisesRegex(Failed, "from demo-b to demo-c", demo.helm, chart=parent, b={"nameOverride": "c"})
+
+
+class Database(unittest.TestCase):
+    def test_a_running_cluster_gains_a_database(self):
+        owner = AWKWARD + "`id` %I é"
+        with Installation("database") as demo:
+            pgbouncer = {"enabled": True, "replicas": 1, "databases": {"other": ""}}
+            demo.helm(replicas=1, tls={"enabled": True}, networkPolicy={"enabled": True}, pgbouncer=pgbouncer)
+            demo.healthy()
+            uids, database = demo.uids(), {"name": "My-app.1", "owner": owner}
+            demo.helm(database=database)
+            demo.await_database()
+            demo.kubectl("rollout", "status", "deployment/demo-pgbouncer", "--timeout=60s")
+            for key in ("uri", "pgbouncer-uri"):
+                client = demo.application_client(key)
+                self.assertEqual(
+                    until("the owner logs in", partial(client.sql, "SELECT user, current_database()"), 30), f"{owner}|My-app.1"
+                )
+                client.sql("CREATE TABLE t (); DROP TABLE t")
+            secret = demo.secret("demo-database")
+            demo.helm()
+            demo.await_database()
+            self.assertEqual((demo.secret("demo-database"), demo.uids()), (secret, uids))
+
+            demo.create_secret("own", password=AWKWARD)
+            demo.helm(database=database | {"existingSecret": "own"})
+            demo.await_database()
+            self.assertNotIn("password", demo.secret("demo-database"))
+            self.assertEqual(demo.application_client("pgbouncer-uri", password=AWKWARD).sql("SELECT user"), owner)
+
+    def test_existing_roles_and_databases_stay_unchanged(self):
+        with Installation("existing") as demo:
+            demo.helm(replicas=1)
+            demo.healthy()
+            demo.client().sql("CREATE ROLE app LOGIN PASSWORD 'app'")
+            demo.client().sql("CREATE DATABASE app OWNER app")
+            for database, message in [
+                ({"name": "app", "owner": "other"}, "belongs to app"),
+                ({"name": "app"}, "leaves its password alone"),
+            ]:
+                demo.helm(database=database)
+                until(
+                    "the Job fails", lambda message=message: message in demo.kubectl("logs", "--selector=application=quorate-database"), 60
+                )
+            self.assertEqual(demo.client(user="app", password="app").sql("SELECT to_regrole('other')"), "")
+
+            demo.create_secret("own", password="app")
+            demo.helm(database={"name": "app", "existingSecret": "own"})
+            demo.await_database()
+            self.assertEqual(demo.application_client(password="app").sql("SELECT user"), "app")
+
+
+class Handover(unittest.TestCase):
+    def test_a_rolling_update_prefers_an_updated_pod(self):
+        """Kubernetes replaces the highest ordinal first. If that leads, no updated pod exists yet."""
+        with Installation("rolling") as demo:
+            demo.helm()
+            demo.make_leader("demo-0")
+            for leader, changes in [("demo-0", 1), ("demo-1", 1), ("demo-2", 2)]:
+                self.assertEqual(demo.healthy(), leader)
+                self.assertEqual(leader_changes_in_update(demo, leader), changes)
+
+    def test_updates_with_tls_and_configmaps_change_the_leader_once(self):
+        with Installation("rolling-tls") as demo:
+            demo.helm(store="configmaps", tls={"enabled": True})
+            demo.make_leader("demo-1")
+            self.assertEqual(leader_changes_in_update(demo, "demo-1"), 1)
+
+    def test_asynchronous_replication_also_hands_over_once(self):
+        with Installation("asynchronous") as demo:
+            demo.helm()
+            demo.make_leader("demo-1")
+            demo.edit_config("synchronous_mode=false")
+            self.assertEqual(leader_changes_in_update(demo, "demo-1", synchronous=False), 1)
+
+    def test_scaling_to_one_removes_leader_and_standby(self):
+        self.scale_to_one("scale-both", [("demo-2", "demo-1"), ("demo-1", "demo-2")])
+
+    def test_scaling_to_one_keeps_leader_or_standby(self):
+        self.scale_to_one("scale-one", [("demo-2", "demo-0"), ("demo-1", "demo-0"), ("demo-0", "demo-2"), ("demo-0", "demo-1")])
+
+    def scale_to_one(self, namespace, roles):
+        """Scales with Helm first, then with kubectl. With equal priorities, any pod can be the synchronous standby."""
+        with Installation(namespace) as demo:
+            demo.helm(config={"tags": {"sync_priority": 1, "failover_priority": 1}})
+            for number, (leader, standby) in enumerate(roles):
+                if number > 0:
+                    demo.kubectl("scale", "statefulset/demo", "--replicas=3")
+                demo.make_leader(leader)
+                demo.make_synchronous(standby)
+                with demo.writing(f"scale to 1 while {leader} leads and {standby} is synchronous"):
+                    if number == 0:
+                        demo.helm(replicas=1)
+                    else:
+                        demo.kubectl("scale", "statefulset/demo", "--replicas=1")
+                    self.assertEqual(demo.healthy(), "demo-0")
+
+    def test_a_deletion_waits_only_for_a_successor(self):
+        with Installation("deletion") as demo:
+            demo.helm()
+            demo.make_leader("demo-0")
+            for pod in ("demo-1", "demo-0"):
+                with demo.writing(f"delete {pod}"):
+                    self.assertLess(seconds_to_delete(demo, pod), HANDOVER_SECONDS / 2)
+                    demo.healthy()
+            self.assertEqual(demo.healthy(), "demo-1")
+
+            # The preferred successor cascades, so it never becomes synchronous.
+            demo.execute("demo-0", "sh", "-c", "echo 'tags: {replicatefrom: demo-2}' >/tmp/quorate.d/9.yml && kill -HUP 1")
+            until("demo-2 is synchronous", lambda: demo.members("Sync Standby") == {"demo-2"})
+            with demo.writing("delete the leader while the hook waits in vain"):
+                seconds = seconds_to_delete(demo, "demo-1")
+                self.assertTrue(HANDOVER_SECONDS <= seconds < HANDOVER_SECONDS + 15, seconds)
+                until("demo-2 leads", lambda: demo.members("Leader") == {"demo-2"}, 15)
 
 
 class Manifests(unittest.TestCase):

@@ -1,15 +1,29 @@
 """What the chart renders and refuses. These tests need no cluster; `make check-chart` runs them."""
 
+import base64
 import json
+import re
+import shutil
+import tempfile
 import unittest
+from pathlib import Path
 
 from harness import CHART, Failed, run
 
 ON = {"enabled": True}
+EVERYTHING = {"tls": ON, "pgbouncer": ON, "networkPolicy": ON, "podMonitor": ON, "apiServersRole": "role", "database": {"name": "app"}}
 
 
-def render(name="demo", **values):
-    return run("helm", "template", name, CHART, "--kube-version=1.34.0", "--values=-", stdin=json.dumps(values))
+def render(name="demo", chart=CHART, **values):
+    return run("helm", "template", name, chart, "--kube-version=1.34.0", "--values=-", stdin=json.dumps(values))
+
+
+def objects(text, kind=r"\w+"):
+    return [document for document in text.split("\n---\n") if re.search(f"(?m)^kind: {kind}$", document)]
+
+
+def pod_templates(text):
+    return [document.partition("\n  template:\n")[2] for document in objects(text, "(StatefulSet|Deployment)")]
 
 
 class Templates(unittest.TestCase):
@@ -27,6 +41,16 @@ class Templates(unittest.TestCase):
             ({"postgresql": {"parameters": {"max_connections": 200}}}, "cluster-wide"),
             ({"pgbouncer": {"settings": {"pool_mode": "a\nb"}}}, "pool_mode"),
             ({"name": "a.b"}, "release name"),
+            ({"fullnameOverride": "1a"}, "must start with a letter"),
+            ({"nameOverride": "a" * 48}, "at most 52"),
+            ({"affinity": {"nodeAfinity": {}}}, "nodeAfinity"),
+            ({"sidecars": [{"name": "a"}]}, "image"),
+            ({"database": {"owner": "app"}}, "without database.name"),
+            ({"database": {"name": "a b"}}, "name"),
+            ({"database": {"name": "template1"}}, "reserved"),
+            ({"database": {"name": "app", "owner": "replicator"}}, "reserved"),
+            ({"database": {"name": "app", "owner": "é" * 32}}, "63 bytes"),
+            ({"database": {"name": "app", "existingSecret": "demo-database"}}, "another name"),
         ]:
             with self.subTest(values):
                 self.assertRaisesRegex(Failed, f"(?s)Error: .*{message}", render, **values)
@@ -60,6 +84,143 @@ class Templates(unittest.TestCase):
 
     def test_a_policy_without_clients_admits_only_the_release(self):
         self.assertEqual(render(networkPolicy=ON | {"clients": []}).count("- ports:"), 1)
+
+    def test_every_object_has_the_standard_labels(self):
+        for document in objects(render(**EVERYTHING)):
+            for label in ("app.kubernetes.io/name", "app.kubernetes.io/instance", "app.kubernetes.io/managed-by", "helm.sh/chart"):
+                self.assertIn(f"\n    {label}: ", document)
+
+    def test_pod_labels_override_the_standard_ones(self):
+        [template] = pod_templates(render(podLabels={"app.kubernetes.io/name": "own"}))
+        self.assertEqual(re.findall("app.kubernetes.io/name: (.*)", template), ["own"])
+
+    def test_an_override_renames_every_object(self):
+        for values, name in [({"nameOverride": "db"}, "shop-db"), ({"fullnameOverride": "db"}, "db"), ({"nameOverride": "sho"}, "shop")]:
+            with self.subTest(values):
+                text = render("shop", **EVERYTHING | values)
+                self.assertEqual(set(re.findall(r'(?:cluster-name|scope): "?([\w-]+)', text)), {name})
+                for document in objects(text):
+                    self.assertRegex(document, f'\nmetadata:\n  name: "?(role"|(role-)?{name}\\b)')
+
+    def test_the_longest_name_fits_the_job(self):
+        [job] = objects(render(fullnameOverride="a" * 52, database={"name": "app"}), "Job")
+        self.assertLessEqual(len(re.search(r"\n  name: (.*)", job)[1]), 63)
+
+    def test_bootstrap_and_the_chart_version_replace_no_pod(self):
+        values = EVERYTHING | {"postgresql": {"manageHba": False}}
+        with tempfile.TemporaryDirectory() as directory:
+            chart = shutil.copytree(CHART, Path(directory) / "quorate")
+            (chart / "Chart.yaml").write_text(re.sub(r"(?m)^version: .*", "version: 9.0.0+1", (CHART / "Chart.yaml").read_text()))
+            changed = render(chart=chart, bootstrap={"dcs": {"ttl": 40}}, config={"bootstrap": {"dcs": {"loop_wait": 5}}}, **values)
+        self.assertEqual(pod_templates(changed), pod_templates(render(**values)))
+        for line in ("ttl: 40", "loop_wait: 5", "failsafe_mode: true"):
+            self.assertIn(f" {line}\n", changed)
+
+    def test_values_of_the_first_chart_suffice(self):
+        """`helm upgrade --reuse-values` hides the defaults of all later values, as null does."""
+        later = [
+            "nameOverride",
+            "fullnameOverride",
+            "enabled",
+            "database",
+            "sidecars",
+            "initContainers",
+            "affinity",
+            "topologySpreadConstraints",
+        ]
+        self.assertNotIn("kind: Job", render(**EVERYTHING | dict.fromkeys(later)))
+        self.assertIn(
+            "kind: Job",
+            render(**dict.fromkeys(later) | {"database": dict.fromkeys(["owner", "existingSecret", "resources"]) | {"name": "app"}}),
+        )
+
+    def test_immutable_fields_keep_their_two_labels(self):
+        text = render(**EVERYTHING)
+        labels = '{application: quorate, cluster-name: "demo"}'
+        [members], [poolers] = objects(text, "StatefulSet"), objects(text, "Deployment")
+        self.assertIn(f"\n  selector:\n    matchLabels: {labels}\n", members)
+        self.assertIn(f"\n        name: data\n        labels: {labels}\n", members)
+        self.assertIn(f"\n  selector:\n    matchLabels: {labels.replace('quorate', 'quorate-pgbouncer')}\n", poolers)
+
+    def test_scheduling_rules_add_to_the_charts(self):
+        text = render(
+            pgbouncer=ON,
+            antiAffinity={"required": True},
+            affinity={"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [{"topologyKey": "rack"}]}},
+            topologySpreadConstraints=[{"maxSkew": 1, "topologyKey": "zone", "whenUnsatisfiable": "DoNotSchedule"}],
+        )
+        for template, application in zip(pod_templates(text), ("quorate-pgbouncer", "quorate"), strict=True):
+            self.assertEqual(re.findall(r"topologyKey: (.*)", template), ["rack", "kubernetes.io/hostname"])
+            self.assertIn(f'"matchLabels":{{"application":"{application}","cluster-name":"demo"}}', template)
+
+    def test_the_uri_escapes_the_owner(self):
+        text = render(tls=ON, database={"name": "app", "owner": "a b+@:/", "existingSecret": "own"})
+        uri = base64.b64decode(re.search(r' uri: "(.*)"', text)[1]).decode()
+        self.assertEqual(uri, "postgresql://a%20b%2B%40%3A%2F@demo.default.svc:5432/app?connect_timeout=10&sslmode=require")
+
+
+def pod(ordinal, priority, deleted=False, ready=True, state="running", grace_period=150, **tags):
+    metadata = {
+        "name": f"demo-{ordinal}",
+        "annotations": {"status": json.dumps({"state": state, "tags": {"sync_priority": priority} | tags})},
+    }
+    if deleted:
+        metadata |= {"deletionTimestamp": "2030-01-01T00:00:00Z", "deletionGracePeriodSeconds": grace_period}
+    return {"metadata": metadata, "status": {"conditions": [{"type": "Ready", "status": str(ready)}]}}
+
+
+class PreStopHook(unittest.TestCase):
+    """The hook of demo-1. By default that pod leads, demo-0 is synchronous, and only demo-2 is updated."""
+
+    def first_message(self, *changed, leader="demo-1", synchronous="demo-0", failsafe=(0, 1, 2), replicas=3, **config):
+        """Runs the hook against an API that responds to one round of requests."""
+        pods = {item["metadata"]["name"]: item for item in (pod(0, 1000), pod(1, 999, deleted=True), pod(2, 1998), *changed)}
+        state = {
+            "demo": {"leader": leader, "failsafe": json.dumps({f"demo-{ordinal}": "url" for ordinal in failsafe})},
+            "demo-config": {"config": json.dumps({"synchronous_mode": True, "failsafe_mode": True} | config)},
+            "demo-sync": {"sync_standby": synchronous},
+        }
+        responses = {
+            "endpoints": {"items": [{"metadata": {"name": name, "annotations": annotations}} for name, annotations in state.items()]},
+            "pods": {"items": list(pods.values())},
+            "statefulsets": {"spec": {"replicas": replicas}},
+        }
+        with tempfile.TemporaryDirectory() as directory:
+            hook = shutil.copy(CHART / "files/member-pre-stop.pl", directory)
+            Path(directory, "member-api.sh").write_text('file=${0%/*}/${2%%[?/]*}; cat "$file" && rm "$file"')
+            for resource, response in responses.items():
+                Path(directory, resource).write_text(json.dumps(response))
+            try:
+                return run("env", "PATRONI_NAME=demo-1", "perl", hook, "demo", "endpoints", "150", timeout=20)
+            except Failed as error:
+                return re.search("preStop: (.*)", str(error))[1]
+
+    def test_the_leader_waits_for_the_best_remaining_pod(self):
+        self.assertEqual(self.first_message(), "waiting for demo-2 to become synchronous")
+        self.assertEqual(self.first_message(synchronous_mode="quorum"), "waiting for demo-2 to become synchronous")
+        self.assertEqual(self.first_message(synchronous_mode=False, failsafe=(0, 1)), "waiting for demo-2 to enter the failsafe list")
+        self.assertEqual(self.first_message(replicas=1, synchronous="demo-2"), "waiting for demo-2 to stop")
+        stopped = pod(2, 1998, deleted=True, state="stopped")
+        self.assertEqual(self.first_message(stopped, synchronous=""), "waiting for demo-0 to become synchronous")
+
+    def test_nothing_else_delays_a_deletion(self):
+        for situation, pods, changes in [
+            ("a standby", [], {"leader": "demo-0"}),
+            ("the successor is synchronous", [], {"synchronous": "demo-2"}),
+            ("asynchronous replication", [], {"synchronous_mode": "off"}),
+            ("a standby cluster", [], {"standby_cluster": {"host": "a"}}),
+            ("maintenance mode", [], {"pause": True}),
+            ("scaled to zero", [], {"replicas": 0}),
+            ("all pods are deleted", [pod(0, 1000, deleted=True), pod(2, 1998, deleted=True)], {}),
+            ("the updated pod is not ready", [pod(2, 1998, ready=False)], {}),
+            ("the updated pod cannot be synchronous", [pod(2, 1998, nosync=True)], {}),
+            ("a pod of a dead node is deleted", [pod(2, 1998, deleted=True, ready=False)], {}),
+            ("a failed probe", [pod(1, 999)], {}),
+            ("a short grace period", [pod(1, 999, deleted=True, grace_period=60)], {}),
+            ("PostgreSQL is down", [pod(1, 999, deleted=True, state="stopped")], {}),
+        ]:
+            with self.subTest(situation):
+                self.assertEqual(self.first_message(*pods, **changes), "")
 
 
 if __name__ == "__main__":
