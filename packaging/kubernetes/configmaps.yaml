@@ -87,13 +87,13 @@ data:
       *) verify=-verify_ip ;;
     esac
   
-    # An HTTP/1.0 response is not chunked.
+    # An HTTP/1.0 response is not chunked. s_client writes its progress to stderr.
     response=$(
       printf 'GET /%s/namespaces/%s/%s HTTP/1.0\r\nHost: %s\r\nAuthorization: Bearer %s\r\n\r\n' \
         "$1" "$(cat $account/namespace)" "$2" "$host" "$(cat $account/token)" |
-        timeout 3 openssl s_client -quiet -verify_quiet -verify_return_error -CAfile $account/ca.crt "$verify" "$host" \
-          -connect "$host:$KUBERNETES_SERVICE_PORT"
-    ) || response="no response"
+        timeout 3 openssl s_client -quiet -verify_return_error -CAfile $account/ca.crt "$verify" "$host" \
+          -connect "$host:$KUBERNETES_SERVICE_PORT" 2>/dev/null
+    ) || response="no response, or an untrusted certificate"
   
     case $response in
       'HTTP/1.'?' 200 '*) printf '%s\n' "$response" | sed '1,/^\r$/d' ;;
