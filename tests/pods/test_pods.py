@@ -196,7 +196,8 @@ class Chart(unittest.TestCase):
                     time.sleep(40)
                     writer.await_commit()
                 until("the agents have the store again", lambda: demo.execute(primary, "quoratectl", "check"))
-            self.assertEqual((writer.errors, demo.healthy(), demo.timeline()), ([], primary, timeline))
+            self.assertFalse(writer.errors)
+            self.assertEqual((demo.healthy(), demo.timeline()), (primary, timeline))
             self.assertEqual([pod["status"]["containerStatuses"][0]["restartCount"] for pod in demo.pods().values()], [0, 0, 0])
 
     def test_the_released_chart_upgrades_under_writes(self):
