@@ -1,17 +1,32 @@
-//! The log clock, on which leases are measured. It advances while there is a leader, never goes back, and is independent of wall clocks.
+//! The log clock, on which leases are measured. It advances while there is a leader and through a short election, never goes back, and is
+//! independent of wall clocks. It never runs faster than real time, so a lease lasts at least as long as its holder counts on.
+
+use std::time::Duration;
 
 use dcs_core::Moment;
+
+/// The longest time without a new entry that a new leader adds to the clock. After a longer outage it adds nothing, so that all clients
+/// can renew their leases before any expires.
+const SHORT_ELECTION: Duration = Duration::from_secs(4);
 
 /// The leader's part of it. The log remembers the rest: every entry carries the time at which it was taken.
 #[derive(Debug, Default)]
 pub(super) struct LogClock {
     running: Option<Running>,
+    applied: Option<Applied>,
+}
+
+/// An entry, and a time by which this node had applied it. Its leader had given it its time before that.
+#[derive(Clone, Copy, Debug)]
+struct Applied {
+    index: u64,
+    by: Moment,
 }
 
 #[derive(Debug)]
 struct Running {
     term: u64,
-    /// What the clock showed when this node became the leader: the time of the last entry of its log.
+    /// The time of the last entry of the log when this node became the leader.
     base_ms: u64,
     since: Moment,
     /// The last time that was given to an entry.
@@ -19,8 +34,18 @@ struct Running {
 }
 
 impl LogClock {
-    pub(super) fn start(&mut self, term: u64, base_ms: u64, now: Moment) {
-        self.running = Some(Running { term, base_ms, since: now, last_ms: base_ms });
+    /// Notes that the entry `index` was applied before `now`.
+    pub(super) fn see_applied(&mut self, index: u64, now: Moment) {
+        if self.applied.is_none_or(|applied| applied.index != index) {
+            self.applied = Some(Applied { index, by: now });
+        }
+    }
+
+    /// Continues from `base_ms`, the latest time in the log. `newest` is the last applied entry, unless a later one has a time.
+    pub(super) fn start(&mut self, term: u64, base_ms: u64, newest: Option<u64>, now: Moment) {
+        let applied = self.applied.filter(|applied| Some(applied.index) == newest && now.saturating_since(applied.by) <= SHORT_ELECTION);
+        let since = applied.map_or(now, |applied| applied.by.min(now));
+        self.running = Some(Running { term, base_ms, since, last_ms: base_ms });
     }
 
     pub(super) fn stop(&mut self) {
@@ -37,5 +62,25 @@ impl LogClock {
         let passed = u64::try_from((now - running.since).as_millis()).unwrap_or(u64::MAX);
         running.last_ms = running.last_ms.max(running.base_ms.saturating_add(passed));
         Some(running.last_ms)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_leader_counts_only_a_short_election_after_the_newest_entry() {
+        let at = |millis| Moment::ZERO + Duration::from_millis(millis);
+        for (newest, elected_ms, expected) in
+            [(Some(7), 2500, 51_500), (Some(7), 5001, 50_000), (Some(8), 2500, 50_000), (None, 2500, 50_000)]
+        {
+            let mut clock = LogClock::default();
+            clock.see_applied(6, at(0));
+            clock.see_applied(7, at(1000));
+            clock.see_applied(7, at(2000));
+            clock.start(2, 50_000, newest, at(elected_ms));
+            assert_eq!(clock.stamp(at(elected_ms)), Some(expected), "{newest:?} at {elected_ms} ms");
+        }
     }
 }

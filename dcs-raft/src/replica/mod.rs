@@ -184,6 +184,7 @@ impl<S: Storage> Replica<S> {
     /// One heartbeat's time has passed.
     pub fn tick(&mut self, now: Moment, outlet: &mut impl Outlet) {
         self.ticks += 1;
+        self.clock.see_applied(self.state.applied(), now);
         if self.stuck.is_some() {
             // A node that cannot write keeps silent, so that others can take over.
             self.questions.expire(self.ticks, self.patience(), outlet);
@@ -321,7 +322,8 @@ impl<S: Storage> Replica<S> {
             self.questions.give_up_proposals("the node that accepted the proposal is no longer the leader", outlet);
         } else if !self.clock.runs_in(self.node.term()) {
             let last = self.node.records_after(self.state.applied()).iter().filter_map(|bytes| crate::record::time_of(bytes)).max();
-            self.clock.start(self.node.term(), last.unwrap_or_default().max(self.state.clock_ms()), now);
+            let newest = last.is_none().then(|| self.state.applied());
+            self.clock.start(self.node.term(), last.unwrap_or_default().max(self.state.clock_ms()), newest, now);
         }
         let now_known = (self.node.term(), self.node.leader());
         if self.announced != Some(now_known) && now_known.1.is_some() {
