@@ -24,6 +24,12 @@ use crate::types::observation::{Monitor, PeerAnswer, PeerStatus, PeerTarget};
 /// How long a poll waits after a clean handover, when no member can have more WAL. A node that would defer to another waits twice as long.
 const BRIEFLY: Duration = Duration::from_millis(400);
 
+/// How long a poll waits for a leader whose lease has expired, if `ttl` is so low that the members must share a local network.
+const FOR_EXPIRED_LEADER: Duration = Duration::from_millis(250);
+
+/// Only `quorate.low_ttl` allows a `ttl` below this.
+const USUAL_LOWEST_TTL: Duration = Duration::from_secs(20);
+
 /// How long standbys get to fetch WAL from each other, if no synchronous commit depends on it.
 const CATCH_UP: Duration = Duration::from_secs(10);
 
@@ -92,6 +98,15 @@ fn hold(c: &mut Cycle<'_>, election: &mut Election<'_>) -> Outcome<(Node, Verdic
         if !matches!(verdict, Verdict::Wait(..)) {
             return Ok((me, verdict));
         }
+    } else if let Some(leader) = dispensable_leader(c, election) {
+        let poll = Ask::PollWithin(members.clone(), FOR_EXPIRED_LEADER);
+        let (me, verdict) = poll_and_elect(c, election, &members, poll.clone())?;
+        let reports = c.reports(poll)?;
+        let has_responded = |name: &MemberName| reports.iter().any(|report| report.name == *name && report.status.is_some());
+        let is_complete = members.iter().all(|member| member.name == leader || has_responded(&member.name));
+        if is_complete && !matches!(verdict, Verdict::Wait(..)) {
+            return Ok((me, verdict));
+        }
     }
     *election = unpolled;
     poll_and_elect(c, election, &members, Ask::Poll(members.clone()))
@@ -106,6 +121,16 @@ fn poll_and_elect(c: &mut Cycle<'_>, election: &mut Election<'_>, members: &[Pee
     count(c, election, &me, reports);
     let verdict = election.elect(&me);
     Ok((me, verdict))
+}
+
+/// The last leader, if the election need not wait for its silent host. Its member key is gone, so its lease has ended and it is fenced,
+/// and a synchronous standby has all its commits. Any failsafe promise to it still binds the members that gave one.
+fn dispensable_leader(c: &Cycle<'_>, election: &Election<'_>) -> Option<MemberName> {
+    if c.cfg.ttl >= USUAL_LOWEST_TTL || election.electorate.is_none() || election.after_rollback || !election.request.is_empty() {
+        return None;
+    }
+    let leader = c.state.last_locked_view()?.leader_name()?;
+    election.view.member(leader).is_none().then(|| leader.clone())
 }
 
 fn is_clean_handover(election: &Election<'_>) -> bool {

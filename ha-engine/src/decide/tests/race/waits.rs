@@ -103,3 +103,26 @@ fn primary_race_backoff_ends_when_the_leader_has_stopped() {
         assert_eq!(outcome(situation), expected, "{state} {role}");
     }
 }
+
+/// A host without power drops packets, so a poll of it lasts as long as its timeout.
+#[test]
+fn election_waits_only_briefly_for_an_expired_synchronous_leader_at_a_low_ttl() {
+    let low = json!({"ttl": 10, "loop_wait": 2, "retry_timeout": 4, "quorate": {"low_ttl": true}});
+    let mut low_and_synchronous = low.clone();
+    low_and_synchronous["synchronous_mode"] = true.into();
+    for (document, has_key, is_other_silent, polls_fully) in [
+        (&low_and_synchronous, false, false, false),
+        (&low_and_synchronous, true, false, true),
+        (&low_and_synchronous, false, true, true),
+        (&low, false, false, true),
+        (&json!({"synchronous_mode": true}), false, false, true),
+    ] {
+        let mut situation = after_c(document.clone(), 0);
+        situation.view.members.retain(|member| has_key || member.name.as_str() != "c");
+        situation.peers.retain(|name, _| *name == "b" && !is_other_silent);
+        situation.decide();
+        let has_polled_fully = situation.asked.iter().any(|ask| matches!(ask, Ask::Poll(_)));
+        assert_eq!(has_polled_fully, polls_fully, "{document}, {has_key}, {is_other_silent}");
+        assert!(situation.asked.contains(&Ask::AcquireLock));
+    }
+}
