@@ -15,7 +15,7 @@ install_packages() {
   for target in sysinit shutdown multi-user; do
     printf '[Unit]\n' >$units/$target.target
   done
-  printf '[Unit]\nWants=multi-user.target\n' >$units/basic.target
+  printf '[Unit]\nDefaultDependencies=no\nWants=multi-user.target\n' >$units/basic.target
   printf '[Service]\nStandardOutput=append:/var/lib/services.log\nStandardError=inherit\n' >$units/service.d/log.conf
   useradd --prefix "$PWD" --system --user-group quorate
   install -d -o postgres -g postgres lib/postgresql

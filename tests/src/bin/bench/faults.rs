@@ -70,10 +70,15 @@ async fn power_loss(cluster: &Generated<'_>, round: usize) -> Result<Duration> {
     hosts.power_off(primary).await?;
     let commit_on = async |host: &u8| {
         let insert = cluster.client("psql -c 'INSERT INTO t DEFAULT VALUES'", &format!("host={} port=5432", hosts.address(*host)));
-        poll::until("a commit", PATIENCE, async || hosts.run(&insert).await).await
+        poll::until("a commit", PATIENCE, async || hosts.run(&insert).await).await.map(|_| *host)
     };
-    select_ok(others.iter().map(|host| Box::pin(commit_on(host)))).await?;
+    let (winner, _) = select_ok(others.iter().map(|host| Box::pin(commit_on(host)))).await?;
     let outage = began.elapsed();
+    if outage > TARGET {
+        let log = hosts.log(winner);
+        let tail = Vec::from_iter(log.lines().skip(log.lines().count().saturating_sub(30))).join("\n");
+        eprintln!("{}: host {winner} committed after {outage:.1?}\n{tail}", cluster.name);
+    }
     hosts.power_on(primary).await?;
     Ok(outage)
 }

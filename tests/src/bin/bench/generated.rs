@@ -58,7 +58,7 @@ impl<'a> Generated<'a> {
     pub(crate) async fn eventually_healthy(&self) -> Result<u8> {
         let list = self.control_tool("list");
         let leader = format!(
-            r"{} > /dev/null; [ $({list} | grep -c streaming) = 2 ]; {list} | grep -oP '^\| n\K\d+(?= .* Leader )'",
+            r"{} >&2; [ $({list} | grep -c streaming) = 2 ]; {list} | grep -oP '^\| n\K\d+(?= .* Leader )'",
             self.control_tool("check")
         );
         Ok(self.hosts.until(&leader).await?.parse()?)
