@@ -196,6 +196,7 @@ check-ui:
 check-chart manifests: export PATH := $(or $(QUORATE_SERVERS),/var/tmp/quorate-servers)/helm/bin:$(PATH)
 check-chart:
 	@scripts/install-deps chart
+	perlcritic --quiet packaging/helm/quorate/files/*.pl
 	helm lint --strict --quiet packaging/helm/quorate
 	scripts/manifests --check
 	python3 -B tests/pods/test_templates.py

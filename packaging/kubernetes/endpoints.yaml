@@ -113,6 +113,7 @@ data:
     use File::Basename qw(dirname);
     use JSON::PP qw(decode_json);
     use List::Util qw(any first max);
+    use Time::HiRes qw(sleep);
   
     my ($cluster, $store, $grace_period) = @ARGV;
     my $me = $ENV{PATRONI_NAME};
@@ -210,7 +211,7 @@ data:
     while (my $obstacle = obstacle()) {
         warn "preStop: waiting for $obstacle\n" if $obstacle ne $logged;
         $logged = $obstacle;
-        select(undef, undef, undef, 0.5);
+        sleep(0.5);
     }
   member-start.sh: |
     #!/bin/sh
