@@ -39,12 +39,12 @@ async fn raft_cluster_survives_the_replacement_of_every_host() -> Result<()> {
     hosts.run("echo '# mine' >> main/quoratectl.yml").await?;
     hosts.run_on(7, "echo '# mine' >> /etc/quorate/router.yml").await?;
 
-    init(&hosts, "main --remove n1 --node n4=$H4").await?;
+    init(&hosts, "main --replace n3=$H6").await?;
     sql(&hosts, &connection, "INSERT INTO t VALUES (2)").await?;
+    init(&hosts, "main --remove n1 --node n4=$H4").await?;
+    sql(&hosts, &connection, "INSERT INTO t VALUES (3)").await?;
     hosts.power_off(2).await?;
     init(&hosts, "main --remove n2 --node n5=$H5").await?;
-    sql(&hosts, &connection, "INSERT INTO t VALUES (3)").await?;
-    init(&hosts, "main --replace n3=$H6").await?;
     hosts.power_off(1).await?;
     hosts.power_off(3).await?;
 
@@ -95,13 +95,12 @@ async fn adoption_restarts_a_debian_server_once_and_last() -> Result<()> {
     let refusal = as_admin("! quorate init main --adopt --node n2=$H2 --node n1=$H1 --node n3=$H3 2>&1").await?;
     ensure!(refusal.contains("not this machine") && refusal.contains("--node n1="), "{refusal}");
     let connection = hosts.init(&admin, &format!("{THREE_NODES} --adopt {APPLICATION}")).await?.context("a connection string")?;
-    // The other agents were running, and so the store had a majority, before the server was stopped.
+    // The other agents were running, and so the store had a majority, before the step that restarts the server.
     let started = async |host| {
         anyhow::Ok(hosts.run_on(host, "systemctl show --value --property=ActiveEnterTimestampMonotonic quorate").await?.parse::<u64>()?)
     };
-    let stop = format!("systemctl show --value --property=ActiveExitTimestampMonotonic postgresql@{version}-main");
-    let stopped: u64 = hosts.run_on(1, &stop).await?.parse()?;
-    ensure!(started(2).await? < stopped && started(3).await? < stopped);
+    let adopted = started(1).await?;
+    ensure!(started(2).await? < adopted && started(3).await? < adopted);
     as_admin("psql -c 'TABLE kept' | grep 7").await?;
     let log_in = format!("cd main; psql -Xw '{connection}' -c SELECT");
     as_admin(&log_in).await?;
