@@ -120,6 +120,14 @@ impl Change {
             keeps_the_data,
             "the only node would stop before its replacement has the data\n\nhint: first add a --node with another name and host"
         );
+        // Its predecessor is down until the end, so stopping another member could cost Raft its majority.
+        if let [successor] = successors[..] {
+            ensure!(
+                self.removed.len() == 1,
+                "`{}` starts only after its predecessor has stopped\n\nhint: replace it first, and remove other members in a later run",
+                successor.name
+            );
+        }
         Ok(())
     }
 

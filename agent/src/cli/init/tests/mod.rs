@@ -92,6 +92,7 @@ async fn a_refusal_changes_nothing() {
         (true, "main --remove n1 --remove n2 --remove n3", "no node left"),
         (true, "main --remove n2 --remove n3 --replace n1=192.0.2.9", "before its replacement has the data"),
         (true, "main --replace n1=192.0.2.9 --remove n2 --node n4=db2.example", "one member at a time"),
+        (true, "main --replace n1=192.0.2.1 --remove n2", "in a later run"),
         (true, "main --remove n1 --node notes=192.0.2.9", "already exists"),
         (true, "main --remove n1 --node app.pgpass=192.0.2.9 --database app", "cannot write"),
     ] {
