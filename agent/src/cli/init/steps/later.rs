@@ -141,6 +141,7 @@ impl Steps<'_> {
             // A new node at the same address replaces the former one in Raft by itself.
             let address = member.address(self.cluster.ports.raft);
             let is_address_reused = self.cluster.voters().any(|voter| voter.address(self.cluster.ports.raft) == address);
+            self.await_others(member, voters);
             if !self.is_voter(member) || is_address_reused {
                 self.stop(member);
                 continue;
@@ -152,13 +153,36 @@ impl Steps<'_> {
                 self.add(heading, [remove]);
             } else {
                 // The other voter alone is no majority, so this one must still run.
-                let leads =
-                    format!("{} | grep -q {}", self.control_tool("list"), quoted(&format!("^| {} .* Leader ", pattern(&member.name))));
-                self.add(heading, [format!("if {leads}; then {}; fi", self.control_tool("switchover --force")), remove]);
+                let (others, switchover) = (self.list_without(member), self.control_tool("switchover --force"));
+                let hand_over = format!("until {others} | grep -qw Leader; do {switchover}; sleep 2; done");
+                self.add(heading, (member.kind == Kind::Node).then_some(hand_over).into_iter().chain([remove]));
                 self.stop(member);
             }
             voters -= 1;
         }
+    }
+
+    /// Waits until another node has the data, and the other members are a majority of the `voters`.
+    fn await_others(&mut self, leaving: &Member, voters: usize) {
+        let mut commands = Vec::new();
+        if leaving.kind == Kind::Node {
+            commands.push(format!("until {} | grep -qwE 'Leader|streaming'; do sleep 2; done", self.list_without(leaving)));
+        }
+        if self.is_voter(leaving) && voters > 2 {
+            // Only a voter that responds has one of these roles.
+            let (status, address) = (self.control_tool("raft status"), quoted(&leaving.address(self.cluster.ports.raft)));
+            let running = format!("{status} -f tsv | grep -vwF {address} | grep -cwE 'leader|follower'");
+            commands.push(format!("until [ $({running}) -ge {} ]; do sleep 2; done", voters / 2 + 1));
+        }
+        self.add(
+            format!("Wait until the cluster can run without {}. If this does not end, repair the others first", leaving.name),
+            commands,
+        );
+    }
+
+    /// A command that prints the member list without the row of `node`.
+    fn list_without(&self, node: &Member) -> String {
+        format!("{} | grep -v {}", self.control_tool("list"), quoted(&format!("^| {} ", pattern(&node.name))))
     }
 
     /// A primary's agent hands over when it stops.
@@ -169,7 +193,7 @@ impl Steps<'_> {
             let stop = format!("for pid in {processes}; do kill $pid; tail --pid=$pid -f /dev/null; done");
             return self.add(format!("Stop {name}"), [stop]);
         }
-        let heading = format!("On {host}, stop {name} as root, while the other members run. Skip this if the host is gone for good");
+        let heading = format!("On {host}, stop {name} as root. Skip this if the host is gone for good");
         self.add(heading, [format!("systemctl disable --now {}", on_host::units(*kind))]);
     }
 

@@ -57,13 +57,17 @@ pub(super) fn units(kind: Kind) -> &'static str {
 
 /// Sets the list of Raft partners in the installed file, and leaves the rest of it alone.
 pub(super) fn set_partners(cluster: &Cluster, member: &Member) -> String {
-    let script = format!(r"s|^{PARTNERS}\[.*\]|{PARTNERS}{}|", replacement(&render::partners(cluster)));
-    format!("sed -i {} {INSTALLED}/{}", quoted(&script), member.kind.configuration())
+    substitute(&member.kind.configuration(), &format!(r"^{PARTNERS}\[.*\]"), &format!("{PARTNERS}{}", render::partners(cluster)))
 }
 
 pub(super) fn edit_line(file: &str, edit: &LineEdit) -> String {
-    let script = format!("s|^{}$|{}|", pattern(&edit.old), replacement(&edit.new.join("\n")));
-    format!("sed -i {} {INSTALLED}/{file}", quoted(&script))
+    substitute(file, &format!("^{}$", pattern(&edit.old)), &edit.new.join("\n"))
+}
+
+/// Replaces what matches `old` in an installed file, and prints the result. Fails if the user's edits leave nothing to match.
+fn substitute(file: &str, old: &str, new: &str) -> String {
+    let script = quoted(&format!("s|{old}|{}|w /dev/stdout", replacement(new)));
+    format!("sed -i {script} {INSTALLED}/{file} | grep '' || {{ echo 'No line matches: make this change by hand' >&2; false; }}")
 }
 
 pub(super) fn start_here(cluster: &Cluster, member: &Member, directory: &Directory) -> Vec<String> {

@@ -25,6 +25,12 @@ fn assert_in_order(text: &str, parts: &[&str]) {
     }
 }
 
+/// The commands of the step whose heading has these words.
+fn commands_of(steps: &str, heading: &str) -> String {
+    let step = steps.split("\n\n").find(|step| step.lines().next().is_some_and(|first| first.contains(heading)));
+    step.unwrap_or_else(|| panic!("`{heading}` is missing in:\n{steps}")).split_once('\n').unwrap().1.to_owned()
+}
+
 #[tokio::test]
 async fn renewal_changes_only_certificates() {
     let out = cluster_with_a_router().await;
@@ -114,13 +120,60 @@ async fn printed_edits_match_the_updated_files() {
         let etc = tempfile::tempdir().unwrap();
         fs::copy(out.path().join("n1/patroni.yml"), etc.path().join("patroni.yml")).unwrap();
         let steps = init(out.path(), &format!("main {change}")).await.unwrap();
-        let step = steps.split("\n\n").find(|step| step.contains("update the files of n1")).unwrap();
+        let step = commands_of(&steps, "update the files of n1");
         let script = Vec::from_iter(step.lines().filter(|line| line.contains(" sed "))).join("\n").replace("/etc/quorate/", "");
         assert!(Command::new("sh").args(["-ec", &script]).current_dir(etc.path()).status().unwrap().success(), "{script}");
         let [on_host, updated] =
             [etc.path().join("patroni.yml"), out.path().join("n1/patroni.yml")].map(|path| fs::read_to_string(path).unwrap());
         assert_eq!(on_host, updated, "{change}");
         assert!(!script.is_empty() && !load(out.path().join("n1/patroni.yml")).is_null());
+    }
+}
+
+#[tokio::test]
+async fn printed_edit_fails_if_its_line_was_changed_on_the_host() {
+    let out = cluster_with_a_router().await;
+    let etc = tempfile::tempdir().unwrap();
+    let edited = fs::read_to_string(out.path().join("n1/patroni.yml")).unwrap().replace("partner_addrs: [", "partner_addrs:\n    [");
+    fs::write(etc.path().join("patroni.yml"), &edited).unwrap();
+
+    let steps = init(out.path(), "main --node n4=192.0.2.4").await.unwrap();
+    let script = commands_of(&steps, "update the files of n1").replace("/etc/quorate/", "");
+    let finished = Command::new("sh").args(["-c", &script]).current_dir(etc.path()).output().unwrap();
+    assert!(!finished.status.success() && String::from_utf8_lossy(&finished.stderr).contains("by hand"), "{script}");
+    assert_eq!(fs::read_to_string(etc.path().join("patroni.yml")).unwrap(), edited);
+}
+
+/// Runs the commands with a `quoratectl` that prints these tables, and fails to switch over. A wait counts as a failure.
+fn run_against(members: &str, voters: &str, commands: &str) -> std::process::Output {
+    let tool = r#"sleep() { exit 1; }
+        quoratectl() { case "$3 $4" in list*) echo "$MEMBERS";; 'raft status') echo "$VOTERS";; *) echo "$3 $4"; [ $3 = raft ];; esac; }"#;
+    Command::new("sh").args(["-c", &format!("{tool}\n{commands}")]).envs([("MEMBERS", members), ("VOTERS", voters)]).output().unwrap()
+}
+
+#[tokio::test]
+async fn member_stops_only_if_the_others_have_the_data_and_the_majority() {
+    let out = cluster_with_a_router().await;
+    let wait = commands_of(&init(out.path(), "main --remove n1").await.unwrap(), "can run without n1");
+    for (nodes, roles, may_stop) in [
+        (["Leader | running", "Sync Standby | streaming"], ["leader", "follower", "follower"], true),
+        (["Replica | stopped", "Leader | running"], ["voter", "leader", "follower"], true),
+        (["Leader | running", "Replica | creating replica"], ["leader", "follower", "follower"], false),
+        (["Leader | running", "Sync Standby | streaming"], ["leader", "follower", "voter"], false),
+    ] {
+        let members = format!("| n1 | 192.0.2.1 | {} |\n| n2 | 192.0.2.2 | {} |", nodes[0], nodes[1]);
+        let voters = Vec::from_iter(roles.iter().zip(1..).map(|(role, host)| format!("192.0.2.{host}:2222\tid\t{role}\tyes"))).join("\n");
+        assert_eq!(run_against(&members, &voters, &wait).status.success(), may_stop, "{members}\n{voters}");
+    }
+}
+
+#[tokio::test]
+async fn one_of_two_voters_leaves_raft_only_after_the_switchover() {
+    let out = cluster_with_a_router().await;
+    let removal = commands_of(&init(out.path(), "main --remove n1 --remove n2").await.unwrap(), "Remove n2");
+    for (leader, expected) in [("n2", "switchover --force\n"), ("n3", "raft remove\n")] {
+        let finished = run_against(&format!("| {leader} | host | Leader | running |"), "", &removal);
+        assert_eq!(String::from_utf8_lossy(&finished.stdout), expected);
     }
 }
 
