@@ -58,4 +58,5 @@ pub(crate) use self::sections::router::{Database, RouterSettings};
 pub use self::sections::store::{STORES, StoreSettings};
 pub use self::source::Origin;
 pub use self::tree::{Content, Entry, Mapping, Node, Place, Places, Source, deep_equal};
+pub(crate) use self::validate::USUAL_LOWEST_TTL;
 pub use self::validate::{ValidateOptions, printed, validate};

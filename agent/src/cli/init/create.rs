@@ -8,9 +8,9 @@ use super::cluster::{CA_CERT, Cluster, FORMAT, Kind, Ports};
 use super::credentials::{self, Authority};
 use super::directory::Directory;
 use super::members::{self, Issuer};
-use super::render::{self, USUAL_LOWEST_TTL};
-use super::{CA_KEY, CONTROL_TOOL, Files, Options, PROMETHEUS, RECORD, adopt, database, hosts, store};
+use super::{CA_KEY, CONTROL_TOOL, Files, Options, PROMETHEUS, RECORD, adopt, database, hosts, render, store};
 use crate::cli::programs::find_postgresql;
+use crate::config::USUAL_LOWEST_TTL;
 
 /// The `ttl` on embedded Raft and etcd, in seconds.
 const FAST_TTL: u16 = 10;

@@ -5,13 +5,10 @@ use serde_json::json;
 
 use super::cluster::{ADMIN, Adopted, CA_CERT, Cluster, Kind, Member, PGBOUNCER_PORT, Roles, is_address};
 use super::{Files, database};
-use crate::config::yaml;
+use crate::config::{USUAL_LOWEST_TTL, yaml};
 
 /// Where the systemd units read their files.
 pub(super) const INSTALLED: &str = "/etc/quorate";
-
-/// The lowest `ttl` that Patroni accepts, and that the agent accepts without `quorate.low_ttl`.
-pub(super) const USUAL_LOWEST_TTL: u16 = 20;
 
 /// The starts of the lines that list members. Each list is on one line, so that later runs can update it.
 pub(super) const PARTNERS: &str = "  partner_addrs: ";

@@ -18,6 +18,9 @@ use super::local::LocalConfig;
 use super::tree::join;
 use super::{STORES, files, node, secrets, security, yaml};
 
+/// In seconds: the lowest `ttl` that Patroni accepts. Only `quorate.low_ttl` allows less.
+pub(crate) const USUAL_LOWEST_TTL: u16 = 20;
+
 /// Options of `--validate-config`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ValidateOptions {

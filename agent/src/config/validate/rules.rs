@@ -2,7 +2,7 @@
 
 use super::Type::{Boolean, Integer, List, Mapping, Text};
 use super::checks;
-use super::{Check, Key, Rule, Type};
+use super::{Check, Key, Rule, Type, USUAL_LOWEST_TTL};
 
 fn required(key: &'static str, rule: Rule) -> (Key, Rule) {
     (Key::Required(key), rule)
@@ -155,7 +155,7 @@ fn bootstrap(low_ttl: bool) -> Rule {
         optional("archive_cleanup_command", text()),
         optional("recovery_min_apply_delay", text()),
     ]);
-    let (least_ttl, least_retry) = if low_ttl { (5, 1) } else { (20, 3) };
+    let (least_ttl, least_retry) = if low_ttl { (5, 1) } else { (USUAL_LOWEST_TTL.into(), 3) };
     let seconds = Rule::Number { strictly: false, least: Some(0), most: None, unit: Some("s"), aligned: None };
     let dcs = Rule::Keys(vec![
         optional("ttl", number(least_ttl, None)),

@@ -27,9 +27,6 @@ const BRIEFLY: Duration = Duration::from_millis(400);
 /// How long a poll waits for a leader whose lease has expired, if `ttl` is so low that the members must share a local network.
 const FOR_EXPIRED_LEADER: Duration = Duration::from_millis(250);
 
-/// Only `quorate.low_ttl` allows a `ttl` below this.
-const USUAL_LOWEST_TTL: Duration = Duration::from_secs(20);
-
 /// How long standbys get to fetch WAL from each other, if no synchronous commit depends on it.
 const CATCH_UP: Duration = Duration::from_secs(10);
 
@@ -126,7 +123,7 @@ fn poll_and_elect(c: &mut Cycle<'_>, election: &mut Election<'_>, members: &[Pee
 /// The last leader, if the election need not wait for its silent host. Its member key is gone, so its lease has ended and it is fenced,
 /// and a synchronous standby has all its commits. Any failsafe promise to it still binds the members that gave one.
 fn dispensable_leader(c: &Cycle<'_>, election: &Election<'_>) -> Option<MemberName> {
-    if c.cfg.ttl >= USUAL_LOWEST_TTL || election.electorate.is_none() || election.after_rollback || !election.request.is_empty() {
+    if !c.cfg.has_low_ttl() || election.electorate.is_none() || election.after_rollback || !election.request.is_empty() {
         return None;
     }
     let leader = c.state.last_locked_view()?.leader_name()?;

@@ -1,14 +1,15 @@
 //! Failsafe mode: which primary continues without the store, and which nodes stay out of elections.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
-use dcs_core::model::{Lsn, MemberName, Role};
+use dcs_core::model::{Lsn, MemberName, Role, SyncRecord};
 use dcs_core::{Acquisition, LeaderLease};
 use proptest::prelude::*;
 use serde_json::{Map, Value, json};
 
-use super::{Situation, deeds, properties, says, standby_answer};
+use super::{Situation, deeds, global, properties, says, standby_answer};
 use crate::decide::state::action::{Ask, Command, DemoteKind, Task};
 use crate::decide::state::failsafe::{Appeal, Extension};
 use crate::types::exclusion::{Exclusion, FailsafeCall, Promise};
@@ -249,6 +250,27 @@ fn an_agent_that_was_just_restarted_races_only_if_nobody_can_count_on_a_promise_
     assert!(race(|situation| situation.now = situation.now + situation.cfg.ttl));
     assert!(race(|situation| situation.view.failsafe = Some(map(&["a", "b"]))), "c would not go on without the store");
     assert!(race(|situation| situation.cfg.failsafe_mode = false));
+}
+
+/// At a low `ttl` the election waits only briefly for the last leader, so one that is slow but running looks unreachable.
+#[test]
+fn slow_leader_in_failsafe_mode_is_not_replaced_at_a_low_ttl() {
+    let takes_the_lock = |change: fn(&mut Situation)| {
+        let mut situation = Situation::replica().peer("b", standby_answer(900));
+        let timings = json!({"ttl": 10, "loop_wait": 2, "retry_timeout": 4, "synchronous_mode": true, "quorate": {"low_ttl": true}});
+        situation.cfg = global(timings);
+        situation.cfg.failsafe_mode = true;
+        situation.state.cluster.last_locked_view = Some(Arc::new(Situation::replica().led_by("c").view));
+        situation.view.sync.record = SyncRecord { leader: Some("c".into()), standbys: vec!["a".into()], quorum: 0 };
+        situation.view.failsafe = Some(map(&["a", "b", "c"]));
+        situation.view.members.retain(|member| member.name.as_str() != "c");
+        change(&mut situation);
+        situation.decide();
+        situation.asked.contains(&Ask::AcquireLock)
+    };
+    assert!(takes_the_lock(|_| ()), "without a promise from this node, c has stopped");
+    assert!(!takes_the_lock(|situation| situation.obs.promise = promised_to(situation, "c", &[])));
+    assert!(!takes_the_lock(|situation| situation.obs.started_at = situation.now), "the previous agent may have made a promise");
 }
 
 /// Must hold: X20

@@ -8,6 +8,9 @@ use serde_json::{Map, Value};
 use super::{GlobalConfig, LeaseGuardMode, StandbyCluster, SyncMode};
 use crate::settings::{DrainPolicy, HealthPolicy, WalPolicy, values};
 
+/// In seconds: the lowest `ttl` that Patroni accepts. Only `quorate.low_ttl` allows less.
+const USUAL_LOWEST_TTL: u16 = 20;
+
 /// The document cannot be used; the former configuration stays in effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("`{key}` in the dynamic configuration is {found}, and must be {wanted}")]
@@ -29,6 +32,11 @@ struct Timings {
 }
 
 impl GlobalConfig {
+    /// Whether `ttl` is one that only `quorate.low_ttl` allows.
+    pub(crate) fn has_low_ttl(&self) -> bool {
+        self.ttl < Duration::from_secs(USUAL_LOWEST_TTL.into())
+    }
+
     /// Parses the dynamic configuration. Invalid values get their defaults, and the warnings describe each adjustment.
     ///
     /// # Errors
@@ -179,7 +187,7 @@ impl LeaseGuardMode {
 /// Applies `loop_wait + 2 * retry_timeout <= ttl` and the minimums.
 fn timings(document: &Map<String, Value>, warnings: &mut Vec<String>) -> Result<Timings, UnusableDocument> {
     let low = document.get("quorate").and_then(|section| section.get("low_ttl")).and_then(values::bool_word).unwrap_or(false);
-    let (least_ttl, least_retry) = if low { (5, 1) } else { (20, 3) };
+    let (least_ttl, least_retry) = if low { (5, 1) } else { (USUAL_LOWEST_TTL.into(), 3) };
     let mut at_least = |key: &'static str, default: i64, least: i64| {
         let value = whole_seconds(document, key, default)?;
         if value < least {
