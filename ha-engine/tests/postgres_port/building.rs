@@ -333,7 +333,20 @@ async fn a_slow_bootstrap(lab: Lab) {
     }
 }
 
+/// The first path cannot be written, and the second is in the directory that a clone empties.
+async fn clone_without_a_password_file(lab: Lab) {
+    let primary = lab.primary("pg1").await;
+    for (name, pgpass) in [("pg2", "/dev/null/pgpass"), ("pg3", "pgpass")] {
+        let mut settings = lab.settings(name);
+        settings.postgresql.pgpass = settings.postgresql.data_dir.join(pgpass);
+        let node = lab.node_with(settings);
+        node.clone_from(&primary).await;
+        assert_eq!(node.file("PG_VERSION"), primary.file("PG_VERSION"), "{pgpass}");
+    }
+}
+
 crate::lab_tests! {
+    clone_logs_in_without_a_usable_password_file => clone_without_a_password_file;
     the_control_file_is_not_read_during_a_bootstrap => a_slow_bootstrap;
     users_are_made_without_showing_their_passwords => users_are_made_silently;
     users_of_a_file_for_patroni_3_are_made => users_of_older_files_are_made;

@@ -492,4 +492,10 @@ mod tests {
         let error = shell("while :; do echo 'Password: ' >&2; done").run(&Cancel::never(), None).await.expect_err("it never ends");
         assert!(matches!(error, RunError::Prompts(_)), "{error}");
     }
+
+    #[tokio::test]
+    async fn a_program_that_prompts_between_other_output_is_not_ended() {
+        let done = shell("for i in $(seq 100); do echo 'Password: '; echo copied; done").run(&Cancel::never(), None).await;
+        assert_eq!(done.expect("it ends by itself").stdout.matches("copied").count(), 100);
+    }
 }

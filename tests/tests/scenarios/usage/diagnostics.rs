@@ -1,6 +1,7 @@
 //! Faults of a generated cluster that only a message can explain: each must name its cause and its remedy.
 
 use anyhow::{Result, ensure};
+use tests::skip;
 
 use super::site::Site;
 
@@ -68,6 +69,11 @@ async fn overrides_and_lost_data_are_explained() -> Result<()> {
     site.until("sql 'SELECT 1'").await?;
     site.run(r#"for file in validation n1.log; do grep 'patroni.yml:.*`tags.a` is written twice' $file; done"#).await?;
     site.until("quoratectl -c out/n1/patroni.yml query -c 'SELECT current_user' | grep -x postgres").await?;
+    site.run(
+        r#"sql "CREATE USER other PASSWORD 'secret'"; query() { ctl query -U other -d postgres -c 'SELECT current_user'; }
+           PGPASSWORD=secret query | grep -x other; ! PGPASSWORD=wrong query | grep -x other"#,
+    )
+    .await?;
 
     let said = site.run("ctl edit-config --force -p ssl_key_file=/secret -p ssl=on -s quorate.lease_guard=off 2>&1 > /dev/null").await?;
     for setting in ["postgresql.parameters.ssl_key_file", "quorate.lease_guard"] {
@@ -85,6 +91,31 @@ async fn overrides_and_lost_data_are_explained() -> Result<()> {
     }
     site.run("printf 'main\\nYes I am aware\\n' | ctl remove main").await?;
     site.until("sql 'SELECT 1'").await.map(drop)
+}
+
+/// Prometheus scrapes the node. A witness and a router report in their logs.
+#[scenario(extended)]
+async fn every_member_reports_that_its_certificate_expires() -> Result<()> {
+    let installed = store_servers::program("prometheus/usr/bin/prometheus", "prometheus");
+    let Ok(prometheus) = installed.inspect_err(|lacks| skip::report(&format!("{lacks:#}"))) else { return Ok(()) };
+    let Some(site) = Site::open(&[])? else { return Ok(()) };
+    run(
+        &site,
+        "quorate init main --node n1=$H1 --witness w=$H2 --router r=$H3 --out out
+         shorten out/n1/node 3
+         start n1 out/n1/patroni.yml; start w raft-controller out/w/witness.yml; start r router out/r/router.yml",
+    )
+    .await?;
+    site.until("sql 'SELECT 1'; grep $H1 out/r/databases.ini").await?;
+
+    let options = "--config.file=out/prometheus.yml --storage.tsdb.path=tsdb --web.listen-address=$H4:9090";
+    site.run(&format!("'{}' {options} > prometheus.log 2>&1 &", prometheus.display())).await?;
+    let query = r#"query=quorate_certificate_expiry_timestamp_seconds{job="quorate"} - time() < 4 * 86400"#;
+    site.until(&format!("curl -sS http://$H4:9090/api/v1/query --data-urlencode '{query}' | grep node.crt")).await?;
+
+    run(&site, "if grep 'crt expire' w.log r.log; then exit 1; fi").await?;
+    run(&site, "shorten out/w/witness 0; shorten out/r/router 0; kill -HUP $(cat w.pid r.pid)").await?;
+    site.until("grep 'ERROR.*witness.crt expired' w.log; grep 'ERROR.*router.crt expired' r.log").await.map(drop)
 }
 
 /// The agent runs on a terminal. Two clone methods and a callback prompt, and the directory of `pgpass` is missing.
