@@ -396,7 +396,7 @@ fn advanced(situation: &mut Situation) -> Vec<(String, Lsn)> {
 fn hard_case_93_slots_advance_by_what_the_leader_and_the_members_told() {
     // A replica, which hears from its leader.
     let mut replica = failsafe(Situation::replica().led_by("b"));
-    replica.state.cluster.last_locked_view = Some(std::sync::Arc::new(replica.view.clone()));
+    replica.state.cluster.last_locked_view = Some(Arc::new(replica.view.clone()));
     replica.obs.server.slots = Some(vec![slot("b", 100), slot("c", 100)]);
     replica.store_lost = true;
     replica.obs.promise = promised_to(&replica, "b", &[("b", 700), ("c", 600)]);
@@ -408,7 +408,7 @@ fn hard_case_93_slots_advance_by_what_the_leader_and_the_members_told() {
     let mut leader = lost(Some(map(&["a", "b", "c"])));
     let mut view = leader.view.clone();
     view.members[2].record.tags.0.insert("replicatefrom".to_owned(), "b".into());
-    leader.state.cluster.last_locked_view = Some(std::sync::Arc::new(view));
+    leader.state.cluster.last_locked_view = Some(Arc::new(view));
     leader.obs.server.slots = Some(vec![slot("b", 100), slot("c", 100)]);
     let positions = BTreeMap::from([(MemberName::from("b"), Lsn(900)), (MemberName::from("c"), Lsn(800))]);
     leader.word = Some(Extension { positions, ..extension(&leader) });
@@ -422,7 +422,7 @@ fn hard_case_93_no_logical_slot_is_copied_while_a_promise_is_in_force() {
         let mut replica = failsafe(Situation::replica().led_by("b"));
         replica.cfg.slots = Map::from_iter([("ls".to_owned(), ls.clone())]);
         replica.view.status.slots = Some([("ls".to_owned(), Lsn(600))].into());
-        replica.state.cluster.last_locked_view = Some(std::sync::Arc::new(replica.view.clone()));
+        replica.state.cluster.last_locked_view = Some(Arc::new(replica.view.clone()));
         replica.obs.server.slots = Some(vec![slot("b", 100), slot("c", 100)]);
         replica.store_lost = store_lost;
         replica.obs.promise = promised_to(&replica, "b", &[("ls", 600)]).filter(|_| promised);
