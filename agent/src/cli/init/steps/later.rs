@@ -82,7 +82,7 @@ impl Steps<'_> {
                 commands.push(on_host::install_certificate(member));
             }
             if has_new_partners(change) {
-                commands.push(on_host::set_partners(self.cluster, member));
+                commands.push(on_host::set_partners(&change.before, &change.after, member));
             }
             let line_edits = change.line_edits.get(&member.name);
             for (file, edits) in line_edits.into_iter().flatten() {

@@ -1,5 +1,7 @@
 //! The commands that run where a member does: under systemd on its own host, or in its directory on this machine.
 
+use std::collections::BTreeSet;
+
 use nix::unistd::Uid;
 
 use crate::cli::init::cluster::{Cluster, Kind, Member, PGBOUNCER_PORT};
@@ -55,19 +57,23 @@ pub(super) fn units(kind: Kind) -> &'static str {
     }
 }
 
-/// Sets the list of Raft partners in the installed file, and leaves the rest of it alone.
-pub(super) fn set_partners(cluster: &Cluster, member: &Member) -> String {
-    substitute(&member.kind.configuration(), &format!(r"^{PARTNERS}\[.*\]"), &format!("{PARTNERS}{}", render::partners(cluster)))
+/// Puts the current voters at the start of the list of Raft partners in the installed file. The user's own entries stay.
+pub(super) fn set_partners(before: &Cluster, after: &Cluster, member: &Member) -> String {
+    let addresses = |cluster: &Cluster| Vec::from_iter(cluster.voters().map(|voter| pattern(&voter.address(cluster.ports.raft))));
+    let generated = Vec::from_iter(BTreeSet::from_iter([addresses(before), addresses(after)].concat())).join(r"\|");
+    let partners = render::partners(after);
+    let open_list = replacement(partners.strip_suffix(']').unwrap_or(&partners));
+    let script = format!(r#"/^{PARTNERS}\[.*\]/!b; s/"\({generated}\)",\? *//g; s|\[|{open_list}, |; s|, \]|]|; w /dev/stdout"#);
+    edit_installed(&member.kind.configuration(), &script)
 }
 
 pub(super) fn edit_line(file: &str, edit: &LineEdit) -> String {
-    substitute(file, &format!("^{}$", pattern(&edit.old)), &edit.new.join("\n"))
+    edit_installed(file, &format!("s|^{}$|{}|w /dev/stdout", pattern(&edit.old), replacement(&edit.new.join("\n"))))
 }
 
-/// Replaces what matches `old` in an installed file, and prints the result. Fails if the user's edits leave nothing to match.
-fn substitute(file: &str, old: &str, new: &str) -> String {
-    let script = quoted(&format!("s|{old}|{}|w /dev/stdout", replacement(new)));
-    format!("sed -i {script} {INSTALLED}/{file} | grep '' || {{ echo 'No line matches: make this change by hand' >&2; false; }}")
+/// Runs a `sed` script that prints the lines that it sets. The command fails if the user's edits leave nothing to match.
+fn edit_installed(file: &str, script: &str) -> String {
+    format!("sed -i {} {INSTALLED}/{file} | grep '' || {{ echo 'No line matches: make this change by hand' >&2; false; }}", quoted(script))
 }
 
 pub(super) fn start_here(cluster: &Cluster, member: &Member, directory: &Directory) -> Vec<String> {

@@ -109,7 +109,7 @@ async fn edits_survive_a_change_of_members() {
     assert_eq!(file(PROMETHEUS).metadata().unwrap().permissions().mode() & 0o777, 0o644);
     assert_eq!(fs::read_to_string(file("r/router.yml")).unwrap(), router);
     assert_in_order(&steps, &["r/router.yml. Set them by hand", "192.0.2.4:2222", "On 192.0.2.3, update"]);
-    assert_eq!(steps.matches("by hand").count(), 1, "{steps}");
+    assert_eq!(steps.matches("Set them by hand").count(), 1, "{steps}");
 }
 
 /// The commands for a host turn its files into those of the directory.
@@ -127,6 +127,27 @@ async fn printed_edits_match_the_updated_files() {
             [etc.path().join("patroni.yml"), out.path().join("n1/patroni.yml")].map(|path| fs::read_to_string(path).unwrap());
         assert_eq!(on_host, updated, "{change}");
         assert!(!script.is_empty() && !load(out.path().join("n1/patroni.yml")).is_null());
+    }
+}
+
+#[tokio::test]
+async fn printed_edit_keeps_the_users_partners_and_can_be_repeated() {
+    let out = cluster_with_a_router().await;
+    let steps = init(out.path(), "main --remove n1 --node n4=2001:db8::4").await.unwrap();
+    let script = commands_of(&steps, "update the files of n2").replace("/etc/quorate/", "");
+    let generated = r#""192.0.2.2:2222", "192.0.2.3:2222", "[2001:db8::4]:2222""#;
+    for (installed, own) in [
+        (r#""192.0.2.1:2222", "192.0.2.2:2222""#, ""),
+        (r#""192.0.2.1:2222", "192.0.2.2:2222", '192.0.2.77:1'"#, ", '192.0.2.77:1'"),
+        (r#""192.0.2.11:2222", "192.0.2.1:2222""#, r#", "192.0.2.11:2222""#),
+    ] {
+        let etc = tempfile::tempdir().unwrap();
+        let file = |partners: &str| format!("raft:\n  self_addr: \"192.0.2.2:2222\"\n  partner_addrs: [{partners}]  # mine\n");
+        fs::write(etc.path().join("patroni.yml"), file(installed)).unwrap();
+        for _ in 0..2 {
+            assert!(Command::new("sh").args(["-ec", &script]).current_dir(etc.path()).status().unwrap().success(), "{script}");
+            assert_eq!(fs::read_to_string(etc.path().join("patroni.yml")).unwrap(), file(&format!("{generated}{own}")));
+        }
     }
 }
 
