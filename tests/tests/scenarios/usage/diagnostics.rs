@@ -101,12 +101,13 @@ async fn every_member_reports_that_its_certificate_expires() -> Result<()> {
     let Some(site) = Site::open(&[])? else { return Ok(()) };
     run(
         &site,
-        "quorate init main --node n1=$H1 --witness w=$H2 --router r=$H3 --out out
+        "quorate init main --node n1=$H1 --node n2=$H4 --witness w=$H2 --router r=$H3 --out out
          shorten out/n1/node 3
-         start n1 out/n1/patroni.yml; start w raft-controller out/w/witness.yml; start r router out/r/router.yml",
+         start n1 out/n1/patroni.yml; start n2 out/n2/patroni.yml
+         start w raft-controller out/w/witness.yml; start r router out/r/router.yml",
     )
     .await?;
-    site.until("sql 'SELECT 1'; grep $H1 out/r/databases.ini").await?;
+    site.until("sql 'SELECT 1'; grep -e $H1 -e $H4 out/r/databases.ini").await?;
 
     let options = "--config.file=out/prometheus.yml --storage.tsdb.path=tsdb --web.listen-address=$H4:9090";
     site.run(&format!("'{}' {options} > prometheus.log 2>&1 &", prometheus.display())).await?;
