@@ -75,9 +75,10 @@ impl State {
             Event::MarkerRead(marker) => {
                 (self.rollback.witness, self.cluster.led_as) = (marker.witness, marker.led_as);
                 (self.archive.progress, self.logical.known) = (marker.archive, marker.logical_slots);
+                let is_same_member = marker.writer == settings.api_url || marker.exited_as.as_ref() == Some(&settings.name);
+                self.cluster.knows_promises |= marker.unpromised && is_same_member;
                 if marker.writer == settings.api_url {
                     (self.cluster.addresses, self.timelines.stray) = (marker.members, marker.stray);
-                    self.cluster.knows_promises |= marker.unpromised;
                 } else {
                     self.disown_wal();
                 }

@@ -224,6 +224,7 @@ fn remember_view(c: &mut Cycle<'_>) {
     peers::remember_addresses(c);
     failsafe::note_mode(c);
     failsafe::note_own_term(c);
+    failsafe::note_stops(c);
     history::note_pause(c);
     stray::note_own_timeline(c);
     c.state.sites.see(&c.view);

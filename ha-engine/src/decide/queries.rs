@@ -112,6 +112,7 @@ impl State {
             archive,
             logical_slots,
             unpromised: false,
+            exited_as: None,
         }
     }
 

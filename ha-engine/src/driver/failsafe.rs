@@ -69,8 +69,8 @@ impl Engine {
         // The REST API still runs.
         self.guards.exclusion.lock().refuse_promises(true);
         if self.promise().is_none() {
-            let writer = self.settings.api_url.clone();
-            self.write_store_marker(Marker { unpromised: true, writer, ..self.state.marker(&self.settings.api_url) }).await;
+            let (writer, exited_as) = (self.settings.api_url.clone(), Some(self.me.clone()));
+            self.write_store_marker(Marker { unpromised: true, writer, exited_as, ..self.state.marker(&self.settings.api_url) }).await;
         }
     }
 
@@ -78,7 +78,7 @@ impl Engine {
     pub(super) async fn take_over_promises(&mut self, view: &ClusterView) {
         let Some(marker) = &self.store.saved_marker else { return };
         if marker.unpromised {
-            self.write_store_marker(Marker { unpromised: false, ..marker.clone() }).await;
+            self.write_store_marker(Marker { unpromised: false, exited_as: None, ..marker.clone() }).await;
         } else if *marker == Marker::default() && failsafe::is_unknown(view, &self.me) {
             self.report(Event::JoinedAsNewMember);
         }

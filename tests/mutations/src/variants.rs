@@ -709,7 +709,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::FakedProof("a_promise_outlasts_a_partition_and_a_restart_of_the_agent"),
         rule: "proof",
         fault: "a restarted agent takes a silent leader for stopped",
-        changes: &[change("decide/failsafe/mod.rs", "has_stopped(&c.view, name)", "true")],
+        changes: &[change("decide/failsafe/mod.rs", "c.state.cluster.stopped_members.contains(name)", "true")],
     },
     Variant {
         name: "promise-discharged-early",

@@ -194,6 +194,7 @@ mod tests {
         let stray = Stray { lacks_commits: true, unelected_timeline: Some(Timeline(8)), is_manual: true };
         let marker = Marker {
             unpromised: true,
+            exited_as: Some("a".into()),
             led_as: Some("a".into()),
             witness,
             writer: "http://a/patroni".to_owned(),

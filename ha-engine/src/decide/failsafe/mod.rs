@@ -57,14 +57,27 @@ pub(super) fn note_own_term(c: &mut Cycle<'_>) {
     c.state.cluster.knows_promises |= c.lock_is_mine() && c.state.lock.is_verified && c.is_primary();
 }
 
+/// Remembers the stops that the view shows, and returns whether one is new. On Kubernetes a member key disappears soon after its stop.
+pub(super) fn note_stops(c: &mut Cycle<'_>) -> bool {
+    // A rollback can restore the key of a member that has started since.
+    if c.state.rollback.is_open() || c.state.knows_promises(c.obs.started_at, c.cfg, c.now.moment) {
+        c.state.cluster.stopped_members.clear();
+        return false;
+    }
+    let mut is_new = false;
+    for member in c.view.members.iter().filter(|member| has_stopped(&c.view, &member.name)) {
+        is_new |= c.state.cluster.stopped_members.insert(member.name.clone());
+    }
+    is_new
+}
+
 /// Whether a promise made before this agent restarted may still be in force. A node that relies on one is a primary listed in
 /// `/failsafe`, so there is none if every listed member has answered or has stopped.
 pub(super) fn may_have_promised(c: &Cycle<'_>, answers: &[PeerReport], except: Option<&MemberName>) -> bool {
     if !may_be_in_use(c) || c.state.knows_promises(c.obs.started_at, c.cfg, c.now.moment) {
         return false;
     }
-    // A rollback can restore the key of a member that has started since.
-    let is_harmless = |name: &MemberName| except == Some(name) || (has_stopped(&c.view, name) && !c.state.rollback.is_open());
+    let is_harmless = |name: &MemberName| except == Some(name) || c.state.cluster.stopped_members.contains(name);
     !silent_members(c, answers).iter().all(is_harmless)
 }
 

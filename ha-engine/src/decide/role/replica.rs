@@ -5,6 +5,7 @@ use dcs_core::model::{MemberName, Role, ServerState, Timeline};
 use super::{missing_wal, reconnect};
 use crate::decide::cycle::{Cycle, InterimUpstream, Outcome};
 use crate::decide::divergence::{rewind, shared_timeline};
+use crate::decide::failsafe;
 use crate::decide::journal::{Record, Rule};
 use crate::decide::state::action::{Answer, Ask, Command, DemoteKind, Reload, Task};
 use crate::decide::state::memory::RewindState;
@@ -20,6 +21,10 @@ const STARTING: u128 = 6;
 pub(crate) fn follow(c: &mut Cycle<'_>, demoted: &str, following: &str, reload: bool) -> Outcome {
     if reload {
         c.reload(Reload::BeforeFollowing)?;
+        // The watch does not report what this load has already shown.
+        if failsafe::note_stops(c) && c.watch_members {
+            c.wake_at(c.now.moment);
+        }
     }
     let primary = c.is_primary();
     let rewind_pending = c.state.repair.rewind == RewindState::Need && c.obs.rewind_policy.can_act();

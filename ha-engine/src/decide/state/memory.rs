@@ -1,6 +1,6 @@
 //! State kept between cycles. Only decisions and [events](crate::decide::events) change it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -82,6 +82,8 @@ pub(crate) struct Cluster {
     pub(crate) failsafe_usage: Usage,
     /// Whether it is proven that no earlier agent of this node has left a failsafe promise.
     pub(crate) knows_promises: bool,
+    /// The members that have published a stop since this agent started. They rely on no promise of an earlier agent.
+    pub(crate) stopped_members: BTreeSet<MemberName>,
     /// When a request to the store last failed or was slow, which suggests that this node was cut off.
     pub(crate) cut_off_at: Option<Moment>,
 }

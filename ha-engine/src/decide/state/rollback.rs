@@ -37,6 +37,8 @@ pub(crate) struct Marker {
     pub(crate) logical_slots: BTreeSet<String>,
     /// The writer has exited without a failsafe promise in force.
     pub(crate) unpromised: bool,
+    /// The writer's name at that exit. A replaced pod has another address. Older markers have none.
+    pub(crate) exited_as: Option<MemberName>,
 }
 
 impl Marker {
@@ -48,6 +50,7 @@ impl Marker {
         flags.into_iter().filter(|(_, is_set)| *is_set).for_each(|(name, _)| value[name] = true.into());
         self.stray.unelected_timeline.iter().for_each(|timeline| value["unelected_timeline"] = timeline.0.into());
         self.led_as.iter().for_each(|name| value["led_as"] = name.as_str().into());
+        self.exited_as.iter().for_each(|name| value["exited_as"] = name.as_str().into());
         self.archive.iter().for_each(|progress| value["archive"] = wal::stored(progress));
         if !self.logical_slots.is_empty() {
             value["logical_slots"] = json!(self.logical_slots);
@@ -75,6 +78,7 @@ impl Marker {
             archive,
             logical_slots: slots.collect(),
             unpromised: value["unpromised"] == true,
+            exited_as: value["exited_as"].as_str().map(Into::into),
         })
     }
 }

@@ -252,6 +252,29 @@ fn an_agent_that_was_just_restarted_races_only_if_nobody_can_count_on_a_promise_
     assert!(race(|situation| situation.cfg.failsafe_mode = false));
 }
 
+/// On Kubernetes the member key disappears with the pod, soon after it shows the stop.
+#[test]
+fn restarted_agent_remembers_a_stop_that_it_saw_only_after_the_election() {
+    for (state, has_stopped) in [("stopped", true), ("running", false)] {
+        let mut situation = failsafe(Situation::replica()).peer("b", standby_answer(900));
+        situation.view.failsafe = Some(map(&["a", "b", "c"]));
+        situation.obs.started_at = situation.now;
+        let mut reloaded = situation.view.clone();
+        let record = &mut reloaded.members[2].record;
+        (record.state, record.role) = (Some(state.to_owned()), Some("demoted".to_owned()));
+        situation.reloaded = Some(reloaded);
+
+        let decision = situation.decide();
+        assert!(!situation.asked.contains(&Ask::AcquireLock));
+        assert_eq!(decision.wake_at == Some(situation.now), has_stopped, "{state}");
+
+        (situation.state, situation.reloaded) = (decision.state, None);
+        situation.view.members.truncate(2);
+        situation.decide();
+        assert_eq!(situation.asked.contains(&Ask::AcquireLock), has_stopped, "{state}");
+    }
+}
+
 /// At a low `ttl` the election waits only briefly for the last leader, so one that is slow but running looks unreachable.
 #[test]
 fn slow_leader_in_failsafe_mode_is_not_replaced_at_a_low_ttl() {

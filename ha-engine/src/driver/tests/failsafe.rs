@@ -8,6 +8,7 @@ use dcs_core::model::{FailoverRequest, MemberName};
 use serde_json::json;
 
 use super::{Cluster, Node, is_leader};
+use crate::driver::handle::Command;
 
 /// A cluster of three in failsafe mode; `a` leads.
 async fn of_three(mode: bool) -> (Cluster, [Node; 3]) {
@@ -129,6 +130,31 @@ async fn an_agent_that_is_restarted_after_its_promise_does_not_take_over_from_a_
     }
     assert!(is_active(&a) && is_active(&b));
 }
+
+/// A replaced pod keeps its name and its volume, but not its address. A copy of the data on another member has neither.
+#[tokio::test(start_paused = true)]
+async fn record_of_no_promise_applies_at_a_new_address_but_not_under_another_name() {
+    for (writer_name, takes_over) in [("b", true), ("x", false)] {
+        let (cluster, [a, b, c]) = of_three(true).await;
+        tokio::time::sleep(Duration::from_secs(30)).await;
+        c.task.abort();
+        a.task.abort();
+        cluster.world.set_reachable("a", false);
+        cluster.world.change("a", |server| server.running = false);
+        tokio::time::sleep(Duration::from_secs(15)).await;
+        b.handle.send(Command::Shutdown).await.expect("it runs");
+        b.task.await.expect("it exits");
+        cluster.world.change("b", |server| {
+            let marker = server.store_marker.take().expect("written at the exit");
+            server.store_marker = Some(marker.replace("//b:", "//former:").replace(r#":"b""#, &format!(r#":"{writer_name}""#)));
+        });
+
+        let _b = cluster.node("b").await;
+        tokio::time::sleep(Duration::from_secs(25)).await;
+        assert_eq!(cluster.world.writable() == ["b"], takes_over, "{writer_name}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn hard_case_95_a_switchover_after_failsafe_mode_and_the_new_leader_outlives_the_store_too() {
     let (cluster, nodes) = of_three(true).await;
