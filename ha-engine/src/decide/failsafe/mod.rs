@@ -95,7 +95,9 @@ pub(crate) fn is_discharged(promise: &Promise, state: &State, view: &ClusterView
 
 /// Whether the store shows no trace of `me`. A leader sends failsafe requests only to members whose keys it has seen.
 pub(crate) fn is_unknown(view: &ClusterView, me: &MemberName) -> bool {
-    view.member(me).is_none() && usable(view.failsafe.as_ref()).is_none_or(|map| !map.contains_key(me.as_str()))
+    // On Kubernetes every pod is a member, with an empty record until its agent publishes one.
+    let has_published = view.member(me).is_some_and(|member| member.record.api_url.is_some());
+    !has_published && usable(view.failsafe.as_ref()).is_none_or(|map| !map.contains_key(me.as_str()))
 }
 
 /// The other members in `/failsafe` that have not answered.

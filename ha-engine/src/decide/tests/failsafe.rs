@@ -10,6 +10,7 @@ use proptest::prelude::*;
 use serde_json::{Map, Value, json};
 
 use super::{Situation, deeds, global, properties, says, standby_answer};
+use crate::decide::failsafe::is_unknown;
 use crate::decide::state::action::{Ask, Command, DemoteKind, Task};
 use crate::decide::state::failsafe::{Appeal, Extension};
 use crate::types::exclusion::{Exclusion, FailsafeCall, Promise};
@@ -250,6 +251,16 @@ fn an_agent_that_was_just_restarted_races_only_if_nobody_can_count_on_a_promise_
     assert!(race(|situation| situation.now = situation.now + situation.cfg.ttl));
     assert!(race(|situation| situation.view.failsafe = Some(map(&["a", "b"]))), "c would not go on without the store");
     assert!(race(|situation| situation.cfg.failsafe_mode = false));
+}
+
+#[test]
+fn member_is_new_only_if_no_leader_can_know_its_address() {
+    for (api_url, listed, is_new) in [(None, ["b", "c"], true), (Some(url("a")), ["b", "c"], false), (None, ["a", "b"], false)] {
+        let mut view = Situation::replica().view;
+        view.failsafe = Some(map(&listed));
+        view.members[0].record.api_url = api_url;
+        assert_eq!(is_unknown(&view, &"a".into()), is_new, "{listed:?}");
+    }
 }
 
 /// On Kubernetes the member key disappears with the pod, soon after it shows the stop.
