@@ -154,8 +154,12 @@ impl Steps<'_> {
             } else {
                 // The other voter alone is no majority, so this one must still run.
                 let (others, switchover) = (self.list_without(member), self.control_tool("switchover --force"));
-                let hand_over = format!("until {others} | grep -qw Leader; do {switchover}; sleep 2; done");
-                self.add(heading, (member.kind == Kind::Node).then_some(hand_over).into_iter().chain([remove]));
+                let mut commands = Vec::new();
+                if member.kind == Kind::Node {
+                    commands.push(format!("until {others} | grep -qw Leader; do {switchover}; sleep 2; done"));
+                }
+                commands.push(remove);
+                self.add(heading, commands);
                 self.stop(member);
             }
             voters -= 1;

@@ -63,7 +63,12 @@ pub(super) fn set_partners(before: &Cluster, after: &Cluster, member: &Member) -
     let generated = Vec::from_iter(BTreeSet::from_iter([addresses(before), addresses(after)].concat())).join(r"\|");
     let partners = render::partners(after);
     let open_list = replacement(partners.strip_suffix(']').unwrap_or(&partners));
-    let script = format!(r#"/^{PARTNERS}\[.*\]/!b; s/"\({generated}\)",\? *//g; s|\[|{open_list}, |; s|, \]|]|; w /dev/stdout"#);
+
+    let skip_other_lines = format!(r"/^{PARTNERS}\[.*\]/!b");
+    let remove_generated = format!(r#"s/"\({generated}\)",\? *//g"#);
+    let prepend_current = format!(r"s|\[|{open_list}, |");
+    let remove_last_comma = r"s|, \]|]|";
+    let script = format!("{skip_other_lines}; {remove_generated}; {prepend_current}; {remove_last_comma}; w /dev/stdout");
     edit_installed(&member.kind.configuration(), &script)
 }
 
