@@ -24,7 +24,7 @@ tags:
 - {name: health, description: Checks for load balancers and Kubernetes}
 - {name: status, description: The state of a member and of the cluster}
 - {name: configuration, description: The dynamic and the local configuration}
-- {name: operations, description: "Restarts, switchovers, upgrades and restores"}
+- {name: operations, description: "Restarts, switchovers, upgrades, backups and restores"}
 - {name: internal, description: Requests that agents and routers send}
 - {name: ui, description: The status page}
 
@@ -532,7 +532,7 @@ paths:
       operationId: startOperation
       tags: [operations]
       summary: Start or resume a major upgrade or a restore
-      description: The agents prepare the operation, and wait in the phase `ready` for its confirmation.
+      description: The agents prepare the operation, and wait in the phase `ready` for its confirmation. A rehearsal needs none.
       security: [{basic: []}, {}]
       requestBody:
         required: true
@@ -589,6 +589,41 @@ paths:
         "403": {$ref: "#/components/responses/Forbidden"}
         "408": {$ref: "#/components/responses/Timeout"}
         "409": {description: "It is not the current operation, or has been committed.", content: {text/plain: {}}}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "503": {$ref: "#/components/responses/OperationFailed"}
+
+  /operation/backup:
+    post:
+      operationId: requestBackup
+      tags: [operations]
+      summary: Ask the primary for a backup
+      security: [{basic: []}, {}]
+      responses:
+        "200":
+          description: An ID. The backup has ended once `last_success` or `failure` of `/operation/backups` has at least this `id`.
+          content: {application/json: {schema: {type: integer, format: int64}}}
+        "400": {$ref: "#/components/responses/BadOperation"}
+        "401": {$ref: "#/components/responses/Unauthorized"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "408": {$ref: "#/components/responses/Timeout"}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "422": {description: "This is a standby cluster, or a primary without `quorate.backup_command`.", content: {text/plain: {}}}
+        "503": {$ref: "#/components/responses/OperationFailed"}
+
+  /operation/backups:
+    post:
+      operationId: getBackups
+      tags: [operations]
+      summary: The state of the cluster's backups
+      security: [{basic: []}, {}]
+      responses:
+        "200":
+          description: What the store records, and what this member knows.
+          content: {application/json: {schema: {$ref: "#/components/schemas/BackupStatus"}}}
+        "400": {$ref: "#/components/responses/BadOperation"}
+        "401": {$ref: "#/components/responses/Unauthorized"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "408": {$ref: "#/components/responses/Timeout"}
         "413": {$ref: "#/components/responses/TooLarge"}
         "503": {$ref: "#/components/responses/OperationFailed"}
 
@@ -1157,6 +1192,7 @@ components:
               name: {type: string}
               writes: {type: array, description: The members that get the writes., items: {type: string}}
               reads: {type: array, description: The members that get the reads., items: {type: string}}
+        last_backup: {$ref: "#/components/schemas/Backup", description: The last successful backup. Absent without one.}
 
     Finding:
       type: object
@@ -1222,6 +1258,7 @@ components:
             features: {type: array, description: "`archive_mode` and `ssl` if on, and each preloaded library.", items: {type: string}}
             page_format: {type: object, description: The format fields of the control file., additionalProperties: {type: string}}
         uncatalogued: {type: array, description: The parameters that PostgreSQL accepts and Quorate's table lacks., items: {type: string}}
+        last_backup: {$ref: "#/components/schemas/Backup", description: The last successful backup. Absent without one.}
 
     OperationRequest:
       oneOf:
@@ -1251,6 +1288,12 @@ components:
         additionalProperties: false
         properties:
           kind: {const: go_back}
+      - type: object
+        description: Restores the latest backup and the archive, verifies the copy and deletes it. The report is in the assessment's `notes`.
+        required: [kind]
+        additionalProperties: false
+        properties:
+          kind: {const: rehearse}
 
     OperationId:
       type: object
@@ -1298,9 +1341,52 @@ components:
         shutdown: {type: [object, "null"], description: Internal. Where the old primary stopped.}
         bundle: {type: [object, "null"], description: Internal. The size and the SHA-256 of the new files.}
 
+    BackupReason:
+      type: string
+      description: "`new_data` follows a major upgrade or a restore."
+      enum: [first, schedule, new_data, archive_gap, request]
+
+    Backup:
+      type: object
+      required: [id, member, reason, started_ms, ended_ms, error]
+      properties:
+        id: {type: integer, format: int64, description: Higher than that of any earlier backup in the store.}
+        member: {type: string, description: The primary that ran it.}
+        reason: {$ref: "#/components/schemas/BackupReason"}
+        started_ms: {type: integer, format: int64, description: The Unix time of its start.}
+        ended_ms: {type: [integer, "null"], format: int64, description: The Unix time of its end.}
+        error: {type: [string, "null"], description: Why it failed.}
+        subject: {type: object, description: Internal. The identity of its data.}
+
+    BackupStatus:
+      type: object
+      required: [last_success, failure, running, has_command, has_schedule, overdue, is_running_here, progress]
+      properties:
+        last_success: {oneOf: [{$ref: "#/components/schemas/Backup"}, {type: "null"}]}
+        failure:
+          description: The last backup that ended, if it failed.
+          oneOf: [{$ref: "#/components/schemas/Backup"}, {type: "null"}]
+        running:
+          description: The backup in progress, or an interrupted one that the next primary repeats.
+          oneOf: [{$ref: "#/components/schemas/Backup"}, {type: "null"}]
+        has_command: {type: boolean, description: This member has `quorate.backup_command`.}
+        has_schedule: {type: boolean}
+        overdue:
+          type: [array, "null"]
+          description: The reason of an overdue backup, and the Unix time in milliseconds since which it is due.
+          prefixItems: [{$ref: "#/components/schemas/BackupReason"}, {type: integer, format: int64}]
+          minItems: 2
+          maxItems: 2
+        is_running_here: {type: boolean, description: This member is the primary and runs the backup.}
+        progress: {type: [string, "null"], description: The last line of output of the backup that runs on this member.}
+        requested: {type: [integer, "null"], format: int64, description: Internal. The ID of the pending request.}
+        last_id: {type: integer, format: int64, description: Internal. The ID of the last backup that began.}
+        failures: {type: integer, description: Internal. The failures since the last success.}
+        interruptions: {type: integer, description: Internal. The interruptions since the last backup that ended.}
+
     PageState:
       type: object
-      required: [name, scope, time, store, cluster, members, operation, raft]
+      required: [name, scope, time, store, cluster, members, operation, backups, raft]
       properties:
         name: {type: string, description: The member that responds.}
         scope: {type: string}
@@ -1327,6 +1413,15 @@ components:
           properties:
             phase: {$ref: "#/components/schemas/Phase"}
             summary: {type: string}
+        backups:
+          type: [object, "null"]
+          description: Null if there is neither a schedule nor a backup command on this member.
+          required: [last_success_ms, running_on, failed, overdue]
+          properties:
+            last_success_ms: {type: [integer, "null"], format: int64, description: The Unix time at which the last successful one ended.}
+            running_on: {type: [string, "null"]}
+            failed: {type: boolean}
+            overdue: {type: boolean}
         raft: {oneOf: [{$ref: "#/components/schemas/Raft"}, {$ref: "#/components/schemas/RaftProblem"}, {type: "null"}]}
 
     PageEvents:
