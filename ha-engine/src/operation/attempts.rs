@@ -90,11 +90,17 @@ impl Operator {
                     let later = target.instant().and_then(|time| loaded.record.cutover.as_ref()?.restore_after(time.as_millisecond()));
                     found.notes.extend(self.disk.restore(operation.id, target, later, work).await?);
                 }
+                Request::Rehearse {} => found.notes.extend(self.disk.rehearse_restore(operation.id, work).await?),
                 _ => self.disk.begin(operation.id).await?,
             }
         }
         ensure!(found.problems.is_empty(), "{}", found.problems.join("; and "));
-        if !(operation.request.is_upgrade() || operation.request.goes_back() && self.me() == operation.coordinator) {
+        let keeps_former_data = match operation.request {
+            Request::Restore { .. } => true,
+            Request::GoBack {} => self.me() != operation.coordinator,
+            Request::Upgrade { .. } | Request::Rehearse {} => false,
+        };
+        if keeps_former_data {
             let former = self.disk.former(operation.id).await;
             found.notes.push(format!("{} keeps its former data in {} until you remove them", self.me(), former.display()));
         }

@@ -80,6 +80,9 @@ pub(super) trait Disk: Send + Sync + fmt::Debug {
     /// history of the current timeline, or of the one that the `later` restore has left.
     async fn restore(&self, id: u64, target: &RecoveryTarget, later: Option<Restored>, work: Work<'_>) -> Result<Vec<String>>;
 
+    /// Restores the latest backup and the archive beside the data, and verifies the copy. Returns the report.
+    async fn rehearse_restore(&self, id: u64, work: Work<'_>) -> Result<Vec<String>>;
+
     /// A record of the stopped primary that follows all of its commits, and that the archive gets.
     async fn final_record(&self) -> Option<Lsn>;
 

@@ -8,8 +8,11 @@
 //! The agents coordinate through one record in the store. Each reads it, chooses its `next` step, carries that out and reports it. A client
 //! only starts, confirms and watches. The HA rules know nothing of this: the engine is suspended from `stopping` until a node's data reflect
 //! the outcome, and then starts, elects and clones as usual.
+//!
+//! The same record holds the state of the cluster's [`Backups`], which a second task takes on the primary.
 
 mod attempts;
+mod backup;
 mod disk;
 mod local;
 mod next;
@@ -25,7 +28,7 @@ mod tests;
 mod transfer;
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
@@ -33,16 +36,18 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use dcs_core::Deadline;
 use dcs_core::model::{ClusterView, Revision};
-use serde_json::Value;
+use serde_json::{Map, Value};
 use tokio::sync::Notify;
 
+pub use self::backup::{BackupStatus, RecoveryState};
 use self::disk::{Disk, Work};
 use self::local::Node;
 use crate::cancel::{Cancel, CancelSource};
 use crate::driver::handle::EngineHandle;
 use crate::driver::operation::{Gate, change_gate};
 use crate::postgres::LocalPostgres;
-use crate::settings::{GlobalConfig, OperationSettings};
+use crate::settings::{EffectiveSettings, GlobalConfig, OperationSettings};
+pub use crate::types::backup::{Backup, BackupReason, Backups};
 pub use crate::types::operation::request::{Assessment, RecoveryTarget, Request};
 use crate::types::operation::{Cutover, Record};
 pub use crate::types::operation::{FORMER_DATA, Operation, Phase};
@@ -55,6 +60,15 @@ pub trait Host: Send + Sync + fmt::Debug {
 
     /// Sends `POST /operation/ROUTE` to the agent at `api_url`, and returns the status and the body of its response.
     async fn post(&self, api_url: &str, route: &str, body: &Value, limit: Duration) -> Result<(u16, Bytes), String>;
+
+    /// This node's settings as they would be with the dynamic configuration `document`. Only a recovery from a backup needs them.
+    ///
+    /// # Errors
+    ///
+    /// The message for a document that cannot be used. The default always fails.
+    fn preview(&self, _document: &Map<String, Value>) -> Result<Arc<EffectiveSettings>, String> {
+        Err("this program does not implement `Host::preview`".to_owned())
+    }
 }
 
 /// Why a request was not carried out.
@@ -85,7 +99,10 @@ impl From<anyhow::Error> for Refusal {
 #[derive(Debug)]
 pub struct Operator {
     engine: EngineHandle,
-    disk: Box<dyn Disk>,
+    disk: Arc<dyn Disk>,
+    /// The same, for backups. The simulation has none.
+    node: Option<Arc<Node>>,
+    recovery: Mutex<Option<RecoveryState>>,
     host: Arc<dyn Host>,
     hold: runner::Hold,
     wake: Notify,
@@ -117,13 +134,14 @@ impl Operator {
     ///
     /// The message for a marker file that cannot be read. The agent must not start then.
     pub async fn open(engine: EngineHandle, postgres: Arc<LocalPostgres>, host: Arc<dyn Host>) -> Result<Self, String> {
-        let node = Node::open(postgres, &host.settings()).await?;
-        Ok(Self::on(Box::new(node), engine, host))
+        let node = Arc::new(Node::open(postgres, &host.settings()).await?);
+        Ok(Self { node: Some(Arc::clone(&node)), ..Self::on(node, engine, host) })
     }
 
-    fn on(disk: Box<dyn Disk>, engine: EngineHandle, host: Arc<dyn Host>) -> Self {
+    fn on(disk: Arc<dyn Disk>, engine: EngineHandle, host: Arc<dyn Host>) -> Self {
         change_gate(&engine.gate, |gate| show_ledger(&*disk, gate));
-        Self { engine, disk, host, hold: runner::Hold::default(), wake: Notify::new(), stop: CancelSource::new() }
+        let (recovery, hold) = (Mutex::default(), runner::Hold::default());
+        Self { engine, disk, node: None, recovery, host, hold, wake: Notify::new(), stop: CancelSource::new() }
     }
 
     /// Cancels the running step, after which [`Operator::run`] returns. The engine must run until then.

@@ -277,6 +277,7 @@ fn as_coordinator(facts: &Facts<'_>, operation: &Operation) -> Option<Step> {
     }
     let are_all_prepared = operation.members.values().all(|progress| *progress == Progress::Prepared);
     match operation.phase {
+        Phase::Preparing if are_all_prepared && operation.request.is_rehearsal() => Some(Step::Advance(Phase::Done)),
         Phase::Preparing if are_all_prepared => Some(Step::Advance(Phase::Ready)),
         Phase::Confirmed if operation.request.goes_back() => facts.first_untried(&[Attempt::Commit]),
         Phase::Confirmed => facts.first_untried(&[Attempt::Begin]),

@@ -12,6 +12,9 @@ use crate::types::operation::{Cutover, FORMER_DATA, Fate, Identity, Operation, P
 
 /// The operation for `request` at the Unix time `now`. Its assessment has the reasons, if the cluster must refuse it.
 pub(super) fn plan(request: &Request, view: &ClusterView, config: &GlobalConfig, record: &Record, now: u64) -> Operation {
+    if request.is_rehearsal() {
+        return plan_rehearsal(view, config, record, now);
+    }
     let coordinator = match request {
         Request::GoBack {} => kept(record).unwrap_or_default(),
         _ => view.leader_name().map_or("", |name| name.as_str()),
@@ -47,12 +50,31 @@ pub(super) fn plan(request: &Request, view: &ClusterView, config: &GlobalConfig,
     } else if let Some(name) = kept(record).filter(|name| parked.iter().any(|member| member.name == *name)) {
         assessment.losses.push(format!("`--go-back` to {name}"));
     }
+    Operation { assessment, ..pending(request, coordinator, &members, record, now) }
+}
+
+/// A rehearsal involves only the primary, and loses nothing.
+fn plan_rehearsal(view: &ClusterView, config: &GlobalConfig, record: &Record, now: u64) -> Operation {
+    let request = Request::rehearse();
+    let coordinator = view.leader_name().map_or("", |name| name.as_str());
+    let members = Vec::from_iter(view.leader_member());
+    let mut operation = pending(&request, coordinator, &members, record, now);
+    let problems = &mut operation.assessment.problems;
+    *problems = obstacles(&request, view, config, coordinator, &members);
+    // Its client still follows the record.
+    if let Some(last) = record.operation.as_ref().filter(|last| has_unfinished_member(last, view)) {
+        problems.push(format!("a member has not finished the {} yet; wait for it", last.request));
+    }
+    operation
+}
+
+fn pending(request: &Request, coordinator: &str, members: &[&Member], record: &Record, now: u64) -> Operation {
     Operation {
         id: record.operation.as_ref().map_or(0, |last| last.id.saturating_add(1)).max(now),
         request: request.clone(),
         phase: Phase::Preparing,
         coordinator: coordinator.to_owned(),
-        assessment,
+        assessment: Assessment::default(),
         error: None,
         held_ms: None,
         ended_ms: None,
@@ -64,14 +86,18 @@ pub(super) fn plan(request: &Request, view: &ClusterView, config: &GlobalConfig,
     }
 }
 
-/// Whether `request` only waits for the `last` operation. A restore that has finished, with its clones, is carried out again.
+/// Whether `request` only waits for the `last` operation. A finished restore or rehearsal is carried out again.
 pub(super) fn resumes(request: &Request, last: &Operation, view: &ClusterView) -> bool {
     if last.request != *request || last.phase == Phase::RolledBack || last.acknowledged {
         return false;
     }
-    if last.phase != Phase::Done || !matches!(request, Request::Restore { .. }) {
+    if last.phase != Phase::Done || !matches!(request, Request::Restore { .. } | Request::Rehearse {}) {
         return true;
     }
+    has_unfinished_member(last, view)
+}
+
+fn has_unfinished_member(last: &Operation, view: &ClusterView) -> bool {
     last.members().any(|(name, has_finished)| !has_finished && view.member(&name.into()).is_some())
 }
 

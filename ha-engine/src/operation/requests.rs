@@ -87,7 +87,7 @@ impl Operator {
                 Err(error) => found.problems.push(format!("{error:#}")),
             }
         }
-        if coordinates && !self.engine.routers.has_any() {
+        if coordinates && !operation.request.is_rehearsal() && !self.engine.routers.has_any() {
             found.notes.push("no router is connected, so clients are disconnected instead of held".to_owned());
         }
         found
@@ -100,7 +100,7 @@ impl Operator {
     /// The request is invalid, the cluster is not fit for it, or another operation is in progress.
     pub async fn start(&self, request: Request) -> Result<Operation, Refusal> {
         let request = normalized(request).await?;
-        let mut loaded = self.load().await?;
+        let loaded = self.load().await?;
         if let Some(last) = loaded.record.operation.as_ref().filter(|last| plan::resumes(&request, last, &loaded.view)) {
             return Ok(last.clone());
         }
@@ -108,8 +108,16 @@ impl Operator {
         if !operation.assessment.problems.is_empty() {
             return Err(Refusal::Invalid(operation.assessment.problems.join("; and ")));
         }
-        loaded.record.operation = Some(operation.clone());
-        if !self.store(&loaded).await? {
+        // A backup may write to the record at any time.
+        let begin = |current: &mut Loaded| {
+            if current.record.operation == loaded.record.operation {
+                current.record.begin(operation.clone());
+            }
+            Ok(())
+        };
+        let stop = self.stop.token();
+        let written = self.deadline().bound("the store", self.write(&stop, begin)).await.map_err(anyhow::Error::from)??;
+        if written.record.operation.is_none_or(|stored| stored.id != operation.id || stored.request != operation.request) {
             return Err(Refusal::Conflict("the operation record was changed concurrently; try again".to_owned()));
         }
         // A member that misses this finds the record in its next cycle.

@@ -13,9 +13,10 @@ use super::next::{Attempt, Facts, Step, must_settle, next};
 use super::{Loaded, Operator};
 use crate::cancel::{Cancel, CancelSource};
 use crate::decide::journal::{Record, Rule};
+use crate::driver::operation::Gate;
 use crate::routers::Drained;
 use crate::types::credentials::without_credentials;
-use crate::types::operation::{Operation, Phase};
+use crate::types::operation::{Cutover, Operation, Phase};
 use crate::types::server::StopHook;
 
 /// The intervals between two reads of the record: while clients wait, during the rest of an operation, and with only local work left.
@@ -61,14 +62,20 @@ impl Hold {
 }
 
 impl Operator {
-    /// Takes part in operations until [`Operator::stop`]. Without one, it sends no request.
+    /// Takes part in operations and takes backups, until [`Operator::stop`]. Without either, it sends no request.
     pub async fn run(&self) {
+        let Some(node) = &self.node else { return self.run_operations().await };
+        self.create_from_backup(node).await;
+        tokio::join!(self.run_operations(), self.run_backups(node));
+    }
+
+    async fn run_operations(&self) {
         let (mut session, mut gate, stop) = (Session::default(), self.engine.gate.subscribe(), self.stop.token());
         log(self.disk.end_rehearsal().await);
         let mut pause = (self.disk.ledger() != Default::default()).then_some(Duration::ZERO);
         let mut seen = Default::default();
         loop {
-            let news = async { gate.wait_for(|gate| (gate.record.clone(), gate.reinitialize) != seen).await.is_ok() };
+            let news = async { gate.wait_for(|gate| concern(gate) != seen).await.is_ok() };
             tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
@@ -76,7 +83,7 @@ impl Operator {
                 () = self.wake.notified() => {}
                 () = sleep(pause.unwrap_or_default()), if pause.is_some() => {}
             }
-            seen = Some(gate.borrow()).map(|gate| (gate.record.clone(), gate.reinitialize)).unwrap_or_default();
+            seen = concern(&gate.borrow());
             pause = log(self.round(&mut session).await).unwrap_or(Some(SLOW));
         }
         log(self.leave(&session).await);
@@ -223,6 +230,11 @@ impl Operator {
         }
         Ok(())
     }
+}
+
+/// What may give this node a new step. Backups do not.
+fn concern(gate: &Gate) -> (Option<Operation>, Option<Cutover>, bool) {
+    (gate.record.operation.clone(), gate.record.cutover.clone(), gate.reinitialize)
 }
 
 fn log<T>(outcome: Result<T>) -> Option<T> {

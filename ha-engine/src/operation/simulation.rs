@@ -66,7 +66,7 @@ pub trait Machine: Send + Sync + fmt::Debug {
 
 /// The real operator, on a simulated machine.
 pub fn operator(engine: EngineHandle, machine: Arc<dyn Machine>, host: Arc<dyn Host>) -> Operator {
-    Operator::on(Box::new(SimulatedDisk { machine }), engine, host)
+    Operator::on(Arc::new(SimulatedDisk { machine }), engine, host)
 }
 
 #[derive(Debug)]
@@ -129,6 +129,12 @@ impl Disk for SimulatedDisk {
     }
 
     async fn restore(&self, id: u64, _: &RecoveryTarget, _: Option<Restored>, _: Work<'_>) -> Result<Vec<String>> {
+        self.begin(id).await?;
+        self.apply(Change::StageRestore).await?;
+        Ok(Vec::new())
+    }
+
+    async fn rehearse_restore(&self, id: u64, _: Work<'_>) -> Result<Vec<String>> {
         self.begin(id).await?;
         self.apply(Change::StageRestore).await?;
         Ok(Vec::new())

@@ -171,6 +171,26 @@ fn a_record_in_the_released_format_is_read_whole() {
     assert!(read("{".to_owned()).unwrap_err().contains("damaged"));
 }
 
+/// Released agents fail on an unknown request, and ignore an unknown field.
+#[test]
+fn rehearsals_leave_the_released_fields_unchanged() {
+    let view = view(Some("a"), &json!({"state": "stopped"}));
+    let mut upgraded = upgrade(None, Phase::Done, [Progress::Finished, Progress::Finished]);
+    upgraded.members.insert("a".to_owned(), Progress::Finished);
+    let mut record = Record::default();
+    record.begin(upgraded.clone());
+    let rehearsal = plan::plan(&Request::rehearse(), &view, &config(&json!({})), &record, ID);
+    assert_eq!(rehearsal.assessment.problems, [""; 0], "a stopped standby is no obstacle");
+    for _ in 0..2 {
+        record.begin(rehearsal.clone());
+        assert_eq!(json!(record)["operation"], json!(upgraded));
+        record = Record::read(&OperationKey::new(json!(record).to_string(), Revision::from(1_i64)), &view).unwrap();
+        assert_eq!(record.active(), Some(&rehearsal));
+    }
+    record.begin(upgraded.clone());
+    assert_eq!(json!(record), json!({"format": 1, "operation": upgraded, "cutover": null}));
+}
+
 #[test]
 fn a_finished_restore_is_resumed_only_while_its_members_return() {
     let restore = Request::restore(RecoveryTarget::Name("clean".to_owned()));

@@ -139,6 +139,10 @@ impl GlobalConfig {
         DrainPolicy::read(&self.document).0
     }
 
+    pub(crate) fn backups(&self) -> super::BackupPolicy {
+        super::BackupPolicy::read(&self.document).0
+    }
+
     pub(crate) fn wal(&self) -> WalPolicy {
         WalPolicy::read(&self.document).0
     }

@@ -4,6 +4,7 @@
 //! [`EffectiveSettings`]. Every change produces a new value.
 
 mod authentication;
+mod backup;
 mod bootstrap;
 pub(crate) mod by_role;
 pub mod cluster_wide;
@@ -28,6 +29,7 @@ use dcs_core::model::{MemberName, Tags};
 use serde_json::{Map, Value};
 
 pub use self::authentication::{Authentication, Credentials, Secret};
+pub(crate) use self::backup::{BackupPolicy, Schedule};
 pub use self::bootstrap::{BootstrapMethod, BootstrapSettings, BootstrapUser, CommandOption};
 pub use self::command::{CommandLine, NotACommand};
 pub(crate) use self::drain::DrainPolicy;
@@ -35,7 +37,7 @@ pub use self::global::{GlobalConfig, LeaseGuardMode, StandbyCluster, SyncMode, U
 pub(crate) use self::health::HealthPolicy;
 pub(crate) use self::ignored_slots::is_ignored_slot;
 pub use self::in_code::InCode;
-pub use self::operation::OperationSettings;
+pub use self::operation::{OperationSettings, RecoverySettings};
 pub use self::postgresql::{BinaryNames, PostgresSettings, ReplicaMethod, ServerAddress};
 pub(crate) use self::wal::WalPolicy;
 pub use self::watchdog::{WatchdogDriver, WatchdogMode, WatchdogSettings};

@@ -1,9 +1,12 @@
-//! The programs of a major upgrade and of a restore. They come only from a node's own configuration.
+//! The programs of a major upgrade, a backup and a restore. They come only from a node's own configuration.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use serde_json::{Map, Value};
+
 use super::CommandLine;
+use crate::types::operation::request::RecoveryTarget;
 
 /// The settings of cluster operations on one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -15,6 +18,31 @@ pub struct OperationSettings {
     pub upgrade_hook: Option<CommandLine>,
     /// Restores a backup into `{datadir}`.
     pub restore_method: Option<CommandLine>,
+    /// Takes a backup of the running primary.
+    pub backup_command: Option<CommandLine>,
+    /// Has this node create the cluster from a backup, if neither the node nor the store has one.
+    pub recovery: Option<RecoverySettings>,
+}
+
+/// How a cluster is created from the backup of a lost one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RecoverySettings {
+    /// Restores the backup into `{datadir}`, and writes a `restore_command` to its `postgresql.auto.conf`.
+    pub method: CommandLine,
+    /// Without one, the recovery continues to the end of the archive.
+    pub target: Option<RecoveryTarget>,
+    /// The dynamic configuration, if the backup has none.
+    pub defaults: Map<String, Value>,
+    /// The lines of `pg_hba` that the new cluster needs, besides those of the backup's configuration.
+    pub access_rules: Vec<String>,
+}
+
+impl RecoverySettings {
+    /// A recovery to the end of the archive.
+    pub fn new(method: CommandLine) -> Self {
+        Self { method, target: None, defaults: Map::new(), access_rules: Vec::new() }
+    }
 }
 
 /// The arguments of `command`, with each placeholder replaced once. A value is never searched for further placeholders.

@@ -9,6 +9,7 @@ use dcs_core::model::{ClusterView, OperationKey, Role};
 use serde::{Deserialize, Serialize};
 
 use self::request::{Assessment, Request};
+use super::backup::Backups;
 use super::credentials::without_credentials;
 
 const FORMAT: u32 = 1;
@@ -16,18 +17,43 @@ const FORMAT: u32 = 1;
 /// The field of a member key that says that the member stays stopped, because its data predate the last cutover.
 pub const FORMER_DATA: &str = "former_data";
 
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(into = "Stored")]
 pub(crate) struct Record {
-    format: u32,
     /// The current or the last one.
     pub(crate) operation: Option<Operation>,
     /// That of the last operation that was committed.
     pub(crate) cutover: Option<Cutover>,
+    pub(crate) backups: Backups,
+    /// If `operation` is a rehearsal: the last other one.
+    before_rehearsal: Option<Operation>,
 }
 
-impl Default for Record {
-    fn default() -> Self {
-        Self { format: FORMAT, operation: None, cutover: None }
+/// The record in the store. Earlier versions could not parse a rehearsal, so it has its own field, which they ignore.
+#[derive(Deserialize, Serialize)]
+struct Stored {
+    format: u32,
+    operation: Option<Operation>,
+    cutover: Option<Cutover>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    rehearsal: Option<Operation>,
+    #[serde(default, skip_serializing_if = "Backups::is_empty")]
+    backups: Backups,
+}
+
+impl From<Stored> for Record {
+    fn from(Stored { operation, cutover, rehearsal, backups, .. }: Stored) -> Self {
+        match rehearsal {
+            None => Self { operation, cutover, backups, before_rehearsal: None },
+            Some(_) => Self { operation: rehearsal, cutover, backups, before_rehearsal: operation },
+        }
+    }
+}
+
+impl From<Record> for Stored {
+    fn from(Record { mut operation, cutover, backups, before_rehearsal }: Record) -> Self {
+        let rehearsal = operation.take_if(|operation| operation.request.is_rehearsal());
+        Self { format: FORMAT, operation: operation.or(before_rehearsal), cutover, rehearsal, backups }
     }
 }
 
@@ -37,14 +63,21 @@ impl Record {
         let text = key.text.trim_start_matches('\u{feff}').trim();
         let mut record: Self = match serde_json::from_str(text) {
             _ if text.is_empty() => Self::default(),
-            Ok(record @ Self { format: FORMAT, .. }) => record,
-            Ok(Self { format, .. }) => return Err(format!("the store's `operation` key has format {format}; upgrade Quorate")),
+            Ok(stored @ Stored { format: FORMAT, .. }) => stored.into(),
+            Ok(Stored { format, .. }) => return Err(format!("the store's `operation` key has format {format}; upgrade Quorate")),
             Err(error) => return Err(format!("the store's `operation` key is damaged ({error}); delete it with the store's own tool")),
         };
         if let Some(stored) = view.system_id() {
             record.cutover.take_if(|cutover| stored.as_str() != cutover.former_system_id && stored.as_str() != cutover.data.system_id);
         }
         Ok(record)
+    }
+
+    /// Makes `operation` the current one.
+    pub(crate) fn begin(&mut self, operation: Operation) {
+        let last_other = self.operation.take().filter(|last| !last.request.is_rehearsal()).or(self.before_rehearsal.take());
+        self.before_rehearsal = last_other.filter(|_| operation.request.is_rehearsal());
+        self.operation = Some(operation);
     }
 
     /// The operation, unless it has ended.
@@ -64,7 +97,7 @@ impl Record {
     }
 }
 
-/// A major upgrade or a restore, and how far it has come.
+/// A major upgrade, a restore or its rehearsal, and how far it has come.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[non_exhaustive]
 pub struct Operation {
@@ -159,7 +192,7 @@ impl fmt::Display for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let doing = match (self.phase, &self.request) {
             (Phase::Preparing, Request::Upgrade { .. }) => "checking the members and rehearsing",
-            (Phase::Preparing, Request::Restore { .. }) => "restoring beside the current data",
+            (Phase::Preparing, Request::Restore { .. } | Request::Rehearse {}) => "restoring beside the current data",
             (Phase::Preparing, _) => "checking the members",
             (Phase::Ready, _) => "waiting for confirmation",
             (Phase::Confirmed, _) => "preparing the cutover",

@@ -59,6 +59,11 @@ pub(crate) fn published_logical_slots<'a>(view: &'a ClusterView, cfg: &'a Global
     published.filter(|name| !view.status.retain_slots.contains(name) && cfg.slots.get(*name).is_some_and(permanent::is_logical))
 }
 
+/// The permanent logical slots in `cfg`.
+pub(crate) fn configured_logical_slots(cfg: &GlobalConfig) -> impl Iterator<Item = &String> {
+    cfg.slots.iter().filter(|(_, slot)| permanent::is_logical(slot)).map(|(name, _)| name)
+}
+
 /// Forces `hot_standby_feedback` on where needed. Keeps the last result while the store has no configuration.
 pub(super) fn enforce_feedback(c: &mut Cycle<'_>) {
     if c.view.config.is_none() {

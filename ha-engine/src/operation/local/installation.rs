@@ -44,9 +44,13 @@ impl Installation {
 
     /// The programs in `directory`, or on the `PATH` if that is empty, if they are of version `major`.
     pub(super) async fn at(directory: PathBuf, major: u32) -> Option<Self> {
+        Self::of_any_version(directory).await.filter(|found| found.major() == major)
+    }
+
+    pub(super) async fn of_any_version(directory: PathBuf) -> Option<Self> {
         let postgres = blocking(move || std::path::absolute(on_path(directory.join("postgres")))).await.ok()?;
         let done = Program::new(&postgres).arg("--version").run(&Cancel::never(), Some(Deadline::after(PROGRAM))).await.ok()?;
-        let version = parse_version_output(&done.stdout).filter(|found| found / 10_000 == major)?;
+        let version = parse_version_output(&done.stdout)?;
         Some(Self { directory: postgres.parent()?.to_owned(), version })
     }
 

@@ -1,6 +1,7 @@
 //! An operation's work on the files of the local PostgreSQL. [`Disk`](super::disk::Disk) documents the steps.
 
 mod analyze;
+mod backup;
 mod bundle;
 mod consumers;
 mod conversion;
@@ -40,6 +41,7 @@ use crate::ports::Postgres as _;
 use crate::postgres::datadir::markers::operation::Programs;
 use crate::postgres::datadir::{data_dir, volumes};
 use crate::postgres::preflight::debian;
+use crate::postgres::process::recent_lines::RecentLines;
 use crate::postgres::{LocalPostgres, blocking, locked};
 use crate::settings::OperationSettings;
 use crate::types::operation::request::{Assessment, Request};
@@ -56,6 +58,7 @@ pub(crate) struct Node {
     prepared: tokio::sync::Mutex<Option<Prepared>>,
     /// The logical slots without a consumer, which the last check has listed as losses. An upgrade loses no other.
     expendable_slots: Mutex<Vec<String>>,
+    backup_output: Arc<RecentLines>,
 }
 
 impl Node {
@@ -75,6 +78,7 @@ impl Node {
             progress: Progress::default(),
             prepared: tokio::sync::Mutex::default(),
             expendable_slots: Mutex::default(),
+            backup_output: Arc::default(),
         };
         // Programs of another `bin_dir` stay recorded, in case that change is a mistake.
         if node.ledger().programs.is_some_and(|stored| stored.configured == node.configured() && Some(stored) != programs) {
@@ -127,6 +131,12 @@ impl Node {
 
     async fn find(&self, major: u32, work: Work<'_>) -> Result<Installation> {
         Installation::find(major, work.settings, [self.postgres.settings().postgresql.bin_dir.clone(), self.configured()]).await
+    }
+
+    /// The programs with which this node would create a cluster.
+    async fn configured_programs(&self) -> Result<Installation> {
+        let directory = self.postgres.settings().postgresql.bin_dir.clone();
+        Installation::of_any_version(directory).await.context("cannot run `postgres`; correct `postgresql.bin_dir`")
     }
 
     /// The programs for what is in the data directory now.
@@ -206,6 +216,10 @@ impl Node {
                 (Request::Restore { target }, Some(members)) => {
                     self.on_disk(restore::check_space).await?;
                     self.assess_restore(target, members, work).await
+                }
+                (Request::Rehearse {}, Some(_)) => {
+                    self.on_disk(restore::check_space).await?;
+                    self.check_restore_method(work).await.map(|()| Assessment::default())
                 }
                 (_, None) => self.on_disk(restore::check_space).await.map(|()| Assessment::default()),
             }

@@ -72,6 +72,10 @@ impl Disk for Node {
         Node::restore(self, id, target, later, work).await
     }
 
+    async fn rehearse_restore(&self, id: u64, work: Work<'_>) -> Result<Vec<String>> {
+        Node::rehearse_restore(self, id, work).await
+    }
+
     async fn final_record(&self) -> Option<Lsn> {
         Node::final_record(self).await
     }

@@ -11,10 +11,10 @@ pub(super) enum Activity {
     Doing(String),
     /// In this scratch directory.
     PgUpgrade(PathBuf),
-    /// The restore method fills `directory`. The present data have `expected` bytes.
+    /// The restore method fills `directory`. The present data, if any, have `expected` bytes.
     Restoring {
         directory: PathBuf,
-        expected: u64,
+        expected: Option<u64>,
     },
     /// The server with this log replays WAL.
     Recovering(PathBuf),
@@ -49,7 +49,8 @@ impl Activity {
             Self::Doing(text) => Some(text),
             Self::PgUpgrade(directory) => Some(format!("pg_upgrade: {}", pg_upgrade_step(&directory)?)),
             Self::Restoring { directory, expected } => {
-                Some(format!("restoring the backup: {} MiB of about {} MiB", tree::size(&directory) >> 20, expected >> 20))
+                let total = expected.map(|bytes| format!(" of about {} MiB", bytes >> 20)).unwrap_or_default();
+                Some(format!("restoring the backup: {} MiB{total}", tree::size(&directory) >> 20))
             }
             Self::Recovering(log) => {
                 let end = output::tail(&log);

@@ -11,7 +11,7 @@ use dcs_core::model::{Lsn, Timeline};
 
 use super::login::{Login, QUERY};
 use super::output::listing;
-use super::recovery::Recovery;
+use super::recovery::{Purpose, Recovery};
 use super::scratch::Scratch;
 use super::server::Server;
 use super::survey::{self, Survey};
@@ -20,7 +20,7 @@ use super::{Node, Work, consumers, tree};
 use crate::postgres::blocking;
 use crate::postgres::client::connection::{Connection, text_array};
 use crate::postgres::datadir::volumes;
-use crate::settings::Credentials;
+use crate::settings::{CommandLine, Credentials};
 use crate::types::diagnosis::Space;
 use crate::types::observation::Monitor;
 use crate::types::operation::Restored;
@@ -29,18 +29,20 @@ use crate::types::operation::request::{Assessment, RecoveryTarget};
 const MIB: u64 = 1 << 20;
 
 impl Node {
-    /// Checks that this primary can restore to `target`.
-    pub(super) async fn assess_restore(&self, target: &RecoveryTarget, members: &[String], work: Work<'_>) -> Result<Assessment> {
-        let method = work.settings.restore_method.as_ref().context(
-            "`quorate.restore_method` is not set; set it to a command such as \
-             `pgbackrest --stanza=NAME --pg1-path={datadir} --type={type} --target={target} restore`, and reload",
-        )?;
+    pub(super) async fn check_restore_method(&self, work: Work<'_>) -> Result<()> {
+        let method = restore_method(work)?;
         ensure!(self.installed(work).await?.major() >= 13, "PostgreSQL 12 does not report a missed recovery target; restore manually");
         let has_tablespaces = self.on_disk(|places| Ok(!volumes::tablespace_links(&places.data).is_empty())).await?;
         ensure!(
             !has_tablespaces || method.arguments.iter().any(|argument| argument.contains("{tablespaces}")),
             "`quorate.restore_method` would overwrite the live tablespaces; add an option such as `--tablespace-map-all={{tablespaces}}`"
         );
+        Ok(())
+    }
+
+    /// Checks that this primary can restore to `target`.
+    pub(super) async fn assess_restore(&self, target: &RecoveryTarget, members: &[String], work: Work<'_>) -> Result<Assessment> {
+        self.check_restore_method(work).await?;
         ensure!(
             target.instant().is_none_or(|time| time <= self.postgres.clock.wall()),
             "the target is in the future, and cannot be reached"
@@ -65,7 +67,6 @@ impl Node {
     }
 
     pub(crate) async fn restore(&self, id: u64, target: &RecoveryTarget, later: Option<Restored>, work: Work<'_>) -> Result<Vec<String>> {
-        let timeline = later.map_or(self.position().await?.0, |restored| Timeline(restored.former_timeline));
         if later.is_none() && target.instant().is_some() {
             // PostgreSQL reaches a time only when it sees a later commit. The switch flushes that.
             let mut connection = Login::of(&self.postgres).connect(None).await?;
@@ -74,23 +75,12 @@ impl Node {
             }
         }
         let places = self.open_stage(id).await?;
-        let survey = Survey::of(&self.postgres).await?;
-        let scratch = Scratch::new(&places.work, &survey.user).await?;
-        let recovery = Recovery {
-            postgres: &self.postgres,
-            progress: &self.progress,
-            work,
-            places: &places,
-            server: Server::configure(&self.postgres, &scratch, &self.installed(work).await?, &places.new_data()).await?,
-            archives: survey.archives,
-            target,
-            timeline,
-            end: later.and_then(|restored| restored.former_end_lsn).map(Lsn),
-        };
-        let mut notes = tokio::select! {
-            recovered = recovery.run() => recovered?,
-            error = until_nearly_full(places.work.clone()) => return Err(error),
-        };
+        let mut recovery = self.recovery_beside(&places, target, work).await?;
+        if let Some(restored) = later {
+            recovery.timeline = Some(Timeline(restored.former_timeline));
+            recovery.end = restored.former_end_lsn.map(Lsn);
+        }
+        let mut notes = while_there_is_room(&places, recovery.run()).await?.notes();
         let login = recovery.server.login();
         self.renew_roles(&mut login.connect(None).await?).await?;
         notes.extend(consumers::disable_subscriptions(&login).await?);
@@ -103,6 +93,30 @@ impl Node {
         let returning: Vec<String> = returning.iter().map(|place| place.display().to_string()).collect();
         notes.extend(listing("dropped tablespaces come back here; each standby needs the same path or a `tablespace-mapping`", &returning));
         Ok(notes)
+    }
+
+    /// A recovery of this primary's backup to `target`, on the current timeline.
+    pub(super) async fn recovery_beside<'a>(
+        &'a self,
+        places: &'a Places,
+        target: &'a RecoveryTarget,
+        work: Work<'a>,
+    ) -> Result<Recovery<'a>> {
+        let survey = Survey::of(&self.postgres).await?;
+        let scratch = Scratch::new(&places.work, &survey.user).await?;
+        Ok(Recovery {
+            purpose: Purpose::Restore,
+            postgres: &self.postgres,
+            progress: &self.progress,
+            work,
+            places,
+            server: Server::configure(&self.postgres, &scratch, &self.installed(work).await?, &places.new_data()).await?,
+            archives: survey.archives,
+            method: restore_method(work)?,
+            target: Some(target),
+            timeline: Some(self.position().await?.0),
+            end: None,
+        })
     }
 
     /// Disables the subscriptions of the running primary, whose data are from an earlier time. Returns the note about that.
@@ -134,6 +148,13 @@ impl Node {
         }
         Ok(())
     }
+}
+
+fn restore_method(work: Work<'_>) -> Result<&CommandLine> {
+    work.settings.restore_method.as_ref().context(
+        "`quorate.restore_method` is not set; run `quorate init --backup-repo`, or set it to a command such as \
+         `pgbackrest --stanza=NAME --pg1-path={datadir} --type={type} --target={target} restore`, and reload",
+    )
 }
 
 /// The directory that the restored tablespace `link`, now in `restored`, has after the cutover. Blocks.
@@ -192,7 +213,14 @@ pub(super) fn check_space(places: &Places) -> Result<()> {
     ensure_room(&places.data, places.size())
 }
 
-/// A backup can be larger than the present data, and a full disk would stop the primary.
+/// Ends `recovery` before it fills the disk. A backup can be larger than the present data, and a full disk would stop the primary.
+pub(super) async fn while_there_is_room<T>(places: &Places, recovery: impl Future<Output = Result<T>>) -> Result<T> {
+    tokio::select! {
+        recovered = recovery => recovered,
+        error = until_nearly_full(places.work.clone()) => Err(error),
+    }
+}
+
 async fn until_nearly_full(directory: PathBuf) -> anyhow::Error {
     loop {
         let directory = directory.clone();

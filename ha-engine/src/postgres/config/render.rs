@@ -95,10 +95,15 @@ fn escape(value: &str) -> String {
 /// `postgresql.auto.conf` without recovery parameters and the agent-managed `decided`, or `None` if it has none of them. Everything else is
 /// preserved byte for byte.
 pub(crate) fn without_our_settings(auto_conf: &[u8], decided: Option<&str>) -> Option<Vec<u8>> {
-    let is_ours = |name: &str| gucs::is_recovery(name) || decided.is_some_and(|decided| decided.eq_ignore_ascii_case(name));
-    let lines = auto_conf.split_inclusive(|byte| *byte == b'\n');
-    let kept: Vec<u8> = lines.filter(|line| !parameter_set_by(line).is_some_and(is_ours)).flatten().copied().collect();
+    let kept = without_recovery_and(auto_conf, decided.as_slice());
     (kept.len() != auto_conf.len()).then_some(kept)
+}
+
+/// `conf` without the recovery parameters and the `others`.
+pub(crate) fn without_recovery_and(conf: &[u8], others: &[&str]) -> Vec<u8> {
+    let is_removed = |name: &str| gucs::is_recovery(name) || others.iter().any(|other| other.eq_ignore_ascii_case(name));
+    let lines = conf.split_inclusive(|byte| *byte == b'\n');
+    lines.filter(|line| !parameter_set_by(line).is_some_and(is_removed)).flatten().copied().collect()
 }
 
 pub(super) fn parameter_set_by(line: &[u8]) -> Option<&str> {

@@ -6,6 +6,7 @@ pub(super) mod options;
 pub(super) mod polling;
 pub(crate) mod postmaster;
 pub(crate) mod processes;
+pub(crate) mod recent_lines;
 pub(crate) mod runner;
 pub(crate) mod server_processes;
 mod terminal;

@@ -20,6 +20,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
 use super::processes;
+use super::recent_lines::RecentLines;
 use crate::cancel::Cancel;
 
 /// How long a program may take to end after SIGTERM.
@@ -56,6 +57,7 @@ pub(crate) struct Program {
     outlives: bool,
     /// How long it may continue after a cancellation.
     time_to_finish: Option<Duration>,
+    recent_lines: Option<Arc<RecentLines>>,
 }
 
 /// How a program ended.
@@ -130,6 +132,7 @@ impl Program {
             patience: None,
             outlives: false,
             time_to_finish: None,
+            recent_lines: None,
         }
     }
 
@@ -165,6 +168,12 @@ impl Program {
     /// The output goes to the log line by line, while the program runs. Otherwise it is only kept.
     pub(crate) fn loud(mut self) -> Self {
         self.loud = true;
+        self
+    }
+
+    /// Each line of output also goes to `lines`, while the program runs.
+    pub(crate) fn observed_by(mut self, lines: Arc<RecentLines>) -> Self {
+        self.recent_lines = Some(lines);
         self
     }
 
@@ -226,8 +235,8 @@ impl Program {
             .kill_on_drop(!self.outlives)
             .spawn()
             .map_err(io)?;
-        let stdout = Collector::start(child.stdout.take(), &name, self.loud);
-        let stderr = Collector::start(child.stderr.take(), &name, self.loud);
+        let stdout = Collector::start(child.stdout.take(), self);
+        let stderr = Collector::start(child.stderr.take(), self);
         let mut guard = TreeGuard::new(&child);
         if self.outlives {
             guard.disarm();
@@ -347,9 +356,10 @@ struct Collector {
 }
 
 impl Collector {
-    fn start(stream: Option<impl AsyncRead + Unpin + Send + 'static>, name: &str, loud: bool) -> Self {
+    fn start(stream: Option<impl AsyncRead + Unpin + Send + 'static>, program: &Program) -> Self {
         let kept = Arc::new(Mutex::new(String::new()));
-        let (sink, name) = (Arc::clone(&kept), name.to_owned());
+        let (sink, name) = (Arc::clone(&kept), program.name());
+        let (loud, recent_lines) = (program.loud, program.recent_lines.clone());
         let keeps_prompting = Arc::new(Notify::new());
         let alarm = Arc::clone(&keeps_prompting);
         let task = tokio::spawn(async move {
@@ -363,9 +373,12 @@ impl Collector {
                 prompts = if text.trim_end() == "Password:" { prompts + 1 } else { 0 };
                 if prompts >= MOST_PROMPTS {
                     alarm.notify_one();
-                } else if loud {
+                } else {
                     for part in text.trim_end().split('\r').filter(|part| !part.trim().is_empty()) {
-                        tracing::info!("{name}: {}", part.trim_end());
+                        recent_lines.iter().for_each(|lines| lines.push(part));
+                        if loud {
+                            tracing::info!("{name}: {}", part.trim_end());
+                        }
                     }
                 }
                 let mut sink = sink.lock().unwrap_or_else(PoisonError::into_inner);

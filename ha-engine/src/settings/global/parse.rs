@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 
 use super::{GlobalConfig, LeaseGuardMode, StandbyCluster, SyncMode};
-use crate::settings::{DrainPolicy, HealthPolicy, WalPolicy, values};
+use crate::settings::{BackupPolicy, DrainPolicy, HealthPolicy, WalPolicy, values};
 
 /// In seconds: the lowest `ttl` that Patroni accepts. Only `quorate.low_ttl` allows less.
 const USUAL_LOWEST_TTL: u16 = 20;
@@ -75,6 +75,7 @@ impl GlobalConfig {
         warnings.extend(HealthPolicy::read(document, config.ttl).1);
         warnings.extend(DrainPolicy::read(document).1);
         warnings.extend(WalPolicy::read(document).1);
+        warnings.extend(BackupPolicy::read(document).1);
         Ok((config, warnings))
     }
 

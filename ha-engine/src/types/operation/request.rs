@@ -35,6 +35,9 @@ pub enum Request {
     /// The return to the standby that the last upgrade has kept.
     #[non_exhaustive]
     GoBack {},
+    /// A restore of the latest backup and the whole archive, which is verified and deleted. It ends without a confirmation or a cutover.
+    #[non_exhaustive]
+    Rehearse {},
 }
 
 impl Request {
@@ -51,6 +54,11 @@ impl Request {
     /// The return to the kept standby. It loses everything that was written since the upgrade.
     pub fn go_back() -> Self {
         Self::GoBack {}
+    }
+
+    /// The rehearsal of a restore. Its report is in the [notes](Assessment::notes).
+    pub fn rehearse() -> Self {
+        Self::Rehearse {}
     }
 
     /// The form in which the agents record it. For a time with the name of a zone, it reads the system's time zone database.
@@ -74,6 +82,10 @@ impl Request {
         matches!(self, Self::Upgrade { .. })
     }
 
+    pub(crate) fn is_rehearsal(&self) -> bool {
+        matches!(self, Self::Rehearse {})
+    }
+
     pub(crate) fn goes_back(&self) -> bool {
         matches!(self, Self::GoBack {})
     }
@@ -87,6 +99,7 @@ impl fmt::Display for Request {
             Self::Restore { target: RecoveryTarget::Name(name) } => write!(f, "restore to the restore point \"{name}\""),
             Self::Restore { target } => write!(f, "restore to {}", target.parts().1),
             Self::GoBack {} => f.write_str("return to the former PostgreSQL version"),
+            Self::Rehearse {} => f.write_str("rehearsal of a restore"),
         }
     }
 }

@@ -3,47 +3,66 @@
 //! PostgreSQL replays everything up to the first commit after a target time. That can include `DROP DATABASE` or `DROP TABLESPACE`, which
 //! remove their files before they commit. The recovery is then repeated, and ends with the last transaction before the time.
 
+mod method;
+
 use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use dcs_core::model::{HistoryLine, Lsn, Timeline};
-use jiff::Timestamp;
 
+use self::method::{ARCHIVE_ERROR, Backup};
 use super::login::{Login, text};
-use super::output::listing;
+use super::output::{errors_in, listing};
 use super::progress::{Activity, Progress};
 use super::server::Server;
 use super::swap::Places;
-use super::{Work, consumers, replayed_tablespaces, scratch, tree};
-use crate::postgres::config::{files, render};
+use super::{Work, replayed_tablespaces, scratch, tree};
+use crate::postgres::config::render;
 use crate::postgres::datadir::wal::Segments;
-use crate::postgres::datadir::{data_dir, volumes};
 use crate::postgres::process::archive_commands::wal_command;
 use crate::postgres::process::runner::Program;
 use crate::postgres::timeline::lineage::Lineage;
 use crate::postgres::timeline::{history, waldump};
-use crate::postgres::{LocalPostgres, blocking, shown};
-use crate::settings::operation::fill;
+use crate::postgres::{LocalPostgres, blocking};
+use crate::settings::CommandLine;
 use crate::types::operation::request::RecoveryTarget;
-use crate::types::server::ControlData;
+use crate::types::wal::is_segment;
+
+const FETCHED: &str = "pg_wal/RECOVERYXLOG";
+
+/// The distances from a missing segment at which the archive is searched for later ones.
+const GAP_PROBES: [u64; 16] = [1, 2, 3, 4, 5, 6, 7, 8, 12, 16, 32, 64, 128, 256, 1024, 4096];
 
 /// PostgreSQL's errors for a target after the end of the WAL, and for one before the end of the backup.
 const ENDED_EARLY: &str = "recovery ended before configured recovery target was reached";
 const STOPPED_EARLY: &str = "requested recovery stop point is before consistent recovery point";
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// The data replace those of the running cluster.
+    Restore,
+    /// The data are deleted. They must come from the repository alone.
+    Rehearsal,
+    /// The cluster is lost, so there are no live data to compare with or to protect.
+    NewCluster,
+}
+
 #[derive(Debug)]
 pub(super) struct Recovery<'a> {
+    pub(super) purpose: Purpose,
     pub(super) postgres: &'a LocalPostgres,
     pub(super) progress: &'a Progress,
     pub(super) work: Work<'a>,
     pub(super) places: &'a Places,
     pub(super) server: Server,
     pub(super) archives: bool,
-    pub(super) target: &'a RecoveryTarget,
-    /// The recovery follows its history.
-    pub(super) timeline: Timeline,
+    pub(super) method: &'a CommandLine,
+    /// Without one, the recovery ends with the archive.
+    pub(super) target: Option<&'a RecoveryTarget>,
+    /// The recovery follows its history, or else that of the archive's latest timeline.
+    pub(super) timeline: Option<Timeline>,
     /// The last record of that timeline, if a restore has left it.
     pub(super) end: Option<Lsn>,
 }
@@ -58,19 +77,24 @@ enum Stop {
     AtEndOfBackup,
 }
 
-/// What the restore method has left.
-#[derive(Debug)]
-struct Backup {
-    control: ControlData,
-    /// The `restore_command` of its recovery.
-    fetch: String,
-}
-
 /// What a recovery has logged.
 #[derive(Debug, Default)]
 struct Replayed {
     end_of_backup: Option<Lsn>,
     last_commit: Option<String>,
+    /// The segments that came from the archive.
+    segments: Vec<String>,
+}
+
+/// The result of a verified recovery.
+#[derive(Debug)]
+pub(super) struct Recovered {
+    /// The new timeline, and where it begins.
+    timeline: Timeline,
+    end: Lsn,
+    replayed: Replayed,
+    /// The descriptions of the databases and tablespaces that cannot be used.
+    unusable: Vec<String>,
 }
 
 /// A database or a tablespace that the catalogs have, and that cannot be used.
@@ -81,71 +105,34 @@ struct Unusable {
 }
 
 impl Recovery<'_> {
-    /// Leaves the server running on the verified data. Returns the notes for the operator.
-    pub(super) async fn run(&self) -> Result<Vec<String>> {
-        let backup = self.restore_backup().await?;
+    /// Leaves the server running on the verified data.
+    pub(super) async fn run(&self) -> Result<Recovered> {
+        self.run_method().await?;
+        self.complete(self.inspect_backup().await?).await
+    }
+
+    /// The same, for a backup that the method has restored already.
+    pub(super) async fn complete(&self, backup: Backup) -> Result<Recovered> {
         let (mut replayed, mut unusable) = self.replay(&backup, Stop::AtTarget).await?;
-        if !unusable.is_empty() && self.target.instant().is_some() {
+        if !unusable.is_empty() && self.target.is_some_and(|target| target.instant().is_some()) {
             self.progress.say("the recovery has replayed a DROP; looking for the last transaction before it");
             let stop = self.last_transaction(&backup, &replayed).await?;
             self.discard().await?;
-            let backup = self.restore_backup().await?;
+            self.run_method().await?;
+            let backup = self.inspect_backup().await?;
             let last_commit = replayed.last_commit;
             (replayed, unusable) = self.replay(&backup, stop).await?;
             ensure!(replayed.last_commit == last_commit, "the second recovery has ended with another commit than the first");
         }
-        let tolerated = self.unusable_in_the_cluster_too(unusable).await?;
+        if self.target.is_none() {
+            self.ensure_no_gap(&backup, &replayed).await?;
+        }
+        if self.purpose != Purpose::NewCluster {
+            self.ensure_unusable_in_the_cluster_too(&unusable).await?;
+        }
         let (timeline, lines) = self.history().await?;
         let end = lines.last().context("the recovery has begun no timeline")?.lsn;
-        let commit = replayed.last_commit.map_or("no commit after the backup".to_owned(), |time| format!("its last commit at {time}"));
-        let summary = format!("the recovery reached the target at {end}, with {commit}, and began timeline {timeline}");
-        Ok([Some(summary), listing("these are unusable now, and also at the target", &tolerated)].into_iter().flatten().collect())
-    }
-
-    async fn restore_backup(&self) -> Result<Backup> {
-        let method = self.work.settings.restore_method.as_ref().context("`quorate.restore_method` is not set")?;
-        let places = self.places.clone();
-        let prepare = move || {
-            [places.new_data(), places.restored_tablespaces()].iter().try_for_each(|path| tree::create(path)).and(Ok(places.size()))
-        };
-        let expected = blocking(prepare).await?;
-        self.progress.set(Activity::Restoring { directory: self.places.work.clone(), expected });
-        let (kind, value) = self.target.parts();
-        let datadir = shown(&self.server.data);
-        let tablespaces = shown(&self.places.restored_tablespaces());
-        let timeline = self.timeline.to_string();
-        let values = [("datadir", &*datadir), ("tablespaces", &tablespaces), ("type", kind), ("target", value), ("timeline", &timeline)];
-        let program = Program::new(&method.program).args(fill(method, &values)).loud();
-        self.server.scratch.run("`quorate.restore_method`", program, self.work.cancel).await?;
-        let places = self.places.clone();
-        let written = blocking(move || isolate(&places)).await?;
-
-        let control = self.server.programs.control(&self.server.data).await?;
-        ensure!(
-            control.system_id() == self.server.programs.control(&self.places.data).await?.system_id(),
-            "the backup is of another cluster"
-        );
-        Ok(Backup { control, fetch: self.restore_command(written).await? })
-    }
-
-    /// The command that the method has `written`, or else the node's own.
-    async fn restore_command(&self, written: Option<String>) -> Result<String> {
-        let live = shown(&self.places.data).replace('%', "%%");
-        let command = match (written, self.postgres.restore_commands().pop()) {
-            (Some(written), own) if Some(&written) != own.as_ref() => written,
-            (_, Some(own)) => {
-                // Its relative paths start at the node's data directory. The link has a path that needs no quotes.
-                let link = self.server.scratch.sockets().join("data");
-                let destination = format!("{}/%p", shown(&link).replace('%', "%%"));
-                let data = self.server.data.clone();
-                blocking(move || tree::relink(&link, &data)).await?;
-                let parts: Vec<String> = own.split("%%").map(|part| part.replace("%p", &destination)).collect();
-                format!("cd '{live}' || exit\n{}", parts.join("%%"))
-            }
-            _ => bail!("neither the restore method nor `postgresql.recovery_conf` sets a `restore_command`"),
-        };
-        // The primary has the WAL that it has not archived yet.
-        Ok(format!("({command}\n) || cp '{live}/pg_wal/%f' \"%p\" 2>/dev/null"))
+        Ok(Recovered { timeline, end, replayed, unusable: unusable.into_iter().map(|unusable| unusable.description).collect() })
     }
 
     async fn replay(&self, backup: &Backup, stop: Stop) -> Result<(Replayed, Vec<Unusable>)> {
@@ -175,45 +162,98 @@ impl Recovery<'_> {
         }
         match started {
             Ok(()) => {}
-            Err(error) if error.to_string().contains(ENDED_EARLY) => {
-                bail!("the target was not reached: {error}. It must follow the restored backup, with no gap in the archive")
-            }
+            Err(error) if error.to_string().contains(ENDED_EARLY) => return Err(self.explain_early_end(&error).await?),
             Err(error) if error.to_string().contains(STOPPED_EARLY) => {
                 bail!("the target was not reached: {error}. Restore an earlier backup")
             }
             Err(error) => bail!("the recovery failed: {error}"),
         }
-        let log = self.server.log();
-        let replayed = blocking(move || Replayed::read(&log)).await?;
+        let replayed = self.read_log().await?;
         // PostgreSQL stops at the first commit after a time, even if the backup itself is later.
-        if let (Some(time), None) = (self.target.instant(), &replayed.last_commit) {
-            let is_after_backup = time.as_second() > checkpoint_time(&backup.control)?.as_second();
+        if let (Some(time), None) = (self.target.and_then(RecoveryTarget::instant), &replayed.last_commit) {
+            let is_after_backup = time.as_second() > backup.start_time()?.as_second();
             ensure!(is_after_backup, "the target was not reached: the backup is later than it");
         }
         Ok(replayed)
     }
 
+    async fn read_log(&self) -> Result<Replayed> {
+        let log = self.server.log();
+        blocking(move || Replayed::read(&log)).await
+    }
+
+    async fn explain_early_end(&self, error: &anyhow::Error) -> Result<anyhow::Error> {
+        let reached = self.read_log().await?.last_commit();
+        Ok(match self.purpose {
+            Purpose::Restore => {
+                anyhow!("the target was not reached: {error}. It must follow the restored backup, with no gap in the archive")
+            }
+            Purpose::Rehearsal => {
+                anyhow!("the archive has a gap or is behind: its replay ended with {reached}. Repair the archiver, and take a backup")
+            }
+            Purpose::NewCluster => anyhow!("the archive ends before the target, with {reached}; omit the time, or choose an earlier one"),
+        })
+    }
+
     async fn start(&self, backup: &Backup, stop: Stop) -> Result<()> {
-        let (kind, value) = self.target.parts();
-        let (name, value, is_inclusive) = match stop {
-            Stop::AtTarget => (format!("recovery_target_{kind}"), value.to_owned(), kind != "lsn"),
-            Stop::AfterRecord(lsn) => ("recovery_target_lsn".to_owned(), lsn.to_string(), true),
-            Stop::Before(lsn) => ("recovery_target_lsn".to_owned(), lsn.to_string(), false),
-            Stop::AtEndOfBackup => ("recovery_target".to_owned(), "immediate".to_owned(), true),
+        let lsn = |lsn: Lsn, is_inclusive| Some(("recovery_target_lsn".to_owned(), lsn.to_string(), is_inclusive));
+        let target = match stop {
+            Stop::AtTarget => {
+                let parts = self.target.map(RecoveryTarget::parts);
+                parts.map(|(kind, value)| (format!("recovery_target_{kind}"), value.to_owned(), kind != "lsn"))
+            }
+            Stop::AfterRecord(position) => lsn(position, true),
+            Stop::Before(position) => lsn(position, false),
+            Stop::AtEndOfBackup => Some(("recovery_target".to_owned(), "immediate".to_owned(), true)),
         };
-        let others = [
+        let always = [
             ("restore_command", backup.fetch.clone()),
-            ("recovery_target_inclusive", is_inclusive.to_string()),
-            ("recovery_target_timeline", self.timeline.to_string()),
+            ("recovery_target_timeline", self.timeline_text()),
             ("recovery_target_action", "promote".to_owned()),
             ("recovery_min_apply_delay", "0".to_owned()),
             ("timezone", "UTC".to_owned()),
         ];
-        let settings: Vec<_> = others.into_iter().map(|(name, value)| (name.to_owned(), value)).chain([(name, value)]).collect();
-        tokio::fs::write(self.server.data.join("postgresql.auto.conf"), render::lines(&settings)).await?;
+        let mut settings = Vec::from(always.map(|(name, value)| (name.to_owned(), value)));
+        if let Some((name, value, is_inclusive)) = target {
+            settings.extend([("recovery_target_inclusive".to_owned(), is_inclusive.to_string()), (name, value)]);
+        }
+        let auto_conf = self.server.data.join("postgresql.auto.conf");
+        tokio::fs::write(&auto_conf, [&backup.altered[..], b"\n", render::lines(&settings).as_bytes()].concat()).await?;
         tokio::fs::write(self.server.data.join("recovery.signal"), "").await?;
         self.progress.set(Activity::Recovering(self.server.log()));
-        self.server.start(&self.server.options(self.archives), self.work.cancel).await
+        self.server.start(&self.server.options(self.archives), self.work.cancel).await?;
+        Ok(tokio::fs::write(&auto_conf, &backup.altered).await?)
+    }
+
+    fn timeline_text(&self) -> String {
+        self.timeline.map_or("latest".to_owned(), |timeline| timeline.to_string())
+    }
+
+    /// PostgreSQL takes the first missing segment for the end of the archive, and would silently drop the commits after it.
+    async fn ensure_no_gap(&self, backup: &Backup, replayed: &Replayed) -> Result<()> {
+        let segments = Segments::of(&backup.control).context("the control file has no segment size")?;
+        let numbers = replayed.segments.iter().filter_map(|name| Some(segments.parse(name)?.1));
+        let missing = numbers.max().context("the recovery has read no WAL from the archive")? + 1;
+        let (lineage, _) = self.recovered_lineage().await?;
+        let timeline_starts = lineage.timelines().iter().map(|(_, begin)| segments.number(*begin));
+        let candidates = GAP_PROBES.iter().map(|distance| missing + distance).chain(timeline_starts.filter(|number| *number > missing));
+        for number in Vec::from_iter(candidates) {
+            let later = lineage.file(segments, number);
+            if !self.try_fetch(backup, &later).await? {
+                continue;
+            }
+            // A cluster that still runs has archived both files since the end of the replay.
+            let missing = lineage.file(segments, missing);
+            ensure!(
+                self.try_fetch(backup, &missing).await?,
+                "the archive lacks {missing} but has {later}, so the replay ended early, with {}. Add the missing WAL, or accept the \
+                 loss by recovering to a time before that commit",
+                replayed.last_commit()
+            );
+            break;
+        }
+        let fetched = self.server.data.join(FETCHED);
+        Ok(blocking(move || tree::remove(&fetched)).await?)
     }
 
     async fn find_unusable(&self) -> Result<Vec<Unusable>> {
@@ -234,10 +274,10 @@ impl Recovery<'_> {
         Ok(found)
     }
 
-    /// Fails unless the restore loses nothing by them. Returns their descriptions.
-    async fn unusable_in_the_cluster_too(&self, unusable: Vec<Unusable>) -> Result<Vec<String>> {
+    /// Fails unless the restore loses nothing by them.
+    async fn ensure_unusable_in_the_cluster_too(&self, unusable: &[Unusable]) -> Result<()> {
         let login = Login::of(self.postgres);
-        for Unusable { database, description } in &unusable {
+        for Unusable { database, description } in unusable {
             let present = login.names(&format!("SELECT datname FROM pg_database WHERE oid = {}", database.unwrap_or_default())).await?;
             let fails_now = match present.first() {
                 Some(name) => login.connect(Some(name)).await.is_err(),
@@ -245,7 +285,7 @@ impl Recovery<'_> {
             };
             ensure!(fails_now, "{description} is unusable at the target; if it was being dropped, choose an earlier target");
         }
-        Ok(unusable.into_iter().map(|unusable| unusable.description).collect())
+        Ok(())
     }
 
     /// The timeline that the running server has begun, and its history.
@@ -256,21 +296,26 @@ impl Recovery<'_> {
         Ok((timeline, history::parse(&file)))
     }
 
-    /// Reads the replayed WAL backwards, for the last record that commits, aborts or prepares a transaction.
-    async fn last_transaction(&self, backup: &Backup, replayed: &Replayed) -> Result<Stop> {
+    /// The timelines that the recovery has followed, and where it has ended.
+    async fn recovered_lineage(&self) -> Result<(Lineage, Lsn)> {
         let (_, mut lines) = self.history().await?;
         let last = lines.pop().context("the recovery has begun no timeline")?;
-        let lineage = Lineage::new(Timeline(last.timeline), &lines);
+        Ok((Lineage::new(Timeline(last.timeline), &lines), last.lsn))
+    }
+
+    /// Reads the replayed WAL backwards, for the last record that commits, aborts or prepares a transaction.
+    async fn last_transaction(&self, backup: &Backup, replayed: &Replayed) -> Result<Stop> {
+        let (lineage, end_of_replay) = self.recovered_lineage().await?;
         let segments = Segments::of(&backup.control).context("the control file has no segment size")?;
         let end_of_backup = replayed.end_of_backup.context("the server has not logged the end of the backup")?;
         let directory = self.places.work.join("wal");
         tokio::fs::create_dir_all(&directory).await?;
-        for number in (segments.number(end_of_backup)..=segments.number(last.lsn)).rev() {
+        for number in (segments.number(end_of_backup)..=segments.number(end_of_replay)).rev() {
             // `pg_waldump` reads one timeline, and accepts any number for it. A record can continue in the next segment.
             self.fetch(backup, &lineage.file(segments, number), &directory.join(segments.name(1, number))).await?;
             let _ = tokio::fs::remove_file(directory.join(segments.name(1, number + 2))).await;
             let start = segments.start(number).max(end_of_backup);
-            let end = segments.start(number + 2).min(last.lsn);
+            let end = segments.start(number + 2).min(end_of_replay);
             let range = ["-r", "Transaction", "-t", "1", "-s", &start.to_string(), "-e", &end.to_string()].map(str::to_owned);
             if let Some(lsn) = self.last_in_dump(range, &directory).await? {
                 // PostgreSQL would not log the time of a commit after which it stops.
@@ -281,10 +326,16 @@ impl Recovery<'_> {
     }
 
     async fn fetch(&self, backup: &Backup, name: &str, destination: &Path) -> Result<()> {
-        const FETCHED: &str = "pg_wal/RECOVERYXLOG";
-        let done = scratch::tagged(&self.places.work, wal_command(&backup.fetch, &self.server.data, FETCHED, name));
-        ensure!(done.in_directory(&self.server.data).run(self.work.cancel, None).await?.success(), "`restore_command` cannot fetch {name}");
+        ensure!(self.try_fetch(backup, name).await?, "`restore_command` cannot fetch {name}");
         Ok(tokio::fs::rename(self.server.data.join(FETCHED), destination).await?)
+    }
+
+    /// Copies `name` to [`FETCHED`]. Returns whether the archive has it.
+    async fn try_fetch(&self, backup: &Backup, name: &str) -> Result<bool> {
+        let command = scratch::tagged(&self.places.work, wal_command(&backup.fetch, &self.server.data, FETCHED, name));
+        let done = command.in_directory(&self.server.data).run(self.work.cancel, None).await?;
+        ensure!(done.code() != ARCHIVE_ERROR, "cannot read the archive: {}", errors_in(&format!("{}\n{}", done.stdout, done.stderr)));
+        Ok(done.success())
     }
 
     /// A range in which no record begins is an error to `pg_waldump`. The caller verifies the result, so errors are ignored.
@@ -309,7 +360,28 @@ impl Recovery<'_> {
     }
 }
 
+impl Recovered {
+    /// What the operator should know.
+    pub(super) fn notes(&self) -> Vec<String> {
+        let Self { timeline, end, .. } = self;
+        let summary = format!("the recovery reached the target at {end}, with {}, and began timeline {timeline}", self.last_commit());
+        [summary].into_iter().chain(self.unusable_note()).collect()
+    }
+
+    pub(super) fn last_commit(&self) -> String {
+        self.replayed.last_commit()
+    }
+
+    pub(super) fn unusable_note(&self) -> Option<String> {
+        listing("these are unusable now, and also at the target", &self.unusable)
+    }
+}
+
 impl Replayed {
+    fn last_commit(&self) -> String {
+        self.last_commit.as_ref().map_or("no commit after the backup".to_owned(), |time| format!("its last commit at {time}"))
+    }
+
     /// Blocks.
     fn read(log: &Path) -> Result<Self> {
         let mut found = Self::default();
@@ -321,39 +393,10 @@ impl Replayed {
             if let Some((_, time)) = line.split_once("last completed transaction was at log time ") {
                 found.last_commit = Some(time.trim().to_owned());
             }
+            if let Some((_, rest)) = line.split_once("restored log file \"") {
+                found.segments.extend(rest.split('"').next().filter(|name| is_segment(name)).map(str::to_owned));
+            }
         }
         Ok(found)
     }
-}
-
-fn checkpoint_time(control: &ControlData) -> Result<Timestamp> {
-    let words: Vec<&str> = control.value("Time of latest checkpoint").unwrap_or_default().split_whitespace().collect();
-    Timestamp::strptime("%a %b %d %H:%M:%S %Y %z", words.join(" ") + " +0000").context("cannot read the time of the backup")
-}
-
-/// Makes sure that a recovery of the restored data writes to no live file. Returns the `restore_command` that the method has set. Blocks.
-fn isolate(places: &Places) -> Result<Option<String>> {
-    let data = places.new_data();
-    ensure!(!data.is_symlink() && !data_dir::lacks_control_file(&data), "`quorate.restore_method` has left no cluster in {{datadir}}");
-    ensure!(data_dir::major_version(&data) == data_dir::major_version(&places.data), "the backup is of another major version");
-    if let Some(link) = tree::entries(&data)?.iter().find(|path| tree::is_of_postgresql(path) && path.is_symlink()) {
-        bail!("the restored {} is a symbolic link; have the method restore it as a directory", tree::name(link));
-    }
-    for link in tree::entries(&data.join("pg_tblspc"))? {
-        let is_mapped = fs::canonicalize(&link).is_ok_and(|place| place.starts_with(&places.work));
-        ensure!(is_mapped, "the restore method must link tablespace {} to a directory in {{tablespaces}}", tree::name(&link));
-    }
-    // The replay of CREATE TABLESPACE would use the live directory.
-    for (link, volume) in volumes::tablespace_links(&places.data) {
-        let is_restored = data.join("pg_tblspc").join(tree::name(&link)).exists();
-        ensure!(
-            is_restored,
-            "the backup lacks the tablespace in {}, and a recovery could overwrite it; restore manually",
-            volume.display()
-        );
-    }
-    ["tablespace_map", "standby.signal", "postmaster.pid"].iter().try_for_each(|file| tree::remove(&data.join(file)))?;
-    // A file system snapshot has them.
-    consumers::remove_slots(&data)?;
-    Ok(files::last_value(&fs::read(data.join("postgresql.auto.conf")).unwrap_or_default(), "restore_command"))
 }

@@ -1,0 +1,272 @@
+//! The task that takes the cluster's backups on the primary.
+//!
+//! The primary claims each backup in the operation record by compare-and-set, and records its end there. The command runs beside the HA
+//! loop, and is killed when this node stops being the primary. The next primary finds the backup still due, and repeats it.
+
+mod due;
+mod inherited;
+mod new_cluster;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Result, anyhow};
+use dcs_core::model::ClusterView;
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+use tokio::time::sleep;
+
+use self::due::Facts;
+pub use self::new_cluster::RecoveryState;
+use super::local::Node;
+use super::{Loaded, Operator, Refusal, until_cancelled};
+use crate::decide::journal::{self, Rule};
+use crate::settings::BackupPolicy;
+use crate::types::backup::{Backup, BackupReason, Backups, Subject};
+use crate::types::operation::{Phase, Record};
+
+/// The pause after an error of the store or of the server.
+const RETRY: Duration = Duration::from_secs(10);
+
+/// The longest wait for a due time. Timers do not follow a change of the wall clock.
+const LONGEST_WAIT: Duration = Duration::from_secs(60);
+
+const NO_COMMAND: &str = "the primary's file has no `quorate.backup_command`; set it on every node, or run `quorate init --backup-repo`";
+
+/// What one agent knows about the cluster's backups.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(default)]
+#[non_exhaustive]
+#[doc(hidden)]
+pub struct BackupStatus {
+    #[serde(flatten)]
+    pub backups: Backups,
+    /// Whether this node has a backup command.
+    pub has_command: bool,
+    pub has_schedule: bool,
+    /// The backup that should have ended by now, and the Unix time since which it is due.
+    pub overdue: Option<(BackupReason, i64)>,
+    /// Whether this node is the primary, and has claimed the running backup.
+    pub is_running_here: bool,
+    /// The last line of output of the backup that runs on this node.
+    pub progress: Option<String>,
+}
+
+impl BackupStatus {
+    /// Whether the agents are meant to take backups.
+    pub fn is_configured(&self) -> bool {
+        self.has_command || self.has_schedule
+    }
+}
+
+impl Operator {
+    /// The backups as the engine last loaded them.
+    #[doc(hidden)]
+    pub fn backup_status(&self) -> BackupStatus {
+        let record = self.engine.gate.borrow().record.clone();
+        self.status_of(record, &self.engine.last_view().unwrap_or_default())
+    }
+
+    /// The backups as the store has them now.
+    #[doc(hidden)]
+    pub async fn load_backup_status(&self) -> Result<BackupStatus, Refusal> {
+        let Loaded { view, record, .. } = self.load().await?;
+        Ok(self.status_of(record, &view))
+    }
+
+    /// Asks the primary for a backup. Returns the ID for [`Backups::result_of`].
+    #[doc(hidden)]
+    pub async fn request_backup(&self) -> Result<u64, Refusal> {
+        if self.config().standby_cluster.is_some() {
+            return Err(Refusal::Invalid("this is a standby cluster; back up its source".to_owned()));
+        }
+        if self.engine.primary_lease().is_some() && self.host.settings().backup_command.is_none() {
+            return Err(Refusal::Invalid(NO_COMMAND.to_owned()));
+        }
+        let stop = self.stop.token();
+        let request = self.write(&stop, |loaded| {
+            loaded.record.backups.request();
+            Ok(())
+        });
+        let backups = self.deadline().bound("the store", request).await.map_err(anyhow::Error::from)??.record.backups;
+        let id = backups.requested.unwrap_or_default();
+        self.publish_backups(backups);
+        Ok(id)
+    }
+
+    fn status_of(&self, record: Record, view: &ClusterView) -> BackupStatus {
+        let config = self.config();
+        let schedule = config.backups().schedule;
+        let subject = self.subject(&record, view);
+        let facts = Facts { backups: &record.backups, schedule: schedule.as_ref(), subject: &subject, now: self.engine.clock.wall() };
+        let overdue = facts.overdue().filter(|_| config.standby_cluster.is_none());
+        let is_own = record.backups.running.as_ref().is_some_and(|running| running.member == self.me());
+        BackupStatus {
+            has_command: self.host.settings().backup_command.is_some(),
+            has_schedule: schedule.is_some(),
+            overdue: overdue.map(|due| (due.reason, due.at.as_millisecond())),
+            is_running_here: is_own && self.engine.primary_lease().is_some(),
+            progress: self.node.as_ref().and_then(|node| node.backup_progress()),
+            backups: record.backups,
+        }
+    }
+
+    /// Takes backups whenever this node is the primary, until [`Operator::stop`].
+    pub(super) async fn run_backups(&self, node: &Node) {
+        let work = async {
+            // A killed agent may have left its command running.
+            if self.host.settings().backup_command.is_some() {
+                log(node.end_backup().await);
+            }
+            while self.engine.until_primary().await.is_ok() {
+                let as_primary = async { tokio::join!(self.follow_schedule(node), self.save_configurations(node)) };
+                let _ = self.engine.while_primary(as_primary).await;
+                node.clear_backup_progress();
+            }
+        };
+        let _ = until_cancelled(&self.stop.token(), work).await;
+    }
+
+    async fn follow_schedule(&self, node: &Node) {
+        let mut cycles = self.engine.subscribe();
+        loop {
+            cycles.mark_unchanged();
+            let Some(wait) = log(self.take_due_backup(node).await) else {
+                sleep(RETRY).await;
+                continue;
+            };
+            tokio::select! {
+                Ok(()) = cycles.changed() => {}
+                () = sleep(wait) => {}
+            }
+        }
+    }
+
+    /// Takes a backup if one is due. Returns how long nothing needs to be done, unless the record changes.
+    async fn take_due_backup(&self, node: &Node) -> Result<Duration> {
+        let policy = self.config().backups();
+        let now = self.engine.clock.wall();
+        // The engine's copy of the record saves a read of the store in each cycle.
+        let known = self.engine.gate.borrow().record.clone();
+        let due = self.next_backup(&known, &self.engine.last_view().unwrap_or_default(), &policy, now);
+        let is_due = due.is_some_and(|due| due.at <= now);
+        if !is_due && known.backups.running.is_none() {
+            return Ok(due.map_or(LONGEST_WAIT, |due| due.at.duration_since(now).unsigned_abs().min(LONGEST_WAIT)));
+        }
+        let Some(backup) = self.claim(&policy).await? else { return Ok(LONGEST_WAIT) };
+
+        self.report_backup(format!("starting {}", backup.reason), false);
+        let error = self.run_command(node, &policy).await.err().map(|error| format!("{error:#}"));
+        let ended = self.engine.clock.wall();
+        match &error {
+            None => self.report_backup(format!("{} has succeeded", backup.reason), false),
+            Some(error) => self.report_backup(format!("{} has failed: {error}", backup.reason), true),
+        }
+        let finish = |loaded: &mut Loaded| {
+            loaded.record.backups.finish(backup.id, ended, error.clone());
+            Ok(())
+        };
+        self.publish_backups(self.write(&self.stop.token(), finish).await?.record.backups);
+        Ok(Duration::ZERO)
+    }
+
+    fn next_backup(&self, record: &Record, view: &ClusterView, policy: &BackupPolicy, now: Timestamp) -> Option<due::Due> {
+        let is_wanted = policy.schedule.is_some() || record.backups.requested.is_some() || self.host.settings().backup_command.is_some();
+        // A new backup could expire the one that a restore reads, and a cutover would interrupt it.
+        let is_operation_working = record.active().is_some_and(|operation| operation.phase != Phase::Ready);
+        // A new cluster writes its identifier after its lock.
+        if !is_wanted || is_operation_working || view.system_id().is_none() {
+            return None;
+        }
+        let subject = self.subject(record, view);
+        let due = Facts { backups: &record.backups, schedule: policy.schedule.as_ref(), subject: &subject, now }.next()?;
+        let awaits_archiving = self.engine.postgres.local().pending_restart.contains_key("archive_mode");
+        (due.reason == BackupReason::Request || !awaits_archiving).then_some(due)
+    }
+
+    /// Records the start of the backup that is due according to the store.
+    async fn claim(&self, policy: &BackupPolicy) -> Result<Option<Backup>> {
+        let mut loaded = self.load().await?;
+        if loaded.view.leader_name() != Some(&self.engine.me) {
+            return Ok(None);
+        }
+        let now = self.engine.clock.wall();
+        let before = loaded.record.backups.clone();
+        due::close_interrupted(&mut loaded.record.backups, now);
+        if let Some(due) = self.next_backup(&loaded.record, &loaded.view, policy, now).filter(|due| due.at <= now) {
+            let subject = self.subject(&loaded.record, &loaded.view);
+            let backups = &mut loaded.record.backups;
+            backups.last_id = backups.last_id.saturating_add(1);
+            backups.running = Some(Backup {
+                id: backups.last_id,
+                member: self.me().to_owned(),
+                reason: due.reason,
+                started_ms: now.as_millisecond(),
+                ended_ms: None,
+                error: None,
+                subject,
+            });
+        }
+        if loaded.record.backups == before || !self.store(&loaded).await? {
+            return Ok(None);
+        }
+        let claimed = loaded.record.backups.running.clone();
+        self.publish_backups(loaded.record.backups);
+        Ok(claimed)
+    }
+
+    async fn run_command(&self, node: &Node, policy: &BackupPolicy) -> Result<()> {
+        let command = self.host.settings().backup_command.ok_or_else(|| anyhow!(NO_COMMAND))?;
+        let is_first = self.engine.gate.borrow().record.backups.last_success.is_none();
+        let outcome = tokio::time::timeout(policy.timeout, node.back_up(&command, is_first)).await;
+        node.clear_backup_progress();
+        outcome.map_err(|_| anyhow!("it was killed after `quorate.backup_timeout`, which is {} s", policy.timeout.as_secs()))?
+    }
+
+    /// Writes each new dynamic configuration to the WAL, so that a recovery also finds the changes since the last backup.
+    async fn save_configurations(&self, node: &Node) {
+        let mut cycles = self.engine.subscribe();
+        let mut saved: Option<Map<String, Value>> = None;
+        loop {
+            let settings = Arc::clone(&cycles.borrow_and_update().settings);
+            let document = &settings.global.document;
+            if saved.as_ref() != Some(document) && self.host.settings().backup_command.is_some() {
+                if log(node.save_configuration(document).await).is_none() {
+                    sleep(RETRY).await;
+                    continue;
+                }
+                saved = Some(document.clone());
+            }
+            if cycles.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    fn subject(&self, record: &Record, view: &ClusterView) -> Subject {
+        Subject {
+            system_id: view.system_id().map(|id| id.to_string()),
+            cutover: record.cutover.as_ref().map(|cutover| cutover.id),
+            gap_end: self.engine.wal_status().archive_gap.as_ref().map(|gap| gap.end.0),
+        }
+    }
+
+    /// Updates the engine's copy of the record, and has it run a cycle.
+    fn publish_backups(&self, backups: Backups) {
+        self.tell_engine(|gate| gate.record.backups = backups);
+    }
+
+    fn report_backup(&self, what: String, is_failure: bool) {
+        if is_failure {
+            tracing::error!("{what}");
+        } else {
+            tracing::info!("{what}");
+        }
+        self.engine.note(journal::Record::new(Rule::Effect, what).fact("code", "backup"));
+    }
+}
+
+fn log<T>(outcome: Result<T>) -> Option<T> {
+    outcome.inspect_err(|error| tracing::warn!("backup: {error:#}")).ok()
+}

@@ -1,0 +1,103 @@
+//! Runs `quorate.backup_command`.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, bail};
+
+use crate::cancel::Cancel;
+use crate::operation::local::login::Login;
+use crate::operation::local::output::abridged_with;
+use crate::operation::local::{Node, scratch};
+use crate::postgres::client::connection::Target;
+use crate::postgres::datadir::layout::beside;
+use crate::postgres::process::runner::{Program, RunError};
+use crate::settings::CommandLine;
+
+/// How many lines explain a failure, if none is marked as an error.
+const UNMARKED_LINES: usize = 3;
+
+impl Node {
+    /// Takes a backup of the running primary. Dropping the future kills the command and its descendants.
+    pub(crate) async fn back_up(&self, command: &CommandLine, is_first: bool) -> Result<()> {
+        self.end_backup().await?;
+        // pgBackRest compares the directory with the server's own spelling of it.
+        let data_dir = Login::of(&self.postgres).names("SHOW data_directory").await?.concat();
+        let mut program = Program::new(&command.program).args(&command.arguments).observed_by(Arc::clone(&self.backup_output));
+        program = program.env("PGDATA", &data_dir).env("QUORATE_FIRST_BACKUP", if is_first { "true" } else { "false" });
+        for (name, value) in libpq_variables(&self.postgres.target()) {
+            program = program.env(name, value);
+        }
+        let done = match scratch::tagged(&self.backup_tag()?, program).in_directory(&data_dir).run(&Cancel::never(), None).await {
+            Err(RunError::Io { program, source }) => bail!("cannot run `{program}`: {source}; correct `quorate.backup_command`"),
+            done => done?,
+        };
+        if done.success() {
+            return Ok(());
+        }
+        let lines = self.backup_output.all();
+        for line in &lines {
+            tracing::warn!("backup command: {}", self.without_password(line));
+        }
+        bail!("`quorate.backup_command` exited with code {}: {}", done.code(), self.without_password(&explanation(&lines)))
+    }
+
+    /// Kills what is left of an earlier backup.
+    pub(crate) async fn end_backup(&self) -> Result<()> {
+        scratch::sweep(&self.backup_tag()?, None).await
+    }
+
+    pub(crate) fn backup_progress(&self) -> Option<String> {
+        self.backup_output.last().map(|line| self.without_password(&line))
+    }
+
+    pub(crate) fn clear_backup_progress(&self) {
+        self.backup_output.clear();
+    }
+
+    /// The path that marks this node's backup processes. No such directory exists.
+    fn backup_tag(&self) -> Result<PathBuf> {
+        Ok(beside(&std::path::absolute(self.postgres.data_dir()).context("the data directory has no path")?, "backup"))
+    }
+
+    /// `text` on one line, without the credentials that the command has inherited or received.
+    fn without_password(&self, text: &str) -> String {
+        abridged_with(text, libpq_variables(&self.postgres.target()))
+    }
+}
+
+/// The environment with which a libpq program logs in to `target`.
+fn libpq_variables(target: &Target) -> Vec<(String, String)> {
+    let mut keywords = vec![("port", target.port.to_string()), ("user", target.user_name()), ("database", target.dbname.clone())];
+    keywords.extend(target.hosts.first().map(|host| ("host", host.clone())));
+    keywords.extend(target.password.as_ref().map(|password| ("password", password.expose().to_owned())));
+    // libpq has no variable for the password of a key.
+    keywords.extend(target.tls.iter().filter(|(keyword, _)| *keyword != "sslpassword").map(|(keyword, value)| (&**keyword, value.clone())));
+    keywords.into_iter().map(|(keyword, value)| (format!("PG{}", keyword.replace('_', "").to_ascii_uppercase()), value)).collect()
+}
+
+/// The output from its first error on, which includes the tool's hints, or else its end.
+fn explanation(lines: &[String]) -> String {
+    if lines.is_empty() {
+        return "it printed nothing".to_owned();
+    }
+    let is_error = |line: &String| ["ERROR", "FATAL", "error:"].iter().any(|mark| line.contains(mark));
+    let first = lines.iter().position(is_error).unwrap_or(lines.len().saturating_sub(UNMARKED_LINES));
+    lines[first..].join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn explanation_begins_at_the_first_error() {
+        for (output, expected) in [
+            ("", "it printed nothing"),
+            ("copied a\nERROR: [055]: no stanza\nHINT: create it", "ERROR: [055]: no stanza HINT: create it"),
+            ("1\n2\n3\ntar: No space left on device", "2 3 tar: No space left on device"),
+        ] {
+            assert_eq!(explanation(&Vec::from_iter(output.lines().map(str::to_owned))), expected);
+        }
+    }
+}

@@ -1,0 +1,6 @@
+//! The local work for backups: taking one, rehearsing its restore, and creating a cluster from one.
+
+mod command;
+mod configuration;
+mod new_cluster;
+mod rehearsal;

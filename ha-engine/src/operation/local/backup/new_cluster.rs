@@ -1,0 +1,138 @@
+//! Recovers the backup of a lost cluster beside an empty data directory.
+
+use std::fs;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, ensure};
+use dcs_core::Deadline;
+use serde_json::{Map, Value};
+
+use super::configuration::{self, Saved};
+use crate::operation::local::login::QUERY;
+use crate::operation::local::recovery::{Purpose, Recovery};
+use crate::operation::local::restore::while_there_is_room;
+use crate::operation::local::scratch::{self, Scratch};
+use crate::operation::local::server::Server;
+use crate::operation::local::swap::Places;
+use crate::operation::local::{Node, Work, consumers, replayed_tablespaces, tree};
+use crate::postgres::LocalPostgres;
+use crate::postgres::datadir::markers::Marker;
+use crate::postgres::datadir::{data_dir, volumes};
+use crate::settings::{EffectiveSettings, RecoverySettings};
+
+/// The node's settings under the dynamic configuration that a backup has, if it has one.
+pub(crate) type Preview<'a> = &'a (dyn Fn(Option<Map<String, Value>>) -> Result<Arc<EffectiveSettings>> + Sync);
+
+impl Node {
+    pub(crate) async fn is_empty(&self) -> Result<bool> {
+        // The data of an interrupted operation may have been renamed.
+        let has_stage = self.ledger().stage.is_some();
+        self.on_disk(move |places| Ok(!has_stage && data_dir::is_empty(&places.data)?)).await
+    }
+
+    /// Leaves verified and stopped data for [`Node::install_recovered`]. Returns their dynamic configuration, and notes for the operator.
+    pub(crate) async fn recover_lost_cluster(
+        &self,
+        settings: &RecoverySettings,
+        preview: Preview<'_>,
+        work: Work<'_>,
+    ) -> Result<(Option<Map<String, Value>>, Vec<String>)> {
+        self.discard_recovered().await?;
+        let places = self.on_disk(|places| tree::create(&places.work).map(|()| places.clone())).await?;
+        let outcome = while_there_is_room(&places, self.recover_into(&places, settings, preview, work)).await;
+        self.progress.clear();
+        outcome
+    }
+
+    async fn recover_into(
+        &self,
+        places: &Places,
+        settings: &RecoverySettings,
+        preview: Preview<'_>,
+        work: Work<'_>,
+    ) -> Result<(Option<Map<String, Value>>, Vec<String>)> {
+        let programs = self.configured_programs().await?;
+        let superuser = &self.postgres.settings().postgresql.authentication.superuser;
+        let scratch = Scratch::new(&places.work, superuser.username.as_deref().unwrap_or("postgres")).await?;
+        let provisional = self.stand_in(places, &*preview(None)?);
+        let recovery = Recovery {
+            purpose: Purpose::NewCluster,
+            postgres: &provisional,
+            progress: &self.progress,
+            work,
+            places,
+            server: Server::configure(&provisional, &scratch, &programs, &places.new_data()).await?,
+            // The node's archiver then gets the history file and the first WAL of the new timeline.
+            archives: work.settings.backup_command.is_some(),
+            method: &settings.method,
+            target: settings.target.as_ref(),
+            timeline: None,
+            end: None,
+        };
+        recovery.run_method().await?;
+        let backup = recovery.inspect_backup().await?;
+        let (control, backup_start) = (backup.control.clone(), backup.start_time()?);
+
+        // The replay may need the backup's libraries and limits.
+        let cached = self.on_disk(|places| Ok(configuration::of_backup(&places.new_data()))).await?;
+        let postgres = self.stand_in(places, &*preview(cached.clone())?);
+        let server = Server::configure(&postgres, &scratch, &programs, &places.new_data()).await?;
+        let recovery = Recovery { postgres: &postgres, server, ..recovery };
+        let mut notes = recovery.complete(backup).await?.notes();
+
+        let login = recovery.server.login();
+        let document = match Saved::read(&login, &control).await? {
+            Some(saved) => Some(saved.or_newer(cached, backup_start)),
+            None => cached,
+        };
+        let (mut connection, deadline) = (login.connect(None).await?, Deadline::after(QUERY));
+        postgres.ensure_role(&mut connection, superuser, "SUPERUSER", deadline).await?;
+        // `pg_rewind` needs its privileges in the agent's database.
+        let mut connection = login.connect(Some(&postgres.settings().postgresql.database)).await?;
+        postgres.ensure_replication_roles(&mut connection, deadline).await?;
+        notes.extend(consumers::disable_subscriptions(&login).await?);
+        self.progress.say("writing the recovered data to disk");
+        recovery.server.stop(work.cancel).await?;
+        Ok((document, notes))
+    }
+
+    /// Describes the recovered data to the code that configures a server. It never runs one.
+    fn stand_in(&self, places: &Places, settings: &EffectiveSettings) -> Arc<LocalPostgres> {
+        let mut settings = settings.clone();
+        if settings.postgresql.config_dir == settings.postgresql.data_dir {
+            settings.postgresql.config_dir = places.new_data();
+        }
+        settings.postgresql.data_dir = places.new_data();
+        LocalPostgres::new(Arc::new(settings), Arc::clone(&self.postgres.clock))
+    }
+
+    /// Makes the recovered data the node's. The engine must be suspended.
+    pub(crate) async fn install_recovered(&self) -> Result<()> {
+        self.on_disk(|places| {
+            let recovered = places.new_data();
+            // They describe the lost node and its store.
+            for marker in [Marker::Store, Marker::Clone, Marker::Promotion] {
+                marker.remove(&recovered)?;
+            }
+            places.returning_volumes().iter().chain([&places.work]).try_for_each(|path| tree::sync(path))?;
+            ensure!(data_dir::is_empty(&places.data)?, "{} is no longer empty", places.data.display());
+            fs::rename(&recovered, &places.data).with_context(|| {
+                format!("cannot replace {}; if it is a mount point, set `postgresql.data_dir` to a subdirectory", places.data.display())
+            })?;
+            volumes::record(&places.data);
+            tree::sync(&places.data)
+        })
+        .await
+    }
+
+    /// Removes the work directory, and the tablespaces of a recovery that was not installed.
+    pub(crate) async fn discard_recovered(&self) -> Result<()> {
+        scratch::sweep(&self.places().await.work, None).await?;
+        self.on_disk(|places| {
+            places.check_leftovers()?;
+            replayed_tablespaces::remove(places, &[])?;
+            Ok(tree::remove(&places.work)?)
+        })
+        .await
+    }
+}

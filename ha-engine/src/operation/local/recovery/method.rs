@@ -1,0 +1,159 @@
+//! Runs the restore method, and checks what it has left before a server starts on it.
+
+use std::fs;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use jiff::Timestamp;
+
+use super::{Purpose, Recovery};
+use crate::operation::local::progress::Activity;
+use crate::operation::local::swap::Places;
+use crate::operation::local::{consumers, tree};
+use crate::postgres::config::{files, render};
+use crate::postgres::datadir::{data_dir, volumes};
+use crate::postgres::process::runner::Program;
+use crate::postgres::{blocking, shown};
+use crate::settings::operation::fill;
+use crate::types::operation::request::RecoveryTarget;
+use crate::types::server::ControlData;
+
+/// The exit status of `restore_command` with which PostgreSQL aborts a recovery. A status up to 125 only ends it.
+pub(super) const ARCHIVE_ERROR: i32 = 255;
+
+/// With these, a new cluster would write to the archive of the former one, or wait for its standbys.
+const NOT_INHERITED: [&str; 4] = ["archive_mode", "archive_command", "archive_library", "synchronous_standby_names"];
+
+/// What the restore method has left.
+#[derive(Debug)]
+pub(in crate::operation::local) struct Backup {
+    pub(in crate::operation::local) control: ControlData,
+    /// The `restore_command` of its recovery.
+    pub(super) fetch: String,
+    /// The lines of `postgresql.auto.conf` that stay in effect. A running cluster keeps its own.
+    pub(super) altered: Vec<u8>,
+}
+
+impl Backup {
+    /// The time of its checkpoint.
+    pub(in crate::operation::local) fn start_time(&self) -> Result<Timestamp> {
+        let words: Vec<&str> = self.control.value("Time of latest checkpoint").unwrap_or_default().split_whitespace().collect();
+        Timestamp::strptime("%a %b %d %H:%M:%S %Y %z", words.join(" ") + " +0000").context("cannot read the time of the backup")
+    }
+}
+
+impl Recovery<'_> {
+    pub(in crate::operation::local) async fn run_method(&self) -> Result<()> {
+        let places = self.places.clone();
+        let prepare = move || {
+            [places.new_data(), places.restored_tablespaces()].iter().try_for_each(|path| tree::create(path)).and(Ok(places.size()))
+        };
+        let present_size = blocking(prepare).await?;
+        let expected = (self.purpose != Purpose::NewCluster).then_some(present_size);
+        self.progress.set(Activity::Restoring { directory: self.places.work.clone(), expected });
+        let (kind, value) = self.target.map(RecoveryTarget::parts).unwrap_or_default();
+        let datadir = shown(&self.server.data);
+        let tablespaces = shown(&self.places.restored_tablespaces());
+        let timeline = self.timeline_text();
+        let values = [("datadir", &*datadir), ("tablespaces", &tablespaces), ("type", kind), ("target", value), ("timeline", &timeline)];
+        let program = Program::new(&self.method.program).args(fill(self.method, &values)).loud();
+        self.server.scratch.run(self.method_name(), program, self.work.cancel).await.map(drop)
+    }
+
+    fn method_name(&self) -> &'static str {
+        if self.purpose == Purpose::NewCluster { "`quorate.recovery.method`" } else { "`quorate.restore_method`" }
+    }
+
+    pub(in crate::operation::local) async fn inspect_backup(&self) -> Result<Backup> {
+        let (places, method, is_new_cluster) = (self.places.clone(), self.method_name(), self.purpose == Purpose::NewCluster);
+        let installed = self.server.programs.major();
+        let auto_conf = blocking(move || {
+            let data = places.new_data();
+            ensure!(!data.is_symlink() && !data_dir::lacks_control_file(&data), "{method} has left no cluster in {{datadir}}");
+            if is_new_cluster {
+                check_version(&places, installed)?;
+            } else {
+                protect_live_data(&places)?;
+            }
+            isolate(&places)
+        })
+        .await?;
+
+        let control = self.server.programs.control(&self.server.data).await?;
+        let fetch = self.restore_command(files::last_value(&auto_conf, "restore_command")).await?;
+        if is_new_cluster {
+            // The backup of a server with a separate configuration directory has only the agent's copies of those files.
+            self.postgres.restore_backups().await;
+            return Ok(Backup { control, fetch, altered: render::without_recovery_and(&auto_conf, &NOT_INHERITED) });
+        }
+        let live = self.server.programs.control(&self.places.data).await?;
+        ensure!(control.system_id() == live.system_id(), "the backup is of another cluster");
+        Ok(Backup { control, fetch, altered: Vec::new() })
+    }
+
+    /// The command that the method has `written`, or else the node's own.
+    async fn restore_command(&self, written: Option<String>) -> Result<String> {
+        if self.purpose == Purpose::NewCluster {
+            let command = written.context("`quorate.recovery.method` has set no `restore_command` in postgresql.auto.conf")?;
+            // Only status 1 means that the file is missing. An outage of the repository must not pass for the end of the archive.
+            return Ok(format!("({command}\n); status=$?; [ $status -le 1 ] && exit $status; exit {ARCHIVE_ERROR}"));
+        }
+        let live = shown(&self.places.data).replace('%', "%%");
+        let command = match (written, self.postgres.restore_commands().pop()) {
+            (Some(written), own) if Some(&written) != own.as_ref() => written,
+            (_, Some(own)) => {
+                // Its relative paths start at the node's data directory. The link has a path that needs no quotes.
+                let link = self.server.scratch.sockets().join("data");
+                let destination = format!("{}/%p", shown(&link).replace('%', "%%"));
+                let data = self.server.data.clone();
+                blocking(move || tree::relink(&link, &data)).await?;
+                let parts: Vec<String> = own.split("%%").map(|part| part.replace("%p", &destination)).collect();
+                format!("cd '{live}' || exit\n{}", parts.join("%%"))
+            }
+            _ => bail!("neither the restore method nor `postgresql.recovery_conf` sets a `restore_command`"),
+        };
+        if self.purpose == Purpose::Rehearsal {
+            return Ok(command);
+        }
+        // The primary has the WAL that it has not archived yet.
+        Ok(format!("({command}\n) || cp '{live}/pg_wal/%f' \"%p\" 2>/dev/null"))
+    }
+}
+
+/// Blocks.
+fn check_version(places: &Places, installed: u32) -> Result<()> {
+    let restored = data_dir::major_version(&places.new_data()).context("the backup has no PG_VERSION")? / 10_000;
+    ensure!(restored == installed, "the backup is of PostgreSQL {restored}, not {installed}; set `postgresql.bin_dir` on every node");
+    Ok(())
+}
+
+/// Refuses restored data whose recovery could write to a file of the running cluster. Blocks.
+fn protect_live_data(places: &Places) -> Result<()> {
+    let data = places.new_data();
+    ensure!(data_dir::major_version(&data) == data_dir::major_version(&places.data), "the backup is of another major version");
+    for link in tree::entries(&data.join("pg_tblspc"))? {
+        let is_mapped = fs::canonicalize(&link).is_ok_and(|place| place.starts_with(&places.work));
+        ensure!(is_mapped, "the restore method must link tablespace {} to a directory in {{tablespaces}}", tree::name(&link));
+    }
+    // The replay of CREATE TABLESPACE would use the live directory.
+    for (link, volume) in volumes::tablespace_links(&places.data) {
+        let is_restored = data.join("pg_tblspc").join(tree::name(&link)).exists();
+        ensure!(
+            is_restored,
+            "the backup lacks the tablespace in {}, and a recovery could overwrite it; restore manually",
+            volume.display()
+        );
+    }
+    Ok(())
+}
+
+/// Removes what ties the restored data to the server that they came from. Returns their `postgresql.auto.conf`. Blocks.
+fn isolate(places: &Places) -> Result<Vec<u8>> {
+    let data = places.new_data();
+    if let Some(link) = tree::entries(&data)?.iter().find(|path| tree::is_of_postgresql(path) && path.is_symlink()) {
+        bail!("the restored {} is a symbolic link; have the method restore it as a directory", tree::name(link));
+    }
+    ["tablespace_map", "standby.signal", "postmaster.pid"].iter().try_for_each(|file| tree::remove(&data.join(file)))?;
+    // A file system snapshot has them.
+    consumers::remove_slots(&data)?;
+    Ok(fs::read(data.join("postgresql.auto.conf")).unwrap_or_default())
+}
