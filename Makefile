@@ -100,11 +100,12 @@ test-all:
 test-default:
 	$(MAKE) test-all PART='core scenarios stores backends'
 
-# Three programs serve only these tests. If one cannot be installed, its tests are listed as not run.
+# Four programs serve only these tests. If one cannot be installed, its tests are listed as not run.
 test-scenarios:
 	@scripts/install-deps test
 	-@scripts/install-deps browser
 	-@scripts/install-servers openapi-tools
+	-@scripts/install-servers seaweedfs
 	scripts/run-tests scenarios pgbouncer-newest
 
 test-operations:
@@ -179,7 +180,7 @@ check: book check-ui check-chart
 	scripts/check-paths
 	scripts/check-layout
 	scripts/ledger check
-	shellcheck tests/src/hosts/boot.sh
+	shellcheck tests/src/hosts/boot.sh agent/src/cli/init/backup/*.sh packaging/image/*
 	shellcheck --external-sources .ci/run scripts/{check-builds,check-tiers,dependency-cache,install-test-worker,package,protoc-shim,run-tests,test-compat} tests/package/* packaging/debian/postinst
 	shellcheck --external-sources scripts/manifests tests/pods/{base-image,cluster,isolate,run} packaging/helm/quorate/files/*.sh
 	@# Without a suite it only builds. `make test` reuses that build.

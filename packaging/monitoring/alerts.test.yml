@@ -468,3 +468,23 @@ tests:
     exp_alerts:
     - exp_labels: {severity: warning, scope: stuck, name: a}
       exp_annotations: {summary: "a of stuck does not complete its cluster check"}
+
+- name: backups that fail or are late
+  interval: 1m
+  input_series:
+  - {series: 'quorate_backup_failed{scope="broken", name="a"}', values: 1x20}
+  - {series: 'quorate_backup_failed{scope="broken", name="b"}', values: 1x20}
+  - {series: 'quorate_backup_failed{scope="retried", name="a"}', values: 1x3 0x17}
+  - {series: 'quorate_backup_overdue{scope="late", name="a"}', values: 1x20}
+  - {series: 'quorate_backup_overdue{scope="healthy", name="a"}', values: 0x20}
+  alert_rule_test:
+  - eval_time: 16m
+    alertname: BackupFailed
+    exp_alerts:
+    - exp_labels: {severity: warning, scope: broken}
+      exp_annotations: {summary: "the last backup of broken has failed: run `quoratectl check broken`"}
+  - eval_time: 6m
+    alertname: BackupOverdue
+    exp_alerts:
+    - exp_labels: {severity: warning, scope: late}
+      exp_annotations: {summary: "a backup of late is overdue: run `quoratectl check late`"}

@@ -55,7 +55,9 @@ groups:
   - alert: CheckWarning
     expr: |
       max by (scope, code, member) (
-        quorate_check_findings{severity="warning", code!~"restart.pending|fencing.none|certificate.expiry|replication.missing_wal"}
+        quorate_check_findings{
+          severity="warning", code!~"restart.pending|fencing.none|certificate.expiry|replication.missing_wal|backup.failed|backup.overdue"
+        }
       ) > 0
     for: 15m
     labels: {severity: warning}
@@ -67,6 +69,19 @@ groups:
     for: 5m
     labels: {severity: warning}
     annotations: {summary: "{{ $labels.name }} of {{ $labels.scope }} does not complete its cluster check"}
+
+  # The agent retries a failed backup after 1, 2, 4 and 8 minutes.
+  - alert: BackupFailed
+    expr: max by (scope) (quorate_backup_failed) == 1
+    for: 15m
+    labels: {severity: warning}
+    annotations: {summary: "the last backup of {{ $labels.scope }} has failed: run `quoratectl check {{ $labels.scope }}`"}
+
+  - alert: BackupOverdue
+    expr: max by (scope) (quorate_backup_overdue) == 1
+    for: 5m
+    labels: {severity: warning}
+    annotations: {summary: "a backup of {{ $labels.scope }} is overdue: run `quoratectl check {{ $labels.scope }}`"}
 
   - alert: ArchivePending
     expr: max by (scope) (quorate_archive_pending_files) > 0

@@ -6,7 +6,7 @@ use dcs_core::keys::slot_name_from_member;
 use dcs_core::model::{ClusterView, Member, MemberName};
 use ha_engine::decide::forecast::{Forecast, Prospect, forecast_from};
 use ha_engine::decide::journal::Rule;
-use ha_engine::operation::FORMER_DATA;
+use ha_engine::operation::{Backup, FORMER_DATA};
 use ha_engine::ports::{PeerReport, SYNC_EXCLUDED};
 use ha_engine::settings::{GlobalConfig, SyncMode};
 use serde::{Deserialize, Serialize};
@@ -47,6 +47,9 @@ pub struct Report {
     /// The route of each router.
     #[serde(default)]
     pub routers: Vec<Route>,
+    /// The last successful backup that the agents have taken.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_backup: Option<Backup>,
 }
 
 /// What would happen if the leader's machine failed now.
@@ -134,12 +137,17 @@ pub(crate) fn assess(survey: &Survey, extra: Vec<Finding>, now: jiff::Timestamp)
     // Waiting does not help a standby whose WAL is gone, so its other findings would give the wrong advice.
     drop_symptoms(&mut findings, MISSING_WAL, &["replication.stopped", "failover.excluded"]);
     drop_symptoms(&mut findings, EMPTY, &["member.down"]);
+    // The members wait for the recovery, and the usual remedies would start an empty database.
+    if findings.iter().any(|finding| finding.code.starts_with("recovery.")) {
+        findings.retain(|finding| ![EMPTY, "member.down", "leader.none"].contains(&finding.code.as_str()));
+    }
     advise_renewal(&mut findings, &survey.scope);
     merge_skipped(&mut findings, survey.diagnostics.len());
     findings.sort_by(|one, other| other.severity.cmp(&one.severity).then_with(|| one.member.cmp(&other.member)));
     let leader = survey.view.as_ref().ok().and_then(ClusterView::leader_name).map(ToString::to_string);
-    let mut report =
-        Report { scope: survey.scope.clone(), time: format!("{now:.3}"), status: "ok".to_owned(), leader, failover, findings, routers };
+    let last_backup = survey.diagnostics.iter().filter_map(|node| node.last_backup.clone()).max_by_key(|backup| backup.id);
+    let (scope, time) = (survey.scope.clone(), format!("{now:.3}"));
+    let mut report = Report { scope, time, status: "ok".to_owned(), leader, failover, findings, routers, last_backup };
     if report.severity() > Info {
         report.severity().as_str().clone_into(&mut report.status);
     }

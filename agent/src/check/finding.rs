@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ha_engine::journal::without_credentials;
+use ha_engine::operation::Backup;
 use ha_engine::ports::{Fencing, PageFormat};
 use serde::{Deserialize, Serialize};
 
@@ -91,6 +92,9 @@ pub(crate) struct Diagnostics {
     pub(super) offer: Option<Offer>,
     /// The configured parameters that its PostgreSQL accepts, and the catalog lacks. An agent without a preflight sends none.
     pub(super) uncatalogued: Option<Vec<String>>,
+    /// The cluster's last successful one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) last_backup: Option<Backup>,
 }
 
 /// What a server offers its clients.

@@ -7,6 +7,7 @@
 //!
 //! `probes`, `own_file` and `survey` only observe. The other modules judge, in pure functions.
 
+mod backups;
 mod cluster;
 mod finding;
 mod logins;
@@ -20,13 +21,14 @@ mod survey;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use self::backups::utc;
 pub(crate) use self::cluster::assess;
 pub use self::cluster::{Failover, Loss, Report};
 pub(crate) use self::finding::Diagnostics;
 pub use self::finding::{Finding, Severity};
 pub(crate) use self::node::expiry;
 pub(crate) use self::preflight::{promotion_awaits_reload, rejection_text};
-pub(crate) use self::probes::{Depth, LastInspection, diagnose, is_needed_for_majority};
+pub(crate) use self::probes::{Depth, LastInspection, diagnose, is_needed_for_majority, with_backups};
 pub use self::routers::Route;
 pub(crate) use self::routers::RouterLog;
 pub(crate) use self::survey::{Reply, Responses, Survey, statuses};

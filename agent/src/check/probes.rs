@@ -10,6 +10,7 @@ use futures::future::join_all;
 use ha_engine::EngineHandle;
 use ha_engine::decide::observation::PeerTarget;
 use ha_engine::endpoint::ConnUrl;
+use ha_engine::operation::Operator;
 use ha_engine::ports::{Diagnosis, Preflight};
 use ha_engine::settings::PostgresSettings;
 use http::Method;
@@ -19,7 +20,7 @@ use super::finding::Severity::Warning;
 use super::finding::{Diagnostics, Finding, Voters, is_fenced};
 use super::node::{self, Node, PeerFault};
 use super::routers::RouterLog;
-use super::{logins, own_file, preflight, service, survey};
+use super::{backups, logins, own_file, preflight, service, survey};
 use crate::certificates::Files;
 use crate::client::http::endpoint_url;
 use crate::client::peers::HttpPeers;
@@ -140,7 +141,22 @@ pub(crate) async fn diagnose(
         routers: routers.heard(),
         offer: flight.service.map(|service| service::offer(&service, &hosts, &wal)),
         uncatalogued: Some(flight.uncatalogued),
+        last_backup: None,
     }
+}
+
+/// Adds what the agent's `operator` knows about backups to its `diagnostics`.
+pub(crate) async fn with_backups(mut diagnostics: Diagnostics, handle: &EngineHandle, operator: &Operator) -> Diagnostics {
+    let (status, snapshot) = (operator.backup_status(), handle.snapshot());
+    let scope = &snapshot.settings.scope;
+    let mut own = Vec::from_iter(operator.recovery_state().await.map(|state| backups::of_recovery(&state, scope)));
+    if handle.primary_lease().is_some() {
+        diagnostics.findings.extend(backups::of_primary(&status, scope));
+    } else if !snapshot.settings.tags.nofailover() && snapshot.settings.global.standby_cluster.is_none() {
+        own.extend(backups::of_candidate(&status));
+    }
+    diagnostics.findings.extend(own.into_iter().map(|finding| finding.on(handle.me.as_str())));
+    Diagnostics { last_backup: status.backups.last_success, ..diagnostics }
 }
 
 /// Diagnoses the node, with logins to those neighbours that have WAL senders to spare. The findings are about the others.

@@ -41,6 +41,19 @@ const OTHER_PATHS: [&str; 7] = [
     "raft.data_dir",
 ];
 
+/// Stands for the directory of the file that sets a command.
+pub(crate) const HERE: &str = "{here}";
+
+/// The commands that may contain [`HERE`]. PostgreSQL expands percent signs in those of its own section.
+const COMMANDS: [&str; 6] = [
+    "postgresql.parameters.archive_command",
+    "postgresql.recovery_conf.restore_command",
+    "quorate.backup_command",
+    "quorate.recovery.method",
+    "quorate.restore_method",
+    "quorate.upgrade_hook",
+];
+
 /// The dotted paths of the settings that name TLS files.
 pub(super) fn tls_settings() -> impl Iterator<Item = String> {
     TLS_FILES.into_iter().flat_map(|(sections, keys)| sections.iter().flat_map(move |at| keys.iter().map(move |key| format!("{at}.{key}"))))
@@ -65,7 +78,27 @@ pub(super) fn resolve_paths(tree: &mut Mapping) -> Result<(), KeyError> {
             tree.insert_at(&Vec::from_iter(key.split('.')), beside(&place, path).to_string_lossy().into(), &place);
         }
     }
+    for key in COMMANDS {
+        resolve_command(tree, key);
+    }
     Ok(())
+}
+
+fn resolve_command(tree: &mut Mapping, key: &str) {
+    let Some((value, place)) = tree.find(key).map(|entry| (entry.node.to_value(), entry.place.clone())) else { return };
+    let Some(command) = value.as_str().filter(|command| command.contains(HERE)) else { return };
+    let directory: PathBuf = beside(&place, Path::new(".")).components().collect();
+    let mut word = quoted(&directory.to_string_lossy());
+    if key.starts_with("postgresql.") {
+        word = word.replace('%', "%%");
+    }
+    tree.insert_at(&Vec::from_iter(key.split('.')), command.replace(HERE, &word).into(), &place);
+}
+
+/// `word` as one argument of a shell command.
+pub(crate) fn quoted(word: &str) -> String {
+    let is_plain = word.chars().all(|letter| letter.is_ascii_alphanumeric() || "/._-:".contains(letter));
+    if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
 }
 
 /// Applies `quorate.secret_files`: sets each listed setting to the content of its file. Returns warnings.

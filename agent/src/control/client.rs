@@ -21,7 +21,7 @@ use super::rolling::Step;
 use super::session::{Cluster, STEP, Session};
 use super::settings::Settings;
 use super::topology::Topology;
-use super::{Assessment, Operation, OperationRequest, check, open};
+use super::{Assessment, Backup, Operation, OperationRequest, check, open};
 use crate::check::Report;
 use crate::client::peers::HttpPeers;
 use crate::config::typed::Tls;
@@ -246,7 +246,13 @@ impl Client {
         self.session().patch_config(base, patch).await
     }
 
-    /// The current or last major upgrade or restore.
+    /// Takes a backup on the primary, and passes lines of its output to `progress`. Fails with [`ErrorKind::Failed`] and the tool's error.
+    /// The client's timeout applies only while no backup runs. The agents continue if the future is dropped.
+    pub async fn backup(&self, mut progress: impl FnMut(&str) + Send) -> Result<Backup, Error> {
+        self.session().backup(&mut progress).await
+    }
+
+    /// The current or last major upgrade, restore or rehearsal.
     pub async fn operation(&self) -> Result<Option<Operation>, Error> {
         Ok(self.session().operation().await?.1)
     }

@@ -14,6 +14,7 @@
 // `Client` and `quoratectl` both run `Session`. The former waits for the result; the latter adds prompts and output.
 
 pub(crate) mod agents;
+mod backup;
 mod changes;
 pub(crate) mod check;
 mod client;
@@ -33,7 +34,7 @@ pub(crate) mod settings;
 mod tests;
 mod topology;
 
-pub use ha_engine::operation::{Assessment, Operation, Phase, RecoveryTarget, Request as OperationRequest};
+pub use ha_engine::operation::{Assessment, Backup, BackupReason, Operation, Phase, RecoveryTarget, Request as OperationRequest};
 
 pub use self::changes::{Change, Changes, LeaderChange, Reason};
 pub use self::client::{Client, ClientBuilder};

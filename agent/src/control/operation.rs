@@ -40,7 +40,7 @@ impl Session<'_> {
     }
 
     /// Sends a request to the first agent that responds. Each of these requests may be repeated.
-    async fn ask<T: DeserializeOwned>(self, route: &str, body: Value) -> Result<T, Error> {
+    pub(super) async fn ask<T: DeserializeOwned>(self, route: &str, body: Value) -> Result<T, Error> {
         let this = if route == "check" { self } else { Self { limit: self.limit.or(Some(REQUEST)), ..self } };
         let mut failure = Error::new(ErrorKind::NoCluster, format!("cluster {} has no members; check its name", self.cluster.name));
         for member in leader_first(&self.cluster.view().await?) {
@@ -67,7 +67,7 @@ impl Session<'_> {
         let started = tokio::time::Instant::now();
         let mut last = None;
         loop {
-            tokio::time::sleep((started.elapsed() / 20).clamp(FASTEST_PROGRESS, SLOWEST_PROGRESS)).await;
+            tokio::time::sleep(progress_interval(started.elapsed())).await;
             // An older agent has no such route, and an operation survives the loss of an agent.
             let Ok(view) = self.cluster.view().await else { continue };
             let Some(leader) = view.leader_member() else { continue };
@@ -227,6 +227,11 @@ impl Session<'_> {
     }
 }
 
+/// The time between two reports of progress, which grows with the `elapsed` time.
+pub(super) fn progress_interval(elapsed: Duration) -> Duration {
+    (elapsed / 20).clamp(FASTEST_PROGRESS, SLOWEST_PROGRESS)
+}
+
 /// What the store showed when the members were back in service.
 #[derive(Default)]
 struct Settled {
@@ -245,6 +250,10 @@ fn with_loss(error: Error, loss: Option<&str>) -> Error {
 
 /// Why the cluster is not yet back in service after `operation`.
 fn unsettled(view: &ClusterView, operation: &Operation) -> Option<String> {
+    if matches!(operation.request, Request::Rehearse { .. }) {
+        let mut cleaning = operation.members().filter(|(name, has_finished)| !has_finished && view.member(&(*name).into()).is_some());
+        return cleaning.next().map(|(name, _)| format!("{name} has not deleted the copy; read its log"));
+    }
     let has_succeeded = operation.phase == Phase::Done;
     let is_primary = |member: &Member| member.record.role() == Some(Role::Primary) && view.leader_name() == Some(&member.name);
     let streams = |member: &Member| member.record.replication_state.as_deref() == Some(STREAMING);

@@ -39,6 +39,7 @@ pub(crate) struct Extras {
 #[derive(Debug)]
 pub(crate) enum Job {
     Command(Command, Extras),
+    Backup(Target),
     Check(check::Options),
     RollingRestart(restart::Options),
     UpgradeAgent(upgrade_agent::Options),
@@ -52,6 +53,7 @@ impl Job {
     pub(crate) fn name(&self) -> &'static str {
         match self {
             Self::Command(command, _) => command.name(),
+            Self::Backup(_) => "backup",
             Self::Check(_) => "check",
             Self::RollingRestart(_) => "restart",
             Self::UpgradeAgent(_) => "upgrade-agent",

@@ -84,6 +84,8 @@ pub(crate) enum TypedCommand {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum OnClusters {
+    /// Take a backup on the primary now
+    Backup(operation::TypedBackup),
     /// Check that a failover would work; exit with 0 if sound, 1 on warnings, 2 on critical findings
     Check(TypedCheck),
     /// Demote cluster to a standby cluster

@@ -11,8 +11,8 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::arguments::{self, Command, Extras, Job, Request};
 use super::commands::{
-    check, cluster_role, dsn, edit_config, failover, flush, history, list, operation, pause, query, reinit, reload, remove, restart,
-    rolling, show_config, switchover, upgrade_agent, version, why,
+    backup, check, cluster_role, dsn, edit_config, failover, flush, history, list, operation, pause, query, reinit, reload, remove,
+    restart, rolling, show_config, switchover, upgrade_agent, version, why,
 };
 use super::context::Context;
 use super::databases::Servers;
@@ -166,6 +166,7 @@ async fn run_with(config: &LocalConfig, global: &Global, job: Job) -> Result<u8,
 /// Runs `job`, and returns the exit status.
 pub(super) async fn execute_job(context: &mut Context, job: Job) -> Result<u8, Failure> {
     match job {
+        Job::Backup(target) => backup::run(context, &target).await?,
         Job::Check(options) => return check::run(context, options).await,
         Job::RollingRestart(options) => rolling::run(context, options).await?,
         Job::Operation(options) => operation::run(context, options).await?,

@@ -11,6 +11,7 @@
 mod app;
 pub mod auth;
 mod background;
+mod backup_metrics;
 pub mod body;
 pub mod cache;
 mod check_metrics;

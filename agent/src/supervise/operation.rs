@@ -6,8 +6,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use ha_engine::operation::{Host, Operator};
-use ha_engine::settings::OperationSettings;
-use serde_json::Value;
+use ha_engine::settings::{EffectiveSettings, OperationSettings};
+use serde_json::{Map, Value};
 use tokio::task::JoinHandle;
 
 use crate::client::http::{endpoint_url, explain};
@@ -31,6 +31,10 @@ impl Host for AgentHost {
     fn settings(&self) -> OperationSettings {
         // A start or a reload refuses invalid ones.
         self.settings.local().operations().unwrap_or_default()
+    }
+
+    fn preview(&self, document: &Map<String, Value>) -> Result<Arc<EffectiveSettings>, String> {
+        self.settings.preview(document).map_err(|error| error.to_string())
     }
 
     async fn post(&self, api_url: &str, route: &str, body: &Value, limit: Duration) -> Result<(u16, Bytes), String> {

@@ -9,7 +9,8 @@ use super::credentials::Authority;
 use super::directory::Directory;
 use super::edits::{Edits, LineEdit};
 use super::members::{self, Issuer};
-use super::{CONTROL_TOOL, Files, Options, PROMETHEUS, RECORD, database, render};
+use super::{CONTROL_TOOL, Files, Options, PROMETHEUS, RECORD, backup, database, render};
+use crate::config::{Environment, LocalConfig};
 
 /// What a run has changed.
 pub(super) struct Change {
@@ -20,6 +21,8 @@ pub(super) struct Change {
     pub(super) databases: Vec<Database>,
     /// The validity of the renewed certificates, if they were renewed.
     pub(super) renewed_for_days: Option<u16>,
+    /// The names of pgBackRest's files that each staying node gets. Empty unless the run sets the repository.
+    pub(super) backup_files: Vec<String>,
     /// For each member that stays and each of its files, the changes other than those to member lists.
     pub(super) line_edits: BTreeMap<String, BTreeMap<String, Vec<LineEdit>>>,
     /// For the path of each file in which the user's edits are in the way, the lines that it needs.
@@ -30,6 +33,12 @@ pub(super) struct Change {
 
 pub(super) fn make(options: &Options, before: Cluster, authority: &Authority, directory: &mut Directory) -> Result<Change> {
     let mut change = Change::plan(options, before, directory)?;
+    let mut access = Files::new();
+    match backup::destination(options, &mut access)? {
+        Some(repository) => change.set_repository(repository, &access, options, directory)?,
+        None if change.added.is_empty() => {}
+        None => access = backup::stored_access(change.after.backups.as_ref(), directory)?,
+    }
     change.check(directory)?;
 
     // A member on loopback may still be running in its directory.
@@ -41,7 +50,7 @@ pub(super) fn make(options: &Options, before: Cluster, authority: &Authority, di
         }
     }
     let issuer = Issuer { authority, cert_names: &change.after.cert_names, days: options.days };
-    change.add_members(options, &issuer, directory)?;
+    change.add_members(options, &issuer, &access, directory)?;
     if change.renewed_for_days.is_some() {
         for holder in change.staying().map(Some).chain([None]) {
             issuer.renew(holder, directory)?;
@@ -88,18 +97,83 @@ impl Change {
             removed,
             databases,
             renewed_for_days,
+            backup_files: Vec::new(),
             line_edits: BTreeMap::new(),
             unplaced: BTreeMap::new(),
             set_aside: Vec::new(),
         })
     }
 
+    /// Writes pgBackRest's files for the nodes that stay. They may also differ only in the keys.
+    fn set_repository(
+        &mut self,
+        repository: backup::Repository,
+        access: &Files,
+        options: &Options,
+        directory: &mut Directory,
+    ) -> Result<()> {
+        ensure!(
+            self.added.is_empty() && self.removed.is_empty(),
+            "--backup-repo cannot be combined with a change of members\n\nhint: use two runs"
+        );
+        if !self.before.backups.as_ref().is_some_and(|current| *current == repository) {
+            backup::ensure_not_origin(&self.after.name, &repository, self.after.origin.as_ref(), options)?;
+        }
+        let former_access = backup::stored_access(self.before.backups.as_ref(), directory).unwrap_or_default();
+        self.after.backups = Some(repository);
+        for (name, content) in access {
+            directory.replace(name, content.clone());
+        }
+        for node in Vec::from_iter(self.after.of_kind(Kind::Node).cloned()) {
+            let data_dir = self.inspect_node(&node, directory)?;
+            let before = backup::render::files(&self.before, &node, &data_dir, &former_access);
+            let after = backup::render::files(&self.after, &node, &data_dir, access);
+            self.backup_files = after.keys().cloned().collect();
+            for (file, content) in after {
+                let name = format!("{}/{file}", node.name);
+                let Some(former) = before.get(&file).filter(|_| directory.has(&name)) else {
+                    directory.create(&name, content);
+                    continue;
+                };
+                // The lines that could not be placed would be printed, and may hold a key.
+                let edited = Edits::between(former, &content).apply(&directory.read(&name)?);
+                let path = directory.path_of(&name);
+                ensure!(
+                    edited.unplaced.is_empty(),
+                    "your edits in {path} are in the way\n\nhint: move it away, and repeat them afterwards"
+                );
+                directory.replace(&name, edited.text);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the data directory of `node`, which may differ from the recorded one. Refuses to replace an archive of the user's.
+    fn inspect_node(&self, node: &Member, directory: &Directory) -> Result<String> {
+        let recorded = self.after.data_dir_of(node, &directory.path_of(&node.name));
+        let file = directory.path_of(&format!("{}/{}", node.name, node.kind.configuration()));
+        // The user may have moved the directory to its host.
+        let Ok(local) = LocalConfig::load(Some(file.as_ref()), Environment::empty()) else { return Ok(recorded) };
+        for key in ["postgresql.parameters.archive_command", "postgresql.recovery_conf", "quorate.restore_method", "quorate.upgrade_hook"] {
+            ensure!(
+                self.before.backups.is_some() || local.value(key).is_none(),
+                "--backup-repo would replace `{key}` in {file}\n\nhint: remove that setting, or keep your archive and set `quorate.backup_command`"
+            );
+        }
+        Ok(local.value("postgresql.data_dir").and_then(|path| path.as_str()).map_or(recorded, str::to_owned))
+    }
+
+    pub(super) fn sets_backups(&self) -> bool {
+        !self.backup_files.is_empty()
+    }
+
     /// Refuses a change that does nothing, or that would at some point leave no node with the data.
     fn check(&self, directory: &Directory) -> Result<()> {
-        if self.added.is_empty() && self.removed.is_empty() && self.databases.is_empty() && self.renewed_for_days.is_none() {
+        let changes_members = !self.added.is_empty() || !self.removed.is_empty();
+        if !changes_members && self.databases.is_empty() && self.renewed_for_days.is_none() && !self.sets_backups() {
             bail!(
                 "{} already exists, and nothing was changed\n\n\
-                 hint: name a new member or --database, pass --remove, --replace or --renew, or choose another --out",
+                 hint: name a new member or --database, pass --remove, --replace, --renew or --backup-repo, or choose another --out",
                 directory.path_of(RECORD)
             );
         }
@@ -141,10 +215,11 @@ impl Change {
         self.after.members.iter().filter(|member| !self.added.contains(member))
     }
 
-    fn add_members(&self, options: &Options, issuer: &Issuer<'_>, directory: &mut Directory) -> Result<()> {
+    fn add_members(&self, options: &Options, issuer: &Issuer<'_>, access: &Files, directory: &mut Directory) -> Result<()> {
         for member in &self.added {
             let read = |name: String| directory.read(&name).map(|content| (name, content));
-            let shared = self.after.shared_files(member.kind).into_iter().map(read).collect::<Result<Files>>()?;
+            let mut shared = self.after.shared_files(member.kind).into_iter().map(read).collect::<Result<Files>>()?;
+            shared.extend(access.clone());
             let mut known = Cluster { members: self.partners_of(member), ..self.after.clone() };
             known.bin_dir = options.bin_dir.clone().unwrap_or(known.bin_dir);
             known.data_dir = options.data_dir.clone().or(known.data_dir);

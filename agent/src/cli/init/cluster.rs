@@ -10,6 +10,8 @@ use rustls::pki_types::DnsName;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use super::backup::{Origin, Repository};
+
 /// The version of `cluster.json`. Format 2 has only added fields, whose defaults describe a cluster of format 1.
 pub(super) const FORMAT: u32 = 2;
 pub(super) const CA_CERT: &str = "ca.crt";
@@ -42,6 +44,11 @@ pub(super) struct Cluster {
     pub(super) cert_names: Vec<String>,
     #[serde(default)]
     pub(super) databases: Vec<Database>,
+    /// Where the cluster's backups go.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) backups: Option<Repository>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) origin: Option<Origin>,
 }
 
 /// An application's database, and its owner of the same name.
@@ -210,6 +217,7 @@ impl Cluster {
             checked_host(name).with_context(|| format!("the certificate name {name:?} is invalid"))?;
         }
         self.databases.iter().try_for_each(|database| self.check_database(database))?;
+        self.backups.iter().try_for_each(Repository::check)?;
         self.shared_files(Kind::Node).iter().try_for_each(|name| checked_name(name).map(drop))?;
         let (mut slots, mut sockets) = (BTreeMap::new(), BTreeSet::new());
         for member @ Member { kind, name, host, .. } in &self.members {
@@ -324,6 +332,22 @@ impl Cluster {
             (_, Kind::Node) => Some(format!("{postgres}/quorate-{}/{}", self.name, member.name)),
             (_, kind) => Some(format!("/var/lib/quorate-{kind}")),
         }
+    }
+
+    /// The data directory of `node`, whose files are written to `path`.
+    pub(super) fn data_dir_of(&self, node: &Member, path: &str) -> String {
+        match self.adopted_by(node) {
+            Some(server) => server.data_dir.clone(),
+            None => format!("{}/data", self.home_of(node).as_deref().unwrap_or(path)),
+        }
+    }
+
+    /// Whether `member` may create the cluster. No other node may create an empty one beside an adopted server or a recovery.
+    pub(super) fn is_founder(&self, member: &Member) -> bool {
+        if self.origin.is_some() {
+            return self.of_kind(Kind::Node).next() == Some(member);
+        }
+        self.adopted.as_ref().is_none_or(|server| server.node == member.name)
     }
 
     pub(super) fn adopted_by(&self, member: &Member) -> Option<&Adopted> {

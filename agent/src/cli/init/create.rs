@@ -8,7 +8,7 @@ use super::cluster::{CA_CERT, Cluster, FORMAT, Kind, Ports};
 use super::credentials::{self, Authority};
 use super::directory::Directory;
 use super::members::{self, Issuer};
-use super::{CA_KEY, CONTROL_TOOL, Files, Options, PROMETHEUS, RECORD, adopt, database, hosts, render, store};
+use super::{CA_KEY, CONTROL_TOOL, Files, Options, PROMETHEUS, RECORD, adopt, backup, database, hosts, render, store};
 use crate::cli::programs::find_postgresql;
 use crate::config::USUAL_LOWEST_TTL;
 
@@ -34,9 +34,7 @@ pub(super) async fn make(options: &Options, registry: &Registry, directory: &mut
     let issuer = Issuer { authority: &authority, cert_names: &cluster.cert_names, days: options.days };
     issuer.issue(None, directory)?;
     for member in &cluster.members {
-        // No other node may create an empty cluster beside an adopted server.
-        let is_founder = cluster.adopted.as_ref().is_none_or(|server| server.node == member.name);
-        members::add_files(&cluster, member, is_founder, &shared, directory)?;
+        members::add_files(&cluster, member, cluster.is_founder(member), &shared, directory)?;
         issuer.issue(Some(member), directory)?;
     }
     if cluster.adopted.is_some() {
@@ -46,7 +44,7 @@ pub(super) async fn make(options: &Options, registry: &Registry, directory: &mut
     Ok(cluster)
 }
 
-/// The cluster that the options describe. Adds the credentials of an external store to `shared`.
+/// The cluster that the options describe. Adds the credentials of an external store and of the repositories to `shared`.
 async fn describe(options: &Options, registry: &Registry, shared: &mut Files) -> Result<Cluster> {
     let (first, others) =
         options.nodes.split_first().context("a cluster needs a node\n\nhint: pass `--node NAME=HOST` for each PostgreSQL host")?;
@@ -76,7 +74,18 @@ async fn describe(options: &Options, registry: &Registry, shared: &mut Files) ->
         ttl: options.ttl,
         cert_names: Vec::new(),
         databases: Vec::new(),
+        backups: backup::destination(options, shared)?,
+        origin: None,
     };
+    cluster.origin = backup::origin(options, cluster.is_local, shared)?;
+    if let Some(repository) = &cluster.backups {
+        backup::ensure_not_origin(&cluster.name, repository, cluster.origin.as_ref(), options)?;
+        backup::ensure_unused(&cluster.name, repository, options)?;
+        ensure!(
+            cluster.adopted.as_ref().is_none_or(|server| server.local.get("archive_command").is_none_or(String::is_empty)),
+            "--backup-repo would replace the server's `archive_command`\n\nhint: omit --backup-repo, or remove that setting first"
+        );
+    }
     if cluster.has_fast_store() {
         cluster.ttl.get_or_insert(FAST_TTL);
     }

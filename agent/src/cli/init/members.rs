@@ -5,7 +5,7 @@ use anyhow::{Context as _, Result, ensure};
 use super::cluster::{ADMIN, Cluster, Kind, Member};
 use super::credentials::{self, Authority};
 use super::directory::Directory;
-use super::{Files, database, render};
+use super::{Files, backup, database, render};
 
 /// Adds the directory of `member`, except for its certificate and key.
 pub(super) fn add_files(cluster: &Cluster, member: &Member, is_founder: bool, shared: &Files, directory: &mut Directory) -> Result<()> {
@@ -16,6 +16,13 @@ pub(super) fn add_files(cluster: &Cluster, member: &Member, is_founder: bool, sh
     );
     let mut files = render::files(cluster, member, is_founder, &path);
     files.extend(cluster.shared_files(member.kind).into_iter().map(|name| (member.kind.copy_of(&name), shared[&name].clone())));
+    if member.kind == Kind::Node {
+        let data_dir = cluster.data_dir_of(member, &path);
+        files.extend(backup::render::files(cluster, member, &data_dir, shared));
+        if let Some(origin) = cluster.origin.as_ref().filter(|_| is_founder) {
+            files.extend(backup::render::recovery_files(origin, &data_dir, shared));
+        }
+    }
     if member.kind == Kind::Router {
         files.insert("userlist.txt".to_owned(), database::user_list(cluster));
     }

@@ -5,6 +5,7 @@
 //! ```
 
 mod adopt;
+mod backup;
 mod change;
 mod cluster;
 mod create;

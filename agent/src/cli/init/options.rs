@@ -70,6 +70,26 @@ pub(in crate::cli) struct Options {
     #[arg(long, value_name = "DSN", num_args = 0..=1, default_missing_value = "host=/var/run/postgresql")]
     pub(super) adopt: Option<String>,
 
+    /// Back up with pgBackRest: to a directory that all nodes share, or to `s3://BUCKET/PATH?region=REGION&credentials=FILE`.
+    #[arg(long, value_name = "DIR|URL", value_hint = ValueHint::DirPath)]
+    pub(super) backup_repo: Option<String>,
+
+    /// Create the cluster from the backups in this repository. It only reads there.
+    #[arg(long, value_name = "DIR|URL", value_hint = ValueHint::DirPath, conflicts_with_all = ["adopt", "databases", "ttl"])]
+    pub(super) from_backup: Option<String>,
+
+    /// With --from-backup: the name of the former cluster [default: NAME]
+    #[arg(long, value_name = "NAME", value_parser = checked_name, requires = "from_backup")]
+    pub(super) from_cluster: Option<String>,
+
+    /// With --from-backup: keep the commits up to this time, which needs a zone [default: the end of the archive]
+    #[arg(long, value_name = "TIME", requires = "from_backup")]
+    pub(super) to_time: Option<String>,
+
+    /// Confirm that the former cluster is permanently gone, so that --backup-repo may be the repository of --from-backup.
+    #[arg(long, requires = "backup_repo")]
+    pub(super) reuse_repo: bool,
+
     /// PostgreSQL's port [default: 5432]
     #[arg(long, value_name = "PORT", value_parser = value_parser!(u16).range(1..))]
     pub(super) pg_port: Option<u16>,
@@ -109,6 +129,11 @@ impl Options {
             "the cluster already exists, and --ttl applies only to a new one\n\n\
              hint: change `ttl`, `loop_wait` and `retry_timeout` with `quoratectl edit-config`"
         );
+        ensure!(
+            self.from_backup.is_none(),
+            "the directory already describes a cluster, and --from-backup creates a new one\n\n\
+             hint: choose another --out, or use `quoratectl restore` if the cluster still runs"
+        );
         let given = [
             ("--client-network", !self.client_networks.is_empty()),
             ("--store", self.store.is_some()),
@@ -122,7 +147,7 @@ impl Options {
     }
 }
 
-fn absolute(text: &str) -> Result<String> {
+pub(super) fn absolute(text: &str) -> Result<String> {
     ensure!(!text.contains(char::is_control), "a path must not contain control characters");
     let path: std::path::PathBuf = std::path::absolute(text)?.components().collect();
     Ok(path.to_str().context("the path is not UTF-8")?.to_owned())

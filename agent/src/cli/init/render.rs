@@ -4,7 +4,7 @@ use dcs_core::host_port::Bracketed;
 use serde_json::json;
 
 use super::cluster::{ADMIN, Adopted, CA_CERT, Cluster, Kind, Member, PGBOUNCER_PORT, Roles, is_address};
-use super::{Files, database};
+use super::{Files, backup, database};
 use crate::config::{USUAL_LOWEST_TTL, yaml};
 
 /// Where the systemd units read their files.
@@ -24,11 +24,16 @@ pub(super) fn files(cluster: &Cluster, member: &Member, is_founder: bool, path: 
     let sections = match kind {
         Kind::Node => {
             let identity = format!("{head}{}name: {}\n", scope(cluster), text(name));
-            let bootstrap =
-                if is_founder { bootstrap(cluster) } else { "# Without `bootstrap`, this node never creates a cluster.\n".to_owned() };
+            let (bootstrap, recovery) = match (is_founder, &cluster.origin) {
+                (true, None) => (bootstrap(cluster), String::new()),
+                (true, Some(origin)) => {
+                    ("# Without `bootstrap`, this node never creates an empty cluster.\n".to_owned(), recovery(cluster, origin))
+                }
+                (false, _) => ("# Without `bootstrap`, this node never creates a cluster.\n".to_owned(), String::new()),
+            };
             let mut sections = vec![identity, rest_api(cluster, member), store, bootstrap, postgresql(cluster, member)];
             sections.extend(watchdog(cluster));
-            sections.push(quorate);
+            sections.push(quorate + &recovery);
             sections
         }
         Kind::Witness => vec![head + &store, quorate],
@@ -178,13 +183,32 @@ fn store(cluster: &Cluster, member: Option<&Member>) -> String {
 }
 
 fn bootstrap(cluster: &Cluster) -> String {
+    let mut section =
+        format!("bootstrap:  # read once; afterwards change `dcs` with `quoratectl edit-config`\n  dcs:\n{}", dynamic(cluster));
+    if cluster.adopted.is_none() {
+        section += "  initdb: [data-checksums, {encoding: UTF8}, {auth-host: scram-sha-256}, {auth-local: peer}]\n";
+        section += &lines(2, database::bootstrap_command(cluster).map(|command| format!("post_bootstrap: {}", json!(command))));
+    }
+    section
+}
+
+/// The last entry of the section `quorate`.
+fn recovery(cluster: &Cluster, origin: &backup::Origin) -> String {
+    let source = lines(4, backup::render::recovery(origin));
+    let rules = list(4, "pg_hba", &[member_rules(cluster), client_rules(cluster).collect()].concat());
+    let defaults = lines(2, dynamic(cluster).lines().map(str::to_owned));
+    format!(
+        "  recovery:  # applies while the cluster does not exist; remove it afterwards
+{source}    # Added to the access rules of the backup's dynamic configuration.
+{rules}    dcs:  # used if the backup has no dynamic configuration
+{defaults}"
+    )
+}
+
+/// The initial dynamic configuration, indented by four blanks.
+fn dynamic(cluster: &Cluster) -> String {
     let rest = match &cluster.adopted {
-        None => format!(
-            "      parameters: {{password_encryption: scram-sha-256}}\n{}  \
-             initdb: [data-checksums, {{encoding: UTF8}}, {{auth-host: scram-sha-256}}, {{auth-local: peer}}]\n{}",
-            access_rules(6, cluster),
-            lines(2, database::bootstrap_command(cluster).map(|command| format!("post_bootstrap: {}", json!(command))))
-        ),
+        None => format!("      parameters: {{password_encryption: scram-sha-256}}\n{}", access_rules(6, cluster)),
         Some(server) => {
             let slots = Vec::from_iter(server.slots.iter().map(|name| format!("{{name: {}}}", text(name)))).join(", ");
             let parameters = lines(8, server.shared.iter().map(pair));
@@ -192,11 +216,9 @@ fn bootstrap(cluster: &Cluster) -> String {
             format!("      parameters:\n{parameters}{rules}    ignore_slots: [{slots}]  # the agent drops other unknown slots\n")
         }
     };
-    let timings = lines(4, timings(cluster));
+    let timings = lines(4, timings(cluster).into_iter().chain(own_dynamic_settings(cluster)));
     format!(
-        "bootstrap:  # read once; afterwards change `dcs` with `quoratectl edit-config`
-  dcs:
-{timings}    synchronous_mode: true  # commits wait for a standby, if one is available
+        "{timings}    synchronous_mode: true  # commits wait for a standby, if one is available
     postgresql:
       use_pg_rewind: true  # a former primary rejoins without a base backup
       remove_data_directory_on_rewind_failure: true  # or with one, if the rewind fails
@@ -213,13 +235,17 @@ fn timings(cluster: &Cluster) -> Vec<String> {
         format!("loop_wait: {loop_wait}"),
         format!("retry_timeout: {}", ttl.saturating_sub(loop_wait) / 2),
     ];
-    if ttl < USUAL_LOWEST_TTL {
-        settings.push("quorate: {low_ttl: true}".to_owned());
-    }
     if cluster.has_fast_store() {
         settings.push("failsafe_mode: true  # the primary keeps running without the store while it reaches all nodes".to_owned());
     }
     settings
+}
+
+fn own_dynamic_settings(cluster: &Cluster) -> Option<String> {
+    let low_ttl = cluster.ttl.filter(|ttl| *ttl < USUAL_LOWEST_TTL).map(|_| "low_ttl: true".to_owned());
+    let schedule = cluster.backups.as_ref().map(|_| format!("backup_schedule: '{}'", backup::render::SCHEDULE));
+    let settings = Vec::from_iter(low_ttl.into_iter().chain(schedule));
+    (!settings.is_empty()).then(|| format!("quorate: {{{}}}", settings.join(", ")))
 }
 
 /// With the default margin of 5 s, a watchdog would reset the machine during a store outage that a short `ttl` otherwise tolerates.
@@ -237,17 +263,24 @@ fn client_rules(cluster: &Cluster) -> impl Iterator<Item = String> {
 }
 
 /// Members are recognized by their certificates, so a new or moved member needs no new rule.
-fn access_rules(indent: usize, cluster: &Cluster) -> String {
+fn member_rules(cluster: &Cluster) -> Vec<String> {
     let Roles { superuser, replication, rewind } = cluster.roles();
-    let of_members = |database: &str, users: &str| format!("hostssl {database} {users} all scram-sha-256 clientcert=verify-ca");
-    let (internal, former) = match &cluster.adopted {
-        None => {
-            (format!("{replication},{rewind}"), ["local all all peer", "hostssl all all samehost scram-sha-256"].map(String::from).to_vec())
-        }
-        Some(server) => (format!("{superuser},{replication},{rewind}"), server.pg_hba.clone()),
+    // The rules of an existing server may not admit the superuser.
+    let has_foreign_rules = cluster.adopted.is_some();
+    let internal = if has_foreign_rules { format!("{superuser},{replication},{rewind}") } else { format!("{replication},{rewind}") };
+    vec![with_certificate("replication", replication), with_certificate("all", &internal)]
+}
+
+fn with_certificate(database: &str, users: &str) -> String {
+    format!("hostssl {database} {users} all scram-sha-256 clientcert=verify-ca")
+}
+
+fn access_rules(indent: usize, cluster: &Cluster) -> String {
+    let former = match &cluster.adopted {
+        None => ["local all all peer", "hostssl all all samehost scram-sha-256"].map(String::from).to_vec(),
+        Some(server) => server.pg_hba.clone(),
     };
-    let own = vec![of_members("replication", replication), of_members("all", &internal)];
-    let rules = [own, former, client_rules(cluster).collect(), vec![of_members("all", "all")]].concat();
+    let rules = [member_rules(cluster), former, client_rules(cluster).collect(), vec![with_certificate("all", "all")]].concat();
     lines(indent, ["# `clientcert` admits only holders of this cluster's certificates. Add clients before the last rule.".to_owned()])
         + &list(indent, "pg_hba", &rules)
 }
@@ -263,7 +296,8 @@ fn postgresql(cluster: &Cluster, member: &Member) -> String {
         directories = format!("data_dir: {}\n  config_dir: {}", text(&server.data_dir), text(&server.config_dir));
         socket = server.socket_dirs.as_deref().map(text);
     }
-    let mut rest = lines(4, socket.map(|socket| format!("unix_socket_directories: {socket}")));
+    let mut rest = lines(4, backup::render::parameters(cluster));
+    rest += &lines(4, socket.map(|socket| format!("unix_socket_directories: {socket}")));
     if let Some(server) = &cluster.adopted {
         // These may hold passwords, and the dynamic configuration is public.
         rest += &lines(4, server.local.iter().map(pair));
@@ -273,6 +307,7 @@ fn postgresql(cluster: &Cluster, member: &Member) -> String {
     }
     let [listen, address, bin_dir] = [&listen, &member.address(port), &cluster.bin_dir].map(|value| text(value));
     let pgpass = in_home(cluster, member, "pgpass");
+    let recovery_conf = lines(2, backup::render::recovery_conf(cluster));
     let tls = "sslmode: verify-full, sslrootcert: ca.crt, sslcert: node.crt, sslkey: node.key";
     format!(
         "postgresql:
@@ -281,7 +316,7 @@ fn postgresql(cluster: &Cluster, member: &Member) -> String {
   bin_dir: {bin_dir}
   {directories}
   pgpass: {pgpass}
-  authentication:
+{recovery_conf}  authentication:
     superuser: {{username: {superuser}, {tls}}}
     replication: {{username: {replication}, {tls}}}
     rewind: {{username: {rewind}, {tls}}}
@@ -305,7 +340,8 @@ fn widened(addresses: &str, host: &str) -> String {
 }
 
 fn quorate(cluster: &Cluster, kind: Kind) -> String {
-    quorate_with("", &Vec::from_iter(cluster.secrets(kind).into_iter().map(|(key, file)| (key, kind.copy_of(&file)))))
+    let commands = if kind == Kind::Node { lines(2, backup::render::commands(cluster)) } else { String::new() };
+    quorate_with(&commands, &Vec::from_iter(cluster.secrets(kind).into_iter().map(|(key, file)| (key, kind.copy_of(&file)))))
 }
 
 /// The section `quorate`, with the lines of further `settings`.

@@ -1,10 +1,6 @@
 //! Quoting for the printed commands. Pure.
 
-/// `word` as one argument of a shell command.
-pub(super) fn quoted(word: &str) -> String {
-    let is_plain = word.chars().all(|letter| letter.is_ascii_alphanumeric() || "/._-:".contains(letter));
-    if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
-}
+pub(super) use crate::config::quoted;
 
 /// A basic regular expression, for use between `|` signs, that matches `text`.
 pub(super) fn pattern(text: &str) -> String {

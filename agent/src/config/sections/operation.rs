@@ -1,12 +1,13 @@
-//! The keys of `quorate` that name the programs of a major upgrade and of a restore.
+//! The keys of `quorate` that name the programs of a major upgrade, a backup and a restore.
 
-use ha_engine::settings::{CommandLine, OperationSettings};
+use ha_engine::operation::{RecoveryTarget, Request};
+use ha_engine::settings::{CommandLine, OperationSettings, RecoverySettings};
 
 use crate::config::error::KeyError;
 use crate::config::section::Section;
 
 /// The dynamic configuration cannot set these, because the REST API writes it.
-pub(crate) const KEYS: [&str; 3] = ["bin_dirs", "upgrade_hook", "restore_method"];
+pub(crate) const KEYS: [&str; 5] = ["bin_dirs", "upgrade_hook", "restore_method", "backup_command", "recovery"];
 
 pub(crate) fn read(root: &Section<'_>) -> Result<OperationSettings, KeyError> {
     let mut settings = OperationSettings::default();
@@ -20,10 +21,47 @@ pub(crate) fn read(root: &Section<'_>) -> Result<OperationSettings, KeyError> {
                 .extend([entry.ok_or_else(|| directories.error(key, problem, Some("for example `18: /opt/pg18/bin`".to_owned())))?]);
         }
     }
-    (settings.upgrade_hook, settings.restore_method) = (section.command("upgrade_hook")?, section.command("restore_method")?);
-    match settings.restore_method.as_ref().and_then(mistake) {
-        Some((problem, hint)) => Err(section.error("restore_method", format!("`quorate.restore_method` {problem}"), Some(hint.to_owned()))),
-        None => Ok(settings),
+    settings.upgrade_hook = section.command("upgrade_hook")?;
+    settings.backup_command = section.command("backup_command")?;
+    settings.restore_method = restore_method(&section, "restore_method", "quorate.restore_method")?;
+    settings.recovery = section.section("recovery")?.as_ref().map(recovery).transpose()?;
+    if settings.recovery.is_some() && root.map().contains_key("bootstrap") {
+        let problem = "`quorate.recovery` and `bootstrap` both create the cluster".to_owned();
+        return Err(section.error(
+            "recovery",
+            problem,
+            Some("remove `bootstrap` on every node: it would start an empty database".to_owned()),
+        ));
+    }
+    Ok(settings)
+}
+
+fn recovery(section: &Section<'_>) -> Result<RecoverySettings, KeyError> {
+    let method = restore_method(section, "method", "quorate.recovery.method")?.ok_or_else(|| section.missing("method"))?;
+    let mut settings = RecoverySettings::new(method);
+    if let Some(time) = section.text("target_time")? {
+        let refuse = |problem| section.error("target_time", format!("`quorate.recovery.target_time`: {problem}"), None);
+        settings.target = Some(time_target(time).map_err(refuse)?);
+    }
+    settings.defaults = section.section("dcs")?.map(|dcs| dcs.map().clone()).unwrap_or_default();
+    settings.access_rules = section.texts("pg_hba")?.unwrap_or_default();
+    Ok(settings)
+}
+
+/// `time` in UTC, or the message for an invalid one.
+pub(crate) fn time_target(time: String) -> Result<RecoveryTarget, String> {
+    match Request::restore(RecoveryTarget::Time(time)).normalized()? {
+        Request::Restore { target, .. } => Ok(target),
+        _ => Err("it is not a time".to_owned()),
+    }
+}
+
+/// The command at `key`, whose whole path is `name`.
+fn restore_method(section: &Section<'_>, key: &str, name: &str) -> Result<Option<CommandLine>, KeyError> {
+    let method = section.command(key)?;
+    match method.as_ref().and_then(mistake) {
+        Some((problem, hint)) => Err(section.error(key, format!("`{name}` {problem}"), Some(hint.to_owned()))),
+        None => Ok(method),
     }
 }
 
@@ -54,6 +92,11 @@ mod tests {
             ("restore_method", json!("sh -c 'tool \"$1\" {datadir}' sh {target}"), None),
             ("restore_method", json!("pgbackrest --delta restore"), Some("over the live data")),
             ("restore_method", json!("sh -c 'tool {target} {datadir}'"), Some("as code")),
+            ("backup_command", json!("tool 'open"), Some("is not a command")),
+            ("recovery", json!({"method": "tool {datadir}", "target_time": "2026-12-18 15:04:05+01"}), None),
+            ("recovery", json!({"method": "tool {datadir}", "target_time": "2026-12-18 15:04:05"}), Some("no time zone")),
+            ("recovery", json!({"method": "tool"}), Some("lacks `{datadir}`")),
+            ("recovery", json!({"target_time": "2026-12-18 15:04:05+01"}), Some("quorate.recovery.method")),
         ] {
             match (LocalConfig::empty().with_setting(&["quorate", key], value.clone()).operations(), refusal) {
                 (Err(error), Some(text)) => assert!(error.to_string().contains(text), "{error}"),

@@ -88,6 +88,7 @@ impl OnClusters {
     fn meaning(self, program: &str) -> Result<Job, Failure> {
         let extras = self.extras();
         let command = match self {
+            Self::Backup(typed) => return Ok(Job::Backup(Target { cluster: typed.cluster, ..Target::default() })),
             Self::Check(typed) => {
                 let target = typed.cluster.target_in_configured_group();
                 return Ok(Job::Check(check::Options { target, json: typed.format == "json", certificates: Vec::new() }));
@@ -99,9 +100,10 @@ impl OnClusters {
                 let request = to.map(|to| OperationRequest::upgrade(to, keep.as_deref())).or(go_back.then(OperationRequest::go_back));
                 return common.job(program, false, request, "'--to'");
             }
-            Self::Restore(TypedRestore { to_time, to_lsn, to_name, common }) => {
+            Self::Restore(TypedRestore { to_time, to_lsn, to_name, rehearse, common }) => {
                 let target = to_time.map(RecoveryTarget::Time).or(to_lsn.map(RecoveryTarget::Lsn)).or(to_name.map(RecoveryTarget::Name));
-                return common.job(program, true, target.map(OperationRequest::restore), "'--to-time', '--to-lsn' or '--to-name'");
+                let request = target.map(OperationRequest::restore).or(rehearse.then(OperationRequest::rehearse));
+                return common.job(program, true, request, "'--to-time', '--to-lsn', '--to-name' or '--rehearse'");
             }
             Self::Restart(typed) if typed.rolling => return Ok(Job::RollingRestart(typed.options())),
             Self::DemoteCluster(typed) => Command::ClusterRole(typed.options()),

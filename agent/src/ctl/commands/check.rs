@@ -83,6 +83,10 @@ async fn survey(context: &Context, options: &Options, scope: &str) -> Report {
 
 fn text(report: &Report) -> String {
     let mut text = format!("Cluster {}: {}\n{}\n", report.scope, report.status, report.failover.summary);
+    if let Some(backup) = &report.last_backup {
+        let (began, seconds) = (crate::check::utc(backup.started()), backup.duration().as_secs_f64());
+        let _ = writeln!(text, "Last backup: {began} on {}, in {seconds:.1} s", backup.member);
+    }
     for route in &report.routers {
         let targets = [("writes", &route.writes), ("reads", &route.reads)].into_iter().filter(|(_, members)| !members.is_empty());
         let targets: Vec<String> = targets.map(|(what, members)| format!("{what} go to {}", members.join(", "))).collect();

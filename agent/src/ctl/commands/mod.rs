@@ -1,5 +1,6 @@
 //! One module per command, each with `Options` and `run`.
 
+pub(crate) mod backup;
 pub(crate) mod check;
 pub mod cluster_role;
 pub mod dsn;

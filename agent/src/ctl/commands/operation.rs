@@ -43,6 +43,11 @@ pub(crate) async fn run(context: &mut Context, options: Options) -> Result<(), F
     }
     let output = Output::new(console, time);
     let prepared = output.during(session, session.prepare_operation(&request, &mut |operation| output.line(operation))).await?;
+    if matches!(request, OperationRequest::Rehearse { .. }) {
+        let done = session.complete_operation(&prepared, &mut |_| ()).await.map_err(failure)?;
+        print(console, &done.assessment)?;
+        return console.line("Success: the latest backup was restored and verified, and the copy is deleted");
+    }
     let has_finished_earlier = prepared.phase == Phase::Done;
     if has_finished_earlier {
         console.line(format!("The {request} finished earlier, {}; waiting for its members", prepared.when_ended()))?;
@@ -83,7 +88,8 @@ async fn already_upgraded(session: Session<'_>, request: &OperationRequest) -> R
 }
 
 async fn abort(session: Session<'_>, console: &mut Console, is_restore: bool) -> Result<(), Failure> {
-    let is_ours = |last: &Operation| matches!(last.request, OperationRequest::Restore { .. }) == is_restore;
+    let is_ours =
+        |last: &Operation| matches!(last.request, OperationRequest::Restore { .. } | OperationRequest::Rehearse { .. }) == is_restore;
     let kind = if is_restore { "restore" } else { "upgrade" };
     let last = session.operation().await?.1.filter(is_ours).ok_or_else(|| Failure::error(format!("no {kind} is in progress")))?;
     session.abort_operation(&last).await.map_err(failure)?;
@@ -126,6 +132,6 @@ fn print(console: &mut Console, found: &Assessment) -> Result<(), Failure> {
 }
 
 /// The agents' refusals explain themselves, except for those of access control.
-fn failure(error: Error) -> Failure {
+pub(super) fn failure(error: Error) -> Failure {
     if error.kind == ErrorKind::Unauthorized { error.into() } else { Failure::error(error.message) }
 }

@@ -1,8 +1,15 @@
-//! The options of `upgrade-postgres` and `restore`.
+//! The options of `upgrade-postgres`, `restore` and `backup`.
 
 use clap::{ArgGroup, Args};
 
 use super::Force;
+
+#[derive(Debug, Args)]
+pub(crate) struct TypedBackup {
+    /// The cluster
+    #[arg(value_name = "CLUSTER_NAME")]
+    pub(crate) cluster: Option<String>,
+}
 
 #[derive(Debug, Args)]
 pub(crate) struct TypedOperation {
@@ -35,7 +42,7 @@ pub(crate) struct TypedUpgradePostgres {
 }
 
 #[derive(Debug, Args)]
-#[command(group = ArgGroup::new("target").args(["to_time", "to_lsn", "to_name"]))]
+#[command(group = ArgGroup::new("target").args(["to_time", "to_lsn", "to_name", "rehearse"]))]
 pub(crate) struct TypedRestore {
     /// Keep the commits up to this time, which needs a zone (e.g. "2026-12-18 15:04:05+01", or "... CET")
     #[arg(long, value_name = "TIME")]
@@ -46,6 +53,9 @@ pub(crate) struct TypedRestore {
     /// Keep the WAL up to this restore point
     #[arg(long, value_name = "NAME")]
     pub(crate) to_name: Option<String>,
+    /// Restore the latest backup and the archive beside the data, verify the copy, and delete it
+    #[arg(long)]
+    pub(crate) rehearse: bool,
     #[command(flatten)]
     pub(crate) common: TypedOperation,
 }

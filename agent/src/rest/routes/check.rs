@@ -14,10 +14,10 @@ use crate::certificates::Files;
 use crate::check::{self, Depth, Report, Survey};
 use crate::client::peers::HttpPeers;
 use crate::rest::app::App;
-use crate::rest::check_metrics;
 use crate::rest::host::{Host, REQUEST};
 use crate::rest::query::Query;
 use crate::rest::reply::{Reply, rendered};
+use crate::rest::{backup_metrics, check_metrics};
 
 /// The timeout for reading the store.
 const STORE: Duration = Duration::from_secs(3);
@@ -27,7 +27,8 @@ const SCRAPE: Duration = Duration::from_millis(700);
 pub(super) async fn diagnostics(app: &App, host: &Host, uri: &Uri) -> Reply {
     let work = async |depth| {
         let raft = app.raft.as_ref();
-        rendered(&check::diagnose(&app.handle, &host.peers, &host.settings, raft, &host.routers, &host.last_inspection, depth).await)
+        let found = check::diagnose(&app.handle, &host.peers, &host.settings, raft, &host.routers, &host.last_inspection, depth).await;
+        rendered(&check::with_backups(found, &app.handle, &host.operator).await)
     };
     let query = Query::parse(uri.query());
     let body = if query.get("fresh") == Some("true") {
@@ -40,13 +41,15 @@ pub(super) async fn diagnostics(app: &App, host: &Host, uri: &Uri) -> Reply {
     Reply::rendered_json(StatusCode::OK, body)
 }
 
-/// The metrics of the last check and of the certificates. A scrape starts the next check if it is due, and does not wait for it.
+/// The metrics of the last check, the certificates and the backups. A scrape starts the next check if it is due, and does not wait for it.
 pub(super) async fn metrics(app: &App) -> String {
     let Some(host) = &app.host else { return String::new() };
     let report = host.monitoring_check.get(check_for_monitoring(app.handle.clone(), Arc::clone(&host.peers)));
     let settings = Arc::clone(&app.handle.snapshot().settings);
     let certificates = host.certificates.get(async { Files::of_agent(&host.settings.local(), &settings.postgresql).read().await }).await;
-    check_metrics::metrics_text(&settings.scope, app.handle.me.as_str(), report.as_deref(), &certificates)
+    let (scope, name) = (&settings.scope, app.handle.me.as_str());
+    let backups = backup_metrics::metrics_text(scope, name, &host.operator.backup_status());
+    check_metrics::metrics_text(scope, name, report.as_deref(), &certificates) + &backups
 }
 
 /// A check that uses the engine's view instead of reading the store, and lets the members reuse their recent results.

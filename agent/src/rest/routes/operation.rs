@@ -1,4 +1,4 @@
-//! `POST /operation/...`: major upgrades and restores.
+//! `POST /operation/...`: major upgrades, restores and backups.
 
 use std::sync::Arc;
 
@@ -40,6 +40,8 @@ async fn answer(operator: &Arc<Operator>, path: &str, body: Value) -> Result<Rep
         "operation/start" => respond(operator.start(parse(body)?).await),
         "operation/confirm" => respond(operator.confirm(parse::<Which>(body)?.id).await),
         "operation/abort" => respond(operator.abort(parse::<Which>(body)?.id).await),
+        "operation/backup" => respond(operator.request_backup().await),
+        "operation/backups" => respond(operator.load_backup_status().await),
         "operation/assess" => respond(Arc::clone(operator).assess(parse(body)?).await),
         "operation/files" => {
             let Piece { token, offset } = parse(body)?;
@@ -47,7 +49,7 @@ async fn answer(operator: &Arc<Operator>, path: &str, body: Value) -> Result<Rep
         }
         _ => Err(Reply::plain(
             StatusCode::NOT_FOUND,
-            "the routes are /operation/status, progress, check, start, confirm and abort".to_owned(),
+            "the routes are /operation/status, progress, check, start, confirm, abort, backup and backups".to_owned(),
         )),
     }
 }

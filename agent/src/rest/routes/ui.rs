@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use ha_engine::decide::observation::PeerTarget;
 use ha_engine::journal::CAPACITY;
+use ha_engine::operation::BackupStatus;
 use http::{HeaderValue, StatusCode};
 use serde_json::{Map, Value, json};
 
@@ -69,7 +70,20 @@ async fn state(app: &App, host: &Host) -> Value {
         "cluster": app.handle.last_view().map(|view| cluster_json(&view, app.modes(&view))),
         "members": statuses.0.iter().map(member).collect::<Map<_, _>>(),
         "operation": host.operator.active().map(|operation| json!({"phase": operation.phase, "summary": operation.to_string()})),
+        "backups": backups(&host.operator.backup_status()),
         "raft": raft.map(|status| status.unwrap_or_else(|problem| json!({ "problem": problem }))),
+    })
+}
+
+fn backups(status: &BackupStatus) -> Option<Value> {
+    let backups = &status.backups;
+    status.is_configured().then(|| {
+        json!({
+            "last_success_ms": backups.last_success.as_ref().and_then(|last| last.ended_ms),
+            "running_on": backups.running.as_ref().map(|running| &running.member),
+            "failed": backups.failure.is_some(),
+            "overdue": status.overdue.is_some(),
+        })
     })
 }
 

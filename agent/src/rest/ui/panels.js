@@ -3,7 +3,7 @@
 /** @import { Check, Feed, JournalEntry, Raft, State, Timings } from "./api.js" */
 /** @import { Child, Tone } from "./dom.js" */
 /** @import { Member } from "./topology.js" */
-import { badge, capitalize, clock, element, indicator, note, prose, table } from "./dom.js";
+import { badge, capitalize, clock, duration, element, indicator, note, prose, table } from "./dom.js";
 import { pendingChange } from "./timeline.js";
 import { holdsLock, leaderOf, leads, MAX_POLL_GAP_MS, runsAsPrimary } from "./topology.js";
 
@@ -123,8 +123,18 @@ export function renderSummary(state, check, members, evidence) {
     tile("leader", "Leader", leader?.name ?? (store.reachable ? "None" : "Unknown"), leader && leaderDetail(leader)),
     tile("members", "Members", `${responding} of ${members.length}`, "Responding"),
     tile("store", "Store", store.reachable ? "Reachable" : "Unreachable", lastSeen),
+    backupTile(state),
     incident ? incidentTile(incident) : successorTile(check, members),
   ];
+}
+
+/** @param {State} state */
+function backupTile({ backups, time }) {
+  if (!backups) return tile("backup", "Last backup", "None", "Not configured");
+  const { last_success_ms: ended, running_on: member, failed, overdue } = backups;
+  const age = ended === null ? "None" : `${duration(Math.max(Date.parse(time) - ended, 0))} ago`;
+  if (failed || overdue) return tile("backup", "Last backup", age, indicator("warning", failed ? "A backup failed" : "Overdue"));
+  return tile("backup", "Last backup", age, member ? `Running on ${member}` : ended !== null && clock(ended));
 }
 
 /** @param {Incident} incident */

@@ -2,6 +2,8 @@
 //! begins where an old one was at some point.
 
 pub(crate) mod archive;
+mod generated;
+mod schedule;
 
 use std::path::Path;
 

@@ -35,7 +35,7 @@ pub(crate) fn installed(program: &str) -> Result<PathBuf> {
 }
 
 /// A program from `scripts/install-servers NAME`. If it is missing, the test is reported as not run.
-fn installed_server(path: &str, name: &str) -> Option<PathBuf> {
+pub(crate) fn installed_server(path: &str, name: &str) -> Option<PathBuf> {
     store_servers::program(path, name).inspect_err(|lacks| skip::report(&format!("{lacks:#}"))).ok()
 }
 

@@ -132,6 +132,31 @@ async fn later_runs_add_a_virtual_ip_and_a_database_beside_a_witness() -> Result
     hosts.finish().await
 }
 
+/// The hosts share the directory of the administrator's shell.
+#[scenario(extended)]
+async fn running_cluster_gets_backups_and_is_recovered_on_new_hosts() -> Result<()> {
+    if crate::backup::lacks_pgbackrest() {
+        return Ok(());
+    }
+    let Some(hosts) = start(&[1, 2, 3, 4, 5, 6]).await? else { return Ok(()) };
+    let connection = init(&hosts, &format!("{THREE_NODES} {APPLICATION}")).await?;
+    hosts.run(&format!("{CTL} check | grep backup.none")).await?;
+    sql(&hosts, &connection, "CREATE TABLE t AS SELECT 7").await?;
+    let refusal = init(&hosts, "main --backup-repo /var/lib/private").await.err().context("the hosts do not share that directory")?;
+    ensure!(format!("{refusal:#}").contains("they must share it"), "{refusal:#}");
+    init(&hosts, "main --backup-repo repo").await?;
+    hosts.run(&format!("{CTL} check | grep 'Last backup'; {CTL} restore main --rehearse; mv main lost")).await?;
+    for host in 1..=3 {
+        hosts.power_off(host).await?;
+    }
+
+    let nodes = "--node n1=$H4 --node n2=$H5 --node n3=$H6";
+    let entry = init(&hosts, &format!("main {nodes} --from-backup repo --backup-repo repo --reuse-repo")).await?;
+    ensure!(sql(&hosts, &format!("{entry} dbname=app user=app passfile=../lost/app.pgpass"), "TABLE t").await? == "7");
+    hosts.until(&format!("{CTL} check | grep 'Last backup'")).await?;
+    hosts.finish().await
+}
+
 /// With two voters, the old node must leave Raft before it stops.
 #[scenario(extended)]
 async fn single_node_moves_to_another_host() -> Result<()> {

@@ -4,6 +4,7 @@ use super::{Step, Steps, entry, monitoring, names, notes, on_host};
 use crate::cli::init::change::Change;
 use crate::cli::init::cluster::{Kind, Member};
 use crate::cli::init::directory::Directory;
+use crate::cli::init::edits::LineEdit;
 use crate::cli::init::render;
 use crate::cli::init::shell::{pattern, quoted};
 
@@ -12,8 +13,8 @@ pub(in crate::cli::init) fn after_change(change: &Change, directory: &Directory)
     for (path, lines) in &change.unplaced {
         steps.add(format!("Your edits kept these lines from being set in {path}. Set them by hand"), lines.clone());
     }
-    let renewed = change.staying().filter(|_| change.renewed_for_days.is_some());
-    steps.copy(&Vec::from_iter(renewed.chain(&change.added)));
+    let updated = change.staying().filter(|member| !new_files(change, member).is_empty());
+    steps.copy(&Vec::from_iter(updated.chain(&change.added)));
 
     // Members with expired certificates accept no new member, so the renewal comes first.
     steps.update(change);
@@ -23,6 +24,7 @@ pub(in crate::cli::init) fn after_change(change: &Change, directory: &Directory)
     steps.reload_routers(change);
     steps.remove(change, &joiners);
     steps.join(&successors);
+    steps.begin_backups(change);
 
     steps.create_databases(&change.databases);
     let owners = Vec::from_iter(change.databases.iter().map(|database| database.name.as_str()));
@@ -78,8 +80,12 @@ impl Steps<'_> {
         }
         for member in change.staying() {
             let mut commands = Vec::new();
-            if change.renewed_for_days.is_some() {
-                commands.push(on_host::install_certificate(member));
+            let files = new_files(change, member);
+            if !files.is_empty() {
+                commands.push(on_host::install_only(member, &files));
+            }
+            if change.sets_backups() {
+                commands.extend(self.prepare_for_backups(member).into_iter().chain(self.create_stanza(member)));
             }
             if has_new_partners(change) {
                 commands.push(on_host::set_partners(&change.before, &change.after, member));
@@ -97,8 +103,9 @@ impl Steps<'_> {
             }
             self.add(format!("On {}, update the files of {} as root", member.host, member.name), commands);
         }
-        let listens_elsewhere =
-            |node: &Member| node.kind == Kind::Node && !has_moved(change, node) && change.line_edits.contains_key(&node.name);
+        let has_new_listen =
+            |node: &Member| change.line_edits.get(&node.name).into_iter().flat_map(|files| files.values()).flatten().any(is_listen);
+        let listens_elsewhere = |node: &Member| node.kind == Kind::Node && !has_moved(change, node) && has_new_listen(node);
         if change.staying().any(listens_elsewhere) {
             let restart = self.control_tool(&format!("restart {} --rolling --force", self.cluster.name));
             self.add("Restart PostgreSQL, so that it listens on a virtual IP too", [restart]);
@@ -206,6 +213,22 @@ impl Steps<'_> {
     }
 }
 
+/// The files that a staying `member` gets as a whole.
+fn new_files(change: &Change, member: &Member) -> Vec<String> {
+    let mut files = Vec::new();
+    if change.renewed_for_days.is_some() {
+        files.extend([format!("{}.crt", member.kind), format!("{}.key", member.kind)]);
+    }
+    if member.kind == Kind::Node {
+        files.extend(change.backup_files.iter().cloned());
+    }
+    files
+}
+
+fn is_listen(edit: &LineEdit) -> bool {
+    edit.old.starts_with("  listen: ")
+}
+
 fn has_new_partners(change: &Change) -> bool {
     render::partners(&change.before) != render::partners(&change.after)
 }
@@ -224,6 +247,8 @@ fn summary(change: &Change, directory: &Directory) -> String {
         lines.push(format!("Wrote the files of {} to {path}", names(&change.added)));
     }
     lines.extend(change.databases.iter().map(|database| format!("Wrote the files of the database {} to {path}", database.name)));
+    let repository = change.after.backups.iter().filter(|_| change.sets_backups());
+    lines.extend(repository.map(|repository| format!("Wrote the settings for backups in {repository} to {path}")));
     lines.extend(change.renewed_for_days.map(|days| format!("Renewed the certificates in {path} for {days} days")));
     lines.join("\n")
 }

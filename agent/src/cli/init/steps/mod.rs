@@ -1,5 +1,6 @@
 //! The instructions that `quorate init` prints: numbered headings, each with its commands.
 
+mod backups;
 mod later;
 mod notes;
 mod on_host;
@@ -29,7 +30,8 @@ pub(super) fn after_creation(cluster: &Cluster, directory: &Directory) -> String
     let (adopted, others): (Vec<_>, Vec<_>) = cluster.members.iter().partition(|member| cluster.adopted_by(member).is_some());
     steps.start(&others);
     steps.start(&adopted);
-    steps.add("Check the cluster once its standbys stream", [steps.control_tool("check")]);
+    let when = if cluster.origin.is_some() { "until its recovery has ended and" } else { "once" };
+    steps.add(format!("Check the cluster {when} its standbys stream"), [steps.control_tool("check")]);
     steps.add("Connect as the superuser", [steps.psql()]);
     if cluster.adopted.is_some() {
         steps.create_databases(&cluster.databases);
@@ -40,6 +42,7 @@ pub(super) fn after_creation(cluster: &Cluster, directory: &Directory) -> String
     steps.connect_applications();
 
     let mut notes = vec![monitoring(cluster, directory)];
+    notes.extend(backups::of_new_cluster(cluster));
     notes.extend(notes::of_new_cluster(cluster));
     steps.print(&format!("Wrote the files of {} to {}", names(&cluster.members), directory.path_of("")), &notes)
 }
@@ -113,7 +116,7 @@ impl Steps<'_> {
             let is_adoption = members.iter().any(|member| self.cluster.adopted_by(member).is_some());
             let heading = if is_adoption { "Restart the adopted server under its agent" } else { "Start the members" };
             let commands =
-                members.iter().flat_map(|member| [self.stop_adopted(member), on_host::start_here(self.cluster, member, self.directory)]);
+                members.iter().flat_map(|member| [self.before_start(member), on_host::start_here(self.cluster, member, self.directory)]);
             return self.add(heading, Vec::from_iter(commands.flatten()));
         }
         for member in members {
@@ -122,8 +125,12 @@ impl Steps<'_> {
             if self.cluster.adopted_by(member).is_some() {
                 heading += ". Do this last: it restarts the adopted server, which then serves the cluster's certificate";
             }
-            self.add(heading, on_host::install(self.cluster, member, self.stop_adopted(member)));
+            self.add(heading, on_host::install(self.cluster, member, self.before_start(member)));
         }
+    }
+
+    fn before_start(&self, member: &Member) -> Vec<String> {
+        [self.prepare_for_backups(member), self.stop_adopted(member)].concat()
     }
 
     /// The commands that take the adopted server from whatever runs it now, if it becomes `member`.

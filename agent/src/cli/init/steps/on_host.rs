@@ -34,10 +34,9 @@ pub(super) fn install(cluster: &Cluster, member: &Member, before_start: Vec<Stri
     commands
 }
 
-/// Installs only the certificate and the key from the copied directory: the user may have edited the other files on the host.
-pub(super) fn install_certificate(member: &Member) -> String {
-    let Member { kind, name, .. } = member;
-    install_files(member, &format!("{name}/{kind}.crt {name}/{kind}.key"))
+/// Installs only these `files` from the copied directory: the user may have edited the others on the host.
+pub(super) fn install_only(member: &Member, files: &[String]) -> String {
+    install_files(member, &Vec::from_iter(files.iter().map(|file| format!("{}/{file}", member.name))).join(" "))
 }
 
 fn install_files(member: &Member, files: &str) -> String {

@@ -1,3 +1,4 @@
+mod backups;
 mod later;
 
 use std::fs;

@@ -1,0 +1,101 @@
+//! Judges the cluster's backups, and its creation from one. Pure.
+
+use ha_engine::operation::{Backup, BackupStatus, RecoveryState};
+use jiff::Timestamp;
+
+use super::finding::Finding;
+use super::finding::Severity::{Critical, Info, Warning};
+
+/// What the primary reports for the whole cluster.
+pub(super) fn of_primary(status: &BackupStatus, scope: &str) -> Vec<Finding> {
+    let backups = &status.backups;
+    if !status.is_configured() {
+        let fix =
+            format!("run `quorate init {scope} --backup-repo DIR` or set `quorate.backup_command`, unless another scheduler takes them");
+        return vec![Info.finding("backup.none", "the agents take no backups, and replication does not undo a DROP TABLE", fix)];
+    }
+    let last =
+        backups.last_success.as_ref().map_or("no backup has succeeded".to_owned(), |last| format!("the last one began at {}", start(last)));
+    let mut found = Vec::new();
+    if let Some(failure) = &backups.failure {
+        let error = failure.error.as_deref().unwrap_or_default();
+        let cause = format!("{} failed on {} at {}, and {last}: {error}", failure.reason, failure.member, start(failure));
+        found.push(Warning.finding("backup.failed", cause, format!("remove the cause, and run `quoratectl backup {scope}`")));
+    }
+    if let Some((reason, since_ms)) = status.overdue {
+        let cause = format!("{reason} has been due since {}, and {last}", utc(Timestamp::from_millisecond(since_ms).unwrap_or_default()));
+        let fix = match &backups.running {
+            Some(running) => format!("it has been running on {} since {}; if it hangs, kill it there", running.member, start(running)),
+            None => format!("run `quoratectl backup {scope}`"),
+        };
+        found.push(Warning.finding("backup.overdue", cause, fix));
+    }
+    if found.is_empty() && backups.last_success.is_none() {
+        found.push(Info.finding("backup.pending", "the first backup has not finished", "wait for it"));
+    }
+    if !status.has_schedule {
+        let fix = "run `quoratectl edit-config -s 'quorate.backup_schedule=0 2 * * *'`, unless another scheduler runs `quoratectl backup`";
+        found.push(Info.finding("backup.unscheduled", "the backups have no schedule", fix));
+    }
+    found
+}
+
+/// For a standby that may become the primary.
+pub(super) fn of_candidate(status: &BackupStatus) -> Option<Finding> {
+    (status.has_schedule && !status.has_command).then(|| {
+        let cause = "it has no `quorate.backup_command`, so the backups would fail if it took over";
+        Warning.finding("backup.unconfigured", cause, "copy the backup settings from the primary's file, and reload")
+    })
+}
+
+pub(super) fn of_recovery(state: &RecoveryState, scope: &str) -> Finding {
+    match state {
+        RecoveryState::Running(doing) => {
+            Warning.finding("recovery.running", format!("it is creating the cluster from a backup: {doing}"), "wait for it")
+        }
+        RecoveryState::Failed(error) => {
+            let cause = format!("it cannot create the cluster from the backup: {error}");
+            Critical.finding("recovery.failed", cause, "remove the cause; the agent tries again, at once if you restart it")
+        }
+        _ => {
+            let cause = "it does not recover the backup, because the store or another member still has a cluster";
+            let fix = format!("start the members that have its data; if all data is gone, run `quoratectl remove {scope}`");
+            Critical.finding("recovery.blocked", cause, fix)
+        }
+    }
+}
+
+fn start(backup: &Backup) -> String {
+    utc(backup.started())
+}
+
+/// `time` as the messages about backups show it.
+pub(crate) fn utc(time: Timestamp) -> String {
+    time.strftime("%Y-%m-%d %H:%M:%S UTC").to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_failed_and_overdue_backups_change_the_exit_status() {
+        let backup = json!({"id": 1, "member": "a", "reason": "schedule", "started_ms": 0, "ended_ms": 1, "error": null});
+        let overdue = json!(["schedule", 0]);
+        for (status, expected) in [
+            (json!({"has_command": false, "has_schedule": false, "failure": backup}), vec![(Info, "backup.none")]),
+            (json!({"last_success": backup}), vec![]),
+            (json!({"running": backup}), vec![(Info, "backup.pending")]),
+            (json!({"last_success": backup, "has_schedule": false}), vec![(Info, "backup.unscheduled")]),
+            (json!({"last_success": backup, "failure": backup}), vec![(Warning, "backup.failed")]),
+            (json!({"running": backup, "overdue": overdue}), vec![(Warning, "backup.overdue")]),
+        ] {
+            let mut whole = json!({"has_command": true, "has_schedule": true});
+            whole.as_object_mut().unwrap().extend(status.as_object().unwrap().clone());
+            let found = of_primary(&serde_json::from_value(whole).unwrap(), "main");
+            assert_eq!(Vec::from_iter(found.iter().map(|finding| (finding.severity, finding.code.as_str()))), expected, "{status}");
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! `--backup-repo` and `--from-backup`: the repositories of a cluster, and pgBackRest's files on its nodes.
+
+pub(super) mod render;
+mod repository;
+
+use std::path::Path;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use ha_engine::operation::RecoveryTarget;
+use serde::{Deserialize, Serialize};
+
+use self::repository::Access;
+pub(super) use self::repository::Repository;
+use super::directory::Directory;
+use super::{Files, Options};
+use crate::config::time_target;
+
+/// The backup from which a cluster was created.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(super) struct Origin {
+    pub(super) repository: Repository,
+    /// The name of the former cluster, and so of its stanza.
+    pub(super) cluster: String,
+    /// In UTC.
+    pub(super) time: Option<String>,
+}
+
+/// Why a cluster uses a repository.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Use {
+    Backup,
+    Recovery,
+}
+
+impl Use {
+    /// The administrator's copy of the S3 keys, for later nodes.
+    fn keys_file(self) -> &'static str {
+        match self {
+            Self::Backup => "backup.keys",
+            Self::Recovery => "recovery.keys",
+        }
+    }
+
+    fn ca_file(self) -> &'static str {
+        match self {
+            Self::Backup => "backup-ca.crt",
+            Self::Recovery => "recovery-ca.crt",
+        }
+    }
+
+    fn configuration(self) -> &'static str {
+        match self {
+            Self::Backup => "pgbackrest.conf",
+            Self::Recovery => "pgbackrest-recovery.conf",
+        }
+    }
+
+    /// Reads the repository's location, and adds the files for its access to `files`.
+    fn read(self, text: &str, files: &mut Files) -> Result<Repository> {
+        let (repository, Access { keys, ca }) = Repository::read(text)?;
+        files.extend((!keys.is_empty()).then(|| (self.keys_file().to_owned(), keys)));
+        files.extend(ca.map(|ca| (self.ca_file().to_owned(), ca)));
+        Ok(repository)
+    }
+}
+
+/// The files for the access to the cluster's `repository`, as an earlier run has written them.
+pub(super) fn stored_access(repository: Option<&Repository>, directory: &Directory) -> Result<Files> {
+    let Some(repository) = repository else { return Ok(Files::new()) };
+    let keys = repository.directory().is_none().then_some(Use::Backup.keys_file());
+    let ca = repository.has_own_ca().then_some(Use::Backup.ca_file());
+    keys.into_iter().chain(ca).map(|name| Ok((name.to_owned(), directory.read(name)?))).collect()
+}
+
+/// The repository of `--backup-repo`. Adds the files for its access to `files`.
+pub(super) fn destination(options: &Options, files: &mut Files) -> Result<Option<Repository>> {
+    options.backup_repo.as_deref().map(|text| Use::Backup.read(text, files)).transpose().context("cannot use --backup-repo")
+}
+
+/// The backup of `--from-backup`. Adds the files for its access to `files`. The nodes of a local cluster see what this machine sees.
+pub(super) fn origin(options: &Options, is_local: bool, files: &mut Files) -> Result<Option<Origin>> {
+    let Some(text) = &options.from_backup else { return Ok(None) };
+    let repository = Use::Recovery.read(text, files).context("cannot use --from-backup")?;
+    let cluster = options.from_cluster.as_ref().unwrap_or(&options.name).clone();
+    match (repository.visible_clusters(), repository.directory()) {
+        (Some(names), _) if !names.is_empty() => ensure!(
+            names.contains(&cluster),
+            "{repository} has no backups of `{cluster}`\n\nhint: pass one of these as --from-cluster: {}",
+            names.join(", ")
+        ),
+        (_, Some(path)) if is_local && Path::new(path).join("backup").try_exists().is_ok_and(|exists| !exists) => {
+            bail!("{repository} is not a pgBackRest repository\n\nhint: pass the --backup-repo of the former cluster")
+        }
+        _ => {}
+    }
+    let time = match options.to_time.clone().map(time_target).transpose().map_err(anyhow::Error::msg).context("cannot use --to-time")? {
+        Some(RecoveryTarget::Time(time)) => Some(time),
+        _ => None,
+    };
+    Ok(Some(Origin { repository, cluster, time }))
+}
+
+/// Refuses to archive a recovered cluster into its origin's stanza. If the former cluster still ran, both would write the same WAL files,
+/// and each would expire the other's backups.
+pub(super) fn ensure_not_origin(name: &str, repository: &Repository, origin: Option<&Origin>, options: &Options) -> Result<()> {
+    let is_origin = origin.is_some_and(|origin| origin.cluster == name && origin.repository.may_be(repository));
+    ensure!(
+        !is_origin || options.reuse_repo,
+        "the former cluster `{name}` has its backups in {repository}, and may still be running\n\n\
+         hint: if it is permanently gone, add --reuse-repo; otherwise choose another --backup-repo, or another name with --from-cluster {name}"
+    );
+    Ok(())
+}
+
+/// Refuses to archive a new cluster into the stanza of another one, as far as this machine can see that.
+pub(super) fn ensure_unused(name: &str, repository: &Repository, options: &Options) -> Result<()> {
+    let is_used = repository.visible_clusters().is_some_and(|names| names.iter().any(|other| other == name));
+    let may_be_own = options.adopt.is_some() || (options.reuse_repo && options.from_backup.is_some());
+    ensure!(
+        !is_used || may_be_own,
+        "{repository} has the backups of another cluster named `{name}`\n\n\
+         hint: to recover that one, pass --from-backup; otherwise choose another --backup-repo"
+    );
+    Ok(())
+}

@@ -1,0 +1,70 @@
+//! Asks the primary for a backup, and waits for it. The agents complete it with or without this client.
+
+use std::time::Duration;
+
+use ha_engine::operation::{Backup, BackupStatus};
+use serde_json::json;
+
+use super::error::{Error, ErrorKind};
+use super::operation::progress_interval;
+use super::session::Session;
+
+/// The interval between two requests for the result.
+const POLL: Duration = Duration::from_millis(300);
+
+impl Session<'_> {
+    /// Takes a backup that begins after this call. If the primary changes, the next one repeats it.
+    pub(crate) async fn backup(self, progress: &mut (dyn FnMut(&str) + Send)) -> Result<Backup, Error> {
+        let id: u64 = self.ask("backup", json!({})).await?;
+        let began = tokio::time::Instant::now();
+        let mut wait = self.wait();
+        let mut reported = Reported::default();
+        loop {
+            let status: BackupStatus = match self.ask("backups", json!({})).await {
+                Ok(status) => status,
+                Err(error) => {
+                    wait.again(format!("the result of the backup is unknown: {error}")).await?;
+                    continue;
+                }
+            };
+            if let Some(ended) = status.backups.result_of(id) {
+                return outcome(ended);
+            }
+            let Some(running) = &status.backups.running else {
+                wait.again("no primary has begun the backup; it waits for an upgrade or a restore, and Patroni takes none").await?;
+                continue;
+            };
+            // A backup takes as long as the data require. Only the agent that runs it shows that it is still alive.
+            if status.is_running_here {
+                wait = self.wait();
+            }
+            wait.again(format!("the agent of {}, which began the backup, does not respond", running.member)).await?;
+            if reported.backup != Some(running.id) {
+                let what = if running.id < id { "waiting for an earlier backup on" } else { "backing up" };
+                progress(&format!("{what} {}", running.member));
+                reported.backup = Some(running.id);
+            }
+            let is_line_due = began.elapsed() >= reported.line_at + progress_interval(began.elapsed());
+            if let Some(line) = status.progress.filter(|line| is_line_due && *line != reported.line) {
+                progress(&format!("  {line}"));
+                reported = Reported { line, line_at: began.elapsed(), ..reported };
+            }
+            tokio::time::sleep(POLL).await;
+        }
+    }
+}
+
+/// What the caller has last received as progress.
+#[derive(Default)]
+struct Reported {
+    backup: Option<u64>,
+    line: String,
+    line_at: Duration,
+}
+
+fn outcome(ended: &Backup) -> Result<Backup, Error> {
+    match &ended.error {
+        None => Ok(ended.clone()),
+        Some(error) => Err(Error::new(ErrorKind::Failed, format!("the backup on {} has failed: {error}", ended.member))),
+    }
+}
