@@ -1371,6 +1371,7 @@ components:
           oneOf: [{$ref: "#/components/schemas/Backup"}, {type: "null"}]
         has_command: {type: boolean, description: This member has `quorate.backup_command`.}
         has_schedule: {type: boolean}
+        has_recovery: {type: boolean, description: This member has `quorate.recovery`.}
         overdue:
           type: [array, "null"]
           description: The reason of an overdue backup, and the Unix time in milliseconds since which it is due.
@@ -1380,6 +1381,7 @@ components:
         is_running_here: {type: boolean, description: This member is the primary and runs the backup.}
         progress: {type: [string, "null"], description: The last line of output of the backup that runs on this member.}
         requested: {type: [integer, "null"], format: int64, description: Internal. The ID of the pending request.}
+        owed: {type: [object, "null"], description: Internal. A backup that stays due until one succeeds.}
         last_id: {type: integer, format: int64, description: Internal. The ID of the last backup that began.}
         failures: {type: integer, description: Internal. The failures since the last success.}
         interruptions: {type: integer, description: Internal. The interruptions since the last backup that ended.}

@@ -70,7 +70,7 @@ groups:
     labels: {severity: warning}
     annotations: {summary: "{{ $labels.name }} of {{ $labels.scope }} does not complete its cluster check"}
 
-  # The agent retries a failed backup after 1, 2, 4 and 8 minutes.
+  # The agent retries a due backup after 1, 2, 4 and 8 minutes.
   - alert: BackupFailed
     expr: max by (scope) (quorate_backup_failed) == 1
     for: 15m

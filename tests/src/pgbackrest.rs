@@ -15,7 +15,7 @@ pub fn command(node: &Node, more: &str) -> String {
     format!("pgbackrest --config={} {STANZA} {more}", node.directory.join("pgbackrest.conf").display())
 }
 
-/// Writes the configuration file of pgBackRest, as `docs/bootstrap.md` has it.
+/// Writes the configuration file of pgBackRest.
 ///
 /// # Errors
 ///

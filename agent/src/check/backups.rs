@@ -3,15 +3,22 @@
 use ha_engine::operation::{Backup, BackupStatus, RecoveryState};
 use jiff::Timestamp;
 
-use super::finding::Finding;
 use super::finding::Severity::{Critical, Info, Warning};
+use super::finding::{Diagnostics, Finding};
+
+const OVERDUE: &str = "backup.overdue";
+const RECOVERY_RUNNING: &str = "recovery.running";
+const RECOVERY_FAILED: &str = "recovery.failed";
+const RECOVERY_BLOCKED: &str = "recovery.blocked";
 
 /// What the primary reports for the whole cluster.
 pub(super) fn of_primary(status: &BackupStatus, scope: &str) -> Vec<Finding> {
     let backups = &status.backups;
     if !status.is_configured() {
-        let fix =
-            format!("run `quorate init {scope} --backup-repo DIR` or set `quorate.backup_command`, unless another scheduler takes them");
+        let fix = format!(
+            "unless another scheduler takes them, run `quorate init {scope} --backup-repo DIR`, or set the chart's `backup` values or \
+             `quorate.backup_command`"
+        );
         return vec![Info.finding("backup.none", "the agents take no backups, and replication does not undo a DROP TABLE", fix)];
     }
     let last =
@@ -20,7 +27,11 @@ pub(super) fn of_primary(status: &BackupStatus, scope: &str) -> Vec<Finding> {
     if let Some(failure) = &backups.failure {
         let error = failure.error.as_deref().unwrap_or_default();
         let cause = format!("{} failed on {} at {}, and {last}: {error}", failure.reason, failure.member, start(failure));
-        found.push(Warning.finding("backup.failed", cause, format!("remove the cause, and run `quoratectl backup {scope}`")));
+        let fix = match status.has_command {
+            true => format!("remove the cause, and run `quoratectl backup {scope}`"),
+            false => "set the command, or end the backups with `quoratectl edit-config -s quorate.backup_schedule=`".to_owned(),
+        };
+        found.push(Warning.finding("backup.failed", cause, fix));
     }
     if let Some((reason, since_ms)) = status.overdue {
         let cause = format!("{reason} has been due since {}, and {last}", utc(Timestamp::from_millisecond(since_ms).unwrap_or_default()));
@@ -28,10 +39,14 @@ pub(super) fn of_primary(status: &BackupStatus, scope: &str) -> Vec<Finding> {
             Some(running) => format!("it has been running on {} since {}; if it hangs, kill it there", running.member, start(running)),
             None => format!("run `quoratectl backup {scope}`"),
         };
-        found.push(Warning.finding("backup.overdue", cause, fix));
+        found.push(Warning.finding(OVERDUE, cause, fix));
     }
     if found.is_empty() && backups.last_success.is_none() {
-        found.push(Info.finding("backup.pending", "the first backup has not finished", "wait for it"));
+        found.push(Info.finding(
+            "backup.pending",
+            "the first backup has not finished",
+            "wait for it; a new `archive_mode` needs a restart first",
+        ));
     }
     if !status.has_schedule {
         let fix = "run `quoratectl edit-config -s 'quorate.backup_schedule=0 2 * * *'`, unless another scheduler runs `quoratectl backup`";
@@ -48,19 +63,49 @@ pub(super) fn of_candidate(status: &BackupStatus) -> Option<Finding> {
     })
 }
 
+/// A primary under Patroni or an earlier version neither takes backups nor reports that.
+pub(super) fn overdue_on_standby(status: &BackupStatus) -> Option<Finding> {
+    let last = status.backups.last_success.as_ref()?;
+    let (reason, _) = status.overdue.filter(|_| status.is_configured())?;
+    let cause = format!("it sees that {reason} is overdue, and that the last one began at {}", start(last));
+    Some(Warning.finding(OVERDUE, cause, "make sure that the primary runs under this version of Quorate"))
+}
+
+/// Leaves overdue backups to a primary that reports them itself.
+pub(super) fn prefer_the_primary(findings: &mut Vec<Finding>, members: &[Diagnostics]) {
+    if members.iter().any(|member| member.leads && member.last_backup.is_some()) {
+        findings.retain(|finding| finding.code != OVERDUE || finding.member.is_none());
+    }
+}
+
+/// Whether the cluster is still to be created from a backup.
+pub(super) fn awaits_recovery(findings: &[Finding]) -> bool {
+    findings.iter().any(|finding| [RECOVERY_RUNNING, RECOVERY_FAILED, RECOVERY_BLOCKED].contains(&finding.code.as_str()))
+}
+
+/// For a node that has `quorate.recovery`, and does not need it.
+pub(super) fn leftover_recovery() -> Finding {
+    let cause = "it still has `quorate.recovery`, and would return to that source and time if the cluster were lost";
+    Info.finding("recovery.leftover", cause, "remove that section and reload, or remove the chart's `recovery` values")
+}
+
 pub(super) fn of_recovery(state: &RecoveryState, scope: &str) -> Finding {
     match state {
         RecoveryState::Running(doing) => {
-            Warning.finding("recovery.running", format!("it is creating the cluster from a backup: {doing}"), "wait for it")
+            Warning.finding(RECOVERY_RUNNING, format!("it is creating the cluster from a backup: {doing}"), "wait for it")
         }
         RecoveryState::Failed(error) => {
             let cause = format!("it cannot create the cluster from the backup: {error}");
-            Critical.finding("recovery.failed", cause, "remove the cause; the agent tries again, at once if you restart it")
+            Critical.finding(
+                RECOVERY_FAILED,
+                cause,
+                "correct the repository, or `quorate.recovery` and the files that it names; the agent retries, at once if you restart it",
+            )
         }
         _ => {
             let cause = "it does not recover the backup, because the store or another member still has a cluster";
             let fix = format!("start the members that have its data; if all data is gone, run `quoratectl remove {scope}`");
-            Critical.finding("recovery.blocked", cause, fix)
+            Critical.finding(RECOVERY_BLOCKED, cause, fix)
         }
     }
 }
@@ -79,6 +124,24 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn only_an_unfinished_recovery_hides_other_findings() {
+        assert!(awaits_recovery(&[of_recovery(&RecoveryState::Blocked, "main")]));
+        assert!(!awaits_recovery(&[leftover_recovery(), Warning.finding("recovery.failing", "", "")]));
+    }
+
+    #[test]
+    fn standby_reports_an_overdue_backup_only_for_a_silent_primary() {
+        let backup = json!({"id": 1, "member": "a", "reason": "schedule", "started_ms": 0});
+        let status: BackupStatus =
+            serde_json::from_value(json!({"has_schedule": true, "last_success": backup, "overdue": ["schedule", 0]})).unwrap();
+        for (last_backup, count) in [(None, 1), (status.backups.last_success.clone(), 0)] {
+            let mut findings = vec![overdue_on_standby(&status).unwrap().on("b")];
+            prefer_the_primary(&mut findings, &[Diagnostics { leads: true, last_backup, ..Diagnostics::default() }]);
+            assert_eq!(findings.len(), count);
+        }
+    }
 
     #[test]
     fn only_failed_and_overdue_backups_change_the_exit_status() {

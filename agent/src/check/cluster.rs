@@ -12,6 +12,7 @@ use ha_engine::settings::{GlobalConfig, SyncMode};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use super::backups;
 use super::finding::Severity::{self, Critical, Info, Warning};
 use super::finding::{Finding, size};
 use super::node::{EMPTY, EXPIRY, MISSING_WAL};
@@ -138,16 +139,18 @@ pub(crate) fn assess(survey: &Survey, extra: Vec<Finding>, now: jiff::Timestamp)
     drop_symptoms(&mut findings, MISSING_WAL, &["replication.stopped", "failover.excluded"]);
     drop_symptoms(&mut findings, EMPTY, &["member.down"]);
     // The members wait for the recovery, and the usual remedies would start an empty database.
-    if findings.iter().any(|finding| finding.code.starts_with("recovery.")) {
-        findings.retain(|finding| ![EMPTY, "member.down", "leader.none"].contains(&finding.code.as_str()));
+    if backups::awaits_recovery(&findings) {
+        findings.retain(|finding| ![EMPTY, "member.down", "leader.none", "rewind.unavailable"].contains(&finding.code.as_str()));
     }
+    backups::prefer_the_primary(&mut findings, &survey.diagnostics);
     advise_renewal(&mut findings, &survey.scope);
     merge_skipped(&mut findings, survey.diagnostics.len());
     findings.sort_by(|one, other| other.severity.cmp(&one.severity).then_with(|| one.member.cmp(&other.member)));
     let leader = survey.view.as_ref().ok().and_then(ClusterView::leader_name).map(ToString::to_string);
     let last_backup = survey.diagnostics.iter().filter_map(|node| node.last_backup.clone()).max_by_key(|backup| backup.id);
-    let (scope, time) = (survey.scope.clone(), format!("{now:.3}"));
-    let mut report = Report { scope, time, status: "ok".to_owned(), leader, failover, findings, routers, last_backup };
+    let time = format!("{now:.3}");
+    let mut report =
+        Report { scope: survey.scope.clone(), time, status: "ok".to_owned(), leader, failover, findings, routers, last_backup };
     if report.severity() > Info {
         report.severity().as_str().clone_into(&mut report.status);
     }

@@ -147,13 +147,19 @@ pub(crate) async fn diagnose(
 
 /// Adds what the agent's `operator` knows about backups to its `diagnostics`.
 pub(crate) async fn with_backups(mut diagnostics: Diagnostics, handle: &EngineHandle, operator: &Operator) -> Diagnostics {
-    let (status, snapshot) = (operator.backup_status(), handle.snapshot());
+    let status = operator.backup_status();
+    let snapshot = handle.snapshot();
     let scope = &snapshot.settings.scope;
     let mut own = Vec::from_iter(operator.recovery_state().await.map(|state| backups::of_recovery(&state, scope)));
+    let has_leader = handle.last_view().is_some_and(|view| !view.is_unlocked());
+    if status.has_recovery && has_leader {
+        own.push(backups::leftover_recovery());
+    }
     if handle.primary_lease().is_some() {
         diagnostics.findings.extend(backups::of_primary(&status, scope));
     } else if !snapshot.settings.tags.nofailover() && snapshot.settings.global.standby_cluster.is_none() {
         own.extend(backups::of_candidate(&status));
+        own.extend(backups::overdue_on_standby(&status));
     }
     diagnostics.findings.extend(own.into_iter().map(|finding| finding.on(handle.me.as_str())));
     Diagnostics { last_backup: status.backups.last_success, ..diagnostics }

@@ -45,11 +45,12 @@ const OTHER_PATHS: [&str; 7] = [
 pub(crate) const HERE: &str = "{here}";
 
 /// The commands that may contain [`HERE`]. PostgreSQL expands percent signs in those of its own section.
-const COMMANDS: [&str; 6] = [
+const COMMANDS: [&str; 7] = [
     "postgresql.parameters.archive_command",
     "postgresql.recovery_conf.restore_command",
     "quorate.backup_command",
     "quorate.recovery.method",
+    "quorate.recovery.precondition",
     "quorate.restore_method",
     "quorate.upgrade_hook",
 ];

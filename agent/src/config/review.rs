@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use ha_engine::postgres::value::guc_text;
 use ha_engine::postgres::{catalog, cluster_wide};
 use ha_engine::settings::{GlobalConfig, values};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use super::{merge, overrides, schema, secrets, spelling};
 
@@ -14,6 +14,8 @@ const MOST: usize = 50;
 
 /// The longest value that a message quotes, in characters.
 const QUOTED: usize = 60;
+
+pub(crate) const BACKUP_SCHEDULE: &str = "quorate.backup_schedule";
 
 /// One finding.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -134,6 +136,17 @@ pub(crate) fn mistakes_given(document: &Map<String, Value>, accepted: &[&Vec<Str
     all.take(MOST).map(|mistake| Mistake { text: secrets::hide_in_urls(&mistake.text), ..mistake }).collect()
 }
 
+/// Refuses a change to an invalid backup schedule. The agents would replace the working schedule with a nightly one.
+pub(crate) fn check_new_schedule(before: &Map<String, Value>, after: &Map<String, Value>) -> Result<(), String> {
+    let Some(schedule) = at(after, BACKUP_SCHEDULE) else { return Ok(()) };
+    let alone = Map::from_iter([("quorate".to_owned(), json!({"backup_schedule": schedule}))]);
+    if at(before, BACKUP_SCHEDULE) == Some(schedule) || mistakes(&alone).is_empty() {
+        return Ok(());
+    }
+    let wanted = "a cron expression (minute, hour, day, month, weekday), such as `0 2 * * *`";
+    Err(format!("`{BACKUP_SCHEDULE}` cannot be `{}`: it must be {wanted}", quoted(schedule)))
+}
+
 /// The server parameters outside `postgresql.parameters`, where `edit-config -s` puts them.
 fn misplaced_parameters(document: &Map<String, Value>) -> impl Iterator<Item = String> {
     let below = |key: &str| document.get(key).and_then(Value::as_object);
@@ -187,8 +200,6 @@ pub(crate) fn restarts(before: &Map<String, Value>, after: &Map<String, Value>) 
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]

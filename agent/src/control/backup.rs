@@ -31,7 +31,7 @@ impl Session<'_> {
                 return outcome(ended);
             }
             let Some(running) = &status.backups.running else {
-                wait.again("no primary has begun the backup; it waits for an upgrade or a restore, and Patroni takes none").await?;
+                wait.again("the backup stays queued: it needs a primary under Quorate, and waits for an upgrade or a restore").await?;
                 continue;
             };
             // A backup takes as long as the data require. Only the agent that runs it shows that it is still alive.

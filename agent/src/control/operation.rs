@@ -159,7 +159,8 @@ impl Session<'_> {
             Err(error) => format!("It is rolled back, but {error}"),
         };
         let (request, reason) = (&operation.request, operation.error.as_deref().unwrap_or_default());
-        Err(Error::new(ErrorKind::Failed, format!("the {request} did not happen: {reason}\n{state}")))
+        let outcome = if matches!(request, Request::Rehearse { .. }) { "has failed" } else { "did not happen" };
+        Err(Error::new(ErrorKind::Failed, format!("the {request} {outcome}: {reason}\n{state}")))
     }
 
     /// Fails with what is still amiss after the rollback. The running agents have verified their old data by then.

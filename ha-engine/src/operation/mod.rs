@@ -140,8 +140,8 @@ impl Operator {
 
     fn on(disk: Arc<dyn Disk>, engine: EngineHandle, host: Arc<dyn Host>) -> Self {
         change_gate(&engine.gate, |gate| show_ledger(&*disk, gate));
-        let (recovery, hold) = (Mutex::default(), runner::Hold::default());
-        Self { engine, disk, node: None, recovery, host, hold, wake: Notify::new(), stop: CancelSource::new() }
+        let hold = runner::Hold::default();
+        Self { engine, disk, node: None, recovery: Mutex::default(), host, hold, wake: Notify::new(), stop: CancelSource::new() }
     }
 
     /// Cancels the running step, after which [`Operator::run`] returns. The engine must run until then.
@@ -216,12 +216,7 @@ impl Operator {
     /// Applies `change` to the operation `id`, if that is the current one.
     async fn update(&self, id: u64, cancel: &Cancel, change: impl Fn(&mut Operation) + Sync) -> Result<Loaded> {
         self.write(cancel, |loaded| {
-            let Some(operation) = loaded.record.operation.as_mut().filter(|operation| operation.id == id) else { return Ok(()) };
-            let had_ended = operation.phase.has_ended();
-            change(operation);
-            if operation.phase.has_ended() && !had_ended {
-                operation.ended_ms = Some(self.engine.clock.wall().as_millisecond());
-            }
+            loaded.record.change_operation(id, self.engine.clock.wall(), &change);
             Ok(())
         })
         .await

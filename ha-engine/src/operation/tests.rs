@@ -171,6 +171,17 @@ fn a_record_in_the_released_format_is_read_whole() {
     assert!(read("{".to_owned()).unwrap_err().contains("damaged"));
 }
 
+#[test]
+fn only_a_rollback_after_the_upgrade_hook_needs_a_backup() {
+    for (phase, is_owed) in [(Phase::Preparing, false), (Phase::Converting, false), (Phase::Installing, true), (Phase::Done, false)] {
+        let mut record = Record::default();
+        record.backups.last_success = serde_json::from_value(json!({"id": 1, "member": "a", "reason": "first", "started_ms": 0})).unwrap();
+        record.begin(upgrade(None, phase, [Progress::Prepared, Progress::Prepared]));
+        record.change_operation(ID, jiff::Timestamp::UNIX_EPOCH, |operation| operation.roll_back("it was aborted"));
+        assert_eq!(record.backups.owed.is_some(), is_owed, "{phase:?}");
+    }
+}
+
 /// Released agents fail on an unknown request, and ignore an unknown field.
 #[test]
 fn rehearsals_leave_the_released_fields_unchanged() {

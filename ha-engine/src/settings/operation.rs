@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use dcs_core::model::Timeline;
 use serde_json::{Map, Value};
 
 use super::CommandLine;
@@ -32,6 +33,10 @@ pub struct RecoverySettings {
     pub method: CommandLine,
     /// Without one, the recovery continues to the end of the archive.
     pub target: Option<RecoveryTarget>,
+    /// The timeline to follow, instead of the archive's latest one.
+    pub timeline: Option<Timeline>,
+    /// Must succeed before anything is restored.
+    pub precondition: Option<CommandLine>,
     /// The dynamic configuration, if the backup has none.
     pub defaults: Map<String, Value>,
     /// The lines of `pg_hba` that the new cluster needs, besides those of the backup's configuration.
@@ -41,7 +46,7 @@ pub struct RecoverySettings {
 impl RecoverySettings {
     /// A recovery to the end of the archive.
     pub fn new(method: CommandLine) -> Self {
-        Self { method, target: None, defaults: Map::new(), access_rules: Vec::new() }
+        Self { method, target: None, timeline: None, precondition: None, defaults: Map::new(), access_rules: Vec::new() }
     }
 }
 

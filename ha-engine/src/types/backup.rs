@@ -19,6 +19,8 @@ pub struct Backups {
     pub running: Option<Backup>,
     /// An operator waits for the end of a backup with at least this ID.
     pub(crate) requested: Option<u64>,
+    /// A backup that stays due until one succeeds, although its cause may no longer be visible.
+    pub(crate) owed: Option<Owed>,
     pub(crate) last_id: u64,
     /// The failures since the last success.
     pub(crate) failures: u32,
@@ -42,6 +44,11 @@ impl Backups {
         *self.requested.insert(self.last_id.saturating_add(1))
     }
 
+    /// Keeps a backup due until one succeeds.
+    pub(crate) fn owe(&mut self, reason: BackupReason, now: Timestamp) {
+        self.owed.get_or_insert(Owed { reason, since_ms: now.as_millisecond() });
+    }
+
     /// Records the end of the running backup, unless another one has replaced it.
     pub(crate) fn finish(&mut self, id: u64, now: Timestamp, error: Option<String>) {
         let Some(running) = self.running.take_if(|running| running.id == id) else { return };
@@ -54,9 +61,17 @@ impl Backups {
         } else {
             self.failures = 0;
             self.failure = None;
+            self.owed = None;
             self.last_success = Some(ended);
         }
     }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) struct Owed {
+    pub(crate) reason: BackupReason,
+    /// A Unix time.
+    pub(crate) since_ms: i64,
 }
 
 /// One run of `quorate.backup_command`.
@@ -106,7 +121,7 @@ pub enum BackupReason {
     First,
     /// A time of `quorate.backup_schedule` has passed.
     Schedule,
-    /// An upgrade or a restore has replaced the data.
+    /// An upgrade or a restore has replaced the data, or an upgrade was rolled back after its hook may have run.
     NewData,
     /// No earlier backup can be recovered past a gap in the archive.
     ArchiveGap,

@@ -9,7 +9,7 @@ use dcs_core::model::{ClusterView, OperationKey, Role};
 use serde::{Deserialize, Serialize};
 
 use self::request::{Assessment, Request};
-use super::backup::Backups;
+use super::backup::{BackupReason, Backups};
 use super::credentials::without_credentials;
 
 const FORMAT: u32 = 1;
@@ -78,6 +78,21 @@ impl Record {
         let last_other = self.operation.take().filter(|last| !last.request.is_rehearsal()).or(self.before_rehearsal.take());
         self.before_rehearsal = last_other.filter(|_| operation.request.is_rehearsal());
         self.operation = Some(operation);
+    }
+
+    /// Applies `change` to the operation `id`, if that is the current one.
+    pub(crate) fn change_operation(&mut self, id: u64, now: jiff::Timestamp, change: impl FnOnce(&mut Operation)) {
+        let Some(operation) = self.operation.as_mut().filter(|operation| operation.id == id) else { return };
+        let former_phase = operation.phase;
+        change(operation);
+        if operation.phase.has_ended() && !former_phase.has_ended() {
+            operation.ended_ms = Some(now.as_millisecond());
+        }
+        // The upgrade hook switches the archive forth and back. pgBackRest then takes every earlier backup for one of another version.
+        let may_have_switched_archive = operation.request.is_upgrade() && former_phase == Phase::Installing;
+        if may_have_switched_archive && operation.phase == Phase::RolledBack && self.backups.last_success.is_some() {
+            self.backups.owe(BackupReason::NewData, now);
+        }
     }
 
     /// The operation, unless it has ended.

@@ -71,6 +71,10 @@ pub(super) fn describe(node: &str, bin_dir: String, mut parameters: BTreeMap<Str
     Ok(server)
 }
 
+pub(super) fn has_archive(server: &Adopted) -> bool {
+    server.local.contains_key("archive_command") || server.shared.get("archive_library").is_some_and(|library| !library.is_empty())
+}
+
 /// The rules in an HBA or user map file.
 fn rules(path: &str) -> Result<Vec<String>> {
     let text = directory::read(path)?.replace("\r\n", "\n").replace("\\\n", "");

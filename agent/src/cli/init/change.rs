@@ -12,6 +12,17 @@ use super::members::{self, Issuer};
 use super::{CONTROL_TOOL, Files, Options, PROMETHEUS, RECORD, backup, database, render};
 use crate::config::{Environment, LocalConfig};
 
+/// The settings of a node's file that conflict with those of `--backup-repo`.
+const BACKUP_SETTINGS: [&str; 7] = [
+    "postgresql.parameters.archive_command",
+    "postgresql.parameters.archive_library",
+    "postgresql.parameters.archive_timeout",
+    "postgresql.recovery_conf",
+    "quorate.backup_command",
+    "quorate.restore_method",
+    "quorate.upgrade_hook",
+];
+
 /// What a run has changed.
 pub(super) struct Change {
     pub(super) before: Cluster,
@@ -118,6 +129,7 @@ impl Change {
         );
         if !self.before.backups.as_ref().is_some_and(|current| *current == repository) {
             backup::ensure_not_origin(&self.after.name, &repository, self.after.origin.as_ref(), options)?;
+            backup::ensure_unused(&self.after.name, &repository, options.reuse_repo)?;
         }
         let former_access = backup::stored_access(self.before.backups.as_ref(), directory).unwrap_or_default();
         self.after.backups = Some(repository);
@@ -154,7 +166,9 @@ impl Change {
         let file = directory.path_of(&format!("{}/{}", node.name, node.kind.configuration()));
         // The user may have moved the directory to its host.
         let Ok(local) = LocalConfig::load(Some(file.as_ref()), Environment::empty()) else { return Ok(recorded) };
-        for key in ["postgresql.parameters.archive_command", "postgresql.recovery_conf", "quorate.restore_method", "quorate.upgrade_hook"] {
+        // A recovered cluster has a generated `archive_mode`.
+        let archive_mode = self.before.origin.is_none().then_some("postgresql.parameters.archive_mode");
+        for key in BACKUP_SETTINGS.into_iter().chain(archive_mode) {
             ensure!(
                 self.before.backups.is_some() || local.value(key).is_none(),
                 "--backup-repo would replace `{key}` in {file}\n\nhint: remove that setting, or keep your archive and set `quorate.backup_command`"

@@ -80,10 +80,11 @@ async fn describe(options: &Options, registry: &Registry, shared: &mut Files) ->
     cluster.origin = backup::origin(options, cluster.is_local, shared)?;
     if let Some(repository) = &cluster.backups {
         backup::ensure_not_origin(&cluster.name, repository, cluster.origin.as_ref(), options)?;
-        backup::ensure_unused(&cluster.name, repository, options)?;
+        let has_earlier_data = cluster.adopted.is_some() || cluster.origin.is_some();
+        backup::ensure_unused(&cluster.name, repository, has_earlier_data && options.reuse_repo)?;
         ensure!(
-            cluster.adopted.as_ref().is_none_or(|server| server.local.get("archive_command").is_none_or(String::is_empty)),
-            "--backup-repo would replace the server's `archive_command`\n\nhint: omit --backup-repo, or remove that setting first"
+            !cluster.adopted.as_ref().is_some_and(adopt::has_archive),
+            "--backup-repo would replace the server's `archive_command` or `archive_library`\n\nhint: omit --backup-repo, or remove that setting first"
         );
     }
     if cluster.has_fast_store() {

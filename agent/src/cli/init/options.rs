@@ -86,7 +86,7 @@ pub(in crate::cli) struct Options {
     #[arg(long, value_name = "TIME", requires = "from_backup")]
     pub(super) to_time: Option<String>,
 
-    /// Confirm that the former cluster is permanently gone, so that --backup-repo may be the repository of --from-backup.
+    /// Confirm that the former cluster is permanently gone, so that --backup-repo may be its repository.
     #[arg(long, requires = "backup_repo")]
     pub(super) reuse_repo: bool,
 

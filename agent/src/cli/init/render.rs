@@ -194,7 +194,7 @@ fn bootstrap(cluster: &Cluster) -> String {
 
 /// The last entry of the section `quorate`.
 fn recovery(cluster: &Cluster, origin: &backup::Origin) -> String {
-    let source = lines(4, backup::render::recovery(origin));
+    let source = lines(4, backup::render::recovery(cluster, origin));
     let rules = list(4, "pg_hba", &[member_rules(cluster), client_rules(cluster).collect()].concat());
     let defaults = lines(2, dynamic(cluster).lines().map(str::to_owned));
     format!(

@@ -1,5 +1,6 @@
 //! The keys of `quorate` that name the programs of a major upgrade, a backup and a restore.
 
+use dcs_core::model::Timeline;
 use ha_engine::operation::{RecoveryTarget, Request};
 use ha_engine::settings::{CommandLine, OperationSettings, RecoverySettings};
 
@@ -43,6 +44,15 @@ fn recovery(section: &Section<'_>) -> Result<RecoverySettings, KeyError> {
         let refuse = |problem| section.error("target_time", format!("`quorate.recovery.target_time`: {problem}"), None);
         settings.target = Some(time_target(time).map_err(refuse)?);
     }
+    if settings.target.is_none() && settings.method.arguments.iter().any(|argument| argument.contains("{target}")) {
+        let problem = "`quorate.recovery.method` has `{target}`, but `target_time` is not set".to_owned();
+        return Err(section.error("method", problem, Some("set the time, or remove the method's options for a target".to_owned())));
+    }
+    if let Some(number) = section.integer("target_timeline")? {
+        let timeline = u32::try_from(number).ok().filter(|number| *number > 0).map(Timeline);
+        settings.timeline = Some(timeline.ok_or_else(|| section.wrong_type("target_timeline", "a positive number"))?);
+    }
+    settings.precondition = section.command("precondition")?;
     settings.defaults = section.section("dcs")?.map(|dcs| dcs.map().clone()).unwrap_or_default();
     settings.access_rules = section.texts("pg_hba")?.unwrap_or_default();
     Ok(settings)
@@ -95,6 +105,8 @@ mod tests {
             ("backup_command", json!("tool 'open"), Some("is not a command")),
             ("recovery", json!({"method": "tool {datadir}", "target_time": "2026-12-18 15:04:05+01"}), None),
             ("recovery", json!({"method": "tool {datadir}", "target_time": "2026-12-18 15:04:05"}), Some("no time zone")),
+            ("recovery", json!({"method": "tool {datadir} {target}"}), Some("`target_time` is not set")),
+            ("recovery", json!({"method": "tool {datadir}", "target_timeline": 0}), Some("a positive number")),
             ("recovery", json!({"method": "tool"}), Some("lacks `{datadir}`")),
             ("recovery", json!({"target_time": "2026-12-18 15:04:05+01"}), Some("quorate.recovery.method")),
         ] {

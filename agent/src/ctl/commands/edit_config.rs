@@ -111,7 +111,7 @@ pub(crate) async fn run_or_preview(context: &mut Context, options: Options, dry_
     let before = document(&data);
 
     let (after, changed) = if options.requested.is_nothing() {
-        edit(context, &before, &cluster.name).await?
+        edit(context, &data, &cluster.name).await?
     } else {
         let changed = options.requested.apply_to(context, &data).await?;
         (document(&changed), changed)
@@ -124,6 +124,7 @@ pub(crate) async fn run_or_preview(context: &mut Context, options: Options, dry_
     if same_data(&data, &changed) {
         return if options.quiet { Ok(()) } else { context.console.line("Not changed") };
     }
+    review::check_new_schedule(&data, &changed).map_err(Failure::error)?;
     if !options.quiet {
         show(context, &diff::unified(&before, &after)).await?;
     }
@@ -169,10 +170,11 @@ fn document(data: &Map<String, Value>) -> String {
 }
 
 /// Opens the text in the editor. An invalid result is kept in its file.
-async fn edit(context: &Context, before: &str, cluster: &str) -> Result<(String, Map<String, Value>), Failure> {
+async fn edit(context: &Context, before: &Map<String, Value>, cluster: &str) -> Result<(String, Map<String, Value>), Failure> {
     let prefix = format!("{}-config-", cluster.replace('/', "_"));
-    let edited = context.programs.edit(before, &prefix).await?;
-    match parse_object(&edited.text, "the edited text") {
+    let edited = context.programs.edit(&document(before), &prefix).await?;
+    let checked = |changed| review::check_new_schedule(before, &changed).map(|()| changed).map_err(Failure::error);
+    match parse_object(&edited.text, "the edited text").and_then(checked) {
         Ok(changed) => Ok((edited.text, changed)),
         Err(failure) => {
             let kept = edited.keep()?;

@@ -183,3 +183,18 @@ async fn a_dry_run_changes_nothing_and_fails_only_for_an_invalid_value() {
         assert_eq!(tool.stored("config").as_deref(), Some(CONFIG));
     }
 }
+
+#[tokio::test]
+async fn only_a_newly_invalid_backup_schedule_is_refused() {
+    for (assignment, is_refused) in [
+        ("quorate.backup_schedule=0 25 * * *", true),
+        ("quorate.backup_schedule=*/5 * * * *", false),
+        ("quorate.backup_schedule=", false),
+        ("ttl=40", false),
+    ] {
+        let before = json!({"quorate": {"backup_schedule": "nightly"}});
+        let mut tool = Tool::with(&[("config", &before.to_string())]).await;
+        let outcome = tool.run(&["edit-config", "demo", "--force", "-s", assignment]).await;
+        assert_eq!((outcome.failure.is_some(), stored(&tool) == before), (is_refused, is_refused), "{assignment}");
+    }
+}

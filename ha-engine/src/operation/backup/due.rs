@@ -45,33 +45,38 @@ impl Facts<'_> {
 
     /// The backup that the cluster has needed for too long.
     pub(super) fn overdue(&self) -> Option<Due> {
-        let needed = self.needed()?;
-        let since = match (needed.reason, &self.backups.running) {
-            (BackupReason::Schedule, _) => needed.at,
-            (_, Some(running)) => running.started(),
-            // The primary starts it within a cycle, or has recorded its failure.
-            (_, None) => return None,
-        };
-        (self.now > after(since, self.grace(since))).then_some(Due { at: since, ..needed })
+        let owed =
+            self.backups.owed.map(|owed| Due { reason: owed.reason, at: Timestamp::from_millisecond(owed.since_ms).unwrap_or_default() });
+        owed.into_iter().chain(self.scheduled()).find(|due| self.now > after(due.at, self.grace(due.at)))
     }
 
-    /// What the last successful backup leaves to do. However many due times have passed since its start, one backup serves them all.
     fn needed(&self) -> Option<Due> {
-        let at_once = |reason| Some(Due { reason, at: self.now });
+        match self.urgent() {
+            Some(reason) => Some(Due { reason, at: self.now }),
+            None => self.scheduled(),
+        }
+    }
+
+    /// Why no existing backup may lead to the present data.
+    fn urgent(&self) -> Option<BackupReason> {
         let Some(last) = &self.backups.last_success else {
-            return at_once(BackupReason::First);
+            return Some(BackupReason::First);
         };
         if !is_same_data(&last.subject, self.subject) {
-            return at_once(BackupReason::NewData);
+            return Some(BackupReason::NewData);
         }
         if self.subject.gap_end.is_some() && self.subject.gap_end != last.subject.gap_end {
-            return at_once(BackupReason::ArchiveGap);
+            return Some(BackupReason::ArchiveGap);
         }
+        self.backups.owed.map(|owed| owed.reason)
+    }
+
+    /// However many due times have passed since the start of the last successful backup, one backup serves them all.
+    fn scheduled(&self) -> Option<Due> {
+        let last = self.backups.last_success.as_ref()?;
         let next = self.schedule?.next_after(last.started())?;
-        if self.is_from_a_wrong_clock(last) {
-            return at_once(BackupReason::Schedule);
-        }
-        Some(Due { reason: BackupReason::Schedule, at: next })
+        let at = if self.is_from_a_wrong_clock(last) { self.now } else { next };
+        Some(Due { reason: BackupReason::Schedule, at })
     }
 
     /// The end of the backoff after the last failure, or the next due time if that is earlier.
@@ -99,6 +104,20 @@ impl Facts<'_> {
     fn is_from_a_wrong_clock(&self, backup: &Backup) -> bool {
         backup.started() > after(self.now, HOUR)
     }
+}
+
+/// Notes that `member` starts a backup, and returns its ID.
+pub(super) fn start(backups: &mut Backups, member: &str, reason: BackupReason, subject: Subject, now: Timestamp) -> u64 {
+    // The engine forgets a gap when PostgreSQL ends the backup, and the tool can still fail after that.
+    let urgent = Facts { backups, schedule: None, subject: &subject, now }.urgent();
+    if let Some(urgent) = urgent {
+        backups.owe(urgent, now);
+    }
+    let id = backups.last_id.saturating_add(1);
+    backups.last_id = id;
+    backups.running =
+        Some(Backup { id, member: member.to_owned(), reason, started_ms: now.as_millisecond(), ended_ms: None, error: None, subject });
+    id
 }
 
 /// Notes that the recorded backup no longer runs. The caller leads, and runs none.
@@ -135,10 +154,7 @@ mod tests {
     }
 
     fn start(backups: &mut Backups, at: &str, subject: &Subject) -> u64 {
-        backups.last_id += 1;
-        let (id, started_ms, subject) = (backups.last_id, time(at).as_millisecond(), subject.clone());
-        backups.running = Some(Backup { id, member: "a".into(), reason: Schedule, started_ms, ended_ms: None, error: None, subject });
-        id
+        super::start(backups, "a", Schedule, subject.clone(), time(at))
     }
 
     /// The record after these runs, each with its start, its end and its success.
@@ -193,6 +209,7 @@ mod tests {
         ] {
             let mut backups = after_runs(&[("03 02:00", "03 02:10", true)]);
             assert_eq!(decide(&backups, &subject, "03 12:00"), (reason, time("03 12:00"), false));
+            assert!(decide(&backups, &subject, "04 12:00").2, "a backup that never starts is overdue");
             let id = start(&mut backups, "03 12:00", &subject);
             assert!(decide(&backups, &subject, "03 14:00").2, "a hanging backup is overdue");
             backups.finish(id, time("03 12:10"), None);
@@ -200,6 +217,14 @@ mod tests {
                 assert_eq!(decide(&backups, &later, "03 12:11"), (Schedule, time("04 02:00"), false));
             }
         }
+    }
+
+    #[test]
+    fn failed_backup_is_retried_although_it_cleared_the_gap() {
+        let mut backups = after_runs(&[("03 02:00", "03 02:10", true)]);
+        let id = start(&mut backups, "03 12:00", &Subject { gap_end: Some(1), ..Subject::default() });
+        backups.finish(id, time("03 12:00"), Some(String::new()));
+        assert_eq!(decide(&backups, &Subject::default(), "03 12:00"), (ArchiveGap, time("03 12:01"), false));
     }
 
     #[test]

@@ -23,6 +23,7 @@ use super::local::Node;
 use super::{Loaded, Operator, Refusal, until_cancelled};
 use crate::decide::journal::{self, Rule};
 use crate::settings::BackupPolicy;
+use crate::settings::value::bool_word;
 use crate::types::backup::{Backup, BackupReason, Backups, Subject};
 use crate::types::operation::{Phase, Record};
 
@@ -45,6 +46,8 @@ pub struct BackupStatus {
     /// Whether this node has a backup command.
     pub has_command: bool,
     pub has_schedule: bool,
+    /// Whether this node has `quorate.recovery`.
+    pub has_recovery: bool,
     /// The backup that should have ended by now, and the Unix time since which it is due.
     pub overdue: Option<(BackupReason, i64)>,
     /// Whether this node is the primary, and has claimed the running backup.
@@ -102,8 +105,10 @@ impl Operator {
         let facts = Facts { backups: &record.backups, schedule: schedule.as_ref(), subject: &subject, now: self.engine.clock.wall() };
         let overdue = facts.overdue().filter(|_| config.standby_cluster.is_none());
         let is_own = record.backups.running.as_ref().is_some_and(|running| running.member == self.me());
+        let settings = self.host.settings();
         BackupStatus {
-            has_command: self.host.settings().backup_command.is_some(),
+            has_command: settings.backup_command.is_some(),
+            has_recovery: settings.recovery.is_some(),
             has_schedule: schedule.is_some(),
             overdue: overdue.map(|due| (due.reason, due.at.as_millisecond())),
             is_running_here: is_own && self.engine.primary_lease().is_some(),
@@ -154,6 +159,9 @@ impl Operator {
         if !is_due && known.backups.running.is_none() {
             return Ok(due.map_or(LONGEST_WAIT, |due| due.at.duration_since(now).unsigned_abs().min(LONGEST_WAIT)));
         }
+        if known.backups.requested.is_none() && self.awaits_archiving(node).await? {
+            return Ok(LONGEST_WAIT);
+        }
         let Some(backup) = self.claim(&policy).await? else { return Ok(LONGEST_WAIT) };
 
         self.report_backup(format!("starting {}", backup.reason), false);
@@ -173,16 +181,23 @@ impl Operator {
 
     fn next_backup(&self, record: &Record, view: &ClusterView, policy: &BackupPolicy, now: Timestamp) -> Option<due::Due> {
         let is_wanted = policy.schedule.is_some() || record.backups.requested.is_some() || self.host.settings().backup_command.is_some();
-        // A new backup could expire the one that a restore reads, and a cutover would interrupt it.
-        let is_operation_working = record.active().is_some_and(|operation| operation.phase != Phase::Ready);
+        // A new backup could expire the one that a restore reads, and a cutover would interrupt it. A rehearsal matters less.
+        let is_operation_working =
+            record.active().is_some_and(|operation| operation.phase != Phase::Ready && !operation.request.is_rehearsal());
         // A new cluster writes its identifier after its lock.
         if !is_wanted || is_operation_working || view.system_id().is_none() {
             return None;
         }
         let subject = self.subject(record, view);
-        let due = Facts { backups: &record.backups, schedule: policy.schedule.as_ref(), subject: &subject, now }.next()?;
-        let awaits_archiving = self.engine.postgres.local().pending_restart.contains_key("archive_mode");
-        (due.reason == BackupReason::Request || !awaits_archiving).then_some(due)
+        Facts { backups: &record.backups, schedule: policy.schedule.as_ref(), subject: &subject, now }.next()
+    }
+
+    /// Whether archiving is configured, and needs a restart. After a reload, the backup command appears before the engine knows that.
+    async fn awaits_archiving(&self, node: &Node) -> Result<bool> {
+        let applied = Arc::clone(&self.engine.snapshot().settings);
+        let latest = self.host.preview(&applied.global.document).unwrap_or(applied);
+        let is_configured = latest.postgresql.parameters.get("archive_mode").is_some_and(|mode| bool_word(mode) != Some(false));
+        Ok(is_configured && node.is_archiving_off().await?)
     }
 
     /// Records the start of the backup that is due according to the store.
@@ -196,17 +211,7 @@ impl Operator {
         due::close_interrupted(&mut loaded.record.backups, now);
         if let Some(due) = self.next_backup(&loaded.record, &loaded.view, policy, now).filter(|due| due.at <= now) {
             let subject = self.subject(&loaded.record, &loaded.view);
-            let backups = &mut loaded.record.backups;
-            backups.last_id = backups.last_id.saturating_add(1);
-            backups.running = Some(Backup {
-                id: backups.last_id,
-                member: self.me().to_owned(),
-                reason: due.reason,
-                started_ms: now.as_millisecond(),
-                ended_ms: None,
-                error: None,
-                subject,
-            });
+            due::start(&mut loaded.record.backups, self.me(), due.reason, subject, now);
         }
         if loaded.record.backups == before || !self.store(&loaded).await? {
             return Ok(None);

@@ -40,9 +40,17 @@ fn from_level<'a>(line: &'a str, levels: &[&str]) -> Option<&'a str> {
 }
 
 fn error_in(line: &str) -> Option<&str> {
-    /// PostgreSQL and the shell report these without the level of an error.
-    const CAUSES: [&str; 6] =
-        ["terminated by signal", "unrecognized configuration", "invalid value for", ": not found", "Permission denied", "No space left"];
+    /// PostgreSQL, the shell and pgBackRest report these without the level of an error.
+    const CAUSES: [&str; 8] = [
+        "terminated by signal",
+        "unrecognized configuration",
+        "invalid value for",
+        ": not found",
+        "Permission denied",
+        "No space left",
+        "WARN: repo",
+        "HTTP request failed",
+    ];
     let unmarked = || CAUSES.iter().any(|cause| line.contains(cause)).then(|| from_level(line, &["LOG"]).unwrap_or(line));
     from_level(line, &["ERROR", "FATAL", "PANIC", "error"]).or_else(unmarked)
 }

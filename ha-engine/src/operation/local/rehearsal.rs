@@ -102,7 +102,8 @@ impl Node {
 
     async fn assess_archive(&self, archives: bool, found: &mut Assessment, work: Work<'_>) {
         let has_archive = archives || !self.postgres.restore_commands().is_empty();
-        found.notes.extend(has_archive.then(|| "take a new backup afterwards: the existing ones hold the old version".to_owned()));
+        let takes = if work.settings.backup_command.is_some() { "the primary takes" } else { "take" };
+        found.notes.extend(has_archive.then(|| format!("{takes} a new backup afterwards: the existing ones hold the old version")));
         match work.settings.upgrade_hook.clone() {
             Some(hook) => {
                 let unusable = blocking(move || why_unusable(&hook.program)).await;

@@ -35,9 +35,18 @@ openssl req -x509 -days 1 -nodes -newkey rsa:2048 -subj /CN=localhost -addext su
 echo '{"identities": [{"name": "a", "actions": ["Admin"], "credentials": [{"accessKey": "id", "secretKey": "s3-secret"}]}]}' > s3.json
 printf '[default]\naws_access_key_id = id\naws_secret_access_key = s3-secret\n' > keys
 sed s/s3-secret/wrong/ keys > wrong-keys
-"$WEED" server -dir=s3 -ip=127.0.0.1 -master.telemetry=false -master.volumeSizeLimitMB=256 -volume.max=20 -volume.minFreeSpace=0 \
-  -filer.localSocket=filer.sock -s3 -s3.config=s3.json -s3.cert.file=s3.crt -s3.key.file=s3.key -s3.localSocket=s3.sock > s3.out 2>&1 &
+# `weed server` has sockets with fixed names in /tmp, which concurrent tests would share.
+"$WEED" master -ip=127.0.0.1 -mdir=s3 -peers=none -telemetry=false -volumeSizeLimitMB=256 >> s3.out 2>&1 &
+"$WEED" volume -ip=127.0.0.1 -master=127.0.0.1:9333 -dir=s3 -max=20 -minFreeSpace=0 >> s3.out 2>&1 &
+"$WEED" filer -ip=127.0.0.1 -master=127.0.0.1:9333 -defaultStoreDir=s3 -localSocket=filer.sock \
+  -s3 -s3.config=s3.json -s3.cert.file=s3.crt -s3.key.file=s3.key -s3.localSocket=s3.sock >> s3.out 2>&1 &
+echo $! > s3.pid
 "#;
+
+/// The repository on that server, as an argument in the shell's syntax.
+fn url(keys: &str) -> String {
+    format!("'s3://backups/db?endpoint=localhost:8333&cacert=s3.crt&credentials={keys}'")
+}
 
 struct Shell(Site);
 
@@ -46,15 +55,29 @@ impl Shell {
         if lacks_pgbackrest() {
             return Ok(None);
         }
-        Ok(Site::open(&[])?.map(Self))
+        let Some(site) = Site::open(&[])? else { return Ok(None) };
+        std::fs::write(site.sandbox.directory().join("functions"), FUNCTIONS)?;
+        Ok(Some(Self(site)))
+    }
+
+    async fn open_with_s3() -> Result<Option<Self>> {
+        let Some(weed) = installed_server("seaweedfs/bin/weed", "seaweedfs") else { return Ok(None) };
+        let Some(shell) = Self::open()? else { return Ok(None) };
+        let weed = weed.display();
+        shell.run(&format!("WEED={weed}{S3_SERVER}")).await?;
+        shell
+            .until(&format!("echo 's3.bucket.create -name backups' | timeout 10 {weed} shell -master 127.0.0.1:9333 | grep created"))
+            .await?;
+        shell.until("curl -s --cacert s3.crt https://localhost:8333 | grep AccessDenied").await?;
+        Ok(Some(shell))
     }
 
     async fn run(&self, script: &str) -> Result<String> {
-        self.0.run(&format!("{FUNCTIONS}{script}")).await
+        self.0.run(&format!(". ./functions; {script}")).await
     }
 
     async fn until(&self, script: &str) -> Result<String> {
-        self.0.until(&format!("{FUNCTIONS}{script}")).await
+        self.0.until(&format!(". ./functions; {script}")).await
     }
 
     /// Runs a command that must fail, and print `expected`.
@@ -126,13 +149,7 @@ async fn cluster_survives_a_drop_and_the_loss_of_all_hosts_with_a_directory() ->
 
 #[scenario(extended)]
 async fn cluster_survives_a_drop_and_the_loss_of_all_hosts_with_s3() -> Result<()> {
-    let Some(weed) = installed_server("seaweedfs/bin/weed", "seaweedfs") else { return Ok(()) };
-    let Some(shell) = Shell::open()? else { return Ok(()) };
-    shell.run(&format!("WEED={}{S3_SERVER}", weed.display())).await?;
-    let weed = weed.display();
-    shell.until(&format!("echo 's3.bucket.create -name backups' | timeout 10 {weed} shell -master 127.0.0.1:9333 | grep created")).await?;
-    shell.until("curl -s --cacert s3.crt https://localhost:8333 | grep AccessDenied").await?;
-    let url = |keys: &str| format!("'s3://backups/db?endpoint=localhost:8333&cacert=s3.crt&credentials={keys}'");
+    let Some(shell) = Shell::open_with_s3().await? else { return Ok(()) };
     tell_the_story(&shell, &url("keys")).await?;
 
     shell.run(&format!("quorate init main --backup-repo {} --out out", url("wrong-keys"))).await?;
@@ -144,6 +161,55 @@ async fn cluster_survives_a_drop_and_the_loss_of_all_hosts_with_s3() -> Result<(
 
     shell.run(&format!("lose_all; quorate init main {ONE_NODE} --from-backup {} --out out; start_all", url("wrong-keys"))).await?;
     shell.until("finding recovery.failed | grep 403; [ ! -e out/n1/data/PG_VERSION ]").await.map(drop)
+}
+
+/// Each call of pgBackRest would wait longer for the frozen server than the test waits for a whole step.
+#[scenario(extended)]
+async fn frozen_repository_blocks_no_failover_and_loses_no_wal() -> Result<()> {
+    let Some(shell) = Shell::open_with_s3().await? else { return Ok(()) };
+    shell.run(&format!("quorate init main {NODES} --backup-repo {} --out out; start_all", url("keys"))).await?;
+    shell.until("whole 2; last_backup reason | grep first").await?;
+    shell.run("kill -STOP $(cat s3.pid); sql 'CREATE TABLE t AS SELECT 1 AS n'; sql 'SELECT pg_switch_wal()'").await?;
+
+    let all_stream = "[ $(ctl list | grep -c streaming) = 2 ]; ctl list | grep 'Sync Standby'";
+    let former = shell.run("leader").await?;
+    shell.run(&format!("power_off {former}")).await?;
+    shell.until("sql 'INSERT INTO t VALUES (2)'").await?;
+    shell.run(&format!("start {former} out/{former}/patroni.yml")).await?;
+    shell.until(all_stream).await?;
+    shell.run("ctl switchover --force | grep Successfully").await?;
+    shell.until(all_stream).await?;
+    shell.run("ctl restart main $(leader) --force | grep Success").await?;
+    shell.until("sql 'INSERT INTO t VALUES (3)'; finding archiver.failing").await?;
+
+    shell.run("kill -CONT $(cat s3.pid)").await?;
+    // The nodes remember the outage for a while, and the archiver then pauses for up to a minute.
+    shell.until("! find out/n?/data/pg_stat_tmp -name 'repository-probe-*' -newermt '-20 seconds' | grep .").await?;
+    shell.until("whole 2").await?;
+    shell.run("ctl restore main --rehearse").await?;
+    shell.run("last_backup reason | grep first").await.map(drop)
+}
+
+/// The latest timeline branches off before the target, and has its first commit after it.
+#[scenario(extended)]
+async fn recovery_reaches_commits_that_a_restore_discarded() -> Result<()> {
+    let Some(shell) = Shell::open()? else { return Ok(()) };
+    shell.start_one_node().await?;
+    shell.until("[ $(date +%s) -gt $(( $(last_backup ended_ms) / 1000 + 1 )) ]").await?;
+    let history = r#"
+        sql 'CREATE TABLE t AS SELECT 1 AS n'; early=$(sql 'SELECT now()')
+        sql 'INSERT INTO t VALUES (2)'; sql 'SELECT now()' > time; sql 'INSERT INTO t VALUES (4)'
+        ctl restore main --to-time "$early" --force; sql 'INSERT INTO t VALUES (8)'; archive; lose_all"#;
+    shell.run(history).await?;
+
+    // Another copy takes the new repository after `init` has checked it.
+    let recover = format!("quorate init main {ONE_NODE} --from-backup repo --to-time \"$(cat time)\" --backup-repo new --out out");
+    shell.run(&format!("{recover}; cp -a repo new; start_all")).await?;
+    shell.until("finding recovery.failed | grep 'already has backups of main'").await?;
+    shell.run("diff -r repo new; rm -r new; power_off n1; start_all").await?;
+    shell.until("last_backup reason | grep first; finding recovery.leftover").await?;
+    shell.expect("SELECT sum(n) FROM t", "3").await?;
+    shell.run("ctl restore main --rehearse").await.map(drop)
 }
 
 /// The copy has a time before a `DROP DATABASE`, and the original's own settings name the repository.

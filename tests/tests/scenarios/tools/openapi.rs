@@ -66,6 +66,15 @@ async fn every_described_operation_responds_as_described(store: StoreKind) -> Re
     read_page(&mut api, leader).await?;
     restart_and_upgrade(&mut api, &cluster, leader, replica).await?;
     call_as_agent_and_router(&mut api, leader, replica).await?;
+    // Only the primary knows that it has no backup command.
+    api.call(leader, "POST /operation/backup", None, 422).await?;
+    api.call(replica, "POST /operation/backup", None, 200).await?;
+    poll::until("the backup fails", PATIENCE, async || {
+        let state = api.call(leader, "POST /operation/backups", None, 200).await?;
+        ensure!(state["failure"].is_object(), "{state}");
+        Ok(())
+    })
+    .await?;
     api.call(leader, "POST /reinitialize", None, 503).await?;
     api.call(replica, "POST /reinitialize", Some(json!({"force": true, "from_leader": true})), 200).await?;
     api.call(replica, "GET /patroni", None, 200).await?;

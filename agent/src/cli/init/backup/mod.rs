@@ -23,6 +23,8 @@ pub(super) struct Origin {
     pub(super) cluster: String,
     /// In UTC.
     pub(super) time: Option<String>,
+    /// Whether the new cluster may archive into a stanza that exists.
+    pub(super) may_reuse_stanza: bool,
 }
 
 /// Why a cluster uses a repository.
@@ -97,7 +99,7 @@ pub(super) fn origin(options: &Options, is_local: bool, files: &mut Files) -> Re
         Some(RecoveryTarget::Time(time)) => Some(time),
         _ => None,
     };
-    Ok(Some(Origin { repository, cluster, time }))
+    Ok(Some(Origin { repository, cluster, time, may_reuse_stanza: options.reuse_repo }))
 }
 
 /// Refuses to archive a recovered cluster into its origin's stanza. If the former cluster still ran, both would write the same WAL files,
@@ -112,14 +114,13 @@ pub(super) fn ensure_not_origin(name: &str, repository: &Repository, origin: Opt
     Ok(())
 }
 
-/// Refuses to archive a new cluster into the stanza of another one, as far as this machine can see that.
-pub(super) fn ensure_unused(name: &str, repository: &Repository, options: &Options) -> Result<()> {
+/// Refuses to archive a cluster into the stanza of another one, as far as this machine can see that.
+pub(super) fn ensure_unused(name: &str, repository: &Repository, may_be_own: bool) -> Result<()> {
     let is_used = repository.visible_clusters().is_some_and(|names| names.iter().any(|other| other == name));
-    let may_be_own = options.adopt.is_some() || (options.reuse_repo && options.from_backup.is_some());
     ensure!(
         !is_used || may_be_own,
         "{repository} has the backups of another cluster named `{name}`\n\n\
-         hint: to recover that one, pass --from-backup; otherwise choose another --backup-repo"
+         hint: choose another --backup-repo, or recover that cluster with --from-backup; if they are of this one, add --reuse-repo"
     );
     Ok(())
 }

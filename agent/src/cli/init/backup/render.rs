@@ -10,6 +10,14 @@ pub(in crate::cli::init) const SCHEDULE: &str = "0 2 * * *";
 pub(in crate::cli::init) const RETENTION_DAYS: u8 = 7;
 
 const SCRIPT: &str = "backup.sh";
+const PROBE: &str = "probe.sh";
+const UNUSED: &str = "unused.sh";
+
+/// How long a standby waits for the repository, before it streams or promotes without it.
+const RESTORE_PROBE_SECONDS: u8 = 3;
+
+/// How long the archiver waits for it, and so delays a shutdown or a rewind.
+const ARCHIVE_PROBE_SECONDS: u8 = 10;
 
 /// The options with which pgBackRest reaches the cluster's own repository. `directory` has the node's files.
 pub(in crate::cli::init) fn own_options(cluster: &Cluster, directory: &str) -> Option<String> {
@@ -30,7 +38,7 @@ pub(in crate::cli::init) fn parameters(cluster: &Cluster) -> Vec<String> {
     };
     vec![
         "archive_mode: 'on'".to_owned(),
-        format!("archive_command: pgbackrest {options} archive-push %p"),
+        format!("archive_command: sh {HERE}/{PROBE} {ARCHIVE_PROBE_SECONDS} {options} && pgbackrest {options} archive-push %p"),
         "archive_timeout: 60s  # the loss of every host costs about this much".to_owned(),
     ]
 }
@@ -38,7 +46,8 @@ pub(in crate::cli::init) fn parameters(cluster: &Cluster) -> Vec<String> {
 /// The further lines of the section `postgresql`.
 pub(in crate::cli::init) fn recovery_conf(cluster: &Cluster) -> Vec<String> {
     let Some(options) = own_options(cluster, HERE) else { return Vec::new() };
-    vec!["recovery_conf:".to_owned(), format!("  restore_command: pgbackrest {options} archive-get %f \"%p\"")]
+    let probe = format!("sh {HERE}/{PROBE} {RESTORE_PROBE_SECONDS} {options}");
+    vec!["recovery_conf:".to_owned(), format!("  restore_command: {probe} && pgbackrest {options} archive-get %f \"%p\"")]
 }
 
 /// The entries of the section `quorate`.
@@ -53,13 +62,18 @@ pub(in crate::cli::init) fn commands(cluster: &Cluster) -> Vec<String> {
 }
 
 /// The entries of `quorate.recovery` that locate the backup.
-pub(in crate::cli::init) fn recovery(origin: &Origin) -> Vec<String> {
+pub(in crate::cli::init) fn recovery(cluster: &Cluster, origin: &Origin) -> Vec<String> {
     let options = options(Use::Recovery, &origin.repository, &origin.cluster, HERE);
-    let method = |target: &str| format!("method: pgbackrest {options} --pg1-path={{datadir}}{target} restore");
-    match &origin.time {
+    let method =
+        |target: &str| format!("method: pgbackrest {options} --pg1-path={{datadir}} --target-timeline={{timeline}}{target} restore");
+    let mut entries = match &origin.time {
         None => vec![method("")],
         Some(time) => vec![method(" --type=time --target={target}"), format!("target_time: {}", serde_json::json!(time))],
+    };
+    if let Some(own) = own_options(cluster, HERE).filter(|_| !origin.may_reuse_stanza) {
+        entries.push(format!("precondition: sh {HERE}/{UNUSED} {} {own}", cluster.name));
     }
+    entries
 }
 
 /// pgBackRest's files for the backups of `node`. `access` has the files of the repository's access.
@@ -82,12 +96,15 @@ pg1-port={}
     );
     let mut files = configuration(Use::Backup, repository, data_dir, access, &own);
     files.insert(SCRIPT.to_owned(), include_str!("backup.sh").to_owned());
+    files.insert(PROBE.to_owned(), include_str!("probe.sh").to_owned());
     files
 }
 
 /// pgBackRest's files for the node that recovers `origin`.
 pub(in crate::cli::init) fn recovery_files(origin: &Origin, data_dir: &str, access: &Files) -> Files {
-    configuration(Use::Recovery, &origin.repository, data_dir, access, "")
+    let mut files = configuration(Use::Recovery, &origin.repository, data_dir, access, "");
+    files.insert(UNUSED.to_owned(), include_str!("unused.sh").to_owned());
+    files
 }
 
 fn configuration(usage: Use, repository: &Repository, data_dir: &str, access: &Files, rest: &str) -> Files {

@@ -2,11 +2,12 @@
 
 use nix::unistd::Uid;
 
-use super::Steps;
+use super::{Steps, on_host};
 use crate::cli::init::backup::render::{RETENTION_DAYS, SCHEDULE, own_options};
 use crate::cli::init::change::Change;
 use crate::cli::init::cluster::{Cluster, Kind, Member};
-use crate::cli::init::render::INSTALLED;
+use crate::cli::init::edits::Edits;
+use crate::cli::init::render::{self, INSTALLED};
 use crate::cli::init::shell::quoted;
 
 const AS_POSTGRES: &str = "runuser -u postgres -- ";
@@ -43,6 +44,16 @@ impl Steps<'_> {
         Some(format!("{}pgbackrest {options} --no-online stanza-create", self.user()))
     }
 
+    /// The nodes' new files would silently override an archive in the dynamic configuration.
+    pub(super) fn rule_out_another_archive(&mut self, change: &Change) {
+        if !change.sets_backups() {
+            return;
+        }
+        let refusal = failure("The next steps would end your archive. Remove these settings with edit-config first");
+        let command = format!("! {} | grep -Ei 'archive_(command|library)' || {refusal}", self.control_tool("show-config"));
+        self.add("Verify that the cluster has no other archive", [command]);
+    }
+
     /// What remains once the running nodes have their new files.
     pub(super) fn begin_backups(&mut self, change: &Change) {
         if !change.sets_backups() {
@@ -57,19 +68,35 @@ impl Steps<'_> {
             );
         }
         let reload = self.control_tool(&format!("reload {name} --wait --force"));
-        if change.before.backups.is_some() {
-            return self.add("Reload the nodes, and take a backup", [reload, self.control_tool(&format!("backup {name}"))]);
-        }
         let restart = self.control_tool(&format!("restart {name} --rolling --force"));
-        self.add("Turn archiving on. That restarts each server, and switches over once", [reload, restart]);
+        let restart = format!("{} -XAtc 'SHOW archive_mode' | grep -x on || {restart}", self.psql());
+        self.add("Reload the nodes. If archiving is still off, restart each server, with one switchover", [reload, restart]);
+
         let schedule = self.control_tool(&format!("edit-config --force -s {}", quoted(&format!("quorate.backup_schedule={SCHEDULE}"))));
-        self.add("Schedule a backup for each night, and take one now", [schedule, self.control_tool(&format!("backup {name}"))]);
+        let schedule = format!("{} | grep backup_schedule || {schedule}", self.control_tool("show-config"));
+        self.add(
+            "Schedule a nightly backup unless there is a schedule, and take one now",
+            [schedule, self.control_tool(&format!("backup {name}"))],
+        );
     }
 
     /// The prefix of a command that runs as the nodes' user.
     fn user(&self) -> &'static str {
         if self.cluster.is_local && !Uid::effective().is_root() { "" } else { AS_POSTGRES }
     }
+}
+
+/// Adds the backup settings that an installed file lacks. The steps of an earlier run may have ended at a wrong repository.
+pub(super) fn complete_earlier_edits(earlier: &Cluster, member: &Member) -> Vec<String> {
+    let file = member.kind.configuration();
+    let text = |cluster: &Cluster| render::files(cluster, member, false, INSTALLED).remove(&file).unwrap_or_default();
+    let without_backups = Cluster { backups: None, ..earlier.clone() };
+    let mut commands = Vec::new();
+    for edit in Edits::between(&text(&without_backups), &text(earlier)).lines {
+        let Some((key, _)) = edit.new.last().and_then(|line| line.split_once(':')) else { continue };
+        commands.push(format!("grep -q '^{key}:' {INSTALLED}/{file} || {}", on_host::edit_line(&file, &edit)));
+    }
+    commands
 }
 
 fn failure(message: &str) -> String {
@@ -87,6 +114,7 @@ pub(super) fn of_new_cluster(cluster: &Cluster) -> Vec<String> {
     }];
     if cluster.origin.is_some() {
         remarks.push("The cluster has a new CA, and new passwords for the agent's users. All other roles keep theirs.".to_owned());
+        remarks.push("After the recovery, remove `quorate.recovery` from the first node's file.".to_owned());
     }
     remarks
 }

@@ -1,6 +1,6 @@
 //! The steps after a change to an existing cluster. New members join before others leave, so that redundancy does not drop.
 
-use super::{Step, Steps, entry, monitoring, names, notes, on_host};
+use super::{Step, Steps, backups, entry, monitoring, names, notes, on_host};
 use crate::cli::init::change::Change;
 use crate::cli::init::cluster::{Kind, Member};
 use crate::cli::init::directory::Directory;
@@ -13,6 +13,7 @@ pub(in crate::cli::init) fn after_change(change: &Change, directory: &Directory)
     for (path, lines) in &change.unplaced {
         steps.add(format!("Your edits kept these lines from being set in {path}. Set them by hand"), lines.clone());
     }
+    steps.rule_out_another_archive(change);
     let updated = change.staying().filter(|member| !new_files(change, member).is_empty());
     steps.copy(&Vec::from_iter(updated.chain(&change.added)));
 
@@ -86,6 +87,7 @@ impl Steps<'_> {
             }
             if change.sets_backups() {
                 commands.extend(self.prepare_for_backups(member).into_iter().chain(self.create_stanza(member)));
+                commands.extend(backups::complete_earlier_edits(&change.before, member));
             }
             if has_new_partners(change) {
                 commands.push(on_host::set_partners(&change.before, &change.after, member));

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use serde_json::{Map, Value};
 
+use crate::config::review::BACKUP_SCHEDULE;
 use crate::config::{Source, yaml};
 use crate::console::failure::Failure;
 
@@ -34,7 +35,9 @@ fn parse(text: &str, name: &str) -> Result<Value, Failure> {
 pub(super) fn assign(config: &mut Map<String, Value>, assignment: &str) -> Result<(), Failure> {
     let invalid = || Failure::error(format!("Invalid parameter setting {assignment}"));
     let (key, text) = assignment.split_once('=').ok_or_else(invalid)?;
-    let value = parse(text, &format!("the value of {}", key.trim()))?;
+    // YAML would take the asterisk for an alias.
+    let is_cron = key.trim() == BACKUP_SCHEDULE && text.trim().starts_with('*');
+    let value = if is_cron { text.trim().into() } else { parse(text, &format!("the value of {}", key.trim()))? };
     let path = path(key.trim());
     if path.len() > MAX_PATH {
         return Err(Failure::error(format!("Invalid parameter setting: its key has more than {MAX_PATH} parts")));

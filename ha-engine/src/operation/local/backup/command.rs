@@ -17,6 +17,9 @@ use crate::settings::CommandLine;
 /// How many lines explain a failure, if none is marked as an error.
 const UNMARKED_LINES: usize = 3;
 
+/// The longest line of progress, in characters.
+const PROGRESS_LENGTH: usize = 160;
+
 impl Node {
     /// Takes a backup of the running primary. Dropping the future kills the command and its descendants.
     pub(crate) async fn back_up(&self, command: &CommandLine, is_first: bool) -> Result<()> {
@@ -42,13 +45,17 @@ impl Node {
         bail!("`quorate.backup_command` exited with code {}: {}", done.code(), self.without_password(&explanation(&lines)))
     }
 
+    pub(crate) async fn is_archiving_off(&self) -> Result<bool> {
+        Ok(Login::of(&self.postgres).names("SHOW archive_mode").await? == ["off"])
+    }
+
     /// Kills what is left of an earlier backup.
     pub(crate) async fn end_backup(&self) -> Result<()> {
         scratch::sweep(&self.backup_tag()?, None).await
     }
 
     pub(crate) fn backup_progress(&self) -> Option<String> {
-        self.backup_output.last().map(|line| self.without_password(&line))
+        self.backup_output.last().map(|line| self.without_password(&line).chars().take(PROGRESS_LENGTH).collect())
     }
 
     pub(crate) fn clear_backup_progress(&self) {
@@ -83,7 +90,9 @@ fn explanation(lines: &[String]) -> String {
     }
     let is_error = |line: &String| ["ERROR", "FATAL", "error:"].iter().any(|mark| line.contains(mark));
     let first = lines.iter().position(is_error).unwrap_or(lines.len().saturating_sub(UNMARKED_LINES));
-    lines[first..].join(" ")
+    let is_routine = |line: &&String| line.contains(" INFO: ");
+    let rest = lines[first + 1..].iter().filter(|line| !is_routine(line));
+    rest.fold(lines[first].clone(), |text, line| text + " " + line)
 }
 
 #[cfg(test)]
@@ -94,7 +103,7 @@ mod tests {
     fn explanation_begins_at_the_first_error() {
         for (output, expected) in [
             ("", "it printed nothing"),
-            ("copied a\nERROR: [055]: no stanza\nHINT: create it", "ERROR: [055]: no stanza HINT: create it"),
+            ("copied a\nERROR: [055]: no stanza\nHINT: create it\nP00 INFO: end", "ERROR: [055]: no stanza HINT: create it"),
             ("1\n2\n3\ntar: No space left on device", "2 3 tar: No space left on device"),
         ] {
             assert_eq!(explanation(&Vec::from_iter(output.lines().map(str::to_owned))), expected);

@@ -18,6 +18,7 @@ use crate::operation::local::{Node, Work, consumers, replayed_tablespaces, tree}
 use crate::postgres::LocalPostgres;
 use crate::postgres::datadir::markers::Marker;
 use crate::postgres::datadir::{data_dir, volumes};
+use crate::postgres::process::runner::Program;
 use crate::settings::{EffectiveSettings, RecoverySettings};
 
 /// The node's settings under the dynamic configuration that a backup has, if it has one.
@@ -54,6 +55,9 @@ impl Node {
         let programs = self.configured_programs().await?;
         let superuser = &self.postgres.settings().postgresql.authentication.superuser;
         let scratch = Scratch::new(&places.work, superuser.username.as_deref().unwrap_or("postgres")).await?;
+        if let Some(command) = &settings.precondition {
+            scratch.run("`quorate.recovery.precondition`", Program::new(&command.program).args(&command.arguments), work.cancel).await?;
+        }
         let provisional = self.stand_in(places, &*preview(None)?);
         let recovery = Recovery {
             purpose: Purpose::NewCluster,
@@ -66,19 +70,27 @@ impl Node {
             archives: work.settings.backup_command.is_some(),
             method: &settings.method,
             target: settings.target.as_ref(),
-            timeline: None,
+            timeline: settings.timeline,
             end: None,
         };
         recovery.run_method().await?;
         let backup = recovery.inspect_backup().await?;
-        let (control, backup_start) = (backup.control.clone(), backup.start_time()?);
+        let control = backup.control.clone();
+        let backup_start = backup.start_time()?;
 
         // The replay may need the backup's libraries and limits.
         let cached = self.on_disk(|places| Ok(configuration::of_backup(&places.new_data()))).await?;
         let postgres = self.stand_in(places, &*preview(cached.clone())?);
         let server = Server::configure(&postgres, &scratch, &programs, &places.new_data()).await?;
-        let recovery = Recovery { postgres: &postgres, server, ..recovery };
-        let mut notes = recovery.complete(backup).await?.notes();
+        let mut recovery = Recovery { postgres: &postgres, server, ..recovery };
+        let mut recovered = recovery.complete(backup).await?;
+        while let Some(earlier) = recovered.timeline_at_target {
+            tracing::info!("the former cluster was restored after the target time; recovering again, along timeline {earlier}");
+            recovery.discard().await?;
+            recovery.timeline = Some(earlier);
+            recovered = recovery.run().await?;
+        }
+        let mut notes = recovered.notes();
 
         let login = recovery.server.login();
         let document = match Saved::read(&login, &control).await? {

@@ -3,6 +3,7 @@
 //! PostgreSQL replays everything up to the first commit after a target time. That can include `DROP DATABASE` or `DROP TABLESPACE`, which
 //! remove their files before they commit. The recovery is then repeated, and ends with the last transaction before the time.
 
+mod completeness;
 mod method;
 
 use std::fs;
@@ -32,12 +33,11 @@ use crate::types::wal::is_segment;
 
 const FETCHED: &str = "pg_wal/RECOVERYXLOG";
 
-/// The distances from a missing segment at which the archive is searched for later ones.
-const GAP_PROBES: [u64; 16] = [1, 2, 3, 4, 5, 6, 7, 8, 12, 16, 32, 64, 128, 256, 1024, 4096];
-
 /// PostgreSQL's errors for a target after the end of the WAL, and for one before the end of the backup.
 const ENDED_EARLY: &str = "recovery ended before configured recovery target was reached";
 const STOPPED_EARLY: &str = "requested recovery stop point is before consistent recovery point";
+
+const TOO_MANY_PREPARED: &str = "maximum number of prepared transactions reached";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
@@ -95,6 +95,8 @@ pub(super) struct Recovered {
     replayed: Replayed,
     /// The descriptions of the databases and tablespaces that cannot be used.
     unusable: Vec<String>,
+    /// If set, the data of a new cluster lack commits, and the recovery must be repeated along this timeline.
+    pub(super) timeline_at_target: Option<Timeline>,
 }
 
 /// A database or a tablespace that the catalogs have, and that cannot be used.
@@ -114,7 +116,12 @@ impl Recovery<'_> {
     /// The same, for a backup that the method has restored already.
     pub(super) async fn complete(&self, backup: Backup) -> Result<Recovered> {
         let (mut replayed, mut unusable) = self.replay(&backup, Stop::AtTarget).await?;
-        if !unusable.is_empty() && self.target.is_some_and(|target| target.instant().is_some()) {
+        let has_target_time = self.target.is_some_and(|target| target.instant().is_some());
+        let mut timeline_at_target = None;
+        if has_target_time && self.purpose == Purpose::NewCluster {
+            timeline_at_target = self.timeline_at_target(&backup, &replayed).await?;
+        }
+        if !unusable.is_empty() && has_target_time {
             self.progress.say("the recovery has replayed a DROP; looking for the last transaction before it");
             let stop = self.last_transaction(&backup, &replayed).await?;
             self.discard().await?;
@@ -132,7 +139,8 @@ impl Recovery<'_> {
         }
         let (timeline, lines) = self.history().await?;
         let end = lines.last().context("the recovery has begun no timeline")?.lsn;
-        Ok(Recovered { timeline, end, replayed, unusable: unusable.into_iter().map(|unusable| unusable.description).collect() })
+        let unusable = unusable.into_iter().map(|unusable| unusable.description).collect();
+        Ok(Recovered { timeline, end, replayed, unusable, timeline_at_target })
     }
 
     async fn replay(&self, backup: &Backup, stop: Stop) -> Result<(Replayed, Vec<Unusable>)> {
@@ -221,39 +229,33 @@ impl Recovery<'_> {
         tokio::fs::write(&auto_conf, [&backup.altered[..], b"\n", render::lines(&settings).as_bytes()].concat()).await?;
         tokio::fs::write(self.server.data.join("recovery.signal"), "").await?;
         self.progress.set(Activity::Recovering(self.server.log()));
-        self.server.start(&self.server.options(self.archives), self.work.cancel).await?;
+        self.start_with_room_for_prepared_transactions().await?;
         Ok(tokio::fs::write(&auto_conf, &backup.altered).await?)
+    }
+
+    /// The WAL may be from a time with a higher `max_prepared_transactions`. Its replay records that value in the control file.
+    async fn start_with_room_for_prepared_transactions(&self) -> Result<()> {
+        let mut options = self.server.options(self.archives);
+        let mut raised_to = 0;
+        // Restored data must start under the running cluster's limit.
+        let may_raise = self.purpose != Purpose::Restore;
+        loop {
+            let error = match self.server.start(&options, self.work.cancel).await {
+                Err(error) if may_raise && error.to_string().contains(TOO_MANY_PREPARED) => error,
+                outcome => return outcome,
+            };
+            let control = self.server.programs.control(&self.server.data).await?;
+            let needed: u32 = control.value("max_prepared_xacts setting").and_then(|value| value.parse().ok()).unwrap_or_default();
+            if needed <= raised_to {
+                return Err(error);
+            }
+            raised_to = needed;
+            options += &format!("-c max_prepared_transactions={needed} ");
+        }
     }
 
     fn timeline_text(&self) -> String {
         self.timeline.map_or("latest".to_owned(), |timeline| timeline.to_string())
-    }
-
-    /// PostgreSQL takes the first missing segment for the end of the archive, and would silently drop the commits after it.
-    async fn ensure_no_gap(&self, backup: &Backup, replayed: &Replayed) -> Result<()> {
-        let segments = Segments::of(&backup.control).context("the control file has no segment size")?;
-        let numbers = replayed.segments.iter().filter_map(|name| Some(segments.parse(name)?.1));
-        let missing = numbers.max().context("the recovery has read no WAL from the archive")? + 1;
-        let (lineage, _) = self.recovered_lineage().await?;
-        let timeline_starts = lineage.timelines().iter().map(|(_, begin)| segments.number(*begin));
-        let candidates = GAP_PROBES.iter().map(|distance| missing + distance).chain(timeline_starts.filter(|number| *number > missing));
-        for number in Vec::from_iter(candidates) {
-            let later = lineage.file(segments, number);
-            if !self.try_fetch(backup, &later).await? {
-                continue;
-            }
-            // A cluster that still runs has archived both files since the end of the replay.
-            let missing = lineage.file(segments, missing);
-            ensure!(
-                self.try_fetch(backup, &missing).await?,
-                "the archive lacks {missing} but has {later}, so the replay ended early, with {}. Add the missing WAL, or accept the \
-                 loss by recovering to a time before that commit",
-                replayed.last_commit()
-            );
-            break;
-        }
-        let fetched = self.server.data.join(FETCHED);
-        Ok(blocking(move || tree::remove(&fetched)).await?)
     }
 
     async fn find_unusable(&self) -> Result<Vec<Unusable>> {
@@ -348,7 +350,7 @@ impl Recovery<'_> {
     }
 
     /// Removes the recovered data, also from the tablespaces that the replay has created outside the work directory.
-    async fn discard(&self) -> Result<()> {
+    pub(super) async fn discard(&self) -> Result<()> {
         scratch::sweep(&self.places.work, None).await?;
         let places = self.places.clone();
         let inside = [places.new_data(), places.restored_tablespaces(), places.work.join("wal"), self.server.log()];
