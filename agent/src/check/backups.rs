@@ -21,8 +21,10 @@ pub(super) fn of_primary(status: &BackupStatus, scope: &str) -> Vec<Finding> {
         );
         return vec![Info.finding("backup.none", "the agents take no backups, and replication does not undo a DROP TABLE", fix)];
     }
-    let last =
-        backups.last_success.as_ref().map_or("no backup has succeeded".to_owned(), |last| format!("the last one began at {}", start(last)));
+    let last = backups
+        .last_success
+        .as_ref()
+        .map_or("no backup has succeeded".to_owned(), |last| format!("the last successful one began at {}", start(last)));
     let mut found = Vec::new();
     if let Some(failure) = &backups.failure {
         let error = failure.error.as_deref().unwrap_or_default();

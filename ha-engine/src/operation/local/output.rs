@@ -57,15 +57,15 @@ fn error_in(line: &str) -> Option<&str> {
 
 /// `text` on one line of limited length, without credentials.
 pub(super) fn abridged(text: &str) -> String {
-    abridged_with(text, Vec::new())
+    on_one_line(text, Vec::new()).chars().take(700).collect()
 }
 
-/// The same, for a program that has received `variables` besides the agent's own.
-pub(super) fn abridged_with(text: &str, variables: Vec<(String, String)>) -> String {
+/// `text` without credentials, from a program that has received `variables` besides the agent's own.
+pub(super) fn on_one_line(text: &str, variables: Vec<(String, String)>) -> String {
     let withheld = Vec::from_iter(processes::configuration_variables());
     let inherited = std::env::vars_os().filter(|(name, _)| !withheld.contains(name));
     let inherited = inherited.filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
-    redact(&text.split_whitespace().collect::<Vec<_>>().join(" "), inherited.chain(variables)).chars().take(700).collect()
+    redact(&text.split_whitespace().collect::<Vec<_>>().join(" "), inherited.chain(variables))
 }
 
 /// The cause of a failure, from the `output` of `pg_upgrade` and the report or log in `directory` that it names. Blocks.

@@ -267,3 +267,14 @@ async fn gap_in_the_archive_fails_the_rehearsal_and_the_recovery() -> Result<()>
     shell.run("sql 'INSERT INTO t VALUES (4)'; power_off n1; start_all").await?;
     shell.until("sql 'SELECT count(*) FROM t' | grep 4").await.map(drop)
 }
+
+/// pgBackRest itself reports only a timeout of the archiver, as it does for a full repository.
+#[scenario(extended)]
+async fn unwritable_repository_is_named_as_the_cause() -> Result<()> {
+    let Some(shell) = Shell::open()? else { return Ok(()) };
+    shell.start_one_node().await?;
+    shell.run("echo archive-timeout=2 >> out/n1/pgbackrest.conf; chmod -w repo/archive/main/*/*").await?;
+    shell.refused("ctl backup main", "Permission denied").await?;
+    shell.run("sql 'CREATE TABLE t ()'; finding backup.failed; last_backup reason | grep first").await?;
+    shell.run("chmod -R u+w repo; ctl restore main --rehearse").await.map(drop)
+}

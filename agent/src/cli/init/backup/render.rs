@@ -9,7 +9,8 @@ use crate::config::HERE;
 pub(in crate::cli::init) const SCHEDULE: &str = "0 2 * * *";
 pub(in crate::cli::init) const RETENTION_DAYS: u8 = 7;
 
-const SCRIPT: &str = "backup.sh";
+const BACKUP: &str = "backup.sh";
+const ARCHIVE: &str = "archive.sh";
 const PROBE: &str = "probe.sh";
 const UNUSED: &str = "unused.sh";
 
@@ -38,7 +39,7 @@ pub(in crate::cli::init) fn parameters(cluster: &Cluster) -> Vec<String> {
     };
     vec![
         "archive_mode: 'on'".to_owned(),
-        format!("archive_command: sh {HERE}/{PROBE} {ARCHIVE_PROBE_SECONDS} {options} && pgbackrest {options} archive-push %p"),
+        format!("archive_command: sh {HERE}/{PROBE} {ARCHIVE_PROBE_SECONDS} {options} && sh {HERE}/{ARCHIVE} {options} %p"),
         "archive_timeout: 60s  # the loss of every host costs about this much".to_owned(),
     ]
 }
@@ -55,7 +56,7 @@ pub(in crate::cli::init) fn commands(cluster: &Cluster) -> Vec<String> {
     let Some(options) = own_options(cluster, HERE) else { return Vec::new() };
     let target = "--pg1-path={datadir} --tablespace-map-all={tablespaces} --type={type} --target={target} --target-timeline={timeline}";
     vec![
-        format!("backup_command: sh {HERE}/{SCRIPT} {options}"),
+        format!("backup_command: sh {HERE}/{BACKUP} {options}"),
         format!("restore_method: pgbackrest {options} {target} restore"),
         format!("upgrade_hook: pgbackrest {options} --no-online stanza-upgrade"),
     ]
@@ -95,7 +96,8 @@ pg1-port={}
         node.port(cluster.ports.postgresql)
     );
     let mut files = configuration(Use::Backup, repository, data_dir, access, &own);
-    files.insert(SCRIPT.to_owned(), include_str!("backup.sh").to_owned());
+    files.insert(BACKUP.to_owned(), include_str!("backup.sh").to_owned());
+    files.insert(ARCHIVE.to_owned(), include_str!("archive.sh").to_owned());
     files.insert(PROBE.to_owned(), include_str!("probe.sh").to_owned());
     files
 }

@@ -164,6 +164,18 @@ fn value_in(text: &str, name: &str) -> Result<Option<String>> {
     let mut values = pairs.filter(|(key, _)| key.trim().trim_start_matches("export ").eq_ignore_ascii_case(name));
     match (values.next(), values.next()) {
         (Some(_), Some(_)) => bail!("the credentials file sets {name} twice\n\nhint: copy one profile into a file of its own"),
-        (first, _) => Ok(first.map(|(_, value)| value.trim().trim_matches(['"', '\'']).to_owned())),
+        (first, _) => Ok(first.map(|(_, value)| plain_value(value).to_owned())),
     }
+}
+
+/// The value without its quotes, or without a comment after it.
+fn plain_value(text: &str) -> &str {
+    let text = text.trim();
+    for quote in ['"', '\''] {
+        if let Some((inside, _)) = text.strip_prefix(quote).and_then(|rest| rest.split_once(quote)) {
+            return inside;
+        }
+    }
+    let comment = [" #", " ;", "\t#", "\t;"].iter().filter_map(|start| text.find(start)).min();
+    text[..comment.unwrap_or(text.len())].trim_end()
 }

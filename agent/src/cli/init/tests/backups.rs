@@ -39,7 +39,7 @@ async fn keys_reach_only_the_files_of_pgbackrest() {
     let root = tempfile::tempdir().unwrap();
     let out = root.path().join("out");
     let keys = root.path().join("keys");
-    fs::write(&keys, format!("\u{feff}{}", KEYS.replace('\n', "\r\n"))).unwrap();
+    fs::write(&keys, format!("\u{feff}{}", KEYS.replace('\n', "  # note\r\n"))).unwrap();
     let repository = format!("--backup-repo s3://b?credentials={}", keys.display());
     let first = init(&out, &format!("main --node a=192.0.2.1 --router r=192.0.2.1 {repository}")).await.unwrap();
     let second = init(&out, "main --node b=192.0.2.2 --witness w=192.0.2.3").await.unwrap();

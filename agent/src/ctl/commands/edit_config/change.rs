@@ -35,8 +35,8 @@ fn parse(text: &str, name: &str) -> Result<Value, Failure> {
 pub(super) fn assign(config: &mut Map<String, Value>, assignment: &str) -> Result<(), Failure> {
     let invalid = || Failure::error(format!("Invalid parameter setting {assignment}"));
     let (key, text) = assignment.split_once('=').ok_or_else(invalid)?;
-    // YAML would take the asterisk for an alias.
-    let is_cron = key.trim() == BACKUP_SCHEDULE && text.trim().starts_with('*');
+    // No plain YAML text can begin like that.
+    let is_cron = key.trim() == BACKUP_SCHEDULE && text.trim().starts_with(['*', '@']);
     let value = if is_cron { text.trim().into() } else { parse(text, &format!("the value of {}", key.trim()))? };
     let path = path(key.trim());
     if path.len() > MAX_PATH {

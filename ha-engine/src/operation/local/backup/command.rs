@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, bail};
 
 use crate::cancel::Cancel;
 use crate::operation::local::login::Login;
-use crate::operation::local::output::abridged_with;
+use crate::operation::local::output::on_one_line;
 use crate::operation::local::{Node, scratch};
 use crate::postgres::client::connection::Target;
 use crate::postgres::datadir::layout::beside;
@@ -17,7 +17,8 @@ use crate::settings::CommandLine;
 /// How many lines explain a failure, if none is marked as an error.
 const UNMARKED_LINES: usize = 3;
 
-/// The longest line of progress, in characters.
+/// The longest error and the longest line of progress, in characters.
+const ERROR_LENGTH: usize = 1200;
 const PROGRESS_LENGTH: usize = 160;
 
 impl Node {
@@ -69,7 +70,7 @@ impl Node {
 
     /// `text` on one line, without the credentials that the command has inherited or received.
     fn without_password(&self, text: &str) -> String {
-        abridged_with(text, libpq_variables(&self.postgres.target()))
+        on_one_line(text, libpq_variables(&self.postgres.target())).chars().take(ERROR_LENGTH).collect()
     }
 }
 
