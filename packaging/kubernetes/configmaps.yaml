@@ -76,6 +76,77 @@ data:
       - encoding: UTF8
       - data-checksums
       - auth-host: scram-sha-256
+  pgbackrest-archive.sh: |
+    # shellcheck shell=sh
+    # archive.sh PGBACKREST_OPTION... FILE: archives a WAL file, and keeps the error for backup.sh. It runs in the data directory.
+    output=$(pgbackrest archive-push "$@" 2>&1)
+    status=$?
+    [ -z "$output" ] || printf '%s\n' "$output" >&2
+    if [ $status = 0 ]; then
+      rm -f pg_stat_tmp/archiver-error
+    else
+      printf '%s\n' "$output" >pg_stat_tmp/archiver-error
+    fi
+    exit $status
+  pgbackrest-backup.sh: |
+    # shellcheck shell=sh
+    # The agent runs this on the primary, with pgBackRest's options as arguments and libpq's variables in the environment.
+    set -u
+    set -- "$@" --pg1-path="$PGDATA" --pg1-port="$PGPORT"
+  
+    # Later, a missing stanza means that the repository is gone or not mounted. A new one would hide that.
+    if [ "$QUORATE_FIRST_BACKUP" = true ]; then
+      pgbackrest "$@" stanza-create || exit
+    fi
+    pgbackrest "$@" --type=full --log-level-console=detail backup
+    status=$?
+  
+    # With a full or read-only repository, pgBackRest reports only that the archiver is late.
+    if [ $status = 82 ] && [ -s pg_stat_tmp/archiver-error ]; then
+      echo "The archiver reports:"
+      tail -n 20 pg_stat_tmp/archiver-error
+    fi
+    exit $status
+  pgbackrest-probe.sh: |
+    # shellcheck shell=sh
+    # probe.sh SECONDS PGBACKREST_OPTION...: fails unless the repository responds within that time.
+    #
+    # pgBackRest retries an unreachable repository for minutes, and PostgreSQL waits for it before it streams, promotes or exits.
+    limit=$1
+    shift
+  
+    # A promotion asks for several files, and waits only for the first. The path is relative to the data directory.
+    failed_at=pg_stat_tmp/repository-probe-$limit
+    age=$(($(date +%s) - $(date -r "$failed_at" +%s 2>/dev/null || echo 0)))
+    if [ "$age" -ge 0 ] && [ "$age" -lt 20 ]; then
+      exit 1
+    fi
+  
+    timeout --foreground --signal=KILL "$limit" pgbackrest "$@" repo-ls archive >/dev/null 2>&1
+    # pgBackRest reports any other error itself, when it is asked for the file.
+    if [ $? = 137 ]; then
+      echo "the backup repository has not responded within $limit s" >&2
+      touch "$failed_at" 2>/dev/null
+      exit 1
+    fi
+  pgbackrest-unused.sh: |
+    # shellcheck shell=sh
+    # unused.sh STANZA PGBACKREST_OPTION...: fails if the repository has that stanza.
+    #
+    # All copies of a cluster have one system identifier, so pgBackRest would let them archive together and expire each other's backups.
+    stanza=$1
+    shift
+  
+    if ! files=$(pgbackrest "$@" repo-ls "backup/$stanza"); then
+      echo "$files" >&2
+      exit 1
+    fi
+    case $files in *backup.info*)
+      echo "ERROR: the new cluster's repository already has backups of $stanza. Recover from those, choose another repository, or confirm" \
+        "that their cluster is permanently gone (--reuse-repo, or the chart's recovery.reuseRepository)" >&2
+      exit 1
+      ;;
+    esac
   member-api.sh: |
     #!/bin/sh
     # member-api.sh GROUP RESOURCE: prints a resource of the pod's namespace, as JSON. The image has no HTTP client.
@@ -230,8 +301,25 @@ data:
     # Later files take precedence.
     mkdir -p $config
     echo "tags: {failover_priority: $priority, sync_priority: $priority}" >$config/1-priority.yml
-    ln -sf "$chart/bootstrap.yml" $config/2-bootstrap.yml
+    # With a recovery, no pod may create an empty database, and only the first one restores the backup.
+    if [ ! -e "$chart/recovery.yml" ]; then
+      ln -sf "$chart/bootstrap.yml" $config/2-bootstrap.yml
+    elif [ "${PATRONI_NAME##*-}" = 0 ]; then
+      ln -sf "$chart/recovery.yml" $config/2-bootstrap.yml
+    fi
     ln -sf /etc/quorate/quorate.yml $config/3-quorate.yml
+  
+    # A volume keeps the version with which it was filled. The agent itself switches to the programs of an upgrade.
+    volume=/var/lib/postgresql/data
+    if [ ! -e $volume/pgdata/PG_VERSION ] && [ ! -e $volume/pgdata.cutover ]; then
+      rm -f $volume/version
+      if [ -e "$chart/version" ]; then
+        version=$(cat "$chart/version")
+        [ -d "/usr/lib/postgresql/$version" ] || { echo "the image has no PostgreSQL $version: correct postgresql.version" >&2; exit 1; }
+        echo "$version" >$volume/version
+      fi
+    fi
+    [ ! -e $volume/version ] || PATH=/usr/lib/postgresql/$(cat $volume/version)/bin:$PATH
     exec quorate $config
 ---
 apiVersion: rbac.authorization.k8s.io/v1

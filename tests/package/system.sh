@@ -28,6 +28,9 @@ build_image() {
   local container
   container=$("${buildah[@]}" from scratch)
   "${buildah[@]}" add --quiet "$container" "$base" /
+  # The base uses this machine's mirror, and so needs its settings for the age of package lists.
+  apt-config dump Acquire::Check-Valid-Until Acquire::Check-Date >"$work/apt.conf"
+  "${buildah[@]}" add --quiet "$container" "$work/apt.conf" /etc/apt/apt.conf.d/mirror
   "${buildah[@]}" commit --quiet --rm "$container" localhost/base
   "${buildah[@]}" build --pull-never --build-arg BASE=localhost/base --file "$PWD/Containerfile" --tag localhost/quorate "$1"
 }

@@ -149,20 +149,28 @@ class Installation:
     def enforce(self, level):
         self.kubectl("label", "--overwrite", "namespace", self.namespace, f"pod-security.kubernetes.io/enforce={level}")
 
-    def create_volume(self, pod):
-        (self.directory / pod).mkdir(parents=True)
+    def create_volume(self, pod, path=None):
+        path = path or self.directory / pod
+        path.mkdir(parents=True, exist_ok=True)
         any_node = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "Exists"}]}
         spec = {
             "accessModes": ["ReadWriteOnce"],
             "capacity": {"storage": "10Gi"},
             "claimRef": {"namespace": self.namespace, "name": f"data-{pod}"},
             # Unlike hostPath, this type honours fsGroup.
-            "local": {"path": str(self.directory / pod)},
+            "local": {"path": str(path)},
             "nodeAffinity": {"required": {"nodeSelectorTerms": [any_node]}},
         }
         self.apply(
             json.dumps({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": f"{self.namespace}-{pod}"}, "spec": spec})
         )
+
+    def create_repository(self, path):
+        """Returns the values that name a new claim on `path`. All pods can mount it, because the cluster has one node."""
+        self.create_volume("repository", path)
+        spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+        self.apply(json.dumps({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "data-repository"}, "spec": spec}))
+        return {"existingClaim": "data-repository"}
 
     def create_secret(self, name, **keys):
         self.apply(json.dumps({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "stringData": keys}))

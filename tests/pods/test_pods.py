@@ -307,6 +307,78 @@ class Database(unittest.TestCase):
             self.assertEqual(demo.application_client(password="app").sql("SELECT user"), "app")
 
 
+def await_backup(demo, reason, after=0):
+    """Waits for a backup with an ID above `after`, and for a check without warnings."""
+
+    def latest():
+        backup = json.loads(demo.execute("demo-0", "quoratectl", "check", "--format=json")).get("last_backup")
+        assert backup and backup["reason"] == reason and backup["id"] > after, backup
+        return backup
+
+    return until(f"a backup with the reason {reason} has succeeded", latest)
+
+
+class Backups(unittest.TestCase):
+    def test_a_cluster_is_restored_upgraded_and_recovered(self):
+        with Installation("backups") as demo:
+            repository = demo.directory / "repository"
+            demo.helm(
+                replicas=2,
+                postgresql={"version": 15},
+                tls={"enabled": True},
+                backup=demo.create_repository(repository) | {"schedule": "0 0 29 2 *"},
+            )
+            demo.healthy()
+            ctl, sql = partial(demo.execute, "demo-0", "quoratectl"), demo.client().sql
+            await_backup(demo, "first")
+            until("the Job has set the schedule", lambda: "0 0 29 2 *" in ctl("show-config"))
+            with demo.writing("take a backup") as writer:
+                self.assertIn("Success", ctl("backup", "demo"))
+            self.assertEqual(writer.errors, [])
+
+            before_drop = sql("SELECT now()")
+            sql("DROP TABLE writes")
+            ctl("restore", "demo", "--to-time", before_drop, "--force")
+            demo.healthy()
+            demo.assert_no_row_lost(demo.client())
+            restored = await_backup(demo, "new_data")
+
+            self.assertRegex(sql("SHOW server_version"), r"^15\.")
+            with demo.writing("upgrade to PostgreSQL 17"):
+                ctl("upgrade-postgres", "demo", "--to", "17", "--force")
+            await_backup(demo, "new_data", after=restored["id"])
+            with demo.writing("replace the upgraded pods, and add one"):
+                demo.helm(replicas=3, podAnnotations={"replace": "all"})
+                demo.healthy()
+            self.assertRegex(sql("SHOW server_version"), r"^17\.")
+            demo.edit_config("postgresql.parameters.work_mem=7MB")
+            until("the setting applies", lambda: sql("SHOW work_mem") == "7MB")
+            self.assertIn("Success", ctl("restore", "demo", "--rehearse"))
+            rows = demo.rows
+
+        with Installation("recovery") as demo:
+            claim = demo.create_repository(repository)
+            demo.helm(replicas=2, backup=claim, recovery=claim | {"reuseRepository": True})
+            demo.healthy()
+            demo.rows = rows
+            demo.assert_no_row_lost(demo.client())
+            self.assertEqual(demo.client().sql("SHOW work_mem"), "7MB")
+            await_backup(demo, "first")
+
+    def test_a_running_cluster_gains_scheduled_backups(self):
+        with Installation("schedule") as demo:
+            demo.helm(replicas=2, store="configmaps", networkPolicy={"enabled": True})
+            demo.healthy()
+            backup = demo.create_repository(demo.directory / "repository")
+            with demo.writing("add backups"):
+                demo.helm(backup=backup | {"schedule": "* * * * *"})
+                demo.healthy()
+                await_backup(demo, "schedule")
+            demo.helm(backup=backup | {"schedule": "0 25 * * *"})
+            until("the Job fails", lambda: "cron expression" in demo.kubectl("logs", "--selector=application=quorate-backup"), 60)
+            self.assertIn("* * * * *", demo.execute("demo-0", "quoratectl", "show-config"))
+
+
 class Handover(unittest.TestCase):
     def test_a_rolling_update_prefers_an_updated_pod(self):
         """Kubernetes replaces the highest ordinal first. If that leads, no updated pod exists yet."""

@@ -8,10 +8,12 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from harness import CHART, Failed, run
+from harness import CHART, ROOT, Failed, run
 
 ON = {"enabled": True}
 EVERYTHING = {"tls": ON, "pgbouncer": ON, "networkPolicy": ON, "podMonitor": ON, "apiServersRole": "role", "database": {"name": "app"}}
+CLAIM = {"existingClaim": "backups"}
+EVERYTHING["backup"] = CLAIM
 
 
 def render(name="demo", chart=CHART, **values):
@@ -51,6 +53,14 @@ class Templates(unittest.TestCase):
             ({"database": {"name": "app", "owner": "replicator"}}, "reserved"),
             ({"database": {"name": "app", "owner": "é" * 32}}, "63 bytes"),
             ({"database": {"name": "app", "existingSecret": "demo-database"}}, "another name"),
+            ({"backup": CLAIM | {"s3": {"bucket": "b"}}}, "two repositories"),
+            ({"backup": CLAIM | {"schedule": "nightly"}}, "schedule"),
+            ({"backup": CLAIM | {"options": {"repo1-s3-key-secret": "secret"}}}, "repo1-s3-key-secret"),
+            ({"backup": {"s3": {"bucket": "s3://b"}}}, "bucket"),
+            ({"recovery": {"cluster": "old"}}, "no repository"),
+            ({"recovery": CLAIM | {"time": "2026-12-18 15:04:05"}}, "time"),
+            ({"backup": CLAIM, "recovery": CLAIM}, "reuseRepository"),
+            ({"backup": {"s3": {"bucket": "b", "path": "/a/"}}, "recovery": {"s3": {"bucket": "b", "path": "a"}}}, "reuseRepository"),
         ]:
             with self.subTest(values):
                 self.assertRaisesRegex(Failed, f"(?s)Error: .*{message}", render, **values)
@@ -123,6 +133,8 @@ class Templates(unittest.TestCase):
             "fullnameOverride",
             "enabled",
             "database",
+            "backup",
+            "recovery",
             "sidecars",
             "initContainers",
             "affinity",
@@ -133,6 +145,26 @@ class Templates(unittest.TestCase):
             "kind: Job",
             render(**dict.fromkeys(later) | {"database": dict.fromkeys(["owner", "existingSecret", "resources"]) | {"name": "app"}}),
         )
+
+    def test_backups_need_no_default_values(self):
+        text = render(
+            backup=dict.fromkeys(["schedule", "retentionDays", "options"]) | {"s3": {"bucket": "b", "path": None, "region": None}}
+        )
+        for expected in ('"0 2 * * *"', "repo1-retention-full=7\n", "repo1-path=/\n", "repo1-s3-endpoint=s3.us-east-1.amazonaws.com\n"):
+            self.assertIn(expected, text)
+
+    def test_the_scripts_equal_those_of_init(self):
+        for name in ("archive.sh", "backup.sh", "probe.sh", "unused.sh"):
+            self.assertEqual((CHART / f"files/pgbackrest-{name}").read_text(), (ROOT / "agent/src/cli/init/backup" / name).read_text())
+
+    def test_a_new_schedule_replaces_no_pod(self):
+        self.assertEqual(pod_templates(render(backup=CLAIM | {"schedule": ""})), pod_templates(render(backup=CLAIM)))
+
+    def test_no_pod_of_a_recovery_can_run_initdb(self):
+        for recovery in ({"existingClaim": "other"}, CLAIM | {"cluster": "old"}, CLAIM | {"reuseRepository": True}):
+            text = render(backup=CLAIM, recovery=recovery | {"time": "2026-12-18 15:04:05+01"})
+            self.assertNotRegex(text, "initdb|bootstrap:")
+            self.assertIn("mountPath: /var/lib/pgbackrest/recovery, readOnly: true", text)
 
     def test_immutable_fields_keep_their_two_labels(self):
         text = render(**EVERYTHING)

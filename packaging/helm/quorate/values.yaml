@@ -69,6 +69,9 @@ bootstrap:
     - auth-host: scram-sha-256
 
 postgresql:
+  # The major version of a new cluster, which the image must have: 15, or by default 17. It applies only to new volumes: change
+  # the version of a cluster with `quoratectl upgrade-postgres`.
+  version: null
   # Cluster-wide parameters, such as max_connections, belong in bootstrap.dcs.postgresql.parameters.
   parameters: {}
   # Lines of pg_hba.conf. They precede the chart's network rules, which accept a SCRAM password from any address. Members
@@ -76,6 +79,45 @@ postgresql:
   hba: []
   # If false, the rules only initialize the dynamic configuration, and the chart leaves those of an existing cluster alone.
   manageHba: true
+
+# Backups and WAL archiving with pgBackRest. Set either existingClaim or s3.bucket.
+backup:
+  # A claim that all members can mount at once, usually with ReadWriteMany.
+  existingClaim: ""
+  s3:
+    bucket: ""
+    path: ""
+    region: us-east-1
+    # HOST or HOST:PORT. The default is Amazon's.
+    endpoint: ""
+  # Your Secret, which is mounted at /etc/pgbackrest/conf.d. For S3, give it a key `s3.conf` with the lines `[global]`,
+  # `repo1-s3-key=...` and `repo1-s3-key-secret=...`.
+  existingSecret: ""
+  # A cron expression, in UTC unless a time zone follows it. Empty: no schedule. Each installation and upgrade sets it.
+  schedule: 0 2 * * *
+  # How far back a restore reaches.
+  retentionDays: 7
+  # Further options of pgBackRest, as strings: {repo1-storage-ca-file: /etc/pgbackrest/conf.d/ca.crt}. Put no secret here.
+  options: {}
+  # Of the Job that sets the schedule.
+  resources:
+    requests: {cpu: 20m, memory: 32Mi}
+
+# Creates the cluster from the backups of a former one, instead of an empty database. Remove it once the cluster runs. The
+# repository has the same keys as under `backup`, and the Secret is mounted at /etc/pgbackrest/recovery.d.
+recovery:
+  existingClaim: ""
+  s3: {bucket: "", path: "", region: us-east-1, endpoint: ""}
+  existingSecret: ""
+  options: {}
+  # The former cluster's name. The default is NAME.
+  cluster: ""
+  # Keeps the commits up to this time, such as "2026-12-18 15:04:05+01". The default is the end of the archive.
+  time: ""
+  # The timeline to follow. Set it only if the recovery reports that the backup is not on the latest one.
+  timeline: null
+  # Confirms that the former cluster is permanently gone, so that `backup` may name the same repository.
+  reuseRepository: false
 
 # Any other settings of the agents, merged over the chart's. Whoever can read the pods can read these, so put no password here.
 config: {}

@@ -14,6 +14,23 @@ priority=$((${revision:-1} * 1000 - ${PATRONI_NAME##*-}))
 # Later files take precedence.
 mkdir -p $config
 echo "tags: {failover_priority: $priority, sync_priority: $priority}" >$config/1-priority.yml
-ln -sf "$chart/bootstrap.yml" $config/2-bootstrap.yml
+# With a recovery, no pod may create an empty database, and only the first one restores the backup.
+if [ ! -e "$chart/recovery.yml" ]; then
+  ln -sf "$chart/bootstrap.yml" $config/2-bootstrap.yml
+elif [ "${PATRONI_NAME##*-}" = 0 ]; then
+  ln -sf "$chart/recovery.yml" $config/2-bootstrap.yml
+fi
 ln -sf /etc/quorate/quorate.yml $config/3-quorate.yml
+
+# A volume keeps the version with which it was filled. The agent itself switches to the programs of an upgrade.
+volume=/var/lib/postgresql/data
+if [ ! -e $volume/pgdata/PG_VERSION ] && [ ! -e $volume/pgdata.cutover ]; then
+  rm -f $volume/version
+  if [ -e "$chart/version" ]; then
+    version=$(cat "$chart/version")
+    [ -d "/usr/lib/postgresql/$version" ] || { echo "the image has no PostgreSQL $version: correct postgresql.version" >&2; exit 1; }
+    echo "$version" >$volume/version
+  fi
+fi
+[ ! -e $volume/version ] || PATH=/usr/lib/postgresql/$(cat $volume/version)/bin:$PATH
 exec quorate $config

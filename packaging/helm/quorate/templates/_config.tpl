@@ -70,6 +70,7 @@ quorate:
 {{- define "quorate.agentConfig" -}}
 {{- $values := deepCopy .Values }}
 {{- $config := mustMergeOverwrite (include "quorate.agentDefaults" . | fromYaml) (pick $values "bootstrap") }}
+{{- $config = mustMergeOverwrite $config (include "quorate.backupSettings" . | fromYaml) }}
 {{- with $values.postgresql.parameters }}
 {{- $config = mustMergeOverwrite $config (dict "postgresql" (dict "parameters" .)) }}
 {{- end }}
@@ -82,7 +83,7 @@ quorate:
 {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
 {{- $former := dig "spec" "template" "metadata" "annotations" "quorate.yml" "" . }}
 {{- $installed := lookup "v1" "ConfigMap" $.Release.Namespace (print $name "-setup") | dig "data" "bootstrap.yml" $former | fromYaml }}
-{{- if not (deepEqual $installed.bootstrap (include "quorate.agentConfig" $ | fromYaml).bootstrap) }}true{{ end }}
+{{- if and $installed.bootstrap (not (deepEqual $installed.bootstrap (include "quorate.agentConfig" $ | fromYaml).bootstrap)) }}true{{ end }}
 {{- end }}
 {{- end }}
 

@@ -1,5 +1,7 @@
 {{- $selector := include "quorate.selector" . }}
 {{- $labels := include "quorate.labels" (list . $selector) }}
+{{- $backsUp := include "quorate.hasRepository" .Values.backup }}
+{{- $recovers := include "quorate.hasRepository" .Values.recovery }}
 {{- $handoverSeconds := 30 }}
 {{- $gracePeriod := add .Values.terminationGracePeriodSeconds $handoverSeconds }}
 {{- $scheme := ternary "HTTPS" "HTTP" .Values.tls.enabled -}}
@@ -30,6 +32,14 @@ spec:
         # reads settings that need a new image or volume.
         quorate.yml: |
           {{- omit (include "quorate.agentConfig" . | fromYaml) "bootstrap" | toYaml | nindent 10 }}
+        {{- if $backsUp }}
+        pgbackrest.conf: |
+          {{- include "quorate.pgbackrestConfig" . | nindent 10 }}
+        {{- end }}
+        {{- if $recovers }}
+        recovery.conf: |
+          {{- include "quorate.recoveryConfig" . | nindent 10 }}
+        {{- end }}
     spec:
       serviceAccountName: {{ include "quorate.name" . | quote }}
       # Covers the preStop hook and a clean shutdown of PostgreSQL.
@@ -96,6 +106,9 @@ spec:
             {{- if .Values.tls.enabled }}
             - {name: tls, mountPath: /etc/quorate/tls}
             {{- end }}
+            {{- with include "quorate.repositoryMounts" . | trim }}
+            {{- . | nindent 12 }}
+            {{- end }}
             {{- with .Values.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -107,6 +120,12 @@ spec:
           downwardAPI:
             items:
               - {path: quorate.yml, fieldRef: {fieldPath: "metadata.annotations['quorate.yml']"}}
+              {{- if $backsUp }}
+              - {path: pgbackrest.conf, fieldRef: {fieldPath: "metadata.annotations['pgbackrest.conf']"}}
+              {{- end }}
+              {{- if $recovers }}
+              - {path: recovery.conf, fieldRef: {fieldPath: "metadata.annotations['recovery.conf']"}}
+              {{- end }}
         - name: quorate-setup
           configMap: {name: {{ include "quorate.name" . }}-setup}
         - name: passwords
@@ -117,6 +136,9 @@ spec:
           emptyDir: {medium: Memory, sizeLimit: {{ quote .Values.sharedMemory }}}
         {{- if .Values.tls.enabled }}
         {{- include "quorate.tlsVolume" . | nindent 8 }}
+        {{- end }}
+        {{- with include "quorate.repositoryVolumes" . | trim }}
+        {{- . | nindent 8 }}
         {{- end }}
         {{- with .Values.extraVolumes }}
         {{- toYaml . | nindent 8 }}

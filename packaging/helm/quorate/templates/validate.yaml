@@ -48,6 +48,26 @@
 {{- end }}
 {{- end }}
 
+{{- range $key, $values := pick .Values "backup" "recovery" }}
+{{- if and ($values).existingClaim (($values).s3).bucket }}
+{{- fail (printf "%s has two repositories: set either existingClaim or s3.bucket" $key) }}
+{{- end }}
+{{- if and (not (include "quorate.hasRepository" $values)) (or ($values).existingSecret ($values).time ($values).cluster) }}
+{{- fail (printf "%s has no repository: set existingClaim or s3.bucket" $key) }}
+{{- end }}
+{{- end }}
+
+{{- if and (include "quorate.hasRepository" .Values.backup) (include "quorate.hasRepository" .Values.recovery) }}
+{{- $backup := .Values.backup }}
+{{- $recovery := .Values.recovery }}
+{{- /* A server can have several names, so the endpoint does not tell two repositories apart. */}}
+{{- $from := $recovery.existingClaim | default (print "s3://" ($recovery.s3).bucket "/" (($recovery.s3).path | default "" | trimAll "/")) }}
+{{- $to := $backup.existingClaim | default (print "s3://" ($backup.s3).bucket "/" (($backup.s3).path | default "" | trimAll "/")) }}
+{{- if and (eq $from $to) (eq ($recovery.cluster | default $name) $name) (not $recovery.reuseRepository) }}
+{{- fail "the former cluster may still use this repository: set recovery.reuseRepository if it is permanently gone, or back up elsewhere" }}
+{{- end }}
+{{- end }}
+
 {{- if and .Values.pgbouncer.enabled (semverCompare "<1.29.0-0" .Capabilities.KubeVersion.Version) }}
 {{- fail "pgbouncer.enabled needs the sidecar containers of Kubernetes 1.29" }}
 {{- end }}
