@@ -7,7 +7,6 @@ use dcs_core::model::Timeline;
 use serde_json::{Map, Value};
 
 use super::CommandLine;
-use crate::types::operation::request::RecoveryTarget;
 
 /// The settings of cluster operations on one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -31,8 +30,8 @@ pub struct OperationSettings {
 pub struct RecoverySettings {
     /// Restores the backup into `{datadir}`, and writes a `restore_command` to its `postgresql.auto.conf`.
     pub method: CommandLine,
-    /// Without one, the recovery continues to the end of the archive.
-    pub target: Option<RecoveryTarget>,
+    /// In UTC, as in `2026-12-18 14:04:05+00`. Without one, the recovery continues to the end of the archive.
+    pub target_time: Option<String>,
     /// The timeline to follow, instead of the archive's latest one.
     pub timeline: Option<Timeline>,
     /// Must succeed before anything is restored.
@@ -46,7 +45,7 @@ pub struct RecoverySettings {
 impl RecoverySettings {
     /// A recovery to the end of the archive.
     pub fn new(method: CommandLine) -> Self {
-        Self { method, target: None, timeline: None, precondition: None, defaults: Map::new(), access_rules: Vec::new() }
+        Self { method, target_time: None, timeline: None, precondition: None, defaults: Map::new(), access_rules: Vec::new() }
     }
 }
 

@@ -9,6 +9,7 @@ use super::credentials::Authority;
 use super::directory::Directory;
 use super::edits::{Edits, LineEdit};
 use super::members::{self, Issuer};
+use super::repository::Repository;
 use super::{CONTROL_TOOL, Files, Options, PROMETHEUS, RECORD, backup, database, render};
 use crate::config::{Environment, LocalConfig};
 
@@ -116,13 +117,7 @@ impl Change {
     }
 
     /// Writes pgBackRest's files for the nodes that stay. They may also differ only in the keys.
-    fn set_repository(
-        &mut self,
-        repository: backup::Repository,
-        access: &Files,
-        options: &Options,
-        directory: &mut Directory,
-    ) -> Result<()> {
+    fn set_repository(&mut self, repository: Repository, access: &Files, options: &Options, directory: &mut Directory) -> Result<()> {
         ensure!(
             self.added.is_empty() && self.removed.is_empty(),
             "--backup-repo cannot be combined with a change of members\n\nhint: use two runs"

@@ -10,7 +10,7 @@ use rustls::pki_types::DnsName;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::backup::{Origin, Repository};
+use super::repository::{Origin, Repository};
 
 /// The version of `cluster.json`. Format 2 has only added fields, whose defaults describe a cluster of format 1.
 pub(super) const FORMAT: u32 = 2;

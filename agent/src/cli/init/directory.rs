@@ -150,3 +150,9 @@ pub(super) fn read(path: &str) -> Result<String> {
     };
     attempt().with_context(|| format!("cannot read {path}"))
 }
+
+pub(super) fn absolute(text: &str) -> Result<String> {
+    ensure!(!text.contains(char::is_control), "a path must not contain control characters");
+    let path: PathBuf = std::path::absolute(text)?.components().collect();
+    Ok(path.to_str().context("the path is not UTF-8")?.to_owned())
+}

@@ -17,6 +17,7 @@ mod hosts;
 mod members;
 mod options;
 mod render;
+mod repository;
 mod shell;
 mod steps;
 mod store;

@@ -7,6 +7,7 @@ use clap::{ValueHint, value_parser};
 use ipnet::IpNet;
 
 use super::cluster::{Kind, NamedHost, checked_host, checked_name};
+use super::directory::absolute;
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct Options {
@@ -145,12 +146,6 @@ impl Options {
         let Some((option, _)) = given.into_iter().find(|(_, is_given)| *is_given) else { return Ok(()) };
         bail!("the cluster already exists, and {option} applies only to a new one\n\nhint: omit it to use the recorded value")
     }
-}
-
-pub(super) fn absolute(text: &str) -> Result<String> {
-    ensure!(!text.contains(char::is_control), "a path must not contain control characters");
-    let path: std::path::PathBuf = std::path::absolute(text)?.components().collect();
-    Ok(path.to_str().context("the path is not UTF-8")?.to_owned())
 }
 
 fn network(text: &str) -> Result<IpNet> {

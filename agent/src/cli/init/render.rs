@@ -4,6 +4,7 @@ use dcs_core::host_port::Bracketed;
 use serde_json::json;
 
 use super::cluster::{ADMIN, Adopted, CA_CERT, Cluster, Kind, Member, PGBOUNCER_PORT, Roles, is_address};
+use super::repository::Origin;
 use super::{Files, backup, database};
 use crate::config::{USUAL_LOWEST_TTL, yaml};
 
@@ -193,7 +194,7 @@ fn bootstrap(cluster: &Cluster) -> String {
 }
 
 /// The last entry of the section `quorate`.
-fn recovery(cluster: &Cluster, origin: &backup::Origin) -> String {
+fn recovery(cluster: &Cluster, origin: &Origin) -> String {
     let source = lines(4, backup::render::recovery(cluster, origin));
     let rules = list(4, "pg_hba", &[member_rules(cluster), client_rules(cluster).collect()].concat());
     let defaults = lines(2, dynamic(cluster).lines().map(str::to_owned));

@@ -42,9 +42,9 @@ fn recovery(section: &Section<'_>) -> Result<RecoverySettings, KeyError> {
     let mut settings = RecoverySettings::new(method);
     if let Some(time) = section.text("target_time")? {
         let refuse = |problem| section.error("target_time", format!("`quorate.recovery.target_time`: {problem}"), None);
-        settings.target = Some(time_target(time).map_err(refuse)?);
+        settings.target_time = Some(time_target(time).map_err(refuse)?);
     }
-    if settings.target.is_none() && settings.method.arguments.iter().any(|argument| argument.contains("{target}")) {
+    if settings.target_time.is_none() && settings.method.arguments.iter().any(|argument| argument.contains("{target}")) {
         let problem = "`quorate.recovery.method` has `{target}`, but `target_time` is not set".to_owned();
         return Err(section.error("method", problem, Some("set the time, or remove the method's options for a target".to_owned())));
     }
@@ -59,9 +59,9 @@ fn recovery(section: &Section<'_>) -> Result<RecoverySettings, KeyError> {
 }
 
 /// `time` in UTC, or the message for an invalid one.
-pub(crate) fn time_target(time: String) -> Result<RecoveryTarget, String> {
+pub(crate) fn time_target(time: String) -> Result<String, String> {
     match Request::restore(RecoveryTarget::Time(time)).normalized()? {
-        Request::Restore { target, .. } => Ok(target),
+        Request::Restore { target: RecoveryTarget::Time(time), .. } => Ok(time),
         _ => Err("it is not a time".to_owned()),
     }
 }

@@ -1,31 +1,15 @@
 //! `--backup-repo` and `--from-backup`: the repositories of a cluster, and pgBackRest's files on its nodes.
 
 pub(super) mod render;
-mod repository;
 
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use ha_engine::operation::RecoveryTarget;
-use serde::{Deserialize, Serialize};
 
-use self::repository::Access;
-pub(super) use self::repository::Repository;
 use super::directory::Directory;
+use super::repository::{Access, Origin, Repository};
 use super::{Files, Options};
 use crate::config::time_target;
-
-/// The backup from which a cluster was created.
-#[derive(Clone, Debug, Deserialize, Serialize)]
-pub(super) struct Origin {
-    pub(super) repository: Repository,
-    /// The name of the former cluster, and so of its stanza.
-    pub(super) cluster: String,
-    /// In UTC.
-    pub(super) time: Option<String>,
-    /// Whether the new cluster may archive into a stanza that exists.
-    pub(super) may_reuse_stanza: bool,
-}
 
 /// Why a cluster uses a repository.
 #[derive(Clone, Copy, Debug)]
@@ -95,10 +79,7 @@ pub(super) fn origin(options: &Options, is_local: bool, files: &mut Files) -> Re
         }
         _ => {}
     }
-    let time = match options.to_time.clone().map(time_target).transpose().map_err(anyhow::Error::msg).context("cannot use --to-time")? {
-        Some(RecoveryTarget::Time(time)) => Some(time),
-        _ => None,
-    };
+    let time = options.to_time.clone().map(time_target).transpose().map_err(anyhow::Error::msg).context("cannot use --to-time")?;
     Ok(Some(Origin { repository, cluster, time, may_reuse_stanza: options.reuse_repo }))
 }
 

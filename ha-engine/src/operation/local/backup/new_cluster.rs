@@ -20,6 +20,7 @@ use crate::postgres::datadir::markers::Marker;
 use crate::postgres::datadir::{data_dir, volumes};
 use crate::postgres::process::runner::Program;
 use crate::settings::{EffectiveSettings, RecoverySettings};
+use crate::types::operation::request::RecoveryTarget;
 
 /// The node's settings under the dynamic configuration that a backup has, if it has one.
 pub(crate) type Preview<'a> = &'a (dyn Fn(Option<Map<String, Value>>) -> Result<Arc<EffectiveSettings>> + Sync);
@@ -58,6 +59,7 @@ impl Node {
         if let Some(command) = &settings.precondition {
             scratch.run("`quorate.recovery.precondition`", Program::new(&command.program).args(&command.arguments), work.cancel).await?;
         }
+        let target = settings.target_time.clone().map(RecoveryTarget::Time);
         let provisional = self.stand_in(places, &*preview(None)?);
         let recovery = Recovery {
             purpose: Purpose::NewCluster,
@@ -69,7 +71,7 @@ impl Node {
             // The node's archiver then gets the history file and the first WAL of the new timeline.
             archives: work.settings.backup_command.is_some(),
             method: &settings.method,
-            target: settings.target.as_ref(),
+            target: target.as_ref(),
             timeline: settings.timeline,
             end: None,
         };

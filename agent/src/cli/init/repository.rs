@@ -7,8 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
 
-use crate::cli::init::directory;
-use crate::cli::init::options::absolute;
+use super::directory::{self, absolute};
 
 const EXAMPLE: &str = "hint: write a directory, or s3://BUCKET/PATH?region=REGION&credentials=FILE, optionally with endpoint=HOST:PORT \
                        and cacert=FILE";
@@ -17,13 +16,13 @@ const KEY_NAMES: [&str; 2] = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"];
 /// It holds no secret.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(in crate::cli::init) enum Repository {
+pub(super) enum Repository {
     Directory(String),
     S3(Bucket),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
-pub(in crate::cli::init) struct Bucket {
+pub(super) struct Bucket {
     name: String,
     /// It begins with a slash.
     path: String,
@@ -31,6 +30,18 @@ pub(in crate::cli::init) struct Bucket {
     /// Absent for Amazon's service.
     endpoint: Option<String>,
     has_own_ca: bool,
+}
+
+/// The backup from which a cluster was created.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(super) struct Origin {
+    pub(super) repository: Repository,
+    /// The name of the former cluster, and so of its stanza.
+    pub(super) cluster: String,
+    /// In UTC.
+    pub(super) time: Option<String>,
+    /// Whether the new cluster may archive into a stanza that exists.
+    pub(super) may_reuse_stanza: bool,
 }
 
 /// The files with which a client reaches a repository.
@@ -71,7 +82,7 @@ impl Repository {
     }
 
     /// Its values become lines of a configuration file.
-    pub(in crate::cli::init) fn check(&self) -> Result<()> {
+    pub(super) fn check(&self) -> Result<()> {
         let bucket = match self {
             Self::Directory(path) => {
                 ensure!(path.starts_with('/') && !path.contains(char::is_control), "the repository needs an absolute path");
@@ -105,7 +116,7 @@ impl Repository {
         format!("repo1-type=s3\nrepo1-s3-bucket={name}\nrepo1-path={path}\nrepo1-s3-region={region}\n{server}")
     }
 
-    pub(in crate::cli::init) fn directory(&self) -> Option<&str> {
+    pub(super) fn directory(&self) -> Option<&str> {
         if let Self::Directory(path) = self { Some(path) } else { None }
     }
 
