@@ -33,12 +33,16 @@ pub(super) async fn patch(app: &App, headers: &HeaderMap, body: Body) -> Reply {
         Ok(view) => view,
         Err(reply) => return reply,
     };
-    let stored = view.config.as_ref().and_then(|config| Some((&config.revision, config.data.clone()?)));
-    let Some((revision, mut data)) = stored else {
+    let stored = view.config.as_ref().and_then(|config| Some((&config.revision, config.data.as_ref()?)));
+    let Some((revision, before)) = stored else {
         let explanation = "The store has no valid dynamic configuration to patch";
         return Reply::error_page(StatusCode::SERVICE_UNAVAILABLE, explanation);
     };
+    let mut data = before.clone();
     if merge_patch(&mut data, &patch) {
+        if let Err(problem) = review::check_new_schedule(before, &data) {
+            return Reply::error_page(StatusCode::BAD_REQUEST, problem);
+        }
         if let Err(problem) = bounded::check_config(&data) {
             return Reply::error_page(StatusCode::PAYLOAD_TOO_LARGE, problem);
         }
@@ -67,6 +71,9 @@ pub(super) async fn put(app: &App, headers: &HeaderMap, body: Body) -> Reply {
         Err(reply) => return reply,
     };
     let stored = view.config.as_ref().and_then(|config| config.data.as_ref());
+    if let Err(problem) = review::check_new_schedule(stored.unwrap_or(&Map::new()), &data) {
+        return Reply::error_page(StatusCode::BAD_REQUEST, problem);
+    }
     if !stored.is_some_and(|stored| same_object(&data, stored)) {
         match app.handle.dcs().set_config(&data, None, deadline).await {
             Ok(Write::Applied(_)) => app.handle.wake(),

@@ -120,6 +120,21 @@ async fn a_mistake_is_stored_and_named_in_a_warning_header() {
 }
 
 #[tokio::test]
+async fn only_a_newly_invalid_backup_schedule_is_refused() {
+    let node = Node::start().await;
+    let before = json!({"quorate": {"backup_schedule": "nightly"}});
+    for method in ["PATCH", "PUT"] {
+        for (schedule, status) in [("0 25 * * *", 400), ("nightly", 200), ("0 * * * *", 200)] {
+            node.store(before.clone()).await;
+            let body = json!({"ttl": 40, "quorate": {"backup_schedule": schedule}});
+            let answer = node.send(method, "/config", Some(&body.to_string())).await;
+            let expected = if status == 200 { body } else { before.clone() };
+            assert_eq!((answer.status, node.stored().await), (status, Some(expected)), "{method} {schedule}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_configuration_cannot_grow_past_the_limit_of_values() {
     let node = Node::start().await;
     node.store(json!({"ttl": 30})).await;
