@@ -93,6 +93,10 @@ fn fill(c: &mut Cycle<'_>) -> Outcome {
     }
     if let Some((source, from)) = clone_member(c) {
         c.state.server.logged_wait = None;
+        if is_being_promoted(c, &source) {
+            c.watch_members = true;
+            return Ok(c.noted(Rule::CloneWaits, "waiting for the leader's promotion before cloning it"));
+        }
         let name = format!("bootstrap {from}");
         let task = Task::Clone { name, source, follow: upstream::plan(c) };
         c.task = Some(task);
@@ -163,6 +167,14 @@ fn clone_member(c: &Cycle<'_>) -> Option<(CloneSource, String)> {
     let from = format!("from {} '{}'", if is_leader { "leader" } else { "replica" }, node.name);
     let source = CloneSource { node: Some(node), methods: Vec::new(), fast_checkpoint: is_brand_new(&c.view) };
     Some((source, from))
+}
+
+/// PostgreSQL rejects a base backup during which its source was promoted, but only after it has sent all files.
+fn is_being_promoted(c: &Cycle<'_>, source: &CloneSource) -> bool {
+    let Some(leader) = c.view.leader_member() else { return false };
+    let is_source = source.node.as_ref().is_some_and(|node| node.name == leader.name.as_str());
+    let is_standby = matches!(leader.record.role(), Some(Role::Replica | Role::Promoted));
+    is_source && is_standby && c.cfg.standby_cluster.is_none()
 }
 
 /// Whether the cluster is on timeline 1 without streaming replicas, so that a fast checkpoint is harmless.

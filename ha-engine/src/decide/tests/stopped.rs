@@ -97,6 +97,25 @@ fn a_new_node_copies_the_leader() {
     assert!(matches!(decision.task, Some(Task::Clone { ref name, .. }) if name == "bootstrap from leader 'b'"));
 }
 
+#[test]
+fn a_new_node_waits_for_the_promotion_of_its_source() {
+    for (role, is_standby_cluster, has_other_source, clones) in [
+        ("replica", false, false, false),
+        ("promoted", false, false, false),
+        ("master", false, false, true),
+        ("replica", true, false, true),
+        ("replica", false, true, true),
+    ] {
+        let mut situation = empty().led_by("b");
+        situation.view.members[1].record.role = Some(role.to_owned());
+        situation.view.members[2].record.tags.0.insert("clonefrom".to_owned(), has_other_source.into());
+        situation.cfg.standby_cluster = is_standby_cluster.then(crate::settings::StandbyCluster::default);
+        let decision = situation.decide();
+        assert_eq!(matches!(decision.task, Some(Task::Clone { .. })), clones, "{role}: {decision:?}");
+        assert!(clones || decision.watch_members);
+    }
+}
+
 /// Must hold: P22a-3
 #[test]
 fn the_first_copies_of_a_new_cluster_do_not_wait_for_a_spread_checkpoint() {
