@@ -137,6 +137,8 @@ async fn tell_the_story(shell: &Shell, repository: &str) -> Result<()> {
     shell.refused(&recover, "--reuse-repo").await?;
     shell.run(&format!("{recover} --reuse-repo; start_all")).await?;
     shell.until("whole 2; last_backup reason | grep first").await?;
+    let wasted_clones = shell.run("grep 'promoted during online backup' n?.log || true").await?;
+    ensure!(wasted_clones.is_empty(), "{wasted_clones}");
     shell.expect("SELECT count(*), sum(n), (SELECT gid FROM pg_prepared_xacts) FROM t", "5000|12502500|open").await?;
     shell.run("ctl show-config | diff - before.yml; sql 'SHOW work_mem' | grep 7MB; ctl restore main --rehearse").await.map(drop)
 }
@@ -266,6 +268,28 @@ async fn gap_in_the_archive_fails_the_rehearsal_and_the_recovery() -> Result<()>
     // The section stays in the file, and has no further effect.
     shell.run("sql 'INSERT INTO t VALUES (4)'; power_off n1; start_all").await?;
     shell.until("sql 'SELECT count(*) FROM t' | grep 4").await.map(drop)
+}
+
+/// The primary is lost before it has archived a segment that the standbys no longer have.
+#[scenario(extended)]
+async fn backup_follows_a_gap_that_a_failover_left() -> Result<()> {
+    let Some(shell) = Shell::open()? else { return Ok(()) };
+    shell.run(&format!("quorate init main {NODES} --backup-repo repo --out out; start_all")).await?;
+    shell.until("whole 2; last_backup reason | grep first").await?;
+    shell.run("sql 'CREATE TABLE t (n int)'; archive; chmod -w repo/archive/main/*/*").await?;
+    let fill_segment = "sql 'INSERT INTO t VALUES (1)'; sql 'SELECT pg_walfile_name(pg_switch_wal() - 1)'";
+    let lost = shell.run(fill_segment).await?;
+    // The promotion must not need the lost segment.
+    shell.run(&format!("{fill_segment}; sql 'INSERT INTO t VALUES (1)'; sql CHECKPOINT")).await?;
+    let position = shell.run("sql 'SELECT pg_current_wal_flush_lsn()'").await?;
+    shell.until(&format!("sql \"SELECT count(*) FROM pg_stat_replication WHERE replay_lsn >= '{position}'\" | grep 2")).await?;
+
+    let former = shell.run("leader").await?;
+    let remove = format!("rm -f out/n?/data/pg_wal/{lost} out/n?/data/pg_wal/archive_status/{lost}.*");
+    shell.run(&format!("power_off {former}; {remove}; chmod -R u+w repo")).await?;
+    shell.until("last_backup reason | grep archive_gap; ! finding archive.gap").await?;
+    shell.expect("SELECT count(*) FROM t", "3").await?;
+    shell.run("ctl restore main --rehearse").await.map(drop)
 }
 
 /// pgBackRest itself reports only a timeout of the archiver, as it does for a full repository.
