@@ -268,6 +268,7 @@ class Database(unittest.TestCase):
             demo.helm(database=database)
             demo.await_database()
             demo.kubectl("rollout", "status", "deployment/demo-pgbouncer", "--timeout=60s")
+            until("the PgBouncer without the database is gone", lambda: len(demo.pods("quorate-pgbouncer")) == 1)
             for key in ("uri", "pgbouncer-uri"):
                 client = demo.application_client(key)
                 self.assertEqual(
