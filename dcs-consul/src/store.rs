@@ -11,7 +11,7 @@ use dcs_core::own_writes::OwnWrites;
 use dcs_core::rollback::{Baseline, Detector, revisions};
 use dcs_core::tls::TlsError;
 use dcs_core::{
-    Capabilities, Changes, Clock, Consistency, Cursor, Deadline, Deletion, Entry, Error, ErrorKind, Expect, Fate, Grip, Handle,
+    Capabilities, Changes, Clock, Consistency, Cursor, Deadline, Deletion, Entry, Error, ErrorKind, Expect, Fate, Handle, HeldLock,
     KeyValueStore, LockAttempt, LockRenewal, Snapshot, Timing, WatchScope, Write,
 };
 
@@ -247,7 +247,7 @@ impl Consul {
     async fn create_lock(&self, key: &str, owner: &str, held: &Held, deadline: Deadline) -> Result<LockAttempt, Failure> {
         let steps = [Step::Absent(key), Step::Lock(key, owner.as_bytes(), &held.id)];
         Ok(match self.write(key, &steps, deadline).await? {
-            Transacted::Applied(index) => LockAttempt::Won(Grip { lease: held.lease, written: Some(Revision::from(index)) }),
+            Transacted::Applied(index) => LockAttempt::Won(HeldLock { lease: held.lease, written: Some(Revision::from(index)) }),
             Transacted::Differs | Transacted::Missing => LockAttempt::Held(None),
         })
     }
@@ -414,7 +414,7 @@ impl KeyValueStore for Consul {
                 Ok(Transacted::Applied(written)) => {
                     // A lock that was ours already keeps its revision.
                     let written = (index != Some(written)).then(|| Revision::from(written));
-                    return Ok(LockRenewal::Kept(Grip { lease: held.lease, written }));
+                    return Ok(LockRenewal::Kept(HeldLock { lease: held.lease, written }));
                 }
                 Ok(Transacted::Differs | Transacted::Missing) => {}
                 Err(failure) if says_gone(&failure) => {

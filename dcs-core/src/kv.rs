@@ -108,7 +108,7 @@ pub struct Handle {
 
 /// The lock key is ours and bound to our current handle.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Grip {
+pub struct HeldLock {
     /// Until when that is certain: the lease of the handle that the key is bound to. It is counted from the refresh of
     /// that handle, which may lie before the request that wrote the key, and is never later than that allows.
     pub lease: LeaderLease,
@@ -116,11 +116,15 @@ pub struct Grip {
     pub written: Option<Revision>,
 }
 
+/// The former name of [`HeldLock`].
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
+pub use self::HeldLock as Grip;
+
 /// The outcome of trying to take the lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LockAttempt {
     /// This call created (or, for [`KeyValueStore::take_lock`], wrote) the key.
-    Won(Grip),
+    Won(HeldLock),
     /// The key exists and was left alone. The entry, if the answer contained it.
     Held(Option<Entry>),
 }
@@ -129,7 +133,7 @@ pub enum LockAttempt {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LockRenewal {
     /// The key holds our name and is bound to our current handle, which was refreshed.
-    Kept(Grip),
+    Kept(HeldLock),
     /// The key holds our name, but it is neither bound to our current handle nor what the caller had seen. It was left
     /// alone. The caller looks at this entry, and may try again with it as `seen`.
     Moved(Entry),

@@ -12,7 +12,7 @@ use dcs_core::own_writes::OwnWrites;
 use dcs_core::rollback::revisions;
 use dcs_core::tls::TlsError;
 use dcs_core::{
-    Capabilities, Changes, Clock, Consistency, Cursor, Deadline, Deletion, Entry, Error, ErrorKind, Expect, Fate, Grip, Handle,
+    Capabilities, Changes, Clock, Consistency, Cursor, Deadline, Deletion, Entry, Error, ErrorKind, Expect, Fate, Handle, HeldLock,
     KeyValueStore, LeaderLease, LockAttempt, LockRenewal, Snapshot, Timing, WatchScope, Write,
 };
 use etcd_client::{Compare, CompareOp, DeleteOptions, GetOptions, KeyValue, PutOptions, Txn, TxnOp, TxnOpResponse, TxnResponse};
@@ -259,7 +259,7 @@ impl Etcd {
         }
         let lease = self.grip(held, answer.header.term, deadline).await?;
         let lease = lease.ok_or_else(|| gone_after_all(OPERATION))?;
-        Ok(LockAttempt::Won(Grip { lease, written: Some(revision(answer.header.revision)) }))
+        Ok(LockAttempt::Won(HeldLock { lease, written: Some(revision(answer.header.revision)) }))
     }
 
     async fn attempt_to_take(&self, key: &str, owner: &str, held: Held, deadline: Deadline) -> Result<LockAttempt, Error> {
@@ -268,7 +268,7 @@ impl Etcd {
         let answer = self.transact_lock(write(OPERATION), key, txn, deadline).await?;
         let lease = self.grip(held, answer.header.term, deadline).await?;
         let lease = lease.ok_or_else(|| gone_after_all(OPERATION))?;
-        Ok(LockAttempt::Won(Grip { lease, written: Some(revision(answer.header.revision)) }))
+        Ok(LockAttempt::Won(HeldLock { lease, written: Some(revision(answer.header.revision)) }))
     }
 }
 
@@ -435,7 +435,7 @@ impl KeyValueStore for Etcd {
                 }
             };
             match self.grip(held, term, deadline).await? {
-                Some(lease) => return Ok(LockRenewal::Kept(Grip { lease, written })),
+                Some(lease) => return Ok(LockRenewal::Kept(HeldLock { lease, written })),
                 None => {
                     // The lease expired in between, and the key with it. Recreate both.
                     held = self.leases.held().ok_or_else(|| gone_after_all(RENEW))?;

@@ -21,7 +21,7 @@
 use std::time::Duration;
 
 use dcs_core::model::Revision;
-use dcs_core::{Deadline, Deletion, Entry, ErrorKind, Grip, LockAttempt, LockRenewal, Moment};
+use dcs_core::{Deadline, Deletion, Entry, ErrorKind, HeldLock, LockAttempt, LockRenewal, Moment};
 use zookeeper_client as zk;
 
 use crate::client::Need;
@@ -64,7 +64,7 @@ impl ZooKeeper {
                 Ok((Claim::Created(written), sent_at)) => {
                     connection.session.has_replaced(key);
                     let lease = connection.session.is_proved(sent_at);
-                    return Ok(LockAttempt::Won(Grip { lease, written }));
+                    return Ok(LockAttempt::Won(HeldLock { lease, written }));
                 }
                 Ok((Claim::Exists(node), sent_at)) => {
                     if connection.session.is_replacing(key) && node.stat.ephemeral_owner == connection.session.id {
@@ -93,7 +93,7 @@ impl ZooKeeper {
             let node = match claim {
                 Claim::Created(written) => {
                     session.has_replaced(key);
-                    return Ok(LockRenewal::Kept(Grip { lease: session.is_proved(sent_at), written }));
+                    return Ok(LockRenewal::Kept(HeldLock { lease: session.is_proved(sent_at), written }));
                 }
                 Claim::Exists(node) => node,
             };
@@ -105,7 +105,7 @@ impl ZooKeeper {
                 }
                 // Members never write to each other's nodes, so a node with another name is not our lock.
                 return Ok(if ours {
-                    LockRenewal::Kept(Grip { lease: session.is_proved(sent_at), written: None })
+                    LockRenewal::Kept(HeldLock { lease: session.is_proved(sent_at), written: None })
                 } else {
                     LockRenewal::Lost
                 });
@@ -125,7 +125,7 @@ impl ZooKeeper {
             match self.replace(&connection, key, &node, owner.as_bytes(), deadline).await {
                 Ok((Replacement::Done(written), sent_at)) => {
                     let lease = session.is_proved(sent_at);
-                    return Ok(LockRenewal::Kept(Grip { lease, written }));
+                    return Ok(LockRenewal::Kept(HeldLock { lease, written }));
                 }
                 Ok((Replacement::Changed, _)) if looks < MOST_LOOKS => {}
                 Ok((Replacement::Changed, _)) => {

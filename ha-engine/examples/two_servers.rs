@@ -118,7 +118,7 @@ impl Peers for InThisProgram {
         let nodes = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let mut positions = BTreeMap::new();
         for target in targets {
-            let position = nodes.iter().find(|node| node.me == target.name)?.give_word(call.clone()).ok()?;
+            let position = nodes.iter().find(|node| node.me == target.name)?.acknowledge_failsafe(call.clone()).ok()?;
             positions.extend(position.map(|position| (target.name.clone(), position)));
         }
         Some(positions)

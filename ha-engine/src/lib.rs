@@ -20,8 +20,11 @@ mod types;
 pub mod watchdog;
 
 pub use crate::cancel::{Cancel, CancelSource};
+/// The former name of [`FailsafeRefusal`].
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
+pub use crate::driver::handle::FailsafeRefusal as NoWord;
 pub use crate::driver::handle::fencing_token::WorkError;
 pub use crate::driver::handle::primary_work::NotPrimary;
 pub use crate::driver::handle::reload::{ReloadError, Supervisor};
-pub use crate::driver::handle::{Command, EngineGone, EngineHandle, NoWord, RestartAnswer, Snapshot};
+pub use crate::driver::handle::{Command, EngineGone, EngineHandle, FailsafeRefusal, RestartAnswer, Snapshot};
 pub use crate::types::restart::RestartRequest;

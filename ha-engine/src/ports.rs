@@ -20,10 +20,13 @@ use crate::types::exclusion::FailsafeCall;
 use crate::types::observation::{LogicalReport, PeerAnswer, PeerTarget, ServerObservation, SlotObservation, Upstream};
 pub use crate::types::page_format::PageFormat;
 pub use crate::types::preflight::{Fault, HbaRule, Preflight, Rejection, Service};
+/// The former name of [`TimelineCollision`].
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
+pub use crate::types::server::TimelineCollision as Namesake;
 pub use crate::types::server::{
-    CallbackEvent, CloneSource, ControlData, DivergenceFacts, FollowPlan, Inconclusive, KeptWal, LocalState, Namesake, OperationFailed,
+    CallbackEvent, CloneSource, ControlData, DivergenceFacts, FollowPlan, Inconclusive, KeptWal, LocalState, OperationFailed,
     PromoteOutcome, RecoveryDiff, ReplicationConnection, RewindOutcome, ServerStatus, ShutdownPosition, SlotState, StartOutcome,
-    StatusReport, StopEvent, StopHook, StopMode, StopOutcome, StopRequest, WalSender, WalToKeep,
+    StatusReport, StopEvent, StopHook, StopMode, StopOutcome, StopRequest, TimelineCollision, WalSender, WalToKeep,
 };
 use crate::types::slots::{LogicalSlot, LogicalWork, SlotPlan};
 use crate::types::sync_sample::SyncSample;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use dcs_core::Clock;
 use ha_engine::ports::{LeaseGuard, NoLeaseGuard};
-use ha_engine::postgres::lease_guard::{self, GuardProcess, Relief};
+use ha_engine::postgres::lease_guard::{self, GuardCleanup, GuardProcess};
 use ha_engine::settings::{EffectiveSettings, LeaseGuardMode};
 
 /// Runs the lease guard and exits, if an agent has started this process for that. Otherwise returns at once.
@@ -50,7 +50,7 @@ pub(super) async fn start(settings: &EffectiveSettings, clock: &dyn Clock) -> Op
 
 /// Replaces the lease guard in an agent without one, so that a previous agent's guard does not stop the adopted server.
 pub(super) fn relief(settings: &EffectiveSettings, clock: &dyn Clock) -> Arc<dyn LeaseGuard> {
-    match Relief::new(&settings.postgresql.data_dir, clock) {
+    match GuardCleanup::new(&settings.postgresql.data_dir, clock) {
         Ok(relief) => Arc::new(relief),
         Err(error) => {
             tracing::warn!("cannot take over from a lease guard that a previous agent may have left running: {error}");

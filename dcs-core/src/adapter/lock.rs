@@ -8,7 +8,7 @@ use crate::keys::Key;
 use crate::model::{Leader, Lsn, MemberName, Status};
 use crate::tries::Tries;
 use crate::{
-    Acquisition, Dcs as _, Deadline, Deletion, Entry, Error, ErrorKind, Expect, Fate, Grip, KeyValueStore, LeaderLease, LockAttempt,
+    Acquisition, Dcs as _, Deadline, Deletion, Entry, Error, ErrorKind, Expect, Fate, HeldLock, KeyValueStore, LeaderLease, LockAttempt,
     LockRenewal, Moment, Renewal,
 };
 
@@ -260,7 +260,7 @@ impl KeyValueDcs {
 
     /// Notes a confirmed lock, and returns the proof of it: never counted from after the request was sent, whatever the
     /// store says.
-    fn hold(&self, key: &str, grip: Grip, sent_at: Moment) -> LeaderLease {
+    fn hold(&self, key: &str, grip: HeldLock, sent_at: Moment) -> LeaderLease {
         if let Some(revision) = &grip.written {
             let handle = self.store.handle().map(|handle| handle.id);
             self.known().wrote(key, self.name.as_str().as_bytes(), revision, handle);

@@ -6,7 +6,9 @@ use std::time::Duration;
 use super::scene::Actor;
 use super::{Link, Scene};
 use crate::model::Revision;
-use crate::{Clock, Deadline, Deletion, Entry, Error, Expect, Grip, KeyValueStore, LeaderLease, LockAttempt, LockRenewal, Timing, Write};
+use crate::{
+    Clock, Deadline, Deletion, Entry, Error, Expect, HeldLock, KeyValueStore, LeaderLease, LockAttempt, LockRenewal, Timing, Write,
+};
 
 /// One client. Keys are relative to the trial's prefix. Its methods panic on errors; what may fail is tried through `store`.
 pub(super) struct Client {
@@ -101,7 +103,7 @@ impl Client {
         lease
     }
 
-    pub(super) async fn acquire(&self) -> Option<Grip> {
+    pub(super) async fn acquire(&self) -> Option<HeldLock> {
         match must(self.store.acquire_lock(&self.lock, &self.name, self.soon()).await) {
             LockAttempt::Won(grip) => Some(grip),
             LockAttempt::Held(_) => None,
@@ -122,7 +124,7 @@ impl Client {
         must(self.store.renew_lock(&self.lock, &self.name, seen, self.soon()).await)
     }
 
-    pub(super) async fn keeps(&self, seen: &Entry) -> Grip {
+    pub(super) async fn keeps(&self, seen: &Entry) -> HeldLock {
         match self.renew(seen).await {
             LockRenewal::Kept(grip) => grip,
             other => panic!("{} could not renew its lock: {other:?}", self.name),

@@ -11,7 +11,7 @@ use super::state::{State, handle_id};
 use super::{MAX_VALUE, Server};
 use crate::model::Revision;
 use crate::{
-    Capabilities, Changes, Consistency, Cursor, Deadline, Deletion, Entry, Error, ErrorKind, Expect, Fate, Grip, Handle, KeyValueStore,
+    Capabilities, Changes, Consistency, Cursor, Deadline, Deletion, Entry, Error, ErrorKind, Expect, Fate, Handle, HeldLock, KeyValueStore,
     LeaderLease, LockAttempt, LockRenewal, Moment, Snapshot, Timing, Write,
 };
 
@@ -158,7 +158,7 @@ impl Client {
                 held = self.keep(held.id, held.ttl, sent_at);
             }
             return Ok(match judged {
-                Judged::Ours(written) => Locked::Ours(Grip { lease: held.lease, written }),
+                Judged::Ours(written) => Locked::Ours(HeldLock { lease: held.lease, written }),
                 Judged::Left(entry) => Locked::Left(entry),
             });
         }
@@ -193,7 +193,7 @@ enum Judged {
 
 /// What became of it.
 enum Locked {
-    Ours(Grip),
+    Ours(HeldLock),
     Left(Option<Entry>),
 }
 

@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use dcs_core::memory::MAX_VALUE;
 use dcs_core::model::Revision;
 use dcs_core::{
-    Capabilities, Changes, Clock, Consistency, Cursor, Deadline, Deletion, Entry, Error, Expect, Fate, Grip, Handle, KeyValueStore,
+    Capabilities, Changes, Clock, Consistency, Cursor, Deadline, Deletion, Entry, Error, Expect, Fate, Handle, HeldLock, KeyValueStore,
     LeaderLease, LockAttempt, LockRenewal, Snapshot, Timing, Write,
 };
 use tokio::time::sleep;
@@ -63,8 +63,8 @@ impl Broken {
     }
 
     /// The same lease, counted from now.
-    fn restamped(&self, grip: Grip) -> Grip {
-        Grip { lease: LeaderLease::granted(self.clock.now(), grip.lease.valid_until() - grip.lease.sent_at()), ..grip }
+    fn restamped(&self, grip: HeldLock) -> HeldLock {
+        HeldLock { lease: LeaderLease::granted(self.clock.now(), grip.lease.valid_until() - grip.lease.sent_at()), ..grip }
     }
 
     async fn overwrite(&self, key: &str, owner: &str, deadline: Deadline) -> Result<LockRenewal, Error> {
@@ -183,7 +183,7 @@ impl KeyValueStore for Broken {
 
     async fn renew_lock(&self, key: &str, owner: &str, seen: &Entry, deadline: Deadline) -> Result<LockRenewal, Error> {
         let (stored, renew) = (|| self.inner.get(key, deadline), || self.inner.renew_lock(key, owner, seen, deadline));
-        let kept = |handle: Handle| LockRenewal::Kept(Grip { lease: handle.lease, written: None });
+        let kept = |handle: Handle| LockRenewal::Kept(HeldLock { lease: handle.lease, written: None });
         match self.flaw {
             Flaw::RenewsUnconditionally => self.overwrite(key, owner, deadline).await,
             Flaw::RenewsWithoutProof => self.inner.ensure_handle(deadline).await.map(kept),

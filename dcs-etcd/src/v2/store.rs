@@ -11,7 +11,7 @@ use dcs_core::model::{HandleId, Revision};
 use dcs_core::own_writes::OwnWrites;
 use dcs_core::tls::TlsError;
 use dcs_core::{
-    Capabilities, Changes, Clock, Consistency, Cursor, Deadline, Deletion, Entry, Error, ErrorKind, Expect, Fate, Grip, Handle,
+    Capabilities, Changes, Clock, Consistency, Cursor, Deadline, Deletion, Entry, Error, ErrorKind, Expect, Fate, Handle, HeldLock,
     KeyValueStore, LeaderLease, LockAttempt, LockRenewal, Snapshot, Timing, WatchScope, Write,
 };
 
@@ -114,7 +114,7 @@ impl EtcdV2 {
         key: &str,
         request: Request<'_>,
         deadline: Deadline,
-    ) -> Result<Result<Grip, Problem>, Error> {
+    ) -> Result<Result<HeldLock, Problem>, Error> {
         self.advise();
         let _writing = self.own_writes.begin(key);
         let ttl = self.client.timing().ttl;
@@ -129,13 +129,13 @@ impl EtcdV2 {
             Ok(Event { node: Node { ttl: None, .. }, .. }) => {
                 return Err(malformed(call.operation, "the key was written without the ttl"));
             }
-            Ok(event) => Ok(Grip { lease, written: Some(Revision::from(event.node.modified_index)) }),
+            Ok(event) => Ok(HeldLock { lease, written: Some(Revision::from(event.node.modified_index)) }),
             Err(problem) => Err(problem),
         })
     }
 
     /// Creates the lock if it is absent.
-    async fn create_lock(&self, operation: &'static str, key: &str, owner: &str, deadline: Deadline) -> Result<Option<Grip>, Error> {
+    async fn create_lock(&self, operation: &'static str, key: &str, owner: &str, deadline: Deadline) -> Result<Option<HeldLock>, Error> {
         let request = Request::put(key, owner.as_bytes()).with("prevExist", false);
         match self.write_with_ttl(write(operation), key, request, deadline).await? {
             Ok(grip) => Ok(Some(grip)),
@@ -265,7 +265,7 @@ impl KeyValueStore for EtcdV2 {
     async fn put_bound(&self, key: &str, value: &[u8], deadline: Deadline) -> Result<Revision, Error> {
         const OPERATION: &str = "write a key with a ttl";
         match self.write_with_ttl(write(OPERATION), key, Request::put(key, value), deadline).await? {
-            Ok(Grip { written: Some(revision), .. }) => Ok(revision),
+            Ok(HeldLock { written: Some(revision), .. }) => Ok(revision),
             Ok(_) => Err(malformed(OPERATION, "the response has no index")),
             Err(problem) => Err(unexpected(OPERATION, problem)),
         }

@@ -8,7 +8,7 @@
 //! | [`Step::Take`] | our handle is alive | refresh, write | the same |
 
 use dcs_core::model::Revision;
-use dcs_core::{Deadline, Entry, Error, ErrorKind, Fate, Grip, LockAttempt, LockRenewal};
+use dcs_core::{Deadline, Entry, Error, ErrorKind, Fate, HeldLock, LockAttempt, LockRenewal};
 
 use super::{RaftStore, entry, nonsense, number, put};
 use crate::STORE;
@@ -37,7 +37,7 @@ pub(super) enum Step {
 /// What came of it.
 enum Outcome {
     /// The key is ours and bound to our handle.
-    Ours(Grip),
+    Ours(HeldLock),
     /// It was left alone.
     Left {
         /// What is there.
@@ -133,7 +133,7 @@ impl RaftStore {
             (true, [Done::Handle(_), written @ ..]) if matches!(written, [] | [Done::Written]) => {
                 let lease = self.keeper.proved(held, sent_at).lease;
                 let written = (!written.is_empty()).then(|| Revision::from(reply.index));
-                Ok(Outcome::Ours(Grip { lease, written }))
+                Ok(Outcome::Ours(HeldLock { lease, written }))
             }
             (false, [refreshed @ (Done::Handle(_) | Done::HandleGone), Done::Found(found)]) => {
                 let handle_gone = *refreshed == Done::HandleGone;

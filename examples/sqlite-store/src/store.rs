@@ -7,8 +7,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use dcs_core::model::{HandleId, Revision};
 use dcs_core::{
-    Capabilities, Changes, Clock, Consistency, Cursor, Deadline, Deletion, Entry, Error, Expect, Grip, Handle, KeyValueStore, LeaderLease,
-    LockAttempt, LockRenewal, Snapshot, Timing, Write,
+    Capabilities, Changes, Clock, Consistency, Cursor, Deadline, Deletion, Entry, Error, Expect, Handle, HeldLock, KeyValueStore,
+    LeaderLease, LockAttempt, LockRenewal, Snapshot, Timing, Write,
 };
 
 use crate::SECTION;
@@ -42,7 +42,7 @@ impl Sqlite {
         let lease = LeaderLease::granted(self.clock.now(), ttl);
         let attempt = self.database.transact(deadline, move |keys| match keys.get(&key)? {
             Some(held) if !replaces(&held, &owner) => Ok(LockAttempt::Held(Some(held))),
-            _ => Ok(LockAttempt::Won(Grip { lease, written: Some(keys.put(&key, owner.as_bytes(), Some(ttl))?) })),
+            _ => Ok(LockAttempt::Won(HeldLock { lease, written: Some(keys.put(&key, owner.as_bytes(), Some(ttl))?) })),
         });
         attempt.await
     }

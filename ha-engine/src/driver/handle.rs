@@ -110,7 +110,7 @@ impl Snapshot {
 
 /// Why this node rejects a failsafe request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NoWord {
+pub enum FailsafeRefusal {
     /// Failsafe mode is off.
     #[error("failsafe mode is off")]
     Off,
@@ -392,19 +392,29 @@ impl EngineHandle {
     /// # Errors
     ///
     /// This node rejects the request.
-    pub fn give_word(&self, call: FailsafeCall) -> Result<Option<Lsn>, NoWord> {
+    pub fn acknowledge_failsafe(&self, call: FailsafeCall) -> Result<Option<Lsn>, FailsafeRefusal> {
         let snapshot = self.snapshot();
         let global = &snapshot.settings.global;
         if !global.failsafe_mode {
-            return Err(NoWord::Off);
+            return Err(FailsafeRefusal::Off);
         }
         let local = self.postgres.local();
         // A caller with this node's name cannot be its leader.
         if may_write(&local) || call.name == self.me {
-            return Err(NoWord::RunningAsLeader);
+            return Err(FailsafeRefusal::RunningAsLeader);
         }
-        self.exclusion.lock().answer(call, global.ttl, self.clock.now()).map_err(|_| NoWord::RunningAsLeader)?;
+        self.exclusion.lock().answer(call, global.ttl, self.clock.now()).map_err(|_| FailsafeRefusal::RunningAsLeader)?;
         Ok(snapshot.last_wal_lsn)
+    }
+
+    /// The former name of [`EngineHandle::acknowledge_failsafe`].
+    ///
+    /// # Errors
+    ///
+    /// This node rejects the request.
+    #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
+    pub fn give_word(&self, call: FailsafeCall) -> Result<Option<Lsn>, FailsafeRefusal> {
+        self.acknowledge_failsafe(call)
     }
 
     /// Whether failsafe mode is active: this node leads without the store, or has acknowledged a leader that does.

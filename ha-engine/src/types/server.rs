@@ -202,12 +202,12 @@ pub struct DivergenceFacts {
     /// The leader's history; none if the server has none for its timeline.
     pub leader_history: Option<Vec<HistoryLine>>,
     /// The leader is or was on a different timeline that has the number of the local one, or of an ancestor of the local one.
-    pub namesake: Option<Namesake>,
+    pub namesake: Option<TimelineCollision>,
 }
 
 /// A timeline ID collision between two nodes that were promoted independently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Namesake {
+pub enum TimelineCollision {
     /// The history files show different switch points.
     BeganElsewhere,
     /// The switch point is the same, but the first records differ.

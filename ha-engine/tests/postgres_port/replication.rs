@@ -10,8 +10,8 @@ use ha_engine::decide::action::Severity;
 use ha_engine::decide::observation::Monitor;
 use ha_engine::decide::slots::{SlotDrop, SlotPlan};
 use ha_engine::ports::{
-    CloneSource, FollowPlan, Namesake, Postgres, PromoteOutcome, RecoveryDiff, RewindOutcome, StartOutcome, StopHook, StopMode,
-    StopOutcome, StopRequest,
+    CloneSource, FollowPlan, Postgres, PromoteOutcome, RecoveryDiff, RewindOutcome, StartOutcome, StopHook, StopMode, StopOutcome,
+    StopRequest, TimelineCollision,
 };
 use ha_engine::postgres::LocalPostgres;
 use ha_engine::settings::{Credentials, ReplicaMethod};
@@ -209,7 +209,7 @@ async fn two_ancestors_of_one_number(lab: Lab) {
 
     let facts = first.postgres.observe_divergence(&third.upstream(), soon()).await.expect("both can be asked");
     assert_eq!((facts.local_timeline, facts.leader_timeline), (Timeline(3), Timeline(2)));
-    assert_eq!(facts.namesake, Some(Namesake::BeganOtherwise));
+    assert_eq!(facts.namesake, Some(TimelineCollision::BeganOtherwise));
 
     // A promotion with archiving on renames the last segment of the parent timeline.
     for entry in std::fs::read_dir(first.data_dir().join("pg_wal")).expect("pg_wal").flatten() {
@@ -219,7 +219,7 @@ async fn two_ancestors_of_one_number(lab: Lab) {
         }
     }
     let facts = first.postgres.observe_divergence(&third.upstream(), soon()).await.expect("both can be asked");
-    assert_eq!(facts.namesake, Some(Namesake::BeganOtherwise));
+    assert_eq!(facts.namesake, Some(TimelineCollision::BeganOtherwise));
 }
 
 /// Must hold: X28

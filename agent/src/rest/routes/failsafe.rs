@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use axum::body::Body;
 use dcs_core::model::Lsn;
-use ha_engine::NoWord;
+use ha_engine::FailsafeRefusal;
 use ha_engine::decide::failsafe::exclusion::FailsafeCall;
 use http::{HeaderMap, StatusCode};
 use serde_json::{Map, Value, json};
@@ -41,7 +41,7 @@ pub(super) async fn post(app: &App, headers: &HeaderMap, body: Body) -> Reply {
         tracing::warn!("rejected failsafe request from {name}: it is meant for the member that had this address before");
         return Reply::text(StatusCode::INTERNAL_SERVER_ERROR, "Another member has this address");
     }
-    match app.handle.give_word(call) {
+    match app.handle.acknowledge_failsafe(call) {
         Ok(position) => {
             tracing::debug!("accepted failsafe request from {name}");
             let accepted = Reply::text(StatusCode::OK, "Accepted");
@@ -50,8 +50,8 @@ pub(super) async fn post(app: &App, headers: &HeaderMap, body: Body) -> Reply {
                 None => accepted,
             }
         }
-        Err(NoWord::Off) => is_off(),
-        Err(refusal @ NoWord::RunningAsLeader) => {
+        Err(FailsafeRefusal::Off) => is_off(),
+        Err(refusal @ FailsafeRefusal::RunningAsLeader) => {
             tracing::warn!("rejected failsafe request from {name}: this node is a primary, may hold the leader lock, or has the same name");
             Reply::text(StatusCode::INTERNAL_SERVER_ERROR, refusal.to_string())
         }

@@ -10,7 +10,7 @@ use crate::decide::state::action::{Answer, Ask, Command, Rebuild, Reload, Task};
 use crate::decide::state::memory::RewindState;
 use crate::decide::upstream;
 use crate::types::observation::Upstream;
-use crate::types::server::{DivergenceFacts, Namesake, RecoveryDiff};
+use crate::types::server::{DivergenceFacts, RecoveryDiff, TimelineCollision};
 
 /// The result of comparing two timeline histories.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,8 +29,10 @@ pub(crate) enum Verdict {
 pub(crate) fn verdict(facts: &DivergenceFacts) -> Verdict {
     // `pg_rewind` compares only timeline IDs and switch points.
     match (facts.namesake, facts.local_timeline.cmp(&facts.leader_timeline)) {
-        (Some(Namesake::BeganOtherwise), _) | (Some(Namesake::BeganElsewhere), Ordering::Equal) => return Verdict::Rebuild,
-        (Some(Namesake::BeganElsewhere), _) | (None, Ordering::Greater) => return Verdict::Need,
+        (Some(TimelineCollision::BeganOtherwise), _) | (Some(TimelineCollision::BeganElsewhere), Ordering::Equal) => {
+            return Verdict::Rebuild;
+        }
+        (Some(TimelineCollision::BeganElsewhere), _) | (None, Ordering::Greater) => return Verdict::Need,
         (None, Ordering::Equal) => return Verdict::NotNeed,
         (None, Ordering::Less) => {}
     }
@@ -376,7 +378,7 @@ mod tests {
 
     #[test]
     fn hard_case_58_another_timeline_of_the_same_number_can_only_be_replaced() {
-        let namesake = DivergenceFacts { namesake: Some(Namesake::BeganOtherwise), ..facts(3, 999, true, 3) };
+        let namesake = DivergenceFacts { namesake: Some(TimelineCollision::BeganOtherwise), ..facts(3, 999, true, 3) };
         assert_eq!(verdict(&namesake), Verdict::Rebuild);
         assert_eq!((parted_at(&namesake), thrown_away(&namesake)), (Some(Lsn(200)), Some(799)));
         let ancestor = DivergenceFacts { local_timeline: Timeline(4), ..namesake };
@@ -387,7 +389,7 @@ mod tests {
     fn hard_case_58_a_number_that_the_leader_has_left_behind_may_be_of_another_timeline_too() {
         let with = |namesake| verdict(&DivergenceFacts { namesake, ..facts(2, 150, true, 3) });
         assert_eq!(
-            [None, Some(Namesake::BeganElsewhere), Some(Namesake::BeganOtherwise)].map(with),
+            [None, Some(TimelineCollision::BeganElsewhere), Some(TimelineCollision::BeganOtherwise)].map(with),
             [Verdict::NotNeed, Verdict::Need, Verdict::Rebuild]
         );
     }

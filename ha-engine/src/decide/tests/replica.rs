@@ -9,7 +9,7 @@ use crate::decide::state::memory::RewindState;
 use crate::decide::state::shared_timeline::{Compared, SharedTimeline};
 use crate::decide::upstream::plan_nobody;
 use crate::types::observation::{Monitor, TaskKind};
-use crate::types::server::{DivergenceFacts, Namesake, RecoveryDiff};
+use crate::types::server::{DivergenceFacts, RecoveryDiff, TimelineCollision};
 
 /// The leader has left our timeline before our end.
 pub(super) fn diverged() -> Option<DivergenceFacts> {
@@ -209,7 +209,7 @@ fn x25_a_leader_whose_timeline_is_not_newer_is_compared_with_before_it_is_follow
     let mut namesake = led_on(2, "primary");
     namesake.obs.rewind_policy.rebuild_diverged = true;
     namesake.divergence =
-        diverged().map(|facts| DivergenceFacts { local_timeline: Timeline(2), namesake: Some(Namesake::BeganOtherwise), ..facts });
+        diverged().map(|facts| DivergenceFacts { local_timeline: Timeline(2), namesake: Some(TimelineCollision::BeganOtherwise), ..facts });
     assert_eq!(namesake.line(), "reinitializing due to diverged timelines");
     // It does not answer, or its timeline is newer: the standby follows.
     assert!(follows(&led_on(2, "primary").decide()));
@@ -228,8 +228,9 @@ fn paused_replay_is_resumed() {
 /// Its timeline 2 and the leader's have nothing in common but the number.
 #[test]
 fn hard_case_58_a_node_with_another_timeline_of_the_same_number_follows_nobody() {
-    let namesake =
-        || diverged().map(|facts| DivergenceFacts { local_timeline: Timeline(2), namesake: Some(Namesake::BeganOtherwise), ..facts });
+    let namesake = || {
+        diverged().map(|facts| DivergenceFacts { local_timeline: Timeline(2), namesake: Some(TimelineCollision::BeganOtherwise), ..facts })
+    };
     let mut running = Situation::replica().led_by("b");
     running.state.repair.rewind = RewindState::Check;
     running.divergence = namesake();

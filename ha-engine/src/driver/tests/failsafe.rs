@@ -199,7 +199,7 @@ async fn hard_case_106_a_new_leader_that_is_still_promoting_refuses_the_old_one(
         api_url: "http://a:8008/patroni".to_owned(),
         slots: None,
     };
-    assert_eq!(winner.handle.give_word(call), Err(crate::driver::handle::NoWord::RunningAsLeader));
+    assert_eq!(winner.handle.acknowledge_failsafe(call), Err(crate::driver::handle::FailsafeRefusal::RunningAsLeader));
 }
 #[tokio::test(start_paused = true)]
 async fn hard_case_3_a_renewal_that_times_out_is_a_lost_store_and_the_others_are_asked() {
@@ -237,7 +237,7 @@ async fn a_word_is_given_while_the_loop_waits_for_the_store() {
         slots: None,
     };
     let before = cluster.clock.now();
-    let position = b.handle.give_word(call).expect("it stands back");
+    let position = b.handle.acknowledge_failsafe(call).expect("it stands back");
     assert_eq!(position.map(|lsn| lsn.0), Some(cluster.world.server("b").lsn));
     assert_eq!(cluster.clock.now(), before);
     assert!(is_active(b));

@@ -176,7 +176,7 @@ async fn a_node_is_not_rewound_to_a_leader_that_a_restored_store_has_elected() {
             checkpoint_end: None,
             leader_timeline: Timeline(2),
             leader_history: Some(vec![switch]),
-            namesake: Some(crate::types::server::Namesake::BeganOtherwise),
+            namesake: Some(crate::types::server::TimelineCollision::BeganOtherwise),
         });
         server.rebuilt
     });

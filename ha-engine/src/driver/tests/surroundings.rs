@@ -42,7 +42,7 @@ impl Peers for FakePeers {
         let mut positions = BTreeMap::new();
         for target in targets {
             tokio::time::sleep(self.0.server(target.name.as_str()).hesitates).await;
-            let position = self.0.agent(target.name.as_str())?.give_word(call.clone()).ok()?;
+            let position = self.0.agent(target.name.as_str())?.acknowledge_failsafe(call.clone()).ok()?;
             positions.extend(position.map(|position| (target.name.clone(), position)));
         }
         Some(positions)

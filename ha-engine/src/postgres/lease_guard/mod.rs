@@ -26,7 +26,10 @@ use nix::sys::mman::{MlockAllFlags, mlockall};
 use nix::sys::signal::SigSet;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-pub use self::process::{GuardProcess, ROLE, Relief, resume};
+/// The former name of [`GuardCleanup`].
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
+pub use self::process::GuardCleanup as Relief;
+pub use self::process::{GuardCleanup, GuardProcess, ROLE, resume};
 use self::watch::{Guard, MERCY};
 
 /// What a guard says on its socket once it is ready, and locked in memory.

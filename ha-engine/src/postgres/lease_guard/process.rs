@@ -210,17 +210,17 @@ impl LeaseGuard for GuardProcess {
     }
 }
 
-/// For an agent that has no guard: relieves the one that a former agent has left, once this one has taken over. Until then that one
-/// may be needed.
+/// The [`LeaseGuard`] of an agent that runs without a guard. It stops the guard that a previous agent left running, but only after this
+/// agent has taken over: until then, that guard may have to fence PostgreSQL.
 #[derive(Debug)]
-pub struct Relief(Mutex<Option<GuardProcess>>);
+pub struct GuardCleanup(Mutex<Option<GuardProcess>>);
 
-impl Relief {
-    /// Looks for what a former agent of `data_dir` has left.
+impl GuardCleanup {
+    /// Finds the guard that a previous agent of `data_dir` left running, if any.
     ///
     /// # Errors
     ///
-    /// It cannot be read.
+    /// The guard's record cannot be read.
     pub fn new(data_dir: &Path, clock: &dyn Clock) -> io::Result<Self> {
         let is_there = record::path_of(&std::path::absolute(data_dir)?).exists();
         let former = is_there.then(|| GuardProcess::new(data_dir, clock)).transpose()?;
@@ -228,7 +228,7 @@ impl Relief {
     }
 }
 
-impl LeaseGuard for Relief {
+impl LeaseGuard for GuardCleanup {
     fn hold(&self, _: Option<Hold>) {
         let Some(former) = locked(&self.0).take() else { return };
         // It has the file open, and reads there that its time is over.
@@ -256,15 +256,15 @@ mod tests {
     fn an_agent_without_a_guard_relieves_the_one_that_was_left_when_it_has_taken_over() {
         let directory = tempfile::tempdir().expect("a directory");
         let data_dir = directory.path();
-        assert_eq!(Relief::new(data_dir, &BootClock).expect("it looks").left_by_former_agent(), None);
+        assert_eq!(GuardCleanup::new(data_dir, &BootClock).expect("it looks").left_by_former_agent(), None);
         let left = Record { generation: 1, until: Some(Moment::from_origin(Duration::from_secs(9))), postmaster: None };
         let file = record::open(data_dir).expect("made");
         left.write(&file).expect("written");
 
-        let relief = Relief::new(data_dir, &BootClock).expect("it looks");
-        assert_eq!(relief.left_by_former_agent(), left.until);
+        let cleanup = GuardCleanup::new(data_dir, &BootClock).expect("it looks");
+        assert_eq!(cleanup.left_by_former_agent(), left.until);
         assert_eq!(Record::read(&file), Some(left));
-        relief.hold(None);
+        cleanup.hold(None);
         let said = Record::read(&file).expect("a word of the new agent");
         assert!(said.generation > left.generation && said.until.is_none());
         assert!(!record::path_of(data_dir).exists());

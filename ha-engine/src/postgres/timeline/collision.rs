@@ -13,7 +13,7 @@ use crate::postgres::client::connection::{CONNECT_TIMEOUT, Connection, SHORT_OPT
 use crate::postgres::datadir::control_data::LocalPosition;
 use crate::postgres::{LocalPostgres, blocking};
 use crate::types::observation::Upstream;
-use crate::types::server::Namesake;
+use crate::types::server::TimelineCollision;
 
 /// The size of a record's header, which ends with the checksum.
 const RECORD_HEADER: u64 = 24;
@@ -92,7 +92,7 @@ impl LocalPostgres {
         leader_timeline: Timeline,
         leader_history: &[HistoryLine],
         deadline: Deadline,
-    ) -> Option<Namesake> {
+    ) -> Option<TimelineCollision> {
         if leader_history.is_empty() {
             return None;
         }
@@ -105,9 +105,9 @@ impl LocalPostgres {
         if let Some((span, _)) = newest
             && self.first_records_differ(span, &own, (leader, &theirs), deadline).await == Some(true)
         {
-            return Some(Namesake::BeganOtherwise);
+            return Some(TimelineCollision::BeganOtherwise);
         }
-        theirs.iter().skip(common.len()).any(|span| span.timeline == local.timeline).then_some(Namesake::BeganElsewhere)
+        theirs.iter().skip(common.len()).any(|span| span.timeline == local.timeline).then_some(TimelineCollision::BeganElsewhere)
     }
 
     async fn first_records_differ(

@@ -134,7 +134,7 @@ pub async fn answer_others(me: Name, world: World, handle: EngineHandle, operato
                 Asked::State => Told::State(Box::new(handle.report_to_peer(Deadline::after(PATIENCE)).await)),
                 Asked::Operation(route, body) => Told::Operation(operation::serve(operator.as_deref(), route, body).await),
                 Asked::Health => Told::Health(handle.health().level()),
-                Asked::Word(call) => Told::Word(handle.give_word(call.clone()).ok()),
+                Asked::Word(call) => Told::Word(handle.acknowledge_failsafe(call.clone()).ok()),
             };
             world.answer_peer(question, answer);
         }));

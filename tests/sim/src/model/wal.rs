@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
-use ha_engine::ports::Namesake;
+use ha_engine::ports::TimelineCollision;
 
 /// Where every new cluster's log begins.
 pub const FIRST_POSITION: u64 = 0x0100_0000;
@@ -106,16 +106,16 @@ impl Wal {
     }
 
     /// How this log and `other` differ although they use the same timeline number, if they do.
-    pub fn namesake_in(&self, other: &Self) -> Option<Namesake> {
+    pub fn namesake_in(&self, other: &Self) -> Option<TimelineCollision> {
         let first = |wal: &Self, timeline| wal.records.iter().find(|record| record.timeline == timeline).copied();
         let begin = |wal: &Self, timeline| wal.history.iter().copied().take_while(|(left, _)| *left < timeline).collect::<Vec<_>>();
         let own = self.history.iter().map(|(left, _)| *left).chain([self.timeline]);
         let mut differing = own.filter(|timeline| first(self, *timeline).zip(first(other, *timeline)).is_some_and(|(a, b)| a != b));
         let timeline = differing.next()?;
         if begin(self, timeline) == begin(other, timeline) {
-            return Some(Namesake::BeganOtherwise);
+            return Some(TimelineCollision::BeganOtherwise);
         }
-        first(other, self.timeline).map(|_| Namesake::BeganElsewhere)
+        first(other, self.timeline).map(|_| TimelineCollision::BeganElsewhere)
     }
 
     /// Whether `own` could go on with this log, by its history alone, as PostgreSQL judges.

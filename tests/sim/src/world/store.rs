@@ -9,7 +9,7 @@ use dcs_core::fault::Expected;
 use dcs_core::memory::{State, handle_id};
 use dcs_core::model::{HandleId, Revision};
 use dcs_core::{
-    Capabilities, Changes, Clock, Consistency, Cursor, Deadline, Deletion, Entry, Error, ErrorKind, Expect, Fate, Grip, Handle,
+    Capabilities, Changes, Clock, Consistency, Cursor, Deadline, Deletion, Entry, Error, ErrorKind, Expect, Fate, Handle, HeldLock,
     KeyValueStore, LeaderLease, LockAttempt, LockRenewal, Moment, Snapshot, Timing, Write,
 };
 
@@ -215,7 +215,7 @@ impl Client {
             }
             self.mine().leads = judged.as_ref().err().is_none_or(|entry| entry.as_ref().is_some_and(|entry| self.is_my_lock(entry)));
             return Ok(match judged {
-                Ok(written) => Locked::Ours(Grip { lease: held.lease, written }),
+                Ok(written) => Locked::Ours(HeldLock { lease: held.lease, written }),
                 Err(entry) => Locked::Left(entry),
             });
         }
@@ -232,7 +232,7 @@ enum Choice {
 
 /// What became of it.
 enum Locked {
-    Ours(Grip),
+    Ours(HeldLock),
     Left(Option<Entry>),
 }
 
